@@ -1,8 +1,8 @@
 # shellcheck shell=bash
-# What is tuned, where it is found and what it should be: read by apply and revert. Sourced, never run.
+# The list of settings, for apply and revert, which source this file.
 #
-# A knob is one line: RULE<tab>FILE<tab>WANTED. RULE is exact, at-least, at-most or one-of (WANTED is then a list, its
-# first word what apply sets).
+# Each setting is one line: RULE<tab>FILE<tab>WANTED. RULE is exact, at-least, at-most or one-of. For one-of, WANTED is a
+# list, and apply sets its first word.
 
 tuning_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 # shellcheck disable=SC2034 # read by apply and revert
@@ -26,7 +26,7 @@ sysctl_knobs() {
     done <"$tuning_dir/sysctl.conf"
 }
 
-# The disks, as /sys/block names them, under the file system that holds a folder.
+# Prints the disks of the file system that contains a directory, by their names in /sys/block.
 disks_under() {
     local device
     device=$(df --output=source -- "$1" 2>/dev/null | tail -n1)
@@ -65,8 +65,8 @@ all_knobs() {
     disk_knobs "$1"
 }
 
-# value_of FILE: the value; of a choice such as "always [madvise] never" the one that is chosen. Words are separated by
-# one space, so that values can be compared.
+# value_of FILE: prints the value; for a choice such as "always [madvise] never" the selected word. Words are separated
+# by one space, so that values can be compared.
 value_of() {
     local text
     text=$(tr -s '\t ' '  ' 2>/dev/null <"$1") || return 1
@@ -85,10 +85,10 @@ satisfies() {
     esac
 }
 
-# What apply writes: the first of several choices.
+# Prints the value to write: the first of several choices.
 setting_of() { if [[ $1 == one-of ]]; then printf '%s' "${2%% *}"; else printf '%s' "$2"; fi; }
 
-# A knob's name for people: sysctls by key, the rest by path without /sys.
+# Prints the name of a setting: the key of a sysctl, or the path without /sys.
 name_of() {
     local name=${1#/proc/sys/}
     if [[ $name != "$1" ]]; then printf '%s' "${name//\//.}"; else printf '%s' "${1#/sys/}"; fi

@@ -1,10 +1,10 @@
-"""Turns what tools/budget has gathered into a table and budget.json: every figure is per request.
+"""Converts the measurements of tools/budget into a table and budget.json. All figures are per request.
 
 usage: budget.py DIR perf|strace OP...
 
-DIR holds, per op: OP.plain.json with the growth of the counters around it (CPU, switches, bytes) in OP.growth.json;
-OP.syscalls.*, OP.events.* and OP.copies.*, each with the OP.<pass>.json of its own run; OP.stacks with OP.samples.json.
-A pass that was not possible is simply absent.
+DIR contains for each operation: OP.plain.json and, in OP.growth.json, the counters of that run (CPU, switches, bytes);
+OP.syscalls.*, OP.events.* and OP.copies.*, each with the OP.<pass>.json of its run; OP.stacks with OP.samples.json.
+Files of passes that were not possible are missing.
 """
 
 import collections
@@ -91,7 +91,8 @@ def undisturbed(directory, op):
 
 
 def stage_times(directory, op, budget):
-    """Adds µs per request spent copying, allocating and in checksums: shares of the samples of the undisturbed time."""
+    """Adds the µs per request for copying, allocating and checksums: their shares of the samples, applied to the CPU time of
+    the run without observers."""
     path = f"{directory}/{op}.stacks"
     if not os.path.exists(path):
         return

@@ -1,4 +1,4 @@
-"""Judges what tools/durability recorded.
+"""Evaluates the recording of tools/durability.
 
 usage: durability.py --client PID --rate R CONNECTIONS EVENTS
 
@@ -15,7 +15,7 @@ BLOCK_BYTES = 4096
 
 
 def client_sockets(lines, client):
-    """File descriptors of the connections between the client and the nodes: {pid: {fd}}, the client's among them."""
+    """Returns the file descriptors of the connections between client and nodes, on both sides: {pid: {fd}}."""
     ends = {}
     for line in lines:
         match = re.match(r"ESTAB\s+\d+\s+\d+\s+(\S+)\s+(\S+)\s+users:\(\(\"[^\"]+\",pid=(\d+),fd=(\d+)\)", line)
@@ -44,11 +44,11 @@ def value(text, name):
 
 
 def timeline(events, sockets, client):
-    """When requests were sent, when answers were, and (submitted, completed, node) of every write of a log."""
+    """Returns the times of requests and of answers, and (submitted, completed, node) of every log write."""
     requests, answers, writes, pending = [], [], [], {}
     for time, pid, event, text in events:
         if event.endswith("io_uring_submit_req"):
-            # The log writes from registered buffers; nothing else of a node does.
+            # Only the log writes from registered buffers.
             if "opcode WRITE_FIXED" in text:
                 pending[value(text, "ring"), value(text, "user_data")] = (time, pid)
         elif event.endswith("io_uring_complete"):
@@ -64,9 +64,9 @@ def timeline(events, sockets, client):
 
 
 def judge(requests, answers, writes, interval):
-    """Per answered request: how long before the answer the second node had it on disk, or None if it had not.
+    """Returns for each answered request how long before the answer it was on the second node's disk; None if it was not.
 
-    A request that the client sends again long before the next one is due was answered "ask the leader": no promise.
+    If the client repeats a request long before the next one is due, it was redirected to the leader; that answer is ignored.
     """
     margins = []
     for begun, following in zip(requests, requests[1:] + [float("inf")]):

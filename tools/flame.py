@@ -2,9 +2,8 @@
 
 usage: flame.py [--title TEXT] [--width PIXELS] < FOLDED > SVG
 
-The width of a box is its share of the samples; a box stands on its caller; colours tell kernel, our own code, RocksDB
-and the rest apart. The name and share of a box show when the pointer rests on it; a click on a box narrows the picture
-to it, a click on the lowest box widens it again.
+The width of a box is its share of the samples. A box is above its caller. Colours distinguish the kernel, RingKV, RocksDB
+and the rest. Move the pointer to a box to see its name and share; click it to enlarge it; click the lowest box to return.
 """
 
 import argparse
@@ -48,7 +47,7 @@ all.forEach(f => f.g.addEventListener('click', () => narrow(f)));
 
 
 class Node:
-    """One box: its samples (its callees' included) and its callees by name."""
+    """One box: its samples, including those of its callees, and its callees by name."""
 
     def __init__(self):
         self.samples = 0
@@ -86,7 +85,7 @@ def depth_of(node, scale):
 
 
 def draw(name, node, x, level, canvas):
-    """Appends the box of `node` at `x` and, above it, those of its callees."""
+    """Appends the box of `node` at `x`, and the boxes of its callees above it."""
     width = node.samples * canvas["scale"]
     if width < NARROWEST:
         return

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# What tools/profile, tools/flamegraph and tools/budget share: a fresh cluster of their own, the load generator in
-# the background, and the processes to watch. Sourced after lib.sh.
+# Functions for tools/profile, tools/flamegraph and tools/budget: start a new cluster, run the load generator in the
+# background, and list the processes to observe. Source this file after lib.sh.
 
 : "${ringkv_root:?source lib.sh first}"
 load_clients=${RINGKV_LOAD_CLIENTS:-16}
@@ -8,13 +8,13 @@ load_pipeline=${RINGKV_LOAD_PIPELINE:-32}
 load_keys=${RINGKV_LOAD_KEYS:-100000}
 load_pid=''
 
-# load_ended: whatever happened, no process of ours is left behind.
+# load_ended: stops all processes that the script has started.
 load_ended() {
     if [[ -n $load_pid ]]; then kill -TERM "$load_pid" 2>/dev/null || true; fi
     "$ringkv_root/tools/cluster" stop
 }
 
-# load_begin DIR: three fresh nodes whose data lies in DIR/cluster, stopped when the script ends.
+# load_begin DIR: starts three new nodes with their data in DIR/cluster; they are stopped when the script ends.
 load_begin() {
     need_binaries
     raise_limits
@@ -34,7 +34,7 @@ load_command() {
         --pipeline "$load_pipeline" --seconds "$seconds" --keys "$load_keys" --distribution uniform --warmup 0 --json "$json" "$@")
 }
 
-# load_keys_for OP DIR: reads need keys to be there; the load generator writes them before it reads.
+# load_keys_for OP DIR: writes the keys for a load that reads.
 load_keys_for() {
     [[ $1 != write ]] || return 0
     say "writing $load_keys keys"
@@ -42,8 +42,8 @@ load_keys_for() {
     "${load_words[@]}" >"$2/load.txt"
 }
 
-# load_start OP SECONDS JSON [WORD...]: in the background, under the command WORD... if given; sets load_pid. The keys
-# of reads have been loaded by load_keys_for.
+# load_start OP SECONDS JSON [WORD...]: starts the load generator in the background, with the command WORD... if given;
+# sets load_pid. Call load_keys_for first.
 load_start() {
     local no_load=()
     [[ $1 == write ]] || no_load=(--no-load)
@@ -52,7 +52,7 @@ load_start() {
     load_pid=$!
 }
 
-# load_wait: until the load generator has ended; fails when it did or any request failed.
+# load_wait: waits until the load generator has ended; fails if it or any request failed.
 load_wait() {
     local status=0
     wait "$load_pid" || status=$?
@@ -60,17 +60,17 @@ load_wait() {
     return "$status"
 }
 
-# load_stop: ends the measurement early; the load generator reports what it measured until then.
+# load_stop: ends the measurement early; the load generator reports the results so far.
 load_stop() {
     kill -TERM "$load_pid"
     load_wait
 }
 
-# A load that load_stop is to end: longer than any sampling takes, and bounded all the same.
+# Duration of a load that load_stop ends: longer than any measurement, but limited.
 # shellcheck disable=SC2034 # read by the scripts that source this file
 load_seconds_max=600
 
-# node_processes: NAME=PID of every node, one per line.
+# node_processes: prints NAME=PID for each node, one per line.
 node_processes() {
     local file name pid
     for file in "$RINGKV_CLUSTER_DIR"/node-*/pid; do
@@ -80,8 +80,8 @@ node_processes() {
     done
 }
 
-# pid_list NAME=PID...: the pids alone, separated by commas.
+# pid_list NAME=PID...: prints only the pids, separated by commas.
 pid_list() { printf '%s\n' "${@#*=}" | paste -sd,; }
 
-# field FILE KEY: a number of the load generator's report.
+# field FILE KEY: prints a number from the load generator's report.
 field() { python3 -c 'import json, sys; print(json.load(open(sys.argv[1]))[sys.argv[2]])' "$1" "$2"; }

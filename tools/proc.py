@@ -1,13 +1,13 @@
-"""What the kernel counts about some processes, from /proc: two snapshots and the difference between them.
+"""Reads the kernel's counters of processes from /proc, and computes differences between two snapshots.
 
 usage: proc.py snapshot FILE NAME=PID...
        proc.py delta BEFORE AFTER [REQUESTS_PER_SECOND]
        proc.py around FILE NAME=PID... -- COMMAND...
 
-A snapshot holds, per process, CPU time, time spent waiting for a CPU, context switches, bytes from and to the disk and
-memory; and for the machine, bytes over the loopback device. `delta` prints where each process's time went: on a CPU,
-ready but waiting for one, or blocked. `around` runs a command and writes the growth of every counter from before it
-began until after it ended, the command's own under the name `bench`. Units: ns, bytes, counts.
+A snapshot contains, for each process, CPU time, time spent waiting for a CPU, context switches, bytes read and written,
+and memory; and the bytes over the loopback device. `delta` prints how much of the time each process was running, waiting
+for a CPU, or blocked. `around` runs a command, and writes the growth of all counters during that time; the counters of the
+command itself have the name `bench`. Units: ns, bytes, counts.
 """
 
 import json
@@ -24,7 +24,7 @@ def read_text(path):
 
 
 def keyed_lines(path):
-    """Lines of the form `key: number [unit]`."""
+    """Parses lines of the form `key: number [unit]`."""
     pairs = {}
     for line in read_text(path).splitlines():
         key, _, value = line.partition(":")
@@ -35,7 +35,7 @@ def keyed_lines(path):
 
 
 def thread_counters(pid):
-    """Summed over the threads that live now: CPU ns, ns ready to run, context switches of both kinds."""
+    """Sums over the current threads: CPU ns, ns ready to run, context switches of both kinds."""
     totals = {"cpu_ns": 0, "ready_ns": 0, "switches_own": 0, "switches_forced": 0, "threads": 0}
     for tid in os.listdir(f"/proc/{pid}/task"):
         folder = f"/proc/{pid}/task/{tid}"
@@ -54,7 +54,7 @@ def thread_counters(pid):
 
 def process_counters(pid):
     counters = thread_counters(pid)
-    # Fields after the command name, which may hold spaces: user and system time are the 12th and 13th.
+    # Fields are counted after the command name, which may contain spaces: user and system time are the 12th and 13th.
     fields = read_text(f"/proc/{pid}/stat").rpartition(")")[2].split()
     counters["user_ns"] = int(fields[11]) * TICK_NS
     counters["system_ns"] = int(fields[12]) * TICK_NS
@@ -84,7 +84,7 @@ def snapshot(processes):
 
 
 def delta(before, after):
-    """Per process the growth of every counter; memory is no counter and stays as it is."""
+    """Returns the growth of each counter by process; memory is not a counter and stays as it is."""
     processes = {}
     for name, counters in after["processes"].items():
         earlier = before["processes"].get(name, {})
@@ -100,7 +100,7 @@ def delta(before, after):
 
 
 def around(processes, command):
-    """The command's own counters come from the kernel when it has ended; it does not say how long it was ready."""
+    """Returns the counters of the command from the kernel after its end; the time ready to run is not included."""
     before = snapshot(processes)
     child = os.spawnvp(os.P_NOWAIT, command[0], command)
     _, status, usage = os.wait4(child, 0)

@@ -1,7 +1,7 @@
-"""Rounds of redis-benchmark at RingKV and at real Redis servers, medians, a table and JSON. See tools/redis-benchmark.
+"""Runs rounds of redis-benchmark against RingKV and real Redis servers, and prints medians. See tools/redis-benchmark.
 
-With --cluster redis-benchmark runs a thread per node, and these look whether they are done every 250 ms: a run is measured
-up to so much too long. So runs must last seconds, pipelined ones have more requests.
+With --cluster, redis-benchmark has one thread per node, which checks only every 250 ms whether it is done. So runs must last
+for seconds, and pipelined runs have more requests.
 """
 
 import argparse
@@ -20,9 +20,9 @@ from redis_reference import Raw, Redis, RedisCluster
 
 WORKLOADS = {"3 bytes": [], "4096 bytes": ["-d", "4096"], "3 bytes, pipeline of 16": ["-P", "16"]}
 ALWAYS = ("--appendonly", "yes", "--appendfsync", "always")
-# What redis-benchmark prints when something is wrong, with its exit code 0 all the same.
+# redis-benchmark prints these texts after an error, but its exit code is 0.
 COMPLAINTS = ("error", "ERR ", "MOVED", "WARN", "refused", "closed", "could not")
-# What --cluster brings, at RingKV and at Redis.
+# Comparison of the ports with and without --cluster.
 PAIRS = {"ringkv cluster": "ringkv plain", "redis cluster, always": "redis, fsync always", "redis cluster, default": "redis, default"}
 ROUND_SECONDS_MAX = 600
 PIPELINED_FACTOR = 10
@@ -35,7 +35,7 @@ def cpu_of_generators():
 
 
 def cpu_of(pids):
-    """Seconds of CPU that processes have used: fields 14 and 15 of proc(5) stat."""
+    """Returns the CPU seconds of processes: fields 14 and 15 of proc(5) stat."""
     total = 0
     for pid in pids:
         with open(f"/proc/{pid}/stat", encoding="utf-8") as stat:
@@ -45,7 +45,7 @@ def cpu_of(pids):
 
 
 def run(target, operation, requests, options):
-    """Requests per second, latencies and CPU of one run."""
+    """Returns requests per second, latencies and CPU time of one run."""
     address, cluster, pids = target
     command = ["redis-benchmark", "-h", address[0], "-p", str(address[1]), "-t", operation.lower(), "--csv",
                "-n", str(requests), *options]
@@ -67,7 +67,7 @@ def run(target, operation, requests, options):
 
 
 def stored(address, size):
-    """Is there a value of the right size? A benchmark can be quick because it does nothing."""
+    """Checks that there is a value of the right size: a benchmark that does nothing is fast, too."""
     with Raw(address) as raw:
         reply = raw.call(b"STRLEN", b"key:__rand_int__")
     if reply.raw != b":%d\r\n" % size:

@@ -1,16 +1,17 @@
 #!/usr/bin/env python3
-"""Drives RingKV with redis-py, redis-py's cluster client and coredis, and compares with a real Redis and Redis Cluster.
+"""Runs redis-py, its cluster client, coredis and clients of other languages against RingKV and real Redis servers, and
+compares the results.
 
 usage: redis_clients.py --plain HOST:PORT[,...] --cluster HOST:PORT[,...] [--control WORDS | --control-pipe]
-                        [--only redis-py|coredis]
+                        [--only redis-py|coredis|others]
 
-Every supported command is called through both kinds of client, in both versions of the protocol, pipelined and in
-transactions. Then, with a way to end and start nodes, counters are counted up while a node dies and returns: no
-increment that was acknowledged may be lost, and nothing but errors that ask for another try may be seen.
+Calls every supported command with both kinds of clients and both versions of the protocol, pipelined and in transactions.
+If nodes can be killed and started, clients then increment counters while a node is down: no acknowledged increment may be
+lost, and all errors must be ones that allow a retry.
   --control WORDS  a command to which `kill I` or `restart I` is appended, such as "tools/cluster"
-  --control-pipe   instead, `kill I` and `restart I` are printed, and a line is read when it has been done
-Without addresses the clients meet the real servers alone: what is compared then is the test with itself.
-Needs the packages that tools/redis-clients installs. Exit 0 only when nothing differed.
+  --control-pipe   prints `kill I` and `restart I` instead, and waits for a line when that is done
+Without addresses, the real servers are compared with themselves. Needs the packages that tools/redis-clients installs.
+Exit 0 only if there was no difference.
 """
 
 import argparse
@@ -24,6 +25,7 @@ from redis.cluster import ClusterNode, RedisCluster
 from redis.retry import Retry
 from redis.backoff import NoBackoff
 
+import redis_clients_others
 import redis_clients_steps as steps
 from redis_reference import Redis as RealRedis, RedisCluster as RealCluster
 from redis_supported import SUPPORTED
@@ -32,9 +34,9 @@ COUNTERS = 40
 CHANGE_SECONDS = 14
 KILL_AFTER_SECONDS = 2
 RESTART_AFTER_SECONDS = 8
-# No counter may be stuck for longer than this.
+# Limit on the time without a successful increment.
 PATIENCE_SECONDS = 30
-# INDETERMINATE is what a lost connection would say: done or not, and so it counts as an attempt.
+# INDETERMINATE means that the command may or may not have been executed, as after a lost connection.
 TRY_AGAIN = ("TRYAGAIN", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "READONLY", "UNBLOCKED", "INDETERMINATE")
 
 
@@ -43,7 +45,7 @@ def addresses(text):
 
 
 class Control:
-    """Ends and starts nodes, counted from 1."""
+    """Kills and starts nodes, numbered from 1."""
 
     def __init__(self, options):
         self.words = shlex.split(options.control) if options.control else None
@@ -73,7 +75,7 @@ class RealControl:
     def do(self, what, node):
         node = self.cluster.nodes[node - 1]
         if what == "kill":
-            time.sleep(0.5)  # Its replicas follow a little behind; the test is not about what Redis loses.
+            time.sleep(0.5)  # Redis replicates asynchronously; its losses are not the subject of the test.
             node.kill()
         else:
             node.start()
@@ -92,7 +94,7 @@ class Differences:
         self.count = 0
 
     def compare(self, title, expected, got):
-        """Lists of (what, outcome) of the real server and of RingKV."""
+        """Returns lists of (name, outcome) for the real server and for RingKV."""
         found = 0
         for one, other in zip(expected, got):
             if one != other:
@@ -120,7 +122,7 @@ def retriable(error):
 
 
 def leader_change(title, client, control, node, differences):
-    """Counts while a node dies and returns."""
+    """Increments counters while a node is killed and restarted."""
     names = [f"counter:{number}" for number in range(COUNTERS)]
     client.delete(*names)
     acknowledged, attempts, errors = dict.fromkeys(names, 0), dict.fromkeys(names, 0), {}
@@ -163,9 +165,9 @@ def leader_change(title, client, control, node, differences):
 
 
 def check_coverage(servers):
-    """Were all supported commands called? The real servers counted."""
-    # QUIT is counted by no Redis of this version; the others are for people, not for programs.
-    called = {"quit", "command|getkeysandflags", "command|list", "object|refcount"}
+    """Checks that all supported commands were called, with the statistics of the real servers."""
+    # This version of Redis does not count QUIT; ACL SAVE needs an ACL file there; programs do not use the others.
+    called = {"quit", "acl|save", "command|getkeysandflags", "command|list", "object|refcount"}
     for address in servers:
         with redis.Redis(*address) as client:
             called |= {name.removeprefix("cmdstat_") for name in client.info("commandstats")}
@@ -199,13 +201,18 @@ def compare_redis_py(differences, real, real_cluster, options, control):
     leader_change("redis-py cluster", cluster_client(cluster, 3), control, 2 if options.plain else 1, differences)
 
 
+def remove_all_keys(mode, nodes):
+    with cluster_client(nodes, 2) if mode == "cluster" else plain_client(nodes[0], 2) as client:
+        client.flushall()
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--plain", type=addresses)
     parser.add_argument("--cluster", type=addresses)
     parser.add_argument("--control")
     parser.add_argument("--control-pipe", action="store_true")
-    parser.add_argument("--only", choices=["redis-py", "coredis"])
+    parser.add_argument("--only", choices=["redis-py", "coredis", "others"])
     options = parser.parse_args()
     if bool(options.plain) != bool(options.cluster):
         parser.error("--plain and --cluster go together")
@@ -213,11 +220,13 @@ def main():
     debug = ("--enable-debug-command", "yes")
     with RealRedis(*debug) as real, RealCluster(*debug, replicas=0 if options.plain else 1) as real_cluster:
         control = Control(options) if options.plain else RealControl(real_cluster)
-        if options.only != "coredis":
+        if options.only in (None, "redis-py"):
             compare_redis_py(differences, real, real_cluster, options, control)
-        if options.only != "redis-py":
+        if options.only in (None, "coredis"):
             import redis_clients_coredis
             redis_clients_coredis.compare(differences, real, real_cluster, options, control, say)
+        if options.only in (None, "others"):
+            redis_clients_others.compare(differences, real, real_cluster, options, remove_all_keys, say)
     say(f"{differences.count} differences")
     sys.exit(1 if differences.count else 0)
 

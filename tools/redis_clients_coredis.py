@@ -1,4 +1,4 @@
-"""The supported commands as users of coredis call them: an asynchronous client, written independently of redis-py."""
+"""Calls the supported commands through coredis, an asynchronous client that is independent of redis-py."""
 
 import asyncio
 import time
@@ -31,7 +31,7 @@ PLAIN_CALLS = [
     ("delete", ["a", "b", "c"]), ("client_id",), ("config_resetstat",), ("config_get", ["nosuch"]), ("function_flush",),
     ("command_getkeys", "MSET", ["a", "1", "b", "2"]),
 ]
-# INDETERMINATE is what a lost connection would say: done or not, and so it counts as an attempt.
+# INDETERMINATE means that the command may or may not have been executed, as after a lost connection.
 TRY_AGAIN = ("TRYAGAIN", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "READONLY", "INDETERMINATE")
 
 
@@ -39,7 +39,7 @@ def outcome_of(value):
     return sorted(map(repr, value)) if isinstance(value, (set, frozenset)) else described(value)
 
 
-async def call(client, told, name, *args):
+async def call(client, results, name, *args):
     kwargs = args[-1] if args and isinstance(args[-1], dict) and name not in ("mset", "msetnx") else {}
     positional = args[:-1] if kwargs else args
     try:
@@ -47,55 +47,55 @@ async def call(client, told, name, *args):
     except RedisError as error:
         outcome = error
     if name in ("pttl", "client_id") and isinstance(outcome, int):
-        outcome = outcome > 0  # Its value differs.
-    told.append((" ".join([name, *map(repr, args)]), outcome_of(outcome)))
+        outcome = outcome > 0  # The values differ.
+    results.append((" ".join([name, *map(repr, args)]), outcome_of(outcome)))
 
 
-async def dumped(client, told):
+async def dumped(client, results):
     payload = await client.dump("{m}1")
-    await call(client, told, "restore", "{m}r", 0, payload)
-    told[-1] = ("restore", told[-1][1])
-    await call(client, told, "get", "{m}r")
+    await call(client, results, "restore", "{m}r", 0, payload)
+    results[-1] = ("restore", results[-1][1])
+    await call(client, results, "get", "{m}r")
     operation = client.bitfield("{m}bits")
-    told.append(("bitfield", outcome_of(await operation.set("u8", 0, 200).incrby("i5", 100, 1).get("u4", 0).exc())))
+    results.append(("bitfield", outcome_of(await operation.set("u8", 0, 200).incrby("i5", 100, 1).get("u4", 0).exc())))
 
 
-async def piped(client, told, transaction):
+async def piped(client, results, transaction):
     pipe = await client.pipeline(transaction=transaction)
     async with pipe:
         for number in range(200):
             await pipe.set("{p}%d" % number, number)
             await pipe.incr("{p}%d" % number)
-        told.append((f"pipeline, transaction={transaction}", described(await pipe.execute())))
+        results.append((f"pipeline, transaction={transaction}", described(await pipe.execute())))
 
 
-async def whole(client, told, is_cluster):
+async def whole(client, results, is_cluster):
     await client.flushall()
     for number in range(100):
         await client.set(f"key:{number}", number)
-    told.append(("keys", sorted(await client.keys("key:*"))))
-    if not is_cluster:  # There it is told by a node of the client's choice.
-        told.append(("dbsize", await client.dbsize()))
+    results.append(("keys", sorted(await client.keys("key:*"))))
+    if not is_cluster:  # The cluster client asks any one node.
+        results.append(("dbsize", await client.dbsize()))
     scanned = set()
     async for key in client.scan_iter(count=7):
         scanned.add(key)
-    told.append(("scan", sorted(scanned)))
+    results.append(("scan", sorted(scanned)))
     await client.flushall()
-    told.append(("dbsize after flushall", await client.dbsize()))
+    results.append(("dbsize after flushall", await client.dbsize()))
 
 
 async def run(client, is_cluster):
-    told = []
+    results = []
     await client.flushall()
     for entry in CALLS:
-        await call(client, told, *entry)
-    await dumped(client, told)
-    await piped(client, told, False)
-    await piped(client, told, True)
-    await whole(client, told, is_cluster)
+        await call(client, results, *entry)
+    await dumped(client, results)
+    await piped(client, results, False)
+    await piped(client, results, True)
+    await whole(client, results, is_cluster)
     for entry in PLAIN_CALLS if not is_cluster else PLAIN_CALLS[:1]:
-        await call(client, told, *entry)
-    return told
+        await call(client, results, *entry)
+    return results
 
 
 def make(address, version, is_cluster):
@@ -110,7 +110,7 @@ def retriable(error):
 
 
 async def leader_change(nodes, control, node, differences, say):
-    """Counts through the cluster client while a node dies and returns."""
+    """Increments counters through the cluster client while a node is killed and restarted."""
     client = make(nodes, 3, True)
     names = [f"coredis:{number}" for number in range(40)]
     for name in names:

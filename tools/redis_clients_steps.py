@@ -1,7 +1,7 @@
-"""Every supported command as users of redis-py call it: plain, pipelined and in transactions.
+"""Calls every supported command through redis-py: plain, pipelined and in transactions.
 
-The same steps run at a real Redis and at RingKV; what comes back is compared. `Recorder` keeps the outcome of each
-call: `same` in full, `shape` only its kind, for what no two servers can tell alike.
+The same steps run against a real Redis and against RingKV, and the results are compared. `Recorder` keeps the result of
+each call: `same` the whole result, `shape` only its kind, if two servers cannot return the same.
 """
 
 import redis
@@ -22,14 +22,14 @@ def described(outcome):
 class Recorder:
     def __init__(self, client):
         self.client = client
-        self.told = []
+        self.results = []
 
-    def record(self, name, call, told):
+    def record(self, name, call, normalize):
         try:
             outcome = call()
         except (redis.RedisError, redis.exceptions.RedisClusterException) as error:
             outcome = error
-        self.told.append((name, told(outcome)))
+        self.results.append((name, normalize(outcome)))
         return outcome
 
     def same(self, name, *args, **kwargs):
@@ -42,7 +42,7 @@ class Recorder:
                            lambda outcome: sorted(outcome) if isinstance(outcome, list) else described(outcome))
 
     def on_all(self, name, *args):
-        """At all masters: their answers together, whichever node gave which part."""
+        """Calls all masters, and combines their answers."""
         def asked():
             answers = getattr(self.client, name)(*args, target_nodes=type(self.client).PRIMARIES)
             answers = list(answers.values()) if isinstance(answers, dict) else [answers]
@@ -52,8 +52,8 @@ class Recorder:
         return self.record(" ".join([name, *map(repr, args), "everywhere"]), asked, described)
 
     def shape(self, name, *args, keys=(), near=None, **kwargs):
-        """Only what kind of answer it is; which of these `keys` a dictionary has; that a number is near another."""
-        def told(outcome):
+        """Records only the kind of the answer, which of `keys` a dictionary has, or that a number is close to another."""
+        def normalize(outcome):
             if isinstance(outcome, Exception):
                 return described(outcome)
             if isinstance(outcome, dict):
@@ -61,17 +61,17 @@ class Recorder:
             if near is not None and not isinstance(outcome, (list, tuple)):
                 return f"near {near}" if abs(outcome - near) <= max(5, near // 10) else f"{outcome}, not near {near}"
             return type(outcome).__name__
-        return self.record(" ".join([name, *map(repr, args)]), lambda: getattr(self.client, name)(*args, **kwargs), told)
+        return self.record(" ".join([name, *map(repr, args)]), lambda: getattr(self.client, name)(*args, **kwargs), normalize)
 
     def check(self, label, truth):
-        self.told.append(("check: " + label, bool(truth)))
+        self.results.append(("check: " + label, bool(truth)))
 
 
 FAR = 4102444800
 
 
 def strings(r):
-    """Commands on single keys; `{t}` keeps those together that one command takes."""
+    """Commands on single keys. The hash tag `{t}` puts keys of the same command into one slot."""
     r.same("set", "s", "v")
     r.same("get", "s")
     r.same("set", "s", "w", nx=True)
@@ -276,26 +276,40 @@ def connection(r):
     r.same("client_no_evict", "ON")
 
 
+def users(r):
+    r.same("acl_whoami")
+    r.same("acl_setuser", "shop", enabled=True, passwords=["+secret"], commands=["+get"], keys=["shop:*"])
+    r.sorted("acl_users")
+    r.shape("acl_list")
+    r.shape("acl_getuser", "shop", keys=("flags", "passwords", "commands", "keys", "enabled"))
+    r.same("acl_getuser", "nobody")
+    r.same("acl_dryrun", "shop", "GET", "shop:1")
+    r.same("acl_deluser", "shop", "nobody")
+    r.shape("acl_cat")
+    r.shape("acl_genpass")
+    r.shape("acl_log")
+
+
 def namespaces(make):
-    """Sixteen keyspaces that know nothing of each other."""
-    told = []
+    """Sixteen separate keyspaces."""
+    results = []
     make(0).flushall()
     for number in (0, 1, 15):
         make(number).set("where", number)
     for number in (0, 1, 15, 7):
-        told.append((f"get in namespace {number}", make(number).get("where")))
+        results.append((f"get in namespace {number}", make(number).get("where")))
     make(1).flushdb()
-    told.append(("after flushdb of 1", [make(number).dbsize() for number in (0, 1, 15)]))
+    results.append(("after flushdb of 1", [make(number).dbsize() for number in (0, 1, 15)]))
     r = Recorder(make(0))
     r.same("execute_command", "COPY", "where", "{where}there", "DB", "3")
     r.same("execute_command", "SELECT", "16")
-    return told + r.told
+    return results + r.results
 
 
 def plain(client):
-    """All of it at one port."""
+    """Runs all steps on one port."""
     r = Recorder(client)
-    for part in (server, connection, whole_keyspace, strings, numbers, bits, keys, transactions, raw_transaction):
+    for part in (server, connection, users, whole_keyspace, strings, numbers, bits, keys, transactions, raw_transaction):
         part(r)
     pipelines(r, True)
     pipelines(r, False)
@@ -303,12 +317,12 @@ def plain(client):
     r.same("mget", [f"far{number}" for number in range(22)])
     r.same("delete", *(f"far{number}" for number in range(22)))
     r.same("execute_command", "DEBUG", "SLEEP", "0")
-    return r.told
+    return r.results
 
 
 def cluster(client):
-    """All of it through a client that knows the cluster."""
-    # RingKV serves followers' reads at its plain port, too, where a Redis without a cluster refuses READONLY: asked here.
+    """Runs all steps with a cluster client."""
+    # RingKV accepts READONLY on its plain port, too; a Redis without cluster support refuses it. So it is tested here.
     r = Recorder(client)
     for part in (strings, numbers, bits, keys):
         r.on_all("flushall")
@@ -336,12 +350,12 @@ def cluster(client):
             pipe.incr(f"many{number}")
         return pipe.execute(raise_on_error=False)
     r.record("pipeline to all nodes", scattered, described)
-    told_of_cluster(r, client)
-    return r.told
+    cluster_commands(r, client)
+    return r.results
 
 
-def told_of_cluster(r, client):
-    """CLUSTER ...: answers differ, what they have to say does not."""
+def cluster_commands(r, client):
+    """CLUSTER subcommands: the answers differ, but must contain the same information."""
     r.same("cluster_keyslot", "{user}name")
     r.same("cluster_countkeysinslot", client.keyslot("many1"))
     r.same("cluster_get_keys_in_slot", client.keyslot("many1"), 10)

@@ -1,7 +1,7 @@
-"""Random Redis commands for the differential test: well-formed ones, and ones with something wrong.
+"""Generates random Redis commands for the differential test, valid and invalid ones.
 
-Everything comes from one seeded generator. The keyspace is small, so that commands meet each other's keys. Keys that
-one command takes together share a hash tag where the command is bound to one slot.
+The generator has a seed. There are few keys, so that commands use the same ones. Keys of a command that is limited to one
+slot share a hash tag.
 """
 
 TAGS = [b"{a}", b"{b}", b"{c}", b"{d}"]
@@ -31,7 +31,7 @@ class Commands:
         self.makers = [getattr(self, name) for name in sorted(makers)]
         self.tag = None
 
-    # The parts of commands.
+    # Parts of commands.
 
     def slot_key(self):
         return (self.tag or self.rnd.choice(TAGS)) + self.rnd.choice(NAMES)
@@ -45,7 +45,7 @@ class Commands:
         return [self.key() for _ in range(self.rnd.randint(low, high))]
 
     def bound_keys(self, low, high):
-        """Keys of one slot."""
+        """Returns keys of one slot."""
         tag = self.tag or self.rnd.choice(TAGS)
         return [tag + self.rnd.choice(NAMES) for _ in range(self.rnd.randint(low, high))]
 
@@ -91,13 +91,13 @@ class Commands:
                          [b"0", b"1", b"-1", b"1000", b"abc", b"9223372036854775807"], 0.25)
 
     def expiry(self, *more):
-        """An expiry option with its argument."""
+        """Returns an expiry option with its argument."""
         kinds = [(b"EX", self.seconds), (b"PX", self.milliseconds), (b"EXAT", self.at_seconds), (b"PXAT", self.at_ms)]
         word, argument = self.rnd.choice(kinds)
         options = [[self.flag(word), argument()]] * 4 + [[self.flag(extra)] for extra in more]
         return self.rnd.choice(options)
 
-    # The commands, one family each; weights by being listed more than once.
+    # Commands, by family. Families that are listed several times are more frequent.
 
     def make_set(self):
         command = [b"SET", self.key(), self.value()]
@@ -275,14 +275,14 @@ class Commands:
     def make_unknown(self):
         return [self.rnd.choice(UNKNOWN), *(self.value() for _ in range(self.rnd.randint(0, 4)))]
 
-    # Whole commands.
+    # Complete commands.
 
     ONE_SLOT = {b"MSETNX", b"BITOP", b"LCS", b"RENAME", b"RENAMENX", b"COPY"}
     MANY = {b"MGET", b"MSET", b"EXISTS", b"TOUCH", b"DEL", b"UNLINK"}
     WHOLE = {b"SELECT", b"CLIENT", b"COMMAND", b"DBSIZE", b"KEYS", b"RANDOMKEY"}
 
     def next(self):
-        """A command; one in twelve has something wrong with it."""
+        """Returns a command; one in twelve is invalid."""
         command = self.rnd.choice(self.makers)()
         if self.rnd.random() < 0.08 and command[0] != b"COMMAND":
             command = self.damaged(command)
@@ -291,7 +291,7 @@ class Commands:
         return command
 
     def damaged(self, command):
-        """One argument too many, too few or replaced. The keys of commands bound to one slot stay what they are."""
+        """Adds, removes or replaces an argument. Does not change the keys of commands that are limited to one slot."""
         how = self.rnd.choice(["drop", "add", "replace"])
         if how == "drop" and len(command) > 1:
             return command[:-1]
@@ -307,7 +307,7 @@ class Commands:
         return command + [self.rnd.choice(JUNK)]
 
     def in_slot(self, tag, count):
-        """Commands of one slot, for a transaction."""
+        """Returns commands on one slot, for a transaction."""
         self.tag = tag
         try:
             commands = []

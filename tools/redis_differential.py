@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
-"""Drives the same random commands at RingKV and at a real Redis and compares every answer, byte for byte.
+"""Sends the same random commands to RingKV and to a real Redis, and compares every reply byte by byte.
 
 usage: redis_differential.py --subject HOST:PORT [--seed N] [--commands N] [--only EPISODE]
 
-Commands come in episodes of their own seed, each on an empty keyspace: one by one or pipelined, RESP2 or RESP3, with
-transactions in between; the whole keyspace is compared after each. Then come fixed scripts: expiry, scans, dumps,
-handshakes, and bytes that are no protocol. A difference is shrunk to the commands it needs and printed; exit 1.
+Commands are sent in episodes. Each episode has a seed and starts without keys; it sends commands one by one or pipelined,
+with RESP2 or RESP3, and with transactions in between. Then all keys are compared. After the episodes, fixed scripts test
+expiry, scans, dumps, handshakes and invalid input. A difference is reduced to the commands that cause it, and printed; the
+exit code is then 1.
 
-What must differ is listed in `ALLOWED`; everything else has to be the same to the byte.
+`ALLOWED` lists the replies that may differ. All others must be equal byte by byte.
 """
 
 import argparse
@@ -21,7 +22,7 @@ from redis_reference import Raw, Redis
 EPISODE_COMMANDS = 500
 CLOCK_SLACK_MS = 5000
 DIFFERENCES_MAX = 25
-# Expired keys may lie around, and count, for so long.
+# Time for which expired keys may still be counted.
 EXPIRED_SECONDS = 10
 
 
@@ -48,22 +49,22 @@ def same_idle(command, one, other):
     return one.raw == other.raw
 
 
-# Commands whose answers may differ, why, and what must be the same nevertheless.
+# Commands whose replies may differ, with the reason, and the comparison that applies instead.
 ALLOWED = {
-    b"KEYS": same_order_aside,  # the order of keys is nobody's promise
+    b"KEYS": same_order_aside,  # the order of keys is not specified
     b"RANDOMKEY": same_kind,  # random
-    b"DBSIZE": same_kind,  # keys that have expired count until they are removed; exact in counts_differ
-    b"TTL": same_time,  # the two were asked at slightly different moments
+    b"DBSIZE": same_kind,  # expired keys count until they are removed; counts_differ compares exactly
+    b"TTL": same_time,  # the two servers are asked at slightly different times
     b"PTTL": same_time,
     b"EXPIRETIME": same_time,
     b"PEXPIRETIME": same_time,
-    b"OBJECT": same_idle,  # idle times: as above
-    b"HELLO": same_kind,  # id of the connection, mode
+    b"OBJECT": same_idle,  # the same applies to idle times
+    b"HELLO": same_kind,  # contains the id of the connection and the mode
 }
 
 
 def same_error(one, other):
-    """Error texts are text at RingKV: bytes of a client that are none come back as U+FFFD, three bytes of the few told."""
+    """RingKV's errors are valid text: invalid bytes from a client are returned as U+FFFD, which has three bytes."""
     one, other = one.raw.decode("utf-8", "replace"), other.raw.decode("utf-8", "replace")
     return one == other or "\ufffd" in one and one.split("'")[:2] == other.split("'")[:2]
 
@@ -73,7 +74,7 @@ def equal(command, one, other):
         return True
     if one.kind == other.kind == b"-" and isinstance(one.raw, bytes):
         return same_error(one, other)
-    if not command or isinstance(command[0], list):  # EXEC: what was queued
+    if not command or isinstance(command[0], list):  # EXEC: the queued commands
         if one.kind != b"*" or other.kind != b"*" or one.value is None or other.value is None:
             return False
         if not len(one.value) == len(other.value) == len(command):
@@ -84,7 +85,7 @@ def equal(command, one, other):
 
 
 class Part:
-    """One reply inside another."""
+    """Compares nested replies."""
 
     def __init__(self, kind, value):
         self.kind, self.value, self.raw = kind, value, (kind, value)
@@ -109,7 +110,7 @@ class Pair:
         self.sides = []
 
     def fresh(self, version):
-        """New connections, and nothing stored."""
+        """Opens new connections, and deletes all keys."""
         self.open()
         for side in self.sides:
             for raw in side:
@@ -121,7 +122,7 @@ class Pair:
                 raise SystemExit(f"FLUSHALL: {flushed}")
 
     def batch(self, connection, commands):
-        """The answers of both to commands sent together."""
+        """Sends commands together, and returns the replies of both servers."""
         data = b"".join(Raw.pack(command) for command in commands)
         for side in self.sides:
             side[connection].send(data)
@@ -137,7 +138,7 @@ class Pair:
         return list(zip(*answers))
 
     def counts_differ(self):
-        """Compares the numbers of keys, once expired ones have been removed."""
+        """Compares the numbers of keys, after expired ones were removed."""
         deadline = time.monotonic() + EXPIRED_SECONDS
         while True:
             ((one, other),) = self.batch(0, [[b"DBSIZE"]])
@@ -149,13 +150,13 @@ class Pair:
 
 
 class Queue:
-    """What a connection has queued: whose replies an EXEC brings."""
+    """The commands that a connection has queued, whose replies EXEC returns."""
 
     def __init__(self):
         self.commands = None
 
     def view(self, command, reply):
-        """What to compare the reply to this command with."""
+        """Returns the comparison for the reply to this command."""
         name = command[0].upper()
         if name == b"EXEC" and self.commands is not None and len(command) == 1:
             queued, self.commands = self.commands, None
@@ -170,7 +171,7 @@ class Queue:
 
 
 def make_steps(seed, count):
-    """(connection, command) of one episode, and how many of them are sent together."""
+    """Returns (connection, command) for one episode, and how many of them are sent together."""
     rnd = random.Random(seed)
     commands = Commands(rnd)
     steps = []
@@ -182,7 +183,7 @@ def make_steps(seed, count):
         if rnd.random() < 0.5:
             steps.append((0, [b"WATCH", *(tag + b"%d" % rnd.randint(1, 5) for _ in range(rnd.randint(1, 3)))]))
             if rnd.random() < 0.5:
-                # What was absent and is absent again has not changed, for RingKV: versions are compared.
+                # RingKV compares versions, so a key that was missing and is missing again has not changed.
                 name = rnd.choice([b"SET", b"APPEND", b"GETSET"])
                 steps.append((1, [name, tag + b"%d" % rnd.randint(1, 5), commands.value()]))
         steps.append((0, [b"MULTI"]))
@@ -194,7 +195,7 @@ def make_steps(seed, count):
 
 
 def batches(steps, together):
-    """Neighbours on the same connection, so many at once."""
+    """Yields consecutive commands of the same connection, at most this many at once."""
     group = []
     for step in steps:
         if group and (group[0][0] != step[0] or len(group) >= together):
@@ -206,7 +207,7 @@ def batches(steps, together):
 
 
 def run_steps(pair, steps, together):
-    """The place of the first difference with both answers, or None."""
+    """Returns the position of the first difference and both replies, or None."""
     queues = [Queue(), Queue()]
     done = 0
     for group in batches(steps, together):
@@ -240,7 +241,7 @@ def compare_stores(pair):
 
 
 def shrink(pair, version, steps, together):
-    """Fewer commands that still end in a difference."""
+    """Returns fewer commands that still cause a difference."""
     def differs(candidate):
         pair.fresh(version)
         found = run_steps(pair, candidate, together)
@@ -270,7 +271,7 @@ def show(command):
 
 
 class Report:
-    """The differences found."""
+    """Returns the differences."""
 
     def __init__(self):
         self.count = 0

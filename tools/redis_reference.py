@@ -1,7 +1,7 @@
-"""A real Redis on loopback, alone or as a cluster, to compare RingKV with; and a raw connection that keeps the bytes.
+"""Starts real Redis servers on loopback, single or as a cluster, to compare RingKV with; and opens raw connections.
 
-The servers are children of this process, keep their files in a temporary folder and end with it. Nothing else is
-touched: ports are taken from those that are free, below the range the kernel gives to outgoing connections.
+The servers are children of this process, store their files in a temporary directory, and end with the process. They use
+free ports below the range that the kernel uses for outgoing connections.
 """
 
 import ctypes
@@ -21,12 +21,12 @@ PR_SET_PDEATHSIG = 1
 
 
 def end_with_parent():
-    """In a child: it is killed when the thread that started it ends, however that ends."""
+    """Runs in a child: the kernel kills it when the thread that started it ends."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 def free_ports(count):
-    """Free ports whose cluster bus ports (10000 higher) are free, too."""
+    """Returns free ports whose cluster bus ports (10000 higher) are free, too."""
     found = []
     candidates = list(range(11000, 22000))
     random.shuffle(candidates)
@@ -60,11 +60,12 @@ def until(what, seconds, condition):
 
 
 class Redis:
-    """One redis-server."""
+    """One redis-server, or another program that takes the same options."""
 
-    def __init__(self, *options, port=None, folder=None):
-        if shutil.which("redis-server") is None:
-            raise SystemExit("redis-server is not installed; run tools/setup")
+    def __init__(self, *options, port=None, folder=None, program="redis-server"):
+        if shutil.which(program) is None:
+            raise SystemExit(f"{program} is not installed; run tools/setup")
+        self.program = program
         self.port = port or free_ports(1)[0]
         self.folder = folder or tempfile.mkdtemp(prefix="reference-redis-")
         self.options = options
@@ -74,7 +75,7 @@ class Redis:
     def start(self):
         with open(os.path.join(self.folder, "log"), "ab") as log:
             self.process = subprocess.Popen(
-                ["redis-server", "--port", str(self.port), "--bind", "127.0.0.1", "--dir", self.folder,
+                [self.program, "--port", str(self.port), "--bind", "127.0.0.1", "--dir", self.folder,
                  "--save", "", "--daemonize", "no", *self.options],
                 stdout=log, stderr=log, stdin=subprocess.DEVNULL, preexec_fn=end_with_parent)
         until("the real Redis to answer", START_SECONDS, self.answers)
@@ -107,7 +108,7 @@ class Redis:
 
 
 class RedisCluster:
-    """A real Redis Cluster: three masters, each with a replica when wanted."""
+    """A real Redis Cluster: three masters, each with an optional replica."""
 
     def __init__(self, *options, replicas=0):
         count = 3 * (1 + replicas)
@@ -154,7 +155,7 @@ class RedisCluster:
 
 
 class Reply:
-    """A reply: the bytes as sent, and what they say."""
+    """A reply: its bytes and its value."""
 
     __slots__ = ("raw", "kind", "value")
 
@@ -170,7 +171,7 @@ class Reply:
 
 
 class Raw:
-    """A connection that sends any bytes and returns replies with the bytes they came in."""
+    """A connection that sends any bytes, and returns replies together with their bytes."""
 
     def __init__(self, address, timeout=20):
         self.socket = socket.create_connection(address, timeout=timeout)
@@ -223,7 +224,7 @@ class Raw:
         return data
 
     def reply(self):
-        """The next reply; EOFError when the server has closed instead."""
+        """Returns the next reply; raises EOFError if the server has closed the connection."""
         self.buffer, self.at = self.buffer[self.at:], 0
         kind, value = self.parse()
         return Reply(self.buffer[:self.at], kind, value)
@@ -248,7 +249,7 @@ class Raw:
         raise ValueError(f"invalid start of a RESP reply: {line[:80]!r}")
 
     def rest_until_closed(self, seconds):
-        """What comes until the server closes; and whether it closed in time."""
+        """Returns everything until the server closes, and whether it closed in time."""
         self.socket.settimeout(seconds)
         try:
             while True:

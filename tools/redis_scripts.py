@@ -1,4 +1,4 @@
-"""The fixed scripts of the differential test: what random commands do not reach."""
+"""Fixed scripts of the differential test, for cases that random commands do not cover."""
 
 import random
 import time
@@ -9,7 +9,7 @@ SHORT_MS = 60
 
 
 def compare(pair, report, title, commands, check=None, connection=0):
-    """Sends commands one by one; the answers have to be the same, or `check` says they are equal enough."""
+    """Sends commands one by one; the replies must be equal, or accepted by `check`."""
     for command in commands:
         ((one, other),) = pair.batch(connection, [command])
         same = one.raw == other.raw if check is None else check(command, one, other)
@@ -23,13 +23,13 @@ def words(*lines):
 
 
 def handshakes(pair, report):
-    """HELLO, AUTH, RESET, CLIENT REPLY, SELECT: how connections begin and what they may ask of themselves.
+    """HELLO, AUTH, RESET, CLIENT REPLY, SELECT: commands about the connection itself.
 
-    Not asked, because RingKV means to differ: READONLY, which a Redis without a cluster refuses, and a WAIT that
-    succeeds, which counts replicas."""
+    Not tested, because RingKV differs on purpose: READONLY, which a Redis without cluster support refuses, and a WAIT
+    that succeeds, which counts replicas."""
     done = compare(pair, report, "handshake", words(
         "HELLO 4", "HELLO 1", "HELLO abc", "HELLO 3 BAD", "HELLO 3 AUTH", "HELLO 3 AUTH default", "HELLO 2 SETNAME",
-        "AUTH", "AUTH x", "AUTH default x", "AUTH nobody x", "AUTH a b c", "HELLO 3 AUTH nobody x",
+        "AUTH", "AUTH x", "AUTH default x", "AUTH other x", "AUTH a b c", "HELLO 3 AUTH other x",
         "PING", "RESET", "PING", "MULTI", "RESET", "EXEC", "SELECT 3", "SET k three", "RESET", "GET k", "SELECT 3",
         "GET k", "SELECT 16", "SELECT 1 2", "SELECT", "CLIENT SETNAME name", "CLIENT GETNAME", "RESET",
         "CLIENT GETNAME", "TIME x", "DBSIZE x", "FLUSHDB BAD", "FLUSHALL BAD", "FLUSHDB ASYNC",
@@ -40,7 +40,7 @@ def handshakes(pair, report):
         "COMMAND COUNT x", "COMMAND GETKEYS", "DEBUG", "DEBUG SLEEP 0", "DEBUG SET-ACTIVE-EXPIRE 1",
         "OBJECT", "OBJECT HELP x", "QUIT"))
     pair.open()
-    done += compare(pair, report, "values as RESP3 tells them", words(
+    done += compare(pair, report, "values as RESP3 returns them", words(
         "SET k v", "MSET a 1 b 2"))
     skipped = b"".join(Raw.pack(command) for command in words(
         "CLIENT REPLY SKIP", "SET skipped 1", "CLIENT REPLY OFF", "SET off 1", "GET off", "CLIENT REPLY ON", "GET skipped"))
@@ -73,7 +73,7 @@ def queues(pair, report):
 
 
 def expiry(pair, report):
-    """Keys that go."""
+    """Keys that expire."""
     done = compare(pair, report, "expiry", words(
         f"SET a 1 PX {SHORT_MS}", f"PSETEX b {SHORT_MS} 1", "SET c 1", f"PEXPIRE c {SHORT_MS}", "SET d 1",
         "SET e 1 EX 100", f"SET {{a}}1 x PX {SHORT_MS}", f"GETEX d PX {SHORT_MS}", "SET f 1", "PEXPIREAT f 1", "GET f",
@@ -102,7 +102,7 @@ def scan_all(raw, *options):
 
 
 def scans(pair, report):
-    """SCAN finds everything, with every option."""
+    """SCAN finds all keys, with every option."""
     keys = [b"k%d" % number for number in range(300)] + [b"{a}%d" % number for number in range(100)] + [b""]
     for side in pair.sides:
         for key in keys:
@@ -121,7 +121,7 @@ def scans(pair, report):
 
 
 def dumps(pair, report):
-    """A value dumped by one is restored by the other, and what is damaged is refused."""
+    """Each server restores the dumps of the other, and rejects damaged ones."""
     values = [b"", b"1", b"-12345678901", b"text", b"x" * 5000, bytes(range(256)) * 40, b"9" * 30, b"128", b"40000", b"2147483648"]
     rnd = random.Random(11)
     values += [bytes(rnd.choices(b"abc\0", k=rnd.randint(1, 40))) * rnd.choice([3, 20, 500]) for _ in range(100)]
@@ -187,7 +187,7 @@ def patterns(pair, report):
 
 
 def limits(pair, report):
-    """Values of the greatest length, and those that would be longer."""
+    """Values of the maximum length, and longer ones."""
     reference, subject = (side[0] for side in pair.sides)
     option = b"proto-max-bulk-len"
     (_, usual), (_, limit) = (side.call(b"CONFIG", b"GET", option).value[1] for side in (reference, subject))
@@ -203,15 +203,15 @@ def limits(pair, report):
     return done
 
 
-def commands_told(pair, report):
-    """COMMAND: every supported command and subcommand as Redis tells it, and where its keys are."""
+def command_info(pair, report):
+    """COMMAND: the information about every supported command and subcommand, and the positions of its keys."""
     from redis_supported import SUPPORTED
 
-    def told(_, one, other):
+    def normalized(_, one, other):
         return part(one) == part(other)
 
     def part(reply):
-        """Without the list of subcommands, of which Redis has more. The order of flags is nobody's promise."""
+        """Ignores the list of subcommands, because Redis has more, and the order of flags, which is not specified."""
         if reply.is_error or len(reply.value) != 1:
             return reply.value
         return [sorted(field[1]) if field[0] == b"*" and at in (2, 6) else field
@@ -224,7 +224,7 @@ def commands_told(pair, report):
         _, (_, entry) = reply.value
         return {name: value for (_, name), value in zip(entry[::2], entry[1::2]) if name != b"subcommands"}
 
-    done = compare(pair, report, "COMMAND INFO", [[b"COMMAND", b"INFO", name.encode()] for name in SUPPORTED], told)
+    done = compare(pair, report, "COMMAND INFO", [[b"COMMAND", b"INFO", name.encode()] for name in SUPPORTED], normalized)
     done += compare(pair, report, "COMMAND DOCS", [[b"COMMAND", b"DOCS", name.encode()] for name in SUPPORTED], documented)
     return done + compare(pair, report, "COMMAND", words(
         "COMMAND INFO nosuch", "COMMAND DOCS nosuch", "COMMAND INFO nope ringkv.version object|nope", "COMMAND HELP",
@@ -237,8 +237,8 @@ def commands_told(pair, report):
         "RINGKV.VERSION a", "NOPE " + "argument " * 40, "n" * 300))
 
 
-# Without NUL, which ends a line for Redis (it takes its buffer for a C string) and is any other byte for RingKV, and
-# without bytes that are no text, which come back as U+FFFD in RingKV's errors.
+# Without NUL, which ends a line in Redis but not in RingKV, and without bytes that are not valid text, which RingKV's
+# errors replace by U+FFFD.
 BYTES = [
     b"PING\r\n", b"PING\n", b"\r\n\r\nPING\r\n", b"  PING  x  \r\n", b'SET "a b" "c\\x41\\n"\r\nGET "a b"\r\n', b"SET 'q' 'it\\'s'\r\nGET q\r\n",
     b'SET "a\r\n', b'SET "a"b c\r\n', b"GET\r\n", b"*1\r\n$4\r\nPING\r\n*1\r\n$4\r\nPING\r\n", b"*0\r\nPING\r\n", b"*-1\r\nPING\r\n",
@@ -252,7 +252,7 @@ BYTES = [
 
 
 def abuse(pair, report):
-    """Bytes that are no protocol, then the end of the stream: the same answers, and both close."""
+    """Invalid bytes, then the end of the stream: both servers must send the same answers and close."""
     rnd = random.Random(7)
     good = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$5\r\nvalue\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n*1\r\n$4\r\nPING\r\n"
     inputs = list(BYTES)
@@ -269,14 +269,14 @@ def abuse(pair, report):
 
 
 def after_end(address, data):
-    """What a server says to these bytes and the end of the stream; and whether it closes."""
+    """Returns the server's answer to these bytes and the end of the stream, and whether it closed."""
     with Raw(address, timeout=5) as raw:
         try:
             raw.send(data)
             raw.socket.shutdown(1)
         except OSError:
-            pass  # It may have closed already.
+            pass  # The server may have closed already.
         return raw.rest_until_closed(5)
 
 
-SCRIPTS = [handshakes, queues, expiry, scans, dumps, sums, patterns, limits, commands_told, abuse]
+SCRIPTS = [handshakes, queues, expiry, scans, dumps, sums, patterns, limits, command_info, abuse]

@@ -1,4 +1,4 @@
-"""Every Redis command that RingKV supports, in the form `command` or `command|subcommand`: the rows of the server's table."""
+"""The Redis commands that RingKV supports, as `command` or `command|subcommand`, from the server's table."""
 
 import json
 from pathlib import Path

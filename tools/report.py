@@ -34,8 +34,7 @@ def row(result):
     ]
 
 
-def print_table(rows):
-    head = ["", "requests", "errors", "req/s", "MB/s", "P50 ms", "P90 ms", "P99 ms", "P99.9 ms", "max ms"]
+def print_table(head, rows):
     table = [head, *rows]
     widths = [max(len(line[column]) for line in table) for column in range(len(head))]
     for line in table:
@@ -58,7 +57,8 @@ def main():
         file.write("\n")
     print(f"three nodes and the load generator on {os.cpu_count()} CPUs ({cpu_model()}), Linux {platform.release()};")
     print("4 KiB values; a write is answered when a majority has it on disk, reads are linearizable")
-    print_table([row(result) for result in report.values()])
+    head = ["", "requests", "errors", "req/s", "MB/s", "P50 ms", "P90 ms", "P99 ms", "P99.9 ms", "max ms"]
+    print_table(head, [row(result) for result in report.values()])
     print(f"report: {path}")
 
 

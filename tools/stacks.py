@@ -1,11 +1,11 @@
-"""Reads the stacks `perf script` prints, and says which stage of the work each sample belongs to.
+"""Reads stacks from `perf script`, and assigns each sample to a stage of the work.
 
 usage: perf script -F comm,pid,tid,ip,sym,dso | stacks.py report --seconds S --hertz F [--requests N] NAME=PID...
        perf script -F comm,pid,tid,ip,sym,dso | stacks.py fold NAME=PID...
 
 `report` prints tables by stage, by owner and by symbol; `fold` prints one `process;frame;frame count` line per stack.
-A sample's stage is that of its innermost telling frame (a copy is a copy, whoever asked for it); its owner is the
-innermost module of ours, or of RocksDB or the runtime, that the sample runs for.
+The stage of a sample is that of its innermost known frame: a copy counts as a copy, whatever its caller is. Its owner is the
+innermost module of RingKV, RocksDB or the runtime in the stack.
 """
 
 import argparse
@@ -25,7 +25,7 @@ KERNEL = [
     ("kernel: other", r""),
 ]
 
-# Leaves that say what is done, not for whom.
+# Functions that show what is done, but not for which caller.
 DEEDS = [
     ("allocation", r"^_?_?(libc_)?(malloc|free|cfree|calloc|realloc|memalign|posix_memalign)|^_int_|__rust_|__rdl_|_rjem_"
                    r"|^je_|^mi_|operator (new|delete)|^tcache|unlink_chunk|sysmalloc|malloc_consolidate"),
@@ -62,13 +62,13 @@ RUST_HASH = re.compile(r"::h[0-9a-f]{16}$|\+0x[0-9a-f]+$")
 
 
 def read_samples(lines):
-    """Yields (pid, comm, frames), innermost first; a frame is (symbol, is_kernel)."""
+    """Yields (pid, comm, frames), innermost frame first; a frame is (symbol, is_kernel)."""
     head, frames = None, []
     for line in lines:
         frame = FRAME.match(line)
         if frame:
             symbol = RUST_HASH.sub("", RUST_HASH.sub("", frame.group(1)))
-            # The kernel's part is innermost and without a gap; modules are named like [ext4].
+            # The kernel's frames are the innermost ones; modules have names like [ext4].
             kernel = KERNEL_FILE.match(frame.group(2)) is not None and all(above for _, above in frames)
             frames.append((symbol, kernel))
             continue
@@ -94,7 +94,7 @@ def owner_of(frames):
 
 
 def kernel_stage(symbols):
-    """The innermost frame often is a generic primitive, so the rules are tried in order over the whole kernel part."""
+    """Returns the stage. The innermost frame is often a generic function, so each rule is tried on all kernel frames in turn."""
     for name, pattern in KERNEL:
         if any(pattern.search(symbol) for symbol in symbols):
             return name
@@ -104,7 +104,7 @@ def kernel_stage(symbols):
 def stage_of(frames):
     in_kernel = [symbol for symbol, kernel in frames if kernel]
     if in_kernel:
-        # What the CPU does at the leaf decides first: a copy inside TCP is a copy.
+        # The innermost function decides first: a copy inside TCP is a copy.
         leaf = first_match(KERNEL[:2], in_kernel[:3], None)
         return leaf or kernel_stage(in_kernel[:12])
     return first_match(DEEDS, [frames[0][0]], None) or owner_of(frames)

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use net::credentials::{Credentials, Profile, ProfileError};
 use thiserror::Error;
 
 use crate::schedule::Rate;
@@ -63,8 +64,12 @@ struct ReadOptions {
 #[derive(Debug, Args)]
 struct Options {
     /// Client addresses (host:port) of the cluster, separated by commas.
-    #[arg(long, value_name = "A,B,C", required = true, value_delimiter = ',', value_parser = parse_endpoint)]
+    #[arg(long, value_name = "A,B,C", required_unless_present = "profile", value_delimiter = ',', value_parser = parse_endpoint)]
     endpoints: Vec<String>,
+    /// The addresses and credentials to use: a profile in ~/.config/ringkv, a directory, or `none`. Default: the installed
+    /// profile that lists the endpoints.
+    #[arg(long, env = "RINGKV_PROFILE", value_name = "NAME|DIR")]
+    profile: Option<PathBuf>,
     /// The size of each value in bytes.
     #[arg(long, value_name = "BYTES", default_value_t = 4096,
           value_parser = clap::value_parser!(u32).range(0..=i64::from(VALUE_BYTES_MAX)))]
@@ -228,6 +233,8 @@ pub struct Plan {
     pub load: Load,
     /// host:port of some nodes of the cluster, at least one.
     pub endpoints: Vec<String>,
+    /// TLS, and the identity of the clients.
+    pub credentials: Credentials,
     /// The size of each value in bytes.
     pub value_bytes: usize,
     /// Clients over all threads.
@@ -271,6 +278,12 @@ pub struct Plan {
 /// Options that contradict each other. Each message names the options to change.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum PlanError {
+    /// The profile cannot be read.
+    #[error(transparent)]
+    Profile(#[from] ProfileError),
+    /// Neither the options nor the profile name a node.
+    #[error("give the addresses of the cluster with --endpoints")]
+    NoEndpoints,
     /// A read level was given for a load without reads, or a write level for one without writes.
     #[error("--consistency {level} applies to {kind}s, but `{load}` makes no {kind}s")]
     ConsistencyWithoutUse {
@@ -333,9 +346,15 @@ impl Cli {
             DistributionName::Zipf => Distribution::Zipf { exponent: options.zipf_exponent },
             DistributionName::Sequential => Distribution::Sequential,
         };
+        let Profile { endpoints, credentials } =
+            Profile::find(options.profile.as_deref(), options.endpoints)?;
+        if endpoints.is_empty() {
+            return Err(PlanError::NoEndpoints);
+        }
         Ok(Plan {
             load,
-            endpoints: options.endpoints,
+            endpoints,
+            credentials,
             value_bytes,
             clients: options.clients,
             pipeline: options.pipeline,

@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_one_block_lie_side_by_side_and_outlive_it() {
+    fn keys_of_a_block_are_adjacent_and_remain_valid() {
         let mut keys = Keys::default();
         let count = KEYS_PER_BLOCK + 2;
         let all: Vec<Bytes> = (0..count).map(|number| keys.key(number as u64)).collect();

@@ -69,6 +69,7 @@ fn config(plan: &Plan, index: u32) -> ClientConfig {
         inflight_bytes_max: defaults.inflight_bytes_max.max(queued_bytes),
         queued_bytes_max: defaults.queued_bytes_max.max(queued_bytes.saturating_mul(2)),
         connect_timeout: defaults.connect_timeout.max(Duration::from_secs(5)),
+        credentials: plan.credentials.clone(),
         ..defaults
     }
 }
@@ -95,7 +96,8 @@ pub fn classify(error: &ClientError) -> Failure {
             | Refusal::Unavailable { .. }
             | Refusal::DiskFull { .. } => Failure::Unavailable,
             Refusal::Timeout => Failure::Timeout,
-            Refusal::Invalid { .. }
+            Refusal::Denied { .. }
+            | Refusal::Invalid { .. }
             | Refusal::Conflict { .. }
             | Refusal::TooLarge { .. }
             | Refusal::SessionExpired
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn doubt_is_told_apart_from_refusal() {
+    fn indeterminate_and_refused_writes_are_distinguished() {
         let doubt = ClientError::Indeterminate { cause: String::new() };
         assert_eq!(classify(&doubt), Failure::Indeterminate);
         let busy = ClientError::Refused(Refusal::Busy { retry_after_ms: 1 });

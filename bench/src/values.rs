@@ -154,7 +154,7 @@ mod tests {
         let reader = Values::new(100, 0);
         assert_eq!(reader.check(12, &value), Ok(()));
         assert_eq!(reader.check(13, &value), Err(Mismatch::OtherKey { found: 12 }));
-        assert_ne!(value, writer.stamped(12, &mut random), "the counter tells writes apart");
+        assert_ne!(value, writer.stamped(12, &mut random), "the counter distinguishes writes");
     }
 
     #[test]
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_lengths_and_missing_stamps_are_told_apart() {
+    fn wrong_lengths_and_missing_stamps_are_distinguished() {
         let mut values = Values::new(STAMP_BYTES, 0);
         let mut random = Random::new(4, 0);
         let value = values.stamped(1, &mut random);

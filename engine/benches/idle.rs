@@ -90,12 +90,15 @@ impl Node {
                 slow_write: Nanos(0),
                 replace_after: Nanos(0),
                 moves_max: 2,
+                compare_interval: Nanos::ZERO,
             },
             wal_retain_bytes: 1 << 30,
             log_bytes_max: 256 << 20,
             snapshots_sending_max: 2,
             hibernate,
             clock_skew_max_ms: 0,
+            protection: Default::default(),
+            level: Default::default(),
         };
         let wal = Wal::new(WalConfig::new(id, 0), Recovered::empty(id));
         let core = Core::new(config, map, wal, seeds, 7).expect("fresh replicas");
@@ -120,7 +123,7 @@ impl Node {
                     let machines = &mut self.machines;
                     let applied = batches.into_iter().map(|batch| {
                         let machine = machines.get_mut(&batch.replica).expect("one per replica");
-                        let found = |_: &dyn StorageEngine, _: &SplitPlan, _| panic!("nobody cuts a shard");
+                        let found = |_: &dyn StorageEngine, _: &SplitPlan, _| panic!("no shard is split");
                         batch.apply(machine, found).expect("an engine in memory")
                     });
                     self.events.push_back(Event::Applied(applied.collect()));

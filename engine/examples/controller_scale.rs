@@ -101,12 +101,15 @@ fn core(map: ClusterMap) -> Core {
             slow_write: Nanos::ZERO,
             replace_after: Nanos::ZERO,
             moves_max: 2,
+            compare_interval: Nanos::ZERO,
         },
         wal_retain_bytes: 1 << 30,
         log_bytes_max: 1 << 30,
         snapshots_sending_max: 2,
         hibernate: true,
         clock_skew_max_ms: 0,
+        protection: Default::default(),
+        level: Default::default(),
     };
     let wal = Wal::new(WalConfig::new(1, 0), Recovered::empty(1));
     Core::new(config, map, wal, Vec::new(), 1).expect("the configuration is valid")
@@ -158,6 +161,7 @@ impl Cluster {
             epoch: 1,
             nodes: (1..=nodes).map(node).collect(),
             shards: (0..=shards).map(shard).collect(),
+            ..ClusterMap::default()
         };
         let found = Change { epoch: 1, what: ChangeKind::Found(Box::new(map)) };
         Cluster {

@@ -15,21 +15,27 @@ use bytes::Bytes;
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use engine::config::Config;
 use engine::driver::executor;
-use net::{Client, ClientConfig, ClientError};
+use net::protocol::NAMESPACES;
+use net::{Client, ClientConfig, ClientError, Profile};
 
 use crate::output::Stdout;
 
 mod admin;
+mod cert;
 mod data;
 mod doctor;
 mod dump;
+mod files;
 mod init;
 mod keys;
 mod load;
 mod progress;
+mod recover;
 mod scan;
+mod setup_dir;
 mod status;
 mod text;
+mod user;
 
 /// Exit code of a failure.
 const FAILURE: u8 = 3;
@@ -69,13 +75,14 @@ enum Command {
     Incr(keys::Incr),
     /// List keys, in slot order.
     Scan(scan::Scan),
-    /// Show nodes, shards and leaders. Exit code 1 unless every shard has a leader and every node answers.
+    /// Show nodes, shards and leaders. Exit code 1 if a node does not answer, a shard has no leader, or a replica is at
+    /// fault.
     Status(status::Status),
     /// Show the status repeatedly until interrupted. The exit code is that of the last status.
     WatchStatus(status::Watch),
     /// Inspect and change nodes, shards and replicas.
     ///
-    /// Exit codes: 0 the change has started (with --wait or --watch: is complete); 1 refused, nothing was changed; 2
+    /// Exit codes: 0 the change has started (with --wait: is complete); 1 refused, nothing was changed; 2
     /// wrong usage; 3 failure; 4 the outcome is unknown, or the change did not complete in time.
     #[command(subcommand)]
     Admin(admin::Admin),
@@ -83,13 +90,25 @@ enum Command {
     Dump(dump::Dump),
     /// Write the keys of a dump into the cluster.
     Load(load::Load),
-    /// Write a configuration file with comments.
+    /// Write a configuration file with comments, or with --out all files of a secured cluster.
     Init(init::Init),
+    /// Add, change, list and remove users.
+    #[command(subcommand)]
+    User(user::UserCommand),
+    /// Issue and renew the certificates in a directory written by `ringkv init --out`.
+    #[command(subcommand)]
+    Cert(cert::Cert),
     /// Check whether this machine can run a node, and print what to fix. Exit code 1 if it cannot.
     Doctor(doctor::Doctor),
     /// Repair the data directory of a stopped node: replicas that were set aside, and missing data.
     #[command(subcommand)]
     Data(data::Data),
+    /// Continue a cluster after a majority of its disks was lost, with the data of the remaining nodes.
+    ///
+    /// Run this on each node that still has its data, while all nodes are stopped. It shows what may be missing, and
+    /// asks before it changes anything. If several nodes have their data, write a report on each of them first
+    /// (--report), and give all reports to each of them. docs/recovery.md says when to use this command.
+    Recover(recover::Recover),
     /// Print a completion script for a shell.
     Completions {
         /// The shell.
@@ -107,9 +126,13 @@ enum Shell {
 /// Options for connecting to the cluster.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Cluster {
-    /// Client addresses (host:port) of some or all nodes.
-    #[arg(long, value_delimiter = ',', env = "RINGKV_ENDPOINTS", default_value = "127.0.0.1:7051")]
+    /// Client addresses (host:port) of some or all nodes. Default: those of the profile, or 127.0.0.1:7051.
+    #[arg(long, value_delimiter = ',', env = "RINGKV_ENDPOINTS")]
     endpoints: Vec<String>,
+    /// The addresses and credentials to use: a profile in ~/.config/ringkv, a directory, or `none`. Default: the installed
+    /// profile of the cluster. To log in with a password, set RINGKV_USER, RINGKV_PASSWORD and RINGKV_CA_FILE.
+    #[arg(long, env = "RINGKV_PROFILE", value_name = "NAME|DIR")]
+    profile: Option<PathBuf>,
     /// Seconds to wait for an answer.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     timeout: u64,
@@ -120,8 +143,8 @@ pub(crate) struct Cluster {
 pub(crate) struct Data {
     #[command(flatten)]
     cluster: Cluster,
-    /// The namespace of the keys.
-    #[arg(long, default_value_t = 0)]
+    /// The namespace of the keys, from 0 to 15.
+    #[arg(long, default_value_t = 0, value_parser = namespace())]
     namespace: u8,
     /// The output format.
     #[arg(long, value_enum, default_value = "text")]
@@ -197,8 +220,11 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Dump(dump) => dump.run(),
         Command::Load(load) => load.run(),
         Command::Init(init) => init.run(),
+        Command::User(user) => user.run(),
+        Command::Cert(cert) => cert.run(),
         Command::Doctor(doctor) => doctor.run(),
         Command::Data(data) => data.run(),
+        Command::Recover(recover) => recover.run(),
         Command::Completions { shell } => {
             let shell = match shell {
                 Shell::Bash => clap_complete::Shell::Bash,
@@ -219,6 +245,11 @@ pub fn exit_code(error: &anyhow::Error) -> ExitCode {
     }
 }
 
+/// Returns the parser of a namespace.
+fn namespace() -> clap::builder::RangedI64ValueParser<u8> {
+    clap::value_parser!(u8).range(..i64::from(NAMESPACES))
+}
+
 /// Returns the bytes of an argument, because keys and values need not be text.
 fn bytes(argument: OsString) -> Bytes {
     Bytes::from(argument.into_vec())
@@ -227,10 +258,14 @@ fn bytes(argument: OsString) -> Bytes {
 impl Cluster {
     async fn connect(self) -> Result<Client> {
         let timeout = Duration::from_secs(self.timeout);
+        let mut profile = Profile::find(self.profile.as_deref(), self.endpoints)?;
+        if profile.endpoints.is_empty() {
+            profile.endpoints.push("127.0.0.1:7051".to_owned());
+        }
         let config = ClientConfig {
             request_timeout: timeout,
             connect_timeout: timeout.min(Duration::from_secs(2)),
-            ..ClientConfig::new(self.endpoints)
+            ..profile.into()
         };
         Ok(Client::connect(config).await?)
     }

@@ -4,20 +4,26 @@
 //! what to write instead. Sizes are in bytes. Times are in milliseconds unless the name of the key ends with
 //! another unit.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use thiserror::Error;
 
+mod address;
 mod changes;
+mod cluster;
 mod sections;
+mod security;
+mod storage;
 
+pub use address::Address;
 pub use changes::{Changes, Origin};
+pub use cluster::{Cluster, ClusterNode};
 pub use sections::{
-    Cluster, ClusterNode, EngineKind, Limits, Listen, Log, LogFormat, Node, Password, RaftSection, Resp,
-    Snapshot, Storage, WalIo, WalSection,
+    Limits, Listen, Log, LogFormat, Node, Password, RaftSection, Resp, Snapshot, WalIo, WalSection,
 };
+pub use security::{Protection, Security};
+pub use storage::{EngineKind, Storage};
 
 /// The highest node id: the Raft id of a replica has 20 bits for it.
 pub const NODE_ID_MAX: u64 = (1 << 20) - 1;
@@ -32,6 +38,9 @@ pub struct Config {
     pub listen: Listen,
     /// The cluster of this node.
     pub cluster: Cluster,
+    /// Access to the ports.
+    #[serde(default)]
+    pub security: Security,
     /// The Redis protocol.
     #[serde(default)]
     pub resp: Resp,
@@ -88,14 +97,14 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// Reads and validates a configuration file.
+    /// Reads and validates a configuration file, and the certificates and secrets that it names.
     pub fn load(path: &Path) -> Result<Config, ConfigError> {
         let text = std::fs::read_to_string(path)
             .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
         Config::parse(&text, path)
     }
 
-    /// Parses and validates a configuration; `path` is used only in errors.
+    /// Like [`Config::load`], for the text of the file `path`.
     pub fn parse(text: &str, path: &Path) -> Result<Config, ConfigError> {
         let syntax = |error: toml::de::Error| ConfigError::Syntax {
             path: path.to_owned(),
@@ -106,12 +115,19 @@ impl Config {
         // All nodes must have the same order, because it determines the preferred leaders.
         config.cluster.nodes.sort_by_key(|node| node.id);
         config.validate()?;
+        let node = config.this_node().clone();
+        config.security.load(path.parent().unwrap_or(path), &node)?;
         Ok(config)
     }
 
     /// The entry of this node in `cluster.nodes`. Exists after validation.
     pub fn this_node(&self) -> &ClusterNode {
         self.cluster.node(self.node.id).expect("validated: node.id is listed in cluster.nodes")
+    }
+
+    /// True if a port authenticates its clients, so that it may be exposed to other machines.
+    pub fn authenticates(&self, is_redis: bool) -> bool {
+        self.security.credentials.tls.is_some() || (is_redis && self.resp.password.reveal().is_some())
     }
 
     /// Number of executor threads of this node.
@@ -132,6 +148,13 @@ impl Config {
     fn validate(&self) -> Result<(), ConfigError> {
         self.node.validate()?;
         self.cluster.validate()?;
+        self.security.validate()?;
+        if self.security.ca_file.is_some() && self.resp.password.reveal().is_some() {
+            return invalid(
+                "resp.password",
+                "cannot be used with certificates; remove it, and create users with `ringkv user add`",
+            );
+        }
         self.raft.validate()?;
         self.wal.validate()?;
         self.storage.validate()?;
@@ -154,6 +177,13 @@ impl Config {
                 ),
             );
         }
+        if self.listen.resp_cluster.is_some() && this.resp_cluster.is_none() {
+            return invalid(
+                "cluster.nodes.resp_cluster",
+                "listen.resp_cluster is set, but this node's entry in [[cluster.nodes]] has no such address, so Redis \
+                 Cluster clients would not find the node; write the address under which they reach it",
+            );
+        }
         let needed = self.command_bytes_max() + (64 << 10);
         if self.wal.segment_bytes < needed {
             return invalid(
@@ -171,14 +201,6 @@ impl Config {
 
 pub(crate) fn invalid<T>(key: &'static str, why: impl Into<String>) -> Result<T, ConfigError> {
     Err(ConfigError::Invalid { key, why: why.into() })
-}
-
-/// Parses an address of the configuration.
-pub(crate) fn address(key: &'static str, text: &str) -> Result<SocketAddr, ConfigError> {
-    text.parse().map_err(|_| ConfigError::Invalid {
-        key,
-        why: format!("`{text}` is not an address; write IP:PORT, such as 127.0.0.1:7051 or [::1]:7051"),
-    })
 }
 
 #[cfg(test)]

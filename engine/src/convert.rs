@@ -8,6 +8,7 @@ use raft::{
     Round, SnapshotMeta, Term,
 };
 
+use crate::cluster::timeline::Timeline;
 use crate::config::WalIo;
 use crate::data_dir::identity::{DirStatus, StoreId};
 use crate::data_dir::snapshot::{Manifest, SnapshotFile};
@@ -77,6 +78,7 @@ pub fn store_info(dir_status: &DirStatus) -> StoreInfo {
         store: dir_status.store.0,
         settled: dir_status.settled,
         founders: founders.map(|(node, store)| Founder { node: *node, store: store.0 }).collect(),
+        timeline: dir_status.timeline.0,
     }
 }
 
@@ -87,6 +89,7 @@ pub fn dir_status(info: StoreInfo) -> DirStatus {
         store: StoreId(info.store),
         settled: info.settled,
         founders: founders.map(|founder| (founder.node, StoreId(founder.store))).collect(),
+        timeline: Timeline(info.timeline),
     }
 }
 
@@ -205,6 +208,7 @@ pub fn raft_message(message: GroupMessage) -> Option<Message> {
         GroupBody::Join
         | GroupBody::Invite
         | GroupBody::Gone { .. }
+        | GroupBody::Digest { .. }
         | GroupBody::Reports(_)
         | GroupBody::MapEpoch { .. }
         | GroupBody::Map { .. }
@@ -280,13 +284,15 @@ pub fn mutation<'a>(mutation: &'a protocol::Mutation, place: KeyPlace, now_ms: u
 
 /// Refusal for a key that has moved, or is about to move, to a child shard that the map does not list yet.
 pub const SPLITTING: &str = "the shard is being split; try again";
+/// Refusal for a program with keys in several shards. A split may have separated them after it was sent.
+pub const SEVERAL_SHARDS: &str = "the keys are in different shards, perhaps because of a split";
 
 /// Converts the state machine's outcome to the client's response.
 pub fn outcome(index: u64, outcome: Outcome) -> Result<Answer, Refusal> {
     match outcome {
         Outcome::SessionExpired => Err(Refusal::SessionExpired),
         Outcome::WrongShard => Err(Refusal::Unavailable { why: SPLITTING.to_owned() }),
-        Outcome::Untold => Err(Refusal::Timeout),
+        Outcome::RepliesDropped => Err(Refusal::Timeout),
         Outcome::Executed(replies) => Ok(Answer::Executed { index, replies, freshness: None }),
         done => {
             let outcomes = done.mutations().iter().map(mutation_outcome).collect();

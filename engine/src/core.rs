@@ -12,17 +12,11 @@
 //! - completions for a replica carry its incarnation, and are dropped if that is not the current one;
 //! - the bytes in flight are bounded: over the limit, writes are refused as busy, not queued.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::rc::Rc;
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
 use net::map::ClusterMap;
-use net::peer::GroupMessage;
-use raft::{ConfState, Index, Message, Nanos, RawNode, ReadyId, Term};
-use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::SeedableRng;
-use wal::{Lsn, StreamId, Wal};
+use raft::Nanos;
+use wal::Wal;
 
 mod admin;
 mod apply;
@@ -31,6 +25,8 @@ mod clocks;
 mod compaction;
 mod condition;
 mod control;
+mod creation;
+mod digests;
 mod duplicate_nodes;
 mod effect;
 mod event;
@@ -39,6 +35,8 @@ mod handover;
 mod hibernate;
 #[cfg(feature = "sim")]
 mod inspect;
+mod levels;
+mod log;
 mod lost;
 mod map_sync;
 mod membership;
@@ -47,6 +45,7 @@ pub(crate) mod replica;
 mod replicas;
 mod requests;
 mod shard_reports;
+mod shards;
 mod snapshots;
 mod split;
 mod stages;
@@ -54,30 +53,23 @@ mod status;
 mod suspicion;
 mod turn;
 
-#[cfg(feature = "sim")]
-pub(crate) use apply::machine_entry;
-pub use apply::{Applied, ApplyBatch};
-pub use effect::{
-    Effect, Engine, Installed, MapNews, ReceivedSnapshot, SnapshotOffer, TakenSnapshot, Transfer,
+pub use effect::{Effect, Engine, MapNews, SnapshotOffer, SplitMessage, Transfer};
+pub use event::{Event, OpenedChild};
+pub use replica::{
+    Applied, ApplyBatch, ConnectionId, Digest, DigestTask, Installed, Origin, ReadDone, ReadTask,
+    ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, TakenSnapshot,
 };
-pub use event::{Event, Origin};
-pub use replica::{ReadDone, ReadTask, ReplicaId};
-pub(crate) use snapshots::Incoming;
-pub use split::{OpenedChild, SplitMessage};
-pub(crate) use split::{PendingSplit, SplitProposal};
+pub(crate) use replica::{is_known, machine_entry};
 pub use stages::{BUCKETS, Durations, Stages};
-pub use status::{CoreStatus, Counters, ShardStatus};
+pub use status::{CoreStatus, Counters};
 
-use crate::cluster::topology::Topology;
-use crate::cluster::{placement, replica_id};
-use crate::machine::Domain;
-use crate::store::StorageEngine;
+use crate::cluster::level::Level;
+use crate::config::Protection;
 use crate::width::usize_of;
-use replica::{Budget, Replica, WalLog};
-
-/// Number of a connection of one core; never reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct ConnectionId(pub u64);
+use creation::Creation;
+use log::Log;
+use replica::{Outputs, Replica};
+use shards::Shards;
 
 /// The part of the configuration that a core needs.
 #[derive(Clone, Debug)]
@@ -113,6 +105,18 @@ pub struct CoreConfig {
     /// Difference between this node's wall clock and the other nodes' above which it hands over its
     /// leaderships; 0: no limit.
     pub clock_skew_max_ms: u64,
+    /// The highest feature level that this node supports.
+    pub level: Level,
+    /// How the nodes authenticate each other; it determines the built-in users.
+    pub protection: Protection,
+}
+
+impl CoreConfig {
+    /// Returns the size to which the log of a shard is cut when it exceeds its limit. A follower that has the log up
+    /// to there can continue from it for a while.
+    fn log_bytes_kept(&self) -> u64 {
+        self.log_bytes_max / 2
+    }
 }
 
 /// Settings of a core that can change while it runs. Pending requests keep their time limit.
@@ -130,108 +134,37 @@ pub struct Tuning {
     pub replace_after: Nanos,
     /// Number of shards that the controller moves at the same time.
     pub moves_max: usize,
-}
-
-/// A replica to start with: its state machine, opened, and the position up to which that has applied the log.
-pub struct ReplicaSeed {
-    /// The shard.
-    pub shard: u32,
-    /// Generation of the replica: each new replica of the shard on this node has its own, see
-    /// [`crate::cluster::replica_id`].
-    pub generation: u64,
-    /// The storage engine of its state machine.
-    pub engine: Arc<dyn StorageEngine>,
-    /// The last entry that the state machine has applied; it is durable, because the state machine was just
-    /// opened.
-    pub applied: Index,
-    /// The term of that entry.
-    pub applied_term: Term,
-    /// The members of the group as of that entry; empty for a replica that has not joined the group yet.
-    pub conf_state: ConfState,
-    /// The cluster map as of that entry, if this is the meta shard.
-    pub topology: Option<Topology>,
-    /// The shard's slots as the state machine has recorded them; `None`: the slots in the cluster map.
-    pub domain: Option<Domain>,
-}
-
-/// A `Ready` whose log records are not flushed yet.
-struct Unflushed {
-    lsn: Lsn,
-    replica: ReplicaId,
-    ready: ReadyId,
-    messages: Vec<Message>,
+    /// Time between the beginnings of two comparisons of a shard's replicas; zero: never.
+    pub compare_interval: Nanos,
 }
 
 /// All state of one core.
 pub struct Core {
     config: CoreConfig,
     map: ClusterMap,
-    /// Founding members of each shard's group. A new replica uses them as its configuration until its log
-    /// contains a newer one.
-    founders: Vec<ConfState>,
-    wal: Rc<RefCell<Wal>>,
-    /// By shard number; `None` where another core hosts the shard.
-    replicas: Vec<Option<Replica>>,
-    /// Shards touched in this turn, each once.
-    touched: VecDeque<u32>,
-    is_touched: Vec<bool>,
-    unflushed: VecDeque<Unflushed>,
-    outbox: peers::Outbox,
-    /// By node: the time for which it votes for no other candidate after it has heard from a leader, as it
-    /// last reported.
-    vote_holds: BTreeMap<u64, Nanos>,
-    duplicate_nodes: duplicate_nodes::DuplicateNodes,
+    shards: Shards,
+    log: Log,
+    peers: peers::Peers,
     lane: apply::Lane,
-    balance: balance::Balance,
     shard_reports: shard_reports::ShardReports,
     map_sync: map_sync::MapSync,
     suspicion: suspicion::Suspicion,
     control: control::Control,
-    /// Replicas whose state machines are being opened.
-    creating: Vec<replicas::Creating>,
-    /// Streams created for replicas of child shards that a split will make.
-    expected: Vec<split::ExpectedChild>,
-    /// Split entries that wait for the result of an earlier one: core of the parent, child, parent.
-    postponed: Vec<(u32, u32, u32)>,
-    /// Removed replicas, by the end of the log record that removes their stream. Their data are deleted once
-    /// that record is flushed.
-    removals: VecDeque<(Lsn, Effect)>,
+    creation: Creation,
     /// Shards for which this node still keeps the data of a lost replica.
     lost: BTreeSet<u32>,
     sending: snapshots::Sending,
-    writes: handover::WriteWatch,
-    /// True if the log was slow at the last check.
-    log_is_slow: bool,
     disks: condition::Disks,
-    /// Set during shutdown: the time until which this core waits for other nodes to take over its
-    /// leaderships.
-    leaving: Option<Nanos>,
-    has_stopped: bool,
-    /// Shards whose replicas get ticks, without duplicates.
-    awake: Vec<u32>,
-    /// Number of replicas created by this process.
-    incarnations: u64,
-    random: SplitMix64,
-    /// Leaders of all shards, as known by this core's replicas or the sibling cores; 0: none.
-    leaders: Vec<u64>,
-    siblings: Vec<Option<CoreStatus>>,
-    /// True if the sibling cores must get this core's status before the next regular time.
-    status_due: bool,
-    ticks: u32,
+    comparison: digests::Comparison,
+    shutdown: Option<handover::Shutdown>,
+    siblings: status::Siblings,
     now: Nanos,
-    wall_ms: u64,
     clocks: clocks::Clocks,
-    next_tick: Nanos,
-    /// Time at which hibernating followers next ask whether they are still members.
-    sleepers_ask_at: Nanos,
-    /// The end of the log when it was last sealed.
-    sealed: Lsn,
-    inflight_bytes: u64,
-    /// Work that this turn may still spend on reads.
-    budget: Budget,
     counters: Counters,
     stages: Stages,
     effects: Vec<Effect>,
+    /// Lent to replicas; empty between two calls.
+    outputs: Outputs,
 }
 
 impl Core {
@@ -245,60 +178,34 @@ impl Core {
         seeds: Vec<ReplicaSeed>,
         seed: u64,
     ) -> Result<Core, raft::ConfigError> {
-        let shards = map.shards.len();
-        let mut replicas: Vec<Option<Replica>> = Vec::new();
-        replicas.resize_with(shards, || None);
         let mut core = Core {
-            outbox: peers::Outbox::new(&map, config.node, config.core, config.cores),
-            vote_holds: BTreeMap::new(),
-            duplicate_nodes: duplicate_nodes::DuplicateNodes::default(),
+            peers: peers::Peers::new(&map, config.node, config.core, config.cores),
             lane: apply::Lane::default(),
-            balance: balance::Balance::default(),
             shard_reports: shard_reports::ShardReports::default(),
             map_sync: map_sync::MapSync::of(&map),
             suspicion: suspicion::Suspicion::default(),
             control: control::Control::default(),
-            creating: Vec::new(),
-            expected: Vec::new(),
-            postponed: Vec::new(),
-            removals: VecDeque::new(),
+            creation: Creation::new(seed ^ (config.node << 48) ^ (u64::from(config.core) << 32)),
             lost: BTreeSet::new(),
             sending: snapshots::Sending::default(),
-            writes: handover::WriteWatch::default(),
-            log_is_slow: false,
             disks: condition::Disks::default(),
-            leaving: None,
-            has_stopped: false,
-            awake: Vec::new(),
-            incarnations: 0,
-            random: SplitMix64::seed_from_u64(seed ^ (config.node << 48) ^ (u64::from(config.core) << 32)),
-            leaders: vec![0; shards],
-            siblings: vec![None; usize_of(config.cores)],
+            comparison: digests::Comparison::default(),
+            shutdown: None,
+            siblings: status::Siblings::default(),
             config,
-            founders: map.shards.iter().map(|shard| placement::founders(&map, shard.id)).collect(),
+            shards: Shards::new(map.shards.len()),
             map,
-            wal: Rc::new(RefCell::new(wal)),
-            replicas,
-            touched: VecDeque::new(),
-            status_due: false,
-            ticks: 0,
-            is_touched: vec![false; shards],
-            unflushed: VecDeque::new(),
+            log: Log::new(wal),
             now: Nanos(0),
-            wall_ms: 0,
             clocks: clocks::Clocks::default(),
-            next_tick: Nanos(0),
-            sleepers_ask_at: Nanos(0),
-            sealed: Lsn::default(),
-            inflight_bytes: 0,
-            budget: Budget::of_a_turn(),
             counters: Counters::default(),
             stages: Stages::default(),
             effects: Vec::new(),
+            outputs: Outputs::new(),
         };
         for mut seed in seeds {
             let newer = seed.topology.take();
-            let id = core.next_replica_id(seed.shard);
+            let id = core.creation.next_id(seed.shard);
             core.start_replica(id, seed)?;
             if let Some(topology) = newer {
                 core.follow_topology(topology);
@@ -322,25 +229,22 @@ impl Core {
                 let why = "unknown, or with a position past all logs";
                 self.suspect_many(node, None, u64::try_from(count).unwrap_or(u64::MAX), &why);
             }
-            Event::PeerLinked { node, vote_hold, store } => {
-                self.duplicate_nodes.linked(node, store);
-                self.on_peer_linked(node, vote_hold);
+            Event::PeerLinked { node, vote_hold, store, level } => {
+                self.on_peer_linked(node, vote_hold, store, level);
             }
-            Event::PeerLost { node } => {
-                self.duplicate_nodes.lost(node);
-                self.on_peer_lost(node);
-            }
+            Event::PeerLost { node, is_connected } => self.on_peer_lost(node, is_connected),
             Event::Tune(tuning) => self.config.tuning = tuning,
             Event::WalWritten { batch } => self.on_wal_written(batch),
-            Event::SegmentDone { task } => self.on_segment_done(task),
-            Event::SegmentFailed { task } => self.on_segment_failed(task),
+            Event::SegmentDone { task } => self.log.on_segment_done(task),
+            Event::SegmentFailed { task } => self.log.on_segment_failed(task, self.now),
             Event::EntriesRead { replica, fetch, result } => {
-                if let Some(shard) = self.current(replica) {
-                    self.replica_mut(shard).raft.on_entries_fetched(fetch, result);
-                    self.touch(shard);
+                if let Some(current) = self.shards.current_mut(replica) {
+                    current.raft.on_entries_fetched(fetch, result);
+                    self.shards.touch(replica.shard);
                 }
             }
             Event::Applied(applied) => self.on_applied(applied),
+            Event::Digested { replica, digest } => self.on_digested(replica, digest),
             Event::Read(done) => self.on_read(done),
             Event::Durable { replica, index } => self.on_durable(replica, index),
             Event::SnapshotSent { replica, to, outcome } => self.on_snapshot_sent(replica, to, outcome),
@@ -350,7 +254,7 @@ impl Core {
             Event::SnapshotInstalled { replica, result } => self.on_snapshot_installed(replica, result),
             Event::SnapshotTaken { replica, snapshot } => self.on_snapshot_taken(replica, snapshot),
             Event::ReplicaCreated { replica, engine } => self.on_replica_created(replica, engine),
-            Event::SplitMessage { core, message } => self.on_split_message(core, message),
+            Event::SplitMessage(message) => self.on_split_message(message),
             Event::ReplicaOpened { replica, opened } => self.on_replica_opened(replica, opened),
             Event::Sibling(status) => self.on_sibling(status),
             Event::Map(news) => self.on_map_news(&news),
@@ -362,7 +266,7 @@ impl Core {
 
     /// True if there is work left that needs nothing but another turn.
     pub fn wants_turn(&self) -> bool {
-        !self.touched.is_empty()
+        self.shards.is_any_touched()
     }
 
     /// Returns the cluster map with the members of the groups, but without their leaders.
@@ -374,16 +278,16 @@ impl Core {
     pub fn map(&self) -> ClusterMap {
         let mut map = self.map.clone();
         for shard in &mut map.shards {
-            let leader = self.leaders[usize_of(shard.id)];
             // The last known leader may have been removed from the group.
-            shard.leader = shard.replica_on(leader).map(|replica| replica.node);
+            let leader = self.shards.leader(shard.id).filter(|node| shard.replica_on(*node).is_some());
+            shard.leader = leader;
         }
         map
     }
 
     /// Returns the node that leads a shard, as far as this node knows.
     pub fn leader_of(&self, shard: u32) -> Option<u64> {
-        self.leaders.get(usize_of(shard)).copied().filter(|leader| *leader != 0)
+        self.shards.leader(shard)
     }
 
     /// True if this node has a replica of a shard that is a member of its group.
@@ -395,75 +299,9 @@ impl Core {
     /// Returns the storage engines of this core's replicas, by shard.
     pub fn engines(&self) -> Vec<(u32, Engine)> {
         let engine = |replica: &Replica| (replica.id.shard, Engine(replica.engine.clone()));
-        self.replicas.iter().flatten().map(engine).collect()
-    }
-
-    /// Marks a replica as having work for the end of the turn.
-    fn touch(&mut self, shard: u32) {
-        let touched = &mut self.is_touched[usize_of(shard)];
-        if !*touched {
-            *touched = true;
-            self.touched.push_back(shard);
-        }
-    }
-
-    /// Returns the shard of a replica if that replica is still the current one.
-    fn current(&self, id: ReplicaId) -> Option<u32> {
-        let replica = self.replicas.get(usize_of(id.shard))?.as_ref()?;
-        (replica.id == id).then_some(id.shard)
-    }
-
-    fn replica_mut(&mut self, shard: u32) -> &mut Replica {
-        self.replicas[usize_of(shard)].as_mut().expect("the shard is hosted by this core")
+        self.shards.hosted().map(engine).collect()
     }
 }
-
-fn start_raft(
-    config: &CoreConfig,
-    wal: &Rc<RefCell<Wal>>,
-    seed: &ReplicaSeed,
-    random: u64,
-) -> Result<RawNode<WalLog>, raft::ConfigError> {
-    let stream = StreamId(replica_id::stream_id(seed.shard, seed.generation));
-    reset_if_behind(&mut wal.borrow_mut(), stream, seed);
-    let state = wal.borrow().state(stream);
-    let mut hard_state = state.map(crate::convert::hard_state).unwrap_or_default();
-    // A crash may keep the entries of a `Ready` and lose the hard state written after them. Nothing was
-    // promised in their term, because promises wait for the whole `Ready`.
-    let last = wal.borrow().last_index(stream);
-    if let Ok(term) = wal.borrow().term(stream, last)
-        && Term(term) > hard_state.term
-    {
-        hard_state = raft::HardState { term: Term(term), vote: None, ..hard_state };
-    }
-    // The commit index is not written on its own, so it may be behind the applied and durable position.
-    hard_state.commit = hard_state.commit.max(seed.applied);
-    let initial =
-        raft::InitialState { hard_state, conf_state: seed.conf_state.clone(), applied: seed.applied };
-    let id = raft::NodeId(replica_id::raft_id(config.node, seed.generation));
-    let raft_config = raft::Config { id, ..config.raft.clone() };
-    RawNode::new(raft_config, initial, WalLog::new(wal.clone(), stream), random)
-}
-
-/// Resets a log that does not match its state machine. A crash after a snapshot was installed, but before the
-/// log's reset was on disk, leaves a log that ends before the state machine, or that has another entry at its
-/// position. The state machine's entries were committed, so the log continues from there.
-fn reset_if_behind(wal: &mut Wal, stream: StreamId, seed: &ReplicaSeed) {
-    let (index, term) = (seed.applied.0, seed.applied_term.0);
-    let disagrees = wal.term(stream, index).is_ok_and(|held| held != term);
-    if wal.last_index(stream) < index || disagrees {
-        tracing::warn!(
-            shard = seed.shard,
-            index,
-            term,
-            "the log on disk does not match the installed snapshot; continuing from the snapshot"
-        );
-        wal.reset(stream, index, term);
-    }
-}
-
-/// Messages for one core of one node, sent in one frame.
-type Parcel = Vec<GroupMessage>;
 
 #[cfg(test)]
 mod tests;

@@ -4,6 +4,8 @@
 //!   IDENTITY             identity       whose data it is; claimed by one process at a time
 //!                        founding       whether a new directory takes part in founding its cluster
 //!   cluster.map          map_file       the newest cluster map that the node knows
+//!   replaced-…           contents       former contents, kept when they were replaced as a whole
+//!   UNDONE               undone         recoveries that were undone
 //!   core-0/              replica_dirs   the folders of a core's replicas, and those that were set aside
 //!     wal/OWNER          log_owner      whether the log is the one that this core wrote
 //!     shard-3/snapshots  snapshot       snapshots taken here, and being received
@@ -12,6 +14,7 @@
 //!
 //! `start_plan` decides which replicas a core starts with; `offline` is for operators, while the node is stopped.
 
+pub mod contents;
 pub mod founding;
 pub mod identity;
 pub mod log_owner;
@@ -21,3 +24,4 @@ pub mod replica_dirs;
 pub mod snapshot;
 pub mod split_copy;
 pub(crate) mod start_plan;
+pub mod undone;

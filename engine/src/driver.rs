@@ -19,6 +19,8 @@ use net::transport::ConnectionConfig;
 use net::types::Limits;
 use raft::Nanos;
 
+pub(crate) mod anonymous;
+mod authenticate;
 mod clients;
 mod clock;
 mod current_map;
@@ -50,6 +52,7 @@ use storage_threads::Maintenance;
 pub use storage_threads::{Hosted, Store, StoreParams};
 pub use transfers::Transfers;
 
+use crate::access::Guard;
 use crate::config::Config;
 use crate::convert;
 use crate::core::{Core, Effect, Event, ReadTask, Tuning};
@@ -86,16 +89,18 @@ pub struct CoreParts {
     pub transfers: Transfers,
     /// The free space of the node's disks.
     pub space: Space,
+    /// The users of the node.
+    pub guard: Arc<Guard>,
     /// Start of the process.
     pub started: Instant,
 }
 
 /// The bound listeners of a node.
 pub struct Listeners {
-    /// The port for clients of the binary protocol.
-    pub binary: TcpListener,
-    /// The port for the other nodes.
-    pub peer: TcpListener,
+    /// The port for clients of the binary protocol, at each address of its host.
+    pub binary: Vec<TcpListener>,
+    /// The port for the other nodes, likewise.
+    pub peer: Vec<TcpListener>,
     /// What the node does before it serves.
     pub progress: Progress,
 }
@@ -157,7 +162,7 @@ struct Driver {
 /// Runs a core until it has stopped on request.
 pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) -> ServeFrontend) {
     let vote_hold = parts.core.vote_hold();
-    let CoreParts { config, map, data, core, disk, store, mesh, listeners, transfers, space, started } =
+    let CoreParts { config, map, data, core, disk, store, mesh, listeners, transfers, space, guard, started } =
         parts;
     let inbox = Rc::new(Inbox::default());
     let limits = wire_limits(&config);
@@ -178,6 +183,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
             mesh.core,
             connection(config.limits.connection_bytes_max, CLIENT_SILENCE_MAX),
             limits,
+            guard,
             inbox.clone(),
         )),
         peers: Rc::new(Peers::new(
@@ -207,18 +213,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
         started,
         clock: Clock::start(),
     });
-    driver.peers.clone().follow_map();
-    glommio::spawn_local(driver.clone().keep_time()).detach();
-    glommio::spawn_local(driver.clone().make_room()).detach();
-    glommio::spawn_local(driver.clone().hear_store()).detach();
-    glommio::spawn_local(driver.clone().hear_mesh()).detach();
-    if driver.config.listen.http.is_some() {
-        glommio::spawn_local(driver.clone().keep_store_stats()).detach();
-    }
-    if driver.mesh.core == 0 {
-        glommio::spawn_local(driver.clone().introduce()).detach();
-        glommio::spawn_local(driver.clone().keep_in_touch()).detach();
-    }
+    driver.start_tasks();
     if let Some(listeners) = listeners {
         listeners::open(&driver, listeners);
     }
@@ -253,10 +248,26 @@ pub fn tuning(config: &Config) -> Tuning {
         slow_write: Nanos::from_millis(config.raft.slow_write_ms),
         replace_after: seconds(config.cluster.replace_after_s),
         moves_max: config.cluster.moves_max,
+        compare_interval: seconds(config.storage.compare_interval_s),
     }
 }
 
 impl Driver {
+    /// Starts the tasks that run as long as the core.
+    fn start_tasks(self: &Rc<Self>) {
+        self.peers.clone().follow_map();
+        glommio::spawn_local(self.clone().keep_time()).detach();
+        glommio::spawn_local(self.clone().make_room()).detach();
+        glommio::spawn_local(self.clone().receive_from_store()).detach();
+        glommio::spawn_local(self.clone().receive_from_cores()).detach();
+        glommio::spawn_local(self.clone().keep_store_stats()).detach();
+        if self.mesh.core == 0 {
+            glommio::spawn_local(self.clone().register_own_entry()).detach();
+            glommio::spawn_local(self.clone().learn_users()).detach();
+            glommio::spawn_local(self.clone().look_for_newer_map()).detach();
+        }
+    }
+
     /// Runs the turns of the core.
     async fn work(self: Rc<Self>) {
         while !self.stopped.get() {
@@ -311,7 +322,7 @@ impl Driver {
                 if origin.connection == gateway::CONNECTION {
                     return self.calls.reply(reply);
                 }
-                self.clients.reply(origin.connection, &reply);
+                self.clients.reply(origin.connection, reply);
             }
             Effect::Reply { origin, reply } => {
                 self.mesh.send(origin.core, MeshMessage::Reply(origin.connection, reply));
@@ -325,6 +336,7 @@ impl Driver {
             Effect::Segment(task) => self.disk.segment(task),
             Effect::ReadWal { replica, fetch, plan } => self.disk.read(replica, fetch, plan),
             Effect::Apply(batches) => self.store.apply(batches),
+            Effect::Digest { replica, task } => self.store.digest(replica, task),
             Effect::Read(task) => self.reads.borrow_mut().push_back(task),
             Effect::QueryDurable { replica, engine, flush } => {
                 self.store.maintain(Maintenance::Durable { replica, engine, flush });
@@ -347,7 +359,7 @@ impl Driver {
             Effect::OpenReplica { replica } => self.store.open(replica),
             Effect::Reclaim { shard, engine } => self.store.keep(SnapshotJob::Reclaim { shard, engine }),
             Effect::SendSplitMessage { core, message } => {
-                self.mesh.send(core, MeshMessage::SplitMessage(self.mesh.core, message))
+                self.mesh.send(core, MeshMessage::SplitMessage(message))
             }
             Effect::DestroyReplica { replica, generation, engine } => {
                 self.store.remove(replica, generation, engine);
@@ -411,7 +423,7 @@ impl Driver {
         }
     }
 
-    async fn hear_store(self: Rc<Self>) {
+    async fn receive_from_store(self: Rc<Self>) {
         let events = self.store.events();
         while let Ok(batch) = events.recv_async().await {
             for event in batch {
@@ -424,10 +436,12 @@ impl Driver {
         crate::host::fatal::abort(crate::host::fatal::Reason::ThreadGone { thread: "apply" });
     }
 
-    async fn hear_mesh(self: Rc<Self>) {
+    async fn receive_from_cores(self: Rc<Self>) {
         loop {
             match self.mesh.receive().await {
-                MeshMessage::Client(handoff, slot) => listeners::serve_client(&self, handoff, slot),
+                MeshMessage::Client(handoff, caller, slot) => {
+                    listeners::serve_client(&self, handoff, caller, slot)
+                }
                 MeshMessage::Frontend(kind, fd, slot) => {
                     let serve = self.serve_frontend.get().expect("set before the first connection comes");
                     serve(kind, fd, slot);
@@ -441,9 +455,7 @@ impl Driver {
                 MeshMessage::Map(news) => self.inbox.push(Event::Map(news)),
                 MeshMessage::Reports(reports) => self.inbox.push(Event::Reports(reports)),
                 MeshMessage::Stores(core, figures) => self.on_store_stats(core, figures),
-                MeshMessage::SplitMessage(core, message) => {
-                    self.inbox.push(Event::SplitMessage { core, message })
-                }
+                MeshMessage::SplitMessage(message) => self.inbox.push(Event::SplitMessage(message)),
                 MeshMessage::Reload(config) => self.reload(&config),
                 MeshMessage::Stop => self.stop(),
             }

@@ -4,6 +4,7 @@
 //!
 //! ```text
 //!   examine      a detailed examination, for `ringkv doctor`
+//!   ports        binds the addresses of a host name
 //!   descriptors  divides the open files between the engine and clients
 //!   space        free disk space, and how much of it must stay free
 //!   files        durable operations on files; tests can stop at each of them
@@ -14,12 +15,14 @@
 //! ```
 
 pub mod background;
+pub mod certificates;
 pub mod descriptors;
 pub mod examine;
 pub mod fatal;
-pub(crate) mod files;
+pub mod files;
 pub mod logging;
 pub mod notify;
+pub mod ports;
 pub mod space;
 
 use std::io;
@@ -86,7 +89,7 @@ fn check_io_uring() -> Result<(), HostError> {
     // SAFETY: io_uring_setup reads and writes only the structure it is given, which is as long as the kernel's.
     let fd = unsafe { libc::syscall(libc::SYS_io_uring_setup, 2, params.as_mut_ptr()) };
     if let Ok(fd @ 0..) = libc::c_int::try_from(fd) {
-        // SAFETY: the descriptor was just opened and belongs to nobody else.
+        // SAFETY: the descriptor was just opened and has no other owner.
         unsafe { libc::close(fd) };
         return Ok(());
     }
@@ -157,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn too_little_locked_memory_says_how_much_is_needed() {
+    fn the_error_for_locked_memory_contains_the_needed_amount() {
         let error = HostError::LockedMemory { limit_kib: 64, needed_kib: 512, cores: 1 }.to_string();
         assert!(error.contains("512 KiB") && error.contains("ulimit -l"), "{error}");
     }

@@ -7,6 +7,7 @@
 //!   driver      the async code: carries events to a core's machine and its effects out
 //!   core        one core's machine, a function of (state, event); `core::replica` is one shard's part of it
 //!   convert     conversions between the types of the crates
+//!   access      users, their permissions, the audit log, and the cluster's certificates
 //!   data_dir    everything under `node.data_dir`: identity, cluster map, replicas, snapshots
 //!   machine     the replicated state machine: what an entry of the log does, Redis commands included
 //!   store       the storage engines: ordered maps of bytes
@@ -18,6 +19,7 @@
 //!
 //! A module uses only modules below it in this list; `tests/tidy.rs` checks that.
 
+pub mod access;
 pub mod cluster;
 pub mod config;
 pub mod convert;

@@ -23,6 +23,7 @@ pub mod command;
 mod error;
 mod expiry;
 mod hash_order;
+mod known;
 pub(crate) mod membership;
 mod outcome;
 mod overlay;
@@ -50,6 +51,7 @@ pub use clock::Times;
 pub(crate) use clock::clock_in;
 pub use error::{ApplyError, MachineOpenError};
 pub use hash_order::{HashPage, HashPosition, scan_by_hash};
+pub(crate) use known::is_known;
 pub use membership::ConfStateCorrupt;
 pub use outcome::{MutationOutcome, Outcome};
 pub(crate) use program::{Budgeted, Halt, LastValue, ReadBudget, Replies, WORK_BYTES_MAX, run_command};
@@ -64,7 +66,7 @@ pub use topology::TopologyCorrupt;
 
 use clock::Clock;
 use expiry::Expiries;
-use outcome::Told;
+use outcome::BatchOutcomes;
 use overlay::Overlay;
 use session::{Admission, SessionTable};
 
@@ -232,7 +234,7 @@ impl Machine {
     /// # Panics
     /// If the index of an entry does not grow: the caller mixed up its log.
     pub fn apply(&mut self, entries: &[MachineEntry]) -> Result<AppliedBatch, ApplyError> {
-        let mut outcomes = Told::default();
+        let mut outcomes = BatchOutcomes::default();
         let mut rest = entries;
         while let Some(first) = rest.first() {
             let swept = match self.sweep_time_before(first) {
@@ -266,7 +268,7 @@ impl Machine {
         &mut self,
         entries: &[MachineEntry],
         swept: &[Bytes],
-        outcomes: &mut Told,
+        outcomes: &mut BatchOutcomes,
     ) -> Result<usize, ApplyError> {
         let mut arena = std::mem::take(&mut self.arena);
         let count = self.apply_over(&arena, entries, swept, outcomes)?;
@@ -283,7 +285,7 @@ impl Machine {
         arena: &Bump,
         entries: &[MachineEntry],
         swept: &[Bytes],
-        outcomes: &mut Told,
+        outcomes: &mut BatchOutcomes,
     ) -> Result<usize, ApplyError> {
         let mut overlay = Overlay::with_capacity(swept.len() + entries.len() + 2);
         overlay.begin_command();

@@ -4,10 +4,8 @@
 //! to fix.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use net::map::{ClusterMap, META_SHARD};
@@ -16,22 +14,25 @@ use thiserror::Error;
 use wal::disk::OpenError;
 use wal::{RecoveryMode, WalConfig};
 
+mod credentials;
 pub(crate) mod join;
 mod open;
+mod ports;
+pub mod recover;
 mod reload;
 mod signals;
 
-use crate::config::{Config, ConfigError, EngineKind, WalIo};
+use crate::access::Guard;
+use crate::cluster::level::{self, Level};
+use crate::config::{Address, Config, ConfigError, EngineKind, WalIo};
 use crate::core::{Core, CoreConfig};
 use crate::data_dir::identity::{DataDir, DataDirError, StoreId};
 use crate::data_dir::map_file::MapFileError;
 use crate::data_dir::replica_dirs::ReplicaDirs;
 use crate::driver::{
-    self, CoreParts, Cores, Listeners, Mesh, NodeState, PortKind, Progress, State, Store, StoreParams,
-    Transfers, executor,
+    self, CoreParts, Cores, Listeners, Mesh, NodeState, State, Store, StoreParams, Transfers, executor,
 };
-use crate::frontends::http::early::EarlyHttp;
-use crate::frontends::{Frontends, Ports};
+use crate::frontends::Frontends;
 use crate::host::descriptors::{self, Share};
 use crate::host::space::Space;
 use crate::host::{self, HostError, fatal, files, logging, notify};
@@ -58,7 +59,7 @@ pub enum ServeError {
     Map(#[from] MapFileError),
     /// The cluster rejects the node's request to join.
     #[error("the cluster refused to add node {node}: {why}")]
-    NotTakenIn {
+    NotAdded {
         /// The node.
         node: u64,
         /// Reason given by the cluster.
@@ -80,6 +81,16 @@ pub enum ServeError {
         /// The node.
         node: u64,
     },
+    /// The cluster has a feature level that this node does not support.
+    #[error(
+        "the cluster uses feature level {level}, but this node supports levels up to {supported} only; start a newer version of RingKV, or remove cluster.level_max from the configuration"
+    )]
+    Level {
+        /// The level of the cluster.
+        level: Level,
+        /// The highest level of this node.
+        supported: Level,
+    },
     /// The node founded a cluster alone, so it cannot join another.
     #[error(
         "the data directory {path} belongs to a cluster that this node created alone, so it cannot join another cluster; use an empty node.data_dir, and --join at the first start"
@@ -92,13 +103,21 @@ pub enum ServeError {
     #[error("cannot listen on {address} ({key}): {source}{remedy}")]
     Listen {
         /// The address.
-        address: SocketAddr,
+        address: Address,
         /// Its key in the configuration.
         key: &'static str,
         /// Error from the operating system.
         source: io::Error,
         /// Advice for this kind of error.
         remedy: &'static str,
+    },
+    /// Other machines could use ports without authentication.
+    #[error(
+        "other machines could read and change all data through {ports}, because these ports need no authentication; set up certificates with `ringkv init --out DIR --node 1=HOST ...` (see docs/security.md), or let only trusted machines reach the ports and write `open = true` under [security]"
+    )]
+    Open {
+        /// The addresses.
+        ports: String,
     },
     /// A core's log cannot be opened.
     #[error("core {core}: {source}")]
@@ -193,13 +212,19 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
     let data = Arc::new(DataDir::claim(&config)?);
     // Before anything is opened: that may need the disk space reserved for it.
     let space = Space::watch(&config).map_err(|error| start_failed("watching the disk", &error))?;
-    let (listeners, ports) = bind_listeners(&config)?;
+    let guard = Arc::new(Guard::new(config.security.protection()));
+    credentials::watch(&config, guard.clone()).map_err(|error| start_failed("a thread", &error))?;
+    let (listeners, ports) = ports::bind_all(&config, &data)?;
     let meshes = Mesh::all(config.cores());
     let (state, cores) = (meshes[0].node.clone(), meshes[0].all_cores());
     state.set_connections_max(config.limits.connections_max);
     watch_signals(signals, &config, &state, cores)?;
-    notify::tell(notify::READY);
+    notify::notify(notify::READY);
     let map = Arc::new(join::enter(&config, &data, &listeners, join)?);
+    check_level(&config, map.level)?;
+    if credentials::knows_users(&config, &data, &map) {
+        guard.follow(&map);
+    }
     listeners.progress.set("reading the log and opening the shards");
     let files = share_files(&config, &map);
     state.afford(&files);
@@ -219,12 +244,19 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
             frontends,
             transfers: transfers.clone(),
             space: space.clone(),
+            guard: guard.clone(),
             started,
         };
         setup.start(news.clone())?;
     }
     drop(news);
     attend(&config, &data, &all_news, &state, started)
+}
+
+/// Refuses to serve in a cluster with a feature level that this node does not support.
+fn check_level(config: &Config, level: Level) -> Result<(), ServeError> {
+    let supported = level::supported(config);
+    if level <= supported { Ok(()) } else { Err(ServeError::Level { level, supported }) }
 }
 
 /// Starts to handle signals.
@@ -243,7 +275,7 @@ fn watch_signals(
             fatal::leave();
         }
         state.stop();
-        notify::tell(notify::STOPPING);
+        notify::notify(notify::STOPPING);
         cores.stop();
         drain + STOP_MAX
     };
@@ -280,9 +312,9 @@ fn attend(
 }
 
 /// Returns the listen addresses of the optional protocols.
-fn others_of(config: &Config) -> Vec<SocketAddr> {
+fn others_of(config: &Config) -> Vec<&Address> {
     let listen = &config.listen;
-    [listen.resp, listen.resp_cluster, listen.http].into_iter().flatten().collect()
+    [&listen.resp, &listen.resp_cluster, &listen.http].into_iter().flatten().collect()
 }
 
 fn start_failed(what: &'static str, error: &io::Error) -> ServeError {
@@ -291,10 +323,6 @@ fn start_failed(what: &'static str, error: &io::Error) -> ServeError {
 
 /// Limit on the time an orderly stop takes beyond `node.drain_ms`.
 const STOP_MAX: Duration = Duration::from_secs(15);
-/// Time to wait for a port that the previous process may still hold.
-const PORT_FREE_MAX: Duration = Duration::from_secs(3);
-const PORT_PAUSE: Duration = Duration::from_millis(50);
-
 /// Status message of a core.
 enum News {
     /// The core has recovered and serves.
@@ -322,55 +350,6 @@ fn share_files(config: &Config, map: &ClusterMap) -> Share {
         );
     }
     files
-}
-
-fn bind_listeners(config: &Config) -> Result<(Listeners, Ports), ServeError> {
-    let listen = &config.listen;
-    let others = [
-        (PortKind::Resp, listen.resp, "listen.resp"),
-        (PortKind::RespCluster, listen.resp_cluster, "listen.resp_cluster"),
-        (PortKind::Http, listen.http, "listen.http"),
-    ];
-    let others = others
-        .into_iter()
-        .filter_map(|(kind, address, key)| Some(bind(address?, key).map(|listener| (kind, listener))))
-        .collect::<Result<Vec<_>, ServeError>>()?;
-    let progress = Progress::default();
-    progress.set("checking the data directory");
-    let http = others.iter().find(|(kind, _)| *kind == PortKind::Http);
-    let early = http.map(|(_, listener)| EarlyHttp::start(listener, config.node.id, progress.clone()));
-    let listeners = Listeners {
-        binary: bind(listen.binary, "listen.binary")?,
-        peer: bind(listen.peer, "listen.peer")?,
-        progress,
-    };
-    let early = early.transpose().map_err(|error| start_failed("a thread", &error))?;
-    Ok((listeners, Ports { all: others, early }))
-}
-
-fn bind(address: SocketAddr, key: &'static str) -> Result<TcpListener, ServeError> {
-    let begun = Instant::now();
-    loop {
-        let source = match TcpListener::bind(address) {
-            Ok(listener) => return Ok(listener),
-            // After a process was killed, the kernel releases its sockets only together with its io_uring
-            // rings, which takes a moment.
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse && begun.elapsed() < PORT_FREE_MAX => {
-                thread::sleep(PORT_PAUSE);
-                continue;
-            }
-            Err(error) => error,
-        };
-        let remedy = match source.kind() {
-            io::ErrorKind::AddrInUse => "; another process uses this port: stop it, or choose another port",
-            io::ErrorKind::AddrNotAvailable => {
-                "; this machine does not have this address: use one of its addresses"
-            }
-            io::ErrorKind::PermissionDenied => "; ports below 1024 need CAP_NET_BIND_SERVICE",
-            _ => "",
-        };
-        return Err(ServeError::Listen { address, key, source, remedy });
-    }
 }
 
 fn open_shared(config: &Config, open_tables_max: Option<u32>) -> Result<Option<RocksShared>, ServeError> {
@@ -410,6 +389,7 @@ struct CoreSetup {
     frontends: Frontends,
     transfers: Transfers,
     space: Space,
+    guard: Arc<Guard>,
     started: Instant,
 }
 
@@ -417,11 +397,11 @@ impl CoreSetup {
     fn start(self, news: NewsSender) -> Result<(), ServeError> {
         let spin = Duration::from_micros(self.config.node.spin_us);
         let (core, cpu) = (self.mesh.core, self.cpu());
-        executor::start_core(core, cpu, spin, move || self.run_and_tell(news))
+        executor::start_core(core, cpu, spin, move || self.run_and_report(news))
             .map_err(|error| ServeError::Start { what: "an executor", detail: error.to_string() })
     }
 
-    async fn run_and_tell(self, news: NewsSender) {
+    async fn run_and_report(self, news: NewsSender) {
         if let Err(error) = self.run(&news).await {
             // Sending fails only if the node is already stopping.
             let _ = news.send(Err(error));
@@ -435,6 +415,9 @@ impl CoreSetup {
     async fn run(self, news: &NewsSender) -> Result<(), ServeError> {
         let core = self.mesh.core;
         let Opened { disk, wal, seeds, hosted, lost } = self.open().await?;
+        // The log may be ahead of the saved map.
+        let newest = seeds.iter().filter_map(|seed| Some(seed.topology.as_ref()?.map().level)).max();
+        check_level(&self.config, newest.unwrap_or_default())?;
         let mut machine = Core::new(self.core_config(), (*self.map).clone(), wal, seeds, random_seed())
             .map_err(|source| ServeError::Replica { core, source })?;
         machine.keep_lost(lost);
@@ -451,7 +434,9 @@ impl CoreSetup {
         })
         .map_err(|error| ServeError::Start { what: "the storage threads", detail: error.to_string() })?;
         let _ = news.send(Ok(News::Serves));
-        let CoreSetup { config, map, data, mesh, listeners, frontends, transfers, space, started, .. } = self;
+        let CoreSetup {
+            config, map, data, mesh, listeners, frontends, transfers, space, guard, started, ..
+        } = self;
         let parts = CoreParts {
             config,
             map,
@@ -463,6 +448,7 @@ impl CoreSetup {
             listeners,
             transfers,
             space,
+            guard,
             started,
         };
         driver::run(parts, |gateway| frontends.start(gateway)).await;
@@ -534,6 +520,8 @@ impl CoreSetup {
             snapshots_sending_max: usize_of(self.config.snapshot.concurrent_max),
             hibernate: raft.hibernate,
             clock_skew_max_ms: raft.clock_skew_max_ms,
+            level: level::supported(&self.config),
+            protection: self.config.security.protection(),
         }
     }
 }

@@ -116,7 +116,7 @@ pub struct Counts {
     pub wiped: u64,
     /// Disks with damage in flushed data.
     pub damaged: u64,
-    /// Refused starts, because a log or a replica was not in its place.
+    /// Refused starts, because a log or a replica was missing or misplaced.
     pub refused: u64,
     /// Membership changes that were requested and started.
     pub member_changes: u64,

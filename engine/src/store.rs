@@ -135,6 +135,9 @@ impl ScanPage {
     }
 }
 
+/// A scan that was prepared and can run later: see [`StorageEngine::scan_later`].
+pub type PendingScan = Box<dyn FnOnce() -> Result<ScanPage, StoreError> + Send>;
+
 /// Statistics for metrics and admission control. Fields that an engine does not know are zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
@@ -296,6 +299,19 @@ pub trait StorageEngine: Send + Sync {
     /// `limit` is not 0. May block.
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError>;
 
+    /// Prepares a scan that can run later on any thread, and returns the items as of this call. Until it has run, old
+    /// data are not freed. Does not block, except for engines that scan at once.
+    fn scan_later(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+        bytes_max: usize,
+    ) -> Result<PendingScan, StoreError> {
+        let page = self.scan(start, end, limit, bytes_max)?;
+        Ok(Box::new(move || Ok(page)))
+    }
+
     /// Calls `visit` with the keys of `[start, end)` in order until it breaks. It may or may not see
     /// concurrent writes. May block.
     fn visit_keys(&self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), StoreError> {
@@ -324,6 +340,31 @@ pub trait StorageEngine: Send + Sync {
     /// Returns the position of the checkpoint at `path` and the checkpoint's value of `key`. Does not change
     /// the checkpoint, and does not verify all of it. May block.
     fn read_checkpoint(&self, path: &Path, key: &[u8]) -> Result<(Applied, Option<Bytes>), OpenError>;
+
+    /// Reads everything in the checkpoint at `path`, and fails if any of it is damaged. Calls `pace` with the number of
+    /// bytes after each read. May block for long. Like the next three methods, it has nothing to do for engines that
+    /// read all data when they are opened.
+    fn verify_checkpoint(&self, path: &Path, pace: &dyn Fn(usize)) -> Result<(), StoreError> {
+        let _ = (path, pace);
+        Ok(())
+    }
+
+    /// True if damage of the data was found since the last successful [`Self::verify`], even before a restart. Cheap.
+    fn is_damaged(&self) -> bool {
+        false
+    }
+
+    /// Reads everything, and fails if any of it is damaged. May block for long.
+    fn verify(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Reads all data, and returns the number of damaged parts. If `copy` is given, also makes a checkpoint there of
+    /// everything that can be read. May block for long.
+    fn salvage(&self, copy: Option<&Path>) -> Result<u64, StoreError> {
+        copy.map_or(Ok(()), |copy| self.create_checkpoint(copy).map(drop))?;
+        Ok(0)
+    }
 
     /// Replaces the whole content with the checkpoint at `path`, whose files must be durable. The checkpoint
     /// is consumed on success. After a crash the engine holds either the old or the new state. After an error

@@ -16,7 +16,7 @@ fn ringkv(folder: &Path, arguments: &[&str]) -> Output {
 }
 
 #[test]
-fn a_configuration_is_written_once_and_is_what_a_node_reads() {
+fn init_writes_a_valid_configuration_once() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
     let node = format!("1=127.0.0.1:{}", free_port());
     let init = ["init", "one.toml", "--node", &node, "--shards", "2", "--data-dir", "here"];
@@ -31,9 +31,9 @@ fn a_configuration_is_written_once_and_is_what_a_node_reads() {
     assert_eq!(String::from_utf8_lossy(&printed.stdout), include_str!("../../ringkv.toml"));
 
     let doctor = ringkv(folder.path(), &["doctor", "--config", "one.toml", "--output", "json"]);
-    let told: Value = serde_json::from_slice(&doctor.stdout).expect("one JSON document");
-    assert_eq!(doctor.status.code(), Some(0), "{told}");
-    assert_eq!(told["fit"], true);
+    let reported: Value = serde_json::from_slice(&doctor.stdout).expect("one JSON document");
+    assert_eq!(doctor.status.code(), Some(0), "{reported}");
+    assert_eq!(reported["fit"], true);
     assert!(!folder.path().join("here").exists(), "the doctor makes nothing");
 }
 
@@ -48,7 +48,7 @@ fn free_port() -> u16 {
 }
 
 #[test]
-fn the_doctor_names_what_is_wrong_and_exits_accordingly() {
+fn doctor_names_problems_and_sets_the_exit_code() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
     let port = free_port();
     let node = format!("1=127.0.0.1:{port}");
@@ -60,6 +60,22 @@ fn the_doctor_names_what_is_wrong_and_exits_accordingly() {
     assert!(text.contains("FAULT") && text.contains("listen.peer"), "{text}");
     let missing = ringkv(folder.path(), &["doctor", "--config", "missing.toml"]);
     assert_eq!(missing.status.code(), Some(3));
+}
+
+#[test]
+fn doctor_reports_ports_that_other_machines_can_use() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let node = format!("1=127.0.0.1:{}", free_port());
+    for (file, open, code) in [("closed.toml", None, 1), ("open.toml", Some("--open"), 0)] {
+        let init = ["init", file, "--node", &node, "--bind", "0.0.0.0"].into_iter().chain(open);
+        assert!(ringkv(folder.path(), &init.collect::<Vec<_>>()).status.success());
+        let output = ringkv(folder.path(), &["doctor", "--config", file]);
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert!(
+            output.status.code() == Some(code) && text.contains("without authentication: 0.0.0.0"),
+            "{text}"
+        );
+    }
 }
 
 #[test]
@@ -89,7 +105,7 @@ fn bash(folder: &Path, line: &str) -> (Option<i32>, String) {
 }
 
 #[test]
-fn a_reader_that_has_seen_enough_ends_the_command_quietly() {
+fn a_closed_pipe_ends_the_command_quietly() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
     for arguments in [["completions", "bash"], ["init", "-"]] {
         let (reader, writer) = std::io::pipe().expect("a pipe");

@@ -42,7 +42,7 @@ fn refused(cluster: &Cluster, arguments: &str, code: i32, why: &str) {
 }
 
 fn described(cluster: &Cluster) -> Value {
-    let text = done(cluster, "admin describe --shard 1 --output json");
+    let text = done(cluster, "admin describe 1 --output json");
     serde_json::from_str(&text).expect("one JSON document")
 }
 
@@ -68,34 +68,45 @@ fn an_operator_moves_a_replica_and_a_leader_and_looks_after_the_log() {
     let leader = before["leader"].as_u64().expect("a number");
     let follower = *nodes.iter().find(|node| **node != leader).expect("three");
 
-    refused(&cluster, &format!("admin add-replica --shard 1 --node {follower}"), 1, "already");
-    refused(&cluster, &format!("admin remove-replica --shard 1 --node {newcomer}"), 1, "no replica");
-    refused(&cluster, "admin add-replica --shard 1 --node 9", 1, "no node 9");
-    refused(&cluster, "admin describe --shard 77", 3, "no shard 77");
-    refused(&cluster, "admin add-replica --shard 1", 2, "--node");
+    refused(&cluster, &format!("admin transfer-leader 1 {newcomer}"), 1, "no voting replica");
+    refused(&cluster, "admin describe 77", 3, "no shard 77");
+    refused(&cluster, "admin snapshot", 2, "<SHARD>");
 
-    let said = done(&cluster, &format!("admin add-replica --shard 1 --node {newcomer} --wait"));
-    assert_eq!(said, format!("shard 1: the replica on node {newcomer} is a voter\n"));
+    let said = done(&cluster, "admin move 1 1,2,3,4 --wait");
+    assert!(said.ends_with("all shards are in place\n"), "{said}");
     let with = described(&cluster);
     assert_eq!(voters(&with), (1..=4).collect(), "{with}");
     let founding = |member: &&Value| member["generation"] == "initial";
     assert_eq!(with["members"].as_array().expect("a list").iter().filter(founding).count(), 3, "{with}");
 
-    done(&cluster, &format!("admin remove-replica --shard 1 --node {leader} --wait"));
+    done(&cluster, &format!("admin move 1 {follower},{newcomer} --wait"));
     let without = described(&cluster);
-    assert!(!voters(&without).contains(&leader) && without["leader"] != leader, "{without}");
+    assert_eq!(voters(&without), [follower, newcomer].into(), "{without}");
 
-    done(&cluster, &format!("admin transfer-leader --shard 1 --node {newcomer} --wait"));
-    done(&cluster, "admin transfer-leader --shard 1 --wait");
+    for (command, would) in [
+        (
+            format!("transfer-leader 1 {newcomer}"),
+            format!("would transfer the leadership to node {newcomer}"),
+        ),
+        ("snapshot 1".to_owned(), "would take a snapshot".to_owned()),
+        ("compact 1".to_owned(), "would delete the log entries".to_owned()),
+    ] {
+        let said = done(&cluster, &format!("admin {command} --dry-run"));
+        assert!(said.contains(&would), "{said}");
+        refused(&cluster, &format!("admin {command} --dry-run --wait"), 2, "cannot be used with");
+    }
+    let said = done(&cluster, &format!("admin transfer-leader 1 {newcomer} --wait"));
+    assert_eq!(said, format!("shard 1: node {newcomer} leads\n"));
+    done(&cluster, "admin transfer-leader 1 --wait");
 
-    let text = done(&cluster, "admin snapshot --shard 1 --wait --output json");
+    let text = done(&cluster, "admin snapshot 1 --wait --output json");
     let snapshot: Value = serde_json::from_str(&text).expect("one JSON document");
     assert_eq!(snapshot["done"], true);
     assert!(
         snapshot["description"]["snapshot"]["index"].as_u64() >= snapshot["index"].as_u64(),
         "{snapshot}"
     );
-    done(&cluster, "admin compact --shard 1 --wait");
+    done(&cluster, "admin compact 1 --wait");
     assert!(described(&cluster)["first_index"].as_u64() > before["first_index"].as_u64());
 
     let table = done(&cluster, "admin describe");
@@ -122,16 +133,17 @@ fn an_operator_looks_at_the_map() {
     for node in cluster.nodes() {
         assert!(table.contains(&node.binary.to_string()), "{table}");
     }
-    let told: Value = serde_json::from_str(&done(&cluster, "admin map --output json")).expect("one document");
-    assert_eq!(told["map"]["shards"].as_array().map(Vec::len), Some(3), "{told}");
-    assert_eq!(told["moving"].as_array().map(Vec::len), Some(0), "{told}");
+    let reported: Value =
+        serde_json::from_str(&done(&cluster, "admin map --output json")).expect("one document");
+    assert_eq!(reported["map"]["shards"].as_array().map(Vec::len), Some(3), "{reported}");
+    assert_eq!(reported["moving"].as_array().map(Vec::len), Some(0), "{reported}");
 
     let same =
         done(&cluster, &format!("admin join --dry-run --config {}", cluster.node(2).config_path().display()));
     assert_eq!(same, "node 2 is in the cluster as configured; nothing would change\n");
     refused(&cluster, "admin join --config nowhere.toml", 3, "nowhere.toml");
     refused(&cluster, "admin leave", 2, "<NODE>");
-    refused(&cluster, "admin leave 3 --dry-run --watch", 2, "cannot be used with");
+    refused(&cluster, "admin leave 3 --dry-run --wait", 2, "cannot be used with");
     refused(&cluster, "admin move 1", 2, "<NODES>");
     refused(&cluster, "admin split 1 --at slot", 2, "--at");
     refused(&cluster, "admin leave 9", 1, "refused, nothing was changed");
@@ -139,8 +151,9 @@ fn an_operator_looks_at_the_map() {
 
 /// Returns the nodes on which a shard is placed, according to `admin map`.
 fn placed(cluster: &Cluster, shard: usize) -> Vec<u64> {
-    let told: Value = serde_json::from_str(&done(cluster, "admin map --output json")).expect("one document");
-    let placed = told["map"]["shards"][shard]["plan"]["placed"].as_array().expect("a list");
+    let reported: Value =
+        serde_json::from_str(&done(cluster, "admin map --output json")).expect("one document");
+    let placed = reported["map"]["shards"][shard]["plan"]["placed"].as_array().expect("a list");
     placed.iter().filter_map(Value::as_u64).collect()
 }
 
@@ -166,15 +179,15 @@ fn an_operator_moves_a_shard_cuts_it_in_two_and_lets_a_node_go() {
     let tried = done(&cluster, &format!("admin move 1 {nodes} --dry-run"));
     assert!(tried.contains(&format!("shard 1 would belong on nodes {nodes}")), "{tried}");
     assert_eq!(voters(&described(&cluster)), before, "nothing was done");
-    let moved = done(&cluster, &format!("admin move 1 {nodes} --watch"));
+    let moved = done(&cluster, &format!("admin move 1 {nodes} --wait"));
     assert!(moved.ends_with("all shards are in place\n"), "{moved}");
     assert_eq!(voters(&described(&cluster)), [newcomer, stays, third].into());
     assert_eq!(placed(&cluster, 1), [newcomer, stays, third]);
     assert!(done(&cluster, "admin map").contains("pinned"));
-    done(&cluster, "admin rebalance --watch");
+    done(&cluster, "admin rebalance --wait");
     assert!(!done(&cluster, "admin map").contains("pinned"));
 
-    let cut = done(&cluster, "admin split 1 --watch");
+    let cut = done(&cluster, "admin split 1 --wait");
     assert!(cut.contains("shard 1 is split at slot 4096; the slots from there on become shard 3"), "{cut}");
     assert!(cut.ends_with("shard 1 was split into shards 1 and 3\n"), "{cut}");
     let table = done(&cluster, "admin map");
@@ -183,7 +196,7 @@ fn an_operator_moves_a_shard_cuts_it_in_two_and_lets_a_node_go() {
     let leave = done(&cluster, "admin leave 4 --dry-run");
     assert!(leave.contains("node 4 would move its replicas to other nodes"), "{leave}");
     assert!(done(&cluster, "admin map").contains(": 4 nodes, 3 shards"), "nothing was done");
-    let left = done(&cluster, "admin leave 4 --watch");
+    let left = done(&cluster, "admin leave 4 --wait");
     assert!(left.ends_with("node 4 has left the cluster; its process can be stopped\n"), "{left}");
     assert!(done(&cluster, "admin map").contains(": 3 nodes, 3 shards"));
     assert!(done(&cluster, "admin map --epoch 2").contains(": 4 nodes, 2 shards"));

@@ -1,4 +1,4 @@
-//! Mistakes of clients, operators and disks: each error is reported precisely and affects nobody else.
+//! Mistakes of clients, operators and disks: each error is reported precisely and affects no other client.
 
 #[allow(dead_code, unused_imports)] // each test binary uses its own part
 #[path = "harness/harness.rs"]
@@ -20,10 +20,11 @@ use harness::{
     until, value_of, voters, with_client,
 };
 use net::protocol::{
-    Answer, ClientHello, ErrorCode, Mutation, Op, Oversize, PROTOCOL_VERSION, ReadConsistency, Refusal,
+    Answer, ClientHello, ErrorCode, Mutation, Op, Oversize, PROTOCOL_VERSIONS, ReadConsistency, Refusal,
     WriteConsistency,
 };
 use net::types::RequestId;
+use net::version::Versions;
 
 /// Time within which an answer arrives on loopback.
 const SOON: Duration = Duration::from_secs(5);
@@ -45,14 +46,14 @@ fn get(key: impl Into<Bytes>) -> Op {
 
 /// Checks that another client can still write and read.
 #[track_caller]
-fn is_unharmed(bystander: &mut Wire) {
-    assert!(matches!(bystander.call(1, put("k", "v")), Ok(Answer::Written { .. })));
-    assert!(matches!(bystander.call(1, get("k")), Ok(Answer::Value { value: Some(_), .. })));
+fn still_works(other_client: &mut Wire) {
+    assert!(matches!(other_client.call(1, put("k", "v")), Ok(Answer::Written { .. })));
+    assert!(matches!(other_client.call(1, get("k")), Ok(Answer::Value { value: Some(_), .. })));
 }
 
 /// Checks that the node reports the error and then closes the connection.
 #[track_caller]
-fn is_told_and_closed(wire: &mut Wire, code: ErrorCode, why: &str) {
+fn gets_error_and_closes(wire: &mut Wire, code: ErrorCode, why: &str) {
     match wire.receive(SOON).expect("an answer") {
         Incoming::Error(report) => {
             assert_eq!(report.code, code, "{report}");
@@ -71,67 +72,69 @@ const BROKEN_FRAMES: [Spoiled; 6] = [
     ("header checksum", |frame| Forge::new(frame).claim_payload(77).bytes()),
     ("over the limit", |frame| Forge::new(frame).claim_payload(u32::MAX).sealed().bytes()),
     ("unknown frame flags", |frame| Forge::new(frame).set(4, 1).sealed().bytes()),
-    ("body checksum", |frame| Forge::new(frame).spoil_body().bytes()),
+    ("body checksum", |frame| Forge::new(frame).corrupt_body().bytes()),
 ];
 
 #[test]
-fn broken_frames_are_named_and_only_their_connection_closed() {
+fn invalid_frames_close_only_their_connection() {
     let cluster = Cluster::start(alone());
     let node = cluster.node(1);
-    let (mut bystander, _) = Wire::connect(node.binary, None).expect("the node runs");
-    let (_, honest) = bystander.encode(1, 0, get("some key"));
-    for (why, spoil) in BROKEN_FRAMES {
+    let (mut other_client, _) = Wire::connect(node.binary, None).expect("the node runs");
+    let (_, valid) = other_client.encode(1, 0, get("some key"));
+    for (why, damage) in BROKEN_FRAMES {
         let mut fresh = Wire::dial(node.binary).expect("the node accepts");
-        fresh.send_bytes(&spoil(&honest)).expect("bytes can be sent");
-        is_told_and_closed(&mut fresh, ErrorCode::BadFrame, why);
+        fresh.send_bytes(&damage(&valid)).expect("bytes can be sent");
+        gets_error_and_closes(&mut fresh, ErrorCode::BadFrame, why);
         let (mut greeted, _) = Wire::connect(node.binary, None).expect("the node accepts");
-        greeted.send_bytes(&spoil(&honest)).expect("bytes can be sent");
-        is_told_and_closed(&mut greeted, ErrorCode::BadFrame, why);
-        is_unharmed(&mut bystander);
+        greeted.send_bytes(&damage(&valid)).expect("bytes can be sent");
+        gets_error_and_closes(&mut greeted, ErrorCode::BadFrame, why);
+        still_works(&mut other_client);
     }
     // The peer port behaves in the same way.
-    for (why, spoil) in BROKEN_FRAMES {
+    for (why, damage) in BROKEN_FRAMES {
         let mut wire = Wire::dial(node.peer).expect("the node accepts");
-        wire.send_bytes(&spoil(&honest)).expect("bytes can be sent");
-        is_told_and_closed(&mut wire, ErrorCode::BadFrame, why);
+        wire.send_bytes(&damage(&valid)).expect("bytes can be sent");
+        gets_error_and_closes(&mut wire, ErrorCode::BadFrame, why);
     }
     // Half a frame without the rest, and a sudden end.
     let (mut half, _) = Wire::connect(node.binary, None).expect("the node accepts");
-    half.send_bytes(&honest[..honest.len() / 2]).expect("bytes can be sent");
+    half.send_bytes(&valid[..valid.len() / 2]).expect("bytes can be sent");
     drop(half);
-    is_unharmed(&mut bystander);
+    still_works(&mut other_client);
 }
 
 #[test]
-fn whole_frames_with_bad_content_are_refused_and_the_connection_goes_on() {
+fn invalid_requests_are_refused_and_the_connection_stays_open() {
     let cluster = Cluster::start(alone());
     let (mut wire, _) = Wire::connect(cluster.node(1).binary, None).expect("the node runs");
     let refused = |wire: &mut Wire, id: RequestId, why: &str| match wire.reply_to(id, SOON).expect("a reply")
     {
-        Err(Refusal::Invalid { why: told }) => assert!(told.contains(why), "`{why}` is not in `{told}`"),
+        Err(Refusal::Invalid { why: reported }) => {
+            assert!(reported.contains(why), "`{why}` is not in `{reported}`")
+        }
         other => panic!("instead of a refusal about `{why}` came {other:?}"),
     };
-    let (id, honest) = wire.encode(1, 0, get("some key"));
-    wire.send_bytes(&Forge::new(&honest).set(3, 99).sealed().bytes()).expect("bytes can be sent");
+    let (id, valid) = wire.encode(1, 0, get("some key"));
+    wire.send_bytes(&Forge::new(&valid).set(3, 99).sealed().bytes()).expect("bytes can be sent");
     refused(&mut wire, id, "unknown frame type 99");
-    let (id, honest) = wire.encode(1, 0, put("k", "v"));
-    wire.send_bytes(&Forge::new(&honest).spoil_metadata().sealed().bytes()).expect("bytes can be sent");
+    let (id, valid) = wire.encode(1, 0, put("k", "v"));
+    wire.send_bytes(&Forge::new(&valid).damage_metadata().sealed().bytes()).expect("bytes can be sent");
     refused(&mut wire, id, "metadata does not verify");
     // The metadata claims more payload than the frame contains.
-    let (id, honest) = wire.encode(1, 0, put("k", "a value of some length"));
-    let short = &honest[..honest.len() - 4];
-    let payload = u32::from_le_bytes(honest[20..24].try_into().expect("four bytes"));
+    let (id, valid) = wire.encode(1, 0, put("k", "a value of some length"));
+    let short = &valid[..valid.len() - 4];
+    let payload = u32::from_le_bytes(valid[20..24].try_into().expect("four bytes"));
     let forged = Forge::new(short).claim_payload(payload - 4).sealed().bytes();
     wire.send_bytes(&forged).expect("bytes can be sent");
     refused(&mut wire, id, "payload");
     let nothing = Op::Write { session: None, consistency: WriteConsistency::Strong, mutations: Vec::new() };
     let id = wire.send(1, nothing).expect("the node takes requests");
     refused(&mut wire, id, "mutation");
-    is_unharmed(&mut wire);
+    still_works(&mut wire);
 }
 
 #[test]
-fn hellos_that_make_no_sense_are_told_why() {
+fn invalid_hellos_get_the_reason() {
     let cluster = Cluster::start(Settings { connections_max: 20, ..alone() });
     let node = cluster.node(1);
     let greet = |hello: ClientHello| {
@@ -139,30 +142,30 @@ fn hellos_that_make_no_sense_are_told_why() {
         wire.send_hello(&hello).expect("bytes can be sent");
         wire
     };
-    let version = PROTOCOL_VERSION;
-    let mut newer = greet(ClientHello { version: 99, wants_core: None });
-    is_told_and_closed(&mut newer, ErrorCode::UnsupportedVersion, "protocol version 99");
-    let mut elsewhere = greet(ClientHello { version, wants_core: Some(5) });
-    is_told_and_closed(&mut elsewhere, ErrorCode::BadMessage, "1 cores");
-    let mut rude = Wire::dial(node.binary).expect("the node accepts");
-    rude.send(1, get("k")).expect("bytes can be sent");
-    is_told_and_closed(&mut rude, ErrorCode::BadMessage, "ClientHello");
+    let versions = PROTOCOL_VERSIONS;
+    let mut newer = greet(ClientHello { versions: Versions::only(99), wants_core: None, login: None });
+    gets_error_and_closes(&mut newer, ErrorCode::UnsupportedVersion, "protocol version 99");
+    let mut elsewhere = greet(ClientHello { versions, wants_core: Some(5), login: None });
+    gets_error_and_closes(&mut elsewhere, ErrorCode::BadMessage, "1 cores");
+    let mut early = Wire::dial(node.binary).expect("the node accepts");
+    early.send(1, get("k")).expect("bytes can be sent");
+    gets_error_and_closes(&mut early, ErrorCode::BadMessage, "ClientHello");
     let (mut twice, _) = Wire::connect(node.binary, None).expect("the node runs");
-    twice.send_hello(&ClientHello { version, wants_core: None }).expect("bytes can be sent");
-    is_told_and_closed(&mut twice, ErrorCode::BadMessage, "ClientHello");
+    twice.send_hello(&ClientHello { versions, wants_core: None, login: None }).expect("bytes can be sent");
+    gets_error_and_closes(&mut twice, ErrorCode::BadMessage, "ClientHello");
 
-    let mut guests: Vec<Wire> = Vec::new();
-    let mut crowded = until("the node to be full", SOON, || match Wire::connect(node.binary, None) {
-        Ok((guest, _)) if guests.len() < 20 => {
-            guests.push(guest);
-            Err(format!("{} connections are still welcome", guests.len()))
+    let mut connections: Vec<Wire> = Vec::new();
+    let mut refused = until("the node to be full", SOON, || match Wire::connect(node.binary, None) {
+        Ok((connection, _)) if connections.len() < 20 => {
+            connections.push(connection);
+            Err(format!("{} connections are still accepted", connections.len()))
         }
-        Ok(_) => panic!("more than limits.connections_max connections are welcome"),
-        Err(_) => Ok(greet(ClientHello { version, wants_core: None })),
+        Ok(_) => panic!("more than limits.connections_max connections were accepted"),
+        Err(_) => Ok(greet(ClientHello { versions, wants_core: None, login: None })),
     });
-    is_told_and_closed(&mut crowded, ErrorCode::TooManyConnections, "limits.connections_max");
-    is_unharmed(&mut guests[0]);
-    guests.truncate(1);
+    gets_error_and_closes(&mut refused, ErrorCode::TooManyConnections, "limits.connections_max");
+    still_works(&mut connections[0]);
+    connections.truncate(1);
     until("room for another connection", SOON, || {
         Wire::connect(node.binary, None).map(drop).map_err(|error| error.to_string())
     });
@@ -172,7 +175,7 @@ fn hellos_that_make_no_sense_are_told_why() {
 fn keys_values_and_batches_over_the_limit_are_refused_by_name() {
     let cluster = Cluster::start(alone());
     let (mut wire, hello) = Wire::connect(cluster.node(1).binary, None).expect("the node runs");
-    assert_eq!(u64::from(hello.value_bytes_max), MIB, "clients are told the limits");
+    assert_eq!(u64::from(hello.value_bytes_max), MIB, "the hello contains the limits");
     let key_max = usize_of(hello.key_bytes_max);
     let value_max = usize_of(hello.value_bytes_max);
     let too_large = |result: Result<Answer, Refusal>, expected: Oversize| match result {
@@ -197,7 +200,7 @@ fn keys_values_and_batches_over_the_limit_are_refused_by_name() {
         "what is just within goes through"
     );
     assert!(wire.call(1, batch((0..1_024).map(mutation).collect())).is_ok(), "a full batch goes through");
-    is_unharmed(&mut wire);
+    still_works(&mut wire);
 }
 
 /// Starts a node that cannot start. Its log must contain every one of `words` and no panic.
@@ -227,11 +230,11 @@ fn starts(cluster: &mut Cluster) {
 }
 
 #[test]
-fn a_wrong_configuration_is_told_by_its_key() {
+fn configuration_errors_name_the_key() {
     let mut cluster = Cluster::prepare(alone());
     let node = cluster.node_mut(1);
-    let honest = fs::read_to_string(node.config_path()).expect("the configuration is there");
-    let restore = |node: &Node| fs::write(node.config_path(), &honest).expect("the test folder is writable");
+    let valid = fs::read_to_string(node.config_path()).expect("the configuration is there");
+    let restore = |node: &Node| fs::write(node.config_path(), &valid).expect("the test folder is writable");
     let wrong: [(&str, &str, &[&str]); 6] = [
         ("[storage]\n", "[storage]\ncompression = \"max\"\n", &["unknown field `compression`", "line"]),
         ("pool_min = 2", "pool_min = \"two\"", &["pool_min", "invalid type"]),
@@ -252,7 +255,7 @@ fn a_wrong_configuration_is_told_by_its_key() {
 }
 
 #[test]
-fn a_data_directory_made_for_something_else_is_left_alone() {
+fn a_data_directory_of_another_configuration_is_not_changed() {
     let mut cluster = Cluster::start(Settings { nodes: 3, ..Settings::default() });
     let data = cluster.node(1).data_dir();
     // Start node 2 with the data directory of node 1, first while node 1 runs, then after its end.
@@ -278,13 +281,13 @@ fn a_data_directory_made_for_something_else_is_left_alone() {
 }
 
 #[test]
-fn a_node_of_another_cluster_is_not_let_in() {
+fn a_node_of_another_cluster_is_refused() {
     let mut cluster = Cluster::start(Settings::default());
     cluster.node_mut(3).kill();
     cluster.node_mut(3).wipe();
     edit(cluster.node(3), "id = \"tested\"", "id = \"other\"");
     cluster.node_mut(3).start();
-    until("the stranger to be refused", Duration::from_secs(20), || {
+    until("the foreign node to be refused", Duration::from_secs(20), || {
         let logs: String = cluster.nodes().iter().map(Node::log).collect();
         let refused = logs.contains("belongs to cluster `tested`, this node to `other`")
             || logs.contains("belongs to cluster `other`, this node to `tested`");
@@ -300,7 +303,7 @@ fn a_node_of_another_cluster_is_not_let_in() {
     });
     assert_eq!(leaders.len(), 5);
     // The node cannot know whether its cluster exists. So it waits, and reports which nodes it waits for.
-    until("the stranger to say what it waits for", SOON, || {
+    until("the node to report what it waits for", SOON, || {
         match cluster.node(3).says("waiting for these nodes to report whether the cluster already exists") {
             0 => Err("it says nothing".to_owned()),
             _ => Ok(()),
@@ -310,7 +313,7 @@ fn a_node_of_another_cluster_is_not_let_in() {
 }
 
 #[test]
-fn a_cluster_begins_when_all_its_nodes_are_there() {
+fn a_cluster_starts_when_all_its_nodes_run() {
     let mut cluster = Cluster::prepare(Settings::default());
     cluster.node_mut(1).start();
     cluster.node_mut(2).start();
@@ -335,20 +338,20 @@ fn a_cluster_begins_when_all_its_nodes_are_there() {
 }
 
 #[test]
-fn a_port_in_use_is_told_by_its_key() {
+fn the_error_for_a_port_in_use_names_the_key() {
     let mut cluster = Cluster::prepare(alone());
     let node = cluster.node_mut(1);
-    let squatter = TcpListener::bind(node.binary).expect("the port is free");
+    let listener = TcpListener::bind(node.binary).expect("the port is free");
     does_not_start(node, |_| {}, &["listen.binary", "another process uses this port"]);
-    drop(squatter);
-    let squatter = TcpListener::bind(node.peer).expect("the port is free");
+    drop(listener);
+    let listener = TcpListener::bind(node.peer).expect("the port is free");
     does_not_start(node, |_| {}, &["listen.peer", "another process uses this port"]);
-    drop(squatter);
+    drop(listener);
     starts(&mut cluster);
 }
 
 #[test]
-fn a_host_without_what_a_node_needs_is_told_what_to_change() {
+fn host_errors_contain_advice() {
     let mut cluster = Cluster::prepare(alone());
     let node = cluster.node_mut(1);
     does_not_start(node, |command| refuse_io_uring(command, libc::ENOSYS), &["no io_uring", "Linux 5.8"]);
@@ -443,7 +446,7 @@ fn a_flipped_byte_in_the_log_is_found_and_healed_by_the_others() {
     }
     let log = cluster.node(2).log();
     let said = log.lines().find(|line| line.contains("ERROR") && line.contains("the log is damaged"));
-    let said = said.unwrap_or_else(|| panic!("the damage was not told:\n{log}"));
+    let said = said.unwrap_or_else(|| panic!("the damage was not reported:\n{log}"));
     for word in [&*name, "offset=", "shards=[", "the other nodes"] {
         assert!(said.contains(word), "`{word}` is not in {said}");
     }

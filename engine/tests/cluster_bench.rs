@@ -28,7 +28,7 @@ fn answer(cluster: &Cluster, arguments: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
-fn the_command_line_says_by_its_exit_code_how_it_went() {
+fn exit_codes_show_the_result() {
     let mut cluster = Cluster::start(Settings::default());
     assert_eq!(answer(&cluster, &["get", "k"]), (Some(1), String::new()), "there is no such key");
     assert_eq!(answer(&cluster, &["set", "k", "v"]), (Some(0), "OK\n".to_owned()));
@@ -53,7 +53,7 @@ fn the_command_line_says_by_its_exit_code_how_it_went() {
         cluster.node_mut(node).wait_exit(std::time::Duration::from_secs(10));
     }
     let output = ringkv(&cluster, &["get", "k"]);
-    assert_eq!(output.status.code(), Some(3), "nobody is there to answer");
+    assert_eq!(output.status.code(), Some(3), "no node is reachable");
     assert!(!output.stderr.is_empty(), "and it says so");
 }
 

@@ -78,17 +78,20 @@ fn keys_by_hand() {
     expect(&cluster, &["get", "a", "--namespace", "3"], 1, "");
     expect(&cluster, &["set", "a", "three", "--namespace", "3", "--consistency", "leader"], 0, "OK\n");
     expect(&cluster, &["get", "a"], 0, "one\n");
-    let told = json(&ringkv(&cluster, &["get", "a", "--namespace", "3", "--output", "json"]));
-    assert_eq!((&told["key"], &told["value"], &told["found"]), (&"a".into(), &"three".into(), &true.into()));
-    assert!(told["version"].as_u64().is_some_and(|version| version > 0), "{told}");
+    let reported = json(&ringkv(&cluster, &["get", "a", "--namespace", "3", "--output", "json"]));
+    assert_eq!(
+        (&reported["key"], &reported["value"], &reported["found"]),
+        (&"a".into(), &"three".into(), &true.into())
+    );
+    assert!(reported["version"].as_u64().is_some_and(|version| version > 0), "{reported}");
     let absent = ringkv(&cluster, &["get", "absent", "--output", "json"]);
     assert_eq!((absent.code, json(&absent)["found"].as_bool()), (Some(1), Some(false)));
 
     let bytes = [0, 255, b'\n'];
     assert_eq!(ringkv_with(&cluster, &["set", "binary"], &bytes).code, Some(0));
     assert_eq!(ringkv(&cluster, &["get", "binary"]).out, [0, 255, b'\n', b'\n']);
-    let told = json(&ringkv(&cluster, &["get", "binary", "--output", "json"]));
-    assert_eq!(told["value_hex"], "00ff0a");
+    let reported = json(&ringkv(&cluster, &["get", "binary", "--output", "json"]));
+    assert_eq!(reported["value_hex"], "00ff0a");
 
     expect(&cluster, &["del", "a", "absent"], 1, "deleted\nno such key\n");
     expect(&cluster, &["del", "binary", "--output", "json"], 0, "{\"existed\":true,\"key\":\"binary\"}\n");
@@ -117,8 +120,8 @@ fn keys_by_hand() {
     assert_eq!((watched.code, watched.text().lines().count()), (Some(0), 2));
     let wrong = ringkv(&cluster, &["get", "a", "--consistency", "maybe"]);
     assert_eq!(wrong.code, Some(2));
-    let nobody = run(command(&["get", "a", "--timeout", "1", "--endpoints", "127.0.0.1:1"]), b"");
-    assert_eq!(nobody.code, Some(3), "{}", nobody.error);
+    let unreachable = run(command(&["get", "a", "--timeout", "1", "--endpoints", "127.0.0.1:1"]), b"");
+    assert_eq!(unreachable.code, Some(3), "{}", unreachable.error);
 }
 
 #[test]
@@ -166,7 +169,7 @@ fn ttl_ms(cluster: &Cluster, key: &'static str) -> i64 {
 }
 
 #[test]
-fn what_is_dumped_is_loaded() {
+fn a_dump_can_be_loaded() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
     let path = |name: &str| folder.path().join(name).to_str().expect("UTF-8").to_owned();
     let (all, one) = (path("all.dump"), path("one.dump"));
@@ -204,8 +207,9 @@ fn what_is_dumped_is_loaded() {
 
     let loaded = ringkv(&cluster, &["load", &all, "--output", "json"]);
     assert_eq!(loaded.code, Some(0), "{}", loaded.error);
-    let told = json(&loaded);
-    let total = told["loaded"].as_u64().expect("a number") + told["expired"].as_u64().expect("a number");
+    let reported = json(&loaded);
+    let total =
+        reported["loaded"].as_u64().expect("a number") + reported["expired"].as_u64().expect("a number");
     assert!([302, 303].contains(&total), "{total}");
     let values = |text: &str| {
         let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
@@ -230,7 +234,7 @@ fn what_is_dumped_is_loaded() {
 }
 
 #[test]
-fn a_load_goes_on_where_it_was_interrupted() {
+fn an_interrupted_load_is_resumed() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
     let dump = folder.path().join("dump").to_str().expect("UTF-8").to_owned();
     let cluster = Cluster::start(Settings { shards: 3, ..Settings::default() });
@@ -255,6 +259,54 @@ fn a_load_goes_on_where_it_was_interrupted() {
     let after = ringkv(&cluster, &["scan", "key", "--namespace", "7"]).text().lines().count();
     assert_eq!(after, 300);
     assert_eq!(ringkv(&cluster, &["load", &dump, "--resume"]).code, Some(3), "it is done");
+}
+
+#[test]
+fn a_dump_goes_through_pipes_and_replaces_no_device() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let cluster = Cluster::start(Settings { nodes: 1, engine: "memory", ..Settings::default() });
+    for key in ["a", "b", "c"] {
+        expect(&cluster, &["set", key, "1"], 0, "OK\n");
+    }
+    let shell = |line: &str| {
+        let mut bash = Command::new("bash");
+        bash.args(["-ec", &line.replace("ringkv", &format!("{RINGKV:?}"))]).current_dir(folder.path());
+        bash.env("RINGKV_ENDPOINTS", cluster.endpoints().join(","));
+        let said = run(bash, b"");
+        assert_eq!(said.code, Some(0), "{line}: {}", said.error);
+        said
+    };
+    assert!(shell("ringkv dump >(gzip > a.gz); wait $!").error.contains("3 keys dumped"));
+    assert_eq!(
+        shell("ringkv load <(gunzip < a.gz) --namespace 4").text(),
+        "3 keys loaded, 0 expired keys skipped\n"
+    );
+    let before = fs::symlink_metadata("/dev/stdout").expect("it exists").file_type();
+    shell("ringkv dump --force /dev/stdout > b; ringkv dump /dev/stdout > c; ringkv dump --force /dev/null");
+    assert_eq!(fs::symlink_metadata("/dev/stdout").expect("it exists").file_type(), before);
+    assert!(!fs::metadata("/dev/null").expect("it exists").is_file());
+    shell(
+        "ringkv load b --namespace 5; ringkv load /dev/stdin --namespace 6 < c; ringkv init /dev/stdout | grep -q node",
+    );
+    for namespace in ["4", "5", "6"] {
+        assert_eq!(ringkv(&cluster, &["scan", "--namespace", namespace]).text().lines().count(), 3);
+    }
+    let left = fs::read_dir(folder.path()).expect("a folder").count();
+    assert_eq!(left, 3, "no partial files and no progress are left");
+}
+
+#[test]
+fn a_namespace_that_no_dump_contains_is_refused() {
+    let cluster = Cluster::start(Settings { nodes: 1, engine: "memory", ..Settings::default() });
+    for command in [&["set", "a", "1"][..], &["get", "a"], &["del", "a"], &["dump"]] {
+        assert_eq!(ringkv(&cluster, &[command, &["--namespace", "16"]].concat()).code, Some(2));
+    }
+    // The nodes refuse it, too, for clients of other makers.
+    let refused = harness::with_client(cluster.endpoints(), async |client| {
+        client.with_namespace(16).put("a", "1").await.expect_err("there is no such namespace").to_string()
+    });
+    assert!(refused.contains("no namespace 16"), "{refused}");
+    expect(&cluster, &["set", "a", "1", "--namespace", "15"], 0, "OK\n");
 }
 
 #[test]

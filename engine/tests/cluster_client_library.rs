@@ -78,7 +78,7 @@ fn every_call_reaches_real_nodes() {
     every_call!(client, []);
 }
 
-/// Counts the writes of all writers and tells them when to stop.
+/// Counts the writes of all writers and stops them.
 #[derive(Default)]
 struct Load {
     acknowledged: AtomicU64,

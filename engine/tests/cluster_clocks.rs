@@ -23,7 +23,7 @@ const SOON: Duration = Duration::from_secs(40);
 fn start(settings: Settings) -> (Cluster, BTreeMap<u64, TestClock>) {
     let mut cluster = Cluster::prepare(settings);
     let clocks = start_nodes(&mut cluster);
-    cluster.wait_until_leaders_are_home();
+    cluster.wait_for_preferred_leaders();
     (cluster, clocks)
 }
 
@@ -68,10 +68,10 @@ fn asked(address: SocketAddr, command: &str) -> String {
 /// Checks that new locks expire after their two seconds, and not earlier.
 fn assert_locks_expire(cluster: &Cluster, label: &str) {
     for number in 0..8 {
-        let (lock, door) = (format!("lock-{label}-{number}"), cluster.node(number % 3 + 1).resp);
+        let (lock, address) = (format!("lock-{label}-{number}"), cluster.node(number % 3 + 1).resp);
         let begun = Instant::now();
-        assert_eq!(asked(door, &format!("SET {lock} held NX PX 2000")), "+OK");
-        if redis(door, &format!("SET {lock} taken NX PX 2000")) == Ok("+OK".to_owned()) {
+        assert_eq!(asked(address, &format!("SET {lock} held NX PX 2000")), "+OK");
+        if redis(address, &format!("SET {lock} taken NX PX 2000")) == Ok("+OK".to_owned()) {
             let held = begun.elapsed();
             assert!(held >= Duration::from_millis(1_400), "{label}: a lock of 2 s was free after {held:?}");
         }
@@ -79,7 +79,7 @@ fn assert_locks_expire(cluster: &Cluster, label: &str) {
             continue;
         }
         until(&format!("a lock to be free ({label})"), Duration::from_secs(8), || {
-            match redis(door, &format!("SET {lock} again NX PX 2000"))? {
+            match redis(address, &format!("SET {lock} again NX PX 2000"))? {
                 taken if taken == "+OK" => Ok(()),
                 other => Err(other),
             }
@@ -92,11 +92,11 @@ fn assert_locks_expire(cluster: &Cluster, label: &str) {
 #[test]
 fn a_wall_clock_that_was_wrong_for_a_moment_changes_nothing() {
     let (cluster, mut clocks) = start(Settings::default());
-    let door = |node: u64| cluster.node(node).resp;
+    let address = |node: u64| cluster.node(node).resp;
     for number in 0..40 {
-        assert_eq!(asked(door(1), &format!("SET key{number} v PX {}", 6 * HOUR_MS)), "+OK");
+        assert_eq!(asked(address(1), &format!("SET key{number} v PX {}", 6 * HOUR_MS)), "+OK");
     }
-    let by_hour = asked(door(1), "PEXPIRETIME key0");
+    let by_hour = asked(address(1), "PEXPIRETIME key0");
     for (label, nodes) in [("one node", vec![1]), ("all nodes", vec![1, 2, 3])] {
         let set = |clocks: &mut BTreeMap<u64, TestClock>, ahead| {
             let chosen = clocks.iter_mut().filter(|(node, _)| nodes.contains(node));
@@ -105,20 +105,20 @@ fn a_wall_clock_that_was_wrong_for_a_moment_changes_nothing() {
         set(&mut clocks, true);
         // All replicas use the time of these entries; every 64th entry deletes expired keys.
         for number in 0..300 {
-            asked(door(number % 3 + 1), &format!("SET other{number} v"));
+            asked(address(number % 3 + 1), &format!("SET other{number} v"));
         }
         set(&mut clocks, false);
         for number in 0..40 {
-            let found = asked(door(number % 3 + 1), &format!("GET key{number}"));
+            let found = asked(address(number % 3 + 1), &format!("GET key{number}"));
             assert_eq!(found, "v", "{label}: a key with hours to live is gone");
         }
         assert_locks_expire(&cluster, &label.replace(' ', "-"));
     }
-    assert_eq!(asked(door(2), "PEXPIRETIME key0"), by_hour);
+    assert_eq!(asked(address(2), "PEXPIRETIME key0"), by_hour);
 }
 
 #[test]
-fn a_node_with_a_wrong_clock_says_so_and_leads_nothing() {
+fn a_node_with_a_wrong_clock_warns_and_leads_no_shard() {
     let (cluster, mut clocks) = start(Settings::default());
     let clock = clocks.get_mut(&2).expect("it was started");
     clock.shift(HostClock::Wall, Duration::from_secs(3_600), true);
@@ -136,7 +136,7 @@ fn a_node_with_a_wrong_clock_says_so_and_leads_nothing() {
     let skew: u64 = skew.expect("it is reported").trim().parse().expect("a number");
     assert!(skew.abs_diff(HOUR_MS) < 60_000, "{skew}");
     clocks.get_mut(&2).expect("it was started").shift(HostClock::Wall, Duration::from_secs(3_600), false);
-    cluster.wait_until_leaders_are_home();
+    cluster.wait_for_preferred_leaders();
 }
 
 fn metrics(address: SocketAddr) -> String {
@@ -148,7 +148,7 @@ fn metrics(address: SocketAddr) -> String {
 }
 
 /// Pauses the host of a leader while the others continue, and its clock does not count the pause. Its peers
-/// close their connections in the meantime, so afterwards no node tells it immediately that there is another
+/// close their connections in the meantime, so afterwards no node reports immediately that there is another
 /// leader.
 #[test]
 fn a_leader_whose_host_slept_does_not_answer_from_its_old_lease() {
@@ -166,7 +166,7 @@ fn a_leader_whose_host_slept_does_not_answer_from_its_old_lease() {
     // A suspended host stops the monotonic clock; a paused virtual machine may stop the boot clock as well.
     let sleeps: [&[HostClock]; 2] = [&[HostClock::Monotonic], &[HostClock::Monotonic, HostClock::Boot]];
     for (round, stopped) in sleeps.into_iter().cycle().take(4).enumerate() {
-        let leaders = cluster.wait_until_leaders_are_home();
+        let leaders = cluster.wait_for_preferred_leaders();
         let shard =
             *leaders.iter().find(|(shard, leader)| **shard > 0 && **leader == 3).expect("it leads one").0;
         let key = key_in(&cluster.map(), shard, "asleep");
@@ -190,7 +190,7 @@ fn a_leader_whose_host_slept_does_not_answer_from_its_old_lease() {
         while woken.elapsed() < Duration::from_millis(600) && answers.len() < 1_000 {
             answers.push(wire.call(shard, get()));
         }
-        relay.mend();
+        relay.restore();
         let seen: Vec<&Bytes> = answers.iter().filter_map(value_of).collect();
         assert!(
             !seen.contains(&&Bytes::from(before)),

@@ -15,13 +15,13 @@ const TOOL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/redis-differen
 #[test]
 fn every_answer_is_that_of_redis() {
     let cluster = Cluster::start(Settings::default());
-    cluster.wait_until_leaders_are_home();
+    cluster.wait_for_preferred_leaders();
     // Another seed tries other commands. A reported difference names the episode that reproduces it.
     let seed = std::env::var("RINGKV_DIFFERENTIAL_SEED").unwrap_or_else(|_| "1".to_owned());
     let mut command = Command::new(TOOL);
     command.args(["--subject", &cluster.node(1).resp.to_string(), "--seed", &seed, "--commands", "20000"]);
     let output = command.output().expect("the tool starts");
-    let (told, complaints) =
+    let (reported, complaints) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "{told}\n{complaints}");
+    assert!(output.status.success(), "{reported}\n{complaints}");
 }

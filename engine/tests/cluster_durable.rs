@@ -67,9 +67,9 @@ fn to_leader(cluster: &Cluster, shard: u32) -> Wire {
 }
 
 #[test]
-fn a_minority_may_stand_still_and_a_majority_may_not() {
+fn a_minority_may_freeze_but_not_a_majority() {
     let cluster = Cluster::start(Settings { shards: 1, request_timeout_ms: 2_000, ..Settings::default() });
-    let leader = cluster.wait_until_leaders_are_home()[&1];
+    let leader = cluster.wait_for_preferred_leaders()[&1];
     let [first, second] = [1, 2, 3].into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..] else {
         panic!("three nodes")
     };
@@ -110,7 +110,7 @@ fn a_minority_may_stand_still_and_a_majority_may_not() {
 #[test]
 fn logs_are_open_for_direct_and_synced_writes_only() {
     let cluster = Cluster::start(Settings::default());
-    let leader = cluster.wait_until_leaders_are_home()[&1];
+    let leader = cluster.wait_for_preferred_leaders()[&1];
     let mut wire = connect(&cluster, leader);
     let key = key_in(&cluster.map(), 1, "direct-");
     for _ in 0..20 {
@@ -130,9 +130,9 @@ fn logs_are_open_for_direct_and_synced_writes_only() {
 }
 
 #[test]
-fn what_is_acknowledged_is_flushed_on_a_majority() {
+fn acknowledged_writes_are_flushed_on_a_majority() {
     let cluster = Cluster::start(Settings::default());
-    let leaders = cluster.wait_until_leaders_are_home();
+    let leaders = cluster.wait_for_preferred_leaders();
     let map = cluster.map();
     for shard in 1..=cluster.settings.shards {
         let mut wire = connect(&cluster, leaders[&shard]);
@@ -195,7 +195,7 @@ fn pipeline(wire: &mut Wire, shard: u32, prefix: &str, span: Duration) -> BTreeM
 }
 
 #[test]
-fn two_logs_hold_what_was_acknowledged_when_all_nodes_die() {
+fn acknowledged_writes_are_in_two_logs_after_a_crash_of_all_nodes() {
     const ROUNDS: u64 = 4;
     let mut cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
     let mut everything: Vec<Bytes> = Vec::new();
@@ -213,12 +213,12 @@ fn two_logs_hold_what_was_acknowledged_when_all_nodes_die() {
             holders.iter_mut().filter(|(key, _)| holds(key)).for_each(|(_, count)| *count += 1);
         }
         println!("round {round}: {} writes were acknowledged when all nodes died", acknowledged.len());
-        let lonely: Vec<_> = holders.iter().filter(|(_, count)| **count < 2).collect();
+        let incomplete: Vec<_> = holders.iter().filter(|(_, count)| **count < 2).collect();
         assert!(
-            lonely.is_empty(),
+            incomplete.is_empty(),
             "{} acknowledged writes are not in two logs: {:?}",
-            lonely.len(),
-            lonely[0]
+            incomplete.len(),
+            incomplete[0]
         );
         everything.extend(acknowledged.into_keys());
         cluster.start_all();

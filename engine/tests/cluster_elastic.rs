@@ -172,7 +172,7 @@ impl Run {
     }
 
     fn epoch(&self) -> u64 {
-        until("the map to be told", SOON, || self.topology().account()).epoch
+        until("the map to be returned", SOON, || self.topology().account()).epoch
     }
 
     /// Lets the load run for a while without changes.
@@ -208,7 +208,7 @@ impl Run {
     fn shrink(&mut self) {
         let (from, before) = (self.load.now(), self.epoch());
         let topology = self.topology();
-        let account = until("the map to be told", SOON, || topology.account());
+        let account = until("the map to be returned", SOON, || topology.account());
         let map = account.map.expect("asked for");
         let held = |node: &u64| map.shards.iter().filter(|shard| shard.plan.placed.contains(node)).count();
         let ideal: usize = (1..=3).map(|node| held(&node)).sum();
@@ -256,11 +256,11 @@ impl Run {
     /// Checks that all acknowledged data are there and that every answer was correct.
     fn verify(self, mut written: Vec<(Bytes, u64)>) -> Findings {
         let Run { cluster, load, mut findings, .. } = self;
-        let (failed, surprises) = (load.failed(), load.surprises());
+        let (failed, unexpected_errors) = (load.failed(), load.unexpected_errors());
         let result = load.finish();
         findings.note("operations_checked", result.history.count(|_| true));
-        for trouble in failed.iter().chain(&surprises) {
-            findings.wrong.push(format!("an error: {trouble}"));
+        for problem in failed.iter().chain(&unexpected_errors) {
+            findings.wrong.push(format!("an error: {problem}"));
         }
         written.extend(result.written);
         findings.note("keys_read_back", written.len());
@@ -290,7 +290,7 @@ fn three_nodes_become_six_and_three_others_under_load() {
     run.rest("six nodes");
     run.shrink();
     run.rest("three others");
-    let nodes: BTreeSet<u64> = until("the map to be told", SOON, || run.topology().account())
+    let nodes: BTreeSet<u64> = until("the map to be returned", SOON, || run.topology().account())
         .map
         .into_iter()
         .flat_map(|map| map.nodes)

@@ -7,7 +7,7 @@ mod harness;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use engine::store::{
@@ -70,7 +70,7 @@ fn fill_by_writing(cluster: &Cluster, from: u32) -> u32 {
 fn has(cluster: &Cluster, numbers: Vec<u32>) {
     with_client(cluster.endpoints(), async move |client| {
         for number in numbers {
-            let found = client.get(key(number)).await.expect("reads go on");
+            let found = client.get(key(number)).await.expect("reads continue");
             assert!(found.is_some_and(|found| found.data == value(number)), "key {number} is lost");
         }
     });
@@ -79,14 +79,14 @@ fn has(cluster: &Cluster, numbers: Vec<u32>) {
 fn delete(cluster: &Cluster, numbers: Vec<u32>) {
     with_client(cluster.endpoints(), async move |client| {
         for number in numbers {
-            client.delete(key(number)).await.expect("deletes go on");
+            client.delete(key(number)).await.expect("deletes continue");
         }
     });
 }
 
 /// Sends text and returns the first part of the answer.
 fn say(address: SocketAddr, text: &str) -> String {
-    let mut stream = TcpStream::connect(address).expect("the door is open");
+    let mut stream = TcpStream::connect(address).expect("the port is open");
     stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a limit");
     stream.write_all(text.as_bytes()).expect("it listens");
     let mut answer = vec![0; 4096];
@@ -140,15 +140,19 @@ fn full_disks_refuse_writes_on_every_protocol_and_end_no_process() {
     has(&cluster, vec![0, written / 2, written - 1]);
     delete(&cluster, vec![0, 1, 2]);
 
-    // Other programs use up the remaining space, including the ballast.
-    for disk in &disks {
-        disk.fill();
-    }
-    until("the nodes to give their reserve up", Duration::from_secs(10), || {
-        match cluster.nodes().iter().all(|node| !node.data_dir().join("ballast").exists()) {
-            true => Ok(()),
-            false => Err("it is there".to_owned()),
+    // Other programs use up the remaining space, and from time to time what deleted data have freed meanwhile.
+    disks.iter().for_each(SmallDisk::fill);
+    let mut next = Instant::now() + Duration::from_secs(3);
+    until("the nodes to give their reserve up", Duration::from_secs(20), || {
+        let holders: Vec<&SmallDisk> = (cluster.nodes().iter().zip(&disks))
+            .filter(|(node, _)| node.data_dir().join("ballast").exists())
+            .map(|(_, disk)| disk)
+            .collect();
+        if Instant::now() >= next {
+            next = Instant::now() + Duration::from_secs(3);
+            holders.iter().copied().for_each(SmallDisk::fill);
         }
+        if holders.is_empty() { Ok(()) } else { Err(format!("{} nodes keep it", holders.len())) }
     });
     has(&cluster, vec![3, written / 2, written - 1]);
     delete(&cluster, vec![3]);
@@ -174,10 +178,11 @@ fn full_disks_refuse_writes_on_every_protocol_and_end_no_process() {
 #[test]
 fn a_full_disk_under_one_log_stops_no_shard() {
     let mut cluster = Cluster::prepare(settings());
-    let Some(disks) = mount(&[cluster.node(1).wal_dir(0)], 96 * MIB) else { return };
+    // Node 2 leads shard 1.
+    let Some(disks) = mount(&[cluster.node(2).wal_dir(0)], 96 * MIB) else { return };
     let disk = &disks[0];
     cluster.start_all();
-    cluster.wait_until_leaders_are_home();
+    cluster.wait_for_preferred_leaders();
     let load = Load::start(cluster.endpoints(), LoadConfig::default());
     load.wait_for_operations(500, Duration::from_secs(30));
     disk.fill();
@@ -188,6 +193,8 @@ fn a_full_disk_under_one_log_stops_no_shard() {
             client.put(key(number % 100), value(number % 100)).await.expect("a majority has room");
         }
     });
+    // A leader whose log stands still cannot read either: it does not apply what the others have committed.
+    has(&cluster, (LOG_VALUES - 100..LOG_VALUES).map(|number| number % 100).collect());
     let outage = load.worst_outage(full, load.now());
     println!("longest time without a write: {outage:?}");
     assert!(outage.longest < Duration::from_secs(3), "{outage:?}");

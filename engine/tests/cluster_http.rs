@@ -38,7 +38,7 @@ fn expect(response: &Response, status: u16, words: &str) {
 }
 
 #[test]
-fn every_route_answers_as_its_document_says() {
+fn every_route_matches_the_openapi_document() {
     let cluster = Cluster::start(Settings { cores: 2, ..Settings::default() });
     let document = open(&cluster, 1).get("/openapi.json").json();
     let mut checked = client::Checked::new(&document);
@@ -68,6 +68,7 @@ fn every_route_answers_as_its_document_says() {
     expect(&checked.request(&mut http, "GET", "/health", &[], b""), 200, "\"node\":2");
     expect(&checked.request(&mut http, "GET", "/status", &[], b""), 200, "\"cores\"");
     expect(&checked.request(&mut http, "GET", "/", &[], b""), 200, "<!doctype html>");
+    expect(&checked.request(&mut http, "GET", "/page.js", &[], b""), 200, "/v1/cluster");
     until("the node to be ready", SOON, || match http.get("/ready").status {
         200 => Ok(()),
         status => Err(format!("{status}")),
@@ -85,6 +86,49 @@ fn every_route_answers_as_its_document_says() {
     assert_eq!(checked.request(&mut http, "GET", "/openapi.json", &[], b"").json(), document);
     checked_kv(&mut checked, &mut http);
     checked.all_were_used(&["/v1/scan"]);
+}
+
+/// Requests as load balancers, monitors and proxies send them.
+#[test]
+fn probes_and_proxies_are_answered() {
+    let cluster = Cluster::start(Settings::default());
+    let mut http = open(&cluster, 1);
+    until("the node to be ready", SOON, || match http.get("/ready").status {
+        200 => Ok(()),
+        status => Err(format!("{status}")),
+    });
+    for target in ["/health?t=1", "/ready?t=1", "/status?t=1", "/v1/cluster?t=1", "/health/", "//ready"] {
+        assert_eq!(http.get(target).status, 200, "{target}");
+        assert_eq!(http.request("HEAD", target, &[], b"").status, 200, "{target}");
+    }
+    let name = format!("http://{}/health", cluster.node(1).http);
+    assert_eq!(http.get(&name).status, 200, "a proxy may send the whole address");
+    let many: Vec<(String, String)> = (0..200).map(|n| (format!("x-proxy-{n}"), "v".to_owned())).collect();
+    let many: Vec<(&str, &str)> = many.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+    assert_eq!(http.request("GET", "/health", &many, b"").status, 200, "each proxy adds headers");
+    for plain in ["GET /health HTTP/1.0\r\n\r\n", "OPTIONS / HTTP/1.0\r\n\r\n", "GET /ready HTTP/1.1\n\n"] {
+        let mut old = open(&cluster, 2);
+        old.send(plain.as_bytes());
+        let status = old.receive(false).expect("an answer").status;
+        assert!((200..300).contains(&status), "{plain:?}: {status}");
+    }
+
+    // A proxy that compresses answers marks their tags.
+    let stored = http.request("PUT", "/v1/kv/a", &[], b"one");
+    let tag = stored.header("etag").expect("a version").to_owned();
+    let (weak, zipped) = (format!("W/{tag}"), format!("{}-gzip\"", tag.trim_end_matches('"')));
+    for tag in [&weak, &zipped, "*"] {
+        assert_eq!(http.request("GET", "/v1/kv/a", &[("if-none-match", tag)], b"").status, 304, "{tag}");
+    }
+    assert_eq!(http.request("PUT", "/v1/kv/a", &[("if-match", &weak)], b"two").status, 200);
+    assert_eq!(http.request("PUT", "/v1/kv/a", &[("if-match", &weak)], b"three").status, 412);
+    // A condition that cannot be read must not be ignored.
+    assert_eq!(http.request("PUT", "/v1/kv/a", &[("if-match", "\"\u{e9}\"")], b"three").status, 400);
+    assert_eq!(http.get("/v1/kv/a").body, b"two");
+    // A page that was loaded through a proxy, which names itself as the host.
+    let through = [("origin", "https://kv.example"), ("x-forwarded-host", "kv.example")];
+    assert_eq!(http.request("GET", "/v1/kv/a", &through, b"").status, 200);
+    assert_eq!(http.request("GET", "/v1/kv/a", &through[..1], b"").status, 403);
 }
 
 fn checked_kv(checked: &mut client::Checked, http: &mut Http) {
@@ -184,14 +228,15 @@ fn a_scan_sees_every_key_once_page_by_page() {
 /// Sends a request that asks for redirects and follows them. Returns the answer and the number of redirects.
 fn follow(
     checked: &mut client::Checked,
-    doors: &mut BTreeMap<String, Http>,
+    addresses: &mut BTreeMap<String, Http>,
     first: &str,
     (method, target, body): (&str, &str, &[u8]),
 ) -> (Response, usize) {
     let mut address = first.to_owned();
     for hops in 0..5 {
-        let door = doors.get_mut(&address).unwrap_or_else(|| panic!("{address} is no node's door"));
-        let answer = checked.request(door, method, target, &[("ringkv-route", "redirect")], body);
+        let node =
+            addresses.get_mut(&address).unwrap_or_else(|| panic!("{address} is not the address of a node"));
+        let answer = checked.request(node, method, target, &[("ringkv-route", "redirect")], body);
         if answer.status != 307 {
             return (answer, hops);
         }
@@ -207,40 +252,48 @@ fn follow(
 }
 
 #[test]
-fn who_asks_for_it_is_sent_to_the_leader() {
+fn redirection_to_the_leader_on_request() {
     let cluster = Cluster::start(Settings { shards: 4, cores: 2, ..Settings::default() });
-    cluster.wait_until_leaders_are_home();
+    cluster.wait_for_preferred_leaders();
     let mut http = open(&cluster, 1);
     let mut checked = client::Checked::new(&http.get("/openapi.json").json());
     // Use one connection to each node for everything: an unread body must not be taken for the next request.
-    let mut doors: BTreeMap<_, _> =
+    let mut addresses: BTreeMap<_, _> =
         [1, 2, 3].map(|node| (cluster.node(node).http.to_string(), open(&cluster, node))).into();
     let first = cluster.node(1).http.to_string();
     let (mut here, mut elsewhere) = (0, Vec::new());
     for number in 0..24 {
         let (path, value) = (format!("/v1/kv/r%ff{number}"), vec![b'v'; 100 + number]);
         let put = ("PUT", &*format!("{path}?ttl=500"), &*value);
-        let (stored, hops) = follow(&mut checked, &mut doors, &first, put);
+        let (stored, hops) = follow(&mut checked, &mut addresses, &first, put);
         assert_eq!(stored.status, 200, "{stored:?}");
         if hops == 0 {
             here += 1;
         } else {
             elsewhere.push(path.clone());
         }
-        let (read, hops_again) = follow(&mut checked, &mut doors, &first, ("GET", &path, b""));
-        assert_eq!((read.body, hops_again), (value.clone(), hops));
+        let (read, hops_again) = follow(&mut checked, &mut addresses, &first, ("GET", &path, b""));
+        // A redirection may lead to a node that has just handed over.
+        assert_eq!((read.body, hops_again > 0), (value.clone(), hops > 0));
         // Any replica may answer this request, and every node has one.
-        let read =
-            follow(&mut checked, &mut doors, &first, ("GET", &format!("{path}?consistency=follower"), b""));
+        let read = follow(
+            &mut checked,
+            &mut addresses,
+            &first,
+            ("GET", &format!("{path}?consistency=follower"), b""),
+        );
         assert_eq!((read.0.body, read.1), (value, 0));
         // The key is in the body.
         let set = json!({ "key": format!("s{number}"), "value": "x" }).to_string();
-        assert_eq!(follow(&mut checked, &mut doors, &first, ("POST", "/set", set.as_bytes())).0.status, 200);
+        assert_eq!(
+            follow(&mut checked, &mut addresses, &first, ("POST", "/set", set.as_bytes())).0.status,
+            200
+        );
         let form = format!("key=s{number}&value=y");
-        let written = follow(&mut checked, &mut doors, &first, ("POST", "/raft/write", form.as_bytes()));
+        let written = follow(&mut checked, &mut addresses, &first, ("POST", "/raft/write", form.as_bytes()));
         assert_eq!(written.0.status, 200, "{:?}", written.0);
         let delete = ("DELETE", &*format!("/delete?key=s{number}"), &b""[..]);
-        expect(&follow(&mut checked, &mut doors, &first, delete).0, 200, "\"deleted\":true");
+        expect(&follow(&mut checked, &mut addresses, &first, delete).0, 200, "\"deleted\":true");
     }
     assert!(here >= 2 && elsewhere.len() >= 8, "{here} led by node 1, {} by others", elsewhere.len());
     // Without the header, and for requests without a key, this node answers for the whole cluster.
@@ -263,7 +316,7 @@ fn who_asks_for_it_is_sent_to_the_leader() {
 #[test]
 fn curl_follows_redirects_with_a_body() {
     let cluster = Cluster::start(Settings::default());
-    cluster.wait_until_leaders_are_home();
+    cluster.wait_for_preferred_leaders();
     let value = "v".repeat(100_000);
     for number in 0..8 {
         let target = format!("/v1/kv/large{number}");
@@ -313,10 +366,10 @@ fn writers_outlive_the_loss_of_leaders() {
 }
 
 #[test]
-fn mistakes_are_told_and_harm_nobody() {
+fn invalid_requests_get_errors_and_affect_no_other_client() {
     let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
-    let mut bystander = open(&cluster, 1);
-    assert_eq!(bystander.request("PUT", "/v1/kv/k", &[], b"v").status, 200);
+    let mut other_client = open(&cluster, 1);
+    assert_eq!(other_client.request("PUT", "/v1/kv/k", &[], b"v").status, 200);
     let value_max = usize::try_from(MIB).unwrap();
     // Announced length, body never sent: refused before anything is read or buffered.
     let mut announced = open(&cluster, 1);
@@ -334,16 +387,18 @@ fn mistakes_are_told_and_harm_nobody() {
     let growth = cluster.node(1).resident_bytes().saturating_sub(before);
     assert!(growth < 64 * MIB, "{growth} bytes for bodies that were refused");
     // The largest allowed value, and one byte more.
-    assert_eq!(bystander.request("PUT", "/v1/kv/big", &[], &vec![7; value_max]).status, 200);
-    assert_eq!(bystander.get("/v1/kv/big").body.len(), value_max);
+    assert_eq!(other_client.request("PUT", "/v1/kv/big", &[], &vec![7; value_max]).status, 200);
+    assert_eq!(other_client.get("/v1/kv/big").body.len(), value_max);
     expect(&open(&cluster, 1).request("PUT", "/v1/kv/big", &[], &vec![7; value_max + 1]), 413, "too_large");
     expect(&open(&cluster, 1).request("POST", "/set", &[], b"{\"key\": 5}"), 400, "body");
-    expect(&bystander.request("GET", "/v1/kv/k?constency=stale", &[], b""), 400, "constency");
-    expect(&bystander.request("GET", "/get?key=k", &[("origin", "http://evil.example")], b""), 403, "evil");
-    let open_to_all = bystander.request("GET", "/status", &[("origin", "http://evil.example")], b"");
-    assert_eq!(open_to_all.header("access-control-allow-origin"), Some("*"));
+    expect(&other_client.request("GET", "/v1/kv/k?constency=stale", &[], b""), 400, "constency");
+    expect(
+        &other_client.request("GET", "/get?key=k", &[("origin", "http://evil.example")], b""),
+        403,
+        "evil",
+    );
     let long_key = format!("/get?key={}", "k".repeat(65_000));
-    assert_eq!(bystander.get(&long_key).status, 404, "a key that is long and allowed");
+    assert_eq!(other_client.get(&long_key).status, 404, "a key that is long and allowed");
     for garbage in [&b"\x16\x03\x01\x02\x00\x01\x00\r\n\r\n"[..], b"GET\r\n\r\n", b"GET / HTTP/9.9\r\n\r\n"] {
         let mut wrong = open(&cluster, 1);
         wrong.send(garbage);
@@ -352,7 +407,7 @@ fn mistakes_are_told_and_harm_nobody() {
     let mut long_head = open(&cluster, 1);
     long_head.send(format!("GET / HTTP/1.1\r\nhost: {}\r\n\r\n", "h".repeat(200_000)).as_bytes());
     assert_eq!(long_head.receive(false).expect("an answer").status, 431);
-    assert_eq!(bystander.get("/v1/kv/k").body, b"v");
+    assert_eq!(other_client.get("/v1/kv/k").body, b"v");
 }
 
 #[test]
@@ -406,7 +461,7 @@ fn pipelines_half_closed_sockets_and_many_connections_are_served() {
         assert_eq!(open(&cluster, 1).get(probe).status, 200, "{probe}");
     }
     drop((idle, more));
-    until("the connections to be let go", SOON, || {
+    until("the connections to be released", SOON, || {
         let mut http = open(&cluster, 1);
         match http.try_get("/health") {
             Ok(response) if response.status == 200 => Ok(()),
@@ -416,22 +471,22 @@ fn pipelines_half_closed_sockets_and_many_connections_are_served() {
 }
 
 #[test]
-fn who_is_slow_on_purpose_is_cut_off() {
+fn slow_clients_are_disconnected() {
     let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
     let begun = Instant::now();
     let mut half_head = open(&cluster, 1);
     half_head.send(b"GET /health HTTP/1.1\r\nhost:");
     // A client that never reads: the node stops producing answers, and its memory does not grow.
-    let mut deaf = open(&cluster, 1);
+    let mut slow_reader = open(&cluster, 1);
     let value = vec![7; usize::try_from(MIB).unwrap()];
-    assert_eq!(deaf.request("PUT", "/v1/kv/big", &[], &value).status, 200);
+    assert_eq!(slow_reader.request("PUT", "/v1/kv/big", &[], &value).status, 200);
     let before = cluster.node(1).resident_bytes();
-    deaf.send(&b"GET /v1/kv/big HTTP/1.1\r\nhost: x\r\n\r\n".repeat(500));
+    slow_reader.send(&b"GET /v1/kv/big HTTP/1.1\r\nhost: x\r\n\r\n".repeat(500));
     expect(&half_head.receive(false).expect("an answer"), 408, "too_slow");
     assert!(begun.elapsed() >= Duration::from_secs(9), "cut off after {:?}", begun.elapsed());
     let growth = cluster.node(1).resident_bytes().saturating_sub(before);
     assert!(growth < 64 * MIB, "{growth} bytes for a client that reads nothing");
-    until("the deaf client to be cut off", Duration::from_secs(60), || match deaf.is_reset() {
+    until("the slow client to be disconnected", Duration::from_secs(60), || match slow_reader.is_reset() {
         true => Ok(()),
         false => Err("its connection is open".to_owned()),
     });

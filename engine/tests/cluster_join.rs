@@ -8,7 +8,7 @@ use std::fs;
 use std::time::Duration;
 
 use bytes::Bytes;
-use harness::{Cluster, Settings, Signal, Topology, Wire, until, with_client};
+use harness::{Cluster, Settings, Signal, Topology, Wire, move_to, until, with_client};
 use net::map::{ClusterMap, NodeInfo};
 use net::protocol::ClusterOp;
 
@@ -23,8 +23,8 @@ fn settings() -> Settings {
 
 /// Returns the cluster map that a node reports.
 fn map_of(cluster: &Cluster, node: u64) -> Result<ClusterMap, String> {
-    let told = Wire::connect(cluster.node(node).binary, None);
-    told.map(|(_, hello)| hello.map).map_err(|error| format!("node {node}: {error}"))
+    let reported = Wire::connect(cluster.node(node).binary, None);
+    reported.map(|(_, hello)| hello.map).map_err(|error| format!("node {node}: {error}"))
 }
 
 fn entry(map: &ClusterMap, node: u64) -> Result<&NodeInfo, String> {
@@ -35,11 +35,11 @@ fn entry(map: &ClusterMap, node: u64) -> Result<&NodeInfo, String> {
 fn wait_until_known(cluster: &Cluster, node: u64, running: &[u64]) {
     let (binary, peer) = (cluster.node(node).binary.to_string(), cluster.node(node).peer.to_string());
     until("all nodes to know where a node is", SOON, || {
-        for teller in running {
-            let map = map_of(cluster, *teller)?;
+        for reporter in running {
+            let map = map_of(cluster, *reporter)?;
             let known = entry(&map, node)?;
             if (&known.binary_addr, &known.peer_addr) != (&binary, &peer) {
-                return Err(format!("node {teller} thinks node {node} is at {}", known.binary_addr));
+                return Err(format!("node {reporter} thinks node {node} is at {}", known.binary_addr));
             }
         }
         Ok(())
@@ -63,7 +63,7 @@ fn serves_everything(cluster: &Cluster, node: u64, round: u32) {
 /// Sends `GET` to the Redis port of a node, which answers for the whole cluster.
 fn redis_get(cluster: &Cluster, node: u64, key: &str) -> String {
     use std::io::{Read, Write};
-    let mut stream = std::net::TcpStream::connect(cluster.node(node).resp).expect("its Redis door is open");
+    let mut stream = std::net::TcpStream::connect(cluster.node(node).resp).expect("its Redis port is open");
     stream.set_read_timeout(Some(SOON)).expect("a socket takes a timeout");
     stream.write_all(format!("*2\r\n$3\r\nGET\r\n${}\r\n{key}\r\n", key.len()).as_bytes()).expect("sent");
     let (mut reply, mut buffer) = (Vec::new(), [0; 256]);
@@ -77,23 +77,23 @@ fn redis_get(cluster: &Cluster, node: u64, key: &str) -> String {
 }
 
 #[test]
-fn another_cluster_at_an_old_address_is_not_believed() {
+fn a_map_of_another_cluster_at_an_old_address_is_ignored() {
     let mut cluster = Cluster::start(settings());
     let before = map_of(&cluster, 3).expect("it runs");
     cluster.node_mut(1).kill();
     cluster.node_mut(2).kill();
-    let stranger = cluster.add_node();
+    let foreign = cluster.add_node();
     let address = cluster.node(1).addresses();
-    cluster.node_mut(stranger).set_addresses(address);
-    cluster.configure(stranger, &[stranger]);
-    let path = cluster.node(stranger).config_path();
+    cluster.node_mut(foreign).set_addresses(address);
+    cluster.configure(foreign, &[foreign]);
+    let path = cluster.node(foreign).config_path();
     let config = fs::read_to_string(&path).expect("it was written");
     fs::write(&path, config.replace("\"tested\"", "\"another\"")).expect("the test folder is writable");
-    cluster.node_mut(stranger).start();
+    cluster.node_mut(foreign).start();
     // The other cluster's map is newer.
     let topology = Topology::at(vec![address.binary.to_string()]);
     until("the other cluster", SOON, || topology.account());
-    topology.change(&ClusterOp::Rebalance { dry_run: false });
+    topology.change(&move_to(1, &[foreign].into()));
     until("node 3 to ask there", SOON, || {
         match cluster.node(3).says("ignoring a newer cluster map from a client port") {
             0 => Err("it did not yet".to_owned()),
@@ -101,7 +101,7 @@ fn another_cluster_at_an_old_address_is_not_believed() {
         }
     });
     assert_eq!(map_of(&cluster, 3).expect("it runs").nodes, before.nodes);
-    cluster.node_mut(stranger).kill();
+    cluster.node_mut(foreign).kill();
     cluster.node_mut(1).start();
     cluster.node_mut(2).start();
     until("the cluster to be whole", SOON, || map_of(&cluster, 1).and_then(|_| map_of(&cluster, 2)));
@@ -109,7 +109,7 @@ fn another_cluster_at_an_old_address_is_not_believed() {
 }
 
 #[test]
-fn a_fresh_node_joins_and_serves_at_once_and_comes_back() {
+fn a_new_node_joins_serves_and_restarts() {
     let mut cluster = Cluster::start(settings());
     serves_everything(&cluster, 1, 0);
     let joined = cluster.join_node();
@@ -135,7 +135,7 @@ fn a_fresh_node_joins_and_serves_at_once_and_comes_back() {
 }
 
 #[test]
-fn nodes_may_come_back_with_other_addresses() {
+fn nodes_may_restart_with_other_addresses() {
     let mut cluster = Cluster::start(Settings { cores: 2, ..settings() });
     let joined = cluster.join_node();
     let all = [1, 2, 3, joined];
@@ -172,35 +172,35 @@ fn a_node_that_cannot_join_gets_the_reason() {
     let mut cluster = Cluster::start(settings());
     let binary = vec![cluster.node(1).binary.to_string()];
     // The id of another cluster.
-    let stranger = cluster.add_node();
-    let path = cluster.node(stranger).config_path();
-    let honest = fs::read_to_string(&path).expect("the configuration is there");
-    fs::write(&path, honest.replace("id = \"tested\"", "id = \"other\""))
+    let foreign = cluster.add_node();
+    let path = cluster.node(foreign).config_path();
+    let valid = fs::read_to_string(&path).expect("the configuration is there");
+    fs::write(&path, valid.replace("id = \"tested\"", "id = \"other\""))
         .expect("the test folder is writable");
-    ends_with(&mut cluster, stranger, &binary, "belongs to cluster `other`, this node to `tested`");
+    ends_with(&mut cluster, foreign, &binary, "belongs to cluster `other`, this node to `tested`");
     // The id of a running node.
-    fs::write(&path, honest.replace("id = 4\n", "id = 2\n")).expect("the test folder is writable");
-    fs::remove_dir_all(cluster.node(stranger).data_dir()).expect("it was made");
-    ends_with(&mut cluster, stranger, &binary, "another process already runs as node 2");
+    fs::write(&path, valid.replace("id = 4\n", "id = 2\n")).expect("the test folder is writable");
+    fs::remove_dir_all(cluster.node(foreign).data_dir()).expect("it was made");
+    ends_with(&mut cluster, foreign, &binary, "another process already runs as node 2");
     // If the joining node skips this check, the leader of the meta shard refuses the request.
     let known = entry(&map_of(&cluster, 1).expect("node 1 runs"), 2).expect("a founder").clone();
-    let namesake = NodeInfo { store: 99, peer_addr: "127.0.0.1:1".to_owned(), ..known };
+    let duplicate = NodeInfo { store: 99, peer_addr: "127.0.0.1:1".to_owned(), ..known };
     let refused = with_client(cluster.endpoints(), async move |client| {
-        client.cluster(ClusterOp::Join { node: namesake }).await.expect_err("node 2 runs").to_string()
+        client.cluster(ClusterOp::Join { node: duplicate }).await.expect_err("node 2 runs").to_string()
     });
     assert!(refused.contains("give the new node another node.id"), "{refused}");
     // If no node answers, the joining node waits, reports that, and joins once a node answers.
-    fs::write(&path, honest).expect("the test folder is writable");
-    fs::remove_dir_all(cluster.node(stranger).data_dir()).expect("it was made");
+    fs::write(&path, valid).expect("the test folder is writable");
+    fs::remove_dir_all(cluster.node(foreign).data_dir()).expect("it was made");
     [1, 2, 3].iter().for_each(|node| cluster.node(*node).signal(Signal::Stop));
-    cluster.node_mut(stranger).start_joining(&binary);
+    cluster.node_mut(foreign).start_joining(&binary);
     until("the node to say that it waits", SOON, || {
-        let said = cluster.node(stranger).says("cannot join the cluster yet, trying again");
+        let said = cluster.node(foreign).says("cannot join the cluster yet, trying again");
         if said > 0 { Ok(()) } else { Err("it says nothing".to_owned()) }
     });
     [1, 2, 3].iter().for_each(|node| cluster.node(*node).signal(Signal::Continue));
-    wait_until_known(&cluster, stranger, &[1, 2, 3, stranger]);
-    serves_everything(&cluster, stranger, 1);
+    wait_until_known(&cluster, foreign, &[1, 2, 3, foreign]);
+    serves_everything(&cluster, foreign, 1);
 }
 
 fn ends_with(cluster: &mut Cluster, node: u64, through: &[String], words: &str) {
@@ -282,7 +282,7 @@ fn a_joined_node_that_has_lost_its_disk_gets_its_replicas_back() {
 }
 
 #[test]
-fn a_node_that_has_left_hears_of_it_and_may_come_back() {
+fn a_removed_node_is_informed_and_may_rejoin() {
     let mut cluster = Cluster::start(settings());
     let others = cluster.endpoints();
     let joined = cluster.join_node();
@@ -291,17 +291,17 @@ fn a_node_that_has_left_hears_of_it_and_may_come_back() {
         let leave = ClusterOp::Leave { node: joined, stay: false, dry_run: false };
         client.cluster(leave).await.expect("three nodes are enough");
     });
-    for teller in [1, joined] {
+    for reporter in [1, joined] {
         until("a node to leave every map, its own too", MOVED, || {
-            match map_of(&cluster, teller)?.node(joined) {
-                Some(_) => Err(format!("node {teller} still knows it")),
+            match map_of(&cluster, reporter)?.node(joined) {
+                Some(_) => Err(format!("node {reporter} still knows it")),
                 None => Ok(()),
             }
         });
     }
     serves_everything(&cluster, 1, 1);
     let reply = redis_get(&cluster, joined, "key-7");
-    assert!(reply.contains("1-key-7"), "it goes on passing requests on: {reply:?}");
+    assert!(reply.contains("1-key-7"), "it still forwards requests: {reply:?}");
     cluster.node_mut(joined).kill();
     cluster.node_mut(joined).start();
     let status = cluster.node_mut(joined).wait_exit(SOON);

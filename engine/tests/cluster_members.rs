@@ -7,7 +7,9 @@ mod harness;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use harness::{Cluster, Groups, Load, LoadConfig, Settings, Signal, read_back, until, voters};
+use harness::{
+    Cluster, Groups, Load, LoadConfig, Settings, Signal, Topology, move_to, read_back, until, voters,
+};
 use net::ClientError;
 use net::protocol::Refusal;
 
@@ -31,23 +33,19 @@ fn nodes_of(groups: &Groups, shard: u32) -> BTreeSet<u64> {
 fn replace_a_node_under_load(engine: &'static str) {
     const LEAVES: u64 = 3;
     let mut cluster = Cluster::start(four_nodes(engine));
-    let groups = groups(&cluster);
+    let topology = Topology::at(cluster.endpoints());
+    let all: BTreeSet<u64> = (1..=4).collect();
+    let remain: BTreeSet<u64> = all.iter().copied().filter(|node| *node != LEAVES).collect();
     let load = Load::start(cluster.endpoints(), LoadConfig::default());
     load.wait_until_writes_flow(load.now(), SOON);
     let mut moved = 0;
     for shard in 0..=cluster.settings.shards {
-        let before = nodes_of(&groups, shard);
-        if !before.contains(&LEAVES) {
-            continue;
+        if nodes_of(topology.groups(), shard).contains(&LEAVES) {
+            topology.place(shard, &all, CHANGE_MAX);
+            moved += 1;
         }
-        let joins = (1..=4).find(|node| !before.contains(node)).expect("three of four nodes");
-        groups.add_replica(shard, joins, CHANGE_MAX);
-        let all: BTreeSet<u64> = (1..=4).collect();
-        groups.wait_for_voters(shard, &all, CHANGE_MAX);
-        groups.remove_replica(shard, LEAVES, CHANGE_MAX);
-        let after: BTreeSet<u64> = all.into_iter().filter(|node| *node != LEAVES).collect();
-        groups.wait_for_voters(shard, &after, CHANGE_MAX);
-        moved += 1;
+        // This also pins the shards that were elsewhere, or the cluster would fill the empty node again.
+        topology.place(shard, &remain, CHANGE_MAX);
     }
     assert!(moved >= 3, "node {LEAVES} had replicas of {moved} shards");
     load.wait_for_operations(200, SOON);
@@ -105,7 +103,7 @@ fn is_joint(change: &str) -> bool {
 /// A node that has lost its disk is replaced in a joint change, which adds one voter and removes another at
 /// once.
 #[test]
-fn a_joint_change_that_all_nodes_are_killed_in_is_finished() {
+fn a_joint_change_completes_after_a_crash_of_all_nodes() {
     const ROUNDS: usize = 5;
     let mut cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
     let groups = groups(&cluster);
@@ -115,7 +113,8 @@ fn a_joint_change_that_all_nodes_are_killed_in_is_finished() {
     for round in 0..ROUNDS {
         let leader = cluster.wait_until_all_shards_have_leaders()[&1];
         let wiped = if leader == 1 { 2 } else { 1 };
-        let before = voters(&groups.describe(1).expect("the shard is led"))[&wiped];
+        // Until the meta shard has replaced its member too, another lost disk would cost its majority.
+        let before = [0, 1].map(|shard| (shard, voters(&groups.describe(shard).expect("it is led"))[&wiped]));
         let from = cluster.node(leader).log().len();
         cluster.node_mut(wiped).kill();
         cluster.node_mut(wiped).wipe();
@@ -129,11 +128,13 @@ fn a_joint_change_that_all_nodes_are_killed_in_is_finished() {
             &last[last.find("members=").unwrap_or(0)..]
         );
         cluster.start_all();
-        groups.wait("the change to be over", 1, CHANGE_MAX, |shard| {
-            let voters = voters(shard);
-            let over = !shard.joint && shard.members.len() == 3 && voters.len() == 3;
-            voters.get(&wiped).filter(|raft_id| over && **raft_id != before).map(drop)
-        });
+        for (shard, before) in before {
+            groups.wait("the change to be over", shard, CHANGE_MAX, |shard| {
+                let voters = voters(shard);
+                let over = !shard.joint && shard.members.len() == 3 && voters.len() == 3;
+                voters.get(&wiped).filter(|raft_id| over && **raft_id != before).map(drop)
+            });
+        }
     }
     println!("{caught} of {ROUNDS} rounds ended in the middle of the change");
     load.wait_for_operations(100, SOON);
@@ -146,36 +147,26 @@ fn a_joint_change_that_all_nodes_are_killed_in_is_finished() {
 }
 
 #[test]
-fn changes_cut_short_at_any_moment_end_well() {
+fn interrupted_membership_changes_complete() {
     const ROUNDS: u64 = 6;
     let mut cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
-    let groups = groups(&cluster);
+    let topology = Topology::at(cluster.endpoints());
     let load = Load::start(cluster.endpoints(), LoadConfig::default());
     load.wait_until_writes_flow(load.now(), SOON);
     let all: BTreeSet<u64> = (1..=3).collect();
     for round in 0..ROUNDS {
-        let leaves = round % 3 + 1;
-        let whole = nodes_of(&groups, 1) == all;
-        // The request may be refused, and its answer may be lost. The group must still end in a known
-        // configuration.
-        let _ = groups.ask(async move |client| match whole {
-            true => client.remove_replica(1, leaves).await,
-            false => client.add_replica(1, leaves).await,
-        });
-        load.wait_for_operations(round * 20, SOON);
+        // One round removes a replica, and the next one adds it again.
+        let leaves = round / 2 % 3 + 1;
+        let nodes = all.iter().copied().filter(|node| *node != leaves || round % 2 == 1).collect();
+        // The answer may be lost. The group must still get to where the map places it.
+        let asked = topology.ask(move_to(1, &nodes)).map(|account| account.epoch);
+        load.wait_for_operations(round / 2 * 20, SOON);
         cluster.kill_all();
         cluster.start_all();
-        groups.wait("the change to be over", 1, CHANGE_MAX, |shard| {
-            let nodes: BTreeSet<u64> = voters(shard).into_keys().collect();
-            let settled = !shard.joint && shard.members.len() == nodes.len();
-            println!("round {round}: {nodes:?}");
-            settled.then_some(())
-        });
-        let missing: Vec<u64> = all.difference(&nodes_of(&groups, 1)).copied().collect();
-        for node in missing {
-            groups.add_replica(1, node, CHANGE_MAX);
-        }
-        groups.wait_for_voters(1, &all, CHANGE_MAX);
+        let map = topology.wait_until_settled(&all, CHANGE_MAX, |_| {});
+        let placed = &map.shard(1).expect("a user shard").plan.placed;
+        println!("round {round}: {asked:?}, then the shard was on {placed:?}");
+        topology.place(1, &nodes, CHANGE_MAX);
     }
     load.wait_for_operations(200, SOON);
     let result = load.finish();
@@ -187,25 +178,22 @@ fn changes_cut_short_at_any_moment_end_well() {
 }
 
 #[test]
-fn a_leader_asked_to_leave_hands_over_first() {
+fn a_leader_that_is_moved_away_hands_over_first() {
     let cluster = Cluster::start(Settings { shards: 2, ..Settings::default() });
-    let groups = groups(&cluster);
+    let topology = Topology::at(cluster.endpoints());
     let load = Load::start(cluster.endpoints(), LoadConfig::default());
     load.wait_until_writes_flow(load.now(), SOON);
-    let leader = cluster.wait_until_leaders_are_home()[&1];
+    let leader = cluster.wait_for_preferred_leaders()[&1];
     let from = load.now();
     let remain: BTreeSet<u64> = (1..=3).filter(|node| *node != leader).collect();
-    groups.remove_replica(1, leader, CHANGE_MAX);
-    groups.wait_for_voters(1, &remain, CHANGE_MAX);
+    topology.place(1, &remain, CHANGE_MAX);
     let outages = load.wait_until_writes_flow(from, SOON);
     println!("{outages:?}");
     // The group has two voters now. One more may be removed, but not the last one.
     let second = *remain.iter().next().expect("two remain");
-    groups.remove_replica(1, second, CHANGE_MAX);
     let last: BTreeSet<u64> = remain.iter().copied().filter(|node| *node != second).collect();
-    groups.wait_for_voters(1, &last, CHANGE_MAX);
-    let only = *last.iter().next().expect("one remains");
-    let refused = groups.ask(async move |client| client.remove_replica(1, only).await);
+    topology.place(1, &last, CHANGE_MAX);
+    let refused = topology.ask(move_to(1, &BTreeSet::new()));
     assert!(
         matches!(&refused, Err(ClientError::Refused(Refusal::Conflict { .. } | Refusal::Invalid { .. }))),
         "{refused:?}"
@@ -218,11 +206,11 @@ fn a_leader_asked_to_leave_hands_over_first() {
 }
 
 #[test]
-fn a_node_that_is_asked_to_end_hands_over_and_ends_well() {
+fn a_stopped_node_hands_its_leaderships_over() {
     let mut cluster = Cluster::start(Settings { shards: 6, ..Settings::default() });
     let load = Load::start(cluster.endpoints(), LoadConfig::default());
     load.wait_until_writes_flow(load.now(), SOON);
-    cluster.wait_until_leaders_are_home();
+    cluster.wait_for_preferred_leaders();
     let from = load.now();
     cluster.node(1).signal(Signal::Terminate);
     let status = cluster.node_mut(1).wait_exit(SOON);

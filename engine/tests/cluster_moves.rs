@@ -1,5 +1,5 @@
 //! Moves a shard between nodes and kills a node with `kill -9` at each step: the leader of the meta shard,
-//! which decides; the source node; or the target node. The move is completed all the same, every slot has
+//! which decides; the source node; or the target node. The move is still completed, every slot has
 //! exactly one owner, and no client waits longer than an election takes.
 
 #[allow(dead_code, unused_imports)] // each test binary uses its own part
@@ -10,8 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use harness::{
-    Cluster, Load, LoadConfig, Settings, Topology, assert_slots_have_one_owner, holders, read_back, until,
-    with_client,
+    Cluster, Load, LoadConfig, Settings, Topology, assert_slots_have_one_owner, read_back, until, with_client,
 };
 use net::protocol::ClusterOp;
 
@@ -65,9 +64,9 @@ struct Move {
 
 impl Move {
     /// Plans a move from `source` to the node without a replica of the shard.
-    fn plan(cluster: &Cluster, holders: &[u64], source: u64) -> Move {
-        let target = (1..=4).find(|node| !holders.contains(node)).expect("three of four nodes hold it");
-        let nodes = holders.iter().map(|node| if *node == source { target } else { *node }).collect();
+    fn plan(cluster: &Cluster, placed: &[u64], source: u64) -> Move {
+        let target = (1..=4).find(|node| !placed.contains(node)).expect("three of four nodes hold it");
+        let nodes = placed.iter().map(|node| if *node == source { target } else { *node }).collect();
         let logs = cluster.nodes().iter().map(|node| (node.id, node.log().len())).collect();
         Move { source, target, nodes, logs }
     }
@@ -136,7 +135,7 @@ fn compact(topology: &Topology) {
 }
 
 fn map_of(topology: &Topology) -> net::map::ClusterMap {
-    until("the map to be told", SOON, || topology.account()?.map.ok_or_else(|| "no map".to_owned()))
+    until("the map to be returned", SOON, || topology.account()?.map.ok_or_else(|| "no map".to_owned()))
 }
 
 fn leader_of(topology: &Topology, shard: u32) -> u64 {
@@ -153,7 +152,7 @@ fn interrupt(
     source_leads: bool,
 ) -> (Step, Duration) {
     let topology = Topology::at(cluster.endpoints());
-    let nodes = holders(map_of(&topology).shard(SHARD).expect("a user shard"));
+    let nodes = map_of(&topology).shard(SHARD).expect("a user shard").plan.placed.clone();
     let leader = leader_of(&topology, SHARD);
     let source =
         if source_leads { leader } else { *nodes.iter().find(|node| **node != leader).expect("three") };
@@ -173,10 +172,12 @@ fn interrupt(
     let map = topology.wait_until_settled(&(1..=4).collect(), MOVED_MAX, |account| {
         account.map.as_ref().into_iter().for_each(assert_slots_have_one_owner);
     });
-    let ended: BTreeSet<u64> = holders(map.shard(SHARD).expect("a user shard")).into_iter().collect();
-    assert_eq!(ended, moved.nodes.iter().copied().collect(), "it is where it was to be");
+    // The order may have changed: the first node is the preferred leader.
+    let set = |nodes: &[u64]| nodes.iter().copied().collect::<BTreeSet<u64>>();
+    let ended = &map.shard(SHARD).expect("a user shard").plan.placed;
+    assert_eq!(set(ended), set(&moved.nodes), "it is where it was to be");
     let outage = load.worst_outage(killed, load.now());
-    until("the node that was left to have nothing of the shard", SOON, || {
+    until("the data of the shard to be deleted on the source node", SOON, || {
         let status = cluster.node(source).status().map_err(|error| error.to_string())?;
         status.shard(SHARD).map_or(Ok(()), |replica| Err(format!("{replica:?}")))
     });
@@ -212,9 +213,14 @@ fn interrupt_at_every_step(victim: Victim) {
         worst = worst.max(outage);
     }
     println!("{victim:?} died at {caught:?}; worst outage {worst:?}");
-    let surprises = load.surprises();
+    let unexpected_errors = load.unexpected_errors();
     let result = load.finish();
-    assert!(surprises.is_empty(), "{} errors, such as {}", surprises.len(), surprises[0]);
+    assert!(
+        unexpected_errors.is_empty(),
+        "{} errors, such as {}",
+        unexpected_errors.len(),
+        unexpected_errors[0]
+    );
     let lost = read_back(cluster.endpoints(), result.written);
     assert!(lost.is_empty(), "{} acknowledged writes are lost, such as {}", lost.len(), lost[0]);
     if let Err(violation) = result.history.check() {

@@ -107,9 +107,9 @@ fn flood(cluster: &Cluster, node: u64, flooder: usize, count: usize) -> Tally {
 }
 
 #[test]
-fn a_leader_that_cannot_commit_says_busy_and_recovers() {
+fn a_leader_without_a_majority_answers_busy_and_recovers() {
     let cluster = Cluster::start(small());
-    let leader = cluster.wait_until_leaders_are_home()[&1];
+    let leader = cluster.wait_for_preferred_leaders()[&1];
     let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     for follower in &followers {
         cluster.node(*follower).signal(Signal::Stop);
@@ -118,7 +118,7 @@ fn a_leader_that_cannot_commit_says_busy_and_recovers() {
     let tally = flood(&cluster, leader, 0, 400);
     println!("{tally:?}");
     let admitted_max = usize_of(4 * MIB) / VALUE_BYTES + 1;
-    assert!(tally.busy > 0, "nobody was told to come back later: {tally:?}");
+    assert!(tally.busy > 0, "no request was refused as busy: {tally:?}");
     assert!(tally.written <= admitted_max, "more was admitted than limits.inflight_bytes_max: {tally:?}");
     all_stay_small(&cluster);
     for follower in &followers {
@@ -134,7 +134,7 @@ fn clients_faster_than_the_disks_do_not_fill_the_memory() {
     const FLOODERS: usize = 8;
     const REQUESTS: usize = 2_000;
     let cluster = Cluster::start(small());
-    let leader = cluster.wait_until_leaders_are_home()[&1];
+    let leader = cluster.wait_for_preferred_leaders()[&1];
     let tallies: Vec<Tally> = thread::scope(|scope| {
         let flooders: Vec<_> = (0..FLOODERS)
             .map(|flooder| {
@@ -154,35 +154,35 @@ fn clients_faster_than_the_disks_do_not_fill_the_memory() {
 }
 
 #[test]
-fn clients_that_never_read_harm_nobody_but_themselves() {
+fn clients_that_never_read_affect_no_other_client() {
     const CLIENTS: usize = 24;
     const REQUESTS: usize = 500;
     let cluster = Cluster::start(small());
-    let leader = cluster.wait_until_leaders_are_home()[&1];
-    let mut bystander = connect(&cluster, leader);
+    let leader = cluster.wait_for_preferred_leaders()[&1];
+    let mut other_client = connect(&cluster, leader);
     let large = Bytes::from(vec![9; usize_of(MIB)]);
-    let written = bystander.call(1, put("large".to_owned(), large.clone(), WriteConsistency::Strong));
+    let written = other_client.call(1, put("large".to_owned(), large.clone(), WriteConsistency::Strong));
     assert!(written.is_ok(), "{written:?}");
     let get = Op::Get { key: "large".into(), consistency: ReadConsistency::Linearizable };
     // Each client requests half a gigabyte and reads nothing of it.
-    let mut deaf: Vec<Wire> = (0..CLIENTS).map(|_| connect(&cluster, leader)).collect();
-    for wire in &mut deaf {
+    let mut slow_reader: Vec<Wire> = (0..CLIENTS).map(|_| connect(&cluster, leader)).collect();
+    for wire in &mut slow_reader {
         for _ in 0..REQUESTS {
             wire.send(1, get.clone()).expect("requests are short");
         }
     }
     for number in 0..200 {
-        let written = bystander.call(1, put(format!("k{number}"), "v".into(), WriteConsistency::Strong));
+        let written = other_client.call(1, put(format!("k{number}"), "v".into(), WriteConsistency::Strong));
         assert!(written.is_ok(), "{written:?}");
     }
-    let read = bystander.call(1, get.clone());
+    let read = other_client.call(1, get.clone());
     assert!(
         matches!(read, Ok(Answer::Value { value: Some(value), .. }) if value.data == large),
         "others read on"
     );
     all_stay_small(&cluster);
     // One of them reads after all and gets an answer to every request.
-    let mut late = deaf.pop().expect("many");
+    let mut late = slow_reader.pop().expect("many");
     let mut tally = Tally::default();
     for _ in 0..REQUESTS {
         match late.receive(SOON).expect("an answer to every request") {
@@ -191,7 +191,7 @@ fn clients_that_never_read_harm_nobody_but_themselves() {
         }
     }
     assert!(tally.written > 0 && tally.refused == 0, "{tally:?}");
-    drop(deaf);
+    drop(slow_reader);
     all_stay_small(&cluster);
 }
 
@@ -202,7 +202,7 @@ fn a_thousand_idle_connections_cost_little() {
     const IDLE_BYTES_MAX: u64 = 48 << 10;
     raise_open_files();
     let cluster = Cluster::start(small());
-    let leader = cluster.wait_until_leaders_are_home()[&1];
+    let leader = cluster.wait_for_preferred_leaders()[&1];
     let node = cluster.node(leader);
     let before = node.resident_bytes();
     let mut idle: Vec<Wire> = (0..CONNECTIONS).map(|_| connect(&cluster, leader)).collect();

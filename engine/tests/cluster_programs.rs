@@ -65,7 +65,11 @@ async fn replies_are_those_of_redis(client: &Client) {
     let wrong = run(client, WRITE, &[&["INCR", "{a}2"], &["SET", "{a}2", "1"]]).await;
     assert!(matches!(&wrong[0], Value::Error(text) if text.contains("not an integer")), "{wrong:?}");
     assert_eq!(wrong[1], Value::OK, "an error of one command leaves the others");
-    assert_eq!(client.get("{a}1").await.unwrap().unwrap().data, "11", "a program's keys are everybody's");
+    assert_eq!(
+        client.get("{a}1").await.unwrap().unwrap().data,
+        "11",
+        "programs and other clients share keys"
+    );
 }
 
 async fn watched_keys_guard(client: &Client) {
@@ -75,7 +79,7 @@ async fn watched_keys_guard(client: &Client) {
         ..program(&[&["INCR", "w"]])
     };
     assert_eq!(client.execute(guarded(version + 1), WRITE).await, Ok(None));
-    let done = client.execute(guarded(version), WRITE).await.unwrap().expect("it is as it was");
+    let done = client.execute(guarded(version), WRITE).await.unwrap().expect("the value is unchanged");
     assert_eq!(values(done), [Value::Integer(2)]);
     assert_eq!(client.execute(guarded(version), WRITE).await, Ok(None), "that was a change");
     assert_eq!(run(client, READ, &[&["GET", "w"]]).await, [Value::bulk("2")]);
@@ -153,7 +157,7 @@ async fn keys_are_counted(client: &Client) {
 
 /// After a restart, values that are in no cache are read from the disk.
 #[test]
-fn programs_read_what_is_not_in_memory() {
+fn programs_read_values_from_disk() {
     let mut cluster = Cluster::start(Settings::default());
     let long = "x".repeat(5_000);
     let written = long.clone();
@@ -240,7 +244,7 @@ fn increments_through_leader_changes_add_up() {
     };
     let wait_for_more = || {
         let before = done.load(Ordering::Relaxed);
-        until("increments to go on", Duration::from_secs(20), || {
+        until("increments to continue", Duration::from_secs(20), || {
             match done.load(Ordering::Relaxed) - before {
                 0..300 => Err(format!("{before} so far")),
                 _ => Ok(()),

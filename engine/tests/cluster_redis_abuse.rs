@@ -78,18 +78,18 @@ fn command(words: &[&[u8]]) -> Vec<u8> {
 
 /// Checks that another client is served quickly in every shard.
 #[track_caller]
-fn others_are_unharmed(node: &Node) {
+fn assert_others_are_served(node: &Node) {
     let mut other = Redis::connect(node.resp);
     let began = Instant::now();
     for number in 0..20 {
-        other.expect(&format!("SET bystander{number} {number}"), &["+OK"]);
+        other.expect(&format!("SET other{number} {number}"), &["+OK"]);
         other.expect(
-            &format!("GET bystander{number}"),
+            &format!("GET other{number}"),
             &[&format!("${}", number.to_string().len()), &number.to_string()],
         );
     }
     let took = began.elapsed();
-    assert!(took < SOON, "a bystander's 40 commands took {took:?}");
+    assert!(took < SOON, "another client's 40 commands took {took:?}");
 }
 
 #[track_caller]
@@ -107,26 +107,26 @@ fn resident(cluster: &Cluster) -> Vec<u64> {
 
 fn started() -> Cluster {
     let cluster = Cluster::start(Settings::default());
-    cluster.wait_until_leaders_are_home();
-    others_are_unharmed(cluster.node(1));
+    cluster.wait_for_preferred_leaders();
+    assert_others_are_served(cluster.node(1));
     cluster
 }
 
 #[test]
-fn what_is_announced_and_never_sent_costs_nothing() {
+fn announced_data_that_is_never_sent_uses_no_memory() {
     let cluster = started();
     let node = cluster.node(1);
     let before = resident(&cluster);
-    let mut greedy = Redis::connect(node.resp);
-    greedy.send("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1073741824\r\n");
+    let mut client = Redis::connect(node.resp);
+    client.send("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1073741824\r\n");
     assert_eq!(
-        greedy.rest(),
+        client.rest(),
         "-ERR Protocol error: invalid bulk length\r\n",
-        "a gigabyte is refused, and told"
+        "a gigabyte is refused with an error"
     );
-    let mut greedy = Redis::connect(node.resp);
-    greedy.send("*2147483647\r\n");
-    assert_eq!(greedy.rest(), "-ERR Protocol error: invalid multibulk length\r\n");
+    let mut client = Redis::connect(node.resp);
+    client.send("*2147483647\r\n");
+    assert_eq!(client.rest(), "-ERR Protocol error: invalid multibulk length\r\n");
     // The node waits for an announced value of allowed length, but does not allocate memory for it.
     let waiting: Vec<Redis> = (0..500)
         .map(|_| {
@@ -135,10 +135,10 @@ fn what_is_announced_and_never_sent_costs_nothing() {
             connection
         })
         .collect();
-    others_are_unharmed(node);
+    assert_others_are_served(node);
     stays_small(&cluster, &before);
     drop(waiting);
-    others_are_unharmed(node);
+    assert_others_are_served(node);
 }
 
 #[test]
@@ -159,11 +159,11 @@ fn a_hundred_thousand_commands_in_one_pipeline_are_answered_in_order() {
     }
     sending.join().expect("the sender does not panic");
     stays_small(&cluster, &before);
-    others_are_unharmed(cluster.node(2));
+    assert_others_are_served(cluster.node(2));
 }
 
 #[test]
-fn a_client_that_never_reads_holds_up_nobody_but_itself() {
+fn a_client_that_never_reads_affects_no_other_client() {
     let cluster = started();
     let node = cluster.node(1);
     let value = vec![b'x'; 512 << 10];
@@ -173,19 +173,19 @@ fn a_client_that_never_reads_holds_up_nobody_but_itself() {
     let before = resident(&cluster);
     // Five connections request ten gigabytes of answers.
     let request = command(&[b"GET", b"large"]).repeat(4000);
-    let deaf: Vec<Redis> = (0..5).map(|_| Redis::connect(node.resp)).collect();
-    for connection in &deaf {
+    let slow_reader: Vec<Redis> = (0..5).map(|_| Redis::connect(node.resp)).collect();
+    for connection in &slow_reader {
         connection.stream().set_nonblocking(true).expect("an option can be set");
         // The node may already have stopped reading.
         let _ = connection.stream().write(&request);
     }
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(3) {
-        others_are_unharmed(node);
+        assert_others_are_served(node);
         stays_small(&cluster, &before);
     }
-    drop(deaf);
-    others_are_unharmed(node);
+    drop(slow_reader);
+    assert_others_are_served(node);
 }
 
 /// Raises the limit on open files as far as allowed, and returns it.
@@ -216,7 +216,7 @@ fn ten_thousand_idle_connections_cost_little() {
         }
         idle.push(connection);
     }
-    others_are_unharmed(node);
+    assert_others_are_served(node);
     stays_small(&cluster, &before);
     // The idle connections still work.
     for connection in idle.iter_mut().step_by(500) {
@@ -224,7 +224,7 @@ fn ten_thousand_idle_connections_cost_little() {
     }
     drop(idle);
     until("the connections to be gone", SOON, || {
-        others_are_unharmed(node);
+        assert_others_are_served(node);
         let open = node.open_files(|path| path.to_string_lossy().starts_with("socket:")).len();
         if open < 500 { Ok(()) } else { Err(format!("{open} sockets are open")) }
     });
@@ -251,5 +251,5 @@ fn half_closed_sockets_and_typed_commands_are_answered() {
     for _ in 0..200 {
         Redis::connect(node.resp).send(command(&[b"INCR", b"left"]).repeat(20));
     }
-    others_are_unharmed(node);
+    assert_others_are_served(node);
 }

@@ -23,9 +23,9 @@ fn redis_cli(address: SocketAddr, arguments: &[&str]) -> String {
 }
 
 #[test]
-fn a_person_with_redis_cli_finds_what_was_written_while_a_node_was_down() {
+fn redis_cli_reads_and_writes_while_a_node_is_down() {
     let mut cluster = Cluster::start(Settings::default());
-    cluster.wait_until_leaders_are_home();
+    cluster.wait_for_preferred_leaders();
     let plain = |cluster: &Cluster, node| cluster.node(node).resp;
     assert_eq!(redis_cli(plain(&cluster, 1), &["set", "mykey", "myvalue"]), "OK");
     assert_eq!(redis_cli(plain(&cluster, 1), &["get", "mykey"]), "myvalue");
@@ -68,15 +68,15 @@ fn a_person_with_redis_cli_finds_what_was_written_while_a_node_was_down() {
 #[test]
 fn redis_cli_follows_the_cluster() {
     let cluster = Cluster::start(Settings::default());
-    cluster.wait_until_leaders_are_home();
-    let door = cluster.node(1).resp_cluster;
+    cluster.wait_for_preferred_leaders();
+    let address = cluster.node(1).resp_cluster;
     for number in 0..20 {
         let (key, value) = (format!("key{number}"), format!("value{number}"));
-        assert_eq!(redis_cli(door, &["-c", "set", &key, &value]), "OK");
-        assert_eq!(redis_cli(door, &["-c", "get", &key]), value);
+        assert_eq!(redis_cli(address, &["-c", "set", &key, &value]), "OK");
+        assert_eq!(redis_cli(address, &["-c", "get", &key]), value);
     }
     // Without `-c`, redis-cli shows the redirection.
-    let moved = (0..20).map(|number| redis_cli(door, &["get", &format!("key{number}")]));
+    let moved = (0..20).map(|number| redis_cli(address, &["get", &format!("key{number}")]));
     let ports: BTreeSet<String> = cluster.nodes().iter().map(|node| node.resp_cluster.to_string()).collect();
     let moved: Vec<String> = moved.filter(|said| said.starts_with("MOVED ")).collect();
     assert!(!moved.is_empty(), "no key of twenty was elsewhere");
@@ -84,6 +84,6 @@ fn redis_cli_follows_the_cluster() {
         let to = said.split_whitespace().nth(2).expect("MOVED slot address");
         assert!(ports.contains(to), "{said}");
     }
-    let checked = redis_cli(door, &["--cluster", "check", &door.to_string()]);
+    let checked = redis_cli(address, &["--cluster", "check", &address.to_string()]);
     assert!(checked.contains("[OK] All 16384 slots covered."), "{checked}");
 }

@@ -1,5 +1,6 @@
 //! Unmodified Redis clients: redis-py, its cluster client and coredis call every supported command, and count
-//! while a node dies. The results are compared with a real Redis and a real Redis Cluster.
+//! while a node dies; ioredis, node-redis and redis-rb do what applications do. The results are compared with a
+//! real Redis and a real Redis Cluster.
 
 #[allow(dead_code, unused_imports)] // each test binary uses its own part
 #[path = "harness/harness.rs"]
@@ -49,17 +50,22 @@ fn run_clients(cluster: &mut Cluster, client: &str) -> (bool, Vec<String>) {
 
 fn clients_cannot_tell(client: &str) {
     let mut cluster = Cluster::start(Settings { shards: 6, ..Settings::default() });
-    cluster.wait_until_leaders_are_home();
+    cluster.wait_for_preferred_leaders();
     let (well, differences) = run_clients(&mut cluster, client);
     assert!(well, "{client} (the reason is above, if it is not here): {differences:#?}");
 }
 
 #[test]
-fn redis_py_and_its_cluster_client_cannot_tell_it_from_redis() {
+fn redis_py_gets_the_same_results_as_from_redis() {
     clients_cannot_tell("redis-py");
 }
 
 #[test]
-fn coredis_and_its_cluster_client_cannot_tell_it_from_redis() {
+fn clients_of_other_languages_get_the_same_results_as_from_redis() {
+    clients_cannot_tell("others");
+}
+
+#[test]
+fn coredis_gets_the_same_results_as_from_redis() {
     clients_cannot_tell("coredis");
 }

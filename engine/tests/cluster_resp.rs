@@ -180,8 +180,8 @@ fn transactions_are_one_step(clients: &mut [Redis]) {
     assert_eq!(other.ask("SET {t}b x"), Value::OK);
     assert_eq!(one.ask("EXEC"), Value::NullArray, "a watched key has changed");
     assert_eq!(one.ask("GET {t}a"), bulk("2"));
-    let spoilt = one.ask_all(&["MULTI", "NOSUCH", "SET {t}a 9", "EXEC"]);
-    assert!(error(spoilt[3].clone()).starts_with("EXECABORT "));
+    let damaged = one.ask_all(&["MULTI", "NOSUCH", "SET {t}a 9", "EXEC"]);
+    assert!(error(damaged[3].clone()).starts_with("EXECABORT "));
     let across = one.ask_all(&["MULTI", "SET {t}a 9", "SET {u}a 9", "EXEC"]);
     assert!(error(across[3].clone()).starts_with("CROSSSLOT "));
     let pipelined = one.ask_all(&["WATCH {t}a", "MULTI", "INCR {t}a", "EXEC", "GET {t}a"]);
@@ -283,9 +283,12 @@ fn a_hand_over_is_waited_out(cluster: &Cluster) {
             .collect();
         for _ in 0..4 {
             for shard in 1..=shards {
-                groups
-                    .ask(async move |client| client.transfer_leader(shard, None).await)
-                    .expect("handed over");
+                // A new leader first has to hear from the others.
+                until("the leader to hand over", Duration::from_secs(10), || {
+                    groups
+                        .ask(async move |client| client.transfer_leader(shard, None).await)
+                        .map_err(|error| error.to_string())
+                });
             }
         }
         over.store(true, Ordering::Relaxed);
@@ -299,11 +302,11 @@ fn a_hand_over_is_waited_out(cluster: &Cluster) {
 #[test]
 fn bad_clients_are_bounded() {
     let cluster = Cluster::start(Settings::default());
-    let door = cluster.node(1).resp;
-    let mut well = Redis::connect(door);
+    let address = cluster.node(1).resp;
+    let mut well = Redis::connect(address);
     assert_eq!(well.ask("SET well known"), Value::OK);
 
-    let mut wrong = Redis::connect(door);
+    let mut wrong = Redis::connect(address);
     wrong
         .stream
         .write_all(b"*2\r\n$3\r\nGET\r\n$4\r\nwell\r\n*2\r\n$3\r\nGET\r\n$1073741824\r\n")
@@ -316,7 +319,7 @@ fn bad_clients_are_bounded() {
     let before = cluster.node(1).resident_bytes();
     let waiting: Vec<Redis> = (0..500)
         .map(|_| {
-            let mut client = Redis::connect(door);
+            let mut client = Redis::connect(address);
             client.stream.write_all(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1000000\r\nab").expect("sent");
             client
         })
@@ -327,7 +330,7 @@ fn bad_clients_are_bounded() {
     drop(waiting);
 
     // A half-closed connection still gets its answers.
-    let mut half = Redis::connect(door);
+    let mut half = Redis::connect(address);
     half.send(&["SET half 1", "INCR half", "GET half"]);
     half.stream.shutdown(Shutdown::Write).expect("open");
     let replies: Vec<Value> = std::iter::from_fn(|| half.read()).collect();
@@ -336,7 +339,7 @@ fn bad_clients_are_bounded() {
     // Sends a hundred thousand commands at once. Most of the replies wait for the client to read.
     let value = "v".repeat(1000);
     assert_eq!(well.ask(&format!("SET big {value}")), Value::OK);
-    let mut many = Redis::connect(door);
+    let mut many = Redis::connect(address);
     let request = b"*2\r\n$3\r\nGET\r\n$3\r\nbig\r\n".repeat(100_000);
     let mut stream = many.stream.try_clone().expect("a socket");
     let sender = std::thread::spawn(move || stream.write_all(&request).expect("the node reads on"));
@@ -350,7 +353,7 @@ fn bad_clients_are_bounded() {
     });
     assert_eq!(well.ask("GET well"), bulk("known"), "others are served meanwhile");
     let grown = cluster.node(1).resident_bytes().saturating_sub(before);
-    assert!(grown < 160 << 20, "100 MB of replies that nobody reads cost {grown} bytes");
+    assert!(grown < 160 << 20, "100 MB of unread replies cost {grown} bytes");
     let expected = format!("$1000\r\n{value}\r\n").into_bytes();
     let mut reply = vec![0; expected.len()];
     for number in 0..100_000 {
@@ -361,9 +364,9 @@ fn bad_clients_are_bounded() {
 }
 
 #[test]
-fn wait_tells_how_many_replicas_have_what_was_written() {
+fn wait_returns_the_number_of_replicas_with_the_writes() {
     let cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
-    let leader = cluster.wait_until_leaders_are_home()[&1];
+    let leader = cluster.wait_for_preferred_leaders()[&1];
     let mut client = Redis::connect(cluster.node(leader % 3 + 1).resp);
     let wait = |client: &mut Redis, command: &str| {
         let begun = Instant::now();
@@ -392,9 +395,17 @@ fn wait_tells_how_many_replicas_have_what_was_written() {
     assert!(errors.iter().all(|error| error.starts_with("ERR ")), "{errors:?}");
 }
 
+/// Reads from a node's own replica. The node redirects to the leader until it has opened its replica of a child shard.
+fn ask_replica(member: &mut Redis, command: &str) -> Value {
+    until("the replica to answer", Duration::from_secs(10), || match member.ask(command) {
+        Value::Error(text) if text.starts_with("MOVED") => Err(text),
+        reply => Ok(reply),
+    })
+}
+
 /// All keys are in one slot, whose shard is split repeatedly.
 #[test]
-fn walks_see_all_keys_while_shards_are_cut_in_two() {
+fn scans_return_all_keys_during_splits() {
     let cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
     let (tag, slot) =
         (0..).map(|tag| (tag, slot_of(format!("{tag}").as_bytes()))).find(|it| it.1 > 16_300).unwrap();
@@ -405,18 +416,23 @@ fn walks_see_all_keys_while_shards_are_cut_in_two() {
     let rounds = [const { AtomicUsize::new(0) }; 3];
     let walk = |node: u64| {
         let mut client = Redis::connect(cluster.node(node).resp);
+        let mut member = Redis::connect(cluster.node(node).resp_cluster);
+        assert_eq!(member.ask("READONLY"), Value::OK, "every node has a replica");
         while !stop.load(Ordering::Relaxed) {
             let random = client.ask("RANDOMKEY");
             assert!(matches!(&random, Value::Bulk(key) if key.starts_with(b"{")), "node {node}: {random:?}");
-            let count = client.ask(&format!("CLUSTER COUNTKEYSINSLOT {slot}"));
+            let count = ask_replica(&mut member, &format!("CLUSTER COUNTKEYSINSLOT {slot}"));
             assert_eq!(count, Value::Integer(40), "node {node}");
             assert_eq!(
-                keys_of(&client.ask(&format!("CLUSTER GETKEYSINSLOT {slot} 100"))),
+                keys_of(&ask_replica(&mut member, &format!("CLUSTER GETKEYSINSLOT {slot} 100"))),
                 names,
                 "node {node}"
             );
-            assert_eq!(keys_of(&client.ask(&format!("CLUSTER GETKEYSINSLOT {slot} 7"))).len(), 7);
-            let none = client.ask(&format!("CLUSTER GETKEYSINSLOT {} 7", slot - 1));
+            assert_eq!(
+                keys_of(&ask_replica(&mut member, &format!("CLUSTER GETKEYSINSLOT {slot} 7"))).len(),
+                7
+            );
+            let none = ask_replica(&mut member, &format!("CLUSTER GETKEYSINSLOT {} 7", slot - 1));
             assert_eq!(none, Value::Array(Vec::new()), "node {node}");
             // Starts within the slot.
             let cursor = u64::from(slot) << 39;
@@ -442,7 +458,7 @@ fn walks_see_all_keys_while_shards_are_cut_in_two() {
         let walkers = [1, 2, 3].map(|node| scope.spawn(move || walk(node)));
         for cuts in 1..=5 {
             cut_at(&cluster, slot);
-            until("everyone to have walked", Duration::from_secs(30), || {
+            until("all scans to complete", Duration::from_secs(30), || {
                 let done = rounds.each_ref().map(|rounds| rounds.load(Ordering::Relaxed));
                 let over = walkers.iter().any(|walker| walker.is_finished());
                 if over || done.iter().all(|done| *done >= cuts) {

@@ -72,7 +72,7 @@ impl Scan {
 }
 
 #[test]
-fn a_cursor_goes_on_anywhere() {
+fn a_cursor_is_valid_on_every_node() {
     let mut cluster = Cluster::start(Settings { cores: 2, ..Settings::default() });
     let connect = |cluster: &Cluster| -> Vec<Redis> {
         // Consecutive connections go to different cores, so these reach all of them.

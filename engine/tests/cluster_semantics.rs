@@ -37,7 +37,7 @@ fn data(value: Option<Value>) -> Option<Bytes> {
 
 /// Connects to the leader of a shard.
 fn leader_of(cluster: &Cluster, shard: u32) -> (Wire, u64) {
-    let leader = cluster.wait_until_leaders_are_home()[&shard];
+    let leader = cluster.wait_for_preferred_leaders()[&shard];
     let (wire, _) = Wire::connect(cluster.node(leader).binary, None).expect("the leader runs");
     (wire, leader)
 }
@@ -137,7 +137,7 @@ async fn batches_are_atomic(client: &Client) {
         "{outcomes:?}"
     );
     for name in ["a", "b", "c"] {
-        assert_eq!(data(client.get(key(name)).await.unwrap()), Some("1".into()), "nothing of it was done");
+        assert_eq!(data(client.get(key(name)).await.unwrap()), Some("1".into()), "no part of it was applied");
     }
     // While one task changes two keys together, no scan sees only one of the changes.
     let writer = {
@@ -189,10 +189,10 @@ async fn pages_make_the_whole(client: &Client) {
     assert_eq!(found, expected.iter().cloned().collect::<Vec<_>>(), "every key once");
     let first_page: Vec<_> = page(Bytes::new(), second_page, 100).await.items;
     assert_eq!(first_page.len(), 7, "a scan stops before its end");
-    let lonely =
+    let incomplete =
         client.with_namespace(10).scan(shard, Bytes::new(), None, 10, ReadConsistency::Linearizable).await;
     assert_eq!(
-        lonely.unwrap(),
+        incomplete.unwrap(),
         ScanPage { items: Vec::new(), next: None },
         "another namespace is another list"
     );
@@ -237,7 +237,7 @@ async fn keys_expire(client: &Client) {
 }
 
 #[test]
-fn replicas_tell_how_fresh_they_are_and_refuse_what_is_the_leaders() {
+fn replicas_report_their_freshness_and_refuse_leader_requests() {
     let cluster = Cluster::start(Settings::default());
     let map = cluster.map();
     let shard = 1;
@@ -335,11 +335,11 @@ fn a_retried_write_executes_once_even_on_another_leader() {
 }
 
 #[test]
-fn a_deep_pipeline_of_one_session_loses_nothing_it_was_told_is_written() {
+fn a_deep_pipeline_of_one_session_loses_no_acknowledged_write() {
     let cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
     let (mut wire, _) = leader_of(&cluster, 1);
     // More writes than a session remembers overtake the first one.
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     let mut sent = Vec::new();
     for sequence in (2..=1_500).chain([1]) {
         let key = Bytes::from(format!("deep-{sequence}"));
@@ -349,13 +349,17 @@ fn a_deep_pipeline_of_one_session_loses_nothing_it_was_told_is_written() {
     }
     for (id, key) in sent {
         match wire.reply_to(id, Duration::from_secs(20)).expect("the node answers") {
-            Ok(Answer::Written { .. }) => told.push(key),
+            Ok(Answer::Written { .. }) => reported.push(key),
             Err(refusal) => assert!(!refusal.may_have_executed(), "{refusal}"),
             Ok(other) => panic!("{other:?}"),
         }
     }
-    assert!(told.len() > 500, "a session may have many writes under way, and only {} were taken", told.len());
-    for key in &told {
+    assert!(
+        reported.len() > 500,
+        "a session may have many writes under way, and only {} were taken",
+        reported.len()
+    );
+    for key in &reported {
         assert!(content(&mut wire, 1, key).is_some(), "{key:?} was acknowledged and is not there");
     }
 }
@@ -364,7 +368,7 @@ fn a_deep_pipeline_of_one_session_loses_nothing_it_was_told_is_written() {
 fn requests_find_the_core_of_their_shard() {
     let cluster = Cluster::start(Settings { cores: 2, ..Settings::default() });
     let map = cluster.map();
-    let leaders = cluster.wait_until_leaders_are_home();
+    let leaders = cluster.wait_for_preferred_leaders();
     for shard in 1..=cluster.settings.shards {
         let key = key_in(&map, shard, "core-");
         let node = cluster.node(leaders[&shard]);
@@ -445,15 +449,15 @@ fn the_largest_values_and_keys_go_through() {
 }
 
 #[test]
-fn the_map_tells_every_slot_and_node() {
+fn the_map_lists_every_slot_and_node() {
     let cluster = Cluster::start(Settings { shards: 5, ..Settings::default() });
     let map: ClusterMap = cluster.map();
     assert_eq!(map.nodes.iter().map(|node| node.id).collect::<Vec<_>>(), [1, 2, 3]);
     let slots: u32 =
         map.shards.iter().filter_map(|shard| shard.slots).map(|it| u32::from(it.last - it.first) + 1).sum();
     assert_eq!(slots, 16_384);
-    for (node, told) in cluster.nodes().iter().zip(&map.nodes) {
-        assert_eq!(told.binary_addr, node.binary.to_string());
-        assert_eq!(told.peer_addr, node.peer.to_string());
+    for (node, reported) in cluster.nodes().iter().zip(&map.nodes) {
+        assert_eq!(reported.binary_addr, node.binary.to_string());
+        assert_eq!(reported.peer_addr, node.peer.to_string());
     }
 }

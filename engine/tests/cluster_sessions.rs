@@ -35,17 +35,17 @@ impl Relay {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("it is bound");
         let (is_mute, sockets) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
-        let (mute, open) = (Arc::clone(&is_mute), Arc::clone(&sockets));
+        let (is_silenced, open) = (Arc::clone(&is_mute), Arc::clone(&sockets));
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let Ok(server) = TcpStream::connect(node) else { continue };
                 let copies = [&client, &server].map(|socket| socket.try_clone().expect("a descriptor"));
                 open.lock().expect("no test panics with it").extend(copies);
                 let back = [&server, &client].map(|socket| socket.try_clone().expect("a descriptor"));
-                let mute = Arc::clone(&mute);
+                let is_silenced = Arc::clone(&is_silenced);
                 thread::spawn(move || forward(client, server, &AtomicBool::new(false)));
                 let [server, client] = back;
-                thread::spawn(move || forward(server, client, &mute));
+                thread::spawn(move || forward(server, client, &is_silenced));
             }
         });
         Relay { address, is_mute, sockets }
@@ -88,7 +88,7 @@ fn position(answer: Result<Answer, Refusal>) -> u64 {
 }
 
 /// Lets `clients` clients write once each, over one connection.
-fn crowd(wire: &mut Wire, clients: u64) {
+fn write_from_many(wire: &mut Wire, clients: u64) {
     let mut since = position(wire.call(SHARD, put("crowd", "first", None)));
     for first in (0..clients).step_by(500) {
         let sent: Vec<_> = (first..(first + 500).min(clients))
@@ -109,7 +109,7 @@ fn crowd(wire: &mut Wire, clients: u64) {
 /// retries.
 fn cut_off_while_others_write(others: u64) -> (Result<u64, ClientError>, Result<Swap, ClientError>) {
     let cluster = Cluster::start(Settings { shards: SHARD, ..Settings::default() });
-    let leader = cluster.wait_until_leaders_are_home()[&SHARD];
+    let leader = cluster.wait_for_preferred_leaders()[&SHARD];
     let address = cluster.node(leader).binary;
     let (mut wire, _) = Wire::connect(address, None).expect("the leader runs");
     let relay = Relay::to(address);
@@ -130,27 +130,28 @@ fn cut_off_while_others_write(others: u64) -> (Result<u64, ClientError>, Result<
         if matches!(found, (Some(_), Some(_))) { Ok(()) } else { Err(format!("{found:?}")) }
     });
     position(wire.call(SHARD, put("k", "new", None)));
-    crowd(&mut wire, others);
+    write_from_many(&mut wire, others);
     // The next attempts go directly to the leader.
     relay.cut();
-    let told = (writer.join().expect("no panic"), locker.join().expect("no panic"));
-    assert_eq!(value(&mut wire, "k"), Some("new".into()), "an acknowledged write was undone; told {told:?}");
+    let reported = (writer.join().expect("no panic"), locker.join().expect("no panic"));
+    assert_eq!(
+        value(&mut wire, "k"),
+        Some("new".into()),
+        "an acknowledged write was undone; reported: {reported:?}"
+    );
     assert_eq!(value(&mut wire, "lock"), Some("mine".into()));
-    told
+    reported
 }
 
 #[test]
-fn a_retry_that_comes_after_its_session_was_forgotten_is_of_unknown_outcome() {
+fn a_retry_after_its_session_was_forgotten_has_an_unknown_outcome() {
     let (put, lock) = cut_off_while_others_write(MANY);
     assert!(matches!(put, Err(ClientError::Indeterminate { .. })), "{put:?}");
-    assert!(
-        matches!(lock, Err(ClientError::Indeterminate { .. })),
-        "it holds the lock, and is told {lock:?}"
-    );
+    assert!(matches!(lock, Err(ClientError::Indeterminate { .. })), "it holds the lock, but got {lock:?}");
 }
 
 #[test]
-fn a_retry_that_is_remembered_is_told_what_it_did() {
+fn a_remembered_retry_returns_the_first_outcome() {
     let (put, lock) = cut_off_while_others_write(3_000);
     assert!(put.is_ok(), "{put:?}");
     assert!(matches!(lock, Ok(Swap::Done { .. })), "{lock:?}");

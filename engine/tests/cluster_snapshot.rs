@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use harness::{
-    Cluster, Groups, Load, LoadConfig, MIB, Settings, read_back, until, value_of, voters, with_client,
+    Cluster, Groups, Load, LoadConfig, MIB, Settings, Signal, read_back, until, value_of, voters, with_client,
 };
 
 /// Log lines of a node.
@@ -115,7 +115,7 @@ fn a_wiped_node_recovers_under_load(engine: &'static str) {
     let load = Load::start(cluster.endpoints(), LoadConfig::default());
     load.wait_until_writes_flow(load.now(), SOON);
     load.wait_for_operations(300, SOON);
-    cluster.wait_until_leaders_are_home();
+    cluster.wait_for_preferred_leaders();
     compact(&cluster);
     cluster.node_mut(2).kill();
     cluster.node_mut(2).wipe();
@@ -153,6 +153,54 @@ fn a_wiped_node_recovers_under_load_on_rocksdb() {
 #[test]
 fn a_wiped_node_recovers_under_load_in_memory() {
     a_wiped_node_recovers_under_load("memory");
+}
+
+/// Inverts some bytes in the largest file of the databases of a shard.
+fn damage(cluster: &Cluster, node: u64, shard: u32) {
+    let store = cluster.node(node).data_dir().join(format!("core-0/shard-{shard}/store/db-00000001"));
+    let files = fs::read_dir(store).expect("a database").map(|entry| entry.expect("an entry").path());
+    let largest =
+        files.max_by_key(|path| fs::metadata(path).map_or(0, |file| file.len())).expect("it has files");
+    let mut bytes = fs::read(&largest).expect("a file");
+    let middle = bytes.len() / 2;
+    bytes[middle..middle + 64].iter_mut().for_each(|byte| *byte = !*byte);
+    fs::write(&largest, bytes).expect("written");
+}
+
+#[test]
+fn damaged_data_is_not_sent_and_is_replaced_at_the_next_start() {
+    // The comparison of replicas would find the damage first.
+    let compare_interval_s = Some(0);
+    let mut cluster = Cluster::start(Settings { shards: 1, compare_interval_s, ..Settings::default() });
+    fill(&cluster, "before", 200);
+    let damaged = cluster.wait_for_preferred_leaders()[&1];
+    let [intact, wiped] = [damaged % 3 + 1, (damaged + 1) % 3 + 1];
+    restart(&mut cluster, damaged, |cluster| damage(cluster, damaged, 1));
+    assert_eq!(cluster.wait_for_preferred_leaders()[&1], damaged);
+    compact(&cluster);
+    cluster.node_mut(wiped).kill();
+    cluster.node_mut(wiped).wipe();
+    cluster.node_mut(wiped).start();
+    wait_for_successors(&cluster, wiped);
+
+    restart(&mut cluster, damaged, |_| ());
+    groups(&cluster).wait("the damaged replica to be replaced", 1, RECOVERY_MAX, |shard| {
+        let voters = voters(shard);
+        let is_settled = !shard.joint && shard.members.len() == 3 && voters.len() == 3;
+        voters.get(&damaged).filter(|raft_id| is_settled && **raft_id != damaged).map(drop)
+    });
+    cluster.node_mut(intact).kill();
+    cluster.wait_until_all_shards_have_leaders();
+    is_filled(&cluster, "before", 200);
+}
+
+/// Restarts a node in an orderly way, and does something meanwhile.
+fn restart(cluster: &mut Cluster, node: u64, meanwhile: impl FnOnce(&Cluster)) {
+    cluster.node(node).signal(Signal::Terminate);
+    cluster.node_mut(node).wait_exit(SOON);
+    meanwhile(cluster);
+    cluster.node_mut(node).start();
+    cluster.wait_until_caught_up(node, RECOVERY_MAX);
 }
 
 fn a_node_that_was_away_too_long_gets_a_snapshot(engine: &'static str) {
@@ -204,7 +252,7 @@ fn slow_transfer() -> (Cluster, u64) {
         Cluster::start(Settings { shards: 1, snapshot: "send_bytes_per_s = 2097152", ..Settings::default() });
     fill(&cluster, "big", 512);
     compact(&cluster);
-    let leader = cluster.wait_until_leaders_are_home()[&1];
+    let leader = cluster.wait_for_preferred_leaders()[&1];
     let wiped = [1, 2, 3].into_iter().find(|node| *node != leader).expect("three nodes");
     cluster.node_mut(wiped).kill();
     cluster.node_mut(wiped).wipe();
@@ -235,7 +283,7 @@ fn is_recovered(cluster: &Cluster, node: u64) {
 }
 
 #[test]
-fn a_receiver_that_dies_goes_on_where_it_was() {
+fn a_killed_receiver_resumes_its_transfer() {
     let (mut cluster, wiped) = slow_transfer();
     let installed = cluster.node(wiped).says(INSTALLED);
     cluster.node_mut(wiped).kill();
@@ -249,7 +297,7 @@ fn a_receiver_that_dies_goes_on_where_it_was() {
 }
 
 #[test]
-fn a_sender_that_dies_does_not_end_the_recovery() {
+fn the_recovery_survives_a_killed_sender() {
     let (mut cluster, wiped) = slow_transfer();
     let sender = groups(&cluster).wait("the shard to be led", 1, SOON, |shard| {
         shard.members.iter().find(|member| member.is_leader).map(|member| member.node)
@@ -263,7 +311,7 @@ fn a_sender_that_dies_does_not_end_the_recovery() {
 #[test]
 fn a_snapshot_on_demand_is_taken_and_only_so_many_are_kept() {
     let cluster = Cluster::start(Settings { shards: 1, snapshot: "keep = 2", ..Settings::default() });
-    let leader = cluster.wait_until_leaders_are_home()[&1];
+    let leader = cluster.wait_for_preferred_leaders()[&1];
     for round in 0..4u64 {
         with_client(cluster.endpoints(), async move |client| {
             for token in 0..20 {

@@ -148,7 +148,7 @@ fn bytes_in(folder: &Path) -> u64 {
 }
 
 #[test]
-fn disks_hold_each_half_once_in_the_end() {
+fn each_half_is_finally_on_disk_once() {
     const KEYS: u32 = 6_000;
     let settings = Settings { shards: 1, request_timeout_ms: 1_000, ..Settings::default() };
     let cluster = Cluster::start(settings);

@@ -1,5 +1,5 @@
 //! Splits a shard and kills nodes with `kill -9` at each step: the shard's leader, the leader of the meta
-//! shard (which decides), a follower of both, or all nodes at once. The split is completed all the same: the
+//! shard (which decides), a follower of both, or all nodes at once. The split is still completed: the
 //! map contains parent and child, both have a replica on every node and serve, and nothing is lost. If only
 //! one node dies, no client waits longer than an election takes.
 
@@ -162,7 +162,7 @@ fn is_about(line: &str, shard: u32) -> bool {
 }
 
 fn map_of(topology: &Topology) -> ClusterMap {
-    until("the map to be told", SOON, || topology.account()?.map.ok_or_else(|| "no map".to_owned()))
+    until("the map to be returned", SOON, || topology.account()?.map.ok_or_else(|| "no map".to_owned()))
 }
 
 fn leader_of(topology: &Topology, shard: u32) -> u64 {
@@ -244,10 +244,15 @@ fn interrupt_at_every_step(victim: Victim) {
     }
     println!("{victim:?} died at {caught:?}");
     load.wait_until_writes_flow(load.now(), SOON);
-    let surprises = load.surprises();
+    let unexpected_errors = load.unexpected_errors();
     let result = load.finish();
     println!("{} operations, {} single writes", result.history.count(|_| true), result.written.len());
-    assert!(surprises.is_empty(), "{} errors, such as {}", surprises.len(), surprises[0]);
+    assert!(
+        unexpected_errors.is_empty(),
+        "{} errors, such as {}",
+        unexpected_errors.len(),
+        unexpected_errors[0]
+    );
     let lost = read_back(cluster.endpoints(), result.written);
     assert!(lost.is_empty(), "{} acknowledged writes are lost, such as {}", lost.len(), lost[0]);
     if let Err(violation) = result.history.check() {
@@ -256,21 +261,21 @@ fn interrupt_at_every_step(victim: Victim) {
 }
 
 #[test]
-fn the_shards_leader_dies_at_every_step_of_a_cut() {
+fn the_shards_leader_dies_at_every_step_of_a_split() {
     interrupt_at_every_step(Victim::Leader);
 }
 
 #[test]
-fn the_controller_dies_at_every_step_of_a_cut() {
+fn the_controller_dies_at_every_step_of_a_split() {
     interrupt_at_every_step(Victim::Controller);
 }
 
 #[test]
-fn a_follower_dies_at_every_step_of_a_cut() {
+fn a_follower_dies_at_every_step_of_a_split() {
     interrupt_at_every_step(Victim::Follower);
 }
 
 #[test]
-fn all_nodes_die_at_every_step_of_a_cut() {
+fn all_nodes_die_at_every_step_of_a_split() {
     interrupt_at_every_step(Victim::All);
 }

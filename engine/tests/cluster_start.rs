@@ -109,7 +109,7 @@ fn a_node_whose_log_is_not_mounted_does_not_start_and_loses_nothing() {
 }
 
 #[test]
-fn exchanged_logs_are_refused() {
+fn swapped_logs_are_refused() {
     let mut cluster = Cluster::start(Settings { cores: 2, ..Settings::default() });
     let written = write(&cluster);
     stop(&mut cluster, &ALL);
@@ -130,13 +130,13 @@ fn exchanged_logs_are_refused() {
 }
 
 #[test]
-fn a_replica_whose_folder_is_missing_is_not_begun_anew() {
+fn a_replica_with_a_missing_directory_is_not_created_again() {
     let mut cluster = Cluster::start(Settings::default());
     let written = write(&cluster);
-    let leader = cluster.wait_until_leaders_are_home()[&2];
+    let leader = cluster.wait_for_preferred_leaders()[&2];
     // From here on, the log alone does not contain all data.
     let mut compact = Command::new(RINGKV);
-    compact.args(["admin", "compact", "--shard", "2", "--wait", "--endpoints"]);
+    compact.args(["admin", "compact", "2", "--wait", "--endpoints"]);
     let compacted = compact.arg(cluster.endpoints().join(",")).output().expect("the command runs");
     assert!(compacted.status.success(), "{compacted:?}");
     stop(&mut cluster, &[leader]);
@@ -150,7 +150,7 @@ fn a_replica_whose_folder_is_missing_is_not_begun_anew() {
 }
 
 #[test]
-fn a_lost_log_is_given_up_by_command_and_replaced_by_the_others() {
+fn accept_loss_lets_the_other_nodes_replace_a_lost_log() {
     let mut cluster = Cluster::start(Settings::default());
     let written = write(&cluster);
     stop(&mut cluster, &[2]);
@@ -213,7 +213,7 @@ fn flip_manifest(replica: &Path) {
 /// Every node considers its replica of a shard damaged, as after a release that cannot read the files of
 /// another.
 #[test]
-fn what_all_nodes_take_for_damaged_is_there_again_when_the_cause_is_gone() {
+fn data_that_all_nodes_consider_damaged_are_used_again_after_the_cause_is_fixed() {
     let mut cluster = Cluster::start(Settings::default());
     let mut written = write(&cluster);
     stop(&mut cluster, &ALL);

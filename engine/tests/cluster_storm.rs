@@ -1,17 +1,17 @@
 //! All kinds of ordinary events at once, on real processes, repeatedly, and under load by every protocol:
-//! disks that fill up, logs that nobody reads, wrong clocks, nodes that stall, signals, too many connections,
+//! disks that fill up, blocked log output, wrong clocks, nodes that stall, signals, too many connections,
 //! and garbage. No process ends, no acknowledged write is lost, no read is stale, and no shard with a healthy
 //! majority is without writes for long.
 //!
 //! ```text
 //!   storm/plan      schedule of the faults, drawn from the seed
 //!     fault         effect of each fault on a node, and its end
-//!     nuisance      too many connections, garbage, and peers that do not belong to the cluster
+//!     abuse         too many connections, garbage, and peers that do not belong to the cluster
 //!     site          the cluster: small disks, test clocks, pipes for logs
 //!   storm/load      clients that write and read, each with one access pattern
 //!     access        the client library, the two Redis ports, HTTP
 //!     probe, lock   stale reads and outages of each shard; locks that are held too long or too briefly
-//!     crew          shared state of the clients: acknowledged data and errors
+//!     shared        shared state of the clients: acknowledged data and errors
 //!   storm/journal   timeline of faults and findings
 //! ```
 //!
@@ -39,7 +39,7 @@ use engine::sim::history::Nanos;
 use harness::{Settings, Signal, read_back, within};
 use net::blocking::Client;
 use serde_json::{Value, json};
-use storm::{Active, Crew, Fault, Journal, Load, Plan, Site, Who};
+use storm::{Active, Fault, Journal, Load, Plan, Shared, Site, Who};
 
 /// Longest time without an acknowledged write for a shard with a healthy majority.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
@@ -57,7 +57,7 @@ const DEATHS_MAX: u32 = 10;
 const SECONDS: u64 = 60;
 
 /// Faults that are active in the test suite.
-const IN_SUITE: &str = "hangup,log,garbage,stranger,crowd,freeze,suspend,disk,disks";
+const IN_SUITE: &str = "hangup,log,garbage,foreign,crowd,freeze,suspend,clock,disk,disks";
 
 /// Set by Ctrl-C: the run ends early and prints its results.
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
@@ -77,12 +77,12 @@ fn from_environment(name: &str, default: u64) -> u64 {
 struct Storm {
     site: Site,
     journal: Arc<Journal>,
-    crew: Arc<Crew>,
+    shared: Arc<Shared>,
     active: Vec<Active>,
     /// For each shard and node, the longest healthy time without an answer, and its start.
     silences: BTreeMap<Who, (Duration, Nanos)>,
     /// Nodes whose process has ended, with the corresponding event in the journal.
-    graves: Vec<(u64, usize)>,
+    ended_nodes: Vec<(u64, usize)>,
     deaths: u32,
     checked: usize,
 }
@@ -92,15 +92,15 @@ impl Storm {
     fn watch(&mut self) {
         for node in 1..=self.site.cluster.settings.nodes {
             if !self.site.down.contains(&node) && !self.site.cluster.node_mut(node).is_running() {
-                self.bury(node);
+                self.note_end(node);
             }
         }
-        self.checked += self.crew.check_registers(false);
-        if !self.crew.goes_on() {
+        self.checked += self.shared.check_registers(false);
+        if !self.shared.is_running() {
             // The clients have stopped, so there are no more answers.
             return;
         }
-        for (who, from, to) in self.crew.gaps(SILENCE_MAX * 4) {
+        for (who, from, to) in self.shared.gaps(SILENCE_MAX * 4) {
             let healthy = self.journal.healthy(who, from, to);
             let longest = self.silences.entry(who).or_default();
             *longest = (*longest).max((healthy, from));
@@ -111,7 +111,7 @@ impl Storm {
                         "shard {shard} took no writes for {whole:.1?}; a majority of the nodes was healthy for {healthy:.1?} of that"
                     ),
                     Who::Node(node) => format!(
-                        "node {node} answered nobody for {whole:.1?}; nothing kept it from that for {healthy:.1?}"
+                        "node {node} sent no answer for {whole:.1?}, and was healthy for {healthy:.1?} of that time"
                     ),
                 };
                 self.journal.wrong((from, to), what, Vec::new());
@@ -122,16 +122,16 @@ impl Storm {
     /// Returns, for each shard and node, the longest time without an acknowledged write or an answer while it
     /// was healthy.
     fn longest_silences(&self) -> Value {
-        let told = |(who, (longest, from)): (&Who, &(Duration, Nanos))| {
+        let reported = |(who, (longest, from)): (&Who, &(Duration, Nanos))| {
             let from = Duration::from_nanos(*from).as_secs_f64();
             json!({"who": format!("{who:?}"), "ms": longest.as_millis() as u64, "from_s": from})
         };
-        self.silences.iter().map(told).collect()
+        self.silences.iter().map(reported).collect()
     }
 
     /// Records that a process has ended, which is an error. It is restarted after the current faults, so that
     /// the run can find more.
-    fn bury(&mut self, node: u64) {
+    fn note_end(&mut self, node: u64) {
         self.deaths += 1;
         let status = self.site.cluster.node_mut(node).wait_exit(Duration::from_secs(1));
         let now = self.journal.now();
@@ -142,30 +142,30 @@ impl Storm {
         let text = format!("node {node} is started again after the faults");
         let event = self.journal.begin("down", text, BTreeSet::from([node]));
         self.site.down.insert(node);
-        self.graves.push((node, event));
+        self.ended_nodes.push((node, event));
     }
 
     /// Restarts the processes that have ended. Call it only while no fault is active.
     fn revive(&mut self) {
-        for (node, event) in std::mem::take(&mut self.graves) {
+        for (node, event) in std::mem::take(&mut self.ended_nodes) {
             self.site.start_node(node);
             self.journal.end(event);
         }
     }
 
-    fn goes_on(&self) -> bool {
+    fn is_running(&self) -> bool {
         !INTERRUPTED.load(Ordering::Relaxed) && self.deaths < DEATHS_MAX
     }
 
     /// Runs one round: several faults at once, from the start of the first to the end of the last.
-    fn bout(&mut self, plan: &mut Plan) {
+    fn round(&mut self, plan: &mut Plan) {
         let leaders: Vec<u64> = self.site.cluster.leaders().unwrap_or_default().into_values().collect();
         for planned in plan.next(&leaders) {
             self.active.push(Active::begin(&self.site, &self.journal, planned));
         }
         while !self.active.is_empty() {
             self.watch();
-            let all_end = !self.goes_on();
+            let all_end = !self.is_running();
             let (over, active) = self.active.drain(..).partition(|active| all_end || active.is_over());
             self.active = active;
             let over: Vec<Active> = over;
@@ -181,8 +181,8 @@ impl Storm {
         let healed = within(RECOVERY_MAX, || {
             self.watch();
             self.revive();
-            let silent = self.crew.silent_since(from);
-            if self.crew.goes_on() && !silent.is_empty() {
+            let silent = self.shared.silent_since(from);
+            if self.shared.is_running() && !silent.is_empty() {
                 return Err(format!("no answers from {silent:?}"));
             }
             let leaders = self.site.cluster.leaders()?;
@@ -211,7 +211,7 @@ impl Storm {
     /// Checks that all acknowledged values are there and that the counters are correct.
     fn verify(&self, when: &str) {
         let from = self.journal.now();
-        let kept = self.crew.kept.lock().expect("the clients have ended").clone();
+        let kept = self.shared.kept.lock().expect("the clients have ended").clone();
         let written = kept.iter().map(|kept| (kept.key.clone().into(), kept.token)).collect();
         let lost = read_back(self.site.cluster.endpoints(), written);
         let wrong = |what: String| self.journal.wrong((from, self.journal.now()), what, Vec::new());
@@ -226,7 +226,7 @@ impl Storm {
         self.journal.note(&format!("{when}: {} keys read back", kept.len()));
         let client = Client::connect(net::ClientConfig::new(self.site.cluster.endpoints()))
             .expect("an endpoint answers");
-        for (number, counter) in self.crew.counters.iter().enumerate() {
+        for (number, counter) in self.shared.counters.iter().enumerate() {
             let found = client.get(format!("counter-{number}"));
             let value = found.as_ref().ok().and_then(|value| value.as_ref());
             let text = value.and_then(|value| std::str::from_utf8(&value.data).ok());
@@ -252,7 +252,7 @@ impl Storm {
         for id in &nodes {
             let node = self.site.cluster.node_mut(*id);
             let ended = within(RECOVERY_MAX, || match node.is_running() {
-                true => Err(format!("node {id} was told to end and still runs after {RECOVERY_MAX:?}")),
+                true => Err(format!("node {id} was stopped and still runs after {RECOVERY_MAX:?}")),
                 false => Ok(()),
             });
             if ended.is_err() {
@@ -260,7 +260,7 @@ impl Storm {
             }
             let status = node.wait_exit(RECOVERY_MAX);
             if !status.success() {
-                let what = ended.err().unwrap_or_else(|| format!("node {id} was told to end: {status}"));
+                let what = ended.err().unwrap_or_else(|| format!("node {id} was stopped: {status}"));
                 let now = self.journal.now();
                 self.journal.wrong((now, now), what, self.site.last_words(*id));
             }
@@ -271,12 +271,12 @@ impl Storm {
 }
 
 /// Detects that this host is too busy or stalled, so that the nodes are not blamed for delays.
-fn watch_host(crew: &Crew) {
-    while crew.goes_on() {
+fn watch_host(shared: &Shared) {
+    while shared.is_running() {
         let before = Instant::now();
         thread::sleep(Duration::from_millis(20));
         if before.elapsed() > STANDSTILL {
-            crew.journal.stood_still(before.elapsed());
+            shared.journal.stood_still(before.elapsed());
         }
     }
 }
@@ -304,7 +304,7 @@ fn write_findings(storm: &Storm, seed: u64, left_out: &[String]) {
     let folder = Path::new(&path).parent().expect("a file lies in a folder");
     fs::create_dir_all(folder).expect("the folder of the findings can be made");
     let (timeline, findings) = storm.journal.document();
-    let (answered, errors) = storm.crew.document();
+    let (answered, errors) = storm.shared.document();
     let document = json!({
         "ok": findings.as_array().is_some_and(Vec::is_empty),
         "seed": seed,
@@ -331,7 +331,7 @@ fn write_findings(storm: &Storm, seed: u64, left_out: &[String]) {
 }
 
 #[test]
-fn nodes_survive_all_ordinary_events_at_once() {
+fn nodes_survive_all_faults_at_the_same_time() {
     let seconds = from_environment("RINGKV_STORM_SECONDS", SECONDS);
     let seed = from_environment("RINGKV_STORM_SEED", 1);
     // SAFETY: the handler only stores to an atomic.
@@ -340,39 +340,39 @@ fn nodes_survive_all_ordinary_events_at_once() {
     let site = Site::start(Settings { value_bytes_max: 1 << 20, ..Settings::default() });
     let journal = Arc::new(Journal::start(site.cluster.settings.nodes));
     let (faults, left_out) = choose(&site, &journal);
-    let crew = Arc::new(Crew::new(Arc::clone(&journal), site.cluster.map(), 8));
-    let mut load = Load::start(&site.cluster, &crew, seed);
-    let watcher = Arc::clone(&crew);
+    let shared = Arc::new(Shared::new(Arc::clone(&journal), site.cluster.map(), 8));
+    let mut load = Load::start(&site.cluster, &shared, seed);
+    let watcher = Arc::clone(&shared);
     load.also("host", move || watch_host(&watcher));
     let mut storm = Storm {
         site,
         journal,
-        crew,
+        shared,
         active: Vec::new(),
         silences: BTreeMap::new(),
-        graves: Vec::new(),
+        ended_nodes: Vec::new(),
         deaths: 0,
         checked: 0,
     };
     storm.recover();
     let mut plan = Plan::new(faults, storm.site.cluster.settings.nodes, seed);
     let end = Instant::now() + Duration::from_secs(seconds);
-    while Instant::now() < end && storm.goes_on() {
-        storm.bout(&mut plan);
+    while Instant::now() < end && storm.is_running() {
+        storm.round(&mut plan);
         storm.recover();
     }
     storm.watch();
-    storm.crew.stop();
+    storm.shared.stop();
     for client in load.finish() {
         let now = storm.journal.now();
         storm.journal.wrong((now, now), format!("the client `{client}` panicked: see above"), Vec::new());
     }
-    storm.checked += storm.crew.check_registers(true);
+    storm.checked += storm.shared.check_registers(true);
     storm.verify("at the end");
     storm.restart();
     storm.verify("after a restart of all nodes");
-    for trouble in storm.crew.unexplained() {
-        storm.journal.note(&format!("errors without a fault: {trouble}"));
+    for problem in storm.shared.unexplained() {
+        storm.journal.note(&format!("errors without a fault: {problem}"));
     }
     write_findings(&storm, seed, &left_out);
     let repeat = |faults: &BTreeSet<&'static str>| {

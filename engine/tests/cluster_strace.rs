@@ -7,6 +7,7 @@ mod harness;
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -72,7 +73,7 @@ fn an_answer_leaves_after_two_nodes_have_synced_the_write() {
         return;
     }
     let cluster = Cluster::start(buffered());
-    let leader = cluster.wait_until_leaders_are_home()[&1];
+    let leader = cluster.wait_for_preferred_leaders()[&1];
     let (mut wire, _) = Wire::connect(cluster.node(leader).binary, None).expect("the leader runs");
     let key = key_in(&cluster.map(), 1, "traced-");
     let scratch = scratch();
@@ -161,7 +162,7 @@ fn fault(cluster: &mut Cluster, load: &Load, victim: u64, call: &str, errno: &st
 }
 
 #[test]
-fn a_node_whose_log_fails_ends_itself_and_nothing_is_lost() {
+fn a_node_ends_after_a_failed_log_write_and_no_data_are_lost() {
     if let Some(why) = Strace::missing() {
         println!("SKIPPED: system calls cannot be made to fail here: {why}");
         return;
@@ -181,4 +182,19 @@ fn a_node_whose_log_fails_ends_itself_and_nothing_is_lost() {
     if let Err(violation) = result.history.check() {
         panic!("{violation}");
     }
+}
+
+/// An executor whose thread loses the CPU just before its first task used to sleep forever.
+#[test]
+fn a_node_starts_although_its_executor_stands_still_at_first() {
+    let mut cluster = Cluster::prepare(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let dir = scratch();
+    let (script, node) = (dir.path().join("slow-start"), cluster.node_mut(1));
+    let delay = "-e trace=io_uring_enter -e inject=io_uring_enter:delay_exit=150000:when=1..4";
+    let text = format!("#!/bin/sh\nexec strace -D -f -o /dev/null {delay} {:?} \"$@\"\n", node.program);
+    fs::write(&script, text).expect("the test folder is writable");
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o700)).expect("it was just written");
+    node.program = script;
+    node.start();
+    cluster.wait_until_all_shards_have_leaders();
 }

@@ -1,4 +1,4 @@
-//! Nodes under ordinary supervisors: probes from the first second, signals, a log that nobody reads, and few
+//! Nodes under ordinary supervisors: probes from the first second, signals, blocked log output, and few
 //! open files.
 
 #[allow(dead_code)] // each test binary uses its own part
@@ -77,7 +77,7 @@ fn alone() -> Settings {
 }
 
 #[test]
-fn a_node_that_waits_for_its_peers_is_alive_and_not_ready() {
+fn a_node_that_waits_for_its_peers_is_healthy_but_not_ready() {
     let mut cluster = Cluster::prepare(Settings::default());
     cluster.node_mut(1).start();
     let http = cluster.node(1).http;
@@ -111,11 +111,11 @@ fn a_shard_without_a_leader_does_not_make_nodes_unready() {
     until("a node to miss a leader", SOON, || {
         let answers = others.iter().map(|http| ask(*http, "/ready").map_err(|error| error.to_string()));
         let answers = answers.collect::<Result<Vec<Response>, String>>()?;
-        let told: Vec<String> = answers.iter().map(body).collect();
-        assert!(answers.iter().all(|answer| answer.status == 200), "a node became unready: {told:?}");
-        match told.iter().any(|told| !told.contains("\"shards_without_leader\":[]")) {
+        let reported: Vec<String> = answers.iter().map(body).collect();
+        assert!(answers.iter().all(|answer| answer.status == 200), "a node became unready: {reported:?}");
+        match reported.iter().any(|reported| !reported.contains("\"shards_without_leader\":[]")) {
             true => Ok(()),
-            false => Err(format!("{told:?}")),
+            false => Err(format!("{reported:?}")),
         }
     });
 }
@@ -131,7 +131,7 @@ fn a_node_that_reaches_no_majority_is_unready() {
 }
 
 #[test]
-fn a_node_whose_log_nobody_reads_goes_on() {
+fn a_node_with_blocked_log_output_continues() {
     let mut cluster = Cluster::prepare(Settings { log_level: "debug", ..alone() });
     let (mut reader, writer) = io::pipe().expect("a pipe");
     cluster.node_mut(1).start_with(|command| {
@@ -153,7 +153,7 @@ fn a_node_whose_log_nobody_reads_goes_on() {
     });
     (0..20).for_each(|number| put(http, &format!("key{number}"), "value"));
     // The reader continues.
-    let (tell, told) = channel();
+    let (sender, reported) = channel();
     thread::spawn(move || {
         let (mut text, mut buffer) = (Vec::new(), vec![0; 1 << 16]);
         while let Ok(count @ 1..) = reader.read(&mut buffer) {
@@ -162,10 +162,10 @@ fn a_node_whose_log_nobody_reads_goes_on() {
                 break;
             }
         }
-        // From here on, nobody reads the log.
-        drop(tell.send(reader));
+        // From here on, no process reads the log.
+        drop(sender.send(reader));
     });
-    let unread = told.recv_timeout(SOON).expect("the node says that lines were dropped");
+    let unread = reported.recv_timeout(SOON).expect("the node says that lines were dropped");
     signal(cluster.node(1), libc::SIGTERM);
     assert_eq!(cluster.node_mut(1).wait_exit(SOON).code(), Some(0));
     drop(unread);
@@ -232,7 +232,7 @@ fn sighup_reads_the_configuration_again() {
 }
 
 #[test]
-fn a_second_sigterm_does_not_cut_the_shutdown_short() {
+fn a_second_sigterm_does_not_interrupt_the_shutdown() {
     let mut cluster = Cluster::start(alone());
     let node = cluster.node(1);
     let text = fs::read_to_string(node.config_path()).expect("its configuration");
@@ -272,7 +272,7 @@ fn limit_files(command: &mut Command, files: u64) {
 }
 
 #[test]
-fn clients_cannot_take_the_files_of_the_engine() {
+fn clients_cannot_use_up_the_open_files_of_the_engine() {
     engine::host::raise_limits();
     let mut cluster = Cluster::prepare(Settings { nodes: 1, shards: 16, ..Settings::default() });
     cluster.node_mut(1).start_with(|command| limit_files(command, 1024));
@@ -280,8 +280,8 @@ fn clients_cannot_take_the_files_of_the_engine() {
     wait_for(node.http, "/ready", 200, "true");
     wait_for_log(node, "(1024 allowed: ");
     let doctor = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    let told = told_by_doctor(doctor, node);
-    assert!(node.says(&told) > 0, "the doctor says otherwise: {told}");
+    let reported = doctor_findings(doctor, node);
+    assert!(node.says(&reported) > 0, "the doctor says otherwise: {reported}");
     // Open more client connections than the node has descriptors, and keep them open. The node may refuse any
     // of them.
     let mut held = Vec::new();
@@ -311,12 +311,12 @@ fn clients_cannot_take_the_files_of_the_engine() {
 }
 
 /// Returns the findings of `ringkv doctor` about open files, for a node with the same limit.
-fn told_by_doctor(mut doctor: Command, node: &Node) -> String {
+fn doctor_findings(mut doctor: Command, node: &Node) -> String {
     doctor.args(["doctor", "--output", "json", "--config"]).arg(node.config_path());
     limit_files(&mut doctor, 1024);
     let output = doctor.output().expect("the binary starts");
-    let told: serde_json::Value = serde_json::from_slice(&output.stdout).expect("one JSON document");
-    let findings = told["findings"].as_array().expect("a list");
+    let reported: serde_json::Value = serde_json::from_slice(&output.stdout).expect("one JSON document");
+    let findings = reported["findings"].as_array().expect("a list");
     let files = findings.iter().find(|finding| finding["subject"] == "open files").expect("it is looked at");
     files["found"].as_str().expect("text").to_owned()
 }

@@ -33,9 +33,9 @@ fn failed(invoked: u64, action: Action) -> Record {
     Record { end: End::Failed, ..lost(invoked, action) }
 }
 
-fn versioned(mut record: Record, told: u64) -> Record {
+fn versioned(mut record: Record, reported: u64) -> Record {
     if let End::Ok { version, .. } = &mut record.end {
-        *version = Some(told);
+        *version = Some(reported);
     }
     record
 }
@@ -91,7 +91,7 @@ fn a_lost_write_fails() {
 }
 
 #[test]
-fn a_value_out_of_thin_air_fails() {
+fn a_value_that_was_never_written_fails() {
     fails(&[put((0, 1), 1), get((2, 3), Some(9))]);
     fails(&[get((0, 1), Some(9))]);
 }
@@ -161,7 +161,7 @@ fn a_write_that_failed_must_not_be_seen() {
 }
 
 #[test]
-fn an_unseen_write_in_doubt_may_be_what_made_a_swap_fail() {
+fn an_unseen_write_in_doubt_may_explain_a_failed_swap() {
     passes(&[put((0, 1), 1), lost(2, Action::Put(9)), swap((3, 4), Some(1), Some(2), false)]);
     fails(&[
         put((0, 1), 1),
@@ -236,7 +236,7 @@ fn one_wrong_read_in_a_random_history_is_found() {
 }
 
 #[test]
-fn the_search_is_bounded_and_says_so() {
+fn the_search_is_limited_and_reports_it() {
     let records = simulated(1, 400);
     let verdict = check_register(&records.iter().collect::<Vec<_>>(), 100);
     assert!(matches!(verdict, Verdict::Undecided(Exhausted::Steps)), "{verdict:?}");
@@ -246,7 +246,7 @@ fn the_search_is_bounded_and_says_so() {
 }
 
 #[test]
-fn a_violation_names_the_operation_and_what_was_possible() {
+fn a_violation_names_the_operation_and_the_possible_values() {
     let mut history = History::default();
     history.extend([put((0, 1), 1), get((2, 3), Some(9))]);
     let violation = history.check().unwrap_err().to_string();
@@ -255,7 +255,7 @@ fn a_violation_names_the_operation_and_what_was_possible() {
 }
 
 #[test]
-fn keys_are_registers_of_their_own() {
+fn each_key_is_a_separate_register() {
     let mut other = get((2, 3), None);
     other.key = "other".to_owned();
     let mut history = History::default();

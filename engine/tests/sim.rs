@@ -35,7 +35,7 @@ fn side_by_side(next: impl Fn() -> Option<u64> + Sync) {
 }
 
 #[test]
-fn seeds_that_found_something_pass() {
+fn seeds_that_found_bugs_pass() {
     let kept: Vec<u64> = SEEDS
         .lines()
         .filter(|line| !line.trim().is_empty() && !line.starts_with('#'))
@@ -62,7 +62,7 @@ fn other_seeds_pass() {
 }
 
 #[test]
-fn a_seed_decides_everything() {
+fn the_same_seed_gives_the_same_run() {
     let mut hashes = Vec::new();
     for seed in [1, 2, 3, 4, 5, 6] {
         let (once, again) = (sim::run(&Options::new(seed)), sim::run(&Options::new(seed)));

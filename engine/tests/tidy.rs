@@ -9,6 +9,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+#[path = "tidy/architecture.rs"]
+mod architecture;
 #[path = "tidy/layers.rs"]
 mod layers;
 #[path = "tidy/words.rs"]
@@ -113,8 +115,8 @@ fn file_purpose(file: &SourceFile) -> Vec<String> {
 }
 
 /// Only these directories may use the io_uring runtime, so that it can be replaced one day.
-fn runtime_behind_its_doors(file: &SourceFile) -> Vec<String> {
-    let doors = [
+fn runtime_in_drivers_only(file: &SourceFile) -> Vec<String> {
+    let addresses = [
         "engine/src/driver",
         "engine/src/frontends/serve",
         "engine/src/frontends/http/socket",
@@ -123,7 +125,7 @@ fn runtime_behind_its_doors(file: &SourceFile) -> Vec<String> {
         "net/src/transport",
         "bench/src",
     ];
-    if file.is_outside_driver() || doors.iter().any(|door| file.is_under(door)) {
+    if file.is_outside_driver() || addresses.iter().any(|address| file.is_under(address)) {
         return Vec::new();
     }
     let code = without_test_modules(&file.code);
@@ -422,7 +424,7 @@ fn functions_are_short() {
 }
 
 #[test]
-fn files_are_named_after_what_they_hold() {
+fn files_are_named_after_their_contents() {
     assert_workspace_keeps(file_names);
 }
 
@@ -437,8 +439,8 @@ fn files_open_with_their_purpose() {
 }
 
 #[test]
-fn the_runtime_stays_behind_its_doors() {
-    assert_workspace_keeps(runtime_behind_its_doors);
+fn the_runtime_is_used_only_in_drivers() {
+    assert_workspace_keeps(runtime_in_drivers_only);
 }
 
 #[test]
@@ -519,18 +521,18 @@ fn a_file_without_a_purpose_is_seen() {
 }
 
 #[test]
-fn the_runtime_is_seen_outside_its_doors() {
+fn the_runtime_is_detected_outside_of_drivers() {
     let text = "use glommio::LocalExecutor;";
     for path in ["engine/src/core.rs", "engine/src/driverless.rs", "wal/src/wal.rs", "net/src/client.rs"] {
-        rejects(runtime_behind_its_doors, path, text);
+        rejects(runtime_in_drivers_only, path, text);
     }
     for path in
         ["engine/src/driver.rs", "engine/src/driver/peers.rs", "wal/src/disk/dma.rs", "wal/benches/w.rs"]
     {
-        accepts(runtime_behind_its_doors, path, text);
+        accepts(runtime_in_drivers_only, path, text);
     }
     accepts(
-        runtime_behind_its_doors,
+        runtime_in_drivers_only,
         "net/src/client.rs",
         "// glommio is behind the transport\nstruct NotGlommio;",
     );

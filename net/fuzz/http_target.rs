@@ -1,7 +1,7 @@
 //! Passes any bytes as a request to the HTTP adapter: method, path, parameters, conditions and body, one per
 //! line. A file that includes this one must provide the adapter as the module `http`.
 
-use super::http::route::{Condition, Head, Route, route};
+use super::http::route::{Head, Route, route};
 use super::http::{body, scan};
 
 /// Checks that nothing panics, that required keys are present, and that scan positions survive a round trip
@@ -25,7 +25,7 @@ pub fn http_requests(data: &[u8]) {
         Ok(Route::GetRaw(read, _)) => assert!(!read.key.is_empty() && read.namespace < 16),
         Ok(Route::PutRaw(key, options) | Route::DeleteRaw(key, options)) => {
             assert!(!key.is_empty() && options.namespace < 16);
-            assert!(options.condition == Condition::None || options.ttl_ms.is_none());
+            assert_ne!(options.ttl_ms, Some(0));
         }
         Ok(Route::Scan(scan)) => assert!((1..=1000).contains(&scan.limit)),
         Ok(_) => {}
@@ -35,7 +35,7 @@ pub fn http_requests(data: &[u8]) {
         assert!(set.options.namespace < 16 && set.key.len() + set.value.len() <= rest.len());
     }
     if let Ok((slot, key)) = scan::position_of(rest) {
-        let told = scan::cursor_of(&scan::wire_position(slot, &key));
-        assert_eq!(scan::position_of(told.as_bytes()).ok(), Some((slot, key)));
+        let cursor = scan::cursor_of(&scan::wire_position(slot, &key));
+        assert_eq!(scan::position_of(cursor.as_bytes()).ok(), Some((slot, key)));
     }
 }

@@ -62,7 +62,7 @@ pub fn resp_values(data: &[u8]) {
     let taken = data.len() - bytes.len();
     let mut out = BytesMut::new();
     encode(&value, Version::Resp3, &mut out);
-    assert_eq!(told(&decoded(out.freeze())), told(&value));
+    assert_eq!(described(&decoded(out.freeze())), described(&value));
     let mut out = BytesMut::new();
     encode(&value, Version::Resp2, &mut out);
     decoded(out.freeze());
@@ -75,7 +75,7 @@ pub fn resp_values(data: &[u8]) {
 
 /// Formats a value as text, because "not a number" is not equal to itself. Version 3 has one kind of null,
 /// and a line break in a short text becomes a space when it is sent.
-fn told(value: &Value) -> String {
+fn described(value: &Value) -> String {
     format!("{value:?}").replace("NullArray", "Null").replace("\\n", " ").replace("\\r", " ")
 }
 

@@ -9,6 +9,7 @@ pub mod core;
 #[cfg(any(feature = "glommio", feature = "tokio"))]
 pub(crate) mod methods;
 
+use crate::credentials::Credentials;
 use crate::protocol::{Oversize, Refusal};
 use std::time::Duration;
 
@@ -21,6 +22,8 @@ pub use calls::{PutOptions, ScanPage, Swap};
 pub struct ClientConfig {
     /// `host:port` of one or more nodes' client ports, from which to learn the cluster; tried in turn.
     pub endpoints: Vec<String>,
+    /// TLS, and the identity of the client.
+    pub credentials: Credentials,
     /// Time within which a request gets its answer or an error, including retries.
     pub request_timeout: Duration,
     /// Time after which a connection that is not ready (hello included) has failed.
@@ -53,6 +56,7 @@ impl ClientConfig {
     pub fn new(endpoints: Vec<String>) -> ClientConfig {
         ClientConfig {
             endpoints,
+            credentials: Credentials::default(),
             request_timeout: Duration::from_secs(10),
             connect_timeout: Duration::from_secs(2),
             silence_timeout: Duration::from_secs(2),
@@ -78,6 +82,12 @@ pub enum ConnectError {
     NoThread {
         /// The system's error.
         why: String,
+    },
+    /// Authentication failed at every endpoint: correct the credentials.
+    #[error("authentication failed: {last}")]
+    Rejected {
+        /// The last failure, as text.
+        last: String,
     },
     /// No endpoint answered in time; the cluster may be down or the addresses wrong.
     #[error("cannot connect to any node of the cluster: {last}")]

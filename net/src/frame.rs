@@ -58,10 +58,12 @@ pub enum FrameKind {
     SnapshotChunk,
     /// [`crate::peer::SnapshotEnd`]
     SnapshotEnd,
+    /// A step of the handshake in [`crate::credentials::secret`]
+    Challenge,
 }
 
 impl FrameKind {
-    const ALL: [FrameKind; 12] = [
+    const ALL: [FrameKind; 13] = [
         FrameKind::ClientHello,
         FrameKind::HelloReply,
         FrameKind::Request,
@@ -74,6 +76,7 @@ impl FrameKind {
         FrameKind::SnapshotAnswer,
         FrameKind::SnapshotChunk,
         FrameKind::SnapshotEnd,
+        FrameKind::Challenge,
     ];
 
     const fn code(self) -> u8 {
@@ -90,6 +93,7 @@ impl FrameKind {
             FrameKind::SnapshotAnswer => 10,
             FrameKind::SnapshotChunk => 11,
             FrameKind::SnapshotEnd => 12,
+            FrameKind::Challenge => 13,
         }
     }
 
@@ -120,7 +124,7 @@ pub enum FrameError {
         /// The first two bytes.
         found: [u8; 2],
     },
-    /// The peer speaks another frame layout. Report it, then close.
+    /// The peer uses another frame layout. Report it, then close.
     #[error("frame version {found} is not supported, only version {FRAME_VERSION}")]
     BadVersion {
         /// The peer's version.

@@ -15,8 +15,8 @@
 //! and `blocking`. A program on tokio sets `default-features = false, features = ["tokio"]` and does not
 //! build glommio.
 //!
-//! Everything outside [`transport`] is pure: no clock, no socket, no ambient randomness. Decoders accept any
-//! bytes, verify everything before they use it, and return [`bytes::Bytes`] slices of the read buffer.
+//! Everything outside [`transport`] and [`credentials`] is pure: no clock, no socket, no ambient randomness.
+//! Decoders accept any bytes, verify everything before they use it, and return [`bytes::Bytes`] slices of the read buffer.
 //!
 //! **Invariant**: a key, a value or an entry's data is copied once on its way out (into the write buffer)
 //! and not at all on its way in.
@@ -28,6 +28,7 @@ pub mod frame;
 mod generated;
 
 pub mod client;
+pub mod credentials;
 pub mod map;
 pub mod peer;
 pub mod protocol;
@@ -35,10 +36,12 @@ pub mod resp;
 pub mod slot;
 pub mod transport;
 pub mod types;
+pub mod version;
 
 pub use client::{ClientConfig, ClientError, ConnectError};
 #[cfg(any(feature = "glommio", feature = "tokio"))]
 pub use client::{PutOptions, ScanPage, Swap};
+pub use credentials::{Credentials, Login, Profile};
 pub use frame::{Frame, FrameDecoder, FrameError, FrameKind};
 pub use map::{ClusterMap, NodeInfo, ReplicaInfo, ShardInfo, SlotRange};
 #[cfg(feature = "blocking")]

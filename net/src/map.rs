@@ -5,8 +5,10 @@
 
 pub use crate::protocol::{decode_map, encode_map};
 use crate::slot::{SLOT_COUNT, slot_of};
+use crate::version::Level;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// The shard that holds the map itself, and no keys.
 pub const META_SHARD: u32 = 0;
@@ -20,6 +22,28 @@ pub struct ClusterMap {
     pub nodes: Vec<NodeInfo>,
     /// All shards, the meta shard among them.
     pub shards: Vec<ShardInfo>,
+    /// The feature level: no node uses anything that nodes of this level do not know. It never falls.
+    #[serde(default, skip_serializing_if = "Level::is_lowest")]
+    pub level: Level,
+    /// The users, by name. A client gets them only if it may list the users.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub users: Arc<BTreeMap<String, UserInfo>>,
+}
+
+/// One user.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UserInfo {
+    /// The epoch in which the user was created. It distinguishes the user from a removed one with the same name.
+    pub created: u64,
+    /// Permissions and password hashes, as Redis ACL rules that are separated by spaces.
+    pub rules: String,
+}
+
+impl std::fmt::Debug for UserInfo {
+    /// Leaves out the rules: password hashes must not appear in logs.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("UserInfo").field("created", &self.created).finish_non_exhaustive()
+    }
 }
 
 /// One node.
@@ -70,7 +94,6 @@ pub struct ShardPlan {
     /// The epoch of the map in which this plan, or the shard's slots, last changed.
     pub epoch: u64,
     /// The nodes that should hold the replicas: first the preferred leader, then its successors in order.
-    /// Empty if the controller has not changed the shard, which then stays as it is.
     pub placed: Vec<u64>,
     /// True if an operator chose the nodes: then only the loss of a node moves the shard.
     pub pinned: bool,

@@ -21,11 +21,14 @@ pub use snapshot::{
 };
 
 use crate::map::SlotRange;
+use crate::version::{Level, Versions};
 use bytes::Bytes;
 
-/// Version of the peer protocol that this build speaks, including the log entries: a node that cannot read an
-/// entry terminates.
-pub const PEER_VERSION: u16 = 3;
+/// Versions of the peer protocol that this build supports. They determine how the hellos and frames are read. What
+/// the messages and log entries may contain depends on the feature level of the cluster.
+pub const PEER_VERSIONS: Versions = Versions::only(3);
+/// The newest of them.
+pub const PEER_VERSION: u16 = PEER_VERSIONS.newest;
 
 /// Highest index that a message may carry. It is far beyond what any log reaches, and far enough below the
 /// largest integer that counting on from it cannot overflow.
@@ -65,7 +68,7 @@ pub struct Founder {
     pub store: u64,
 }
 
-/// A node's information about its data directory, in a hello and in the reply: enough to tell a first start
+/// A node's information about its data directory, in a hello and in the reply: enough to distinguish a first start
 /// from a lost disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreInfo {
@@ -75,13 +78,16 @@ pub struct StoreInfo {
     pub settled: bool,
     /// The founders, once settled; each node is listed once.
     pub founders: Vec<Founder>,
+    /// The timeline of the data: nodes of different timelines must not exchange messages. 0 until the cluster
+    /// is recovered from a loss of its majority.
+    pub timeline: u64,
 }
 
 /// First frame of a dialling core.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerHello {
-    /// Version of the peer protocol.
-    pub version: u16,
+    /// Versions of the peer protocol that the dialling node supports.
+    pub versions: Versions,
     /// Node that dials.
     pub node: u64,
     /// Core that dials.
@@ -97,6 +103,8 @@ pub struct PeerHello {
     /// Time for which the dialling node votes for no other candidate after it heard a leader, by its own
     /// clock; 0: it promises nothing.
     pub vote_hold_ms: u32,
+    /// The highest feature level that the dialling node supports.
+    pub level: Level,
 }
 
 /// Answer to [`PeerHello`].
@@ -112,6 +120,8 @@ pub struct PeerHelloReply {
     pub store: StoreInfo,
     /// The same promise as in [`PeerHello`], by the answering node.
     pub vote_hold_ms: u32,
+    /// The highest feature level that the answering node supports.
+    pub level: Level,
 }
 
 /// A Raft message and the group it belongs to.
@@ -204,7 +214,7 @@ pub enum GroupBody {
     ReadIndexResponse {
         /// The follower's number for the read.
         context: u64,
-        /// Index to wait for; `None`: the leader cannot tell, ask again.
+        /// Index to wait for; `None`: the leader does not know it; ask again.
         index: Option<u64>,
     },
     /// Asks the receiver to start an election now (thesis §3.10).
@@ -213,7 +223,7 @@ pub enum GroupBody {
     Join,
     /// Asks a node without a replica of the shard to create one, which then joins. A leader sends it.
     Invite,
-    /// Tells a replica that it is not a member of the group, and never will be again.
+    /// Informs a replica that it is not a member of the group, and never will be again.
     Gone {
         /// The last entry whose effect on the membership the sender knows: as of this entry the receiver is
         /// not a member.
@@ -240,6 +250,13 @@ pub enum GroupBody {
     /// The problems of the sending core. They travel in a separate frame, which older nodes treat as a sign
     /// of life, and are repeated as long as they last.
     Condition(Condition),
+    /// The digest of a part of the shard's data, for the leader. Nodes below feature level 1 do not know it.
+    Digest {
+        /// The entry after which the data were as described.
+        index: u64,
+        /// The digest.
+        hash: u64,
+    },
     /// The group hibernates: stop the election timer as long as the leader's node is heard.
     Sleep {
         /// The leader's commit index, which the follower holds.
@@ -250,7 +267,7 @@ pub enum GroupBody {
 /// The problems of a core that other cores with the same shards must know.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Condition {
-    /// The log is slow or cannot grow: the core should lead no group.
+    /// The log is slow or cannot grow, or data is damaged: the core should lead no group.
     pub log_is_slow: bool,
     /// The disks are nearly full: they should take no more data.
     pub disk_is_full: bool,

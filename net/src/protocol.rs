@@ -30,20 +30,29 @@ pub(crate) use encode::{Builder, piece_len};
 pub use encode::{Encoder, encode_map};
 pub use program::{Access, PROGRAM_ARGS_MAX, Program, ProgramCommand, Watched};
 
+use crate::credentials::Login;
 use crate::map::{ClusterMap, SlotRange};
 use crate::types::{RequestId, Value};
+use crate::version::Versions;
 use bytes::Bytes;
 
-/// Version of the client protocol this build speaks. Peers of another version are refused at hello.
-pub const PROTOCOL_VERSION: u16 = 1;
+/// Versions of the client protocol that this build supports. Peers without a common version are refused at hello.
+pub const PROTOCOL_VERSIONS: Versions = Versions::only(1);
+/// The newest of them.
+pub const PROTOCOL_VERSION: u16 = PROTOCOL_VERSIONS.newest;
+
+/// Number of namespaces. A request for any other is refused: its keys would be in no dump, and survive FLUSHALL.
+pub const NAMESPACES: u8 = 16;
 
 /// First frame of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientHello {
-    /// Protocol version the client speaks.
-    pub version: u16,
+    /// Protocol versions that the client supports.
+    pub versions: Versions,
     /// The core the connection should be handed to; `None`: any.
     pub wants_core: Option<u32>,
+    /// `None`: the user of the client's certificate, or the user `default`.
+    pub login: Option<Login>,
 }
 
 /// The server's answer to [`ClientHello`].
@@ -70,7 +79,7 @@ pub struct HelloReply {
 ///
 /// **Contract for the server**: keep `acked_below` per client and refuse sequences below it with
 /// [`Refusal::SessionExpired`]; a delayed duplicate of a forgotten write must never execute again. A server
-/// remembers only a limited number of writes, so it must tell a forgotten write from a new one: `since` is
+/// remembers only a limited number of writes, so it must distinguish a forgotten write from a new one: `since` is
 /// the proof that a write is new.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SessionStamp {
@@ -143,7 +152,7 @@ pub struct Request {
     pub shard: u32,
     /// Epoch of the map that the sender used.
     pub epoch: u64,
-    /// The namespace; 0 is the default one.
+    /// The namespace, below [`NAMESPACES`]; 0 is the default one.
     pub namespace: u8,
     /// The operation.
     pub op: Op,
@@ -452,6 +461,12 @@ pub enum Refusal {
         /// The reason, as text.
         why: String,
     },
+    /// The user lacks a permission. Not executed: do not retry.
+    #[error("permission denied: {why}")]
+    Denied {
+        /// The missing permission, as text.
+        why: String,
+    },
     /// The current state of the shard does not allow the request. Not executed: `why` says what would have to
     /// change.
     #[error("not possible now: {why}")]
@@ -513,6 +528,8 @@ pub enum ErrorCode {
     TooManyConnections,
     /// The server is shutting down.
     ShuttingDown,
+    /// The credentials are missing or wrong.
+    Unauthenticated,
     /// A code this build does not know.
     Unknown(u16),
 }

@@ -16,10 +16,10 @@ pub use encode::encode;
 pub use reply::decode_value;
 pub use request::{DecoderLimits, RequestDecoder};
 
-/// The version of the protocol a connection speaks.
+/// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Version {
-    /// The version that every client speaks.
+    /// The version that every client supports.
     #[default]
     Resp2,
     /// The version that `HELLO 3` selects.
@@ -112,8 +112,13 @@ pub enum ProtocolError {
     #[error("Protocol error: unbalanced quotes in request")]
     UnbalancedQuotes,
     /// All arguments of one request together are too long.
-    #[error("Protocol error: too big request")]
-    RequestTooBig,
+    #[error(
+        "Protocol error: too big request, at most {bytes_max} bytes are allowed, and each argument counts as 64 more"
+    )]
+    RequestTooBig {
+        /// The limit.
+        bytes_max: usize,
+    },
     /// A reply of no known type, or one that contradicts itself.
     #[error("Protocol error: invalid reply: {0}")]
     InvalidReply(&'static str),

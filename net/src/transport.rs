@@ -1,14 +1,18 @@
 //! Sockets: the only async code of this crate. For servers and clients on glommio:
 //!
 //! - [`listener`]: bind (a port in use is an error) and accept raw descriptors.
+//! - [`socket`]: one TCP connection, with or without TLS.
 //! - [`connection`]: frames over one TCP connection, with one receive per wake-up and one send per turn. A
 //!   connection can move to another core's executor, together with the data that it has already read.
 //! - [`client`]: the client library's driver.
+//! - [`names`]: looks up host names without blocking the executor.
 //!
 //! For clients alone: [`tokio`], and [`blocking`] on top of it. A client is its driver plus the methods that
-//! all clients share (`client::methods`). Drivers share the handling of connections in `link`, and that of
-//! waiting requests in `slots`.
+//! all clients share (`client::methods`). Drivers share the handling of connections in `link`, that of waiting
+//! requests in `slots`, and that of hosts with several addresses in `attempts`.
 
+#[cfg(any(feature = "glommio", feature = "tokio"))]
+mod attempts;
 #[cfg(feature = "blocking")]
 pub mod blocking;
 #[cfg(feature = "glommio")]
@@ -20,9 +24,13 @@ mod link;
 #[cfg(feature = "glommio")]
 pub mod listener;
 #[cfg(feature = "glommio")]
+pub mod names;
+#[cfg(feature = "glommio")]
 mod signal;
 #[cfg(any(feature = "glommio", feature = "tokio"))]
 mod slots;
+#[cfg(feature = "glommio")]
+pub mod socket;
 #[cfg(feature = "tokio")]
 pub mod tokio;
 
@@ -30,5 +38,9 @@ pub mod tokio;
 pub use connection::{
     Connection, ConnectionConfig, FrameReader, FrameSender, Handoff, ReadError, SenderClosed,
 };
+#[cfg(any(feature = "glommio", feature = "tokio"))]
+pub use link::LinkError;
 #[cfg(feature = "glommio")]
 pub use listener::Listener;
+#[cfg(feature = "glommio")]
+pub use socket::{Detached, Socket};

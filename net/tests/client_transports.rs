@@ -34,7 +34,7 @@ fn blocking(server: &OnThread) -> blocking::Client {
 }
 
 /// Returns an address on which nothing listens.
-fn nobody() -> Vec<String> {
+fn unreachable() -> Vec<String> {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     vec![listener.local_addr().unwrap().to_string()]
 }
@@ -77,7 +77,7 @@ fn every_operation_without_a_runtime() {
 }
 
 #[test]
-fn tasks_share_one_connection_and_travel_together() {
+fn tasks_share_one_connection_and_their_sends() {
     run(async {
         let running = Server::start_on_thread();
         let client = on_tokio(&running).await;
@@ -160,9 +160,9 @@ fn dropped_futures_give_their_place_back() {
 }
 
 #[test]
-fn nobody_at_home_is_an_error_in_time() {
+fn an_unreachable_server_is_an_error_in_time() {
     let config =
-        || ClientConfig { request_timeout: Duration::from_millis(300), ..ClientConfig::new(nobody()) };
+        || ClientConfig { request_timeout: Duration::from_millis(300), ..ClientConfig::new(unreachable()) };
     run(async move {
         let error = on_tokio::Client::connect(config()).await.unwrap_err();
         assert!(matches!(error, ConnectError::Unreachable { .. }), "{error}");
@@ -174,7 +174,7 @@ fn nobody_at_home_is_an_error_in_time() {
 }
 
 #[test]
-fn a_silent_server_is_an_error_in_time_and_no_longer_once_it_speaks() {
+fn a_silent_server_is_an_error_until_it_answers() {
     let running = Server::start_on_thread();
     let config = ClientConfig {
         request_timeout: Duration::from_millis(600),
@@ -195,7 +195,7 @@ fn a_silent_server_is_an_error_in_time_and_no_longer_once_it_speaks() {
 }
 
 #[test]
-fn a_runtime_that_ends_leaves_nobody_waiting() {
+fn calls_end_with_an_error_when_the_runtime_ends() {
     let running = Server::start_on_thread();
     let runtime: Runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let client = runtime.block_on(on_tokio(&running));

@@ -10,7 +10,7 @@ mod targets;
 use targets::TARGETS;
 
 #[test]
-fn what_the_fuzzer_kept_does_no_harm() {
+fn the_fuzzing_corpus_passes() {
     let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");
     for (name, target) in TARGETS {
         let folder = corpora.join(name);
@@ -26,7 +26,7 @@ fn what_the_fuzzer_kept_does_no_harm() {
             TARGETS.iter().for_each(|(_, other)| other(&input));
             count += 1;
         }
-        assert!(count > 5, "{} is as good as empty", folder.display());
+        assert!(count > 5, "{} is nearly empty", folder.display());
     }
 }
 
@@ -39,8 +39,9 @@ fn every_target_can_be_fuzzed() {
         .map(|path| path.file_stem().expect("a file has a name").to_string_lossy().into_owned())
         .collect();
     found.sort_unstable();
-    // The parsers of the HTTP adapter have their test next to them.
-    let mut named: Vec<&str> = TARGETS.iter().map(|(name, _)| *name).chain(["http_requests"]).collect();
+    // The parsers of credentials and of the HTTP adapter have their tests next to them.
+    let mut named: Vec<&str> =
+        TARGETS.iter().map(|(name, _)| *name).chain(["credentials", "http_requests"]).collect();
     named.sort_unstable();
     assert_eq!(found, named);
 }

@@ -7,15 +7,17 @@ use bytes::{Bytes, BytesMut};
 use net::frame::{Frame, FrameDecoder, FrameKind, FrameWriter};
 use net::map::{ClusterMap, NodeInfo, ReplicaInfo, ShardInfo, SlotRange};
 use net::peer::{
-    AppendResult, ConfState, Founder, GroupBody, GroupMessage, PEER_VERSION, PeerEncoder, PeerEntry,
-    PeerHello, PeerHelloReply, Purpose, SnapshotAnswer, SnapshotEnd, SnapshotFile, SnapshotHeader, StoreInfo,
+    AppendResult, ConfState, Founder, GroupBody, GroupMessage, PEER_VERSION, PEER_VERSIONS, PeerEncoder,
+    PeerEntry, PeerHello, PeerHelloReply, Purpose, SnapshotAnswer, SnapshotEnd, SnapshotFile, SnapshotHeader,
+    StoreInfo,
 };
 use net::protocol::{
     Access, AdminOp, Answer, ClientHello, Encoder, ErrorCode, ErrorReport, Expected, HelloReply,
-    MemberDescription, MemberProgress, MemberRole, Mutation, MutationOutcome, Op, PROTOCOL_VERSION, Program,
-    ProgramCommand, ReadConsistency, Refusal, Reply, Request, ScanItem, SessionStamp, ShardDescription,
-    SnapshotDescription, Watched, WriteConsistency,
+    MemberDescription, MemberProgress, MemberRole, Mutation, MutationOutcome, Op, PROTOCOL_VERSION,
+    PROTOCOL_VERSIONS, Program, ProgramCommand, ReadConsistency, Refusal, Reply, Request, ScanItem,
+    SessionStamp, ShardDescription, SnapshotDescription, Watched, WriteConsistency,
 };
+use net::version::Level;
 use net::{RequestId, Value};
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -73,6 +75,7 @@ fn bodies() -> Vec<GroupBody> {
         GroupBody::Invite,
         GroupBody::Gone { index: 0 },
         GroupBody::Sleep { commit: 14 },
+        GroupBody::Digest { index: 15, hash: 16 },
     ]
 }
 
@@ -80,9 +83,9 @@ fn peer_frames() -> Vec<Frame> {
     let mut out = BytesMut::new();
     let mut encoder = PeerEncoder::new(1 << 20, u32::MAX);
     let founders = vec![Founder { node: 1, store: 11 }, Founder { node: 2, store: 22 }];
-    let store = StoreInfo { store: 11, settled: true, founders };
+    let store = StoreInfo { store: 11, settled: true, founders, timeline: 3 };
     let hello = PeerHello {
-        version: PEER_VERSION,
+        versions: PEER_VERSIONS,
         node: 1,
         core: 0,
         cluster_id: "local".into(),
@@ -90,9 +93,11 @@ fn peer_frames() -> Vec<Frame> {
         purpose: Purpose::Snapshot,
         store: store.clone(),
         vote_hold_ms: 500,
+        level: Level(1),
     };
     encoder.hello(&hello, &mut out).unwrap();
-    let reply = PeerHelloReply { version: PEER_VERSION, node: 2, core: 1, store, vote_hold_ms: 500 };
+    let reply =
+        PeerHelloReply { version: PEER_VERSION, node: 2, core: 1, store, vote_hold_ms: 500, level: Level(1) };
     encoder.hello_reply(&reply, &mut out).unwrap();
     let messages: Vec<GroupMessage> = bodies().into_iter().map(group_message).collect();
     encoder.messages(&messages, &mut out).unwrap();
@@ -139,7 +144,13 @@ fn map() -> ClusterMap {
         leader: Some(2),
         ..ShardInfo::default()
     };
-    ClusterMap { epoch: 4, nodes: [1, 2].map(node).to_vec(), shards: vec![shard] }
+    ClusterMap {
+        epoch: 4,
+        nodes: [1, 2].map(node).to_vec(),
+        shards: vec![shard],
+        level: Level(1),
+        users: Default::default(),
+    }
 }
 
 fn ops() -> Vec<Op> {
@@ -161,7 +172,7 @@ fn ops() -> Vec<Op> {
         Op::Write { session, consistency: WriteConsistency::Leader, mutations },
         Op::ClusterMap,
         Op::Status,
-        Op::Admin(AdminOp::AddReplica { node: 4 }),
+        Op::Admin(AdminOp::TransferLeader { node: Some(4) }),
         Op::Admin(AdminOp::TransferLeader { node: Some(4) }),
         Op::Admin(AdminOp::Describe),
         Op::Execute { program: program(&key), consistency: Access::Write(WriteConsistency::Strong) },
@@ -236,7 +247,7 @@ fn results() -> Vec<Result<Answer, Refusal>> {
 fn client_frames() -> Vec<Frame> {
     let mut out = BytesMut::new();
     let mut encoder = Encoder::new(u32::MAX);
-    let hello = ClientHello { version: PROTOCOL_VERSION, wants_core: Some(1) };
+    let hello = ClientHello { versions: PROTOCOL_VERSIONS, wants_core: Some(1), login: None };
     encoder.client_hello(&hello, &mut out).unwrap();
     let reply = HelloReply {
         version: PROTOCOL_VERSION,
@@ -334,7 +345,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(3000))]
 
     #[test]
-    fn no_frame_makes_a_decoder_panic_or_mean_two_things(
+    fn no_frame_makes_a_decoder_panic_or_decode_ambiguously(
         which: Index, kind in prop_oneof![4 => Just(None), 1 => any::<Index>().prop_map(Some)],
         to_meta in prop::collection::vec(harms(), 0..6), to_payload in prop::collection::vec(harms(), 0..3),
     ) {
@@ -353,7 +364,7 @@ proptest! {
 
     /// Damages a stream of frames anywhere, below the checksums, and passes it to the decoder in pieces.
     #[test]
-    fn no_stream_makes_the_frame_decoder_panic_or_hoard(
+    fn no_stream_makes_the_frame_decoder_panic_or_use_much_memory(
         harm_to in prop::collection::vec(harms(), 1..6), piece in 1usize..400, limit in 100u32..100_000,
     ) {
         let mut bytes = Vec::new();

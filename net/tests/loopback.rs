@@ -11,7 +11,7 @@ use glommio::LocalExecutor;
 use net::frame::{FrameKind, FrameWriter};
 use net::protocol::{
     AdminAccepted, Answer, ClientHello, Encoder, ErrorCode, ErrorReport, Expected, Mutation, MutationOutcome,
-    Op, PROTOCOL_VERSION, Refusal, Request, WriteConsistency, decode_error, decode_reply,
+    Op, PROTOCOL_VERSIONS, Refusal, Request, WriteConsistency, decode_error, decode_reply,
 };
 use net::transport::client::Swap;
 use net::transport::{Connection, ConnectionConfig, Listener, ReadError};
@@ -96,7 +96,7 @@ fn many_and_large_frames_arrive_in_order_and_the_end_is_seen() {
 }
 
 #[test]
-fn a_slow_reader_is_felt_as_backpressure() {
+fn a_slow_reader_causes_backpressure() {
     run(async {
         let listener = Listener::bind(anywhere()).unwrap();
         let connection = dial(listener.local_addr()).await;
@@ -122,7 +122,7 @@ fn a_slow_reader_is_felt_as_backpressure() {
 }
 
 #[test]
-fn a_connection_moves_to_another_executor_with_what_it_has_read() {
+fn a_connection_moves_to_another_executor_with_its_unread_data() {
     run(async {
         let listener = Listener::bind(anywhere()).unwrap();
         let connection = dial(listener.local_addr()).await;
@@ -154,7 +154,7 @@ fn a_connection_moves_to_another_executor_with_what_it_has_read() {
 }
 
 #[test]
-fn a_broken_stream_and_a_cut_frame_are_told_apart() {
+fn a_broken_stream_and_a_truncated_frame_are_distinguished() {
     run(async {
         let listener = Listener::bind(anywhere()).unwrap();
         let mut frame = BytesMut::new();
@@ -180,7 +180,7 @@ fn a_broken_stream_and_a_cut_frame_are_told_apart() {
 }
 
 #[test]
-fn an_aborted_connection_wakes_everyone() {
+fn an_aborted_connection_wakes_all_tasks() {
     run(async {
         let listener = Listener::bind(anywhere()).unwrap();
         let (mut reader, sender) = dial(listener.local_addr()).await.split();
@@ -238,12 +238,15 @@ fn frames_are_as_long_as_the_server_says_and_no_longer() {
             ttl_ms: None,
         };
         let refused = client.batch((0..4).map(put).collect(), WriteConsistency::Strong).await.unwrap_err();
-        assert!(matches!(refused, ClientError::TooLarge { limit: told, .. } if told == limit), "{refused}");
+        assert!(
+            matches!(refused, ClientError::TooLarge { limit: reported, .. } if reported == limit),
+            "{refused}"
+        );
     });
 }
 
 #[test]
-fn concurrent_requests_share_one_connection_and_travel_together() {
+fn concurrent_requests_share_one_connection_and_their_sends() {
     run(async {
         let server = Server::start();
         let client = client(&server).await;
@@ -294,7 +297,7 @@ fn a_dropped_future_gives_its_place_back() {
 }
 
 #[test]
-fn nobody_at_home_is_an_error_in_time() {
+fn an_unreachable_server_is_an_error_in_time() {
     run(async {
         let listener = Listener::bind(anywhere()).unwrap();
         let address = listener.local_addr().to_string();
@@ -307,7 +310,7 @@ fn nobody_at_home_is_an_error_in_time() {
 }
 
 #[test]
-fn a_server_that_refuses_the_hello_is_quoted() {
+fn the_reason_of_a_refused_hello_is_returned() {
     run(async {
         let listener = Listener::bind(anywhere()).unwrap();
         let address = listener.local_addr().to_string();
@@ -330,12 +333,12 @@ fn a_server_that_refuses_the_hello_is_quoted() {
 }
 
 #[test]
-fn a_malformed_request_is_refused_and_the_connection_lives() {
+fn a_malformed_request_is_refused_and_the_connection_stays_open() {
     run(async {
         let server = Server::start();
         let (mut reader, sender) = dial(server.address).await.split();
         let mut encoder = Encoder::new(u32::MAX);
-        let hello = ClientHello { version: PROTOCOL_VERSION, wants_core: None };
+        let hello = ClientHello { versions: PROTOCOL_VERSIONS, wants_core: None, login: None };
         sender
             .append(|out| {
                 encoder.client_hello(&hello, out).unwrap();

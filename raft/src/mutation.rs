@@ -52,14 +52,14 @@ pub enum Mutation {
     ApplyTwice,
     /// The core: after proposing a split of its shard, a leader accepts keys of the upper half until the
     /// split is applied.
-    TakeCededKeys,
+    AcceptMovingKeys,
     /// The core: still serves keys that moved to the child shard.
-    ServeCutKeys,
+    ServeMovedKeys,
     /// The core: a new leader answers puts when they are committed, although its log may hold a split that it
     /// does not know.
-    AckOverCut,
+    AckPastSplit,
     /// The state machine: the child shard of a split does not get the session table.
-    CutForgetsSessions,
+    SplitForgetsSessions,
     /// Start-up treats a missing log as one that was never begun.
     TrustEmptyLog,
     /// The core: deletes the remains of a damaged replica before another replica has replaced it.
@@ -81,6 +81,10 @@ pub enum Mutation {
     BelieveWallClock,
     /// The core: answers a read of an expired value at once, before the log records the expiry.
     ExpireUnlogged,
+    /// The core: raises the feature level of the cluster as soon as one node supports it.
+    RaiseLevelEarly,
+    /// The storage engine: contains a key that was never written.
+    ExtraKey,
 }
 
 /// Every mutation with its name on command lines.
@@ -107,10 +111,10 @@ pub const ALL: &[(&str, Mutation)] = &[
     ("compact-past-durable", Mutation::CompactPastDurable),
     ("skip-stream-reset", Mutation::SkipStreamReset),
     ("apply-twice", Mutation::ApplyTwice),
-    ("take-ceded-keys", Mutation::TakeCededKeys),
-    ("serve-cut-keys", Mutation::ServeCutKeys),
-    ("ack-over-cut", Mutation::AckOverCut),
-    ("cut-forgets-sessions", Mutation::CutForgetsSessions),
+    ("accept-moving-keys", Mutation::AcceptMovingKeys),
+    ("serve-moved-keys", Mutation::ServeMovedKeys),
+    ("ack-past-split", Mutation::AckPastSplit),
+    ("split-forgets-sessions", Mutation::SplitForgetsSessions),
     ("trust-empty-log", Mutation::TrustEmptyLog),
     ("destroy-damaged", Mutation::DestroyDamaged),
     ("found-again", Mutation::FoundAgain),
@@ -121,6 +125,8 @@ pub const ALL: &[(&str, Mutation)] = &[
     ("lease-over-pause", Mutation::LeaseOverPause),
     ("believe-wall-clock", Mutation::BelieveWallClock),
     ("expire-unlogged", Mutation::ExpireUnlogged),
+    ("raise-level-early", Mutation::RaiseLevelEarly),
+    ("extra-key", Mutation::ExtraKey),
 ];
 
 #[cfg(feature = "mutations")]

@@ -8,7 +8,7 @@
 //! | `vote` | granting and refusing votes |
 //! | `candidate` | pre-elections and elections |
 //! | `follower` | appends and heartbeats from the leader |
-//! | `debt` | entries that this node acknowledged and lost |
+//! | `lost_entries` | entries that this node acknowledged and lost |
 //! | `leader` | proposals, acknowledgements, commit, check-quorum |
 //! | `replicate` | sending to the followers |
 //! | `reads` | read indexes and leases |
@@ -20,11 +20,11 @@
 //! | `invariants` | conditions that must always hold |
 
 mod candidate;
-mod debt;
 mod follower;
 mod hibernate;
 mod invariants;
 mod leader;
+mod lost_entries;
 mod membership;
 mod output;
 mod reads;
@@ -50,8 +50,8 @@ use crate::tracker::Membership;
 use crate::types::{FetchId, Index, Nanos, NodeId, ReadyId, Round, Term};
 
 use candidate::Ballot;
-use debt::Debt;
 use leader::Leader;
+use lost_entries::LostEntries;
 use output::{ApplyReader, Output};
 use timers::Timers;
 
@@ -78,7 +78,7 @@ pub(crate) struct Raft<S> {
     rng: SplitMix64,
     /// Reads forwarded to the leader; empty unless another node is known as leader.
     forwarded: ForwardedReads,
-    debt: Debt,
+    lost_entries: LostEntries,
     /// The last term that was refused as too far from this node's term.
     far_term: Option<Term>,
     /// The term and vote that are on disk.
@@ -125,7 +125,7 @@ impl<S: LogStorage> Raft<S> {
             timers: Timers::new(hold, timeout_ticks),
             lease_limit: Nanos(u64::MAX),
             forwarded: ForwardedReads::new(first_batch),
-            debt: Debt::recovered(hard.lost),
+            lost_entries: LostEntries::recovered(hard.lost),
             far_term: None,
             durable_ballot: (hard.term, hard.vote),
             apply_reader: ApplyReader::default(),
@@ -165,7 +165,7 @@ impl<S: LogStorage> Raft<S> {
             }
         })?;
         self.timers.observe(now);
-        if self.pass_term(&message) && self.rouse_by(&message) {
+        if self.pass_term(&message) && self.wake_by(&message) {
             self.dispatch(message);
         }
         Ok(())
@@ -197,7 +197,7 @@ impl<S: LogStorage> Raft<S> {
         true
     }
 
-    /// Tells the sender of an old term about the new one, where it would otherwise stay in the old term. A
+    /// Sends the new term to the sender of an old term, where it would otherwise stay in the old term. A
     /// sender that is far behind advances in steps that it accepts.
     fn refuse_stale(&mut self, message: &Message) {
         let body = match message.body {
@@ -420,7 +420,7 @@ impl<S: LogStorage> Raft<S> {
         let removed = !self.membership.contains(own) && self.log.last_index() > Index::ZERO;
         let stands = self.membership.voters.contains(own) || removed && !self.membership.is_empty();
         let complete = self.installing.is_none() && self.lost_up_to().is_none();
-        // A node that is alone disturbs nobody.
+        // A node that is alone disturbs no other node.
         let may_win = self.log.storage.is_writable() || self.is_alone();
         stands && complete && may_win && !self.log.may_hold_unapplied_change()
     }

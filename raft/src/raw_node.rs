@@ -174,7 +174,7 @@ impl<S: LogStorage> RawNode<S> {
     /// Wakes a hibernating node: a follower contacts its leader and starts an election timeout, a leader
     /// sends heartbeats.
     pub fn wake(&mut self) {
-        self.raft.rouse(None);
+        self.raft.wake(None);
     }
 
     /// Changes [`Config::priority`]. The new value counts from the next election timeout on.
@@ -269,7 +269,7 @@ impl<S: LogStorage> RawNode<S> {
         self.raft.conf_state()
     }
 
-    /// True if this leader may tell `node`, which asks for a vote or for its membership, that the group no
+    /// True if this leader may inform `node`, which asks for a vote or for its membership, that the group no
     /// longer needs it, so that it can be destroyed. A node that has applied its own removal must wait for
     /// this: the others may not know on disk yet that they can do without it.
     pub fn dismisses(&self, node: NodeId) -> bool {

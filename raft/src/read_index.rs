@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_is_resent_and_in_the_end_given_up() {
+    fn a_batch_is_resent_and_finally_dropped() {
         let mut reads = ForwardedReads::new(u64::MAX);
         reads.push(10);
         reads.push(11);

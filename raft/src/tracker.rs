@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tracker_follows_everyone_else_once() {
+    fn the_tracker_has_each_other_member_once() {
         let membership = Membership::new(&conf(&[1, 2], &[9], &[2, 4])).unwrap();
         let tracker = Tracker::new(NodeId(1), &membership, Index(7));
         let seen: Vec<_> = tracker.iter().map(|peer| (peer.node.0, peer.learner)).collect();
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_configuration_keeps_what_is_known() {
+    fn a_new_configuration_keeps_the_progress_of_members() {
         let mut membership = Membership::new(&conf(&[1, 2, 3], &[9], &[])).unwrap();
         let mut tracker = Tracker::new(NodeId(1), &membership, Index(7));
         tracker.get_mut(NodeId(9)).unwrap().accept(Index(5), Index(1));

@@ -38,7 +38,7 @@ fn a_term_that_no_election_leads_to_is_not_entered() {
 }
 
 #[test]
-fn nodes_whose_terms_are_far_apart_find_together() {
+fn nodes_with_distant_terms_converge() {
     // This node accepted two jumps of the term.
     let far = 2 << 32;
     let mut ahead = node(3, &[1, 1], far);
@@ -60,7 +60,7 @@ fn nodes_whose_terms_are_far_apart_find_together() {
 }
 
 #[test]
-fn a_newcomer_believes_a_term_that_it_hears_twice() {
+fn a_new_node_accepts_a_distant_term_from_two_nodes() {
     let conf_state = ConfState { voters: vec![NodeId(2), NodeId(3)], ..ConfState::default() };
     let mut node = start(MemStorage::new(), conf_state, (0, 0), 0);
     let far = (1 << 63) + 9;
@@ -136,7 +136,7 @@ fn an_old_copy_of_a_disk_is_brought_up_to_date() {
 }
 
 #[test]
-fn an_old_copy_of_a_disk_does_not_elect_a_leader_without_what_was_acknowledged() {
+fn an_old_copy_of_a_disk_elects_no_leader_without_the_acknowledged_entries() {
     let (one, two, three) = (NodeId(1), NodeId(2), NodeId(3));
     let mut cluster = group();
     cluster.tick_all(2);
@@ -146,7 +146,7 @@ fn an_old_copy_of_a_disk_does_not_elect_a_leader_without_what_was_acknowledged()
     cluster.crash(three, 0, false);
     cluster.host_mut(three).disk = old;
     cluster.start(three);
-    // The leader lives long enough to send its commit index, but not to send the entries again.
+    // The leader runs long enough to send its commit index, but not to send the entries again.
     for _ in 0..8 {
         for id in [one, three] {
             cluster.tick(id);
@@ -184,7 +184,7 @@ fn an_old_copy_of_a_disk_commits_nothing_that_the_others_never_held() {
     cluster.isolate(one);
     write(&mut cluster, 5);
     let old = cluster.host(one).disk.clone();
-    // The others go on from the entry before.
+    // The others continue from the entry before.
     cluster.tick_all(30);
     cluster.campaign(two);
     cluster.settle();

@@ -158,7 +158,7 @@ fn section_5_3_a_follower_learns_the_commit_and_applies_in_order() {
 }
 
 #[test]
-fn section_5_3_a_follower_commits_no_further_than_what_the_message_brings() {
+fn section_5_3_a_follower_commits_only_up_to_the_entries_of_the_message() {
     let mut node = node(3, &[1, 1, 1], 1);
     step(&mut node, 2, 2, append((1, 1), &[], 3));
     assert_eq!(node.committed(), Index(1), "entries 2 and 3 may not be the leader's");
@@ -285,7 +285,7 @@ fn a_candidate_leads_only_after_its_own_vote_is_durable() {
 }
 
 #[test]
-fn what_no_correct_node_sends_is_an_error_and_changes_nothing() {
+fn messages_that_no_correct_node_sends_are_errors_and_change_nothing() {
     let mut node = node(3, &[], 0);
     elect(&mut node, &[2]);
     sync(&mut node);

@@ -1,4 +1,4 @@
-//! The quorum arithmetic against a naive twin that sorts, and against the definition of a quorum.
+//! The quorum arithmetic against a simple implementation that sorts, and against the definition of a quorum.
 
 use std::collections::BTreeMap;
 
@@ -44,13 +44,13 @@ fn votes() -> impl Strategy<Value = Votes> {
 
 proptest! {
     #[test]
-    fn a_majority_agrees_as_the_twin_says(config in config(), values in values()) {
+    fn a_majority_agrees_like_the_reference(config in config(), values in values()) {
         let agreed = config.agreed(|node| values.get(&node).copied().unwrap_or(0));
         prop_assert_eq!(agreed, naive_agreed(&config, &values));
     }
 
     #[test]
-    fn a_majority_votes_as_the_twin_says(config in config(), votes in votes()) {
+    fn a_majority_votes_like_the_reference(config in config(), votes in votes()) {
         prop_assert_eq!(config.vote_result(|node| votes.get(&node).copied()), naive_vote(&config, &votes));
     }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use raft::testing::script;
 
 #[test]
-fn every_script_prints_what_it_says() {
+fn every_script_prints_the_expected_output() {
     let folder = Path::new(&manifest_dir()).join("tests/testdata");
     let mut paths: Vec<PathBuf> = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();

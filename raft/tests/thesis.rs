@@ -99,7 +99,7 @@ fn section_4_1_a_leader_changes_nothing_before_it_has_committed_in_its_term() {
 }
 
 #[test]
-fn section_4_1_strangers_are_served_by_the_rules_of_terms_and_logs_alone() {
+fn section_4_1_messages_of_non_members_follow_the_rules_of_terms_and_logs() {
     let mut follower = node(3, &[1], 1);
     step(&mut follower, 9, 2, append((1, 1), &[entry(2, 2)], 0));
     assert_eq!((follower.leader(), follower.last_index()), (Some(NodeId(9)), Index(2)));
@@ -171,7 +171,7 @@ fn section_4_2_2_the_removed_are_dismissed_only_when_a_quorum_of_the_rest_knows_
 }
 
 #[test]
-fn section_4_2_2_a_dismissal_is_believed_unless_a_later_leader_counts_on_the_node() {
+fn section_4_2_2_a_dismissal_is_accepted_unless_a_later_leader_needs_the_node() {
     let mut node = node(3, &[1, 2], 7);
     assert!(node.believes_dismissal(Term(2)), "its own elections do not matter");
     step(&mut node, 2, 7, append((2, 2), &[], 0));
@@ -181,7 +181,7 @@ fn section_4_2_2_a_dismissal_is_believed_unless_a_later_leader_counts_on_the_nod
 }
 
 #[test]
-fn section_4_2_3_who_hears_a_leader_does_not_help_those_who_do_not() {
+fn section_4_2_3_a_node_that_hears_a_leader_grants_no_vote() {
     let config = raft::Config { pre_vote: true, check_quorum: true, ..config(1) };
     let initial = raft::InitialState { conf_state: voters(&[1, 2, 3]), ..raft::InitialState::default() };
     let mut node = RawNode::new(config, initial, MemStorage::new(), 1).unwrap();
@@ -277,7 +277,7 @@ fn answer(node: &mut RawNode<MemStorage>, message: &raft::Message) {
 /// In the thesis a node uses the newest configuration of its log. Here it uses the newest applied one, so it
 /// must not stand for election while it knows of a change that is committed and not applied.
 #[test]
-fn section_4_1_who_knows_a_change_committed_applies_it_before_it_stands() {
+fn section_4_1_a_node_applies_committed_changes_before_it_campaigns() {
     let mut storage = MemStorage::new();
     storage.write(None, &[entry(1, 1), change_entry(2, 1, ConfChangeStep::AddVoter(NodeId(4)))]);
     let mut node = start(storage, voters(&[1, 2, 3]), (1, 2), 0);
@@ -344,7 +344,7 @@ fn section_5_1_a_snapshot_takes_the_place_of_log_and_configuration() {
 }
 
 #[test]
-fn section_5_1_while_a_snapshot_is_installed_nothing_else_comes_in() {
+fn section_5_1_no_entries_are_accepted_while_a_snapshot_is_installed() {
     let mut node = node(3, &[1, 1, 1], 1);
     step(&mut node, 2, 1, append((3, 1), &[], 2));
     node.check_invariants();
@@ -367,7 +367,7 @@ fn section_5_1_while_a_snapshot_is_installed_nothing_else_comes_in() {
 }
 
 #[test]
-fn section_5_1_a_snapshot_of_what_the_log_holds_only_tells_the_commit() {
+fn section_5_1_a_snapshot_of_known_entries_only_advances_the_commit() {
     let mut node = node(3, &[1, 1, 1, 1], 1);
     step(&mut node, 2, 1, MessageBody::Snapshot { meta: meta(3, 1, &[1, 2, 3]) });
     assert_eq!((node.committed(), node.last_index()), (Index(3), Index(4)), "what follows it stays");

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The *directory* lists the streams in the batch and how many records each has (see [`crate::directory`]).
-//! When a record cannot be read, the directory tells which stream lost it. Valid batches are read without it.
+//! When a record cannot be read, the directory shows which stream lost it. Valid batches are read without it.
 //!
 //! Invariants: a batch starts and ends on a block boundary and is written once. A *generation* is one run of
 //! the process, named by the first segment it wrote. It starts where the recovery before it ended, and voids

@@ -14,7 +14,7 @@ pub enum RecoveryMode {
     Refuse,
     /// Open without the streams that may have lost records. They are listed in
     /// [`Recovered::damage`](crate::Recovered::damage), at every start, until the engine has replaced them
-    /// and called [`Wal::mend`](crate::Wal::mend). Streams that are proven complete are kept.
+    /// and called [`Wal::resolve_damage`](crate::Wal::resolve_damage). Streams that are proven complete are kept.
     Quarantine,
 }
 

@@ -4,7 +4,7 @@
 //! per share: 0 stream u64 | 8 first sequence u32 | 12 records u32        then: crc u32
 //! ```
 //!
-//! The directory is needed only when a record of the batch is damaged. It then tells which stream lost the
+//! The directory is needed only when a record of the batch is damaged. It then shows which stream lost the
 //! record, and proves that every other stream is complete. Without it, any stream might have had a record
 //! there.
 

@@ -75,7 +75,7 @@ pub enum RecoveryError {
     },
     /// The file was written by an incompatible release: open it with that release.
     #[error(
-        "{file}: format version {found}, this release reads up to version {supported}: use a matching release"
+        "{file}: format version {found}, but this version of RingKV reads versions up to {supported}; start a newer one"
     )]
     Version {
         /// Name of the segment file inside the WAL's folder.

@@ -12,7 +12,7 @@
 //! before the flush, then the log on disk claims an entry that is gone. If `oldest_lsn` is stamped before
 //! that flush, the stamp may survive a crash that the compaction does not, because batches land out of order;
 //! then recovery begins too late. And because `oldest_lsn` is on disk before the file is freed, recovery can
-//! tell a purged segment from a lost one.
+//! distinguish a purged segment from a lost one.
 
 use crate::pool::FreeSegment;
 use crate::record::{Change, RECORD_HEADER_BYTES};

@@ -2,7 +2,7 @@
 //!
 //! The damaged bytes stay where they are until their segment is purged, so every start finds them again. Each
 //! start must report them, because the last process may have ended before it replaced the streams. This ends
-//! when the log itself says that the damage was dealt with: in a `mended` record, after the removal of every
+//! when the log itself says that the damage was dealt with: in a `resolved` record, after the removal of every
 //! affected stream. Until then nothing is purged.
 
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ impl Wal {
         self.quarantine.lost.keys().copied()
     }
 
-    /// True if damage was found that is not [mended](Self::mend) yet.
+    /// True if damage was found that is not [resolved](Self::resolve_damage) yet.
     pub fn is_damaged(&self) -> bool {
         !self.quarantine.is_over()
     }
@@ -49,10 +49,10 @@ impl Wal {
     ///
     /// # Panics
     /// If a lost stream was not removed.
-    pub fn mend(&mut self) -> Lsn {
+    pub fn resolve_damage(&mut self) -> Lsn {
         assert!(self.quarantine.lost.is_empty(), "remove the lost streams first");
         for (from, to) in std::mem::take(&mut self.quarantine.holes) {
-            self.push(Record { stream: NO_STREAM, sequence: 0, change: Change::Mended { from, to } });
+            self.push(Record { stream: NO_STREAM, sequence: 0, change: Change::Resolved { from, to } });
         }
         self.quarantine.reported = false;
         let end_lsn = self.end_lsn();

@@ -11,7 +11,7 @@
 //! compact    index      term
 //! remove     0          0
 //! reset      index      term
-//! mended     from LSN   to LSN  (of no stream)
+//! resolved   from LSN   to LSN  (of no stream)
 //! ```
 //!
 //! `sequence` numbers the records of one stream from 0 (wrapping), so that recovery can prove, after damage,
@@ -35,7 +35,7 @@ const STATE: u8 = 3;
 const COMPACT: u8 = 4;
 const REMOVE: u8 = 5;
 const RESET: u8 = 6;
-const MENDED: u8 = 7;
+const RESOLVED: u8 = 7;
 
 /// The stream of records that concern the log as a whole.
 pub(crate) const NO_STREAM: StreamId = StreamId(u64::MAX);
@@ -69,7 +69,7 @@ pub enum Change {
         term: u64,
     },
     /// A record of no stream: the range `from..to` of the log is lost, and the affected streams are removed.
-    Mended {
+    Resolved {
         /// Start of the lost range.
         from: Lsn,
         /// End of the lost range.
@@ -95,7 +95,7 @@ impl Record {
             | Change::Compact { .. }
             | Change::Remove
             | Change::Reset { .. }
-            | Change::Mended { .. } => 0,
+            | Change::Resolved { .. } => 0,
         };
         RECORD_HEADER_BYTES + payload
     }
@@ -116,7 +116,7 @@ impl Record {
             Change::Compact { index, term } => (COMPACT, 0, *index, *term, &[]),
             Change::Remove => (REMOVE, 0, 0, 0, &[]),
             Change::Reset { index, term } => (RESET, 0, *index, *term, &[]),
-            Change::Mended { from, to } => (MENDED, 0, from.0, to.0, &[]),
+            Change::Resolved { from, to } => (RESOLVED, 0, from.0, to.0, &[]),
         };
         let len = RECORD_HEADER_BYTES + payload.len();
         let buf = &mut buf[..len];
@@ -175,7 +175,7 @@ impl<'a> RecordView<'a> {
         let payload_fits = match view.kind {
             APPEND => true,
             STATE => [STATE_BYTES, STATE_LOST_BYTES].contains(&view.payload.len()),
-            TRUNCATE | COMPACT | REMOVE | RESET | MENDED => view.payload.is_empty(),
+            TRUNCATE | COMPACT | REMOVE | RESET | RESOLVED => view.payload.is_empty(),
             _ => return Err("a record has an unknown type"),
         };
         if !payload_fits || get_u16(bytes, 10) != 0 {
@@ -188,7 +188,7 @@ impl<'a> RecordView<'a> {
     /// rest.
     pub(crate) fn name(bytes: &[u8]) -> Option<(StreamId, u32)> {
         let plausible = bytes.len() >= RECORD_HEADER_BYTES
-            && (APPEND..=MENDED).contains(&bytes[8])
+            && (APPEND..=RESOLVED).contains(&bytes[8])
             && get_u16(bytes, 10) == 0;
         plausible.then(|| (StreamId(get_u64(bytes, 16)), get_u32(bytes, 12)))
     }
@@ -222,7 +222,7 @@ impl<'a> RecordView<'a> {
             COMPACT => Change::Compact { index: self.a, term: self.b },
             REMOVE => Change::Remove,
             RESET => Change::Reset { index: self.a, term: self.b },
-            MENDED => Change::Mended { from: Lsn(self.a), to: Lsn(self.b) },
+            RESOLVED => Change::Resolved { from: Lsn(self.a), to: Lsn(self.b) },
             other => unreachable!("parse() refuses kind {other}"),
         }
     }
@@ -252,7 +252,7 @@ mod tests {
             Change::Compact { index: 5, term: 3 },
             Change::Remove,
             Change::Reset { index: 8, term: 4 },
-            Change::Mended { from: Lsn(70), to: Lsn(90) },
+            Change::Resolved { from: Lsn(70), to: Lsn(90) },
         ]
     }
 

@@ -10,7 +10,7 @@
 //! 3. *The front.* The log begins at the highest `oldest_lsn` in any batch. Earlier segments were purged;
 //!    later ones must exist.
 //! 4. *Damage.* If acknowledged records are lost, the log is *surveyed*: recovery reads past every hole, to
-//!    find the affected streams. Losses that were dealt with according to the log itself (`mended`) are not
+//!    find the affected streams. Losses that were dealt with according to the log itself (`resolved`) are not
 //!    reported again.
 //!
 //! Writing continues in segments with new ids only, in a new generation, so what is cut stays cut: bytes
@@ -96,7 +96,7 @@ pub struct Recovery {
     /// The damage that made a survey necessary.
     damage: Option<Hole>,
     /// The losses that were dealt with according to the log, once a survey has found them.
-    mended: Vec<(Lsn, Lsn)>,
+    resolved: Vec<(Lsn, Lsn)>,
     requested: Option<ReadRequest>,
 }
 
@@ -114,7 +114,7 @@ impl Recovery {
             scan: Scan::new(Replay::new(config.cache_bytes_max, false, false), Lsn(0), None),
             phase,
             damage: None,
-            mended: Vec::new(),
+            resolved: Vec::new(),
             requested: None,
         })
     }
@@ -177,7 +177,7 @@ impl Recovery {
         };
         self.scan = Scan::new(replay, self.chain.oldest_lsn, survey);
         self.scan.note_flushed(self.chain.flushed_lsn);
-        self.scan.set_mended(self.mended.clone());
+        self.scan.set_resolved(self.resolved.clone());
         self.begin_segment(pass, 0);
     }
 
@@ -199,8 +199,8 @@ impl Recovery {
         if pass != Pass::Strict {
             self.scan.end_survey(self.chain.links.last(), self.chain.gap_at_end);
             // Only now is it known which losses were dealt with: survey again with that knowledge.
-            if self.mended.is_empty() && !self.scan.mended().is_empty() {
-                self.mended = self.scan.mended().to_vec();
+            if self.resolved.is_empty() && !self.scan.resolved().is_empty() {
+                self.resolved = self.scan.resolved().to_vec();
                 self.start(pass, self.chain.oldest_lsn);
             }
             return;
@@ -235,7 +235,7 @@ impl Recovery {
             // No position that was acknowledged may be written again.
             end_lsn = losses.iter().map(|loss| loss.to).fold(end_lsn.max(flushed_lsn), Lsn::max);
         }
-        let damage = report::damage(self.damage, &self.chain, &losses, &replay.mended, &lost);
+        let damage = report::damage(self.damage, &self.chain, &losses, &replay.resolved, &lost);
         if let (Some(first), RecoveryMode::Refuse) = (damage.first(), self.config.recovery_mode) {
             return Err(report::refusal(first, lost.into_keys().collect()));
         }

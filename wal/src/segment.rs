@@ -14,7 +14,7 @@ use crate::width::{get_u16, get_u32, get_u64, put_u16, put_u32, put_u64};
 
 /// Version of the segments, batches and records that this release writes.
 ///
-/// Version 2 added the records `reset` and `mended`, and the directory of a batch. An older release must
+/// Version 2 added the records `reset` and `resolved`, and the directory of a batch. An older release must
 /// refuse the log, or it would take the unknown records for damage.
 pub const FORMAT_VERSION: u16 = 2;
 
@@ -182,19 +182,19 @@ mod tests {
     }
 
     #[test]
-    fn names_are_their_own_inverse_and_strangers_are_ignored() {
+    fn names_round_trip_and_other_files_are_ignored() {
         let id = SegmentId(0xabc);
         assert_eq!(parse_file_name(&file_name(id)), Some(id));
         assert_eq!(parse_unfinished_name(&unfinished_name(id)), Some(id));
-        for stranger in
+        for other_name in
             ["lock", "0.wal", "0000000000000000.wal", "000000000000000G.wal", "+00000000000000a.wal"]
         {
-            assert_eq!(parse_file_name(stranger), None, "{stranger}");
+            assert_eq!(parse_file_name(other_name), None, "{other_name}");
         }
     }
 
     #[test]
-    fn the_same_bytes_elsewhere_have_another_checksum() {
+    fn the_same_bytes_at_another_place_have_another_checksum() {
         let seed = header().seed();
         assert_ne!(seed.crc(4096, b"x"), seed.crc(8192, b"x"));
         let next_life = SegmentHeader { id: SegmentId(10), ..header() }.seed();

@@ -122,7 +122,7 @@ fn torn_sectors_in_any_combination_leave_a_prefix() {
 }
 
 #[test]
-fn batches_behind_a_cut_never_come_back() {
+fn batches_after_a_truncation_never_return() {
     let mut node = three_under_way(3);
     let first = restarted(&node, |_, _| Landing::Whole);
     // The first of the three batches is lost; the two after it landed completely.

@@ -25,7 +25,7 @@ fn waldump(args: &[&str], dir: &Path) -> (bool, String) {
 }
 
 #[test]
-fn a_folder_is_printed_and_verified_while_open_and_when_damaged() {
+fn a_log_is_printed_and_verified_while_open_and_when_damaged() {
     let dir = folder();
     let config = WalConfig {
         segment_bytes: 16 * BLOCK,

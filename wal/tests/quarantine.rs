@@ -154,7 +154,7 @@ fn damage_of_a_whole_sector_costs_the_streams_with_records_in_it() {
 }
 
 #[test]
-fn a_batch_nobody_can_attribute_costs_every_stream_that_might_have_had_records_there() {
+fn an_unattributable_batch_affects_every_stream_that_may_have_records_in_it() {
     let node = sealed();
     let mut hidden = 0;
     let batches = batches(&node.disk);
@@ -190,7 +190,7 @@ fn a_batch_nobody_can_attribute_costs_every_stream_that_might_have_had_records_t
 }
 
 #[test]
-fn any_flipped_bit_leaves_whole_what_is_served_and_names_the_rest() {
+fn after_any_flipped_bit_served_streams_are_complete_and_others_are_reported() {
     let node = sealed();
     let mut outcomes = BTreeSet::new();
     for (segment, len) in node.disk.files().map(|(id, bytes)| (id, bytes.len())).collect::<Vec<_>>() {
@@ -283,11 +283,11 @@ fn deal_with(node: &mut Node, gone: &[StreamId]) {
     for stream in node.wal.lost().collect::<Vec<_>>() {
         node.wal.remove(stream);
     }
-    node.wal.mend();
+    node.wal.resolve_damage();
 }
 
 #[test]
-fn once_mended_the_log_is_clean_forever_and_lost_streams_stay_lost() {
+fn resolved_damage_is_not_reported_again_and_lost_streams_stay_lost() {
     for kind in 0..KINDS {
         let mut node = damaged(kind);
         let (damage, gone) = open_damaged(&mut node);
@@ -318,7 +318,7 @@ fn once_mended_the_log_is_clean_forever_and_lost_streams_stay_lost() {
 }
 
 #[test]
-fn damage_is_reported_until_it_is_mended_and_nothing_is_purged_meanwhile() {
+fn damage_is_reported_until_it_is_resolved_and_nothing_is_purged_meanwhile() {
     for kind in 0..KINDS {
         let mut node = damaged(kind);
         let (first, gone) = open_damaged(&mut node);
@@ -385,7 +385,7 @@ fn a_crash_while_damage_is_dealt_with_leaves_a_successor_or_another_report() {
 }
 
 #[test]
-fn new_damage_behind_mended_damage_is_reported() {
+fn new_damage_after_resolved_damage_is_reported() {
     let mut node = damaged(0);
     let (_, gone) = open_damaged(&mut node);
     deal_with(&mut node, &gone);
@@ -403,7 +403,7 @@ fn new_damage_behind_mended_damage_is_reported() {
                 assert_eq!(lost, [record.stream]);
                 fresh += 1;
             } else {
-                // The record belongs to a lost or removed stream, or it is the removal or the `mended` record
+                // The record belongs to a lost or removed stream, or it is the removal or the `resolved` record
                 // itself.
                 let removal = record.change == Change::Remove;
                 assert!(lost.iter().all(|stream| gone.contains(stream) || removal), "{lost:?}");

@@ -141,7 +141,7 @@ fn a_flipped_bit_in_acknowledged_records_is_reported_and_quarantine_drops_only_t
         let successor = StreamId(3 << 20 | 1);
         model.give(&mut rig.wal.borrow_mut(), successor, Command::Reset { index: 0, term: 0 });
         rig.wal.borrow_mut().remove(StreamId(1));
-        rig.wal.borrow_mut().mend();
+        rig.wal.borrow_mut().resolve_damage();
         rig.settle().await;
         drop(rig);
         let mut rig =
@@ -161,10 +161,10 @@ fn a_folder_admits_one_process_and_only_its_own_node(io: Io) {
             other => panic!("opened twice: {other:?}"),
         }
         drop(rig);
-        let stranger = WalConfig { node_id: 2, ..small() };
-        match RealDisk::open(dir.path(), &stranger, io).await.map(|_| ()) {
+        let other_node = WalConfig { node_id: 2, ..small() };
+        match RealDisk::open(dir.path(), &other_node, io).await.map(|_| ()) {
             Err(OpenError::Recovery(RecoveryError::Foreign { found_node: 1, node: 2, .. })) => {}
-            other => panic!("a stranger's log was opened: {other:?}"),
+            other => panic!("another node's log was opened: {other:?}"),
         }
         fs::write(dir.path().join("00000000000000ff.tmp"), b"half made").expect("a leftover");
         drop(Rig::open(dir.path(), &small(), io).await.expect("leftovers are cleared"));
@@ -173,7 +173,7 @@ fn a_folder_admits_one_process_and_only_its_own_node(io: Io) {
 }
 
 #[test]
-fn what_one_way_of_writing_leaves_the_other_goes_on_with() {
+fn both_ways_of_writing_can_continue_the_same_log() {
     let dir = folder();
     executor().run(async {
         let mut model = Model::default();
@@ -218,7 +218,7 @@ fn a_file_system_in_memory_is_refused_unless_writes_are_buffered() {
 
 /// A limit on the size of a file simulates a failing disk: nothing may be reported durable after a failure.
 #[test]
-fn after_a_failed_write_none_is_reported_durable() {
+fn after_a_failed_write_no_write_is_reported_durable() {
     let dir = folder();
     executor().run(async {
         let mut rig = Rig::open(dir.path(), &small(), Io::Buffered).await.expect("a new folder");
@@ -254,7 +254,7 @@ fn a_segment_is_not_opened_before_the_writes_of_a_former_process_are_over() {
         let written = rig.settle().await.expect("one batch");
         drop(rig);
         let under_way = fs::File::open(dir.path().join(wal::file_name(written.segment))).expect("a segment");
-        under_way.lock_shared().expect("nobody waits for it yet");
+        under_way.lock_shared().expect("not locked yet");
         let path = dir.path().to_owned();
         let opening = glommio::spawn_local(async move { Rig::open(&path, &small(), Io::Direct).await });
         let opened = Rc::new(Cell::new(false));

@@ -149,7 +149,7 @@ proptest! {
     }
 
     #[test]
-    fn flipped_bits_leave_whole_what_is_served_name_the_rest_and_are_reported_once(
+    fn after_flipped_bits_served_streams_are_complete_and_others_are_reported_once(
         steps in steps(),
         seed in any::<u64>(),
         segment_blocks in 5..12_u64,
@@ -193,9 +193,9 @@ proptest! {
         for stream in node.wal.lost().collect::<Vec<_>>() {
             node.wal.remove(stream);
         }
-        node.wal.mend();
+        node.wal.resolve_damage();
         node.settle();
-        let recovered = node.disk.recover(&strict).expect("what was mended is no damage");
+        let recovered = node.disk.recover(&strict).expect("resolved damage is not reported");
         node.wal = Wal::new(strict, recovered);
         node.assert_holds(&served);
     }

@@ -67,7 +67,7 @@ fn the_stream_that_pins_the_oldest_segment_is_named_and_compacting_it_frees_the_
 }
 
 #[test]
-fn a_log_at_rest_gives_spare_segments_back_and_goes_on_without_them() {
+fn an_idle_log_releases_spare_segments_and_continues() {
     let config = WalConfig { pool_min: 1, pool_max: 8, ..tiny(8 * BLOCK) };
     let mut node = Node::new(config, 4);
     for index in 1..60 {
@@ -213,7 +213,7 @@ fn the_cache_is_bounded_by_bytes_except_for_what_is_not_flushed() {
 }
 
 #[test]
-fn a_full_disk_stops_the_log_without_harm_and_freed_space_restarts_it() {
+fn a_full_disk_stops_the_log_and_free_space_restarts_it() {
     let mut node = Node::new(tiny(8 * BLOCK), 5);
     node.settle();
     node.disk.set_full(true);
@@ -233,7 +233,7 @@ fn a_full_disk_stops_the_log_without_harm_and_freed_space_restarts_it() {
 }
 
 #[test]
-fn a_log_that_cannot_grow_and_keeps_room_lives_within_its_segments() {
+fn a_log_that_cannot_grow_reuses_its_segments() {
     let mut node = Node::new(tiny(8 * BLOCK), 10);
     node.give(1, append(1, 1, 3000));
     node.settle();

@@ -33,11 +33,11 @@ fn defaults_need_endpoints_alone() {
     assert_eq!(plan.distribution, Distribution::Uniform);
     assert_eq!((plan.write_level, plan.read_level), (WriteLevel::Strong, ReadLevel::Linearizable));
     assert!(!plan.preload && !plan.verify && !plan.allow_missing);
-    assert!(parse_failure("write").contains("--endpoints"));
+    assert!(plan_failure("write --profile none").to_string().contains("--endpoints"));
 }
 
 #[test]
-fn reads_load_their_keys_unless_told_not_to() {
+fn reads_load_their_keys_by_default() {
     assert!(plan("read --endpoints a:1").preload);
     assert!(plan("mixed --endpoints a:1").preload);
     let plan = plan("read --endpoints a:1 --no-load --allow-missing");
@@ -82,7 +82,7 @@ fn seconds_may_be_fractions() {
 }
 
 #[test]
-fn consistency_belongs_to_what_is_measured() {
+fn a_consistency_must_match_the_load() {
     let mixed = plan("mixed --endpoints a:1 --consistency stale,leader");
     assert_eq!((mixed.write_level, mixed.read_level), (WriteLevel::Leader, ReadLevel::Stale));
     assert_eq!(plan("write --endpoints a:1 --consistency eventual").write_level, WriteLevel::Eventual);

@@ -71,7 +71,7 @@ impl Arrivals {
     /// run, and call [`Arrivals::wake_all`].
     pub async fn pace(&self) {
         loop {
-            self.someone_idle().await;
+            self.wait_for_idle_place().await;
             let now = self.control.now();
             let due = {
                 let schedule = self.schedule.borrow();
@@ -91,7 +91,7 @@ impl Arrivals {
     /// Waits until a place is idle. While every place is busy there is no task to wake, because a place that
     /// becomes free takes a due request by itself. Waiting for this, instead of sleeping, avoids useless
     /// wake-ups in an overloaded generator.
-    async fn someone_idle(&self) {
+    async fn wait_for_idle_place(&self) {
         poll_fn(|context| {
             if !self.idle.borrow().is_empty() {
                 return Poll::Ready(());

@@ -47,7 +47,7 @@ pub fn report(line: &str) -> Report {
 const MIXED: &str = "mixed --endpoints a:1,b:2 --seconds 2.5";
 
 #[test]
-fn throughput_counts_what_finished_inside_and_latency_counts_all() {
+fn throughput_excludes_late_requests_and_latency_includes_them() {
     let report = report(MIXED);
     assert_eq!((report.all.requests, report.all.errors(), report.late), (362, 1, 1));
     assert!((report.all.qps - 360.0 / 2.5).abs() < 1e-9);
@@ -61,7 +61,7 @@ fn throughput_counts_what_finished_inside_and_latency_counts_all() {
 }
 
 #[test]
-fn warnings_name_what_is_wrong() {
+fn warnings_name_the_problem() {
     let mut shown = report("write --endpoints a:1 --seconds 5 --rate 100");
     let text = shown.warnings().join("\n");
     assert!(text.contains("3 requests were due but never sent"), "{text}");

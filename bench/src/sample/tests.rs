@@ -109,7 +109,7 @@ fn failures_are_requests_without_a_latency() {
 }
 
 #[test]
-fn an_end_that_moves_earlier_drops_what_was_due_after_it() {
+fn an_earlier_end_drops_later_requests() {
     let mut recorder = Recorder::new(at(0));
     recorder.record(write(0, 1), at(9 * SECOND));
     // After an interrupt at half a second, the requests in flight count as late.

@@ -49,7 +49,7 @@ fn number(document: &Value, name: &str) -> u64 {
 }
 
 #[test]
-fn a_clean_write_reports_what_the_node_saw() {
+fn the_report_matches_the_requests_of_the_node() {
     let node = Node::start(Faults::default());
     let (code, report, table) = measure(&node, "write --seconds 0.5 --keys 100 --value-size 1000");
     assert_eq!(code, 0, "{table}");
@@ -62,7 +62,7 @@ fn a_clean_write_reports_what_the_node_saw() {
 }
 
 #[test]
-fn a_read_loads_every_key_and_checks_what_comes_back() {
+fn a_read_loads_every_key_and_checks_the_values() {
     let node = Node::start(Faults::default());
     let line = "read --seconds 0.3 --keys 3000 --value-size 200 --distribution zipf --verify --threads 1";
     let (code, report, table) = measure(&node, line);
@@ -137,7 +137,7 @@ fn a_stall_is_charged_to_every_request_it_delayed() {
 }
 
 #[test]
-fn an_interrupt_prints_what_was_measured() {
+fn an_interrupt_prints_the_results() {
     let node = Node::start(Faults::default());
     let endpoint = node.endpoint();
     let line = format!("mixed --endpoints {endpoint} --seconds 600 --warmup 0 --keys 10 --progress");
@@ -178,7 +178,7 @@ fn threads_add_up_and_the_plot_is_drawn() {
 }
 
 #[test]
-fn bad_arguments_and_dead_endpoints_are_told_apart() {
+fn invalid_arguments_and_unreachable_endpoints_have_different_exit_codes() {
     let output = run("write --endpoints 127.0.0.1:1 --clients 0");
     assert_eq!(output.status.code(), Some(2));
     assert!(text(&output.stderr).contains("--clients"));

@@ -130,7 +130,7 @@ impl Shared {
         let mut values = self.values.lock().expect("no thread panics with it");
         match op {
             Op::Get { key, .. } => {
-                let value = values.get(&key).map(|data| Value { data: self.spoil(data), version: 1 });
+                let value = values.get(&key).map(|data| Value { data: self.damage(data), version: 1 });
                 Answer::Value { value, freshness: None }
             }
             Op::Write { mutations, .. } => {
@@ -149,7 +149,7 @@ impl Shared {
         }
     }
 
-    fn spoil(&self, data: &Bytes) -> Bytes {
+    fn damage(&self, data: &Bytes) -> Bytes {
         let mut data = data.to_vec();
         if let (true, Some(last)) = (self.faults.damages, data.last_mut()) {
             *last ^= 1;
@@ -187,6 +187,7 @@ impl Shared {
                 leader: Some(NODE),
                 ..ShardInfo::default()
             }],
+            ..ClusterMap::default()
         }
     }
 }

@@ -62,13 +62,13 @@ fn show(findings: &[Finding], fit: bool) {
 }
 
 fn in_json(findings: &[Finding], fit: bool) -> serde_json::Value {
-    let told: Vec<_> = findings
+    let list: Vec<_> = findings
         .iter()
         .map(|Finding { subject, verdict, found, remedy }| {
             json!({"subject": subject, "verdict": word(*verdict).to_lowercase(), "found": found, "remedy": remedy})
         })
         .collect();
-    json!({"fit": fit, "findings": told})
+    json!({"fit": fit, "findings": list})
 }
 
 fn word(verdict: Verdict) -> &'static str {

@@ -6,9 +6,8 @@
 
 pub mod format;
 
-use std::fs::File;
-use std::io::{BufWriter, IsTerminal, Write};
-use std::path::{Path, PathBuf};
+use std::io::{BufWriter, Write};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -20,13 +19,13 @@ use engine::machine::redis::NAMESPACES;
 use indicatif::ProgressBar;
 use net::protocol::{Access, Program, ProgramCommand, ReadConsistency, Refusal, ScanItem};
 use net::resp::{self, Value};
-use net::slot::slot_of;
+use net::slot::{SLOT_COUNT, slot_of};
 use net::{Client, ClientError};
 use serde_json::json;
 
+use super::files::Sink;
 use super::progress::{Unit, bar};
 use super::{Data, Output, ReadLevel, scan};
-use crate::output::Stdout;
 use format::{Header, Record, Writer};
 
 #[derive(Debug, Args)]
@@ -52,54 +51,78 @@ pub struct Dump {
 impl Dump {
     pub(super) fn run(self) -> Result<ExitCode> {
         let Dump { file, all, force, without_expiry, consistency, data } = self;
-        let namespaces = if all { 0..NAMESPACES } else { data.namespace..data.namespace.saturating_add(1) };
+        let namespaces = if all { 0..NAMESPACES } else { data.namespace..data.namespace + 1 };
         let namespaces: Vec<u8> = namespaces.collect();
-        let output = data.output;
-        let sink = Sink::open(file, force)?;
+        let (output, consistency) = (data.output, ReadConsistency::from(consistency));
+        let sink = Sink::open(file.as_deref(), force)?;
+        if sink.is_terminal() {
+            bail!(
+                "a dump is binary and is not written to a terminal; give a file name, or redirect the output"
+            );
+        }
         data.with_client(async move |client| {
-            let keeps_expiry = !without_expiry && tells_expiry(&client).await?;
+            let keeps_expiry = !without_expiry && reports_expiry(&client, consistency).await.context("cannot read all keys with their expiry times")?;
             if !keeps_expiry && !without_expiry {
                 eprintln!(
                     "ringkv: the cluster does not report expiry times, so the keys of the dump will not expire"
                 );
             }
-            let total = count(&client, &namespaces).await;
             let header = Header { created_ms: now_ms(), keeps_expiry };
             let mut dumping = Dumping {
                 writer: Writer::new(BufWriter::new(sink.writer()?), header)?,
                 keeps_expiry,
-                bar: bar("dumped", total, Unit::Keys),
+                consistency,
+                bar: bar("dumped", Some(SLOTS * u64::try_from(namespaces.len())?), Unit::Slots),
+                keys: 0,
             };
-            for namespace in &namespaces {
+            for (earlier, namespace) in (0..).zip(&namespaces) {
                 let client = client.with_namespace(*namespace);
-                let page =
-                    &mut async |items: Vec<ScanItem>| dumping.page(&client, items).await.map(|()| true);
-                scan::walk(&client, consistency.into(), false, page).await?;
+                let page = &mut async |items: Vec<ScanItem>| {
+                    dumping.show(earlier * SLOTS, &items);
+                    dumping.page(&client, items).await.map(|()| true)
+                };
+                scan::walk(&client, consistency, false, page).await?;
             }
             dumping.bar.finish_and_clear();
             let (records, out) = dumping.writer.finish()?;
             drop(out);
-            let told = sink.finish()?;
+            let destination = sink.finish()?;
             match output {
                 Output::Json => eprintln!("{}", json!({"keys": records, "keeps_expiry": keeps_expiry})),
-                Output::Text => eprintln!("{records} keys dumped to {told}"),
+                Output::Text => eprintln!("{records} keys dumped to {destination}"),
             }
             Ok(ExitCode::SUCCESS)
         })
     }
 }
 
+/// Number of slots in a namespace. Keys are read in the order of their slots, so these show the progress
+/// without counting all keys first.
+const SLOTS: u64 = SLOT_COUNT as u64;
+
 struct Dumping {
     writer: Writer<BufWriter<Box<dyn Write>>>,
     keeps_expiry: bool,
+    consistency: ReadConsistency,
     bar: ProgressBar,
+    keys: usize,
 }
 
 impl Dumping {
+    /// Shows the progress. `before` is the number of slots in the namespaces that are complete.
+    fn show(&mut self, before: u64, items: &[ScanItem]) {
+        self.keys += items.len();
+        if let Some(last) = items.last() {
+            self.bar.set_position(before + u64::from(slot_of(&last.key)));
+            self.bar.set_message(format!("{} keys dumped", self.keys));
+        }
+    }
+
     async fn page(&mut self, client: &Client, items: Vec<ScanItem>) -> Result<()> {
-        let expiries =
-            if self.keeps_expiry { expiries(client, &items).await? } else { vec![Some(0); items.len()] };
-        self.bar.inc(u64::try_from(items.len())?);
+        let expiries = match self.keeps_expiry {
+            true => expiries(client, &items, self.consistency).await?,
+            false => vec![Some(0); items.len()],
+        };
         for (item, expiry_ms) in items.into_iter().zip(expiries) {
             // A key without an expiry result was deleted after its page was read.
             let Some(expiry_ms) = expiry_ms else { continue };
@@ -112,11 +135,15 @@ impl Dumping {
 
 /// Returns the expiry time of each key: 0 for never, `None` for a deleted key. Sends one request per group of
 /// keys with the same slot.
-async fn expiries(client: &Client, items: &[ScanItem]) -> Result<Vec<Option<u64>>> {
+async fn expiries(
+    client: &Client,
+    items: &[ScanItem],
+    consistency: ReadConsistency,
+) -> Result<Vec<Option<u64>>> {
     let groups = items.chunk_by(|one, other| slot_of(&one.key) == slot_of(&other.key));
     let asked = groups.map(|group| {
         let (client, program) = (client.clone(), expiry_program(client.namespace(), group));
-        async move { client.execute(program, Access::Read(ReadConsistency::Linearizable)).await }
+        async move { client.execute(program, Access::Read(consistency)).await }
     });
     let mut expiries = Vec::with_capacity(items.len());
     for replies in executor::together(asked).await {
@@ -151,80 +178,17 @@ fn owned(bytes: &Bytes) -> Bytes {
 }
 
 /// True if the nodes can report expiry times.
-async fn tells_expiry(client: &Client) -> Result<bool> {
+async fn reports_expiry(client: &Client, consistency: ReadConsistency) -> Result<bool> {
     let args = vec![Bytes::from_static(b"PEXPIRETIME"), Bytes::from_static(b"x")];
     let probe = Program::single(slot_of(b"x"), client.namespace(), args);
-    match client.execute(probe, Access::Read(ReadConsistency::Linearizable)).await {
+    match client.execute(probe, Access::Read(consistency)).await {
         Ok(Some(mut replies)) => Ok(matches!(resp::decode_value(&mut replies), Ok(Some(Value::Integer(_))))),
         Ok(None) | Err(ClientError::Refused(Refusal::Invalid { .. })) => Ok(false),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Returns the approximate number of keys for the progress bar, or `None` if it cannot be determined.
-async fn count(client: &Client, namespaces: &[u8]) -> Option<u64> {
-    let map = client.cluster_map();
-    let mut total = 0;
-    for namespace in namespaces {
-        let client = client.with_namespace(*namespace);
-        for shard in &map.shards {
-            let Some(slots) = shard.slots else { continue };
-            total += client.count(shard.id, slots, ReadConsistency::Stale).await.ok()?;
-        }
-    }
-    Some(total)
-}
-
 pub(super) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Destination of a dump. A file gets its final name only when it is complete.
-enum Sink {
-    Stdout,
-    File { path: PathBuf, partial: PathBuf },
-}
-
-impl Sink {
-    fn open(file: Option<PathBuf>, force: bool) -> Result<Sink> {
-        let Some(path) = file.filter(|path| path != Path::new("-")) else {
-            if std::io::stdout().is_terminal() {
-                bail!(
-                    "a dump is binary and is not written to a terminal; give a file name, or redirect the output"
-                );
-            }
-            return Ok(Sink::Stdout);
-        };
-        if path.exists() && !force {
-            bail!("{} exists; use --force to replace it", path.display());
-        }
-        let mut partial = path.clone().into_os_string();
-        partial.push(".partial");
-        Ok(Sink::File { path, partial: partial.into() })
-    }
-
-    fn writer(&self) -> Result<Box<dyn Write>> {
-        match self {
-            Sink::Stdout => Ok(Box::new(Stdout)),
-            Sink::File { partial, .. } => {
-                let file =
-                    File::create(partial).with_context(|| format!("cannot write {}", partial.display()))?;
-                Ok(Box::new(file))
-            }
-        }
-    }
-
-    /// Makes the file durable and renames it. Returns its name for the user.
-    fn finish(self) -> Result<String> {
-        match self {
-            Sink::Stdout => Ok("standard output".to_owned()),
-            Sink::File { path, partial } => {
-                let place = || format!("cannot write {}", path.display());
-                File::open(&partial).and_then(|file| file.sync_all()).with_context(place)?;
-                std::fs::rename(&partial, &path).with_context(place)?;
-                Ok(path.display().to_string())
-            }
-        }
-    }
 }

@@ -4,6 +4,7 @@
 //! the dump, so that `--resume` can continue an interrupted load. The keys of an unfinished block are written
 //! again, which has no effect. Keys that have expired meanwhile are skipped.
 
+use std::cell::RefCell;
 use std::fs::File;
 use std::io::{BufReader, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -20,6 +21,7 @@ use serde_json::json;
 
 use super::dump::format::{Header, Reader, Record};
 use super::dump::now_ms;
+use super::files::Place;
 use super::progress::{Unit, bar};
 use super::{Cluster, Output, WriteLevel};
 
@@ -31,7 +33,7 @@ pub struct Load {
     #[arg(long, requires = "file")]
     resume: bool,
     /// Load all keys into this namespace instead of their original namespaces.
-    #[arg(long)]
+    #[arg(long, value_parser = super::namespace())]
     namespace: Option<u8>,
     /// When a write counts as done.
     #[arg(long, value_enum, default_value = "strong")]
@@ -58,9 +60,10 @@ struct Progress {
 impl Load {
     pub(super) fn run(self) -> Result<ExitCode> {
         let Load { file, resume, namespace, consistency, cluster, output } = self;
-        let path = file.filter(|path| path != Path::new("-"));
-        if resume && path.is_none() {
-            bail!("a load from standard input cannot be resumed; give the file name");
+        let path = file.filter(|path| Place::of_input(path) != Place::Standard);
+        let is_regular = |path: &PathBuf| matches!(Place::of_input(path), Place::File(_));
+        if resume && !path.as_ref().is_some_and(is_regular) {
+            bail!("a load from standard input or a pipe cannot be resumed; give the name of the file");
         }
         super::on_executor(async move || {
             let client = cluster.connect().await?;
@@ -70,16 +73,19 @@ impl Load {
                 Some(path) => {
                     let file =
                         File::open(&path).with_context(|| format!("cannot read {}", path.display()))?;
-                    let length = file.metadata()?.len();
+                    let length = is_regular(&path).then_some(file.metadata()?.len());
                     let mut reader = Reader::new(BufReader::new(file))?;
-                    let notes = Notes::beside(&path, reader.header(), length);
+                    let notes = match length {
+                        Some(length) => Notes::beside(&path, reader.header(), length),
+                        None => Notes::none(),
+                    };
                     if resume {
                         let Progress { offset, records, .. } = notes.read()?;
                         reader.go_on((offset, records), |input, to| {
                             input.seek(SeekFrom::Start(to)).map(drop)
                         })?;
                     }
-                    target.load(reader, &notes, Some(length)).await?
+                    target.load(reader, &notes, length).await?
                 }
             };
             match output {
@@ -121,7 +127,7 @@ impl Target {
             }
             done.loaded += loaded;
             done.expired += count - loaded;
-            notes.write(reader.position())?;
+            notes.write(reader.position());
             bar.set_position(reader.position().0);
         }
         notes.remove()?;
@@ -137,26 +143,27 @@ impl Target {
     }
 }
 
-/// The file with the progress of a load; none for standard input.
+/// The file with the progress of a load; none for standard input and pipes.
 struct Notes {
-    path: Option<PathBuf>,
+    path: RefCell<Option<PathBuf>>,
     fresh: Progress,
 }
 
 impl Notes {
     fn none() -> Notes {
-        Notes { path: None, fresh: Progress::default() }
+        Notes { path: RefCell::default(), fresh: Progress::default() }
     }
 
     fn beside(dump: &Path, header: Header, file_bytes: u64) -> Notes {
         let mut path = dump.to_path_buf().into_os_string();
         path.push(".progress");
         let fresh = Progress { created_ms: header.created_ms, file_bytes, ..Progress::default() };
-        Notes { path: Some(path.into()), fresh }
+        Notes { path: RefCell::new(Some(path.into())), fresh }
     }
 
     fn read(&self) -> Result<Progress> {
-        let path = self.path.as_ref().context("there is no interrupted load to resume")?;
+        let path = self.path.borrow();
+        let path = path.as_ref().context("there is no interrupted load to resume")?;
         let text = std::fs::read_to_string(path)
             .with_context(|| format!("cannot resume: {} cannot be read", path.display()))?;
         let progress: Progress = serde_json::from_str(&text)
@@ -170,19 +177,26 @@ impl Notes {
         Ok(progress)
     }
 
-    /// Saves the progress. The file is replaced by rename, so a crash leaves the old or the new state.
-    fn write(&self, (offset, records): (u64, u64)) -> Result<()> {
-        let Some(path) = &self.path else { return Ok(()) };
-        let text = serde_json::to_string(&Progress { offset, records, ..self.fresh })?;
-        let mut partial = path.clone().into_os_string();
-        partial.push(".partial");
-        std::fs::write(&partial, text)
-            .and_then(|()| std::fs::rename(&partial, path))
-            .with_context(|| format!("cannot write {}", path.display()))
+    /// Saves the progress. The file is replaced by rename, so a crash leaves the old or the new state. If the
+    /// folder of the dump is not writable, the load continues without this file.
+    fn write(&self, (offset, records): (u64, u64)) {
+        let mut path = self.path.borrow_mut();
+        let Some(notes) = &*path else { return };
+        let text = json!(Progress { offset, records, ..self.fresh }).to_string();
+        let mut partial = notes.clone().into_os_string();
+        // Two loads of one dump must not write the same file.
+        partial.push(format!(".{}.partial", std::process::id()));
+        if let Err(error) = std::fs::write(&partial, text).and_then(|()| std::fs::rename(&partial, notes)) {
+            eprintln!(
+                "ringkv: cannot write {} ({error}); if this load is interrupted, start it again without --resume",
+                notes.display()
+            );
+            *path = None;
+        }
     }
 
     fn remove(&self) -> Result<()> {
-        match &self.path {
+        match &*self.path.borrow() {
             Some(path) if path.exists() => {
                 std::fs::remove_file(path).with_context(|| format!("cannot remove {}", path.display()))
             }
@@ -191,7 +205,7 @@ impl Notes {
     }
 
     fn explain(&self, error: anyhow::Error) -> anyhow::Error {
-        match &self.path {
+        match &*self.path.borrow() {
             Some(path) if path.exists() => {
                 error.context("the load was interrupted; continue it with --resume")
             }
@@ -211,12 +225,20 @@ mod tests {
         let header = |created_ms| Header { created_ms, keeps_expiry: true };
         let notes = Notes::beside(&dump, header(5), 1000);
         assert!(notes.read().is_err(), "nothing was begun");
-        notes.write((500, 7)).unwrap();
+        notes.write((500, 7));
         let expected = Progress { created_ms: 5, file_bytes: 1000, offset: 500, records: 7 };
         assert_eq!(notes.read().unwrap(), expected);
         assert!(Notes::beside(&dump, header(6), 1000).read().is_err());
         assert!(Notes::beside(&dump, header(5), 1001).read().is_err());
         notes.remove().unwrap();
         assert!(notes.read().is_err());
+    }
+
+    #[test]
+    fn a_dump_in_a_folder_that_takes_no_files_is_loaded_all_the_same() {
+        let notes = Notes::beside(Path::new("/proc/dump"), Header { created_ms: 5, keeps_expiry: true }, 9);
+        notes.write((500, 7));
+        assert!(notes.path.borrow().is_none());
+        notes.remove().unwrap();
     }
 }

@@ -8,6 +8,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Unit {
     Keys,
+    Slots,
     Bytes,
     Shards,
 }
@@ -19,8 +20,8 @@ pub(super) fn bar(what: &'static str, length: Option<u64>, unit: Unit) -> Progre
     }
     let bar = length.map_or_else(ProgressBar::new_spinner, ProgressBar::new);
     let template = match (length, unit) {
-        (Some(_), Unit::Keys) => "{msg} [{bar:30}] {human_pos} of {human_len} keys, {per_sec}, {eta} left",
-        (None, Unit::Keys) => "{msg} {spinner} {human_pos} keys, {per_sec}",
+        (_, Unit::Keys) => "{msg} {spinner} {human_pos} keys, {per_sec}",
+        (_, Unit::Slots) => "[{bar:30}] {percent} %, {eta} left: {msg}",
         (Some(_), Unit::Bytes) => {
             "{msg} [{bar:30}] {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, {eta} left"
         }
@@ -40,7 +41,7 @@ mod tests {
 
     #[test]
     fn every_template_is_right() {
-        for unit in [Unit::Keys, Unit::Bytes, Unit::Shards] {
+        for unit in [Unit::Keys, Unit::Slots, Unit::Bytes, Unit::Shards] {
             for length in [None, Some(10)] {
                 bar("test", length, unit).inc(3);
             }

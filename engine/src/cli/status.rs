@@ -5,13 +5,17 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use clap::Args;
 use engine::driver::executor;
-use net::Client;
+use net::protocol::Refusal;
+use net::{Client, ClientError};
 use serde_json::{Value, json};
 
 use super::{Cluster, Output, on_executor};
+
+/// Time within which a leadership moves from one working node to another.
+const TRANSFER_MAX: Duration = Duration::from_millis(300);
 
 #[derive(Debug, Args)]
 pub struct Status {
@@ -27,7 +31,7 @@ impl Status {
     pub(super) fn run(self) -> Result<ExitCode> {
         on_executor(async move || {
             let client = self.cluster.connect().await?;
-            let report = look(&client).await;
+            let report = look(&client).await?;
             report.show(self.output);
             Ok(report.exit_code())
         })
@@ -55,7 +59,7 @@ impl Watch {
             let screen = output == Output::Text && std::io::stdout().is_terminal();
             let mut looks = 0;
             loop {
-                let report = look(&client).await;
+                let report = look(&client).await?;
                 if screen {
                     // Clears the screen and moves the cursor to its top.
                     print!("\x1b[2J\x1b[H");
@@ -71,21 +75,34 @@ impl Watch {
     }
 }
 
-/// Requests the status of all nodes.
-async fn look(client: &Client) -> Report {
+/// Requests the status of all nodes. They do not answer at the same time, so a leadership that moves between two nodes
+/// may be missed. If a shard seems to have no leader, this requests the status again.
+async fn look(client: &Client) -> Result<Report> {
+    let report = look_once(client).await?;
+    if report.has_leaders() || !report.has_all_nodes() {
+        return Ok(report);
+    }
+    executor::pause(TRANSFER_MAX).await;
+    look_once(client).await
+}
+
+async fn look_once(client: &Client) -> Result<Report> {
     let map = client.cluster_map();
     let asked = map.nodes.iter().map(|node| {
         let (client, id, address) = (client.clone(), node.id, node.binary_addr.clone());
         async move {
             let answer = match client.status(&address).await {
                 Ok(bytes) => serde_json::from_slice::<Value>(&bytes).map_err(|error| error.to_string()),
+                Err(ClientError::Refused(Refusal::Denied { why })) => {
+                    bail!("permission denied: {why}; use a user that was added with `--can monitor`")
+                }
                 Err(error) => Err(error.to_string()),
             };
-            (id, (address, answer))
+            Ok((id, (address, answer)))
         }
     });
-    let nodes = executor::together(asked).await.into_iter().collect();
-    Report::new(map.shards.iter().map(|shard| shard.id).collect(), nodes)
+    let nodes = executor::together(asked).await.into_iter().collect::<Result<_>>()?;
+    Ok(Report::new(map.shards.iter().map(|shard| shard.id).collect(), nodes))
 }
 
 struct Report {
@@ -123,8 +140,62 @@ impl Report {
     }
 
     fn is_well(&self) -> bool {
+        self.has_all_nodes() && self.has_leaders() && self.faults().is_empty()
+    }
+
+    fn has_all_nodes(&self) -> bool {
         self.nodes.values().all(|(_, status)| status.is_ok())
-            && self.shards.iter().all(|shard| self.leaders.contains_key(shard))
+    }
+
+    fn has_leaders(&self) -> bool {
+        self.shards.iter().all(|shard| self.leaders.contains_key(shard))
+    }
+
+    /// Describes replicas with other data, and replicas that this version cannot continue.
+    fn faults(&self) -> Vec<String> {
+        let mut faults = Vec::new();
+        for (id, replica) in
+            self.nodes.iter().flat_map(|(id, (_, status))| replicas(status).map(move |it| (id, it)))
+        {
+            let shard = field(replica, "shard");
+            let differing = replica["differing"].as_array().into_iter().flatten().filter_map(Value::as_u64);
+            for node in differing {
+                faults.push(format!(
+                    "shard {shard}: the data of node {node} differs from that of other nodes; see docs/upgrades.md"
+                ));
+            }
+            if replica["damaged"] == true {
+                faults.push(format!(
+                    "shard {shard}: data on the disk of node {id} is damaged; check the disk, and restart the node: it \
+                     then gets the data from the other nodes"
+                ));
+            }
+            if replica["halted"] == true {
+                faults.push(format!(
+                    "shard {shard}: node {id} has stopped at an entry of a newer version; upgrade the node"
+                ));
+            }
+        }
+        faults
+    }
+
+    /// Describes the feature level of the cluster, and the nodes that keep it from rising.
+    fn level(&self) -> String {
+        let known = || self.nodes.iter().filter_map(|(id, (_, status))| Some((id, status.as_ref().ok()?)));
+        let level = known().map(|(_, status)| field(status, "level")).max().unwrap_or(0);
+        let newest = known().map(|(_, status)| field(status, "level_supported")).max().unwrap_or(0);
+        let behind = |(id, (_, status)): (&u64, &(String, Result<Value, String>))| {
+            let supported = status.as_ref().map_or(0, |status| field(status, "level_supported"));
+            (supported < newest).then(|| id.to_string())
+        };
+        let behind: Vec<String> = self.nodes.iter().filter_map(behind).collect();
+        match newest <= level || behind.is_empty() {
+            true => format!("feature level {level}"),
+            false => format!(
+                "feature level {level}; it rises to {newest} when these nodes are upgraded and running: {}",
+                behind.join(", ")
+            ),
+        }
     }
 
     fn json(&self) -> Value {
@@ -151,8 +222,8 @@ impl Report {
     fn members(&self, shard: u32) -> Vec<u64> {
         let leader = self.leaders.get(&shard).and_then(|(node, _)| self.nodes.get(node));
         let of_shard = |replica: &&Value| field(replica, "shard") == u64::from(shard);
-        let told = leader.and_then(|(_, status)| replicas(status).find(of_shard));
-        let nodes = told.and_then(|replica| replica["members"].as_array());
+        let reported = leader.and_then(|(_, status)| replicas(status).find(of_shard));
+        let nodes = reported.and_then(|replica| replica["members"].as_array());
         nodes.into_iter().flatten().filter_map(Value::as_u64).collect()
     }
 
@@ -202,6 +273,8 @@ impl Report {
             let members = if members.is_empty() { "-".to_owned() } else { members.join(",") };
             println!("{shard:>5}  {leader:>6} {term:>6}  {members:<12}  {}", progress.join("  "));
         }
+        println!("{}", self.level());
+        self.faults().iter().for_each(|fault| println!("{fault}"));
     }
 }
 

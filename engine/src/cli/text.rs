@@ -31,6 +31,24 @@ fn escape(line: &mut String, byte: u8) {
     write!(line, "\\x{byte:02x}").expect("a string takes everything");
 }
 
+/// Formats a time, given in milliseconds since 1970, in UTC and without fractions of a second.
+pub(super) fn utc(ms: u64) -> String {
+    let (days, second) = (ms / 86_400_000, ms / 1000 % 86_400);
+    // Years that begin in March end with the leap day.
+    let days = days + 719_468;
+    let (era, day) = (days / 146_097, days % 146_097);
+    let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
+    let day = day - (365 * year + year / 4 - year / 100);
+    let month = (5 * day + 2) / 153;
+    let day = day - (153 * month + 2) / 5 + 1;
+    let (year, month) = match month {
+        0..10 => (year, month + 3),
+        _ => (year + 1, month - 9),
+    };
+    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
+    format!("{:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}", year + 400 * era)
+}
+
 /// Adds bytes to a JSON object: as `name` if they are UTF-8, otherwise in hexadecimal as `name_hex`.
 pub(super) fn insert(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
@@ -47,14 +65,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_does_not_print_is_escaped() {
+    fn unprintable_bytes_are_escaped() {
         assert_eq!(printable("naïve ✓".as_bytes()), "naïve ✓");
         assert_eq!(printable(b"a\tb\nc\\d\x00\xffe"), "a\\tb\\nc\\\\d\\x00\\xffe");
         assert_eq!(printable("\u{85}".as_bytes()), "\\xc2\\x85");
     }
 
     #[test]
-    fn json_tells_text_from_bytes() {
+    fn times_have_the_right_date() {
+        let dates = [
+            (0, "1970-01-01 00:00:00"),
+            (951_782_399_999, "2000-02-28 23:59:59"),
+            (951_782_400_000, "2000-02-29 00:00:00"),
+            (1_709_251_199_000, "2024-02-29 23:59:59"),
+            (1_798_761_600_000, "2027-01-01 00:00:00"),
+            (4_107_542_400_000, "2100-03-01 00:00:00"),
+        ];
+        for (ms, date) in dates {
+            assert_eq!(utc(ms), date);
+        }
+    }
+
+    #[test]
+    fn json_distinguishes_text_and_bytes() {
         let mut object = Map::new();
         insert(&mut object, "key", b"text");
         insert(&mut object, "value", b"\xff\x01");

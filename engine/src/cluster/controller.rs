@@ -8,9 +8,7 @@
 //!   placed ≠ members     ──▶ the shard's leader changes its group (`core::membership`), and reports
 //! ```
 //!
-//! As long as no shard was ever placed and all nodes are founders that stay, the controller does nothing:
-//! operators then manage the members of groups themselves. A shard that cannot move does not block the others
-//! ([`stuck`]).
+//! A shard that cannot move does not block the others ([`stuck`]).
 //!
 //! Invariants:
 //! - at most `moves_max` shards move at a time, not counting stuck ones, and no shard moves to a node where
@@ -24,12 +22,12 @@ pub mod stuck;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use net::map::{ClusterMap, NodeInfo, ShardInfo};
+use net::map::{ClusterMap, NodeInfo, ShardInfo, ShardPlan};
 use net::peer::ShardReport;
 use net::protocol::{PlannedMove, StuckShard};
 use raft::Nanos;
 
-use super::placement::{self, plan};
+use super::placement::plan;
 use super::topology::{ChangeKind, Place};
 use crate::width::usize_of;
 
@@ -90,34 +88,7 @@ impl View<'_> {
         Some(report.voters.iter().chain(&report.learners).copied().collect())
     }
 
-    /// Returns a shard's placement, preferred leader first; its members if it was never placed.
-    fn current(&self, shard: &ShardInfo) -> Vec<u64> {
-        if !shard.plan.placed.is_empty() {
-            return shard.plan.placed.clone();
-        }
-        let Some(report) = self.reports.get(&shard.id) else { return shard.plan.founders.clone() };
-        let mut nodes = report.voters.clone();
-        nodes.sort_unstable();
-        nodes.dedup();
-        let all = nodes.clone();
-        nodes.sort_by_key(|node| placement::leader_rank(shard.id, *node, &all));
-        nodes
-    }
-
-    /// Returns the desired number of nodes of a shard; `None` while this number or the current placement is
-    /// unknown.
-    fn copies(&self, shard: &ShardInfo) -> Option<usize> {
-        let report = self.reports.get(&shard.id)?;
-        match (shard.plan.placed.is_empty(), shard.plan.pinned) {
-            // Operators have set the number of replicas. In a joint configuration, the report contains old
-            // and new voters, so the number is unknown.
-            (true, _) => Some(report.voters.len()).filter(|_| !report.joint),
-            (false, true) => Some(shard.plan.placed.len()),
-            (false, false) => Some(usize_of(shard.plan.copies)),
-        }
-    }
-
-    /// True while a missing report may still arrive. Without it, the current placement is not fully known.
+    /// True while a missing report may still arrive. Without it, the moves in progress are not fully known.
     fn awaits_reports(&self) -> bool {
         let mut shards = self.map.shards.iter();
         self.led_for < REPORTS_WITHIN && shards.any(|shard| !self.reports.contains_key(&shard.id))
@@ -126,32 +97,16 @@ impl View<'_> {
     /// True if a shard's group, according to its last report, differs from its placement.
     fn is_moving(&self, shard: &ShardInfo) -> bool {
         let placed = &shard.plan.placed;
-        if placed.is_empty() {
-            return false;
-        }
         let Some(report) = self.reports.get(&shard.id) else { return false };
         let there =
             report.voters.len() == placed.len() && placed.iter().all(|node| report.voters.contains(node));
         report.joint || !report.learners.is_empty() || !there
     }
+}
 
-    /// True if the cluster has changed since it was founded, or must change now. A new address of a node does
-    /// not count.
-    fn is_managed(&self) -> bool {
-        let map = self.map;
-        let founded = |id: u64| map.shards.iter().any(|shard| shard.plan.founders.contains(&id));
-        let touched =
-            |node: &NodeInfo| node.leaving || self.is_dead(node.id) || (map.epoch > 1 && !founded(node.id));
-        map.shards.iter().any(|shard| !shard.plan.placed.is_empty()) || map.nodes.iter().any(touched)
-    }
-
-    /// Returns the current members as a placement for every shard that was never placed. Once the map
-    /// contains it, the controller maintains these shards.
-    pub fn as_it_is(&self) -> Vec<Place> {
-        let shards = self.map.shards.iter();
-        let known = shards.filter(|shard| shard.plan.placed.is_empty() && self.copies(shard).is_some());
-        known.map(|shard| Place { shard: shard.id, nodes: self.current(shard), pinned: false }).collect()
-    }
+/// Returns the desired number of nodes of a shard.
+fn copies(plan: &ShardPlan) -> usize {
+    if plan.pinned { plan.placed.len() } else { usize_of(plan.copies) }
 }
 
 /// Inputs of the goal: if they change, a new goal is computed.
@@ -159,15 +114,15 @@ impl View<'_> {
 struct Basis {
     /// Id, zone, weight, availability.
     nodes: Vec<(u64, Option<String>, u32, bool)>,
-    /// Number of copies, if known; and the nodes, if pinned.
-    shards: Vec<(Option<usize>, Option<Vec<u64>>)>,
+    /// Number of copies; and the nodes, if pinned.
+    shards: Vec<(usize, Option<Vec<u64>>)>,
 }
 
 impl Basis {
     fn of(view: &View<'_>) -> Basis {
         let node = |node: &NodeInfo| (node.id, node.zone.clone(), node.weight, view.is_available(node));
         let shard =
-            |shard: &ShardInfo| (view.copies(shard), shard.plan.pinned.then(|| shard.plan.placed.clone()));
+            |ShardInfo { plan, .. }: &ShardInfo| (copies(plan), plan.pinned.then(|| plan.placed.clone()));
         Basis {
             nodes: view.map.nodes.iter().map(node).collect(),
             shards: view.map.shards.iter().map(shard).collect(),
@@ -202,7 +157,7 @@ impl Controller {
         if let Some(split) = ended_split(view) {
             return Some(split);
         }
-        if !view.is_managed() || view.awaits_reports() {
+        if view.awaits_reports() {
             return None;
         }
         if let Some(node) = self.drained(view) {
@@ -238,13 +193,9 @@ impl Controller {
             PlannedMove { shard: shard.id, from, to: shard.plan.placed.clone() }
         });
         let moving = moving.collect();
-        if !view.is_managed() {
-            return (moving, Vec::new());
-        }
-        let current = |place: &Place| view.map.shard(place.shard).map(|shard| view.current(shard));
         let waiting = self.goal(view).moves.iter().map(|place| PlannedMove {
             shard: place.shard,
-            from: current(place).unwrap_or_default(),
+            from: placed(view, place.shard).to_vec(),
             to: place.nodes.clone(),
         });
         (moving, waiting.collect())
@@ -292,12 +243,11 @@ impl Goal {
             })
             .collect();
         let shards: Vec<plan::PlacedShard> = (view.map.shards.iter())
-            .map(|shard| {
-                let (copies, current) = (view.copies(shard), view.current(shard));
-                let replicas = copies.unwrap_or(current.len());
-                // If the number of copies is unknown, keep the current placement.
-                let pinned = shard.plan.pinned || copies.is_none();
-                plan::PlacedShard { id: shard.id, replicas, current, pinned }
+            .map(|shard| plan::PlacedShard {
+                id: shard.id,
+                replicas: copies(&shard.plan),
+                current: shard.plan.placed.clone(),
+                pinned: shard.plan.pinned,
             })
             .collect();
         let wanted = plan::plan(&nodes, &shards);
@@ -305,7 +255,7 @@ impl Goal {
         let mut urgent = Vec::new();
         for ((shard, placed), nodes) in view.map.shards.iter().zip(&shards).zip(wanted) {
             let nodes = filled(view, nodes, placed);
-            if nodes.is_empty() || nodes == shard.plan.placed || view.copies(shard).is_none() {
+            if nodes.is_empty() || nodes == shard.plan.placed {
                 continue;
             }
             let place = Place { shard: shard.id, nodes, pinned: shard.plan.pinned };
@@ -341,8 +291,12 @@ fn filled(view: &View<'_>, mut nodes: Vec<u64>, placed: &plan::PlacedShard) -> V
 
 /// True if a shard is placed on a node that is dead or no longer in the map.
 fn is_lost(view: &View<'_>, shard: u32) -> bool {
-    let Some(shard) = view.map.shard(shard) else { return false };
-    view.current(shard).iter().any(|id| view.is_dead(*id) || view.map.node(*id).is_none())
+    placed(view, shard).iter().any(|id| view.is_dead(*id) || view.map.node(*id).is_none())
+}
+
+/// Returns the nodes on which a shard is placed.
+fn placed<'a>(view: &View<'a>, shard: u32) -> &'a [u64] {
+    view.map.shard(shard).map_or(&[], |shard| &shard.plan.placed)
 }
 
 /// True if a shard is placed on a leaving node that it has not reached yet, so that it need not move there
@@ -356,9 +310,8 @@ fn is_left(view: &View<'_>, shard: &ShardInfo) -> bool {
 /// True if no shard is placed on a node and no group has a member there.
 fn is_free(view: &View<'_>, node: u64) -> bool {
     view.map.shards.iter().all(|shard| {
-        let placed = &shard.plan.placed;
         let reported = view.members(shard.id).is_none_or(|members| members.contains(&node));
-        !placed.is_empty() && !placed.contains(&node) && !reported
+        !shard.plan.placed.contains(&node) && !reported
     })
 }
 
@@ -367,11 +320,9 @@ fn ended_split(view: &View<'_>) -> Option<ChangeKind> {
     view.map.shards.iter().find_map(|shard| {
         let split = shard.plan.split?;
         let (lower, upper) = (view.reports.get(&shard.id)?, view.reports.get(&split.into)?);
-        // If the shard was never placed, its members determine the placement, and they are ambiguous in a
-        // joint configuration.
-        let told = !shard.plan.placed.is_empty() || !lower.joint;
-        let done = told && lower.slots?.last < split.at && upper.slots?.first == split.at;
-        done.then(|| ChangeKind::EndSplit { shard: shard.id, nodes: view.current(shard) })
+        let done = lower.slots?.last < split.at && upper.slots?.first == split.at;
+        let nodes = if view.map.level.is_lowest() { shard.plan.placed.clone() } else { Vec::new() };
+        done.then_some(ChangeKind::EndSplit { shard: shard.id, nodes })
     })
 }
 

@@ -1,8 +1,8 @@
 //! Initial placement of shards: slot ranges, replicas, cores and preferred leaders.
 //!
-//! The initial placement is static: each shard starts with `cluster.replicas` replicas. Their nodes, and the
-//! preferred leaders, rotate from shard to shard, and the replicas on a node are spread over its cores. All
-//! nodes derive the same map from the same configuration.
+//! Each shard starts with `cluster.replicas` replicas. Their nodes, and the preferred leaders, rotate from shard
+//! to shard, and the replicas on a node are spread over its cores. All nodes derive the same map from the same
+//! configuration. Afterwards the controller ([`crate::cluster::controller`]) decides where shards are placed.
 
 use net::map::{ClusterMap, META_SHARD, NodeInfo, ReplicaInfo, ShardInfo, ShardPlan, SlotRange};
 use net::slot::SLOT_COUNT;
@@ -65,18 +65,34 @@ pub fn priority(node: u64, ranked: &[u64]) -> u8 {
 /// Creates the initial cluster map from a configuration, without leaders.
 pub fn cluster_map(config: &Config) -> ClusterMap {
     let nodes: Vec<NodeInfo> = config.cluster.nodes.iter().map(node_info).collect();
-    let shards = (META_SHARD..=config.cluster.shards)
-        .map(|id| ShardInfo {
+    let shard = |id| {
+        let founders = founding_nodes(&nodes, config.cluster.replicas, id);
+        let replica = |node: &NodeInfo| ReplicaInfo { node: node.id, core: core_of(id, node.cores) };
+        let replicas: Vec<ReplicaInfo> = founders.map(replica).collect();
+        let founders = replicas.iter().map(|replica| replica.node).collect();
+        ShardInfo {
             id,
             slots: (id != META_SHARD).then(|| slot_range(id, config.cluster.shards)),
-            replicas: founding_nodes(&nodes, config.cluster.replicas, id)
-                .map(|node| ReplicaInfo { node: node.id, core: core_of(id, node.cores) })
-                .collect(),
+            replicas,
             leader: None,
-            plan: founding_plan(founding_nodes(&nodes, config.cluster.replicas, id)),
-        })
-        .collect();
-    ClusterMap { epoch: 1, nodes, shards }
+            plan: ShardPlan { epoch: 1, founders, ..ShardPlan::default() },
+        }
+    };
+    let shards = (META_SHARD..=config.cluster.shards).map(shard).collect();
+    let mut map = ClusterMap { epoch: 1, nodes, shards, ..ClusterMap::default() };
+    place_founders(&mut map);
+    map
+}
+
+/// Places the shards that have no placement where they started. There are such shards in new maps, and in
+/// stored maps of earlier versions.
+pub fn place_founders(map: &mut ClusterMap) {
+    for shard in map.shards.iter_mut().filter(|shard| shard.plan.placed.is_empty()) {
+        let ShardPlan { placed, founders, copies, .. } = &mut shard.plan;
+        placed.clone_from(founders);
+        placed.sort_by_key(|node| leader_rank(shard.id, *node, founders));
+        *copies = u32::try_from(founders.len()).expect("nodes are numbered in 20 bits");
+    }
 }
 
 /// Converts a node of the configuration to its entry in the map.
@@ -103,12 +119,6 @@ pub fn own_entry(config: &Config, store: u64) -> NodeInfo {
 /// True if a shard has a replica on a node, or is placed there.
 pub fn is_placed(shard: &ShardInfo, node: u64) -> bool {
     shard.replica_on(node).is_some() || shard.plan.placed.contains(&node)
-}
-
-fn founding_plan<'a>(founders: impl Iterator<Item = &'a NodeInfo>) -> ShardPlan {
-    let founders: Vec<u64> = founders.map(|node| node.id).collect();
-    let copies = u32::try_from(founders.len()).expect("nodes are numbered in 20 bits");
-    ShardPlan { epoch: 1, founders, copies, ..ShardPlan::default() }
 }
 
 /// Returns the nodes on which a shard starts, ordered by id. `replicas` 0 means all nodes.
@@ -181,18 +191,19 @@ mod tests {
         }
         assert_eq!(led, [0, 5, 5, 5]);
         // If node 1 is lost, each of the other nodes takes over half of its shards.
-        let heirs = |heir| {
-            let inherits =
-                |shard: &u32| leader_rank(*shard, 1, &nodes) == 0 && leader_rank(*shard, heir, &nodes) == 1;
+        let successors_of = |successor| {
+            let inherits = |shard: &u32| {
+                leader_rank(*shard, 1, &nodes) == 0 && leader_rank(*shard, successor, &nodes) == 1
+            };
             (0..12).filter(inherits).count()
         };
-        assert_eq!((heirs(2), heirs(3)), (2, 2));
+        assert_eq!((successors_of(2), successors_of(3)), (2, 2));
         assert_eq!([0, 1, 2].map(|turn| priority(nodes[turn], &nodes)), [255, 170, 85]);
         assert_eq!((priority(9, &[9]), priority(8, &[9])), (255, 0));
         let voters = nodes.iter().map(|node| raft::NodeId(replica_id::raft_id(*node, 0))).collect();
         let members = raft::ConfState { voters, ..raft::ConfState::default() };
         assert_eq!(ranked(1, &members, &[]), [2, 3, 1]);
-        assert_eq!(ranked(1, &members, &[3, 9, 1]), [3, 1, 2], "who is elsewhere leads last");
+        assert_eq!(ranked(1, &members, &[3, 9, 1]), [3, 1, 2], "members on other nodes come last");
         assert_eq!((0..8).map(|shard| core_of(shard, 4)).collect::<Vec<_>>(), [0, 1, 2, 3, 0, 1, 2, 3]);
     }
 }

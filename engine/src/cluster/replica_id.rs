@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn founding_replicas_bear_the_plain_names() {
+    fn founding_replicas_have_plain_names() {
         assert_eq!((raft_id(3, FOUNDING), stream_id(7, FOUNDING)), (3, 7));
         assert_eq!(folder(7, FOUNDING), "shard-7");
         assert_eq!(folder(7, 0xABC), "shard-7-00000000abc");

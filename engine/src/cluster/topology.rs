@@ -3,7 +3,7 @@
 //!
 //! A [`Topology`] is the map and its recent changes, a pure function of the changes applied. The nodes adopt
 //! each epoch ([`crate::core`]), and the controller ([`crate::cluster::controller`]) decides on the next change.
-//! Reports from shard leaders (leaders, members) are not part of it: they are collected anew each time.
+//! Reports from shard leaders (leaders, members) are not part of it: they are collected again after each start.
 //!
 //! Invariants:
 //! - a change applies only to the epoch that it was made for; a change that does not fit has no effect, on
@@ -15,10 +15,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use net::map::{ClusterMap, NodeInfo, ReplicaInfo, ShardInfo, ShardPlan, SlotRange, Split};
+use net::map::{ClusterMap, NodeInfo, ReplicaInfo, ShardInfo, ShardPlan, SlotRange, Split, UserInfo};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use thiserror::Error;
 
+use super::level::{self, Level};
 use super::placement;
 use crate::width::usize_of;
 
@@ -87,12 +89,25 @@ pub enum ChangeKind {
         /// The first slot and the id of the child.
         split: Split,
     },
-    /// Complete a split: add the child to the map.
+    /// Complete a split: add the child to the map, placed like its parent.
     EndSplit {
         /// The shard.
         shard: u32,
-        /// Nodes that hold replicas of parent and child.
+        /// The nodes of the shard. Only versions without feature levels read this field, and they need it.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
         nodes: Vec<u64>,
+    },
+    /// Raise the feature level of the cluster: all its nodes support the new one.
+    RaiseLevel {
+        /// The new level.
+        level: Level,
+    },
+    /// Create, replace or remove a user.
+    SetUser {
+        /// The name.
+        name: String,
+        /// The user; `None` removes it.
+        user: Option<UserInfo>,
     },
 }
 
@@ -134,9 +149,26 @@ impl Change {
         payload.into()
     }
 
-    /// Decodes the change in a log entry; `None` for any other payload.
+    /// Decodes the change in a log entry; `None` for any other payload, and for a change with a kind or a field that
+    /// this version does not know.
+    ///
+    /// A new field of a change or of the map needs `#[serde(default)]`, because old entries lack it, and a new feature
+    /// level, because earlier versions do not know it.
     pub fn decode(payload: &[u8]) -> Option<Change> {
-        serde_json::from_slice(payload.strip_prefix(&[TAG])?).ok()
+        let json: Value = serde_json::from_slice(payload.strip_prefix(&[TAG])?).ok()?;
+        let change = Change::deserialize(&json).ok()?;
+        // Decoding ignores unknown fields. Without them, this node's map would differ from those of the others.
+        has_fields(&serde_json::to_value(&change).ok()?, &json).then_some(change)
+    }
+
+    /// The lowest feature level of nodes that can apply the change.
+    pub fn level(&self) -> Level {
+        match &self.what {
+            ChangeKind::RaiseLevel { level } => *level,
+            ChangeKind::Found(map) => map.level,
+            ChangeKind::SetUser { .. } => level::USERS,
+            _ => Level(0),
+        }
     }
 
     /// Applies the change to the map. On an error the map is unchanged.
@@ -152,10 +184,46 @@ impl Change {
             ChangeKind::Place(places) => place(map, places, self.epoch)?,
             ChangeKind::Unpin => map.shards.iter_mut().for_each(|shard| shard.plan.pinned = false),
             ChangeKind::BeginSplit { shard, split } => begin_split(map, *shard, *split, self.epoch)?,
-            ChangeKind::EndSplit { shard, nodes } => end_split(map, *shard, nodes, self.epoch)?,
+            ChangeKind::EndSplit { shard, .. } => end_split(map, *shard, self.epoch)?,
+            ChangeKind::RaiseLevel { level } if *level <= map.level => {
+                return nonsense("the cluster has this feature level already");
+            }
+            ChangeKind::RaiseLevel { level } => map.level = *level,
+            ChangeKind::SetUser { name, user } => {
+                let users = Arc::make_mut(&mut map.users);
+                users.remove(name);
+                users.extend(user.clone().map(|user| (name.clone(), user)));
+            }
         }
         map.epoch = self.epoch;
         Ok(())
+    }
+}
+
+/// True if `known` has all fields of `json`. It may have more: earlier versions did not write all fields. A field that
+/// is empty in `json` may be missing in `known`: not all fields are written then.
+///
+/// The types cannot refuse unknown fields themselves: they are also part of messages, where newer versions may add some.
+fn has_fields(known: &Value, json: &Value) -> bool {
+    match (known, json) {
+        (Value::Object(known), Value::Object(json)) => json.iter().all(|(name, value)| {
+            known.get(name).map_or_else(|| is_empty(value), |known| has_fields(known, value))
+        }),
+        (Value::Array(known), Value::Array(json)) => {
+            known.len() == json.len() && known.iter().zip(json).all(|(known, json)| has_fields(known, json))
+        }
+        _ => known == json,
+    }
+}
+
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(value) => !value,
+        Value::Number(value) => value.as_u64() == Some(0),
+        Value::String(value) => value.is_empty(),
+        Value::Array(value) => value.is_empty(),
+        Value::Object(_) => false,
     }
 }
 
@@ -197,12 +265,7 @@ fn put_node(map: &mut ClusterMap, node: &NodeInfo) -> Result<(), ChangeError> {
 
 fn remove_node(map: &mut ClusterMap, id: u64) -> Result<(), ChangeError> {
     node_mut(map, id)?;
-    // A shard that was never placed lives on its founders.
-    let holds = |shard: &&ShardInfo| match shard.plan.placed.is_empty() {
-        true => shard.plan.founders.contains(&id),
-        false => shard.plan.placed.contains(&id),
-    };
-    if let Some(shard) = map.shards.iter().find(holds) {
+    if let Some(shard) = map.shards.iter().find(|shard| shard.plan.placed.contains(&id)) {
         return Err(ChangeError::StillPlaced { node: id, shard: shard.id });
     }
     map.nodes.retain(|node| node.id != id);
@@ -219,8 +282,8 @@ fn place(map: &mut ClusterMap, places: &[Place], epoch: u64) -> Result<(), Chang
         if nodes.is_empty() || nodes.len() != place.nodes.len() {
             return nonsense("give at least one node for a shard, and each node only once");
         }
-        if let Some(stranger) = nodes.iter().find(|id| map.node(**id).is_none()) {
-            return Err(ChangeError::NoNode(*stranger));
+        if let Some(unknown) = nodes.iter().find(|id| map.node(**id).is_none()) {
+            return Err(ChangeError::NoNode(*unknown));
         }
         if map.shard(place.shard).is_none() {
             return Err(ChangeError::NoShard(place.shard));
@@ -228,11 +291,6 @@ fn place(map: &mut ClusterMap, places: &[Place], epoch: u64) -> Result<(), Chang
     }
     for place in places {
         let plan = &mut shard_mut(map, place.shard)?.plan;
-        // On its first placement, keep the number of replicas that operators gave the shard. A pin does not
-        // determine how many replicas the shard gets later.
-        if plan.placed.is_empty() && !place.pinned {
-            plan.copies = u32::try_from(place.nodes.len()).expect("node ids have 20 bits");
-        }
         *plan = ShardPlan { epoch, placed: place.nodes.clone(), pinned: place.pinned, ..plan.clone() };
     }
     Ok(())
@@ -256,7 +314,7 @@ fn begin_split(map: &mut ClusterMap, id: u32, split: Split, epoch: u64) -> Resul
     Ok(())
 }
 
-fn end_split(map: &mut ClusterMap, id: u32, nodes: &[u64], epoch: u64) -> Result<(), ChangeError> {
+fn end_split(map: &mut ClusterMap, id: u32, epoch: u64) -> Result<(), ChangeError> {
     let shard = shard_mut(map, id)?;
     let (Some(split), Some(slots)) = (shard.plan.split, shard.slots) else {
         return nonsense("the shard is not being split");
@@ -264,11 +322,6 @@ fn end_split(map: &mut ClusterMap, id: u32, nodes: &[u64], epoch: u64) -> Result
     shard.plan.split = None;
     shard.slots = Some(SlotRange { first: slots.first, last: split.at - 1 });
     shard.plan.epoch = epoch;
-    // The child has no founders, so its placement must be explicit.
-    if shard.plan.placed.is_empty() {
-        shard.plan.placed = nodes.to_vec();
-        shard.plan.copies = u32::try_from(nodes.len()).expect("node ids have 20 bits");
-    }
     let plan = ShardPlan { founders: Vec::new(), ..shard.plan.clone() };
     let new = ShardInfo {
         id: split.into,
@@ -309,7 +362,8 @@ pub struct Accepted {
 
 impl Topology {
     /// Restores a topology from its stored parts: the base map, and the changes made since.
-    pub fn new(base: ClusterMap, changes: VecDeque<Change>) -> Result<Topology, ChangeError> {
+    pub fn new(mut base: ClusterMap, changes: VecDeque<Change>) -> Result<Topology, ChangeError> {
+        placement::place_founders(&mut base);
         let mut map = base.clone();
         changes.iter().try_for_each(|change| change.apply(&mut map))?;
         Ok(Topology { map: Arc::new(map), base: Arc::new(base), changes })
@@ -318,8 +372,8 @@ impl Topology {
     /// Creates the topology from a founding change; `None` for any other change.
     pub fn found(change: &Change) -> Option<Topology> {
         let ChangeKind::Found(map) = &change.what else { return None };
-        let map = Arc::new(ClusterMap { epoch: change.epoch, ..(**map).clone() });
-        Some(Topology { base: map.clone(), map, changes: VecDeque::new() })
+        let map = ClusterMap { epoch: change.epoch, ..(**map).clone() };
+        Some(Topology::new(map, VecDeque::new()).expect("there are no changes"))
     }
 
     /// The map.

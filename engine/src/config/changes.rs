@@ -20,6 +20,7 @@ const LIVE: &[&str] = &[
     "snapshot.receive_bytes_per_s",
     "snapshot.send_bytes_per_s",
     "snapshot.threshold_bytes",
+    "storage.compare_interval_s",
 ];
 
 /// The file of a configuration, and its content. The content may include passwords, so it is never shown.
@@ -79,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_sorted_by_what_they_need() {
+    fn changed_keys_are_sorted_into_live_and_restart() {
         let shipped = include_str!("../../../ringkv.toml");
         let parse = |text: &str| Config::parse(text, Path::new("ringkv.toml")).expect("a configuration");
         let old = parse(shipped);

@@ -1,11 +1,10 @@
 //! The sections of the configuration file, with their defaults and validation.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
-use super::{ConfigError, NODE_ID_MAX, address, invalid};
+use super::{Address, ConfigError, invalid};
 
 const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;
@@ -55,24 +54,25 @@ impl Node {
     }
 }
 
-fn one() -> u32 {
+pub(super) fn one() -> u32 {
     1
 }
 
-/// `[listen]`: the addresses this node binds.
+/// `[listen]`: the addresses this node binds. For a host name, these are all addresses of the name that belong
+/// to this machine.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Listen {
     /// Address of the binary protocol.
-    pub binary: SocketAddr,
+    pub binary: Address,
     /// Address for the other nodes.
-    pub peer: SocketAddr,
+    pub peer: Address,
     /// Address for Redis clients without cluster support; disabled if absent.
-    pub resp: Option<SocketAddr>,
+    pub resp: Option<Address>,
     /// Address for Redis Cluster clients, which follow redirections; disabled if absent.
-    pub resp_cluster: Option<SocketAddr>,
+    pub resp_cluster: Option<Address>,
     /// Address of the HTTP interface and the status page; disabled if absent.
-    pub http: Option<SocketAddr>,
+    pub http: Option<Address>,
 }
 
 /// `[resp]`: the Redis protocol.
@@ -83,6 +83,9 @@ pub struct Resp {
     pub password: Password,
     /// Allows the command DEBUG, which is meant for tests.
     pub debug_commands: bool,
+    /// Executes transactions over keys of several shards, which are atomic in each shard only. Otherwise, they
+    /// are refused.
+    pub split_transactions: bool,
 }
 
 /// A password. It is never shown.
@@ -101,126 +104,6 @@ impl std::fmt::Debug for Password {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(if self.0.is_empty() { "none" } else { "hidden" })
     }
-}
-
-/// `[cluster]`: the nodes of the cluster, and its shards.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Cluster {
-    /// Name of the cluster. Nodes of clusters with different names refuse to connect.
-    pub id: String,
-    /// Number of shards that hold keys; fixed when the cluster is created.
-    #[serde(default = "default_shards")]
-    pub shards: u32,
-    /// Initial number of replicas of each shard, each on another node; 0 for one on every node.
-    #[serde(default)]
-    pub replicas: u32,
-    /// Time without contact to a node after which its replicas are replaced on other nodes, in seconds; 0 to
-    /// never replace them.
-    #[serde(default = "default_replace_after_s")]
-    pub replace_after_s: u64,
-    /// Maximum number of shards that move to other nodes at the same time.
-    #[serde(default = "default_moves_max")]
-    pub moves_max: usize,
-    /// All nodes when the cluster is created. A node that joins later needs only its own entry.
-    pub nodes: Vec<ClusterNode>,
-}
-
-/// `[[cluster.nodes]]`: one node, with its addresses as seen by clients and other nodes.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ClusterNode {
-    /// Id of the node.
-    pub id: u64,
-    /// Address of its binary protocol, as clients reach it.
-    pub binary: String,
-    /// Address of its peer protocol, as the other nodes reach it.
-    pub peer: String,
-    /// Address of its Redis protocol, as clients reach it.
-    pub resp: Option<String>,
-    /// Address of its Redis protocol for Redis Cluster clients; redirections contain it.
-    pub resp_cluster: Option<String>,
-    /// Address of its HTTP interface, as clients reach it.
-    pub http: Option<String>,
-    /// Its number of executor threads.
-    #[serde(default = "one")]
-    pub cores: u32,
-    /// Its zone. The replicas of a shard are distributed over different zones.
-    pub zone: Option<String>,
-    /// Its share of the replicas, relative to the other nodes.
-    #[serde(default = "one")]
-    pub weight: u32,
-}
-
-impl Cluster {
-    /// Returns the node with this id.
-    pub fn node(&self, id: u64) -> Option<&ClusterNode> {
-        self.nodes.iter().find(|node| node.id == id)
-    }
-
-    pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        if self.id.is_empty() || self.id.len() > 64 {
-            return invalid("cluster.id", "give the cluster a name of 1 to 64 bytes");
-        }
-        if !(1..=4096).contains(&self.shards) {
-            return invalid("cluster.shards", format!("{} shards; give 1 to 4096", self.shards));
-        }
-        if self.nodes.is_empty() {
-            return invalid("cluster.nodes", "list every node in a [[cluster.nodes]] table");
-        }
-        let nodes = self.nodes.len();
-        // A node that is listed alone may be about to join a cluster.
-        if nodes > 1 && usize::try_from(self.replicas).is_ok_and(|replicas| replicas > nodes) {
-            return invalid(
-                "cluster.replicas",
-                format!("{} on {nodes} nodes; give at most {nodes}", self.replicas),
-            );
-        }
-        if self.moves_max == 0 {
-            return invalid("cluster.moves_max", "must be at least 1: with 0 no shard could move");
-        }
-        self.nodes.iter().enumerate().try_for_each(|(place, node)| node.validate(&self.nodes[..place]))
-    }
-}
-
-impl ClusterNode {
-    fn validate(&self, before: &[ClusterNode]) -> Result<(), ConfigError> {
-        if self.id == 0 {
-            return invalid("cluster.nodes.id", "0 is reserved; number the nodes from 1");
-        }
-        if self.id > NODE_ID_MAX {
-            return invalid("cluster.nodes.id", format!("{} is too large: at most {NODE_ID_MAX}", self.id));
-        }
-        if before.iter().any(|other| other.id == self.id) {
-            return invalid("cluster.nodes.id", format!("node {} is listed twice", self.id));
-        }
-        if self.cores == 0 || self.cores > 512 {
-            return invalid("cluster.nodes.cores", "give 1 to 512 cores");
-        }
-        address("cluster.nodes.binary", &self.binary)?;
-        address("cluster.nodes.peer", &self.peer)?;
-        let optional = [
-            ("cluster.nodes.resp", &self.resp),
-            ("cluster.nodes.resp_cluster", &self.resp_cluster),
-            ("cluster.nodes.http", &self.http),
-        ];
-        for (key, text) in optional {
-            text.as_ref().map(|text| address(key, text)).transpose()?;
-        }
-        Ok(())
-    }
-}
-
-fn default_shards() -> u32 {
-    16
-}
-
-fn default_replace_after_s() -> u64 {
-    1800
-}
-
-fn default_moves_max() -> usize {
-    2
 }
 
 /// `[raft]`: timing and flow control.
@@ -384,72 +267,6 @@ impl WalSection {
         }
         if self.retain_bytes < 4 * self.segment_bytes {
             return invalid("wal.retain_bytes", "must be at least four segments (4 × wal.segment_bytes)");
-        }
-        Ok(())
-    }
-}
-
-/// `[storage]`: the storage engine of the state machine.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct Storage {
-    /// The storage engine.
-    pub engine: EngineKind,
-    /// Size of the node's cache of blocks and values, shared by its shards.
-    pub cache_bytes: u64,
-    /// Size of the node's memtables, shared by its shards.
-    pub write_buffer_bytes: u64,
-    /// Free disk space below which writes that add data are refused; 0 for a size that depends on the file
-    /// system.
-    pub free_bytes_min: u64,
-    /// Number of background threads for flushes and compactions.
-    pub background_threads: u32,
-    /// Number of threads per core for reads that need the disk.
-    pub reader_threads: u32,
-}
-
-/// The storage engines of RingKV.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum EngineKind {
-    /// RocksDB with key-value separation.
-    Rocksdb,
-    /// An ordered map in memory, restored at every start from its last image and the log.
-    Memory,
-}
-
-impl std::fmt::Display for EngineKind {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            EngineKind::Rocksdb => "rocksdb",
-            EngineKind::Memory => "memory",
-        })
-    }
-}
-
-impl Default for Storage {
-    fn default() -> Self {
-        Self {
-            engine: EngineKind::Rocksdb,
-            cache_bytes: 1024 * MIB,
-            write_buffer_bytes: 128 * MIB,
-            free_bytes_min: 0,
-            background_threads: 2,
-            reader_threads: 4,
-        }
-    }
-}
-
-impl Storage {
-    pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        if self.write_buffer_bytes < 8 * MIB {
-            return invalid("storage.write_buffer_bytes", "must be at least 8 MiB");
-        }
-        if self.background_threads == 0 || self.background_threads > 256 {
-            return invalid("storage.background_threads", "give 1 to 256");
-        }
-        if self.reader_threads == 0 || self.reader_threads > 64 {
-            return invalid("storage.reader_threads", "give 1 to 64");
         }
         Ok(())
     }

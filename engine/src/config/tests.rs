@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::{Config, ConfigError};
+use super::{Address, Config, ConfigError};
 
 const EXAMPLE: &str = include_str!("../../../ringkv.toml");
 
@@ -40,6 +40,7 @@ fn the_example_shows_the_defaults() {
     assert_eq!(format!("{:?}", example.limits), format!("{:?}", smallest.limits));
     assert_eq!(format!("{:?}", example.log), format!("{:?}", smallest.log));
     assert_eq!(format!("{:?}", example.resp), format!("{:?}", smallest.resp));
+    assert_eq!(format!("{:?}", example.security), format!("{:?}", smallest.security));
     assert_eq!(example.cluster.shards, smallest.cluster.shards);
     let elastic = |config: &Config| (config.cluster.replace_after_s, config.cluster.moves_max);
     assert_eq!(elastic(&example), elastic(&smallest));
@@ -59,13 +60,16 @@ fn the_example_names_every_key() {
         format!("{:?}", smallest.limits),
         format!("{:?}", smallest.log),
         format!("{:?}", smallest.resp),
+        format!("{:?}", smallest.security),
     ];
     for section in &sections {
+        // The credentials are not a key, but the contents of the files.
+        let section = section.split_once("credentials: ").map_or(section.as_str(), |(keys, _)| keys);
         let fields = section.split(['{', ',', '}']).filter_map(|part| part.split_once(": "));
         for (key, _) in fields {
             let key = key.trim();
             assert!(
-                EXAMPLE.lines().any(|line| line.starts_with(&format!("{key} = "))),
+                EXAMPLE.lines().any(|line| line.trim_start_matches("# ").starts_with(&format!("{key} = "))),
                 "{key} is not in ringkv.toml"
             );
         }
@@ -107,6 +111,7 @@ fn limits_that_cannot_work_together_are_refused() {
         ("[limits]\nvalue_bytes_max = 67108864\n", "limits"),
         ("[storage]\nengine = \"leveldb\"\n", "leveldb"),
         ("[snapshot]\nthreshold_bytes = 5\n", "snapshot.threshold_bytes"),
+        ("[security]\nhttp_hosts = [\"http://a.example\"]\n", "security.http_hosts"),
     ];
     for (section, expected) in cases {
         let error = refusal(&format!("{SMALLEST}\n{section}"));
@@ -115,16 +120,33 @@ fn limits_that_cannot_work_together_are_refused() {
 }
 
 #[test]
-fn doors_are_closed_unless_they_are_given_an_address() {
+fn optional_ports_need_an_address() {
     let smallest = parse(SMALLEST).unwrap();
     assert_eq!(
         (smallest.listen.resp, smallest.listen.resp_cluster, smallest.listen.http),
         (None, None, None)
     );
     let example = parse(EXAMPLE).unwrap();
-    assert_eq!(example.listen.http.map(|address| address.to_string()), example.this_node().http);
+    assert_eq!(example.listen.http.as_ref().map(Address::to_string), example.this_node().http);
     let error = refusal(&SMALLEST.replacen("cluster.nodes]]", "cluster.nodes]]\nhttp = \"here\"", 1));
-    assert!(error.contains("cluster.nodes.http") && error.contains("IP:PORT"), "{error}");
+    assert!(error.contains("cluster.nodes.http") && error.contains("HOST:PORT"), "{error}");
+    let listen = refusal(&SMALLEST.replacen("binary = \"127.0.0.1:7051\"", "binary = \"7051\"", 1));
+    assert!(listen.contains("line 6") && listen.contains("HOST:PORT"), "{listen}");
+}
+
+#[test]
+fn hosts_may_have_names() {
+    let named = parse(&SMALLEST.replace("127.0.0.1", "node-1.ringkv")).unwrap();
+    assert_eq!((named.listen.peer.host(), named.listen.peer.port()), ("node-1.ringkv", 7061));
+    assert_eq!(named.this_node().peer, "node-1.ringkv:7061", "other nodes look the name up themselves");
+}
+
+#[test]
+fn addresses_that_no_client_could_use_are_refused() {
+    let everywhere = SMALLEST.replace("127.0.0.1", "0.0.0.0");
+    assert!(refusal(&everywhere).contains("only for [listen]"));
+    let hidden = SMALLEST.replacen("[listen]", "[listen]\nresp_cluster = \"127.0.0.1:6379\"", 1);
+    assert!(refusal(&hidden).contains("cluster.nodes.resp_cluster"));
 }
 
 #[test]
@@ -136,7 +158,7 @@ fn a_password_is_not_shown() {
 }
 
 #[test]
-fn a_missing_file_says_what_to_give() {
+fn the_error_for_a_missing_file_contains_advice() {
     let error = Config::load(Path::new("/nonexistent/ringkv.toml")).unwrap_err().to_string();
     assert!(error.contains("/nonexistent/ringkv.toml") && error.contains("--config"), "{error}");
 }

@@ -4,123 +4,21 @@
 
 use std::collections::VecDeque;
 
-use raft::mutation::{self, Mutation};
-use raft::{Entry, EntryKind, Index, Nanos, NodeId};
+use raft::Nanos;
 
-use super::replica::{compaction_index, entry_bytes};
-use super::{Core, Effect, Engine, ReplicaId, usize_of};
-use crate::cluster::topology::Change;
-use crate::machine::{
-    AppliedBatch, ApplyError, Domain, Machine, MachineEntry, Outcome, Recall, SplitPlan, Times,
-};
-use crate::store::{Applied as Position, StorageEngine};
-
-/// Entries of one replica to apply.
-#[derive(Debug)]
-pub struct ApplyBatch {
-    /// The replica.
-    pub replica: ReplicaId,
-    /// The entries, in index order; an empty payload changes only the applied position.
-    pub entries: Vec<MachineEntry>,
-    bytes: u64,
-    compact_to: Option<Index>,
-    /// Set if the batch consists of one entry that splits the shard.
-    split: Option<SplitTask>,
-}
-
-/// The split that a batch carries out.
-#[derive(Clone, Copy, Debug)]
-struct SplitTask {
-    into: u32,
-    /// The Raft id of the replica. It makes a replica of the child only if it is a voter. If the node has
-    /// lost its disk, a later replica reads the same log, but does not know what the node's first replica of
-    /// the child has promised.
-    voter: NodeId,
-    /// True to make a replica of the child.
-    make: bool,
-}
-
-impl ApplyBatch {
-    /// Applies the batch. If it splits the shard, `found` first makes the child's replica from the state
-    /// before the entry, durably; and the entry itself is durable when this returns.
-    pub fn apply(
-        &self,
-        machine: &mut Machine,
-        found: impl FnOnce(&dyn StorageEngine, &SplitPlan, Position),
-    ) -> Result<Applied, ApplyError> {
-        let Some(split) = &self.split else {
-            let result = machine.apply(&self.entries)?;
-            return Ok(self.done(machine, result, false));
-        };
-        let [entry] = self.entries.as_slice() else { panic!("a split entry must be applied alone") };
-        let plan = machine.split_by(entry).filter(|_| split.make);
-        let votes = machine.conf_state().voters.contains(&split.voter);
-        let plan = plan.filter(|_| votes || mutation::active(Mutation::FoundAgain));
-        if let Some(plan) = &plan {
-            found(machine.engine().as_ref(), plan, Position { index: entry.index, term: entry.term });
-        }
-        let result = machine.apply(&self.entries)?;
-        machine.engine().flush_for_certain()?;
-        Ok(self.done(machine, result, plan.is_some()))
-    }
-
-    /// Returns the completion of this batch.
-    fn done(&self, machine: &Machine, result: AppliedBatch, made: bool) -> Applied {
-        Applied {
-            replica: self.replica,
-            applied: Index(result.applied.index),
-            times: machine.times(),
-            recall: machine.recall(),
-            domain: machine.domain(),
-            outcomes: result.outcomes,
-            changes: result.changes,
-            bytes: self.bytes,
-            compact_to: self.compact_to,
-            has_split: self.split.map(|split| (split, made)),
-        }
-    }
-}
-
-/// The result of applying entries of one replica.
-#[derive(Debug)]
-pub struct Applied {
-    replica: ReplicaId,
-    applied: Index,
-    times: Times,
-    recall: Recall,
-    /// The shard's slots as the state machine has recorded them.
-    domain: Option<Domain>,
-    outcomes: Vec<(u64, Outcome)>,
-    /// Changes of the cluster map.
-    changes: Vec<Change>,
-    bytes: u64,
-    compact_to: Option<Index>,
-    /// The split, and whether a replica of the child was made.
-    has_split: Option<(SplitTask, bool)>,
-}
-
-/// Converts a committed entry for the state machine.
-pub(crate) fn machine_entry(entry: Entry, want_outcome: bool) -> MachineEntry {
-    let is_normal = entry.kind == EntryKind::Normal;
-    let is_compaction = is_normal && compaction_index(&entry.data).is_some();
-    MachineEntry {
-        index: entry.index.0,
-        term: entry.term.0,
-        kind: entry.kind,
-        want_outcome: is_normal && !is_compaction && want_outcome,
-        payload: if is_compaction { bytes::Bytes::new() } else { entry.data },
-    }
-}
+use super::{Applied, ApplyBatch, Core, Effect, Engine};
 
 /// The state of the apply lane.
 #[derive(Debug, Default)]
 pub(super) struct Lane {
+    /// Bytes of entries that were proposed here and are not applied, over all replicas.
+    pub proposed_bytes: u64,
     /// Bytes of entries that are committed but not applied, over all replicas.
     pub queued_bytes: u64,
     /// Start time of each task in flight, oldest first: tasks complete in order.
     begun: VecDeque<Nanos>,
     /// The shard at which the next task starts to collect entries, so that no replica starves.
-    next_shard: usize,
+    next_shard: u32,
 }
 
 const TASKS_MAX: usize = 2;
@@ -144,12 +42,11 @@ impl Core {
     fn collect_batches(&mut self) -> Vec<ApplyBatch> {
         let mut batches = Vec::new();
         let mut bytes = 0;
-        let shards = self.replicas.len();
-        for offset in 0..shards {
-            let shard = (self.lane.next_shard + offset) % shards;
-            let Some(replica) = self.replicas[shard].as_mut() else { continue };
-            // Only one task at a time has entries of a replica, so that they are applied in order.
-            if replica.apply.busy || replica.apply.entries.is_empty() {
+        let shards = self.shards.numbers();
+        let first = self.lane.next_shard;
+        for shard in (first..shards.end).chain(0..first) {
+            let Some(replica) = self.shards.get_mut(shard) else { continue };
+            if !replica.apply.is_ready() {
                 continue;
             }
             if bytes >= TASK_BYTES_MAX {
@@ -157,39 +54,14 @@ impl Core {
                 break;
             }
             let since = replica.apply.since;
-            let entries = replica.take_apply(TASK_BYTES_MAX - bytes, self.now);
-            if entries.is_empty() {
-                // The next entry splits the shard, and the stream of the child is not ready yet.
-                continue;
+            if let Some(mut batch) = replica.take_batch(TASK_BYTES_MAX - bytes, self.config.level, self.now) {
+                batch.digest = batch.digest.filter(|_| self.comparison.begin_digest());
+                self.stages.queue.record(since, self.now);
+                bytes += batch.bytes;
+                batches.push(batch);
+            } else if replica.apply.is_halted() {
+                self.halt(shard);
             }
-            self.stages.queue.record(since, self.now);
-            let mut batch = ApplyBatch {
-                replica: replica.id,
-                entries: Vec::with_capacity(entries.len()),
-                bytes: 0,
-                compact_to: None,
-                split: None,
-            };
-            for entry in entries {
-                if let Some(pending) =
-                    replica.pending_splits.iter().find(|pending| pending.index == entry.index)
-                {
-                    let voter = replica.raft.id();
-                    let make = pending.make == Some(true);
-                    batch.split = Some(SplitTask { into: pending.into, voter, make });
-                }
-                batch.bytes += entry_bytes(&entry);
-                if entry.kind == EntryKind::Normal {
-                    batch.compact_to = batch.compact_to.max(compaction_index(&entry.data));
-                }
-                let wanted = replica.wants_outcome(entry.index);
-                batch.entries.push(machine_entry(entry, wanted));
-            }
-            if mutation::active(Mutation::ReorderApply) {
-                batch.entries.reverse();
-            }
-            bytes += batch.bytes;
-            batches.push(batch);
         }
         batches
     }
@@ -199,41 +71,30 @@ impl Core {
         let begun = self.lane.begun.pop_front().expect("a task was in progress");
         self.stages.apply.record(begun, self.now);
         let clock = self.clock();
-        for applied in done {
+        for mut applied in done {
             self.lane.queued_bytes -= applied.bytes;
+            let shard = applied.replica.shard;
             if let Some((split, made)) = applied.has_split {
-                let parent = applied.replica.shard;
-                tracing::info!(shard = parent, into = split.into, made, "split the shard");
-                self.on_split(parent, split.into, split.make, made);
+                tracing::info!(shard, into = split.into, made, "split the shard");
+                self.on_split(shard, split.into, split.make, made);
             }
-            let Some(shard) = self.current(applied.replica) else { continue };
-            let replica = self.replicas[usize_of(shard)].as_mut().expect("hosted here");
-            replica.apply.bytes -= applied.bytes;
-            replica.apply.busy = false;
-            replica.bytes_since_checkpoint += applied.bytes;
-            replica.raft.on_applied(applied.applied);
-            replica.clock.applied(applied.times);
-            replica.due_ms = applied.times.due_ms;
-            replica.recall = applied.recall;
-            // Many values may have expired at once: the removal of the rest does not wait for the next tick.
-            replica.continue_removal(clock);
-            let (untrimmed, slots) = (replica.untrimmed, replica.slots);
-            replica.follow_domain(applied.domain);
+            if let Some(task) = applied.digest.take() {
+                self.effects.push(Effect::Digest { replica: applied.replica, task });
+            }
+            let Some(replica) = self.shards.current_mut(applied.replica) else { continue };
+            let changes = std::mem::take(&mut applied.changes);
+            let (slots, was_untrimmed) = (replica.slots, replica.splits.is_untrimmed);
+            self.lane.proposed_bytes -= replica.on_applied(applied, clock, &mut self.outputs);
             self.shard_reports.due |= replica.slots != slots;
-            if untrimmed && !replica.untrimmed {
+            if was_untrimmed && !replica.splits.is_untrimmed {
                 tracing::info!(shard, "deleted the keys that moved to the new shard");
                 self.effects.push(Effect::Reclaim { shard, engine: Engine(replica.engine.clone()) });
             }
-            replica.pending_splits.retain(|pending| pending.index > applied.applied);
-            let freed = replica.answer_applied(applied.applied, applied.outcomes, &mut self.effects);
-            self.inflight_bytes -= freed;
-            if let Some(index) = applied.compact_to {
-                replica.compaction_agreed = replica.compaction_agreed.max(index);
+            self.pass_outputs();
+            if !changes.is_empty() {
+                self.on_changes(&changes);
             }
-            if !applied.changes.is_empty() {
-                self.on_changes(&applied.changes);
-            }
-            self.touch(shard);
+            self.shards.touch(shard);
         }
     }
 }

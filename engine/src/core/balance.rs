@@ -1,69 +1,55 @@
 //! Returning leaderships to the preferred nodes: when the preferred leader of a shard is healthy again and
 //! has caught up, the current one hands over (thesis §3.10). So a restarted node takes its share of the work.
 
-use super::{Core, usize_of};
+use super::Core;
+use super::replica::Replica;
 
 /// Ticks between two checks, and so between two transfers by one core: each pauses the writes of its shard
 /// for about one round trip.
-const LOOK_TICKS: u32 = 10;
+const CHECK_TICKS: u32 = 10;
 /// Number of consecutive checks that must find the preferred leader healthy.
-const WELL_LOOKS: u32 = 6;
-
-/// State of a core between two checks.
-#[derive(Default)]
-pub(super) struct Balance {
-    ticks: u32,
-    /// By shard: number of consecutive checks that found its preferred leader, on another node, healthy.
-    well: Vec<u32>,
-}
+const HEALTHY_CHECKS: u32 = 6;
+/// Number of entries by which a follower may lag and still count as caught up.
+const BEHIND_MAX: u64 = 1024;
 
 impl Core {
     pub(super) fn tick_balance(&mut self) {
-        self.balance.ticks += 1;
-        if !self.balance.ticks.is_multiple_of(LOOK_TICKS) {
+        if !self.clocks.every(CHECK_TICKS) {
             return;
         }
-        self.balance.well.resize(self.replicas.len(), 0);
-        let mut handed_over = self.leaving.is_some() || self.log_is_slow;
+        let mut handed_over = self.shutdown.is_some() || self.has_bad_disk();
         self.wake_led_elsewhere();
-        for position in 0..self.awake.len() {
-            let shard = self.awake[position];
-            let Some(replica) = self.replicas[usize_of(shard)].as_ref() else { continue };
-            let Some(preferred) = replica.preferred_leader else { continue };
-            let well = replica.is_well(preferred, BEHIND_MAX) && self.is_fit(preferred, shard);
-            let replica = self.replicas[usize_of(shard)].as_mut().expect("hosted here");
-            let looks = &mut self.balance.well[usize_of(shard)];
-            *looks = if well { *looks + 1 } else { 0 };
-            if *looks < WELL_LOOKS || handed_over {
+        for shard in self.shards.awake() {
+            let replica = self.shards.replica(shard);
+            let Some(preferred) = replica.members.preferred_leader else { continue };
+            let is_healthy = replica.is_healthy(preferred, BEHIND_MAX) && self.is_fit(preferred, shard);
+            let checks = self.shards.healthy_checks(shard);
+            *checks = if is_healthy { *checks + 1 } else { 0 };
+            if *checks < HEALTHY_CHECKS || handed_over {
                 continue;
             }
-            *looks = 0;
+            *checks = 0;
             // If Raft refuses, the next checks lead to another attempt.
-            if replica.raft.transfer_leader(preferred).is_ok() {
+            if self.shards.replica_mut(shard).raft.transfer_leader(preferred).is_ok() {
                 tracing::info!(shard, to = preferred.0, "transferring the leadership to the preferred node");
                 handed_over = true;
-                self.touch(shard);
+                self.shards.touch(shard);
             }
         }
     }
-}
 
-impl Core {
-    /// Wakes groups that hibernated under this node because their preferred leader was unfit, and that is no
-    /// longer so.
+    /// Wakes groups that hibernated under this node because their preferred leader was unfit, if it
+    /// is fit again.
     fn wake_led_elsewhere(&mut self) {
-        for position in 0..self.replicas.len() {
-            let Some(replica) = self.replicas[position].as_ref().filter(|replica| !replica.is_awake) else {
-                continue;
-            };
-            let shard = replica.id.shard;
-            let preferred = replica.preferred_leader.filter(|preferred| preferred.0 != replica.raft_id);
-            if replica.raft.is_leader() && preferred.is_some_and(|preferred| self.is_fit(preferred, shard)) {
-                self.wake(shard);
-            }
+        let has_fit_preferred = |replica: &Replica| {
+            let preferred =
+                replica.members.preferred_leader.filter(|preferred| *preferred != replica.raft.id());
+            preferred.is_some_and(|preferred| self.is_fit(preferred, replica.id.shard))
+        };
+        let is_misplaced =
+            |replica: &Replica| !replica.is_awake && replica.raft.is_leader() && has_fit_preferred(replica);
+        for shard in self.shards.matching(is_misplaced) {
+            self.shards.wake(shard, self.now);
         }
     }
 }
-
-/// Number of entries by which a follower may lag and still count as caught up.
-const BEHIND_MAX: u64 = 1024;

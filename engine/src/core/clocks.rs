@@ -40,6 +40,9 @@ const ATTEMPT_TICKS: u32 = 10;
 pub(super) struct Clocks {
     now: Nanos,
     wall_ms: u64,
+    /// Number of ticks since the start, and the time of the next one.
+    ticks: u32,
+    next_tick: Nanos,
     /// Wall clock at the zero of the boot clock, as of the last time that the two were found to diverge.
     steady_zero_ms: Option<i64>,
     peers: BTreeMap<u64, PeerClock>,
@@ -80,6 +83,21 @@ impl Clocks {
         parted
     }
 
+    /// Starts a tick if one is due. Missed ticks are not made up for.
+    pub fn tick(&mut self, now: Nanos, interval: Nanos) -> bool {
+        let is_due = now >= self.next_tick;
+        if is_due {
+            self.next_tick = Nanos(now.0 + interval.0);
+            self.ticks += 1;
+        }
+        is_due
+    }
+
+    /// True in every tick whose number is a multiple of `ticks`.
+    pub fn every(&self, ticks: u32) -> bool {
+        self.ticks.is_multiple_of(ticks)
+    }
+
     /// Adds a reading of another node's wall clock.
     pub fn hear(&mut self, node: u64, wall_ms: u64) {
         let (now, zero_ms) = (self.now, zero_ms(self.now, wall_ms));
@@ -103,6 +121,29 @@ impl Clocks {
         let mut zeros: Vec<i64> = self.peers.values().map(PeerClock::zero_ms).chain([own]).collect();
         let middle = (zeros.len() - 1) / 2;
         self.agreed_zero_ms = Some(*zeros.select_nth_unstable(middle).1);
+    }
+
+    /// Compares the clocks of the nodes. Returns true if this node's clock has become wrong, or right again.
+    fn compare(&mut self, skew_max_ms: u64) -> bool {
+        self.agree();
+        let is_off = skew_max_ms > 0 && self.skew_ms().unsigned_abs() > skew_max_ms;
+        self.off_since = is_off.then(|| self.off_since.unwrap_or(self.now));
+        let is_wrong = self.off_since.is_some_and(|since| self.now.since(since) >= WRONG_AFTER);
+        std::mem::replace(&mut self.is_wrong, is_wrong) != is_wrong
+    }
+
+    fn log_skew(&self) {
+        let skew_ms = self.skew_ms();
+        if self.is_wrong {
+            tracing::warn!(
+                skew_ms,
+                "this node's wall clock differs from the other nodes' clocks by skew_ms (positive: ahead), so other \
+                 nodes lead its shards where possible; check the time service of this host (chronyc tracking, \
+                 timedatectl)"
+            );
+        } else {
+            tracing::info!(skew_ms, "this node's wall clock agrees with the other nodes' clocks again");
+        }
     }
 
     /// Returns the time that this node uses, in milliseconds since 1970.
@@ -143,58 +184,35 @@ impl Core {
     /// Updates the time from this node's clocks.
     pub(super) fn read_clocks(&mut self, now: Nanos, wall_ms: u64) {
         if self.clocks.observe(now, wall_ms) {
-            self.replicas.iter_mut().flatten().for_each(|replica| replica.raft.renew_lease());
+            self.shards.hosted_mut().for_each(|replica| replica.raft.renew_lease());
         }
-        self.wall_ms = self.clocks.wall_ms();
     }
 
     /// Compares the clocks of the nodes. A node whose clock is wrong leads no group that another node could
     /// lead.
     pub(super) fn tick_clocks(&mut self) {
-        self.clocks.agree();
-        self.wall_ms = self.clocks.wall_ms();
-        let (skew_ms, max) = (self.clocks.skew_ms(), self.config.clock_skew_max_ms);
-        let is_off = max > 0 && skew_ms.unsigned_abs() > max;
-        let now = self.now;
-        self.clocks.off_since = is_off.then(|| self.clocks.off_since.unwrap_or(now));
-        let is_wrong = self.clocks.off_since.is_some_and(|since| now.since(since) >= WRONG_AFTER);
-        if is_wrong != self.clocks.is_wrong {
-            self.clocks.is_wrong = is_wrong;
-            self.tell_skew(skew_ms);
-            for position in 0..self.replicas.len() {
-                self.follow_priority(position);
+        if self.clocks.compare(self.config.clock_skew_max_ms) {
+            // Every core gets the same result, so only the first one logs it.
+            if self.config.core == 0 {
+                self.clocks.log_skew();
+            }
+            for shard in self.shards.numbers() {
+                self.follow_priority(shard);
             }
         }
-        if is_wrong && self.ticks.is_multiple_of(ATTEMPT_TICKS) {
+        if self.clocks.is_wrong && self.clocks.every(ATTEMPT_TICKS) {
             self.hand_over_for_skew();
         }
     }
 
-    fn tell_skew(&self, skew_ms: i64) {
-        // Every core gets the same result, so only the first one logs it.
-        if self.config.core != 0 {
-            return;
-        }
-        if self.clocks.is_wrong {
-            tracing::warn!(
-                skew_ms,
-                "this node's wall clock differs from the other nodes' clocks by skew_ms (positive: ahead), so other \
-                 nodes lead its shards where possible; check the time service of this host (chronyc tracking, \
-                 timedatectl)"
-            );
-        } else {
-            tracing::info!(skew_ms, "this node's wall clock agrees with the other nodes' clocks again");
-        }
-    }
-
     /// Sets a replica's election priority; the lowest if its node has a wrong clock.
-    pub(super) fn follow_priority(&mut self, position: usize) {
+    pub(super) fn follow_priority(&mut self, shard: u32) {
         let (this_node, is_wrong) = (self.config.node, self.clocks.is_wrong);
-        let Some(replica) = self.replicas[position].as_mut() else { return };
-        let shard = replica.id.shard;
+        let Some(replica) = self.shards.get_mut(shard) else { return };
         let nodes =
-            placement::ranked(shard, &replica.conf_state, super::membership::placed(&self.map, shard));
-        let priority = if is_wrong { 0 } else { placement::priority(this_node, &nodes) };
+            placement::ranked(shard, &replica.members.conf, super::membership::placed(&self.map, shard));
+        let priority =
+            if is_wrong || replica.apply.is_halted() { 0 } else { placement::priority(this_node, &nodes) };
         replica.raft.set_priority(priority);
     }
 
@@ -204,17 +222,11 @@ impl Core {
     }
 
     fn hand_over_for_skew(&mut self) {
-        for position in 0..self.replicas.len() {
-            let Some(replica) = self.replicas[position].as_ref().filter(|replica| replica.raft.is_leader())
-            else {
-                continue;
-            };
-            let shard = replica.id.shard;
-            let Some(successor) = replica.raft.best_successor_of(|id| self.is_fit(id, shard)) else {
-                continue;
-            };
+        for shard in self.shards.led() {
+            let raft = &self.shards.replica(shard).raft;
+            let Some(successor) = raft.best_successor_of(|id| self.is_fit(id, shard)) else { continue };
             // If Raft refuses, a later attempt follows.
-            if self.replica_mut(shard).raft.transfer_leader(successor).is_ok() {
+            if self.shards.replica_mut(shard).raft.transfer_leader(successor).is_ok() {
                 tracing::info!(
                     shard,
                     to = successor.0,
@@ -222,7 +234,7 @@ impl Core {
                 );
                 self.counters.handovers += 1;
             }
-            self.touch(shard);
+            self.shards.touch(shard);
         }
     }
 }
@@ -238,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_that_the_boot_clock_leaves_out_is_noticed() {
+    fn a_pause_that_the_boot_clock_does_not_count_is_detected() {
         let mut clocks = Clocks::default();
         assert!(!clocks.observe(at(100), 1_000_100));
         assert!(!clocks.observe(at(5_000), 1_005_001));
@@ -267,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_nodes_that_disagree_one_is_right() {
+    fn of_two_nodes_with_different_clocks_one_counts_as_right() {
         let (mut one, mut two) = (Clocks::default(), Clocks::default());
         one.observe(at(1_000), DAY);
         two.observe(at(9_000), 2 * DAY);
@@ -279,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_that_were_held_up_do_not_make_a_clock_late() {
+    fn delayed_frames_do_not_make_a_clock_slow() {
         let mut clocks = Clocks::default();
         for ms in (0..20_000).step_by(100) {
             clocks.observe(at(ms), DAY + ms);

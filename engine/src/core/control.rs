@@ -9,6 +9,7 @@ use net::types::RequestId;
 use raft::{Index, Nanos, Term};
 
 use super::{Core, Effect, Origin, usize_of};
+use crate::access::users;
 use crate::cluster::controller::{Controller, View};
 use crate::cluster::topology::{Change, ChangeKind, Place, Topology, sound};
 
@@ -71,18 +72,18 @@ impl Core {
     /// Runs the controller if this core leads the meta shard.
     pub(super) fn tick_control(&mut self) {
         if !self.leads_the_map() {
-            return self.rest_control();
+            return self.reset_control();
         }
         self.settle_change();
-        let due = self.control.due || self.ticks.is_multiple_of(LOOK_TICKS);
-        if !due || self.control.under_way.is_some() || self.leaving.is_some() {
+        let due = self.control.due || self.clocks.every(LOOK_TICKS);
+        if !due || self.control.under_way.is_some() || self.shutdown.is_some() {
             return;
         }
         self.control.due = false;
         let what = match &self.control.topology {
             // The first leader founds the cluster with the map from its configuration.
             None => Some(ChangeKind::Found(Box::new(self.map.clone()))),
-            Some(_) => self.with_view(|controller, view| controller.next(view)),
+            Some(_) => self.next_level().or_else(|| self.with_view(|controller, view| controller.next(view))),
         };
         if let Some(what) = what {
             tracing::info!(?what, "the controller is changing the cluster map");
@@ -99,22 +100,17 @@ impl Core {
     /// True if this core leads the meta shard and has applied all entries that its log had when it was
     /// elected.
     fn leads_the_map(&mut self) -> bool {
-        let Some(replica) = self.replicas.first().and_then(Option::as_ref) else { return false };
-        if replica.id.shard != META_SHARD || !replica.raft.is_leader() {
-            return false;
-        }
-        let raft = &replica.raft;
-        if self.control.led.is_none_or(|(term, ..)| term != raft.term()) {
-            let (term, last) = (raft.term(), raft.last_index());
-            self.rest_control();
+        let meta = self.shards.get(META_SHARD).filter(|replica| replica.raft.is_leader());
+        let Some(raft) = meta.map(|replica| &replica.raft) else { return false };
+        let (term, last, applied) = (raft.term(), raft.last_index(), raft.applied());
+        if self.control.led.is_none_or(|(led, ..)| led != term) {
+            self.reset_control();
             self.control.led = Some((term, last, self.now));
         }
-        self.control
-            .led
-            .is_some_and(|(_, last, _)| self.replicas[0].as_ref().expect("just seen").raft.applied() >= last)
+        self.control.led.is_some_and(|(_, last, _)| applied >= last)
     }
 
-    fn rest_control(&mut self) {
+    fn reset_control(&mut self) {
         self.control.controller = Controller::default();
         self.control.led = None;
         // Another leader may still apply the change.
@@ -126,7 +122,7 @@ impl Core {
 
     /// Answers the request for the change in progress if that is applied by now.
     fn settle_change(&mut self) {
-        let applied = self.replica_mut(META_SHARD).raft.applied();
+        let applied = self.shards.replica(META_SHARD).raft.applied();
         let Some(proposed) = self.control.under_way.take_if(|proposed| proposed.index <= applied) else {
             return;
         };
@@ -146,26 +142,20 @@ impl Core {
             None => self.map.epoch,
         };
         let payload = Change { epoch, what }.encode();
-        let Ok((_, index)) = self.replica_mut(META_SHARD).raft.propose(payload) else { return false };
+        let Ok((_, index)) = self.shards.replica_mut(META_SHARD).raft.propose(payload) else { return false };
         self.control.under_way = Some(Proposed { index, epoch, waiter });
-        self.wake(META_SHARD);
-        self.touch(META_SHARD);
+        self.shards.wake(META_SHARD, self.now);
+        self.shards.touch(META_SHARD);
         true
     }
 
     /// Calls the controller with the current state of the cluster.
     fn with_view<T>(&mut self, look: impl FnOnce(&mut Controller, &View<'_>) -> T) -> T {
         let silent = self.silent_nodes();
-        let view = View {
-            map: &self.map,
-            reports: &self.shard_reports.reports,
-            silent: &silent,
-            replace_after: self.config.tuning.replace_after,
-            moves_max: self.config.tuning.moves_max,
-            led_for: self.control.led_for(self.now),
-            now: self.now,
-        };
-        look(&mut self.control.controller, &view)
+        let mut controller = std::mem::take(&mut self.control.controller);
+        let result = look(&mut controller, &self.view(&self.map, &silent));
+        self.control.controller = controller;
+        result
     }
 
     /// Returns the state of the cluster as it would be with another map.
@@ -186,7 +176,7 @@ impl Core {
     pub(super) fn silent_nodes(&self) -> BTreeMap<u64, Nanos> {
         let heard = self.map.nodes.iter().filter(|node| node.id != self.config.node);
         let silent = |node: &NodeInfo| {
-            let (heard, _) = self.outbox.heard_at(node.id, META_SHARD)?;
+            let (heard, _) = self.peers.heard_at(node.id, META_SHARD)?;
             Some((node.id, self.now.since(heard)))
         };
         heard.filter_map(silent).collect()
@@ -233,21 +223,29 @@ impl Core {
             });
         }
         let epoch = self.map.epoch;
-        let replica = self.replicas[usize_of(META_SHARD)].as_ref().expect("checked by the caller");
+        let replica = self.shards.replica(META_SHARD);
         if !replica.raft.is_leader() {
             return Err(replica.not_leader(epoch));
         }
-        self.wake(META_SHARD);
-        self.touch(META_SHARD);
+        self.shards.wake(META_SHARD, self.now);
+        self.shards.touch(META_SHARD);
         if !self.leads_the_map() || self.control.topology.is_none() {
             return Err(Refusal::Busy { retry_after_ms: 50 });
         }
         self.settle_change();
         if let ClusterOp::Map { epoch } = op {
-            return self.tell_map(*epoch).map(|account| Some(Answer::Cluster(Box::new(account))));
+            return self.map_of(*epoch).map(|account| Some(Answer::Cluster(Box::new(account))));
+        }
+        if *op == ClusterOp::Users {
+            let users = users::all(&self.map, self.config.protection);
+            return Ok(Some(Answer::Cluster(Box::new(ClusterAccount {
+                epoch,
+                users,
+                ..ClusterAccount::default()
+            }))));
         }
         let what = self.wanted(op)?;
-        if self.is_so(&what) {
+        if self.has_no_effect(&what) {
             return Ok(Some(Answer::Cluster(Box::new(self.account()))));
         }
         let mut changed = self.map.clone();
@@ -269,7 +267,7 @@ impl Core {
         }
     }
 
-    fn tell_map(&mut self, epoch: Option<u64>) -> Result<ClusterAccount, Refusal> {
+    fn map_of(&mut self, epoch: Option<u64>) -> Result<ClusterAccount, Refusal> {
         let mut account = self.account();
         if let Some(epoch) = epoch {
             let topology = self.control.topology.as_ref().expect("checked by the caller");
@@ -294,12 +292,13 @@ impl Core {
     }
 
     /// True if a change would have no effect.
-    fn is_so(&self, what: &ChangeKind) -> bool {
+    fn has_no_effect(&self, what: &ChangeKind) -> bool {
         match what {
             ChangeKind::PutNode(node) => self.map.node(node.id) == Some(node),
             ChangeKind::SetLeaving { node, leaving } => {
                 self.map.node(*node).is_some_and(|known| known.leaving == *leaving)
             }
+            ChangeKind::Unpin => !self.map.shards.iter().any(|shard| shard.plan.pinned),
             _ => false,
         }
     }
@@ -308,9 +307,9 @@ impl Core {
     fn wanted(&self, op: &ClusterOp) -> Result<ChangeKind, Refusal> {
         let conflict = |why: String| Err(Refusal::Conflict { why });
         match op {
-            ClusterOp::Map { .. } => unreachable!("answered before"),
+            ClusterOp::Map { .. } | ClusterOp::Users => unreachable!("answered before"),
             ClusterOp::Join { node } => {
-                self.check_name_is_free(node)?;
+                self.check_id_is_free(node)?;
                 let known = self.map.node(node.id);
                 let leaving = known.is_some_and(|known| known.leaving);
                 // Operators who describe a node do not know the identity of its data directory.
@@ -327,15 +326,11 @@ impl Core {
                 self.may_take(nodes)?;
                 Ok(ChangeKind::Place(vec![Place { shard: *shard, nodes: nodes.clone(), pinned: true }]))
             }
-            ClusterOp::Rebalance { .. } => {
-                let silent = self.silent_nodes();
-                let places = self.view(&self.map, &silent).as_it_is();
-                // In a cluster without placement so far, this turns the controller on.
-                match places.len() == self.map.shards.len() {
-                    true => Ok(ChangeKind::Place(places)),
-                    false => Ok(ChangeKind::Unpin),
-                }
+            ClusterOp::SetUser { name, rules, exists } => {
+                users::set(&self.map, self.config.protection, name, rules, *exists)
             }
+            ClusterOp::RemoveUser { name } => users::remove(&self.map, self.config.protection, name),
+            ClusterOp::Rebalance { .. } => Ok(ChangeKind::Unpin),
             ClusterOp::Split { shard, at, .. } => {
                 let Some(slots) = self.map.shard(*shard).and_then(|shard| shard.slots) else {
                     return conflict(format!("the cluster has no shard {shard} with slots"));

@@ -2,8 +2,6 @@
 //! Every node sends the identity of its data directory when it connects. The cluster admits no node under an
 //! id that is in use. A node that lost its disk may rejoin once no other process uses its id.
 
-use std::collections::BTreeMap;
-
 use net::map::{META_SHARD, NodeInfo};
 use net::protocol::Refusal;
 use raft::Nanos;
@@ -11,44 +9,22 @@ use raft::Nanos;
 use super::Core;
 use crate::cluster::controller::HEARD_WITHIN;
 
-/// The data directories of the connected nodes.
-#[derive(Default)]
-pub(super) struct DuplicateNodes {
-    /// By node: the data directory reported on the newest connection (0: not known), and whether no
-    /// connection to the node has broken since.
-    linked: BTreeMap<u64, (u64, bool)>,
-}
-
-impl DuplicateNodes {
-    /// Notes a new connection to or from a node.
-    pub fn linked(&mut self, node: u64, store: u64) {
-        self.linked.insert(node, (store, true));
-    }
-
-    /// Notes a broken connection to a node. The node may have stopped, or may connect again at once.
-    pub fn lost(&mut self, node: u64) {
-        if let Some((_, is_up)) = self.linked.get_mut(&node) {
-            *is_up = false;
-        }
-    }
-}
-
 impl Core {
     /// Refuses to admit a node if another process uses its id, with another data directory.
     ///
     /// If a connection to that process has just broken, it may have stopped or not. This is known only after
     /// it was silent for a while.
-    pub(super) fn check_name_is_free(&self, node: &NodeInfo) -> Result<(), Refusal> {
-        let (store, is_up) = match self.duplicate_nodes.linked.get(&node.id) {
+    pub(super) fn check_id_is_free(&self, node: &NodeInfo) -> Result<(), Refusal> {
+        let (store, is_up) = match self.peers.process(node.id) {
             _ if node.id == self.config.node => (self.config.store, true),
-            Some(linked) => *linked,
-            None => return self.check_unheard(node),
+            Some(process) => (process.store, process.is_connected),
+            None => return self.check_unconnected(node),
         };
         // Operators who describe a node do not know its data directory, and simulated nodes have none.
         if store == 0 || node.store == 0 || store == node.store {
             return Ok(());
         }
-        let silent = self.outbox.heard_at(node.id, META_SHARD).map(|(heard, _)| self.now.since(heard));
+        let silent = self.peers.heard_at(node.id, META_SHARD).map(|(heard, _)| self.now.since(heard));
         let silent = silent.filter(|_| node.id != self.config.node).unwrap_or_default();
         if silent >= HEARD_WITHIN.max(self.config.raft.election_timeout()) {
             return Ok(());
@@ -70,7 +46,7 @@ impl Core {
 
     /// Checks the id of a node from which this core has seen no connection. That means nothing if the core
     /// has just started: the node in the map may be about to connect again.
-    fn check_unheard(&self, node: &NodeInfo) -> Result<(), Refusal> {
+    fn check_unconnected(&self, node: &NodeInfo) -> Result<(), Refusal> {
         let known = self.map.node(node.id).map_or(0, |known| known.store);
         let is_other = node.store != 0 && known != 0 && known != node.store;
         if !is_other || self.now.since(Nanos::ZERO) >= HEARD_WITHIN.max(self.config.raft.election_timeout()) {

@@ -1,20 +1,19 @@
 //! All outputs of a core. The driver carries them out; their completions come back as
 //! [`Event`](super::Event)s.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use net::map::ClusterMap;
 use net::peer::{GroupMessage, ShardReport};
 use net::protocol::{Reply, Request};
-use raft::{FetchId, Index, SnapshotMeta, Term};
+use raft::{FetchId, Index};
 use wal::{ReadPlan, SegmentTask, WriteBatch};
 
-use crate::cluster::topology::{Change, ChangeKind, Topology};
-use crate::machine::{Domain, Times};
+use super::{
+    ApplyBatch, ConnectionId, CoreStatus, DigestTask, Origin, ReadTask, ReceivedSnapshot, ReplicaId,
+};
+use crate::cluster::topology::{Change, ChangeKind};
 use crate::store::StorageEngine;
-
-use super::{ApplyBatch, ConnectionId, CoreStatus, Origin, ReadTask, ReplicaId, SplitMessage};
 
 /// A storage engine, in a form that can be sent to a thread that may block.
 #[derive(Clone)]
@@ -37,12 +36,15 @@ pub enum MapNews {
 }
 
 impl MapNews {
-    /// True if nodes, or addresses of nodes, may have changed.
+    /// True if nodes, or addresses of nodes, may have changed, or the feature level that nodes must support.
     pub fn is_of_nodes(&self) -> bool {
         let of_node = |change: &Change| {
             matches!(
                 change.what,
-                ChangeKind::PutNode(_) | ChangeKind::SetLeaving { .. } | ChangeKind::RemoveNode { .. }
+                ChangeKind::PutNode(_)
+                    | ChangeKind::SetLeaving { .. }
+                    | ChangeKind::RemoveNode { .. }
+                    | ChangeKind::RaiseLevel { .. }
             )
         };
         match self {
@@ -82,39 +84,39 @@ pub struct SnapshotOffer {
     pub index_min: u64,
 }
 
-/// A snapshot from a leader, complete and verified on this node's disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReceivedSnapshot {
-    /// The shard.
-    pub shard: u32,
-    /// The position and the members as of the snapshot.
-    pub meta: SnapshotMeta,
-    /// Its directory.
-    pub place: PathBuf,
-}
-
-/// The position of a state machine after a snapshot was installed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Installed {
-    /// The last entry in its state; durable.
-    pub applied: Index,
-    /// Its clock, and the time of its next expiry.
-    pub times: Times,
-    /// The cluster map in it, if this is the meta shard.
-    pub topology: Option<Box<Topology>>,
-    /// The shard's slots as recorded in it.
-    pub domain: Option<Domain>,
-}
-
-/// A snapshot that was taken and is kept.
+/// Messages between two cores of a node about a split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TakenSnapshot {
-    /// The last entry in it.
-    pub index: Index,
-    /// That entry's term.
-    pub term: Term,
-    /// Total size of its files.
-    pub bytes: u64,
+pub enum SplitMessage {
+    /// The sender's shard will be split: create the stream of the child.
+    Prepare {
+        /// The child.
+        into: u32,
+        /// The parent.
+        of: u32,
+    },
+    /// The child's stream is in the log, durably.
+    Prepared {
+        /// The child.
+        into: u32,
+        /// The parent.
+        of: u32,
+        /// True if a replica of the child is to be made; false if there is one already.
+        make: bool,
+    },
+    /// The child's directory was created, durably.
+    ChildReady {
+        /// The child.
+        into: u32,
+        /// True if the child's replica should become the leader.
+        leads: bool,
+        /// The shard time of the parent, if it is known here: the child's time continues from there.
+        time_ms: Option<u64>,
+    },
+    /// No replica of the child was made: this node is not a founding member of the group.
+    ChildNotMade {
+        /// The child.
+        into: u32,
+    },
 }
 
 /// One output of a core.
@@ -164,6 +166,14 @@ pub enum Effect {
     /// Apply committed entries; completes with [`Event::Applied`](super::Event::Applied). At most two of
     /// these tasks are in flight.
     Apply(Vec<ApplyBatch>),
+    /// Compute the digest of a part of a replica's data, in the background; completes with
+    /// [`Event::Digested`](super::Event::Digested).
+    Digest {
+        /// The replica.
+        replica: ReplicaId,
+        /// The work.
+        task: DigestTask,
+    },
     /// Read data that is not in memory; completes with [`Event::Read`](super::Event::Read).
     Read(ReadTask),
     /// Get the durable position of a state machine, after a flush if `flush` is set; completes with

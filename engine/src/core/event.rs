@@ -3,13 +3,15 @@
 
 use net::peer::{GroupMessage, ShardReport};
 use net::protocol::{Reply, Request};
-use raft::{Entry, FetchId, Index, LogReadError, Nanos};
+use raft::{ConfState, Entry, FetchId, Index, LogReadError, Nanos, Term};
 use wal::{BatchId, SegmentTask};
 
 use super::{
-    Applied, ConnectionId, CoreStatus, Engine, Installed, MapNews, OpenedChild, ReadDone, ReceivedSnapshot,
-    ReplicaId, SplitMessage, TakenSnapshot, Transfer, Tuning,
+    Applied, ConnectionId, CoreStatus, Digest, Engine, Installed, MapNews, Origin, ReadDone,
+    ReceivedSnapshot, ReplicaId, SplitMessage, TakenSnapshot, Transfer, Tuning,
 };
+use crate::cluster::level::Level;
+use crate::machine::Domain;
 
 /// One input of a core.
 #[derive(Debug)]
@@ -70,11 +72,15 @@ pub enum Event {
         vote_hold: Nanos,
         /// The identity of its data directory; 0: not known.
         store: u64,
+        /// The highest feature level that it supports.
+        level: Level,
     },
     /// The connection to a core of a node broke, or messages to it were dropped.
     PeerLost {
         /// The node.
         node: u64,
+        /// True if this core still has a connection to the node: another one, or the same.
+        is_connected: bool,
     },
     /// A batch of the write-ahead log is on disk.
     WalWritten {
@@ -102,6 +108,13 @@ pub enum Event {
     },
     /// The apply lane completed a task.
     Applied(Vec<Applied>),
+    /// The computation of the digest of a part of a replica's data has ended.
+    Digested {
+        /// The replica.
+        replica: ReplicaId,
+        /// The digest; `None` if the data could not be read.
+        digest: Option<Digest>,
+    },
     /// A reader thread completed a read.
     Read(ReadDone),
     /// A state machine reported its durable position.
@@ -161,12 +174,7 @@ pub enum Event {
         opened: OpenedChild,
     },
     /// Another core of this node sent a message about a split.
-    SplitMessage {
-        /// The sending core.
-        core: u32,
-        /// The message.
-        message: SplitMessage,
-    },
+    SplitMessage(SplitMessage),
     /// Another core of this node sent its status.
     Sibling(CoreStatus),
     /// A newer cluster map, or changes of it, from another core of this node or from a client port. The core
@@ -180,11 +188,17 @@ pub enum Event {
     Shutdown,
 }
 
-/// The source of a request, and the destination of its reply.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Origin {
-    /// The core of this node that has the connection.
-    pub core: u32,
-    /// The connection on that core.
-    pub connection: ConnectionId,
+/// The state machine of a child shard's replica, opened for the first time.
+#[derive(Clone, Debug)]
+pub struct OpenedChild {
+    /// Its engine.
+    pub engine: Engine,
+    /// The split entry.
+    pub applied: Index,
+    /// That entry's term.
+    pub applied_term: Term,
+    /// The founding members of its group.
+    pub conf_state: ConfState,
+    /// Its slots.
+    pub domain: Option<Domain>,
 }

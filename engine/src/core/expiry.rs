@@ -10,13 +10,10 @@ use super::Core;
 impl Core {
     pub(super) fn tick_expiry(&mut self) {
         let clock = self.clock();
-        let keeps_time = |shard| shard != META_SHARD;
-        for position in 0..self.replicas.len() {
-            let Some(replica) = self.replicas[position].as_mut() else { continue };
-            if replica.propose_removal(clock) | (keeps_time(replica.id.shard) && replica.keep_time(clock)) {
-                let shard = replica.id.shard;
-                self.note_awake(shard);
-                self.touch(shard);
+        for shard in self.shards.numbers() {
+            let Some(replica) = self.shards.get_mut(shard) else { continue };
+            if replica.propose_removal(clock) | (shard != META_SHARD && replica.keep_time(clock)) {
+                self.shards.note_activity(shard, self.now);
             }
         }
     }

@@ -6,17 +6,16 @@ use wal::{StreamId, Wal};
 
 use super::replica::Replica;
 use super::{Core, Counters};
-use crate::width::usize_of;
 
 impl Core {
     /// Returns the replicas of this core.
     pub(crate) fn replicas(&self) -> impl Iterator<Item = &Replica> {
-        self.replicas.iter().flatten()
+        self.shards.hosted()
     }
 
     /// Returns the replica of a shard.
     pub(crate) fn replica(&self, shard: u32) -> Option<&Replica> {
-        self.replicas.get(usize_of(shard))?.as_ref()
+        self.shards.get(shard)
     }
 
     /// Returns the counters of this core.
@@ -26,11 +25,11 @@ impl Core {
 
     /// Returns the log.
     pub(crate) fn log(&self) -> Ref<'_, Wal> {
-        self.wal.borrow()
+        self.log.wal.borrow()
     }
 
     /// Returns the log stream of a replica.
     pub(crate) fn stream(&self, replica: &Replica) -> StreamId {
-        replica.stream
+        replica.log().stream()
     }
 }

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use raft::mutation::{self, Mutation};
 use wal::StreamId;
 
-use super::{Core, Effect, usize_of};
+use super::{Core, Effect};
 use crate::cluster::replica_id;
 
 /// Ticks between two rounds.
@@ -29,11 +29,11 @@ impl Core {
         if mutation::active(Mutation::DestroyDamaged) {
             std::mem::take(&mut self.lost).into_iter().for_each(|shard| self.forget_lost(shard));
         }
-        self.mend_log();
+        self.resolve_log_damage();
     }
 
     pub(super) fn tick_lost(&mut self) {
-        if self.lost.is_empty() || !self.ticks.is_multiple_of(ROUND_TICKS) {
+        if self.lost.is_empty() || !self.clocks.every(ROUND_TICKS) {
             return;
         }
         self.warn_of_log();
@@ -43,8 +43,8 @@ impl Core {
 
     /// Logs at intervals why the log is larger than its limit.
     fn warn_of_log(&self) {
-        let bytes = self.wal.borrow().disk_bytes();
-        if self.ticks.is_multiple_of(WARNING_TICKS) && bytes > 2 * self.config.wal_retain_bytes {
+        let bytes = self.log.wal.borrow().disk_bytes();
+        if self.clocks.every(WARNING_TICKS) && bytes > 2 * self.config.wal_retain_bytes {
             tracing::warn!(core = self.config.core, bytes, shards = ?self.lost,
                 "the log is larger than wal.retain_bytes: it keeps the entries of lost replicas of these shards until \
                  new replicas have replaced them; check with `ringkv status` why the shards have no leader, or delete \
@@ -59,48 +59,48 @@ impl Core {
     /// entries say that a lost replica has replaced it. So it must first have reached the commit index that the
     /// lost replicas knew.
     fn is_replaced(&self, shard: u32) -> bool {
-        let Some(replica) = self.replicas.get(usize_of(shard)).and_then(Option::as_ref) else { return false };
+        let Some(replica) = self.shards.get(shard) else { return false };
         let (term, committed) = (replica.raft.term().0, replica.raft.committed().0);
-        let wal = self.wal.borrow();
-        let serves = wal.term(replica.stream, committed) == Ok(term);
+        let wal = self.log.wal.borrow();
+        let serves = wal.term(replica.log().stream(), committed) == Ok(term);
         let known = self.lost_streams(shard).into_iter().filter_map(|stream| wal.state(stream));
-        let is_current = known.map(|state| state.commit).all(|commit| commit <= replica.conf_index.0);
-        let votes = replica.is_voter() && replica.conf_state.voters_outgoing.is_empty();
+        let is_current = known.map(|state| state.commit).all(|commit| commit <= replica.members.index.0);
+        let votes = replica.is_voter() && !replica.members.is_joint();
         votes && is_current && replica.raft.leader().is_some() && serves
     }
 
     /// Returns the streams of the lost replicas of a shard.
     fn lost_streams(&self, shard: u32) -> Vec<StreamId> {
-        let own = self.replicas.get(usize_of(shard)).and_then(Option::as_ref).map(|replica| replica.stream);
+        let own = self.shards.get(shard).map(|replica| replica.log().stream());
         let is_lost = |stream: &StreamId| replica_id::of_stream(stream.0).0 == shard && Some(*stream) != own;
-        let wal = self.wal.borrow();
+        let wal = self.log.wal.borrow();
         wal.streams().chain(wal.lost()).filter(is_lost).collect()
     }
 
     /// Deletes the data of the lost replicas of a shard: first their streams, then their directories.
     pub(super) fn forget_lost(&mut self, shard: u32) {
         let streams = self.lost_streams(shard);
-        let mut wal = self.wal.borrow_mut();
+        let mut wal = self.log.wal.borrow_mut();
         for stream in streams {
             wal.remove(stream);
         }
         let lsn = wal.end_lsn();
         drop(wal);
         self.lost.remove(&shard);
-        self.removals.push_back((lsn, Effect::ForgetLost { shard }));
-        self.mend_log();
-        self.carry_out_removals();
+        self.log.delete_after(lsn, Effect::ForgetLost { shard });
+        self.resolve_log_damage();
+        self.effects.extend(self.log.due_deletions());
     }
 
     /// Marks the log as repaired, once all replicas that its damage affected are replaced. If this core has
     /// no replica of a shard, there is none to wait for: only the directory of a removed replica was set
     /// aside.
-    fn mend_log(&mut self) {
-        let is_awaited = |shard: &u32| self.replicas.get(usize_of(*shard)).is_some_and(Option::is_some);
-        let mut wal = self.wal.borrow_mut();
+    fn resolve_log_damage(&mut self) {
+        let is_awaited = |shard: &u32| self.shards.get(*shard).is_some();
+        let mut wal = self.log.wal.borrow_mut();
         let is_over = !self.lost.iter().any(is_awaited) && wal.lost().next().is_none();
         if is_over && wal.is_damaged() {
-            wal.mend();
+            wal.resolve_damage();
         }
     }
 }

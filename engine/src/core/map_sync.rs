@@ -7,14 +7,14 @@
 //!                                         └▶ Map ─▶ adopt
 //! ```
 //!
-//! The first cores of the nodes exchange these messages, and pass the news on to their sibling cores. The
+//! The first cores of the nodes exchange these messages, and pass the result on to their sibling cores. The
 //! node with the newer map sends the changes that the other one lacks, or the whole map if it no longer has
 //! them all. Each change comes with the digest of the map to which it applies. A node whose map has another
 //! digest asks for the whole map.
 //!
 //! Invariants:
-//! - a map is replaced only by one with a higher epoch, and by a whole map from another node only if more
-//!   than that node's word confirms it;
+//! - a map is replaced only by a map with a higher epoch, and by a whole map from another node only if a
+//!   second node confirms the epoch, or none can;
 //! - the decisions in the map of an epoch are the same on every core of every node: those in the meta shard's
 //!   log.
 
@@ -23,30 +23,34 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use net::map::{ClusterMap, META_SHARD, ReplicaInfo, decode_map, encode_map};
-use net::peer::{GroupBody, GroupMessage, MapChange, ShardReport};
+use net::peer::{GroupBody, MapChange, ShardReport};
 use raft::Nanos;
 use raft::mutation::{self, Mutation};
 
 use super::effect::MapNews;
-use super::{Core, Effect, usize_of};
+use super::replica::Replica;
+use super::{Core, Effect};
 use crate::cluster::placement;
 use crate::cluster::topology::{Change, ChangeError, ChangeKind, Recent, Touched, sound};
 
 /// Time for which a node waits for an answer before it asks again.
 const ASK_PAUSE: Nanos = Nanos::from_millis(200);
-/// Number of nodes to which an epoch from another node is passed on. All nodes hear of it from those that
+/// Number of nodes to which an epoch from another node is passed on. All nodes get it from those that
 /// have it from the log, unless messages are lost.
-const TOLD_ON: usize = 8;
+const PASSED_ON_MAX: usize = 8;
 /// Epoch of the map in the configuration. Its content may differ between nodes.
 const CONFIGURED: u64 = 1;
 
 /// Time between two log messages about changes that do not apply.
-const COMPLAINT_PAUSE: Nanos = Nanos::from_millis(10_000);
+const WARNING_PAUSE: Nanos = Nanos::from_millis(10_000);
 /// Number of whole maps sent to one node within `WHOLE_WHILE`, however often it asks: they may be large.
 const WHOLE_MAX: u32 = 4;
 const WHOLE_WHILE: Nanos = Nanos::from_millis(200);
 /// Largest accepted increase of the epoch: no cluster changes more often while a node is away.
 const EPOCH_LEAP_MAX: u64 = 1 << 32;
+/// Reason for refusing a newer map.
+const UNSUPPORTED_LEVEL: &str =
+    "its feature level is higher than this version of RingKV supports; upgrade this node";
 /// Every node reports its epoch at shorter intervals than this.
 const HEARD_WITHIN: Nanos = Nanos::from_millis(25_000);
 
@@ -54,18 +58,18 @@ const HEARD_WITHIN: Nanos = Nanos::from_millis(25_000);
 pub(super) struct MapSync {
     recent: Recent,
     /// The last report of each other node about its map.
-    told: BTreeMap<u64, Told>,
+    reports: BTreeMap<u64, MapReport>,
     /// Time of the next possible question. There is one at a time, because answers may be large.
     ask_at: Nanos,
     /// Times from which a change that does not apply may lead to another request for the whole map, and to
     /// another log message.
     ask_whole_at: Nanos,
-    complain_at: Nanos,
+    warn_at: Nanos,
 }
 
 /// Report of a node about its map.
 #[derive(Clone, Copy, Default)]
-struct Told {
+struct MapReport {
     epoch: u64,
     /// Number of times that it was asked for the map of that epoch.
     asked: u32,
@@ -78,18 +82,53 @@ impl MapSync {
         const ZERO: Nanos = Nanos::ZERO;
         MapSync {
             recent: Recent::of(map),
-            told: BTreeMap::new(),
+            reports: BTreeMap::new(),
             ask_at: ZERO,
             ask_whole_at: ZERO,
-            complain_at: ZERO,
+            warn_at: ZERO,
+        }
+    }
+
+    /// Notes the epoch that a node has reported.
+    fn note_epoch(&mut self, node: u64, epoch: u64) {
+        let report = self.reports.entry(node).or_default();
+        if report.epoch != epoch {
+            *report = MapReport { epoch, asked: 0, ..*report };
         }
     }
 
     /// Returns the node to ask for a map newer than epoch `own`: of those asked least often, the one with the
-    /// newest map.
-    fn ahead_of(&self, own: u64) -> Option<u64> {
-        let ahead = self.told.iter().filter(|(_, told)| told.epoch > own);
-        ahead.min_by_key(|(_, told)| (told.asked, Reverse(told.epoch))).map(|(node, _)| *node)
+    /// newest map. Returns `None` while an answer may be on its way.
+    fn next_to_ask(&mut self, own: u64, now: Nanos) -> Option<u64> {
+        if now < self.ask_at {
+            return None;
+        }
+        let ahead = self.reports.iter_mut().filter(|(_, report)| report.epoch > own);
+        let (node, report) = ahead.min_by_key(|(_, report)| (report.asked, Reverse(report.epoch)))?;
+        report.asked = report.asked.saturating_add(1);
+        // The pause grows if even the node asked least often was asked before: the newer map may not exist.
+        self.ask_at = now.saturating_add(ASK_PAUSE.times(1 << report.asked.min(6) >> 1));
+        Some(*node)
+    }
+
+    /// Returns the answer to a node that has reported an older epoch: the changes that it lacks, or the whole map if
+    /// it needs that and was not sent too many.
+    fn news_for(
+        &mut self,
+        node: u64,
+        takes_changes: bool,
+        map: &ClusterMap,
+        now: Nanos,
+    ) -> Option<GroupBody> {
+        let report = self.reports.get_mut(&node)?;
+        if takes_changes && let Some(changes) = self.recent.since(report.epoch, map) {
+            return Some(GroupBody::MapChanges(changes));
+        }
+        if now.since(report.whole.0) >= WHOLE_WHILE {
+            report.whole = (now, 0);
+        }
+        report.whole.1 += 1;
+        (report.whole.1 <= WHOLE_MAX).then(|| GroupBody::Map { map: encode_map(map) })
     }
 }
 
@@ -107,24 +146,23 @@ impl Core {
             "received a newer cluster map"
         );
         self.map_sync.recent = Recent::of(&self.map);
-        self.grow();
+        self.shards.grow_to(self.map.shards.len());
         self.keep_members(&former);
-        self.follow_nodes();
-        for position in 0..self.replicas.len() {
-            let Some(replica) = self.replicas[position].as_ref() else { continue };
+        self.peers.follow(&self.map, self.now);
+        let has_new_plan = |replica: &Replica| {
             let shard = replica.id.shard;
             let before = former.shard(shard).map(|info| &info.plan);
             // A new child shard is not in the map yet.
-            let now = self.map.shards.get(position).map(|info| &info.plan);
-            if now.is_some() && before != now {
-                self.follow_membership(shard);
-                self.wake(shard);
-            }
+            self.map.shard(shard).is_some_and(|info| Some(&info.plan) != before)
+        };
+        for shard in self.shards.matching(has_new_plan) {
+            self.follow_membership(shard);
+            self.shards.wake(shard, self.now);
         }
         // Reports may have arrived for shards that this core did not know before.
         let known: Vec<ShardReport> = self.shard_reports.reports.values().cloned().collect();
         known.iter().for_each(|report| self.note_report(report));
-        self.go_by(MapNews::Whole(map.clone()));
+        self.publish_map(MapNews::Whole(map.clone()));
     }
 
     /// Keeps the members of the groups that this core knew before it got a new map, except on nodes that were
@@ -149,10 +187,10 @@ impl Core {
             let shards = self.map.shards.len();
             match self.map_sync.recent.apply(&mut self.map, change) {
                 Ok(touched) => {
-                    self.grow();
+                    self.shards.grow_to(self.map.shards.len());
                     // A new shard may be the first that this core shares with a core of another node.
                     if !touched.nodes.is_empty() || self.map.shards.len() > shards {
-                        self.follow_nodes();
+                        self.peers.follow(&self.map, self.now);
                     }
                     self.follow_change(&touched);
                     taken.push(change.clone());
@@ -165,7 +203,7 @@ impl Core {
         }
         if !taken.is_empty() {
             tracing::info!(from = former, to = self.map.epoch, "the cluster map changed");
-            self.go_by(MapNews::Changes(taken.into()));
+            self.publish_map(MapNews::Changes(taken.into()));
         }
         result
     }
@@ -179,14 +217,14 @@ impl Core {
                 report.leader == *node || report.voters.contains(node) || report.learners.contains(node)
             };
             shards.extend(self.shard_reports.reports.values().filter(names).map(|report| report.shard));
-            let members = self.replicas.iter().flatten();
-            let holds = members.filter(|replica| replica.member_nodes().contains(node));
+            let members = self.shards.hosted();
+            let holds = members.filter(|replica| replica.members.nodes().contains(node));
             shards.extend(holds.map(|replica| replica.id.shard));
         }
         for shard in shards {
-            if self.replicas.get(usize_of(shard)).is_some_and(Option::is_some) {
+            if self.shards.get(shard).is_some() {
                 self.follow_membership(shard);
-                self.wake(shard);
+                self.shards.wake(shard, self.now);
             }
             if let Some(report) = self.shard_reports.reports.get(&shard).cloned() {
                 self.note_report(&report);
@@ -195,27 +233,10 @@ impl Core {
     }
 
     /// Publishes this core's newer map.
-    fn go_by(&mut self, news: MapNews) {
-        self.status_due = true;
+    fn publish_map(&mut self, news: MapNews) {
+        self.siblings.need_status = true;
         self.map_sync.ask_at = Nanos::ZERO;
         self.effects.push(Effect::MapChanged(news));
-    }
-
-    fn follow_nodes(&mut self) {
-        let here = (self.config.node, self.config.core, self.config.cores);
-        self.outbox.follow(&self.map, here, self.now);
-    }
-
-    /// Extends all tables by shard number to the shards of the map.
-    fn grow(&mut self) {
-        let shards = self.map.shards.len();
-        self.replicas.resize_with(shards.max(self.replicas.len()), || None);
-        self.is_touched.resize(self.replicas.len(), false);
-        self.leaders.resize(self.replicas.len(), 0);
-        for id in self.founders.len()..shards {
-            let id = u32::try_from(id).expect("shards are numbered in 20 bits");
-            self.founders.push(placement::founders(&self.map, id));
-        }
     }
 
     /// Handles a map, or changes of it, from another core of this node or from a client port.
@@ -227,7 +248,7 @@ impl Core {
             MapNews::Changes(changes) => self.take(changes).expect("changes of the map that this core has"),
         }
         if self.map.epoch > former {
-            self.tell_epoch_on();
+            self.pass_epoch_on();
         }
     }
 
@@ -240,45 +261,32 @@ impl Core {
             self.adopt(map);
         }
         if self.map.epoch > former {
-            self.tell_epoch_to_all();
+            self.send_epoch_to_all();
         }
     }
 
     /// Sends this node's map epoch to the first core of every node.
-    pub(super) fn tell_epoch_to_all(&mut self) {
+    pub(super) fn send_epoch_to_all(&mut self) {
         if self.config.core == 0 {
             let body = GroupBody::MapEpoch { epoch: self.map.epoch, takes_changes: true };
-            self.tell_all(&body);
+            self.peers.send_to_all(&body);
         }
     }
 
-    /// Sends this node's map epoch to the [`TOLD_ON`] nodes that follow it by id: each node covers others.
-    fn tell_epoch_on(&mut self) {
+    /// Sends this node's map epoch to the [`PASSED_ON_MAX`] nodes that follow it by id: each node covers others.
+    fn pass_epoch_on(&mut self) {
         let own = self.config.node;
-        let (before, after): (Vec<u64>, Vec<u64>) = self.outbox.nodes().partition(|node| *node < own);
-        for node in after.into_iter().chain(before).take(TOLD_ON) {
-            self.tell_epoch(node, true);
+        let (before, after): (Vec<u64>, Vec<u64>) = self.peers.nodes().partition(|node| *node < own);
+        for node in after.into_iter().chain(before).take(PASSED_ON_MAX) {
+            self.send_epoch(node, true);
         }
     }
 
     /// Sends this node's map epoch to the first core of a node, and whether it accepts changes as an answer.
-    pub(super) fn tell_epoch(&mut self, node: u64, takes_changes: bool) {
+    pub(super) fn send_epoch(&mut self, node: u64, takes_changes: bool) {
         if self.config.core == 0 {
-            self.tell(node, GroupBody::MapEpoch { epoch: self.map.epoch, takes_changes });
+            self.peers.send(node, GroupBody::MapEpoch { epoch: self.map.epoch, takes_changes });
         }
-    }
-
-    pub(super) fn tell_all(&mut self, body: &GroupBody) {
-        for node in self.outbox.nodes().collect::<Vec<u64>>() {
-            self.tell(node, body.clone());
-        }
-    }
-
-    /// Sends a message to the first core of a node, which hosts the meta shard.
-    fn tell(&mut self, node: u64, body: GroupBody) {
-        let from = self.config.node;
-        self.outbox
-            .push(node, GroupMessage { group: META_SHARD, from, to: node, term: 0, body, time_ms: None });
     }
 
     /// Handles a node's report of its map epoch.
@@ -290,49 +298,26 @@ impl Core {
                 &format_args!("the implausible cluster map epoch {epoch}"),
             );
         }
-        let now = self.now;
-        let told = self.map_sync.told.entry(node).or_default();
-        if told.epoch != epoch {
-            *told = Told { epoch, asked: 0, ..*told };
-        }
+        self.map_sync.note_epoch(node, epoch);
         if epoch > self.map.epoch {
-            return self.ask_if_behind();
-        } else if epoch == self.map.epoch {
-            return;
+            self.ask_if_behind();
+        } else if epoch < self.map.epoch
+            && let Some(news) = self.map_sync.news_for(node, takes_changes, &self.map, self.now)
+        {
+            self.peers.send(node, news);
         }
-        let changes = takes_changes.then(|| self.map_sync.recent.since(epoch, &self.map)).flatten();
-        let body = match changes {
-            Some(changes) => GroupBody::MapChanges(changes),
-            None => {
-                if now.since(told.whole.0) >= WHOLE_WHILE {
-                    told.whole = (now, 0);
-                }
-                told.whole.1 += 1;
-                if told.whole.1 > WHOLE_MAX {
-                    return;
-                }
-                GroupBody::Map { map: encode_map(&self.map) }
-            }
-        };
-        self.tell(node, body);
     }
 
     /// Asks another node for a newer map if there is one, unless an answer may still be on its way.
     pub(super) fn ask_if_behind(&mut self) {
-        if self.now < self.map_sync.ask_at {
-            return;
+        if let Some(node) = self.map_sync.next_to_ask(self.map.epoch, self.now) {
+            self.send_epoch(node, true);
         }
-        let Some(node) = self.map_sync.ahead_of(self.map.epoch) else { return };
-        let told = self.map_sync.told.entry(node).or_default();
-        told.asked = told.asked.saturating_add(1);
-        // The pause grows if even the node asked least often was asked before: the newer map may not exist.
-        self.map_sync.ask_at = self.now.saturating_add(ASK_PAUSE.times(1 << told.asked.min(6) >> 1));
-        self.tell_epoch(node, true);
     }
 
     /// True if this node has the map from the log of the meta shard, and needs no other node to send it.
     fn has_map_from_log(&self) -> bool {
-        let meta = self.replicas.first().and_then(Option::as_ref);
+        let meta = self.shards.get(META_SHARD);
         meta.is_some_and(|replica| replica.is_voter() && replica.raft.leader().is_some())
     }
 
@@ -341,17 +326,17 @@ impl Core {
     ///
     /// A wrong map with a high epoch would otherwise stay forever, on the disk and, because this node sends
     /// it on, on all the others.
-    fn is_vouched_for(&self, node: u64, epoch: u64) -> bool {
-        if self.map_sync.told.iter().any(|(other, told)| *other != node && told.epoch >= epoch) {
+    fn is_confirmed(&self, node: u64, epoch: u64) -> bool {
+        if self.map_sync.reports.iter().any(|(other, report)| *other != node && report.epoch >= epoch) {
             return true;
         }
-        let keeps_it_alone = |report: &ShardReport| report.voters == [node];
+        let is_only_voter = |report: &ShardReport| report.voters == [node];
         let is_heard = |other: u64| {
-            let heard = self.outbox.heard_at(other, META_SHARD);
+            let heard = self.peers.heard_at(other, META_SHARD);
             other != node && heard.is_some_and(|(at, _)| self.now.since(at) < HEARD_WITHIN)
         };
-        self.shard_reports.reports.get(&META_SHARD).is_some_and(keeps_it_alone)
-            || !self.outbox.nodes().any(is_heard)
+        self.shard_reports.reports.get(&META_SHARD).is_some_and(is_only_voter)
+            || !self.peers.nodes().any(is_heard)
     }
 
     /// Handles map changes from another node.
@@ -363,6 +348,7 @@ impl Core {
         };
         let wrong = changes.iter().find_map(|change| match &change.what {
             ChangeKind::PutNode(node) => sound::check_node(node).err(),
+            _ if change.level() > self.config.level => Some(UNSUPPORTED_LEVEL),
             _ => None,
         });
         if let Some(why) = wrong {
@@ -389,7 +375,7 @@ impl Core {
             return self
                 .ask_for_all(node, "a received change does not apply to the cluster map of this node");
         }
-        self.tell_epoch_on();
+        self.pass_epoch_on();
     }
 
     /// Refuses changes that do not apply, and asks for the whole map instead.
@@ -399,11 +385,11 @@ impl Core {
             return;
         }
         self.map_sync.ask_whole_at = self.now.saturating_add(ASK_PAUSE);
-        if self.now >= self.map_sync.complain_at {
-            self.map_sync.complain_at = self.now.saturating_add(COMPLAINT_PAUSE);
+        if self.now >= self.map_sync.warn_at {
+            self.map_sync.warn_at = self.now.saturating_add(WARNING_PAUSE);
             tracing::warn!(node, epoch = self.map.epoch, why, "requesting the whole cluster map");
         }
-        self.tell_epoch(node, false);
+        self.send_epoch(node, false);
     }
 
     /// Handles a whole map from another node.
@@ -413,7 +399,7 @@ impl Core {
                 if let Err(why) = self.check_map(&map) {
                     return self.suspect(node, META_SHARD, &format_args!("an invalid cluster map: {why}"));
                 }
-                let is_proven = !self.has_map_from_log() && self.is_vouched_for(node, map.epoch);
+                let is_proven = !self.has_map_from_log() && self.is_confirmed(node, map.epoch);
                 if !is_proven && !mutation::active(Mutation::BelieveAnyMap) {
                     tracing::debug!(
                         node,
@@ -424,7 +410,7 @@ impl Core {
                 }
                 self.adopt(&Arc::new(map));
                 self.counters.maps_received += 1;
-                self.tell_epoch_on();
+                self.pass_epoch_on();
             }
             Ok(_) => {}
             Err(error) => {
@@ -436,6 +422,9 @@ impl Core {
     /// Refuses a map that cannot be a successor of this core's.
     fn check_map(&self, map: &ClusterMap) -> Result<(), &'static str> {
         sound::check(map)?;
+        if map.level > self.config.level {
+            return Err(UNSUPPORTED_LEVEL);
+        }
         let leap = map.epoch.saturating_sub(self.map.epoch);
         if leap > EPOCH_LEAP_MAX && !mutation::active(Mutation::BelieveAnyMap) {
             return Err("the epoch is implausibly high");

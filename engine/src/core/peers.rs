@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use net::map::{ClusterMap, ShardInfo};
+use net::map::{ClusterMap, META_SHARD, ShardInfo};
 use net::peer::{Condition, GroupBody, GroupMessage};
 use raft::{Entry, Message, MessageBody, Nanos, NodeId};
 
-use super::replicas::JOIN_PAUSE;
-use super::{Core, Effect, Parcel, usize_of};
+use super::{Core, Effect, usize_of};
+use crate::cluster::level::Level;
 use crate::cluster::{placement, replica_id};
 use crate::convert;
 
@@ -21,7 +21,7 @@ struct Link {
     /// True if some shard is hosted by both this core and that one.
     shares_shards: bool,
     /// Messages of this turn.
-    parcel: Parcel,
+    parcel: Vec<GroupMessage>,
     /// Time of the last frame sent.
     sent: Nanos,
     /// Time of the last frame received.
@@ -35,29 +35,43 @@ struct Link {
 /// Time for which a reported condition is valid.
 const CONDITION_STAYS: Nanos = Nanos::from_millis(1_000);
 
-/// Messages of this turn, by destination.
-pub(super) struct Outbox {
+/// The other nodes, and the messages of this turn to their cores.
+pub(super) struct Peers {
+    /// This core: its node, its number, and the number of cores of the node.
+    here: (u64, u32, u32),
     /// All cores of all other nodes; the cores of a node are adjacent and in order.
     links: Vec<Link>,
     /// For each other node: its id, its number of cores, and the position of the first one in `links`.
     nodes: Vec<(u64, u32, usize)>,
+    /// By node: the process that connected last.
+    processes: BTreeMap<u64, Process>,
 }
 
-impl Outbox {
-    pub fn new(map: &ClusterMap, this_node: u64, this_core: u32, this_cores: u32) -> Outbox {
-        let mut outbox = Outbox { links: Vec::new(), nodes: Vec::new() };
-        outbox.follow(map, (this_node, this_core, this_cores), Nanos::ZERO);
-        outbox
+/// What the process of a node reported when it connected.
+#[derive(Clone, Copy)]
+pub(super) struct Process {
+    /// Time for which its replicas vote for no other candidate after they have heard from a leader.
+    vote_hold: Nanos,
+    /// The identity of its data directory; 0: not known.
+    pub store: u64,
+    /// The highest feature level that the node supports.
+    pub level: Level,
+    /// False if no connection to the node is left. The process may have stopped, or may connect again.
+    pub is_connected: bool,
+}
+
+impl Peers {
+    pub fn new(map: &ClusterMap, this_node: u64, this_core: u32, this_cores: u32) -> Peers {
+        let here = (this_node, this_core, this_cores);
+        let mut peers = Peers { here, links: Vec::new(), nodes: Vec::new(), processes: BTreeMap::new() };
+        peers.follow(map, Nanos::ZERO);
+        peers
     }
 
     /// Takes over the nodes of a cluster map. Nodes that were there before keep their state; the silence of
     /// new ones is counted from now.
-    pub fn follow(
-        &mut self,
-        map: &ClusterMap,
-        (this_node, this_core, this_cores): (u64, u32, u32),
-        now: Nanos,
-    ) {
+    pub fn follow(&mut self, map: &ClusterMap, now: Nanos) {
+        let (this_node, this_core, this_cores) = self.here;
         let former = std::mem::take(&mut self.links);
         let mut former: BTreeMap<(u64, u32), Link> =
             former.into_iter().map(|link| ((link.node, link.core), link)).collect();
@@ -77,7 +91,7 @@ impl Outbox {
             for core in 0..node.cores {
                 let shares_shards = shared[usize_of(core)];
                 let zero = Nanos::ZERO;
-                let parcel = Parcel::new();
+                let parcel = Vec::new();
                 let new = Link {
                     node: node.id,
                     core,
@@ -117,6 +131,19 @@ impl Outbox {
         self.links[first + usize_of(core)].parcel.push(message);
     }
 
+    /// Queues a message for the first core of a node, which hosts the meta shard.
+    pub fn send(&mut self, node: u64, body: GroupBody) {
+        let from = self.here.0;
+        self.push(node, GroupMessage { group: META_SHARD, from, to: node, term: 0, body, time_ms: None });
+    }
+
+    /// Queues a message for the first core of every other node.
+    pub fn send_to_all(&mut self, body: &GroupBody) {
+        for position in 0..self.nodes.len() {
+            self.send(self.nodes[position].0, body.clone());
+        }
+    }
+
     pub fn drain_into(&mut self, now: Nanos, effects: &mut Vec<Effect>) {
         for link in &mut self.links {
             if !link.parcel.is_empty() {
@@ -130,6 +157,17 @@ impl Outbox {
     /// Returns the ids of the other nodes.
     pub fn nodes(&self) -> impl Iterator<Item = u64> {
         self.nodes.iter().map(|(node, ..)| *node)
+    }
+
+    /// Returns the process that connected last as a node.
+    pub fn process(&self, node: u64) -> Option<Process> {
+        self.processes.get(&node).copied()
+    }
+
+    /// Returns the shortest time for which replicas of other nodes keep their votes, as far as the nodes reported
+    /// it.
+    pub fn shortest_vote_hold(&self) -> Nanos {
+        self.processes.values().map(|process| process.vote_hold).min().unwrap_or(Nanos(u64::MAX))
     }
 
     fn heard(&mut self, node: u64, core: u32, now: Nanos) {
@@ -152,7 +190,7 @@ impl Outbox {
     }
 
     /// Sends this core's condition to every core that shares shards with this one.
-    pub fn tell_condition(&mut self, condition: Condition, now: Nanos, effects: &mut Vec<Effect>) {
+    pub fn send_condition(&mut self, condition: Condition, now: Nanos, effects: &mut Vec<Effect>) {
         for link in self.links.iter_mut().filter(|link| link.shares_shards) {
             link.sent = now;
             let body = GroupBody::Condition(condition);
@@ -218,11 +256,11 @@ impl Outbox {
 impl Core {
     /// Handles messages from a peer. Messages that no replica here can take are dropped: Raft tolerates loss.
     pub(super) fn on_peer(&mut self, node: u64, core: u32, messages: Vec<GroupMessage>) {
-        self.outbox.heard(node, core, self.now);
+        self.peers.heard(node, core, self.now);
         for message in messages {
             let shard = message.group;
             if let GroupBody::Condition(condition) = message.body {
-                self.outbox.note_condition(node, core, condition, self.now);
+                self.peers.note_condition(node, core, condition, self.now);
                 continue;
             }
             // A node may send messages only for its own replicas.
@@ -234,10 +272,10 @@ impl Core {
                 );
                 continue;
             }
-            let Some(message) = self.on_standing_message(node, message) else { continue };
+            let Some(message) = self.on_first_core_message(node, message) else { continue };
             let placed = placement::core_of(shard, self.config.cores) == self.config.core;
             // A new shard's replica on another node may be ready before this node's.
-            if usize_of(shard) >= self.replicas.len() {
+            if !self.shards.numbers().contains(&shard) {
                 continue;
             }
             if !placed || replica_id::node_of(message.to) != self.config.node {
@@ -247,6 +285,9 @@ impl Core {
             match message.body {
                 GroupBody::Join => self.on_join(shard, message.from),
                 GroupBody::Invite => self.on_invite(shard),
+                GroupBody::Digest { index, hash } => {
+                    self.on_digest(shard, message.to, message.from, index, hash)
+                }
                 GroupBody::Gone { index } => self.on_gone(shard, message.to, message.term, index),
                 _ => self.on_raft_message(message),
             }
@@ -261,12 +302,12 @@ impl Core {
         }
         // A replica whose log cannot grow cannot store its vote. A candidate that counted on its vote would
         // raise the term again and again, and keep the others from being elected.
-        if matches!(message.body, GroupBody::PreVote { .. }) && self.wal.borrow().lacks_segment() {
+        if matches!(message.body, GroupBody::PreVote { .. }) && self.log.wal.borrow().lacks_segment() {
             return;
         }
         // The message is for a former replica of this node, whose promises do not bind the current one.
-        let current = self.replicas[usize_of(shard)].as_ref().map(|replica| replica.raft_id);
-        if current != Some(message.to) {
+        let current = self.shards.get(shard).map(|replica| replica.raft.id());
+        if current != Some(NodeId(message.to)) {
             return;
         }
         let (from, time_ms) = (message.from, message.time_ms);
@@ -286,7 +327,7 @@ impl Core {
             self.counters.appends_dropped += 1;
             return;
         }
-        self.disks.entries_bytes += appended;
+        self.log.accept(appended);
         self.step(shard, message, time_ms);
     }
 
@@ -294,48 +335,35 @@ impl Core {
     /// applies more slowly than it receives them, or while its log has no room. So the leader's window closes,
     /// and memory stays bounded.
     fn takes_entries(&self, bytes: u64) -> bool {
-        self.follower_queue_bytes() <= 2 * self.config.inflight_bytes_max && self.log_takes(bytes)
+        self.follower_queue_bytes() <= 2 * self.config.inflight_bytes_max && self.log.has_room_for(bytes)
     }
 
     /// Returns the bytes of entries that are not flushed, or flushed but not applied, on this core.
     fn follower_queue_bytes(&self) -> u64 {
-        self.lane.queued_bytes.max(self.wal.borrow().queued_bytes())
+        self.lane.queued_bytes.max(self.log.wal.borrow().queued_bytes())
     }
 
-    /// Hands a message to Raft. `time_ms` is the shard's time as the sender knew it.
+    /// Hands a message to its replica. `time_ms` is the shard's time as the sender knew it.
     pub(super) fn step(&mut self, shard: u32, message: Message, time_ms: Option<u64>) {
-        let (from, term, now) = (message.from, message.term, self.now);
-        let told = match message.body {
-            MessageBody::Append { commit, .. } | MessageBody::Heartbeat { commit, .. } => Some(commit),
-            _ => None,
-        };
-        let replica = self.replica_mut(shard);
-        match replica.raft.step(message, now) {
-            Ok(()) => {
-                replica.hear_time(from, time_ms, now);
-                let from_leader = replica.raft.leader() == Some(from) && replica.raft.term() == term;
-                if let Some(commit) = told.filter(|_| from_leader) {
-                    replica.gone_since = None;
-                    replica.joins_at = now.saturating_add(JOIN_PAUSE);
-                    replica.note_commit(commit, now);
-                }
-            }
-            Err(error) => self.suspect(replica_id::node_of(from.0), shard, &error),
+        let from = replica_id::node_of(message.from.0);
+        if let Err(error) = self.shards.replica_mut(shard).step(message, time_ms, self.now) {
+            self.suspect(from, shard, &error);
         }
-        self.note_lost_entries(shard);
-        if self.replica_mut(shard).raft.is_dormant() {
-            self.watch_sleeper(shard);
+        self.suspicion.check_log(shard, &self.shards.replica(shard).raft);
+        if self.shards.replica(shard).raft.is_dormant() {
+            self.check_leader_core(shard);
         }
-        self.note_awake(shard);
-        self.touch(shard);
+        self.shards.note_activity(shard, self.now);
     }
 
     /// Handles a new connection to a node, and limits leader leases to the time for which its replicas keep
     /// their votes.
-    pub(super) fn on_peer_linked(&mut self, node: u64, vote_hold: Nanos) {
+    pub(super) fn on_peer_linked(&mut self, node: u64, vote_hold: Nanos, store: u64, level: Level) {
         self.greet(node);
         self.sending.on_peer_linked(node, self.now);
-        if self.vote_holds.insert(node, vote_hold) == Some(vote_hold) {
+        let before =
+            self.peers.processes.insert(node, Process { vote_hold, store, level, is_connected: true });
+        if before.is_some_and(|before| before.vote_hold == vote_hold) {
             return;
         }
         let own = self.config.raft.election_timeout();
@@ -348,8 +376,8 @@ impl Core {
                  disabled; use the same [raft] settings on all nodes"
             );
         }
-        let shortest = self.shortest_vote_hold();
-        for replica in self.replicas.iter_mut().flatten() {
+        let shortest = self.peers.shortest_vote_hold();
+        for replica in self.shards.hosted_mut() {
             replica.raft.limit_lease(shortest);
         }
     }
@@ -360,23 +388,16 @@ impl Core {
         self.config.raft.vote_hold()
     }
 
-    /// Returns the shortest such time of all nodes, as far as they reported it.
-    pub(super) fn shortest_vote_hold(&self) -> Nanos {
-        self.vote_holds.values().copied().min().unwrap_or(Nanos(u64::MAX))
-    }
-
     /// Handles a node that cannot be reached, or did not get all that was sent: the leaders of all groups
     /// probe its replicas again.
-    pub(super) fn on_peer_lost(&mut self, node: u64) {
-        for position in 0..self.replicas.len() {
-            let Some(replica) = self.replicas[position].as_mut() else { continue };
-            let shard = replica.id.shard;
-            // At most two: a lost replica and its replacement.
-            let lost = replica.members().filter(|id| replica_id::node_of(id.0) == node);
-            for id in lost.collect::<smallvec::SmallVec<[NodeId; 2]>>() {
-                replica.raft.report_unreachable(id);
-            }
-            self.note_awake(shard);
+    pub(super) fn on_peer_lost(&mut self, node: u64, is_connected: bool) {
+        if let Some(process) = self.peers.processes.get_mut(&node) {
+            process.is_connected = is_connected;
+        }
+        for shard in self.shards.numbers() {
+            let Some(replica) = self.shards.get_mut(shard) else { continue };
+            replica.members.on_node(node).for_each(|id| replica.raft.report_unreachable(id));
+            self.shards.note_awake(shard, self.now);
         }
     }
 }

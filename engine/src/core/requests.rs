@@ -14,7 +14,7 @@ use raft::mutation::{self, Mutation as Fault};
 use super::replica::{Admit, Change, Clock, End, Query, ReadDone, ReadRequest, program_bytes};
 use super::{Core, Effect, Origin, usize_of};
 use crate::cluster::placement::core_of;
-use crate::convert::SPLITTING;
+use crate::convert::{SEVERAL_SHARDS, SPLITTING};
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 use crate::width::u64_of;
 
@@ -58,7 +58,7 @@ impl Core {
     }
 
     fn execute(&mut self, origin: Origin, request: &Request) -> Result<(), Refusal> {
-        if self.replicas[usize_of(request.shard)].is_none() {
+        if self.shards.get(request.shard).is_none() {
             return Err(self.not_here(request.shard));
         }
         let namespace = request.namespace;
@@ -138,12 +138,12 @@ impl Core {
     fn write(&mut self, origin: Origin, request: &Request, change: Change<'_>) -> Result<(), Refusal> {
         let write =
             Admit { origin, request: request.id, change, clock: self.clock(), deadline: self.deadline() };
-        let replica = self.replicas[usize_of(request.shard)].as_mut().expect("hosted here");
-        let bytes = replica.propose(&write, &mut self.effects)?;
-        self.inflight_bytes += bytes;
-        self.disks.entries_bytes += bytes;
-        self.note_awake(request.shard);
-        self.touch(request.shard);
+        let replica = self.shards.replica_mut(request.shard);
+        let bytes = replica.propose(&write, &mut self.outputs)?;
+        self.pass_outputs();
+        self.lane.proposed_bytes += bytes;
+        self.log.accept(bytes);
+        self.shards.note_activity(request.shard, self.now);
         Ok(())
     }
 
@@ -156,13 +156,13 @@ impl Core {
     ) -> Result<(), Refusal> {
         let stale = consistency == ReadConsistency::Stale;
         let (id, deadline) = (request.id, self.deadline());
-        let slots = self.replicas[usize_of(request.shard)].as_ref().and_then(|replica| replica.slots);
+        let slots = self.shards.get(request.shard).and_then(|replica| replica.slots);
         let read = ReadRequest { origin, request: id, query, slots, stale, deadline, as_of_ms: None };
         let (clock, reads_bytes_max) = (self.clock(), self.config.reads_bytes_max);
         if stale {
-            self.note_rest(request.shard);
+            self.note_hibernating(request.shard);
         }
-        let replica = self.replicas[usize_of(request.shard)].as_mut().expect("hosted here");
+        let replica = self.shards.replica_mut(request.shard);
         if replica.reads_bytes() >= reads_bytes_max {
             return Err(Refusal::Busy { retry_after_ms: 5 });
         }
@@ -171,9 +171,9 @@ impl Core {
             return Err(self.not_here(request.shard));
         }
         replica.active_at = clock.now;
-        replica.read(read, consistency, clock, &mut self.budget, &mut self.effects)?;
-        self.note_awake(request.shard);
-        self.touch(request.shard);
+        replica.read(read, consistency, clock, &mut self.outputs)?;
+        self.pass_outputs();
+        self.shards.note_activity(request.shard, self.now);
         Ok(())
     }
 
@@ -183,29 +183,28 @@ impl Core {
             End::Answered { origin, reply } => self.effects.push(Effect::Reply { origin, reply }),
             End::Due { replica, read } => {
                 let clock = self.clock();
-                let Some(shard) = self.current(replica) else {
-                    let result = Err(self.not_here(replica.shard));
+                let shard = replica.shard;
+                let Some(replica) = self.shards.current_mut(replica) else {
+                    let result = Err(self.not_here(shard));
                     let reply = Reply { id: read.request, result };
                     return self.effects.push(Effect::Reply { origin: read.origin, reply });
                 };
-                let replica = self.replicas[usize_of(shard)].as_mut().expect("hosted here");
-                replica.await_expiry(*read, clock, &mut self.effects);
-                self.note_awake(shard);
-                self.touch(shard);
+                replica.await_expiry(*read, clock, &mut self.outputs);
+                self.pass_outputs();
+                self.shards.note_activity(shard, self.now);
             }
         }
     }
 
     /// Returns the refusal for a shard whose replica on this node is missing or not a member.
     fn not_here(&self, shard: u32) -> Refusal {
-        let leader = self.leaders[usize_of(shard)];
-        let leader = (leader != 0 && leader != self.config.node).then_some(leader);
+        let leader = self.shards.leader(shard).filter(|leader| *leader != self.config.node);
         Refusal::NotLeader { leader, epoch: self.map.epoch }
     }
 
     /// Returns the time and the map epoch of this turn.
     pub(super) fn clock(&self) -> Clock {
-        Clock { now: self.now, wall_ms: self.wall_ms, epoch: self.map.epoch }
+        Clock { now: self.now, wall_ms: self.clocks.wall_ms(), epoch: self.map.epoch, level: self.map.level }
     }
 
     fn deadline(&self) -> Nanos {
@@ -216,7 +215,7 @@ impl Core {
     /// applied), or while its log has no room.
     fn admit_write(&self) -> Result<(), Refusal> {
         let limit = self.config.inflight_bytes_max;
-        if self.inflight_bytes >= limit || self.lane.queued_bytes >= limit || !self.log_takes(0) {
+        if self.lane.proposed_bytes >= limit || self.lane.queued_bytes >= limit || !self.log.has_room_for(0) {
             return Err(Refusal::Busy { retry_after_ms: 10 });
         }
         Ok(())
@@ -240,7 +239,7 @@ impl Core {
     /// Returns the slots of a user shard. A replica that was created before the cluster map of its node
     /// listed the shard does not know them yet; it has no data either.
     fn slots(&self, shard: u32) -> Result<SlotRange, Refusal> {
-        let replica = self.replicas[usize_of(shard)].as_ref();
+        let replica = self.shards.get(shard);
         replica.and_then(|replica| replica.slots).ok_or_else(|| self.not_here(shard))
     }
 
@@ -283,12 +282,12 @@ impl Core {
         }
         let slot = slot_of(key);
         let slots = self.slots(shard)?;
-        let replica = self.replicas[usize_of(shard)].as_ref().expect("hosted here");
+        let replica = self.shards.replica(shard);
         let is_given = replica.given_from().is_some_and(|at| slot >= at);
-        if is_given && !mutation::active(Fault::TakeCededKeys) {
+        if is_given && !mutation::active(Fault::AcceptMovingKeys) {
             return Err(Refusal::Unavailable { why: SPLITTING.to_owned() });
         }
-        if !slots.contains(slot) && !mutation::active(Fault::ServeCutKeys) {
+        if !slots.contains(slot) && !mutation::active(Fault::ServeMovedKeys) {
             return Err(self.not_in_shard(shard, slot));
         }
         Ok(slot)
@@ -354,8 +353,16 @@ impl Core {
         if u64_of(program_bytes(program)) > limit + ENTRY_RESERVE_BYTES {
             return Err(Refusal::TooLarge { what: Oversize::Request, limit });
         }
+        // If the program was routed correctly, no other shard would accept it either.
+        let is_routed = self.slots(shard)?.contains(program.slot);
+        let check_key = |key: &[u8]| match self.check_key(shard, key) {
+            Err(Refusal::WrongShard { .. }) if is_routed => {
+                Err(Refusal::Conflict { why: SEVERAL_SHARDS.to_owned() })
+            }
+            checked => checked,
+        };
         for watched in &program.watched {
-            self.check_key(shard, &watched.key)?;
+            check_key(&watched.key)?;
         }
         let mut is_light = true;
         let mut args = program.watched.len();
@@ -370,7 +377,7 @@ impl Core {
             let keys = table::keys(spec, &command.args).map_err(|error| invalid(error.to_string()))?;
             let mut count = 0;
             for key in keys {
-                self.check_key(shard, key)?;
+                check_key(key)?;
                 count += 1;
             }
             if count == 0 {

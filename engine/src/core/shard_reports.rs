@@ -14,7 +14,6 @@ use raft::Nanos;
 
 use super::replica::Replica;
 use super::{Core, Effect, usize_of};
-use crate::cluster::replica_id;
 
 /// Time after which an unchanged report is repeated, because messages may be lost.
 pub(super) const REPORT_PAUSE: Nanos = Nanos::from_millis(10_000);
@@ -34,13 +33,13 @@ pub(super) struct ShardReports {
     pub reports: BTreeMap<u32, ShardReport>,
     /// Time at which each report was last repeated.
     heard: BTreeMap<u32, Nanos>,
-    /// True if there is news to report about this core's groups.
+    /// True if this core's groups have changed since the last report.
     pub due: bool,
     next: Nanos,
 }
 
 impl ShardReports {
-    /// Stores a report. Returns true if it contains news.
+    /// Stores a report. Returns true if it is newer than the known one and differs from it.
     fn learn(&mut self, report: &ShardReport, now: Nanos) -> bool {
         let known = self.reports.get(&report.shard);
         let heard = self.heard.get(&report.shard).copied().unwrap_or(now);
@@ -60,7 +59,7 @@ impl ShardReports {
 
 impl Core {
     /// Handles a message between first cores. Returns any other message.
-    pub(super) fn on_standing_message(&mut self, node: u64, message: GroupMessage) -> Option<GroupMessage> {
+    pub(super) fn on_first_core_message(&mut self, node: u64, message: GroupMessage) -> Option<GroupMessage> {
         match message.body {
             GroupBody::Reports(reports) => self.on_peer_reports(node, reports),
             GroupBody::MapEpoch { epoch, takes_changes } => self.on_map_epoch(node, epoch, takes_changes),
@@ -105,70 +104,43 @@ impl Core {
     pub(super) fn note_report(&mut self, report: &ShardReport) {
         let shard = report.shard;
         let Some(info) = self.map.shards.get(usize_of(shard)) else { return };
-        let here = self.replicas[usize_of(shard)].is_some();
+        let here = self.shards.get(shard).is_some();
         if here || (info.replica_on(self.config.node).is_some() && report.voters.contains(&self.config.node))
         {
             return;
         }
-        self.leaders[usize_of(shard)] = report.leader;
+        self.shards.set_leader(shard, report.leader);
         let members: Vec<u64> = report.voters.iter().chain(&report.learners).copied().collect();
         self.list_replicas(shard, &members);
-        self.status_due = true;
+        self.siblings.need_status = true;
     }
 
     /// Sends the map epoch to a newly connected node, and reports to all: earlier messages to it may be lost.
     pub(super) fn greet(&mut self, node: u64) {
         self.shard_reports.due = true;
-        self.tell_epoch(node, true);
+        self.send_epoch(node, true);
     }
 
-    /// Reports the groups that this core leads, at once if there is news, and otherwise at regular intervals.
-    pub(super) fn tick_standing(&mut self) {
+    /// Reports the groups that this core leads, at once after a change, and otherwise at regular intervals.
+    pub(super) fn tick_reports(&mut self) {
         self.ask_if_behind();
         if !self.shard_reports.due && self.now < self.shard_reports.next {
             return;
         }
         if self.now >= self.shard_reports.next {
-            self.tell_epoch_to_all();
+            self.send_epoch_to_all();
         }
         self.shard_reports.due = false;
         self.shard_reports.next = self.now.saturating_add(REPORT_PAUSE);
-        let node = self.config.node;
-        let led = self.replicas.iter().flatten().filter(|replica| replica.raft.is_leader());
-        let reports: Vec<ShardReport> = led.map(|replica| replica.report(node)).collect();
+        let led = self.shards.hosted().filter(|replica| replica.raft.is_leader());
+        let reports: Vec<ShardReport> = led.map(Replica::report).collect();
         if reports.is_empty() {
             return;
         }
-        self.tell_all(&GroupBody::Reports(reports.clone()));
+        self.peers.send_to_all(&GroupBody::Reports(reports.clone()));
         if self.config.core != 0 {
             self.effects.push(Effect::Report(reports.clone()));
         }
         self.on_reports(reports);
-    }
-}
-
-impl Replica {
-    /// Returns a leader's report about its group.
-    fn report(&self, node: u64) -> ShardReport {
-        let nodes = |ids: &[raft::NodeId]| {
-            let mut nodes: Vec<u64> = ids.iter().map(|id| replica_id::node_of(id.0)).collect();
-            nodes.sort_unstable();
-            nodes.dedup();
-            nodes
-        };
-        let members = &self.conf_state;
-        let joint = !members.voters_outgoing.is_empty();
-        let voters: Vec<raft::NodeId> =
-            members.voters.iter().chain(&members.voters_outgoing).copied().collect();
-        ShardReport {
-            shard: self.id.shard,
-            term: self.raft.term().0,
-            index: self.conf_index.0,
-            leader: node,
-            voters: nodes(&voters),
-            learners: nodes(&members.learners),
-            joint,
-            slots: self.slots,
-        }
     }
 }

@@ -1,14 +1,13 @@
 //! Status of a core: for its siblings, so that any core can answer for the node, and for operators.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
-use raft::LogStorage;
 use serde::Serialize;
 
-use super::{Core, Effect, Stages, usize_of};
-use crate::cluster::replica_id;
-
-/// Ticks between two status messages if nothing changed.
-const STATUS_TICKS: u32 = 20;
+use super::replica::Replica;
+use super::{Core, ShardStatus, Stages, usize_of};
+use crate::cluster::level::Level;
 
 /// Status of one core.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -37,35 +36,6 @@ pub struct CoreStatus {
     /// Difference between the node's wall clock and the median of all nodes, in milliseconds; positive if it
     /// is ahead.
     pub clock_skew_ms: i64,
-}
-
-/// Status of one replica.
-#[derive(Clone, Debug, Serialize)]
-pub struct ShardStatus {
-    /// The shard; 0 is the meta shard.
-    pub shard: u32,
-    /// `leader`, `follower`, ….
-    pub role: String,
-    /// The leader that it knows; 0: none.
-    pub leader: u64,
-    /// Current term.
-    pub term: u64,
-    /// Last entry in the log.
-    pub last_index: u64,
-    /// Last entry known committed.
-    pub committed: u64,
-    /// Last entry flushed here.
-    pub flushed: u64,
-    /// Last entry applied here.
-    pub applied: u64,
-    /// Last entry that survives a crash without the log.
-    pub applied_durable: u64,
-    /// First entry still in the log.
-    pub first_index: u64,
-    /// The nodes with a replica, as known by this one.
-    pub members: Vec<u64>,
-    /// True if the replica hibernates.
-    pub asleep: bool,
 }
 
 /// Counts since the start of the process.
@@ -100,6 +70,19 @@ pub struct Counters {
     pub map_changes_refused: u64,
     /// Messages from other nodes that were refused because no correct node sends them.
     pub peer_messages_refused: u64,
+    /// Parts of shards whose data were compared with those of other replicas.
+    pub digests_compared: u64,
+    /// Parts of shards whose data differed.
+    pub digest_differences: u64,
+}
+
+/// The other cores of this node.
+#[derive(Default)]
+pub(super) struct Siblings {
+    /// By core number: the status as last received.
+    statuses: BTreeMap<u32, CoreStatus>,
+    /// True if they must get this core's status before the next regular time.
+    pub need_status: bool,
 }
 
 /// Status of a node.
@@ -108,48 +91,26 @@ struct NodeStatus {
     node: u64,
     epoch: u64,
     version: &'static str,
+    /// The feature level of the cluster, and the highest that this node supports.
+    level: Level,
+    level_supported: Level,
     cores: Vec<CoreStatus>,
 }
 
 impl Core {
-    pub(super) fn tick_status(&mut self) {
-        if self.config.cores > 1 && (self.status_due || self.ticks.is_multiple_of(STATUS_TICKS)) {
-            self.status_due = false;
-            let status = self.status();
-            self.effects.push(Effect::Publish(status));
-        }
-    }
-
     /// Returns the status of this core.
     pub fn status(&self) -> CoreStatus {
-        let shards = self.replicas.iter().flatten().map(|replica| {
-            let raft = &replica.raft;
-            ShardStatus {
-                shard: replica.id.shard,
-                role: format!("{:?}", raft.role()).to_lowercase(),
-                leader: raft.leader().map_or(0, |leader| replica_id::node_of(leader.0)),
-                term: raft.term().0,
-                last_index: raft.last_index().0,
-                committed: raft.committed().0,
-                flushed: raft.flushed().0,
-                applied: raft.applied().0,
-                applied_durable: replica.applied_durable.0,
-                first_index: raft.storage().first_index().0,
-                members: replica.member_nodes(),
-                asleep: raft.is_dormant(),
-            }
-        });
-        let wal = self.wal.borrow();
+        let wal = self.log.wal.borrow();
         CoreStatus {
             core: self.config.core,
-            shards: shards.collect(),
+            shards: self.shards.hosted().map(Replica::status).collect(),
             counters: self.counters.clone(),
             stages: Box::new(self.stages.clone()),
-            inflight_bytes: self.inflight_bytes,
+            inflight_bytes: self.lane.proposed_bytes,
             apply_queue_bytes: self.lane.queued_bytes,
             wal_disk_bytes: wal.disk_bytes(),
             wal_queued_bytes: wal.queued_bytes(),
-            log_is_slow: self.log_is_slow,
+            log_is_slow: self.log.is_slow,
             disk_is_full: self.has_no_room(),
             clock_skew_ms: self.clocks.skew_ms(),
         }
@@ -157,17 +118,16 @@ impl Core {
 
     pub(super) fn on_sibling(&mut self, status: CoreStatus) {
         for shard in &status.shards {
-            self.grow_to(shard.shard);
-            self.leaders[usize_of(shard.shard)] = shard.leader;
+            self.shards.grow_to(usize_of(shard.shard) + 1);
+            self.shards.set_leader(shard.shard, shard.leader);
             self.list_replicas(shard.shard, &shard.members);
         }
-        let core = usize_of(status.core);
-        self.siblings[core] = Some(status);
+        self.siblings.statuses.insert(status.core, status);
     }
 
     /// Returns the status of all cores of the node, in order; that of the siblings as last received.
     pub fn statuses(&self) -> Vec<CoreStatus> {
-        let mut cores: Vec<CoreStatus> = self.siblings.iter().flatten().cloned().collect();
+        let mut cores: Vec<CoreStatus> = self.siblings.statuses.values().cloned().collect();
         cores.push(self.status());
         cores.sort_by_key(|status| status.core);
         cores
@@ -180,6 +140,8 @@ impl Core {
             node: self.config.node,
             epoch: self.map.epoch,
             version: env!("CARGO_PKG_VERSION"),
+            level: self.map.level,
+            level_supported: self.config.level,
             cores,
         };
         Bytes::from(serde_json::to_vec(&status).expect("plain numbers and names serialize"))

@@ -4,38 +4,33 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use raft::{Index, Nanos};
+use raft::{Index, Nanos, RawNode};
 
 use super::Core;
+use super::replica::WalLog;
 
 /// Time between two log messages about refused messages.
-const TELL_PAUSE: Nanos = Nanos::from_millis(10_000);
+const LOG_PAUSE: Nanos = Nanos::from_millis(10_000);
 
 /// Refused messages, and lost log entries.
 #[derive(Default)]
 pub(super) struct Suspicion {
     /// Number of messages refused since the last log message.
-    untold: u64,
-    tell_at: Nanos,
+    unlogged: u64,
+    log_at: Nanos,
     /// By shard: the newest entry that this node has acknowledged but does not have.
     lost: BTreeMap<u32, Index>,
 }
 
-impl Core {
-    /// Refuses and counts a message of a node.
-    pub(super) fn suspect(&mut self, node: u64, shard: u32, why: &dyn Display) {
-        self.suspect_many(node, Some(shard), 1, why);
-    }
-
-    /// Counts messages of a node that were refused, and logs them if the last log message is old enough.
-    pub(super) fn suspect_many(&mut self, node: u64, shard: Option<u32>, count: u64, why: &dyn Display) {
-        self.counters.peer_messages_refused += count;
-        self.suspicion.untold += count;
-        if self.now < self.suspicion.tell_at {
+impl Suspicion {
+    /// Counts refused messages, and logs them if the last log message is old enough.
+    fn refuse(&mut self, node: u64, shard: Option<u32>, count: u64, why: &dyn Display, now: Nanos) {
+        self.unlogged += count;
+        if now < self.log_at {
             return;
         }
-        self.suspicion.tell_at = self.now.saturating_add(TELL_PAUSE);
-        let refused = std::mem::take(&mut self.suspicion.untold);
+        self.log_at = now.saturating_add(LOG_PAUSE);
+        let refused = std::mem::take(&mut self.unlogged);
         tracing::warn!(
             node,
             shard,
@@ -47,15 +42,15 @@ impl Core {
     }
 
     /// Logs an error if the log of a replica lacks entries that the node had acknowledged.
-    pub(super) fn note_lost_entries(&mut self, shard: u32) {
-        let raft = &self.replica_mut(shard).raft;
+    pub fn check_log(&mut self, shard: u32, raft: &RawNode<WalLog>) {
         let (lost, last) = (raft.lost_up_to(), raft.last_index().0);
-        if lost.is_none() && self.suspicion.lost.is_empty() {
+        if lost.is_none() && self.lost.is_empty() {
             return;
         }
         match lost {
             Some(index) => {
-                if self.suspicion.lost.insert(shard, index).is_none_or(|before| before < index) {
+                let before = self.lost.insert(shard, index);
+                if before.is_none_or(|before| before < index) {
                     tracing::error!(
                         shard,
                         log_ends_at = last,
@@ -66,10 +61,23 @@ impl Core {
                     );
                 }
             }
-            None if self.suspicion.lost.remove(&shard).is_some() => {
+            None if self.lost.remove(&shard).is_some() => {
                 tracing::info!(shard, "the log of this shard has recovered the lost entries");
             }
             None => {}
         }
+    }
+}
+
+impl Core {
+    /// Refuses and counts a message of a node.
+    pub(super) fn suspect(&mut self, node: u64, shard: u32, why: &dyn Display) {
+        self.suspect_many(node, Some(shard), 1, why);
+    }
+
+    /// Counts messages of a node that were refused.
+    pub(super) fn suspect_many(&mut self, node: u64, shard: Option<u32>, count: u64, why: &dyn Display) {
+        self.counters.peer_messages_refused += count;
+        self.suspicion.refuse(node, shard, count, why, self.now);
     }
 }

@@ -4,6 +4,8 @@
 mod clocks;
 mod cluster;
 mod full_disks;
+#[cfg(feature = "mutations")]
+mod levels;
 mod maps;
 mod members;
 mod operators;
@@ -21,6 +23,7 @@ use net::types::RequestId;
 use raft::Nanos;
 
 use super::Event;
+use crate::cluster::level::Level;
 use crate::cluster::placement;
 use cluster::{Cluster, SHARDS, Settings, shard_of};
 
@@ -82,7 +85,7 @@ fn a_write_is_read_back_from_every_replica() {
 }
 
 #[test]
-fn compare_and_swap_tells_what_it_found() {
+fn compare_and_swap_returns_the_value_that_it_found() {
     let mut cluster = Cluster::new();
     let swap = |expected, new: &str| {
         write(vec![Mutation::CompareAndSwap { key: bytes("k"), expected, new: Some(bytes(new)) }])
@@ -137,7 +140,7 @@ fn a_write_may_be_acknowledged_before_the_leaders_own_flush() {
 }
 
 #[test]
-fn a_cut_off_leader_serves_no_reads_and_its_writes_end_unknown() {
+fn an_isolated_leader_serves_no_reads_and_its_writes_time_out() {
     let mut cluster = Cluster::new();
     let old = cluster.leader_of("k");
     assert!(cluster.do_at_leader("k", put("k", "before")).is_ok());
@@ -236,7 +239,12 @@ fn a_leader_whose_peer_promises_no_votes_reads_by_quorum_alone() {
     let promises = |cluster: &mut Cluster, millis| {
         let vote_hold = Nanos::from_millis(millis);
         let node = leader % 3 + 1;
-        cluster.node(leader).events.push_back(Event::PeerLinked { node, vote_hold, store: 0 });
+        cluster.node(leader).events.push_back(Event::PeerLinked {
+            node,
+            vote_hold,
+            store: 0,
+            level: Level(0),
+        });
         cluster.settle();
     };
     let reads_alone = |cluster: &mut Cluster| {

@@ -1,16 +1,18 @@
 //! Time, progress of the log, and the end of a turn.
 
-use raft::mutation::{self, Mutation};
 use raft::{Nanos, Ready, Role};
 use wal::BatchId;
 
-use super::replica::Budget;
-use super::{Core, Effect, Unflushed, usize_of};
+use super::log::Unflushed;
+use super::replica::Output;
+use super::{Core, Effect};
 use crate::cluster::replica_id;
-use crate::convert;
 
 /// Ticks without use of spare log segments after which most of them are released: half a minute by default.
 const SPARES_TICKS: u32 = 300;
+
+/// Ticks between two status messages if nothing changed.
+const STATUS_TICKS: u32 = 20;
 
 impl Core {
     /// Updates the time, and runs all periodic work if a tick is due. After a pause of the executor, missed
@@ -20,21 +22,20 @@ impl Core {
         // Messages that arrived during the pause are handled only after this, so the peers must not look
         // silent.
         if pause >= self.config.raft.election_timeout() {
-            self.outbox.excuse(pause);
+            self.peers.excuse(pause);
         }
         self.now = self.now.max(now);
+        // The two clocks are compared as they were read together, even if `now` is older than the time before.
         self.read_clocks(now, wall_ms);
-        if self.now < self.next_tick {
+        if !self.clocks.tick(self.now, self.config.raft.tick) {
             return;
         }
-        self.next_tick = Nanos(self.now.0 + self.config.raft.tick.0);
-        self.ticks += 1;
         self.tick_clocks();
         self.watch_peers();
         self.tick_replicas();
         self.tick_snapshots();
         self.tick_membership();
-        self.tick_standing();
+        self.tick_reports();
         self.tick_control();
         self.tick_expiry();
         self.tick_splits();
@@ -43,51 +44,50 @@ impl Core {
         self.tick_balance();
         self.tick_handover();
         self.tick_condition();
-        self.seal_idle_log();
-        if self.ticks.is_multiple_of(SPARES_TICKS) {
-            self.wal.borrow_mut().release_spares();
+        self.tick_halted();
+        self.tick_digests();
+        self.log.seal_if_idle();
+        if self.clocks.every(SPARES_TICKS) {
+            self.log.wal.borrow_mut().release_spares();
         }
         self.tick_status();
     }
 
-    /// Records in an idle log that all of it is flushed. Without such a record, damage to the last batch
-    /// cannot be distinguished from a write that was torn by a crash.
-    fn seal_idle_log(&mut self) {
-        let mut wal = self.wal.borrow_mut();
-        let at_rest = wal.inflight() == 0 && !wal.has_queued();
-        if at_rest && wal.flushed_lsn() > self.sealed {
-            self.sealed = wal.flushed_lsn();
-            wal.seal();
+    /// Sends the status of this core to the other cores of the node.
+    fn tick_status(&mut self) {
+        if self.config.cores > 1 && (self.siblings.need_status || self.clocks.every(STATUS_TICKS)) {
+            self.siblings.need_status = false;
+            let status = self.status();
+            self.effects.push(Effect::Publish(status));
         }
     }
 
     /// Continues the work that waited for a batch of the log, which is now on disk.
     pub(super) fn on_wal_written(&mut self, batch: BatchId) {
-        if let Some(begun) = self.writes.end(batch, self.now) {
+        if let Some(begun) = self.log.on_written(batch, self.now) {
             self.stages.wal.record(begun, self.now);
         }
-        let flushed = self.wal.borrow_mut().on_written(batch);
         self.counters.wal_batches += 1;
-        while self.unflushed.front().is_some_and(|waiting| waiting.lsn <= flushed) {
-            let waiting = self.unflushed.pop_front().expect("just seen");
+        while let Some(waiting) = self.log.pop_flushed() {
             self.persisted(waiting);
         }
-        self.carry_out_removals();
-        self.tell_prepared();
+        self.effects.extend(self.log.due_deletions());
+        self.report_prepared();
     }
 
     fn persisted(&mut self, waiting: Unflushed) {
-        let Some(shard) = self.current(waiting.replica) else { return };
-        self.replica_mut(shard).raft.on_persisted(waiting.ready);
+        let shard = waiting.replica.shard;
+        let Some(replica) = self.shards.current_mut(waiting.replica) else { return };
+        replica.raft.on_persisted(waiting.ready);
         self.send(shard, waiting.messages);
-        self.touch(shard);
+        self.shards.touch(shard);
     }
 
-    /// Queues the messages of a replica, which tell its peers the shard's time.
+    /// Queues the messages of a replica, together with the shard's time.
     fn send(&mut self, shard: u32, messages: Vec<raft::Message>) {
         let clock = self.clock();
-        let time_ms = self.replica_mut(shard).clock.known(clock);
-        self.outbox.extend(shard, time_ms, messages);
+        let time_ms = self.shards.replica_mut(shard).clock.known(clock);
+        self.peers.extend(shard, time_ms, messages);
     }
 
     /// Ends the turn: collects the work of every touched replica, and feeds the apply lane and the log.
@@ -95,17 +95,16 @@ impl Core {
     pub fn settle(&mut self) -> std::vec::Drain<'_, Effect> {
         self.counters.turns += 1;
         let mut unserved = Vec::new();
-        while let Some(shard) = self.touched.pop_front() {
-            self.is_touched[usize_of(shard)] = false;
+        while let Some(shard) = self.shards.pop_touched() {
             if self.settle_replica(shard) {
                 unserved.push(shard);
             }
         }
-        unserved.into_iter().for_each(|shard| self.touch(shard));
-        self.budget = Budget::of_a_turn();
+        unserved.into_iter().for_each(|shard| self.shards.touch(shard));
+        self.outputs.end_turn();
         self.feed_lane();
-        self.outbox.drain_into(self.now, &mut self.effects);
-        self.feed_wal();
+        self.peers.drain_into(self.now, &mut self.effects);
+        self.log.write(self.now, &mut self.effects);
         self.effects.drain(..)
     }
 
@@ -113,110 +112,75 @@ impl Core {
     fn settle_replica(&mut self, shard: u32) -> bool {
         let clock = self.clock();
         // The replica may have been removed since it was touched.
-        let Some(replica) = self.replicas[usize_of(shard)].as_mut() else { return false };
+        let Some(replica) = self.shards.get_mut(shard) else { return false };
         replica.close_read_context();
-        while self.replica_mut(shard).raft.has_ready() {
-            let ready = self.replica_mut(shard).raft.ready();
+        while self.shards.replica_mut(shard).raft.has_ready() {
+            let ready = self.shards.replica_mut(shard).raft.ready();
             self.take_ready(shard, ready);
         }
         self.advance_snapshot(shard);
-        let replica = self.replicas[usize_of(shard)].as_mut().expect("hosted here");
-        let freed = replica.answer_progress(clock.now, &mut self.stages.replicate, &mut self.effects);
-        self.budget.exceeded = false;
-        replica.serve_reads(clock, &mut self.budget, &mut self.effects);
-        self.inflight_bytes -= freed;
+        let replica = self.shards.replica_mut(shard);
+        self.lane.proposed_bytes -= replica.answer_progress(&mut self.outputs);
+        for proposed_at in replica.newly_committed() {
+            self.stages.replicate.record(proposed_at, clock.now);
+        }
+        let reads_wait = replica.serve_reads(clock, &mut self.outputs);
         // Reads that found an expired value have proposed an entry.
-        self.budget.exceeded || replica.raft.has_ready()
+        let has_more = reads_wait || replica.raft.has_ready();
+        self.pass_outputs();
+        has_more
     }
 
-    fn take_ready(&mut self, shard: u32, ready: Ready) {
-        let replica = self.replicas[usize_of(shard)].as_mut().expect("hosted here");
-        let stream = replica.stream;
-        let mut wal = self.wal.borrow_mut();
-        let mut lsn = None;
-        replica.note_stamps(ready.truncate_from, &ready.entries);
-        if let Some(from) = ready.truncate_from {
-            lsn = Some(wal.truncate_suffix(stream, from.0));
-        }
-        let has_entries = !ready.entries.is_empty();
-        if has_entries {
+    /// Passes on the replies and reads that a replica has produced.
+    pub(super) fn pass_outputs(&mut self) {
+        self.effects.extend(self.outputs.drain().map(|output| match output {
+            Output::Reply { origin, reply } => Effect::Reply { origin, reply },
+            Output::Read(task) => Effect::Read(task),
+        }));
+    }
+
+    fn take_ready(&mut self, shard: u32, mut ready: Ready) {
+        let replica = self.shards.replica_mut(shard);
+        replica.clock.note_stamps(ready.truncate_from, &ready.entries);
+        if !ready.entries.is_empty() {
             replica.active_at = self.now;
-            let entries: Vec<wal::Entry> = ready.entries.into_iter().map(convert::wal_entry).collect();
-            lsn = Some(wal.append(stream, &entries));
         }
-        // A new commit index alone is not worth a write: a restarted replica learns it from the leader.
-        if let Some(hard_state) = ready.hard_state.filter(|_| ready.must_sync || has_entries) {
-            lsn = Some(wal.set_state(stream, convert::stream_state(hard_state)));
-        }
-        drop(wal);
+        let lsn = self.log.append(replica.log().stream(), &mut ready);
         self.apply_conf_changes(shard, &ready.committed);
         self.send(shard, ready.messages);
-        let replica = self.replicas[usize_of(shard)].as_mut().expect("hosted here");
+        if let Some(soft_state) = ready.soft_state {
+            let leader = soft_state.leader.map_or(0, |leader| replica_id::node_of(leader.0));
+            self.shards.set_leader(shard, leader);
+            self.siblings.need_status = true;
+            self.shard_reports.due |= soft_state.role == Role::Leader;
+            tracing::info!(shard, role = ?soft_state.role, term = soft_state.term.0, leader, "the Raft role of this replica changed");
+            self.counters.leader_changes += u64::from(soft_state.role == Role::Leader);
+        }
+        let replica = self.shards.replica_mut(shard);
         for fetch in &ready.fetches {
-            let wal = self.wal.borrow();
-            match wal.plan_read(stream, fetch.low.0, fetch.high.0, fetch.bytes_max) {
+            match replica.log().plan_read(fetch) {
                 Some(plan) => {
                     self.effects.push(Effect::ReadWal { replica: replica.id, fetch: fetch.id, plan });
                 }
                 None => replica.raft.on_entries_fetched(fetch.id, Err(raft::LogReadError::Compacted)),
             }
         }
-        if let Some(soft_state) = ready.soft_state {
-            let leader = soft_state.leader.map_or(0, |leader| replica_id::node_of(leader.0));
-            self.leaders[usize_of(shard)] = leader;
-            self.status_due = true;
-            self.shard_reports.due |= soft_state.role == Role::Leader;
-            tracing::info!(shard, role = ?soft_state.role, term = soft_state.term.0, leader, "the Raft role of this replica changed");
-            self.counters.leader_changes += u64::from(soft_state.role == Role::Leader);
-        }
         replica.reads_confirmed(&ready.read_states);
-        replica.reads_dropped(&ready.reads_dropped, self.map.epoch, &mut self.effects);
+        replica.reads_dropped(&ready.reads_dropped, self.map.epoch, &mut self.outputs);
         let id = replica.id;
-        self.expect_divisions(shard, &ready.committed);
-        let replica = self.replicas[usize_of(shard)].as_mut().expect("hosted here");
-        self.lane.queued_bytes += replica.queue_apply(ready.committed, self.now);
-        let waiting = Unflushed {
-            lsn: lsn.unwrap_or_default(),
-            replica: id,
-            ready: ready.id,
-            messages: ready.persisted_messages,
-        };
-        self.await_flush(waiting, lsn.is_some());
+        self.pass_outputs();
+        self.prepare_children(shard, &ready.committed);
+        let replica = self.shards.replica_mut(shard);
+        self.lane.queued_bytes += replica.apply.push(ready.committed, self.now);
+        let waiting = Unflushed { replica: id, ready: ready.id, messages: ready.persisted_messages };
+        if let Some(flushed) = self.log.await_flush(lsn, waiting) {
+            self.persisted(flushed);
+        }
         if let Some(meta) = &ready.snapshot {
-            self.want_snapshot(shard, meta);
+            self.shards.replica_mut(shard).snapshots.want(meta);
         }
         if !ready.snapshots_needed.is_empty() {
-            self.owe_snapshots(shard, &ready.snapshots_needed);
+            self.queue_snapshots(shard, &ready.snapshots_needed);
         }
-    }
-
-    /// Queues a `Ready` until its log position is flushed. A `Ready` that wrote nothing waits for those
-    /// before it, if there are any.
-    fn await_flush(&mut self, mut waiting: Unflushed, wrote: bool) {
-        if mutation::active(Mutation::AckBeforeFlush) {
-            return self.persisted(waiting);
-        }
-        if !wrote {
-            match self.unflushed.back() {
-                Some(last) => waiting.lsn = last.lsn,
-                None => return self.persisted(waiting),
-            }
-        }
-        self.unflushed.push_back(waiting);
-    }
-
-    fn feed_wal(&mut self) {
-        let mut wal = self.wal.borrow_mut();
-        self.disks.entries_bytes = 0;
-        while self.now >= self.disks.segments_due
-            && let Some(task) = wal.poll_segment_task()
-        {
-            self.effects.push(Effect::Segment(task));
-        }
-        while let Some(batch) = wal.poll_write() {
-            self.writes.begin(batch.id, self.now);
-            self.effects.push(Effect::WriteWal(batch));
-        }
-        self.writes.note_room(!wal.lacks_segment(), self.now);
     }
 }

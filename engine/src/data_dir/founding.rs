@@ -10,11 +10,14 @@
 //! - a node becomes a founder only if every other node has answered that it is not settled either, or if a
 //!   settled node lists exactly this directory as a founder's; if any settled node lists another directory
 //!   for it, the node is a replacement;
-//! - a settled node never decides again.
+//! - a settled node never decides again;
+//! - of settled nodes with different timelines, only those with the newest one count: the others hold data
+//!   from before the cluster was recovered.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::identity::{DirStatus, StoreId};
+use crate::cluster::timeline::Timeline;
 
 /// Next step of an unsettled node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +37,20 @@ pub enum Decision {
     Replacement {
         /// Directory of every founding node, as far as known.
         founders: BTreeMap<u64, StoreId>,
+        /// Timeline of the cluster.
+        timeline: Timeline,
     },
+}
+
+/// Returns the timeline of the cluster, and the answers of the nodes that belong to it: of settled nodes, only those
+/// with the newest timeline count.
+pub fn members<'a>(
+    answers: impl Iterator<Item = (u64, &'a DirStatus)>,
+) -> (Timeline, BTreeMap<u64, &'a DirStatus>) {
+    let mut settled: BTreeMap<u64, &DirStatus> = answers.filter(|(_, answer)| answer.settled).collect();
+    let timeline = settled.values().map(|answer| answer.timeline).max().unwrap_or_default();
+    settled.retain(|_, answer| answer.timeline == timeline);
+    (timeline, settled)
 }
 
 /// Returns the next step of node `node` with the directory `store`. `others` are the other nodes of the
@@ -45,15 +61,12 @@ pub fn decide(
     others: &BTreeSet<u64>,
     answers: &BTreeMap<u64, DirStatus>,
 ) -> Decision {
-    let settled: Vec<&DirStatus> = others
-        .iter()
-        .filter_map(|other| answers.get(other))
-        .filter(|dir_status| dir_status.settled)
-        .collect();
+    let (timeline, members) = members(others.iter().filter_map(|other| Some((*other, answers.get(other)?))));
+    let settled: Vec<&DirStatus> = members.into_values().collect();
     // If any settled node does not list this directory as a founder's, treat it as a replacement: it may have
     // lost votes.
-    if let Some(stranger) = settled.iter().find(|dir_status| dir_status.founders.get(&node) != Some(&store)) {
-        return Decision::Replacement { founders: stranger.founders.clone() };
+    if let Some(other) = settled.iter().find(|dir_status| dir_status.founders.get(&node) != Some(&store)) {
+        return Decision::Replacement { founders: other.founders.clone(), timeline };
     }
     if let Some(fellow) = settled.first() {
         return Decision::Founder { founders: fellow.founders.clone() };
@@ -83,11 +96,16 @@ mod tests {
     }
 
     fn unsettled(store: u64) -> DirStatus {
-        DirStatus { store: StoreId(store), settled: false, founders: BTreeMap::new() }
+        let timeline = Timeline::FIRST;
+        DirStatus { store: StoreId(store), settled: false, founders: BTreeMap::new(), timeline }
     }
 
     fn settled(store: u64, founders: BTreeMap<u64, StoreId>) -> DirStatus {
-        DirStatus { store: StoreId(store), settled: true, founders }
+        DirStatus { store: StoreId(store), settled: true, founders, timeline: Timeline::FIRST }
+    }
+
+    fn replacement(founders: BTreeMap<u64, StoreId>) -> Decision {
+        Decision::Replacement { founders, timeline: Timeline::FIRST }
     }
 
     fn decided(answers: impl IntoIterator<Item = (u64, DirStatus)>) -> Decision {
@@ -101,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_founds_before_everybody_has_answered() {
+    fn founding_waits_for_answers_of_all_nodes() {
         assert_eq!(decided([]), Decision::Wait { missing: vec![2, 3] });
         assert_eq!(decided([(3, unsettled(30))]), Decision::Wait { missing: vec![2] });
         let all = decided([(2, unsettled(20)), (3, unsettled(30))]);
@@ -117,23 +135,43 @@ mod tests {
 
     #[test]
     fn a_directory_that_was_not_there_is_a_replacement() {
-        let replacement = Decision::Replacement { founders: founders(11) };
+        let replacement = replacement(founders(11));
         assert_eq!(decided([(2, settled(20, founders(11)))]), replacement);
         assert_eq!(decided([(2, settled(20, founders(11))), (3, unsettled(30))]), replacement);
         // A cluster from before founders were recorded lists none.
-        let unnamed = Decision::Replacement { founders: BTreeMap::new() };
-        assert_eq!(decided([(2, settled(20, BTreeMap::new()))]), unnamed);
+        let unnamed = decided([(2, settled(20, BTreeMap::new()))]);
+        assert_eq!(unnamed, Decision::Replacement { founders: BTreeMap::new(), timeline: Timeline::FIRST });
     }
 
     #[test]
     fn among_contradicting_founders_the_cautious_one_counts() {
         // The directory was lost between the decisions of the two others.
         let torn = decided([(2, settled(20, founders(10))), (3, settled(30, founders(11)))]);
-        assert_eq!(torn, Decision::Replacement { founders: founders(11) });
+        assert_eq!(torn, replacement(founders(11)));
     }
 
     #[test]
-    fn who_is_not_in_the_configuration_has_no_say() {
+    fn after_a_recovery_only_the_recovered_nodes_count() {
+        let timeline = Timeline::FIRST.next(5);
+        // Node 2 has come back with its old disk, which names this directory among the founders.
+        let old = settled(20, founders(10));
+        let recovered = DirStatus { timeline, ..settled(30, BTreeMap::new()) };
+        let expected = Decision::Replacement { founders: BTreeMap::new(), timeline };
+        assert_eq!(decided([(2, old), (3, recovered)]), expected);
+    }
+
+    #[test]
+    fn only_settled_nodes_of_the_newest_timeline_are_members() {
+        let timeline = Timeline::FIRST.next(5);
+        let recovered = DirStatus { timeline, ..settled(30, BTreeMap::new()) };
+        let unused = DirStatus { timeline: timeline.next(6), ..unsettled(40) };
+        let answers = [(2, settled(20, founders(10))), (3, recovered), (4, unused)];
+        let (found, members) = members(answers.iter().map(|(node, answer)| (*node, answer)));
+        assert_eq!((found, members.into_keys().collect::<Vec<u64>>()), (timeline, vec![3]));
+    }
+
+    #[test]
+    fn answers_of_unknown_nodes_are_ignored() {
         assert_eq!(decided([(9, settled(90, founders(11)))]), Decision::Wait { missing: vec![2, 3] });
     }
 }

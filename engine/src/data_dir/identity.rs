@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::map_file::{self, MapFileError};
-use super::replica_dirs;
+use super::{contents, log_owner, replica_dirs};
+use crate::cluster::timeline::Timeline;
 use crate::config::{Config, EngineKind};
 use crate::host::files;
 
@@ -27,6 +28,9 @@ const FORMAT: u32 = 3;
 const FORMAT_BEFORE: u32 = 2;
 /// Layout without ids for directories.
 const FORMAT_UNNAMED: u32 = 1;
+
+/// Name of the identity file.
+pub(super) const NAME: &str = "IDENTITY";
 
 /// Time to wait for a directory that the previous process may still have locked.
 const LOCK_FREE_MAX: Duration = Duration::from_secs(5);
@@ -67,6 +71,9 @@ pub enum Stage {
     /// The directory replaces a lost one: its replicas start empty, and those that are not in its logs yet
     /// must be created.
     Replacing,
+    /// `ringkv recover` made the directory: it has a directory for every replica of the initial placement, and
+    /// no logs.
+    Recovered,
     /// The logs contain all replicas of the node.
     Running,
 }
@@ -80,6 +87,8 @@ pub struct DirStatus {
     pub settled: bool,
     /// Directory of every founding node; empty if unknown.
     pub founders: BTreeMap<u64, StoreId>,
+    /// Timeline of the data.
+    pub timeline: Timeline,
 }
 
 /// Content of the identity file.
@@ -104,10 +113,17 @@ struct Identity {
     /// shards.
     #[serde(default)]
     joined: bool,
+    /// Timeline of the data.
+    #[serde(default)]
+    timeline: Timeline,
     /// Storage engine of the replicas; `None` in directories of releases that did not record it.
     engine: Option<EngineKind>,
     /// Cores that have a log; `None` in directories of releases that did not record it.
     logs: Option<BTreeSet<u32>>,
+    /// True if ports without authentication need a permission in the configuration. False in directories of releases that
+    /// did not check this, until the node starts with a configuration that passes the check.
+    #[serde(default)]
+    access_checked: bool,
 }
 
 /// A data directory claimed by this process. The claim ends when this value is dropped or the process ends.
@@ -134,12 +150,14 @@ pub enum DataDirError {
     },
     /// Another running process uses the directory.
     #[error(
-        "the data directory {0} is in use by another ringkv process; stop that process, or give this node its own node.data_dir"
+        "the data directory {0} is in use by another ringkv process; stop that process, or give this node its own \
+         node.data_dir"
     )]
     InUse(PathBuf),
     /// The directory belongs to another node or cluster, or has another layout.
     #[error(
-        "the data directory {path} was created with {key} = {found}, but the configuration has {key} = {wanted}; {remedy}"
+        "the data directory {path} was created with {key} = {found}, but the configuration has {key} = {wanted}; \
+         {remedy}"
     )]
     Foreign {
         /// Path of the directory.
@@ -153,9 +171,16 @@ pub enum DataDirError {
         /// Advice.
         remedy: &'static str,
     },
+    /// Replacing the contents of the directory was interrupted.
+    #[error(
+        "`ringkv recover` was interrupted while it replaced the contents of {0}; run it again with the configuration \
+         of this node: it then completes its work"
+    )]
+    HalfReplaced(PathBuf),
     /// The identity file cannot be read.
     #[error(
-        "{path} is damaged ({detail}); restore it from a backup, or delete the whole data directory: the node then gets its data from the other nodes"
+        "{path} is damaged ({detail}). If the other nodes run, move this data directory away and start the node \
+         again: it then gets its data from them. Otherwise see docs/recovery.md"
     )]
     Damaged {
         /// Path of the identity file.
@@ -168,19 +193,46 @@ pub enum DataDirError {
 impl DataDir {
     /// Claims the configured directory for this process; creates it if it does not exist.
     pub fn claim(config: &Config) -> Result<DataDir, DataDirError> {
-        let path = config.node.data_dir.clone();
-        let io = |action, path: &Path| {
-            let path = path.to_owned();
-            move |source| DataDirError::Io { action, path, source }
+        fs::create_dir_all(&config.node.data_dir).map_err(io("create", &config.node.data_dir))?;
+        let (data, is_known) = DataDir::open(config, lock(&config.node.data_dir)?)?;
+        if !is_known {
+            data.change(|_| {})?;
+        }
+        Ok(data)
+    }
+
+    /// Claims the configured directory for a recovery, and changes nothing in it. If its identity cannot be
+    /// read, it is assumed to be that of the configuration, and the reason is returned too. The timeline is then that of
+    /// the last recovery whose former contents are still there.
+    pub fn examine(config: &Config) -> Result<(DataDir, Option<DataDirError>), DataDirError> {
+        let path = &config.node.data_dir;
+        let damage = match DataDir::open(config, lock(path)?) {
+            Ok((data, _)) if path.join(NAME).exists() => return Ok((data, None)),
+            Ok(_) => DataDirError::Damaged { path: path.join(NAME), detail: "it is missing".to_owned() },
+            Err(damage @ DataDirError::Damaged { .. }) => damage,
+            Err(error) => return Err(error),
         };
-        fs::create_dir_all(&path).map_err(io("create", &path))?;
-        let lock_path = path.join("LOCK");
-        let lock = File::create(&lock_path).map_err(io("create", &lock_path))?;
-        take_lock(&lock).map_err(|error| match error {
-            TryLockError::WouldBlock => DataDirError::InUse(path.clone()),
-            TryLockError::Error(error) => io("lock", &lock_path)(error),
-        })?;
-        let identity_path = path.join("IDENTITY");
+        let logs = (0..config.cores()).map(|core| path.join(format!("core-{core}")).join("wal"));
+        let store =
+            logs.filter_map(|log| log_owner::read(&log).ok().flatten()).map(|owner| owner.store).next();
+        let store = store.unwrap_or(StoreId(0));
+        let stage = Some(Stage::Running);
+        let labels = contents::labels(path).map_err(io("read", path))?;
+        let timeline = labels.into_iter().filter_map(|label| Timeline::try_from(label).ok()).max();
+        let timeline = timeline.unwrap_or_default();
+        let identity = Identity { store: Some(store), stage, timeline, logs: None, ..Identity::of(config) };
+        let lock = lock(path)?;
+        let data = DataDir { path: path.clone(), store, identity: Mutex::new(identity), _lock: lock };
+        Ok((data, Some(damage)))
+    }
+
+    /// Opens a locked directory. Also returns whether its identity file is up to date.
+    fn open(config: &Config, lock: File) -> Result<(DataDir, bool), DataDirError> {
+        let path = config.node.data_dir.clone();
+        if contents::is_underway(&path) {
+            return Err(DataDirError::HalfReplaced(path));
+        }
+        let identity_path = path.join(NAME);
         let wanted = Identity::of(config);
         let found = match fs::read_to_string(&identity_path) {
             Ok(text) => Some(compare(&path, &identity_path, &text, &wanted)?),
@@ -190,7 +242,7 @@ impl DataDir {
         let mut identity = match &found {
             // The list of nodes has had no effect yet, so it may still be corrected.
             Some(new) if new.stage == Some(Stage::New) => {
-                Identity { store: new.store, stage: new.stage, ..wanted }
+                Identity { store: new.store, stage: new.stage, timeline: new.timeline, ..wanted }
             }
             Some(found) => found.clone(),
             None => wanted,
@@ -205,12 +257,8 @@ impl DataDir {
         let used = found.is_some() && path.join("core-0").join("wal").exists();
         identity.stage.get_or_insert(if used { Stage::Founding } else { Stage::New });
         identity.format = FORMAT;
-        let known = found.as_ref() == Some(&identity);
-        let data = DataDir { path, store, identity: Mutex::new(identity), _lock: lock };
-        if !known {
-            data.change(|_| {})?;
-        }
-        Ok(data)
+        let is_known = found.as_ref() == Some(&identity);
+        Ok((DataDir { path, store, identity: Mutex::new(identity), _lock: lock }, is_known))
     }
 
     /// Returns the state to report to other nodes.
@@ -221,6 +269,7 @@ impl DataDir {
             store: self.store,
             settled: identity.stage != Some(Stage::New),
             founders: founders.filter_map(|(node, store)| Some((node.parse().ok()?, *store))).collect(),
+            timeline: identity.timeline,
         }
     }
 
@@ -253,6 +302,18 @@ impl DataDir {
     /// Returns the directory's stage.
     pub fn stage(&self) -> Stage {
         self.identity().stage.expect("every claimed directory has a stage")
+    }
+
+    /// Records durably the timeline of the cluster that a new directory is about to enter.
+    ///
+    /// # Panics
+    /// If the node's role was decided before.
+    pub fn enter_timeline(&self, timeline: Timeline) -> Result<(), DataDirError> {
+        assert!(self.stage() == Stage::New, "the data of a settled directory stay in their timeline");
+        if self.identity().timeline == timeline {
+            return Ok(());
+        }
+        self.change(|identity| identity.timeline = timeline)
     }
 
     /// Records durably that the node founds the cluster or replaces a lost directory, and the directories of
@@ -306,13 +367,24 @@ impl DataDir {
         self.change(|identity| identity.logs.iter_mut().for_each(|logs| logs.extend([core])))
     }
 
+    /// True if ports without authentication need a permission in the configuration. A node that had such ports before
+    /// this was checked needs none.
+    pub fn is_access_checked(&self) -> bool {
+        self.identity().access_checked
+    }
+
+    /// Records durably that the node has started with a configuration that passes the check. From now on, it always must.
+    pub fn note_access_checked(&self) -> Result<(), DataDirError> {
+        if self.is_access_checked() { Ok(()) } else { self.change(|identity| identity.access_checked = true) }
+    }
+
     fn identity(&self) -> MutexGuard<'_, Identity> {
         self.identity.lock().expect("nothing panics while holding it")
     }
 
     /// Changes the identity, first on disk, then in memory. The lock serializes changes.
     fn change(&self, change: impl FnOnce(&mut Identity)) -> Result<(), DataDirError> {
-        let path = self.path.join("IDENTITY");
+        let path = self.path.join(NAME);
         let mut known = self.identity();
         let mut identity = known.clone();
         change(&mut identity);
@@ -352,10 +424,53 @@ impl Identity {
             founders: BTreeMap::new(),
             mapped: false,
             joined: false,
+            timeline: Timeline::FIRST,
             engine: Some(config.storage.engine),
             logs: Some(BTreeSet::new()),
+            access_checked: true,
         }
     }
+}
+
+/// Writes, to the directory `dir`, the identity of a data directory that a recovery has made.
+pub fn write_recovered(dir: &Path, config: &Config, timeline: Timeline) -> io::Result<()> {
+    let (store, stage) = (Some(draw_store()?), Some(Stage::Recovered));
+    // The cluster may have changed since it was founded, so the configuration determines only this node. A recovered
+    // node must start with the configuration that it had.
+    let known = Identity { mapped: true, joined: true, access_checked: false, ..Identity::of(config) };
+    let identity = Identity { store, stage, timeline, ..known };
+    write_durably(&dir.join(NAME), &identity)
+}
+
+/// Returns the stage of a data directory that another process may be using; `None` if it has no identity.
+pub fn stage_of(dir: &Path) -> Result<Option<Stage>, DataDirError> {
+    let path = dir.join(NAME);
+    let text = match fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        text => text.map_err(io("read", &path))?,
+    };
+    let identity = toml::from_str::<Identity>(&text);
+    identity.map(|identity| identity.stage).map_err(|error| damaged(&path, &error))
+}
+
+fn damaged(path: &Path, error: &toml::de::Error) -> DataDirError {
+    DataDirError::Damaged { path: path.to_owned(), detail: error.message().to_owned() }
+}
+
+fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
+    let path = path.to_owned();
+    move |source| DataDirError::Io { action, path, source }
+}
+
+/// Locks an existing data directory for this process.
+pub fn lock(dir: &Path) -> Result<File, DataDirError> {
+    let path = dir.join("LOCK");
+    let lock = File::create(&path).map_err(io("create", &path))?;
+    take_lock(&lock).map_err(|error| match error {
+        TryLockError::WouldBlock => DataDirError::InUse(dir.to_owned()),
+        TryLockError::Error(error) => io("lock", &path)(error),
+    })?;
+    Ok(lock)
 }
 
 /// Waits for a process that was killed: its locks remain until the kernel has released its memory.
@@ -378,10 +493,7 @@ fn draw_store() -> io::Result<StoreId> {
 }
 
 fn compare(dir: &Path, file: &Path, text: &str, wanted: &Identity) -> Result<Identity, DataDirError> {
-    let found: Identity = toml::from_str(text).map_err(|error| DataDirError::Damaged {
-        path: file.to_owned(),
-        detail: error.message().to_owned(),
-    })?;
+    let found: Identity = toml::from_str(text).map_err(|error| damaged(file, &error))?;
     let differs = |key, found: String, wanted: String, remedy| {
         if found == wanted {
             return Ok(());
@@ -390,7 +502,7 @@ fn compare(dir: &Path, file: &Path, text: &str, wanted: &Identity) -> Result<Ide
     };
     if found.format != FORMAT_UNNAMED {
         if found.format != FORMAT_BEFORE {
-            let remedy = "use a matching release";
+            let remedy = "a newer version of RingKV has written it; start that version";
             differs("format", found.format.to_string(), wanted.format.to_string(), remedy)?;
         }
         if found.store.is_none() || found.stage.is_none() {

@@ -18,7 +18,8 @@ use std::path::Path;
 use raft::mutation::{self, Mutation};
 use serde::{Deserialize, Serialize};
 
-use super::identity::StoreId;
+use super::identity::{DataDir, StoreId};
+use super::replica_dirs::ReplicaDirs;
 use crate::host::files;
 
 const NAME: &str = "OWNER";
@@ -58,6 +59,18 @@ pub enum Verdict {
     Missing,
     /// The log belongs to another core or data directory.
     Foreign,
+}
+
+/// Examines the log directory of a core, and decides whether the core may use it.
+pub fn examine(data: &DataDir, core: u32) -> io::Result<(Evidence, Verdict)> {
+    let folder = data.wal(core);
+    let evidence = Evidence {
+        on_record: data.has_log(core),
+        has_replicas: !ReplicaDirs::new(data.core(core), None).replicas()?.is_empty(),
+        has_segments: has_segments(&folder)?,
+        owner: read(&folder)?,
+    };
+    Ok((evidence, judge(data.dir_status().store, core, &evidence)))
 }
 
 /// Decides whether core `core` of the data directory `store` may use the log directory.
@@ -140,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_start_may_be_cut_short_anywhere() {
+    fn a_first_start_may_be_interrupted_anywhere() {
         let begun = evidence(false, false, false);
         assert_eq!(judge(STORE, 0, &begun), Verdict::Sound);
         for (replicas, segments) in [(false, false), (true, false), (true, true)] {
@@ -167,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_keeps_what_it_was_told() {
+    fn the_owner_is_read_back() {
         let dir = tempfile::tempdir().expect("a folder");
         let folder = dir.path().join("core-0/wal");
         assert!(read(&folder).expect("read").is_none() && !has_segments(&folder).expect("read"));

@@ -15,9 +15,11 @@ use std::path::{Path, PathBuf};
 use net::map::{ClusterMap, decode_map, encode_map};
 use thiserror::Error;
 
+use crate::cluster::placement;
 use crate::host::files;
 
-const NAME: &str = "cluster.map";
+/// Name of the file.
+pub(super) const NAME: &str = "cluster.map";
 const MAGIC: &[u8; 8] = b"RINGKMAP";
 const HEAD_BYTES: usize = MAGIC.len() + size_of::<u32>();
 
@@ -34,7 +36,9 @@ pub enum MapFileError {
     },
     /// The content is not what was written.
     #[error(
-        "{path} is damaged ({why}); start this node once with `ringkv serve --join ADDR`, where ADDR is the client address of a running node: it then gets the cluster map from there and keeps its data"
+        "{path} is damaged ({why}). Start this node once with `--join ADDR`, where ADDR is the client address of a \
+         running node: it then gets the cluster map from there, and keeps its data. If no other node runs, see \
+         docs/recovery.md"
     )]
     Damaged {
         /// The file.
@@ -76,7 +80,8 @@ fn decode(bytes: &[u8]) -> Result<ClusterMap, String> {
     if crc != crc32c::crc32c(body).to_le_bytes() {
         return Err("the checksum is wrong".to_owned());
     }
-    let map = decode_map(body).map_err(|error| error.to_string())?;
+    let mut map = decode_map(body).map_err(|error| error.to_string())?;
+    placement::place_founders(&mut map);
     // The map was checked before it was written; this is a second check.
     map.clone().into_routing().map_err(|error| error.to_string())?;
     Ok(map)
@@ -89,7 +94,7 @@ mod tests {
 
     fn map(epoch: u64) -> ClusterMap {
         let node = NodeInfo { id: 4, binary_addr: "127.0.0.1:7".to_owned(), cores: 2, ..NodeInfo::default() };
-        ClusterMap { epoch, nodes: vec![node], shards: Vec::new() }
+        ClusterMap { epoch, nodes: vec![node], ..ClusterMap::default() }
     }
 
     #[test]
@@ -106,15 +111,15 @@ mod tests {
     }
 
     #[test]
-    fn no_spoilt_byte_goes_unnoticed() {
+    fn every_damaged_byte_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), &map(3)).unwrap();
         let path = dir.path().join(NAME);
         let whole = fs::read(&path).unwrap();
         for place in 0..whole.len() {
-            let mut spoilt = whole.clone();
-            spoilt[place] ^= 1;
-            fs::write(&path, &spoilt).unwrap();
+            let mut damaged = whole.clone();
+            damaged[place] ^= 1;
+            fs::write(&path, &damaged).unwrap();
             assert!(matches!(read(dir.path()), Err(MapFileError::Damaged { .. })), "byte {place}");
             fs::write(&path, &whole[..place]).unwrap();
             let error = read(dir.path()).expect_err("cut short").to_string();

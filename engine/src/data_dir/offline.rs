@@ -13,7 +13,7 @@ use wal::disk::files::FilesError;
 use wal::{Recovered, RecoveryMode, StreamId, WalConfig};
 
 use super::identity::{DataDir, DataDirError};
-use super::log_owner::{self, Evidence, Owner, Verdict};
+use super::log_owner::{self, Owner, Verdict};
 use super::replica_dirs::{ReplicaDirs, aside};
 use super::start_plan::{Found, Plan};
 use crate::cluster::replica_id;
@@ -51,6 +51,16 @@ pub enum OfflineError {
     /// There is no data directory.
     #[error("{0} is not the data directory of a node; check node.data_dir, and that its disk is mounted")]
     NoData(PathBuf),
+    /// The node could not use the files that this process would create.
+    #[error(
+        "the data in {path} belongs to user {owner}; run this command as that user: sudo -u '#{owner}' ringkv data …"
+    )]
+    OtherUser {
+        /// The data directory.
+        path: PathBuf,
+        /// User id of the owner.
+        owner: u32,
+    },
     /// No replica with this name was set aside.
     #[error("no replica named `{0}` is set aside; `ringkv data list` shows all")]
     Unknown(String),
@@ -147,16 +157,8 @@ pub fn accept_loss(config: &Config) -> Result<Vec<Loss>, OfflineError> {
     for core in 0..config.cores() {
         let (folder, log) = (data.core(core), data.wal(core));
         let replica_dirs = ReplicaDirs::new(folder.clone(), None);
-        let examine = || {
-            let evidence = Evidence {
-                on_record: data.has_log(core),
-                has_replicas: !replica_dirs.replicas()?.is_empty(),
-                has_segments: log_owner::has_segments(&log)?,
-                owner: log_owner::read(&log)?,
-            };
-            io::Result::Ok(log_owner::judge(store, core, &evidence))
-        };
-        match examine().map_err(io_error(&folder))? {
+        let (_, verdict) = log_owner::examine(&data, core).map_err(io_error(&folder))?;
+        match verdict {
             Verdict::Missing => {
                 let owner = Owner { store, core, replaces_lost: true };
                 log_owner::write(&log, &owner).map_err(io_error(&log))?;
@@ -188,9 +190,13 @@ pub fn accept_loss(config: &Config) -> Result<Vec<Loss>, OfflineError> {
 
 fn claim(config: &Config) -> Result<DataDir, OfflineError> {
     let dir = &config.node.data_dir;
+    let identity = dir.join("IDENTITY");
     // `DataDir::claim` would create a new data directory.
-    if !dir.join("IDENTITY").exists() {
+    if !identity.exists() {
         return Err(OfflineError::NoData(dir.clone()));
+    }
+    if let Some(owner) = files::other_owner(&identity).map_err(io_error(&identity))? {
+        return Err(OfflineError::OtherUser { path: dir.clone(), owner });
     }
     Ok(DataDir::claim(config)?)
 }
@@ -221,4 +227,28 @@ fn size(path: &Path) -> io::Result<u64> {
         }
     }
     Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::chown;
+
+    use super::*;
+
+    #[test]
+    fn the_data_of_another_user_is_not_changed() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let identity = dir.path().join("IDENTITY");
+        std::fs::write(&identity, "").expect("written");
+        // Only root may change the owner of a file.
+        if chown(&identity, Some(1234), None).is_err() {
+            return;
+        }
+        let shipped = include_str!("../../../ringkv.toml");
+        let mut config = Config::parse(shipped, Path::new("ringkv.toml")).expect("a valid file");
+        config.node.data_dir = dir.path().to_owned();
+        let error = accept_loss(&config).expect_err("the node could not use its files");
+        assert!(error.to_string().contains("sudo -u '#1234'"), "{error}");
+        assert_eq!(files::names(dir.path()).expect("a folder"), ["IDENTITY"]);
+    }
 }

@@ -65,7 +65,7 @@ pub fn make(
     let engine = open(&store)?;
     found(engine.as_ref())?;
     drop(engine);
-    sync_all(&draft).map_err(failed)?;
+    files::sync_all(&draft).map_err(failed)?;
     files::rename(&draft, &core.join(name)).and_then(|()| files::sync(core)).map_err(failed)
 }
 
@@ -78,19 +78,6 @@ pub fn clear(core: &Path) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Makes everything in a directory durable.
-fn sync_all(folder: &Path) -> io::Result<()> {
-    for entry in std::fs::read_dir(folder)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            sync_all(&entry.path())?;
-        } else {
-            files::sync(&entry.path())?;
-        }
-    }
-    files::sync(folder)
 }
 
 #[cfg(test)]
@@ -154,7 +141,7 @@ mod tests {
                     (new, at(21))
                 );
                 assert_eq!((contents(parent.as_ref()), parent.applied().expect("applied")), (old, at(20)));
-                put(parent.as_ref(), 21, &[1, 1]).expect("it goes on");
+                put(parent.as_ref(), 21, &[1, 1]).expect("writes continue");
                 (seen_nothing, seen_all) = (seen_nothing | !is_there, seen_all | (is_there && stopped));
                 if !stopped {
                     break;

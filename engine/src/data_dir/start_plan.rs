@@ -6,7 +6,8 @@
 //!   group to add it;
 //! - a sealed replica keeps its stream and its directory, because the fault may lie in the host or in the
 //!   program, and then it affects all nodes at once. Every start checks it again, until a successor holds any
-//!   entry ([`Found::second_looks`]);
+//!   entry ([`Found::second_looks`]). If its log is intact, it is then used again, even with damaged blocks of data: its
+//!   group may need its vote;
 //! - a blank stream of a founding replica without a directory was created for a child shard whose split a
 //!   crash interrupted. It stays unchanged: the entry that creates the directory will be applied again;
 //! - no directory that may contain data is deleted: directories that belong to no replica are set aside.
@@ -123,23 +124,23 @@ impl Found {
     }
 
     /// True if a stream belongs to a child shard whose replica has not been created yet.
-    fn is_unborn(&self, held: Held) -> bool {
+    fn awaits_split(&self, held: Held) -> bool {
         let waits = self.stage == Stage::Running && held.1 == FOUNDING;
         waits && self.blank.contains(&held) && !self.folders.contains(&held)
     }
 
     /// Returns the replicas with streams that are not sealed.
-    pub fn speaking(&self) -> impl Iterator<Item = Held> {
+    pub fn active(&self) -> impl Iterator<Item = Held> {
         self.streams.iter().copied().filter(|held| !self.sealed.contains(held))
     }
 
     /// Returns all active replicas of shards that have more than one. All of them must be sealed; then the
     /// best one is restored.
-    pub fn rivals(&self) -> Vec<Held> {
-        let others = |held: Held| self.speaking().filter(move |other| other.0 == held.0 && *other != held);
-        let is_rival =
-            |held: &Held| !self.is_unborn(*held) && others(*held).any(|other| !self.is_unborn(other));
-        self.speaking().filter(is_rival).collect()
+    pub fn duplicates(&self) -> Vec<Held> {
+        let others = |held: Held| self.active().filter(move |other| other.0 == held.0 && *other != held);
+        let is_duplicate =
+            |held: &Held| !self.awaits_split(*held) && others(*held).any(|other| !self.awaits_split(other));
+        self.active().filter(is_duplicate).collect()
     }
 
     /// Records that a replica was sealed.
@@ -158,7 +159,7 @@ impl Found {
         sealed.for_each(|held| by_shard.entry(held.0).or_default().push(*held));
         let looks = by_shard.into_iter().map(|(shard, sealed)| SecondLook {
             sealed,
-            successors: self.speaking().filter(|other| other.0 == shard).collect(),
+            successors: self.active().filter(|other| other.0 == shard).collect(),
         });
         looks.filter(|look| look.successors.iter().all(|held| self.empty.contains(held))).collect()
     }
@@ -175,11 +176,11 @@ impl Found {
 impl Plan {
     pub fn of(found: &Found) -> Plan {
         let mut plan = Plan::default();
-        let unborn = |held: &Held| found.is_unborn(*held);
-        for held in found.speaking() {
+        let awaits_split = |held: &Held| found.awaits_split(*held);
+        for held in found.active() {
             let (shard, generation) = held;
-            let mut others = found.speaking().filter(|other| other.0 == shard && other.1 != generation);
-            if unborn(&held) {
+            let mut others = found.active().filter(|other| other.0 == shard && other.1 != generation);
+            if awaits_split(&held) {
                 // A replica that a leader asked for has replaced it, but the removal of this stream was lost
                 // in a crash.
                 if others.next().is_some() {
@@ -187,7 +188,7 @@ impl Plan {
                 }
             } else {
                 let before = plan.held.insert(shard, generation);
-                assert_eq!(before, None, "rivals of shard {shard} are sealed before");
+                assert_eq!(before, None, "duplicates of shard {shard} are sealed before");
             }
         }
         // If a stream lay entirely in the damaged part of the log, only its directory is left.
@@ -205,7 +206,11 @@ impl Plan {
             if plan.held.contains_key(&shard) || found.stage == Stage::Running {
                 continue;
             }
-            if found.stage == Stage::Founding && !found.hidden && !plan.fresh.contains(&shard) {
+            let is_founder = match found.stage {
+                Stage::Founding => !found.hidden && !plan.fresh.contains(&shard),
+                stage => stage == Stage::Recovered,
+            };
+            if is_founder {
                 plan.held.insert(shard, FOUNDING);
             } else {
                 plan.fresh.insert(shard);
@@ -214,8 +219,12 @@ impl Plan {
         let unclaimed =
             found.folders.iter().filter(|held| !is_held(&plan, held) && !plan.lost.contains(held));
         plan.unclaimed = unclaimed.copied().collect();
-        let lacks_folder = |held: &&Held| is_held(&plan, held) && !found.folders.contains(held);
-        plan.missing = found.compacted.iter().filter(lacks_folder).copied().collect();
+        let lacks_folder = |held: &Held| is_held(&plan, held) && !found.folders.contains(held);
+        // The logs of recovered replicas begin after the data in their directories.
+        let recovered = plan.held.iter().filter(|_| found.stage == Stage::Recovered);
+        let recovered = recovered.map(|(shard, generation)| (*shard, *generation));
+        let incomplete: BTreeSet<Held> = found.compacted.iter().copied().chain(recovered).collect();
+        plan.missing = incomplete.into_iter().filter(lacks_folder).collect();
         // Neither their logs nor their directories are complete.
         let gone = |held: &&Held| found.sealed.contains(held) && found.bare.contains(held);
         plan.forgotten.extend(found.compacted.iter().filter(gone));
@@ -245,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn founders_make_what_is_missing_and_only_when_they_start_for_the_first_time() {
+    fn founders_create_missing_replicas_only_at_the_first_start() {
         let founding = Plan::of(&Found { streams: vec![(2, 0)], ..found(Stage::Founding) });
         assert_eq!(founding, Plan { held: [(0, 0), (2, 0)].into(), ..Plan::default() });
         let running = Plan::of(&Found { streams: vec![(2, 0)], ..found(Stage::Running) });
@@ -253,14 +262,27 @@ mod tests {
     }
 
     #[test]
-    fn a_replacement_begins_fresh_and_keeps_what_it_has_begun() {
+    fn recovered_replicas_need_their_directories() {
+        let recovered = Found { folders: vec![(0, 0)], ..found(Stage::Recovered) };
+        let held = Plan { held: [(0, 0), (2, 0)].into(), ..Plan::default() };
+        assert_eq!(Plan::of(&recovered), Plan { missing: vec![(2, 0)], ..held });
+        let complete = Found { folders: vec![(0, 0), (2, 0)], ..recovered };
+        let held = Plan { held: [(0, 0), (2, 0)].into(), ..Plan::default() };
+        assert_eq!(Plan::of(&complete), held);
+        // A crash during the first start.
+        let again = Found { streams: vec![(0, 0)], compacted: vec![(0, 0)], ..complete };
+        assert_eq!(Plan::of(&again), held);
+    }
+
+    #[test]
+    fn a_replacement_creates_new_replicas_and_keeps_those_it_has_created() {
         let begun = Found { streams: vec![(2, 77)], folders: vec![(2, 77)], ..found(Stage::Replacing) };
         let expected = Plan { held: [(2, 77)].into(), fresh: [0, 4].into(), ..Plan::default() };
         assert_eq!(Plan::of(&begun), expected);
     }
 
     #[test]
-    fn a_folder_that_no_stream_claims_is_told() {
+    fn a_directory_without_a_stream_is_listed() {
         let folders = vec![(0, 0), (0, 5), (2, 9)];
         let plan = Plan::of(&Found { streams: vec![(0, 5)], folders, ..found(Stage::Running) });
         let expected = Plan { held: [(0, 5)].into(), unclaimed: vec![(0, 0), (2, 9)], ..Plan::default() };
@@ -289,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_of_which_the_log_tells_nothing_any_more_is_replaced_too() {
+    fn a_replica_without_a_trace_in_the_log_is_replaced() {
         let damage = Found { hidden: true, folders: vec![(0, 0)], placed: vec![0], ..found(Stage::Running) };
         let expected = Plan { fresh: [0].into(), lost: [(0, 0)].into(), ..Plan::default() };
         assert_eq!(Plan::of(&damage), expected);
@@ -316,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_a_log_cannot_do_without_is_missed() {
+    fn a_missing_directory_with_needed_data_is_reported() {
         let streams = vec![(0, 0), (2, 0)];
         let lost = Found { streams, folders: vec![(0, 0)], ..found(Stage::Running) };
         let held = Plan { held: [(0, 0), (2, 0)].into(), ..Plan::default() };
@@ -326,13 +348,13 @@ mod tests {
     }
 
     #[test]
-    fn of_two_replicas_of_a_shard_the_better_one_speaks() {
+    fn of_two_replicas_of_a_shard_the_better_one_is_used() {
         let both = vec![(0, 0), (0, 7)];
         let streams = vec![(0, 0), (0, 7), (2, 0)];
         let mut found = Found { folders: streams.clone(), streams, ..found(Stage::Running) };
-        assert_eq!(found.rivals(), both);
+        assert_eq!(found.duplicates(), both);
         both.iter().for_each(|held| found.seal(*held));
-        assert_eq!(found.rivals(), []);
+        assert_eq!(found.duplicates(), []);
         assert_eq!(found.second_looks(), [SecondLook { sealed: both, successors: vec![] }]);
         let neither = Plan { held: [(2, 0)].into(), fresh: [0].into(), ..Plan::default() };
         assert_eq!(Plan::of(&found), neither);
@@ -341,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_of_a_replica_that_cannot_come_back_is_let_go() {
+    fn the_log_of_a_replica_that_cannot_be_restored_is_removed() {
         let streams = vec![(0, 0), (2, 0)];
         let sealed = Found { streams, sealed: vec![(0, 0), (2, 0)], ..found(Stage::Running) };
         let given_up = Found { bare: vec![(0, 0), (2, 0)], compacted: vec![(2, 0)], ..sealed };
@@ -350,23 +372,23 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_replica_is_looked_at_again_until_its_successor_holds_anything() {
+    fn a_sealed_replica_is_checked_again_until_its_successor_has_data() {
         let streams = vec![(0, 0), (2, 0), (2, 7)];
         let folders = vec![(0, 0), (2, 7)];
         let sealed = Found { streams, folders, sealed: vec![(2, 0)], ..found(Stage::Running) };
         assert_eq!(sealed.second_looks(), []);
-        let mut hopeful = Found { empty: vec![(2, 7)], ..sealed };
-        let [look] = &hopeful.second_looks()[..] else { panic!("one replica is sealed") };
+        let mut restorable = Found { empty: vec![(2, 7)], ..sealed };
+        let [look] = &restorable.second_looks()[..] else { panic!("one replica is sealed") };
         assert_eq!(look, &SecondLook { sealed: vec![(2, 0)], successors: vec![(2, 7)] });
         // The replica is still damaged, so its successor stays.
-        assert_eq!(Plan::of(&hopeful).held, [(0, 0), (2, 7)].into());
-        hopeful.take_back((2, 0), &look.successors);
+        assert_eq!(Plan::of(&restorable).held, [(0, 0), (2, 7)].into());
+        restorable.take_back((2, 0), &look.successors);
         let expected = Plan { held: [(0, 0), (2, 0)].into(), unclaimed: vec![(2, 7)], ..Plan::default() };
-        assert_eq!(Plan::of(&hopeful), expected);
+        assert_eq!(Plan::of(&restorable), expected);
     }
 
     #[test]
-    fn of_several_sealed_replicas_the_last_that_voted_is_taken_back() {
+    fn of_several_sealed_replicas_the_newest_voter_is_restored() {
         let look = SecondLook { sealed: vec![(2, 0), (2, 5), (2, 9)], successors: vec![] };
         let choose = |known: &[(u64, bool, u64)]| {
             let examine = |held: Held| {

@@ -7,9 +7,11 @@
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use net::frame::{Frame, FrameError, FrameKind};
+use net::map::ClusterMap;
 use net::protocol::{
     Answer, Encoder, ErrorCode, ErrorReport, HelloReply, PROTOCOL_VERSION, Refusal, Reply, decode_request,
 };
@@ -18,6 +20,7 @@ use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Han
 use net::types::Limits;
 
 use super::inbox::Inbox;
+use crate::access::{Caller, Guard};
 use crate::core::{ConnectionId, Event, Origin};
 
 /// Number of unanswered requests at which the node pauses reading from a connection.
@@ -32,7 +35,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// This core's client connections.
 pub(super) struct Clients {
     pub core: u32,
-    pub connection: ConnectionConfig,
+    /// The users of the node.
+    pub guard: Arc<Guard>,
+    connection: ConnectionConfig,
     limits: Limits,
     inbox: Rc<Inbox>,
     encoder: RefCell<Encoder>,
@@ -44,13 +49,37 @@ pub(super) struct Clients {
 
 struct Client {
     sender: FrameSender,
+    caller: RefCell<Caller>,
     unanswered: Cell<usize>,
 }
 
+impl Client {
+    /// Removes the users from a cluster map, unless the client may list them.
+    fn hide_users(&self, reply: &mut Reply) {
+        let map = match &mut reply.result {
+            Ok(Answer::ClusterMap(map)) => Some(map),
+            Ok(Answer::Cluster(account)) => account.map.as_mut(),
+            _ => None,
+        };
+        if let Some(map) = map
+            && self.caller.borrow_mut().user().is_none_or(|user| user.check("acl|list").is_err())
+        {
+            map.users = Arc::default();
+        }
+    }
+}
+
 impl Clients {
-    pub fn new(core: u32, connection: ConnectionConfig, limits: Limits, inbox: Rc<Inbox>) -> Clients {
+    pub fn new(
+        core: u32,
+        connection: ConnectionConfig,
+        limits: Limits,
+        guard: Arc<Guard>,
+        inbox: Rc<Inbox>,
+    ) -> Clients {
         Clients {
             core,
+            guard,
             connection,
             limits,
             inbox,
@@ -78,7 +107,7 @@ impl Clients {
     }
 
     /// Sends the answer to a request. If the connection is gone by now, the answer is dropped.
-    pub fn reply(&self, connection: ConnectionId, reply: &Reply) {
+    pub fn reply(&self, connection: ConnectionId, mut reply: Reply) {
         let open = self.open.borrow();
         let Some(client) = open.get(&connection) else { return };
         client.unanswered.set(client.unanswered.get().saturating_sub(1));
@@ -97,7 +126,8 @@ impl Clients {
             self.send(client, &Reply { id: reply.id, result: Err(Refusal::Timeout) });
             return;
         }
-        self.send(client, reply);
+        client.hide_users(&mut reply);
+        self.send(client, &reply);
     }
 
     fn send(&self, client: &Client, reply: &Reply) {
@@ -111,7 +141,7 @@ impl Clients {
     }
 
     /// Serves one connection whose hello has been read.
-    pub async fn serve(self: Rc<Self>, handoff: Handoff, hello: HelloReply) {
+    pub async fn serve(self: Rc<Self>, handoff: Handoff, caller: Caller, hello: HelloReply) {
         let Ok(connection) = Connection::from_handoff(handoff, self.connection) else { return };
         let id = ConnectionId(self.next_id.replace(self.next_id.get() + 1));
         let (reader, sender) = connection.split();
@@ -119,7 +149,7 @@ impl Clients {
         if !matches!(greeted, Ok(Ok(()))) {
             return;
         }
-        let client = Rc::new(Client { sender, unanswered: Cell::new(0) });
+        let client = Rc::new(Client { sender, caller: RefCell::new(caller), unanswered: Cell::new(0) });
         self.open.borrow_mut().insert(id, client.clone());
         if let Err(report) = self.read_requests(id, &client, reader).await {
             tracing::debug!(connection = id.0, error = %report, "closing a client connection");
@@ -155,7 +185,7 @@ impl Clients {
                     self.inbox.turn_passed().await;
                 }
             }
-            if self.is_draining.get() {
+            if self.is_draining.get() || client.caller.borrow().name().is_none() {
                 return self.drain(client).await;
             }
             match reader.read_frame().await {
@@ -188,14 +218,20 @@ impl Clients {
             let why = format!("expected a request, got a {:?} frame", frame.kind);
             return Err(report(ErrorCode::BadMessage, why));
         }
-        match decode_request(frame, &self.limits) {
+        let request =
+            decode_request(frame, &self.limits).map_err(|error| error.refusal()).and_then(|request| {
+                let checked =
+                    client.caller.borrow_mut().check_op(&request.op, request.shard, request.namespace);
+                checked.map(|()| request).map_err(|denial| Refusal::Denied { why: denial.to_string() })
+            });
+        match request {
             Ok(request) => {
                 client.unanswered.set(client.unanswered.get() + 1);
                 self.inbox.push(Event::Request { origin, request });
             }
             // The frame was complete and its checksum correct, so the stream is intact. Only this request is
             // refused, by its id.
-            Err(error) => self.send(client, &Reply { id: frame.id, result: Err(error.refusal()) }),
+            Err(refusal) => self.send(client, &Reply { id: frame.id, result: Err(refusal) }),
         }
         Ok(())
     }
@@ -224,7 +260,7 @@ impl Share {
 }
 
 /// Returns the hello reply for a client connection.
-pub(super) fn greeting(node: u64, core: u32, limits: &Limits, map: net::map::ClusterMap) -> HelloReply {
+pub(super) fn greeting(node: u64, core: u32, limits: &Limits, map: ClusterMap) -> HelloReply {
     HelloReply {
         version: PROTOCOL_VERSION,
         node,
@@ -232,7 +268,7 @@ pub(super) fn greeting(node: u64, core: u32, limits: &Limits, map: net::map::Clu
         key_bytes_max: limits.key_bytes_max,
         value_bytes_max: limits.value_bytes_max,
         frame_bytes_max: Some(limits.frame_bytes_max),
-        map,
+        map: ClusterMap { users: Arc::default(), ..map },
     }
 }
 

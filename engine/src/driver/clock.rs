@@ -65,11 +65,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_core_is_told_both_clocks() {
+    fn a_reading_contains_both_clocks() {
         let clock = Clock::start();
         std::thread::sleep(Duration::from_millis(2));
-        let Event::Tick { now, wall_ms: told } = clock.read() else { panic!("a clock tells the time") };
+        let Event::Tick { now, wall_ms: read } = clock.read() else { panic!("a clock returns the time") };
         assert!(now >= Nanos::from_millis(2));
-        assert!(told <= wall_ms() && told + 60_000 > wall_ms());
+        assert!(read <= wall_ms() && read + 60_000 > wall_ms());
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use net::map::{ClusterMap, NodeInfo};
 use raft::ConfState;
 
+use crate::cluster::level::Level;
 use crate::cluster::placement;
 use crate::cluster::topology::ChangeKind;
 use crate::core::MapNews;
@@ -68,6 +69,11 @@ impl CurrentMap {
         self.0.borrow().map.epoch
     }
 
+    /// Returns the feature level of the cluster.
+    pub fn level(&self) -> Level {
+        self.0.borrow().map.level
+    }
+
     /// Returns a node of the cluster.
     pub fn node(&self, id: u64) -> Option<NodeInfo> {
         self.0.borrow().map.node(id).cloned()
@@ -106,7 +112,12 @@ mod tests {
         let meta = ShardInfo::default();
         // Shard 3 is a child of shard 1.
         let shards = vec![meta, shard(1, 0, 99), shard(2, 200, 16383), shard(3, 100, 199)];
-        let map = CurrentMap::new(Arc::new(ClusterMap { epoch: 2, nodes: Vec::new(), shards }));
+        let map = CurrentMap::new(Arc::new(ClusterMap {
+            epoch: 2,
+            nodes: Vec::new(),
+            shards,
+            ..ClusterMap::default()
+        }));
         let found = [0, 99, 100, 199, 200, 16383].map(|slot| map.shard_of_slot(slot));
         assert_eq!(found, [1, 1, 3, 3, 2, 2]);
         assert!(map.founders(9).voters.is_empty(), "a shard that the map does not know yet");
@@ -121,7 +132,7 @@ mod tests {
         let split = net::map::Split { at: 9000, into: 3 };
         let changes = [
             Change { epoch: 2, what: ChangeKind::BeginSplit { shard: 2, split } },
-            Change { epoch: 3, what: ChangeKind::EndSplit { shard: 2, nodes: vec![1, 2, 3] } },
+            Change { epoch: 3, what: ChangeKind::EndSplit { shard: 2, nodes: Vec::new() } },
         ];
         map.follow(MapNews::Changes(Arc::new(changes)));
         assert_eq!((before.epoch, map.epoch()), (1, 3), "who looks at a map sees that map");

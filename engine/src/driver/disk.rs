@@ -23,15 +23,15 @@ pub(super) struct Disk {
     inbox: Rc<Inbox>,
     writing: Rc<Cell<usize>>,
     /// Time at which the last failure of a segment task was logged.
-    said_at: Rc<Cell<Option<Instant>>>,
+    logged_at: Rc<Cell<Option<Instant>>>,
 }
 
 /// Time between two log messages about failed segment tasks.
-const SAY_PAUSE: Duration = Duration::from_secs(30);
+const LOG_PAUSE: Duration = Duration::from_secs(30);
 
 impl Disk {
     pub fn new(disk: RealDisk, dir: PathBuf, inbox: Rc<Inbox>) -> Disk {
-        Disk { disk, dir, inbox, writing: Rc::default(), said_at: Rc::default() }
+        Disk { disk, dir, inbox, writing: Rc::default(), logged_at: Rc::default() }
     }
 
     /// True if log writes are in flight.
@@ -64,8 +64,8 @@ impl Disk {
             let Err(error) = this.disk.run_segment_task(&task).await else {
                 return this.inbox.push(Event::SegmentDone { task });
             };
-            if this.said_at.get().is_none_or(|at| at.elapsed() >= SAY_PAUSE) {
-                this.said_at.set(Some(Instant::now()));
+            if this.logged_at.get().is_none_or(|at| at.elapsed() >= LOG_PAUSE) {
+                this.logged_at.set(Some(Instant::now()));
                 tracing::error!(dir = %this.dir.display(), ?task, %error,
                     "cannot create a log segment, trying again; free space on the disk of the log, or writes stop when \
                      the existing segments are full");

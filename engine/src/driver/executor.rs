@@ -2,8 +2,11 @@
 
 use std::future::Future;
 use std::io;
+use std::os::unix::thread::JoinHandleExt;
 use std::pin::Pin;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::task::{Context, Waker};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use glommio::timer::Timer;
@@ -27,15 +30,12 @@ where
     W: Future + 'static,
     W::Output: Send + 'static,
 {
-    LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, Placement::Fixed))
-        .name(&format!("core-{core}"))
+    let builder = LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, Placement::Fixed))
         .spin_before_park(spin)
         .ring_depth(RING_DEPTH)
         .preempt_timer(PREEMPT)
-        .io_memory(IO_MEMORY_BYTES)
-        .spawn(|| awake(work()))
-        .map(drop)
-        .map_err(|error| io::Error::other(error.to_string()))
+        .io_memory(IO_MEMORY_BYTES);
+    spawn(format!("core-{core}"), builder, work).map(drop)
 }
 
 /// Waits for `length`, on an executor.
@@ -65,16 +65,53 @@ where
     W: Future + 'static,
     W::Output: Send + 'static,
 {
-    LocalExecutorBuilder::new(Placement::Unbound)
-        .name("ringkv-client")
-        .spawn(|| awake(work()))
-        .and_then(|executor| executor.join())
-        .map_err(|error| io::Error::other(error.to_string()))
+    let thread = spawn("ringkv-client".to_owned(), LocalExecutorBuilder::new(Placement::Unbound), work)?;
+    thread.join().ok().flatten().ok_or_else(|| io::Error::other("the thread has panicked"))
+}
+
+/// Starts an executor on a new thread, and returns once it has started `work`.
+///
+/// Only a task can set the [`Alarms`], but glommio may fall asleep before its first task. So this thread interrupts the
+/// executor's sleep with a signal until the alarms are set.
+fn spawn<F, W>(
+    name: String,
+    builder: LocalExecutorBuilder,
+    work: F,
+) -> io::Result<JoinHandle<Option<W::Output>>>
+where
+    F: FnOnce() -> W + Send + 'static,
+    W: Future + 'static,
+    W::Output: Send + 'static,
+{
+    // Carries the result of creating the executor, and closes when the alarms are set.
+    let (progress, reports) = mpsc::channel();
+    let thread = thread::Builder::new().name(name).spawn(move || {
+        accept_interruptions();
+        let executor = builder.make();
+        let _ = progress.send(executor.as_ref().map(drop).map_err(ToString::to_string));
+        Some(executor.ok()?.run(async move {
+            let alarms = Alarms::set();
+            drop(progress);
+            awake(alarms, work()).await
+        }))
+    })?;
+    reports.recv().map_err(io::Error::other)?.map_err(io::Error::other)?;
+    while reports.recv_timeout(ALARM_MIN) == Err(RecvTimeoutError::Timeout) {
+        // SAFETY: the thread is neither joined nor detached, so its id is valid.
+        unsafe { libc::pthread_kill(thread.as_pthread_t(), libc::SIGURG) };
+    }
+    Ok(thread)
+}
+
+/// Makes SIGURG end a wait for io_uring, and do nothing else.
+fn accept_interruptions() {
+    extern "C" fn ignore(_: libc::c_int) {}
+    // SAFETY: the handler does nothing. With signal(3), the kernel restarts the other system calls.
+    unsafe { libc::signal(libc::SIGURG, ignore as *const () as libc::sighandler_t) };
 }
 
 /// Runs `work` on an executor that can never sleep forever.
-async fn awake<T>(work: impl Future<Output = T>) -> T {
-    let mut alarms = Alarms::set();
+async fn awake<T>(mut alarms: Alarms, work: impl Future<Output = T>) -> T {
     let keep = glommio::spawn_local(async move {
         loop {
             glommio::timer::sleep(ALARM_MIN / 4).await;

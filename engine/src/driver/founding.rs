@@ -10,13 +10,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use net::peer::{PEER_VERSION, PeerHello, PeerHelloReply, Purpose};
+use net::peer::{PEER_VERSIONS, PeerHello, PeerHelloReply, Purpose};
 use net::protocol::ErrorCode;
 use net::transport::{Connection, ConnectionConfig, Listener};
+use net::version::Level;
 
 use super::clients::report;
-use super::pending_connections::Refusals;
+use super::pending_connections::{PendingConnections, Refusals};
 use super::{Progress, executor, handshake, listeners};
+use crate::cluster::level;
 use crate::config::Config;
 use crate::convert;
 use crate::data_dir::founding::{Decision, decide};
@@ -25,7 +27,7 @@ use crate::data_dir::identity::DirStatus;
 /// Pause before a node is asked again.
 const ASK_PAUSE: Duration = Duration::from_millis(50);
 /// Time between two log messages that name the missing nodes.
-const SAY_PAUSE: Duration = Duration::from_secs(3);
+const LOG_PAUSE: Duration = Duration::from_secs(3);
 
 /// The information collected so far.
 struct Inquiry {
@@ -41,25 +43,27 @@ struct Inquiry {
 pub fn run(
     config: Arc<Config>,
     dir_status: DirStatus,
-    listener: TcpListener,
+    listeners: Vec<TcpListener>,
     progress: Progress,
 ) -> io::Result<Decision> {
     executor::run_client(move || async move {
         let inquiry =
             Rc::new(Inquiry { config, dir_status, answers: RefCell::default(), silence: RefCell::default() });
-        inquiry.work(listener, &progress).await
+        inquiry.work(listeners, &progress).await
     })
 }
 
 impl Inquiry {
-    async fn work(self: Rc<Self>, listener: TcpListener, progress: &Progress) -> Decision {
+    async fn work(self: Rc<Self>, listeners: Vec<TcpListener>, progress: &Progress) -> Decision {
         let others: BTreeSet<u64> = self.others().map(|(node, _)| node).collect();
         // All these tasks end with the executor.
-        glommio::spawn_local(self.clone().answer(listener)).detach();
+        for listener in listeners {
+            glommio::spawn_local(self.clone().answer(listener)).detach();
+        }
         for (node, address) in self.others() {
             glommio::spawn_local(self.clone().ask(node, address.to_owned())).detach();
         }
-        let mut said = Instant::now();
+        let mut logged_at = Instant::now();
         loop {
             let node = self.config.node.id;
             let decision = decide(node, self.dir_status.store, &others, &self.answers.borrow());
@@ -67,8 +71,8 @@ impl Inquiry {
             progress.set(format!(
                 "first start: waiting for the nodes {missing:?} to report whether the cluster already exists"
             ));
-            if said.elapsed() >= SAY_PAUSE {
-                said = Instant::now();
+            if logged_at.elapsed() >= LOG_PAUSE {
+                logged_at = Instant::now();
                 let silence = self.silence.borrow();
                 let why: Vec<String> = (missing.iter())
                     .map(|node| {
@@ -106,7 +110,7 @@ impl Inquiry {
 
     async fn ask_once(&self, node: u64, address: &str) -> Result<PeerHelloReply, String> {
         let hello = PeerHello {
-            version: PEER_VERSION,
+            versions: PEER_VERSIONS,
             node: self.config.node.id,
             core: 0,
             cluster_id: self.config.cluster.id.clone(),
@@ -114,8 +118,10 @@ impl Inquiry {
             purpose: Purpose::Identity,
             store: convert::store_info(&self.dir_status),
             vote_hold_ms: 0,
+            level: level::supported(&self.config),
         };
-        let (_, _, reply) = handshake::dial(&hello, node, address, ConnectionConfig::default()).await?;
+        let (_, _, reply) =
+            handshake::dial(&self.config, &hello, node, address, ConnectionConfig::default()).await?;
         Ok(reply)
     }
 
@@ -123,20 +129,25 @@ impl Inquiry {
     async fn answer(self: Rc<Self>, listener: TcpListener) {
         let listener = Listener::from_std(listener).expect("a bound listener has an address");
         let refusals = Rc::new(Refusals::default());
+        let pending = Rc::new(PendingConnections::new(listeners::PENDING_MAX));
         loop {
-            let config = ConnectionConfig::default();
-            let Some(connection) = listeners::accept(&listener, config).await else { continue };
-            glommio::spawn_local(self.clone().answer_one(refusals.clone(), connection)).detach();
+            let accepted = listeners::accept(&listener, &self.config, listeners::PEER_HELLO_BYTES_MAX);
+            let Some(connection) = accepted.await else { continue };
+            let (answer, pending) = (self.clone().answer_one(refusals.clone(), connection), pending.clone());
+            glommio::spawn_local(async move { pending.hear(answer).await }).detach();
         }
     }
 
     async fn answer_one(self: Rc<Self>, refusals: Rc<Refusals>, mut connection: Connection) {
         let cores_of = |node| self.config.cluster.node(node).map(|node| node.cores);
-        let hello = match listeners::read_peer_hello(&self.config, cores_of, &mut connection).await {
+        let store = convert::store_info(&self.dir_status);
+        let hello =
+            listeners::read_peer_hello(&self.config, Level(0), &store, cores_of, &mut connection).await;
+        let hello = match hello {
             Ok(Some(hello)) => hello,
             Ok(None) => return,
             Err(refusal) => {
-                refusals.tell(&refusal);
+                refusals.log(&refusal);
                 return listeners::refuse(connection, &refusal).await;
             }
         };
@@ -144,7 +155,6 @@ impl Inquiry {
             let why = "this node has not started yet".to_owned();
             return listeners::refuse(connection, &report(ErrorCode::BadMessage, why)).await;
         }
-        let store = convert::store_info(&self.dir_status);
-        handshake::answer_identity(connection, self.config.node.id, store).await;
+        handshake::answer_identity(connection, &self.config, store).await;
     }
 }

@@ -14,11 +14,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use net::map::{ClusterMap, NodeInfo, SlotRange};
+use net::map::{ClusterMap, META_SHARD, NodeInfo, SlotRange};
 use net::protocol::position::{behind, slot_end, slot_of_position};
 use net::protocol::{Access, Answer, Expected, Mutation, Op, ReadConsistency, Refusal, Reply, Request};
 use net::slot::slot_of;
@@ -28,6 +29,7 @@ use net::{Client, ClientConfig, ClientError, ConnectError};
 use thiserror::Error;
 
 use super::{Driver, Mesh, NodeState};
+use crate::access::Guard;
 use crate::config::Config;
 use crate::core::{ConnectionId, CoreStatus, Event, Origin};
 use crate::store::StoreStats;
@@ -144,6 +146,11 @@ impl Gateway {
         &self.driver.config
     }
 
+    /// Returns the users of the node.
+    pub fn guard(&self) -> &Arc<Guard> {
+        &self.driver.clients.guard
+    }
+
     /// Returns the number of this core.
     pub fn core(&self) -> u32 {
         self.driver.mesh.core
@@ -182,6 +189,11 @@ impl Gateway {
     /// Returns the number of nodes with a connection to this core, plus one for this node.
     pub fn linked_nodes(&self) -> usize {
         self.driver.peers.linked_nodes() + 1
+    }
+
+    /// True if this core has a connection to another node.
+    pub fn is_linked(&self, node: u64) -> bool {
+        self.driver.peers.is_linked(node)
     }
 
     /// True if this node has a replica of a shard.
@@ -400,6 +412,7 @@ fn client_config(driver: &Driver) -> ClientConfig {
     let config = ClientConfig::new(std::iter::once(own).chain(others).collect());
     ClientConfig {
         request_timeout: timeout,
+        credentials: driver.config.security.credentials.clone(),
         connect_timeout: config.connect_timeout.min(timeout / 2),
         silence_timeout: config.silence_timeout.min(timeout / 2),
         queued_bytes_max: usize_of(driver.config.limits.inflight_bytes_max),
@@ -435,10 +448,14 @@ impl Call {
     fn on_refusal(&mut self, refusal: Refusal) -> State {
         let moved = match refusal {
             Refusal::NotLeader { leader: None, .. } => true,
-            Refusal::NotLeader { .. } | Refusal::WrongShard { .. } => self.mode == Mode::Proxy,
+            Refusal::NotLeader { .. } => self.mode == Mode::Proxy,
+            // The map has changed since the request was routed.
+            Refusal::WrongShard { .. } => true,
             // A leadership transfer or an election is in progress. Other nodes would redirect the request
             // back to this one.
             Refusal::Unavailable { .. } => true,
+            // The map takes one change at a time; the client repeats the request.
+            Refusal::Busy { .. } => self.shard == META_SHARD,
             _ => false,
         };
         if moved && let Some((namespace, op)) = self.again.take() {

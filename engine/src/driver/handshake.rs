@@ -1,24 +1,28 @@
 //! Handshakes between nodes: connecting to a peer for a purpose, and answering a peer that only asks for this
 //! node's identity.
 
-use std::collections::BTreeMap;
-use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use net::frame::FrameKind;
-use net::peer::{PEER_VERSION, PeerEncoder, PeerHello, PeerHelloReply, StoreInfo, decode_peer_hello_reply};
-use net::protocol::ErrorReport;
-use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender};
+use net::peer::{
+    PEER_VERSION, PeerEncoder, PeerHello, PeerHelloReply, Purpose, StoreInfo, decode_peer_hello_reply,
+};
+use net::protocol::{ErrorCode, ErrorReport};
+use net::transport::names;
+use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, LinkError};
 use thiserror::Error;
 
-use crate::host::background;
+use super::authenticate::{Proof, unauthenticated};
+use super::clients::report;
+use crate::cluster::level;
+use crate::cluster::timeline::{self, Timeline};
+use crate::config::Config;
 
 /// Time limit for the connection, and again for the answer to the hello.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which the result of a name lookup is used. A late result is available at the next attempt to
-/// connect.
-const LOOKUP_STAYS: Duration = Duration::from_secs(1);
+/// Number of addresses of a host name that are tried. With more, a peer that does not answer would take too long.
+const ADDRESSES_MAX: usize = 8;
 /// Time limit for sending a reply.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size limit of a hello.
@@ -30,7 +34,10 @@ pub(super) enum HandshakeError {
     /// The other node refused the connection.
     #[error("{0}")]
     Refused(ErrorReport),
-    /// The node could not be reached, or another node answered.
+    /// No connection was possible: nothing listens at the address, or it cannot be reached.
+    #[error("{0}")]
+    Unreachable(String),
+    /// There was a connection, but no answer, or that of another node.
     #[error("{0}")]
     Failed(String),
 }
@@ -47,16 +54,70 @@ impl From<HandshakeError> for String {
     }
 }
 
-/// Connects to the core `hello.wants_core` of `node`, and exchanges hellos.
+/// A connection to another node after the handshake.
+type Greeted = (FrameReader, FrameSender, PeerHelloReply);
+
+/// Connects to the core `hello.wants_core` of `node`, and exchanges hellos. If `address` is a host name, it
+/// tries up to 8 of its addresses, one after the other: two connections at the same time would replace each other.
 pub(super) async fn dial(
+    ours: &Config,
     hello: &PeerHello,
     node: u64,
     address: &str,
     config: ConnectionConfig,
-) -> Result<(FrameReader, FrameSender, PeerHelloReply), HandshakeError> {
-    let socket = resolve(address).await?;
-    let connection =
-        Connection::connect(socket, CONNECT_TIMEOUT, config).await.map_err(|error| error.to_string())?;
+) -> Result<Greeted, HandshakeError> {
+    let resolved = names::resolve(address, CONNECT_TIMEOUT).await.map_err(HandshakeError::Unreachable);
+    let mut sockets = resolved?.into_iter().take(ADDRESSES_MAX);
+    let first = sockets.next().expect("the resolver returns at least one address");
+    let dial_one = async |socket| {
+        let connection = Connection::connect(socket, CONNECT_TIMEOUT, config).await;
+        let connection = connection.map_err(|error| HandshakeError::Unreachable(error.to_string()))?;
+        greet(authenticate(ours, connection, node, address).await?, hello, node, socket).await
+    };
+    let mut result = dial_one(first).await;
+    for socket in sockets {
+        if matches!(result, Ok(_) | Err(HandshakeError::Refused(_))) {
+            break;
+        }
+        let next = dial_one(socket).await;
+        // If something listens at an address, that counts more than an address without a listener.
+        if !matches!((&result, &next), (Err(HandshakeError::Failed(_)), Err(HandshakeError::Unreachable(_))))
+        {
+            result = next;
+        }
+    }
+    result
+}
+
+/// Performs the handshakes for TLS or the cluster secret, and checks that the other end is `node`.
+async fn authenticate(
+    ours: &Config,
+    connection: Connection,
+    node: u64,
+    address: &str,
+) -> Result<Connection, HandshakeError> {
+    let credentials = &ours.security.credentials;
+    let connection = match connection.authenticate(credentials, address, CONNECT_TIMEOUT).await {
+        Ok(connection) => connection,
+        Err(LinkError::Untrusted(why)) => {
+            return Err(HandshakeError::Refused(unauthenticated(format!("{address}: {why}"))));
+        }
+        Err(LinkError::Reported(report)) => return Err(HandshakeError::Refused(report)),
+        Err(error) => return Err(HandshakeError::Failed(error.to_string())),
+    };
+    if credentials.tls.is_some() {
+        let proof = connection.socket().subject().map_or(Proof::Nothing, Proof::Certificate);
+        proof.check_node(node, credentials).map_err(|refusal| format!("{address}: {}", refusal.message))?;
+    }
+    Ok(connection)
+}
+
+async fn greet(
+    connection: Connection,
+    hello: &PeerHello,
+    node: u64,
+    socket: SocketAddr,
+) -> Result<Greeted, HandshakeError> {
     let (mut reader, sender) = connection.split();
     let mut encoder = PeerEncoder::new(0, HELLO_BYTES_MAX);
     sender
@@ -71,11 +132,16 @@ pub(super) async fn dial(
             let reply = decode_peer_hello_reply(&frame).map_err(|error| error.to_string())?;
             if reply.node != node || reply.core != hello.wants_core {
                 let why = format!(
-                    "expected node {node} core {} at {address}, found node {} core {}; correct the address in \
+                    "expected node {node} core {} at {socket}, found node {} core {}; correct the address in \
                      [[cluster.nodes]]",
                     hello.wants_core, reply.node, reply.core
                 );
                 return Err(HandshakeError::Failed(why));
+            }
+            if hello.purpose != Purpose::Identity
+                && let Some(why) = conflict((hello.node, &hello.store), (node, &reply.store))
+            {
+                return Err(HandshakeError::Refused(report(ErrorCode::WrongCluster, why)));
             }
             Ok((reader, sender, reply))
         }
@@ -86,102 +152,22 @@ pub(super) async fn dial(
     }
 }
 
+/// Returns why two nodes must not exchange messages, because their data belong to different timelines. A node
+/// with a new data directory has no timeline yet.
+pub(super) fn conflict(one: (u64, &StoreInfo), other: (u64, &StoreInfo)) -> Option<String> {
+    let of = |(node, store): (u64, &StoreInfo)| (node, Timeline(store.timeline));
+    let both = one.1.settled && other.1.settled;
+    both.then(|| timeline::conflict(of(one), of(other))).flatten()
+}
+
 /// Sends the identity of this node, and closes the connection.
-pub(super) async fn answer_identity(connection: Connection, node: u64, store: StoreInfo) {
+pub(super) async fn answer_identity(connection: Connection, config: &Config, store: StoreInfo) {
     let (_reader, sender) = connection.split();
-    let reply = PeerHelloReply { version: PEER_VERSION, node, core: 0, store, vote_hold_ms: 0 };
+    let (node, level) = (config.node.id, level::supported(config));
+    let reply = PeerHelloReply { version: PEER_VERSION, node, core: 0, store, vote_hold_ms: 0, level };
     let sent = sender.append(|buffer| PeerEncoder::new(0, HELLO_BYTES_MAX).hello_reply(&reply, buffer));
     if matches!(sent, Ok(Ok(()))) {
         let _ = glommio::timer::timeout(FLUSH_TIMEOUT, async { Ok(sender.flushed().await) }).await;
     }
     sender.close();
-}
-
-/// Results of name lookups; `None` while a lookup is in progress.
-type Lookups = Mutex<BTreeMap<String, Option<(Instant, Result<SocketAddr, String>)>>>;
-
-/// The names that this process has looked up, each by at most one thread at a time.
-static LOOKUPS: Lookups = Mutex::new(BTreeMap::new());
-
-/// Returns the address for a host name. The lookup runs on a thread of its own, so that a slow resolver
-/// blocks neither a core nor other blocking work. A late result is used at the next attempt to connect.
-async fn resolve(address: &str) -> Result<SocketAddr, String> {
-    if let Ok(socket) = address.parse() {
-        return Ok(socket);
-    }
-    let begun = Instant::now();
-    let mut pause = Duration::from_millis(1);
-    while begun.elapsed() < CONNECT_TIMEOUT {
-        if let Some(found) = look_up(address, system) {
-            return found;
-        }
-        glommio::timer::sleep(pause).await;
-        pause = (pause * 2).min(Duration::from_millis(50));
-    }
-    Err(format!("{address}: the resolver has not answered yet"))
-}
-
-fn system(address: &str) -> Result<SocketAddr, String> {
-    let mut found = address.to_socket_addrs().map_err(|error| format!("{address}: {error}"))?;
-    found.next().ok_or_else(|| format!("{address}: the host name is unknown"))
-}
-
-/// Returns a recent result of the resolver; otherwise starts a lookup, unless one is in progress.
-fn look_up(
-    address: &str,
-    resolver: fn(&str) -> Result<SocketAddr, String>,
-) -> Option<Result<SocketAddr, String>> {
-    let mut lookups = LOOKUPS.lock().expect("nothing panics while holding it");
-    match lookups.get(address) {
-        Some(None) => return None,
-        Some(Some((at, found))) if at.elapsed() < LOOKUP_STAYS => return Some(found.clone()),
-        Some(Some(_)) | None => {}
-    }
-    let name = address.to_owned();
-    let run = move || {
-        let found = resolver(&name);
-        let mut lookups = LOOKUPS.lock().expect("nothing panics while holding it");
-        lookups.insert(name, Some((Instant::now(), found)));
-    };
-    match background::spawn("resolve".to_owned(), run) {
-        Ok(()) => {
-            lookups.insert(address.to_owned(), None);
-            None
-        }
-        Err(error) => {
-            Some(Err(format!("{address}: cannot start a thread to resolve the host name: {error}")))
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn slow(_: &str) -> Result<SocketAddr, String> {
-        std::thread::sleep(Duration::from_millis(300));
-        Ok(SocketAddr::from(([127, 0, 0, 1], 7)))
-    }
-
-    fn never_asked(name: &str) -> Result<SocketAddr, String> {
-        panic!("{name} is being looked up, or was just now")
-    }
-
-    #[test]
-    fn a_resolver_that_takes_long_holds_nobody_up_and_is_asked_once() {
-        let begun = Instant::now();
-        assert_eq!(look_up("slow:7", slow), None);
-        assert_eq!(look_up("slow:7", never_asked), None);
-        assert!(begun.elapsed() < Duration::from_millis(200), "{:?}", begun.elapsed());
-        let found = loop {
-            match look_up("slow:7", never_asked) {
-                Some(found) => break found,
-                None => std::thread::sleep(Duration::from_millis(10)),
-            }
-        };
-        assert_eq!(found, slow("slow:7"));
-        assert_eq!(look_up("slow:7", never_asked), Some(found), "for the others who wait for it");
-        std::thread::sleep(LOOKUP_STAYS);
-        assert_eq!(look_up("slow:7", slow), None, "a name may have moved");
-    }
 }

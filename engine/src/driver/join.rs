@@ -6,19 +6,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use net::map::{ClusterMap, NodeInfo};
-use net::peer::{PEER_VERSION, PeerHello, PeerHelloReply, Purpose, StoreInfo};
+use net::peer::{PEER_VERSIONS, PeerHello, PeerHelloReply, Purpose, StoreInfo};
 use net::protocol::{ClusterOp, ErrorCode, Refusal};
 use net::transport::ConnectionConfig;
-use net::{Client, ClientConfig, ClientError};
+use net::{Client, ClientConfig, ClientError, ConnectError};
 
 use super::executor;
 use super::handshake::{self, HandshakeError};
+use crate::cluster::level;
+use crate::cluster::timeline::{self, Timeline};
 use crate::config::Config;
+use crate::convert;
+use crate::data_dir::founding;
+use crate::data_dir::identity::DirStatus;
 
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Time between two log messages about an unchanged reason for failure.
-const SAY_PAUSE: Duration = Duration::from_secs(5);
+const LOG_PAUSE: Duration = Duration::from_secs(5);
 /// Time limit for one answer within an attempt.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
@@ -31,58 +36,96 @@ enum Trouble {
 }
 
 /// The node that wants to join, and the nodes that it asks.
+#[derive(Clone)]
 struct Applicant {
     config: Arc<Config>,
     own: NodeInfo,
+    /// Timeline of this node's data; `None` if the data directory is new.
+    held: Option<Timeline>,
     endpoints: Vec<String>,
 }
 
-/// Asks the nodes with these client addresses until the returned map contains this node, `own`. Returns `Err`
-/// with the reason if the cluster refuses it.
+/// Asks the nodes with these client addresses until the returned map contains this node, `own`. Also returns
+/// the timeline of the cluster. `held` is the timeline of this node's data; `None` if its data directory is
+/// new. Returns `Err` with the reason if the cluster refuses the node.
 pub fn run(
     config: Arc<Config>,
     own: NodeInfo,
+    held: Option<Timeline>,
     endpoints: Vec<String>,
-) -> io::Result<Result<ClusterMap, String>> {
-    executor::run_client(move || Applicant { config, own, endpoints }.work())
+) -> io::Result<Result<(ClusterMap, Timeline), String>> {
+    executor::run_client(move || Applicant { config, own, held, endpoints }.work())
 }
 
 /// Checks through a peer port that a map from a client port belongs to this node's cluster.
 pub(super) async fn is_of_cluster(
     config: Arc<Config>,
     own: NodeInfo,
+    held: Timeline,
     map: &ClusterMap,
 ) -> Result<(), String> {
-    let asked = Applicant { config, own, endpoints: Vec::new() }.check_cluster(map).await;
-    asked.map_err(|(Trouble::Refused(why) | Trouble::Retry(why))| why)
+    let applicant = Applicant { config, own, held: Some(held), endpoints: Vec::new() };
+    applicant.check_cluster(map).await.map(drop).map_err(|(Trouble::Refused(why) | Trouble::Retry(why))| why)
+}
+
+/// What is known about a node that runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Running {
+    /// It has data of this node's cluster, in this timeline.
+    WithData(Timeline),
+    /// Something accepts connections at its address, but does not say whether it has data. A node that is starting
+    /// does so, and one whose version is too different.
+    Unclear(String),
+}
+
+/// Returns the nodes of `map`, without this one, that run and may have data of this node's cluster.
+pub fn running(config: Arc<Config>, own: NodeInfo, map: &ClusterMap) -> io::Result<Vec<(u64, Running)>> {
+    let (applicant, map) = (Applicant { config, own, held: None, endpoints: Vec::new() }, map.clone());
+    executor::run_client(move || async move {
+        let answers = applicant.ask_all(&map).await.into_iter();
+        answers.filter_map(|(node, answer)| Some((node.id, state_of(&node, answer)?))).collect()
+    })
+}
+
+/// Returns what an answer says about a node; `None` if the node does not run, or has no data of the cluster.
+fn state_of(node: &NodeInfo, answer: Result<PeerHelloReply, HandshakeError>) -> Option<Running> {
+    let why = match answer {
+        Ok(reply) => return reply.store.settled.then_some(Running::WithData(Timeline(reply.store.timeline))),
+        Err(HandshakeError::Unreachable(_)) => return None,
+        // Another cluster uses the address now.
+        Err(HandshakeError::Refused(report)) if report.code == ErrorCode::WrongCluster => return None,
+        Err(HandshakeError::Refused(report)) => report.to_string(),
+        Err(HandshakeError::Failed(why)) => why,
+    };
+    Some(Running::Unclear(format!("node {} at {}: {why}", node.id, node.peer_addr)))
 }
 
 impl Applicant {
-    async fn work(self) -> Result<ClusterMap, String> {
+    async fn work(self) -> Result<(ClusterMap, Timeline), String> {
         tracing::info!(node = self.own.id, through = ?self.endpoints, "joining the cluster");
-        let mut said: Option<(Instant, String)> = None;
+        let mut logged_at: Option<(Instant, String)> = None;
         loop {
             let why = match self.attempt().await {
-                Ok(map) => return Ok(map),
+                Ok(joined) => return Ok(joined),
                 Err(Trouble::Refused(why)) => return Err(why),
                 Err(Trouble::Retry(why)) => why,
             };
-            if said.as_ref().is_none_or(|(at, before)| at.elapsed() >= SAY_PAUSE || *before != why) {
+            if logged_at.as_ref().is_none_or(|(at, before)| at.elapsed() >= LOG_PAUSE || *before != why) {
                 tracing::warn!(node = self.own.id, through = ?self.endpoints, why,
                     "cannot join the cluster yet, trying again");
-                said = Some((Instant::now(), why));
+                logged_at = Some((Instant::now(), why));
             }
             glommio::timer::sleep(PAUSE).await;
         }
     }
 
-    async fn attempt(&self) -> Result<ClusterMap, Trouble> {
-        let config =
-            ClientConfig { request_timeout: ANSWER_MAX, ..ClientConfig::new(self.endpoints.clone()) };
-        let client = Client::connect(config).await.map_err(|error| Trouble::Retry(error.to_string()))?;
+    async fn attempt(&self) -> Result<(ClusterMap, Timeline), Trouble> {
+        let map = connect(&self.config, self.endpoints.clone()).await?.cluster_map();
+        let (timeline, members) = self.check_cluster(&map).await?;
+        // The endpoints may be those of nodes that have come back with data from before a recovery.
+        let client = connect(&self.config, members).await?;
         let map = client.cluster_map();
-        self.check_cluster(&map).await?;
-        self.check_name_is_free(&map).await?;
+        self.check_id_is_free(&map).await?;
         let account = client.cluster(ClusterOp::Join { node: self.own.clone() }).await.map_err(trouble)?;
         let map = match account.map {
             Some(map) => map,
@@ -94,25 +137,32 @@ impl Applicant {
         if map.node(self.own.id).is_none_or(|known| known.store != self.own.store) {
             return Err(Trouble::Retry("the cluster has not added this node yet".to_owned()));
         }
-        Ok(map)
+        Ok((map, timeline))
     }
 
-    /// Checks the cluster id. The binary protocol does not transmit it, but the peer protocol does, and no
-    /// node can work without peer connections.
-    async fn check_cluster(&self, map: &ClusterMap) -> Result<(), Trouble> {
-        let mut silence = Vec::new();
-        for node in map.nodes.iter().filter(|node| node.id != self.own.id) {
-            match self.ask(node).await {
-                Ok(_) => return Ok(()),
-                Err(HandshakeError::Refused(report)) => match report.code {
-                    ErrorCode::WrongCluster | ErrorCode::UnsupportedVersion => {
-                        return Err(Trouble::Refused(format!("node {}: {report}", node.id)));
-                    }
-                    // The other node refuses this one because it does not know it yet, which is expected.
-                    _ => return Ok(()),
-                },
-                Err(HandshakeError::Failed(why)) => silence.push(format!("node {}: {why}", node.id)),
+    /// Checks the cluster id. Returns the cluster's timeline, and the client addresses of nodes that belong to it. The
+    /// binary protocol does not transmit timelines, but the peer protocol does, and no node can work without peer
+    /// connections.
+    async fn check_cluster(&self, map: &ClusterMap) -> Result<(Timeline, Vec<String>), Trouble> {
+        let (mut answers, mut refusals, mut silence) = (Vec::new(), Vec::new(), Vec::new());
+        for (node, answer) in self.ask_all(map).await {
+            match answer {
+                Ok(reply) => answers.push((node, convert::dir_status(reply.store))),
+                Err(HandshakeError::Refused(report)) => refusals.push(format!("node {}: {report}", node.id)),
+                Err(HandshakeError::Unreachable(why) | HandshakeError::Failed(why)) => {
+                    silence.push(format!("node {}: {why}", node.id));
+                }
             }
+        }
+        if let Some(found) = self.cluster_of(&answers)? {
+            return Ok(found);
+        }
+        if !refusals.is_empty() {
+            return Err(Trouble::Refused(refusals.join("; ")));
+        }
+        if !answers.is_empty() {
+            let why = "the nodes at the addresses given with --join do not belong to a cluster yet";
+            return Err(Trouble::Retry(why.to_owned()));
         }
         if silence.is_empty() {
             let why =
@@ -125,24 +175,53 @@ impl Applicant {
         )))
     }
 
+    /// Determines the cluster from the answers of its nodes: see [`Applicant::check_cluster`]. Returns `None` if none of
+    /// them belongs to a cluster.
+    fn cluster_of(
+        &self,
+        answers: &[(NodeInfo, DirStatus)],
+    ) -> Result<Option<(Timeline, Vec<String>)>, Trouble> {
+        let (timeline, members) = founding::members(answers.iter().map(|(node, answer)| (node.id, answer)));
+        let Some(first) = members.keys().next() else { return Ok(None) };
+        let conflict = |held| timeline::conflict((self.own.id, held), (*first, timeline));
+        if let Some(why) = self.held.and_then(conflict) {
+            return Err(Trouble::Refused(why));
+        }
+        let nodes = answers.iter().map(|(node, _)| node).filter(|node| members.contains_key(&node.id));
+        Ok(Some((timeline, nodes.map(|node| node.binary_addr.clone()).collect())))
+    }
+
     /// Checks that no other process uses this node's id: the two would take each other's connections.
-    async fn check_name_is_free(&self, map: &ClusterMap) -> Result<(), Trouble> {
-        let namesake = map.node(self.own.id).filter(|known| known.peer_addr != self.own.peer_addr);
-        let Some(namesake) = namesake else { return Ok(()) };
-        match self.ask(namesake).await {
+    async fn check_id_is_free(&self, map: &ClusterMap) -> Result<(), Trouble> {
+        let other = map.node(self.own.id).filter(|known| known.peer_addr != self.own.peer_addr);
+        let Some(other) = other else { return Ok(()) };
+        match self.ask(other).await {
             Ok(reply) if reply.store.store != self.own.store => Err(Trouble::Refused(format!(
                 "duplicate node id: another process already runs as node {}, at {}; give this node another node.id, or \
                  stop the other process",
-                self.own.id, namesake.peer_addr
+                self.own.id, other.peer_addr
             ))),
             _ => Ok(()),
         }
     }
 
+    /// Asks all other nodes of `map` for their identities, at the same time.
+    async fn ask_all(&self, map: &ClusterMap) -> Vec<(NodeInfo, Result<PeerHelloReply, HandshakeError>)> {
+        let ask = |node: NodeInfo| {
+            let applicant = self.clone();
+            async move {
+                let answer = applicant.ask(&node).await;
+                (node, answer)
+            }
+        };
+        let others = map.nodes.iter().filter(|node| node.id != self.own.id).cloned();
+        executor::together(others.map(ask)).await
+    }
+
     /// Asks a node for its identity.
     async fn ask(&self, node: &NodeInfo) -> Result<PeerHelloReply, HandshakeError> {
         let hello = PeerHello {
-            version: PEER_VERSION,
+            versions: PEER_VERSIONS,
             node: self.own.id,
             core: 0,
             cluster_id: self.config.cluster.id.clone(),
@@ -150,16 +229,102 @@ impl Applicant {
             purpose: Purpose::Identity,
             store: StoreInfo { store: self.own.store, ..StoreInfo::default() },
             vote_hold_ms: 0,
+            level: level::supported(&self.config),
         };
-        let asked = handshake::dial(&hello, node.id, &node.peer_addr, ConnectionConfig::default());
+        let asked =
+            handshake::dial(&self.config, &hello, node.id, &node.peer_addr, ConnectionConfig::default());
         let (_, _, reply) = asked.await?;
         Ok(reply)
     }
 }
 
+async fn connect(ours: &Config, endpoints: Vec<String>) -> Result<Client, Trouble> {
+    let credentials = ours.security.credentials.clone();
+    let config = ClientConfig { request_timeout: ANSWER_MAX, credentials, ..ClientConfig::new(endpoints) };
+    Client::connect(config).await.map_err(|error| match error {
+        ConnectError::Rejected { .. } => Trouble::Refused(error.to_string()),
+        _ => Trouble::Retry(error.to_string()),
+    })
+}
+
 fn trouble(error: ClientError) -> Trouble {
     match error {
-        ClientError::Refused(Refusal::Invalid { why } | Refusal::Conflict { why }) => Trouble::Refused(why),
+        ClientError::Refused(
+            Refusal::Invalid { why } | Refusal::Conflict { why } | Refusal::Denied { why },
+        ) => Trouble::Refused(why),
         error => Trouble::Retry(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+    use std::path::Path;
+
+    use net::protocol::ErrorReport;
+
+    use super::*;
+
+    fn node(id: u64) -> NodeInfo {
+        let (peer_addr, binary_addr) = ("127.0.0.1:1".to_owned(), format!("client-{id}"));
+        NodeInfo { id, peer_addr, binary_addr, cores: 1, ..NodeInfo::default() }
+    }
+
+    fn config() -> Arc<Config> {
+        let text = "[node]\nid = 1\ndata_dir = \"x\"\n[listen]\nbinary = \"127.0.0.1:1\"\npeer = \"127.0.0.1:2\"\n\
+                    [cluster]\nid = \"c\"\n[[cluster.nodes]]\nid = 1\nbinary = \"127.0.0.1:1\"\npeer = \"127.0.0.1:2\"\n";
+        Arc::new(Config::parse(text, Path::new("test.toml")).expect("a valid file"))
+    }
+
+    fn reply(settled: bool, timeline: Timeline) -> PeerHelloReply {
+        let store = StoreInfo { settled, timeline: timeline.0, ..StoreInfo::default() };
+        PeerHelloReply { version: 3, node: 2, core: 0, store, vote_hold_ms: 0, level: level::NEWEST }
+    }
+
+    #[test]
+    fn only_nodes_that_cannot_be_reached_count_as_stopped() {
+        let timeline = Timeline::FIRST.next(5);
+        let refused = |code| Err(HandshakeError::Refused(ErrorReport { code, message: "no".to_owned() }));
+        let unclear = Some(Running::Unclear("node 2 at 127.0.0.1:1: no".to_owned()));
+        for (answer, expected) in [
+            (Ok(reply(true, timeline)), Some(Running::WithData(timeline))),
+            (Ok(reply(false, timeline)), None),
+            (Err(HandshakeError::Unreachable("no".to_owned())), None),
+            (Err(HandshakeError::Failed("no".to_owned())), unclear.clone()),
+            (refused(ErrorCode::WrongCluster), None),
+        ] {
+            assert_eq!(state_of(&node(2), answer), expected);
+        }
+        let state = state_of(&node(2), refused(ErrorCode::UnsupportedVersion));
+        assert!(matches!(state, Some(Running::Unclear(_))), "{state:?}");
+    }
+
+    #[test]
+    fn a_node_that_is_starting_counts_as_running() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let peer_addr = listener.local_addr().expect("it is bound").to_string();
+        let nodes = vec![node(1), NodeInfo { peer_addr, ..node(2) }];
+        let map = ClusterMap { nodes, ..ClusterMap::default() };
+        let found = || running(config(), node(1), &map).expect("an executor");
+        assert!(matches!(found()[..], [(2, Running::Unclear(_))]));
+        drop(listener);
+        assert_eq!(found(), []);
+    }
+
+    #[test]
+    fn the_newest_timeline_of_settled_nodes_is_joined() {
+        let applicant = |held| Applicant { config: config(), own: node(1), held, endpoints: Vec::new() };
+        let recovered = Timeline::FIRST.next(5);
+        let answers = [(true, Timeline::FIRST), (true, recovered), (false, recovered.next(6))];
+        let answers: Vec<_> = (2..)
+            .zip(answers)
+            .map(|(id, (settled, timeline))| (node(id), convert::dir_status(reply(settled, timeline).store)))
+            .collect();
+        let found = |held, answers| applicant(held).cluster_of(answers).ok();
+        let expected = Some((recovered, vec!["client-3".to_owned()]));
+        assert_eq!(found(None, &answers), Some(expected.clone()));
+        assert_eq!(found(Some(recovered), &answers), Some(expected));
+        assert_eq!(found(Some(Timeline::FIRST), &answers), None, "its data are from before the recovery");
+        assert_eq!(found(None, &answers[2..]), Some(None), "no node is in a cluster");
     }
 }

@@ -7,42 +7,50 @@ use std::net::TcpListener;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use net::peer::{PEER_VERSION, PeerHello, Purpose, decode_peer_hello};
-use net::protocol::{Encoder, ErrorCode, ErrorReport, PROTOCOL_VERSION, decode_client_hello};
-use net::transport::connection::ReadError;
-use net::transport::{Connection, ConnectionConfig, Handoff, Listener};
+use net::peer::{PEER_VERSIONS, PeerHello, Purpose, StoreInfo, decode_peer_hello};
+use net::protocol::{ClientHello, Encoder, ErrorCode, ErrorReport, PROTOCOL_VERSIONS, decode_client_hello};
+use net::transport::{Connection, ConnectionConfig, Detached, Handoff, Listener};
+use net::version::Level;
 
+use super::authenticate::{HELLO_TIMEOUT, read_hello};
 use super::clients::{greeting, report};
 use super::mesh::{ConnectionSlot, Protocol};
 use super::pending_connections::PendingConnections;
 use super::{Driver, Listeners, MeshMessage, handshake};
+use crate::access::{Caller, audit};
 use crate::config::Config;
 
-/// Time limit for the hello of a new connection.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size limit of the first frame: a connection without a hello is not identified, and must not use much
 /// memory.
-const HELLO_BYTES_MAX: u32 = 256 << 10;
+pub(super) const PEER_HELLO_BYTES_MAX: u32 = 256 << 10;
+const CLIENT_HELLO_BYTES_MAX: u32 = 16 << 10;
 /// Number of connections at the peer port that may wait for their hello.
-const PENDING_MAX: usize = 256;
+pub(super) const PENDING_MAX: usize = 256;
 /// Number of characters from an unknown sender that are logged.
 const SHOWN_MAX: usize = 64;
 /// Pause after a failed accept: the process may have run out of file descriptors for a moment.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Time between two log messages about failed accepts.
-const ACCEPT_SAY_PAUSE: Duration = Duration::from_secs(10);
+const ACCEPT_LOG_PAUSE: Duration = Duration::from_secs(10);
 
 /// Starts to accept connections on all ports.
 pub(super) fn open(driver: &Rc<Driver>, listeners: Listeners) {
-    glommio::spawn_local(accept_clients(driver.clone(), listeners.binary)).detach();
-    glommio::spawn_local(accept_peers(driver.clone(), listeners.peer)).detach();
+    for listener in listeners.binary {
+        glommio::spawn_local(accept_clients(driver.clone(), listener)).detach();
+    }
+    let pending = Rc::new(PendingConnections::new(PENDING_MAX));
+    for listener in listeners.peer {
+        glommio::spawn_local(accept_peers(driver.clone(), pending.clone(), listener)).detach();
+    }
 }
 
 async fn accept_clients(driver: Rc<Driver>, listener: TcpListener) {
     let listener = Listener::from_std(listener).expect("a bound listener has an address");
     let mut next_core = 0;
     loop {
-        let Some(connection) = accept(&listener, driver.clients.connection).await else { continue };
+        let Some(connection) = accept(&listener, &driver.config, CLIENT_HELLO_BYTES_MAX).await else {
+            continue;
+        };
         let limit = driver.mesh.node.connections_max();
         let (slot, excess) = driver.mesh.take_slot(Protocol::Binary, limit);
         if excess > driver.mesh.node.refused_max() {
@@ -50,57 +58,83 @@ async fn accept_clients(driver: Rc<Driver>, listener: TcpListener) {
             // files.
             continue;
         }
+        // A client that has not logged in must not take the slot of a client with credentials.
+        let is_full = excess > 0 && !driver.mesh.node.anonymous.close_oldest();
         let any_core = next_core;
         next_core = (next_core + 1) % driver.mesh.cores();
-        let driver = driver.clone();
-        glommio::spawn_local(async move {
-            match client_hello(connection, any_core, driver.mesh.cores(), excess > 0).await {
-                Ok(Some((handoff, core))) if core == driver.mesh.core => serve_client(&driver, handoff, slot),
-                Ok(Some((handoff, core))) => driver.mesh.send(core, MeshMessage::Client(handoff, slot)),
-                Ok(None) => {}
-                Err(error) => tracing::debug!(%error, "a client connection was closed during the handshake"),
-            }
-        })
-        .detach();
+        glommio::spawn_local(admit_client(driver.clone(), connection, slot, any_core, is_full)).detach();
+    }
+}
+
+/// Reads a client's hello, and passes the connection to the core that it asks for, or else to `any_core`.
+async fn admit_client(
+    driver: Rc<Driver>,
+    mut connection: Connection,
+    slot: ConnectionSlot,
+    any_core: u32,
+    is_full: bool,
+) {
+    let mut caller = Caller::new(&driver.clients.guard, "binary", connection.socket().peer_address());
+    // A connection beyond the limit is not registered: closing it would free no slot.
+    let awaited = (!is_full).then(|| driver.mesh.node.anonymous.enter(&*connection.socket()));
+    let hello = read_client_hello(&driver.config, &mut connection, &mut caller, is_full).await;
+    drop(awaited);
+    let core = match hello {
+        Ok(Some(hello)) => hello.wants_core.unwrap_or(any_core),
+        Ok(None) => return,
+        Err(error) => {
+            tracing::debug!(%error, "refused a client connection during the handshake");
+            return refuse(connection, &error).await;
+        }
+    };
+    let Ok(handoff) = connection.into_handoff() else { return };
+    match core {
+        core if core == driver.mesh.core => serve_client(&driver, handoff, caller, slot),
+        core => driver.mesh.send(core, MeshMessage::Client(handoff, caller, slot)),
     }
 }
 
 /// Serves a client whose hello was read by this core or another one.
-pub(super) fn serve_client(driver: &Driver, handoff: Handoff, slot: ConnectionSlot) {
+pub(super) fn serve_client(driver: &Driver, handoff: Handoff, caller: Caller, slot: ConnectionSlot) {
     let map = driver.core.borrow().map();
     let hello = greeting(driver.config.node.id, driver.mesh.core, &driver.limits, map);
     let clients = driver.clients.clone();
     glommio::spawn_local(async move {
-        clients.serve(handoff, hello).await;
+        clients.serve(handoff, caller, hello).await;
         drop(slot);
     })
     .detach();
 }
 
-async fn accept_peers(driver: Rc<Driver>, listener: TcpListener) {
+async fn accept_peers(driver: Rc<Driver>, pending: Rc<PendingConnections>, listener: TcpListener) {
     let listener = Listener::from_std(listener).expect("a bound listener has an address");
-    let pending = Rc::new(PendingConnections::new(PENDING_MAX));
     loop {
-        let Some(connection) = accept(&listener, driver.peers.connection).await else { continue };
+        let Some(connection) = accept(&listener, &driver.config, PEER_HELLO_BYTES_MAX).await else {
+            continue;
+        };
         glommio::spawn_local(admit_peer(driver.clone(), pending.clone(), connection)).detach();
     }
 }
 
 /// Reads a peer's hello, and passes the connection to the core that it asks for.
 async fn admit_peer(driver: Rc<Driver>, pending: Rc<PendingConnections>, mut connection: Connection) {
-    let hello = read_peer_hello(&driver.config, |node| driver.map.cores_of(node), &mut connection);
+    let (level, own) = (driver.map.level(), &driver.peers.store);
+    let cores_of = |node| driver.map.cores_of(node);
+    let caller = Caller::new(&driver.clients.guard, "peer", connection.socket().peer_address());
+    let hello = read_peer_hello(&driver.config, level, own, cores_of, &mut connection);
     let Some(read) = pending.hear(hello).await else { return };
     let hello = match read {
         Ok(Some(hello)) => hello,
         Ok(None) => return,
         Err(refusal) => {
-            driver.peers.refusals.tell(&refusal);
+            audit_refusal(&caller, &refusal);
+            driver.peers.refusals.log(&refusal);
             return refuse(connection, &refusal).await;
         }
     };
     if hello.purpose == Purpose::Identity {
         let store = driver.peers.store.clone();
-        return handshake::answer_identity(connection, driver.config.node.id, store).await;
+        return handshake::answer_identity(connection, &driver.config, store).await;
     }
     let Ok(handoff) = connection.into_handoff() else { return };
     match hello.wants_core {
@@ -120,10 +154,11 @@ pub(super) fn serve_peer(driver: &Rc<Driver>, handoff: Handoff, hello: PeerHello
 
 /// Accepts a connection with the limits for a hello. [`Connection::from_handoff`] later sets the final
 /// limits.
-pub(super) async fn accept(listener: &Listener, config: ConnectionConfig) -> Option<Connection> {
-    let config = ConnectionConfig { frame_bytes_max: HELLO_BYTES_MAX, ..config };
+pub(super) async fn accept(listener: &Listener, ours: &Config, frame_bytes_max: u32) -> Option<Connection> {
+    let config = ConnectionConfig { frame_bytes_max, ..ConnectionConfig::default() };
+    let tls = ours.security.credentials.tls.as_ref();
     match listener.accept().await {
-        Ok(fd) => Connection::from_fd(fd, config).ok(),
+        Ok(fd) => Connection::attach(Detached::accepted(fd, tls), config).ok(),
         Err(error) => {
             accept_failed(&error).await;
             None
@@ -134,37 +169,41 @@ pub(super) async fn accept(listener: &Listener, config: ConnectionConfig) -> Opt
 /// Pauses after a failed accept, and logs the error at intervals.
 pub(crate) async fn accept_failed(error: &io::Error) {
     thread_local! {
-        static TOLD: Cell<Option<Instant>> = const { Cell::new(None) };
+        static LOGGED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
     }
-    if TOLD.get().is_none_or(|told| told.elapsed() >= ACCEPT_SAY_PAUSE) {
-        TOLD.set(Some(Instant::now()));
+    if LOGGED_AT.get().is_none_or(|at| at.elapsed() >= ACCEPT_LOG_PAUSE) {
+        LOGGED_AT.set(Some(Instant::now()));
         tracing::warn!(%error, "cannot accept connections, trying again; check the limit on open files");
     }
     glommio::timer::sleep(ACCEPT_PAUSE).await;
 }
 
-/// Reads a client's hello. Returns the connection and the core for it; `None` if the client gave up.
-async fn client_hello(
-    mut connection: Connection,
-    any_core: u32,
-    cores: u32,
+/// Writes a failed handshake to the audit log if the reason is a wrong certificate or secret.
+fn audit_refusal(caller: &Caller, refusal: &ErrorReport) {
+    if refusal.code == ErrorCode::Unauthenticated {
+        caller.note_failed_login(audit::UNKNOWN);
+    }
+}
+
+/// Reads a client's hello, and logs the client in. Returns `None` if the client gave up, and an error if it must be refused.
+async fn read_client_hello(
+    ours: &Config,
+    connection: &mut Connection,
+    caller: &mut Caller,
     full: bool,
-) -> Result<Option<(Handoff, u32)>, ErrorReport> {
-    let frame = match first_frame(&mut connection).await {
-        Ok(Some(frame)) => frame,
-        Ok(None) => return Ok(None),
-        Err(refusal) => {
-            refuse(connection, &refusal).await;
-            return Err(refusal);
-        }
+) -> Result<Option<ClientHello>, ErrorReport> {
+    let hello = read_hello(connection, &ours.security.credentials).await;
+    let Some((frame, proof)) = hello.inspect_err(|refusal| audit_refusal(caller, refusal))? else {
+        return Ok(None);
     };
+    let cores = ours.cores();
     let refusal = match decode_client_hello(&frame) {
         Err(error) => report(ErrorCode::BadMessage, error.to_string()),
-        Ok(hello) if hello.version != PROTOCOL_VERSION => report(
+        Ok(hello) if PROTOCOL_VERSIONS.common(hello.versions).is_none() => report(
             ErrorCode::UnsupportedVersion,
             format!(
-                "the client uses protocol version {}, this server supports {PROTOCOL_VERSION}; use a matching client",
-                hello.version
+                "the client uses protocol version {}, this server supports {PROTOCOL_VERSIONS}; use a matching client",
+                hello.versions
             ),
         ),
         Ok(_) if full => report(
@@ -175,34 +214,34 @@ async fn client_hello(
         Ok(hello) if hello.wants_core.is_some_and(|core| core >= cores) => {
             report(ErrorCode::BadMessage, format!("this node has only {cores} cores, numbered from 0"))
         }
-        Ok(hello) => {
-            let core = hello.wants_core.unwrap_or(any_core);
-            return match connection.into_handoff() {
-                Ok(handoff) => Ok(Some((handoff, core))),
-                Err(error) => Err(report(ErrorCode::BadFrame, error.to_string())),
-            };
-        }
+        Ok(mut hello) => return proof.log_in(hello.login.take(), caller).map(|()| Some(hello)),
     };
-    refuse(connection, &refusal).await;
     Err(refusal)
 }
 
-/// Reads a peer's hello. Returns `None` if the peer gave up, and an error if it must be refused. `cores_of`
-/// returns the number of cores of a node in the cluster.
+/// Reads a peer's hello. Returns `None` if the peer gave up, and an error if it must be refused. `level` is the feature
+/// level of the cluster; `own` describes this node's data directory; `cores_of` returns the number of cores of a node in
+/// the cluster.
 pub(super) async fn read_peer_hello(
     ours: &Config,
+    level: Level,
+    own: &StoreInfo,
     cores_of: impl Fn(u64) -> Option<u32>,
     connection: &mut Connection,
 ) -> Result<Option<PeerHello>, ErrorReport> {
-    let Some(frame) = first_frame(connection).await? else { return Ok(None) };
-    let refusal = match decode_peer_hello(&frame) {
+    let credentials = &ours.security.credentials;
+    let Some((frame, proof)) = read_hello(connection, credentials).await? else { return Ok(None) };
+    let hello = decode_peer_hello(&frame);
+    // This comes first, because the other refusals describe the cluster.
+    hello.iter().try_for_each(|hello| proof.check_node(hello.node, credentials))?;
+    let refusal = match hello {
         Err(error) => report(ErrorCode::BadMessage, error.to_string()),
-        Ok(hello) if hello.version != PEER_VERSION => report(
+        Ok(hello) if PEER_VERSIONS.common(hello.versions).is_none() => report(
             ErrorCode::UnsupportedVersion,
             format!(
-                "the other node uses peer protocol version {}, this node supports {PEER_VERSION}; use matching \
+                "the other node uses peer protocol version {}, this node supports {PEER_VERSIONS}; use matching \
                  releases",
-                hello.version
+                hello.versions
             ),
         ),
         Ok(hello) if hello.cluster_id != ours.cluster.id => report(
@@ -214,6 +253,7 @@ pub(super) async fn read_peer_hello(
                 ours.cluster.id
             ),
         ),
+        Ok(hello) if hello.level < level => unsupported(hello.node, hello.level, level),
         Ok(hello) if hello.wants_core >= ours.cores() => report(
             ErrorCode::BadMessage,
             format!(
@@ -223,6 +263,8 @@ pub(super) async fn read_peer_hello(
                 ours.cores()
             ),
         ),
+        // Any node may ask for this node's identity, even one that is about to join.
+        Ok(hello) if hello.purpose == Purpose::Identity => return Ok(Some(hello)),
         Ok(hello) if cores_of(hello.node).is_none_or(|cores| hello.core >= cores) => report(
             ErrorCode::BadMessage,
             format!(
@@ -230,26 +272,26 @@ pub(super) async fn read_peer_hello(
                 hello.node, hello.core
             ),
         ),
-        Ok(hello) => return Ok(Some(hello)),
+        Ok(hello) => match handshake::conflict((ours.node.id, own), (hello.node, &hello.store)) {
+            Some(why) => report(ErrorCode::WrongCluster, why),
+            None => return Ok(Some(hello)),
+        },
     };
     Err(refusal)
+}
+
+/// Returns the reason for refusing a node that supports a lower feature level than the cluster uses.
+pub(super) fn unsupported(node: u64, supported: Level, used: Level) -> ErrorReport {
+    let why = format!(
+        "node {node} supports feature levels up to {supported}, but the cluster uses level {used}; start a newer version \
+         of RingKV there"
+    );
+    report(ErrorCode::UnsupportedVersion, why)
 }
 
 /// Shortens and escapes text from an unknown sender for the log.
 fn shortened(text: &str) -> String {
     text.chars().take(SHOWN_MAX).flat_map(char::escape_debug).collect()
-}
-
-/// Reads the first frame; `None` if none arrives in time. Returns the reason for refusal if the data are not
-/// a frame.
-async fn first_frame(connection: &mut Connection) -> Result<Option<net::frame::Frame>, ErrorReport> {
-    let read = glommio::timer::timeout(HELLO_TIMEOUT, async { Ok(connection.read_frame().await) }).await;
-    match read {
-        Err(_timeout) => Ok(None),
-        Ok(Ok(frame)) => Ok(frame),
-        Ok(Err(ReadError::Frame(error))) => Err(report(ErrorCode::BadFrame, error.to_string())),
-        Ok(Err(_gone)) => Ok(None),
-    }
 }
 
 pub(super) async fn refuse(connection: Connection, refusal: &ErrorReport) {

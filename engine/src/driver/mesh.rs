@@ -9,6 +9,7 @@ use net::protocol::{Reply, Request};
 use net::transport::Handoff;
 
 use super::node_state::NodeState;
+use crate::access::Caller;
 use crate::config::Config;
 use crate::core::{ConnectionId, CoreStatus, MapNews, Origin, SplitMessage};
 use crate::store::StoreStats;
@@ -17,7 +18,7 @@ use crate::width::usize_of;
 /// A message between two cores of this node.
 pub enum MeshMessage {
     /// Pass a client's connection to the receiver.
-    Client(Handoff, ConnectionSlot),
+    Client(Handoff, Caller, ConnectionSlot),
     /// Pass a peer's connection to the receiver.
     Peer(Handoff, PeerHello),
     /// Pass a Redis or HTTP connection to the receiver.
@@ -35,7 +36,7 @@ pub enum MeshMessage {
     /// Statistics of a core's storage engines, by shard.
     Stores(u32, Vec<(u32, StoreStats)>),
     /// A core's message about a split.
-    SplitMessage(u32, SplitMessage),
+    SplitMessage(SplitMessage),
     /// The configuration was reloaded.
     Reload(Arc<Config>),
     /// The process is shutting down.
@@ -60,17 +61,17 @@ pub struct Cores {
 }
 
 impl Cores {
-    /// Tells all cores to stop.
+    /// Stops all cores.
     pub fn stop(&self) {
-        self.tell(|| MeshMessage::Stop);
+        self.send_all(|| MeshMessage::Stop);
     }
 
     /// Sends a new configuration to all cores.
     pub fn reload(&self, config: &Arc<Config>) {
-        self.tell(|| MeshMessage::Reload(config.clone()));
+        self.send_all(|| MeshMessage::Reload(config.clone()));
     }
 
-    fn tell(&self, message: impl Fn() -> MeshMessage) {
+    fn send_all(&self, message: impl Fn() -> MeshMessage) {
         for core in &self.to {
             // The core may have ended already.
             let _ = core.send(message());
@@ -230,11 +231,11 @@ mod tests {
         let mesh = &Mesh::all(1)[0];
         let redis: Vec<_> = (0..140).map(|_| mesh.take_slot(Protocol::Redis, 160)).collect();
         assert!(redis.iter().all(|(_, excess)| *excess == 0));
-        let (crowded, excess) = mesh.take_slot(Protocol::Redis, 160);
+        let (excess_slot, excess) = mesh.take_slot(Protocol::Redis, 160);
         assert_eq!((excess, mesh.connections()), (1, 141));
         let refused: Vec<_> = (0..50).map(|_| mesh.take_slot(Protocol::Redis, 160)).collect();
         assert_eq!(mesh.take_slot(Protocol::Http, 160).1, 0, "also while many are being refused");
-        drop((crowded, refused));
+        drop((excess_slot, refused));
         let (_http, excess) = mesh.take_slot(Protocol::Http, 160);
         assert_eq!((excess, mesh.connections()), (0, 141));
         drop(redis);

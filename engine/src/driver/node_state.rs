@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use super::anonymous::Anonymous;
 use crate::host::descriptors::Share;
 
 /// State shared by all threads of a node.
@@ -15,6 +16,8 @@ pub struct NodeState {
     connections_max: AtomicUsize,
     connections_affordable: AtomicUsize,
     refused_max: AtomicUsize,
+    /// The client connections that have not logged in yet.
+    pub(crate) anonymous: Anonymous,
 }
 
 impl NodeState {

@@ -5,7 +5,7 @@
 //! removed ones. Attempts to connect alternate between the address in the map and that in the configuration.
 //! If all nodes get new addresses at the same time, the map alone would not help.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,18 +13,19 @@ use std::time::{Duration, Instant};
 
 use net::frame::{Frame, FrameKind};
 use net::peer::{
-    GroupMessage, PEER_VERSION, PeerEncoder, PeerHello, PeerHelloReply, Purpose, StoreInfo, decode_messages,
-    decode_sent_at,
+    GroupMessage, PEER_VERSION, PEER_VERSIONS, PeerEncoder, PeerHello, PeerHelloReply, Purpose, StoreInfo,
+    decode_messages, decode_sent_at,
 };
-use net::protocol::ErrorCode;
+use net::protocol::{ErrorCode, ErrorReport};
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff};
 
 use super::clients::report;
 use super::current_map::CurrentMap;
-use super::handshake;
+use super::handshake::{self, HandshakeError};
 use super::inbox::Inbox;
-use super::listeners::refuse;
+use super::listeners::{refuse, unsupported};
 use super::pending_connections::Refusals;
+use crate::cluster::level::{self, Level};
 use crate::config::Config;
 use crate::core::Event;
 use raft::Nanos;
@@ -43,8 +44,19 @@ const FRAME_BYTES_TARGET: usize = 1 << 20;
 /// A connection to a core of another node.
 struct Link {
     sender: FrameSender,
-    /// The identity of the other node's data directory.
+    greeting: Greeting,
+    /// True if messages were dropped, so that the core believes the node lost.
+    is_lost: Cell<bool>,
+}
+
+/// What the other node said about itself when it connected.
+#[derive(Clone, Copy)]
+struct Greeting {
+    vote_hold_ms: u32,
+    /// The identity of its data directory.
     store: u64,
+    /// The highest feature level that it supports.
+    level: Level,
 }
 
 /// This core's connections to other nodes.
@@ -102,9 +114,12 @@ impl Peers {
         }
         for ((node, core), link) in &*self.links.borrow() {
             if !self.belongs(*node, *core) {
-                // Queued messages are still sent: they may contain the map that tells the node of its
+                // Queued messages are still sent: they may contain the map that informs the node of its
                 // removal.
                 link.sender.close();
+            } else if link.greeting.level < map.level {
+                // It must not get anything of the new level.
+                link.sender.abort();
             }
         }
     }
@@ -118,6 +133,11 @@ impl Peers {
     pub fn linked_nodes(&self) -> usize {
         let nodes: HashSet<u64> = self.links.borrow().keys().map(|(node, _)| *node).collect();
         nodes.len()
+    }
+
+    /// True if this core has a connection to a node.
+    pub fn is_linked(&self, node: u64) -> bool {
+        self.links.borrow().iter().any(|((other, _), link)| *other == node && !link.sender.is_closed())
     }
 
     fn belongs(&self, node: u64, core: u32) -> bool {
@@ -136,19 +156,23 @@ impl Peers {
     /// Sends messages. Drops them if there is no connection, or its queue is full.
     pub fn send(&self, node: u64, core: u32, messages: &[GroupMessage]) {
         let links = self.links.borrow();
-        let Some(Link { sender: link, .. }) = links.get(&(node, core)) else { return };
+        let Some(Link { sender: link, greeting, is_lost }) = links.get(&(node, core)) else { return };
         if link.is_full() {
+            is_lost.set(true);
             tracing::warn!(
                 node,
                 core,
                 "dropped messages to another node: the queue is full (limits.peer_bytes_max)"
             );
-            self.inbox.push(Event::PeerLost { node });
+            self.inbox.push(Event::PeerLost { node, is_connected: true });
             return;
+        }
+        if is_lost.take() {
+            self.linked(node, *greeting);
         }
         let encode = |buffer: &mut _| {
             let mut encoder = self.encoder.borrow_mut();
-            encoder.tell_time(super::clock::wall_ms());
+            encoder.set_time(super::clock::wall_ms());
             encoder.messages(messages, buffer)
         };
         match link.append(encode) {
@@ -167,11 +191,17 @@ impl Peers {
             match self.connect(node, core, &address).await {
                 Ok((reader, sender, reply)) => {
                     pause = REDIAL_MIN;
-                    self.linked(node, reply.vote_hold_ms, reply.store.store);
-                    self.serve(node, core, reader, Link { sender, store: reply.store.store }).await;
+                    let PeerHelloReply { vote_hold_ms, level, .. } = reply;
+                    let greeting = Greeting { vote_hold_ms, store: reply.store.store, level };
+                    self.serve(node, core, reader, sender, greeting).await;
                 }
                 Err(error) => {
                     tracing::debug!(node, core, address, %error, "cannot connect to another node");
+                    if let HandshakeError::Refused(report) = &error
+                        && matches!(report.code, ErrorCode::WrongCluster | ErrorCode::Unauthenticated)
+                    {
+                        self.refusals.log(report);
+                    }
                     pause = match self.belongs(self.config.node.id, self.core) {
                         true => (pause * 2).min(REDIAL_MAX),
                         false => REDIAL_AFTER_LEAVING,
@@ -179,7 +209,7 @@ impl Peers {
                     attempt = attempt.wrapping_add(1);
                 }
             }
-            self.inbox.push(Event::PeerLost { node });
+            self.lost(node);
             glommio::timer::sleep(pause).await;
         }
         tracing::info!(node, core, "a node has left the cluster");
@@ -191,20 +221,47 @@ impl Peers {
         node: u64,
         core: u32,
         address: &str,
-    ) -> Result<(FrameReader, FrameSender, PeerHelloReply), handshake::HandshakeError> {
-        handshake::dial(&self.hello(core, Purpose::Messages), node, address, self.connection).await
+    ) -> Result<(FrameReader, FrameSender, PeerHelloReply), HandshakeError> {
+        let connected = handshake::dial(
+            &self.config,
+            &self.hello(core, Purpose::Messages),
+            node,
+            address,
+            self.connection,
+        )
+        .await?;
+        let (supported, used) = (connected.2.level, self.map.level());
+        if supported < used {
+            let refusal = unsupported(node, supported, used);
+            self.refusals.log(&refusal);
+            return Err(HandshakeError::Refused(refusal));
+        }
+        Ok(connected)
+    }
+
+    /// Checks again that a node supports the feature level of the cluster: it may have risen since the hello was read.
+    pub fn check_level(&self, hello: &PeerHello) -> Result<(), ErrorReport> {
+        let used = self.map.level();
+        if hello.level < used { Err(unsupported(hello.node, hello.level, used)) } else { Ok(()) }
+    }
+
+    /// Reports a lost connection to the core. The node may still have other connections, or a newer one that has replaced
+    /// this one.
+    fn lost(&self, node: u64) {
+        self.inbox.push(Event::PeerLost { node, is_connected: self.is_linked(node) });
     }
 
     /// Reports a new connection to the core, before any message from it.
-    fn linked(&self, node: u64, vote_hold_ms: u32, store: u64) {
+    fn linked(&self, node: u64, greeting: Greeting) {
+        let Greeting { vote_hold_ms, store, level } = greeting;
         let vote_hold = Nanos::from_millis(u64::from(vote_hold_ms));
-        self.inbox.push(Event::PeerLinked { node, vote_hold, store });
+        self.inbox.push(Event::PeerLinked { node, vote_hold, store, level });
     }
 
     /// Returns the hello for a connection to another core.
     pub fn hello(&self, wants_core: u32, purpose: Purpose) -> PeerHello {
         PeerHello {
-            version: PEER_VERSION,
+            versions: PEER_VERSIONS,
             node: self.config.node.id,
             core: self.core,
             cluster_id: self.config.cluster.id.clone(),
@@ -212,6 +269,7 @@ impl Peers {
             purpose,
             store: self.store.clone(),
             vote_hold_ms: self.vote_hold_ms(),
+            level: level::supported(&self.config),
         }
     }
 
@@ -223,6 +281,7 @@ impl Peers {
             core: self.core,
             store: self.store.clone(),
             vote_hold_ms: self.vote_hold_ms(),
+            level: level::supported(&self.config),
         }
     }
 
@@ -234,22 +293,27 @@ impl Peers {
     pub async fn accept(self: Rc<Self>, handoff: Handoff, hello: PeerHello) {
         let Ok(connection) = Connection::from_handoff(handoff, self.connection) else { return };
         let store = hello.store.store;
-        if self.is_taken(hello.node, hello.core, store) {
-            let why = format!(
-                "duplicate node id: another process is already connected as node {}, with another data directory",
-                hello.node
-            );
-            let refusal = report(ErrorCode::BadMessage, why);
-            self.refusals.tell(&refusal);
+        let refusal = match self.is_taken(hello.node, hello.core, store) {
+            true => {
+                let why = format!(
+                    "duplicate node id: another process is already connected as node {}, with another data directory",
+                    hello.node
+                );
+                Some(report(ErrorCode::BadMessage, why))
+            }
+            false => self.check_level(&hello).err(),
+        };
+        if let Some(refusal) = refusal {
+            self.refusals.log(&refusal);
             return refuse(connection, &refusal).await;
         }
         let (reader, sender) = connection.split();
         let reply = self.hello_reply();
         let sent = sender.append(|buffer| self.encoder.borrow_mut().hello_reply(&reply, buffer));
         if matches!(sent, Ok(Ok(()))) {
-            self.linked(hello.node, hello.vote_hold_ms, hello.store.store);
-            self.serve(hello.node, hello.core, reader, Link { sender, store }).await;
-            self.inbox.push(Event::PeerLost { node: hello.node });
+            let PeerHello { node, core, vote_hold_ms, level, .. } = hello;
+            self.serve(node, core, reader, sender, Greeting { vote_hold_ms, store, level }).await;
+            self.lost(node);
         }
     }
 
@@ -258,16 +322,24 @@ impl Peers {
     /// found to be dead.
     fn is_taken(&self, node: u64, core: u32, store: u64) -> bool {
         let links = self.links.borrow();
-        links.get(&(node, core)).is_some_and(|link| link.store != store && !link.sender.is_closed())
+        links.get(&(node, core)).is_some_and(|link| link.greeting.store != store && !link.sender.is_closed())
     }
 
-    async fn serve(&self, node: u64, core: u32, mut reader: FrameReader, link: Link) {
+    async fn serve(
+        &self,
+        node: u64,
+        core: u32,
+        mut reader: FrameReader,
+        sender: FrameSender,
+        greeting: Greeting,
+    ) {
         tracing::info!(node, core, "connected to another node");
-        let sender = link.sender.clone();
+        self.linked(node, greeting);
+        let link = Link { sender: sender.clone(), greeting, is_lost: Cell::new(false) };
         if let Some(former) = self.links.borrow_mut().insert((node, core), link) {
             former.sender.abort();
         }
-        let mut told_at: Option<Instant> = None;
+        let mut clock_read_at: Option<Instant> = None;
         let why = loop {
             match reader.read_frame().await {
                 Ok(Some(frame)) if frame.kind == FrameKind::PeerMessages => match decode(&frame) {
@@ -275,10 +347,10 @@ impl Peers {
                         if refused > 0 {
                             self.inbox.push(Event::PeerRefused { node, count: refused });
                         }
-                        if told_at.is_none_or(|at| at.elapsed() >= CLOCK_PAUSE)
+                        if clock_read_at.is_none_or(|at| at.elapsed() >= CLOCK_PAUSE)
                             && let Ok(wall_ms @ 1..) = decode_sent_at(&frame)
                         {
-                            told_at = Some(Instant::now());
+                            clock_read_at = Some(Instant::now());
                             self.inbox.push(Event::PeerClock { node, wall_ms });
                         }
                         self.inbox.push(Event::Peer { node, core, messages });
@@ -306,3 +378,6 @@ fn decode(frame: &Frame) -> Result<(Vec<GroupMessage>, usize), net::protocol::De
     let refused = decode_messages(frame, &mut messages)?;
     Ok((messages, refused))
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,4 +1,5 @@
-//! Unidentified connections: at the peer port those without a hello, at the HTTP port those beyond the limit.
+//! Unidentified connections: at the peer port those without a hello, at the HTTP port those beyond
+//! the limit.
 //!
 //! If there are too many, the oldest one is closed. A node sends its hello as soon as it is connected, and a
 //! supervisor its request, so a connection that waits belongs to neither. Therefore these always get in,
@@ -25,16 +26,16 @@ pub(crate) struct Refusals(RefCell<Option<(String, Instant)>>);
 impl Refusals {
     /// Logs a refused connection. Repeated refusals are logged at intervals only, because refused peers try
     /// again.
-    pub fn tell(&self, refusal: &ErrorReport) {
-        let mut told = self.0.borrow_mut();
+    pub fn log(&self, refusal: &ErrorReport) {
+        let mut last = self.0.borrow_mut();
         let text = refusal.to_string();
         let pause = |before: &String| if *before == text { SAME_PAUSE } else { ANY_PAUSE };
-        if told.as_ref().is_some_and(|(before, at)| at.elapsed() < pause(before)) {
+        if last.as_ref().is_some_and(|(before, at)| at.elapsed() < pause(before)) {
             tracing::debug!(error = text, "refused a connection to the peer port");
             return;
         }
         tracing::warn!(error = text, "refused a connection to the peer port");
-        *told = Some((text, Instant::now()));
+        *last = Some((text, Instant::now()));
     }
 }
 
@@ -72,17 +73,20 @@ impl PendingConnections {
 
     fn enter(&self) -> Rc<Place> {
         let place = Rc::new(Place::default());
-        let mut waiting = self.waiting.borrow_mut();
-        waiting.push_back(place.clone());
-        if waiting.len() > self.max
-            && let Some(oldest) = waiting.pop_front()
-        {
-            oldest.is_lost.set(true);
-            if let Some(waker) = oldest.waker.take() {
-                waker.wake();
-            }
+        self.waiting.borrow_mut().push_back(place.clone());
+        if self.waiting.borrow().len() > self.max {
+            self.close_oldest();
         }
         place
+    }
+
+    /// Closes the connection that has waited longest.
+    fn close_oldest(&self) {
+        let Some(oldest) = self.waiting.borrow_mut().pop_front() else { return };
+        oldest.is_lost.set(true);
+        if let Some(waker) = oldest.waker.take() {
+            waker.wake();
+        }
     }
 }
 
@@ -104,6 +108,6 @@ mod tests {
         assert_eq!(first.poll(&mut cx), Poll::Ready(None));
         assert!(others.iter_mut().all(|other| other.as_mut().poll(&mut cx).is_pending()));
         let mut node = pin!(pending.hear(std::future::ready(7)));
-        assert_eq!(node.as_mut().poll(&mut cx), Poll::Ready(Some(7)), "who says hello at once is heard");
+        assert_eq!(node.as_mut().poll(&mut cx), Poll::Ready(Some(7)), "a prompt hello is accepted");
     }
 }

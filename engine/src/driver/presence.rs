@@ -20,7 +20,7 @@ use crate::core::{Event, MapNews};
 /// Pause between two checks or attempts.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Time between two log messages about the reason for a delay.
-const SAY_PAUSE: Duration = Duration::from_secs(10);
+const LOG_PAUSE: Duration = Duration::from_secs(10);
 /// Time without any connection after which a node asks the client ports of other nodes for a newer map.
 const CUT_OFF: Duration = Duration::from_secs(5);
 
@@ -31,18 +31,18 @@ const SAVE_REST: u32 = 4;
 const SAVE_REST_MAX: Duration = Duration::from_secs(1);
 /// Limit on the parts of changes that are kept for the other cores while the map is being saved; beyond it,
 /// they get the whole map. A part is the change of one shard or node: some hundred bytes.
-const UNTOLD_MAX: usize = 1024;
+const UNSENT_MAX: usize = 1024;
 
 /// The state of saving the map to disk, and then passing it to the other cores.
 #[derive(Default)]
 pub(super) struct Saving {
-    untold: RefCell<Untold>,
+    unsent: RefCell<Unsent>,
     is_under_way: Cell<bool>,
 }
 
 /// Changes that the other cores have not received yet.
 #[derive(Default)]
-enum Untold {
+enum Unsent {
     #[default]
     Nothing,
     Changes(Vec<Change>),
@@ -50,19 +50,19 @@ enum Untold {
     Whole,
 }
 
-impl Untold {
+impl Unsent {
     fn add(&mut self, news: MapNews) {
         let mut all = match std::mem::take(self) {
-            Untold::Nothing => Vec::new(),
-            Untold::Changes(changes) => changes,
-            Untold::Whole => return *self = Untold::Whole,
+            Unsent::Nothing => Vec::new(),
+            Unsent::Changes(changes) => changes,
+            Unsent::Whole => return *self = Unsent::Whole,
         };
         *self = match news {
-            MapNews::Changes(new) if parts(&all) + parts(&new) <= UNTOLD_MAX => {
+            MapNews::Changes(new) if parts(&all) + parts(&new) <= UNSENT_MAX => {
                 all.extend_from_slice(&new);
-                Untold::Changes(all)
+                Unsent::Changes(all)
             }
-            _ => Untold::Whole,
+            _ => Unsent::Whole,
         };
     }
 }
@@ -85,6 +85,10 @@ impl Driver {
         if self.mesh.core != 0 {
             return;
         }
+        // This does not wait for the disk: a node with a full disk must also stop serving a removed user.
+        if self.clients.guard.epoch() > 0 {
+            self.clients.guard.follow(&self.map.get());
+        }
         if news.is_of_nodes() && self.map.node(self.config.node.id).is_none() {
             tracing::warn!(
                 node = self.config.node.id,
@@ -92,7 +96,7 @@ impl Driver {
                 "this node was removed from the cluster; stop it and delete its data directory"
             );
         }
-        self.saving.untold.borrow_mut().add(news);
+        self.saving.unsent.borrow_mut().add(news);
         if !self.saving.is_under_way.replace(true) {
             glommio::spawn_local(self.clone().save_maps()).detach();
         }
@@ -104,20 +108,20 @@ impl Driver {
         loop {
             // A task starts at once, while the core is still in the middle of a turn.
             glommio::executor().yield_now().await;
-            let untold = self.saving.untold.take();
-            if matches!(untold, Untold::Nothing) {
+            let unsent = self.saving.unsent.take();
+            if matches!(unsent, Unsent::Nothing) {
                 break;
             }
             let map = Arc::new(self.core.borrow().known_map().clone());
             let (data, saved, begun) = (self.data.clone(), map.clone(), Instant::now());
             let rest = match glommio::executor().spawn_blocking(move || data.save_map(&saved)).await {
                 Ok(()) => {
-                    self.tell_siblings(untold, map);
+                    self.send_to_siblings(unsent, map);
                     begun.elapsed().saturating_mul(SAVE_REST).min(SAVE_REST_MAX)
                 }
                 Err(error) => {
                     tracing::error!(%error, "cannot save the cluster map, trying again; check the disk");
-                    *self.saving.untold.borrow_mut() = Untold::Whole;
+                    *self.saving.unsent.borrow_mut() = Unsent::Whole;
                     PAUSE
                 }
             };
@@ -127,27 +131,44 @@ impl Driver {
     }
 
     /// Sends the changes of the saved map to the other cores.
-    fn tell_siblings(&self, untold: Untold, saved: Arc<ClusterMap>) {
-        let news = match untold {
-            Untold::Nothing => return,
-            Untold::Changes(changes) => MapNews::Changes(changes.into()),
-            Untold::Whole => MapNews::Whole(saved),
+    fn send_to_siblings(&self, unsent: Unsent, saved: Arc<ClusterMap>) {
+        let news = match unsent {
+            Unsent::Nothing => return,
+            Unsent::Changes(changes) => MapNews::Changes(changes.into()),
+            Unsent::Whole => MapNews::Whole(saved),
         };
         self.mesh.broadcast(|| MeshMessage::Map(news.clone()));
     }
 
+    /// Lets a node that has started without users accept them once its map is current. Until then it may replay old
+    /// maps, with users that were removed since.
+    pub(super) async fn learn_users(self: Rc<Self>) {
+        let (gateway, guard) = (Gateway::new(self.clone()), &self.clients.guard);
+        let mut current = None;
+        while guard.epoch() == 0 {
+            match current {
+                Some(epoch) if self.map.epoch() >= epoch => guard.follow(&self.map.get()),
+                Some(_) => glommio::timer::sleep(PAUSE / 10).await,
+                None => match gateway.call(Mode::Proxy, 0, META_SHARD, Op::Cluster(ClusterOp::Users)).await {
+                    Ok(Answer::Cluster(account)) => current = Some(account.epoch),
+                    _ => glommio::timer::sleep(PAUSE).await,
+                },
+            }
+        }
+    }
+
     /// Corrects this node's entry in the cluster map, if its addresses or its data directory have changed
     /// since the map was made.
-    pub(super) async fn introduce(self: Rc<Self>) {
+    pub(super) async fn register_own_entry(self: Rc<Self>) {
         let own = own_entry(&self.config, self.data.dir_status().store.0);
         let gateway = Gateway::new(self.clone());
-        let mut said = Instant::now();
+        let mut logged_at = Instant::now();
         let mut settled = 0;
         loop {
             let epoch = self.map.epoch();
             if epoch != settled {
                 match self.map.node(own.id) {
-                    Some(known) if !is_known(&known, &own) => tell(&gateway, &own, &mut said).await,
+                    Some(known) if !is_known(&known, &own) => register(&gateway, &own, &mut logged_at).await,
                     // The entry is correct, or the node was removed: nothing to do until the next map.
                     _ => settled = epoch,
                 }
@@ -159,7 +180,7 @@ impl Driver {
     /// Asks the client ports of other nodes for a newer map while no other node is connected to this one.
     /// Nodes that have removed this one no longer connect to it, and nodes with new addresses cannot be
     /// found.
-    pub(super) async fn keep_in_touch(self: Rc<Self>) {
+    pub(super) async fn look_for_newer_map(self: Rc<Self>) {
         let mut linked = Instant::now();
         loop {
             glommio::timer::sleep(PAUSE).await;
@@ -169,7 +190,7 @@ impl Driver {
                 linked = Instant::now();
             } else if linked.elapsed() >= CUT_OFF {
                 linked = Instant::now();
-                if let Some(newer) = self.ask_around(&map).await {
+                if let Some(newer) = self.ask_other_nodes(&map).await {
                     tracing::info!(
                         epoch = newer.epoch,
                         "received a newer cluster map from the client port of another node"
@@ -180,7 +201,7 @@ impl Driver {
         }
     }
 
-    async fn ask_around(self: &Rc<Self>, known: &ClusterMap) -> Option<ClusterMap> {
+    async fn ask_other_nodes(self: &Rc<Self>, known: &ClusterMap) -> Option<ClusterMap> {
         let client = Gateway::new(self.clone()).client().await.ok()?;
         for node in known.nodes.iter().filter(|node| node.id != self.config.node.id) {
             let target = Target::Endpoint(node.binary_addr.as_str().into());
@@ -188,8 +209,9 @@ impl Driver {
                 && map.epoch > known.epoch
             {
                 // Another cluster may now use the address of a node of this cluster.
-                let own = own_entry(&self.config, self.data.dir_status().store.0);
-                match join::is_of_cluster(self.config.clone(), own, &map).await {
+                let dir_status = self.data.dir_status();
+                let own = own_entry(&self.config, dir_status.store.0);
+                match join::is_of_cluster(self.config.clone(), own, dir_status.timeline, &map).await {
                     Ok(()) => return Some(map),
                     Err(why) => tracing::warn!(
                         at = node.binary_addr,
@@ -210,9 +232,9 @@ fn is_known(known: &NodeInfo, own: &NodeInfo) -> bool {
     *known == NodeInfo { leaving: known.leaving, store, ..own.clone() }
 }
 
-async fn tell(gateway: &Gateway, own: &NodeInfo, said: &mut Instant) {
+async fn register(gateway: &Gateway, own: &NodeInfo, logged_at: &mut Instant) {
     let op = Op::Cluster(ClusterOp::Join { node: own.clone() });
-    let patience = if said.elapsed() >= SAY_PAUSE { Some(Instant::now()) } else { None };
+    let may_log = logged_at.elapsed() >= LOG_PAUSE;
     match gateway.call(Mode::Proxy, 0, META_SHARD, op).await {
         Ok(_) => tracing::info!(
             node = own.id,
@@ -220,10 +242,10 @@ async fn tell(gateway: &Gateway, own: &NodeInfo, said: &mut Instant) {
             "registered the addresses of this node with the cluster"
         ),
         Err(error) => {
-            let hopeless =
+            let is_final =
                 matches!(error, GatewayError::Refused(Refusal::Invalid { .. } | Refusal::Conflict { .. }));
-            if hopeless || patience.is_some() {
-                *said = patience.unwrap_or_else(Instant::now);
+            if is_final || may_log {
+                *logged_at = Instant::now();
                 tracing::warn!(node = own.id, %error,
                     "cannot register the addresses of this node with the cluster, trying again");
             }
@@ -236,27 +258,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_other_cores_are_told_of_every_change_or_of_the_whole_map() {
+    fn the_other_cores_get_every_change_or_the_whole_map() {
         let change = |epoch| Change { epoch, what: crate::cluster::topology::ChangeKind::Unpin };
         let news = |epochs: std::ops::Range<u64>| MapNews::Changes(epochs.map(change).collect());
-        let mut untold = Untold::default();
-        untold.add(news(2..3));
-        untold.add(news(3..5));
-        let Untold::Changes(changes) = &untold else { panic!("few changes") };
+        let mut unsent = Unsent::default();
+        unsent.add(news(2..3));
+        unsent.add(news(3..5));
+        let Unsent::Changes(changes) = &unsent else { panic!("few changes") };
         assert_eq!(changes.iter().map(|change| change.epoch).collect::<Vec<u64>>(), [2, 3, 4]);
-        untold.add(MapNews::Whole(Arc::default()));
-        untold.add(news(6..7));
-        assert!(matches!(untold, Untold::Whole), "the map that is saved has the later changes too");
-        let mut untold = Untold::default();
-        let many = u64::try_from(UNTOLD_MAX).unwrap();
-        untold.add(news(2..2 + many));
-        assert!(matches!(untold, Untold::Changes(_)));
-        untold.add(news(2 + many..3 + many));
-        assert!(matches!(untold, Untold::Whole));
+        unsent.add(MapNews::Whole(Arc::default()));
+        unsent.add(news(6..7));
+        assert!(matches!(unsent, Unsent::Whole), "the map that is saved has the later changes too");
+        let mut unsent = Unsent::default();
+        let many = u64::try_from(UNSENT_MAX).unwrap();
+        unsent.add(news(2..2 + many));
+        assert!(matches!(unsent, Unsent::Changes(_)));
+        unsent.add(news(2 + many..3 + many));
+        assert!(matches!(unsent, Unsent::Whole));
     }
 
     #[test]
-    fn a_node_speaks_up_when_its_entry_is_wrong() {
+    fn a_node_corrects_its_entry_in_the_map() {
         let own = NodeInfo { id: 3, peer_addr: "127.0.0.1:5".to_owned(), store: 7, ..NodeInfo::default() };
         assert!(is_known(&own, &own));
         assert!(is_known(&NodeInfo { leaving: true, ..own.clone() }, &own), "that is for operators to say");

@@ -27,6 +27,7 @@ use net::peer::{
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff};
 use raft::Index;
 
+use super::listeners::refuse;
 use super::{Driver, Transfers, handshake};
 use crate::cluster::replica_id;
 use crate::convert;
@@ -152,7 +153,7 @@ impl Driver {
         let address = self.map.node(offer.node).ok_or("the cluster map has no such node")?.peer_addr;
         let hello = self.peers.hello(offer.core, Purpose::Snapshot);
         let (mut reader, sender, _) =
-            handshake::dial(&hello, offer.node, &address, self.snapshot_connection()).await?;
+            handshake::dial(&self.config, &hello, offer.node, &address, self.snapshot_connection()).await?;
         let held = propose(&manifest, offer, &mut reader, &sender).await?;
         let resumed_bytes = held.iter().sum();
         let _ = have.send(held);
@@ -321,6 +322,10 @@ impl Driver {
     /// Receives a snapshot from another node on a connection of its own.
     pub(super) async fn receive_snapshot(self: Rc<Self>, handoff: Handoff, hello: PeerHello) {
         let Ok(connection) = Connection::from_handoff(handoff, self.snapshot_connection()) else { return };
+        if let Err(refusal) = self.peers.check_level(&hello) {
+            self.peers.refusals.log(&refusal);
+            return refuse(connection, &refusal).await;
+        }
         let (mut reader, sender) = connection.split();
         let reply = self.peers.hello_reply();
         let greeted =
@@ -360,13 +365,13 @@ impl Driver {
         };
         let begun = Instant::now();
         let (chunks, incoming) = flume::bounded(CHUNKS_QUEUED_MAX);
-        let (tell, written) = flume::unbounded();
+        let (reports, written) = flume::unbounded();
         let manifest = convert::manifest(&header);
         let (index, bytes) = (manifest.meta.index.0, manifest.bytes());
         let writing = manifest.clone();
         let reserve = self.transfers.reserve_bytes();
         spawn(format!("receive-{}", header.shard), move || {
-            write_files(&snapshot_store, (writing, reserve), &incoming, &tell);
+            write_files(&snapshot_store, (writing, reserve), &incoming, &reports);
         })?;
         let held = match next(&written).await {
             Written::Held(held) => held,
@@ -451,29 +456,29 @@ fn write_files(
     snapshot_store: &SnapshotStore,
     (manifest, reserve): (Manifest, u64),
     chunks: &flume::Receiver<(u32, u64, Bytes)>,
-    tell: &flume::Sender<Written>,
+    reports: &flume::Sender<Written>,
 ) {
     let write = || -> Result<std::path::PathBuf, String> {
         let mut incoming = snapshot_store.receive(manifest, reserve).map_err(|error| error.to_string())?;
-        let _ = tell.send(Written::Held(incoming.held()));
+        let _ = reports.send(Written::Held(incoming.held()));
         while let Ok((file, offset, data)) = chunks.recv() {
             let file = usize_of(file);
             incoming.write(file, offset, &data).map_err(|error| error.to_string())?;
         }
         incoming.finish().map_err(|error| error.to_string())
     };
-    let told = match write() {
+    let result = match write() {
         Ok(place) => Written::Complete(place),
         Err(why) => Written::Failed(why),
     };
-    if let Err(flume::SendError(Written::Complete(place))) = tell.send(told) {
+    if let Err(flume::SendError(Written::Complete(place))) = reports.send(result) {
         snapshot_store.drop_received(&place);
     }
 }
 
 async fn next(written: &flume::Receiver<Written>) -> Written {
-    let told = written.recv_async().await;
-    told.unwrap_or_else(|_| Written::Failed("the writing thread ended".to_owned()))
+    let result = written.recv_async().await;
+    result.unwrap_or_else(|_| Written::Failed("the writing thread ended".to_owned()))
 }
 
 // ---- Both

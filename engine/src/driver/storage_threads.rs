@@ -1,6 +1,6 @@
 //! The storage threads of a core, which may block: one applies committed entries, some read data that are not
-//! in memory, one flushes state machines and creates and removes replicas, and one keeps snapshots
-//! (`snapshot_thread`). Jobs and answers are batches, so one wake-up serves many entries.
+//! in memory, one flushes state machines and creates and removes replicas, one keeps snapshots
+//! (`snapshot_thread`), and one computes digests. Jobs and answers are batches, so one wake-up serves many entries.
 //!
 //! Invariant: all changes of a state machine go through the apply thread, in the order that the core
 //! determined.
@@ -17,7 +17,8 @@ use super::snapshot_thread::{SnapshotJob, SnapshotThread};
 use crate::cluster::placement;
 use crate::cluster::replica_id::FOUNDING;
 use crate::core::{
-    Applied, ApplyBatch, Engine, Event, Installed, OpenedChild, ReadTask, ReceivedSnapshot, ReplicaId,
+    Applied, ApplyBatch, DigestTask, Engine, Event, Installed, OpenedChild, ReadTask, ReceivedSnapshot,
+    ReplicaId,
 };
 use crate::data_dir::replica_dirs::ReplicaDirs;
 use crate::data_dir::snapshot::{InstallError, SnapshotStore};
@@ -38,6 +39,7 @@ pub struct Store {
     reader_threads: usize,
     maintain: flume::Sender<Maintenance>,
     keep: flume::Sender<SnapshotJob>,
+    digest: flume::Sender<(ReplicaId, DigestTask)>,
     events: flume::Receiver<Vec<Event>>,
     snapshot_stores: SnapshotStores,
 }
@@ -113,7 +115,7 @@ impl Store {
     pub fn start(params: StoreParams) -> std::io::Result<Store> {
         let (to_executor, events) = flume::unbounded();
         // The core limits the jobs in these channels: two apply tasks, one installation or removal for each
-        // replica, and reads by the number of requests in flight.
+        // replica, a few digests, and reads by the number of requests in flight.
         let (apply, apply_jobs) = flume::unbounded();
         let (read, read_jobs) = flume::unbounded();
         let (maintain, maintain_jobs) = flume::unbounded();
@@ -150,9 +152,12 @@ impl Store {
             SnapshotThread { snapshot_stores: snapshot_stores.clone(), snapshots_kept, transfers };
         let done = to_executor.clone();
         background::spawn(format!("keep-{core}"), move || snapshot_thread.work(&keep_jobs, &done))?;
+        let (digest, digest_jobs) = flume::unbounded();
+        let done = to_executor.clone();
+        background::spawn(format!("digest-{core}"), move || digest_loop(&digest_jobs, &done))?;
         spawn(format!("store-{core}"), cpu, move || maintainer.work(&maintain_jobs, &to_executor))?;
         let reader_threads = usize_of(reader_threads);
-        Ok(Store { apply, read, reader_threads, maintain, keep, events, snapshot_stores })
+        Ok(Store { apply, read, reader_threads, maintain, keep, digest, events, snapshot_stores })
     }
 
     pub(super) fn apply(&self, batches: Vec<ApplyBatch>) {
@@ -190,6 +195,11 @@ impl Store {
             let part = tasks.by_ref().take(share).collect();
             must_be_there(self.read.send(part).is_ok(), "reader");
         }
+    }
+
+    /// Computes a digest at a low priority.
+    pub(super) fn digest(&self, replica: ReplicaId, task: DigestTask) {
+        must_be_there(self.digest.send((replica, task)).is_ok(), "digest");
     }
 
     pub(super) fn maintain(&self, job: Maintenance) {
@@ -387,6 +397,17 @@ impl Applier {
         // Deleting the data waits for running flushes and compactions, so another thread does it.
         let job = Maintenance::Remove { shard, generation, engine };
         must_be_there(self.maintain.send(job).is_ok(), "store");
+    }
+}
+
+fn digest_loop(jobs: &flume::Receiver<(ReplicaId, DigestTask)>, done: &flume::Sender<Vec<Event>>) {
+    while let Ok((replica, task)) = jobs.recv() {
+        let digest = task.run().inspect_err(|error| {
+            tracing::warn!(shard = replica.shard, %error, "cannot read data to compare them with other replicas");
+        });
+        if done.send(vec![Event::Digested { replica, digest: digest.ok() }]).is_err() {
+            return;
+        }
     }
 }
 

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_come_back_when_they_are_dropped() {
+    fn dropped_slots_are_free_again() {
         let transfers = Transfers::new(&Snapshot { concurrent_max: 2, ..Snapshot::default() }, 0);
         let take =
             || futures_lite::future::block_on(futures_lite::future::poll_once(transfers.receive_slot()));

@@ -5,6 +5,8 @@
 //!   route     method, path, parameters and conditions → a Route, or an error
 //!   body      JSON and form bodies → keys, values and options
 //!   reply     status, headers and body; errors that say what to do
+//!   hosts     which web pages may use the port
+//!   login     the Authorization header → user and password
 //!   redirect  redirects clients to the node that leads a shard, if they ask for it
 //!   scan      items as JSON, cursors
 //!   requests  counts and durations by route
@@ -18,6 +20,8 @@
 pub mod body;
 pub mod cluster;
 pub mod early;
+pub mod hosts;
+pub mod login;
 pub mod metrics;
 pub mod probes;
 pub mod query;
@@ -30,6 +34,8 @@ pub(crate) mod socket;
 
 /// The status page. It loads data only from the nodes of the cluster.
 pub const PAGE: &str = include_str!("http/page.html");
+/// The script of the status page.
+pub const PAGE_SCRIPT: &str = include_str!("http/page.js");
 /// The description of this interface in OpenAPI 3.1.
 pub const OPENAPI: &str = include_str!("http/openapi.json");
 

@@ -10,19 +10,21 @@
 //! shards, and how to combine their responses into one reply. It has no clock and no socket; [`Node`] is its
 //! only access to the node.
 
+mod acl;
 pub mod action;
 pub mod batch;
 mod cluster;
 mod config;
 mod data;
 pub mod info;
+pub mod key_counts;
 pub mod registry;
 mod server_commands;
 pub mod session;
 pub(crate) mod socket;
 mod transaction;
 
-pub use action::{Action, Call, Merge, Shape, Task, Touches};
+pub use action::{Action, Call, Merge, Part, Shape, Task, Touches};
 pub use cluster::moved;
 pub use info::Facts;
 pub use registry::{Registry, Row};

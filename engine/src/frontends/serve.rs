@@ -33,7 +33,7 @@ pub struct Ports {
     /// Each socket, with its protocol.
     pub all: Vec<(PortKind, TcpListener)>,
     /// Answers HTTP until the first core serves.
-    pub early: Option<EarlyHttp>,
+    pub early: Vec<EarlyHttp>,
 }
 
 /// The front ends of one core, after their start.
@@ -57,12 +57,9 @@ impl Frontends {
 
     /// Starts to accept connections. Returns the function that serves connections from other cores.
     pub(crate) fn start(self, gateway: Gateway) -> ServeFrontend {
-        let serving = Rc::new(Serving {
-            gateway,
-            registry: self.redis,
-            http: Rc::new(http_socket::HttpServer::new(self.http)),
-            redis: OnceCell::new(),
-        });
+        let http = http_socket::HttpServer::new(gateway.config(), self.http);
+        let serving =
+            Rc::new(Serving { gateway, registry: self.redis, http: Rc::new(http), redis: OnceCell::new() });
         if let Some(ports) = self.ports {
             drop(ports.early);
             for (kind, listener) in ports.all {
@@ -105,7 +102,7 @@ async fn accept(serving: Rc<Serving>, kind: PortKind, listener: TcpListener) {
             }
         };
         let Some(slot) = take_slot(&serving, kind) else {
-            turn_away(kind, fd);
+            refuse(kind, fd);
             continue;
         };
         let core = next_core;
@@ -117,22 +114,28 @@ async fn accept(serving: Rc<Serving>, kind: PortKind, listener: TcpListener) {
     }
 }
 
-/// Takes a slot for one more connection of another protocol. If there is none, a Redis client that never sent
-/// a command is disconnected; an HTTP client gets a slot for health requests only.
+/// Takes a slot for one more connection of another protocol. If there is none, a client that has not logged in
+/// is disconnected, or a Redis client that never sent a command. Otherwise an HTTP client gets a slot for health
+/// requests only.
 fn take_slot(serving: &Serving, kind: PortKind) -> Option<ConnectionSlot> {
     let mesh = serving.gateway.mesh();
     let limit = mesh.node.connections_max();
     if kind == PortKind::Http {
         let (slot, excess) = mesh.take_slot(Protocol::Http, limit);
-        return Some(if excess == 0 { slot } else { mesh.probe_slot() });
+        return Some(if excess == 0 || mesh.node.anonymous.close_oldest() {
+            slot
+        } else {
+            mesh.probe_slot()
+        });
     }
     let (slot, excess) = mesh.take_slot(Protocol::Redis, limit);
-    (excess == 0 || redis_socket::close_silent(&serving.registry)).then_some(slot)
+    (excess == 0 || mesh.node.anonymous.close_oldest() || redis_socket::close_silent(&serving.registry))
+        .then_some(slot)
 }
 
 /// Refuses a client because there are too many connections. The refusal is sent only if this needs no
 /// waiting.
-fn turn_away(kind: PortKind, fd: OwnedFd) {
+fn refuse(kind: PortKind, fd: OwnedFd) {
     let refusal = match kind {
         PortKind::Resp | PortKind::RespCluster => "-ERR max number of clients reached\r\n".to_owned(),
         PortKind::Http => {
@@ -146,10 +149,10 @@ fn turn_away(kind: PortKind, fd: OwnedFd) {
         }
     };
     let mut stream = TcpStream::from(fd);
-    let told = stream.set_nonblocking(true).and_then(|()| stream.write_all(refusal.as_bytes()));
+    let sent = stream.set_nonblocking(true).and_then(|()| stream.write_all(refusal.as_bytes()));
     tracing::debug!(
         ?kind,
-        told = told.is_ok(),
+        sent = sent.is_ok(),
         "refused a client connection: limits.connections_max is reached"
     );
 }

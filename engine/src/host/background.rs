@@ -43,8 +43,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_can_wait_is_nicer_and_not_pinned() {
-        let (tell, told) = channel();
+    fn background_threads_have_a_lower_priority_and_are_not_pinned() {
+        let (sender, receiver) = channel();
         let pinned = thread::spawn(move || {
             let own = core_affinity::get_core_ids().unwrap();
             core_affinity::set_for_current(own[0]);
@@ -54,12 +54,12 @@ mod tests {
                 let cpus = core_affinity::get_core_ids().unwrap().len();
                 // SAFETY: as above.
                 let nice = unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
-                tell.send((cpus, nice)).unwrap();
+                sender.send((cpus, nice)).unwrap();
             })
             .unwrap();
             (own.len(), (before + BULK_NICER).min(19))
         });
         let expected = pinned.join().unwrap();
-        assert_eq!(told.recv().unwrap(), expected);
+        assert_eq!(receiver.recv().unwrap(), expected);
     }
 }

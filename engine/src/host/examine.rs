@@ -8,10 +8,12 @@ use std::io::{self, Write};
 use std::net::TcpListener;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use super::certificates::{Expiry, expiries};
 use super::descriptors::{self, Share};
+use super::ports::{bind_each, is_exposed};
 use super::space::reserve_bytes;
 use super::{LOCKED_KIB_PER_CORE, check_io_uring, locked_limit_kib};
 use crate::config::{Config, EngineKind, WalIo};
@@ -78,7 +80,24 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     findings.extend(kernel::settings());
     findings.extend(disk(config));
     findings.extend(ports(config));
+    findings.extend(config.security.credentials.tls.iter().flat_map(expiries).map(certificate));
+    findings.extend(config.security.secret_files().filter_map(secret_file));
     findings
+}
+
+fn certificate(expiry: Expiry) -> Finding {
+    match expiry.remedy {
+        None => Finding::good("certificates", expiry.text),
+        Some(remedy) if expiry.is_valid => Finding::advice("certificates", expiry.text, remedy),
+        Some(remedy) => Finding::fault("certificates", expiry.text, remedy),
+    }
+}
+
+fn secret_file(path: &Path) -> Option<Finding> {
+    let is_public = fs::metadata(path).ok()?.permissions().mode() & 0o004 != 0;
+    let path = path.display();
+    is_public
+        .then(|| Finding::advice("secrets", format!("{path} is world-readable"), format!("chmod 600 {path}")))
 }
 
 fn io_uring() -> Finding {
@@ -271,20 +290,27 @@ fn write_direct(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Binds every configured address and releases it.
+/// Binds every configured address in the same way as a start of the node, and releases it.
 fn ports(config: &Config) -> Vec<Finding> {
     let listen = &config.listen;
-    let doors = [
-        ("binary", Some(listen.binary)),
-        ("peer", Some(listen.peer)),
-        ("resp", listen.resp),
-        ("resp_cluster", listen.resp_cluster),
-        ("http", listen.http),
+    let addresses = [
+        ("binary", Some(&listen.binary)),
+        ("peer", Some(&listen.peer)),
+        ("resp", listen.resp.as_ref()),
+        ("resp_cluster", listen.resp_cluster.as_ref()),
+        ("http", listen.http.as_ref()),
     ];
     let mut findings = Vec::new();
-    for (name, address) in doors {
+    let mut open = Vec::new();
+    for (name, address) in addresses {
         let Some(address) = address else { continue };
-        if let Err(error) = TcpListener::bind(address) {
+        let bound = address.resolve().and_then(|sockets| bind_each(&sockets, TcpListener::bind));
+        if !config.authenticates(name.starts_with("resp"))
+            && bound.as_ref().is_ok_and(|bound| bound.iter().any(is_exposed))
+        {
+            open.push(address.to_string());
+        }
+        if let Err(error) = bound {
             let found = format!("listen.{name} = {address}: {error}");
             let remedy = match error.kind() {
                 io::ErrorKind::AddrInUse => {
@@ -294,13 +320,22 @@ fn ports(config: &Config) -> Vec<Finding> {
                     "this machine does not have this address; use one of its addresses, or 0.0.0.0"
                 }
                 io::ErrorKind::PermissionDenied => "choose a port of 1024 or higher",
-                _ => "choose another address",
+                _ => "check the host name, or choose another address",
             };
             findings.push(Finding::fault("ports", found, remedy));
         }
     }
     if findings.is_empty() {
         findings.push(Finding::good("ports", "all addresses of [listen] are free"));
+    }
+    if !open.is_empty() {
+        let found = format!("other machines can use these ports without authentication: {}", open.join(", "));
+        let remedy = "set up certificates with `ringkv init --out DIR`, or let only trusted machines reach the ports \
+                      and write `open = true` under [security]";
+        findings.push(match config.security.open {
+            true => Finding::good("access", found),
+            false => Finding::fault("access", found, remedy),
+        });
     }
     findings
 }

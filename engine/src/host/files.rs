@@ -9,6 +9,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use crate::width::u64_of;
@@ -51,7 +52,7 @@ pub(crate) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Replaces a file durably: after a crash it has either the old contents or the new ones, complete.
-pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut draft = path.as_os_str().to_owned();
     draft.push(".draft");
     let draft = Path::new(&draft);
@@ -60,10 +61,10 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     sync(path.parent().expect("a file is in a directory"))
 }
 
-/// Creates an empty file, or truncates an existing one.
-pub(crate) fn create(path: &Path) -> io::Result<File> {
+/// Creates an empty file that only its owner can read, or truncates an existing one.
+pub fn create(path: &Path) -> io::Result<File> {
     stop::here()?;
-    File::create(path)
+    OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
 /// Opens a file for appending, and creates it if necessary.
@@ -88,6 +89,35 @@ pub(crate) fn sync_file(file: &File) -> io::Result<()> {
 pub(crate) fn sync(path: &Path) -> io::Result<()> {
     stop::here()?;
     File::open(path)?.sync_all()
+}
+
+/// Makes everything in a directory durable.
+pub(crate) fn sync_all(folder: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            sync_all(&entry.path())?;
+        } else {
+            sync(&entry.path())?;
+        }
+    }
+    sync(folder)
+}
+
+/// Copies a directory with all its contents. Files that never change (`is_final`) get a second name instead,
+/// if the file system allows it: that takes no space.
+pub(crate) fn copy_all(from: &Path, to: &Path, is_final: fn(&str) -> bool) -> io::Result<()> {
+    create_dir(to)?;
+    for name in names(from)? {
+        let (source, target) = (from.join(&name), to.join(&name));
+        if source.is_dir() {
+            copy_all(&source, &target, is_final)?;
+        } else if !is_final(&name) || hard_link(&source, &target).is_err() {
+            stop::here()?;
+            fs::copy(&source, &target)?;
+        }
+    }
+    Ok(())
 }
 
 /// Renames a file or directory. Durable only after the parent directory is synced.
@@ -154,6 +184,18 @@ pub(crate) fn names(path: &Path) -> io::Result<Vec<String>> {
     }
     names.sort();
     Ok(names)
+}
+
+/// True if an error means that the disk or the file system has lost the data.
+pub(crate) fn is_damage(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EIO | libc::EUCLEAN))
+}
+
+/// Returns the user who owns a file if it is not the user of this process.
+pub(crate) fn other_owner(path: &Path) -> io::Result<Option<u32>> {
+    // SAFETY: it only returns a number, and always succeeds.
+    let own = unsafe { libc::geteuid() };
+    Ok(Some(fs::metadata(path)?.uid()).filter(|owner| *owner != own))
 }
 
 /// Identity of a file. Hard links to the same file have the same identity, which is not reused while one of

@@ -21,8 +21,10 @@ use crate::config::{ConfigError, Log, LogFormat, invalid};
 
 /// Limit on the bytes of waiting log lines; further lines are dropped.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
+/// Additional space for audit lines, so that other lines do not displace them.
+const AUDIT_BYTES: usize = 1 << 20;
 /// Additional space for the final message of the process.
-const LAST_WORDS_BYTES: usize = 64 << 10;
+const LAST_WORDS_BYTES: usize = AUDIT_BYTES + (64 << 10);
 /// Capacity that the empty queue keeps.
 const QUEUE_BYTES_KEPT: usize = 64 << 10;
 
@@ -89,6 +91,13 @@ fn filter_of(config: &Log) -> Result<EnvFilter, ConfigError> {
 /// Number of log lines dropped since the start of the process.
 pub fn dropped_lines() -> u64 {
     LOGGING.get().map_or(0, |logging| logging.queue.dropped.load(Ordering::Relaxed))
+}
+
+/// Writes a line of the audit log, whatever the log level.
+pub fn write_audit(line: &str) {
+    if let Some(logging) = LOGGING.get() {
+        logging.queue.push(line.as_bytes(), AUDIT_BYTES);
+    }
 }
 
 /// Writes `text` to standard error after all log lines, whatever the log level, and waits for that up to
@@ -268,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pipe_that_nobody_reads_costs_lines_and_never_time() {
+    fn a_blocked_pipe_loses_lines_but_blocks_no_thread() {
         let (queue, reader) = queue_on_a_pipe();
         let line = [b"x".repeat(1023), b"\n".to_vec()].concat();
         let pushed = 3 * QUEUE_BYTES_MAX / line.len();
@@ -277,7 +286,7 @@ mod tests {
         assert!(dropped > 0, "three times what fits was taken");
         let begun = Instant::now();
         queue.flush(Duration::from_millis(20));
-        assert!(begun.elapsed() >= Duration::from_millis(20), "it was written although nobody reads");
+        assert!(begun.elapsed() >= Duration::from_millis(20), "the write waited for the reader");
         let taken = u64::try_from(pushed).unwrap() - dropped;
         let read = BufReader::new(reader).lines().take(usize::try_from(taken).unwrap()).count();
         assert_eq!(u64::try_from(read).unwrap(), taken, "what was taken is written once there is a reader");
@@ -286,12 +295,12 @@ mod tests {
     }
 
     #[test]
-    fn lines_for_a_reader_that_is_gone_are_counted() {
+    fn lines_after_the_reader_has_closed_are_counted() {
         let (queue, reader) = queue_on_a_pipe();
         drop(reader);
         queue.push(b"one\ntwo\n", 0);
         queue.flush(Duration::from_secs(10));
         assert_eq!(queue.dropped.load(Ordering::Relaxed), 2);
-        assert_eq!(queue.lock().unreported, 2, "nobody has been told");
+        assert_eq!(queue.lock().unreported, 2, "no line has reported them");
     }
 }

@@ -10,7 +10,7 @@ pub const READY: &str = "READY=1";
 pub const STOPPING: &str = "STOPPING=1";
 
 /// Sends a state to the supervisor, if there is one. Never blocks.
-pub fn tell(state: &str) {
+pub fn notify(state: &str) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send(path.as_encoded_bytes(), state) {
         tracing::debug!(%error, state, "cannot notify the service manager");

@@ -161,9 +161,14 @@ impl Space {
     }
 }
 
+/// Releases the disk space that is reserved for emergencies. The next start reserves it again.
+pub fn release_reserve(config: &Config) -> io::Result<()> {
+    files::remove_file(&config.node.data_dir.join(BALLAST))
+}
+
 /// Time between two attempts after an error caused by a full disk, and the number of attempts per log line.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-const SAY_TRIES: u32 = 120;
+const LOG_TRIES: u32 = 120;
 
 /// Number of threads that wait for disk space. A file system can refuse writes although it reports free
 /// space, for example when inodes, metadata space or quotas run out.
@@ -177,7 +182,7 @@ pub fn is_lacking(error: &impl Display) -> bool {
 
 /// Sleeps before the next attempt after an error caused by a full disk, and logs the error from time to time.
 pub fn pause_for_room(what: &str, error: &impl Display, tries: u32) {
-    if tries % SAY_TRIES == 1 {
+    if tries % LOG_TRIES == 1 {
         tracing::error!(what, %error, "the disk is full; waiting for free space; free some disk space");
     }
     std::thread::sleep(RETRY_PAUSE);
@@ -331,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fails_for_want_of_space_is_tried_again_and_nothing_else_is() {
+    fn only_failures_by_lack_of_space_are_retried() {
         let mut attempts = 0;
         let result = wait_for_room("a test", || {
             attempts += 1;
@@ -352,10 +357,6 @@ mod tests {
         assert_eq!(file.len(), MIB);
         assert!(file.blocks() * 512 >= MIB);
         assert!(make(&path, 1 << 60).is_err());
-        assert_eq!(
-            fs::read_dir(folder.path()).unwrap().count(),
-            1,
-            "nothing is left of one that did not fit"
-        );
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "an incomplete file is removed");
     }
 }

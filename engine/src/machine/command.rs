@@ -9,7 +9,7 @@
 //! ```text
 //! payload  = header session? op*  or  header program               all integers little-endian
 //! header   = format u8 | flags u8 (bit 0: session, bit 1: program, bit 2: since,
-//!            bit 3: work is bounded) | reserved u16 | op count u32
+//!            bit 3: work is bounded) | level u16, for a program | op count u32
 //!          | time_ms u64 | version u64                                                 24 bytes
 //! session  = client u64 | sequence u64 | acked_below u64 | since u64, with its flag    24 or 32 bytes
 //! op       = kind u8 | expected u8 | has_new u8 | reserved u8
@@ -35,10 +35,10 @@ mod record;
 mod split;
 
 pub use clock::ClockOffset;
-pub use decode::{DecodeError, Ops, decode, removal_time, time_of};
+pub use decode::{DecodeError, Ops, decode, level_of, removal_time, time_of};
 pub use encode::{encode, encode_removal};
+pub(crate) use key::{DATA_RANGE, SESSION_RANGE, SLOT_LAST, session_client, session_key, slot_range_start};
 pub use key::{KeyError, META_TAG, STORED_KEY_PREFIX_BYTES, StoredKey, StoredKeyBuf, slot_range_end};
-pub(crate) use key::{SESSION_RANGE, SLOT_LAST, session_client, session_key, slot_range_start};
 pub use program::{NewCommand, NewWatched, Program, Watched, encode_program, program_bytes};
 pub use record::{RECORD_HEADER_BYTES, Record, RecordError, ValueKind};
 pub use split::SplitEntry;

@@ -47,7 +47,7 @@ pub enum Outcome {
     Executed(Option<Bytes>),
     /// The program was executed, but the replies of the batch exceed the memory limit. The client gets the
     /// error that the outcome is unknown.
-    Untold,
+    RepliesDropped,
 }
 
 impl Outcome {
@@ -71,7 +71,7 @@ impl Outcome {
         match self {
             Self::One(outcome) => std::slice::from_ref(outcome),
             Self::Batch(outcomes) => outcomes,
-            Self::SessionExpired | Self::WrongShard | Self::Executed(_) | Self::Untold => &[],
+            Self::SessionExpired | Self::WrongShard | Self::Executed(_) | Self::RepliesDropped => &[],
         }
     }
 }
@@ -83,20 +83,20 @@ const SHORT_REPLIES_BYTES: usize = 1 << 10;
 
 /// The outcomes of a batch that clients wait for.
 #[derive(Default)]
-pub(super) struct Told {
+pub(super) struct BatchOutcomes {
     pub(super) outcomes: Vec<(u64, Outcome)>,
     bytes: usize,
 }
 
-impl Told {
+impl BatchOutcomes {
     pub(super) fn push(&mut self, index: u64, outcome: Outcome) {
         let bytes = match &outcome {
             Outcome::Executed(Some(replies)) => replies.len(),
             _ => 0,
         };
-        let is_untold = bytes > SHORT_REPLIES_BYTES && self.bytes + bytes > REPLIES_BYTES_MAX;
-        if is_untold {
-            self.outcomes.push((index, Outcome::Untold));
+        let is_too_much = bytes > SHORT_REPLIES_BYTES && self.bytes + bytes > REPLIES_BYTES_MAX;
+        if is_too_much {
+            self.outcomes.push((index, Outcome::RepliesDropped));
         } else {
             self.bytes += bytes;
             self.outcomes.push((index, outcome));

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn undo_restores_what_the_command_hid_whenever_the_index_was_built() {
+    fn undo_restores_hidden_writes_whenever_the_index_was_built() {
         for built_early in [true, false] {
             let mut overlay = Overlay::with_capacity(4);
             overlay.begin_command();

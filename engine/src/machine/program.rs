@@ -23,6 +23,7 @@ use super::expiry::Expiries;
 use super::overlay::Overlay;
 use super::redis::{self, Entry, Keyspace};
 use super::{ApplyError, Outcome, read};
+use crate::cluster::level::Level;
 use crate::store::{Lookup, ReadTier, StorageEngine, Write};
 use crate::width::{u64_of, usize_of};
 
@@ -207,6 +208,7 @@ pub(super) struct ProgramKeys<'k, 'a> {
     /// The entry's index, which becomes the version of written values.
     pub(super) index: u64,
     pub(super) clock: Clock,
+    level: Level,
     value_bytes_max: usize,
     /// The shard's slots, if they were recorded, and whether the program used a key outside of them.
     slots: Option<SlotRange>,
@@ -231,6 +233,7 @@ impl<'k, 'a> ProgramKeys<'k, 'a> {
             overlay,
             index,
             clock,
+            level: Level::default(),
             value_bytes_max,
             slots: None,
             went_outside: false,
@@ -372,6 +375,10 @@ impl Keyspace for ProgramKeys<'_, '_> {
         self.clock.ahead_ms
     }
 
+    fn level(&self) -> Level {
+        self.level
+    }
+
     fn value_bytes_max(&self) -> usize {
         self.value_bytes_max
     }
@@ -399,6 +406,7 @@ pub(super) fn execute<'a>(
     let work_max = if program.has_work_bound { WORK_BYTES_MAX } else { u64::MAX };
     let mut keys = ProgramKeys::new(context.engine, overlay, at, value_bytes_max, work_max);
     keys.slots = context.slots;
+    keys.level = program.level;
     let is_as_watched = keys.is_as_watched(program)?;
     if keys.went_outside {
         return Ok(Outcome::WrongShard);

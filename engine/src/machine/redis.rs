@@ -42,6 +42,7 @@ pub mod table;
 pub use execute::{REPLY_BYTES_MAX, execute};
 pub use keys::{NAMESPACES, object_help};
 pub use keyspace::{ENCODING_RAW, ENCODING_TEXT, ENCODING_UNSHARED, Entry, Keyspace};
+pub use rdb::in_known_version;
 
 #[cfg(test)]
 mod tests;

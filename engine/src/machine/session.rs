@@ -22,7 +22,7 @@
 //!
 //! A leader answers puts before they are applied, so it must know in advance that the table will not refuse
 //! them. Therefore the table decides early what it will forget: every [`SessionLimits::forget_every`] entries
-//! it forgets the sessions selected the last time, and selects the next ones. [`SessionTable::recall`] tells
+//! it forgets the sessions selected the last time, and selects the next ones. [`SessionTable::recall`] shows
 //! the leader which writes are safe.
 //!
 //! Invariants:
@@ -129,11 +129,6 @@ pub struct Recall {
     pub until: u64,
     /// Number of mutation outcomes.
     pub room: usize,
-}
-
-impl Recall {
-    /// No write is certain to be accepted.
-    pub const NONE: Self = Self { since: u64::MAX, until: 0, room: 0 };
 }
 
 /// The entries whose writes may be forgotten.

@@ -66,7 +66,7 @@ pub struct SplitPlan {
 impl SplitPlan {
     /// Computes the split from the entry, the recorded slots and the members of the parent. Returns `None`
     /// during a membership change, because the nodes that found the child must be unambiguous.
-    pub(super) fn of(entry: SplitEntry, recorded: Option<Domain>, members: &ConfState) -> Option<SplitPlan> {
+    pub(crate) fn of(entry: SplitEntry, recorded: Option<Domain>, members: &ConfState) -> Option<SplitPlan> {
         let SplitEntry::Split { at, into, slots } = entry else { return None };
         let SlotRange { first, last } = recorded.map_or(slots, |domain| domain.slots);
         if at <= first || at > last || !members.voters_outgoing.is_empty() || members.voters.is_empty() {
@@ -102,11 +102,22 @@ pub(crate) fn found(
     plan: &SplitPlan,
     applied: Applied,
 ) -> Result<(), StoreError> {
-    let (slots, members) =
-        (encode(Domain { slots: plan.given, is_trimmed: false }), membership::encode(&plan.founders));
-    let mut writes =
-        vec![Write::Put { key: &KEY, value: &slots }, Write::Put { key: &membership::KEY, value: &members }];
-    if mutation::active(Mutation::CutForgetsSessions) {
+    refound(engine, &plan.founders, Some(plan.given), applied)
+}
+
+/// Makes the state in `engine` that of a new group with the members `founders` and these slots, at the position
+/// `applied`. Durable when it returns.
+pub(crate) fn refound(
+    engine: &dyn StorageEngine,
+    founders: &ConfState,
+    slots: Option<SlotRange>,
+    applied: Applied,
+) -> Result<(), StoreError> {
+    let members = membership::encode(founders);
+    let slots = slots.map(|slots| encode(Domain { slots, is_trimmed: false }));
+    let mut writes = vec![Write::Put { key: &membership::KEY, value: &members }];
+    writes.extend(slots.iter().map(|slots| Write::Put { key: &KEY, value: slots }));
+    if mutation::active(Mutation::SplitForgetsSessions) {
         writes.push(Write::DeleteRange { start: &SESSION_RANGE.0, end: &SESSION_RANGE.1 });
     }
     engine.apply(&WriteSet { applied, writes: &writes })?;
@@ -170,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_goes_by_the_slots_on_record_and_by_plain_members() {
+    fn a_split_must_match_the_recorded_slots_and_a_simple_configuration() {
         let range = |first, last| SlotRange { first, last };
         let split = SplitEntry::Split { at: 100, into: 7, slots: range(0, 199) };
         let voters = [raft_id(3, 77), raft_id(1, FOUNDING)];

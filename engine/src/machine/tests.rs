@@ -1,4 +1,4 @@
-//! Examples for the machine. `reference` compares it with a naive machine on random logs.
+//! Examples for the machine. `reference` compares it with a reference machine on random logs.
 
 mod programs;
 mod reference;
@@ -79,7 +79,7 @@ fn read(machine: &Machine, key: &str, now_ms: u64) -> Option<(String, u64)> {
 }
 
 #[test]
-fn puts_and_deletes_answer_what_they_did() {
+fn puts_and_deletes_return_their_outcomes() {
     let mut machine = machine();
     assert_eq!(one(&mut machine, put("a", "1")), MutationOutcome::Put { version: 1 });
     assert_eq!(one(&mut machine, put("a", "2")), MutationOutcome::Put { version: 2 });
@@ -90,7 +90,7 @@ fn puts_and_deletes_answer_what_they_did() {
 }
 
 #[test]
-fn a_swap_needs_what_it_expects() {
+fn a_swap_needs_the_expected_value() {
     let mut machine = machine();
     let refused = |current| MutationOutcome::NotSwapped { current };
     assert_eq!(one(&mut machine, swap("a", Expected::Version(0), Some("x"))), refused(None));
@@ -163,7 +163,7 @@ fn expiry_follows_the_entries_clock_which_never_runs_back() {
 }
 
 #[test]
-fn what_has_expired_is_removed_and_what_was_written_since_is_not() {
+fn expired_values_are_removed_but_not_newer_ones() {
     let mut machine = machine();
     run(&mut machine, 100, None, &[put_until("gone", "1", 200), put_until("kept", "1", 200)]);
     run(&mut machine, 100, None, &[put_until("refused", "1", 110), swap("none", Expected::Version(9), None)]);
@@ -208,7 +208,7 @@ fn what_has_expired_is_removed_and_what_was_written_since_is_not() {
 }
 
 #[test]
-fn what_is_due_is_removed_by_an_entry_that_is_there_for_it() {
+fn a_removal_entry_removes_due_values() {
     let mut machine = machine();
     let removal = |index, time_ms| {
         let payload = encode_removal(time_ms, index);
@@ -303,7 +303,7 @@ fn an_entry_is_not_applied_twice() {
 }
 
 #[test]
-fn what_cannot_be_applied_is_an_error_and_changes_nothing() {
+fn an_invalid_entry_is_an_error_and_changes_nothing() {
     let mut machine = machine();
     let good = entry(1, 1, None, &[put("a", "1")]);
     let garbage = MachineEntry { payload: Bytes::from_static(b"garbage"), ..entry(2, 1, None, &[]) };
@@ -338,7 +338,7 @@ fn damaged_records_of_the_machine_are_named() {
 }
 
 #[test]
-fn scans_skip_the_expired_and_go_on_where_they_stopped() {
+fn scans_skip_expired_keys_and_continue_where_they_stopped() {
     let mut machine = machine();
     for (slot, key, expiry_ms) in
         [(5, "a", 0), (5, "b", 50), (5, "c", 0), (6, "", 0), (7, "z", 0), (8, "beyond", 0)]

@@ -1,12 +1,15 @@
 //! Determines a node's role before anything is opened (founder, replacement, or joining an existing cluster),
 //! and the cluster map that it starts with.
 
+use std::io;
+use std::net::TcpListener;
 use std::sync::Arc;
 
 use net::map::ClusterMap;
 
 use super::{ServeError, start_failed};
 use crate::cluster::placement;
+use crate::cluster::timeline::Timeline;
 use crate::config::Config;
 use crate::data_dir::founding::Decision;
 use crate::data_dir::identity::{DataDir, Stage};
@@ -51,11 +54,11 @@ pub(super) fn enter(
             Ok(placement::cluster_map(config))
         }
         None if !is_new && !is_lost && config.cluster.nodes.len() == 1 => Err(alone()),
-        _ => ask_in(config, data, listeners, join),
+        _ => join_cluster(config, data, listeners, join),
     }
 }
 
-fn ask_in(
+fn join_cluster(
     config: &Arc<Config>,
     data: &DataDir,
     listeners: &Listeners,
@@ -64,9 +67,13 @@ fn ask_in(
     let own = placement::own_entry(config, data.dir_status().store.0);
     let node = own.id;
     listeners.progress.set(format!("joining the cluster through {}", join.join(", ")));
-    let map = driver::join::run(config.clone(), own, join)
+    let held = (data.stage() != Stage::New).then(|| data.dir_status().timeline);
+    let (map, timeline) = driver::join::run(config.clone(), own, held, join)
         .map_err(|error| start_failed("an executor", &error))?
-        .map_err(|why| ServeError::NotTakenIn { node, why })?;
+        .map_err(|why| ServeError::NotAdded { node, why })?;
+    if data.stage() == Stage::New {
+        data.enter_timeline(timeline)?;
+    }
     // After a crash from here on, the node finds the map and continues with it.
     data.save_map(&map)?;
     if data.stage() == Stage::New {
@@ -95,24 +102,24 @@ fn found(config: &Arc<Config>, data: &DataDir, listeners: &Listeners) -> Result<
     if replicas > 1 && config.cluster.nodes.len() == 1 {
         return Err(ServeError::TooFewNodes { replicas });
     }
-    let listener =
-        listeners.peer.try_clone().map_err(|error| start_failed("the listener of the peer port", &error))?;
-    let decision =
-        driver::founding::run(config.clone(), data.dir_status(), listener, listeners.progress.clone())
-            .map_err(|error| start_failed("an executor", &error))?;
-    let (stage, founders) = match decision {
+    let peer = listeners.peer.iter().map(TcpListener::try_clone).collect::<io::Result<Vec<_>>>();
+    let peer = peer.map_err(|error| start_failed("the listener of the peer port", &error))?;
+    let decision = driver::founding::run(config.clone(), data.dir_status(), peer, listeners.progress.clone())
+        .map_err(|error| start_failed("an executor", &error))?;
+    let (stage, founders, timeline) = match decision {
         Decision::Founder { founders } => {
             tracing::info!(node = config.node.id, nodes = ?founders.keys(), "creating the cluster with these nodes");
-            (Stage::Founding, founders)
+            (Stage::Founding, founders, Timeline::FIRST)
         }
-        Decision::Replacement { founders } => {
+        Decision::Replacement { founders, timeline } => {
             tracing::warn!(node = config.node.id, data_dir = %config.node.data_dir.display(),
                 "the cluster knows this node with another data directory: this data directory replaces the lost one, \
                  and its replicas get their data from the other nodes");
-            (Stage::Replacing, founders)
+            (Stage::Replacing, founders, timeline)
         }
         Decision::Wait { .. } => unreachable!("asked until it is decided"),
     };
+    data.enter_timeline(timeline)?;
     data.settle(stage, &founders)?;
     Ok(())
 }

@@ -21,6 +21,7 @@ use crate::data_dir::replica_dirs::{ReplicaDirError, aside};
 use crate::data_dir::start_plan::{Found, Held, Plan, Whole};
 use crate::driver::Hosted;
 use crate::host::space;
+use crate::machine::Machine;
 
 /// A core's log and replicas, opened.
 pub(super) struct Opened {
@@ -46,11 +47,11 @@ impl CoreSetup {
         let mut found = self.found(&recovered, replaces_lost)?;
         self.report(&recovered, &found);
         let mut wal = Wal::new(self.wal_config(), recovered);
-        for (shard, generation) in found.rivals() {
+        for (shard, generation) in found.duplicates() {
             self.replica_dirs.set_aside(shard, generation).map_err(|error| failed(shard, &error))?;
             found.seal((shard, generation));
         }
-        self.look_again(&mut found, &mut wal, &disk).await?;
+        let restored = self.look_again(&mut found, &mut wal, &disk).await?;
         let mut plan = Plan::of(&found);
         if let Some(&(shard, generation)) = plan.missing.first() {
             let path = self.replica_dirs.replica(shard, generation);
@@ -58,32 +59,16 @@ impl CoreSetup {
         }
         self.clear_folders(&plan)?;
         self.replica_dirs.clear_drafts().map_err(begin)?;
-        let mut opened = Vec::new();
-        for (shard, generation) in std::mem::take(&mut plan.held) {
-            match self.open_replica(shard, generation, &wal) {
-                Ok(replica) => opened.push(replica),
-                // With a single node, no other node could restore the data.
-                Err(ReplicaDirError::Damaged(detail)) if self.map.nodes.len() > 1 => {
-                    tracing::error!(
-                        core,
-                        shard,
-                        generation,
-                        detail,
-                        "the data of a replica is damaged; check the disk"
-                    );
-                    self.replica_dirs.set_aside(shard, generation).map_err(|error| failed(shard, &error))?;
-                    plan.fresh.insert(shard);
-                }
-                Err(ReplicaDirError::Refused(detail) | ReplicaDirError::Damaged(detail)) => {
-                    return Err(ServeError::Store { shard, detail });
-                }
-            }
-        }
+        let mut opened = self.open_held(&mut plan, &restored, &wal)?;
         self.open_fresh(&plan, &wal, &mut opened)?;
         for (seed, _) in &opened {
             let stream = StreamId(replica_id::stream_id(seed.shard, seed.generation));
             if !wal.contains(stream) {
                 wal.set_state(stream, StreamState::default());
+                if seed.applied > Index::ZERO {
+                    // The replica was recovered: its log begins after the data in its directory.
+                    wal.reset(stream, seed.applied.0, seed.applied_term.0);
+                }
             }
         }
         for (shard, generation) in plan.forgotten {
@@ -97,6 +82,48 @@ impl CoreSetup {
         let asides = self.replica_dirs.asides().map_err(begin)?;
         let lost = asides.into_iter().map(|(_, (shard, _))| shard).collect();
         Ok(Opened { disk, wal, seeds, hosted, lost })
+    }
+
+    /// Opens the replicas that the core holds. Sets damaged ones aside; their shards get empty replicas. `restored` are the
+    /// shards whose damaged replicas are needed.
+    fn open_held(
+        &self,
+        plan: &mut Plan,
+        restored: &BTreeSet<u32>,
+        wal: &Wal,
+    ) -> Result<Vec<(ReplicaSeed, Hosted)>, ServeError> {
+        let core = self.mesh.core;
+        let mut opened = Vec::new();
+        for (shard, generation) in std::mem::take(&mut plan.held) {
+            let replica = self.open_replica(shard, generation, wal).and_then(|replica| {
+                // A restored replica is checked at the next start.
+                if !restored.contains(&shard) {
+                    self.check_data(shard, &replica.1.machine)?;
+                }
+                Ok(replica)
+            });
+            match replica {
+                Ok(replica) => opened.push(replica),
+                Err(ReplicaDirError::Damaged(detail)) if self.map.nodes.len() > 1 => {
+                    tracing::error!(
+                        core,
+                        shard,
+                        generation,
+                        detail,
+                        "the data of a replica is damaged; check the disk"
+                    );
+                    self.replica_dirs.set_aside(shard, generation).map_err(|error| failed(shard, &error))?;
+                    plan.fresh.insert(shard);
+                }
+                // No other node could restore the data.
+                Err(ReplicaDirError::Damaged(detail)) => {
+                    let detail = format!("{detail}; this node has the only copy: see docs/recovery.md");
+                    return Err(ServeError::Store { shard, detail });
+                }
+                Err(ReplicaDirError::Refused(detail)) => return Err(ServeError::Store { shard, detail }),
+            }
+        }
+        Ok(opened)
     }
 
     /// Opens empty replicas for the shards whose replicas this node has lost.
@@ -129,17 +156,8 @@ impl CoreSetup {
     fn examine_log(&self) -> Result<bool, ServeError> {
         let core = self.mesh.core;
         let (path, store) = (self.data.wal(core), self.data.dir_status().store);
-        let examine = || {
-            let owner = log_owner::read(&path)?;
-            let evidence = log_owner::Evidence {
-                on_record: self.data.has_log(core),
-                has_replicas: !self.replica_dirs.replicas()?.is_empty(),
-                has_segments: log_owner::has_segments(&path)?,
-                owner,
-            };
-            io::Result::Ok((evidence, log_owner::judge(store, core, &evidence)))
-        };
-        let (evidence, verdict) = examine().map_err(|source| ServeError::Begin { core, source })?;
+        let examined = log_owner::examine(&self.data, core);
+        let (evidence, verdict) = examined.map_err(|source| ServeError::Begin { core, source })?;
         match verdict {
             Verdict::Sound => Ok(evidence.owner.is_some_and(|owner| owner.replaces_lost)),
             Verdict::Missing => Err(ServeError::LogMissing { core, path }),
@@ -204,7 +222,17 @@ impl CoreSetup {
     }
 
     /// Restores lost replicas that turn out to be intact: the program or the host was at fault, not the data.
-    async fn look_again(&self, found: &mut Found, wal: &mut Wal, disk: &RealDisk) -> Result<(), ServeError> {
+    /// Returns their shards.
+    ///
+    /// This includes replicas with damaged blocks of data, because their logs and votes are intact: if their successors got
+    /// nothing, the group has probably lost its majority, and needs them to rebuild its other replicas first.
+    async fn look_again(
+        &self,
+        found: &mut Found,
+        wal: &mut Wal,
+        disk: &RealDisk,
+    ) -> Result<BTreeSet<u32>, ServeError> {
+        let mut restored = BTreeSet::new();
         for look in found.second_looks() {
             // Whatever the error is, the replica stays sealed and loses nothing.
             let examine = |held: Held| self.examine(held, wal).ok();
@@ -218,13 +246,14 @@ impl CoreSetup {
                 .take_back(&aside::name(shard, generation))
                 .map_err(|error| failed(shard, &error))?;
             found.take_back((shard, generation), &look.successors);
+            restored.insert(shard);
             tracing::warn!(
                 shard,
                 generation,
-                "a replica that was set aside as damaged is intact; using it again, with its log and its vote"
+                "the log of a replica that was set aside as damaged is intact; using it again, with its log and its vote"
             );
         }
-        Ok(())
+        Ok(restored)
     }
 
     /// Checks whether a sealed replica is intact, without restoring it.
@@ -238,6 +267,24 @@ impl CoreSetup {
         follows(wal, shard, generation, applied)?;
         let own = NodeId(replica_id::raft_id(self.config.node.id, generation));
         Ok(Whole { votes: machine.conf_state().voters.contains(&own), applied })
+    }
+
+    /// Reads all data of a replica if damage was found in it before this start. The only replica of a shard is used
+    /// nevertheless.
+    fn check_data(&self, shard: u32, machine: &Machine) -> Result<(), ReplicaDirError> {
+        if !machine.engine().is_damaged() {
+            return Ok(());
+        }
+        tracing::warn!(shard, "damage was found in the data of this shard earlier; reading all of it");
+        let Err(error) = machine.engine().verify() else { return Ok(()) };
+        match self.map.shard(shard) {
+            Some(info) if info.plan.placed.len() > 1 => Err(ReplicaDirError::Damaged(error.to_string())),
+            _ => {
+                tracing::error!(shard, %error, "this node has the only replica of the shard, so it uses the damaged data; \
+                    see docs/recovery.md");
+                Ok(())
+            }
+        }
     }
 
     fn clear_folders(&self, plan: &Plan) -> Result<(), ServeError> {
@@ -298,10 +345,11 @@ fn failed(shard: u32, error: &io::Error) -> ServeError {
     ServeError::Store { shard, detail: error.to_string() }
 }
 
-/// Writes everything that is queued and waits for it. Nothing else runs yet.
+/// Writes everything that is queued and waits for it. Nothing else runs yet. The log then has at least one segment:
+/// a log without any counts as missing at the next start.
 async fn flush(wal: &mut Wal, disk: &RealDisk) -> io::Result<()> {
     let mut tries = 0;
-    while wal.flushed_lsn() < wal.end_lsn() {
+    while wal.flushed_lsn() < wal.end_lsn() || wal.disk_bytes() == 0 {
         if let Some(batch) = wal.poll_write() {
             let id = batch.id;
             disk.write(batch).await?;

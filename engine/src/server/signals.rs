@@ -86,7 +86,7 @@ impl Signals {
             tv_nsec: limit.subsec_nanos().into(),
         });
         let limit = limit.as_ref().map_or(ptr::null(), ptr::from_ref);
-        // SAFETY: the set and the limit are initialised, and the kernel may be told to write nothing.
+        // SAFETY: the set and the limit are initialised, and the kernel accepts a null pointer for the result.
         let signal = unsafe { libc::sigtimedwait(&raw const self.set, ptr::null_mut(), limit) };
         (signal > 0).then_some(signal)
     }

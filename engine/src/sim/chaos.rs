@@ -219,7 +219,7 @@ impl World {
         (node, self.streams.crash.index(self.nodes[node].cores.len()))
     }
 
-    fn some_node_id(&mut self) -> u64 {
+    pub(super) fn some_node_id(&mut self) -> u64 {
         let node = self.streams.members.index(self.nodes.len());
         self.nodes[node].id
     }
@@ -340,7 +340,7 @@ impl World {
     }
 
     /// Pauses the host of a leader, if there is one. Its peers close their connections in the meantime, and
-    /// new ones take a moment. So for a while after the pause, no node can tell it what has happened.
+    /// new ones take a moment. So for a while after the pause, no node can report to it what has happened.
     fn freeze(&mut self) {
         let shard = self.streams.freezes.below(u64::from(self.oracle.shards()));
         let leader = self.leader_of(u32::try_from(shard).expect("few shards"));
@@ -350,7 +350,7 @@ impl World {
             (0..self.nodes.len()).filter(|other| *other != node && !self.network.is_cut(node, *other));
         let ways: Vec<_> = others.flat_map(|other| [(node, other), (other, node)]).collect();
         note!(self.now, self.nodes[node].id, 0, "freeze", ms = length / MS);
-        self.nodes[node].clock.pause(length);
+        self.nodes[node].clock.pause(self.now, length);
         self.workload.expiring.frozen += length;
         for slot in &mut self.nodes[node].cores {
             slot.paused_until = slot.paused_until.max(self.now + length);
@@ -406,8 +406,7 @@ impl World {
         let shard = u32::try_from(self.streams.members.below(shards)).expect("few shards");
         let leader = self.leader_of(shard);
         let node = leader.unwrap_or_else(|| self.streams.members.index(self.nodes.len()));
-        let refrains = matches!(op, AdminOp::RemoveReplica { node } if !self.may_remove(shard, node));
-        if !self.nodes[node].up || refrains {
+        if !self.nodes[node].up {
             return;
         }
         let core = core_of(shard, self.setup.plan.cores);
@@ -415,16 +414,6 @@ impl World {
         let request = Request { id: RequestId(u64::MAX), shard, epoch: 1, namespace: 0, op: Op::Admin(op) };
         let place = self.place(node, usize::try_from(core).expect("few cores"));
         self.push(place, Event::Request { origin: Origin { core, connection: ADMIN }, request });
-    }
-
-    fn change_members(&mut self) {
-        let node = self.some_node_id();
-        let op = match self.streams.members.coin() {
-            true => AdminOp::AddReplica { node },
-            false => AdminOp::RemoveReplica { node },
-        };
-        self.counts.member_changes += 1;
-        self.admin(op);
     }
 
     /// Returns the node that considers itself the leader of a shard.
@@ -440,8 +429,6 @@ impl World {
 
 fn op_number(op: AdminOp) -> u64 {
     match op {
-        AdminOp::AddReplica { node } => 100 + node,
-        AdminOp::RemoveReplica { node } => 200 + node,
         AdminOp::TransferLeader { node } => 300 + node.unwrap_or(0),
         AdminOp::TakeSnapshot => 400,
         AdminOp::Compact => 500,

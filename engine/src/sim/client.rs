@@ -331,9 +331,9 @@ impl World {
         let leader = &mut of.leaders[shard_index(asked.shard)];
         let pending = of.slots[slot].as_mut().expect("under way");
         let pause = match refusal {
-            Refusal::NotLeader { leader: told, .. } => {
-                let told = told.and_then(|node| usize::try_from(node).ok()?.checked_sub(1));
-                *leader = told.filter(|node| *node < nodes);
+            Refusal::NotLeader { leader: named, .. } => {
+                let named = named.and_then(|node| usize::try_from(node).ok()?.checked_sub(1));
+                *leader = named.filter(|node| *node < nodes);
                 if leader.is_some() { 1 } else { 50 * MS }
             }
             Refusal::Busy { retry_after_ms } => u64::from(retry_after_ms) * MS,
@@ -372,7 +372,7 @@ impl World {
             // valid and small.
             refusal => {
                 let detail = format!("{:?} was refused: {refusal}", pending.operation.op);
-                return violated("what clients may ask is not refused for good", detail);
+                return violated("valid requests are not refused permanently", detail);
             }
         };
         let pause = self.workload.rng.around(pause.max(MS));
@@ -411,11 +411,11 @@ fn shard_of(map: &ClusterMap, key: &[u8]) -> u32 {
 
 fn outcome_name(reply: &Reply) -> &'static str {
     match &reply.result {
-        Ok(Answer::Written { .. }) => "told written",
-        Ok(_) => "told",
-        Err(Refusal::NotLeader { .. }) => "told not leader",
-        Err(Refusal::Busy { .. }) => "told busy",
-        Err(Refusal::Timeout) => "told timeout",
-        Err(_) => "told no",
+        Ok(Answer::Written { .. }) => "to client: written",
+        Ok(_) => "to client: answered",
+        Err(Refusal::NotLeader { .. }) => "to client: not leader",
+        Err(Refusal::Busy { .. }) => "to client: busy",
+        Err(Refusal::Timeout) => "to client: timeout",
+        Err(_) => "to client: refused",
     }
 }

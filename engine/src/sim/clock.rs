@@ -16,6 +16,8 @@ pub struct Clock {
     started: u64,
     /// Total time for which the host has been paused since then.
     paused: u64,
+    /// End of the last pause.
+    paused_until: u64,
 }
 
 /// Wall-clock time at the start of the simulation.
@@ -30,6 +32,7 @@ impl Clock {
             wall_offset_ms: centred(rng, skew_max_ms),
             started: 0,
             paused: 0,
+            paused_until: 0,
         }
     }
 
@@ -39,9 +42,11 @@ impl Clock {
     }
 
     /// Pauses the host for `length` from now on. Nothing runs on it, and the boot clock stops. The wall clock
-    /// is corrected when the host continues.
-    pub fn pause(&mut self, length: u64) {
-        self.paused += length;
+    /// is corrected when the host continues. Pauses may overlap.
+    pub fn pause(&mut self, now: u64, length: u64) {
+        let until = self.paused_until.max(now + length);
+        self.paused += until - self.paused_until.max(now);
+        self.paused_until = until;
     }
 
     /// Returns the boot clock's time for the process.

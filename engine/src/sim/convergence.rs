@@ -6,6 +6,7 @@ use super::oracle::{Verdict, violated};
 use super::plan::{MS, SECOND};
 use super::trace::note;
 use super::world::World;
+use crate::cluster::level;
 use crate::cluster::placement::core_of;
 
 /// Time that a cluster has for its recovery after the last fault.
@@ -22,11 +23,11 @@ impl World {
         self.begin_workload();
         loop {
             self.run_until(self.now + 250 * MS)?;
-            let unwell = self.what_is_unwell();
-            match unwell {
+            let problem = self.find_problem();
+            match problem {
                 None => break,
                 Some(detail) if self.now >= deadline => {
-                    return violated("a healed cluster converges", detail);
+                    return violated("a repaired cluster recovers", detail);
                 }
                 Some(_) => {}
             }
@@ -49,8 +50,8 @@ impl World {
                 slot.disk.set_full(false);
                 slot.paused_until = 0;
             }
-            if self.nodes[node].up && self.nodes[node].misreads {
-                // Replace the program that misreads data.
+            if self.nodes[node].up && (self.nodes[node].misreads || self.nodes[node].level < level::NEWEST) {
+                // Replace a program that misreads data, and complete upgrades.
                 self.crash(node);
             }
             if !self.nodes[node].up && (self.is_founder(node) || self.nodes[node].has_joined) {
@@ -61,15 +62,15 @@ impl World {
     }
 
     /// Returns the first problem found.
-    fn what_is_unwell(&self) -> Option<String> {
+    fn find_problem(&self) -> Option<String> {
         if !self.workload.assigned.is_empty() || !self.workload.clients.iter().all(|client| client.is_idle())
         {
             return Some("clients wait for answers".to_owned());
         }
-        (0..self.oracle.shards()).find_map(|shard| self.unwell_shard(shard)).or_else(|| self.misplaced())
+        (0..self.oracle.shards()).find_map(|shard| self.problem_of_shard(shard)).or_else(|| self.misplaced())
     }
 
-    fn unwell_shard(&self, shard: u32) -> Option<String> {
+    fn problem_of_shard(&self, shard: u32) -> Option<String> {
         let core = usize::try_from(core_of(shard, self.setup.plan.cores)).expect("few cores");
         let Some(leader) = self.leader_of(shard) else { return Some(format!("shard {shard} has no leader")) };
         let replica_of = |node: usize| self.nodes[node].cores[core].running.as_ref()?.replica(shard);
@@ -101,8 +102,8 @@ impl World {
             |id: &raft::NodeId| conf_state.voters.contains(id) || conf_state.learners.contains(id);
         let map = self.newest_map();
         let belongs = |node: &usize| map.node(self.nodes[*node].id).is_some();
-        let strangers =
+        let outsiders =
             (0..self.nodes.len()).filter(belongs).filter_map(replica_of).map(|replica| replica.raft.id());
-        strangers.filter(|id| !is_member(id)).map(|id| format!("{id} is no member of shard {shard}")).next()
+        outsiders.filter(|id| !is_member(id)).map(|id| format!("{id} is no member of shard {shard}")).next()
     }
 }

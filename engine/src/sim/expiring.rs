@@ -144,7 +144,7 @@ impl World {
         let leads = |replica: &&Replica| replica.id.shard != META_SHARD && replica.raft.is_leader();
         let mut clueless = running.into_iter().flat_map(|core| core.replicas()).filter(leads);
         let is_lost = clueless.any(|replica| {
-            let (shard, state) = (replica.id.shard, &replica.conf_state);
+            let (shard, state) = (replica.id.shard, &replica.members.conf);
             let is_lost = |voters: &Vec<NodeId>| {
                 let unknowing = voters.iter().filter(|id| !self.knows_time(shard, id.0)).count();
                 voters.is_empty() || unknowing > voters.len() / 2
@@ -161,7 +161,7 @@ impl World {
         let core = usize::try_from(core_of(shard, self.setup.plan.cores)).expect("few cores");
         let running = self.nodes[node].cores[core].running.as_ref();
         let replica = running.and_then(|core| core.replica(shard));
-        replica.is_some_and(|replica| replica.raft_id == id && replica.clock.is_known())
+        replica.is_some_and(|replica| replica.raft.id().0 == id && replica.clock.is_known())
     }
 }
 
@@ -184,11 +184,11 @@ impl Workload {
 
     fn put_expiring_key(&mut self) -> Operation {
         let shard = 1 + u32::try_from(self.expiring.rng.below(u64::from(self.shards))).expect("few shards");
-        let twin = self.some_name(shard);
+        let other = self.some_name(shard);
         let (_, value) = self.new_value();
         let of = &mut self.expiring;
         of.named += 1;
-        let name = Bytes::from([b"{", &twin[..], b"}x", of.named.to_string().as_bytes()].concat());
+        let name = Bytes::from([b"{", &other[..], b"}x", of.named.to_string().as_bytes()].concat());
         let ttl_ms =
             if of.rng.coin() { of.rng.between(1_000, 3_000) } else { of.rng.between(1, 20) * 3_600_000 };
         of.add(name.clone(), shard, ttl_ms * MS);

@@ -116,7 +116,7 @@ impl World {
         self.run_until(self.now + FILLING)?;
         match self.nearly_full.take() {
             Some(NearlyFull { deletes: 0, answers, .. }) if answers >= ANSWERS_MIN => {
-                violated("deletes go on when disks are nearly full", "none was answered".to_owned())
+                violated("nearly full disks accept deletes", "none was answered".to_owned())
             }
             _ => Ok(()),
         }
@@ -139,7 +139,7 @@ impl World {
         let Answer::Written { outcomes, .. } = answer else { return Ok(()) };
         let adds = outcomes.iter().any(|outcome| matches!(outcome, MutationOutcome::Put { .. }));
         if adds && self.now > nearly_full.since + LATE_MAX {
-            return violated("nearly full disks take no more data", format!("answered {outcomes:?}"));
+            return violated("nearly full disks accept no data", format!("answered {outcomes:?}"));
         }
         let deletes = outcomes.iter().any(|outcome| matches!(outcome, MutationOutcome::Deleted { .. }));
         nearly_full.deletes += u64::from(deletes);

@@ -15,8 +15,8 @@ use crate::width::u64_of;
 
 impl World {
     /// True if a node may lose its data now: every group has a leader, no group relies on a replica that was
-    /// lost before, all groups have and keep a majority without this node, and all other nodes know the
-    /// current members durably. (A node that has just committed the removal of a lost replica may be the only
+    /// lost before, all groups have and keep a majority without this node, also on the nodes where they are
+    /// placed, and all other nodes know the current members durably. (A node that has just committed the removal of a lost replica may be the only
     /// one to know it. Without that node, the others would rely on two lost replicas.)
     pub(super) fn may_lose(&self, node: usize) -> bool {
         let id = self.nodes[node].id;
@@ -25,22 +25,30 @@ impl World {
             if !self.is_known_for_good(shard, &conf_state, id) || self.oracle.has_open_change(shard) {
                 return false;
             }
-            let outlives = |voters: &[NodeId]| {
-                let left = voters.iter().filter(|voter| replica_id::node_of(voter.0) != id).count();
-                voters.is_empty() || left > voters.len() / 2
+            let nodes = |voters: &[NodeId]| voters.iter().map(|id| replica_id::node_of(id.0)).collect();
+            let placed = self.newest_map().shard(shard).map(|info| info.plan.placed.clone());
+            let groups: [Vec<u64>; 4] = [
+                nodes(&conf_state.voters),
+                nodes(&conf_state.voters_outgoing),
+                placed.unwrap_or_default(),
+                self.wanted.get(&shard).cloned().unwrap_or_default(),
+            ];
+            let outlives = |nodes: &Vec<u64>| {
+                let left = nodes.iter().filter(|node| **node != id).count();
+                nodes.is_empty() || left > nodes.len() / 2
             };
-            self.lost_voters(shard, &conf_state).next().is_none()
-                && outlives(&conf_state.voters)
-                && outlives(&conf_state.voters_outgoing)
+            self.lost_voters(shard, &conf_state).next().is_none() && groups.iter().all(outlives)
         })
     }
 
-    /// True if an operator who knows what was lost would remove a node from a group: not while another member
-    /// is lost and not replaced, because the remaining members may then be too few.
-    pub(super) fn may_remove(&self, shard: u32, node: u64) -> bool {
-        self.conf_state(shard).is_none_or(|conf_state| {
-            self.lost_voters(shard, &conf_state).all(|voter| replica_id::node_of(voter.0) == node)
-        })
+    /// True if an operator who knows what was lost would move a shard to these nodes: not to fewer than three
+    /// while one of them has lost its replica and has no new one, because the others may then be too few.
+    pub(super) fn may_place(&self, shard: u32, nodes: &[u64]) -> bool {
+        nodes.len() > 2
+            || self.conf_state(shard).is_some_and(|conf_state| {
+                let mut lost = self.lost_voters(shard, &conf_state);
+                lost.all(|voter| !nodes.contains(&replica_id::node_of(voter.0)))
+            })
     }
 
     /// Returns the voters of a group whose data are lost.

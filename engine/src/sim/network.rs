@@ -22,7 +22,7 @@ pub struct Network {
 pub enum Fate {
     /// The frame arrives at these times.
     Arrives(Vec<u64>),
-    /// The frame is lost; `reported` is true if the sender is told.
+    /// The frame is lost; `reported` is true if the sender learns of it.
     Lost { reported: bool },
 }
 

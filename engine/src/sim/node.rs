@@ -15,6 +15,8 @@ use super::perform::Job;
 use super::plan::Plan;
 use super::rng::Rng;
 use super::store::{Image, SimEngine};
+use crate::cluster::level::{self, Level};
+use crate::cluster::timeline::Timeline;
 use crate::cluster::{placement, replica_id};
 use crate::core::{Core, CoreConfig, Event, ReplicaId, ReplicaSeed, Tuning};
 use crate::data_dir::identity::{DirStatus, Stage, StoreId};
@@ -81,7 +83,8 @@ pub struct Directory {
 impl Directory {
     /// Returns the state to report to other nodes.
     pub fn dir_status(&self) -> DirStatus {
-        DirStatus { store: self.store, settled: self.stage != Stage::New, founders: self.founders.clone() }
+        let (settled, founders) = (self.stage != Stage::New, self.founders.clone());
+        DirStatus { store: self.store, settled, founders, timeline: Timeline::FIRST }
     }
 }
 
@@ -110,6 +113,8 @@ pub struct Node {
     pub life: u64,
     /// True if the node joined the running cluster.
     pub has_joined: bool,
+    /// The highest feature level of its program.
+    pub level: Level,
     /// The cluster map on its disk.
     pub map: Option<Arc<ClusterMap>>,
     /// Snapshots received, by path.
@@ -121,6 +126,7 @@ struct Starting<'a> {
     map: &'a ClusterMap,
     node: u64,
     core: u32,
+    level: Level,
     stage: Stage,
     misread: bool,
 }
@@ -138,13 +144,13 @@ pub struct Setup {
 impl Setup {
     /// Returns the initial members of a shard.
     pub fn founders(&self, shard: u32) -> &ConfState {
-        static NOBODY: ConfState =
+        static NO_MEMBERS: ConfState =
             ConfState { voters: Vec::new(), learners: Vec::new(), voters_outgoing: Vec::new() };
-        self.founders.get(usize::try_from(shard).expect("few shards")).unwrap_or(&NOBODY)
+        self.founders.get(usize::try_from(shard).expect("few shards")).unwrap_or(&NO_MEMBERS)
     }
 
     /// Returns the settings of a core.
-    pub fn core_config(&self, node: u64, core: u32) -> CoreConfig {
+    pub fn core_config(&self, node: u64, core: u32, level: Level) -> CoreConfig {
         let plan = &self.plan;
         CoreConfig {
             node,
@@ -163,12 +169,15 @@ impl Setup {
                 slow_write: Nanos::from_millis(500),
                 replace_after: Nanos(plan.members.replace_after),
                 moves_max: plan.members.moves_max,
+                compare_interval: Nanos::from_millis(3_000),
             },
             wal_retain_bytes: plan.wal_retain_bytes,
             log_bytes_max: plan.log_bytes_max,
             snapshots_sending_max: 2,
             hibernate: plan.hibernate,
             clock_skew_max_ms: 5_000,
+            protection: Default::default(),
+            level,
         }
     }
 
@@ -211,9 +220,9 @@ impl CoreSlot {
         };
         let mut found = self.found(setup, starting, &recovered);
         let mut wal = Wal::new(config, recovered);
-        for rival in found.rivals() {
-            self.seal(rival);
-            found.seal(rival);
+        for duplicate in found.duplicates() {
+            self.seal(duplicate);
+            found.seal(duplicate);
         }
         self.look_again(&mut found, &mut wal, node, misread);
         let mut plan = Replicas::of(&found);
@@ -255,7 +264,8 @@ impl CoreSlot {
             wal.remove(stream(*shard, *generation));
         }
         self.flush(&mut wal);
-        let machine = Core::new(setup.core_config(node, core), map.clone(), wal, seeds, rng.next());
+        let machine =
+            Core::new(setup.core_config(node, core, starting.level), map.clone(), wal, seeds, rng.next());
         let mut machine = machine.expect("the configuration is valid");
         machine.keep_lost(self.sealed.keys().map(|held| held.0).collect());
         self.running = Some(machine);
@@ -296,11 +306,11 @@ impl CoreSlot {
         self.snapshots.remove(&held);
     }
 
-    /// Writes everything that is queued. The disk is made non-full, because otherwise the node could not
-    /// start.
+    /// Writes everything that is queued, and creates a segment if there is none. The disk is made non-full,
+    /// because otherwise the node could not start.
     fn flush(&mut self, wal: &mut Wal) {
         self.disk.set_full(false);
-        while wal.flushed_lsn() < wal.end_lsn() {
+        while wal.flushed_lsn() < wal.end_lsn() || wal.disk_bytes() == 0 {
             while let Some(task) = wal.poll_segment_task() {
                 self.disk.run_segment_task(task, 0);
             }
@@ -386,6 +396,7 @@ impl Node {
             is_full: false,
             life: 0,
             has_joined: false,
+            level: Level::default(),
             map: None,
             received: BTreeMap::new(),
         }
@@ -403,6 +414,9 @@ impl Node {
         }
         self.up = true;
         self.life += 1;
+        // A rolling upgrade: the program is replaced at the first restart. Only new programs can join.
+        let is_old = setup.plan.upgrades && self.life == 1 && self.id <= setup.plan.nodes;
+        self.level = if is_old { Level(0) } else { level::NEWEST };
         self.clock.start(now);
         let map = self.map.clone().unwrap_or_else(|| Arc::new(setup.map.clone()));
         for core in 0..setup.plan.cores {
@@ -410,7 +424,8 @@ impl Node {
             let owner = Owner { store: self.directory.store, core, replaces_lost: false };
             self.cores[place].owner = Some(owner);
             let (stage, misread) = (self.directory.stage, self.misreads);
-            let starting = Starting { map: &map, node: self.id, core, stage, misread };
+            let level = self.level;
+            let starting = Starting { map: &map, node: self.id, core, level, stage, misread };
             self.cores[place].start(setup, &starting, rng)?;
             self.directory.logs.insert(core);
         }

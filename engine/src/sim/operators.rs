@@ -94,6 +94,24 @@ impl World {
         self.operate(op);
     }
 
+    /// Adds a random node to the placement of a random shard, or removes it from there.
+    pub(super) fn change_members(&mut self) {
+        let shards = u64::from(self.oracle.shards());
+        let shard = u32::try_from(self.streams.members.below(shards)).expect("few shards");
+        let node = self.some_node_id();
+        let Some(info) = self.newest_map().shard(shard) else { return };
+        let mut nodes = info.plan.placed.clone();
+        match nodes.iter().position(|placed| *placed == node) {
+            Some(place) => drop(nodes.remove(place)),
+            None => nodes.insert(self.streams.members.index(nodes.len() + 1), node),
+        }
+        if nodes.is_empty() || !self.may_place(shard, &nodes) {
+            return;
+        }
+        self.counts.member_changes += 1;
+        self.operate(ClusterOp::Move { shard, nodes, dry_run: false });
+    }
+
     /// Splits a random shard.
     pub(super) fn split_some_shard(&mut self) {
         let shards = self.oracle.shards();
@@ -107,6 +125,9 @@ impl World {
     fn operate(&mut self, op: ClusterOp) {
         let Some(node) = self.leader_of(META_SHARD).filter(|node| self.nodes[*node].up) else { return };
         note!(self.now, self.nodes[node].id, 0, "operator");
+        if let ClusterOp::Move { shard, nodes, .. } = &op {
+            self.wanted.insert(*shard, nodes.clone());
+        }
         let op = Op::Cluster(op);
         let request = Request { id: RequestId(u64::MAX), shard: META_SHARD, epoch: 1, namespace: 0, op };
         let place = self.place(node, 0);
@@ -136,8 +157,7 @@ impl World {
             let mut placed = shard.plan.placed.clone();
             placed.sort_unstable();
             let voters = crate::cluster::placement::voter_nodes(&self.conf_state(shard.id)?);
-            let differs = !placed.is_empty() && placed != voters;
-            differs
+            (placed != voters)
                 .then(|| format!("shard {} is placed on {placed:?} and has voters on {voters:?}", shard.id))
         })
     }

@@ -128,6 +128,10 @@ impl Oracle {
 
     /// Checks a core after a turn or after its start.
     pub fn observe(&mut self, node: u64, core: &Core, disk: &SimDisk) -> Verdict {
+        if core.counters().digest_differences > 0 {
+            let detail = format!("node {node} has compared digests that differ");
+            return violated("the digests of all replicas are equal", detail);
+        }
         for replica in core.replicas() {
             let mut seen = match self.seen_mut(node, replica.id.shard).take() {
                 Some(seen) if seen.raft_id == replica.raft.id().0 => seen,
@@ -230,7 +234,7 @@ impl Seen {
     fn confs_since(&self, replica: &Replica) -> Vec<ConfState> {
         let mut confs = vec![self.conf_state.clone()];
         let applied =
-            (self.conf_index + 1..=replica.conf_index.0).filter_map(|index| self.mirror.entry(index));
+            (self.conf_index + 1..=replica.members.index.0).filter_map(|index| self.mirror.entry(index));
         for entry in applied.filter(|entry| entry.kind == EntryKind::ConfChange) {
             let Ok(next) = changed(confs.last().expect("begun with one"), &entry.data) else { break };
             confs.push(next);
@@ -249,7 +253,7 @@ impl Seen {
             role: Role::Follower,
             term: Term::ZERO,
             conf_state: replica.raft.conf_state(),
-            conf_index: replica.conf_index.0,
+            conf_index: replica.members.index.0,
             cursors: cursors::Cursors::default(),
         }
     }
@@ -278,8 +282,8 @@ impl Shard {
         }
         self.observe_flushes(seen, core, replica);
         self.observe_commits(seen, replica)?;
-        if seen.conf_index != replica.conf_index.0 {
-            (seen.conf_index, seen.conf_state) = (replica.conf_index.0, replica.raft.conf_state());
+        if seen.conf_index != replica.members.index.0 {
+            (seen.conf_index, seen.conf_state) = (replica.members.index.0, replica.raft.conf_state());
         }
         self.observe_role(seen, replica)?;
         seen.cursors.observe(core, replica, seen.flushed)
@@ -370,9 +374,9 @@ impl Shard {
             let detail = format!("replica {} went from term {} back to {term}", seen.raft_id, seen.term);
             return violated("cursors only grow", detail);
         }
-        let leads_anew = role == Role::Leader && (seen.role != Role::Leader || seen.term != term);
+        let became_leader = role == Role::Leader && (seen.role != Role::Leader || seen.term != term);
         (seen.role, seen.term) = (role, term);
-        if leads_anew {
+        if became_leader {
             let id = NodeId(seen.raft_id);
             self.election.observe_leader(id, term)?;
             let first = Index(seen.mirror.base() + 1);

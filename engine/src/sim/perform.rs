@@ -11,17 +11,19 @@ use wal::disk::sim::SimDone;
 use wal::{ReadPlan, SegmentTask, WriteBatch};
 
 use super::network::Fate;
-use super::oracle::Verdict;
+use super::node::Node;
+use super::oracle::{Verdict, violated};
 use super::plan::MS;
 use super::store::{Image, SimEngine};
 use super::trace::note;
 use super::world::{Happening, Place, World};
+use crate::cluster::level::Level;
 use crate::cluster::placement;
 use crate::cluster::replica_id::FOUNDING;
 use crate::convert;
 use crate::core::{
-    ApplyBatch, Effect, Event, Installed, MapNews, OpenedChild, Origin, ReadTask, ReceivedSnapshot,
-    ReplicaId, SnapshotOffer, TakenSnapshot, Transfer,
+    ApplyBatch, DigestTask, Effect, Event, Installed, MapNews, OpenedChild, Origin, ReadTask,
+    ReceivedSnapshot, ReplicaId, SnapshotOffer, TakenSnapshot, Transfer,
 };
 use crate::machine::{SplitPlan, split};
 use crate::store::{ReadTier, StorageEngine};
@@ -46,6 +48,8 @@ pub enum Job {
 pub enum Task {
     /// Read entries back from the log.
     ReadWal { replica: ReplicaId, fetch: FetchId, plan: ReadPlan },
+    /// Compute the digest of a part of a replica's data.
+    Digest { replica: ReplicaId, task: DigestTask },
     /// Read values that are not in memory.
     Read(ReadTask),
     /// Report up to which entry a state machine is durable.
@@ -75,6 +79,9 @@ impl World {
                 self.task(place, 20_000, 5 * MS, Task::ReadWal { replica, fetch, plan });
             }
             Effect::Apply(batches) => self.lane(place, Job::Apply(batches)),
+            Effect::Digest { replica, task } => {
+                self.task(place, 20_000, 500 * MS, Task::Digest { replica, task });
+            }
             Effect::Read(task) => self.task(place, 20_000, 2 * MS, Task::Read(task)),
             Effect::QueryDurable { replica, flush, .. } => {
                 self.task(place, 10_000, 20 * MS, Task::Durable { replica, flush });
@@ -95,8 +102,7 @@ impl World {
             }
             Effect::OpenReplica { replica } => self.lane(place, Job::Open(replica)),
             Effect::SendSplitMessage { core, message } => {
-                let own = u32::try_from(place.core).expect("few cores");
-                self.mesh(place, core, Event::SplitMessage { core: own, message });
+                self.mesh(place, core, Event::SplitMessage(message));
             }
             Effect::DestroyReplica { replica, generation, .. } => {
                 self.lane(place, Job::Destroy(replica, generation));
@@ -116,6 +122,7 @@ impl World {
     }
 
     fn on_map_changed(&mut self, place: Place, news: MapNews) -> Verdict {
+        self.check_level(place)?;
         let node = &mut self.nodes[place.node];
         let core = node.cores[place.core].running.as_ref().expect("it has just had a turn");
         self.oracle.observe_map(node.id, core)?;
@@ -124,6 +131,21 @@ impl World {
             self.broadcast(place, || Event::Map(news.clone()));
         }
         Ok(())
+    }
+
+    /// Checks that every running node of the cluster supports its feature level.
+    fn check_level(&self, place: Place) -> Verdict {
+        let core = self.nodes[place.node].cores[place.core].running.as_ref().expect("it has just had a turn");
+        let map = core.known_map();
+        let is_behind = |node: &&Node| node.up && node.level < map.level && map.node(node.id).is_some();
+        match self.nodes.iter().find(is_behind) {
+            Some(node) => {
+                let detail =
+                    format!("the cluster has level {}, node {} supports {}", map.level, node.id, node.level);
+                violated("every node supports the feature level of the cluster", detail)
+            }
+            None => Ok(()),
+        }
     }
 
     /// Sends an event to every other core of the same node.
@@ -162,7 +184,12 @@ impl World {
         match self.network.fate(from, to, self.now) {
             Fate::Lost { reported } => {
                 if reported {
-                    let lost = Event::PeerLost { node };
+                    // The nodes connect again, with new hellos.
+                    let is_broken = |link: &(usize, usize, u64, usize, usize, u64)| {
+                        (link.0, link.3) == (place.node, to.0) || (link.3, link.0) == (place.node, to.0)
+                    };
+                    self.links.retain(|link| !is_broken(link));
+                    let lost = Event::PeerLost { node, is_connected: false };
                     self.after(MS, Happening::Local(place, Box::new(lost)));
                 }
             }
@@ -192,6 +219,12 @@ impl World {
         if map.node(self.nodes[from.0].id).is_none() {
             return;
         }
+        // Nor from nodes that do not support their feature level.
+        let level = self.nodes[from.0].level;
+        let used = self.nodes[from.0].map.as_deref().map_or(Level(0), |map| map.level);
+        if level < map.level || self.nodes[to.0].level < used {
+            return;
+        }
         for message in &messages {
             note!(
                 self.now,
@@ -219,7 +252,7 @@ impl World {
         let link = (place.node, place.core, place.life, from.0, from.1, self.nodes[from.0].life);
         if self.links.insert(link) {
             let vote_hold = self.setup.plan.raft_of(node).vote_hold();
-            self.push(place, Event::PeerLinked { node, vote_hold, store: 0 });
+            self.push(place, Event::PeerLinked { node, vote_hold, store: 0, level });
         }
         self.push(place, Event::PeerClock { node, wall_ms });
         self.push(place, Event::Peer { node, core, messages });
@@ -321,7 +354,7 @@ impl World {
     ) -> Result<Event, raft::testing::checker::Violation> {
         let node = self.nodes[place.node].id;
         let slot = &mut self.nodes[place.node].cores[place.core];
-        let (mut done, mut born) = (Vec::with_capacity(batches.len()), Vec::new());
+        let (mut done, mut children) = (Vec::with_capacity(batches.len()), Vec::new());
         for batch in batches {
             let hosted =
                 slot.hosted.get_mut(&batch.replica).expect("a machine for every replica of the core");
@@ -342,9 +375,9 @@ impl World {
                 self.oracle.observe_topology(node, topology)?;
             }
             done.push(applied);
-            born.extend(made);
+            children.extend(made);
         }
-        for (shard, engine) in born {
+        for (shard, engine) in children {
             let cores = u32::try_from(self.nodes[place.node].cores.len()).expect("few cores");
             let core = usize::try_from(placement::core_of(shard, cores)).expect("few cores");
             self.nodes[place.node].cores[core].engines.insert((shard, FOUNDING), Arc::new(engine));
@@ -406,6 +439,9 @@ impl World {
                     Err(_) => Err(LogReadError::Unavailable),
                 };
                 Event::EntriesRead { replica, fetch, result }
+            }
+            Task::Digest { replica, task } => {
+                Event::Digested { replica, digest: Some(task.run().expect("a view can be read")) }
             }
             Task::Read(task) => {
                 Event::Read(task.run(ReadTier::All).expect("reading everything always answers"))
@@ -533,6 +569,7 @@ fn kind(message: &GroupMessage) -> &'static str {
         Body::Invite => "invite",
         Body::Gone { .. } => "gone",
         Body::Sleep { .. } => "sleep",
+        Body::Digest { .. } => "digest",
         Body::Reports(_) => "reports",
         Body::MapEpoch { .. } => "map-epoch",
         Body::Map { .. } => "map",

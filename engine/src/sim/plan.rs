@@ -44,6 +44,8 @@ pub struct Plan {
     pub members: Members,
     /// Client sessions.
     pub sessions: Sessions,
+    /// True if the founding nodes begin with an earlier version, and are upgraded at their first restart.
+    pub upgrades: bool,
     /// Directories that are not in their place.
     pub folders: Folders,
     /// Raft configuration.
@@ -107,7 +109,7 @@ pub struct Network {
     pub partition_length: u64,
     /// True if some partitions cut one direction only.
     pub one_way: bool,
-    /// True if senders are told of some lost messages, as after a broken connection.
+    /// True if senders learn of some lost messages, as after a broken connection.
     pub reports_loss: bool,
     /// True to encode and decode all messages.
     pub encode: bool,
@@ -206,7 +208,7 @@ pub struct Store {
 pub struct Folders {
     /// The log of a core is missing.
     pub log_away: u64,
-    /// The log of another node is in its place.
+    /// The log is replaced by that of another node.
     pub exchanged: u64,
     /// The directory of a replica is missing.
     pub replica_away: u64,
@@ -316,6 +318,7 @@ impl Plan {
                 maintain: on(rng, 400_000, 3 * SECOND, 15 * SECOND),
             },
             sessions: Sessions::draw(&mut Rng::new(seed, "sessions")),
+            upgrades: Rng::new(seed, "upgrades").coin(),
             folders: Folders::draw(seed),
             hibernate: rng.chance(600_000),
             raft,

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use raft::mutation::{self, Mutation};
 use raft::{ConfState, Index, SnapshotMeta, Term};
 
 use super::rng::{Rng, hash_bytes};
@@ -216,6 +217,10 @@ impl StorageEngine for SimEngine {
         let mut state = self.live()?;
         state.undo.clear();
         state.durable = state.applied;
+        // The hash does not show it: only a digest of the whole content does.
+        if mutation::active(Mutation::ExtraKey) && state.rng.coin() {
+            state.map.insert(Bytes::from_static(b"\x01\xff\0\0extra"), Bytes::new());
+        }
         Ok(())
     }
 
@@ -246,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_falls_back_to_what_was_durable() {
+    fn a_crash_restores_the_durable_state() {
         let engine = SimEngine::new(0, Rng::new(1, "store"));
         put(&engine, 1, "a", Some("1"));
         put(&engine, 2, "b", Some("2"));

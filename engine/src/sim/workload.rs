@@ -282,17 +282,17 @@ impl Workload {
     /// replicas on it is checked.
     fn put_expiring(&mut self, shard: u32) -> Operation {
         let key = self.keys_of(shard)[0].name.clone();
-        let slot_twin = Bytes::from([b"{", &key[..], b"}ttl"].concat());
+        let related_key = Bytes::from([b"{", &key[..], b"}ttl"].concat());
         let ttl_ms = Some(self.rng.between(1, 3_000));
         let (_, value) = self.new_value();
-        self.write(shard, vec![Mutation::Put { key: slot_twin, value, ttl_ms }], Vec::new())
+        self.write(shard, vec![Mutation::Put { key: related_key, value, ttl_ms }], Vec::new())
     }
 
     /// Returns a random program. The history does not include its keys. Instead, its answer must equal the
     /// outcome of the state machine for its entry, and all replicas must agree on the changes.
     fn program(&mut self, shard: u32) -> Operation {
         let key = self.keys_of(shard)[0].name.clone();
-        let twin = |name: &str| Bytes::from([b"{", &key[..], b"}", name.as_bytes()].concat());
+        let related = |name: &str| Bytes::from([b"{", &key[..], b"}", name.as_bytes()].concat());
         let number = self.rng.between(1, 2_000);
         let names: &[&[&str]] = match self.rng.below(6) {
             0 => &[&["INCR", "n"]],
@@ -304,13 +304,16 @@ impl Workload {
         };
         let arg = |arg: &&str| match *arg {
             "#" => Bytes::from(number.to_string()),
-            name if name.len() == 1 => twin(name),
+            name if name.len() == 1 => related(name),
             word => Bytes::copy_from_slice(word.as_bytes()),
         };
         let commands =
             names.iter().map(|args| ProgramCommand { namespace: 0, args: args.iter().map(arg).collect() });
-        let watched =
-            number.is_multiple_of(4).then(|| Watched { namespace: 0, key: twin("n"), version: number / 4 });
+        let watched = number.is_multiple_of(4).then(|| Watched {
+            namespace: 0,
+            key: related("n"),
+            version: number / 4,
+        });
         let watched = watched.into_iter().collect();
         let program = Program { slot: slot_of(&key), watched, commands: commands.collect() };
         let (kind, consistency) = match names[0][0] {

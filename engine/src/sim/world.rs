@@ -1,7 +1,7 @@
 //! The simulated cluster: nodes, network and clients with one clock, driven by a queue of events.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use net::peer::GroupMessage;
 use net::protocol::{Reply, Request};
@@ -102,6 +102,8 @@ pub struct World {
     pub(super) counts: Counts,
     /// Replicas whose data are permanently lost, by shard and Raft id.
     pub(super) lost: BTreeSet<(u32, u64)>,
+    /// The nodes to which operators have last moved each shard. The map may not show that yet.
+    pub(super) wanted: BTreeMap<u32, Vec<u64>>,
     /// Pairs of processes that have exchanged a frame: node, core and process number of both.
     pub(super) links: BTreeSet<(usize, usize, u64, usize, usize, u64)>,
     /// True once wall clocks have been wrong by hours.
@@ -150,6 +152,7 @@ impl World {
             nearly_full: None,
             counts: Counts::default(),
             lost: BTreeSet::new(),
+            wanted: BTreeMap::new(),
             links: BTreeSet::new(),
             clocks_were_wrong: false,
             queue: BinaryHeap::new(),
@@ -212,7 +215,7 @@ impl World {
             self.now = at;
             self.events_left -= 1;
             if self.events_left == 0 {
-                return violated("the cluster comes to rest", "too many events".to_owned());
+                return violated("the cluster becomes idle", "too many events".to_owned());
             }
             let happening = self.happenings[slot].take().expect("queued once");
             self.happen(happening)?;
@@ -318,7 +321,7 @@ impl World {
             Decision::Founder { founders } => {
                 (directory.stage, directory.founders) = (Stage::Founding, founders)
             }
-            Decision::Replacement { founders } => {
+            Decision::Replacement { founders, .. } => {
                 (directory.stage, directory.founders) = (Stage::Replacing, founders);
             }
         }

@@ -319,7 +319,7 @@ pub fn a_checkpoint_is_installed_whole(open: Open) {
     let expected = [(&b"\x01a"[..], b"source".to_vec()), (b"\x01big", vec![1; 9000]), (b"\x01new", vec![])];
     assert_eq!(contents(target.as_ref()), expected.map(|(key, value)| (key.to_vec(), value)).into());
     assert_eq!(get(target.as_ref(), b"\x00s1"), Some(b"session".to_vec()));
-    assert_eq!(get(source.as_ref(), b"\x01a"), Some(b"later".to_vec()), "the source goes on");
+    assert_eq!(get(source.as_ref(), b"\x01a"), Some(b"later".to_vec()), "the source continues");
 }
 
 /// A checkpoint never overwrites a directory, and an engine can install an older checkpoint of itself.

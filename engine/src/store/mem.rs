@@ -23,8 +23,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockW
 use bytes::Bytes;
 
 use super::{
-    Applied, Look, Lookup, OpenError, ReadTier, ScanPage, StorageEngine, StoreError, StoreStats, Write,
-    WriteSet,
+    Applied, Look, Lookup, OpenError, PendingScan, ReadTier, ScanPage, StorageEngine, StoreError, StoreStats,
+    Write, WriteSet,
 };
 use crate::host::files;
 use cow_map::CowMap;
@@ -144,6 +144,20 @@ impl StorageEngine for MemEngine {
         }
         let state = self.read()?;
         Ok(ScanPage::of(state.map.range(start, end), limit, bytes_max))
+    }
+
+    fn scan_later(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+        bytes_max: usize,
+    ) -> Result<PendingScan, StoreError> {
+        let ((map, _), start, end) = (self.frozen()?, start.to_vec(), end.to_vec());
+        Ok(Box::new(move || match start < end {
+            true => Ok(ScanPage::of(map.range(&start, &end), limit, bytes_max)),
+            false => Ok(ScanPage::default()),
+        }))
     }
 
     fn create_checkpoint(&self, path: &Path) -> Result<Applied, StoreError> {

@@ -23,13 +23,17 @@
 
 mod budget;
 mod config;
+mod damage;
 mod folder;
 mod keys;
 mod live;
+mod pinned;
+mod salvage;
 mod shared;
 mod tidy;
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
@@ -38,12 +42,13 @@ pub use config::{BlobCompression, RocksConfig};
 pub use shared::RocksShared;
 
 use super::{
-    Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, StorageEngine, StoreError, StoreStats,
-    WriteSet,
+    Applied, KeyVisitor, Look, Lookup, OpenError, PendingScan, ReadTier, ScanPage, StorageEngine, StoreError,
+    StoreStats, WriteSet,
 };
 use crate::host::space;
 use folder::Folder;
 use live::Live;
+use pinned::View;
 
 /// The storage engine of one replica.
 pub struct RocksEngine {
@@ -159,6 +164,17 @@ impl StorageEngine for RocksEngine {
         self.live()?.scan(start, end, limit, bytes_max)
     }
 
+    fn scan_later(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+        bytes_max: usize,
+    ) -> Result<PendingScan, StoreError> {
+        let (view, start, end) = (View::new(&self.live()?), start.to_vec(), end.to_vec());
+        Ok(Box::new(move || view.scan(&start, &end, limit, bytes_max)))
+    }
+
     fn visit_keys(&self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), StoreError> {
         self.live()?.visit_keys(start, end, visit)
     }
@@ -177,6 +193,26 @@ impl StorageEngine for RocksEngine {
 
     fn read_checkpoint(&self, path: &Path, key: &[u8]) -> Result<(Applied, Option<Bytes>), OpenError> {
         Live::peek(path, key, &self.shared)
+    }
+
+    fn verify_checkpoint(&self, path: &Path, pace: &dyn Fn(usize)) -> Result<(), StoreError> {
+        self.live()?.verify_checkpoint(path, pace)
+    }
+
+    fn is_damaged(&self) -> bool {
+        self.live().is_ok_and(|live| live.is_damaged.load(Ordering::Relaxed))
+    }
+
+    fn verify(&self) -> Result<(), StoreError> {
+        self.live()?.verify()
+    }
+
+    fn salvage(&self, copy: Option<&Path>) -> Result<u64, StoreError> {
+        let live = self.live()?;
+        match copy {
+            Some(copy) => salvage::copy(&live, copy, &self.shared),
+            None => salvage::read(&live, &mut |_, _| Ok(())),
+        }
     }
 
     fn install_checkpoint(&self, path: &Path) -> Result<Applied, OpenError> {

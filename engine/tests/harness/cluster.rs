@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
@@ -42,7 +43,8 @@ impl Cluster {
             .expect("cargo's folder for tests is writable");
         let count = usize::try_from(settings.nodes).expect("few nodes");
         let free = ports::free(Addresses::COUNT * count);
-        let addresses: Vec<Addresses> = free.chunks(Addresses::COUNT).map(Addresses::of).collect();
+        let at = |free: &[SocketAddr]| Addresses::of(free).at(settings.ip);
+        let addresses: Vec<Addresses> = free.chunks(Addresses::COUNT).map(at).collect();
         let nodes = (1..=settings.nodes).zip(&addresses).map(|(id, address)| {
             let dir = dir.path().join(format!("node-{id}"));
             fs::create_dir(&dir).expect("the test folder is writable");
@@ -154,7 +156,7 @@ impl Cluster {
 
     /// Waits until every shard is led by its preferred leader, so that no leadership moves by itself while a
     /// test talks to a leader.
-    pub fn wait_until_leaders_are_home(&self) -> BTreeMap<u32, u64> {
+    pub fn wait_for_preferred_leaders(&self) -> BTreeMap<u32, u64> {
         until("leaders to be where they belong", START, || {
             let leaders = self.leaders()?;
             let away = leaders
@@ -179,10 +181,16 @@ impl Cluster {
             });
             Ok(committed.collect::<BTreeMap<u32, u64>>())
         });
+        let replicas = u64::from(self.settings.replicas);
+        let has_all = replicas == 0 || replicas == self.settings.nodes;
         until("a node to catch up", limit, || {
             let status = self.node(node).status().map_err(|error| format!("node {node}: {error}"))?;
             for (shard, committed) in &committed {
-                let applied = status.shard(*shard).map_or(0, |replica| replica.applied);
+                let replica = status.shard(*shard);
+                if replica.is_none() && !has_all {
+                    continue;
+                }
+                let applied = replica.map_or(0, |replica| replica.applied);
                 if applied < *committed {
                     return Err(format!("node {node} has applied {applied} of {committed} in shard {shard}"));
                 }
@@ -220,7 +228,10 @@ fn leaders_of(statuses: &BTreeMap<u64, NodeStatus>, shards: u32) -> Result<BTree
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.nodes.iter().for_each(Node::show_log);
+            // A node that has ended is the most likely cause, so its log comes first.
+            let (running, ended): (Vec<_>, Vec<_>) =
+                self.nodes.iter_mut().map(|node| (node.is_running(), node)).partition(|(runs, _)| *runs);
+            ended.iter().chain(&running).for_each(|(_, node)| node.show_log());
             eprintln!("the cluster lay in {}", self.dir.path().display());
             if std::env::var_os("RINGKV_KEEP_TEST_FILES").is_some() {
                 self.dir.disable_cleanup(true);
@@ -230,7 +241,7 @@ impl Drop for Cluster {
 }
 
 /// Waits for the clusters of other tests to end. Closing the file releases the lock.
-fn take_turn() -> File {
+pub(super) fn take_turn() -> File {
     let path = concat!(env!("CARGO_TARGET_TMPDIR"), "/cluster.lock");
     let file = File::create(path).expect("cargo's folder for tests is writable");
     // SAFETY: flock(2) touches no memory, and the file is open.

@@ -29,7 +29,7 @@ impl Forge {
     }
 
     /// Flips a bit of the last byte of the body.
-    pub fn spoil_body(mut self) -> Forge {
+    pub fn corrupt_body(mut self) -> Forge {
         *self.frame.last_mut().expect("a frame has a header") ^= 1;
         self
     }
@@ -41,7 +41,7 @@ impl Forge {
     }
 
     /// Replaces the metadata by invalid bytes of the same length.
-    pub fn spoil_metadata(mut self) -> Forge {
+    pub fn damage_metadata(mut self) -> Forge {
         let length = u32::from_le_bytes(self.frame[16..20].try_into().expect("four bytes"));
         let length = usize_of(length);
         self.frame[HEADER_BYTES..HEADER_BYTES + length].fill(0xA5);

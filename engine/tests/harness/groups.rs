@@ -1,4 +1,4 @@
-//! Reads and changes the members of groups, with the same calls as `ringkv admin`.
+//! Reads the members of groups, with the same calls as `ringkv admin`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -64,35 +64,6 @@ impl Groups {
                 && voters.keys().copied().collect::<BTreeSet<u64>>() == *nodes;
             settled.then_some(voters)
         })
-    }
-
-    /// Waits until the shard has a voter on the node and no learner. Repeats the request, because only the
-    /// leader that received it remembers it.
-    pub fn add_replica(&self, shard: u32, node: u64, limit: Duration) {
-        until(&format!("shard {shard} to have a voter on node {node}"), limit, || {
-            let description = self.describe(shard)?;
-            let voters = voters(&description);
-            if voters.contains_key(&node) && !description.joint && description.members.len() == voters.len() {
-                return Ok(());
-            }
-            // The request is refused while the replica is a learner or another change is pending.
-            let asked = self.ask(async move |client| client.add_replica(shard, node).await);
-            Err(format!("{asked:?}; {description:?}"))
-        });
-    }
-
-    /// Requests the removal of a node's replica until it has started.
-    pub fn remove_replica(&self, shard: u32, node: u64, limit: Duration) {
-        self.insist(&format!("shard {shard} to begin to leave node {node}"), limit, async move |client| {
-            client.remove_replica(shard, node).await.map(drop)
-        });
-    }
-
-    fn insist<F>(&self, what: &str, limit: Duration, request: F)
-    where
-        F: AsyncFnOnce(Client) -> Result<(), ClientError> + Clone + Send + 'static,
-    {
-        until(what, limit, || self.ask(request.clone()).map_err(|error| error.to_string()));
     }
 }
 

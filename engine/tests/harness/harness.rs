@@ -5,12 +5,14 @@
 //!   cluster    a set of nodes; waits for leaders and for replicas to catch up
 //!     node     one process: start, kill -9, SIGTERM, SIGSTOP, memory, exit, log
 //!     status   status report of a node
+//!   secured    a cluster from `ringkv init --out`, with certificates or a secret
 //!   forge      invalid frames, and a kernel without io_uring
-//!   pretender  messages to the peer port from a process that is not a node
+//!   fake_peer  messages to the peer port from a process that is not a node
 //!   relay      interruptible connections between a node and the others
 //!   wire       the binary protocol on a plain blocking socket, for unusual requests
 //!   clock      clocks that are wrong or stop
 //!   small_disk disks that can be filled
+//!   host_names host names that only one test knows
 //!   redis      the Redis protocol on a plain blocking socket
 //!   strace     system calls of nodes, and injected errors
 //!   walread    the log of a node that is down
@@ -28,16 +30,18 @@
 mod clock;
 mod cluster;
 mod deadline;
+mod fake_peer;
 mod forge;
 mod groups;
+mod host_names;
 mod library;
 mod load;
 mod node;
 mod ports;
-mod pretender;
 mod redis;
 mod register;
 mod relay;
+mod secured;
 mod settings;
 mod small_disk;
 mod status;
@@ -49,19 +53,21 @@ mod wire;
 pub use clock::{HostClock, TestClock, clocks_missing};
 pub use cluster::Cluster;
 pub use deadline::{until, within};
+pub use fake_peer::FakePeer;
 pub use forge::{Forge, refuse_io_uring};
 pub use groups::{Groups, voters};
+pub use host_names::HostNames;
 pub use library::{client_config, with_client, with_config};
 pub use load::{Load, LoadConfig, LoadResult, Outage, read_back};
 pub use node::{Node, Signal};
-pub use pretender::Pretender;
 pub use redis::{Redis, keys_of};
 pub use register::{token_of, value_of};
 pub use relay::Relay;
+pub use secured::{Secured, exchange, frames_of, replies_of};
 pub use settings::{MIB, Settings};
 pub use small_disk::SmallDisk;
 pub use status::{NodeStatus, ShardStatus};
 pub use strace::{Call, Strace, Trace};
-pub use topology::{Topology, assert_slots_have_one_owner, cut_at, holders};
+pub use topology::{Topology, assert_slots_have_one_owner, cut_at, move_to};
 pub use walread::{Logged, read_log};
 pub use wire::{Incoming, Wire, key_in, shard_of};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use glommio::{LocalExecutorBuilder, Placement};
+use engine::driver::executor;
 use net::{Client, ClientConfig};
 
 /// A client's configuration: the library's defaults.
@@ -28,12 +28,9 @@ where
     T: Send + 'static,
     F: AsyncFnOnce(Client) -> T + Send + 'static,
 {
-    let executor = LocalExecutorBuilder::new(Placement::Unbound)
-        .name("test-client")
-        .spawn(move || async move {
-            let client = Client::connect(config).await.expect("an endpoint answers");
-            work(client).await
-        })
-        .expect("an executor starts");
-    executor.join().expect("the client's work ends without a panic")
+    let work = move || async move {
+        let client = Client::connect(config).await.expect("an endpoint answers");
+        work(client).await
+    };
+    executor::run_client(work).expect("the client's work ends without a panic")
 }

@@ -79,7 +79,7 @@ pub struct Load {
     probes: Arc<Mutex<Probes>>,
     acknowledged: Arc<AtomicU64>,
     failed: Arc<Mutex<Vec<String>>>,
-    surprises: Arc<Mutex<Vec<String>>>,
+    unexpected_errors: Arc<Mutex<Vec<String>>>,
     executor: Option<ExecutorJoinHandle<LoadResult>>,
 }
 
@@ -91,21 +91,21 @@ impl Load {
         let probes = Arc::new(Mutex::new(Probes::new()));
         let acknowledged = Arc::new(AtomicU64::new(0));
         let failed = Arc::new(Mutex::new(Vec::new()));
-        let surprises = Arc::new(Mutex::new(Vec::new()));
+        let unexpected_errors = Arc::new(Mutex::new(Vec::new()));
         let shared = Shared {
             started,
             stop: Arc::clone(&stop),
             probes: Arc::clone(&probes),
             acknowledged: Arc::clone(&acknowledged),
             failed: Arc::clone(&failed),
-            surprises: Arc::clone(&surprises),
+            unexpected_errors: Arc::clone(&unexpected_errors),
             config,
         };
         let executor = LocalExecutorBuilder::new(Placement::Unbound)
             .name("test-load")
             .spawn(move || run(shared, endpoints))
             .expect("an executor starts");
-        Load { started, stop, probes, acknowledged, failed, surprises, executor: Some(executor) }
+        Load { started, stop, probes, acknowledged, failed, unexpected_errors, executor: Some(executor) }
     }
 
     /// Returns writes with a session that failed after all retries of the library, as text.
@@ -114,8 +114,8 @@ impl Load {
     }
 
     /// Returns errors of workers that no retry could have fixed, as text.
-    pub fn surprises(&self) -> Vec<String> {
-        self.surprises.lock().expect("the load has not panicked").clone()
+    pub fn unexpected_errors(&self) -> Vec<String> {
+        self.unexpected_errors.lock().expect("the load has not panicked").clone()
     }
 
     /// Returns the latencies of the probes acknowledged within a period, sorted.
@@ -253,12 +253,12 @@ struct Shared {
     probes: Arc<Mutex<Probes>>,
     acknowledged: Arc<AtomicU64>,
     failed: Arc<Mutex<Vec<String>>>,
-    surprises: Arc<Mutex<Vec<String>>>,
+    unexpected_errors: Arc<Mutex<Vec<String>>>,
     config: LoadConfig,
 }
 
 impl Shared {
-    fn goes_on(&self) -> bool {
+    fn is_running(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
 
@@ -305,7 +305,7 @@ async fn run(shared: Shared, endpoints: Vec<String>) -> LoadResult {
 }
 
 async fn probe(shared: Rc<Shared>, client: Client, shard: u32, key: Bytes) {
-    while shared.goes_on() {
+    while shared.is_running() {
         let invoked = shared.now();
         match client.put(key.clone(), "probe").await {
             Ok(_) => {
@@ -332,7 +332,7 @@ struct Worker {
 
 impl Worker {
     async fn work(mut self) {
-        while self.shared.goes_on() {
+        while self.shared.is_running() {
             if self.random.next_u64().is_multiple_of(5) {
                 self.write_once().await;
             } else {
@@ -381,7 +381,7 @@ impl Worker {
             Err(error) => {
                 if !is_retriable(&error) {
                     let surprise = format!("{action:?} of {key}: {error}");
-                    self.shared.surprises.lock().expect("not poisoned").push(surprise);
+                    self.shared.unexpected_errors.lock().expect("not poisoned").push(surprise);
                 }
                 end_of(&error)
             }

@@ -48,6 +48,8 @@ pub struct Node {
     /// Address for HTTP.
     pub http: SocketAddr,
     dir: PathBuf,
+    /// Binary of its next start.
+    pub program: PathBuf,
     child: Option<Child>,
 }
 
@@ -55,7 +57,7 @@ impl Node {
     /// Creates a node whose files are in `dir`, without starting it.
     pub fn new(id: u64, addresses: Addresses, dir: PathBuf) -> Node {
         let Addresses { binary, peer, resp, resp_cluster, http } = addresses;
-        Node { id, binary, peer, resp, resp_cluster, http, dir, child: None }
+        Node { id, binary, peer, resp, resp_cluster, http, dir, program: BINARY.into(), child: None }
     }
 
     /// Returns its addresses.
@@ -148,7 +150,7 @@ impl Node {
     /// node: the process is killed when the thread that started it ends.
     pub fn start_with(&mut self, prepare: impl FnOnce(&mut Command)) {
         assert!(self.child.is_none(), "node {} runs already", self.id);
-        let mut command = serve_command(&self.config_path(), &self.log_path());
+        let mut command = serve_command(&self.program, &self.config_path(), &self.log_path());
         prepare(&mut command);
         self.child = Some(command.spawn().expect("the server's binary starts"));
     }
@@ -219,7 +221,7 @@ impl Node {
         let status =
             fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("a running process has one");
         let line =
-            status.lines().find_map(|line| line.strip_prefix(field)).expect("the kernel tells memory use");
+            status.lines().find_map(|line| line.strip_prefix(field)).expect("the kernel reports memory use");
         let kib: u64 = line.trim().trim_end_matches(" kB").parse().expect("a number of KiB");
         kib * 1024
     }
@@ -275,9 +277,9 @@ impl Drop for Node {
     }
 }
 
-fn serve_command(config: &Path, log: &Path) -> Command {
+fn serve_command(program: &Path, config: &Path, log: &Path) -> Command {
     let log = open_log(log);
-    let mut command = Command::new(BINARY);
+    let mut command = Command::new(program);
     command.arg("serve").arg("--config").arg(config).stdin(Stdio::null());
     command.stdout(log.try_clone().expect("a descriptor to spare")).stderr(log);
     command.env("RUST_BACKTRACE", "1");

@@ -19,7 +19,7 @@ static LOOKED: AtomicU32 = AtomicU32::new(0);
 /// Returns `count` free loopback addresses that were not returned before.
 pub fn free(count: usize) -> Vec<SocketAddr> {
     let range =
-        fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").expect("Linux tells its port range");
+        fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").expect("Linux reports its port range");
     let low: u16 =
         range.split_whitespace().next().and_then(|low| low.parse().ok()).expect("two port numbers");
     let span = low.saturating_sub(FIRST);

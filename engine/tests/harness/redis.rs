@@ -18,7 +18,7 @@ pub struct Redis {
 impl Redis {
     /// Connects to a Redis port.
     pub fn connect(address: SocketAddr) -> Redis {
-        let stream = TcpStream::connect(address).expect("the door is open");
+        let stream = TcpStream::connect(address).expect("the port is open");
         stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a socket");
         Redis { stream, received: Vec::new() }
     }

@@ -25,6 +25,6 @@ pub fn token_of(value: &[u8]) -> u64 {
     let token = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
     match token.filter(|token| value_of(*token) == value) {
         Some(token) => token,
-        None => panic!("a value that nobody wrote: {:?}", String::from_utf8_lossy(value)),
+        None => panic!("a value that was never written: {:?}", String::from_utf8_lossy(value)),
     }
 }

@@ -41,7 +41,7 @@ impl Relay {
     }
 
     /// Accepts connections again.
-    pub fn mend(&self) {
+    pub fn restore(&self) {
         self.open.lock().expect("nothing panics while holding it").get_or_insert_default();
     }
 }

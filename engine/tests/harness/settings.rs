@@ -2,8 +2,8 @@
 //!
 //! With the defaults, nodes are small and start quickly; timeouts are those of the shipped configuration.
 
-use std::fmt::Write;
-use std::net::SocketAddr;
+use std::fmt::{Display, Write};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 /// One mebibyte.
@@ -42,8 +42,16 @@ pub struct Settings {
     pub wal_io: &'static str,
     /// Keys of `[snapshot]`, one per line.
     pub snapshot: &'static str,
+    /// Keys of `[resp]`, one per line.
+    pub resp: &'static str,
     /// Log filter of the nodes.
     pub log_level: &'static str,
+    /// Loopback address of the nodes.
+    pub ip: IpAddr,
+    /// Highest feature level; `None` for the highest that the binary supports.
+    pub level_max: Option<u16>,
+    /// Seconds between two comparisons of the data of replicas; `None` for the default.
+    pub compare_interval_s: Option<u64>,
 }
 
 impl Default for Settings {
@@ -64,7 +72,11 @@ impl Default for Settings {
             raft: "",
             wal_io: "direct",
             snapshot: "",
+            resp: "",
             log_level: "info",
+            ip: Ipv4Addr::LOCALHOST.into(),
+            level_max: None,
+            compare_interval_s: None,
         }
     }
 }
@@ -94,6 +106,13 @@ impl Addresses {
         Addresses { binary, peer, resp, resp_cluster, http }
     }
 
+    /// Returns the same ports at another IP address.
+    pub fn at(mut self, ip: IpAddr) -> Addresses {
+        let Addresses { binary, peer, resp, resp_cluster, http } = &mut self;
+        [binary, peer, resp, resp_cluster, http].into_iter().for_each(|address| address.set_ip(ip));
+        self
+    }
+
     /// Returns the addresses as lines of the configuration.
     fn lines(&self) -> String {
         let Addresses { binary, peer, resp, resp_cluster, http } = self;
@@ -101,6 +120,11 @@ impl Addresses {
             "binary = \"{binary}\"\npeer = \"{peer}\"\nresp = \"{resp}\"\nresp_cluster = \"{resp_cluster}\"\nhttp = \"{http}\"\n"
         )
     }
+}
+
+/// Returns a line of the configuration, or nothing: older binaries refuse keys that they do not know.
+fn key(name: &str, value: Option<impl Display>) -> String {
+    value.map(|value| format!("{name} = {value}\n")).unwrap_or_default()
 }
 
 impl Settings {
@@ -112,12 +136,13 @@ impl Settings {
     /// Returns the configuration of node `id`, which lists the given nodes, including itself.
     pub fn config(&self, id: u64, data_dir: &Path, listed: &[(u64, Addresses)]) -> String {
         let (_, own) = listed.iter().find(|(other, _)| *other == id).expect("a node lists itself");
-        let Settings { shards, replicas, cores, engine, raft, wal_io, snapshot, log_level, .. } = self;
+        let Settings { shards, replicas, cores, engine, raft, wal_io, snapshot, resp, log_level, .. } = self;
         let mut text = format!(
             "[node]\nid = {id}\ndata_dir = {data_dir:?}\ncores = {cores}\n\n\
              [listen]\n{}\n\
-             [cluster]\nid = \"tested\"\nshards = {shards}\nreplicas = {replicas}\n\n",
-            own.lines()
+             [cluster]\nid = \"tested\"\nshards = {shards}\nreplicas = {replicas}\n{}\n",
+            own.lines(),
+            key("level_max", self.level_max),
         );
         for (id, node) in listed {
             write!(text, "[[cluster.nodes]]\nid = {id}\n{}cores = {cores}\n\n", node.lines())
@@ -125,10 +150,10 @@ impl Settings {
         }
         write!(
             text,
-            "[resp]\ndebug_commands = true\n\n[raft]\n{raft}\n\n[snapshot]\n{snapshot}\n\n\
+            "[resp]\ndebug_commands = true\n{resp}\n\n[raft]\n{raft}\n\n[snapshot]\n{snapshot}\n\n\
              [wal]\nio = \"{wal_io}\"\nsegment_bytes = {}\nbatch_bytes_max = {}\npool_min = 2\npool_max = 4\ncache_bytes = {}\n\
              retain_bytes = {}\n\n\
-             [storage]\nengine = \"{engine}\"\ncache_bytes = {}\nwrite_buffer_bytes = {}\n\n\
+             [storage]\nengine = \"{engine}\"\ncache_bytes = {}\nwrite_buffer_bytes = {}\n{}\n\
              [limits]\nvalue_bytes_max = {}\ninflight_bytes_max = {}\nconnection_bytes_max = {}\n\
              peer_bytes_max = {}\nconnections_max = {}\nrequest_timeout_ms = {}\n\n\
              [log]\nlevel = \"{log_level}\"\n",
@@ -138,6 +163,7 @@ impl Settings {
             8 * self.segment_bytes,
             32 * MIB,
             16 * MIB,
+            key("compare_interval_s", self.compare_interval_s),
             self.value_bytes_max,
             self.inflight_bytes_max,
             self.connection_bytes_max,

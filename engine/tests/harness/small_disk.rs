@@ -29,23 +29,25 @@ impl SmallDisk {
         if unsafe { libc::geteuid() } != 0 {
             return Err("only root may mount a file system".to_owned());
         }
-        let told = |what: &str| {
+        let reported = |what: &str| {
             let what = what.to_owned();
             move |error: io::Error| format!("{what}: {error}")
         };
-        own_namespace().map_err(told("a mount namespace"))?;
-        fs::create_dir_all(folder).map_err(told("the mount point"))?;
+        own_namespace().map_err(reported("a mount namespace"))?;
+        fs::create_dir_all(folder).map_err(reported("the mount point"))?;
         let image = folder.with_extension("ext4");
-        File::create(&image).and_then(|file| file.set_len(bytes)).map_err(told("the file of the disk"))?;
+        File::create(&image)
+            .and_then(|file| file.set_len(bytes))
+            .map_err(reported("the file of the disk"))?;
         let made = run(Command::new("mkfs.ext4").args(["-q", "-F", "-m", "0"]).arg(&image))
             .and_then(|()| run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(folder)));
         // The loop device keeps the file open.
-        fs::remove_file(&image).map_err(told("the file of the disk"))?;
+        fs::remove_file(&image).map_err(reported("the file of the disk"))?;
         made.map(|()| SmallDisk { mounted: folder.to_owned() })
     }
 
-    /// Allocates all free space, to the last block, with one file. Returns the total size of this file.
-    pub fn fill(&self) -> u64 {
+    /// Allocates all free space, to the last block, with one file.
+    pub fn fill(&self) {
         let file = OpenOptions::new().create(true).append(true).open(self.filler());
         let file = file.expect("a name for one more file, which needs no block");
         let mut taken = i64::try_from(file.metadata().expect("an open file").len()).expect("a small disk");
@@ -57,7 +59,6 @@ impl SmallDisk {
                 _ => piece /= 2,
             }
         }
-        u64::try_from(taken).expect("it only grew")
     }
 
     /// Releases the space allocated by [`SmallDisk::fill`].
@@ -96,7 +97,7 @@ impl Drop for SmallDisk {
 }
 
 /// Gives this thread, and the processes it starts, a private mount namespace. Calling it twice is harmless.
-fn own_namespace() -> io::Result<()> {
+pub(super) fn own_namespace() -> io::Result<()> {
     let flags = libc::MS_REC | libc::MS_PRIVATE;
     // SAFETY: both calls read the one literal path and touch no other memory of this process.
     let done = unsafe {

@@ -31,6 +31,12 @@ pub struct Counters {
     pub refused: u64,
     /// Number of requests forwarded to another core.
     pub forwarded: u64,
+    /// Number of parts of shards that were compared with other replicas.
+    #[serde(default)]
+    pub digests_compared: u64,
+    /// Number of those that differed.
+    #[serde(default)]
+    pub digest_differences: u64,
 }
 
 /// Status of a replica.

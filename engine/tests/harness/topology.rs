@@ -45,7 +45,7 @@ impl Topology {
     /// Returns the map of an earlier epoch.
     pub fn map_at(&self, epoch: u64) -> Result<ClusterMap, String> {
         let account = self.ask(ClusterOp::Map { epoch: Some(epoch) }).map_err(|error| error.to_string())?;
-        account.map.ok_or_else(|| format!("no map is told of epoch {epoch}"))
+        account.map.ok_or_else(|| format!("no map was returned for epoch {epoch}"))
     }
 
     /// Sends a change until it is accepted.
@@ -62,6 +62,12 @@ impl Topology {
         })
     }
 
+    /// Moves a shard to exactly these nodes, and waits until its voters are there. Returns their Raft ids.
+    pub fn place(&self, shard: u32, nodes: &BTreeSet<u64>, limit: Duration) -> BTreeMap<u64, u64> {
+        self.change(&move_to(shard, nodes));
+        self.groups.wait_for_voters(shard, nodes, limit)
+    }
+
     /// Waits until the cluster consists of exactly these nodes and every shard is in its place, according to
     /// both the controller and the leaders of the shards. Calls `look` with each status on the way.
     pub fn wait_until_settled(
@@ -73,7 +79,7 @@ impl Topology {
         let map = until(&format!("the cluster to settle on {nodes:?}"), limit, || {
             let account = self.account()?;
             look(&account);
-            let Some(map) = account.map else { return Err("no map is told".to_owned()) };
+            let Some(map) = account.map else { return Err("no map was returned".to_owned()) };
             let members: BTreeSet<u64> = map.nodes.iter().map(|node| node.id).collect();
             if members == *nodes && account.moving.is_empty() && account.waiting.is_empty() {
                 return Ok(map);
@@ -82,7 +88,7 @@ impl Topology {
             Err(format!("nodes {members:?}; moving {moving:?}; waiting {waiting:?}; {:?}", account.silent_ms))
         });
         for shard in &map.shards {
-            self.groups.wait_for_voters(shard.id, &holders(shard).into_iter().collect(), limit);
+            self.groups.wait_for_voters(shard.id, &holders(shard), limit);
         }
         assert_slots_have_one_owner(&map);
         map
@@ -105,33 +111,33 @@ impl Topology {
     }
 
     fn map_at_last(&self, epoch: u64) -> ClusterMap {
-        until("the leader of the meta shard to tell an old map", ACCEPTED_MAX, || self.map_at(epoch))
+        until("the leader of the meta shard to return an old map", ACCEPTED_MAX, || self.map_at(epoch))
     }
 }
 
 fn placed(map: &ClusterMap) -> BTreeMap<u32, BTreeSet<u64>> {
-    map.shards.iter().map(|shard| (shard.id, holders(shard).into_iter().collect())).collect()
+    map.shards.iter().map(|shard| (shard.id, holders(shard))).collect()
 }
 
-/// Returns the nodes on which a shard is placed, preferred leader first; its founders if the controller never
-/// placed it.
-pub fn holders(shard: &ShardInfo) -> Vec<u64> {
-    match shard.plan.placed.is_empty() {
-        true => shard.plan.founders.clone(),
-        false => shard.plan.placed.clone(),
-    }
+/// Returns the nodes on which a shard is placed.
+fn holders(shard: &ShardInfo) -> BTreeSet<u64> {
+    shard.plan.placed.iter().copied().collect()
+}
+
+/// Returns the operation that moves a shard to these nodes.
+pub fn move_to(shard: u32, nodes: &BTreeSet<u64>) -> ClusterOp {
+    ClusterOp::Move { shard, nodes: nodes.iter().copied().collect(), dry_run: false }
 }
 
 /// Checks that every slot belongs to exactly one shard, and that no shard has two replicas on a node.
 pub fn assert_slots_have_one_owner(map: &ClusterMap) {
     for shard in &map.shards {
-        let nodes = holders(shard);
-        let distinct: BTreeSet<&u64> = nodes.iter().collect();
-        assert_eq!(distinct.len(), nodes.len(), "shard {} is placed on {nodes:?}", shard.id);
+        let placed = &shard.plan.placed;
+        assert_eq!(holders(shard).len(), placed.len(), "shard {} is placed on {placed:?}", shard.id);
     }
     let routing = map.clone().into_routing().expect("the map makes sense");
     for slot in 0..net::slot::SLOT_COUNT {
-        assert!(routing.shard_of_slot(slot).is_some(), "nobody owns slot {slot} at epoch {}", map.epoch);
+        assert!(routing.shard_of_slot(slot).is_some(), "slot {slot} has no shard at epoch {}", map.epoch);
     }
 }
 

@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use net::frame::{FrameDecoder, FrameKind};
 use net::map::ClusterMap;
 use net::protocol::{
-    Answer, ClientHello, Encoder, ErrorReport, HelloReply, Op, PROTOCOL_VERSION, Refusal, Reply, Request,
+    Answer, ClientHello, Encoder, ErrorReport, HelloReply, Op, PROTOCOL_VERSIONS, Refusal, Reply, Request,
     decode_error, decode_hello_reply, decode_reply,
 };
 use net::slot::slot_of;
@@ -63,7 +63,7 @@ impl Wire {
     /// Connects and sends the handshake. The node assigns the connection to the requested core.
     pub fn connect(address: SocketAddr, wants_core: Option<u32>) -> io::Result<(Wire, HelloReply)> {
         let mut wire = Wire::dial(address)?;
-        wire.send_hello(&ClientHello { version: PROTOCOL_VERSION, wants_core })?;
+        wire.send_hello(&ClientHello { versions: PROTOCOL_VERSIONS, wants_core, login: None })?;
         match wire.receive(PATIENCE)? {
             Incoming::Hello(hello) => Ok((wire, hello)),
             other => Err(io::Error::other(format!("instead of a hello came {other:?}"))),

@@ -36,13 +36,13 @@ impl Response {
 }
 
 impl Http {
-    pub fn connect(address: SocketAddr, patience: Duration) -> Http {
-        Http::try_connect(address, patience).expect("the door is open")
+    pub fn connect(address: SocketAddr, timeout: Duration) -> Http {
+        Http::try_connect(address, timeout).expect("the port is open")
     }
 
-    pub fn try_connect(address: SocketAddr, patience: Duration) -> io::Result<Http> {
+    pub fn try_connect(address: SocketAddr, timeout: Duration) -> io::Result<Http> {
         let stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(patience))?;
+        stream.set_read_timeout(Some(timeout))?;
         stream.set_nodelay(true)?;
         Ok(Http { stream, unread: Vec::new() })
     }

@@ -117,17 +117,17 @@ pub enum Reply {
 
 /// A Redis client. On the cluster port, it follows redirections.
 pub struct Redis {
-    doors: Vec<SocketAddr>,
+    addresses: Vec<SocketAddr>,
     /// Index of the node to use if no better one is known.
-    home: usize,
+    start: usize,
     open: HashMap<SocketAddr, BufReader<TcpStream>>,
     moved: HashMap<u16, SocketAddr>,
 }
 
 impl Redis {
-    /// Creates a client that starts with the node at index `home`.
-    pub fn new(doors: Vec<SocketAddr>, home: usize) -> Redis {
-        Redis { doors, home, open: HashMap::new(), moved: HashMap::new() }
+    /// Creates a client that starts with the node at index `start`.
+    pub fn new(addresses: Vec<SocketAddr>, start: usize) -> Redis {
+        Redis { addresses, start, open: HashMap::new(), moved: HashMap::new() }
     }
 
     /// Sends a command on a key. Errors of the server are returned as failures.
@@ -140,8 +140,8 @@ impl Redis {
         }
         let slot = slot_of(key.as_bytes());
         for _ in 0..REDIRECTS_MAX {
-            let home = self.doors[self.home % self.doors.len()];
-            let address = self.moved.get(&slot).copied().unwrap_or(home);
+            let start = self.addresses[self.start % self.addresses.len()];
+            let address = self.moved.get(&slot).copied().unwrap_or(start);
             match self.exchange(address, &request) {
                 Ok(Reply::Error(error)) => match error.strip_prefix("MOVED ") {
                     Some(rest) => {
@@ -155,7 +155,7 @@ impl Redis {
                 Err(failure) => {
                     self.open.remove(&address);
                     self.moved.remove(&slot);
-                    self.home += 1;
+                    self.start += 1;
                     return Err(failure);
                 }
             }
@@ -256,15 +256,15 @@ impl Access for Redis {
 
 /// A client of the JSON interface.
 pub struct Json {
-    doors: Vec<SocketAddr>,
-    home: usize,
+    addresses: Vec<SocketAddr>,
+    start: usize,
     open: Option<Http>,
 }
 
 impl Json {
-    /// Creates a client that starts with the node at index `home`.
-    pub fn new(doors: Vec<SocketAddr>, home: usize) -> Json {
-        Json { doors, home, open: None }
+    /// Creates a client that starts with the node at index `start`.
+    pub fn new(addresses: Vec<SocketAddr>, start: usize) -> Json {
+        Json { addresses, start, open: None }
     }
 
     /// Sends a request. Returns status and body if the answer reports a result; other answers are failures.
@@ -272,15 +272,15 @@ impl Json {
         let target = format!("/v1/kv/{}{query}", percent_encode(key.as_bytes()));
         let mut http = match self.open.take() {
             Some(http) => http,
-            None => {
-                Http::try_connect(self.doors[self.home % self.doors.len()], PATIENCE).map_err(|error| {
-                    self.home += 1;
+            None => Http::try_connect(self.addresses[self.start % self.addresses.len()], PATIENCE).map_err(
+                |error| {
+                    self.start += 1;
                     Failure::Refused(format!("connect: {error}"))
-                })?
-            }
+                },
+            )?,
         };
         let response = http.try_request(method, &target, &[], body).map_err(|error| {
-            self.home += 1;
+            self.start += 1;
             Failure::Unknown(no_answer(&error))
         })?;
         if response.header("connection") != Some("close") {

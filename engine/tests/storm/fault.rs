@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use super::abuse;
 use super::journal::Journal;
 use super::links;
-use super::nuisance;
 use super::plan::Planned;
 use super::site::Site;
 use crate::harness::{HostClock, Signal, clocks_missing};
@@ -44,7 +44,7 @@ pub enum Fault {
     /// Every port of a node receives random bytes.
     Garbage,
     /// A process that is not a node uses the peer protocol.
-    Stranger,
+    Foreign,
 }
 
 impl Fault {
@@ -53,7 +53,7 @@ impl Fault {
         Fault::HangUp,
         Fault::Log,
         Fault::Garbage,
-        Fault::Stranger,
+        Fault::Foreign,
         Fault::Crowd,
         Fault::Freeze,
         Fault::Suspend,
@@ -74,7 +74,7 @@ impl Fault {
             Fault::HangUp => "hangup",
             Fault::Crowd => "crowd",
             Fault::Garbage => "garbage",
-            Fault::Stranger => "stranger",
+            Fault::Foreign => "foreign",
         }
     }
 
@@ -119,14 +119,14 @@ impl Fault {
         match self {
             Fault::Disk => format!("the disk of node {node} is full to the last block"),
             Fault::Disks => "the disks of all nodes are full to the last block".to_owned(),
-            Fault::Log => format!("nobody reads the log of node {node}"),
+            Fault::Log => format!("the log output of node {node} is blocked"),
             Fault::Clock => format!("the time of day at node {node} is wrong by an hour"),
             Fault::Freeze => format!("node {node} is stopped"),
             Fault::Suspend => format!("the host of node {node} sleeps"),
             Fault::HangUp => format!("node {node} is sent SIGHUP"),
             Fault::Crowd => format!("node {node} has more clients than descriptors"),
             Fault::Garbage => format!("garbage is sent to all ports of node {node}"),
-            Fault::Stranger => format!("a stranger sends messages of a peer to node {node}"),
+            Fault::Foreign => format!("a foreign process sends peer messages to node {node}"),
         }
     }
 }
@@ -139,7 +139,7 @@ pub struct Active {
     since: Instant,
     last_done: Option<Instant>,
     stop: Arc<AtomicBool>,
-    nuisance: Option<JoinHandle<()>>,
+    abuse: Option<JoinHandle<()>>,
 }
 
 impl Active {
@@ -155,25 +155,25 @@ impl Active {
         let event = journal.begin(fault.name(), format!("{}, for {lasts:.1?}", fault.describe(node)), hurts);
         let stop = Arc::new(AtomicBool::new(false));
         let target = site.cluster.node(node);
-        let mut nuisance = None;
+        let mut abuse = None;
         match fault {
             Fault::Disk => fill(site, node),
             Fault::Disks => all.for_each(|node| fill(site, node)),
             Fault::Log => {
                 site.equipment(node).log.stop();
                 // The garbage makes the node write log lines.
-                nuisance = Some(nuisance::garbage(target, &stop));
+                abuse = Some(abuse::garbage(target, &stop));
             }
             Fault::Clock => {
                 site.equipment(node).clock().shift(HostClock::Wall, HOUR, is_ahead(lasts));
             }
             Fault::Freeze | Fault::Suspend => site.signal(node, Signal::Stop),
             Fault::HangUp => {}
-            Fault::Crowd => nuisance = Some(nuisance::crowd(target, &stop)),
-            Fault::Garbage => nuisance = Some(nuisance::garbage(target, &stop)),
-            Fault::Stranger => nuisance = Some(nuisance::stranger(target, &stop)),
+            Fault::Crowd => abuse = Some(abuse::crowd(target, &stop)),
+            Fault::Garbage => abuse = Some(abuse::garbage(target, &stop)),
+            Fault::Foreign => abuse = Some(abuse::foreign(target, &stop)),
         }
-        Active { planned, event, since: Instant::now(), last_done: None, stop, nuisance }
+        Active { planned, event, since: Instant::now(), last_done: None, stop, abuse }
     }
 
     /// True if its time is over.
@@ -201,8 +201,8 @@ impl Active {
     pub fn end(self, site: &Site, journal: &Journal) {
         let node = self.planned.node;
         self.stop.store(true, Ordering::Relaxed);
-        if let Some(nuisance) = self.nuisance {
-            nuisance.join().expect("a nuisance ends without a panic");
+        if let Some(abuse) = self.abuse {
+            abuse.join().expect("a nuisance ends without a panic");
         }
         match self.planned.fault {
             Fault::Disk => free(site, node),
@@ -217,7 +217,7 @@ impl Active {
                 site.equipment(node).clock().shift(HostClock::Monotonic, self.since.elapsed(), false);
                 site.signal(node, Signal::Continue);
             }
-            Fault::HangUp | Fault::Crowd | Fault::Garbage | Fault::Stranger => {}
+            Fault::HangUp | Fault::Crowd | Fault::Garbage | Fault::Foreign => {}
         }
         journal.end(self.event);
     }

@@ -75,7 +75,7 @@ impl Journal {
     }
 
     fn record(&self) -> MutexGuard<'_, Record> {
-        self.record.lock().expect("nobody panics while writing the journal")
+        self.record.lock().expect("not poisoned")
     }
 
     /// Returns the time since the start.

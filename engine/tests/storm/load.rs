@@ -1,6 +1,6 @@
 //! Load of a storm: clients of all protocols, each with one access pattern. Each answer is checked
 //! immediately as far as possible; the rest needs the whole history and is checked later, see
-//! [`Crew::check_registers`].
+//! [`Shared::check_registers`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use bytes::Bytes;
 use engine::sim::history::{Action, Answer, End, Record};
 
 use super::access::{Access, Failure, Json, Library, Outcome, Redis, Reply};
-use super::crew::{Crew, Kept};
 use super::random::Random;
+use super::shared::{Kept, Shared};
 use super::{lock, probe};
 use crate::harness::{Cluster, Node, token_of, value_of};
 
@@ -33,7 +33,7 @@ pub struct Load {
 
 /// One client.
 struct Client {
-    crew: Arc<Crew>,
+    shared: Arc<Shared>,
     access: Box<dyn Access>,
     /// Its protocol.
     by: &'static str,
@@ -47,17 +47,18 @@ type Habit = fn(Client);
 
 impl Load {
     /// Starts clients of every protocol.
-    pub fn start(cluster: &Cluster, crew: &Arc<Crew>, seed: u64) -> Load {
+    pub fn start(cluster: &Cluster, shared: &Arc<Shared>, seed: u64) -> Load {
         let endpoints = cluster.endpoints();
-        let doors =
-            |door: fn(&Node) -> std::net::SocketAddr| cluster.nodes().iter().map(door).collect::<Vec<_>>();
+        let addresses = |address: fn(&Node) -> std::net::SocketAddr| {
+            cluster.nodes().iter().map(address).collect::<Vec<_>>()
+        };
         let access = |by: &'static str, number: usize| -> Box<dyn Access> {
             match by {
                 "library" => Box::new(Library::connect(&endpoints, true)),
                 "library without sessions" => Box::new(Library::connect(&endpoints, false)),
-                "redis" => Box::new(Redis::new(doors(|node| node.resp), number)),
-                "redis cluster" => Box::new(Redis::new(doors(|node| node.resp_cluster), number)),
-                _ => Box::new(Json::new(doors(|node| node.http), number)),
+                "redis" => Box::new(Redis::new(addresses(|node| node.resp), number)),
+                "redis cluster" => Box::new(Redis::new(addresses(|node| node.resp_cluster), number)),
+                _ => Box::new(Json::new(addresses(|node| node.http), number)),
             }
         };
         let habits: [(&'static str, Habit); 13] = [
@@ -79,7 +80,7 @@ impl Load {
         for (number, (by, habit)) in habits.into_iter().enumerate() {
             let seat = u32::try_from(number).expect("few clients");
             let client = Client {
-                crew: Arc::clone(crew),
+                shared: Arc::clone(shared),
                 access: access(by, number),
                 by,
                 number: seat,
@@ -88,17 +89,17 @@ impl Load {
             };
             load.also(&format!("{by} {number}"), move || habit(client));
         }
-        for home in 0..4 {
-            let (by, doors) = match home % 2 {
-                0 => ("redis", doors(|node| node.resp)),
-                _ => ("redis cluster", doors(|node| node.resp_cluster)),
+        for start in 0..4 {
+            let (by, addresses) = match start % 2 {
+                0 => ("redis", addresses(|node| node.resp)),
+                _ => ("redis cluster", addresses(|node| node.resp_cluster)),
             };
-            let (crew, redis, random) =
-                (Arc::clone(crew), Redis::new(doors, home), Random::new(seed + home as u64));
-            load.also(&format!("counter {home}"), move || count_up(&crew, redis, by, random));
+            let (shared, redis, random) =
+                (Arc::clone(shared), Redis::new(addresses, start), Random::new(seed + start as u64));
+            load.also(&format!("counter {start}"), move || count_up(&shared, redis, by, random));
         }
-        load.threads.extend(probe::start(cluster, crew));
-        load.threads.extend(lock::start(cluster, crew));
+        load.threads.extend(probe::start(cluster, shared));
+        load.threads.extend(lock::start(cluster, shared));
         load
     }
 
@@ -107,7 +108,7 @@ impl Load {
         self.threads.push(spawn(name, work));
     }
 
-    /// Waits for the clients, which must have been told to stop. Returns the names of those that panicked.
+    /// Waits for the clients, which must have been stopped. Returns the names of those that panicked.
     pub fn finish(self) -> Vec<String> {
         let end = |thread: JoinHandle<()>| {
             let name = thread.thread().name().unwrap_or_default().to_owned();
@@ -133,29 +134,29 @@ impl Client {
     fn note<T>(&self, key: &str, from: u64, adds: bool, outcome: &Outcome<T>) {
         match outcome {
             Ok(_) => {
-                self.crew.succeeded(self.by);
+                self.shared.succeeded(self.by);
                 if adds {
-                    self.crew.written(key);
+                    self.shared.written(key);
                 }
             }
             Err(failure) => {
-                self.crew.failed(self.by, from, failure);
+                self.shared.failed(self.by, from, failure);
                 // After a refusal, the client waits a little, like any well-behaved client.
-                self.crew.pause(Duration::from_millis(50));
+                self.shared.pause(Duration::from_millis(50));
             }
         }
     }
 
     fn wrong(&self, from: u64, what: String) {
-        self.crew.journal.wrong((from, self.crew.journal.now()), what, Vec::new());
+        self.shared.journal.wrong((from, self.shared.journal.now()), what, Vec::new());
     }
 }
 
 /// Executes all operations on a few shared keys and records them.
 fn share_registers(mut client: Client) {
     let mut known: HashMap<String, Option<u64>> = HashMap::new();
-    while client.crew.goes_on() {
-        let generation = client.crew.generation();
+    while client.shared.is_running() {
+        let generation = client.shared.generation();
         let key = format!("register-{generation}-{}", client.random.below(REGISTERS));
         let token = client.token();
         let expected = known.get(&key).copied().flatten();
@@ -165,7 +166,7 @@ fn share_registers(mut client: Client) {
             15 => Action::Delete,
             _ => Action::Swap { expected, new: (!token.is_multiple_of(8)).then_some(token) },
         };
-        let invoked = client.crew.journal.now();
+        let invoked = client.shared.journal.now();
         let Some(outcome) = perform(&mut *client.access, &key, action) else { continue };
         client.note(&key, invoked, matches!(action, Action::Put(_)), &outcome);
         let end = match outcome {
@@ -176,13 +177,13 @@ fn share_registers(mut client: Client) {
                     });
                     known.insert(key.clone(), found);
                 }
-                End::Ok { at: client.crew.journal.now(), answer, version: None }
+                End::Ok { at: client.shared.journal.now(), answer, version: None }
             }
             Err(Failure::Refused(_)) => End::Failed,
             Err(_) => End::Indeterminate,
         };
-        client.crew.record(generation, Record { key, client: client.number, invoked, action, end });
-        client.crew.pause(Duration::from_millis(4));
+        client.shared.record(generation, Record { key, client: client.number, invoked, action, end });
+        client.shared.pause(Duration::from_millis(4));
     }
 }
 
@@ -200,32 +201,32 @@ fn perform(access: &mut dyn Access, key: &str, action: Action) -> Option<Outcome
 
 /// Writes keys once, which must exist from then on, and checks existing ones.
 fn keep(mut client: Client) {
-    while client.crew.goes_on() {
+    while client.shared.is_running() {
         let token = client.token();
         let lives_for_hours = token.is_multiple_of(3);
         let key = format!("{}-{token:x}", if lives_for_hours { "hours" } else { "kept" });
-        let from = client.crew.journal.now();
+        let from = client.shared.journal.now();
         let stored = client.access.put(&key, &value_of(token), lives_for_hours.then_some(HOURS));
         client.note(&key, from, true, &stored);
         if stored.is_ok() {
-            let kept = Kept { key, token, at: client.crew.journal.now(), by: client.by };
-            client.crew.kept.lock().expect("nobody panics with it").push(kept);
+            let kept = Kept { key, token, at: client.shared.journal.now(), by: client.by };
+            client.shared.kept.lock().expect("not poisoned").push(kept);
         }
         look_after_kept(&mut client);
-        client.crew.pause(Duration::from_millis(100));
+        client.shared.pause(Duration::from_millis(100));
     }
 }
 
 fn look_after_kept(client: &mut Client) {
     let (place, kept) = {
-        let kept = client.crew.kept.lock().expect("nobody panics with it");
+        let kept = client.shared.kept.lock().expect("not poisoned");
         if kept.is_empty() {
             return;
         }
         let place = usize::try_from(client.random.below(kept.len() as u64)).expect("within a vector");
         (place, kept[place].clone())
     };
-    let from = client.crew.journal.now();
+    let from = client.shared.journal.now();
     let found = client.access.get(&kept.key);
     client.note(&kept.key, from, false, &found);
     let Ok(found) = found else { return };
@@ -235,7 +236,7 @@ fn look_after_kept(client: &mut Client) {
             format!("a write is lost: {kept} reads by {} as {}", client.by, shown(found.as_ref())),
         );
         // Remove the key, so that it is reported only once.
-        let mut all = client.crew.kept.lock().expect("nobody panics with it");
+        let mut all = client.shared.kept.lock().expect("not poisoned");
         if all.get(place).is_some_and(|other| other.key == kept.key) {
             all.swap_remove(place);
         }
@@ -252,11 +253,11 @@ fn shown(value: Option<&Bytes>) -> String {
 /// Overwrites and deletes its own keys, with values of all sizes, and checks their contents.
 fn churn(mut client: Client) {
     let mut own: Vec<Owned> = (0..CHURNED).map(|_| Owned::default()).collect();
-    while client.crew.goes_on() {
+    while client.shared.is_running() {
         let number = usize::try_from(client.random.below(CHURNED)).expect("few keys");
         let owned = &mut own[number];
         let key = format!("churned-{}-{number}-{}", client.number, owned.life);
-        let from = client.crew.journal.now();
+        let from = client.shared.journal.now();
         match client.random.below(4) {
             0 => {
                 let found = client.access.get(&key);
@@ -285,7 +286,7 @@ fn churn(mut client: Client) {
                 owned.learn(Some(value), &stored);
             }
         }
-        client.crew.pause(Duration::from_millis(20));
+        client.shared.pause(Duration::from_millis(20));
     }
 }
 
@@ -314,17 +315,17 @@ impl Owned {
 
 /// Increments shared counters. Each answer must lie between the increments acknowledged before it and all
 /// attempts.
-fn count_up(crew: &Crew, mut redis: Redis, by: &'static str, mut random: Random) {
-    while crew.goes_on() {
-        let number = usize::try_from(random.below(crew.counters.len() as u64)).expect("few counters");
-        let (key, counter) = (format!("counter-{number}"), &crew.counters[number]);
-        let from = crew.journal.now();
+fn count_up(shared: &Shared, mut redis: Redis, by: &'static str, mut random: Random) {
+    while shared.is_running() {
+        let number = usize::try_from(random.below(shared.counters.len() as u64)).expect("few counters");
+        let (key, counter) = (format!("counter-{number}"), &shared.counters[number]);
+        let from = shared.journal.now();
         let before = counter.acknowledged.load(Ordering::SeqCst);
         counter.attempted.fetch_add(1, Ordering::SeqCst);
         match redis.command(&key, &[b"INCR", key.as_bytes()]) {
             Ok(Reply::Integer(value)) => {
-                crew.succeeded(by);
-                crew.written(&key);
+                shared.succeeded(by);
+                shared.written(&key);
                 counter.acknowledged.fetch_add(1, Ordering::SeqCst);
                 let most = counter.attempted.load(Ordering::SeqCst);
                 let value = u64::try_from(value).unwrap_or(0);
@@ -332,15 +333,17 @@ fn count_up(crew: &Crew, mut redis: Redis, by: &'static str, mut random: Random)
                     let what = format!(
                         "{key} was counted up to {value}; {before} increments had been acknowledged before, {most} were ever sent"
                     );
-                    crew.journal.wrong((from, crew.journal.now()), what, Vec::new());
+                    shared.journal.wrong((from, shared.journal.now()), what, Vec::new());
                 }
             }
-            Ok(other) => crew.failed(by, from, &Failure::Absurd(format!("INCR is answered with {other:?}"))),
+            Ok(other) => {
+                shared.failed(by, from, &Failure::Absurd(format!("INCR is answered with {other:?}")))
+            }
             Err(failure) => {
-                crew.failed(by, from, &failure);
-                crew.pause(Duration::from_millis(50));
+                shared.failed(by, from, &failure);
+                shared.pause(Duration::from_millis(50));
             }
         }
-        crew.pause(Duration::from_millis(10));
+        shared.pause(Duration::from_millis(10));
     }
 }

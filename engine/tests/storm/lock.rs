@@ -8,9 +8,9 @@ use std::time::Duration;
 use engine::sim::history::Nanos;
 
 use super::access::{Failure, Redis, Reply};
-use super::crew::Crew;
 use super::journal::nanos;
 use super::load::spawn;
+use super::shared::Shared;
 use crate::harness::Cluster;
 
 const LOCKS: usize = 4;
@@ -26,39 +26,39 @@ const EARLY_MAX: Duration = Duration::from_millis(5);
 struct Lock {
     /// Start and answer of the last successful attempt, if still relevant.
     taken: Option<(Nanos, Nanos)>,
-    /// Time since which all attempts were refused.
-    refused_since: Option<Nanos>,
+    /// Answers to the first and the last attempt of an unbroken series that were refused.
+    refused: Option<(Nanos, Nanos)>,
 }
 
 /// Starts clients that compete for the same locks.
-pub fn start(cluster: &Cluster, crew: &Arc<Crew>) -> Vec<JoinHandle<()>> {
+pub fn start(cluster: &Cluster, shared: &Arc<Shared>) -> Vec<JoinHandle<()>> {
     let locks: Arc<Vec<Mutex<Lock>>> = Arc::new((0..LOCKS).map(|_| Mutex::default()).collect());
     let start = |number: usize| {
-        let doors = cluster.nodes().iter().map(|node| node.resp).collect();
-        let (crew, locks, redis) = (Arc::clone(crew), Arc::clone(&locks), Redis::new(doors, number));
-        spawn(&format!("locks {number}"), move || want(&crew, &locks, redis, number))
+        let addresses = cluster.nodes().iter().map(|node| node.resp).collect();
+        let (shared, locks, redis) = (Arc::clone(shared), Arc::clone(&locks), Redis::new(addresses, number));
+        spawn(&format!("locks {number}"), move || want(&shared, &locks, redis, number))
     };
     (0..2).map(start).collect()
 }
 
-fn want(crew: &Crew, locks: &[Mutex<Lock>], mut redis: Redis, owner: usize) {
+fn want(shared: &Shared, locks: &[Mutex<Lock>], mut redis: Redis, owner: usize) {
     let (owner, held) = (owner.to_string(), HELD.as_millis().to_string());
-    while crew.goes_on() {
+    while shared.is_running() {
         for (number, lock) in locks.iter().enumerate() {
             let key = format!("lock-{number}");
             let words = [b"SET", key.as_bytes(), owner.as_bytes(), b"NX", b"PX", held.as_bytes()];
-            let from = crew.journal.now();
+            let from = shared.journal.now();
             let answer = redis.command(&key, &words);
-            let now = crew.journal.now();
-            let mut lock = lock.lock().expect("nobody panics with a lock");
+            let now = shared.journal.now();
+            let mut lock = lock.lock().expect("not poisoned");
             let wrong = match answer {
                 Ok(Reply::Status(_)) => {
-                    crew.written(&key);
+                    shared.written(&key);
                     lock.take(from, now)
                         .map(|left| format!("{key} was taken {left:?} before its owner's time was over"))
                 }
                 Ok(Reply::Bulk(None)) => {
-                    let held = lock.refused(from);
+                    let held = lock.refused(from, now);
                     held.map(|held| format!("{key} has been held for {held:.1?}, and was taken for {HELD:?}"))
                 }
                 Ok(other) => Some(format!("SET NX is answered with {other:?}")),
@@ -67,24 +67,24 @@ fn want(crew: &Crew, locks: &[Mutex<Lock>], mut redis: Redis, owner: usize) {
                     if !matches!(failure, Failure::Refused(_)) {
                         lock.taken = None;
                     }
-                    lock.refused_since = None;
-                    crew.failed("redis", from, &failure);
+                    lock.refused = None;
+                    shared.failed("redis", from, &failure);
                     None
                 }
             };
             drop(lock);
             if let Some(what) = wrong {
-                crew.journal.wrong((from, now), what, Vec::new());
+                shared.journal.wrong((from, now), what, Vec::new());
             }
         }
-        crew.pause(Duration::from_millis(60));
+        shared.pause(Duration::from_millis(60));
     }
 }
 
 impl Lock {
     /// Records a successful attempt. Returns how much time to live of another owner was left, if any.
     fn take(&mut self, from: Nanos, to: Nanos) -> Option<Duration> {
-        self.refused_since = None;
+        self.refused = None;
         let (other_from, other_to) = self.taken.replace((from, to))?;
         // Each attempt took effect at some time between request and answer, and answers may arrive in a
         // different order.
@@ -93,16 +93,21 @@ impl Lock {
         (left > nanos(EARLY_MAX)).then(|| Duration::from_nanos(left))
     }
 
-    /// Records an attempt that started at `at` and was refused. Returns for how long this has been so, if
-    /// that is too long.
-    fn refused(&mut self, at: Nanos) -> Option<Duration> {
-        let since = *self.refused_since.get_or_insert(at);
-        let held = Duration::from_nanos(at.saturating_sub(since));
+    /// Records a refused attempt. Returns for how long attempts have been refused, if that is too long.
+    ///
+    /// After a pause, for example because all clients waited for a stopped node, a new series begins: the lock
+    /// may have been free, and the answer to the client that has taken it since may not be recorded yet.
+    fn refused(&mut self, from: Nanos, to: Nanos) -> Option<Duration> {
+        let (since, last) = self.refused.unwrap_or((to, to));
+        let is_unbroken = from.saturating_sub(last) < nanos(HELD);
+        let since = if is_unbroken { since } else { to };
+        self.refused = Some((since, to.max(last)));
+        let held = Duration::from_nanos(from.saturating_sub(since));
         if held < HELD + LATE_MAX {
             return None;
         }
         // Report the lock again only if the problem persists.
-        self.refused_since = Some(at);
+        self.refused = None;
         Some(held)
     }
 }
@@ -126,11 +131,25 @@ mod tests {
     #[test]
     fn a_lock_held_too_long_is_noticed() {
         let mut lock = Lock::default();
-        assert_eq!(lock.refused(1000 * MS), None);
-        assert_eq!(lock.refused(5400 * MS), None);
-        assert_eq!(lock.refused(5600 * MS), Some(Duration::from_millis(4600)));
-        assert_eq!(lock.refused(5700 * MS), None, "told once");
+        let refused = |lock: &mut Lock, from: u64| lock.refused(from * MS, (from + 1) * MS);
+        for from in (1000..5500).step_by(100) {
+            assert_eq!(refused(&mut lock, from), None);
+        }
+        assert_eq!(refused(&mut lock, 5601), Some(Duration::from_millis(4600)));
+        assert_eq!(refused(&mut lock, 5700), None, "reported once");
         lock.take(5800 * MS, 5801 * MS);
-        assert_eq!(lock.refused(11_000 * MS), None);
+        assert_eq!(refused(&mut lock, 11_000), None);
+    }
+
+    #[test]
+    fn without_attempts_a_lock_is_not_held_too_long() {
+        let mut lock = Lock::default();
+        assert_eq!(lock.refused(1000 * MS, 1001 * MS), None);
+        // The client that took the lock a moment ago has not recorded that yet.
+        assert_eq!(lock.refused(6000 * MS, 6001 * MS), None);
+        lock.take(5999 * MS, 6002 * MS);
+        // A slow attempt says nothing about the time before its answer.
+        assert_eq!(lock.refused(1500 * MS, 6003 * MS), None);
+        assert_eq!(lock.refused(6100 * MS, 6101 * MS), None);
     }
 }

@@ -15,9 +15,9 @@ use engine::sim::history::Nanos;
 use net::protocol::{Answer, Mutation, MutationOutcome, Op, ReadConsistency, Reply, WriteConsistency};
 use net::types::RequestId;
 
-use super::crew::Crew;
 use super::journal::Who;
 use super::load::spawn;
+use super::shared::Shared;
 use crate::harness::{Cluster, Incoming, Wire, key_in};
 
 /// Time between two requests.
@@ -27,7 +27,7 @@ const UNANSWERED_MAX: usize = 400;
 
 /// A probe of one shard at one node.
 struct Probe {
-    crew: Arc<Crew>,
+    shared: Arc<Shared>,
     node: u64,
     address: SocketAddr,
     shard: u32,
@@ -43,17 +43,17 @@ struct Asked {
 }
 
 /// Starts the probes.
-pub fn start(cluster: &Cluster, crew: &Arc<Crew>) -> Vec<JoinHandle<()>> {
+pub fn start(cluster: &Cluster, shared: &Arc<Shared>) -> Vec<JoinHandle<()>> {
     let mut threads = Vec::new();
-    for shard in crew.map.shards.iter().filter(|shard| shard.slots.is_some()) {
+    for shard in shared.map.shards.iter().filter(|shard| shard.slots.is_some()) {
         let newest = Arc::new(AtomicU64::new(0));
         for node in cluster.nodes() {
             let probe = Probe {
-                crew: Arc::clone(crew),
+                shared: Arc::clone(shared),
                 node: node.id,
                 address: node.binary,
                 shard: shard.id,
-                key: key_in(&crew.map, shard.id, "probe-"),
+                key: key_in(&shared.map, shard.id, "probe-"),
                 newest: Arc::clone(&newest),
             };
             threads.push(spawn(&format!("probe {}/{}", shard.id, node.id), move || probe.run()));
@@ -64,27 +64,27 @@ pub fn start(cluster: &Cluster, crew: &Arc<Crew>) -> Vec<JoinHandle<()>> {
 
 impl Probe {
     fn run(self) {
-        while self.crew.goes_on() {
+        while self.shared.is_running() {
             if let Ok((wire, _)) = Wire::connect(self.address, None) {
                 // If the connection breaks, the next round creates a new one.
                 let _ = self.ask(wire);
             }
-            self.crew.pause(PACE);
+            self.shared.pause(PACE);
         }
     }
 
     fn ask(&self, mut wire: Wire) -> io::Result<()> {
         let mut asked: BTreeMap<RequestId, Asked> = BTreeMap::new();
-        while self.crew.goes_on() {
+        while self.shared.is_running() {
             if asked.len() < UNANSWERED_MAX {
                 let mutations =
                     vec![Mutation::Put { key: self.key.clone(), value: "probe".into(), ttl_ms: None }];
                 let write = Op::Write { session: None, consistency: WriteConsistency::Strong, mutations };
-                let at = self.crew.journal.now();
+                let at = self.shared.journal.now();
                 asked.insert(wire.send(self.shard, write)?, Asked { at, newest: None });
                 let read = Op::Get { key: self.key.clone(), consistency: ReadConsistency::Linearizable };
                 let newest = Some(self.newest.load(Ordering::SeqCst));
-                let at = self.crew.journal.now();
+                let at = self.shared.journal.now();
                 asked.insert(wire.send(self.shard, read)?, Asked { at, newest });
             }
             let next = Instant::now() + PACE;
@@ -105,10 +105,10 @@ impl Probe {
     }
 
     fn judge(&self, asked: &Asked, reply: Reply) {
-        self.crew.answered(Who::Node(self.node));
+        self.shared.answered(Who::Node(self.node));
         match (reply.result, asked.newest) {
             (Ok(Answer::Written { outcomes, .. }), None) => {
-                self.crew.answered(Who::Shard(self.shard));
+                self.shared.answered(Who::Shard(self.shard));
                 if let [MutationOutcome::Put { version }] = outcomes[..] {
                     self.newest.fetch_max(version, Ordering::SeqCst);
                 }
@@ -120,7 +120,7 @@ impl Probe {
                     let what = format!(
                         "a read is stale: node {node} answered for shard {shard} with version {version}, when {newest} had been acknowledged before it was asked"
                     );
-                    self.crew.journal.wrong((asked.at, self.crew.journal.now()), what, Vec::new());
+                    self.shared.journal.wrong((asked.at, self.shared.journal.now()), what, Vec::new());
                 }
             }
             // This node does not lead or cannot serve now; the other probes cover the shard.

@@ -117,7 +117,7 @@ impl Equipment {
     /// Returns the clocks.
     pub fn clock(&self) -> MutexGuard<'_, TestClock> {
         let clock = self.clock.as_ref().expect("what needs clocks is left out where there are none");
-        clock.lock().expect("nobody panics with a clock")
+        clock.lock().expect("not poisoned")
     }
 }
 
@@ -190,7 +190,7 @@ fn read_log(mut pipe: &File, stopped: &Mutex<bool>, mut into: File) {
         if ready <= 0 {
             continue;
         }
-        let stopped = stopped.lock().expect("nobody panics with it");
+        let stopped = stopped.lock().expect("not poisoned");
         if *stopped {
             drop(stopped);
             thread::sleep(Duration::from_millis(20));

@@ -3,18 +3,19 @@
 use std::fs;
 
 use super::{
-    SourceFile, accepts, assert_workspace_keeps, identifier_at, is_identifier, rejects, without_test_modules,
-    workspace_root,
+    SourceFile, accepts, assert_workspace_keeps, find_all, identifier_at, is_identifier, rejects,
+    without_test_modules, workspace_root,
 };
 
 /// The modules of the engine. Each uses only those that stand behind it here, so there is no cycle between them.
-const LAYERS: [&str; 13] = [
+const LAYERS: [&str; 14] = [
     "sim",
     "server",
     "frontends",
     "driver",
     "core",
     "convert",
+    "access",
     "data_dir",
     "machine",
     "store",
@@ -52,7 +53,7 @@ fn imports_go_down(file: &SourceFile) -> Vec<String> {
     complaints
 }
 
-/// What a path goes on with: one name, or the first name of each path of a group in braces.
+/// The next part of a path: one name, or the first name of each path of a group in braces.
 fn first_names(path: &str) -> Vec<&str> {
     let Some(group) = path.strip_prefix('{') else { return vec![identifier_at(path, 0)] };
     let mut names = vec![identifier_at(group, 0)];
@@ -67,6 +68,27 @@ fn first_names(path: &str) -> Vec<&str> {
         }
     }
     names
+}
+
+/// A replica uses nothing of the core that hosts it.
+fn replicas_know_no_core(file: &SourceFile) -> Vec<String> {
+    if !file.is_under("engine/src/core/replica") || file.is_outside_driver() {
+        return Vec::new();
+    }
+    let code = without_test_modules(&file.code);
+    let outside = if file.path.ends_with("core/replica.rs") { "super::" } else { "super::super::" };
+    find_all(file, &code, &["crate::core", outside], "leads out of `core::replica`; define it there")
+}
+
+#[test]
+fn replicas_stand_below_the_core() {
+    assert_workspace_keeps(replicas_know_no_core);
+    let (file, deep) = ("engine/src/core/replica.rs", "engine/src/core/replica/reads.rs");
+    rejects(replicas_know_no_core, file, "use super::Effect;");
+    rejects(replicas_know_no_core, deep, "use crate::core::Effect;");
+    rejects(replicas_know_no_core, deep, "use super::super::Effect;");
+    accepts(replicas_know_no_core, deep, "use super::Replica;");
+    accepts(replicas_know_no_core, "engine/src/core/turn.rs", "use super::replica::Replica;");
 }
 
 #[test]

@@ -2,16 +2,36 @@
 
 use super::{SourceFile, accepts, assert_workspace_keeps, rejects};
 
-const RETIRED: [(&str, &str); 12] = [
+const RETIRED: [(&str, &str); 32] = [
     ("anybody", "the subject itself, such as \"any client\""),
+    ("born", "created"),
+    ("bury", "delete"),
+    ("bystander", "the subject itself"),
+    ("ceded", "moved"),
     ("corpse", "pending deletion"),
+    ("debt", "pending work"),
+    ("door", "port, or listener"),
     ("fell silent", "stopped responding"),
     ("foretell", "dry run"),
     ("hearsay", "unconfirmed"),
+    ("heir", "successor"),
     ("in vain", "what happened"),
+    ("keeper", "store"),
+    ("kin", "related, or the subject itself"),
+    ("mend", "repair"),
+    ("namesake", "duplicate node id"),
     ("of no use", "what to do with it"),
     ("offspring", "the child shard"),
+    ("owe", "need, or pending"),
+    ("owed", "needed, or pending"),
+    ("rouse", "wake"),
+    ("shelf", "snapshot store"),
     ("somebody", "the subject itself, such as \"another client\""),
+    ("stranger", "unknown node or client"),
+    ("tidings", "report"),
+    ("unborn", "not created yet"),
+    ("untold", "not reported yet"),
+    ("unwell", "unhealthy"),
     ("vouch", "confirm"),
     ("vouches", "confirms"),
     ("whoever", "the subject itself, such as \"the leader\""),
@@ -27,6 +47,7 @@ fn retired_words(file: &SourceFile) -> Vec<String> {
     for (word, better) in RETIRED {
         for (position, _) in text.match_indices(word) {
             let (before, after) = (&text[..position], &text[position + word.len()..]);
+            let after = after.strip_prefix('s').unwrap_or(after);
             if !is_letter(before.chars().next_back()) && !is_letter(after.chars().next()) {
                 let line = before.matches('\n').count() + 1;
                 complaints.push(format!("{}:{line}: instead of \"{word}\" write {better}", file.path));
@@ -37,13 +58,14 @@ fn retired_words(file: &SourceFile) -> Vec<String> {
 }
 
 #[test]
-fn retired_words_stay_away() {
+fn retired_words_are_not_used() {
     assert_workspace_keeps(retired_words);
 }
 
 #[test]
-fn a_retired_word_is_seen_in_comments_and_messages() {
+fn retired_words_are_found_in_comments_and_messages() {
     rejects(retired_words, "raft/src/a.rs", "/// Whoever leads.\nfn f() {}");
     rejects(retired_words, "raft/src/a.rs", "const TEXT: &str = \"nodes vouch for it\";");
+    rejects(retired_words, "raft/src/a.rs", "fn open_doors() {}");
     accepts(retired_words, "raft/src/a.rs", "/// The leader hands out vouchers.\nfn f() {}");
 }

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_life_is_not_no_life() {
+    fn a_short_time_to_live_is_not_rounded_to_zero() {
         let options = PutOptions { ttl: Some(Duration::from_micros(10)), ..PutOptions::default() };
         let Op::Write { mutations, .. } = put(Bytes::new(), Bytes::new(), options).op else {
             panic!("a write")

@@ -72,6 +72,13 @@ pub enum Event {
         /// The reason, as text.
         why: String,
     },
+    /// Like [`Event::Closed`], if one end did not accept the credentials of the other.
+    Rejected {
+        /// The connection.
+        connection: ConnectionId,
+        /// The reason, as text.
+        why: String,
+    },
     /// A reply was received.
     Reply {
         /// The connection.
@@ -146,6 +153,8 @@ pub enum Effect {
 pub struct ClientCore {
     config: ClientConfig,
     endpoints: Vec<Arc<str>>,
+    /// The endpoints at which authentication failed during the search for the cluster, and the last reason.
+    rejected: (BTreeSet<Arc<str>>, Option<String>),
     table: Option<RoutingTable>,
     operations: Operations,
     connections: Connections,
@@ -186,6 +195,7 @@ impl ClientCore {
         let endpoints = config.endpoints.iter().map(|endpoint| Arc::from(endpoint.as_str())).collect();
         Ok(ClientCore {
             endpoints,
+            rejected: Default::default(),
             table: None,
             operations: Operations::default(),
             connections: Connections::default(),
@@ -288,6 +298,7 @@ impl ClientCore {
         match event {
             Event::Connected { connection, hello } => self.on_connected(connection, hello, now),
             Event::Closed { connection, why } => self.on_closed(connection, &why, now),
+            Event::Rejected { connection, why } => self.on_rejected(connection, &why, now),
             Event::Reply { connection, reply } => self.on_reply(connection, reply, now),
             Event::Garbled { connection, id } => self.on_garbled(connection, id, now),
             Event::Unsendable { id, length, limit } => self.on_unsendable(id, length, limit, now),

@@ -198,23 +198,6 @@ macro_rules! typed_methods {
             self.run(calls::cluster(op))$($await)*
         }
 
-        /// Adds a replica of the shard on `node` to the group. Returns once that has begun: watch
-        /// [`Client::describe_shard`].
-        ///
-        /// # Errors
-        /// [`ClientError`]. The client does not repeat a change whose outcome is unknown.
-        pub $($async)* fn add_replica(&self, shard: u32, node: u64) -> Result<AdminAccepted, ClientError> {
-            self.run(calls::change(shard, AdminOp::AddReplica { node }))$($await)*
-        }
-
-        /// Removes the replica of `node` from the shard's group. Returns once that has begun.
-        ///
-        /// # Errors
-        /// [`ClientError`]. The client does not repeat a change whose outcome is unknown.
-        pub $($async)* fn remove_replica(&self, shard: u32, node: u64) -> Result<AdminAccepted, ClientError> {
-            self.run(calls::change(shard, AdminOp::RemoveReplica { node }))$($await)*
-        }
-
         /// Transfers the leadership of the shard to `node`, or to the best voter. Returns once that has
         /// begun, with the node.
         ///

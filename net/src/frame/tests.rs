@@ -103,7 +103,7 @@ fn each_defect_has_its_error() {
 }
 
 #[test]
-fn an_unknown_kind_is_skipped_and_the_stream_goes_on() {
+fn an_unknown_kind_is_skipped_and_the_stream_continues() {
     let mut unknown = frame_bytes(FrameKind::Request, 7, b"m", b"p");
     unknown[3] = 200;
     let mut bytes = resealed(unknown);
@@ -137,7 +137,7 @@ fn kinds_have_distinct_codes() {
 }
 
 #[test]
-fn unread_bytes_go_on_elsewhere() {
+fn unread_bytes_can_move_to_another_decoder() {
     let bytes = frame_bytes(FrameKind::ClientHello, 0, b"hello", b"");
     let mut first = decoder();
     first.feed(&bytes);
@@ -151,7 +151,7 @@ fn unread_bytes_go_on_elsewhere() {
 
 proptest! {
     #[test]
-    fn frames_survive_any_cut_into_reads(
+    fn frames_are_decoded_from_reads_of_any_size(
         bodies in prop::collection::vec((any::<u64>(), prop::collection::vec(any::<u8>(), 0..80),
             prop::collection::vec(any::<u8>(), 0..60_000)), 1..6),
         reads in prop::collection::vec(1usize..40_000, 1..20),

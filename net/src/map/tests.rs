@@ -23,7 +23,7 @@ fn shard(id: u32, slots: Option<(u16, u16)>) -> ShardInfo {
 }
 
 fn map(shards: Vec<ShardInfo>) -> ClusterMap {
-    ClusterMap { epoch: 3, nodes: vec![node(1), node(2), node(3)], shards }
+    ClusterMap { epoch: 3, nodes: vec![node(1), node(2), node(3)], shards, ..ClusterMap::default() }
 }
 
 fn even(count: u16) -> ClusterMap {
@@ -36,7 +36,7 @@ fn even(count: u16) -> ClusterMap {
 }
 
 #[test]
-fn the_meta_shard_owns_no_slots_and_gaps_belong_to_nobody() {
+fn the_meta_shard_owns_no_slots_and_gaps_have_no_shard() {
     let table = map(vec![shard(0, None), shard(1, Some((10, 20))), shard(2, Some((30, 40)))]);
     let table = table.into_routing().unwrap();
     let owner = |slot| table.shard_of_slot(slot).map(|shard| shard.id);
@@ -57,13 +57,13 @@ fn contradictions_are_named() {
     let mut twice = map(vec![]);
     twice.nodes.push(node(2));
     assert_eq!(error(twice), MapError::DuplicateNode(2));
-    let mut stranger = map(vec![shard(1, None)]);
-    stranger.nodes.pop();
-    assert_eq!(error(stranger), MapError::UnknownNode { shard: 1, node: 3 });
+    let mut unknown = map(vec![shard(1, None)]);
+    unknown.nodes.pop();
+    assert_eq!(error(unknown), MapError::UnknownNode { shard: 1, node: 3 });
 }
 
 #[test]
-fn a_leader_newer_than_the_replicas_of_its_map_is_believed_if_its_node_is_known() {
+fn a_leader_that_is_missing_in_the_replicas_is_accepted_if_its_node_is_known() {
     let mut newer = map(vec![shard(1, Some((0, 9))), shard(2, Some((10, 19)))]);
     newer.nodes.push(node(4));
     newer.shards[0].leader = Some(4);
@@ -72,7 +72,7 @@ fn a_leader_newer_than_the_replicas_of_its_map_is_believed_if_its_node_is_known(
     let shard = table.map().shard(1).unwrap();
     assert_eq!((shard.leader, shard.replica_on(4)), (Some(4), Some(ReplicaInfo { node: 4, core: 0 })));
     let shard = table.map().shard(2).unwrap();
-    assert_eq!((shard.leader, shard.replicas.len()), (None, 3), "nobody knows node 9");
+    assert_eq!((shard.leader, shard.replicas.len()), (None, 3), "node 9 is unknown");
     assert!(table.set_leader(2, Some(4)));
     assert!(!table.set_leader(2, Some(4)), "nothing new");
     assert_eq!(table.map().shard(2).unwrap().replicas.len(), 4);
@@ -93,10 +93,10 @@ proptest! {
     #[test]
     fn lookup_agrees_with_a_linear_search(count in 1u16..64, slot in 0..SLOT_COUNT) {
         let map = even(count);
-        let naive = map.shards.iter().find(|shard| shard.slots.is_some_and(|it| it.contains(slot)));
-        let naive = naive.map(|shard| shard.id);
-        prop_assert!(naive.is_some());
+        let expected = map.shards.iter().find(|shard| shard.slots.is_some_and(|it| it.contains(slot)));
+        let expected = expected.map(|shard| shard.id);
+        prop_assert!(expected.is_some());
         let table = map.into_routing().unwrap();
-        prop_assert_eq!(table.shard_of_slot(slot).map(|shard| shard.id), naive);
+        prop_assert_eq!(table.shard_of_slot(slot).map(|shard| shard.id), expected);
     }
 }

@@ -10,6 +10,7 @@ use crate::generated::peer_generated as wire;
 use crate::map::SlotRange;
 use crate::protocol::DecodeError;
 use crate::protocol::{Payload, expect_kind, verified};
+use crate::version::{Level, Versions};
 use bytes::Bytes;
 use std::collections::HashSet;
 
@@ -21,14 +22,18 @@ pub fn decode_peer_hello(frame: &Frame) -> Result<PeerHello, DecodeError> {
     let hello = verified::<wire::PeerHello<'_>>(&frame.meta)?;
     Payload::new(frame.payload.clone()).finish()?;
     Ok(PeerHello {
-        version: hello.version(),
+        versions: Versions::of_wire(hello.version(), hello.newest()),
         node: hello.node(),
         core: hello.core(),
         cluster_id: hello.cluster_id().to_owned(),
         wants_core: hello.wants_core(),
         purpose: purpose(hello.purpose())?,
-        store: store_info(hello.store(), hello.settled(), hello.founders())?,
+        store: StoreInfo {
+            timeline: hello.timeline(),
+            ..store_info(hello.store(), hello.settled(), hello.founders())?
+        },
         vote_hold_ms: hello.vote_hold_ms(),
+        level: Level(hello.level()),
     })
 }
 
@@ -44,8 +49,12 @@ pub fn decode_peer_hello_reply(frame: &Frame) -> Result<PeerHelloReply, DecodeEr
         version: reply.version(),
         node: reply.node(),
         core: reply.core(),
-        store: store_info(reply.store(), reply.settled(), reply.founders())?,
+        store: StoreInfo {
+            timeline: reply.timeline(),
+            ..store_info(reply.store(), reply.settled(), reply.founders())?
+        },
         vote_hold_ms: reply.vote_hold_ms(),
+        level: Level(reply.level()),
     })
 }
 
@@ -73,7 +82,7 @@ fn store_info(
     if nodes.len() < founders.len() {
         return Err(DecodeError::Inconsistent { why: "a duplicate initial member" });
     }
-    Ok(StoreInfo { store, settled, founders })
+    Ok(StoreInfo { store, settled, founders, timeline: 0 })
 }
 
 /// Appends the messages of a frame to `messages`, in the order in which they were sent; entry data are slices
@@ -162,7 +171,7 @@ fn within_positions(term: u64, body: &GroupBody) -> bool {
             ..
         } => (rejected_index.max(hint_index), hint_term),
         GroupBody::Heartbeat { commit, .. } | GroupBody::Sleep { commit } => (commit, 0),
-        GroupBody::Gone { index } => (index, 0),
+        GroupBody::Gone { index } | GroupBody::Digest { index, .. } => (index, 0),
         GroupBody::ReadIndexResponse { index, .. } => (index.unwrap_or(0), 0),
         GroupBody::Reports(ref reports) => {
             let index = reports.iter().map(|report| report.index).max().unwrap_or(0);
@@ -246,6 +255,9 @@ fn election_body(message: &wire::GroupMessage<'_>) -> Result<GroupBody, DecodeEr
     }
     if let Some(it) = message.body_as_map_epoch() {
         return Ok(GroupBody::MapEpoch { epoch: it.epoch(), takes_changes: it.takes_changes() });
+    }
+    if let Some(it) = message.body_as_digest() {
+        return Ok(GroupBody::Digest { index: it.index(), hash: it.hash() });
     }
     if let Some(it) = message.body_as_map() {
         return Ok(GroupBody::Map { map: Bytes::copy_from_slice(it.map().bytes()) });

@@ -56,7 +56,7 @@ impl PeerEncoder {
     }
 
     /// Includes this node's wall clock in the next frame of messages, in milliseconds since 1970.
-    pub fn tell_time(&mut self, wall_ms: u64) {
+    pub fn set_time(&mut self, wall_ms: u64) {
         self.wall_ms = wall_ms;
     }
 
@@ -67,7 +67,7 @@ impl PeerEncoder {
     pub fn hello(&mut self, hello: &PeerHello, out: &mut BytesMut) -> Result<(), FrameTooLong> {
         self.builder.reset();
         let args = wire::PeerHelloArgs {
-            version: hello.version,
+            version: hello.versions.oldest,
             node: hello.node,
             core: hello.core,
             cluster_id: Some(self.builder.create_string(&hello.cluster_id)),
@@ -77,6 +77,9 @@ impl PeerEncoder {
             settled: hello.store.settled,
             founders: founders(&mut self.builder, &hello.store),
             vote_hold_ms: hello.vote_hold_ms,
+            newest: hello.versions.newest_on_wire(),
+            level: hello.level.0,
+            timeline: hello.store.timeline,
         };
         let root = wire::PeerHello::create(&mut self.builder, &args);
         self.seal_bare(root, FrameKind::PeerHello, out)
@@ -96,6 +99,8 @@ impl PeerEncoder {
             settled: reply.store.settled,
             founders: founders(&mut self.builder, &reply.store),
             vote_hold_ms: reply.vote_hold_ms,
+            level: reply.level.0,
+            timeline: reply.store.timeline,
         };
         let root = wire::PeerHelloReply::create(&mut self.builder, &args);
         self.seal_bare(root, FrameKind::PeerHelloReply, out)
@@ -147,7 +152,7 @@ impl PeerEncoder {
         let mut condition = 0;
         for message in messages {
             match message.body {
-                GroupBody::Condition(told) => condition = told.bits(),
+                GroupBody::Condition(sent) => condition = sent.bits(),
                 _ => self.offsets.push(group_message(&mut self.builder, message)),
             }
         }
@@ -322,6 +327,9 @@ fn body(builder: &mut Builder, body: &GroupBody) -> (wire::Body, WIPOffset<Union
             (Body::Map, wire::Map::create(builder, &args).as_union_value())
         }
         GroupBody::Condition(_) => unreachable!("it is a field of its frame"),
+        GroupBody::Digest { index, hash } => {
+            (Body::Digest, wire::Digest::create(builder, &wire::DigestArgs { index, hash }).as_union_value())
+        }
         GroupBody::Sleep { commit } => {
             (Body::Sleep, wire::Sleep::create(builder, &wire::SleepArgs { commit }).as_union_value())
         }

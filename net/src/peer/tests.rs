@@ -92,6 +92,7 @@ fn bodies() -> impl Strategy<Value = GroupBody> {
         Just(GroupBody::Invite),
         position().prop_map(|index| GroupBody::Gone { index }),
         position().prop_map(|commit| GroupBody::Sleep { commit }),
+        (position(), any::<u64>()).prop_map(|(index, hash)| GroupBody::Digest { index, hash }),
         prop::collection::vec(reports(), 0..4).prop_map(GroupBody::Reports),
         any::<(u64, bool)>().prop_map(|(epoch, takes_changes)| GroupBody::MapEpoch { epoch, takes_changes }),
         prop::collection::vec((any::<u64>(), prop::collection::vec(any::<u8>(), 0..60)), 0..4).prop_map(
@@ -113,7 +114,7 @@ fn messages() -> impl Strategy<Value = Vec<GroupMessage>> {
 
 proptest! {
     #[test]
-    fn messages_round_trip_through_any_cut_into_frames(list in messages(), target in 0usize..4000) {
+    fn messages_round_trip_in_any_frames(list in messages(), target in 0usize..4000) {
         let mut out = BytesMut::new();
         let count = PeerEncoder::new(target, u32::MAX).messages(&list, &mut out).unwrap();
         prop_assert_eq!(frames(&out).len(), count);
@@ -146,17 +147,20 @@ fn hellos_round_trip() {
     let mut out = BytesMut::new();
     let founders = vec![Founder { node: 2, store: 77 }, Founder { node: 5, store: u64::MAX }];
     let hello = PeerHello {
-        version: PEER_VERSION,
+        versions: Versions { oldest: 3, newest: 7 },
         node: 2,
         core: 3,
         cluster_id: "local".into(),
         wants_core: 4,
         purpose: Purpose::Identity,
-        store: StoreInfo { store: 77, settled: false, founders: Vec::new() },
+        store: StoreInfo { store: 77, settled: false, founders: Vec::new(), timeline: 9 },
         vote_hold_ms: 500,
+        level: Level(2),
     };
-    let store = StoreInfo { store: u64::MAX, settled: true, founders };
-    let reply = PeerHelloReply { version: PEER_VERSION, node: 5, core: 4, store, vote_hold_ms: u32::MAX };
+    let store = StoreInfo { store: u64::MAX, settled: true, founders, timeline: u64::MAX };
+    let level = Level(u16::MAX);
+    let reply =
+        PeerHelloReply { version: PEER_VERSION, node: 5, core: 4, store, vote_hold_ms: u32::MAX, level };
     encoder.hello(&hello, &mut out).unwrap();
     encoder.hello_reply(&reply, &mut out).unwrap();
     let frames = frames(&out);
@@ -181,7 +185,7 @@ fn hello_frame(purpose: u8, founders: &[wire::Founder]) -> Frame {
 }
 
 #[test]
-fn senseless_hellos_are_refused() {
+fn invalid_hellos_are_refused() {
     let founder = |node: usize| wire::Founder::new(u64::try_from(node).unwrap(), 1);
     let all: Vec<_> = (0..=FOUNDERS_MAX).map(founder).collect();
     assert!(decode_peer_hello(&hello_frame(0, &all[..FOUNDERS_MAX])).is_ok());
@@ -207,8 +211,8 @@ fn many_groups_share_a_frame_and_data_are_slices_of_it() {
 }
 
 #[test]
-fn a_condition_travels_in_a_frame_of_its_own_which_older_nodes_take_for_a_sign_of_life() {
-    let told = |condition| GroupMessage {
+fn a_condition_has_a_separate_frame_which_older_nodes_treat_as_empty() {
+    let message = |condition| GroupMessage {
         group: 0,
         from: 0,
         to: 0,
@@ -216,8 +220,8 @@ fn a_condition_travels_in_a_frame_of_its_own_which_older_nodes_take_for_a_sign_o
         body: GroupBody::Condition(condition),
         time_ms: None,
     };
-    let slow = told(Condition { log_is_slow: true, disk_is_full: false });
-    let full = told(Condition { log_is_slow: false, disk_is_full: true });
+    let slow = message(Condition { log_is_slow: true, disk_is_full: false });
+    let full = message(Condition { log_is_slow: false, disk_is_full: true });
     let list = [append(1, 0, &[b"one"]), slow, full, append(2, 0, &[b"two"]), append(3, 0, &[])];
     let mut out = BytesMut::new();
     assert_eq!(PeerEncoder::new(1 << 20, u32::MAX).messages(&list, &mut out), Ok(4));
@@ -227,7 +231,7 @@ fn a_condition_travels_in_a_frame_of_its_own_which_older_nodes_take_for_a_sign_o
 }
 
 #[test]
-fn frames_are_cut_at_the_target() {
+fn frames_end_at_the_target_size() {
     let list: Vec<_> = (0..10).map(|group| append(group, 0, &[&[7; 1000]])).collect();
     let mut out = BytesMut::new();
     let count = PeerEncoder::new(3000, u32::MAX).messages(&list, &mut out).unwrap();
@@ -325,14 +329,14 @@ fn a_frame_holds_so_many_messages_and_no_more() {
 }
 
 #[test]
-fn the_next_frame_tells_the_time_once() {
+fn only_the_next_frame_contains_the_time() {
     let mut bytes = BytesMut::new();
     let mut encoder = PeerEncoder::new(1 << 16, 1 << 20);
-    encoder.tell_time(1_700_000_000_123);
+    encoder.set_time(1_700_000_000_123);
     encoder.messages(&[], &mut bytes).unwrap();
     encoder.messages(&[], &mut bytes).unwrap();
-    let told: Vec<u64> = frames(&bytes).iter().map(|frame| decode_sent_at(frame).unwrap()).collect();
-    assert_eq!(told, [1_700_000_000_123, 0]);
+    let times: Vec<u64> = frames(&bytes).iter().map(|frame| decode_sent_at(frame).unwrap()).collect();
+    assert_eq!(times, [1_700_000_000_123, 0]);
 }
 
 #[test]

@@ -13,18 +13,6 @@ pub const DESCRIBED_MEMBERS_MAX: usize = 192;
 /// Operations on the replicas of the request's shard. Only its leader can execute them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AdminOp {
-    /// Adds a replica on the node, first as a learner, then as a voter. Answer:
-    /// [`super::Answer::AdminAccepted`].
-    AddReplica {
-        /// A node of the cluster without a replica of the shard.
-        node: u64,
-    },
-    /// Removes the node's replica from the group; the replica then deletes itself. Answer:
-    /// [`super::Answer::AdminAccepted`].
-    RemoveReplica {
-        /// The node.
-        node: u64,
-    },
     /// Transfers the leadership. Answer: [`super::Answer::AdminAccepted`] with the new leader.
     TransferLeader {
         /// The new leader; `None`: the best voter.
@@ -153,14 +141,6 @@ impl ShardDescription {
 
 pub(super) fn encode_op(builder: &mut Builder, op: AdminOp) -> (wire::Op, WIPOffset<UnionWIPOffset>) {
     match op {
-        AdminOp::AddReplica { node } => {
-            let it = wire::AddReplica::create(builder, &wire::AddReplicaArgs { node });
-            (wire::Op::AddReplica, it.as_union_value())
-        }
-        AdminOp::RemoveReplica { node } => {
-            let it = wire::RemoveReplica::create(builder, &wire::RemoveReplicaArgs { node });
-            (wire::Op::RemoveReplica, it.as_union_value())
-        }
         AdminOp::TransferLeader { node } => {
             let it = wire::TransferLeader::create(builder, &wire::TransferLeaderArgs { node });
             (wire::Op::TransferLeader, it.as_union_value())
@@ -182,12 +162,6 @@ pub(super) fn encode_op(builder: &mut Builder, op: AdminOp) -> (wire::Op, WIPOff
 
 /// Decodes an administrative operation; `None` if the request is a different one.
 pub(super) fn decode_op(request: &wire::Request<'_>) -> Option<AdminOp> {
-    if let Some(it) = request.op_as_add_replica() {
-        return Some(AdminOp::AddReplica { node: it.node() });
-    }
-    if let Some(it) = request.op_as_remove_replica() {
-        return Some(AdminOp::RemoveReplica { node: it.node() });
-    }
     if let Some(it) = request.op_as_transfer_leader() {
         return Some(AdminOp::TransferLeader { node: it.node() });
     }

@@ -1,7 +1,7 @@
 //! Checks that the decoders make beyond the FlatBuffers verifier: variants, limits, and that the payload is
 //! exactly as long as the metadata says.
 
-use super::{Oversize, Refusal};
+use super::{NAMESPACES, Oversize, Refusal};
 use crate::frame::{Frame, FrameKind};
 use crate::types::wide;
 use bytes::Bytes;
@@ -37,6 +37,12 @@ pub enum DecodeError {
     Inconsistent {
         /// The contradiction.
         why: &'static str,
+    },
+    /// The namespace does not exist.
+    #[error("there is no namespace {found}; they are numbered from 0 to {}", NAMESPACES - 1)]
+    UnknownNamespace {
+        /// The value received.
+        found: u8,
     },
     /// The length of the payload differs from what the metadata describes.
     #[error("payload of {actual} bytes, metadata describes {described}")]
@@ -75,6 +81,11 @@ pub(crate) fn expect_kind(frame: &Frame, expected: FrameKind) -> Result<(), Deco
         return Ok(());
     }
     Err(DecodeError::WrongKind { expected, found: frame.kind })
+}
+
+/// Checks that a namespace exists.
+pub(crate) fn known_namespace(found: u8) -> Result<u8, DecodeError> {
+    if found < NAMESPACES { Ok(found) } else { Err(DecodeError::UnknownNamespace { found }) }
 }
 
 /// Runs the FlatBuffers verifier.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::DecodeError;
-use crate::map::{ClusterMap, NodeInfo};
+use crate::map::{ClusterMap, NodeInfo, UserInfo};
 
 /// Operations on the cluster. Only the leader of the meta shard can execute them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +54,22 @@ pub enum ClusterOp {
         /// Only returns what would happen.
         dry_run: bool,
     },
+    /// Returns all users in [`ClusterAccount::users`].
+    Users,
+    /// Creates or changes a user, like `ACL SETUSER`.
+    SetUser {
+        /// The user.
+        name: String,
+        /// Redis ACL rules, which are applied in order to the user's current ones.
+        rules: Vec<String>,
+        /// `Some(true)`: the user must exist; `Some(false)`: it must be new.
+        exists: Option<bool>,
+    },
+    /// Removes a user. Refused with [`super::Refusal::Conflict`] if the user does not exist.
+    RemoveUser {
+        /// The user.
+        name: String,
+    },
 }
 
 impl ClusterOp {
@@ -61,8 +77,8 @@ impl ClusterOp {
     #[must_use]
     pub fn is_change(&self) -> bool {
         match self {
-            ClusterOp::Map { .. } => false,
-            ClusterOp::Join { .. } => true,
+            ClusterOp::Map { .. } | ClusterOp::Users => false,
+            ClusterOp::Join { .. } | ClusterOp::SetUser { .. } | ClusterOp::RemoveUser { .. } => true,
             ClusterOp::Leave { dry_run, .. }
             | ClusterOp::Move { dry_run, .. }
             | ClusterOp::Rebalance { dry_run }
@@ -125,6 +141,9 @@ pub struct ClusterAccount {
     /// The shards whose leader has not been heard.
     #[serde(default)]
     pub unheard: Vec<u32>,
+    /// Only for [`ClusterOp::Users`]: all users, including the built-in ones.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub users: BTreeMap<String, UserInfo>,
 }
 
 impl ClusterAccount {

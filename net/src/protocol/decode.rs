@@ -1,17 +1,20 @@
 //! Decodes frames into plain types. Pure, and safe on any input: everything is verified before it is used,
 //! and memory is allocated only for data that was received.
 
-use super::checks::{DecodeError, Payload, expect_kind, length64, verified, within};
+use super::checks::{DecodeError, Payload, expect_kind, known_namespace, length64, verified, within};
 use super::encode::codes;
 use super::{
     Answer, ClientHello, ClusterAccount, ClusterOp, ErrorCode, ErrorReport, Expected, Freshness, HelloReply,
     Mutation, MutationOutcome, Op, Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem,
     SessionStamp, WriteConsistency, admin, program,
 };
+use crate::credentials::Login;
 use crate::frame::{Frame, FrameKind};
 use crate::generated::{client_generated as wire, frame_generated as wire_frame};
-use crate::map::{ClusterMap, NodeInfo, ReplicaInfo, ShardInfo, ShardPlan, SlotRange, Split};
+use crate::map::{ClusterMap, NodeInfo, ReplicaInfo, ShardInfo, ShardPlan, SlotRange, Split, UserInfo};
 use crate::types::{Limits, Value};
+use crate::version::{Level, Versions};
+use std::sync::Arc;
 
 /// Reads a [`ClientHello`].
 ///
@@ -21,7 +24,10 @@ pub fn decode_client_hello(frame: &Frame) -> Result<ClientHello, DecodeError> {
     expect_kind(frame, FrameKind::ClientHello)?;
     let hello = verified::<wire::ClientHello<'_>>(&frame.meta)?;
     Payload::new(frame.payload.clone()).finish()?;
-    Ok(ClientHello { version: hello.version(), wants_core: hello.wants_core() })
+    let versions = Versions::of_wire(hello.version(), hello.newest());
+    let password = hello.password().unwrap_or_default();
+    let login = hello.user().map(|user| Login { user: user.to_owned(), password: password.to_owned() });
+    Ok(ClientHello { versions, wants_core: hello.wants_core(), login })
 }
 
 /// Reads a [`HelloReply`].
@@ -67,7 +73,7 @@ pub fn decode_request(frame: &Frame, limits: &Limits) -> Result<Request, DecodeE
         id: frame.id,
         shard: request.shard(),
         epoch: request.epoch(),
-        namespace: request.namespace(),
+        namespace: known_namespace(request.namespace())?,
         op,
     })
 }
@@ -237,10 +243,15 @@ fn cluster_map(map: &wire::ClusterMap<'_>) -> Result<ClusterMap, DecodeError> {
         store: node.store(),
     });
     let shards = map.shards().iter().map(|shard| shard_info(&shard));
+    let users = map.users().into_iter().flatten().map(|user| {
+        (user.name().to_owned(), UserInfo { created: user.created(), rules: user.rules().to_owned() })
+    });
     Ok(ClusterMap {
         epoch: map.epoch(),
         nodes: nodes.collect(),
         shards: shards.collect::<Result<_, DecodeError>>()?,
+        level: Level(map.level()),
+        users: Arc::new(users.collect()),
     })
 }
 
@@ -358,6 +369,7 @@ fn refusal(refused: &wire::Refused<'_>) -> Result<Refusal, DecodeError> {
         codes::WRONG_SHARD => Refusal::WrongShard { epoch: refused.epoch() },
         codes::UNAVAILABLE if refused.disk_full() => Refusal::DiskFull { why: why() },
         codes::UNAVAILABLE => Refusal::Unavailable { why: why() },
+        codes::INVALID if refused.denied() => Refusal::Denied { why: why() },
         codes::INVALID => Refusal::Invalid { why: why() },
         codes::CONFLICT => Refusal::Conflict { why: why() },
         codes::TOO_LARGE_KEY => too_large(Oversize::Key),
@@ -380,6 +392,7 @@ fn error_code(code: u16) -> ErrorCode {
         codes::WRONG_CLUSTER => ErrorCode::WrongCluster,
         codes::TOO_MANY_CONNECTIONS => ErrorCode::TooManyConnections,
         codes::SHUTTING_DOWN => ErrorCode::ShuttingDown,
+        codes::UNAUTHENTICATED => ErrorCode::Unauthenticated,
         other => ErrorCode::Unknown(other),
     }
 }

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::frame::{FrameKind, FrameTooLong, FrameWriter};
 use crate::generated::{client_generated as wire, frame_generated as wire_frame};
-use crate::map::{ClusterMap, NodeInfo, ShardInfo, ShardPlan};
+use crate::map::{ClusterMap, NodeInfo, ShardInfo, ShardPlan, UserInfo};
 use crate::types::RequestId;
 use bytes::{Bytes, BytesMut};
 use flatbuffers::{FlatBufferBuilder, UnionWIPOffset, WIPOffset};
@@ -53,6 +53,7 @@ pub(super) mod codes {
     pub const WRONG_CLUSTER: u16 = 4;
     pub const TOO_MANY_CONNECTIONS: u16 = 5;
     pub const SHUTTING_DOWN: u16 = 6;
+    pub const UNAUTHENTICATED: u16 = 7;
 }
 
 /// A builder that is kept between messages, so that encoding allocates nothing in steady state.
@@ -82,7 +83,13 @@ impl Encoder {
     /// [`FrameTooLong`]; nothing was appended.
     pub fn client_hello(&mut self, hello: &ClientHello, out: &mut BytesMut) -> Result<(), FrameTooLong> {
         self.builder.reset();
-        let args = wire::ClientHelloArgs { version: hello.version, wants_core: hello.wants_core };
+        let args = wire::ClientHelloArgs {
+            version: hello.versions.oldest,
+            wants_core: hello.wants_core,
+            newest: hello.versions.newest_on_wire(),
+            user: hello.login.as_ref().map(|login| self.builder.create_string(&login.user)),
+            password: hello.login.as_ref().map(|login| self.builder.create_string(&login.password)),
+        };
         let root = wire::ClientHello::create(&mut self.builder, &args);
         self.seal(root, FrameKind::ClientHello, RequestId(0), 0, out, |_| ())
     }
@@ -333,26 +340,34 @@ fn mutation(mutation: &Mutation) -> wire::Mutation {
 fn cluster_map(builder: &mut Builder, map: &ClusterMap) -> WIPOffset<wire::ClusterMap<'static>> {
     let nodes: Vec<_> = map.nodes.iter().map(|node| node_info(builder, node)).collect();
     let shards: Vec<_> = map.shards.iter().map(|shard| shard_info(builder, shard)).collect();
+    let users: Vec<_> = map.users.iter().map(|(name, user)| user_info(builder, name, user)).collect();
     let args = wire::ClusterMapArgs {
         epoch: map.epoch,
         nodes: Some(builder.create_vector(&nodes)),
         shards: Some(builder.create_vector(&shards)),
+        level: map.level.0,
+        users: (!users.is_empty()).then(|| builder.create_vector(&users)),
     };
     wire::ClusterMap::create(builder, &args)
 }
 
+fn user_info(builder: &mut Builder, name: &str, user: &UserInfo) -> WIPOffset<wire::User<'static>> {
+    let (name, rules) = (Some(builder.create_string(name)), Some(builder.create_string(&user.rules)));
+    wire::User::create(builder, &wire::UserArgs { name, created: user.created, rules })
+}
+
 fn node_info(builder: &mut Builder, node: &NodeInfo) -> WIPOffset<wire::NodeInfo<'static>> {
-    let door =
+    let text =
         |builder: &mut Builder, addr: &Option<String>| addr.as_deref().map(|it| builder.create_string(it));
     let args = wire::NodeInfoArgs {
         id: node.id,
         binary_addr: Some(builder.create_string(&node.binary_addr)),
         peer_addr: Some(builder.create_string(&node.peer_addr)),
         cores: node.cores,
-        resp_addr: door(builder, &node.resp_addr),
-        resp_cluster_addr: door(builder, &node.resp_cluster_addr),
-        http_addr: door(builder, &node.http_addr),
-        zone: door(builder, &node.zone),
+        resp_addr: text(builder, &node.resp_addr),
+        resp_cluster_addr: text(builder, &node.resp_cluster_addr),
+        http_addr: text(builder, &node.http_addr),
+        zone: text(builder, &node.zone),
         weight: node.weight,
         leaving: node.leaving,
         store: node.store,
@@ -525,6 +540,10 @@ fn refused(builder: &mut Builder, refusal: &Refusal) -> WIPOffset<UnionWIPOffset
             args.text = say(why);
             codes::INVALID
         }
+        Refusal::Denied { why } => {
+            (args.text, args.denied) = (say(why), true);
+            codes::INVALID
+        }
         Refusal::Conflict { why } => {
             args.text = say(why);
             codes::CONFLICT
@@ -560,6 +579,7 @@ fn error_code(code: ErrorCode) -> u16 {
         ErrorCode::WrongCluster => codes::WRONG_CLUSTER,
         ErrorCode::TooManyConnections => codes::TOO_MANY_CONNECTIONS,
         ErrorCode::ShuttingDown => codes::SHUTTING_DOWN,
+        ErrorCode::Unauthenticated => codes::UNAUTHENTICATED,
         ErrorCode::Unknown(code) => code,
     }
 }

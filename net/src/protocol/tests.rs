@@ -101,12 +101,12 @@ fn ops() -> impl Strategy<Value = Op> {
 }
 
 fn programs() -> impl Strategy<Value = Program> {
-    let watched = (any::<u8>(), blob(), any::<u64>()).prop_map(|(namespace, key, version)| Watched {
+    let watched = (0..NAMESPACES, blob(), any::<u64>()).prop_map(|(namespace, key, version)| Watched {
         namespace,
         key,
         version,
     });
-    let command = (any::<u8>(), prop::collection::vec(blob(), 1..5))
+    let command = (0..NAMESPACES, prop::collection::vec(blob(), 1..5))
         .prop_map(|(namespace, args)| ProgramCommand { namespace, args });
     (0u16..SLOT_COUNT, prop::collection::vec(watched, 0..3), prop::collection::vec(command, 1..4))
         .prop_map(|(slot, watched, commands)| Program { slot, watched, commands })
@@ -114,8 +114,6 @@ fn programs() -> impl Strategy<Value = Program> {
 
 fn admin_ops() -> impl Strategy<Value = AdminOp> {
     prop_oneof![
-        any::<u64>().prop_map(|node| AdminOp::AddReplica { node }),
-        any::<u64>().prop_map(|node| AdminOp::RemoveReplica { node }),
         option::of(any::<u64>()).prop_map(|node| AdminOp::TransferLeader { node }),
         Just(AdminOp::TakeSnapshot),
         Just(AdminOp::Compact),
@@ -217,7 +215,7 @@ fn refusals() -> impl Strategy<Value = Refusal> {
 
 proptest! {
     #[test]
-    fn requests_round_trip(id: u64, shard: u32, epoch: u64, namespace: u8, op in ops()) {
+    fn requests_round_trip(id: u64, shard: u32, epoch: u64, namespace in 0..NAMESPACES, op in ops()) {
         let request = Request { id: RequestId(id), shard, epoch, namespace, op };
         prop_assert_eq!(decode_request(&request_frame(&request), &Limits::DEFAULT), Ok(request));
     }
@@ -237,7 +235,8 @@ proptest! {
     ) {
         let mut encoder = Encoder::new(u32::MAX);
         let mut out = BytesMut::new();
-        let hello = ClientHello { version, wants_core: core };
+        let login = core.map(|core| Login { user: core.to_string(), password: version.to_string() });
+        let hello = ClientHello { versions: Versions { oldest: version / 2, newest: version }, wants_core: core, login };
         encoder.client_hello(&hello, &mut out).unwrap();
         prop_assert_eq!(decode_client_hello(&decode_one(&out)), Ok(hello));
         out.clear();
@@ -247,7 +246,7 @@ proptest! {
         prop_assert_eq!(decode_hello_reply(&decode_one(&out)), Ok(reply));
         out.clear();
         let codes = [ErrorCode::BadFrame, ErrorCode::BadMessage, ErrorCode::UnsupportedVersion,
-            ErrorCode::WrongCluster, ErrorCode::TooManyConnections, ErrorCode::ShuttingDown];
+            ErrorCode::WrongCluster, ErrorCode::TooManyConnections, ErrorCode::ShuttingDown, ErrorCode::Unauthenticated];
         let code = codes.get(usize::from(code) - 1).copied().unwrap_or(ErrorCode::Unknown(code));
         let report = ErrorReport { code, message };
         encoder.error(&report, &mut out).unwrap();
@@ -416,6 +415,37 @@ fn contradictory_programs_are_refused() {
 }
 
 #[test]
+fn a_namespace_that_does_not_exist_is_refused() {
+    let get = || Op::Get { key: "a".into(), consistency: ReadConsistency::Stale };
+    let program = |namespace| Op::Execute {
+        program: Program::single(1, namespace, vec!["GET".into(), "a".into()]),
+        consistency: Access::Read(ReadConsistency::Stale),
+    };
+    for (namespace, op) in [(NAMESPACES, get()), (0, program(u8::MAX))] {
+        let request = Request { id: RequestId(5), shard: 3, epoch: 9, namespace, op };
+        let refused = decode_request(&request_frame(&request), &Limits::DEFAULT).unwrap_err();
+        assert!(matches!(refused, DecodeError::UnknownNamespace { .. }), "{refused}");
+        let Refusal::Invalid { why } = refused.refusal() else { panic!("{refused}") };
+        assert!(why.contains("0 to 15"), "{why}");
+    }
+}
+
+#[test]
+fn operations_of_earlier_versions_are_refused_by_their_number() {
+    for code in [7, 8] {
+        let mut builder = flatbuffers::FlatBufferBuilder::new();
+        let op = wire::Compact::create(&mut builder, &wire::CompactArgs {}).as_union_value();
+        let args = wire::RequestArgs { op_type: wire::Op(code), op: Some(op), ..Default::default() };
+        let root = wire::Request::create(&mut builder, &args);
+        builder.finish(root, None);
+        let meta = Bytes::copy_from_slice(builder.finished_data());
+        let frame = Frame { kind: FrameKind::Request, id: RequestId(1), meta, payload: Bytes::new() };
+        let unknown = DecodeError::UnknownVariant { what: "operation", code: code.into() };
+        assert_eq!(decode_request(&frame, &Limits::DEFAULT), Err(unknown));
+    }
+}
+
+#[test]
 fn a_table_shared_many_times_is_refused_not_expanded() {
     let mut builder = flatbuffers::FlatBufferBuilder::new();
     let text = builder.create_string("n");
@@ -431,7 +461,7 @@ fn a_table_shared_many_times_is_refused_not_expanded() {
     let shards = builder.create_vector::<flatbuffers::WIPOffset<wire::ShardInfo<'_>>>(&[]);
     let map = wire::ClusterMap::create(
         &mut builder,
-        &wire::ClusterMapArgs { epoch: 1, nodes: Some(nodes), shards: Some(shards) },
+        &wire::ClusterMapArgs { users: None, epoch: 1, nodes: Some(nodes), shards: Some(shards), level: 0 },
     );
     let args = wire::HelloReplyArgs { version: 1, map: Some(map), ..wire::HelloReplyArgs::default() };
     let root = wire::HelloReply::create(&mut builder, &args);

@@ -169,7 +169,7 @@ impl RequestDecoder {
         }
         self.request_bytes += length + ARGUMENT_OVERHEAD_BYTES;
         if self.request_bytes > self.limits.request_bytes_max {
-            return Err(ProtocolError::RequestTooBig);
+            return Err(ProtocolError::RequestTooBig { bytes_max: self.limits.request_bytes_max });
         }
         self.at = end + 2;
         self.scanned = 0;

@@ -167,7 +167,7 @@ fn requests_typed_as_lines_are_split_as_redis_does() {
 }
 
 #[test]
-fn what_is_no_request_is_refused_in_the_words_of_redis() {
+fn invalid_requests_get_the_errors_of_redis() {
     let long = "9".repeat(LINE + 2);
     for (bytes, text) in [
         ("*x\r\n", "invalid multibulk length"),
@@ -188,7 +188,7 @@ fn what_is_no_request_is_refused_in_the_words_of_redis() {
 const LINE: usize = 64 << 10;
 
 #[test]
-fn who_has_not_given_the_password_may_send_little() {
+fn requests_before_the_password_are_limited() {
     let refused = |bytes: &[u8]| {
         let mut decoder = RequestDecoder::new(DecoderLimits::default());
         decoder.set_authenticated(false);
@@ -201,14 +201,11 @@ fn who_has_not_given_the_password_may_send_little() {
 #[test]
 fn a_request_is_bounded_as_a_whole() {
     let limits = DecoderLimits { request_bytes_max: 1000, ..DecoderLimits::default() };
+    let too_big = Some(ProtocolError::RequestTooBig { bytes_max: 1000 });
     let bytes = request_bytes(&vec![vec![b'x'; 100]; 7]);
-    assert_eq!(requests_within(limits, &bytes, &[10]).1, Some(ProtocolError::RequestTooBig));
+    assert_eq!(requests_within(limits, &bytes, &[10]).1, too_big);
     let bytes = request_bytes(&vec![Vec::new(); 20]);
-    assert_eq!(
-        requests_within(limits, &bytes, &[10]).1,
-        Some(ProtocolError::RequestTooBig),
-        "empty ones count"
-    );
+    assert_eq!(requests_within(limits, &bytes, &[10]).1, too_big, "empty ones count");
 }
 
 #[test]
@@ -232,7 +229,7 @@ proptest! {
     }
 
     #[test]
-    fn requests_are_the_same_in_any_pieces(
+    fn requests_are_decoded_from_pieces_of_any_size(
         commands in prop::collection::vec(
             prop::collection::vec(prop::collection::vec(any::<u8>(), 0..30), 1..6), 0..6),
         pieces in prop::collection::vec(1usize..20, 1..6),
@@ -244,7 +241,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_read_the_same_in_any_pieces(
+    fn any_bytes_are_decoded_equally_from_pieces_of_any_size(
         bytes in prop::collection::vec(prop_oneof![
             Just(b'*'), Just(b'$'), Just(b'\r'), Just(b'\n'), Just(b'1'), Just(b'2'), Just(b'"'), Just(b'-'), any::<u8>()
         ], 0..200),

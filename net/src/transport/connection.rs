@@ -11,20 +11,19 @@
 //!
 //! A broken pipe must be an error, not a signal: the Rust runtime ignores `SIGPIPE`, keep it so.
 
-use super::link::detect_silence;
-use super::listener::duplicate;
+use super::link::{self, LinkError};
 use super::signal::Signal;
+use super::socket::{Detached, Socket};
+use crate::credentials::Credentials;
 use crate::frame::{Frame, FrameDecoder, FrameError};
 use crate::types::Limits;
 use bytes::{Bytes, BytesMut};
 use futures_lite::future::poll_fn;
-use futures_lite::io::{AsyncRead, AsyncWrite};
 use glommio::net::TcpStream;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::io;
 use std::net::{Shutdown, SocketAddr};
-use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd};
-use std::pin::Pin;
+use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
@@ -76,6 +75,16 @@ pub enum ReadError {
     },
 }
 
+impl From<ReadError> for LinkError {
+    fn from(error: ReadError) -> LinkError {
+        match error {
+            ReadError::Io(error) => error.into(),
+            ReadError::Frame(error) => LinkError::Frame(error),
+            ReadError::Truncated { .. } => LinkError::Truncated,
+        }
+    }
+}
+
 /// The connection is closed or closing; the data to be sent is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the connection is closed")]
@@ -84,11 +93,11 @@ pub struct SenderClosed;
 /// A connection that moves between executors: the socket, and the data that was read and not used yet.
 #[derive(Debug)]
 pub struct Handoff {
-    fd: OwnedFd,
+    socket: Detached,
     unread: Bytes,
 }
 
-/// A connection not yet split into reader and sender. Nothing has been sent on it.
+/// A connection not yet split into reader and sender.
 #[derive(Debug)]
 pub struct Connection {
     reader: FrameReader,
@@ -106,17 +115,56 @@ impl Connection {
         config: ConnectionConfig,
     ) -> io::Result<Connection> {
         let stream = TcpStream::connect_timeout(address, timeout).await.map_err(io::Error::from)?;
-        Connection::from_stream(stream, config)
+        Ok(Connection::new(Socket::new(stream, config.silence_max)?, config))
     }
 
-    /// Takes over an accepted socket on the current executor.
+    /// Performs the handshakes for TLS and for the cluster secret, if `credentials` have them. `address` is the server's
+    /// `host:port`.
+    ///
+    /// # Errors
+    /// [`LinkError`]; [`io::ErrorKind::TimedOut`] after `timeout`.
+    pub async fn authenticate(
+        mut self,
+        credentials: &Credentials,
+        address: &str,
+        timeout: Duration,
+    ) -> Result<Connection, LinkError> {
+        let handshakes = async {
+            if let Some(tls) = &credentials.tls {
+                let shared = Rc::get_mut(&mut self.reader.shared).expect("not split yet");
+                shared.stream.get_mut().start_tls(tls, address).await?;
+            }
+            if let Some(secret) = &credentials.secret {
+                let (handshake, challenge) = secret.challenge();
+                self.send(&challenge).await?;
+                let response = self.read_frame().await?.ok_or(LinkError::Closed)?;
+                let proof =
+                    handshake.finish(link::unless_error(&response)?, &self.socket().peer_address())?;
+                self.send(&proof).await?;
+            }
+            Ok(self)
+        };
+        let late = async {
+            glommio::timer::sleep(timeout).await;
+            Err(LinkError::Io(io::ErrorKind::TimedOut.into()))
+        };
+        futures_lite::future::or(handshakes, late).await
+    }
+
+    /// Takes over an accepted socket on the current executor, without TLS.
     ///
     /// # Errors
     /// Those of setsockopt(2): the socket is already dead.
     pub fn from_fd(fd: OwnedFd, config: ConnectionConfig) -> io::Result<Connection> {
-        // SAFETY: an owned descriptor gives up its ownership; if it is no TCP socket, calls on it fail.
-        let stream = unsafe { TcpStream::from_raw_fd(fd.into_raw_fd()) };
-        Connection::from_stream(stream, config)
+        Connection::attach(Detached::accepted(fd, None), config)
+    }
+
+    /// Takes over a socket on the current executor.
+    ///
+    /// # Errors
+    /// The errors of [`Connection::from_fd`].
+    pub fn attach(socket: Detached, config: ConnectionConfig) -> io::Result<Connection> {
+        Ok(Connection::new(socket.attach(config.silence_max)?, config))
     }
 
     /// Takes over, on the current executor, a connection that another executor gave up.
@@ -124,7 +172,7 @@ impl Connection {
     /// # Errors
     /// The errors of [`Connection::from_fd`].
     pub fn from_handoff(handoff: Handoff, config: ConnectionConfig) -> io::Result<Connection> {
-        let mut connection = Connection::from_fd(handoff.fd, config)?;
+        let mut connection = Connection::attach(handoff.socket, config)?;
         connection.reader.decoder.feed(&handoff.unread);
         Ok(connection)
     }
@@ -134,8 +182,25 @@ impl Connection {
     /// # Errors
     /// Those of dup(2); the connection is then closed.
     pub fn into_handoff(self) -> io::Result<Handoff> {
-        let fd = duplicate(&*self.reader.shared.stream.borrow())?;
-        Ok(Handoff { fd, unread: self.reader.decoder.into_unread() })
+        let shared = Rc::into_inner(self.reader.shared).expect("not split yet");
+        Ok(Handoff {
+            socket: shared.stream.into_inner().detach()?,
+            unread: self.reader.decoder.into_unread(),
+        })
+    }
+
+    /// Returns the socket, for the address and certificate of the other end.
+    #[must_use]
+    pub fn socket(&self) -> Ref<'_, Socket> {
+        self.reader.shared.stream.borrow()
+    }
+
+    /// Sends a frame of a handshake.
+    ///
+    /// # Errors
+    /// Those of send(2): close the connection.
+    pub async fn send(&mut self, frame: &[u8]) -> io::Result<()> {
+        self.reader.shared.send_all(frame).await
     }
 
     /// Reads one frame, usually the hello; see [`FrameReader::read_frame`].
@@ -155,8 +220,7 @@ impl Connection {
         (self.reader, FrameSender { handle })
     }
 
-    fn from_stream(stream: TcpStream, config: ConnectionConfig) -> io::Result<Connection> {
-        prepare(&stream, config.silence_max)?;
+    fn new(stream: Socket, config: ConnectionConfig) -> Connection {
         let shared = Rc::new(Shared {
             stream: RefCell::new(stream),
             pending: RefCell::new(BytesMut::new()),
@@ -166,17 +230,8 @@ impl Connection {
             room: Signal::default(),
         });
         let decoder = FrameDecoder::new(config.read_buffer_bytes, config.frame_bytes_max);
-        Ok(Connection { reader: FrameReader { shared, decoder }, config })
+        Connection { reader: FrameReader { shared, decoder }, config }
     }
-}
-
-/// Configures the socket to send small pieces at once, and the kernel to detect that the other host is gone.
-///
-/// # Errors
-/// Those of setsockopt(2): the socket is already dead.
-pub fn prepare(stream: &TcpStream, silence_max: Duration) -> io::Result<()> {
-    stream.set_nodelay(true).map_err(io::Error::from)?;
-    detect_silence(stream, silence_max)
 }
 
 /// The receiving half.
@@ -197,7 +252,7 @@ impl FrameReader {
         glommio::executor().yield_if_needed().await;
         let room = self.decoder.unfilled();
         let shared = &self.shared;
-        let count = poll_fn(|cx| Pin::new(&mut *shared.stream.borrow_mut()).poll_read(cx, room)).await?;
+        let count = poll_fn(|cx| shared.stream.borrow_mut().poll_read(cx, room)).await?;
         self.decoder.advance(count);
         Ok(count)
     }
@@ -308,7 +363,7 @@ impl FrameSender {
         self.wait(|| self.queued_bytes() == 0).await
     }
 
-    /// Sends the queued data, then tells the peer that nothing more will come. Returns at once.
+    /// Sends the queued data, then ends the stream. Returns at once.
     pub fn close(&self) {
         self.handle.shared.close();
     }
@@ -353,7 +408,7 @@ enum State {
 #[derive(Debug)]
 struct Shared {
     /// Borrowed only inside a poll, never across an await.
-    stream: RefCell<TcpStream>,
+    stream: RefCell<Socket>,
     pending: RefCell<BytesMut>,
     /// Bytes of the current batch that the kernel has not taken yet.
     sending_bytes: Cell<usize>,
@@ -387,7 +442,7 @@ impl Shared {
     }
 
     fn shutdown(&self, how: Shutdown) {
-        shutdown(&self.stream.borrow(), how);
+        self.stream.borrow_mut().shutdown(how);
     }
 
     /// Swaps the pending batch into `sending`. Returns false if there will be no more batches.
@@ -419,7 +474,7 @@ impl Shared {
                 if self.state.get() == State::Broken {
                     return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
                 }
-                Pin::new(&mut *self.stream.borrow_mut()).poll_write(cx, rest)
+                self.stream.borrow_mut().poll_write(cx, rest)
             })
             .await?;
             if count == 0 {
@@ -452,16 +507,4 @@ async fn write_loop(shared: Rc<Shared>) {
         shared.shutdown(Shutdown::Write);
         shared.room.notify();
     }
-}
-
-/// Ends one or both directions of a connection, at once.
-pub fn shutdown(stream: &TcpStream, how: Shutdown) {
-    let how = match how {
-        Shutdown::Read => libc::SHUT_RD,
-        Shutdown::Write => libc::SHUT_WR,
-        Shutdown::Both => libc::SHUT_RDWR,
-    };
-    // SAFETY: shutdown(2) accesses no memory, and the stream keeps its descriptor open during the call. It
-    // fails only on a connection that is already closed, which is the intended state.
-    let _ = unsafe { libc::shutdown(stream.as_raw_fd(), how) };
 }

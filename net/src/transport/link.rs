@@ -3,9 +3,11 @@
 
 use crate::client::ClientConfig;
 use crate::client::core::{ConnectionId, Event};
+use crate::credentials::secret::WrongSecret;
+use crate::credentials::{Credentials, tls};
 use crate::frame::{Frame, FrameError, FrameKind, FrameTooLong};
 use crate::protocol::{
-    ClientHello, DecodeError, Encoder, ErrorReport, HelloReply, PROTOCOL_VERSION, decode_error,
+    ClientHello, DecodeError, Encoder, ErrorCode, ErrorReport, HelloReply, PROTOCOL_VERSIONS, decode_error,
     decode_hello_reply, decode_reply,
 };
 use bytes::BytesMut;
@@ -14,44 +16,82 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-/// Reasons why a connection ended, as text.
+/// Reasons why a connection to a server ended.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum LinkError {
+pub enum LinkError {
+    /// The socket failed.
     #[error("{0}")]
-    Io(#[from] io::Error),
+    Io(io::Error),
+    /// One end did not accept the certificate or the cluster secret of the other.
+    #[error("{0}")]
+    Untrusted(String),
+    /// The server sent something that is not a frame.
     #[error("{0}")]
     Frame(#[from] FrameError),
+    /// The server sent an invalid message.
     #[error("{0}")]
     Decode(#[from] DecodeError),
+    /// The client's hello is too long.
     #[error("{0}")]
     Hello(#[from] FrameTooLong),
+    /// The server closed the connection, with a reason.
     #[error("the server reported: {0}")]
     Reported(ErrorReport),
+    /// The server closed the connection.
     #[error("closed")]
     Closed,
+    /// The server closed the connection in the middle of a frame.
     #[error("closed in the middle of a frame")]
     Truncated,
-    #[cfg(feature = "glommio")]
-    #[error("the host name has no address")]
-    NoAddress,
+    /// The host name has no address.
+    #[error("{0}")]
+    Unresolved(String),
 }
 
-/// Appends a client's first frame.
+impl LinkError {
+    /// Returns the event for the end of a client's connection.
+    pub(super) fn into_event(self, connection: ConnectionId) -> Event {
+        match self {
+            LinkError::Untrusted(why)
+            | LinkError::Reported(ErrorReport { code: ErrorCode::Unauthenticated, message: why }) => {
+                Event::Rejected { connection, why }
+            }
+            error => Event::Closed { connection, why: error.to_string() },
+        }
+    }
+}
+
+impl From<io::Error> for LinkError {
+    fn from(error: io::Error) -> LinkError {
+        tls::describe_error(&error).map_or(LinkError::Io(error), LinkError::Untrusted)
+    }
+}
+
+impl From<WrongSecret> for LinkError {
+    fn from(error: WrongSecret) -> LinkError {
+        LinkError::Untrusted(error.to_string())
+    }
+}
+
+/// Appends a client's hello.
 pub(super) fn write_hello(
     wants_core: Option<u32>,
+    credentials: &Credentials,
     frame_bytes_max: u32,
     out: &mut BytesMut,
 ) -> Result<(), FrameTooLong> {
-    let hello = ClientHello { version: PROTOCOL_VERSION, wants_core };
+    let hello = ClientHello { versions: PROTOCOL_VERSIONS, wants_core, login: credentials.login.clone() };
     Encoder::new(frame_bytes_max).client_hello(&hello, out)
 }
 
-/// Reads a server's first frame.
+/// Reads a server's answer to the hello.
 pub(super) fn read_hello(frame: &Frame) -> Result<HelloReply, LinkError> {
-    if frame.kind == FrameKind::Error {
-        return Err(LinkError::Reported(decode_error(frame)?));
-    }
-    Ok(decode_hello_reply(frame)?)
+    Ok(decode_hello_reply(unless_error(frame)?)?)
+}
+
+/// Returns the frame, or the error that it reports.
+pub(super) fn unless_error(frame: &Frame) -> Result<&Frame, LinkError> {
+    if frame.kind == FrameKind::Error { Err(LinkError::Reported(decode_error(frame)?)) } else { Ok(frame) }
 }
 
 /// Returns the event of a later frame; `None` if the client can ignore the frame.

@@ -59,11 +59,10 @@ macro_rules! administration {
         let about = |index, node| Ok(AdminAccepted { index, node });
         assert_eq!($client.transfer_leader(1, Some(2))$($await)*, about(None, Some(2)));
         assert_eq!($client.transfer_leader(1, None)$($await)*, about(None, Some(3)));
-        assert_eq!($client.remove_replica(1, 2)$($await)*, about(Some(7), None));
         assert_eq!($client.take_snapshot(1)$($await)*, about(Some(7), None));
         assert_eq!($client.compact(1)$($await)*, about(Some(7), None));
-        let why = "node 2 has a replica already".to_owned();
-        let refused = $client.add_replica(1, 2)$($await)*;
+        let why = "node 9 has no replica".to_owned();
+        let refused = $client.transfer_leader(1, Some(9))$($await)*;
         assert_eq!(refused, Err(ClientError::Refused(Refusal::Conflict { why })));
         assert_eq!($client.describe_shard(9)$($await)*, Err(ClientError::NoSuchShard));
     }};

@@ -6,8 +6,8 @@ use glommio::LocalExecutor;
 use net::map::{ClusterMap, NodeInfo, ReplicaInfo, ShardInfo, SlotRange};
 use net::protocol::{
     Access, AdminAccepted, AdminOp, Answer, ClientHello, ClusterAccount, Encoder, Expected, HelloReply,
-    Mutation, MutationOutcome, Op, PROTOCOL_VERSION, Refusal, Reply, Request, ShardDescription,
-    decode_client_hello, decode_request,
+    Mutation, MutationOutcome, Op, PROTOCOL_VERSION, PROTOCOL_VERSIONS, Refusal, Reply, Request,
+    ShardDescription, decode_client_hello, decode_request,
 };
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Listener};
 use net::{Limits, Value};
@@ -152,17 +152,22 @@ impl Server {
             ..ShardInfo::default()
         };
         let all = SlotRange { first: 0, last: 16383 };
-        ClusterMap { epoch: 1, nodes: vec![node], shards: vec![shard(0, None), shard(1, Some(all))] }
+        ClusterMap {
+            epoch: 1,
+            nodes: vec![node],
+            shards: vec![shard(0, None), shard(1, Some(all))],
+            ..ClusterMap::default()
+        }
     }
 
     async fn serve(self: Arc<Self>, mut connection: Connection) {
         let mut encoder = Encoder::new(Limits::DEFAULT.frame_bytes_max);
         let Ok(Some(hello)) = connection.read_frame().await else { return };
         let (mut reader, sender) = connection.split();
-        let ClientHello { version, .. } = decode_client_hello(&hello).unwrap();
-        assert_eq!(version, PROTOCOL_VERSION);
+        let ClientHello { versions, .. } = decode_client_hello(&hello).unwrap();
+        assert_eq!(versions, PROTOCOL_VERSIONS);
         let hello = HelloReply {
-            version,
+            version: PROTOCOL_VERSION,
             node: 1,
             core: 0,
             key_bytes_max: Limits::DEFAULT.key_bytes_max,
@@ -250,11 +255,11 @@ impl Server {
     fn administrate(&self, op: AdminOp) -> Result<Answer, Refusal> {
         match op {
             AdminOp::Describe => Ok(Answer::Shard(described())),
+            AdminOp::TransferLeader { node: Some(9) } => {
+                Err(Refusal::Conflict { why: "node 9 has no replica".to_owned() })
+            }
             AdminOp::TransferLeader { node } => {
                 Ok(Answer::AdminAccepted(AdminAccepted { index: None, node: node.or(Some(3)) }))
-            }
-            AdminOp::AddReplica { node } => {
-                Err(Refusal::Conflict { why: format!("node {node} has a replica already") })
             }
             _ => Ok(Answer::AdminAccepted(AdminAccepted { index: Some(7), node: None })),
         }

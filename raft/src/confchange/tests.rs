@@ -36,7 +36,7 @@ fn more_go_through_a_joint_configuration() {
 }
 
 #[test]
-fn what_does_not_fit_is_refused() {
+fn invalid_changes_are_refused() {
     let three = state(&[1, 2, 3], &[], &[]);
     assert_eq!(change(&three, &[]), Err(ConfChangeError::NotJoint));
     assert_eq!(change(&three, &[AddVoter(NodeId(0))]), Err(ConfChangeError::ZeroNodeId));

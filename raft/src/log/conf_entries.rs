@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_remembered_until_it_is_handed_out_or_cut() {
+    fn a_change_is_remembered_until_it_is_handed_out_or_truncated() {
         let mut entries = ConfEntries::new(Index(4));
         assert!(entries.may_lie_within(Index(3), Index(5)), "entry 4 was not read");
         assert!(!entries.may_lie_within(Index(4), Index(9)));

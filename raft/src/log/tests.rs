@@ -36,7 +36,7 @@ fn terms(log: &RaftLog<MemStorage>) -> Vec<u64> {
 }
 
 #[test]
-fn a_conflict_drops_the_suffix_and_what_was_flushed_of_it() {
+fn a_conflict_drops_the_suffix_even_if_it_was_flushed() {
     let mut log = log(&[1, 1, 2, 2]);
     log.append(vec![entry(2, 1), entry(3, 3)]);
     assert_eq!(terms(&log), [1, 1, 3]);
@@ -129,7 +129,7 @@ fn a_stale_suffix_of_the_storage_is_not_read() {
 #[test]
 fn the_conflict_point_is_the_last_entry_of_no_later_term() {
     let log = log(&[1, 1, 3, 3, 5]);
-    let naive = |index: u64, term: u64| {
+    let expected = |index: u64, term: u64| {
         let mut at = index.min(5);
         while at > 0 && log.term(Index(at)).unwrap() > Term(term) {
             at -= 1;
@@ -138,7 +138,11 @@ fn the_conflict_point_is_the_last_entry_of_no_later_term() {
     };
     for index in 0..8 {
         for term in 0..7 {
-            assert_eq!(log.conflict_by_term(Index(index), Term(term)), naive(index, term), "{index} {term}");
+            assert_eq!(
+                log.conflict_by_term(Index(index), Term(term)),
+                expected(index, term),
+                "{index} {term}"
+            );
         }
     }
 }

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_shortens_the_promises_before_it_only() {
+    fn a_truncation_shortens_only_earlier_writes() {
         let mut writes = Writes::default();
         writes.push(write(1, 7, 2));
         writes.cut(Index(6), Term(1));

@@ -36,7 +36,7 @@ impl<S: LogStorage> Raft<S> {
     /// Starts an election now, unless that could break a lease: a node that has just heard a leader must not
     /// vote for another, nor for itself.
     pub(crate) fn campaign(&mut self) {
-        self.rouse(self.leader);
+        self.wake(self.leader);
         let held = self.config.lease && self.holds_its_vote();
         if !self.is_leader() && self.is_promotable() && !held {
             self.start_campaign();

@@ -49,7 +49,7 @@ impl<S: LogStorage> Raft<S> {
         if commit > self.log.last_index() && !mutated!(BelieveAnyCommit) {
             return self.on_commit_past_log(from, commit, round);
         }
-        self.commit_as_told(commit);
+        self.commit_as_reported(commit);
         self.echo(from, round);
     }
 
@@ -57,7 +57,7 @@ impl<S: LogStorage> Raft<S> {
     /// logs agree up to there, because this node has acknowledged those entries. An old copy of the disk may have
     /// other, uncommitted entries at these indexes. The logs do agree if this one ends with an entry of the
     /// leader's term.
-    pub(super) fn commit_as_told(&mut self, commit: Index) {
+    pub(super) fn commit_as_reported(&mut self, commit: Index) {
         if self.log.last_term() == self.term {
             self.log.commit_to(commit);
         }

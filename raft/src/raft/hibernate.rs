@@ -1,7 +1,7 @@
 //! Hibernation: a group in which nothing happens sends nothing and runs no timers, so that many idle groups
 //! cost nothing.
 //!
-//! A leader whose followers hold every entry tells them so and stops its heartbeats. The followers stop their
+//! A leader whose followers hold every entry asks them to hibernate and stops its heartbeats. The followers stop their
 //! election timers, and the caller must notice when the leader's machine is gone. Any message, proposal or
 //! read wakes a node. A follower that wakes by itself wakes its leader, whose heartbeats wake all others.
 //!
@@ -29,7 +29,7 @@ impl<S: LogStorage> Raft<S> {
         let active = self.peers().all(|peer| peer.active);
         let current = leader.tracker.iter().all(|peer| {
             let replicates = matches!(&peer.flow, Flow::Replicate { inflights } if inflights.is_empty());
-            replicates && peer.match_index == last && peer.told_commit >= last
+            replicates && peer.match_index == last && peer.sent_commit >= last
         });
         !self.dormant && at_rest && idle && active && current
     }
@@ -57,7 +57,7 @@ impl<S: LogStorage> Raft<S> {
         if commit > self.log.last_index() {
             return self.on_commit_past_log(from, commit, Round::NONE);
         }
-        self.commit_as_told(commit);
+        self.commit_as_reported(commit);
         let complete = [self.log.committed(), self.log.flushed(), self.log.last_index()] == [commit; 3];
         self.dormant = complete && self.installing.is_none() && self.forwarded.len() == 0;
     }
@@ -65,7 +65,7 @@ impl<S: LogStorage> Raft<S> {
     /// Wakes the node, unless the message is only a late answer. Returns true if the message is to be
     /// processed. A hibernating node does not answer a pre-vote, because the leader may only be hibernating
     /// too; the candidate asks again after the leader had time to send heartbeats.
-    pub(super) fn rouse_by(&mut self, message: &Message) -> bool {
+    pub(super) fn wake_by(&mut self, message: &Message) -> bool {
         let echo = match &message.body {
             MessageBody::Sleep { .. } => true,
             MessageBody::HeartbeatResponse { round } => *round != Round::NONE,
@@ -74,7 +74,7 @@ impl<S: LogStorage> Raft<S> {
         };
         let asleep = self.dormant;
         if !echo {
-            self.rouse(Some(message.from));
+            self.wake(Some(message.from));
         }
         !(asleep && matches!(message.body, MessageBody::PreVote { .. }))
     }
@@ -84,21 +84,21 @@ impl<S: LogStorage> Raft<S> {
     pub(super) fn doubt_members(&mut self) {
         let State::Leader(leader) = &mut self.state else { return };
         leader.woken_tick = Some(leader.tick);
-        let unheard = leader.tick.saturating_sub(u64::from(self.config.election_ticks));
-        leader.tracker.iter_mut().for_each(|peer| peer.heard_tick = unheard);
+        let long_ago = leader.tick.saturating_sub(u64::from(self.config.election_ticks));
+        leader.tracker.iter_mut().for_each(|peer| peer.heard_tick = long_ago);
     }
 
     /// True on a leader that hibernates, or woke so recently that its members may not have answered yet.
     /// Until they do, the active members are unknown.
     pub(crate) fn is_waking(&self) -> bool {
         let State::Leader(leader) = &self.state else { return false };
-        let patience = u64::from(self.config.election_ticks.div_ceil(2));
-        self.dormant || leader.woken_tick.is_some_and(|woken| leader.tick < woken + patience)
+        let limit = u64::from(self.config.election_ticks.div_ceil(2));
+        self.dormant || leader.woken_tick.is_some_and(|woken| leader.tick < woken + limit)
     }
 
     /// Wakes the node. A follower restarts its election timer as if it had just heard the leader; a leader
     /// sends heartbeats. Does nothing unless the node hibernates.
-    pub(crate) fn rouse(&mut self, by: Option<NodeId>) {
+    pub(crate) fn wake(&mut self, by: Option<NodeId>) {
         if !std::mem::take(&mut self.dormant) {
             return;
         }

@@ -168,7 +168,7 @@ impl<S: LogStorage> Raft<S> {
         }
         leader.uncommitted.push(size);
         self.log.push(entry);
-        self.rouse(None);
+        self.wake(None);
         Ok(index)
     }
 
@@ -229,7 +229,7 @@ impl<S: LogStorage> Raft<S> {
             && matches!(peer.flow, crate::tracker::Flow::Replicate { .. })
         {
             peer.become_probe(peer.match_index.next());
-            self.rouse(None);
+            self.wake(None);
         }
     }
 

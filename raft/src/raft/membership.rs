@@ -53,7 +53,7 @@ impl<S: LogStorage> Raft<S> {
         if next.voters.incoming.vote_result(|voter| Some(self.is_active(voter))) != VoteResult::Won {
             return Err(ProposeConfError::NoQuorum);
         }
-        self.rouse(None);
+        self.wake(None);
         Ok(self.append_conf_change(change))
     }
 
@@ -83,7 +83,7 @@ impl<S: LogStorage> Raft<S> {
         let State::Leader(leader) = &self.state else { return };
         let free = leader.transfer.is_none() && self.log.applied() >= leader.pending_change;
         if self.membership.is_joint() && free {
-            self.rouse(None);
+            self.wake(None);
             self.append_conf_change(&ConfChange::leave());
         }
     }
@@ -158,10 +158,10 @@ impl<S: LogStorage> Raft<S> {
         let State::Leader(leader) = &self.state else { return false };
         let latest = self.log.applied() >= leader.pending_change && !self.membership.is_joint();
         let sealed = latest && self.is_sealed();
-        let stranger = node != self.config.id && !self.membership.contains(node);
+        let is_outside = node != self.config.id && !self.membership.contains(node);
         // A later leader may have added the node again. The node then ignores the dismissal where safety
         // depends on it (see below), but without this check the group could keep a member that is gone.
-        stranger && sealed && self.was_lately_followed()
+        is_outside && sealed && self.was_recently_followed()
     }
 
     /// True if this node may trust a dismissal by a leader of `term`. A deposed leader that does not know it

@@ -173,7 +173,7 @@ impl<S: LogStorage> Raft<S> {
 
     fn hard_state(&self) -> HardState {
         let (term, vote, commit) = (self.term, self.vote, self.log.committed());
-        HardState { term, vote, commit, lost: self.owed() }
+        HardState { term, vote, commit, lost: self.lost() }
     }
 
     fn soft_state(&self) -> SoftState {

@@ -17,7 +17,7 @@ impl<S: LogStorage> Raft<S> {
 
     pub(crate) fn read_index(&mut self, context: u64, now: Nanos) -> Result<ReadStart, ReadError> {
         self.timers.observe(now);
-        self.rouse(None);
+        self.wake(None);
         if self.is_leader() {
             let index = self.start_read(ReadOrigin::Local { context })?;
             return Ok(index.map_or(ReadStart::Pending, ReadStart::At));
@@ -60,7 +60,7 @@ impl<S: LogStorage> Raft<S> {
 
     /// True if a quorum answered so recently that it cannot have elected another leader yet, provided that
     /// the members are configured like this node.
-    pub(super) fn was_lately_followed(&self) -> bool {
+    pub(super) fn was_recently_followed(&self) -> bool {
         self.was_followed_within(self.config.lease_length())
     }
 

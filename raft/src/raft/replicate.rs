@@ -139,7 +139,7 @@ impl<S: LogStorage> Sender<'_, S> {
 
     fn send_heartbeat(&mut self, peer: &mut Progress, round: Round) {
         let commit = peer.acknowledged().min(self.log.committed());
-        peer.told_commit = peer.told_commit.max(commit);
+        peer.sent_commit = peer.sent_commit.max(commit);
         self.send(peer.node, MessageBody::Heartbeat { commit, round });
     }
 

@@ -50,11 +50,11 @@ impl Timers {
 /// whole range except the first tick; higher priorities use a shorter part from its start; 255 returns the
 /// first tick.
 pub(super) fn draw_timeout(election_ticks: u32, priority: u8, rng: &mut SplitMix64) -> u32 {
-    let patience = u64::from(u8::MAX - priority);
-    if patience == 0 {
+    let share = u64::from(u8::MAX - priority);
+    if share == 0 {
         return election_ticks;
     }
-    let span = u64::from(election_ticks - 1) * patience / u64::from(u8::MAX);
+    let span = u64::from(election_ticks - 1) * share / u64::from(u8::MAX);
     let delay = rng.next_u64() % span.max(1);
     election_ticks + 1 + u32::try_from(delay).expect("a part of a 32-bit number")
 }

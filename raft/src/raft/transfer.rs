@@ -1,6 +1,6 @@
 //! Leadership transfer (thesis §3.10).
 //!
-//! The leader accepts no more proposals, waits until the target holds the whole log on disk, and tells it to
+//! The leader accepts no more proposals, waits until the target holds the whole log on disk, and asks it to
 //! stand for election at once. If the target does not take over within an election timeout, the leader
 //! continues, but without a lease for the rest of the term (see `Leader::lease_forfeited`).
 
@@ -34,7 +34,7 @@ impl<S: LogStorage> Raft<S> {
             return Err(TransferError::InProgress { to });
         }
         leader.transfer = Some(Transfer { to, elapsed_ticks: 0 });
-        self.rouse(None);
+        self.wake(None);
         self.pursue_transfer(to);
         Ok(())
     }

@@ -16,7 +16,7 @@ impl<S: LogStorage> Raft<S> {
         let free = term > self.term || self.may_vote_for(from);
         let granted = free && self.may_be_led_by(last_index, last_term);
         // A grant names the candidate's term and promises nothing, so it does not wait for the disk. A
-        // refusal tells our own term.
+        // refusal contains our own term.
         let term = if granted { term } else { self.term };
         let body = MessageBody::PreVoteResponse { granted };
         self.output.messages.push(Message { from: self.config.id, to: from, term, body });

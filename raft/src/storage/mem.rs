@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_log_goes_on_after_its_snapshot() {
+    fn a_reset_log_continues_after_its_snapshot() {
         let mut log = three();
         log.reset(Index(9), Term(4));
         assert_eq!((log.first_index(), log.last_index()), (Index(10), Index(9)));
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_is_cut_at_the_byte_bound_and_never_empty() {
+    fn a_read_ends_at_the_byte_limit_and_is_never_empty() {
         let log = three();
         let size = entry(1, 1).size_bytes();
         let read = |bytes_max| log.entries(Index(1), Index(4), bytes_max).map(|entries| entries.len());

@@ -373,7 +373,7 @@ impl Cluster {
     /// Processes, flushes and delivers everything, in order, until nothing is left.
     ///
     /// # Panics
-    /// If a node refuses a message, or the group does not come to rest.
+    /// If a node refuses a message, or the group does not become idle.
     pub fn settle(&mut self) {
         for _ in 0..10_000 {
             let mut busy = false;
@@ -393,7 +393,7 @@ impl Cluster {
                 return;
             }
         }
-        panic!("the group does not come to rest");
+        panic!("the group does not become idle");
     }
 
     /// Ticks all nodes once, `count` times, and settles after each.

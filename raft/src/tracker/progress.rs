@@ -75,7 +75,7 @@ pub(crate) struct Progress {
     /// The leader's tick at which the follower was last heard.
     pub(crate) heard_tick: u64,
     /// The commit index that the follower last received, as far as its log reached.
-    pub(crate) told_commit: Index,
+    pub(crate) sent_commit: Index,
     pub(crate) heartbeat_due: bool,
     /// In Replicate: true if acknowledgements are missing, and an empty append should find out why.
     check_due: bool,
@@ -101,7 +101,7 @@ impl Progress {
             flow: Flow::Probe { sent: None },
             acked_round: Round::NONE,
             heard_tick,
-            told_commit: Index::ZERO,
+            sent_commit: Index::ZERO,
             heartbeat_due: false,
             check_due: false,
             stalled: false,
@@ -171,7 +171,7 @@ impl Progress {
     pub(crate) fn reject(&mut self, rejected: Index, agree_max: Index) {
         match self.flow {
             // Even an empty log agrees with the start of every other log, so this replica has no members yet.
-            // Entries would not tell it the founding members, so it needs a snapshot.
+            // The entries do not contain the founding members, so it needs a snapshot.
             Flow::Probe { .. } if rejected == Index::ZERO && self.match_index == Index::ZERO => {
                 self.become_snapshot();
             }
@@ -194,12 +194,12 @@ impl Progress {
     pub(crate) fn on_entries_lost(&mut self, agree_max: Index) {
         self.lost_to = self.acknowledged();
         self.match_index = Index::ZERO;
-        self.told_commit = Index::ZERO;
+        self.sent_commit = Index::ZERO;
         self.become_probe(agree_max.next());
     }
 
     /// Returns the newest entry that the follower ever acknowledged in this term. A follower that lost this
-    /// entry must learn of it: see `raft/debt`.
+    /// entry must learn of it: see `raft/lost_entries`.
     pub(crate) fn acknowledged(&self) -> Index {
         self.match_index.max(self.lost_to)
     }
@@ -250,7 +250,7 @@ impl Progress {
             Flow::Replicate { inflights } => {
                 inflights.is_empty()
                     && self.next_index > last
-                    && self.told_commit < self.match_index.min(committed)
+                    && self.sent_commit < self.match_index.min(committed)
             }
             _ => false,
         }
@@ -299,7 +299,7 @@ impl Progress {
             }
         }
         if !matches!(self.flow, Flow::Snapshot(_)) {
-            self.told_commit = self.told_commit.max(commit.min(last_sent));
+            self.sent_commit = self.sent_commit.max(commit.min(last_sent));
         }
     }
 

@@ -48,7 +48,7 @@ struct Inner {
     /// Open segments, by id.
     files: RefCell<OpenFiles>,
     writer: Worker<WriteJob>,
-    keeper: Worker<TaskJob>,
+    file_worker: Worker<TaskJob>,
     /// Held until both threads have ended; keeps a second process out.
     _lock: File,
 }
@@ -123,10 +123,10 @@ impl BlockingDisk {
         let writes = folder.clone();
         let writer = Worker::start("wal-write", move |jobs| write_jobs(&writes, &jobs));
         let tasks = folder.clone();
-        let keeper = Worker::start("wal-files", move |jobs| task_jobs(&tasks, &jobs));
+        let file_worker = Worker::start("wal-files", move |jobs| task_jobs(&tasks, &jobs));
         let writer = writer.map_err(|source| folder.broken(source))?;
-        let keeper = keeper.map_err(|source| folder.broken(source))?;
-        let inner = Inner { folder, files: RefCell::new(files), writer, keeper, _lock: lock };
+        let file_worker = file_worker.map_err(|source| folder.broken(source))?;
+        let inner = Inner { folder, files: RefCell::new(files), writer, file_worker, _lock: lock };
         Ok((Self { inner: Rc::new(inner) }, recovered))
     }
 
@@ -145,7 +145,7 @@ impl BlockingDisk {
             self.inner.files.borrow_mut().remove(gone);
         }
         let (done, answer) = flume::bounded(1);
-        self.inner.keeper.send(TaskJob { task: task.clone(), done })?;
+        self.inner.file_worker.send(TaskJob { task: task.clone(), done })?;
         let file = answer.recv_async().await.map_err(|_| thread_gone())??;
         if let (Some(file), SegmentTask::Create { header } | SegmentTask::Recycle { header, .. }) =
             (file, task)
@@ -227,7 +227,7 @@ fn write_one(folder: &Folder, job: &WriteJob, buffer: &mut Vec<u8>) -> io::Resul
 }
 
 fn answer(job: &WriteJob, result: io::Result<()>) {
-    // If the executor is gone, nobody receives the result, so the write is never reported as durable.
+    // If the executor is gone, the result has no receiver, so the write is never reported as durable.
     let _ = job.done.send(result);
 }
 

@@ -44,7 +44,7 @@ pub struct Damage {
 pub struct Recovered {
     /// Set if the log ends with anything but the zeros or old bytes of a clean end.
     pub torn_tail: Option<TornTail>,
-    /// Damage that is not [mended](crate::Wal::mend) yet. Empty unless opened in quarantine mode.
+    /// Damage that is not [resolved](crate::Wal::resolve_damage) yet. Empty unless opened in quarantine mode.
     pub damage: Vec<Damage>,
     pub(crate) nonce: u64,
     pub(crate) state: RecoveredState,

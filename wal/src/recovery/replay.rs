@@ -37,7 +37,7 @@ pub(super) struct Replay {
     /// other, and no hole explains it.
     damaged: BTreeMap<StreamId, Option<HoleNumber>>,
     /// Losses that were dealt with.
-    pub(super) mended: Vec<(Lsn, Lsn)>,
+    pub(super) resolved: Vec<(Lsn, Lsn)>,
 }
 
 impl Replay {
@@ -52,7 +52,7 @@ impl Replay {
             gap_seen: false,
             suspects: BTreeMap::new(),
             damaged: BTreeMap::new(),
-            mended: Vec::new(),
+            resolved: Vec::new(),
         }
     }
 
@@ -63,13 +63,13 @@ impl Replay {
         }
     }
 
-    /// Notes a hole in which records of any stream may be missing. If the hole was `mended`, the affected
+    /// Notes a hole in which records of any stream may be missing. If the hole was `resolved`, the affected
     /// streams are removed later in the log. The other streams need not prove again that they are complete,
     /// and may no longer be able to, because their records before the hole may be purged.
-    pub(super) fn gap(&mut self, hole: HoleNumber, mended: bool) {
+    pub(super) fn gap(&mut self, hole: HoleNumber, resolved: bool) {
         assert!(self.surveying, "a log with gaps is only surveyed");
         self.gap_seen = true;
-        if mended {
+        if resolved {
             self.purged = true;
             return;
         }
@@ -101,8 +101,8 @@ impl Replay {
         offset: u64,
     ) -> Result<(), Fault> {
         let change = view.change();
-        if let Change::Mended { from, to } = change {
-            self.mended.push((from, to));
+        if let Change::Resolved { from, to } = change {
+            self.resolved.push((from, to));
             return Ok(());
         }
         let follows = match self.admit(view, &change) {
@@ -200,7 +200,7 @@ impl Replay {
                 log.pin_base(Pin::OnDisk(segment), &mut self.ledger);
             }
             Change::Remove => self.forget(stream),
-            Change::Mended { .. } => unreachable!("of no stream: taken before"),
+            Change::Resolved { .. } => unreachable!("of no stream: taken before"),
             Change::Reset { index, term } => {
                 self.cache.forget(&log.reset(index, term, &mut self.ledger));
                 log.pin_base(Pin::OnDisk(segment), &mut self.ledger);

@@ -9,8 +9,7 @@ use super::scan::{Hole, Loss};
 use crate::error::RecoveryError;
 use crate::types::{BLOCK, Lsn, StreamId};
 
-const WHAT_TO_DO: &str =
-    "Restore the file from a backup: a cluster of one node has no other copy of these records";
+const WHAT_TO_DO: &str = "A cluster of one node has no other copy; `ringkv recover` continues without them";
 
 /// The streams that may have lost records, with the hole that explains the loss.
 type Lost = BTreeMap<StreamId, (Option<HoleNumber>, u32)>;
@@ -21,14 +20,14 @@ pub(super) fn damage(
     found: Option<Hole>,
     chain: &Chain,
     losses: &[Loss],
-    mended: &[(Lsn, Lsn)],
+    resolved: &[(Lsn, Lsn)],
     lost: &Lost,
 ) -> Vec<Damage> {
     let mut damage = Vec::new();
     for (number, loss) in losses.iter().enumerate() {
         let streams = lost.iter().filter(|(_, (hole, _))| *hole == Some(number));
         let streams: Vec<StreamId> = streams.map(|(stream, _)| *stream).collect();
-        if !streams.is_empty() || !loss.is_mended(mended) {
+        if !streams.is_empty() || !loss.is_resolved(resolved) {
             damage.push(report(&loss.hole, Some(loss), streams));
         }
     }

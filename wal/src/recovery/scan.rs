@@ -38,12 +38,12 @@ pub(super) struct Loss {
 }
 
 impl Loss {
-    /// True if the `mended` ranges, which the log lists as dealt with, cover the whole loss.
-    pub(super) fn is_mended(&self, mended: &[(Lsn, Lsn)]) -> bool {
-        let mut mended = mended.to_vec();
-        mended.sort_unstable();
+    /// True if the `resolved` ranges, which the log lists as dealt with, cover the whole loss.
+    pub(super) fn is_resolved(&self, resolved: &[(Lsn, Lsn)]) -> bool {
+        let mut resolved = resolved.to_vec();
+        resolved.sort_unstable();
         let mut at = self.hole.lsn;
-        for (from, to) in mended {
+        for (from, to) in resolved {
             if from <= at {
                 at = at.max(to);
             }
@@ -94,7 +94,7 @@ pub(super) struct Scan {
     /// Set while surveying damage: continue past holes before this position.
     survey: Option<Lsn>,
     /// Losses that are known to be dealt with, in a survey.
-    mended: Vec<(Lsn, Lsn)>,
+    resolved: Vec<(Lsn, Lsn)>,
     /// The losses that the survey found.
     losses: Vec<Loss>,
 }
@@ -114,7 +114,7 @@ impl Scan {
             oldest_lsn: Lsn(0),
             saw_dropped: false,
             survey,
-            mended: Vec::new(),
+            resolved: Vec::new(),
             losses: Vec::new(),
         }
     }
@@ -211,13 +211,13 @@ impl Scan {
     }
 
     /// Returns the losses that were dealt with according to the log.
-    pub(super) fn mended(&self) -> &[(Lsn, Lsn)] {
-        &self.replay.mended
+    pub(super) fn resolved(&self) -> &[(Lsn, Lsn)] {
+        &self.replay.resolved
     }
 
     /// Sets the losses that the survey treats as dealt with.
-    pub(super) fn set_mended(&mut self, mended: Vec<(Lsn, Lsn)>) {
-        self.mended = mended;
+    pub(super) fn set_resolved(&mut self, resolved: Vec<(Lsn, Lsn)>) {
+        self.resolved = resolved;
     }
 
     pub(super) fn take_losses(&mut self) -> Vec<Loss> {
@@ -273,7 +273,7 @@ impl Scan {
 
     fn lose(&mut self, loss: Loss) {
         if !loss.attributed {
-            self.replay.gap(self.losses.len(), loss.is_mended(&self.mended));
+            self.replay.gap(self.losses.len(), loss.is_resolved(&self.resolved));
         }
         self.losses.push(loss);
     }

@@ -74,7 +74,7 @@ impl Node {
         while self.complete_one() {
             self.start();
             left -= 1;
-            assert!(left > 0, "the log never comes to rest");
+            assert!(left > 0, "the log does not become idle");
         }
         assert_eq!(self.wal.queued_bytes(), 0);
         assert_eq!(self.wal.flushed_lsn(), self.wal.end_lsn());

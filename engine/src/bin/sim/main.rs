@@ -36,7 +36,7 @@ struct Arguments {
     /// Worlds at a time; all CPUs if not given.
     #[arg(long)]
     jobs: Option<usize>,
-    /// Go on after a world that failed (not possible where a machine's own assertion ended the process).
+    /// Continue after a failed run (not possible if an assertion of the tested code ended the process).
     #[arg(long)]
     keep_going: bool,
     /// Build a deliberate bug in (needs the feature `mutations`).

@@ -5,15 +5,16 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use engine::cluster::replica_id::{FOUNDING, generation_of};
+use net::ClientError;
 use net::protocol::{MemberDescription, MemberProgress, MemberRole, ShardDescription};
-use net::{Client, ClientError};
 use serde_json::{Value, json};
 
 use super::super::Output;
-use super::failure;
+use super::{Access, failure};
 
 /// Prints one shard, or all. The exit code is 1 if one of several shards cannot be described.
-pub async fn run(client: &Client, shard: Option<u32>, output: Output) -> Result<ExitCode> {
+pub async fn run(shard: Option<u32>, Access { cluster, output }: Access) -> Result<ExitCode> {
+    let client = cluster.connect().await?;
     if let Some(shard) = shard {
         let described = client.describe_shard(shard).await.map_err(|error| failure(shard, &error))?;
         match output {

@@ -102,8 +102,7 @@ impl Moving {
 
 /// Returns the nodes on which a shard is placed that have no vote in its group yet.
 fn missing(view: &View<'_>, shard: u32, way: &Way) -> Vec<u64> {
-    let placed = view.map.shard(shard).map_or(&[][..], |info| &info.plan.placed);
-    placed.iter().copied().filter(|node| !way.voters.contains(node)).collect()
+    super::placed(view, shard).iter().copied().filter(|node| !way.voters.contains(node)).collect()
 }
 
 fn waits_for(view: &View<'_>, shard: u32, way: &Way) -> String {

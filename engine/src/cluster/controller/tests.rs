@@ -25,8 +25,9 @@ fn node(id: u64) -> NodeInfo {
 }
 
 impl World {
+    /// Creates a cluster whose shards start on the first three nodes.
     fn new(nodes: u64, shards: u32) -> World {
-        let founders: Vec<u64> = (1..=nodes).collect();
+        let founders: Vec<u64> = (1..=nodes.min(3)).collect();
         let shard = |id: u32| {
             let bound = |at: u32| u16::try_from(at * 16384 / shards).unwrap();
             let range = |id: u32| SlotRange { first: bound(id - 1), last: bound(id) - 1 };
@@ -35,13 +36,14 @@ impl World {
                 slots: (id > 0).then(|| range(id)),
                 replicas: founders.iter().map(|node| ReplicaInfo { node: *node, core: 0 }).collect(),
                 leader: None,
-                plan: ShardPlan { epoch: 1, founders: founders.clone(), copies: 3, ..ShardPlan::default() },
+                plan: ShardPlan { epoch: 1, founders: founders.clone(), ..ShardPlan::default() },
             }
         };
         let map = ClusterMap {
             epoch: 1,
             nodes: (1..=nodes).map(node).collect(),
             shards: (0..=shards).map(shard).collect(),
+            ..ClusterMap::default()
         };
         let found = Change { epoch: 1, what: ChangeKind::Found(Box::new(map)) };
         let mut world = World {
@@ -94,7 +96,7 @@ impl World {
         let differs = |shard: &&ShardInfo| {
             let report = &self.reports[&shard.id];
             let members: BTreeSet<u64> = report.voters.iter().copied().collect();
-            !shard.plan.placed.is_empty() && members != shard.plan.placed.iter().copied().collect()
+            members != shard.plan.placed.iter().copied().collect()
         };
         self.topology.map().shards.iter().filter(differs).map(|shard| shard.id).collect()
     }
@@ -137,15 +139,13 @@ impl World {
 }
 
 #[test]
-fn a_cluster_that_nobody_changed_is_left_alone() {
-    let mut world = World::new(4, 16);
-    assert_eq!(world.with_view(|controller, view| controller.next(view)), None);
-    world.report(3, vec![1, 2]);
-    assert_eq!(
-        world.with_view(|controller, view| controller.next(view)),
-        None,
-        "an operator may have wanted that"
-    );
+fn the_first_placement_stays_until_the_nodes_change() {
+    for nodes in 1..=3 {
+        let mut world = World::new(nodes, 16);
+        assert_eq!(decisions(&mut world), [], "{nodes} nodes");
+        world.change(ChangeKind::PutNode(NodeInfo { binary_addr: "elsewhere:1".to_owned(), ..node(1) }));
+        assert_eq!(decisions(&mut world), [], "an address is no reason to move");
+    }
 }
 
 #[test]
@@ -263,7 +263,8 @@ fn sent(world: &mut World) -> Vec<u32> {
         _ => &[],
     });
     let set = |nodes: &[u64]| nodes.iter().copied().collect::<BTreeSet<u64>>();
-    let moves = places.filter(|place| set(&place.nodes) != set(&world.reports[&place.shard].voters));
+    let report = |place: &&Place| world.reports.get(&place.shard);
+    let moves = places.filter(|place| report(place).is_some_and(|it| set(&place.nodes) != set(&it.voters)));
     moves.map(|place| place.shard).collect()
 }
 
@@ -389,10 +390,9 @@ fn groups_that_are_not_heard_of_are_waited_for_and_then_left_out() {
     // A group without a majority sends no report, and the others must be repaired all the same.
     world.led_for = Nanos::from_millis(30_000);
     assert_eq!(sent(&mut world).len(), 2);
-    assert!(world.topology.map().shards[2].plan.placed.is_empty(), "nobody knows where it is");
+    assert!(!world.topology.map().shards[2].plan.placed.contains(&4), "it could not move");
     world.report(2, vec![1, 2, 3]);
     world.settle();
-    assert!(!world.topology.map().shards[2].plan.placed.is_empty(), "it was heard of");
     assert!(world.held(4) > 2);
 }
 
@@ -462,25 +462,6 @@ fn a_lost_member_is_replaced_even_where_a_shard_is_to_be_cut() {
     }
     world.silent.insert(3, FOR_EVER);
     assert!(sent(&mut world).contains(&shard), "the cut waits for node 3, which is lost");
-}
-
-#[test]
-fn a_node_that_tells_of_another_address_touches_nothing() {
-    let mut world = World::new(3, 4);
-    world.change(ChangeKind::PutNode(NodeInfo { binary_addr: "elsewhere:1".to_owned(), ..node(2) }));
-    // Operators removed a replica here and are adding one there.
-    world.report(3, vec![1, 2]);
-    world.report(2, vec![1, 2, 3, 4]);
-    world.reports.get_mut(&2).unwrap().joint = true;
-    assert_eq!(decisions(&mut world), [], "nothing was added, and nothing taken away");
-    world.change(ChangeKind::PutNode(node(4)));
-    decisions(&mut world);
-    let placed = |world: &World, shard: usize| world.topology.map().shards[shard].plan.placed.len();
-    assert_eq!((placed(&world, 1), placed(&world, 2), placed(&world, 3)), (3, 0, 2));
-    world.report(2, vec![1, 2, 4]);
-    world.settle();
-    assert_eq!((placed(&world, 1), placed(&world, 2), placed(&world, 3)), (3, 3, 2));
-    assert_eq!(world.topology.map().shards[3].plan.copies, 2);
 }
 
 #[test]

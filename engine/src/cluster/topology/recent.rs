@@ -9,12 +9,13 @@
 
 use std::collections::VecDeque;
 
-use net::map::{ClusterMap, NodeInfo, ShardInfo, ShardPlan};
+use net::map::{ClusterMap, NodeInfo, ShardInfo, ShardPlan, UserInfo};
 use net::peer::{MAP_CHANGES_MAX, MapChange};
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use super::{Change, ChangeError, ChangeKind};
+use crate::cluster::level::Level;
 use crate::width::u64_of;
 
 /// Limit on the total size of the remembered changes.
@@ -75,19 +76,23 @@ pub struct Touched {
     pub nodes: Vec<u64>,
     /// Shards, without duplicates.
     pub shards: Vec<u32>,
+    /// A user that exists before or after the change.
+    pub user: Option<String>,
 }
 
 impl Touched {
     /// Returns the parts that a change will affect if it is applied to `map`.
     fn by(what: &ChangeKind, map: &ClusterMap) -> Touched {
-        let node = |node: u64| Touched { nodes: vec![node], shards: Vec::new() };
+        let node = |node: u64| Touched { nodes: vec![node], ..Touched::default() };
         let shards = |mut shards: Vec<u32>| {
             shards.sort_unstable();
             shards.dedup();
-            Touched { nodes: Vec::new(), shards }
+            Touched { shards, ..Touched::default() }
         };
         match what {
-            ChangeKind::Found(_) => Touched::default(),
+            // The digest always covers the level.
+            ChangeKind::Found(_) | ChangeKind::RaiseLevel { .. } => Touched::default(),
+            ChangeKind::SetUser { name, .. } => Touched { user: Some(name.clone()), ..Touched::default() },
             ChangeKind::PutNode(info) => node(info.id),
             ChangeKind::SetLeaving { node: id, .. } | ChangeKind::RemoveNode { node: id } => node(*id),
             ChangeKind::Place(places) => shards(places.iter().map(|place| place.shard).collect()),
@@ -106,15 +111,23 @@ impl Touched {
     fn digest(&self, map: &ClusterMap) -> u64 {
         let nodes = self.nodes.iter().filter_map(|id| map.node(*id)).map(of_node);
         let shards = self.shards.iter().filter_map(|id| map.shard(*id)).map(of_shard);
-        nodes.chain(shards).fold(0, u64::wrapping_add)
+        let user = self.user.as_ref().and_then(|name| map.users.get_key_value(name)).map(of_user);
+        nodes.chain(shards).chain(user).fold(of_level(map.level), u64::wrapping_add)
     }
 }
 
-/// Computes the digest of the decided part of a map: the sum over its nodes and shards, independent of their
+/// Computes the digest of the decided part of a map: the sum over its nodes, shards and users, independent of their
 /// order. Different maps of the same epoch have equal digests only by chance.
 pub fn digest(map: &ClusterMap) -> u64 {
     let (nodes, shards) = (map.nodes.iter().map(of_node), map.shards.iter().map(of_shard));
-    nodes.chain(shards).fold(0, u64::wrapping_add)
+    nodes.chain(shards).chain(map.users.iter().map(of_user)).fold(of_level(map.level), u64::wrapping_add)
+}
+
+/// Adds nothing for the lowest level: versions without levels compute the same digest.
+fn of_level(level: Level) -> u64 {
+    let mut mixer = Mixer(3);
+    mixer.number(level.0.into());
+    if level.is_lowest() { 0 } else { mixer.0 }
 }
 
 /// Returns the map without the reported parts (members and leaders of shards).
@@ -144,6 +157,14 @@ fn of_node(node: &NodeInfo) -> u64 {
     for text in [resp_addr, resp_cluster_addr, http_addr, zone] {
         mixer.text(text.as_deref());
     }
+    mixer.0
+}
+
+fn of_user((name, user): (&String, &UserInfo)) -> u64 {
+    let mut mixer = Mixer(4);
+    mixer.number(user.created);
+    mixer.text(Some(name));
+    mixer.text(Some(&user.rules));
     mixer.0
 }
 

@@ -22,8 +22,8 @@ pub fn check_node(node: &NodeInfo) -> Result<(), &'static str> {
     if node.cores == 0 || node.cores > CORES_MAX {
         return Err("a node has an invalid number of cores");
     }
-    let doors = [&node.resp_addr, &node.resp_cluster_addr, &node.http_addr, &node.zone];
-    let texts = doors.into_iter().flatten().chain([&node.binary_addr, &node.peer_addr]);
+    let optional = [&node.resp_addr, &node.resp_cluster_addr, &node.http_addr, &node.zone];
+    let texts = optional.into_iter().flatten().chain([&node.binary_addr, &node.peer_addr]);
     let is_short = texts.into_iter().all(|text| text.len() <= TEXT_BYTES_MAX);
     is_short.then_some(()).ok_or("an address or zone of a node is too long")
 }
@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn a_map_that_a_node_could_not_work_by_is_refused() {
         assert_eq!(check(&founding()), Ok(()));
-        let spoil: [fn(&mut ClusterMap); 10] = [
+        let damage: [fn(&mut ClusterMap); 10] = [
             |map| map.nodes.clear(),
             |map| map.nodes[1].id = map.nodes[0].id,
             |map| map.nodes[0].id = PLACE_MAX + 1,
@@ -81,9 +81,9 @@ mod tests {
             |map| map.shards[1].slots = None,
             |map| map.shards[1].slots.as_mut().unwrap().last += 1,
         ];
-        for (case, spoil) in spoil.into_iter().enumerate() {
+        for (case, damage) in damage.into_iter().enumerate() {
             let mut map = founding();
-            spoil(&mut map);
+            damage(&mut map);
             assert!(check(&map).is_err(), "case {case}");
         }
         assert!(check(&ClusterMap::default()).is_err());

@@ -13,17 +13,26 @@ pub(crate) fn node(id: u64) -> NodeInfo {
 }
 
 pub(crate) fn founding() -> ClusterMap {
+    let mut map = unplaced();
+    placement::place_founders(&mut map);
+    map
+}
+
+/// Creates a map as earlier versions stored it.
+fn unplaced() -> ClusterMap {
     let shard = |id: u32, slots: Option<(u16, u16)>| ShardInfo {
         id,
         slots: slots.map(|(first, last)| SlotRange { first, last }),
         replicas: (1..=3).map(|node| ReplicaInfo { node, core: id % 2 }).collect(),
         leader: None,
-        plan: ShardPlan { epoch: 1, founders: vec![1, 2, 3], copies: 3, ..ShardPlan::default() },
+        plan: ShardPlan { epoch: 1, founders: vec![1, 2, 3], ..ShardPlan::default() },
     };
     ClusterMap {
+        users: Default::default(),
         epoch: 1,
         nodes: (1..=3).map(node).collect(),
         shards: vec![shard(0, None), shard(1, Some((0, 8191))), shard(2, Some((8192, 16383)))],
+        level: Level(0),
     }
 }
 
@@ -48,7 +57,8 @@ pub(crate) fn whats() -> impl Strategy<Value = ChangeKind> {
         1 => Just(ChangeKind::Unpin),
         3 => (1..6u32, 0..16384u16, 3..7u32)
             .prop_map(|(shard, at, into)| ChangeKind::BeginSplit { shard, split: Split { at, into } }),
-        3 => (1..6u32, nodes()).prop_map(|(shard, nodes)| ChangeKind::EndSplit { shard, nodes }),
+        3 => (1..6u32).prop_map(|shard| ChangeKind::EndSplit { shard, nodes: Vec::new() }),
+        1 => (0..3u16).prop_map(|level| ChangeKind::RaiseLevel { level: Level(level) }),
     ]
 }
 
@@ -62,6 +72,10 @@ fn after(topology: &mut Topology, what: ChangeKind) -> Result<Accepted, ChangeEr
     topology.apply(&Change { epoch, what })
 }
 
+fn end_split(shard: u32) -> ChangeKind {
+    ChangeKind::EndSplit { shard, nodes: Vec::new() }
+}
+
 fn placed(shard: u32, nodes: &[u64]) -> ChangeKind {
     ChangeKind::Place(vec![Place { shard, nodes: nodes.to_vec(), pinned: false }])
 }
@@ -73,6 +87,36 @@ fn changes_go_through_the_log_and_other_payloads_are_none() {
     assert_eq!(Change::decode(b""), None);
     assert_eq!(Change::decode(&[TAG, b'{']), None);
     assert_eq!(Change::decode(&crate::machine::command::encode(1, 2, None, &[])), None);
+}
+
+#[test]
+fn what_earlier_versions_stored_is_read_with_a_placement() {
+    let found = Change { epoch: 1, what: ChangeKind::Found(Box::new(unplaced())) };
+    assert_eq!(Topology::found(&found).as_ref(), Some(&begun()));
+    assert_eq!(Topology::new(unplaced(), VecDeque::new()), Ok(begun()));
+    let end_split = br#"{"epoch":3,"what":{"end_split":{"shard":2,"nodes":[1,2,3]}}}"#;
+    let change = Change { epoch: 3, what: ChangeKind::EndSplit { shard: 2, nodes: vec![1, 2, 3] } };
+    assert_eq!(Change::decode(&[&[TAG][..], &end_split[..]].concat()), Some(change));
+}
+
+#[test]
+fn fields_that_have_a_default_may_be_missing_and_unknown_ones_must_be_empty() {
+    let decode = |more: &str| {
+        let node = r#""id":4,"binary_addr":"n4:1","peer_addr":"n4:2","cores":2,"weight":0,"leaving":false,"store":0"#;
+        let entry = format!(r#"{{"epoch":2,"what":{{"put_node":{{{node}{more}}}}}}}"#);
+        Change::decode(&[&[TAG][..], entry.as_bytes()].concat())
+    };
+    let change = Some(Change { epoch: 2, what: ChangeKind::PutNode(node(4)) });
+    // `zone` and three addresses are missing.
+    assert_eq!(decode(""), change);
+    assert_eq!(decode(r#","rack":null"#), change);
+    assert_eq!(decode(r#","rack":"r7""#), None);
+}
+
+#[test]
+fn a_founding_change_needs_the_level_of_its_map() {
+    let found = |level| ChangeKind::Found(Box::new(ClusterMap { level, ..founding() }));
+    assert_eq!(Change { epoch: 1, what: found(Level(3)) }.level(), Level(3));
 }
 
 #[test]
@@ -104,7 +148,7 @@ fn a_node_joins_moves_and_leaves() {
     assert_eq!(
         after(&mut topology, ChangeKind::RemoveNode { node: 3 }),
         Err(ChangeError::StillPlaced { node: 3, shard: 0 }),
-        "a founder of a shard that was never placed"
+        "a founder"
     );
     after(&mut topology, placed(1, &[1, 2, 3])).unwrap();
     after(&mut topology, gone).unwrap();
@@ -122,7 +166,7 @@ fn a_shard_is_placed_on_known_nodes_once_each() {
         Place { shard: 2, nodes: vec![9], pinned: false },
     ]);
     assert!(after(&mut topology, both).is_err());
-    assert!(topology.map().shards[1].plan.placed.is_empty(), "all or nothing");
+    assert_eq!(topology.map(), begun().map(), "all or nothing");
     after(&mut topology, ChangeKind::Place(vec![Place { shard: 1, nodes: vec![2, 1], pinned: true }]))
         .unwrap();
     let plan = &topology.map().shards[1].plan;
@@ -130,10 +174,6 @@ fn a_shard_is_placed_on_known_nodes_once_each() {
     after(&mut topology, ChangeKind::Unpin).unwrap();
     let plan = &topology.map().shards[1].plan;
     assert_eq!((plan.pinned, plan.copies), (false, 3), "it gets back what it had before the pin");
-    after(&mut topology, placed(2, &[1, 2])).unwrap();
-    assert_eq!(topology.map().shards[2].plan.copies, 2, "what operators had made of it");
-    after(&mut topology, placed(2, &[1, 2, 3])).unwrap();
-    assert_eq!(topology.map().shards[2].plan.copies, 2, "and that once only");
 }
 
 #[test]
@@ -141,7 +181,7 @@ fn a_node_that_has_left_is_listed_nowhere() {
     let mut topology = begun();
     let split = Split { at: 9000, into: 3 };
     after(&mut topology, ChangeKind::BeginSplit { shard: 2, split }).unwrap();
-    after(&mut topology, ChangeKind::EndSplit { shard: 2, nodes: vec![1, 2, 3] }).unwrap();
+    after(&mut topology, end_split(2)).unwrap();
     after(&mut topology, ChangeKind::PutNode(node(4))).unwrap();
     let all = (0..=3).map(|shard| Place { shard, nodes: vec![1, 2, 4], pinned: false }).collect();
     after(&mut topology, ChangeKind::Place(all)).unwrap();
@@ -165,12 +205,12 @@ fn a_split_keeps_every_slot_owned_once() {
     ] {
         assert!(after(&mut topology, ChangeKind::BeginSplit { shard, split }).is_err(), "{shard} {split:?}");
     }
-    assert!(after(&mut topology, ChangeKind::EndSplit { shard: 2, nodes: vec![1, 2, 3] }).is_err());
+    assert!(after(&mut topology, end_split(2)).is_err());
     after(&mut topology, ChangeKind::BeginSplit { shard: 2, split }).unwrap();
     assert!(
         after(&mut topology, ChangeKind::BeginSplit { shard: 1, split: Split { at: 5, into: 3 } }).is_err()
     );
-    after(&mut topology, ChangeKind::EndSplit { shard: 2, nodes: vec![1, 2, 3] }).unwrap();
+    after(&mut topology, end_split(2)).unwrap();
     let map = (**topology.map()).clone();
     assert_eq!(map.shards[2].slots, Some(SlotRange { first: 8192, last: 8999 }));
     assert_eq!(map.shards[3].slots, Some(SlotRange { first: 9000, last: 16383 }));
@@ -178,14 +218,15 @@ fn a_split_keeps_every_slot_owned_once() {
     assert!(map.shards[3].plan.founders.is_empty() && map.shards[2].plan.split.is_none());
     assert_eq!(
         (&map.shards[2].plan.placed[..], &map.shards[3].plan.placed[..]),
-        (&[1, 2, 3][..], &[1, 2, 3][..])
+        (&[3, 1, 2][..], &[3, 1, 2][..]),
+        "the child is where its parent is"
     );
     let routing = map.into_routing().expect("a sound map");
     assert!((0..16384).all(|slot| routing.shard_of_slot(slot).is_some()));
 }
 
 #[test]
-fn the_map_is_known_as_it_was_within_what_is_remembered() {
+fn earlier_maps_are_available_within_the_history() {
     let mut topology = begun();
     let mut maps = vec![(**topology.map()).clone()];
     for step in 0..HISTORY_MIN + FORGOTTEN_AT_ONCE + 10 {

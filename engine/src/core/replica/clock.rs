@@ -28,7 +28,8 @@
 use raft::mutation::{self, Mutation};
 use raft::{Index, Nanos, NodeId, Term};
 
-use super::{Clock, Replica};
+use super::Replica;
+use crate::cluster::level::Level;
 use crate::machine::Times;
 use crate::machine::command::{self, ClockOffset};
 
@@ -36,6 +37,15 @@ use crate::machine::command::{self, ClockOffset};
 const CLOSE_MS: u64 = 500;
 /// Time for which the difference to the wall clocks must be constant before it is written to the log.
 const STEADY: Nanos = Nanos::from_millis(5_000);
+
+/// Clocks of this node, and the epoch and feature level of its cluster map, in the present turn.
+#[derive(Clone, Copy)]
+pub(crate) struct Clock {
+    pub now: Nanos,
+    pub wall_ms: u64,
+    pub epoch: u64,
+    pub level: Level,
+}
 
 /// The shard's time as one replica knows it.
 #[derive(Debug, Default)]
@@ -50,10 +60,16 @@ pub(crate) struct ShardClock {
     pub applied_ms: u64,
     /// Difference by which the shard's time is ahead of the wall clocks, according to the log.
     pub ahead_ms: i64,
+    /// Time of the next possible removal of expired values, as of the last entry applied.
+    due_ms: u64,
     /// The actual difference, if it is another one, and the time since which it has been so.
     off: Option<(i64, Nanos)>,
     /// The last entry that this replica stamped as a leader.
     stamped: Option<Stamped>,
+    /// The last entry whose stamp is known only once it is applied.
+    unread_stamps: Index,
+    /// Term and index of the last entry by which this leader has requested the removal of expired values.
+    removal_asked: (Term, Index),
 }
 
 /// An entry and its stamp.
@@ -65,9 +81,10 @@ struct Stamped {
 }
 
 impl ShardClock {
-    /// Creates the clock from the record of a state machine that was just opened.
-    pub fn new(times: Times) -> ShardClock {
-        let mut clock = ShardClock::default();
+    /// Creates the clock from the record of a state machine that was just opened, for a log that ends at
+    /// `last_index`.
+    pub fn new(times: Times, last_index: Index) -> ShardClock {
+        let mut clock = ShardClock { unread_stamps: last_index, ..ShardClock::default() };
         clock.applied(times);
         clock
     }
@@ -75,7 +92,7 @@ impl ShardClock {
     /// Takes over the times of the state machine.
     pub fn applied(&mut self, times: Times) {
         self.latest_ms = self.latest_ms.max(times.clock_ms);
-        (self.applied_ms, self.ahead_ms) = (times.clock_ms, times.ahead_ms);
+        (self.applied_ms, self.ahead_ms, self.due_ms) = (times.clock_ms, times.ahead_ms, times.due_ms);
     }
 
     /// Returns the shard's time.
@@ -120,6 +137,25 @@ impl ShardClock {
         self.zero_us = Some(signed(time_ms).saturating_mul(1_000).saturating_sub(micros(now)));
     }
 
+    /// Takes note of the stamps in this replica's log: it is truncated before an entry, and others are appended.
+    /// Stamps never go back, so the last one suffices.
+    pub fn note_stamps(&mut self, truncate_from: Option<Index>, entries: &[raft::Entry]) {
+        if let Some(from) = truncate_from {
+            self.forget_stamps_after(Index(from.0 - 1));
+        }
+        let commands = entries.iter().rev().filter(|entry| entry.kind == raft::EntryKind::Normal);
+        if let Some(time_ms) = commands.filter_map(|entry| command::time_of(&entry.data)).next() {
+            self.latest_ms = self.latest_ms.max(time_ms);
+        }
+    }
+
+    /// Forgets the stamps of entries that are no longer in the log. A deposed leader may have stamped them with a
+    /// time that its successor has not reached yet.
+    pub(super) fn forget_stamps_after(&mut self, index: Index) {
+        self.latest_ms = self.applied_ms;
+        self.unread_stamps = index;
+    }
+
     /// Returns the difference between the shard's time and the wall clocks, if the log has another one and
     /// the wall clocks are steady.
     fn correction(&mut self, clock: Clock) -> Option<i64> {
@@ -162,7 +198,7 @@ impl Replica {
     /// Returns the time for an entry that this leader is about to propose, `None` as long as it must not stamp
     /// entries: see the module's invariants.
     pub(super) fn stamp(&mut self, clock: Clock) -> Option<u64> {
-        let knows_stamps = self.raft.applied() >= self.unread_stamps;
+        let knows_stamps = self.raft.applied() >= self.clock.unread_stamps;
         let may_stamp = self.knows_its_log() || (knows_stamps && self.clock.is_known());
         may_stamp.then(|| self.clock.settle(clock))
     }
@@ -181,23 +217,25 @@ impl Replica {
         self.clock.stamped = Some(Stamped { term: self.raft.term(), index, time_ms });
     }
 
-    /// Takes note of the stamps in this replica's log: it is truncated before an entry, and others are appended.
-    /// Stamps never go back, so the last one suffices.
-    pub fn note_stamps(&mut self, truncate_from: Option<Index>, entries: &[raft::Entry]) {
-        if let Some(from) = truncate_from {
-            self.forget_stamps_after(Index(from.0 - 1));
+    /// Proposes the removal of expired values, if it is due and none is in flight. Returns true if it did.
+    pub fn propose_removal(&mut self, clock: Clock) -> bool {
+        let (term, asked) = self.clock.removal_asked;
+        let under_way = term == self.raft.term() && asked > self.raft.applied();
+        // Entries that are not applied yet may change the difference between the shard's time and the wall
+        // clocks.
+        if under_way || !self.knows_its_log() || self.clock.due_ms > self.clock.read(clock) {
+            return false;
         }
-        let commands = entries.iter().rev().filter(|entry| entry.kind == raft::EntryKind::Normal);
-        if let Some(time_ms) = commands.filter_map(|entry| command::time_of(&entry.data)).next() {
-            self.clock.latest_ms = self.clock.latest_ms.max(time_ms);
-        }
+        let Some(index) = self.propose_time(clock) else { return false };
+        self.clock.removal_asked = (self.raft.term(), index);
+        true
     }
 
-    /// Forgets the stamps of entries that are no longer in the log. A deposed leader may have stamped them with a
-    /// time that its successor has not reached yet.
-    pub(super) fn forget_stamps_after(&mut self, index: Index) {
-        self.clock.latest_ms = self.clock.applied_ms;
-        self.unread_stamps = index;
+    /// Calls [`Self::propose_removal`] if the last applied entry was such a removal.
+    pub fn continue_removal(&mut self, clock: Clock) {
+        if self.clock.removal_asked.1 == self.raft.applied() {
+            self.propose_removal(clock);
+        }
     }
 
     /// Returns the index of this leader's entry after which the state machine's clock is at `time_ms` or
@@ -254,7 +292,7 @@ mod tests {
     const DAY: u64 = 86_400_000;
 
     fn at(now_ms: u64, wall_ms: u64) -> Clock {
-        Clock { now: Nanos::from_millis(now_ms), wall_ms, epoch: 1 }
+        Clock { now: Nanos::from_millis(now_ms), wall_ms, epoch: 1, level: Level(0) }
     }
 
     fn times(clock_ms: u64, ahead_ms: i64) -> Times {
@@ -262,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_set_does_not_change_how_time_passes() {
+    fn setting_a_clock_does_not_change_the_passage_of_time() {
         let mut clock = ShardClock::default();
         assert_eq!(clock.settle(at(10, DAY)), DAY);
         assert_eq!(clock.settle(at(1_010, DAY + 1_002)), DAY + 1_002, "it follows a clock that is close");
@@ -273,14 +311,14 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_goes_on_where_the_last_one_was() {
+    fn a_new_leader_continues_the_time_of_the_last_one() {
         let mut clock = ShardClock::default();
         clock.hear(DAY, Nanos::from_millis(500));
         assert_eq!(clock.settle(at(2_500, 7 * DAY)), DAY + 2_000);
     }
 
     #[test]
-    fn an_offset_is_told_once_the_clocks_are_steady_and_survives_restarts() {
+    fn an_offset_is_returned_once_the_clocks_are_steady_and_survives_restarts() {
         let mut clock = ShardClock::default();
         clock.settle(at(0, 2 * DAY));
         // The clocks are set right, a day back.
@@ -293,22 +331,22 @@ mod tests {
         assert_eq!(clock.correction(at(9_000, DAY + 9_000)), None);
         assert_eq!(clock.settle(at(9_000, DAY + 9_001)), 2 * DAY + 9_001);
         // All nodes are restarted an hour later.
-        let mut clock = ShardClock::new(times(2 * DAY + 9_001, DAY as i64));
+        let mut clock = ShardClock::new(times(2 * DAY + 9_001, DAY as i64), Index::ZERO);
         assert_eq!(clock.settle(at(0, DAY + 3_600_000)), 2 * DAY + 3_600_000);
     }
 
     #[test]
-    fn clocks_that_are_right_again_leave_no_offset() {
+    fn clocks_that_are_corrected_leave_no_offset() {
         let mut clock = ShardClock::default();
         clock.settle(at(0, DAY));
         clock.applied(times(DAY, -86_400_000));
-        let told = (1..120).find_map(|tick| clock.correction(at(tick * 50, DAY + tick * 50 + 17)));
-        assert_eq!(told, Some(0));
+        let correction = (1..120).find_map(|tick| clock.correction(at(tick * 50, DAY + tick * 50 + 17)));
+        assert_eq!(correction, Some(0));
     }
 
     #[test]
-    fn time_goes_on_after_a_restart_under_a_clock_that_was_set_back() {
-        let mut clock = ShardClock::new(times(2 * DAY, 0));
+    fn time_continues_after_a_restart_with_a_clock_that_was_set_back() {
+        let mut clock = ShardClock::new(times(2 * DAY, 0), Index::ZERO);
         assert_eq!(clock.settle(at(0, DAY)), 2 * DAY);
         assert_eq!(clock.settle(at(2_000, DAY + 2_000)), 2 * DAY + 2_000);
     }

@@ -9,53 +9,25 @@
 //! So an expiry is an event of the log, like a delete. It costs one entry for the first read after it; reads
 //! of other keys cost nothing. A read waits only once: the second attempt uses the time of the first.
 
-use net::protocol::{Refusal, Reply};
+use net::protocol::Refusal;
 
-use super::reads::{ReadRequest, refuse};
-use super::{Clock, Replica, ReplicaId};
-use crate::core::{Effect, Origin};
-
-/// The result of a [`ReadTask`](super::ReadTask).
-#[derive(Debug)]
-pub struct ReadDone(pub(crate) End);
-
-/// Results of a read.
-#[derive(Debug)]
-pub(crate) enum End {
-    /// The read was answered.
-    Answered { origin: Origin, reply: Reply },
-    /// The read found a value that is due to expire.
-    Due { replica: ReplicaId, read: Box<ReadRequest> },
-}
-
-/// Reasons why a read has no answer.
-pub(super) enum Unread {
-    /// A value is due to expire.
-    Due,
-    /// The read is refused.
-    Refused(Refusal),
-}
-
-impl From<Refusal> for Unread {
-    fn from(refusal: Refusal) -> Unread {
-        Unread::Refused(refusal)
-    }
-}
+use super::reads::refuse;
+use super::{Clock, Outputs, ReadRequest, Replica};
 
 impl Replica {
     /// Lets a read wait until the log has recorded the expiry.
-    pub fn await_expiry(&mut self, mut read: ReadRequest, clock: Clock, effects: &mut Vec<Effect>) {
+    pub fn await_expiry(&mut self, mut read: ReadRequest, clock: Clock, outputs: &mut Outputs) {
         // The wall clock may have been set back a little since the first attempt. Then no entry would reach
         // that time soon.
         let time_ms = read.as_of_ms.unwrap_or(0).min(self.clock.read(clock));
         read.as_of_ms = Some(time_ms);
         if !self.raft.is_leader() {
-            return effects.push(refuse(&read, self.not_leader(clock.epoch)));
+            return outputs.push(refuse(&read, self.not_leader(clock.epoch)));
         }
         match self.entry_at(time_ms, clock) {
             Some(index) => self.reads.wait_for(index, read),
             // A leadership transfer is in progress, or too much is in flight.
-            None => effects.push(refuse(&read, Refusal::Busy { retry_after_ms: 5 })),
+            None => outputs.push(refuse(&read, Refusal::Busy { retry_after_ms: 5 })),
         }
     }
 }

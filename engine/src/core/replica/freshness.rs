@@ -8,7 +8,7 @@ use super::Replica;
 #[derive(Default)]
 pub(crate) struct Freshness {
     /// A commit index from the leader, and the time of that message. It is kept until it is applied.
-    told: Option<(Index, Nanos)>,
+    reported: Option<(Index, Nanos)>,
     /// The highest commit index that the leader ever sent. A heartbeat contains no higher index than this
     /// replica is known to have.
     known: Index,
@@ -16,16 +16,17 @@ pub(crate) struct Freshness {
 }
 
 impl Freshness {
-    /// Notes that the leader reported the commit index `commit` at `now`, when `applied` was applied here.
-    pub fn told(&mut self, commit: Index, applied: Index, now: Nanos) {
+    /// Notes that the leader, which may be this replica, was at the commit index `commit` at `now`, when
+    /// `applied` was applied here.
+    pub fn on_commit_index(&mut self, commit: Index, applied: Index, now: Nanos) {
         self.known = self.known.max(commit);
-        if let Some((told, at)) = self.told {
-            if told > applied {
+        if let Some((reported, at)) = self.reported {
+            if reported > applied {
                 return;
             }
             self.up_to_date = Some(at);
         }
-        self.told = Some((self.known, now));
+        self.reported = Some((self.known, now));
     }
 
     /// Notes that the leader has reported no newer commit index until `at`.
@@ -43,12 +44,6 @@ impl Freshness {
 }
 
 impl Replica {
-    /// Updates the freshness: a follower's from its leader's messages, a leader's from its own commit index.
-    pub fn note_commit(&mut self, commit: Index, now: Nanos) {
-        let applied = self.raft.applied();
-        self.freshness.told(commit, applied, now);
-    }
-
     /// Notes that a hibernating replica was up to date at `at`: the leader would have woken it for anything
     /// new.
     pub fn note_up_to_date(&mut self, at: Nanos) {

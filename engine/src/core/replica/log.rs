@@ -3,9 +3,10 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use raft::{Entry, Index, LogReadError, LogStorage, Term};
-use wal::{StreamId, Wal};
+use raft::{Entry, Fetch, Index, LogReadError, LogStorage, Term};
+use wal::{ReadPlan, StreamId, Wal};
 
+use super::Replica;
 use crate::convert;
 
 /// One stream of the core's log. All appended entries are visible here at once, flushed or not.
@@ -18,6 +19,46 @@ impl WalLog {
     /// Returns a view of `stream`.
     pub fn new(wal: Rc<RefCell<Wal>>, stream: StreamId) -> WalLog {
         WalLog { wal, stream }
+    }
+
+    /// Returns the stream.
+    pub fn stream(&self) -> StreamId {
+        self.stream
+    }
+
+    /// Returns the size of the stream in the log.
+    pub fn bytes(&self) -> u64 {
+        self.wal.borrow().stream_bytes(self.stream)
+    }
+
+    /// Returns the index up to which the stream can be dropped so that about `kept` bytes of it stay.
+    pub fn index_beyond(&self, kept: u64) -> Index {
+        let bytes = self.bytes();
+        if bytes <= kept {
+            return Index::ZERO;
+        }
+        let (first, last) = (self.first_index().0, self.last_index().0);
+        // Entries of one shard have similar sizes.
+        let entries = u128::from(last + 1 - first) * u128::from(kept) / u128::from(bytes);
+        Index(last - u64::try_from(entries).expect("a part of what there is"))
+    }
+
+    /// Drops the entries up to `index`. Returns false if the log does not know that entry.
+    pub fn compact_to(&self, index: Index) -> bool {
+        let mut wal = self.wal.borrow_mut();
+        let term = wal.term(self.stream, index.0);
+        term.map(|term| wal.compact_to(self.stream, index.0, term)).is_ok()
+    }
+
+    /// Drops all entries, and continues after the last one of an installed snapshot.
+    pub fn reset(&self, index: Index, term: Term) {
+        self.wal.borrow_mut().reset(self.stream, index.0, term.0);
+    }
+
+    /// Returns the location of entries on disk; `None` if they were dropped.
+    pub fn plan_read(&self, fetch: &Fetch) -> Option<ReadPlan> {
+        let wal = self.wal.borrow();
+        wal.plan_read(self.stream, fetch.low.0, fetch.high.0, fetch.bytes_max)
     }
 }
 
@@ -49,5 +90,12 @@ impl LogStorage for WalLog {
 
     fn is_writable(&self) -> bool {
         !self.wal.borrow().lacks_segment()
+    }
+}
+
+impl Replica {
+    /// Returns this replica's stream of the core's log.
+    pub fn log(&self) -> &WalLog {
+        self.raft.storage()
     }
 }

@@ -5,8 +5,7 @@ use net::map::SlotRange;
 use net::protocol::{self, Answer, Refusal};
 use net::types::Value;
 
-use super::due::Unread;
-use super::reads::{ReadTask, failed};
+use super::read_task::{ReadTask, Unread, failed};
 use crate::machine::{self, HashPosition, ScanPosition};
 use crate::width::usize_of;
 

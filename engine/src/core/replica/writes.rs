@@ -4,18 +4,18 @@
 //! The consistency of a write determines what its answer waits for. `strong`: committed, and applied if the
 //! answer depends on the state; `leader`: flushed here; `eventual`: nothing.
 
-use net::protocol::{
-    Answer, Mutation, MutationOutcome, Program, Refusal, Reply, SessionStamp, WriteConsistency,
-};
+use std::collections::VecDeque;
+
+use net::protocol::{Answer, Mutation, MutationOutcome, Program, Refusal, SessionStamp, WriteConsistency};
 use net::slot::slot_of;
 use net::types::RequestId;
 use raft::mutation::{self, Mutation as Fault};
-use raft::{Index, Nanos, ProposeError};
+use raft::{Index, Nanos, ProposeError, Term};
 
-use super::{Clock, Proposed, Replica, Shape, Waiter};
+use super::{Clock, Origin, Output, Outputs, Replica};
+use crate::cluster::level::Level;
 use crate::cluster::replica_id;
 use crate::convert;
-use crate::core::{Durations, Effect, Origin};
 use crate::machine::command::{self, KeyPlace, NewCommand, NewWatched};
 use crate::machine::{Outcome, Recall};
 
@@ -52,10 +52,73 @@ impl Change<'_> {
     }
 }
 
+/// A write that waits for its entry.
+#[derive(Debug)]
+struct Waiter {
+    index: Index,
+    origin: Origin,
+    request: RequestId,
+    shape: Shape,
+    deadline: Nanos,
+}
+
+/// The mutations of a write, as far as an answer before apply depends on them.
+#[derive(Clone, Copy, Debug)]
+enum Shape {
+    /// Only puts, this many; their outcome is known in advance.
+    Puts(usize),
+    /// This many mutations, some of which depend on the state.
+    Mixed(usize),
+    /// A program: its replies are known only when it is applied.
+    Program,
+}
+
+impl Shape {
+    fn of(change: &Change<'_>) -> Shape {
+        let Change::Mutations { mutations, .. } = change else { return Shape::Program };
+        if mutations.iter().all(|mutation| matches!(mutation, Mutation::Put { .. })) {
+            Shape::Puts(mutations.len())
+        } else {
+            Shape::Mixed(mutations.len())
+        }
+    }
+}
+
+/// An entry that this replica proposed.
+#[derive(Debug)]
+struct Proposed {
+    index: Index,
+    bytes: u64,
+    outcomes: usize,
+    at: Nanos,
+}
+
+/// The writes that wait for their entries, and the leadership in which these were proposed.
+#[derive(Debug, Default)]
+pub(super) struct Writes {
+    /// The term in which this replica leads and its waiters wait.
+    led_term: Option<Term>,
+    /// End of the log when that leadership began. Earlier entries may have effects that this leader knows
+    /// only once they are applied.
+    log_at_election: Index,
+    on_flush: VecDeque<Waiter>,
+    on_commit: VecDeque<Waiter>,
+    on_apply: VecDeque<Waiter>,
+    /// The entries proposed here that are not applied yet.
+    proposed: VecDeque<Proposed>,
+    /// Number of these entries, from the front, that are known to be committed.
+    proposed_committed: usize,
+    /// Number of outcomes of these entries that sessions may have to remember.
+    proposed_outcomes: usize,
+    /// The writes that the state machine will certainly not refuse as forgotten, as of the last entry applied
+    /// here; `None` until one is.
+    recall: Option<Recall>,
+}
+
 impl Replica {
     /// Proposes a write. On success, returns the bytes that it adds to those in flight; the client's answer
     /// follows later. After a refusal nothing has changed.
-    pub fn propose(&mut self, write: &Admit<'_>, effects: &mut Vec<Effect>) -> Result<u64, Refusal> {
+    pub fn propose(&mut self, write: &Admit<'_>, outputs: &mut Outputs) -> Result<u64, Refusal> {
         if !self.raft.is_leader() {
             return Err(self.not_leader(write.clock.epoch));
         }
@@ -66,7 +129,7 @@ impl Replica {
             return Err(Refusal::Unavailable { why: why.to_owned() });
         };
         let version = self.raft.next_index().0;
-        let payload = encode(&write.change, time_ms, version);
+        let payload = encode(&write.change, time_ms, version, write.clock.level);
         let bytes = u64::try_from(payload.len()).expect("a command fits the address space");
         let (_, index) = self.raft.propose(payload).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader(write.clock.epoch),
@@ -79,8 +142,8 @@ impl Replica {
         self.note_stamped(index, time_ms);
         let outcomes = write.change.outcomes();
         let is_certain = self.is_remembered(&write.change, index, outcomes);
-        self.proposed.push_back(Proposed { index, bytes, outcomes, at: write.clock.now });
-        self.proposed_outcomes += outcomes;
+        self.writes.proposed.push_back(Proposed { index, bytes, outcomes, at: write.clock.now });
+        self.writes.proposed_outcomes += outcomes;
         let waiter = Waiter {
             index,
             origin: write.origin,
@@ -89,24 +152,28 @@ impl Replica {
             deadline: write.deadline,
         };
         let Change::Mutations { session, consistency, .. } = &write.change else {
-            self.on_apply.push_back(waiter);
+            self.writes.on_apply.push_back(waiter);
             return Ok(bytes);
         };
         let puts = matches!(waiter.shape, Shape::Puts(_));
         let retry = session.is_some_and(|session| session.retry);
-        match consistency {
+        let queue = match consistency {
             // The result of a retry is known only to the state machine, which may have executed an earlier
             // attempt, or may have forgotten whether it did.
-            _ if retry || !is_certain => self.on_apply.push_back(waiter),
+            _ if retry || !is_certain => &mut self.writes.on_apply,
             WriteConsistency::Strong
-                if puts && (self.knows_its_log() || mutation::active(Fault::AckOverCut)) =>
+                if puts && (self.knows_its_log() || mutation::active(Fault::AckPastSplit)) =>
             {
-                self.on_commit.push_back(waiter);
+                &mut self.writes.on_commit
             }
-            WriteConsistency::Strong => self.on_apply.push_back(waiter),
-            WriteConsistency::Leader => self.on_flush.push_back(waiter),
-            WriteConsistency::Eventual => effects.push(accepted(waiter)),
-        }
+            WriteConsistency::Strong => &mut self.writes.on_apply,
+            WriteConsistency::Leader => &mut self.writes.on_flush,
+            WriteConsistency::Eventual => {
+                outputs.push(accepted(waiter));
+                return Ok(bytes);
+            }
+        };
+        queue.push_back(waiter);
         Ok(bytes)
     }
 
@@ -123,7 +190,7 @@ impl Replica {
         };
         // The first entry of a group comes from its first leader and contains no write.
         let position = self.raft.committed().0.max(1);
-        let is_too_old = self.recall != Recall::NONE && *since < self.recall.since;
+        let is_too_old = self.writes.recall.is_some_and(|recall| *since < recall.since);
         let is_too_old = is_too_old && !mutation::active(Fault::AckForgotten);
         if *since == 0 || is_too_old || *since > self.raft.last_index().0 {
             return Err(Refusal::PositionRequired { position });
@@ -137,18 +204,26 @@ impl Replica {
             return true;
         };
         // `proposed_outcomes` does not count the proposals of former leaders.
-        let counts_all = self.knows_its_log() || mutation::active(Fault::AckOverCut);
-        let recall = &self.recall;
-        let fits = self.proposed_outcomes + outcomes <= recall.room && index.0 <= recall.until;
-        (*since >= recall.since && fits && counts_all) || mutation::active(Fault::AckForgotten)
+        let counts_all = self.knows_its_log() || mutation::active(Fault::AckPastSplit);
+        let outcomes = self.writes.proposed_outcomes + outcomes;
+        let is_recalled = self.writes.recall.is_some_and(|recall| {
+            *since >= recall.since && outcomes <= recall.room && index.0 <= recall.until
+        });
+        (is_recalled && counts_all) || mutation::active(Fault::AckForgotten)
+    }
+
+    /// True if this leader has applied all entries that its log had when it was elected.
+    pub fn knows_its_log(&self) -> bool {
+        let Writes { led_term, log_at_election, .. } = self.writes;
+        led_term == Some(self.raft.term()) && self.raft.applied() >= log_at_election
     }
 
     /// Notes a new leadership of this replica, before anything is proposed in its term.
     pub(super) fn note_leadership(&mut self) {
         let leads = self.raft.is_leader().then(|| self.raft.term());
-        if leads.is_some() && self.led_term != leads {
-            self.log_at_election = self.raft.last_index();
-            self.led_term = leads;
+        if leads.is_some() && self.writes.led_term != leads {
+            self.writes.log_at_election = self.raft.last_index();
+            self.writes.led_term = leads;
         }
     }
 
@@ -160,53 +235,59 @@ impl Replica {
     /// Answers the writes whose entries are flushed or committed by now. If the leadership under which they
     /// were proposed has ended, it answers all of them with "outcome unknown", and returns the bytes that are
     /// no longer in flight.
-    pub fn answer_progress(
-        &mut self,
-        now: Nanos,
-        replicate: &mut Durations,
-        effects: &mut Vec<Effect>,
-    ) -> u64 {
+    pub fn answer_progress(&mut self, outputs: &mut Outputs) -> u64 {
         let leads = self.raft.is_leader().then(|| self.raft.term());
-        if self.led_term != leads {
-            let freed = self.abandon_waiters(effects);
+        if self.writes.led_term != leads {
+            let freed = self.writes.abandon(outputs);
             self.reads.look_again();
-            self.led_term = None;
+            self.writes.led_term = None;
             self.note_leadership();
             return freed;
         }
-        let flushed = self.raft.flushed();
-        while self.on_flush.front().is_some_and(|waiter| waiter.index <= flushed) {
-            effects.push(accepted(self.on_flush.pop_front().expect("just seen")));
-        }
-        let committed = self.raft.committed();
-        while let Some(entry) =
-            self.proposed.get(self.proposed_committed).filter(|entry| entry.index <= committed)
-        {
-            replicate.record(entry.at, now);
-            self.proposed_committed += 1;
-        }
-        while self.on_commit.front().is_some_and(|waiter| waiter.index <= committed) {
-            effects.push(accepted(self.on_commit.pop_front().expect("just seen")));
-        }
+        answer_up_to(self.raft.flushed(), &mut self.writes.on_flush, outputs);
+        answer_up_to(self.raft.committed(), &mut self.writes.on_commit, outputs);
         0
+    }
+
+    /// Returns the times at which entries were proposed here that are committed since the last call.
+    pub fn newly_committed(&mut self) -> impl Iterator<Item = Nanos> {
+        let (committed, writes) = (self.raft.committed(), &mut self.writes);
+        let before = writes.proposed_committed;
+        let is_committed = |entry: &Proposed| entry.index <= committed;
+        while writes.proposed.get(writes.proposed_committed).is_some_and(is_committed) {
+            writes.proposed_committed += 1;
+        }
+        writes.proposed.range(before..writes.proposed_committed).map(|entry| entry.at)
+    }
+}
+
+impl Writes {
+    /// True if no write is waiting.
+    pub fn is_empty(&self) -> bool {
+        self.on_flush.is_empty() && self.on_commit.is_empty() && self.on_apply.is_empty()
+    }
+
+    /// True if the state machine must return the outcome of an entry.
+    pub fn want_outcome(&self, index: Index) -> bool {
+        self.on_apply.binary_search_by_key(&index, |waiter| waiter.index).is_ok()
     }
 
     /// Answers the writes that waited for entries up to `applied`. Returns the bytes that are no longer in
     /// flight.
-    pub fn answer_applied(
+    pub fn on_applied(
         &mut self,
         applied: Index,
+        recall: Recall,
         outcomes: Vec<(u64, Outcome)>,
-        effects: &mut Vec<Effect>,
+        outputs: &mut Outputs,
     ) -> u64 {
+        self.recall = Some(recall);
         for (index, outcome) in outcomes {
             let found = self.on_apply.binary_search_by_key(&Index(index), |waiter| waiter.index);
             let Some(waiter) = found.ok().and_then(|position| self.on_apply.remove(position)) else {
                 continue;
             };
-            let result = convert::outcome(index, outcome);
-            effects
-                .push(Effect::Reply { origin: waiter.origin, reply: Reply { id: waiter.request, result } });
+            outputs.push(Output::reply(waiter.origin, waiter.request, convert::outcome(index, outcome)));
         }
         let mut freed = 0;
         while self.proposed.front().is_some_and(|entry| entry.index <= applied) {
@@ -218,19 +299,19 @@ impl Replica {
         freed
     }
 
-    /// Answers the writes and reads that have reached their time limit. The writes may still take effect.
-    pub fn expire(&mut self, now: Nanos, effects: &mut Vec<Effect>) {
+    /// Answers the writes that have reached their time limit. They may still take effect.
+    pub fn expire(&mut self, now: Nanos, outputs: &mut Outputs) {
         for queue in [&mut self.on_flush, &mut self.on_commit, &mut self.on_apply] {
             while queue.front().is_some_and(|waiter| waiter.deadline <= now) {
-                effects.push(unknown(queue.pop_front().expect("just seen")));
+                outputs.push(unknown(queue.pop_front().expect("just seen")));
             }
         }
-        self.reads.expire(now, effects);
     }
 
-    pub(super) fn abandon_waiters(&mut self, effects: &mut Vec<Effect>) -> u64 {
+    /// Answers all writes with "outcome unknown". Returns the bytes that are no longer in flight.
+    pub fn abandon(&mut self, outputs: &mut Outputs) -> u64 {
         for queue in [&mut self.on_flush, &mut self.on_commit, &mut self.on_apply] {
-            effects.extend(queue.drain(..).map(unknown));
+            queue.drain(..).for_each(|waiter| outputs.push(unknown(waiter)));
         }
         self.proposed_committed = 0;
         self.proposed_outcomes = 0;
@@ -238,8 +319,15 @@ impl Replica {
     }
 }
 
+/// Answers the writes that wait for an entry up to `index`, before they are applied.
+fn answer_up_to(index: Index, queue: &mut VecDeque<Waiter>, outputs: &mut Outputs) {
+    while queue.front().is_some_and(|waiter| waiter.index <= index) {
+        outputs.push(accepted(queue.pop_front().expect("just seen")));
+    }
+}
+
 /// Encodes a write for the log. A single mutation costs one allocation and one copy of the value.
-fn encode(change: &Change<'_>, time_ms: u64, version: u64) -> bytes::Bytes {
+fn encode(change: &Change<'_>, time_ms: u64, version: u64, level: Level) -> bytes::Bytes {
     let (namespace, session, mutations, slots) = match change {
         Change::Mutations { namespace, session, mutations, slots, .. } => {
             let mut session = session.map(convert::session);
@@ -251,7 +339,7 @@ fn encode(change: &Change<'_>, time_ms: u64, version: u64) -> bytes::Bytes {
         }
         Change::Program { program, value_bytes_max } => {
             let (watched, commands) = (watched(program), commands(program));
-            return command::encode_program(time_ms, version, *value_bytes_max, watched, commands);
+            return command::encode_program(time_ms, version, level, *value_bytes_max, watched, commands);
         }
     };
     let one = |mutation, slot| convert::mutation(mutation, KeyPlace { namespace, slot }, time_ms);
@@ -280,79 +368,16 @@ fn commands(program: &Program) -> impl ExactSizeIterator<Item = NewCommand<'_>> 
     program.commands.iter().map(|it| NewCommand { namespace: it.namespace, args: &it.args })
 }
 
-fn accepted(waiter: Waiter) -> Effect {
+fn accepted(waiter: Waiter) -> Output {
     let index = waiter.index.0;
     let outcomes = match waiter.shape {
         Shape::Puts(count) => vec![MutationOutcome::Put { version: index }; count],
         Shape::Mixed(count) => vec![MutationOutcome::Accepted; count],
         Shape::Program => unreachable!("a program is answered when it is applied"),
     };
-    let result = Ok(Answer::Written { index, outcomes });
-    Effect::Reply { origin: waiter.origin, reply: Reply { id: waiter.request, result } }
+    Output::reply(waiter.origin, waiter.request, Ok(Answer::Written { index, outcomes }))
 }
 
-fn unknown(waiter: Waiter) -> Effect {
-    Effect::Reply {
-        origin: waiter.origin,
-        reply: Reply { id: waiter.request, result: Err(Refusal::Timeout) },
-    }
-}
-
-/// Tag of a log-compaction entry: all replicas may drop their log up to an index that every replica has, once
-/// their own state machine is durable up to there. The leader decides this through the log, so all replicas
-/// keep the entries that any of them may still need.
-const COMPACTION_TAG: u8 = 0xC0;
-
-impl Replica {
-    /// Proposes the removal of expired values, if it is due and none is in flight. Returns true if it did.
-    pub fn propose_removal(&mut self, clock: Clock) -> bool {
-        let (term, asked) = self.removal_asked;
-        let under_way = term == self.raft.term() && asked > self.raft.applied();
-        // Entries that are not applied yet may change the difference between the shard's time and the wall
-        // clocks.
-        if under_way || !self.knows_its_log() || self.due_ms > self.clock.read(clock) {
-            return false;
-        }
-        let Some(index) = self.propose_time(clock) else { return false };
-        self.removal_asked = (self.raft.term(), index);
-        true
-    }
-
-    /// Calls [`Self::propose_removal`] if the last applied entry was such a removal.
-    pub fn continue_removal(&mut self, clock: Clock) {
-        if self.removal_asked.1 == self.raft.applied() {
-            self.propose_removal(clock);
-        }
-    }
-
-    /// Proposes that all replicas drop the log up to `index`.
-    pub fn propose_compaction(&mut self, index: Index) {
-        let mut payload = [COMPACTION_TAG; 9];
-        payload[1..].copy_from_slice(&index.0.to_le_bytes());
-        // A refused proposal is repeated in the next round.
-        let _ = self.raft.propose(bytes::Bytes::copy_from_slice(&payload));
-    }
-}
-
-/// Returns the index in a log-compaction entry, `None` for any other payload.
-pub(crate) fn compaction_index(payload: &[u8]) -> Option<Index> {
-    let (&tag, index) = payload.split_first()?;
-    (tag == COMPACTION_TAG).then_some(())?;
-    Some(Index(u64::from_le_bytes(index.try_into().ok()?)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn compaction_entries_are_told_from_commands() {
-        assert_eq!(compaction_index(&[]), None);
-        assert_eq!(compaction_index(&[COMPACTION_TAG, 1]), None);
-        let mut payload = vec![COMPACTION_TAG];
-        payload.extend(77u64.to_le_bytes());
-        assert_eq!(compaction_index(&payload), Some(Index(77)));
-        let command = command::encode(1, 2, None, &[]);
-        assert_eq!(compaction_index(&command), None);
-    }
+fn unknown(waiter: Waiter) -> Output {
+    Output::reply(waiter.origin, waiter.request, Err(Refusal::Timeout))
 }

@@ -16,7 +16,7 @@ fn read(cluster: &mut Cluster, key: &str) -> Option<String> {
 }
 
 #[test]
-fn a_leader_whose_clock_stood_still_does_not_trust_its_lease() {
+fn a_leader_whose_clock_stopped_does_not_use_its_lease() {
     let mut cluster = Cluster::new();
     cluster.pass(20_000);
     assert!(cluster.do_at_leader("k", put("k", "before")).is_ok());
@@ -56,7 +56,7 @@ fn clocks_that_are_set_change_no_time_to_live() {
 }
 
 #[test]
-fn what_was_read_as_expired_stays_away() {
+fn values_read_as_expired_do_not_return() {
     let mut cluster = Cluster::new();
     cluster.pass(20_000);
     assert!(cluster.do_at_leader("k", put_for("k", 60_000)).is_ok());
@@ -90,7 +90,7 @@ fn a_new_replica_continues_the_shards_time() {
     cluster.pass_until("it is a voter", 30_000, |cluster| {
         let id = replica_id::raft_id(new, 77);
         let replica = cluster.node(new).core.replica(shard);
-        replica.is_some_and(|replica| replica.raft_id == id && replica.is_voter())
+        replica.is_some_and(|replica| replica.raft.id().0 == id && replica.is_voter())
     });
     let transfer = Op::Admin(AdminOp::TransferLeader { node: Some(new) });
     assert!(cluster.do_at_shard(shard, transfer).is_ok());

@@ -13,11 +13,12 @@ use net::types::RequestId;
 use raft::{ConfState, Index, Nanos, SnapshotMeta, Term};
 use wal::{Recovered, Wal, WalConfig};
 
+use crate::cluster::level::Level;
 use crate::cluster::{placement, replica_id};
 use crate::config::Config;
 use crate::core::{
-    ConnectionId, Core, CoreConfig, Effect, Event, Installed, OpenedChild, Origin, ReceivedSnapshot,
-    ReplicaId, ReplicaSeed, ShardStatus, SnapshotOffer, TakenSnapshot, Transfer, Tuning,
+    self, ApplyBatch, ConnectionId, Core, CoreConfig, Effect, Event, Installed, OpenedChild, Origin,
+    ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, SnapshotOffer, TakenSnapshot, Transfer, Tuning,
 };
 use crate::data_dir::split_copy;
 use crate::machine::{Machine, SplitPlan, split};
@@ -78,6 +79,11 @@ pub struct Node {
     /// Shards whose lost replicas were deleted.
     pub forgotten: Vec<u32>,
     pub dropped_snapshots: usize,
+    /// Number of digests that were computed.
+    pub digests: usize,
+    /// True if computed digests wait until a test hands them over.
+    pub holds_digests: bool,
+    pub held_digests: Vec<Event>,
     pub stopped: bool,
     /// True if the host stands still: nothing runs on it.
     pub asleep: bool,
@@ -143,12 +149,15 @@ pub fn core_config(id: u64, settings: &Settings) -> CoreConfig {
             slow_write: settings.slow_write,
             replace_after: Nanos::ZERO,
             moves_max: 2,
+            compare_interval: Nanos::ZERO,
         },
         wal_retain_bytes: settings.wal_retain_bytes,
         log_bytes_max: settings.log_bytes_max,
         snapshots_sending_max: 2,
         hibernate: settings.hibernate,
         clock_skew_max_ms: 10_000,
+        protection: Default::default(),
+        level: Level(0),
     }
 }
 
@@ -198,6 +207,9 @@ impl Node {
             destroyed: Vec::new(),
             forgotten: Vec::new(),
             dropped_snapshots: 0,
+            digests: 0,
+            holds_digests: false,
+            held_digests: Vec::new(),
             stopped: false,
             asleep: false,
             missed_ms: 0,
@@ -242,16 +254,14 @@ impl Node {
     /// Does the work of the storage threads at once.
     fn perform(&mut self, effect: Effect) {
         let event = match effect {
-            Effect::Apply(batches) => {
-                let applied = batches.into_iter().map(|batch| {
-                    let (machines, folder) = (&mut self.machines, &self.folder);
-                    let machine = machines.get_mut(&batch.replica).expect("a machine for every replica");
-                    let found = |parent: &dyn StorageEngine, cut: &SplitPlan, applied| {
-                        found(folder.path(), parent, cut, applied)
-                    };
-                    batch.apply(machine, found).unwrap()
-                });
-                Event::Applied(applied.collect())
+            Effect::Apply(batches) => Event::Applied(batches.into_iter().map(|it| self.apply(it)).collect()),
+            Effect::Digest { replica, task } => {
+                self.digests += 1;
+                let done = Event::Digested { replica, digest: Some(task.run().unwrap()) };
+                match self.holds_digests {
+                    true => return self.held_digests.push(done),
+                    false => done,
+                }
             }
             Effect::Read(task) => Event::Read(task.run(ReadTier::All).unwrap()),
             Effect::QueryDurable { replica, engine, flush } => {
@@ -306,6 +316,14 @@ impl Node {
             other => panic!("unexpected {other:?}"),
         };
         self.events.push_back(event);
+    }
+
+    fn apply(&mut self, batch: ApplyBatch) -> core::Applied {
+        let machine = self.machines.get_mut(&batch.replica).expect("a machine for every replica");
+        let found = |parent: &dyn StorageEngine, cut: &SplitPlan, applied| {
+            found(self.folder.path(), parent, cut, applied)
+        };
+        batch.apply(machine, found).unwrap()
     }
 
     /// Takes a snapshot of a replica, and returns it with its directory.
@@ -414,7 +432,7 @@ impl Cluster {
     /// Delivers a snapshot to its follower.
     pub fn send_snapshot(&mut self, from: u64, replica: ReplicaId, offer: SnapshotOffer) {
         let (meta, place) = self.node(from).checkpoint(replica);
-        assert!(meta.index.0 >= offer.index_min, "a snapshot that the log goes on from");
+        assert!(meta.index.0 >= offer.index_min, "a snapshot from which the log continues");
         let snapshot = ReceivedSnapshot { shard: offer.shard, meta, place };
         let received = Event::SnapshotReceived { from: offer.from, to: offer.to, term: offer.term, snapshot };
         self.node(offer.node).events.push_back(received);

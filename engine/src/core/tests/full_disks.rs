@@ -72,7 +72,7 @@ fn a_leader_whose_log_cannot_grow_hands_over_within_a_second() {
 }
 
 #[test]
-fn where_no_log_can_grow_leaderships_stay_where_they_are() {
+fn leaderships_stay_if_no_log_can_grow() {
     let mut cluster = cluster();
     (1..=3).for_each(|id| cluster.node(id).disk_has_room = false);
     use_up_segments(&mut cluster);
@@ -86,7 +86,7 @@ fn where_no_log_can_grow_leaderships_stay_where_they_are() {
 }
 
 #[test]
-fn a_log_on_a_full_disk_goes_on_within_the_segments_it_has() {
+fn a_log_on_a_full_disk_continues_in_its_segments() {
     let mut cluster = cluster();
     for id in 1..=3 {
         cluster.node(id).disk_has_room = false;
@@ -121,7 +121,7 @@ fn a_follower_whose_log_cannot_grow_catches_up_when_its_state_machines_can_be_fl
 }
 
 #[test]
-fn a_node_that_cannot_write_its_own_vote_campaigns_only_if_it_is_alone() {
+fn a_node_that_cannot_write_its_vote_campaigns_only_in_a_group_of_one() {
     let roles = |nodes| {
         let mut cluster = Cluster::idle(Settings { nodes, ..Settings::default() });
         // Its log never gets a first segment, and it receives no messages.
@@ -136,7 +136,7 @@ fn a_node_that_cannot_write_its_own_vote_campaigns_only_if_it_is_alone() {
 }
 
 #[test]
-fn data_are_refused_while_a_majority_has_no_room_and_all_else_goes_on() {
+fn only_data_are_refused_while_a_majority_has_no_room() {
     let mut cluster = cluster();
     assert!(cluster.do_at_leader(KEY, put(KEY, "v")).is_ok());
     let full = [2, 3];
@@ -152,7 +152,7 @@ fn data_are_refused_while_a_majority_has_no_room_and_all_else_goes_on() {
 }
 
 #[test]
-fn one_full_node_leads_nothing_and_stops_nobody() {
+fn one_full_node_leads_nothing_and_stops_no_shard() {
     let mut cluster = cluster();
     let leader = cluster.leader_of(KEY);
     tell_full(&mut cluster, &[leader], true);
@@ -165,7 +165,7 @@ fn one_full_node_leads_nothing_and_stops_nobody() {
 }
 
 #[test]
-fn full_nodes_keep_their_leaderships_and_let_groups_sleep() {
+fn full_nodes_keep_their_leaderships_and_groups_hibernate() {
     let settings = Settings { hibernate: true, slow_write: Nanos::from_millis(300), ..Settings::default() };
     let mut cluster = Cluster::with(settings);
     tell_full(&mut cluster, &[1, 2, 3], true);

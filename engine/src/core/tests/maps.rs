@@ -8,6 +8,7 @@ use raft::Nanos;
 use wal::{Recovered, Wal, WalConfig};
 
 use super::cluster::{Settings, TICK, core_config};
+use crate::cluster::level::Level;
 use crate::cluster::topology::tests::{founding, node, whats};
 use crate::cluster::topology::{Change, ChangeKind, Place, Topology, decided};
 use crate::core::{Core, CoreConfig, Effect, Event, MapNews};
@@ -33,7 +34,7 @@ struct World {
 
 /// Creates a core that knows the first node as the only member of the meta shard.
 fn core(id: u64, map: ClusterMap) -> Core {
-    let config = CoreConfig { cores: 2, ..core_config(id, &Settings::default()) };
+    let config = CoreConfig { cores: 2, level: Level(2), ..core_config(id, &Settings::default()) };
     let wal = Wal::new(WalConfig::new(id, 0), Recovered::empty(id));
     let mut core = Core::new(config, map, wal, Vec::new(), id).unwrap();
     let report = ShardReport { term: 1, index: 1, leader: 1, voters: vec![1], ..ShardReport::default() };
@@ -99,7 +100,7 @@ impl World {
             }
         }
         let known = decided(self.cores[at].known_map());
-        assert_eq!(decided(&self.copies[at]), known, "the driver is told of every change");
+        assert_eq!(decided(&self.copies[at]), known, "the driver gets every change");
         if at != 2 || known.epoch != self.wrong {
             assert_eq!(known, decided(&self.topology.at(known.epoch).unwrap()), "node {from}");
         }
@@ -134,6 +135,7 @@ impl World {
                 node,
                 store: super::cluster::store_of(node),
                 vote_hold: Nanos(u64::MAX),
+                level: Level(2),
             });
             self.settle(other);
         }
@@ -192,7 +194,7 @@ fn steps() -> impl Strategy<Value = Step> {
 
 proptest! {
     #[test]
-    fn every_node_ends_with_the_map_of_the_log_whatever_the_network_does(
+    fn every_node_gets_the_map_of_the_log_in_spite_of_lost_messages(
         steps in prop::collection::vec(steps(), 1..120),
     ) {
         let mut world = World::new();
@@ -226,7 +228,7 @@ proptest! {
 }
 
 #[test]
-fn who_is_a_little_behind_gets_the_changes_and_who_has_another_map_gets_it_whole() {
+fn a_node_that_lags_gets_changes_and_a_node_with_another_map_the_whole_map() {
     let mut world = World::begun();
     assert_eq!((world.received(1), world.received(2)), ((1, 0, 0), (1, 0, 0)), "configurations may differ");
     for turn in 0..6 {
@@ -254,8 +256,8 @@ fn who_is_a_little_behind_gets_the_changes_and_who_has_another_map_gets_it_whole
 }
 
 #[test]
-fn a_change_that_cannot_be_read_or_does_not_fit_is_never_made() {
-    for spoil in [
+fn changes_that_cannot_be_decoded_or_do_not_apply_are_refused() {
+    for corrupt in [
         |sent: &mut net::peer::MapChange| sent.digest ^= 1,
         |sent: &mut net::peer::MapChange| sent.change = sent.change.slice(..sent.change.len() - 1),
         |sent: &mut net::peer::MapChange| {
@@ -274,7 +276,7 @@ fn a_change_that_cannot_be_read_or_does_not_fit_is_never_made() {
             }
         };
         let mut changes = changes;
-        spoil(&mut changes[0]);
+        corrupt(&mut changes[0]);
         let message = GroupMessage {
             group: 0,
             from: 1,
@@ -291,7 +293,7 @@ fn a_change_that_cannot_be_read_or_does_not_fit_is_never_made() {
 }
 
 #[test]
-fn who_does_not_ask_for_changes_gets_the_whole_map() {
+fn a_node_that_does_not_ask_for_changes_gets_the_whole_map() {
     let mut world = World::begun();
     world.place(&[3, 2]);
     for takes_changes in [false, true] {
@@ -309,7 +311,7 @@ fn who_does_not_ask_for_changes_gets_the_whole_map() {
 }
 
 #[test]
-fn members_are_known_by_reports_and_not_by_the_map() {
+fn members_come_from_reports_and_not_from_the_map() {
     let mut world = World::begun();
     let report = |voters: &[u64]| {
         let report = ShardReport {
@@ -333,16 +335,16 @@ fn members_are_known_by_reports_and_not_by_the_map() {
     assert_eq!((members(&world), world.cores[1].leader_of(1)), (vec![1, 3, 4], Some(4)));
     world.change(ChangeKind::RemoveNode { node: 4 });
     world.heal();
-    assert_eq!(members(&world), [1, 3], "nobody is sent to a node that is gone");
+    assert_eq!(members(&world), [1, 3], "no client is sent to a removed node");
     assert_eq!(world.received(1), (1, 2, 0));
     let routed = world.cores[1].map().into_routing();
     assert!(routed.is_ok(), "{routed:?}");
 }
 
 #[test]
-fn a_whole_map_is_not_taken_on_one_nodes_word() {
+fn a_whole_map_from_one_node_needs_confirmation() {
     let mut world = World::begun();
-    // Node 2 has heard that three nodes have a replica of the meta shard.
+    // Node 2 knows from reports that three nodes have a replica of the meta shard.
     let report =
         ShardReport { term: 2, index: 1, leader: 1, voters: vec![1, 2, 3], ..ShardReport::default() };
     world.cores[1].handle(Event::Reports(vec![report]));

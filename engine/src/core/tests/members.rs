@@ -8,7 +8,9 @@ use net::protocol::{AdminOp, Answer, ClusterOp, MemberRole, Op, ReadConsistency,
 use raft::Nanos;
 
 use super::cluster::{Cluster, SHARDS, Settings, shard_of, store_of};
+use super::operators::operate;
 use super::{get, put, value};
+use crate::cluster::level::Level;
 use crate::cluster::replica_id;
 use crate::core::Event;
 
@@ -116,7 +118,7 @@ fn set_aside(cluster: &mut Cluster, replicas: BTreeMap<u32, u64>) {
     let core = &mut cluster.node(2).core;
     for (shard, commit) in &replicas {
         let state = wal::StreamState { commit: *commit, ..wal::StreamState::default() };
-        core.wal.borrow_mut().set_state(wal::StreamId(replica_id::stream_id(*shard, 77)), state);
+        core.log.wal.borrow_mut().set_state(wal::StreamId(replica_id::stream_id(*shard, 77)), state);
     }
     core.keep_lost(replicas.into_keys().collect());
 }
@@ -217,6 +219,12 @@ fn a_dead_follower_never_pins_the_disk() {
     assert!(most < 16 << 20, "32 MB were written, and {most} bytes of log kept");
 }
 
+/// Places a shard on exactly these nodes.
+fn place(cluster: &mut Cluster, shard: u32, nodes: &[u64]) {
+    let op = ClusterOp::Move { shard, nodes: nodes.to_vec(), dry_run: false };
+    operate(cluster, &op).expect("the nodes are there");
+}
+
 #[test]
 fn a_replica_moves_to_another_node_and_the_old_one_goes() {
     let mut cluster = four();
@@ -224,22 +232,16 @@ fn a_replica_moves_to_another_node_and_the_old_one_goes() {
     let shard = shard_of("key1");
     let before = voters(&mut cluster, shard);
     let fresh = (1..=4).find(|node| !before.contains(node)).unwrap();
-    assert!(matches!(
-        admin(&mut cluster, shard, AdminOp::AddReplica { node: fresh }),
-        Ok(Answer::AdminAccepted(_))
-    ));
+    place(&mut cluster, shard, &[1, 2, 3, 4]);
     cluster.pass_until("four voters", 20_000, |cluster| settled(cluster, shard, &[1, 2, 3, 4]));
     fill(&mut cluster, 40, 10);
     let leader = cluster.leader(shard).unwrap();
     let leaves = *before.iter().find(|node| **node != leader).unwrap();
-    assert!(matches!(
-        admin(&mut cluster, shard, AdminOp::RemoveReplica { node: leaves }),
-        Ok(Answer::AdminAccepted(_))
-    ));
     let left: Vec<u64> = (1..=4).filter(|node| *node != leaves).collect();
+    place(&mut cluster, shard, &left);
     cluster.pass_until("three voters", 20_000, |cluster| settled(cluster, shard, &left));
     cluster.pass_until("the removed replica is gone", 20_000, |cluster| {
-        cluster.node(leaves).destroyed == [(shard, replica_id::FOUNDING)]
+        cluster.node(leaves).destroyed.contains(&(shard, replica_id::FOUNDING))
     });
     assert!(cluster.node(leaves).shard(shard).is_none());
     fill(&mut cluster, 50, 10);
@@ -255,27 +257,29 @@ fn a_replica_moves_to_another_node_and_the_old_one_goes() {
 }
 
 #[test]
-fn a_leader_asked_to_remove_itself_hands_over_first() {
+fn a_leader_that_is_moved_away_hands_over_and_never_leads_again() {
     let mut cluster = four();
     cluster.pass(20_000);
     let shard = 2;
-    let before = voters(&mut cluster, shard);
-    let fresh = (1..=4).find(|node| !before.contains(node)).unwrap();
-    admin(&mut cluster, shard, AdminOp::AddReplica { node: fresh }).unwrap();
-    cluster.pass_until("four voters", 20_000, |cluster| settled(cluster, shard, &[1, 2, 3, 4]));
-    cluster.pass(10_000);
-    let leader = cluster.leader(shard).unwrap();
-    let refused = admin(&mut cluster, shard, AdminOp::RemoveReplica { node: leader });
-    let Err(Refusal::NotLeader { leader: Some(next), .. }) = refused else { panic!("{refused:?}") };
-    assert_ne!(next, leader);
-    cluster
-        .pass_until("another leads", 5_000, |cluster| cluster.leader(shard).is_some_and(|it| it != leader));
-    admin(&mut cluster, shard, AdminOp::RemoveReplica { node: leader }).unwrap();
-    let left: Vec<u64> = (1..=4).filter(|node| *node != leader).collect();
-    cluster.pass_until("three voters", 20_000, |cluster| settled(cluster, shard, &left));
-    cluster.pass_until("the removed replica is gone", 20_000, |cluster| {
-        cluster.node(leader).destroyed.len() == 1
-    });
+    let members = voters(&mut cluster, shard);
+    let fresh = (1..=4).find(|node| !members.contains(node)).unwrap();
+    // First a new node takes its place, then none.
+    for joins in [Some(fresh), None] {
+        let before = voters(&mut cluster, shard);
+        let leader = cluster.leader(shard).unwrap();
+        let mut left: Vec<u64> = before.into_iter().filter(|node| *node != leader).chain(joins).collect();
+        left.sort_unstable();
+        place(&mut cluster, shard, &left);
+        let mut has_handed_over = false;
+        cluster.pass_until("the leader is gone", 40_000, |cluster| {
+            let leads = cluster.leader(shard) == Some(leader);
+            assert!(!has_handed_over || !leads, "node {leader} leads again");
+            has_handed_over |= cluster.leader(shard).is_some() && !leads;
+            settled(cluster, shard, &left) && cluster.node(leader).shard(shard).is_none()
+        });
+        cluster.pass(10_000);
+        assert_eq!(cluster.leader(shard), Some(left[0]), "the first of its nodes leads");
+    }
 }
 
 #[test]
@@ -284,14 +288,11 @@ fn what_the_group_does_not_allow_is_refused_with_the_reason() {
     let shard = 1;
     let members = voters(&mut cluster, shard);
     let outside = (1..=4).find(|node| !members.contains(node)).unwrap();
-    for op in [
-        AdminOp::AddReplica { node: members[0] },
-        AdminOp::AddReplica { node: 9 },
-        AdminOp::RemoveReplica { node: outside },
-        AdminOp::TransferLeader { node: Some(outside) },
-    ] {
-        let answer = admin(&mut cluster, shard, op);
-        assert!(matches!(answer, Err(Refusal::Conflict { .. })), "{op:?}: {answer:?}");
+    let answer = admin(&mut cluster, shard, AdminOp::TransferLeader { node: Some(outside) });
+    assert!(matches!(answer, Err(Refusal::Conflict { .. })), "{answer:?}");
+    for nodes in [vec![], vec![1, 9], vec![1, 1]] {
+        let answer = operate(&mut cluster, &ClusterOp::Move { shard, nodes, dry_run: false });
+        assert!(matches!(answer, Err(Refusal::Conflict { .. })), "{answer:?}");
     }
     let leader = cluster.leader(shard).unwrap();
     let follower = *members.iter().find(|node| **node != leader).unwrap();
@@ -352,7 +353,7 @@ fn a_name_that_is_in_use_is_given_to_nobody_else() {
         other => panic!("{other:?}"),
     };
     let vote_hold = Nanos::from_millis(500);
-    let linked = Event::PeerLinked { node: other, vote_hold, store: store_of(other) };
+    let linked = Event::PeerLinked { node: other, vote_hold, store: store_of(other), level: Level(0) };
     cluster.node(leader).events.push_back(linked);
     cluster.settle();
     refused(join(&mut cluster, other, 7));
@@ -366,7 +367,7 @@ fn a_name_that_is_in_use_is_given_to_nobody_else() {
     }
     assert_eq!(store_in_map(&mut cluster, other), store_of(other));
     // The connection to the node is lost, so it is not known yet whether its process has stopped.
-    cluster.node(leader).events.push_back(Event::PeerLost { node: other });
+    cluster.node(leader).events.push_back(Event::PeerLost { node: other, is_connected: false });
     cluster.settle();
     let answer = join(&mut cluster, other, 7);
     assert!(

@@ -6,12 +6,12 @@ use net::map::{META_SHARD, NodeInfo};
 use net::protocol::{Answer, ClusterAccount, ClusterOp, Op, ReadConsistency, Refusal};
 use raft::Nanos;
 
-use super::cluster::{Cluster, SHARDS, shard_of};
+use super::cluster::{Cluster, shard_of};
 use super::{get, put, value};
 use crate::core::{Event, MapNews, usize_of};
 
 /// Repeats a request to the leader of the meta shard until that is not busy.
-fn operate(cluster: &mut Cluster, op: &ClusterOp) -> Result<ClusterAccount, Refusal> {
+pub fn operate(cluster: &mut Cluster, op: &ClusterOp) -> Result<ClusterAccount, Refusal> {
     for _ in 0..50 {
         let leader = cluster.leader(META_SHARD).expect("the meta shard has a leader");
         let asked = cluster.ask_shard(leader, Op::Cluster(op.clone()), META_SHARD);
@@ -26,7 +26,7 @@ fn operate(cluster: &mut Cluster, op: &ClusterOp) -> Result<ClusterAccount, Refu
             }
         }
     }
-    panic!("busy for ever")
+    panic!("still busy")
 }
 
 fn refused(answer: Result<ClusterAccount, Refusal>) -> String {
@@ -37,7 +37,7 @@ fn refused(answer: Result<ClusterAccount, Refusal>) -> String {
 }
 
 #[test]
-fn nothing_is_begun_that_waits_for_a_silent_node() {
+fn no_move_starts_that_needs_a_silent_node() {
     let mut cluster = Cluster::new();
     let leader = cluster.leader(META_SHARD).unwrap();
     let silent = leader % 3 + 1;
@@ -60,7 +60,7 @@ fn nothing_is_begun_that_waits_for_a_silent_node() {
 }
 
 #[test]
-fn the_silence_of_a_node_begins_when_it_comes_into_the_map() {
+fn the_silence_of_a_node_is_counted_from_its_addition_to_the_map() {
     let mut cluster = Cluster::new();
     cluster.pass(60_000);
     // The process of node 9 was not started yet.
@@ -77,7 +77,7 @@ fn the_silence_of_a_node_begins_when_it_comes_into_the_map() {
 }
 
 #[test]
-fn a_leader_that_stood_still_does_not_take_the_others_for_dead() {
+fn a_leader_that_was_paused_does_not_take_the_others_for_silent() {
     let mut cluster = Cluster::new();
     cluster.pass(1_000);
     let leader = cluster.leader(META_SHARD).unwrap();
@@ -92,19 +92,19 @@ fn a_leader_that_stood_still_does_not_take_the_others_for_dead() {
 }
 
 #[test]
-fn a_cluster_that_was_left_alone_is_kept_in_order_once_it_is_rebalanced() {
+fn every_shard_is_placed_from_the_first_epoch() {
     let mut cluster = Cluster::new();
-    cluster.pass(20_000);
-    let placed = |account: &ClusterAccount| {
-        let shards = &account.map.as_ref().unwrap().shards;
-        shards.iter().filter(|shard| shard.plan.placed.len() == 3).count()
-    };
-    let untouched = operate(&mut cluster, &ClusterOp::Map { epoch: None }).unwrap();
-    assert_eq!(placed(&untouched), 0);
-    operate(&mut cluster, &ClusterOp::Rebalance { dry_run: false }).unwrap();
-    let account = operate(&mut cluster, &ClusterOp::Map { epoch: None }).unwrap();
-    assert_eq!(placed(&account), usize_of(SHARDS) + 1);
-    assert!(account.moving.is_empty() && account.unheard.is_empty() && account.stuck.is_empty());
+    cluster.pass(40_000);
+    for op in [ClusterOp::Map { epoch: None }, ClusterOp::Rebalance { dry_run: false }] {
+        let account = operate(&mut cluster, &op).unwrap();
+        let map = account.map.unwrap();
+        assert_eq!(map.epoch, 1, "there was nothing to change");
+        for shard in &map.shards {
+            assert_eq!(shard.plan.placed.len(), 3, "shard {}", shard.id);
+            assert_eq!(shard.leader, Some(shard.plan.placed[0]), "shard {}", shard.id);
+        }
+        assert!(account.moving.is_empty() && account.waiting.is_empty() && account.unheard.is_empty());
+    }
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn a_replica_that_does_not_know_its_slots_yet_refuses_and_learns_them_from_the_m
     cluster.pass(200);
     let shard = shard_of("key");
     let other = cluster.leader(shard).unwrap() % 3 + 1;
-    cluster.node(other).core.replicas[usize_of(shard)].as_mut().unwrap().slots = None;
+    cluster.node(other).core.shards.replica_mut(shard).slots = None;
     let read = |cluster: &mut Cluster| {
         let asked = cluster.ask(other, get("key", ReadConsistency::Follower), "key");
         cluster.pass(100);

@@ -5,16 +5,16 @@ use net::resp::{Value, decode_value};
 
 use super::*;
 
-const WRITE: Access = Access::Write(WriteConsistency::Strong);
+pub const WRITE: Access = Access::Write(WriteConsistency::Strong);
 
-fn execute(key: &str, consistency: Access, commands: &[&[&str]]) -> Op {
+pub fn execute(key: &str, consistency: Access, commands: &[&[&str]]) -> Op {
     let command =
         |args: &&[&str]| ProgramCommand { namespace: 0, args: args.iter().map(|arg| bytes(arg)).collect() };
     let commands = commands.iter().map(command).collect();
     Op::Execute { program: Program { slot: slot_of(key.as_bytes()), watched: vec![], commands }, consistency }
 }
 
-fn replies(answer: Result<Answer, Refusal>) -> Vec<Value> {
+pub fn replies(answer: Result<Answer, Refusal>) -> Vec<Value> {
     match answer {
         Ok(Answer::Executed { replies: Some(mut replies), .. }) => {
             std::iter::from_fn(|| decode_value(&mut replies).expect("replies")).collect()
@@ -58,17 +58,19 @@ fn a_program_waits_for_apply_whatever_its_consistency() {
 #[test]
 fn programs_of_other_shards_and_beyond_limits_are_refused_with_the_reason() {
     let mut cluster = Cluster::new();
-    let home = shard_of("k");
-    let far =
-        (0..).map(|number| format!("far{number}")).find(|key| shard_of(key) != home).expect("there is one");
+    let own_shard = shard_of("k");
+    let far = (0..)
+        .map(|number| format!("far{number}"))
+        .find(|key| shard_of(key) != own_shard)
+        .expect("there is one");
     let elsewhere = cluster.do_at_leader("k", execute("k", WRITE, &[&["MSET", "k", "v", &far, "v"]]));
-    assert!(matches!(elsewhere, Err(Refusal::WrongShard { .. })), "{elsewhere:?}");
+    assert!(matches!(elsewhere, Err(Refusal::Conflict { .. })), "{elsewhere:?}");
     let Op::Execute { mut program, consistency } = execute("k", WRITE, &[&["GET", "k"]]) else {
         unreachable!()
     };
     program.watched.push(Watched { namespace: 0, key: bytes(&far), version: 0 });
     let elsewhere = cluster.do_at_leader("k", Op::Execute { program, consistency });
-    assert!(matches!(elsewhere, Err(Refusal::WrongShard { .. })), "{elsewhere:?}");
+    assert!(matches!(elsewhere, Err(Refusal::Conflict { .. })), "{elsewhere:?}");
     let long = "k".repeat(2000);
     let refused = cluster.do_at_leader(&long, execute(&long, WRITE, &[&["INCR", &long]]));
     assert!(matches!(refused, Err(Refusal::TooLarge { what: Oversize::Key, .. })), "{refused:?}");

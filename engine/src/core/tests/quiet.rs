@@ -10,7 +10,7 @@ use crate::core::Event;
 
 fn sleeping() -> Cluster {
     let mut cluster = Cluster::with(Settings { hibernate: true, ..Settings::default() });
-    cluster.pass_until("all groups sleep", 30_000, |cluster| all(cluster, |asleep| asleep));
+    cluster.pass_until("all groups sleep", 30_000, |cluster| all(cluster, |hibernates| hibernates));
     cluster
 }
 
@@ -19,7 +19,7 @@ fn all(cluster: &mut Cluster, wanted: impl Fn(bool) -> bool) -> bool {
 }
 
 #[test]
-fn idle_groups_say_nothing_and_wake_for_a_request() {
+fn idle_groups_send_nothing_and_wake_for_a_request() {
     let mut cluster = sleeping();
     let before = cluster.messages;
     cluster.pass(30_000);
@@ -33,7 +33,7 @@ fn idle_groups_say_nothing_and_wake_for_a_request() {
         said <= questions_max + accounts_max,
         "nothing but signs of life, {questions_max} questions and {accounts_max} accounts: {said}"
     );
-    assert!(all(&mut cluster, |asleep| asleep));
+    assert!(all(&mut cluster, |hibernates| hibernates));
     let key = "k";
     assert!(cluster.do_at_leader(key, put(key, "v")).is_ok());
     let leader = cluster.leader_of(key);
@@ -44,11 +44,11 @@ fn idle_groups_say_nothing_and_wake_for_a_request() {
     for other in others {
         assert!(cluster.node(leader).shard(other).unwrap().asleep, "shard {other} sleeps on");
     }
-    cluster.pass_until("it sleeps again", 10_000, |cluster| all(cluster, |asleep| asleep));
+    cluster.pass_until("it sleeps again", 10_000, |cluster| all(cluster, |hibernates| hibernates));
 }
 
 #[test]
-fn what_expires_goes_while_nobody_writes_and_wakes_its_group_once() {
+fn expired_values_are_removed_without_writes_and_wake_their_group_once() {
     let mut cluster = sleeping();
     let key = "k";
     let passing = Mutation::Put { key: bytes(key), value: bytes("v"), ttl_ms: Some(60_000) };
@@ -65,24 +65,24 @@ fn what_expires_goes_while_nobody_writes_and_wakes_its_group_once() {
         let leader = cluster.leader_of(key);
         cluster.node(leader).shard(shard_of(key)).unwrap().applied
     };
-    cluster.pass_until("all groups sleep", 30_000, |cluster| all(cluster, |asleep| asleep));
+    cluster.pass_until("all groups sleep", 30_000, |cluster| all(cluster, |hibernates| hibernates));
     let before = applied(&mut cluster);
     cluster.pass(20_000);
-    assert!(all(&mut cluster, |asleep| asleep), "nothing is due");
+    assert!(all(&mut cluster, |hibernates| hibernates), "nothing is due");
     assert_eq!((count(&mut cluster), applied(&mut cluster)), (1, before));
     cluster.pass_until("what has expired is gone", 60_000, |cluster| count(cluster) == 0);
-    cluster.pass_until("it sleeps again", 10_000, |cluster| all(cluster, |asleep| asleep));
+    cluster.pass_until("it sleeps again", 10_000, |cluster| all(cluster, |hibernates| hibernates));
     assert_eq!(applied(&mut cluster), before + 1, "by one entry");
     cluster.pass(120_000);
-    assert!(all(&mut cluster, |asleep| asleep), "nothing more is due");
+    assert!(all(&mut cluster, |hibernates| hibernates), "nothing more is due");
     assert_eq!(applied(&mut cluster), before + 1);
 }
 
 #[test]
-fn a_sleeping_group_answers_reads_at_every_replica() {
+fn a_hibernating_group_answers_reads_at_every_replica() {
     let mut cluster = Cluster::with(Settings { hibernate: true, ..Settings::default() });
     assert!(cluster.do_at_leader("k", put("k", "v")).is_ok());
-    cluster.pass_until("all groups sleep", 30_000, |cluster| all(cluster, |asleep| asleep));
+    cluster.pass_until("all groups sleep", 30_000, |cluster| all(cluster, |hibernates| hibernates));
     cluster.pass(10_000);
     for node in 1..=3 {
         let stale = cluster.ask(node, get("k", ReadConsistency::Stale), "k");
@@ -93,7 +93,7 @@ fn a_sleeping_group_answers_reads_at_every_replica() {
         };
         assert!(freshness.lag_ms < 500, "as old as the last sign of life: {freshness:?}");
     }
-    assert!(all(&mut cluster, |asleep| asleep), "stale reads wake nobody");
+    assert!(all(&mut cluster, |hibernates| hibernates), "stale reads wake no group");
     for node in 1..=3 {
         let read = cluster.ask(node, get("k", ReadConsistency::Follower), "k");
         cluster.pass(500);
@@ -102,7 +102,7 @@ fn a_sleeping_group_answers_reads_at_every_replica() {
 }
 
 #[test]
-fn a_sleeping_group_whose_leader_falls_silent_elects_another() {
+fn a_hibernating_group_whose_leader_falls_silent_elects_another() {
     let mut cluster = sleeping();
     let leader = cluster.leader_of("k");
     cluster.cut.push(leader);
@@ -111,16 +111,16 @@ fn a_sleeping_group_whose_leader_falls_silent_elects_another() {
 }
 
 #[test]
-fn a_leader_told_that_a_node_is_lost_gets_ticks_again() {
+fn a_leader_gets_ticks_again_when_a_node_is_lost() {
     let mut cluster = sleeping();
     let leader = cluster.leader_of("k");
     let lost = if leader == 1 { 2 } else { 1 };
-    cluster.node(leader).events.push_back(Event::PeerLost { node: lost });
+    cluster.node(leader).events.push_back(Event::PeerLost { node: lost, is_connected: false });
     cluster.settle();
     let before = cluster.messages;
     cluster.pass(500);
-    assert!(cluster.messages > before, "its heartbeats go on");
-    cluster.pass_until("all groups sleep again", 30_000, |cluster| all(cluster, |asleep| asleep));
+    assert!(cluster.messages > before, "it still sends heartbeats");
+    cluster.pass_until("all groups sleep again", 30_000, |cluster| all(cluster, |hibernates| hibernates));
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn a_core_with_a_slow_log_hands_its_groups_over_within_a_second() {
 }
 
 #[test]
-fn a_process_that_ends_hands_its_groups_over_first() {
+fn a_process_transfers_its_leaderships_before_it_ends() {
     let mut cluster = sleeping();
     let leader = cluster.leader_of("k");
     cluster.node(leader).events.push_back(Event::Shutdown);
@@ -172,7 +172,7 @@ fn a_process_that_ends_hands_its_groups_over_first() {
 }
 
 #[test]
-fn a_process_that_nobody_can_succeed_ends_all_the_same() {
+fn a_process_ends_even_if_no_other_node_can_lead_its_groups() {
     let mut cluster = Cluster::new();
     cluster.cut.extend([2, 3]);
     cluster.node(1).events.push_back(Event::Shutdown);

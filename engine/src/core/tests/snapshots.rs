@@ -5,6 +5,7 @@ use raft::Nanos;
 
 use super::cluster::{Cluster, SHARDS, Settings, shard_of};
 use super::put;
+use crate::cluster::level::Level;
 use crate::core::{Event, ReplicaId, SnapshotOffer, Transfer};
 
 const KEY: &str = "k";
@@ -39,7 +40,7 @@ fn write(cluster: &mut Cluster, bytes: u64) {
 }
 
 fn next_offer(cluster: &mut Cluster, millis: u64) -> (u64, ReplicaId, SnapshotOffer) {
-    cluster.pass_until("a snapshot is owed", millis, |cluster| !cluster.held_offers.is_empty());
+    cluster.pass_until("a snapshot is needed", millis, |cluster| !cluster.held_offers.is_empty());
     assert_eq!(cluster.held_offers.len(), 1);
     cluster.held_offers.pop().unwrap()
 }
@@ -54,7 +55,7 @@ fn lag(cluster: &mut Cluster) -> u64 {
 }
 
 #[test]
-fn one_snapshot_is_enough_however_long_the_follower_takes_to_install_it() {
+fn one_snapshot_is_enough_even_if_its_installation_takes_long() {
     let (mut cluster, (from, replica, offer)) = behind();
     // The whole snapshot has arrived. The follower is silent while it installs the snapshot, and the clients
     // write more than the log keeps for followers that only lag.
@@ -75,7 +76,7 @@ fn one_snapshot_is_enough_however_long_the_follower_takes_to_install_it() {
 }
 
 #[test]
-fn a_snapshot_that_broke_off_is_still_of_use_when_it_is_sent_again() {
+fn an_interrupted_snapshot_is_continued() {
     let (mut cluster, (from, replica, offer)) = behind();
     let taken_at = cluster.node(from).shard(offer.shard).unwrap().applied;
     write(&mut cluster, LOG_BYTES_MAX);
@@ -86,7 +87,7 @@ fn a_snapshot_that_broke_off_is_still_of_use_when_it_is_sent_again() {
 }
 
 #[test]
-fn the_log_does_not_wait_for_ever() {
+fn the_log_is_kept_for_a_limited_time() {
     let (mut cluster, (from, replica, offer)) = behind();
     cluster.end_transfer(from, replica, offer, Transfer::Broken);
     // From now on nothing reaches the follower.
@@ -100,21 +101,21 @@ fn the_log_does_not_wait_for_ever() {
 }
 
 #[test]
-fn a_snapshot_that_is_refused_is_offered_less_and_less_often_until_the_node_comes_again() {
-    let (mut cluster, mut owed) = behind();
+fn refused_snapshots_are_repeated_at_growing_intervals_until_the_node_reconnects() {
+    let (mut cluster, mut needed) = behind();
     let mut pauses = Vec::new();
     for _ in 0..9 {
         let before = cluster.now;
-        let (from, replica, offer) = owed;
+        let (from, replica, offer) = needed;
         cluster.end_transfer(from, replica, offer, Transfer::Refused);
-        owed = next_offer(&mut cluster, 62_000);
+        needed = next_offer(&mut cluster, 62_000);
         pauses.push(cluster.now.since(before).0 / 1_000_000_000);
     }
     assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60, 60]);
-    let (from, replica, offer) = owed;
+    let (from, replica, offer) = needed;
     cluster.end_transfer(from, replica, offer, Transfer::Refused);
     cluster.pass(1_000);
-    let linked = Event::PeerLinked { node: 3, vote_hold: Nanos::from_millis(500), store: 0 };
+    let linked = Event::PeerLinked { node: 3, vote_hold: Nanos::from_millis(500), store: 0, level: Level(0) };
     cluster.node(from).events.push_back(linked);
     next_offer(&mut cluster, 500);
 }

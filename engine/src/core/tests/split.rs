@@ -20,7 +20,7 @@ const AT: u16 = 6000;
 const CHILD: u32 = SHARDS + 1;
 
 /// Gives every node a changed map.
-fn tell(cluster: &mut Cluster, change: impl Fn(&mut ClusterMap)) {
+fn change_map(cluster: &mut Cluster, change: impl Fn(&mut ClusterMap)) {
     for node in &mut cluster.nodes {
         let mut map = node.core.map.clone();
         // This epoch is higher than any that the controller creates by itself.
@@ -32,13 +32,13 @@ fn tell(cluster: &mut Cluster, change: impl Fn(&mut ClusterMap)) {
 
 /// Makes the first change of the controller: the map demands the split.
 fn want_split(cluster: &mut Cluster) {
-    tell(cluster, |map| map.shards[usize_of(PARENT)].plan.split = Some(Split { at: AT, into: CHILD }));
+    change_map(cluster, |map| map.shards[usize_of(PARENT)].plan.split = Some(Split { at: AT, into: CHILD }));
     cluster.settle();
 }
 
 /// Makes the last change of the controller: the map lists both shards.
 fn list_child(cluster: &mut Cluster) {
-    tell(cluster, |map| {
+    change_map(cluster, |map| {
         let parent = &mut map.shards[usize_of(PARENT)];
         parent.plan.split = None;
         let mut child = parent.clone();
@@ -141,7 +141,7 @@ fn a_put_over_a_cut_that_its_leader_does_not_know_of_is_refused_when_applied() {
     cluster.cut.push(old);
     others.iter().for_each(|id| cluster.node(*id).release_writes());
     // No new leader proposes the split again.
-    tell(&mut cluster, |map| map.shards[usize_of(PARENT)].plan.split = None);
+    change_map(&mut cluster, |map| map.shards[usize_of(PARENT)].plan.split = None);
     let mut asked = None;
     for _ in 0..200 {
         cluster.now = cluster.now.saturating_add(super::cluster::TICK);
@@ -213,7 +213,7 @@ fn a_replica_that_was_away_makes_its_part_when_it_comes_back() {
     }
 }
 
-/// Creates a cluster with small logs, and splits the shard while one follower hears nothing. Returns the
+/// Creates a cluster with small logs, and splits the shard while one follower receives nothing. Returns the
 /// cluster and that follower.
 fn cut_without_one(mute: Option<u32>) -> (Cluster, u64) {
     let mut cluster = Cluster::with(Settings { log_bytes_max: 64 << 10, ..Settings::default() });
@@ -248,8 +248,7 @@ fn overrun(cluster: &mut Cluster, shard: u32, key: &str) -> ShardDescription {
 }
 
 fn stream_of(cluster: &mut Cluster, node: u64, shard: u32) -> Option<StreamId> {
-    let replica = cluster.node(node).core.replicas.get(usize_of(shard))?.as_ref()?;
-    Some(replica.stream)
+    cluster.node(node).core.shards.get(shard).map(|replica| replica.log().stream())
 }
 
 #[test]
@@ -257,12 +256,16 @@ fn the_log_stays_until_the_new_shard_has_a_leader_so_that_all_of_its_founders_be
     let (mut cluster, away) = cut_without_one(Some(CHILD));
     let (low, _) = keys();
     let before = describe(&mut cluster, PARENT);
+    let place = |cluster: &mut Cluster, nodes: &[u64]| {
+        change_map(cluster, |map| map.shards[usize_of(PARENT)].plan.placed = nodes.to_vec());
+    };
+    let others: Vec<u64> = (1..=3).filter(|node| *node != away).collect();
+    place(&mut cluster, &others);
     let after = overrun(&mut cluster, PARENT, &low[0]);
     assert_eq!(after.first_index, before.first_index, "nobody leads the new shard");
     assert!(after.log_bytes > 6 * (64 << 10), "{after:?}");
-    let removal = Op::Admin(AdminOp::RemoveReplica { node: away });
-    let refused = cluster.do_at_shard(PARENT, removal);
-    assert!(matches!(refused, Err(Refusal::Busy { .. })), "a founder stays: {refused:?}");
+    assert!(after.member_on(away).is_some(), "a founder stays: {after:?}");
+    place(&mut cluster, &[1, 2, 3]);
     cluster.cut.clear();
     let founding = Some(StreamId(replica_id::stream_id(CHILD, FOUNDING)));
     cluster.pass_until("the founding replica", 10_000, |cluster| stream_of(cluster, away, CHILD) == founding);
@@ -280,7 +283,7 @@ fn a_founder_that_was_given_a_snapshot_instead_is_replaced_as_one_that_is_lost()
     list_child(&mut cluster);
     let cut = describe(&mut cluster, CHILD).first_index;
     let after = overrun(&mut cluster, PARENT, &low[0]);
-    assert!(after.first_index > cut, "the log goes on from behind the cut: {after:?}");
+    assert!(after.first_index > cut, "the log starts after the split: {after:?}");
     cluster.cut.clear();
     cluster.pass_until("a replica of the new shard", 60_000, |cluster| {
         stream_of(cluster, away, CHILD).is_some()

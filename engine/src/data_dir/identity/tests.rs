@@ -28,12 +28,19 @@ fn a_directory_keeps_its_identity_and_its_stage() {
     let second = DataDir::claim(&config).unwrap();
     assert_eq!(second.dir_status(), dir_status, "drawn once");
     let founders: BTreeMap<u64, StoreId> = [(1, dir_status.store), (2, StoreId(u64::MAX))].into();
+    second.enter_timeline(Timeline(9)).unwrap();
+    drop(second);
+
+    let second = DataDir::claim(&config).unwrap();
     second.settle(Stage::Founding, &founders).unwrap();
     drop(second);
 
     let third = DataDir::claim(&config).unwrap();
     assert_eq!(third.stage(), Stage::Founding);
-    assert_eq!(third.dir_status(), DirStatus { store: dir_status.store, settled: true, founders });
+    assert_eq!(
+        third.dir_status(),
+        DirStatus { store: dir_status.store, settled: true, founders, timeline: Timeline(9) }
+    );
     third.begun().unwrap();
     drop(third);
     assert_eq!(DataDir::claim(&config).unwrap().stage(), Stage::Running);
@@ -61,17 +68,17 @@ fn a_directory_of_the_first_format_has_founded_its_cluster_if_it_was_used() {
 }
 
 #[test]
-fn what_cannot_be_read_is_not_guessed() {
+fn an_unreadable_identity_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     drop(DataDir::claim(&config(dir.path())).unwrap());
     let path = dir.path().join("IDENTITY");
     let whole = fs::read_to_string(&path).unwrap();
-    for spoilt in
+    for damaged in
         ["", "format = 2", &whole.replace("store = \"", "store = \"x"), &whole.replace("stage", "stag")]
     {
-        fs::write(&path, spoilt).unwrap();
+        fs::write(&path, damaged).unwrap();
         let claimed = DataDir::claim(&config(dir.path()));
-        assert!(matches!(claimed, Err(DataDirError::Damaged { .. })), "{spoilt:?}: {claimed:?}");
+        assert!(matches!(claimed, Err(DataDirError::Damaged { .. })), "{damaged:?}: {claimed:?}");
     }
     fs::write(&path, whole.replace("format = 3", "format = 4")).unwrap();
     assert!(matches!(DataDir::claim(&config(dir.path())), Err(DataDirError::Foreign { key: "format", .. })));
@@ -183,4 +190,39 @@ fn a_directory_remembers_which_cores_have_logs() {
     assert_eq!(old.has_log(0), None);
     old.begun().unwrap();
     assert_eq!(old.has_log(0), Some(true));
+}
+
+#[test]
+fn without_an_identity_the_timeline_is_that_of_the_last_recovery() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path());
+    let [first, second, undone] = [1, 2, 3].map(|recoveries| Timeline(recoveries << 48 | 7));
+    let examined = || {
+        let (data, damage) = DataDir::examine(&config).unwrap();
+        assert!(damage.is_some());
+        data.dir_status().timeline
+    };
+    assert_eq!(examined(), Timeline::FIRST);
+    for label in [first.to_string(), second.to_string(), format!("{undone}-undone")] {
+        fs::create_dir(dir.path().join(contents::kept_name(&label))).unwrap();
+    }
+    assert_eq!(examined(), second);
+}
+
+#[test]
+fn access_is_checked_unless_the_directory_is_older_than_the_check() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path());
+    let new = DataDir::claim(&config).unwrap();
+    assert!(new.is_access_checked());
+    new.settle(Stage::Founding, &BTreeMap::new()).unwrap();
+    drop(new);
+    let path = dir.path().join("IDENTITY");
+    let older = fs::read_to_string(&path).unwrap().replace("access_checked = true\n", "");
+    fs::write(&path, older).unwrap();
+    let older = DataDir::claim(&config).unwrap();
+    assert!(!older.is_access_checked());
+    older.note_access_checked().unwrap();
+    drop(older);
+    assert!(DataDir::claim(&config).unwrap().is_access_checked());
 }

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn names_tell_the_replica() {
+    fn the_name_identifies_the_replica() {
         for (shard, generation) in [(4, 0), (0, 0xABC)] {
             assert_eq!(of_name(&name(shard, generation)), Some((shard, generation)));
             assert_eq!(of_name(&format!("{}.12", name(shard, generation))), Some((shard, generation)));
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_makes_room_for_another() {
+    fn setting_aside_replaces_no_other_directory() {
         let (dir, replica_dirs) = replica_dirs();
         for content in ["first", "second", "third"] {
             make(&replica_dirs, 0, content);
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_without_a_folder_is_sealed_by_an_empty_one() {
+    fn a_replica_without_a_directory_is_sealed_by_an_empty_one() {
         let (_dir, replica_dirs) = replica_dirs();
         replica_dirs.set_aside(4, 7).expect("sealed");
         assert_eq!(replica_dirs.asides().expect("listed"), [(name(4, 7), (4, 7))]);

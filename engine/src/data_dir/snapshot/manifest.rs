@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_belong_into_a_folder_is_refused() {
+    fn invalid_file_names_are_refused() {
         let with = |name: &str| {
             let mut manifest = manifest();
             manifest.files[0].name = name.to_owned();

@@ -160,6 +160,8 @@ impl SnapshotStore {
         // Read from the checkpoint, because `apply` may have continued since it was requested.
         let applied = engine.create_checkpoint(&data)?;
         let (_, stored) = membership::of_checkpoint(engine, &data)?;
+        // Checksums of whole files would only prove that the receiver gets the same damage.
+        engine.verify_checkpoint(&data, pace)?;
         let conf_state = stored?.unwrap_or_else(|| founders.clone());
         let meta = SnapshotMeta { index: Index(applied.index), term: Term(applied.term), conf_state };
         let files = self.sum_files(&data, pace).map_err(take_io(&data))?;

@@ -4,6 +4,7 @@
 mod crash;
 mod space;
 
+use std::cell::Cell;
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
@@ -186,7 +187,7 @@ fn partly_received(follower: &Replica) -> PathBuf {
 }
 
 #[test]
-fn the_newest_are_kept_and_what_is_lent_stays() {
+fn the_newest_and_the_pinned_snapshots_are_kept() {
     for open in ENGINES {
         let mut replica = Replica::new(open);
         let nothing =
@@ -230,30 +231,35 @@ fn the_newest_are_kept_and_what_is_lent_stays() {
 #[test]
 fn a_file_that_an_older_snapshot_holds_is_not_read_again() {
     let mut replica = Replica::new(open_rocks);
+    let read = Cell::new(0);
+    let take = |replica: &Replica| {
+        read.set(0);
+        let (engine, count) = (replica.engine(), |bytes| read.set(read.get() + bytes));
+        let taken = replica.snapshot_store.take(engine.as_ref(), &founders(), TakenTo::Keep, &count);
+        taken.map(|snapshot| (snapshot, read.get()))
+    };
     replica.apply_to(30);
-    let first = replica.take();
-    let at =
-        first.manifest().files.iter().position(|file| file.name.ends_with(".blob")).expect("large values");
-    let mut bytes = std::fs::read(first.path(at)).expect("the file");
-    bytes[20] ^= 1;
-    std::fs::write(first.path(at), &bytes).expect("write");
+    let (_first, all) = take(&replica).expect("a snapshot");
     replica.apply_to(31);
-    let second = replica.take();
-    let listed = second.manifest().files.iter().find(|file| file.name == first.manifest().files[at].name);
-    assert_eq!(listed, Some(&first.manifest().files[at]), "summed when it was first seen");
-    // The receiver detects files that have changed since their checksums were computed; a new snapshot
-    // computes all checksums again.
+    let (second, new) = take(&replica).expect("a snapshot");
+    assert!(0 < new && new < all / 2, "{new} of {all} bytes were read again");
+
+    // The receiver detects files that have changed since their checksums were computed, and so does the next snapshot.
+    let at =
+        second.manifest().files.iter().position(|file| file.name.ends_with(".blob")).expect("large values");
+    let mut bytes = std::fs::read(second.path(at)).expect("the file");
+    bytes[20] ^= 1;
+    std::fs::write(second.path(at), &bytes).expect("write");
     let receiver = Replica::new(open_rocks);
     let error = receive_all(&second, &receiver.snapshot_store).expect_err("a changed file");
     assert!(matches!(error, ReceiveError::Checksum { .. }), "{error}");
-    replica.snapshot_store.discard(&first).expect("discard");
     replica.snapshot_store.discard(&second).expect("discard");
-    let third = replica.take();
-    assert_ne!(third.manifest().files, second.manifest().files);
+    let error = take(&replica).map(drop).expect_err("the engine has the same file");
+    assert!(matches!(error, TakeError::Store(StoreError::Corrupt { .. })), "{error}");
 }
 
 #[test]
-fn what_is_not_a_whole_snapshot_is_removed() {
+fn incomplete_snapshots_are_removed() {
     let mut replica = Replica::new(open_mem);
     let damages: [fn(&Path); 4] = [
         |folder| std::fs::remove_file(folder.join("data/image")).expect("remove"),
@@ -342,7 +348,7 @@ fn a_transfer_is_resumed_where_it_stopped() {
         let mut bytes = std::fs::read(data.join(&victim)).expect("the file");
         bytes[0] ^= 1;
         std::fs::write(data.join(&victim), bytes).expect("write");
-        std::fs::write(data.join("stranger"), b"").expect("write");
+        std::fs::write(data.join("other"), b"").expect("write");
         let place = receive_all(&snapshot, &follower.snapshot_store).expect("received");
         follower.install(&place).expect("installed");
         assert_eq!(follower.everything(), leader.everything());
@@ -371,7 +377,7 @@ fn pieces_that_do_not_fit_and_files_that_differ_are_refused() {
     incoming.write(0, 0, &vec![0; bytes - 1]).expect("a piece");
     let error = incoming.write(0, manifest.files[0].bytes - 1, &[0]).expect_err("wrong contents");
     assert!(matches!(error, ReceiveError::Checksum { file: 0, .. }), "{error}");
-    assert_eq!(incoming.held(), [0], "to be sent anew");
+    assert_eq!(incoming.held(), [0], "all of it must be sent again");
     send(&snapshot, &mut incoming, 1).expect("send");
     let again = follower.snapshot_store.receive(manifest.clone(), 0).expect("receive");
     assert!(matches!(send(&snapshot, &mut incoming, 1), Err(ReceiveError::Superseded)));
@@ -408,7 +414,7 @@ fn nothing_else_is_received_before_the_last_is_installed_or_dropped() {
 }
 
 #[test]
-fn a_checkpoint_that_is_not_what_its_manifest_says_is_not_installed() {
+fn a_checkpoint_that_contradicts_its_manifest_is_not_installed() {
     for open in ENGINES {
         let mut leader = Replica::new(open);
         leader.apply_to(30);

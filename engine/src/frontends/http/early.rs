@@ -3,7 +3,9 @@
 //! core takes over the listener.
 
 use super::probes;
+use crate::config::Config;
 use crate::driver::Progress;
+use net::credentials::tls::{FIRST_BYTE, Tls};
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
@@ -24,17 +26,18 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// The thread that answers. It ends when this value is dropped.
 pub struct EarlyHttp {
-    /// Closing this end tells the thread to stop.
+    /// Closing this end stops the thread.
     stop: Option<UnixStream>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl EarlyHttp {
-    /// Starts to answer on `listener`, which stays open, for node `node`.
-    pub fn start(listener: &TcpListener, node: u64, progress: Progress) -> io::Result<EarlyHttp> {
+    /// Starts to answer on `listener`, which stays open.
+    pub fn start(listener: &TcpListener, config: &Config, progress: Progress) -> io::Result<EarlyHttp> {
         let listener = listener.try_clone()?;
         let (stop, stopped) = UnixStream::pair()?;
-        let answer = move || accept(&listener, &stopped, node, &progress);
+        let (node, tls) = (config.node.id, config.security.credentials.tls.clone());
+        let answer = move || accept(&listener, &stopped, node, tls.as_ref(), &progress);
         let thread = thread::Builder::new().name("early-http".to_owned()).spawn(answer)?;
         Ok(EarlyHttp { stop: Some(stop), thread: Some(thread) })
     }
@@ -51,7 +54,7 @@ impl Drop for EarlyHttp {
     }
 }
 
-fn accept(listener: &TcpListener, stopped: &UnixStream, node: u64, progress: &Progress) {
+fn accept(listener: &TcpListener, stopped: &UnixStream, node: u64, tls: Option<&Tls>, progress: &Progress) {
     let open = Arc::new(AtomicUsize::new(0));
     while wait(Some(listener), stopped, None) {
         // No other thread accepts connections here, so this does not block.
@@ -60,11 +63,11 @@ fn accept(listener: &TcpListener, stopped: &UnixStream, node: u64, progress: &Pr
             thread::sleep(PAUSE);
             continue;
         };
-        let (count, doing) = (open.clone(), progress.get());
+        let (count, doing, tls) = (open.clone(), progress.get(), tls.cloned());
         count.fetch_add(1, Ordering::Relaxed);
         let serve = move || {
             // The client may have disconnected.
-            drop(answer(stream, node, &doing));
+            drop(serve(stream, tls, node, &doing));
             count.fetch_sub(1, Ordering::Relaxed);
         };
         if thread::Builder::new().name("early-http".to_owned()).spawn(serve).is_err() {
@@ -96,17 +99,58 @@ fn wait(listener: Option<&TcpListener>, stopped: &UnixStream, limit: Option<Dura
     }
 }
 
-/// Reads the head of one request, and answers it.
-fn answer(mut stream: TcpStream, node: u64, doing: &str) -> io::Result<()> {
-    let begun = Instant::now();
+/// True if an empty line ends the head of the request. Some simple probes end lines with LF alone.
+fn is_complete(head: &[u8]) -> bool {
+    head.windows(4).any(|window| window == b"\r\n\r\n") || head.windows(2).any(|window| window == b"\n\n")
+}
+
+/// Answers one request, with TLS if the client begins with it.
+fn serve(stream: TcpStream, tls: Option<Tls>, node: u64, doing: &str) -> io::Result<()> {
+    let deadline = Instant::now() + CLIENT_MAX;
     stream.set_write_timeout(Some(CLIENT_MAX))?;
+    stream.set_read_timeout(Some(CLIENT_MAX))?;
+    let mut first = [0];
+    stream.peek(&mut first)?;
+    let mut stream = Timed { stream, deadline };
+    let Some(tls) = tls.filter(|_| first == [FIRST_BYTE]) else { return answer(&mut stream, node, doing) };
+    let session = rustls::ServerConnection::new(tls.server()).map_err(io::Error::other)?;
+    let mut stream = rustls::StreamOwned::new(session, stream);
+    answer(&mut stream, node, doing)?;
+    stream.conn.send_close_notify();
+    stream.flush()
+}
+
+/// A socket whose reads fail after a deadline.
+struct Timed {
+    stream: TcpStream,
+    deadline: Instant,
+}
+
+impl Read for Timed {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        // This fails if no time is left.
+        self.stream.set_read_timeout(Some(self.deadline.saturating_duration_since(Instant::now())))?;
+        self.stream.read(buffer)
+    }
+}
+
+impl Write for Timed {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.stream.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Reads the head of one request, and answers it.
+fn answer(stream: &mut (impl Read + Write), node: u64, doing: &str) -> io::Result<()> {
     let mut head = Vec::new();
-    while !head.windows(4).any(|window| window == b"\r\n\r\n") {
-        let left = CLIENT_MAX.saturating_sub(begun.elapsed());
-        if left.is_zero() || head.len() > HEAD_BYTES_MAX {
+    while !is_complete(&head) {
+        if head.len() > HEAD_BYTES_MAX {
             return Ok(());
         }
-        stream.set_read_timeout(Some(left))?;
         let mut buffer = [0; 4096];
         match stream.read(&mut buffer)? {
             0 => return Ok(()),

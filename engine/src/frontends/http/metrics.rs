@@ -32,6 +32,10 @@ pub struct NodeFacts {
     pub disk: (u64, u64, u64),
     /// Seconds since the process started.
     pub uptime_seconds: f64,
+    /// Number of failed logins, and of requests without the necessary permission.
+    pub refusals: (u64, u64),
+    /// Expiry of the node's certificate and of the authority, in seconds since 1970.
+    pub expiry_s: Option<(u64, u64)>,
 }
 
 /// A metric: its name after `ringkv_`, its help text, and its value.
@@ -65,6 +69,12 @@ const CORE_COUNTERS: &[Metric<CoreStatus>] = &[
     ("peer_messages_refused_total", "Invalid messages from other nodes, refused.", |core| {
         core.counters.peer_messages_refused
     }),
+    ("digests_compared_total", "Parts of shards whose data were compared between replicas.", |core| {
+        core.counters.digests_compared
+    }),
+    ("digest_differences_total", "Parts of shards whose data differed between replicas.", |core| {
+        core.counters.digest_differences
+    }),
     (
         "map_changes_refused_total",
         "Received changes of the cluster map that did not apply to this node's map.",
@@ -97,6 +107,15 @@ const SHARD_GAUGES: &[Metric<ShardStatus>] = &[
     ("shard_leader", "Id of the node that leads the shard, 0 if it has no leader.", |shard| shard.leader),
     ("shard_members", "Nodes with a replica of the shard.", |shard| u64_of(shard.members.len())),
     ("shard_asleep", "1 if the shard is idle and hibernates.", |shard| u64::from(shard.asleep)),
+    (
+        "shard_differing_replicas",
+        "On the leader: replicas whose data differs from that of the others.",
+        |shard| u64_of(shard.differing.len()),
+    ),
+    ("shard_damaged", "1 if data of this replica is damaged on disk.", |shard| u64::from(shard.damaged)),
+    ("shard_halted", "1 if the log contains an entry that this version does not know.", |shard| {
+        u64::from(shard.halted)
+    }),
     ("shard_term", "Current Raft term.", |shard| shard.term),
     ("shard_first_index", "First entry in the log.", |shard| shard.first_index),
     ("shard_last_index", "Last entry in the log.", |shard| shard.last_index),
@@ -133,6 +152,19 @@ const STORE_GAUGES: &[Metric<StoreStats>] = &[
     }),
 ];
 
+fn render_access(text: &mut Text, facts: &NodeFacts) {
+    text.family("logins_failed_total", "counter", "Failed logins and TLS handshakes, on all ports.");
+    text.sample("logins_failed_total", "", facts.refusals.0);
+    text.family("requests_denied_total", "counter", "Requests for which the user had no permission.");
+    text.sample("requests_denied_total", "", facts.refusals.1);
+    if let Some((node_s, authority_s)) = facts.expiry_s {
+        let name = "certificate_expiry_timestamp_seconds";
+        text.family(name, "gauge", "Time at which a certificate expires, in seconds since 1970.");
+        text.sample(name, "of=\"node\"", node_s);
+        text.sample(name, "of=\"authority\"", authority_s);
+    }
+}
+
 /// Returns the document. `stores` are the latest statistics of the storage engines, by shard.
 pub fn render(
     facts: &NodeFacts,
@@ -165,6 +197,7 @@ pub fn render(
     text.sample("disk_reserve_bytes", "", facts.disk.2);
     text.family("uptime_seconds", "gauge", "Seconds since the process started.");
     text.sample("uptime_seconds", "", facts.uptime_seconds);
+    render_access(&mut text, facts);
     for (metrics, kind) in [(CORE_COUNTERS, "counter"), (CORE_GAUGES, "gauge")] {
         for (name, help, value) in metrics {
             text.family(name, kind, help);

@@ -6,6 +6,7 @@ use std::fmt::Write;
 use serde_json::json;
 
 use super::reply::{Problem, Reply};
+use super::route::{self, Head, Route};
 use crate::driver::State;
 
 /// The inputs of `/ready`.
@@ -73,9 +74,16 @@ pub fn answer_early(head: &[u8], node: u64, doing: &str) -> Vec<u8> {
     let head = String::from_utf8_lossy(head);
     let mut words = head.split(' ');
     let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-    let reply = match target.split('?').next().unwrap_or_default() {
-        "/health" => health(node, State::Starting, Some(doing)),
-        "/ready" => not_ready(doing, &[]),
+    // Proxies may send the whole address.
+    let target = match target.split_once("://") {
+        Some((_, address)) => address.find('/').map_or("/", |at| &address[at..]),
+        None => target,
+    };
+    let path = target.split('?').next().unwrap_or_default();
+    let asked = route::route(&Head { method, path, ..Head::default() });
+    let reply = match asked.ok().map(|asked| asked.route) {
+        Some(Route::Health) => health(node, State::Starting, Some(doing)),
+        Some(Route::Ready) => not_ready(doing, &[]),
         _ => {
             let message = format!("the node is starting: {doing}");
             Problem::new(503, "starting", message).with("retry-after", "1").into_reply()
@@ -116,19 +124,21 @@ mod tests {
             Outlook { shards: 4, leaderless: &[1, 2], ..well },
         ];
         assert!(unready.iter().all(|outlook| outlook.obstacle().is_some()), "{unready:?}");
-        let told = Outlook { leaderless: &[5], ..well }.reply();
-        assert!(told.status == 200 && String::from_utf8_lossy(&told.body).contains("[5]"), "{told:?}");
+        let reply = Outlook { leaderless: &[5], ..well }.reply();
+        assert!(reply.status == 200 && String::from_utf8_lossy(&reply.body).contains("[5]"), "{reply:?}");
     }
 
     #[test]
-    fn a_node_that_starts_is_alive_and_not_ready() {
+    fn a_starting_node_is_healthy_but_not_ready() {
         let text = |target: &str| {
             let head = format!("GET {target} HTTP/1.1\r\nhost: x\r\n\r\n");
             String::from_utf8(answer_early(head.as_bytes(), 7, "waiting for node 2")).expect("text")
         };
-        let health = text("/health?t=1");
-        assert!(health.starts_with("HTTP/1.1 200 ") && health.contains("\"node\":7"), "{health}");
-        for target in ["/ready", "/get?key=a", "/metrics", ""] {
+        for target in ["/health?t=1", "/health/", "http://node-7:8081/health"] {
+            let health = text(target);
+            assert!(health.starts_with("HTTP/1.1 200 ") && health.contains("\"node\":7"), "{health}");
+        }
+        for target in ["/ready", "/get?key=a", "/metrics", "", "http://node-7:8081"] {
             let answer = text(target);
             assert!(answer.starts_with("HTTP/1.1 503 ") && answer.contains("waiting for node 2"), "{answer}");
         }

@@ -22,6 +22,10 @@ impl Query {
         for pair in text.split(|byte| *byte == b'&').filter(|pair| !pair.is_empty()) {
             let end = pair.iter().position(|byte| *byte == b'=').unwrap_or(pair.len());
             let name = String::from_utf8_lossy(&decode(&pair[..end])).into_owned();
+            // Web libraries add this one, with a new value each time, to bypass caches.
+            if name == "_" {
+                continue;
+            }
             if !known.contains(&name.as_str()) {
                 let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
                 return Err(Problem::invalid(format!(

@@ -18,14 +18,17 @@ pub struct Elsewhere<'a> {
     pub leader: u64,
     /// The leader's HTTP address, `IP:PORT`.
     pub address: &'a str,
+    /// True if the cluster uses TLS.
+    pub tls: bool,
 }
 
 impl Elsewhere<'_> {
     /// Returns the redirection for `target`, a path with its query. Uses status 307, with which clients keep
     /// the method and the body.
     pub fn redirection(&self, target: &str) -> Problem {
-        let Elsewhere { shard, epoch, leader, address } = self;
-        let location = format!("http://{address}{}", utf8_percent_encode(target, NOT_IN_HEADERS));
+        let Elsewhere { shard, epoch, leader, address, tls } = self;
+        let scheme = if *tls { "https" } else { "http" };
+        let location = format!("{scheme}://{address}{}", utf8_percent_encode(target, NOT_IN_HEADERS));
         let message =
             format!("the key is in shard {shard}, which node {leader} leads; send the request to {location}");
         Problem::new(307, "redirect", message)

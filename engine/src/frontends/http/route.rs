@@ -1,12 +1,11 @@
 //! Converts the head of a request to a [`Route`].
 
 use bytes::Bytes;
-use net::protocol::{ReadConsistency, WriteConsistency};
+use net::protocol::{NAMESPACES, ReadConsistency, WriteConsistency};
 use percent_encoding::percent_decode_str;
 
 use super::query::Query;
 use super::reply::Problem;
-use crate::machine::redis::NAMESPACES;
 
 /// The relevant parts of a request's head.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,6 +24,8 @@ pub struct Head<'a> {
     pub origin: Option<&'a str>,
     /// `Host`.
     pub host: Option<&'a str>,
+    /// `X-Forwarded-Host`: the original `Host`, if a proxy has replaced it, and those of further proxies.
+    pub forwarded_host: Option<&'a str>,
     /// `RingKV-Route`: how to handle a key that another node leads.
     pub ringkv_route: Option<&'a str>,
 }
@@ -34,25 +35,26 @@ struct Entry {
     path: &'static str,
     /// The allowed methods. `OPTIONS` is always allowed, and `HEAD` wherever `GET` is.
     methods: &'static [&'static str],
-    /// True if web pages of any origin may read the reply. Never true for user data.
-    open: bool,
+    /// True if the status pages of other nodes may read the reply. Never true for user data.
+    shared: bool,
 }
 
 const ENTRIES: &[Entry] = &[
-    Entry { path: "/", methods: &["GET"], open: true },
-    Entry { path: "/openapi.json", methods: &["GET"], open: true },
-    Entry { path: "/health", methods: &["GET"], open: true },
-    Entry { path: "/ready", methods: &["GET"], open: true },
-    Entry { path: "/status", methods: &["GET"], open: true },
-    Entry { path: "/metrics", methods: &["GET"], open: true },
-    Entry { path: "/v1/cluster", methods: &["GET"], open: true },
-    Entry { path: "/get", methods: &["GET"], open: false },
-    Entry { path: "/set", methods: &["POST"], open: false },
-    Entry { path: "/delete", methods: &["DELETE"], open: false },
-    Entry { path: "/raft/read", methods: &["GET"], open: false },
-    Entry { path: "/raft/write", methods: &["POST"], open: false },
-    Entry { path: "/v1/scan", methods: &["GET"], open: false },
-    Entry { path: KV, methods: &["GET", "PUT", "DELETE"], open: false },
+    Entry { path: "/", methods: &["GET"], shared: true },
+    Entry { path: "/page.js", methods: &["GET"], shared: true },
+    Entry { path: "/openapi.json", methods: &["GET"], shared: true },
+    Entry { path: "/health", methods: &["GET"], shared: true },
+    Entry { path: "/ready", methods: &["GET"], shared: true },
+    Entry { path: "/status", methods: &["GET"], shared: true },
+    Entry { path: "/metrics", methods: &["GET"], shared: true },
+    Entry { path: "/v1/cluster", methods: &["GET"], shared: true },
+    Entry { path: "/get", methods: &["GET"], shared: false },
+    Entry { path: "/set", methods: &["POST"], shared: false },
+    Entry { path: "/delete", methods: &["DELETE"], shared: false },
+    Entry { path: "/raft/read", methods: &["GET"], shared: false },
+    Entry { path: "/raft/write", methods: &["POST"], shared: false },
+    Entry { path: "/v1/scan", methods: &["GET"], shared: false },
+    Entry { path: KV, methods: &["GET", "PUT", "DELETE"], shared: false },
 ];
 
 /// Prefix of paths that end with a key.
@@ -98,6 +100,33 @@ pub struct WriteOptions {
     pub condition: Condition,
 }
 
+/// The versions of a value that a client already has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Known {
+    /// Whatever version there is.
+    Any,
+    /// These versions.
+    These(Vec<u64>),
+}
+
+impl Known {
+    /// True if the client has this version.
+    pub fn includes(&self, version: u64) -> bool {
+        match self {
+            Known::Any => true,
+            Known::These(versions) => versions.contains(&version),
+        }
+    }
+
+    /// Parses `If-None-Match`. An unknown tag matches no version.
+    fn parse(tags: &str) -> Known {
+        match tags.trim() {
+            "*" => Known::Any,
+            tags => Known::These(tags.split(',').filter_map(version_of).collect()),
+        }
+    }
+}
+
 /// The parameters of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scan {
@@ -120,6 +149,8 @@ pub struct Scan {
 pub enum Route {
     /// `/`
     Page,
+    /// `/page.js`
+    PageScript,
     /// `/openapi.json`
     OpenApi,
     /// `/health`
@@ -135,7 +166,7 @@ pub enum Route {
     /// `/get` and `/raft/read`: returns a value as JSON.
     GetJson(Read),
     /// `/v1/kv/…`: returns the bytes of a value, unless the client already has this version.
-    GetRaw(Read, Option<u64>),
+    GetRaw(Read, Known),
     /// `/set`: writes the key and value in the JSON body.
     SetJson,
     /// `/raft/write`: writes the key and value in the form body.
@@ -153,6 +184,19 @@ pub enum Route {
 }
 
 impl Route {
+    /// True for the routes that need no login: health checks, and files that are the same in every cluster.
+    pub fn is_public(&self) -> bool {
+        matches!(
+            self,
+            Route::Page
+                | Route::PageScript
+                | Route::OpenApi
+                | Route::Health
+                | Route::Ready
+                | Route::Options(_)
+        )
+    }
+
     /// True for health checks and metrics, which are served even above the connection limit.
     pub fn is_probe(&self) -> bool {
         matches!(self, Route::Health | Route::Ready | Route::Metrics)
@@ -176,20 +220,21 @@ impl Route {
 pub struct Routed {
     /// The request.
     pub route: Route,
-    /// True if web pages of other origins may read the reply.
-    pub open: bool,
+    /// True if the status pages of other nodes may read the reply.
+    pub shared: bool,
     /// True if the client wants to be redirected to the leader of the key's shard.
     pub redirect: bool,
 }
 
 /// Parses the head of a request.
 pub fn route(head: &Head<'_>) -> Result<Routed, Problem> {
-    let Some(entry) = number_of(head.path).map(|number| &ENTRIES[number]) else {
+    let path = plain(head.path);
+    let Some(entry) = number_of(path).map(|number| &ENTRIES[number]) else {
         let message = format!("there is no route {}; see /openapi.json", head.path);
         return Err(Problem::new(404, "no_route", message));
     };
-    let open = entry.open;
-    if !open && let Some(origin) = head.origin.filter(|origin| !is_own(origin, head.host)) {
+    let shared = entry.shared;
+    if !shared && let Some(origin) = head.origin.filter(|origin| !is_own(origin, head)) {
         let message = format!("web pages from {origin} may not access the data");
         return Err(Problem::new(403, "foreign_origin", message));
     }
@@ -199,7 +244,7 @@ pub fn route(head: &Head<'_>) -> Result<Routed, Problem> {
         Some(_) => return Err(Problem::invalid("`RingKV-Route` must be one of: proxy, redirect")),
     };
     if head.method == "OPTIONS" {
-        return Ok(Routed { route: Route::Options(allowed(entry)), open, redirect });
+        return Ok(Routed { route: Route::Options(allowed(entry)), shared, redirect });
     }
     let method = if head.method == "HEAD" { "GET" } else { head.method };
     if !entry.methods.contains(&method) {
@@ -207,13 +252,28 @@ pub fn route(head: &Head<'_>) -> Result<Routed, Problem> {
             format!("{} does not support {}; use {}", head.method, entry.path, entry.methods.join(", "));
         return Err(Problem::new(405, "wrong_method", message).with("allow", allowed(entry)));
     }
-    Ok(Routed { route: routed(entry.path, method, head)?, open, redirect })
+    Ok(Routed { route: routed(entry.path, method, &Head { path, ..*head })?, shared, redirect })
 }
 
-/// True if the web page was loaded from this address.
-fn is_own(origin: &str, host: Option<&str>) -> bool {
-    let authority = origin.split_once("://").map(|(_, authority)| authority);
-    authority.is_some() && authority == host
+/// True if the web page was loaded from this address, directly or through a proxy. A page from elsewhere
+/// cannot name a forwarded host: browsers ask first, with `OPTIONS`, whether they may send such a header.
+fn is_own(origin: &str, head: &Head<'_>) -> bool {
+    let Some((_, authority)) = origin.split_once("://") else { return false };
+    // If there are several proxies, the first entry is the host that the browser used.
+    let forwarded = head.forwarded_host.and_then(|hosts| hosts.split(',').next()).map(str::trim);
+    [head.host, forwarded].contains(&Some(authority))
+}
+
+/// Returns the path without the slashes that proxies and people add: `//health` and `/health/` are `/health`.
+/// A key keeps its slashes.
+fn plain(path: &str) -> &str {
+    let doubled = path.len() - path.trim_start_matches('/').len();
+    let path = &path[doubled.saturating_sub(1)..];
+    match path.trim_end_matches('/') {
+        "" => "/",
+        _ if path.starts_with(KV) => path,
+        shorter => shorter,
+    }
 }
 
 fn allowed(entry: &Entry) -> String {
@@ -227,12 +287,13 @@ fn routed(path: &'static str, method: &str, head: &Head<'_>) -> Result<Route, Pr
         // These routes ignore parameters: links to pages often get additional ones, and probes add some to
         // bypass caches.
         "/" => Ok(Route::Page),
+        "/page.js" => Ok(Route::PageScript),
         "/health" => Ok(Route::Health),
         "/ready" => Ok(Route::Ready),
         "/metrics" => Ok(Route::Metrics),
-        "/openapi.json" => nothing(Route::OpenApi),
-        "/status" => nothing(Route::Status),
-        "/v1/cluster" => nothing(Route::Cluster),
+        "/openapi.json" => Ok(Route::OpenApi),
+        "/status" => Ok(Route::Status),
+        "/v1/cluster" => Ok(Route::Cluster),
         "/set" => nothing(Route::SetJson),
         "/raft/write" => nothing(Route::SetForm),
         "/get" => {
@@ -263,8 +324,7 @@ fn kv_of(method: &str, head: &Head<'_>) -> Result<Route, Problem> {
         if head.if_match.is_some() {
             return Err(Problem::invalid("If-Match is only for PUT and DELETE; use If-None-Match for reads"));
         }
-        // An unknown tag matches no version.
-        let known = head.if_none_match.and_then(version_of);
+        let known = head.if_none_match.map_or(Known::These(Vec::new()), Known::parse);
         return Ok(Route::GetRaw(read_of(key, &query)?, known));
     }
     let condition = condition_of(head)?;
@@ -291,8 +351,12 @@ fn condition_of(head: &Head<'_>) -> Result<Condition, Problem> {
     }
 }
 
+/// Returns the version that an entity tag names. Proxies that compress an answer mark its tag: `W/"42"` or
+/// `"42-gzip"`. The version is the same.
 fn version_of(tag: &str) -> Option<u64> {
-    tag.trim().strip_prefix('"')?.strip_suffix('"')?.parse().ok()
+    let tag = tag.trim();
+    let tag = tag.strip_prefix("W/").unwrap_or(tag).strip_prefix('"')?.strip_suffix('"')?;
+    tag.split_once('-').map_or(tag, |(version, _)| version).parse().ok()
 }
 
 fn read_of(key: Bytes, query: &Query) -> Result<Read, Problem> {
@@ -387,14 +451,14 @@ pub fn paths() -> impl ExactSizeIterator<Item = &'static str> {
 
 /// Returns the index in [`paths`] of a request's route.
 pub fn number_of(path: &str) -> Option<usize> {
+    let path = plain(path);
     ENTRIES.iter().position(|entry| match entry.path {
         KV => path.starts_with(KV),
         known => path == known,
     })
 }
 
-/// Returns all routes with their methods, for the comparison with the OpenAPI document.
-#[cfg(test)]
+/// Returns all routes with their methods.
 pub fn all() -> impl Iterator<Item = (&'static str, &'static [&'static str])> {
     ENTRIES.iter().map(|entry| (entry.path, entry.methods))
 }

@@ -3,6 +3,7 @@
 //! ```text
 //!   stream    a socket with hyper's traits, and the time limits for its client
 //!   payload   bodies in and out, within the memory limit of a core
+//!   authorize the login and the permissions of a request
 //!   handle    a route → calls of the gateway → an answer
 //!   redirect  redirects clients that ask for it to the leader of their key
 //! ```
@@ -19,32 +20,46 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hyper::body::Incoming;
-use hyper::header::{CONNECTION, EXPECT, HeaderName, HeaderValue};
+use hyper::header::{
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_ORIGIN, CONNECTION, EXPECT, HeaderName, HeaderValue,
+    ORIGIN, VARY,
+};
+use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 
+mod authorize;
 mod handle;
 mod payload;
 mod redirect;
 mod stream;
 
+use super::hosts::Hosts;
 use super::reply::{Problem, Reply};
 use super::requests::Requests;
 use super::route::{Head, route};
+use crate::config::Config;
 use crate::driver::gateway::Gateway;
 use crate::driver::pending_connections::PendingConnections;
 use crate::driver::{ConnectionSlot, State};
 use payload::{Held, ReplyBody};
-use redirect::Wish;
+use redirect::RedirectRequest;
 use stream::{Line, Stream};
 
 /// Size limit of a request head, and of the data read ahead on a connection.
 const HEAD_BYTES_MAX: usize = 128 << 10;
-/// Number of headers that a request may have.
-const HEADERS_MAX: usize = 64;
+/// Number of headers that a request may have; each proxy on the way adds some.
+const HEADERS_MAX: usize = 256;
 /// Number of a core's connections beyond the limit, which may only send health requests.
 const PROBES_MAX: usize = 16;
+/// Time after which a connection without a request is closed. Load balancers reuse connections for up to ten
+/// minutes, and answer 502 if the node closes one just before the next request.
+const IDLE_MAX: Duration = Duration::from_secs(620);
+/// The same while the node has three quarters of the connections that it may have.
+const CROWDED_IDLE_MAX: Duration = Duration::from_secs(75);
+/// The same for a connection that never had a request.
+const CROWDED_UNUSED_MAX: Duration = Duration::from_secs(10);
 /// Interval of the checks for slow clients.
 const LOOK: Duration = Duration::from_secs(1);
 /// The state that all HTTP connections of one core share.
@@ -56,27 +71,35 @@ pub(crate) struct HttpServer {
     held_bytes: Rc<Cell<usize>>,
     /// The connections beyond the limit.
     probes: PendingConnections,
+    hosts: Hosts,
     /// Counts the HTTP requests of the node.
     requests: Arc<Requests>,
 }
 
 impl HttpServer {
-    pub fn new(requests: Arc<Requests>) -> HttpServer {
+    pub fn new(config: &Config, requests: Arc<Requests>) -> HttpServer {
         HttpServer {
             open: RefCell::default(),
             is_watched: Cell::new(false),
             held_bytes: Rc::default(),
             probes: PendingConnections::new(PROBES_MAX),
+            hosts: Hosts::new(config),
             requests,
         }
     }
 
     /// Checks the connections until there are none left.
-    async fn watch(self: Rc<Self>) {
+    async fn watch(self: Rc<Self>, gateway: Gateway) {
         while !self.open.borrow().is_empty() {
             glommio::timer::sleep(LOOK).await;
             let now = Instant::now();
-            self.open.borrow_mut().retain(|line| line.upgrade().is_some_and(|line| line.look(now)));
+            let is_crowded = gateway.connections() > gateway.node_state().connections_max() / 4 * 3;
+            let (idle_max, unused_max) = match is_crowded {
+                true => (CROWDED_IDLE_MAX, CROWDED_UNUSED_MAX),
+                false => (IDLE_MAX, IDLE_MAX),
+            };
+            let look = |line: Rc<Line>| line.look(now, idle_max, unused_max);
+            self.open.borrow_mut().retain(|line| line.upgrade().is_some_and(look));
         }
         self.is_watched.set(false);
     }
@@ -85,17 +108,17 @@ impl HttpServer {
 /// Serves a connection until it ends. Answers are sent one by one: a long pipeline of collected answers would
 /// fill the memory if the client does not read them.
 pub(crate) async fn serve(gateway: Gateway, server: Rc<HttpServer>, fd: OwnedFd, slot: ConnectionSlot) {
-    let Ok(line) = Line::new(fd).map(Rc::new) else { return };
+    let for_probes = slot.is_for_probes();
+    let Ok(line) = Line::new(fd, &gateway, for_probes).map(Rc::new) else { return };
     server.open.borrow_mut().push(Rc::downgrade(&line));
     if !server.is_watched.replace(true) {
-        glommio::spawn_local(server.clone().watch()).detach();
+        glommio::spawn_local(server.clone().watch(gateway.clone())).detach();
     }
-    let for_probes = slot.is_for_probes();
     let service = service_fn(|request| {
         line.head_is_here();
         let (gateway, server, line) = (gateway.clone(), server.clone(), line.clone());
         async move {
-            let response = answer(&gateway, &server, request, for_probes).await;
+            let response = answer(&gateway, &server, &line, request, for_probes).await;
             line.answered();
             Ok::<_, Infallible>(response)
         }
@@ -123,36 +146,33 @@ pub(crate) async fn serve(gateway: Gateway, server: Rc<HttpServer>, fd: OwnedFd,
 async fn answer(
     gateway: &Gateway,
     server: &Rc<HttpServer>,
+    line: &Line,
     request: Request<Incoming>,
     for_probes: bool,
 ) -> Response<ReplyBody> {
     let begun = Instant::now();
     let (parts, body) = request.into_parts();
-    let text = |name: HeaderName| parts.headers.get(name).and_then(|value| value.to_str().ok());
-    let head = Head {
-        method: parts.method.as_str(),
-        path: parts.uri.path(),
-        query: parts.uri.query().unwrap_or_default(),
-        if_match: text(hyper::header::IF_MATCH),
-        if_none_match: text(hyper::header::IF_NONE_MATCH),
-        origin: text(hyper::header::ORIGIN),
-        host: text(hyper::header::HOST),
-        ringkv_route: text(HeaderName::from_static("ringkv-route")),
-    };
+    let head = head_of(&parts);
     let mut is_whole = true;
-    let (result, open) = match route(&head) {
+    let routed =
+        route(&head).and_then(|routed| server.hosts.check(head.host, &routed.route).map(|()| routed));
+    let (result, shared) = match routed {
         Ok(routed) if for_probes && !routed.route.is_probe() => (Err(Problem::too_many_connections()), false),
         Ok(routed) => {
-            let wish = Wish::new(routed.redirect, &parts.uri);
-            let result = match wish.redirect_early(gateway, &routed.route) {
-                Ok(()) => handle::handle(gateway, server, routed.route, body, wish).await,
-                Err(redirection) => {
+            let redirect_request = RedirectRequest::new(routed.redirect, &parts.uri);
+            let admitted = authorize::authorize(gateway, line, &parts.headers, &routed.route)
+                .and_then(|caller| redirect_request.redirect_early(gateway, &routed.route).map(|()| caller));
+            let result = match admitted {
+                Ok(caller) => {
+                    handle::handle(gateway, server, caller, routed.route, body, redirect_request).await
+                }
+                Err(problem) => {
                     let waits = parts.headers.contains_key(EXPECT);
                     is_whole = payload::pass_over(body, waits, gateway.config().limits.value_bytes_max).await;
-                    Err(redirection)
+                    Err(problem)
                 }
             };
-            (result, routed.open)
+            (result, routed.shared)
         }
         Err(problem) => (Err(problem), false),
     };
@@ -168,13 +188,36 @@ async fn answer(
     };
     server.requests.record(head.path, reply.status, begun.elapsed());
     let mut response = response_of(reply, held);
-    if open {
-        response.headers_mut().insert("access-control-allow-origin", HeaderValue::from_static("*"));
+    if shared
+        && let Some(origin) = parts.headers.get(ORIGIN)
+        && head.origin.is_some_and(|origin| server.hosts.is_status_page(origin, &gateway.map().nodes))
+    {
+        response.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+        response
+            .headers_mut()
+            .insert(ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static("authorization"));
+        response.headers_mut().insert(VARY, HeaderValue::from_static("origin"));
     }
     if is_over {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     response
+}
+
+fn head_of(parts: &Parts) -> Head<'_> {
+    // A value that is not text must not look like a missing header: the condition of a write would be lost.
+    let text = |name: HeaderName| parts.headers.get(name).map(|value| value.to_str().unwrap_or("?"));
+    Head {
+        method: parts.method.as_str(),
+        path: parts.uri.path(),
+        query: parts.uri.query().unwrap_or_default(),
+        if_match: text(hyper::header::IF_MATCH),
+        if_none_match: text(hyper::header::IF_NONE_MATCH),
+        origin: text(ORIGIN),
+        host: text(hyper::header::HOST),
+        forwarded_host: text(HeaderName::from_static("x-forwarded-host")),
+        ringkv_route: text(HeaderName::from_static("ringkv-route")),
+    }
 }
 
 fn response_of(reply: Reply, held: Held) -> Response<ReplyBody> {
@@ -187,6 +230,9 @@ fn response_of(reply: Reply, held: Held) -> Response<ReplyBody> {
     }
     // Values and statistics change.
     headers.insert("cache-control", HeaderValue::from_static("no-cache"));
+    // Pages from elsewhere can load a value as a script or an image, without asking. Browsers then give them nothing.
+    headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
+    headers.insert("cross-origin-resource-policy", HeaderValue::from_static("same-origin"));
     for (name, value) in reply.headers {
         if let Ok(value) = HeaderValue::from_str(&value) {
             headers.insert(name, value);

@@ -30,7 +30,7 @@ fn refusal(method: &str, target: &str) -> (u16, String) {
 }
 
 #[test]
-fn keys_of_an_address_are_bytes() {
+fn keys_in_urls_are_bytes() {
     let key = |target| match routed("GET", target) {
         Ok(Route::GetJson(Read { key, .. }) | Route::GetRaw(Read { key, .. }, _)) => key,
         other => panic!("{target}: {other:?}"),
@@ -42,7 +42,30 @@ fn keys_of_an_address_are_bytes() {
 }
 
 #[test]
-fn what_does_not_fit_a_route_is_refused_with_what_does() {
+fn what_probes_and_proxies_add_is_ignored() {
+    let routes = [
+        ("/health", Route::Health),
+        ("/ready", Route::Ready),
+        ("/metrics", Route::Metrics),
+        ("/status", Route::Status),
+        ("/v1/cluster", Route::Cluster),
+        ("/openapi.json", Route::OpenApi),
+        ("/page.js", Route::PageScript),
+    ];
+    for (path, route) in routes {
+        for target in [format!("{path}?t=1&x"), format!("{path}/"), format!("/{path}"), format!("{path}?")] {
+            assert_eq!(routed("GET", &target).ok(), Some(route.clone()), "{target}");
+        }
+        assert_eq!(routed("HEAD", path).ok(), Some(route), "{path}");
+    }
+    assert_eq!(routed("GET", "//?a=1").ok(), Some(Route::Page));
+    assert_eq!(routed("GET", "/get?key=a&_=1700000000").ok(), routed("GET", "/get?key=a").ok());
+    let Ok(Route::GetRaw(Read { key, .. }, _)) = routed("GET", "//v1/kv//a/") else { panic!() };
+    assert_eq!(key, Bytes::from("/a/"), "a key may have slashes at both ends");
+}
+
+#[test]
+fn invalid_parameters_are_refused_with_the_valid_ones() {
     let cases = [
         ("GET", "/nowhere", 404, "/openapi.json"),
         ("POST", "/get?key=a", 405, "use GET"),
@@ -59,7 +82,7 @@ fn what_does_not_fit_a_route_is_refused_with_what_does() {
         ("GET", "/v1/scan?limit=1001", 400, "1 to 1000"),
         ("GET", "/v1/scan?cursor=!!", 400, "start again"),
         ("GET", "/v1/scan?cursor=__8&start=a", 400, "start again"),
-        ("GET", "/status?verbose=1", 400, "parameters of this route: none"),
+        ("POST", "/set?key=a", 400, "parameters of this route: none"),
     ];
     for (method, target, status, words) in cases {
         let (actual, message) = refusal(method, target);
@@ -81,6 +104,9 @@ fn conditions_are_versions() {
     assert_eq!(put(Some("\"7\""), None), Some(Condition::Version(7)));
     assert_eq!(put(Some("*"), None), Some(Condition::Present));
     assert_eq!(put(None, Some("*")), Some(Condition::Absent));
+    for marked in ["W/\"7\"", "\"7-gzip\""] {
+        assert_eq!(put(Some(marked), None), Some(Condition::Version(7)), "a proxy has compressed it");
+    }
     for (if_match, if_none_match) in
         [(Some("7"), None), (Some("\"a\""), None), (None, Some("\"7\"")), (Some("*"), Some("*"))]
     {
@@ -89,19 +115,21 @@ fn conditions_are_versions() {
     let with_ttl = Head { if_match: Some("*"), ..head("PUT", "/v1/kv/a?ttl=5") };
     let Ok(Routed { route: Route::PutRaw(_, options), .. }) = route::route(&with_ttl) else { panic!() };
     assert_eq!((options.ttl_ms, options.condition), (Some(5000), Condition::Present));
-    let known = Head { if_none_match: Some("\"9\""), ..head("GET", "/v1/kv/a?consistency=stale") };
-    let Ok(Routed { route: Route::GetRaw(read, Some(9)), .. }) = route::route(&known) else { panic!() };
-    assert_eq!(read.consistency, ReadConsistency::Stale);
+    for (tags, has) in [("\"9\"", true), ("\"8\", W/\"9\"", true), ("*", true), ("\"8\", 9", false)] {
+        let known = Head { if_none_match: Some(tags), ..head("GET", "/v1/kv/a?consistency=stale") };
+        let Ok(Routed { route: Route::GetRaw(read, known), .. }) = route::route(&known) else { panic!() };
+        assert_eq!((read.consistency, known.includes(9)), (ReadConsistency::Stale, has), "{tags}");
+    }
 }
 
 #[test]
-fn clients_may_wish_to_be_sent_to_the_leader() {
-    let wish = |ringkv_route| {
+fn clients_may_ask_for_redirection_to_the_leader() {
+    let redirects = |ringkv_route| {
         let asked = Head { ringkv_route, ..head("PUT", "/v1/kv/a") };
         route::route(&asked).map(|routed| routed.redirect).map_err(|problem| problem.into_reply().status)
     };
-    assert_eq!([None, Some("proxy"), Some("redirect")].map(wish), [Ok(false), Ok(false), Ok(true)]);
-    assert_eq!(wish(Some("nearest")), Err(400));
+    assert_eq!([None, Some("proxy"), Some("redirect")].map(redirects), [Ok(false), Ok(false), Ok(true)]);
+    assert_eq!(redirects(Some("nearest")), Err(400));
     // Key and consistency are known before the body arrives.
     let key = |method, target| {
         let route = routed(method, target).unwrap();
@@ -116,7 +144,7 @@ fn clients_may_wish_to_be_sent_to_the_leader() {
 
 #[test]
 fn a_redirection_keeps_the_address_and_is_a_header_whatever_it_holds() {
-    let elsewhere = Elsewhere { shard: 7, epoch: 12, leader: 3, address: "10.0.0.3:8080" };
+    let elsewhere = Elsewhere { shard: 7, epoch: 12, leader: 3, address: "10.0.0.3:8080", tls: false };
     let reply = elsewhere.redirection("/v1/kv/a%20b/\u{e9}\r\n?ttl=5").into_reply();
     assert_eq!(reply.status, 307);
     let expected = [
@@ -129,12 +157,19 @@ fn a_redirection_keeps_the_address_and_is_a_header_whatever_it_holds() {
 }
 
 #[test]
-fn pages_from_elsewhere_read_accounts_and_no_data() {
+fn pages_of_other_sites_may_not_access_the_data() {
     let from = |origin, target| {
         route::route(&Head { origin: Some(origin), host: Some("127.0.0.1:8081"), ..head("GET", target) })
     };
-    assert!(from("http://evil.example", "/status").is_ok_and(|it| it.open));
-    assert!(from("http://127.0.0.1:8081", "/get?key=a").is_ok_and(|it| !it.open));
+    assert!(from("http://evil.example", "/status").is_ok_and(|it| it.shared));
+    assert!(from("http://127.0.0.1:8081", "/get?key=a").is_ok_and(|it| !it.shared));
+    let through_proxy = Head {
+        origin: Some("https://kv.example"),
+        host: Some("10.0.0.1:8081"),
+        forwarded_host: Some("kv.example, inner.example"),
+        ..head("GET", "/get?key=a")
+    };
+    assert!(route::route(&through_proxy).is_ok());
     for origin in ["http://evil.example", "null", "http://127.0.0.1:8082"] {
         let refused = from(origin, "/get?key=a").expect_err("data are not for pages from elsewhere");
         assert_eq!(refused.into_reply().status, 403);
@@ -175,7 +210,7 @@ fn cursors_lead_back_to_where_they_were_made() {
 }
 
 #[test]
-fn refusals_say_whether_to_try_again() {
+fn errors_say_whether_a_retry_helps() {
     let busy = Problem::refused(&Refusal::Busy { retry_after_ms: 5 }).into_reply();
     assert!(busy.status == 503 && busy.headers.iter().any(|(name, _)| *name == "retry-after"));
     let unknown = Problem::outcome_unknown("the leader stopped responding").into_reply();
@@ -231,7 +266,7 @@ fn metrics_are_one_family_after_the_other() {
     ] {
         assert!(text.lines().any(|it| it == line), "{line} is not in {text}");
     }
-    assert!(!text.contains("route=\"/set\""), "what nobody asked takes no room");
+    assert!(!text.contains("route=\"/set\""), "unused routes are not listed");
     assert!(text.contains("\nringkv_inflight_bytes{core=\"1\"} 77\n"), "{text}");
     assert!(text.contains("\nringkv_store_table_bytes{shard=\"5\"} 0\n"), "{text}");
     let mut family = "";
@@ -250,8 +285,10 @@ fn metrics_are_one_family_after_the_other() {
 }
 
 #[test]
-fn the_page_loads_nothing_from_elsewhere() {
-    for word in ["src=\"http", "href=\"http", "@import", "url(http", "//cdn"] {
+fn the_page_loads_no_external_resources_and_has_no_script_of_its_own() {
+    for word in
+        ["src=\"http", "href=\"http", "@import", "url(http", "//cdn", "<script>", " onload=", "javascript:"]
+    {
         assert!(!PAGE.contains(word), "{word}");
     }
     assert!(PAGE.starts_with("<!doctype html>"));
@@ -266,8 +303,12 @@ fn shards_without_a_leader_are_named() {
         leader,
         ..Default::default()
     };
-    let map =
-        net::map::ClusterMap { epoch: 1, nodes: Vec::new(), shards: vec![shard(0, Some(1)), shard(1, None)] };
+    let map = net::map::ClusterMap {
+        epoch: 1,
+        nodes: Vec::new(),
+        shards: vec![shard(0, Some(1)), shard(1, None)],
+        ..Default::default()
+    };
     assert_eq!(cluster::leaderless(&map), [1]);
     assert_eq!(cluster::describe(&map, "c", 1)["shards"][1]["leader"], serde_json::Value::Null);
 }
@@ -277,7 +318,7 @@ mod http_target;
 
 /// Runs the fuzzer's corpus, including inputs that once caused a failure (tools/fuzz).
 #[test]
-fn what_the_fuzzer_kept_does_no_harm() {
+fn the_fuzzing_corpus_passes() {
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../net/fuzz/corpus/http_requests");
     let mut count = 0;
     for entry in std::fs::read_dir(folder).expect("the corpus is in the repository") {
@@ -286,5 +327,5 @@ fn what_the_fuzzer_kept_does_no_harm() {
         http_target::http_requests(&std::fs::read(&path).expect("a readable file"));
         count += 1;
     }
-    assert!(count > 5, "the corpus is as good as empty");
+    assert!(count > 5, "the corpus is nearly empty");
 }

@@ -1,7 +1,9 @@
 //! The actions that a command requires from the driver.
 
+use std::cmp::Ordering;
+
 use bytes::Bytes;
-use net::protocol::{Op, ReadConsistency};
+use net::protocol::{ClusterOp, Op, ReadConsistency};
 use net::resp::Value;
 
 /// The action for one command.
@@ -22,6 +24,8 @@ pub enum Action {
     /// Send a transaction to one shard. The parts are its commands in order: a part with a value is already
     /// answered, the others take the next reply of the shard. The call is `None` if all parts are answered.
     Execute(Option<Call>, Vec<Option<Value>>),
+    /// Send the parts of a transaction to several shards, and combine their replies.
+    ExecuteEach(Vec<Call>, Vec<Part>),
     /// Run an operation with several steps. No earlier or later command of the connection may run at the same
     /// time.
     Task(Task),
@@ -61,9 +65,20 @@ pub enum Shape {
     Program,
 }
 
+/// The reply to one command of a transaction over several shards.
+#[derive(Debug, PartialEq)]
+pub enum Part {
+    /// It is known.
+    Known(Value),
+    /// The next reply of each of these calls, combined.
+    Next(Vec<usize>, Merge),
+}
+
 /// Method of combining the replies of several shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Merge {
+    /// There is only one.
+    Single,
     /// Add the numbers.
     Sum,
     /// Reply `OK`; all shards did.
@@ -89,7 +104,7 @@ pub enum Slots {
     /// Several keys, all in one slot.
     One(u16),
     /// Several keys in these slots.
-    Many(Vec<u16>),
+    Many(SlotSet),
 }
 
 impl Slots {
@@ -97,16 +112,55 @@ impl Slots {
     pub fn meet(&self, other: &Slots) -> bool {
         match (self, other) {
             (Slots::Key(slot, key), Slots::Key(other, other_key)) => slot == other && key == other_key,
-            (one, Slots::Many(slots)) => slots.iter().any(|slot| one.holds(*slot)),
-            (one, Slots::One(slot) | Slots::Key(slot, _)) => one.holds(*slot),
+            (Slots::Many(slots), Slots::Many(others)) => slots.meets(others),
+            (Slots::Many(slots), Slots::One(slot) | Slots::Key(slot, _))
+            | (Slots::One(slot) | Slots::Key(slot, _), Slots::Many(slots)) => slots.contains(*slot),
+            (Slots::One(slot) | Slots::Key(slot, _), Slots::One(other) | Slots::Key(other, _)) => {
+                slot == other
+            }
         }
     }
+}
 
-    fn holds(&self, wanted: u16) -> bool {
-        match self {
-            Slots::Key(slot, _) | Slots::One(slot) => *slot == wanted,
-            Slots::Many(slots) => slots.contains(&wanted),
+/// A set of slots. A command may have a million keys, so sets are compared in linear time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SlotSet {
+    /// In ascending order, without duplicates.
+    sorted: Vec<u16>,
+}
+
+impl SlotSet {
+    /// Creates a set; the slots may be in any order, and occur several times.
+    pub fn new(mut slots: Vec<u16>) -> SlotSet {
+        slots.sort_unstable();
+        slots.dedup();
+        slots.shrink_to_fit();
+        SlotSet { sorted: slots }
+    }
+
+    /// Returns the slots in ascending order.
+    pub fn iter(&self) -> impl Iterator<Item = u16> {
+        self.sorted.iter().copied()
+    }
+
+    fn contains(&self, slot: u16) -> bool {
+        self.sorted.binary_search(&slot).is_ok()
+    }
+
+    /// True if the two sets have a common slot.
+    fn meets(&self, other: &SlotSet) -> bool {
+        let (mut one, mut other) = (&self.sorted[..], &other.sorted[..]);
+        if one.last() < other.first() || other.last() < one.first() {
+            return false;
         }
+        while let ([slot, one_rest @ ..], [other_slot, other_rest @ ..]) = (one, other) {
+            match slot.cmp(other_slot) {
+                Ordering::Less => one = one_rest,
+                Ordering::Greater => other = other_rest,
+                Ordering::Equal => return true,
+            }
+        }
+        false
     }
 }
 
@@ -178,9 +232,44 @@ pub enum Task {
         /// Maximum time to wait; `None` for no limit.
         timeout_ms: Option<u64>,
     },
+    /// Changes one user, or removes several.
+    Users(Vec<ClusterOp>),
     /// Sleeps.
     Sleep {
         /// Duration in milliseconds.
         ms: u64,
     },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sets_of_slots_meet_if_they_have_a_common_slot() {
+        let many = |slots: &[u16]| Slots::Many(SlotSet::new(slots.to_vec()));
+        let one = many(&[9, 3, 9, 5]);
+        for (other, expected) in [
+            (many(&[1, 2]), false),
+            (many(&[10, 11]), false),
+            (many(&[4, 6, 12]), false),
+            (many(&[12, 5, 1]), true),
+            (many(&[]), false),
+            (Slots::One(5), true),
+            (Slots::One(4), false),
+            (Slots::Key(9, "x".into()), true),
+            (Slots::Key(8, "x".into()), false),
+        ] {
+            assert_eq!(one.meet(&other), expected, "{other:?}");
+            assert_eq!(other.meet(&one), expected, "{other:?}");
+        }
+    }
+
+    #[test]
+    fn commands_with_a_million_keys_are_compared_quickly() {
+        let slots = |odd: u16| (0..1_000_000_u32).map(|key| (key % 8192) as u16 * 2 + odd).collect();
+        let (even, odd) = (Slots::Many(SlotSet::new(slots(0))), Slots::Many(SlotSet::new(slots(1))));
+        // Comparing each slot with each other one would take several minutes.
+        assert!(!even.meet(&odd) && even.meet(&even));
+    }
 }

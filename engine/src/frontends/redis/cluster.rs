@@ -1,6 +1,7 @@
 //! `CLUSTER`: the cluster map in the formats of Redis Cluster clients. A node is reported as a master of the
 //! slots that it leads. Only a node that leads no slots is reported as a replica, of the shards that it holds.
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use bytes::Bytes;
@@ -10,23 +11,33 @@ use net::slot::slot_of;
 
 use super::server_commands::text;
 use super::session::Node;
+use crate::cluster::placement;
 
 const NO_LEADER: &str = "CLUSTERDOWN Hash slot not served";
+const DISABLED: &str = "ERR This instance has cluster support disabled";
 
 /// Returns the redirection for a slot that this node does not serve, or the error that the slot has no
 /// leader.
 pub fn moved(slot: u16, leader: Option<u64>, node: &dyn Node) -> String {
     let address = leader.and_then(|leader| node.cluster_address(leader));
-    address.map_or_else(|| NO_LEADER.to_owned(), |address| format!("MOVED {slot} {address}"))
+    match address.as_deref().and_then(host_and_port) {
+        Some((host, port)) => format!("MOVED {slot} {host}:{port}"),
+        None => NO_LEADER.to_owned(),
+    }
 }
 
-pub(super) fn cluster(subcommand: &str, args: &[Bytes], node: &dyn Node) -> Value {
+/// Answers `CLUSTER`. On the plain port, which serves all keys itself, the answer is that of a Redis without
+/// a cluster: some clients ask only to find out whether they must talk to other nodes too.
+pub(super) fn cluster(subcommand: &str, args: &[Bytes], on_cluster_port: bool, node: &dyn Node) -> Value {
+    if !on_cluster_port {
+        return Value::error(DISABLED);
+    }
     match subcommand {
         "keyslot" => Value::Integer(slot_of(&args[2]).into()),
         "myid" => Value::bulk(name_of(node.id())),
-        "slots" => slots(&node.map()),
-        "shards" => shards(&node.map()),
-        "nodes" => text(nodes(&node.map(), node.id())),
+        "slots" => slots(&node.map(), node),
+        "shards" => shards(&node.map(), node),
+        "nodes" => text(nodes(&node.map(), node)),
         "info" => text(info(&node.map())),
         _ => Value::Array(HELP.iter().map(|line| Value::Simple((*line).into())).collect()),
     }
@@ -62,22 +73,56 @@ fn name_of(node: u64) -> String {
 
 /// Returns host and port of a node's Redis Cluster port; `None` if it is disabled.
 fn endpoint(node: &NodeInfo) -> Option<(&str, u16)> {
-    let (host, port) = node.resp_cluster_addr.as_ref()?.rsplit_once(':')?;
+    host_and_port(node.resp_cluster_addr.as_ref()?)
+}
+
+/// Splits an address. Redis writes IPv6 addresses without brackets (`::1:6379`), so its clients look for the
+/// last colon, and would take brackets for a part of the name.
+fn host_and_port(address: &str) -> Option<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
     Some((host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?))
 }
 
+/// Returns the node to which clients send the requests for a shard: its leader. If this node knows none, as
+/// just after a start, it is the preferred leader, because clients expect an owner for every slot; that node
+/// redirects them if necessary.
+fn owner(shard: &ShardInfo) -> Option<u64> {
+    let placed = || shard.plan.placed.iter().copied().find(|node| shard.replica_on(*node).is_some());
+    let preferred = || {
+        let nodes: Vec<u64> = shard.replicas.iter().map(|replica| replica.node).collect();
+        (!nodes.is_empty()).then(|| placement::preferred_leader(shard.id, &nodes))
+    };
+    shard.leader.or_else(placed).or_else(preferred)
+}
+
+/// A shard that holds keys.
+struct Served<'a> {
+    slots: SlotRange,
+    shard: &'a ShardInfo,
+    owner: Option<u64>,
+}
+
 /// Returns the shards that hold keys, sorted by slots.
-fn served(map: &ClusterMap) -> Vec<(SlotRange, &ShardInfo)> {
-    let mut served: Vec<_> = map.shards.iter().filter_map(|shard| Some((shard.slots?, shard))).collect();
-    served.sort_by_key(|(slots, _)| slots.first);
+fn served<'a>(map: &'a ClusterMap) -> Vec<Served<'a>> {
+    let served = |shard: &'a ShardInfo| Some(Served { slots: shard.slots?, shard, owner: owner(shard) });
+    let mut served: Vec<_> = map.shards.iter().filter_map(served).collect();
+    served.sort_by_key(|it| it.slots.first);
     served
 }
 
-fn replicas<'a>(map: &'a ClusterMap, shard: &'a ShardInfo) -> impl Iterator<Item = &'a NodeInfo> {
-    // Clients assume one role per node. A node listed as a replica anywhere would get no requests for the
-    // slots that it leads.
-    let leads = |node| map.shards.iter().any(|shard| shard.slots.is_some() && shard.leader == Some(node));
-    let others = shard.replicas.iter().filter(move |replica| !leads(replica.node));
+/// Returns the nodes that own slots. Clients assume one role per node: an owner that was also listed as a
+/// replica would get no requests for the slots that it leads.
+fn owners(served: &[Served<'_>]) -> BTreeSet<u64> {
+    served.iter().filter_map(|it| it.owner).collect()
+}
+
+/// Returns the nodes with a replica of a shard that own no slots.
+fn replicas<'a>(
+    map: &'a ClusterMap,
+    shard: &'a ShardInfo,
+    owners: &BTreeSet<u64>,
+) -> impl Iterator<Item = &'a NodeInfo> {
+    let others = shard.replicas.iter().filter(|replica| !owners.contains(&replica.node));
     others.filter_map(|replica| map.node(replica.node))
 }
 
@@ -85,28 +130,30 @@ fn bulk(text: &str) -> Value {
     Value::Bulk(Bytes::copy_from_slice(text.as_bytes()))
 }
 
-fn slots(map: &ClusterMap) -> Value {
+/// Answers `CLUSTER SLOTS`, which has no field for the health of a replica: clients read from each that it lists.
+fn slots(map: &ClusterMap, own: &dyn Node) -> Value {
     let described = |node: &NodeInfo| {
         let (host, port) = endpoint(node)?;
         let metadata = Value::Array(Vec::new());
         let name = Value::bulk(name_of(node.id));
         Some(Value::Array(vec![bulk(host), Value::Integer(port.into()), name, metadata]))
     };
-    let entries = served(map).into_iter().filter_map(|(slots, shard)| {
-        // Clients expect an owner for every slot. If there is no leader, return a replica, which will
-        // redirect the client.
-        let owner = shard.leader.or_else(|| shard.replicas.first().map(|replica| replica.node))?;
-        let leader = described(map.node(owner)?)?;
-        let range = [Value::Integer(slots.first.into()), Value::Integer(slots.last.into()), leader];
-        let others = replicas(map, shard).filter(|node| node.id != owner).filter_map(described);
+    let served = served(map);
+    let owners = owners(&served);
+    let entries = served.iter().filter_map(|Served { slots, shard, owner }| {
+        let owner = described(map.node((*owner)?)?)?;
+        let range = [Value::Integer(slots.first.into()), Value::Integer(slots.last.into()), owner];
+        let running = replicas(map, shard, &owners).filter(|node| own.is_linked(node.id));
+        let others = running.filter_map(described);
         Some(Value::Array(range.into_iter().chain(others).collect()))
     });
     Value::Array(entries.collect())
 }
 
-fn shards(map: &ClusterMap) -> Value {
+fn shards(map: &ClusterMap, own: &dyn Node) -> Value {
     let described = |node: &NodeInfo, role: &str| {
         let (host, port) = endpoint(node)?;
+        let health = if own.is_linked(node.id) { "online" } else { "fail" };
         Some(Value::Map(vec![
             (bulk("id"), Value::bulk(name_of(node.id))),
             (bulk("port"), Value::Integer(port.into())),
@@ -114,43 +161,49 @@ fn shards(map: &ClusterMap) -> Value {
             (bulk("endpoint"), bulk(host)),
             (bulk("role"), bulk(role)),
             (bulk("replication-offset"), Value::Integer(0)),
-            (bulk("health"), bulk("online")),
+            (bulk("health"), bulk(health)),
         ]))
     };
-    let entries = served(map).into_iter().map(|(slots, shard)| {
-        let leader =
-            shard.leader.and_then(|leader| map.node(leader)).and_then(|node| described(node, "master"));
-        let others = replicas(map, shard).filter_map(|node| described(node, "replica"));
+    let served = served(map);
+    let owners = owners(&served);
+    let entries = served.iter().map(|Served { slots, shard, owner }| {
+        let owner = owner.and_then(|owner| map.node(owner)).and_then(|node| described(node, "master"));
+        let others = replicas(map, shard, &owners).filter_map(|node| described(node, "replica"));
         let slots = vec![Value::Integer(slots.first.into()), Value::Integer(slots.last.into())];
         Value::Map(vec![
             (bulk("slots"), Value::Array(slots)),
-            (bulk("nodes"), Value::Array(leader.into_iter().chain(others).collect())),
+            (bulk("nodes"), Value::Array(owner.into_iter().chain(others).collect())),
         ])
     });
     Value::Array(entries.collect())
 }
 
-/// Returns the slot ranges that a node leads; adjacent ranges are joined.
-fn led(map: &ClusterMap, node: u64) -> Vec<SlotRange> {
+/// Returns the slot ranges that a node owns; adjacent ranges are joined.
+fn owned(served: &[Served<'_>], node: u64) -> Vec<SlotRange> {
     let mut ranges: Vec<SlotRange> = Vec::new();
-    for (slots, _) in served(map).into_iter().filter(|(_, shard)| shard.leader == Some(node)) {
+    for Served { slots, .. } in served.iter().filter(|it| it.owner == Some(node)) {
         match ranges.last_mut() {
             Some(last) if last.last + 1 == slots.first => last.last = slots.last,
-            _ => ranges.push(slots),
+            _ => ranges.push(*slots),
         }
     }
     ranges
 }
 
-fn nodes(map: &ClusterMap, myself: u64) -> String {
+fn nodes(map: &ClusterMap, own: &dyn Node) -> String {
     let mut lines = String::new();
+    let served = served(map);
     for node in &map.nodes {
         let Some((host, port)) = endpoint(node) else { continue };
         let bus = node.peer_addr.rsplit_once(':').map_or("0", |(_, port)| port);
-        let flags = if node.id == myself { "myself,master" } else { "master" };
+        let (flags, link) = match own.is_linked(node.id) {
+            true if node.id == own.id() => ("myself,master", "connected"),
+            true => ("master", "connected"),
+            false => ("master,fail", "disconnected"),
+        };
         let name = name_of(node.id);
-        write!(lines, "{name} {host}:{port}@{bus} {flags} - 0 0 {} connected", map.epoch).expect("a string");
-        for SlotRange { first, last } in led(map, node.id) {
+        write!(lines, "{name} {host}:{port}@{bus} {flags} - 0 0 {} {link}", map.epoch).expect("a string");
+        for SlotRange { first, last } in owned(&served, node.id) {
             match first == last {
                 true => write!(lines, " {first}"),
                 false => write!(lines, " {first}-{last}"),
@@ -165,11 +218,11 @@ fn nodes(map: &ClusterMap, myself: u64) -> String {
 fn info(map: &ClusterMap) -> String {
     let served = served(map);
     let slots = |with_leader: bool| {
-        let counted = served.iter().filter(|(_, shard)| !with_leader || shard.leader.is_some());
-        counted.map(|(slots, _)| u32::from(slots.last - slots.first) + 1).sum::<u32>()
+        let counted = served.iter().filter(|it| !with_leader || it.shard.leader.is_some());
+        counted.map(|it| u32::from(it.slots.last - it.slots.first) + 1).sum::<u32>()
     };
     let (assigned, ok) = (slots(false), slots(true));
-    let size = map.nodes.iter().filter(|node| !led(map, node.id).is_empty()).count();
+    let size = owners(&served).len();
     let state = if assigned == ok && ok > 0 { "ok" } else { "fail" };
     format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{assigned}\r\ncluster_slots_ok:{ok}\r\n\

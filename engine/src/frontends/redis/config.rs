@@ -7,10 +7,10 @@ use net::resp::Value;
 use super::session::Node;
 use crate::machine::redis::{NAMESPACES, glob};
 
-pub(super) fn config(args: &[Bytes], node: &dyn Node) -> Value {
+pub(super) fn config(args: &[Bytes], on_cluster_port: bool, node: &dyn Node) -> Value {
     match args[1].to_ascii_lowercase().as_slice() {
-        b"get" => get(&args[2..], node),
-        b"set" => set(&args[2..], node),
+        b"get" => get(&args[2..], &parameters(on_cluster_port, node)),
+        b"set" => set(&args[2..], &parameters(on_cluster_port, node)),
         b"resetstat" => {
             node.registry().reset();
             Value::OK
@@ -32,14 +32,16 @@ const HELP: &[&str] = &[
     "    Prints this help.",
 ];
 
-fn parameters(node: &dyn Node) -> Vec<(&'static str, String)> {
-    let facts = node.facts();
+type Parameter = (&'static str, String);
+
+fn parameters(on_cluster_port: bool, node: &dyn Node) -> Vec<Parameter> {
+    let facts = node.facts(on_cluster_port);
     let yes_no = |yes: bool| if yes { "yes" } else { "no" }.to_owned();
     vec![
         ("appendfsync", "always".to_owned()),
         ("appendonly", "yes".to_owned()),
         ("bind", facts.bind.clone()),
-        ("cluster-enabled", yes_no(true)),
+        ("cluster-enabled", yes_no(on_cluster_port)),
         ("databases", NAMESPACES.to_string()),
         ("dir", facts.dir.clone()),
         ("enable-debug-command", yes_no(node.allows_debug())),
@@ -56,17 +58,17 @@ fn parameters(node: &dyn Node) -> Vec<(&'static str, String)> {
     ]
 }
 
-fn get(patterns: &[Bytes], node: &dyn Node) -> Value {
+fn get(patterns: &[Bytes], parameters: &[Parameter]) -> Value {
     let wanted = |name: &str| patterns.iter().any(|it| glob::matches(it, name.as_bytes(), true));
-    let found = parameters(node).into_iter().filter(|(name, _)| wanted(name));
-    Value::Map(found.map(|(name, value)| (Value::bulk(name.as_bytes()), Value::bulk(value))).collect())
+    let found = parameters.iter().filter(|(name, _)| wanted(name));
+    let pair = |(name, value): &Parameter| (Value::bulk(name.as_bytes()), Value::bulk(value.clone()));
+    Value::Map(found.map(pair).collect())
 }
 
-fn set(pairs: &[Bytes], node: &dyn Node) -> Value {
+fn set(pairs: &[Bytes], parameters: &[Parameter]) -> Value {
     if !pairs.len().is_multiple_of(2) {
         return Value::error("ERR wrong number of arguments for 'config|set' command");
     }
-    let parameters = parameters(node);
     for pair in pairs.chunks(2) {
         let shown = String::from_utf8_lossy(&pair[0]);
         let known = parameters.iter().find(|(name, _)| pair[0].eq_ignore_ascii_case(name.as_bytes()));

@@ -6,12 +6,17 @@ use net::protocol::{Access, Mutation, Op, Program, ProgramCommand, WriteConsiste
 use net::resp::Value;
 use net::slot::{SLOT_COUNT, slot_of};
 
-use super::action::{Action, Call, Merge, Shape, Slots, Task, Touches};
+use super::action::{Action, Call, Merge, Shape, SlotSet, Slots, Task, Touches};
 use super::cluster::moved;
 use super::session::{NOT_AN_INTEGER, Node, SYNTAX, Session, integer};
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 
 pub(super) const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
+/// The same on the plain port, whose clients may not know what a slot is.
+const CROSS_SLOT_ADVICE: &str =
+    "CROSSSLOT Keys in request don't hash to the same slot; give them a common {hash tag}";
+/// Bytes that an argument takes in a log entry in addition to its own.
+pub(super) const ARGUMENT_BYTES: usize = 8;
 /// Limit on the keys of one program; a command with more keys is split.
 const PIECE_KEYS_MAX: usize = 16 << 10;
 /// Limit for the fast path; the command itself checks longer times to live.
@@ -60,13 +65,10 @@ impl Session {
         let merge = if self.cluster { None } else { splittable(&spec.name) };
         match merge {
             Some(kind) if !one_slot || positions.len() > PIECE_KEYS_MAX => {
-                // An odd number of keys and values is an error of the whole command, not of its parts.
-                if kind == Split::Stores && args.len().is_multiple_of(2) {
-                    return Action::Reply(Value::error("ERR wrong number of arguments for 'mset' command"));
-                }
                 self.split(spec, kind, &args, &slots, node)
             }
-            _ if !one_slot => Action::Reply(Value::error(CROSS_SLOT)),
+            _ if !one_slot && self.cluster => Action::Reply(Value::error(CROSS_SLOT)),
+            _ if !one_slot => Action::Reply(Value::error(CROSS_SLOT_ADVICE)),
             _ => {
                 let slots = match positions[..] {
                     [position] => Slots::Key(slot, args[position].clone()),
@@ -111,34 +113,17 @@ impl Session {
         slots: &[u16],
         node: &dyn Node,
     ) -> Action {
-        let step = if kind == Split::Stores { 2 } else { 1 };
-        // For each part: the shard, and the positions of its keys among all keys.
-        let mut pieces: Vec<(u32, Vec<usize>)> = Vec::new();
-        for (position, slot) in slots.iter().enumerate() {
-            let shard = node.shard_of_slot(*slot);
-            let open = pieces.iter_mut().rev().find(|(other, _)| *other == shard);
-            match open.filter(|(_, keys)| keys.len() < PIECE_KEYS_MAX) {
-                Some((_, keys)) => keys.push(position),
-                None => pieces.push((shard, vec![position])),
-            }
-        }
-        let calls = pieces.iter().map(|(_, keys)| {
-            let mut piece = Vec::with_capacity(1 + keys.len() * step);
-            piece.push(args[0].clone());
-            for key in keys {
-                piece.extend_from_slice(&args[1 + key * step..][..step]);
-            }
-            let touched = Slots::Many(keys.iter().map(|key| slots[*key]).collect());
-            let commands = vec![ProgramCommand { namespace: self.namespace, args: piece }];
-            self.program(commands, Vec::new(), is_write(spec), slots[keys[0]], touched, node)
-        });
-        let calls = calls.collect();
-        let merge = match kind {
-            Split::Counts => Merge::Sum,
-            Split::Stores => Merge::Ok,
-            Split::Reads => Merge::Order(pieces.into_iter().map(|(_, keys)| keys).collect()),
+        let pieces = match pieces(kind, args, slots, node) {
+            Ok(pieces) => pieces,
+            Err(error) => return Action::Reply(error),
         };
-        Action::Calls(calls, merge)
+        let merge = kind.merge(&pieces);
+        let calls = pieces.into_iter().map(|piece| {
+            let touched = Slots::Many(SlotSet::new(piece.keys.iter().map(|key| slots[*key]).collect()));
+            let commands = vec![ProgramCommand { namespace: self.namespace, args: piece.args }];
+            self.program(commands, Vec::new(), is_write(spec), slots[piece.keys[0]], touched, node)
+        });
+        Action::Calls(calls.collect(), merge)
     }
 
     /// Returns the action for commands over all keys, and for other commands with several steps.
@@ -164,8 +149,8 @@ impl Session {
                 Err(error) => return Some(Action::Reply(Value::error(error))),
             },
             "debug|sleep" | "debug" => return self.debug(args).map(Action::Task),
-            "info" => return super::info::keyspace_task(args, node).map(Action::Task),
-            "cluster|countkeysinslot" | "cluster|getkeysinslot" => {
+            "info" => return super::info::keyspace_task(args, self.cluster, node).map(Action::Task),
+            "cluster|countkeysinslot" | "cluster|getkeysinslot" if self.cluster => {
                 return Some(self.keys_in_slot(spec, args, node));
             }
             _ => return None,
@@ -272,19 +257,77 @@ fn simple_ttl(options: &[Bytes]) -> Option<Option<u64>> {
 
 /// Commands that can be split by key, and how their results are combined.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Split {
+pub(super) enum Split {
     Counts,
     Reads,
     Stores,
 }
 
-fn splittable(name: &str) -> Option<Split> {
+impl Split {
+    /// Returns how to combine the replies to the pieces.
+    pub fn merge(self, pieces: &[Piece]) -> Merge {
+        match self {
+            Split::Counts => Merge::Sum,
+            Split::Stores => Merge::Ok,
+            Split::Reads => Merge::Order(pieces.iter().map(|piece| piece.keys.clone()).collect()),
+        }
+    }
+}
+
+pub(super) fn splittable(name: &str) -> Option<Split> {
     match name {
         "del" | "unlink" | "exists" | "touch" => Some(Split::Counts),
         "mget" => Some(Split::Reads),
         "mset" => Some(Split::Stores),
         _ => None,
     }
+}
+
+/// A part of a command whose keys are in one shard.
+pub(super) struct Piece {
+    pub shard: u32,
+    pub args: Vec<Bytes>,
+    /// Positions of its keys among all keys of the command.
+    pub keys: Vec<usize>,
+    bytes: usize,
+}
+
+/// Splits a command by shard. A piece is one log entry, so a shard gets several of them if its keys and values
+/// are too many or too long for that. `slots` are those of the keys.
+///
+/// # Errors
+/// The error for the client if a key has no value. It concerns the whole command, not one of its parts.
+pub(super) fn pieces(
+    kind: Split,
+    args: &[Bytes],
+    slots: &[u16],
+    node: &dyn Node,
+) -> Result<Vec<Piece>, Value> {
+    if kind == Split::Stores && args.len().is_multiple_of(2) {
+        return Err(Value::error("ERR wrong number of arguments for 'mset' command"));
+    }
+    let step = if kind == Split::Stores { 2 } else { 1 };
+    let bytes_max = node.value_bytes_max();
+    let mut pieces: Vec<Piece> = Vec::new();
+    for (position, slot) in slots.iter().enumerate() {
+        let shard = node.shard_of_slot(*slot);
+        let added = &args[1 + position * step..][..step];
+        let bytes: usize = added.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
+        let fits = |piece: &&mut Piece| piece.keys.len() < PIECE_KEYS_MAX && piece.bytes + bytes <= bytes_max;
+        let open = pieces.iter_mut().rev().find(|piece| piece.shard == shard).filter(fits);
+        let piece = match open {
+            Some(piece) => piece,
+            None => {
+                let args = vec![args[0].clone()];
+                pieces.push(Piece { shard, args, keys: Vec::new(), bytes: 0 });
+                pieces.last_mut().expect("just added")
+            }
+        };
+        piece.args.extend_from_slice(added);
+        piece.keys.push(position);
+        piece.bytes += bytes;
+    }
+    Ok(pieces)
 }
 
 fn wait(args: &[Bytes]) -> Result<Task, &'static str> {

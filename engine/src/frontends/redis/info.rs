@@ -18,9 +18,11 @@ pub struct Facts {
     pub version: &'static str,
     /// The process id.
     pub process: u32,
-    /// The address on which the node listens.
+    /// True for clients on the Redis Cluster port.
+    pub on_cluster_port: bool,
+    /// The address on which the node listens for such clients.
     pub bind: String,
-    /// The Redis port.
+    /// The port of these clients.
     pub port: u16,
     /// The data directory.
     pub dir: String,
@@ -46,11 +48,11 @@ pub struct Facts {
     pub bytes_in: u64,
     /// Bytes sent.
     pub bytes_out: u64,
-    /// Number of error replies.
-    pub errors: u64,
+    /// Number of error replies, by the first word of the error.
+    pub errors: Vec<(String, u64)>,
     /// Number of shards that this node leads.
     pub led: usize,
-    /// Number of other nodes in the cluster.
+    /// Number of other nodes to which this one is connected.
     pub others: usize,
     /// CPU time in user mode and in the kernel, in microseconds.
     pub cpu_us: (u64, u64),
@@ -62,11 +64,11 @@ pub(super) fn info(args: &[Bytes], facts: &Facts) -> Value {
 }
 
 /// Returns the task for an `INFO` that includes the section about keys, because the shards must count them.
-pub(super) fn keyspace_task(args: &[Bytes], node: &dyn Node) -> Option<Task> {
+pub(super) fn keyspace_task(args: &[Bytes], on_cluster_port: bool, node: &dyn Node) -> Option<Task> {
     let sections = &args[1..];
     let wanted = sections.iter().any(|section| section.eq_ignore_ascii_case(b"keyspace"));
     (wanted || is_whole(sections)).then(|| {
-        let mut text = render(sections, &node.facts());
+        let mut text = render(sections, &node.facts(on_cluster_port));
         if !text.is_empty() {
             text.push_str("\r\n");
         }
@@ -99,7 +101,7 @@ fn render(sections: &[Bytes], facts: &Facts) -> String {
         ("Replication", replication),
         ("CPU", cpu),
         ("Errorstats", errors),
-        ("Cluster", |_| "cluster_enabled:1\r\n".to_owned()),
+        ("Cluster", |facts| format!("cluster_enabled:{}\r\n", u8::from(facts.on_cluster_port))),
     ];
     let whole = is_whole(sections);
     let mut text = String::new();
@@ -116,8 +118,9 @@ fn render(sections: &[Bytes], facts: &Facts) -> String {
 
 fn server(facts: &Facts) -> String {
     let uptime = facts.uptime_s;
+    let mode = if facts.on_cluster_port { "cluster" } else { "standalone" };
     format!(
-        "redis_version:{REDIS_VERSION}\r\nredis_mode:cluster\r\nringkv_version:{}\r\nringkv_node:{}\r\nos:Linux\r\n\
+        "redis_version:{REDIS_VERSION}\r\nredis_mode:{mode}\r\nringkv_version:{}\r\nringkv_node:{}\r\nos:Linux\r\n\
          arch_bits:64\r\nmultiplexing_api:io_uring\r\nprocess_id:{}\r\ntcp_port:{}\r\nserver_time_usec:{}\r\n\
          uptime_in_seconds:{uptime}\r\nuptime_in_days:{}\r\nio_threads_active:{}\r\n",
         facts.version,
@@ -154,7 +157,11 @@ fn stats(facts: &Facts) -> String {
     format!(
         "total_connections_received:{}\r\ntotal_commands_processed:{}\r\ntotal_net_input_bytes:{}\r\n\
          total_net_output_bytes:{}\r\ntotal_error_replies:{}\r\n",
-        facts.received, facts.commands, facts.bytes_in, facts.bytes_out, facts.errors,
+        facts.received,
+        facts.commands,
+        facts.bytes_in,
+        facts.bytes_out,
+        facts.errors.iter().map(|(_, count)| count).sum::<u64>(),
     )
 }
 
@@ -171,5 +178,6 @@ fn cpu(facts: &Facts) -> String {
 }
 
 fn errors(facts: &Facts) -> String {
-    format!("errorstat_ERR:count={}\r\n", facts.errors)
+    let line = |(word, count): &(String, u64)| format!("errorstat_{word}:count={count}\r\n");
+    facts.errors.iter().map(line).collect()
 }

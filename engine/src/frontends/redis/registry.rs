@@ -6,6 +6,8 @@ use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use super::key_counts::KeyCounts;
+
 /// All Redis connections, and their total statistics.
 #[derive(Debug, Default)]
 pub struct Registry {
@@ -19,9 +21,16 @@ pub struct Registry {
     pub bytes_in: AtomicU64,
     /// Number of bytes sent since then.
     pub bytes_out: AtomicU64,
-    /// Number of error replies since then.
-    pub errors: AtomicU64,
+    /// Number of keys in the whole cluster.
+    pub all_keys: KeyCounts,
+    /// Number of keys in the shards that this node leads.
+    pub led_keys: KeyCounts,
+    /// Number of error replies since then, by the first word of the error.
+    errors: Mutex<BTreeMap<String, u64>>,
 }
+
+/// Limit on the number of different errors that are counted separately.
+const ERRORS_MAX: usize = 128;
 
 /// One connection.
 #[derive(Debug)]
@@ -44,6 +53,8 @@ pub struct Row {
 pub struct Detail {
     /// The name set by the client.
     pub name: String,
+    /// The user.
+    pub user: String,
     /// The client library, as stated by the client.
     pub library: String,
     /// The version of the client library.
@@ -88,7 +99,7 @@ impl Registry {
 
     /// Removes the oldest connection that started before `before_ms` and was never served, and closes it.
     /// Returns false if there is none.
-    pub fn strike_silent(&self, before_ms: u64, close: impl FnOnce(i32)) -> bool {
+    pub fn disconnect_silent(&self, before_ms: u64, close: impl FnOnce(i32)) -> bool {
         let mut rows = locked(&self.rows);
         let came = rows.iter().take_while(|(_, row)| row.since_ms <= before_ms);
         let silent = came.filter(|(_, row)| !row.detail().served).map(|(id, _)| *id).next();
@@ -112,11 +123,27 @@ impl Registry {
         })
     }
 
+    /// Counts an error reply by the first word of its text.
+    pub fn note_error(&self, word: &str) {
+        let mut errors = locked(&self.errors);
+        if let Some(count) = errors.get_mut(word) {
+            *count += 1;
+        } else if errors.len() < ERRORS_MAX {
+            errors.insert(word.to_owned(), 1);
+        }
+    }
+
+    /// Returns the number of error replies by the first word of their text.
+    pub fn errors(&self) -> Vec<(String, u64)> {
+        locked(&self.errors).iter().map(|(word, count)| (word.clone(), *count)).collect()
+    }
+
     /// Resets the statistics.
     pub fn reset(&self) {
-        for counter in [&self.received, &self.commands, &self.bytes_in, &self.bytes_out, &self.errors] {
+        for counter in [&self.received, &self.commands, &self.bytes_in, &self.bytes_out] {
             counter.store(0, Ordering::Relaxed);
         }
+        locked(&self.errors).clear();
     }
 }
 
@@ -145,7 +172,7 @@ impl Row {
         write!(
             line,
             "name={} age={} idle={} flags={flags} db={} sub=0 psub=0 ssub=0 multi={multi} qbuf={} qbuf-free=0 argv-mem=0 \
-             multi-mem=0 rbs=0 rbp=0 obl={} oll=0 omem={} tot-mem={total} events=r cmd={} user=default redir=-1 resp={} \
+             multi-mem=0 rbs=0 rbp=0 obl={} oll=0 omem={} tot-mem={total} events=r cmd={} user={} redir=-1 resp={} \
              lib-name={} lib-ver={}",
             detail.name,
             seconds(self.since_ms),
@@ -155,6 +182,7 @@ impl Row {
             detail.unsent_bytes,
             detail.unsent_bytes,
             detail.command,
+            if detail.user.is_empty() { "default" } else { &detail.user },
             detail.version,
             detail.library,
             detail.library_version,
@@ -173,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_that_never_asked_makes_room() {
+    fn the_oldest_connection_without_a_command_is_closed() {
         let registry = Registry::default();
         let enter = |fd, since_ms| registry.enter(String::new(), String::new(), fd, since_ms);
         enter(3, 10).detail().served = true;
@@ -182,7 +210,7 @@ mod tests {
         enter(6, 90);
         let mut closed = Vec::new();
         for _ in 0..3 {
-            registry.strike_silent(50, |fd| closed.push(fd));
+            registry.disconnect_silent(50, |fd| closed.push(fd));
         }
         assert_eq!((closed, registry.count()), (vec![4, 5], 2));
     }

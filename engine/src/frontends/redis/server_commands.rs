@@ -4,7 +4,7 @@ use bytes::Bytes;
 use net::resp::{Value, Version};
 
 use super::session::{NOT_AN_INTEGER, Node, Replies, SYNTAX, Session, integer};
-use super::{cluster, info};
+use super::{acl, cluster, info};
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{self, CommandSpec};
 
@@ -38,12 +38,13 @@ impl Session {
                 self.follower = name == "readonly";
                 Value::OK
             }
+            "acl" => acl::answer(subcommand, args, &self.caller),
             "client" => self.client(subcommand, args, node),
             "command" => table::command(args),
             "object" => crate::machine::redis::object_help(),
             "config" => self.config(args, node),
-            "info" => info::info(args, &node.facts()),
-            "cluster" => cluster::cluster(subcommand, args, node),
+            "info" => info::info(args, &node.facts(self.cluster)),
+            "cluster" => cluster::cluster(subcommand, args, self.cluster, node),
             "function" => function(args),
             "debug" => debug(args),
             "unwatch" => Value::OK,
@@ -79,7 +80,7 @@ impl Session {
     fn auth_command(&mut self, args: &[Bytes], node: &dyn Node) -> Value {
         let (user, password) = match args {
             [_, password] => {
-                if node.password().is_none() {
+                if node.password().is_none() && !node.guard().requires_login() {
                     return Value::error(NO_PASSWORD_WANTED);
                 }
                 (&b"default"[..], password)
@@ -94,10 +95,7 @@ impl Session {
     }
 
     fn authenticate(&mut self, user: &[u8], password: &[u8], node: &dyn Node) -> bool {
-        let right = node.password().is_none_or(|wanted| same(wanted.as_bytes(), password));
-        let passed = user == b"default" && right;
-        self.authenticated |= passed;
-        passed
+        self.caller.log_in(user, password, node.password())
     }
 
     fn hello(&mut self, args: &[Bytes], node: &dyn Node) -> Value {
@@ -131,7 +129,7 @@ impl Session {
                 }
             };
         }
-        if !self.authenticated {
+        if !self.is_authenticated() {
             return Value::error(HELLO_NEEDS_AUTH);
         }
         if let Some(name) = name {
@@ -242,14 +240,6 @@ const CLIENT_HELP: &[&str] = &[
 /// Returns a text for human readers.
 pub(super) fn text(text: String) -> Value {
     Value::Verbatim { format: *b"txt", text: text.into() }
-}
-
-/// Compares in constant time, independent of the position of the first difference.
-fn same(wanted: &[u8], given: &[u8]) -> bool {
-    let differences = wanted.iter().enumerate();
-    let differences =
-        differences.fold(0, |sum, (at, byte)| sum | (byte ^ given.get(at).copied().unwrap_or(!byte)));
-    differences == 0 && wanted.len() == given.len()
 }
 
 /// Returns a name, unless it contains spaces or control characters.

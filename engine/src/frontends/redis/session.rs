@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use net::credentials::Subject;
 use net::map::ClusterMap;
 use net::protocol::ReadConsistency;
 use net::resp::{Value, Version};
@@ -12,6 +13,8 @@ use super::config;
 use super::info::Facts;
 use super::registry::{Registry, Row};
 use super::transaction::Transaction;
+use crate::access::{Caller, Denial, Guard, User, audit};
+use crate::machine::redis::in_known_version;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 
 /// The session's access to its node.
@@ -28,16 +31,24 @@ pub trait Node {
     fn hosts(&self, shard: u32) -> bool;
     /// The address of another node's Redis Cluster port.
     fn cluster_address(&self, node: u64) -> Option<String>;
+    /// True for this node, and for nodes to which it has a connection.
+    fn is_linked(&self, node: u64) -> bool;
     /// The cluster map, including leaders.
     fn map(&self) -> ClusterMap;
-    /// The password for AUTH, if one is required.
+    /// The users of the node.
+    fn guard(&self) -> &Arc<Guard>;
+    /// `resp.password`: the password of the user `default` at the Redis ports, unless that user has its own.
     fn password(&self) -> Option<&str>;
     /// True if DEBUG is allowed.
     fn allows_debug(&self) -> bool;
+    /// Limit on the size of a value. The keys and values of a program may take as much together.
+    fn value_bytes_max(&self) -> usize;
+    /// True if a transaction on the plain port may use keys of several shards.
+    fn splits_transactions(&self) -> bool;
     /// The Redis connections of the node.
     fn registry(&self) -> &Registry;
-    /// Statistics of the node.
-    fn facts(&self) -> Facts;
+    /// Statistics of the node, for a client on the Redis Cluster port or on the plain port.
+    fn facts(&self, on_cluster_port: bool) -> Facts;
 }
 
 /// The replies that the client wants to receive.
@@ -61,7 +72,9 @@ pub struct Session {
     pub(super) row: Arc<Row>,
     pub(super) version: Version,
     pub(super) namespace: u8,
-    pub(super) authenticated: bool,
+    pub(super) caller: Caller,
+    /// The owner of the client's certificate.
+    subject: Option<Subject>,
     pub(super) follower: bool,
     pub(super) no_evict: bool,
     pub(super) replies: Replies,
@@ -77,12 +90,17 @@ impl Session {
     /// Creates a session on the Redis Cluster port, which redirects clients, if `cluster` is true; otherwise
     /// on the plain Redis port.
     pub fn new(cluster: bool, row: Arc<Row>, node: &dyn Node) -> Session {
+        let mut caller = Caller::new(node.guard(), "redis", row.peer.clone());
+        if node.password().is_none() {
+            caller.identify(None);
+        }
         Session {
             cluster,
             row,
             version: Version::Resp2,
             namespace: 0,
-            authenticated: node.password().is_none(),
+            caller,
+            subject: None,
             follower: false,
             no_evict: false,
             replies: Replies::All,
@@ -104,9 +122,22 @@ impl Session {
         self.version
     }
 
-    /// True if the client has sent the password, or none is required.
+    /// True if the client has logged in, or needs no login.
     pub fn is_authenticated(&self) -> bool {
-        self.authenticated
+        self.caller.name().is_some()
+    }
+
+    /// Logs in as the owner of the client's certificate, if there is one.
+    pub fn use_certificate(&mut self, subject: Option<Subject>) {
+        if subject.is_some() {
+            self.caller.identify(subject.as_ref());
+        }
+        self.subject = subject;
+    }
+
+    /// Writes a failed TLS handshake to the audit log.
+    pub fn note_failed_handshake(&self) {
+        self.caller.note_failed_login(audit::UNKNOWN);
     }
 
     /// True if the client does not want the reply to the last command.
@@ -121,7 +152,12 @@ impl Session {
             Replies::Skip => Replies::All,
             other => other,
         };
-        if self.authenticated
+        let was_authenticated = self.is_authenticated();
+        let is_unrestricted = self.caller.user().is_some_and(User::is_unrestricted);
+        if was_authenticated && !self.is_authenticated() {
+            return Action::Close(Value::error("NOAUTH The user was removed or disabled."));
+        }
+        if is_unrestricted
             && self.transaction.is_none()
             && let Some(action) = self.simple(&args, node)
         {
@@ -149,16 +185,33 @@ impl Session {
         if spec.name.starts_with("debug") && !node.allows_debug() {
             return self.reject(DEBUG_REFUSED.to_owned());
         }
-        if !self.authenticated && !spec.flags.contains(CommandFlags::NO_AUTH) {
-            return self.reject("NOAUTH Authentication required.".to_owned());
+        if !spec.flags.contains(CommandFlags::NO_AUTH)
+            && let Err(error) = self.authorize(spec, &args)
+        {
+            return self.reject(error);
         }
+        let args = if spec.name == "restore" { restorable(args) } else { args };
         if self.transaction.is_some() {
             match &spec.name[..] {
                 "exec" | "discard" | "multi" | "watch" | "quit" | "reset" => {}
                 _ => return self.queue(spec, args, node),
             }
         }
-        self.run(spec, args, node)
+        self.simple(&args, node).unwrap_or_else(|| self.run(spec, args, node))
+    }
+
+    /// Checks the user's permissions for a command, and writes it to the audit log if it is administrative.
+    fn authorize(&mut self, spec: &'static CommandSpec, args: &[Bytes]) -> Result<(), String> {
+        self.caller.note_refused_certificate(self.subject.as_ref());
+        let namespace = self.transaction.as_ref().and_then(|it| it.selected).unwrap_or(self.namespace);
+        let checked = self.caller.check(|user| user.check_command(spec, args, namespace));
+        if let Some(action) = audit::action_of_command(&spec.name, args, self.namespace) {
+            self.caller.audit(&action, &checked);
+        }
+        checked.map_err(|denial| match denial {
+            Denial::Login => "NOAUTH Authentication required.".to_owned(),
+            denial => format!("NOPERM {denial}"),
+        })
     }
 
     fn run(&mut self, spec: &'static CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Action {
@@ -172,6 +225,7 @@ impl Session {
                 Action::Reply(Value::OK)
             }
             "quit" => Action::Close(Value::OK),
+            "acl|setuser" | "acl|deluser" => super::acl::change(&spec.name, &args),
             _ if spec.has_keys() => self.data(spec, args, node),
             _ => match self.whole(spec, &args, node) {
                 Some(action) => action,
@@ -183,14 +237,16 @@ impl Session {
     /// Refuses a command before its arguments are processed. An open transaction fails.
     pub(super) fn reject(&mut self, error: String) -> Action {
         if let Some(transaction) = &mut self.transaction {
-            transaction.spoil();
+            transaction.abort();
         }
         Action::Reply(Value::Error(error))
     }
 
     /// Resets the session, for `RESET`.
     pub(super) fn reset(&mut self, node: &dyn Node) {
+        let subject = self.subject.take();
         *self = Session::new(self.cluster, self.row.clone(), node);
+        self.use_certificate(subject);
     }
 
     /// The consistency of reads.
@@ -202,6 +258,7 @@ impl Session {
     pub fn publish(&self, now_ms: u64, unread_bytes: usize, unsent_bytes: usize) {
         let mut detail = self.row.detail();
         detail.name.clone_from(&self.name);
+        self.caller.name().unwrap_or_default().clone_into(&mut detail.user);
         detail.library.clone_from(&self.library.0);
         detail.library_version.clone_from(&self.library.1);
         detail.namespace = self.namespace;
@@ -210,7 +267,7 @@ impl Session {
         detail.follower = self.follower;
         detail.version = if self.version == Version::Resp3 { 3 } else { 2 };
         detail.command = self.last_command;
-        detail.served = self.authenticated && self.last_command != "NULL";
+        detail.served = self.is_authenticated() && self.last_command != "NULL";
         detail.active_ms = now_ms;
         detail.unread_bytes = unread_bytes;
         detail.unsent_bytes = unsent_bytes;
@@ -226,13 +283,19 @@ impl Session {
     }
 
     pub(super) fn config(&self, args: &[Bytes], node: &dyn Node) -> Value {
-        config::config(args, node)
+        config::config(args, self.cluster, node)
     }
 }
 
 const DEBUG_REFUSED: &str = "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you \
                              can run it from a local connection, otherwise you need to set this option in the \
                              configuration file, and then restart the server.";
+
+/// Converts the payload of `RESTORE` to the version that every replica reads.
+fn restorable(mut args: Vec<Bytes>) -> Vec<Bytes> {
+    args[3] = in_known_version(std::mem::take(&mut args[3]));
+    args
+}
 
 /// True for `POST` and `Host:`, which begin lines of an HTTP request. A malicious web page can make a browser
 /// send one to this port, so the commands in its body must not be executed.

@@ -23,6 +23,8 @@ use net::resp::DecoderLimits;
 
 use super::batch::Longest;
 use super::{Facts, Node, Registry};
+use crate::access::Guard;
+use crate::config::Address;
 use crate::driver::ConnectionSlot;
 use crate::driver::gateway::{Gateway, Mode};
 use crate::host;
@@ -30,7 +32,7 @@ use crate::width::usize_of;
 
 /// Limit on the bytes of incomplete requests, over all connections of a core.
 const UNFINISHED_BYTES_MAX: usize = 256 << 20;
-/// Size that a request may have in addition to its values, for requests that set many keys.
+/// Size that every request may have in addition to two values.
 const REQUEST_ROOM_BYTES: usize = 16 << 20;
 
 /// Time without a command after which a new connection may be closed to make room for another one.
@@ -45,7 +47,7 @@ pub(crate) fn close_silent(registry: &Registry) -> bool {
         // descriptor is open.
         unsafe { libc::shutdown(fd, libc::SHUT_RDWR) };
     };
-    registry.strike_silent((wall_us() / 1000).saturating_sub(SILENT_FOR_MS), shut)
+    registry.disconnect_silent((wall_us() / 1000).saturating_sub(SILENT_FOR_MS), shut)
 }
 
 /// The state that all Redis connections of a core share.
@@ -67,11 +69,13 @@ impl RedisServer {
         let limits = &gateway.config().limits;
         let bulk_bytes_max = usize_of(limits.value_bytes_max.max(limits.key_bytes_max));
         let output_bytes_max = usize_of(limits.connection_bytes_max);
+        // A command that writes more than may be in flight would never succeed.
+        let request_bytes_max = usize_of(limits.inflight_bytes_max / 4 * 3).min(UNFINISHED_BYTES_MAX / 2);
         let seed = wall_us() ^ u64::from(gateway.core()) << 20;
         RedisServer {
             limits: DecoderLimits {
                 bulk_bytes_max,
-                request_bytes_max: 2 * bulk_bytes_max + REQUEST_ROOM_BYTES,
+                request_bytes_max: request_bytes_max.max(2 * bulk_bytes_max + REQUEST_ROOM_BYTES),
                 ..DecoderLimits::default()
             },
             longest: Longest {
@@ -89,7 +93,7 @@ impl RedisServer {
 
     /// Serves a connection until its end.
     pub async fn serve(self: Rc<Self>, cluster: bool, fd: OwnedFd, slot: ConnectionSlot) {
-        if let Err(error) = connection::serve(self, cluster, fd).await {
+        if let Err(error) = connection::lifetime::serve(self, cluster, fd).await {
             tracing::debug!(%error, "a Redis connection failed");
         }
         drop(slot);
@@ -140,8 +144,16 @@ impl Node for RedisServer {
         self.gateway.node(node)?.resp_cluster_addr
     }
 
+    fn is_linked(&self, node: u64) -> bool {
+        node == self.id() || self.gateway.is_linked(node)
+    }
+
     fn map(&self) -> ClusterMap {
         self.gateway.map()
+    }
+
+    fn guard(&self) -> &Arc<Guard> {
+        self.gateway.guard()
     }
 
     fn password(&self) -> Option<&str> {
@@ -152,22 +164,31 @@ impl Node for RedisServer {
         self.gateway.config().resp.debug_commands
     }
 
+    fn value_bytes_max(&self) -> usize {
+        self.longest.value_bytes
+    }
+
+    fn splits_transactions(&self) -> bool {
+        self.gateway.config().resp.split_transactions
+    }
+
     fn registry(&self) -> &Registry {
         &self.registry
     }
 
-    fn facts(&self) -> Facts {
+    fn facts(&self, on_cluster_port: bool) -> Facts {
         let config = self.gateway.config();
         let map = self.map();
         let registry = self.registry();
         let count = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
-        let listen = config.listen.resp.or(config.listen.resp_cluster);
+        let listen = if on_cluster_port { &config.listen.resp_cluster } else { &config.listen.resp };
         Facts {
             node: config.node.id,
             version: env!("CARGO_PKG_VERSION"),
             process: std::process::id(),
-            bind: listen.map(|address| address.ip().to_string()).unwrap_or_default(),
-            port: listen.map_or(0, |address| address.port()),
+            on_cluster_port,
+            bind: listen.as_ref().map(|address| address.host().to_owned()).unwrap_or_default(),
+            port: listen.as_ref().map_or(0, Address::port),
             dir: config.node.data_dir.display().to_string(),
             uptime_s: self.gateway.uptime().as_secs(),
             wall_us: wall_us(),
@@ -180,9 +201,9 @@ impl Node for RedisServer {
             commands: count(&registry.commands),
             bytes_in: count(&registry.bytes_in),
             bytes_out: count(&registry.bytes_out),
-            errors: count(&registry.errors),
+            errors: registry.errors(),
             led: map.shards.iter().filter(|shard| shard.leader == Some(config.node.id)).count(),
-            others: map.nodes.len() - 1,
+            others: self.gateway.linked_nodes() - 1,
             cpu_us: cpu_us(),
         }
     }

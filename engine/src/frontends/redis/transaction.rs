@@ -1,19 +1,27 @@
 //! `MULTI`, `EXEC`, `DISCARD` and `WATCH`. A transaction is one program on one slot, which checks the
-//! versions of the watched keys.
+//! versions of the watched keys. If the configuration allows it, a transaction over several shards becomes one
+//! program for each of them.
 
 use bytes::Bytes;
 use net::protocol::{PROGRAM_ARGS_MAX, ProgramCommand, Watched};
 use net::resp::Value;
 use net::slot::slot_of;
 
-use super::action::{Action, Slots};
-use super::data::{CROSS_SLOT, is_write, slots_of};
-use super::session::{Node, Session};
+use super::action::{Action, Merge, Part, SlotSet, Slots};
+use super::data::{ARGUMENT_BYTES, CROSS_SLOT, is_write, pieces, slots_of, splittable};
+use super::session::{Node, Session, integer};
+use crate::access::User;
+use crate::access::permission::Checked;
+use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::CommandSpec;
 use crate::width::usize_of;
 
-/// Limit on the queued bytes of a transaction, because it becomes one log entry.
-const QUEUED_BYTES_MAX: usize = 8 << 20;
+const CROSS_SLOT_ADVICE: &str = "CROSSSLOT Keys in the transaction don't hash to the same slot; give them a common {hash \
+                                 tag}, or send the commands without MULTI. To execute such transactions, atomically in \
+                                 each shard only, set resp.split_transactions in the configuration of the node";
+/// Refusal of a transaction that cannot be split.
+const ONE_SLOT_NEEDED: &str = "CROSSSLOT Keys in the transaction don't hash to the same slot; with WATCH, or with a command \
+                               that uses several keys at once, give them a common {hash tag}";
 /// Limit on the watched keys of a session.
 const WATCHED_MAX: usize = 1024;
 
@@ -23,7 +31,9 @@ pub(super) struct Transaction {
     commands: Vec<(&'static CommandSpec, Vec<Bytes>)>,
     args: usize,
     bytes: usize,
-    spoilt: bool,
+    is_aborted: bool,
+    /// The namespace of the last queued `SELECT`.
+    pub selected: Option<u8>,
 }
 
 impl Transaction {
@@ -32,9 +42,18 @@ impl Transaction {
         self.commands.len()
     }
 
+    /// Checks all commands again: the user's permissions may have changed since they were queued.
+    fn check(&self, user: &User, mut namespace: u8) -> Checked {
+        for (spec, args) in &self.commands {
+            user.check_command(spec, args, namespace)?;
+            namespace = selected_by(spec, args).unwrap_or(namespace);
+        }
+        Ok(())
+    }
+
     /// Marks the transaction as failed, because a command was refused. `EXEC` will execute nothing.
-    pub fn spoil(&mut self) {
-        self.spoilt = true;
+    pub fn abort(&mut self) {
+        self.is_aborted = true;
         self.commands.clear();
     }
 }
@@ -103,13 +122,18 @@ impl Session {
             }
         }
         let transaction = self.transaction.as_mut().expect("one has begun");
+        transaction.selected = selected_by(spec, &args).or(transaction.selected);
         transaction.args += args.len();
-        transaction.bytes += args.iter().map(|arg| arg.len() + 64).sum::<usize>();
-        let args_max = usize_of(PROGRAM_ARGS_MAX);
-        if transaction.bytes > QUEUED_BYTES_MAX || transaction.args + WATCHED_MAX > args_max {
-            return self.reject("ERR the transaction is too large".to_owned());
+        transaction.bytes += args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum::<usize>();
+        // A transaction becomes one log entry.
+        let (args_max, bytes_max) = (usize_of(PROGRAM_ARGS_MAX) - WATCHED_MAX, node.value_bytes_max());
+        if transaction.args > args_max || transaction.bytes > bytes_max {
+            return self.reject(format!(
+                "ERR the transaction is too large: its commands may have {args_max} arguments and {bytes_max} bytes \
+                 in total; split it"
+            ));
         }
-        if !transaction.spoilt {
+        if !transaction.is_aborted {
             transaction.commands.push((spec, args));
         }
         Action::Reply(Value::Simple("QUEUED".into()))
@@ -120,15 +144,25 @@ impl Session {
             return Action::Reply(Value::error("ERR EXEC without MULTI"));
         };
         let watched = std::mem::take(&mut self.watched);
-        if transaction.spoilt {
+        if transaction.is_aborted {
             let why = "EXECABORT Transaction discarded because of previous errors.";
             return Action::Reply(Value::error(why));
+        }
+        if let Err(denial) = self.caller.check(|user| transaction.check(user, self.namespace)) {
+            return Action::Reply(Value::error(format!(
+                "NOPERM the ACL rules have changed since MULTI: {denial}"
+            )));
         }
         let commands = transaction.commands.iter();
         let mut slots: Vec<u16> = commands.flat_map(|(spec, args)| slots_of(spec, args)).collect();
         slots.extend(watched.iter().map(|(_, key, _)| slot_of(key)));
         if slots.iter().any(|slot| *slot != slots[0]) {
-            return Action::Reply(Value::error(CROSS_SLOT));
+            if !node.splits_transactions() {
+                return Action::Reply(Value::error(CROSS_SLOT_ADVICE));
+            }
+            let may_split = !self.cluster && watched.is_empty();
+            let split = may_split.then(|| self.execute_each(transaction, node)).flatten();
+            return split.unwrap_or_else(|| Action::Reply(Value::error(ONE_SLOT_NEEDED)));
         }
         let mut program = Vec::new();
         let mut parts = Vec::with_capacity(transaction.commands.len());
@@ -154,6 +188,79 @@ impl Session {
     }
 }
 
+/// The commands of a transaction for one shard.
+#[derive(Default)]
+struct ShardProgram {
+    shard: u32,
+    slots: Vec<u16>,
+    write: bool,
+    commands: Vec<ProgramCommand>,
+}
+
+impl Session {
+    /// Sends each shard its part of a transaction. Returns `None` if a command needs keys of several slots at
+    /// once.
+    fn execute_each(&mut self, transaction: Transaction, node: &dyn Node) -> Option<Action> {
+        let spans_slots = |slots: &[u16]| slots.iter().any(|slot| *slot != slots[0]);
+        let needs_one_slot = |(spec, args): &(&CommandSpec, Vec<Bytes>)| {
+            splittable(&spec.name).is_none() && spans_slots(&slots_of(spec, args))
+        };
+        if transaction.commands.iter().any(needs_one_slot) {
+            return None;
+        }
+        let mut programs: Vec<ShardProgram> = Vec::new();
+        let mut parts = Vec::with_capacity(transaction.commands.len());
+        for (spec, args) in transaction.commands {
+            if !spec.has_keys() {
+                parts.push(Part::Known(self.local(spec, &args, node)));
+                continue;
+            }
+            let slots = slots_of(spec, &args);
+            let kind = splittable(&spec.name).filter(|_| spans_slots(&slots));
+            let (pieces, merge) = if let Some(kind) = kind {
+                let pieces = match pieces(kind, &args, &slots, node) {
+                    Ok(pieces) => pieces,
+                    Err(error) => {
+                        parts.push(Part::Known(error));
+                        continue;
+                    }
+                };
+                let merge = kind.merge(&pieces);
+                let slots_of = |keys: &[usize]| keys.iter().map(|key| slots[*key]).collect();
+                let pieces = pieces.into_iter().map(|it| (it.shard, slots_of(&it.keys), it.args));
+                (pieces.collect(), merge)
+            } else {
+                (vec![(node.shard_of_slot(slots[0]), slots, args)], Merge::Single)
+            };
+            let mut calls = Vec::with_capacity(pieces.len());
+            for (shard, slots, args) in pieces {
+                let known = programs.iter().position(|program| program.shard == shard);
+                let call = known.unwrap_or_else(|| {
+                    programs.push(ShardProgram { shard, ..ShardProgram::default() });
+                    programs.len() - 1
+                });
+                let program = &mut programs[call];
+                program.slots.extend(slots);
+                program.write |= is_write(spec);
+                program.commands.push(ProgramCommand { namespace: self.namespace, args });
+                calls.push(call);
+            }
+            parts.push(Part::Next(calls, merge));
+        }
+        let calls = programs.into_iter().map(|it| {
+            let slot = it.slots[0];
+            self.program(it.commands, Vec::new(), it.write, slot, Slots::Many(SlotSet::new(it.slots)), node)
+        });
+        Some(Action::ExecuteEach(calls.collect(), parts))
+    }
+}
+
+/// Returns the namespace of a valid `SELECT`.
+fn selected_by(spec: &CommandSpec, args: &[Bytes]) -> Option<u8> {
+    let number = integer(args.get(1).filter(|_| spec.name == "select")?)?;
+    u8::try_from(number).ok().filter(|number| *number < NAMESPACES)
+}
+
 fn version_of(key: &Bytes) -> Vec<Bytes> {
     vec![Bytes::from_static(b"RINGKV.VERSION"), key.clone()]
 }
@@ -162,5 +269,6 @@ fn version_of(key: &Bytes) -> Vec<Bytes> {
 fn takes_steps(name: &str) -> bool {
     let names = ["keys", "scan", "dbsize", "randomkey", "flushdb", "flushall", "wait", "client|reply"];
     let in_slot = ["cluster|countkeysinslot", "cluster|getkeysinslot"];
-    names.contains(&name) || in_slot.contains(&name) || name.starts_with("debug")
+    let of_users = ["acl|setuser", "acl|deluser"];
+    names.contains(&name) || in_slot.contains(&name) || of_users.contains(&name) || name.starts_with("debug")
 }

@@ -45,6 +45,7 @@ pub(super) fn settings() -> Vec<Finding> {
         setting("/sys/kernel/mm/transparent_hugepage/enabled", huge_pages),
         setting("/proc/sys/vm/swappiness", swappiness),
         setting("/proc/swaps", swap),
+        setting("/proc/sys/net/core/somaxconn", waiting_connections),
     ];
     all.into_iter().flatten().collect()
 }
@@ -130,6 +131,18 @@ fn swap(table: &str) -> Finding {
     }
 }
 
+fn waiting_connections(value: &str) -> Finding {
+    let found = format!("net.core.somaxconn = {value}");
+    match value.parse::<u32>() {
+        Ok(1024..) => Finding::good("new connections", found),
+        _ => Finding::advice(
+            "new connections",
+            found,
+            "sysctl net.core.somaxconn=4096: if more clients connect at the same time, some wait for a second",
+        ),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::Verdict::{Advice, Fault, Good, Unknown};
@@ -144,14 +157,14 @@ mod tests {
             ("5.7.19", Fault),
             ("4.19.0", Fault),
             ("10.0.1", Good),
-            ("unheard of", Unknown),
+            ("unknown", Unknown),
         ] {
             assert_eq!(judge_version(release).verdict, verdict, "{release}");
         }
     }
 
     #[test]
-    fn settings_that_slow_a_node_down_come_with_a_remedy() {
+    fn slow_settings_are_reported_with_a_remedy() {
         let swaps = "Filename Type Size Used Priority\n/dev/sda2 partition 1 0 -2";
         let bad = [
             io_uring_disabled("1"),
@@ -160,6 +173,7 @@ mod tests {
             huge_pages("[always] madvise never"),
             swappiness("60"),
             swap(swaps),
+            waiting_connections("128"),
         ];
         for finding in bad {
             assert_eq!(finding.verdict, Advice, "{finding:?}");
@@ -172,6 +186,7 @@ mod tests {
             huge_pages("always [madvise] never"),
             swappiness("1"),
             swap("Filename Type Size Used Priority"),
+            waiting_connections("4096"),
         ];
         assert!(good.iter().all(|finding| finding.verdict == Good), "{good:?}");
         assert_eq!(clock_synchronised(-1).verdict, Unknown);

@@ -16,7 +16,7 @@ fn verdict(findings: &[Finding], subject: &str) -> Verdict {
 }
 
 #[test]
-fn a_host_that_runs_the_tests_is_fit_and_left_as_it_was() {
+fn a_host_that_runs_the_tests_passes_and_is_not_changed() {
     let folder = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a folder on a disk");
     let findings = examine(&config(folder.path()));
     for subject in ["kernel", "io_uring", "locked memory", "CPUs", "O_DIRECT", "ports"] {
@@ -33,7 +33,7 @@ fn a_port_in_use_and_a_foreign_address_are_named() {
     let folder = tempfile::tempdir().expect("a folder");
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let mut config = config(folder.path());
-    config.listen.peer = taken.local_addr().expect("it is bound");
+    config.listen.peer = taken.local_addr().expect("it is bound").to_string().parse().unwrap();
     config.listen.http = Some("192.0.2.1:80".parse().unwrap());
     let findings = ports(&config);
     assert_eq!(findings.len(), 2, "{findings:?}");
@@ -42,7 +42,7 @@ fn a_port_in_use_and_a_foreign_address_are_named() {
 }
 
 #[test]
-fn what_the_host_has_not_is_said() {
+fn missing_features_of_the_host_are_reported() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut config = config(folder.path());
     assert_eq!(locked_memory(1, 64).verdict, Verdict::Fault);

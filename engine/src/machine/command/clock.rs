@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_offset_is_told_from_every_other_entry() {
+    fn a_clock_offset_is_distinguished_from_other_entries() {
         for ahead_ms in [0, 1, -86_400_000, i64::MIN, i64::MAX] {
             let payload = ClockOffset { ahead_ms }.encode();
             assert_eq!(ClockOffset::decode(&payload), Some(ClockOffset { ahead_ms }));

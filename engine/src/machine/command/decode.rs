@@ -1,5 +1,6 @@
 //! Decodes payloads in place. One pass checks everything, so that iterating over the operations cannot fail.
 
+use net::version::Level;
 use thiserror::Error;
 
 use super::key::{KeyError, StoredKey};
@@ -26,6 +27,19 @@ pub fn removal_time(payload: &[u8]) -> Option<u64> {
 pub fn time_of(payload: &[u8]) -> Option<u64> {
     let header = payload.first_chunk::<HEADER_BYTES>().filter(|header| header[0] == FORMAT)?;
     Some(u64_at(header, 8))
+}
+
+/// Returns the feature level of a command or program; `None` for all other payloads, and `Some(None)` if its format or
+/// its flags are those of a newer version. Reads only the header.
+pub fn level_of(payload: &[u8]) -> Option<Option<Level>> {
+    let header = payload.first_chunk::<HEADER_BYTES>()?;
+    match header[..4] {
+        [FORMAT, flags, low, high] if KNOWN_FLAGS.contains(&flags) => {
+            Some(Some(Level(u16::from_le_bytes([low, high]))))
+        }
+        [FORMAT, ..] => Some(None),
+        _ => None,
+    }
 }
 
 /// Reason why a payload is not a command. The log is checksummed, so this is a bug or an entry of a newer
@@ -114,7 +128,8 @@ pub fn decode(payload: &[u8]) -> Result<Command<'_>, DecodeError> {
     if !KNOWN_FLAGS.contains(&header[1]) {
         return Err(DecodeError::Flags { found: header[1] });
     }
-    if header[2..4] != [0, 0] {
+    let is_program = header[1] & FLAG_PROGRAM != 0;
+    if header[2..4] != [0, 0] && !is_program {
         return Err(DecodeError::Reserved { at: 2 });
     }
     let count = u32_at(header, 4);
@@ -137,7 +152,7 @@ pub fn decode(payload: &[u8]) -> Result<Command<'_>, DecodeError> {
     };
     let mut ops = Ops { payload, at: cursor.at, remaining: count };
     let mut program = None;
-    if header[1] & FLAG_PROGRAM == 0 {
+    if !is_program {
         for op in 0..length(count) {
             let decoded = cursor.take_op(op)?;
             check_version(op, &decoded, version)?;

@@ -10,6 +10,8 @@ use thiserror::Error;
 pub use crate::store::META_TAG;
 
 const DATA_TAG: u8 = 0x01;
+/// The half-open range `[start, end)` of all data keys.
+pub(crate) const DATA_RANGE: ([u8; 1], [u8; 1]) = ([DATA_TAG], [DATA_TAG + 1]);
 /// Length of the prefix before the user's key.
 pub const STORED_KEY_PREFIX_BYTES: usize = 4;
 /// Number of slots; every slot is below it.

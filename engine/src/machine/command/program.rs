@@ -8,6 +8,7 @@
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
+use net::version::Level;
 
 use super::decode::{Cursor, DecodeError, length, u32_at, u64_at};
 use super::encode::length as length32;
@@ -54,6 +55,8 @@ pub struct Program<'a> {
     /// Size limit for values that the commands store. It is the leader's limit, because limits may differ
     /// between nodes.
     pub value_bytes_max: u32,
+    /// The feature level that determines the meaning of the commands.
+    pub level: Level,
     /// True if the total work of the commands is limited.
     pub has_work_bound: bool,
     payload: &'a [u8],
@@ -95,7 +98,8 @@ pub fn program_bytes<'a>(
 }
 
 /// Encodes a program. `time_ms` is the leader's clock (milliseconds since the Unix epoch), `version` the
-/// index that the entry will get, `value_bytes_max` the leader's limit.
+/// index that the entry will get, `level` determines the meaning of the commands, `value_bytes_max` is the leader's
+/// limit.
 ///
 /// # Panics
 /// If a length or a number of parts does not fit 32 bits, or a slot does not exist. The servers' limits on
@@ -103,6 +107,7 @@ pub fn program_bytes<'a>(
 pub fn encode_program<'a>(
     time_ms: u64,
     version: u64,
+    level: Level,
     value_bytes_max: u32,
     watched: impl ExactSizeIterator<Item = NewWatched<'a>> + Clone,
     commands: impl ExactSizeIterator<Item = NewCommand<'a>> + Clone,
@@ -111,7 +116,7 @@ pub fn encode_program<'a>(
     let mut payload = BytesMut::with_capacity(total);
     payload.put_u8(FORMAT);
     payload.put_u8(FLAG_PROGRAM | FLAG_WORK_BOUND);
-    payload.put_u16_le(0);
+    payload.put_u16_le(level.0);
     payload.put_u32_le(length32(commands.len()));
     payload.put_u64_le(time_ms);
     payload.put_u64_le(version);
@@ -159,7 +164,8 @@ impl<'a> Cursor<'a> {
         }
         let payload = self.payload;
         let has_work_bound = payload[1] & FLAG_WORK_BOUND != 0;
-        Ok(Program { value_bytes_max, has_work_bound, payload, at, watched, commands_at, commands })
+        let level = Level(u16::from_le_bytes([payload[2], payload[3]]));
+        Ok(Program { value_bytes_max, level, has_work_bound, payload, at, watched, commands_at, commands })
     }
 
     fn take_watched(&mut self) -> Result<Watched<'a>, DecodeError> {
@@ -212,7 +218,7 @@ mod tests {
             version: *version,
         });
         let commands = commands.iter().map(|(namespace, args)| NewCommand { namespace: *namespace, args });
-        encode_program(10, 20, value_bytes_max, watched, commands)
+        encode_program(10, 20, Level(1), value_bytes_max, watched, commands)
     }
 
     fn bytes() -> impl Strategy<Value = Vec<u8>> {
@@ -230,7 +236,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_is_decoded(
+        fn payloads_round_trip(
             value_bytes_max: u32,
             watched in watched(),
             commands in commands(),
@@ -253,7 +259,7 @@ mod tests {
         }
 
         #[test]
-        fn a_damaged_one_is_refused_or_read_whole(
+        fn a_damaged_program_is_refused_or_decoded_completely(
             watched in watched(),
             commands in commands(),
             at: prop::sample::Index,
@@ -275,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_cut_anywhere_or_too_long_is_refused() {
+    fn truncated_and_longer_payloads_are_refused() {
         let payload = sample();
         for cut in 0..payload.len() {
             let error = decode(&payload[..cut]).expect_err("a cut payload");

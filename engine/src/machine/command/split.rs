@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn divisions_are_read_back_and_told_from_all_else() {
+    fn split_entries_round_trip_and_are_distinguished_from_others() {
         let slots = SlotRange { first: 8192, last: 16383 };
         for division in [SplitEntry::Split { at: 9000, into: 70_000, slots }, SplitEntry::Trim] {
             let payload = division.encode();

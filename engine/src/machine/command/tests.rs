@@ -106,7 +106,7 @@ fn assert_same(op: Op<'_>, mutation: &Mutation<'_>, command_version: u64) {
 
 proptest! {
     #[test]
-    fn what_is_encoded_is_decoded(
+    fn payloads_round_trip(
         time_ms: u64,
         version: u64,
         session in session(),
@@ -133,7 +133,7 @@ proptest! {
     }
 
     #[test]
-    fn a_flipped_byte_is_refused_or_read_whole(
+    fn a_damaged_payload_is_refused_or_decoded_completely(
         owned in proptest::collection::vec(mutation(), 1..4),
         at: prop::sample::Index,
         flip in 1..=255_u8,
@@ -155,7 +155,7 @@ fn sample() -> Vec<u8> {
 }
 
 #[test]
-fn a_payload_cut_anywhere_or_too_long_is_refused() {
+fn truncated_and_longer_payloads_are_refused() {
     let payload = sample();
     for cut in 0..payload.len() {
         let error = decode(&payload[..cut]).expect_err("a cut payload");
@@ -219,7 +219,7 @@ fn stored_keys_sort_by_namespace_slot_and_key() {
 }
 
 #[test]
-fn a_value_is_gone_from_its_expiry_on() {
+fn a_value_is_invisible_from_its_expiry_on() {
     let visible = |expiry_ms, now_ms| {
         let value = NewValue { data: b"", flags: 0, expiry_ms };
         let payload = encode(0, 1, None, &[Mutation::Put { place: PLACE, key: b"", value }]);

@@ -81,7 +81,7 @@ fn a_large_slot_takes_few_pages() {
 }
 
 #[test]
-fn what_has_expired_is_left_out_wherever_its_value_lies() {
+fn expired_values_are_skipped_in_memory_and_on_disk() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let shared = RocksShared::new(RocksConfig::default()).expect("the shared parts");
     let mut store = Store::new(RocksEngine::open(folder.path(), &shared).expect("open"));
@@ -133,7 +133,7 @@ proptest! {
     /// A scan ends and returns each key that existed all the time exactly once, whatever is written, removed
     /// and split between the pages.
     #[test]
-    fn a_scan_returns_what_stays(
+    fn a_scan_returns_all_unchanged_keys(
         staying in proptest::collection::btree_set(2000..4000_u16, 0..300),
         steps in proptest::collection::vec(step(), 1..200),
     ) {

@@ -114,6 +114,13 @@ pub fn execute<K: Keyspace>(keyspace: &mut K, namespace: u8, args: &[Bytes]) -> 
         Ok(spec) => spec,
         Err(text) => return Ok(Value::Error(text)),
     };
+    // Replicas of versions that do not know the command change nothing either.
+    if spec.level > keyspace.level() {
+        let name = spec.name.to_uppercase();
+        return Ok(Value::Error(format!(
+            "ERR {name} is available as soon as all nodes of the cluster are upgraded"
+        )));
+    }
     let context = &mut Context { keyspace, namespace, args, spec };
     let files =
         [strings::run, numbers::run, bits::run, bitfield::run, lcs::run, keys::run, expiry::run, dump::run];

@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number_is_refused() {
+    fn invalid_numbers_are_refused() {
         let bad = [
             "", "-", "+", ".", "e5", "1e", "1e+", " 1", "1 ", "0x", "0xp1", "nan", "1.2.3", "1_0", "--1",
             "1\0",

@@ -78,7 +78,7 @@ mod tests {
     use super::matches;
 
     #[test]
-    fn signs_stand_for_what_redis_says() {
+    fn patterns_match_as_in_redis() {
         let cases: &[(&str, &str, bool)] = &[
             ("", "", true),
             ("", "a", false),

@@ -1,6 +1,7 @@
 //! Commands that do not depend on the value of a key.
 
 use bytes::Bytes;
+pub use net::protocol::NAMESPACES;
 use net::resp::Value;
 
 use super::arguments::{Complaint, NOT_AN_INTEGER, count, integer, is_word, syntax};
@@ -17,9 +18,6 @@ commands! {
     "object|help" => help,
     "ringkv.version" => version,
 }
-
-/// Number of namespaces that clients can select.
-pub const NAMESPACES: u8 = 16;
 
 /// DEL and UNLINK.
 fn del<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {

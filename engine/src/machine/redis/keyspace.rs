@@ -3,6 +3,8 @@
 
 use bytes::Bytes;
 
+use crate::cluster::level::{self, Level};
+
 /// Bit of [`Entry::flags`]: the value was written by a command that edits bytes in place (APPEND, SETRANGE,
 /// SETBIT), and has the encoding `raw`.
 pub const ENCODING_RAW: u8 = 1;
@@ -64,6 +66,12 @@ pub trait Keyspace {
     /// times and times of day in commands and replies.
     fn ahead_ms(&self) -> i64 {
         0
+    }
+
+    /// The feature level that determines the meaning of commands. For a write it is part of the log entry, so all
+    /// replicas agree.
+    fn level(&self) -> Level {
+        level::NEWEST
     }
 
     /// Size limit for stored values.

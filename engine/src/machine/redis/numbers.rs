@@ -6,6 +6,7 @@ use super::arguments::{Complaint, Halt, decimal, integer_argument};
 use super::execute::{Context, Outcome, commands};
 use super::extended::{Extended, Parsed};
 use super::keyspace::{ENCODING_TEXT, Entry, Keyspace};
+use crate::cluster::level;
 
 commands! {
     "incr" | "decr" | "incrby" | "decrby" => incr,
@@ -15,6 +16,7 @@ commands! {
 /// INCR, DECR, INCRBY and DECRBY.
 fn incr<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
     let increment = match context.spec.name.as_str() {
+        "incr" if context.keyspace.level() >= level::FUTURE => 2,
         "incr" => 1,
         "decr" => -1,
         "incrby" => integer_argument(&context.args[2])?,

@@ -9,7 +9,9 @@
 //! ```
 //!
 //! DUMP writes version 10 (Redis 7.0) without compression. RESTORE reads all versions up to 10, and rejects
-//! values of other types as bad data.
+//! values of other types as bad data. Newer servers write the same strings with other versions (Redis 7.2: 11,
+//! Valkey 9: 80); [`in_known_version`] converts them before they get to a shard, so that all replicas, also
+//! those of an older release, store the same.
 
 use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc, Table};
@@ -45,10 +47,7 @@ pub(super) fn encode(value: &[u8]) -> Bytes {
             out.extend_from_slice(value);
         }
     }
-    out.extend_from_slice(&VERSION.to_le_bytes());
-    let checksum = CHECKSUM.checksum(&out);
-    out.extend_from_slice(&checksum.to_le_bytes());
-    out.into()
+    with_footer(out)
 }
 
 fn put_integer(out: &mut Vec<u8>, kind: u8, number: i64, bytes: usize) {
@@ -70,13 +69,35 @@ fn put_length(out: &mut Vec<u8>, length: usize) {
     }
 }
 
-/// Returns the value in a payload. It is never longer than the limit, whatever length the payload states.
-pub(super) fn decode(payload: &Bytes, value_bytes_max: usize) -> Result<Bytes, RdbError> {
-    let body = payload.len().checked_sub(FOOTER_BYTES).ok_or(RdbError::Checksum)?;
-    let footer = &payload[body..];
+/// Converts a payload with a newer version. Returns every other payload unchanged.
+pub fn in_known_version(payload: Bytes) -> Bytes {
+    let Some((body, version, checksum)) = parts(&payload) else { return payload };
+    if version <= VERSION || CHECKSUM.checksum(&payload[..body.len() + 2]) != checksum {
+        return payload;
+    }
+    with_footer(body.to_vec())
+}
+
+/// Splits a payload into the serialized value, its version and the checksum.
+fn parts(payload: &[u8]) -> Option<(&[u8], u16, u64)> {
+    let (body, footer) = payload.split_last_chunk::<FOOTER_BYTES>()?;
     let version = u16::from_le_bytes([footer[0], footer[1]]);
     let checksum = u64::from_le_bytes(footer[2..].try_into().expect("eight bytes"));
-    if version > VERSION || CHECKSUM.checksum(&payload[..body + 2]) != checksum {
+    Some((body, version, checksum))
+}
+
+/// Appends the version and the checksum.
+fn with_footer(mut out: Vec<u8>) -> Bytes {
+    out.extend_from_slice(&VERSION.to_le_bytes());
+    let checksum = CHECKSUM.checksum(&out);
+    out.extend_from_slice(&checksum.to_le_bytes());
+    out.into()
+}
+
+/// Returns the value in a payload. It is never longer than the limit, whatever length the payload states.
+pub(super) fn decode(payload: &Bytes, value_bytes_max: usize) -> Result<Bytes, RdbError> {
+    let (body, version, checksum) = parts(payload).ok_or(RdbError::Checksum)?;
+    if version > VERSION || CHECKSUM.checksum(&payload[..body.len() + 2]) != checksum {
         return Err(RdbError::Checksum);
     }
     let mut reader = Reader { rest: payload.clone() };
@@ -195,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_every_length_and_integers_come_back() {
+    fn values_round_trip() {
         let mut values: Vec<Vec<u8>> =
             [0, 1, 63, 64, 16383, 16384, 70_000].map(|length| vec![b'x'; length]).into();
         let numbers = ["0", "127", "-128", "128", "32767", "-32769", "2147483647", "2147483648", "007", "-0"];
@@ -207,7 +228,7 @@ mod tests {
 
     /// Replies of DUMP from Redis 7.0.15.
     #[test]
-    fn what_redis_wrote_is_read() {
+    fn dumps_of_redis_are_restored() {
         let repeated = "ab".repeat(100);
         let cases = [
             ("10", "00c00a0a006e9f57450eae63bb"),
@@ -224,8 +245,31 @@ mod tests {
         assert_eq!(decode(&hex(cases[4].1), 199), Err(RdbError::Format), "longer than allowed");
     }
 
+    /// Redis 7.2 writes version 11, Redis 8 version 12, Valkey 9 version 80.
     #[test]
-    fn what_was_changed_on_its_way_is_refused() {
+    fn what_newer_servers_write_is_converted() {
+        for version in [11_u16, 12, 80] {
+            for value in ["10", "hello world"] {
+                let ours = encode(value.as_bytes());
+                let mut theirs = ours[..ours.len() - FOOTER_BYTES].to_vec();
+                theirs.extend_from_slice(&version.to_le_bytes());
+                let checksum = CHECKSUM.checksum(&theirs);
+                theirs.extend_from_slice(&checksum.to_le_bytes());
+                let theirs = Bytes::from(theirs);
+                assert_eq!(decode(&theirs, 1 << 20), Err(RdbError::Checksum), "a shard does not read it");
+                assert_eq!(in_known_version(theirs.clone()), ours);
+                let mut damaged = theirs.to_vec();
+                damaged[1] ^= 1;
+                assert_eq!(in_known_version(damaged.clone().into()), damaged, "a damaged one stays so");
+            }
+        }
+        for short in [&b""[..], b"123456789", b"1234567890"] {
+            assert_eq!(in_known_version(Bytes::from_static(short)), short);
+        }
+    }
+
+    #[test]
+    fn damaged_dumps_are_refused() {
         let payload = encode(b"some value that is long enough");
         for at in 0..payload.len() {
             let mut changed = payload.to_vec();

@@ -14,7 +14,9 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use serde_json::Value as Json;
 
-pub use introspect::command;
+use crate::cluster::level::Level;
+
+pub use introspect::{command, key_flags, named};
 
 bitflags::bitflags! {
     /// Flags of a command, in the order and with the names of `COMMAND INFO`.
@@ -92,6 +94,8 @@ pub struct CommandSpec {
     pub group: String,
     /// The version of Redis that introduced the command.
     pub since: String,
+    /// The feature level since which the command exists.
+    pub level: Level,
     /// The time complexity.
     pub complexity: String,
     /// A short description.

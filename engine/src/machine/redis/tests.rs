@@ -65,7 +65,7 @@ impl Memory {
 }
 
 #[test]
-fn any_arguments_get_one_whole_reply() {
+fn any_arguments_get_exactly_one_reply() {
     let mut shard = Memory::default();
     let mut random = SplitMix64::seed_from_u64(17);
     let mut below = |bound: usize| usize::try_from(random.next_u64()).unwrap() % bound;

@@ -5,6 +5,7 @@ use net::slot::slot_of;
 use proptest::prelude::*;
 
 use super::*;
+use crate::cluster::level::Level;
 use crate::machine::command::{ClockOffset, NewCommand, NewWatched, encode_program};
 
 /// Value size limit; random programs stay below the limits derived from it.
@@ -27,7 +28,7 @@ impl LoggedProgram {
         });
         let commands = self.commands.iter().map(|args| NewCommand { namespace: 0, args });
         let value_bytes_max = u32::try_from(VALUE_BYTES_MAX).expect("small");
-        let payload = encode_program(time_ms, index, value_bytes_max, watched, commands);
+        let payload = encode_program(time_ms, index, Level(0), value_bytes_max, watched, commands);
         MachineEntry { index, term: 1, kind: EntryKind::Normal, payload, want_outcome }
     }
 }
@@ -85,7 +86,7 @@ fn program(index: u64, value_bytes_max: u32, watched: &[(&str, u64)], commands: 
         .map(|args| args.iter().map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect())
         .collect();
     let commands = commands.iter().map(|args| NewCommand { namespace: 0, args });
-    let payload = encode_program(1, index, value_bytes_max, watched, commands);
+    let payload = encode_program(1, index, Level(0), value_bytes_max, watched, commands);
     MachineEntry { index, term: 1, kind: EntryKind::Normal, payload, want_outcome: true }
 }
 
@@ -107,7 +108,7 @@ fn run_one(machine: &mut Machine, value_bytes_max: u32, commands: &[&[&str]]) ->
 }
 
 #[test]
-fn commands_see_what_came_before_them_in_program_and_batch() {
+fn commands_see_earlier_writes_of_program_and_batch() {
     let mut machine = machine();
     let entries = [
         program(1, 100, &[], &[&["INCR", "n"], &["INCRBY", "n", "5"], &["GET", "n"]]),
@@ -130,7 +131,7 @@ fn an_error_of_one_command_leaves_the_others() {
 }
 
 #[test]
-fn a_watched_key_that_changed_means_nothing_is_done() {
+fn a_changed_watched_key_prevents_the_program() {
     let mut machine = machine();
     assert_eq!(run_one(&mut machine, 100, &[&["SET", "k", "x"]]), [Value::OK]);
     let set = |index, watched: &[(&str, u64)]| program(index, 100, watched, &[&["SET", "k", "y"]]);
@@ -142,7 +143,7 @@ fn a_watched_key_that_changed_means_nothing_is_done() {
 }
 
 #[test]
-fn what_a_program_reads_writes_and_answers_is_bounded() {
+fn reads_writes_and_replies_of_a_program_are_limited() {
     let mut machine = machine();
     let long = "x".repeat(100);
     let set = ["SET", "k", &long];
@@ -163,7 +164,7 @@ fn what_a_program_reads_writes_and_answers_is_bounded() {
 
 /// The commands of a program delay all other entries on the apply thread, so their total work is limited.
 #[test]
-fn the_work_of_all_commands_is_bounded_and_counted_alike_everywhere() {
+fn the_total_work_is_limited_and_counted_equally_on_all_replicas() {
     const VALUE: usize = 8 << 20;
     let mut machine = machine();
     let long = "x".repeat(VALUE);
@@ -187,7 +188,7 @@ fn the_work_of_all_commands_is_bounded_and_counted_alike_everywhere() {
 
 /// A batch of programs with large writes reaches the engine in several writes.
 #[test]
-fn a_batch_of_large_writes_is_cut_and_seen_whole() {
+fn a_batch_of_large_writes_is_divided_without_a_visible_effect() {
     let mut machine = machine();
     let long = "x".repeat(1 << 20);
     let mut entries: Vec<_> =
@@ -201,7 +202,7 @@ fn a_batch_of_large_writes_is_cut_and_seen_whole() {
 
 /// The replies of a batch are in memory together: beyond the limit, only short replies are returned.
 #[test]
-fn long_replies_beyond_a_bound_are_untold() {
+fn long_replies_beyond_the_limit_are_dropped() {
     let mut machine = machine();
     let long = "x".repeat(4 << 20);
     let value_bytes_max = 4 << 20;
@@ -209,9 +210,9 @@ fn long_replies_beyond_a_bound_are_untold() {
     entries.extend((2..12).map(|index| program(index, value_bytes_max, &[], &[&["GET", "k"]])));
     entries.push(program(12, value_bytes_max, &[], &[&["STRLEN", "k"]]));
     let outcomes = machine.apply(&entries).expect("apply").outcomes;
-    let told = outcomes.iter().filter(|(_, outcome)| *outcome != Outcome::Untold).count();
-    assert_eq!(told, 1 + 7 + 1, "seven of 4 MiB and a little fit 32 MiB");
-    assert!(matches!(&outcomes[11].1, Outcome::Executed(Some(_))), "a short one is told");
+    let returned = outcomes.iter().filter(|(_, outcome)| *outcome != Outcome::RepliesDropped).count();
+    assert_eq!(returned, 1 + 7 + 1, "seven of 4 MiB and a little fit 32 MiB");
+    assert!(matches!(&outcomes[11].1, Outcome::Executed(Some(_))), "a short reply is returned");
     assert_eq!(machine.applied().index, 12);
 }
 
@@ -255,7 +256,7 @@ fn times_of_day_are_converted_where_the_clock_is_ahead() {
 }
 
 #[test]
-fn an_offset_that_is_taken_back_leaves_the_same_state_however_it_is_batched() {
+fn a_cancelled_offset_leaves_the_same_state_in_any_batches() {
     let offset = |index, ahead_ms| {
         let payload = ClockOffset { ahead_ms }.encode();
         MachineEntry { index, term: 1, kind: EntryKind::Normal, payload, want_outcome: false }

@@ -1,4 +1,4 @@
-//! Compares the machine with a naive one on random logs. The naive machine knows no batches, overlays or
+//! Compares the machine with a simple reference machine on random logs. The reference has no batches, overlays or
 //! records; programs run directly over its map. The same log, divided into different batches, must produce
 //! byte-identical engines.
 
@@ -142,7 +142,7 @@ struct NaiveSession {
 
 /// The specification in its simplest form.
 #[derive(Default)]
-struct Naive {
+struct Reference {
     data: Data,
     clock_ms: u64,
     /// Least recently used first.
@@ -152,7 +152,7 @@ struct Naive {
     next: u64,
 }
 
-impl Naive {
+impl Reference {
     fn weight(&self) -> usize {
         self.sessions.iter().map(weight).sum()
     }
@@ -169,7 +169,7 @@ impl Naive {
             let outcomes: usize = sessions.iter().map(weight).sum();
             sessions.len() <= LIMITS.sessions_kept && outcomes <= LIMITS.shard_outcomes_max / 2
         };
-        let go = (0..).find(|go| keeps(&self.sessions[*go..])).expect("nothing is little enough");
+        let go = (0..).find(|go| keeps(&self.sessions[*go..])).expect("an empty table is within the limits");
         if let Some(last) = go.checked_sub(1) {
             self.next = self.sessions[last].last_used;
         }
@@ -295,7 +295,7 @@ fn change_one(data: &mut Data, clock_ms: u64, index: u64, change: &Change) -> Mu
     }
 }
 
-/// The naive machine's map, as seen by commands.
+/// The reference machine's map, as seen by commands.
 struct NaiveKeys<'d> {
     data: &'d mut Data,
     clock_ms: u64,
@@ -367,11 +367,11 @@ fn replay(log: &[MachineEntry], cuts: &[(usize, bool)]) -> (Machine, Vec<(u64, O
     (machine, outcomes)
 }
 
-fn assert_data(machine: &Machine, naive: &Naive) {
+fn assert_data(machine: &Machine, reference: &Reference) {
     let stored = contents(machine.engine().as_ref());
     // Expired values may or may not be removed already; no command can observe it.
-    let is_visible = |expiry_ms: u64| expiry_ms == 0 || naive.clock_ms < expiry_ms;
-    let expected: BTreeMap<_, _> = naive
+    let is_visible = |expiry_ms: u64| expiry_ms == 0 || reference.clock_ms < expiry_ms;
+    let expected: BTreeMap<_, _> = reference
         .data
         .iter()
         .filter(|(_, held)| is_visible(held.expiry_ms))
@@ -398,25 +398,25 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_log_gives_what_the_naive_machine_gives_however_it_is_cut(
+    fn every_log_gives_the_state_of_the_reference_machine_in_any_batches(
         commands in proptest::collection::vec(command(), 1..60),
         first in cuts(),
         second in cuts(),
     ) {
-        let mut naive = Naive::default();
+        let mut reference = Reference::default();
         let mut expected = Vec::new();
         let mut leader = Vec::new();
         let mut follower = Vec::new();
         for (index, command) in (1..).zip(&commands) {
-            expected.push((index, naive.apply(index, command)));
+            expected.push((index, reference.apply(index, command)));
             leader.push(entry_of(index, command, true));
             follower.push(entry_of(index, command, command.want_outcome));
         }
         let (leader, outcomes) = replay(&leader, &first);
         prop_assert_eq!(&outcomes, &expected);
-        assert_data(&leader, &naive);
-        prop_assert_eq!(leader.clock_ms(), naive.clock_ms);
-        prop_assert_eq!(leader.session_count(), naive.sessions.len());
+        assert_data(&leader, &reference);
+        prop_assert_eq!(leader.clock_ms(), reference.clock_ms);
+        prop_assert_eq!(leader.session_count(), reference.sessions.len());
 
         let (follower, outcomes) = replay(&follower, &second);
         expected.retain(|(index, _)| {

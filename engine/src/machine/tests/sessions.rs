@@ -48,7 +48,7 @@ fn a_retry_after_its_session_was_forgotten_undoes_nothing() {
 }
 
 #[test]
-fn a_lock_whose_session_was_forgotten_is_not_told_as_lost() {
+fn a_retried_lock_of_a_forgotten_session_is_not_reported_as_lost() {
     let mut machine = open(&(Arc::new(MemEngine::new()) as Arc<dyn StorageEngine>));
     let take = [swap("lock", Expected::Absent, Some("me"))];
     let taken = run(&mut machine, 1, sent_since(0, 1, 1), &take);
@@ -58,7 +58,7 @@ fn a_lock_whose_session_was_forgotten_is_not_told_as_lost() {
 }
 
 #[test]
-fn what_a_leader_may_rely_on_is_never_refused() {
+fn writes_that_the_leader_may_acknowledge_early_are_never_refused() {
     let mut machine = open(&(Arc::new(MemEngine::new()) as Arc<dyn StorageEngine>));
     run(&mut machine, 1, None, &[]);
     for client in 0..200 {
@@ -119,7 +119,7 @@ fn outcomes_and_sessions_are_bounded() {
 }
 
 #[test]
-fn entries_and_records_of_older_versions_are_taken_as_they_were_meant() {
+fn entries_and_records_of_older_versions_are_supported() {
     let mut machine = open(&(Arc::new(MemEngine::new()) as Arc<dyn StorageEngine>));
     run(&mut machine, 1, stamp(1, 1, 0), &[put("a", "1")]);
     crowd(&mut machine);

@@ -5,6 +5,7 @@ use net::resp;
 use net::slot::slot_of;
 
 use super::*;
+use crate::cluster::level::Level;
 use crate::machine::command::{NewCommand, encode_program};
 
 const SPLIT: SplitEntry = SplitEntry::Split { at: 8192, into: 9, slots: SlotRange { first: 0, last: 16383 } };
@@ -51,7 +52,7 @@ fn cut(machine: &mut Machine, folder: &std::path::Path) -> Machine {
 }
 
 #[test]
-fn each_half_takes_its_own_keys_and_knows_what_was_executed_before() {
+fn each_half_accepts_its_own_keys_and_knows_earlier_writes() {
     let folder = tempfile::tempdir().unwrap();
     let (low, high) = keys();
     let mut machine = machine();
@@ -95,7 +96,7 @@ fn programs_outside_of_the_slots_do_nothing() {
             .map(|args| args.iter().map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect())
             .collect();
         let commands = commands.iter().map(|args| NewCommand { namespace: 3, args });
-        let payload = encode_program(1, index, 1000, std::iter::empty(), commands);
+        let payload = encode_program(1, index, Level(0), 1000, std::iter::empty(), commands);
         let entry = MachineEntry { index, term: 1, kind: EntryKind::Normal, payload, want_outcome: true };
         machine.apply(&[entry]).expect("apply").outcomes.remove(0).1
     };
@@ -107,7 +108,7 @@ fn programs_outside_of_the_slots_do_nothing() {
 }
 
 #[test]
-fn trimming_leaves_each_half_its_own_whatever_the_batches() {
+fn trimming_keeps_the_keys_of_each_half_in_any_batches() {
     for together in [true, false] {
         let folder = tempfile::tempdir().unwrap();
         let (low, high) = keys();

@@ -13,7 +13,7 @@ fn change(machine: &mut Machine, what: ChangeKind) {
 }
 
 #[test]
-fn the_map_is_there_after_a_restart_whatever_was_forgotten_of_its_past() {
+fn the_map_survives_a_restart_after_its_history_was_shortened() {
     let mut machine = machine();
     change(&mut machine, ChangeKind::Found(Box::new(founding())));
     for turn in 0..2100u64 {

@@ -41,11 +41,11 @@ pub fn check(
                 );
                 return violated(PROPERTY, detail);
             }
-            let told =
+            let returned =
                 reference.outcome(claim.index).cloned().map(|outcome| convert::outcome(claim.index, outcome));
-            if !matches!(&told, Some(Ok(answer)) if *answer == claim.answer) {
+            if !matches!(&returned, Some(Ok(answer)) if *answer == claim.answer) {
                 let detail =
-                    format!("node {node} answered {claim:?}, but the state machine returned {told:?}");
+                    format!("node {node} answered {claim:?}, but the state machine returned {returned:?}");
                 return violated("answers are those of the state machine", detail);
             }
         }

@@ -35,7 +35,7 @@ impl Cursors {
         };
         if replica.raft.term().0 >= TERM_ABSURD {
             let detail = format!("replica {} is in term {}", replica.raft.id(), replica.raft.term());
-            return violated("no term is entered on one node's word", detail);
+            return violated("no term starts without an election", detail);
         }
         let before = std::mem::replace(self, now);
         let last = replica.raft.last_index().0;

@@ -78,12 +78,12 @@ mod tests {
         checker.observe(1, &STAMP, &put(1), true, 0).unwrap();
         checker.observe(2, &STAMP, &put(1), false, 0).unwrap();
         assert!(checker.observe(3, &STAMP, &put(1), true, 0).is_err(), "it changed the data");
-        assert!(checker.observe(3, &STAMP, &put(3), false, 0).is_err(), "it was executed anew");
+        assert!(checker.observe(3, &STAMP, &put(3), false, 0).is_err(), "it was executed again");
         assert!(checker.observe(3, &STAMP, &Outcome::SessionExpired, false, 0).is_err(), "it was forgotten");
     }
 
     #[test]
-    fn a_write_is_refused_as_forgotten_only_if_something_younger_is() {
+    fn a_write_is_refused_as_forgotten_only_after_a_newer_one() {
         let mut checker = ExactlyOnce::default();
         checker.observe(3, &STAMP, &put(3), true, 0).unwrap();
         assert!(checker.observe(4, &STAMP, &Outcome::SessionExpired, false, 1).is_err());
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_client_gave_up_is_refused() {
+    fn abandoned_writes_may_be_refused() {
         let mut checker = ExactlyOnce::default();
         checker.observe(1, &Session { sequence: 5, acked_below: 4, ..STAMP }, &put(1), true, 0).unwrap();
         checker.observe(2, &STAMP, &Outcome::SessionExpired, false, 0).unwrap();

@@ -36,9 +36,9 @@ pub fn check(reference: &Reference, node: u64, read: &StaleRead<'_>) -> Verdict 
     violated("stale reads show a prefix", detail)
 }
 
-fn matches(stored: Option<&Bytes>, told: Option<(u64, &Bytes)>) -> bool {
+fn matches(stored: Option<&Bytes>, answered: Option<(u64, &Bytes)>) -> bool {
     let record = stored.and_then(|stored| Record::parse(stored).ok());
-    match (record, told) {
+    match (record, answered) {
         (None, None) => true,
         (Some(record), Some((version, data))) => record.version() == version && record.value() == &data[..],
         _ => false,

@@ -187,7 +187,7 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn it_is_an_ordered_map_and_copies_hold_still(
+        fn the_map_is_ordered_and_copies_do_not_change(
             first in proptest::collection::vec((0..900_u16, any::<u8>()), 0..600),
             steps in proptest::collection::vec(step(), 0..600),
             ranges in proptest::collection::vec((0..900_u16, 0..900_u16), 1..10),

@@ -18,7 +18,7 @@ fn apply_one(engine: &MemEngine, index: u64) {
 }
 
 #[test]
-fn without_a_folder_nothing_is_ever_durable() {
+fn without_a_directory_nothing_is_durable() {
     let engine = MemEngine::new();
     apply_one(&engine, 1);
     engine.flush().expect("flush");
@@ -59,8 +59,8 @@ fn a_newer_image_is_named_as_such() {
 #[test]
 fn a_checkpoint_makes_the_engine_durable_and_is_not_needed_for_that() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (home, copy) = (folder.path().join("engine"), folder.path().join("copy"));
-    let engine = MemEngine::open(&home).expect("open");
+    let (directory, copy) = (folder.path().join("engine"), folder.path().join("copy"));
+    let engine = MemEngine::open(&directory).expect("open");
     apply_one(&engine, 3);
     assert_eq!(engine.applied_durable().expect("durable"), Applied::default());
     assert_eq!(engine.create_checkpoint(&copy).expect("checkpoint"), Applied { index: 3, term: 1 });
@@ -68,17 +68,17 @@ fn a_checkpoint_makes_the_engine_durable_and_is_not_needed_for_that() {
     apply_one(&engine, 4);
     drop(engine);
     std::fs::remove_dir_all(&copy).expect("remove");
-    let engine = MemEngine::open(&home).expect("open");
+    let engine = MemEngine::open(&directory).expect("open");
     assert_eq!(engine.applied().expect("applied"), Applied { index: 3, term: 1 });
     apply_one(&engine, 4);
     engine.flush().expect("flush");
     drop(engine);
-    let engine = MemEngine::open(&home).expect("open");
+    let engine = MemEngine::open(&directory).expect("open");
     assert_eq!(engine.applied().expect("applied"), Applied { index: 4, term: 1 });
 }
 
 #[test]
-fn the_folder_of_another_engine_is_not_taken_for_an_empty_one() {
+fn the_directory_of_another_engine_is_refused() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     std::fs::create_dir(folder.path().join("db-00000001")).expect("a folder");
     let error = MemEngine::open(folder.path()).expect_err("it holds a database");

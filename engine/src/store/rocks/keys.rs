@@ -4,7 +4,7 @@
 //! file. The option `allow_unprepared_value` prevents that. The crate `rocksdb` does not support it, so this
 //! module uses the C interface.
 
-use std::ffi::{CStr, c_char};
+use std::ffi::{CStr, c_char, c_uchar, c_void};
 use std::ops::ControlFlow;
 use std::ptr;
 
@@ -14,14 +14,16 @@ use rocksdb::{AsRawPtr, DB};
 use crate::store::KeyVisitor;
 
 /// Calls `visit` with the keys of `[start, end)` in order, from one view of the database, and with those
-/// values that are stored next to their keys. Returns RocksDB's message on an error.
+/// values that are stored next to their keys. Leaves out the tables with the numbers `left_out`. Returns RocksDB's
+/// message on an error.
 pub(super) fn visit(
     database: &DB,
+    left_out: &[u64],
     start: &[u8],
     end: &[u8],
     visit: &mut KeyVisitor<'_>,
 ) -> Result<(), String> {
-    let walk = Walk::new(database, end);
+    let walk = Walk::new(database, &left_out, end);
     // SAFETY: `walk.iterator` is valid until `walk` is dropped, and `start` for the duration of the call.
     unsafe { ffi::rocksdb_iter_seek(walk.iterator, start.as_ptr().cast::<c_char>(), start.len()) };
     while let Some((key, value)) = walk.item() {
@@ -35,16 +37,16 @@ pub(super) fn visit(
     walk.status()
 }
 
-/// An iterator with its options. The database and the end key must outlive it.
+/// An iterator with its options. The database, the end key and `left_out` must outlive it.
 struct Walk {
     options: *mut ffi::rocksdb_readoptions_t,
     iterator: *mut ffi::rocksdb_iterator_t,
 }
 
 impl Walk {
-    fn new(database: &DB, end: &[u8]) -> Walk {
-        // SAFETY: only this iterator uses the options, and they are freed after it. They refer to `database`
-        // and `end`, which the caller borrows until the iteration ends.
+    fn new(database: &DB, left_out: &&[u64], end: &[u8]) -> Walk {
+        // SAFETY: only this iterator uses the options, and they are freed after it. They refer to `database`,
+        // `left_out` and `end`, which the caller borrows until the iteration ends.
         unsafe {
             let options = ffi::rocksdb_readoptions_create();
             ffi::rocksdb_readoptions_set_iterate_upper_bound(
@@ -55,6 +57,10 @@ impl Walk {
             // These keys are read once, and would evict frequently used ones from the cache.
             ffi::rocksdb_readoptions_set_fill_cache(options, 0);
             ffi::rocksdb_readoptions_set_allow_unprepared_value(options, 1);
+            if !left_out.is_empty() {
+                let state = ptr::from_ref(left_out).cast_mut().cast::<c_void>();
+                ffi::rocksdb_readoptions_set_table_filter(options, state, None, Some(is_included));
+            }
             let iterator = ffi::rocksdb_create_iterator(database.as_raw_ptr(), options);
             Walk { options, iterator }
         }
@@ -99,6 +105,20 @@ impl Drop for Walk {
             ffi::rocksdb_readoptions_destroy(self.options);
         }
     }
+}
+
+/// Returns whether an iteration reads a table.
+///
+/// # Safety
+/// `left_out` must point to a `&[u64]`, and `properties` to those of a table.
+unsafe extern "C" fn is_included(
+    left_out: *mut c_void,
+    properties: *const ffi::rocksdb_table_properties_t,
+) -> c_uchar {
+    // SAFETY: guaranteed by the caller.
+    let (left_out, table) =
+        unsafe { (*left_out.cast::<&[u64]>(), ffi::rocksdb_table_properties_orig_file_number(properties)) };
+    c_uchar::from(!left_out.contains(&table))
 }
 
 /// # Safety

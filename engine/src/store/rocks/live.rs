@@ -12,9 +12,10 @@ use rocksdb::{
     ReadOptions, ReadTier as RocksTier, WriteBatch, WriteOptions,
 };
 
-use super::keys;
+use super::pinned::Pinned;
 use super::shared::{RetiredDatabase, RocksShared};
 use super::tidy::Turn;
+use super::{damage, keys};
 use crate::host::files;
 use crate::store::{
     Applied, KeyVisitor, Look, Lookup, META_TAG, OpenError, ReadTier, ScanPage, StoreError, StoreStats,
@@ -53,6 +54,8 @@ pub(super) struct Live {
     writes: AtomicU64,
     /// Held while the background thread of `tidy` works on the database.
     turn: Turn,
+    /// True if damage was found: see [`super::damage`].
+    pub(super) is_damaged: AtomicBool,
     /// True after the database was replaced or destroyed.
     retired: AtomicBool,
     /// Path of the files to delete, after the database was retired.
@@ -91,6 +94,7 @@ impl Live {
             read_persisted: read_options(RocksTier::Persisted),
             writes: AtomicU64::new(0),
             turn: Turn::default(),
+            is_damaged: AtomicBool::new(damage::is_noted(folder)),
             retired: AtomicBool::new(false),
             remains: Mutex::new(PathBuf::new()),
             reaper: shared.reaper(),
@@ -128,6 +132,21 @@ impl Live {
         // The info log is not part of the database, and reading a snapshot must not change it.
         super::folder::remove_info_logs(folder)?;
         peeked
+    }
+
+    /// Reads everything in the database at `path`, which has the same files as this one.
+    pub(super) fn verify_checkpoint(&self, path: &Path, pace: &dyn Fn(usize)) -> Result<(), StoreError> {
+        let verified = damage::verify(path, pace).map_err(|error| self.error(&error));
+        super::folder::remove_info_logs(path).map_err(|error| self.failure(error.to_string()))?;
+        verified
+    }
+
+    /// Reads everything, and notes whether anything is damaged.
+    pub(super) fn verify(&self) -> Result<(), StoreError> {
+        damage::read_all(self.database(), &|_| ()).map_err(|error| self.error(&error))?;
+        self.is_damaged.store(false, Ordering::Relaxed);
+        damage::forget(&self.folder);
+        Ok(())
     }
 
     pub(super) fn generation(&self) -> u64 {
@@ -217,11 +236,22 @@ impl Live {
         limit: usize,
         bytes_max: usize,
     ) -> Result<ScanPage, StoreError> {
+        self.scan_with(ReadOptions::default(), start, end, limit, bytes_max)
+    }
+
+    /// Like [`Self::scan`], with options, which may name a snapshot.
+    pub(super) fn scan_with(
+        &self,
+        mut options: ReadOptions,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+        bytes_max: usize,
+    ) -> Result<ScanPage, StoreError> {
         let mut page = ScanPage::default();
         if start >= end {
             return Ok(page);
         }
-        let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(end);
         // A scan reads each value once, and would evict frequently used ones from the cache.
         options.fill_cache(false);
@@ -248,7 +278,7 @@ impl Live {
         end: &[u8],
         visit: &mut KeyVisitor<'_>,
     ) -> Result<(), StoreError> {
-        keys::visit(self.database(), start, end, visit).map_err(|detail| self.failure(detail))
+        keys::visit(self.database(), &[], start, end, visit).map_err(|detail| self.failure(detail))
     }
 
     pub(super) fn create_checkpoint(&self, path: &Path) -> Result<(), StoreError> {
@@ -388,7 +418,7 @@ impl Live {
         Ok(value.and_then(|value| value.parse().ok()).unwrap_or(0))
     }
 
-    fn database(&self) -> &DB {
+    pub(super) fn database(&self) -> &DB {
         self.database.as_ref().expect("a database is open until it is dropped")
     }
 
@@ -419,12 +449,15 @@ impl Live {
     }
 
     /// Converts RocksDB's message to an error.
-    fn failure(&self, detail: String) -> StoreError {
+    pub(super) fn failure(&self, detail: String) -> StoreError {
         let path = self.folder.clone();
         // The files of a retired database are being deleted, so an error of a late reader says nothing about
         // the disk.
         if self.retired.load(Ordering::Acquire) {
             return StoreError::Destroyed { path };
+        }
+        if damage::is_reported(&detail) && !self.is_damaged.swap(true, Ordering::Relaxed) {
+            damage::note(&self.folder, &detail);
         }
         match () {
             () if detail.starts_with("Corruption:") => StoreError::Corrupt { path, detail },
@@ -457,28 +490,6 @@ impl Drop for Live {
         {
             unsent.0.remove();
         }
-    }
-}
-
-/// A value in RocksDB's memory, with its database.
-struct Pinned {
-    /// Declared first, so that it is released before the database can close.
-    slice: DBPinnableSlice<'static>,
-    _live: Arc<Live>,
-}
-
-impl Pinned {
-    fn new(live: &Arc<Live>, slice: DBPinnableSlice<'_>) -> Self {
-        // SAFETY: only the lifetime changes. The slice borrows from a database owned by `live`, which `_live`
-        // keeps alive. Fields are dropped in order, so the slice is dropped first.
-        let slice = unsafe { std::mem::transmute::<DBPinnableSlice<'_>, DBPinnableSlice<'static>>(slice) };
-        Self { slice, _live: Arc::clone(live) }
-    }
-}
-
-impl AsRef<[u8]> for Pinned {
-    fn as_ref(&self) -> &[u8] {
-        &self.slice
     }
 }
 
@@ -522,15 +533,15 @@ const UNREADABLE: [&str; 7] = [
 /// the replica to be removed. Databases that another version or another host can open are not damaged.
 fn open_error(folder: &Path, error: &rocksdb::Error) -> OpenError {
     let (path, detail) = (folder.to_owned(), error.to_string());
-    let said = detail.to_lowercase();
+    let message = detail.to_lowercase();
     // RocksDB reports a missing CURRENT file as an invalid argument, because it may not create the database.
-    let lacks_files = said.contains("no such file or directory") || said.contains("does not exist");
+    let lacks_files = message.contains("no such file or directory") || message.contains("does not exist");
     match error.kind() {
-        _ if UNREADABLE.iter().any(|words| said.contains(words)) => OpenError::Unreadable { path, detail },
+        _ if UNREADABLE.iter().any(|words| message.contains(words)) => OpenError::Unreadable { path, detail },
         ErrorKind::Corruption | ErrorKind::NotFound => OpenError::Corrupt { path, detail },
         _ if lacks_files => OpenError::Corrupt { path, detail },
         ErrorKind::InvalidArgument | ErrorKind::NotSupported => OpenError::Unreadable { path, detail },
-        _ if said.contains("lock") => OpenError::Locked { path, detail },
+        _ if message.contains("lock") => OpenError::Locked { path, detail },
         _ => OpenError::Io { path, detail },
     }
 }
@@ -573,7 +584,7 @@ fn down_to_the_last_level() -> CompactOptions {
     options
 }
 
-fn write_options() -> WriteOptions {
+pub(super) fn write_options() -> WriteOptions {
     let mut options = WriteOptions::new();
     options.disable_wal(true);
     options

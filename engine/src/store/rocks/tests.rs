@@ -43,7 +43,7 @@ fn apply_one(engine: &dyn StorageEngine, index: u64) {
 }
 
 #[test]
-fn one_folder_is_opened_once() {
+fn a_directory_is_opened_only_once() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let engine = open(folder.path());
     assert!(matches!(open_error(folder.path()), OpenError::Locked { .. }));
@@ -52,7 +52,7 @@ fn one_folder_is_opened_once() {
 }
 
 #[test]
-fn a_folder_with_something_else_in_it_is_foreign() {
+fn a_directory_with_other_files_is_refused() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     std::fs::write(folder.path().join("notes.txt"), b"mine").expect("write");
     let error = open_error(folder.path());
@@ -80,7 +80,7 @@ fn a_database_without_identity_is_foreign_and_a_newer_one_is_named() {
 }
 
 #[test]
-fn damage_is_corruption_with_the_folder_named() {
+fn damage_is_reported_with_the_directory() {
     for (victim, cut) in [("CURRENT", true), ("MANIFEST", false), (".sst", true)] {
         let folder = tempfile::tempdir().expect("a temporary folder");
         {
@@ -132,12 +132,25 @@ fn a_damaged_value_is_corruption_and_not_an_answer() {
         }
     }
     let engine = open(folder.path());
+    let copy = folder.path().with_extension("copy");
+    engine.create_checkpoint(&copy).expect("opening it does not read the value");
+    let error = engine.verify_checkpoint(&copy, &|_| ()).expect_err("it has the same files");
+    assert!(matches!(error, StoreError::Corrupt { .. }) && engine.is_damaged(), "{error}");
     let error = engine.get(b"\x01key", ReadTier::All).expect_err("a damaged value");
     assert!(matches!(error, StoreError::Corrupt { .. }), "{error}");
+    drop(engine);
+    let engine = open(folder.path());
+    assert!(engine.is_damaged() && engine.verify().is_err(), "the next start knows it");
+    apply_one(engine.as_ref(), 2);
+    engine.flush().expect("flush");
+    assert!(engine.verify().is_ok() && !engine.is_damaged(), "the damaged value was replaced");
+    drop(engine);
+    assert!(!open(folder.path()).is_damaged());
+    std::fs::remove_dir_all(copy).expect("removed");
 }
 
 #[test]
-fn what_a_crash_left_in_the_folder_is_cleaned() {
+fn leftovers_of_a_crash_are_removed() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     {
         let engine = open(folder.path());
@@ -161,7 +174,7 @@ fn what_a_crash_left_in_the_folder_is_cleaned() {
 }
 
 #[test]
-fn a_held_value_keeps_a_destroyed_database_until_it_goes() {
+fn a_referenced_value_keeps_its_destroyed_database() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let engine = open(folder.path());
     apply_one(engine.as_ref(), 1);
@@ -182,25 +195,25 @@ fn a_held_value_keeps_a_destroyed_database_until_it_goes() {
 }
 
 #[test]
-fn a_replaced_database_does_not_come_back_when_its_successor_goes() {
+fn a_replaced_database_does_not_return_when_its_successor_is_deleted() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (home, copy) = (folder.path().join("engine"), folder.path().join("copy"));
-    let engine = open(&home);
+    let (directory, copy) = (folder.path().join("engine"), folder.path().join("copy"));
+    let engine = open(&directory);
     apply_one(engine.as_ref(), 1);
     let old = engine.get(b"\x01key", ReadTier::All).expect("get");
     engine.create_checkpoint(&copy).expect("checkpoint");
     engine.install_checkpoint(&copy).expect("install");
     // The value in use keeps the old database's files, under another name.
-    assert!(home.join("dead-00000001").exists() && !home.join("db-00000001").exists());
+    assert!(directory.join("dead-00000001").exists() && !directory.join("db-00000001").exists());
     engine.destroy().expect("destroy");
-    let again = open(&home);
+    let again = open(&directory);
     assert_eq!(again.applied().expect("applied"), Applied::default());
     let Lookup::Found(value) = old else { panic!("the value was written") };
     assert_eq!(&value[..8], &1_u64.to_le_bytes());
 }
 
 #[test]
-fn figures_show_what_is_in_memory_and_on_disk() {
+fn statistics_cover_memory_and_disk() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let engine = open(folder.path());
     let empty = engine.stats().expect("stats");
@@ -248,7 +261,7 @@ fn files_made(root: &Path) -> u64 {
 }
 
 #[test]
-fn who_writes_does_not_pay_for_those_who_hold_the_budget() {
+fn an_active_database_is_not_flushed_for_idle_ones() {
     let config =
         RocksConfig { memtables_bytes: 16 << 20, memtable_bytes: 16 << 20, ..RocksConfig::default() };
     let shared = RocksShared::new(config).expect("the shared parts");

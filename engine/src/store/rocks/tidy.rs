@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_mostly_removed_is_compacted_and_few_removals_are_left() {
+    fn ranges_with_many_tombstones_are_compacted() {
         let range = |tables: &[LiveFile]| {
             range_to_compact(tables)
                 .map(|(start, end)| [start, end].map(|key| String::from_utf8(key.into()).unwrap()))
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_is_looked_into_when_it_has_come_to_rest() {
+    fn idle_databases_are_examined() {
         let mut pace = Pace::default();
         let looks = |pace: &mut Pace, writes: &mut dyn FnMut(u64) -> u64| -> Vec<(u64, u64)> {
             (1..=100).filter_map(|look| Some((look, pace.next(writes(look))?))).collect()

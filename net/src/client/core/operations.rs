@@ -2,7 +2,7 @@
 //! number of the attempt, so a late reply to an earlier attempt, or to an ended request, finds nothing.
 
 use super::ConnectionId;
-use crate::protocol::{Access, Op, ReadConsistency, Request};
+use crate::protocol::{Access, ClusterOp, Op, ReadConsistency, Request};
 use crate::types::{Nanos, RequestId, wide};
 use std::sync::Arc;
 
@@ -113,6 +113,8 @@ impl Operation {
             Op::Write { session, .. } => session.is_some(),
             Op::Admin(op) => !op.is_change(),
             Op::Execute { consistency, .. } => matches!(consistency, Access::Read(_)),
+            // A retry could undo what another administrator has done in between.
+            Op::Cluster(ClusterOp::SetUser { .. } | ClusterOp::RemoveUser { .. }) => false,
             _ => true,
         }
     }

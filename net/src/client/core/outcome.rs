@@ -88,6 +88,21 @@ impl ClientCore {
         }
     }
 
+    /// Ends the search for the cluster when authentication has failed at all endpoints. A single node may have an expired
+    /// certificate, or may not know a new user yet.
+    pub(super) fn on_rejected(&mut self, id: ConnectionId, why: &str, now: Nanos) {
+        if let (None, Some(fetch), Some(connection)) = (&self.table, self.map_fetch, self.connections.get(id))
+        {
+            let (addresses, last) = &mut self.rejected;
+            addresses.insert(connection.address.clone());
+            *last = Some(format!("{}: {why}", connection.address));
+            if self.endpoints.iter().all(|endpoint| addresses.contains(endpoint)) {
+                self.fail(fetch, ClientError::Refused(Refusal::Denied { why: why.to_owned() }));
+            }
+        }
+        self.on_closed(id, why, now);
+    }
+
     pub(super) fn on_deadline(&mut self, now: Nanos) {
         for (id, why) in self.connections.overdue(now, self.config.silence_timeout) {
             self.effects.push_back(Effect::Close { connection: id });
@@ -151,8 +166,13 @@ impl ClientCore {
         }
         self.map_fetch = None;
         if let (Err(error), None) = (result, &self.table) {
-            let last = operation.last.unwrap_or_else(|| error.to_string());
-            self.effects.push_back(Effect::Unreachable { error: ConnectError::Unreachable { last } });
+            let (_, rejection) = std::mem::take(&mut self.rejected);
+            let last = rejection.or(operation.last).unwrap_or_else(|| error.to_string());
+            let error = match error {
+                ClientError::Refused(Refusal::Denied { .. }) => ConnectError::Rejected { last },
+                _ => ConnectError::Unreachable { last },
+            };
+            self.effects.push_back(Effect::Unreachable { error });
         }
     }
 
@@ -205,6 +225,7 @@ impl ClientCore {
             // It may take hours until there is room: the caller decides what to do until then.
             Refusal::DiskFull { .. }
             | Refusal::Invalid { .. }
+            | Refusal::Denied { .. }
             | Refusal::Conflict { .. }
             | Refusal::TooLarge { .. } => {
                 self.fail(op, ClientError::Refused(refusal));

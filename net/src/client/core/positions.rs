@@ -1,7 +1,7 @@
 //! The last known position of each shard's log: the proof that a write which is sent for the first time is
 //! new.
 //!
-//! A server that has forgotten a session cannot tell a new write from one that it executed long ago, unless
+//! A server that has forgotten a session cannot distinguish a new write from one that it executed long ago, unless
 //! the write names a position newer than what the server has forgotten. So an old position is no better than
 //! none.
 

@@ -4,8 +4,9 @@ use super::connections::{Connection, Phase};
 use super::operations::{OpId, Operation, Route, State};
 use super::{ClientCore, ConnectionId, Effect};
 use crate::map::{ClusterMap, NodeInfo, ReplicaInfo, RoutingTable, ShardInfo};
-use crate::protocol::{HelloReply, Op, PROTOCOL_VERSION};
+use crate::protocol::{HelloReply, Op, PROTOCOL_VERSIONS};
 use crate::types::Nanos;
+use crate::version::Versions;
 use crate::{ClientError, client::core::Health};
 use rand_xoshiro::rand_core::Rng;
 use std::sync::Arc;
@@ -76,9 +77,9 @@ impl ClientCore {
 
     pub(super) fn on_connected(&mut self, id: ConnectionId, hello: HelloReply, now: Nanos) {
         let Some(connection) = self.connections.get_mut(id) else { return };
-        let stranger = connection.node.is_some_and(|node| node != hello.node);
-        if hello.version != PROTOCOL_VERSION || stranger {
-            let why = if stranger {
+        let is_other_node = connection.node.is_some_and(|node| node != hello.node);
+        if PROTOCOL_VERSIONS.common(Versions::only(hello.version)).is_none() || is_other_node {
+            let why = if is_other_node {
                 "another node uses this address"
             } else {
                 "the server uses another protocol version"
@@ -139,7 +140,7 @@ impl ClientCore {
     }
 
     /// Adopts the leaders of a map with the same epoch as ours. A follower may know less than refusals have
-    /// told us, so its information only fills gaps and replaces unreachable leaders. A node that names itself
+    /// reported, so its information only fills gaps and replaces unreachable leaders. A node that names itself
     /// is believed.
     fn learn_leaders(&mut self, map: &ClusterMap, from: Option<u64>, now: Nanos) {
         let (Some(table), health) = (&mut self.table, &self.health) else { return };

@@ -36,6 +36,7 @@ pub(super) fn test_map(epoch: u64) -> ClusterMap {
         epoch,
         nodes: [1, 2, 3].map(node).to_vec(),
         shards: vec![shard(0, None, 1), shard(1, Some((0, 8191)), 1), shard(2, Some((8192, 16383)), 2)],
+        ..ClusterMap::default()
     }
 }
 
@@ -209,7 +210,7 @@ impl Script {
                 }
             }
         }
-        panic!("deadlines do not come to rest");
+        panic!("deadlines keep expiring");
     }
 }
 
@@ -237,7 +238,7 @@ fn no_endpoint_in_time_is_an_error_that_says_why() {
         if !script.unreachable.is_empty() {
             break;
         }
-        let at = script.core.next_deadline().expect("it goes on trying");
+        let at = script.core.next_deadline().expect("it still tries");
         script.pass(at.since(script.now));
     }
     let [ConnectError::Unreachable { last }] = &script.unreachable[..] else { panic!("it gave up once") };
@@ -314,7 +315,7 @@ fn without_sessions_a_lost_write_is_indeterminate_but_an_unsent_one_is_repeated(
     script.down(one);
     let (token, result) = script.take_completed();
     assert!(matches!((token, result), (1, Err(ClientError::Indeterminate { .. }))));
-    assert_eq!(script.core.pending_operations(), 2, "the second write and the map request go on");
+    assert_eq!(script.core.pending_operations(), 2, "the second write and the map request are still pending");
 }
 
 #[test]
@@ -346,7 +347,7 @@ fn busy_waits_as_long_as_asked() {
 }
 
 #[test]
-fn a_deadline_tells_whether_the_write_may_have_been_executed() {
+fn a_deadline_reports_whether_the_write_may_have_been_executed() {
     let quick = ClientConfig { request_timeout: Duration::from_secs(1), ..config() };
     let (mut script, one, two) = Script::connected(quick);
     script.submit(put("bar"), 1);
@@ -428,7 +429,7 @@ fn a_connection_that_does_not_come_up_is_given_up() {
 }
 
 #[test]
-fn a_strange_server_is_left() {
+fn another_node_at_the_address_is_disconnected() {
     let (mut script, one, _) = Script::connected(config());
     script.down(one);
     script.pass(Duration::from_secs(1));
@@ -441,7 +442,7 @@ fn a_strange_server_is_left() {
 }
 
 #[test]
-fn the_window_holds_requests_back_and_lets_them_go() {
+fn the_window_delays_requests() {
     let (mut script, one, _) = Script::connected(ClientConfig { inflight_bytes_max: 400, ..config() });
     for token in 1..=5 {
         script.submit(get("bar"), token);
@@ -472,7 +473,7 @@ fn too_much_at_once_is_refused_not_queued() {
 }
 
 #[test]
-fn what_cannot_be_sent_is_refused_at_once() {
+fn requests_that_cannot_be_sent_are_refused_at_once() {
     let (mut script, _, _) = Script::connected(config());
     let too_large = |what, actual, limit| ClientError::TooLarge { what, actual, limit };
     let long_key = Op::Get { key: vec![0; 101].into(), consistency: ReadConsistency::Stale };
@@ -527,7 +528,7 @@ fn an_expired_session_starts_over_only_if_nothing_can_have_been_executed() {
 }
 
 #[test]
-fn a_refusal_for_good_ends_the_request() {
+fn a_permanent_refusal_ends_the_request() {
     let (mut script, one, _) = Script::connected(config());
     let invalid = Refusal::Invalid { why: "no".into() };
     let internal = Refusal::Internal { why: "oops".into() };
@@ -561,7 +562,7 @@ fn an_unreadable_reply_ends_the_request_and_leaves_the_rest() {
 }
 
 #[test]
-fn nodes_that_point_at_each_other_are_not_asked_without_pause() {
+fn redirects_between_two_nodes_cause_pauses() {
     let (mut script, one, two) = Script::connected(config());
     script.submit(put("bar"), 1);
     let mut sent = 0;
@@ -573,7 +574,7 @@ fn nodes_that_point_at_each_other_are_not_asked_without_pause() {
         script.reply(to, &request, Err(Refusal::NotLeader { leader: Some(other), epoch: 1 }));
     }
     assert!((2..=4).contains(&sent), "{sent}");
-    assert_eq!(script.core.pending_operations(), 1, "it goes on after a pause");
+    assert_eq!(script.core.pending_operations(), 1, "it continues after a pause");
 }
 
 #[test]

@@ -146,7 +146,7 @@ fn the_most_files_fit_and_one_more_is_refused() {
 }
 
 #[test]
-fn names_that_leave_the_folder_are_refused() {
+fn names_outside_of_the_directory_are_refused() {
     for good in ["MANIFEST-000005", "000012.sst", "blob/000013.blob", "..x", ".hidden"] {
         assert!(decode_snapshot_header(&header_frame(&header(vec![file(good)]))).is_ok(), "{good}");
     }
@@ -160,7 +160,7 @@ fn names_that_leave_the_folder_are_refused() {
 }
 
 #[test]
-fn names_that_are_no_text_are_refused() {
+fn names_that_are_not_utf8_are_refused() {
     let mut frame = header_frame(&header(vec![file("ab")]));
     frame.payload = Bytes::from_static(&[0xff, 0xfe]);
     assert_eq!(decode_snapshot_header(&frame), Err(inconsistent("the name of a file is not UTF-8")));

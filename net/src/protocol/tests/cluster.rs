@@ -1,5 +1,6 @@
 //! Random maps, operations on the cluster, and their answers.
 
+use crate::version::Level;
 use proptest::option;
 use proptest::prelude::*;
 
@@ -53,6 +54,7 @@ pub(super) fn accounts() -> impl Strategy<Value = ClusterAccount> {
     let troubles = (prop::collection::vec(stuck, 0..3), prop::collection::vec(any::<u32>(), 0..3));
     (any::<u64>(), option::of(maps()), (moves(), moves()), (counts(), counts()), silent, troubles).prop_map(
         |(epoch, map, (moving, waiting), (replicas, leaders), silent_ms, (stuck, unheard))| ClusterAccount {
+            users: Default::default(),
             epoch,
             map,
             moving,
@@ -67,7 +69,7 @@ pub(super) fn accounts() -> impl Strategy<Value = ClusterAccount> {
 }
 
 #[test]
-fn a_map_stands_by_itself() {
+fn a_map_is_encoded_by_itself() {
     proptest!(|(map in maps())| {
         prop_assert_eq!(decode_map(&encode_map(&map)).unwrap(), map);
     });
@@ -75,14 +77,14 @@ fn a_map_stands_by_itself() {
 }
 
 pub(super) fn maps() -> impl Strategy<Value = ClusterMap> {
-    let door = || option::of(".{0,12}");
+    let text = || option::of(".{0,12}");
     let node = (
         any::<u64>(),
         ".{0,12}",
         ".{0,12}",
         any::<u32>(),
-        (door(), door(), door()),
-        (door(), any::<u32>(), any::<bool>(), any::<u64>()),
+        (text(), text(), text()),
+        (text(), any::<u32>(), any::<bool>(), any::<u64>()),
     )
         .prop_map(
             |(
@@ -116,6 +118,15 @@ pub(super) fn maps() -> impl Strategy<Value = ClusterMap> {
         plans(),
     )
         .prop_map(|(id, slots, replicas, leader, plan)| ShardInfo { id, slots, replicas, leader, plan });
-    (any::<u64>(), prop::collection::vec(node, 0..4), prop::collection::vec(shard, 0..5))
-        .prop_map(|(epoch, nodes, shards)| ClusterMap { epoch, nodes, shards })
+    (any::<u64>(), prop::collection::vec(node, 0..4), prop::collection::vec(shard, 0..5), any::<u16>())
+        .prop_map(|(epoch, nodes, shards, level)| {
+            let user = |node: &NodeInfo| {
+                (
+                    node.binary_addr.clone(),
+                    crate::map::UserInfo { created: node.id, rules: node.peer_addr.clone() },
+                )
+            };
+            let users = std::sync::Arc::new(nodes.iter().map(user).collect());
+            ClusterMap { epoch, nodes, shards, level: Level(level), users }
+        })
 }

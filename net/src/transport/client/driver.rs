@@ -7,18 +7,20 @@
 
 use crate::client::core::{ClientCore, ConnectionId, Effect, Event, OpId, Target};
 use crate::client::{ClientConfig, ClientError, ConnectError};
+use crate::credentials::Credentials;
 use crate::map::ClusterMap;
 use crate::protocol::{Answer, Encoder, FrameTooLong, Op};
+use crate::transport::attempts::first_connected;
 use crate::transport::link::{self, LinkError};
+use crate::transport::names::resolve;
 use crate::transport::signal::Signal;
 use crate::transport::slots::Slots;
-use crate::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, ReadError};
+use crate::transport::{Connection, ConnectionConfig, FrameReader, FrameSender};
 use crate::types::Nanos;
 use futures_lite::future::{self, poll_fn};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::net::{SocketAddr, ToSocketAddrs};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -39,6 +41,7 @@ pub(super) struct Driver {
     slots: RefCell<Slots>,
     /// `None`: not connected yet.
     links: RefCell<BTreeMap<ConnectionId, Option<Link>>>,
+    credentials: Credentials,
     connect_timeout: Duration,
     frame_bytes_max: u32,
     started: Instant,
@@ -85,6 +88,7 @@ impl Driver {
             encoder: RefCell::new(Encoder::new(config.frame_bytes_max)),
             slots: RefCell::new(Slots::default()),
             links: RefCell::new(BTreeMap::new()),
+            credentials: config.credentials.clone(),
             connect_timeout: config.connect_timeout,
             frame_bytes_max: config.frame_bytes_max,
             started: Instant::now(),
@@ -211,17 +215,20 @@ impl Driver {
         address: &str,
         wants_core: Option<u32>,
     ) -> Result<(), LinkError> {
-        let address = resolve(address).await?;
+        let addresses = resolve(address, self.connect_timeout).await.map_err(LinkError::Unresolved)?;
         let config = ConnectionConfig { frame_bytes_max: self.frame_bytes_max, ..Default::default() };
-        let connection = Connection::connect(address, self.connect_timeout, config).await?;
+        let connect = |address| Connection::connect(address, self.connect_timeout, config);
+        let connection = first_connected(addresses, connect, glommio::timer::sleep).await?;
+        let connection = connection.authenticate(&self.credentials, address, self.connect_timeout).await?;
         let (mut reader, sender) = connection.split();
-        let written = sender.append(|out| link::write_hello(wants_core, self.frame_bytes_max, out));
+        let written =
+            sender.append(|out| link::write_hello(wants_core, &self.credentials, self.frame_bytes_max, out));
         written.map_err(|_| LinkError::Closed)??;
         match self.links.borrow_mut().get_mut(&id) {
             Some(link) => *link = Some(Link { sender, frame_bytes_max: self.frame_bytes_max }),
             None => return Err(LinkError::Closed),
         }
-        let frame = reader.read_frame().await.map_err(link_error)?.ok_or(LinkError::Closed)?;
+        let frame = reader.read_frame().await?.ok_or(LinkError::Closed)?;
         let hello = link::read_hello(&frame)?;
         drop(frame);
         if let Some(frame_bytes_max) = hello.frame_bytes_max {
@@ -265,27 +272,9 @@ async fn run_link(driver: Rc<Driver>, id: ConnectionId, address: Arc<str>, wants
     driver.unlink(id);
     if let Err(error) = result {
         tracing::debug!(%address, %error, "a connection ended");
-        driver.handle(Event::Closed { connection: id, why: error.to_string() });
+        driver.handle(error.into_event(id));
         driver.run_effects();
     }
-}
-
-fn link_error(error: ReadError) -> LinkError {
-    match error {
-        ReadError::Io(error) => LinkError::Io(error),
-        ReadError::Frame(error) => LinkError::Frame(error),
-        ReadError::Truncated { .. } => LinkError::Truncated,
-    }
-}
-
-/// Resolves an address. Names are looked up on the executor's blocking thread.
-async fn resolve(address: &str) -> Result<SocketAddr, LinkError> {
-    if let Ok(address) = address.parse() {
-        return Ok(address);
-    }
-    let name = address.to_owned();
-    let found = glommio::executor().spawn_blocking(move || name.to_socket_addrs()).await?;
-    found.into_iter().next().ok_or(LinkError::NoAddress)
 }
 
 async fn run_timer(driver: Rc<Driver>) {

@@ -6,15 +6,16 @@
 
 use crate::client::core::{ClientCore, ConnectionId, Effect, Event, OpId, Target};
 use crate::client::{ClientConfig, ClientError, ConnectError};
+use crate::credentials::{Credentials, Secret, tls};
 use crate::frame::FrameDecoder;
 use crate::map::ClusterMap;
 use crate::protocol::{Answer, Encoder, FrameTooLong, Op};
+use crate::transport::attempts::first_connected;
 use crate::transport::link::{self, LinkError};
 use crate::transport::slots::Slots;
 use crate::types::{Nanos, RequestId};
-use ::tokio::io::{AsyncReadExt, AsyncWriteExt};
-use ::tokio::net::TcpStream;
-use ::tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use ::tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use ::tokio::net::{TcpStream, lookup_host};
 use ::tokio::runtime::Handle;
 use ::tokio::sync::{Notify, oneshot};
 use ::tokio::task::AbortHandle;
@@ -28,6 +29,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
+use tokio_rustls::TlsConnector;
 
 /// Size beyond which a write buffer gives its memory back after a burst.
 const KEPT_BUFFER_BYTES: usize = 1024 * 1024;
@@ -68,6 +70,7 @@ pub(super) struct Driver {
     runtime: Handle,
     rearmed: Notify,
     timer: Mutex<Option<AbortHandle>>,
+    credentials: Credentials,
     connect_timeout: Duration,
     frame_bytes_max: u32,
     started: Instant,
@@ -109,6 +112,7 @@ impl Driver {
     ) -> Result<(Arc<Driver>, Bootstrapped), ConnectError> {
         let (bootstrap, bootstrapped) = oneshot::channel();
         let (connect_timeout, frame_bytes_max) = (config.connect_timeout, config.frame_bytes_max);
+        let credentials = config.credentials.clone();
         let seed = link::seed(&config);
         let state = State {
             core: ClientCore::new(config, seed)?,
@@ -124,6 +128,7 @@ impl Driver {
             runtime,
             rearmed: Notify::new(),
             timer: Mutex::new(None),
+            credentials,
             connect_timeout,
             frame_bytes_max,
             started: Instant::now(),
@@ -228,15 +233,43 @@ impl Driver {
         wants_core: Option<u32>,
         work: &Notify,
     ) -> Result<(), LinkError> {
-        let stream = timeout(self.connect_timeout, TcpStream::connect(address))
+        let connect = async {
+            let addresses: Vec<_> = lookup_host(address).await?.collect();
+            if addresses.is_empty() {
+                return Err(io::Error::other("the host name has no address"));
+            }
+            first_connected(addresses, TcpStream::connect, sleep).await
+        };
+        let stream = timeout(self.connect_timeout, connect)
             .await
             .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         stream.set_nodelay(true)?;
         link::detect_silence(&stream, SILENCE_MAX)?;
-        let (reader, mut writer) = stream.into_split();
+        // The core ends this task if the handshakes take too long.
+        let server = stream.peer_addr()?.to_string();
+        let Some(tls) = &self.credentials.tls else {
+            return self.exchange(id, stream, &server, wants_core, work).await;
+        };
+        let stream = TlsConnector::from(tls.client()).connect(tls::server_name(address)?, stream).await?;
+        self.exchange(id, stream, &server, wants_core, work).await
+    }
+
+    /// Sends the hello, then reads and writes until the connection ends.
+    async fn exchange(
+        self: &Arc<Self>,
+        id: ConnectionId,
+        mut stream: impl AsyncRead + AsyncWrite + Unpin,
+        server: &str,
+        wants_core: Option<u32>,
+        work: &Notify,
+    ) -> Result<(), LinkError> {
+        if let Some(secret) = &self.credentials.secret {
+            prove(secret, server, &mut stream, self.frame_bytes_max).await?;
+        }
+        let (reader, mut writer) = ::tokio::io::split(stream);
         let mut hello = BytesMut::new();
-        link::write_hello(wants_core, self.frame_bytes_max, &mut hello)?;
-        writer.write_all(&hello).await?;
+        link::write_hello(wants_core, &self.credentials, self.frame_bytes_max, &mut hello)?;
+        send(&mut writer, &hello).await?;
         match or(self.receive(id, reader), self.write(id, writer, work)).await {
             Ok(never) => match never {},
             Err(error) => Err(error),
@@ -247,7 +280,7 @@ impl Driver {
     async fn receive(
         self: &Arc<Self>,
         id: ConnectionId,
-        mut reader: OwnedReadHalf,
+        mut reader: impl AsyncRead + Unpin,
     ) -> Result<std::convert::Infallible, LinkError> {
         let mut decoder = FrameDecoder::new(READ_BUFFER_BYTES, self.frame_bytes_max);
         let mut events = Vec::new();
@@ -306,7 +339,7 @@ impl Driver {
     async fn write(
         &self,
         id: ConnectionId,
-        mut writer: OwnedWriteHalf,
+        mut writer: impl AsyncWrite + Unpin,
         work: &Notify,
     ) -> Result<std::convert::Infallible, LinkError> {
         let mut sending = BytesMut::new();
@@ -319,7 +352,7 @@ impl Driver {
                 work.notified().await;
                 continue;
             }
-            writer.write_all(&sending).await?;
+            send(&mut writer, &sending).await?;
             sending.clear();
             if sending.capacity() > KEPT_BUFFER_BYTES {
                 sending = BytesMut::new();
@@ -346,8 +379,35 @@ impl State {
 
     fn end_bootstrap(&mut self, result: Result<(), ConnectError>) {
         if let Some(bootstrap) = self.bootstrap.take() {
-            // Nobody receives the result if the connecting future was dropped.
+            // The result has no receiver if the connecting future was dropped.
             let _ = bootstrap.send(result);
+        }
+    }
+}
+
+/// Sends data. TLS may hold the last records back until a flush.
+async fn send(writer: &mut (impl AsyncWrite + Unpin), data: &[u8]) -> io::Result<()> {
+    writer.write_all(data).await?;
+    writer.flush().await
+}
+
+/// Performs the handshake for the cluster secret.
+async fn prove(
+    secret: &Secret,
+    server: &str,
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    frame_bytes_max: u32,
+) -> Result<(), LinkError> {
+    let (handshake, challenge) = secret.challenge();
+    send(stream, &challenge).await?;
+    let mut decoder = FrameDecoder::new(READ_BUFFER_BYTES, frame_bytes_max);
+    loop {
+        if let Some(response) = decoder.next_frame()? {
+            return Ok(send(stream, &handshake.finish(link::unless_error(&response)?, server)?).await?);
+        }
+        match stream.read(decoder.unfilled()).await? {
+            0 => return Err(LinkError::Closed),
+            count => decoder.advance(count),
         }
     }
 }
@@ -363,7 +423,7 @@ async fn run_link(
         tracing::debug!(%address, %error, "a connection ended");
         driver.act(|state, now| {
             if state.links.remove(&id).is_some() {
-                state.core.handle(Event::Closed { connection: id, why: error.to_string() }, now);
+                state.core.handle(error.into_event(id), now);
             }
         });
     }

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_index_below_what_was_committed_is_a_violation() {
+    fn an_index_below_a_committed_one_is_a_violation() {
         let mut checker = ReadFreshness::default();
         checker.observe_commit(Index(7));
         checker.observe_start(1);

@@ -10,7 +10,7 @@ use crate::types::NodeId;
 impl Cluster {
     pub(super) fn observe_appended(&mut self, id: NodeId, ready: &Ready) {
         let Some(first) = ready.entries.first() else { return };
-        let mut prev = self.node(id).storage().term(first.index.prev()).expect("the log goes on");
+        let mut prev = self.node(id).storage().term(first.index.prev()).expect("the log is contiguous");
         for entry in &ready.entries {
             must_hold(self.checkers.logs.observe_entry(prev, entry));
             prev = entry.term;

@@ -174,6 +174,7 @@ fn write_change(
     let s = if dry_run { "" } else { "s" };
     let split = |shard| account.map.as_ref().and_then(|map| map.shard(shard)?.plan.split);
     let what = match op {
+        ClusterOp::Users | ClusterOp::SetUser { .. } | ClusterOp::RemoveUser { .. } => "the users".to_owned(),
         ClusterOp::Map { .. } => "the cluster map".to_owned(),
         ClusterOp::Join { node } => format!("node {} is in the cluster map", node.id),
         ClusterOp::Leave { node, stay: true, .. } => format!("node {node} {would}stay{s}"),
@@ -292,8 +293,9 @@ pub(super) mod tests {
         nodes[1].leaving = true;
         nodes[3].zone = Some("b".to_owned());
         ClusterAccount {
+            users: Default::default(),
             epoch: 12,
-            map: Some(ClusterMap { epoch: 12, nodes, shards }),
+            map: Some(ClusterMap { epoch: 12, nodes, shards, ..ClusterMap::default() }),
             moving: vec![PlannedMove { shard: 1, from: vec![2, 3, 1], to: vec![4, 3, 1] }],
             waiting: vec![PlannedMove { shard: 2, from: vec![3, 1, 2], to: vec![3, 1, 4] }],
             replicas: [(1, 2), (2, 2), (3, 2)].into(),

@@ -8,11 +8,10 @@ use net::Client;
 use net::protocol::{ClusterAccount, ClusterOp};
 
 use super::super::super::progress::{Unit, bar};
+use super::super::{GivenUp, LOOK_EVERY, Patience};
 use super::account::stuck_for;
 use super::look;
 
-/// Time between two requests for the map.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// If nothing changes for this long, the obstacles are printed, and then again at this interval.
 const REMIND_EVERY: Duration = Duration::from_secs(60);
 
@@ -86,38 +85,28 @@ impl Goal {
     fn is_void(&self, account: &ClusterAccount) -> Option<String> {
         let Goal::Gone { node } = *self else { return None };
         let stays = account.map.as_ref()?.node(node).is_some_and(|node| !node.leaving);
-        stays.then(|| format!("node {node} is not leaving any more: its `leave` was cancelled with --stay"))
+        stays.then(|| format!("node {node} is not leaving any more: its `leave` was cancelled"))
     }
 }
 
-/// Reason why watching ended before the goal was reached.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum GivenUp {
-    /// The cluster has not answered for too long; contains the last error.
-    Unanswered(String),
-    /// The goal can no longer be reached; contains the reason.
-    Void(String),
-}
-
 /// Watches until the goal is reached in two consecutive maps, because there may be no move in progress
-/// between two steps of the controller. Gives up if the cluster does not answer for `patience` seconds.
+/// between two steps of the controller.
 pub async fn until(
     client: &Client,
     goal: &Goal,
     begun: ClusterAccount,
-    patience: u64,
+    mut patience: Patience,
 ) -> Result<ClusterAccount, GivenUp> {
     let mut total = left(&begun);
     let bar = bar("shards", Some(total), Unit::Shards);
     let (mut reached, mut told) = (false, String::new());
-    let mut answered = Instant::now();
     let mut changed = Instant::now();
     loop {
         executor::pause(LOOK_EVERY).await;
         let missed = match look(client).await {
             // A leader that does not know of the change yet returns an older map.
             Ok(account) if account.epoch >= begun.epoch => {
-                answered = Instant::now();
+                patience.note_answer();
                 if let Some(why) = goal.is_void(&account) {
                     bar.finish_and_clear();
                     return Err(GivenUp::Void(why));
@@ -144,9 +133,7 @@ pub async fn until(
             }
             Err(error) => error.to_string(),
         };
-        if answered.elapsed() >= Duration::from_secs(patience) {
-            return Err(GivenUp::Unanswered(missed));
-        }
+        patience.check(missed)?;
     }
 }
 

@@ -31,7 +31,7 @@ fn record(at: u8, length: usize) -> Record {
 }
 
 #[test]
-fn what_was_written_is_read_back() {
+fn records_round_trip() {
     assert_eq!(read(&written(&[])).unwrap(), []);
     // The third record has a separate block.
     let records = [record(1, 0), record(2, 700_000), record(3, 3_000_000), record(4, 10)];
@@ -41,7 +41,7 @@ fn what_was_written_is_read_back() {
 }
 
 #[test]
-fn reading_goes_on_at_any_block() {
+fn reading_resumes_at_any_block() {
     let records: Vec<Record> = (0..10).map(|at| record(at, 400_000)).collect();
     let bytes = written(&records);
     let mut reader = Reader::new(Cursor::new(&bytes)).unwrap();
@@ -62,7 +62,7 @@ fn reading_goes_on_at_any_block() {
 }
 
 #[test]
-fn a_cut_dump_is_told_from_a_whole_one() {
+fn a_truncated_dump_is_detected() {
     let bytes = written(&[record(1, 10), record(2, 1_500_000)]);
     for length in [24, 30, 33, 40, 100, bytes.len() - 20, bytes.len() - 17, bytes.len() - 1] {
         assert!(matches!(read(&bytes[..length]), Err(FormatError::Truncated { .. })), "at {length}");

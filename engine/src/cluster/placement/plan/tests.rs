@@ -135,12 +135,13 @@ fn assert_leaders_even(nodes: &[PlacedNode], lists: &Lists) {
 }
 
 /// Checks that the shards of a lost leader are spread evenly over the nodes that share them.
-fn assert_heirs_even(nodes: &[PlacedNode], lists: &Lists) {
+fn assert_successors_even(nodes: &[PlacedNode], lists: &Lists) {
     for leader in nodes {
         let led: Vec<&Vec<u64>> = lists.iter().filter(|list| list.first() == Some(&leader.id)).collect();
-        let inherited = |heir: u64| led.iter().filter(|list| list.get(1) == Some(&heir)).count();
-        let heirs = led.iter().flat_map(|list| &list[1..]).map(|heir| (*heir, inherited(*heir)));
-        let counts: BTreeMap<u64, usize> = heirs.collect();
+        let inherited = |successor: u64| led.iter().filter(|list| list.get(1) == Some(&successor)).count();
+        let successors =
+            led.iter().flat_map(|list| &list[1..]).map(|successor| (*successor, inherited(*successor)));
+        let counts: BTreeMap<u64, usize> = successors.collect();
         for list in led.iter().filter(|list| list.len() > 2) {
             let even = list[2..].iter().all(|other| counts[&list[1]] <= counts[other] + 1);
             assert!(even, "{list:?}: {counts:?}");
@@ -151,7 +152,7 @@ fn assert_heirs_even(nodes: &[PlacedNode], lists: &Lists) {
 fn assert_good(nodes: &[PlacedNode], lists: &Lists) {
     assert_balanced(nodes, lists);
     assert_leaders_even(nodes, lists);
-    assert_heirs_even(nodes, lists);
+    assert_successors_even(nodes, lists);
 }
 
 /// Returns the minimum number of copies that brings all nodes from these lists to their shares.
@@ -258,7 +259,7 @@ proptest! {
     }
 
     #[test]
-    fn leaves_move_what_the_nodes_held(
+    fn a_leaving_node_moves_only_its_own_replicas(
         count in 4..=100_u64,
         leaving in 1..=20_u64,
         shards in shard_counts(),
@@ -352,7 +353,7 @@ proptest! {
     }
 
     #[test]
-    fn zones_that_come_and_go_are_made_use_of(
+    fn replicas_follow_new_and_removed_zones(
         in_each in prop::collection::vec(1..=4_u64, 2..6),
         shards in 16..200_u32,
         replicas in 2..=5_usize,
@@ -375,7 +376,7 @@ proptest! {
     }
 
     #[test]
-    fn zones_come_first_and_each_is_balanced_in_itself(
+    fn the_spread_over_zones_precedes_the_balance_within_them(
         zones in prop::collection::vec(0..5_u8, 3..40),
         then in prop::collection::vec(0..6_u8, 0..8),
         leaving in 0..3_usize,
@@ -391,7 +392,7 @@ proptest! {
         for nodes in [&all[..zones.len()], &all, &all[leaving..]] {
             lists = checked(nodes, &at(&shards, &lists));
             assert_leaders_even(nodes, &lists);
-            assert_heirs_even(nodes, &lists);
+            assert_successors_even(nodes, &lists);
             for zone in 1..6 {
                 let loads = nodes.iter().filter(|node| node.zone == name(zone)).map(|node| load(&lists, node.id));
                 let (least, most) = (loads.clone().min().unwrap_or(0), loads.max().unwrap_or(0));
@@ -493,7 +494,7 @@ fn without_an_available_node_no_shard_has_a_place() {
 }
 
 #[test]
-fn the_leader_of_a_lost_node_is_its_heir() {
+fn the_second_replica_leads_after_the_loss_of_the_first() {
     let all = nodes(1..=6);
     let shards = new_shards(600, 3);
     let before = plan(&all, &shards);

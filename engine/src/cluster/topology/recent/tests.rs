@@ -108,7 +108,7 @@ fn maps_that_differ_have_different_digests() {
 }
 
 #[test]
-fn what_is_remembered_is_bounded_and_never_longer_than_the_map() {
+fn remembered_changes_are_limited_to_the_size_of_the_map() {
     let mut map = founding();
     let mut recent = Recent::of(&map);
     let place = |map: &mut ClusterMap, recent: &mut Recent, nodes: &[u64]| {

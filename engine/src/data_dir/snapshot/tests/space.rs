@@ -12,7 +12,7 @@ fn to_send(replica: &Replica) -> PinnedSnapshot {
 }
 
 #[test]
-fn a_snapshot_that_does_not_fit_is_refused_with_what_to_do() {
+fn a_snapshot_that_does_not_fit_is_refused_with_advice() {
     let mut leader = Replica::new(open_mem);
     leader.apply_to(30);
     let snapshot = leader.take();
@@ -33,7 +33,7 @@ fn a_snapshot_that_does_not_fit_is_refused_with_what_to_do() {
 }
 
 #[test]
-fn what_was_verified_is_not_read_again_to_be_resumed() {
+fn a_resumed_transfer_does_not_read_verified_files_again() {
     let mut leader = Replica::new(open_rocks);
     leader.apply_to(55);
     let snapshot = leader.take();
@@ -60,11 +60,11 @@ fn what_was_verified_is_not_read_again_to_be_resumed() {
     std::fs::write(folder.join("VERIFIED"), &notes).expect("write");
     std::fs::write(&path, &whole[1..]).expect("write");
     assert_eq!(held(&follower)[number], file.bytes - 1, "a beginning, by its length");
-    assert!(!folder.join("VERIFIED").exists(), "what comes in its place must not be taken for verified");
+    assert!(!folder.join("VERIFIED").exists(), "its replacement must not count as verified");
 }
 
 #[test]
-fn what_was_taken_to_be_sent_goes_when_nobody_needs_it() {
+fn snapshots_taken_to_be_sent_are_removed_when_unused() {
     let mut replica = Replica::new(open_mem);
     replica.apply_to(6);
     drop(replica.take());
@@ -98,7 +98,7 @@ fn what_was_taken_to_be_sent_goes_when_nobody_needs_it() {
 }
 
 #[test]
-fn a_part_that_nobody_goes_on_sending_is_removed() {
+fn an_abandoned_partial_snapshot_is_removed() {
     let mut leader = Replica::new(open_mem);
     leader.apply_to(30);
     let snapshot = leader.take();

@@ -14,15 +14,17 @@ use net::types::Value;
 use serde_json::{Map, json};
 
 use super::HttpServer;
+use super::authorize::authorize_set;
 use super::payload;
-use super::redirect::Wish;
+use super::redirect::RedirectRequest;
+use crate::access::Caller;
 use crate::driver::gateway::{Gateway, GatewayError, Mode};
 use crate::frontends::http::body::{self, Set};
 use crate::frontends::http::metrics::{self, NodeFacts};
 use crate::frontends::http::probes::{self, Outlook};
 use crate::frontends::http::reply::{self, Problem, Reply, etag};
-use crate::frontends::http::route::{Condition, Read, Route, Scan, WriteOptions};
-use crate::frontends::http::{OPENAPI, PAGE, cluster, scan};
+use crate::frontends::http::route::{Condition, Known, Read, Route, Scan, WriteOptions};
+use crate::frontends::http::{OPENAPI, PAGE, PAGE_SCRIPT, cluster, scan};
 use crate::host;
 use crate::width::usize_of;
 
@@ -43,16 +45,18 @@ pub(super) fn held_max(gateway: &Gateway) -> usize {
 pub(super) async fn handle(
     gateway: &Gateway,
     server: &Rc<HttpServer>,
+    caller: Caller,
     route: Route,
     body: Incoming,
-    wish: Wish<'_>,
+    redirect_request: RedirectRequest<'_>,
 ) -> Result<Reply, Problem> {
     let limits = &gateway.config().limits;
     let body_of = |bytes_max| payload::read(body, bytes_max, &server.held_bytes, held_max(gateway));
     match route {
-        Route::Page => Ok(Reply::new(200, "text/html; charset=utf-8", PAGE)
-            .with("content-security-policy", PAGE_POLICY)
-            .with("x-content-type-options", "nosniff")),
+        Route::Page => {
+            Ok(Reply::new(200, "text/html; charset=utf-8", PAGE).with("content-security-policy", PAGE_POLICY))
+        }
+        Route::PageScript => Ok(Reply::new(200, "text/javascript; charset=utf-8", PAGE_SCRIPT)),
         Route::OpenApi => Ok(Reply::new(200, reply::JSON, OPENAPI)),
         Route::Health => Ok(probes::health(gateway.config().node.id, gateway.node_state().get(), None)),
         Route::Ready => Ok(with_outlook(gateway, |outlook| outlook.reply())),
@@ -70,12 +74,12 @@ pub(super) async fn handle(
         Route::SetJson => {
             let bytes_max = body::json_bytes_max(limits.key_bytes_max, limits.value_bytes_max);
             let (body, _held) = body_of(bytes_max).await?;
-            set(gateway, body::set_of_json(&body)?, wish).await
+            set(gateway, caller, body::set_of_json(&body)?, redirect_request).await
         }
         Route::SetForm => {
             let bytes_max = body::form_bytes_max(limits.key_bytes_max, limits.value_bytes_max);
             let (body, _held) = body_of(bytes_max).await?;
-            set(gateway, body::set_of_form(&body)?, wish).await
+            set(gateway, caller, body::set_of_form(&body)?, redirect_request).await
         }
         Route::PutRaw(key, options) => {
             let (value, _held) = body_of(limits.value_bytes_max).await?;
@@ -98,8 +102,8 @@ pub(super) async fn handle(
     }
 }
 
-/// The page loads no other resources, and connects only to nodes for their status.
-const PAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; img-src data:; \
+/// The page runs only the script of this node, loads no other resources, and connects only to nodes for their status.
+const PAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'self'; img-src data:; \
     connect-src http: https:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Calls `judge` with the current state that determines the node's readiness.
@@ -116,6 +120,7 @@ fn with_outlook<T>(gateway: &Gateway, judge: impl FnOnce(&Outlook<'_>) -> T) -> 
 }
 
 fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
+    let tls = gateway.config().security.credentials.tls.as_ref();
     let facts = NodeFacts {
         node: gateway.config().node.id,
         connections: gateway.connections(),
@@ -125,6 +130,8 @@ fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
         resident_bytes: host::resident_bytes(),
         disk: gateway.disk_bytes(),
         uptime_seconds: gateway.uptime().as_secs_f64(),
+        refusals: gateway.guard().audit.totals(),
+        expiry_s: tls.and_then(|tls| Some((tls.certificate()?.not_after_s, tls.authority_not_after_s()))),
     };
     metrics::render(&facts, &gateway.statuses(), &gateway.store_stats(), &server.requests)
 }
@@ -172,10 +179,10 @@ async fn get_json(gateway: &Gateway, read: Read) -> Result<Reply, Problem> {
     Ok(Reply::json(200, &serde_json::Value::Object(fields)))
 }
 
-async fn get_raw(gateway: &Gateway, read: Read, known: Option<u64>) -> Result<Reply, Problem> {
+async fn get_raw(gateway: &Gateway, read: Read, known: Known) -> Result<Reply, Problem> {
     let (value, freshness) = get(gateway, &read).await?;
     let value = value.ok_or_else(Problem::no_key)?;
-    let reply = match known == Some(value.version) {
+    let reply = match known.includes(value.version) {
         true => Reply::empty(304),
         false => Reply::new(200, reply::BINARY, value.data),
     };
@@ -189,8 +196,14 @@ async fn get_raw(gateway: &Gateway, read: Read, known: Option<u64>) -> Result<Re
     Ok(reply)
 }
 
-async fn set(gateway: &Gateway, set: Set, wish: Wish<'_>) -> Result<Reply, Problem> {
-    wish.redirect(gateway, &set.key, ReadConsistency::Linearizable)?;
+async fn set(
+    gateway: &Gateway,
+    mut caller: Caller,
+    set: Set,
+    redirect_request: RedirectRequest<'_>,
+) -> Result<Reply, Problem> {
+    authorize_set(&mut caller, &set.key, set.options)?;
+    redirect_request.redirect(gateway, &set.key, ReadConsistency::Linearizable)?;
     let version = write(gateway, &set.key, Some(set.value), set.options).await?.version()?;
     Ok(Reply::json(200, &json!({ "ok": true, "version": version })))
 }

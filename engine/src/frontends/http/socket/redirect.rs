@@ -11,15 +11,15 @@ use crate::frontends::http::route::Route;
 
 /// The client's choice between forwarding and redirection.
 #[derive(Clone, Copy)]
-pub(super) struct Wish<'a> {
+pub(super) struct RedirectRequest<'a> {
     /// Path and query of the request, if the client asked for redirection.
     target: Option<&'a str>,
 }
 
-impl<'a> Wish<'a> {
-    pub fn new(redirect: bool, uri: &'a Uri) -> Wish<'a> {
+impl<'a> RedirectRequest<'a> {
+    pub fn new(redirect: bool, uri: &'a Uri) -> RedirectRequest<'a> {
         let target = uri.path_and_query().map_or("/", |target| target.as_str());
-        Wish { target: redirect.then_some(target) }
+        RedirectRequest { target: redirect.then_some(target) }
     }
 
     /// Returns a redirection if the request head contains the key, so that the body need not be read.
@@ -46,6 +46,7 @@ impl<'a> Wish<'a> {
             return Ok(());
         };
         let Some(address) = gateway.node(leader).and_then(|node| node.http_addr) else { return Ok(()) };
-        Err(Elsewhere { shard, epoch: gateway.epoch(), leader, address: &address }.redirection(target))
+        let tls = gateway.config().security.credentials.tls.is_some();
+        Err(Elsewhere { shard, epoch: gateway.epoch(), leader, address: &address, tls }.redirection(target))
     }
 }

@@ -1,21 +1,26 @@
 //! A socket with hyper's traits, and the time limits for its client.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::io;
 use std::net::Shutdown;
-use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, Instant};
 
-use futures_lite::{AsyncRead, AsyncWrite};
-use glommio::net::TcpStream;
 use hyper::rt::{Read, ReadBufCursor, Write};
-use net::transport::connection::shutdown;
+use net::credentials::{Subject, tls};
+use net::transport::{Detached, Socket};
 
-/// Time after which a connection without a request is closed.
-const IDLE_MAX: Duration = Duration::from_secs(75);
+use crate::access::{Caller, audit};
+use crate::driver::anonymous::AwaitedLogin;
+use crate::driver::gateway::Gateway;
+
+/// A connection is closed after this time without any sign of life from the client's host.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// Time after which an idle connection is closed if a login is required, and none of its requests had one.
+const ANONYMOUS_IDLE_MAX: Duration = Duration::from_secs(30);
 /// Time limit for the head of a request, from its first byte.
 const HEAD_MAX: Duration = Duration::from_secs(10);
 /// Time after which a client that reads nothing of its answer is disconnected.
@@ -33,37 +38,64 @@ const TOO_SLOW: &[u8] = b"HTTP/1.1 408 Request Timeout\r\nconnection: close\r\nc
 
 /// A socket and the timing of its client.
 pub(super) struct Line {
+    /// Present until the first login, if one is required. It must be dropped before `stream`.
+    awaited: RefCell<Option<AwaitedLogin>>,
+    /// The client, before the login of a request.
+    pub caller: Caller,
+    subject: OnceCell<Option<Subject>>,
     /// Borrowed only inside a poll, never across an await.
-    stream: RefCell<TcpStream>,
+    stream: RefCell<Socket>,
     /// Start of the time without any activity.
     quiet_since: Cell<Instant>,
     /// Arrival of the first byte of an incomplete request head.
     head_since: Cell<Option<Instant>>,
     /// True while a request is being answered.
     is_busy: Cell<bool>,
+    /// True after the first request.
+    is_used: Cell<bool>,
     /// Start of the time for which the client has not received data that are ready to send.
     stuck_since: Cell<Option<Instant>>,
     is_reset: Cell<bool>,
 }
 
 impl Line {
-    pub fn new(fd: OwnedFd) -> io::Result<Line> {
-        // SAFETY: an owned descriptor gives up its ownership. If it is not a TCP socket, calls on it fail.
-        let stream = unsafe { TcpStream::from_raw_fd(fd.into_raw_fd()) };
-        stream.set_nodelay(true).map_err(io::Error::from)?;
+    pub fn new(fd: OwnedFd, gateway: &Gateway, for_probes: bool) -> io::Result<Line> {
+        let tls = gateway.config().security.credentials.tls.as_ref();
+        let stream = Detached::accepted(fd, tls).attach(SILENCE_MAX)?;
+        let awaits_login = !for_probes && gateway.guard().requires_login();
         Ok(Line {
+            awaited: RefCell::new(awaits_login.then(|| gateway.node_state().anonymous.enter(&stream))),
+            caller: Caller::new(gateway.guard(), "http", stream.peer_address()),
+            subject: OnceCell::new(),
             stream: RefCell::new(stream),
             quiet_since: Cell::new(Instant::now()),
             head_since: Cell::new(None),
             is_busy: Cell::new(false),
+            is_used: Cell::new(false),
             stuck_since: Cell::new(None),
             is_reset: Cell::new(false),
         })
     }
 
+    /// True if the node has TLS, but the client does not use it.
+    pub fn lacks_tls(&self) -> bool {
+        self.stream.borrow().lacks_tls()
+    }
+
+    /// Returns the owner of the client's certificate. Call this only after a request has arrived.
+    pub fn subject(&self) -> Option<&Subject> {
+        self.subject.get_or_init(|| self.stream.borrow().subject()).as_ref()
+    }
+
+    /// Notes that a request had valid credentials.
+    pub fn logged_in(&self) {
+        self.awaited.take();
+    }
+
     /// Notes that the head of a request was read.
     pub fn head_is_here(&self) {
         self.is_busy.set(true);
+        self.is_used.set(true);
         self.head_since.set(None);
     }
 
@@ -73,8 +105,12 @@ impl Line {
         self.quiet_since.set(Instant::now());
     }
 
-    /// Disconnects the client if it is too slow. Returns false if it did, so that no further check is needed.
-    pub fn look(&self, now: Instant) -> bool {
+    /// Disconnects the client if it is too slow, or has sent no request for `idle_max`, or for `unused_max` if it never
+    /// sent one. Returns false if it did, so that no further check is needed.
+    pub fn look(&self, now: Instant, idle_max: Duration, unused_max: Duration) -> bool {
+        let idle_max = if self.is_used.get() { idle_max } else { unused_max };
+        let idle_max =
+            if self.awaited.borrow().is_some() { idle_max.min(ANONYMOUS_IDLE_MAX) } else { idle_max };
         let over = |since: Instant, limit| now.duration_since(since) > limit;
         if self.stuck_since.get().is_some_and(|since| over(since, WRITE_MAX)) {
             self.reset();
@@ -85,11 +121,11 @@ impl Line {
         }
         if self.head_since.get().is_some_and(|since| over(since, HEAD_MAX)) {
             // No answer is being sent, because there was no request yet.
-            self.say_at_once(TOO_SLOW);
+            let _ = self.stream.borrow_mut().poll_write(&mut Context::from_waker(Waker::noop()), TOO_SLOW);
             self.shutdown(Shutdown::Both);
             return false;
         }
-        if self.head_since.get().is_none() && over(self.quiet_since.get(), IDLE_MAX) {
+        if self.head_since.get().is_none() && over(self.quiet_since.get(), idle_max) {
             self.shutdown(Shutdown::Both);
             return false;
         }
@@ -121,9 +157,8 @@ impl Line {
         let rest = async {
             let mut buffer = [0; 4096];
             while left > 0 {
-                let read = std::future::poll_fn(|context| {
-                    Pin::new(&mut *self.stream.borrow_mut()).poll_read(context, &mut buffer)
-                });
+                let read =
+                    std::future::poll_fn(|context| self.stream.borrow_mut().poll_read(context, &mut buffer));
                 match read.await {
                     Ok(0) | Err(_) => break,
                     Ok(count) => left = left.saturating_sub(count),
@@ -135,16 +170,7 @@ impl Line {
     }
 
     fn shutdown(&self, how: Shutdown) {
-        shutdown(&self.stream.borrow(), how);
-    }
-
-    fn say_at_once(&self, words: &[u8]) {
-        let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
-        // SAFETY: the kernel reads `words`, which lives through the call; the stream keeps its descriptor
-        // open.
-        let _ = unsafe {
-            libc::send(self.stream.borrow().as_raw_fd(), words.as_ptr().cast(), words.len(), flags)
-        };
+        self.stream.borrow_mut().shutdown(how);
     }
 }
 
@@ -168,8 +194,12 @@ impl Read for Stream {
         let line = &self.line;
         let mut buffer = [0; READ_BYTES];
         let wanted = room.remaining().min(READ_BYTES);
-        let count =
-            ready!(Pin::new(&mut *line.stream.borrow_mut()).poll_read(context, &mut buffer[..wanted]))?;
+        let mut stream = line.stream.borrow_mut();
+        let count = ready!(stream.poll_read(context, &mut buffer[..wanted])).inspect_err(|error| {
+            if stream.is_handshaking() && tls::describe_error(error).is_some() {
+                line.caller.note_failed_login(audit::UNKNOWN);
+            }
+        })?;
         room.put_slice(&buffer[..count]);
         if count > 0 && !line.is_busy.get() && line.head_since.get().is_none() {
             line.head_since.set(Some(Instant::now()));
@@ -181,7 +211,7 @@ impl Read for Stream {
 impl Write for Stream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let line = &self.line;
-        let written = Pin::new(&mut *line.stream.borrow_mut()).poll_write(context, bytes);
+        let written = line.stream.borrow_mut().poll_write(context, bytes);
         match written {
             Poll::Ready(_) => {
                 line.stuck_since.set(None);
@@ -192,8 +222,8 @@ impl Write for Stream {
         written
     }
 
-    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.line.stream.borrow_mut()).poll_flush(context)
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {

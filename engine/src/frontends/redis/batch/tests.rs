@@ -74,14 +74,14 @@ fn anything_else_becomes_a_program_of_the_same_commands() {
 }
 
 #[test]
-fn puts_of_two_namespaces_become_a_program_that_says_which_is_which() {
+fn puts_in_two_namespaces_become_a_program() {
     let other = Call { namespace: 4, ..put("2", None) };
     let Op::Execute { program, .. } = merge(vec![put("1", None), other]).op else { panic!() };
     assert_eq!(program.commands.iter().map(|it| it.namespace).collect::<Vec<_>>(), [0, 4]);
 }
 
 #[test]
-fn a_batch_stays_within_what_its_program_may_answer() {
+fn a_batch_respects_the_limit_on_replies() {
     assert!(cost(&[put("1", None), get("k"), program("INCR k"), program("TTL k")]).is_some());
     // Two values of the maximum size, plus overhead, exceed the reply limit of a program.
     for second in [get("k"), program("GETDEL k"), program("GETRANGE k 0 -1"), program("SET k v GET")] {
@@ -94,7 +94,7 @@ fn a_batch_stays_within_what_its_program_may_answer() {
 }
 
 #[test]
-fn a_batch_stays_within_what_its_program_may_write() {
+fn a_batch_respects_the_limit_on_writes() {
     for line in ["APPEND k x", "SETBIT k 1 1", "EXPIRE k 10", "SETRANGE k 1 x"] {
         let calls: Vec<Call> = (0..6).map(|_| program(line)).collect();
         assert!(cost(&calls).is_some(), "{line}");
@@ -107,7 +107,7 @@ fn a_batch_stays_within_what_its_program_may_write() {
 }
 
 #[test]
-fn what_is_refused_alone_is_asked_alone() {
+fn invalid_commands_are_not_batched() {
     let key: &'static str = "a key that is longer than any may be, for it has more than the hundred bytes that this test allows one";
     assert_eq!(cost(&[get(key)]), None);
     assert_eq!(cost(&[put(&"v".repeat(10_001), None)]), None);

@@ -3,12 +3,15 @@ use net::protocol::{Access, Mutation, Op};
 use net::slot::slot_of;
 
 use super::*;
-use crate::frontends::redis::{Merge, Shape, Task};
+use crate::frontends::redis::{Call, Merge, Part, Shape, Task};
 
 /// Node 1 of a cluster of two; it leads the lower half of the slots.
 struct Fake {
     password: Option<&'static str>,
+    leaders_known: bool,
+    splits_transactions: bool,
     registry: Registry,
+    guard: Arc<Guard>,
 }
 
 impl Node for Fake {
@@ -33,25 +36,33 @@ impl Node for Fake {
     }
 
     fn cluster_address(&self, node: u64) -> Option<String> {
-        (node == 2).then(|| "127.0.0.1:64792".to_owned())
+        (node == 2).then(|| "[::1]:64792".to_owned())
+    }
+
+    fn is_linked(&self, node: u64) -> bool {
+        node == 1
     }
 
     fn map(&self) -> ClusterMap {
         let node = |id: u64| NodeInfo {
             id,
             peer_addr: format!("127.0.0.1:706{id}"),
-            resp_cluster_addr: Some(format!("127.0.0.1:6479{id}")),
+            resp_cluster_addr: Some(if id == 1 { "127.0.0.1:64791" } else { "[::1]:64792" }.to_owned()),
             ..NodeInfo::default()
         };
         let shard = |id: u32, first, last| ShardInfo {
             id,
             slots: Some(SlotRange { first, last }),
             replicas: vec![ReplicaInfo { node: 1, core: 0 }, ReplicaInfo { node: 2, core: 0 }],
-            leader: Some(id.into()),
+            leader: self.leaders_known.then_some(id.into()),
             ..ShardInfo::default()
         };
         let shards = vec![shard(1, 0, 8191), shard(2, 8192, 16383)];
-        ClusterMap { epoch: 4, nodes: vec![node(1), node(2)], shards }
+        ClusterMap { epoch: 4, nodes: vec![node(1), node(2)], shards, ..ClusterMap::default() }
+    }
+
+    fn guard(&self) -> &Arc<Guard> {
+        &self.guard
     }
 
     fn password(&self) -> Option<&str> {
@@ -62,12 +73,20 @@ impl Node for Fake {
         false
     }
 
+    fn value_bytes_max(&self) -> usize {
+        8 << 20
+    }
+
+    fn splits_transactions(&self) -> bool {
+        self.splits_transactions
+    }
+
     fn registry(&self) -> &Registry {
         &self.registry
     }
 
-    fn facts(&self) -> Facts {
-        Facts::default()
+    fn facts(&self, on_cluster_port: bool) -> Facts {
+        Facts { on_cluster_port, ..Facts::default() }
     }
 }
 
@@ -78,7 +97,14 @@ struct Client {
 
 impl Client {
     fn new(cluster: bool, password: Option<&'static str>) -> Client {
-        let node = Fake { password, registry: Registry::default() };
+        let node = Fake {
+            password,
+            leaders_known: true,
+            splits_transactions: false,
+            registry: Registry::default(),
+            guard: Arc::default(),
+        };
+        node.guard.follow(&node.map());
         let row =
             node.registry.enter("127.0.0.1:5".to_owned(), "127.0.0.1:6".to_owned(), 9, 1_699_999_990_000);
         let session = Session::new(cluster, row, &node);
@@ -121,7 +147,7 @@ const LOW: &str = "bar";
 const HIGH: &str = "foo";
 
 #[test]
-fn what_a_browser_sends_ends_the_connection() {
+fn http_requests_end_the_connection() {
     let mut client = Client::new(false, Some("secret"));
     assert_eq!(client.say("POST / HTTP/1.1"), Action::Cut);
     assert_eq!(client.say("host: localhost:6379"), Action::Cut);
@@ -129,7 +155,7 @@ fn what_a_browser_sends_ends_the_connection() {
 }
 
 #[test]
-fn the_commands_asked_most_need_no_program() {
+fn the_most_frequent_commands_need_no_program() {
     let mut client = Client::plain();
     let Action::Call(call) = client.say("GeT foo") else { panic!() };
     assert_eq!((call.shard, call.slot, call.shape), (2, 12182, Shape::Value));
@@ -147,7 +173,7 @@ fn the_commands_asked_most_need_no_program() {
 }
 
 #[test]
-fn commands_over_several_shards_are_split_where_that_is_what_they_mean() {
+fn multi_key_commands_are_split_by_shard() {
     let mut client = Client::plain();
     let Action::Calls(calls, merge) = client.say("MGET foo bar foo") else { panic!() };
     assert_eq!(merge, Merge::Order(vec![vec![0, 2], vec![1]]));
@@ -164,7 +190,7 @@ fn commands_over_several_shards_are_split_where_that_is_what_they_mean() {
 }
 
 #[test]
-fn a_transaction_is_one_program_and_what_needs_no_shard_is_answered_here() {
+fn a_transaction_is_one_program_and_local_commands_are_answered_directly() {
     let mut client = Client::plain();
     assert_eq!(client.reply("MULTI"), Value::OK);
     for line in ["SELECT 3", "SET foo 1", "PING", "GET foo"] {
@@ -181,7 +207,7 @@ fn a_transaction_is_one_program_and_what_needs_no_shard_is_answered_here() {
 }
 
 #[test]
-fn a_refused_command_spoils_the_transaction() {
+fn an_invalid_command_aborts_the_transaction() {
     let mut client = Client::plain();
     for refused in ["NOSUCH", "GET", "KEYS *"] {
         client.reply("MULTI");
@@ -203,7 +229,127 @@ fn a_refused_command_spoils_the_transaction() {
 }
 
 #[test]
-fn what_is_watched_goes_with_the_transaction() {
+fn a_transaction_is_as_large_as_a_log_entry_can_be() {
+    let mut client = Client::plain();
+    client.reply("MULTI");
+    for number in 0..43_349 {
+        assert_eq!(client.reply(&format!("SET foo{{a}} {number}")), Value::Simple("QUEUED".into()));
+    }
+    assert!(client.error("SET foo{a} 1").contains("130048 arguments"), "the limit is named");
+    assert!(client.error("EXEC").starts_with("EXECABORT "));
+    client.reply("MULTI");
+    assert!(client.error(&format!("SET foo {}", "x".repeat(8 << 20))).contains("8388608 bytes"));
+}
+
+#[test]
+fn a_transaction_over_several_shards_says_what_to_do_or_is_split() {
+    let mut client = Client::plain();
+    let lines = ["SET foo 1", "PING", "SET bar 2", "MGET bar foo", "GET foo"];
+    let execute = |client: &mut Client| {
+        client.reply("MULTI");
+        for line in lines {
+            client.reply(line);
+        }
+        client.say("EXEC")
+    };
+    let Action::Reply(Value::Error(error)) = execute(&mut client) else { panic!() };
+    assert!(error.starts_with("CROSSSLOT ") && error.contains("resp.split_transactions"), "{error}");
+    client.node.splits_transactions = true;
+    let Action::ExecuteEach(calls, parts) = execute(&mut client) else { panic!() };
+    let names = |call: &Call| match &call.op {
+        Op::Execute { program, .. } => {
+            program.commands.iter().map(|it| it.args.join(&b' ')).collect::<Vec<_>>()
+        }
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(calls.iter().map(|call| call.shard).collect::<Vec<_>>(), [2, 1]);
+    assert_eq!(names(&calls[0]), [&b"SET foo 1"[..], b"MGET foo", b"GET foo"]);
+    assert_eq!(names(&calls[1]), [&b"SET bar 2"[..], b"MGET bar"]);
+    let single = |call| Part::Next(vec![call], Merge::Single);
+    let read = Part::Next(vec![1, 0], Merge::Order(vec![vec![0], vec![1]]));
+    assert_eq!(parts, [single(0), Part::Known(Value::Simple("PONG".into())), single(1), read, single(0)]);
+    // Not even a split transaction can rename a key across shards, nor check watched keys in another one.
+    client.reply("MULTI");
+    client.reply("RENAME foo bar");
+    assert!(client.error("EXEC").starts_with("CROSSSLOT "));
+    client.session.watch_versions([(0, "foo".into(), 7)]);
+    client.reply("MULTI");
+    client.reply("SET bar 1");
+    assert!(client.error("EXEC").starts_with("CROSSSLOT "));
+}
+
+#[test]
+fn an_odd_number_of_keys_and_values_is_an_error_of_its_command() {
+    let error = Value::error("ERR wrong number of arguments for 'mset' command");
+    let mut client = Client::plain();
+    client.node.splits_transactions = true;
+    assert_eq!(client.reply("MSET foo 1 bar"), error);
+    client.reply("MULTI");
+    client.reply("MSET foo 1 bar");
+    client.reply("GET foo");
+    let Action::ExecuteEach(calls, parts) = client.say("EXEC") else { panic!() };
+    assert_eq!(calls.len(), 1);
+    assert_eq!(parts, [Part::Known(error), Part::Next(vec![0], Merge::Single)]);
+}
+
+#[test]
+fn every_command_is_accepted_or_refused_with_any_number_of_arguments() {
+    let commands = table::all().iter().flat_map(|spec| std::iter::once(spec).chain(&spec.subcommands));
+    for name in commands.map(|spec| spec.name.replace('|', " ")) {
+        for count in 0..6 {
+            for cluster in [false, true] {
+                let rest = ["foo", "bar", "1", "bar", "2", "foo"];
+                let line = [&[&name[..]], &rest[..count]].concat().join(" ");
+                let mut client = Client::new(cluster, None);
+                client.node.splits_transactions = true;
+                client.say(&line);
+                let mut client = Client::new(cluster, None);
+                client.node.splits_transactions = true;
+                for line in ["MULTI", "GET foo", &line, "EXEC"] {
+                    client.say(line);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn long_values_for_one_shard_go_in_several_pieces() {
+    let mut client = Client::plain();
+    let value = "x".repeat(3 << 20);
+    let keys = ["foo", "bar", "fop", "foq", "for"];
+    let line = keys.iter().fold("MSET".to_owned(), |line, key| format!("{line} {key} {value}"));
+    let Action::Calls(calls, Merge::Ok) = client.say(&line) else { panic!() };
+    let sizes = calls.iter().map(|call| match &call.op {
+        Op::Execute { program, .. } => program.payload_bytes(),
+        other => panic!("{other:?}"),
+    });
+    let sizes: Vec<usize> = sizes.collect();
+    assert!(sizes.len() > 2 && sizes.iter().all(|size| *size <= 8 << 20), "{sizes:?}");
+    assert!(sizes.iter().sum::<usize>() > keys.len() * value.len());
+}
+
+#[test]
+fn restore_takes_what_a_newer_server_has_dumped() {
+    let mut client = Client::plain();
+    let dumped = |hex: &str| -> Bytes {
+        let digit = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).expect("hexadecimal");
+        (0..hex.len()).step_by(2).map(digit).collect::<Vec<_>>().into()
+    };
+    // Kvrocks' DUMP of `ABC`, which has version 12.
+    let newer = dumped("00034142430c008a95480a1af20e4f");
+    let args = vec!["RESTORE".into(), "foo".into(), "0".into(), newer.clone()];
+    let Action::Call(Call { op: Op::Execute { program, .. }, .. }) =
+        client.session.command(args, &client.node)
+    else {
+        panic!()
+    };
+    let sent = &program.commands[0].args[3];
+    assert_eq!((sent.len(), sent[5], &sent[..5]), (newer.len(), 10, &newer[..5]));
+}
+
+#[test]
+fn watched_keys_are_part_of_the_transaction() {
     let mut client = Client::plain();
     let Action::Watch(calls, keys) = client.say("WATCH foo foo{foo}") else { panic!() };
     assert_eq!((calls.len(), keys.len()), (2, 2));
@@ -217,10 +363,10 @@ fn what_is_watched_goes_with_the_transaction() {
 }
 
 #[test]
-fn the_door_that_redirects_says_where_before_it_queues() {
+fn the_cluster_port_redirects_before_it_queues() {
     let mut client = Client::new(true, None);
     client.reply("MULTI");
-    assert_eq!(client.error("SET foo 1"), "MOVED 12182 127.0.0.1:64792");
+    assert_eq!(client.error("SET foo 1"), "MOVED 12182 ::1:64792");
     assert!(client.error("EXEC").starts_with("EXECABORT "));
     assert_eq!(client.reply("READONLY"), Value::OK);
     client.reply("MULTI");
@@ -228,7 +374,7 @@ fn the_door_that_redirects_says_where_before_it_queues() {
 }
 
 #[test]
-fn nothing_is_told_before_the_password() {
+fn commands_need_the_password() {
     let mut client = Client::new(false, Some("secret"));
     assert_eq!(client.error("GET foo"), "NOAUTH Authentication required.");
     assert_eq!(client.error("CLIENT LIST"), "NOAUTH Authentication required.");
@@ -245,7 +391,7 @@ fn nothing_is_told_before_the_password() {
 }
 
 #[test]
-fn replies_are_left_out_as_asked() {
+fn client_reply_suppresses_replies() {
     let mut client = Client::plain();
     let mut silences = |lines: &[&str]| {
         let mut said = Vec::new();
@@ -291,12 +437,13 @@ fn commands_about_the_connection_answer_as_redis_does() {
 }
 
 #[test]
-fn the_cluster_is_described_in_the_words_of_its_clients() {
-    let mut client = Client::plain();
+fn cluster_commands_describe_the_cluster() {
+    let mut client = Client::new(true, None);
     assert_eq!(client.reply("CLUSTER KEYSLOT foo"), Value::Integer(slot_of(HIGH.as_bytes()).into()));
     let nodes = client.text("CLUSTER NODES");
     let mine = format!("{:040x} 127.0.0.1:64791@7061 myself,master - 0 0 4 connected 0-8191\n", 1);
-    assert!(nodes.starts_with(&mine), "{nodes}");
+    let other = format!("{:040x} ::1:64792@7062 master,fail - 0 0 4 disconnected 8192-16383\n", 2);
+    assert_eq!(nodes, mine + &other);
     assert!(client.text("CLUSTER INFO").starts_with("cluster_state:ok\r\ncluster_slots_assigned:16384\r\n"));
     let Value::Array(slots) = client.reply("CLUSTER SLOTS") else { panic!() };
     let Value::Array(first) = &slots[0] else { panic!() };
@@ -307,7 +454,47 @@ fn the_cluster_is_described_in_the_words_of_its_clients() {
 }
 
 #[test]
-fn scans_say_what_is_wrong_with_them() {
+fn every_slot_has_an_owner_before_the_leaders_are_known() {
+    let mut client = Client::new(true, None);
+    client.node.leaders_known = false;
+    let nodes = client.text("CLUSTER NODES");
+    let owned: Vec<&str> = nodes.lines().filter_map(|line| line.split(' ').nth(8)).collect();
+    assert_eq!(owned, ["8192-16383", "0-8191"], "the preferred leaders");
+    let Value::Array(slots) = client.reply("CLUSTER SLOTS") else { panic!() };
+    let name = |node: &Value| match node {
+        Value::Array(node) => node[2].clone(),
+        other => panic!("{other:?}"),
+    };
+    let masters: Vec<Value> = slots
+        .iter()
+        .map(|entry| match entry {
+            Value::Array(entry) => name(&entry[2]),
+            other => panic!("{other:?}"),
+        })
+        .collect();
+    assert_eq!(masters, [2, 1].map(|id| Value::bulk(format!("{id:040x}"))), "as in CLUSTER NODES");
+    let shards = format!("{:?}", client.reply("CLUSTER SHARDS"));
+    assert_eq!(shards.matches("master").count(), 2, "{shards}");
+    assert!(client.text("CLUSTER INFO").starts_with("cluster_state:fail"));
+}
+
+#[test]
+fn a_port_that_serves_all_keys_is_no_cluster() {
+    let (mut plain, mut cluster) = (Client::plain(), Client::new(true, None));
+    for line in ["CLUSTER NODES", "CLUSTER COUNTKEYSINSLOT 5", "CLUSTER KEYSLOT a"] {
+        assert_eq!(plain.error(line), "ERR This instance has cluster support disabled");
+    }
+    for (client, mode, enabled) in [(&mut plain, "standalone", 0), (&mut cluster, "cluster", 1)] {
+        let server = client.text("INFO server");
+        assert!(server.contains(&format!("redis_mode:{mode}\r\n")), "{server}");
+        assert_eq!(client.text("INFO cluster"), format!("# Cluster\r\ncluster_enabled:{enabled}\r\n"));
+        let Value::Map(hello) = client.reply("HELLO") else { panic!() };
+        assert!(hello.contains(&(Value::bulk("mode"), Value::bulk(mode))), "{hello:?}");
+    }
+}
+
+#[test]
+fn invalid_scans_are_refused() {
     let mut client = Client::plain();
     let Action::Task(Task::Scan { cursor: 9, count: 5, any: false, .. }) =
         client.say("SCAN 9 COUNT 5 MATCH a* TYPE list")

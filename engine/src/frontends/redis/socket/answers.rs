@@ -4,11 +4,13 @@
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
-use net::protocol::{Answer, MutationOutcome, Refusal};
+use net::protocol::{Answer, MutationOutcome, Oversize, Refusal};
 use net::resp::{Value, Version, decode_value, encode};
 
 use super::RedisServer;
+use crate::convert::SEVERAL_SHARDS;
 use crate::driver::gateway::GatewayError;
+use crate::frontends::redis::batch::Longest;
 use crate::frontends::redis::{Merge, Shape, moved};
 
 /// A reply, either decoded or as encoded by a state machine.
@@ -33,11 +35,15 @@ impl Answered {
         }
     }
 
-    pub fn is_error(&self) -> bool {
-        match self {
-            Answered::Value(value) => matches!(value, Value::Error(_)),
-            Answered::Written(bytes) => bytes.first() == Some(&b'-'),
-        }
+    /// Returns the first word of an error; `None` if this is no error.
+    pub fn error_word(&self) -> Option<&str> {
+        let text = match self {
+            Answered::Value(Value::Error(text)) => text.as_bytes(),
+            Answered::Written(bytes) => bytes.strip_prefix(b"-")?,
+            Answered::Value(_) => return None,
+        };
+        let word = text.split(|byte| matches!(byte, b' ' | b'\r')).next()?;
+        std::str::from_utf8(word).ok()
     }
 
     pub fn into_value(self) -> Value {
@@ -128,6 +134,7 @@ pub(super) fn merged(merge: &Merge, values: Vec<Value>) -> Value {
         return error.clone();
     }
     match merge {
+        Merge::Single => values.into_iter().next().unwrap_or_else(unexpected),
         Merge::Ok => Value::OK,
         Merge::Sum => {
             Value::Integer(values.iter().map(|it| if let Value::Integer(it) = it { *it } else { 0 }).sum())
@@ -147,13 +154,13 @@ pub(super) fn merged(merge: &Merge, values: Vec<Value>) -> Value {
 }
 
 /// Error prefix for a command that may have been executed, or may still be.
-pub(super) const INDETERMINATE: &str = "INDETERMINATE";
+const INDETERMINATE: &str = "INDETERMINATE";
 
 /// Converts the error of a failed call for the client.
 pub(super) fn failed(error: &GatewayError, slot: u16, server: &RedisServer) -> Value {
     Value::Error(match error {
         GatewayError::NotHere { leader, .. } => moved(slot, *leader, server),
-        GatewayError::Refused(refusal) => refused(refusal),
+        GatewayError::Refused(refusal) => refused(refusal, &server.longest),
         GatewayError::Indeterminate { cause } => {
             format!("{INDETERMINATE} the command may or may not have been executed: {cause}")
         }
@@ -161,7 +168,7 @@ pub(super) fn failed(error: &GatewayError, slot: u16, server: &RedisServer) -> V
     })
 }
 
-fn refused(refusal: &Refusal) -> String {
+fn refused(refusal: &Refusal, longest: &Longest) -> String {
     match refusal {
         Refusal::Busy { retry_after_ms } => {
             format!("TRYAGAIN the server is busy, retry after {retry_after_ms} ms")
@@ -172,8 +179,23 @@ fn refused(refusal: &Refusal) -> String {
         Refusal::Unavailable { why } => format!("CLUSTERDOWN the shard cannot serve now: {why}"),
         // Redis clients know this error as "no room for more data".
         Refusal::DiskFull { why } => format!("OOM command not allowed: {why}"),
-        Refusal::TooLarge { .. } | Refusal::PositionRequired { .. } => format!("ERR {refusal}"),
+        Refusal::TooLarge { what, limit } => match what {
+            Oversize::Key => format!("ERR a key may have at most {limit} bytes (limits.key_bytes_max)"),
+            Oversize::Value => format!("ERR a value may have at most {limit} bytes (limits.value_bytes_max)"),
+            Oversize::Batch => format!("ERR a command or transaction may have at most {limit} arguments"),
+            // If this node has to forward the request, it refuses it at a higher limit than the leader.
+            Oversize::Request => format!(
+                "ERR the keys and values of a command or transaction may have at most {} bytes in total \
+                 (limits.value_bytes_max and key_bytes_max)",
+                longest.value_bytes + longest.key_bytes
+            ),
+        },
+        Refusal::Denied { why } => format!("NOPERM {why}"),
+        Refusal::Conflict { why } if why == SEVERAL_SHARDS => format!("TRYAGAIN {why}"),
         Refusal::Invalid { why } | Refusal::Conflict { why } => format!("ERR {why}"),
-        Refusal::SessionExpired | Refusal::Timeout | Refusal::Internal { .. } => format!("ERR {refusal}"),
+        Refusal::SessionExpired
+        | Refusal::Timeout
+        | Refusal::PositionRequired { .. }
+        | Refusal::Internal { .. } => format!("ERR {refusal}"),
     }
 }

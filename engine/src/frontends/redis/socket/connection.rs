@@ -11,12 +11,11 @@
 //! request. All connections of a core share a limit on such data; a connection that would exceed it is
 //! closed.
 
+pub(super) mod lifetime;
 mod receive;
 
 use std::collections::VecDeque;
-use std::future::poll_fn;
-use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -25,13 +24,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_lite::{AsyncRead, AsyncWrite};
-use glommio::net::TcpStream;
 use net::resp::{RequestDecoder, Value, Version};
-use net::transport::connection::prepare;
+use net::transport::Socket;
 
 use super::wait::{self, Written};
-use super::work::{Batch, Part, Work};
+use super::work::{Batch, PartCall, ShardProgram, Work};
 use super::{RedisServer, tasks, wall_us};
 use crate::driver::gateway;
 use crate::frontends::redis::action::Slots;
@@ -54,32 +51,12 @@ const ROUNDS_MAX: usize = 4;
 const READ_BYTES_MIN: usize = 16 << 10;
 /// Send buffers larger than this are freed when they are empty.
 const KEPT_BUFFER_BYTES: usize = 16 << 10;
-/// A connection is closed after this time without any sign of life from the client's host.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// Time limit for a closing connection to deliver its queued replies.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Serves a connection until its end.
-pub(super) async fn serve(server: Rc<RedisServer>, cluster: bool, fd: OwnedFd) -> io::Result<()> {
-    // SAFETY: an owned descriptor gives up its ownership. If it is not a TCP socket, calls on it fail.
-    let stream = unsafe { TcpStream::from_raw_fd(fd.into_raw_fd()) };
-    prepare(&stream, SILENCE_MAX)?;
-    let address = |address: glommio::Result<std::net::SocketAddr, ()>| {
-        address.map(|address| address.to_string()).unwrap_or_default()
-    };
-    let registry = server.registry();
-    let (peer, local) = (address(stream.peer_addr()), address(stream.local_addr()));
-    let row = registry.enter(peer, local, stream.as_raw_fd(), wall_us() / 1000);
-    let mut connection = Connection::new(server.clone(), cluster, stream, row.clone());
-    poll_fn(|cx| connection.poll(cx)).await;
-    let ended = glommio::timer::timeout(CLOSE_TIMEOUT, async { Ok(connection.end().await) }).await;
-    server.registry().leave(row.id);
-    ended.unwrap_or(Ok(()))
-}
+/// Limit on the unread replies of a client that has not logged in.
+const ANONYMOUS_OUTPUT_BYTES_MAX: usize = 4 << 10;
 
 struct Connection {
     server: Rc<RedisServer>,
-    stream: TcpStream,
+    stream: Socket,
     session: Session,
     decoder: RequestDecoder,
     /// Received data without a complete request.
@@ -101,7 +78,7 @@ struct Connection {
     writes: usize,
     held_bytes: usize,
     /// Expected size of the next reply: the longest of the last few.
-    feared_bytes: usize,
+    expected_bytes: usize,
     /// The next command, which waits for earlier ones.
     waiting: Option<Decided>,
     /// True if the last command in progress must be answered before the next one is read.
@@ -147,8 +124,8 @@ struct Gathered {
 }
 
 impl Connection {
-    fn new(server: Rc<RedisServer>, cluster: bool, stream: TcpStream, row: Arc<Row>) -> Connection {
-        let feared_bytes = server.output_bytes_max / UNDER_WAY_UNKNOWN;
+    fn new(server: Rc<RedisServer>, cluster: bool, stream: Socket, row: Arc<Row>) -> Connection {
+        let expected_bytes = server.output_bytes_max / UNDER_WAY_UNKNOWN;
         let session = Session::new(cluster, row, &*server);
         let mut decoder = RequestDecoder::new(server.limits);
         decoder.set_authenticated(session.is_authenticated());
@@ -168,7 +145,7 @@ impl Connection {
             gathered: Vec::new(),
             reads: 0,
             writes: 0,
-            feared_bytes,
+            expected_bytes,
             held_bytes: 0,
             waiting: None,
             alone: false,
@@ -231,7 +208,7 @@ impl Connection {
     }
 
     fn has_room(&self) -> bool {
-        let most = self.server.output_bytes_max / self.feared_bytes.max(1);
+        let most = self.server.output_bytes_max / self.expected_bytes.max(1);
         self.under_way.len() < most.clamp(UNDER_WAY_MIN, UNDER_WAY_MAX)
             && self.held_bytes < UNDER_WAY_BYTES_MAX
             && !self.is_full()
@@ -240,7 +217,9 @@ impl Connection {
 
     /// True if the client leaves too many replies unread.
     fn is_full(&self) -> bool {
-        self.output.len() - self.sent >= self.server.output_bytes_max
+        let is_known = self.session.is_authenticated();
+        self.output.len() - self.sent
+            >= if is_known { self.server.output_bytes_max } else { ANONYMOUS_OUTPUT_BYTES_MAX }
     }
 
     fn wants_input(&self) -> bool {
@@ -281,6 +260,12 @@ impl Connection {
         if self.input.is_empty() {
             self.drained = true;
             return None;
+        }
+        if self.stream.lacks_tls() {
+            let action = Action::Close(Value::error(
+                "ERR this port requires TLS; for redis-cli, use --tls --cacert FILE",
+            ));
+            return Some(Decided { action, silent: false, version: Version::Resp2, bytes: 0 });
         }
         match self.decoder.decode(&mut self.input) {
             Ok(Some(args)) => {
@@ -370,7 +355,9 @@ impl Connection {
         match action {
             Action::Reply(_) | Action::Close(_) | Action::Cut | Action::Execute(None, _) => true,
             Action::Call(call) | Action::Execute(Some(call), _) => !self.must_wait(&call.touches),
-            Action::Calls(calls, _) => !calls.iter().any(|call| self.must_wait(&call.touches)),
+            Action::Calls(calls, _) | Action::ExecuteEach(calls, _) => {
+                !calls.iter().any(|call| self.must_wait(&call.touches))
+            }
             Action::Watch(..) | Action::Task(_) => self.under_way.is_empty(),
         }
     }
@@ -421,6 +408,14 @@ impl Connection {
                 });
                 Work::Execute { call, parts }
             }
+            Action::ExecuteEach(calls, parts) => {
+                let program = |call: Call| {
+                    touches.push(call.touches.clone());
+                    let slot = call.slot;
+                    ShardProgram { call: self.ask(call), slot, replies: None }
+                };
+                Work::ExecuteEach { programs: calls.into_iter().map(program).collect(), parts }
+            }
             Action::Task(task) => {
                 self.alone = true;
                 Work::Task(self.task(task))
@@ -459,11 +454,11 @@ impl Connection {
         self.server.gateway.call(mode, call.namespace, call.shard, call.op)
     }
 
-    fn parts(&self, calls: Vec<Call>, touches: &mut Vec<Touches>) -> Vec<Part> {
+    fn parts(&self, calls: Vec<Call>, touches: &mut Vec<Touches>) -> Vec<PartCall> {
         let part = |call: Call| {
             let (shape, slot) = (call.shape, call.slot);
             touches.push(call.touches.clone());
-            Part { call: self.ask(call), shape, slot, value: None }
+            PartCall { call: self.ask(call), shape, slot, value: None }
         };
         calls.into_iter().map(part).collect()
     }
@@ -483,14 +478,14 @@ impl Connection {
             }
             self.held_bytes -= entry.bytes;
             self.alone = false;
-            if reply.is_error() {
-                self.server.registry().errors.fetch_add(1, Ordering::Relaxed);
+            if let Some(word) = reply.error_word() {
+                self.server.registry().note_error(word);
             }
             if !entry.silent {
                 let before = self.output.len();
                 reply.append(entry.version, &mut self.output);
                 let length = self.output.len() - before;
-                self.feared_bytes = length.max(self.feared_bytes - self.feared_bytes / 16);
+                self.expected_bytes = length.max(self.expected_bytes - self.expected_bytes / 16);
             }
         }
     }
@@ -498,7 +493,7 @@ impl Connection {
     /// Sends as much of the output as the kernel accepts.
     fn flush(&mut self, cx: &mut Context<'_>) {
         while self.sent < self.output.len() && self.phase != Phase::Broken {
-            match Pin::new(&mut self.stream).poll_write(cx, &self.output[self.sent..]) {
+            match self.stream.poll_write(cx, &self.output[self.sent..]) {
                 Poll::Ready(Ok(count)) if count > 0 => {
                     self.sent += count;
                     let count = u64_of(count);
@@ -514,28 +509,6 @@ impl Connection {
             self.output.clear();
         }
         self.sent = 0;
-    }
-
-    /// Delivers the remaining replies and closes the connection. After an error message, it waits until the
-    /// client closes too: closing with unread input would discard the message.
-    async fn end(&mut self) -> io::Result<()> {
-        poll_fn(|cx| {
-            self.flush(cx);
-            if self.output.is_empty() || self.phase == Phase::Broken {
-                Poll::Ready(())
-            } else {
-                Poll::Pending
-            }
-        })
-        .await;
-        if self.phase == Phase::Closing {
-            // SAFETY: shutdown(2) accesses no memory, and the stream keeps its descriptor open during the
-            // call.
-            let _ = unsafe { libc::shutdown(self.stream.as_raw_fd(), libc::SHUT_WR) };
-            let mut discarded = vec![0; READ_BYTES_MIN];
-            while poll_fn(|cx| Pin::new(&mut self.stream).poll_read(cx, &mut discarded)).await? > 0 {}
-        }
-        Ok(())
     }
 }
 

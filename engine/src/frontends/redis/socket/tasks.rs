@@ -1,28 +1,37 @@
 //! Commands over all keys of a namespace, executed page by page and shard by shard.
 
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use net::map::SlotRange;
+use net::map::{META_SHARD, SlotRange};
 use net::protocol::position::{slot_of_position, slot_start};
 use net::protocol::{
-    Access, Answer, Op, Program, ProgramCommand, ReadConsistency, ScanItem, WriteConsistency,
+    Access, Answer, ClusterOp, Op, Program, ProgramCommand, ReadConsistency, Refusal, ScanItem,
+    WriteConsistency,
 };
 use net::resp::Value;
-use net::slot::slot_of;
+use net::slot::{SLOT_COUNT, slot_of};
 
 use super::RedisServer;
-use super::answers::{INDETERMINATE, failed};
-use crate::frontends::redis::{Task, info};
+use super::answers::failed;
+use crate::convert::SEVERAL_SHARDS;
+use crate::driver::gateway::{GatewayError, Mode};
+use crate::frontends::redis::key_counts::{CHECK_PAUSE, KeyCounts, Keys};
+use crate::frontends::redis::{Node, Task, info};
 use crate::machine::HashPosition;
 use crate::machine::redis::{NAMESPACES, glob};
 use crate::width::usize_of;
 
 /// Number of keys per page.
 const PAGE_KEYS: u32 = 1000;
+/// Approximate number of keys that one request counts.
+const COUNTED_KEYS_MAX: u64 = 1_000_000;
 /// Size limit of the reply to `KEYS`.
 const KEYS_BYTES_MAX: usize = 256 << 20;
+/// Time limit for a change of users to reach this node, and the pause between two checks.
+const USERS_WAIT_MAX: Duration = Duration::from_secs(1);
+const USERS_PAUSE: Duration = Duration::from_millis(2);
 /// Memory of a key in addition to its bytes.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
@@ -39,6 +48,7 @@ pub(super) async fn run(server: Rc<RedisServer>, cluster: bool, task: Task) -> V
         Task::KeysInSlot { slot, count, consistency } => tasks.keys_in_slot(slot, count, consistency).await,
         Task::Flush { namespace } => tasks.flush(namespace).await,
         Task::Keyspace { text } => tasks.keyspace(text).await,
+        Task::Users(ops) => tasks.change_users(ops).await,
         Task::Wait { .. } => unreachable!("the connection knows what it has written"),
         Task::Sleep { ms } => {
             glommio::timer::sleep(Duration::from_millis(ms)).await;
@@ -46,11 +56,6 @@ pub(super) async fn run(server: Rc<RedisServer>, cluster: bool, task: Task) -> V
         }
     };
     result.unwrap_or_else(|error| error)
-}
-
-/// True if a failed command may have been executed, or may still be.
-fn is_in_doubt(error: &Value) -> bool {
-    matches!(error, Value::Error(text) if text.starts_with(INDETERMINATE))
 }
 
 fn unexpected() -> Value {
@@ -186,26 +191,61 @@ impl Tasks {
         }
     }
 
-    /// Counts the keys of the shards. All shards are queried before the first answer is awaited.
+    /// Counts the keys of the shards, of all at the same time.
     async fn size_of(
         &self,
         namespace: u8,
         shards: &[(u32, SlotRange)],
         consistency: ReadConsistency,
     ) -> Result<u64, Value> {
-        let ask = |(shard, slots): (u32, SlotRange)| {
-            let op = Op::Count { slots, consistency };
-            (slots.first, self.server.gateway.call(RedisServer::mode(self.cluster), namespace, shard, op))
+        let width = self.counted_slots();
+        let count = |(shard, slots): (u32, SlotRange)| {
+            let tasks = self.clone();
+            glommio::spawn_local(async move {
+                let mut sum = 0;
+                let mut first = slots.first;
+                loop {
+                    let last = slots.last.min(first.saturating_add(width - 1));
+                    let op = Op::Count { slots: SlotRange { first, last }, consistency };
+                    match tasks.ask(namespace, shard, first, op).await? {
+                        Answer::Counted { count } => sum += count,
+                        _ => return Err(unexpected()),
+                    }
+                    if last == slots.last {
+                        return Ok(sum);
+                    }
+                    first = last + 1;
+                }
+            })
         };
-        let asked: Vec<_> = shards.iter().copied().map(ask).collect();
+        let counts: Vec<_> = shards.iter().copied().map(count).collect();
         let mut sum = 0;
-        for (slot, call) in asked {
-            match call.await.map_err(|error| failed(&error, slot, &self.server))? {
-                Answer::Counted { count } => sum += count,
-                _ => return Err(unexpected()),
-            }
+        for count in counts {
+            sum += count.await?;
         }
         Ok(sum)
+    }
+
+    /// Returns the number of slots whose keys one request may count, so that it is answered in time.
+    fn counted_slots(&self) -> u16 {
+        let (keys, slots) = self.keys_here();
+        // Without statistics, all slots of a shard are counted at once.
+        let width = if slots == 0 { u64::MAX } else { COUNTED_KEYS_MAX * u64::from(slots) / keys.max(1) };
+        u16::try_from(width).unwrap_or(SLOT_COUNT).clamp(1, SLOT_COUNT)
+    }
+
+    /// Returns the estimated number of keys in the replicas of this node, and the number of their slots.
+    fn keys_here(&self) -> (u64, u16) {
+        let gateway = &self.server.gateway;
+        let stats = gateway.store_stats();
+        let mut sum = (0, 0);
+        for (shard, slots) in gateway.shards() {
+            if let Some(stats) = stats.get(&shard) {
+                sum.0 += stats.keys_estimate;
+                sum.1 += slots.last - slots.first + 1;
+            }
+        }
+        sum
     }
 
     /// Returns one of the first keys from a random slot on. The search continues to the last slot, and then
@@ -297,9 +337,10 @@ impl Tasks {
             let shards = self.server.gateway.shards();
             next = match self.remove(namespace, &items, &shards).await {
                 Ok(()) => rest,
-                // A shard was split, so these keys could not all be deleted at once; try the page again. This
-                // must not happen if a delete may still be executed: it could take effect after the reply.
-                Err(error) if !is_in_doubt(&error) && self.server.gateway.shards() != shards => Some(start),
+                // A shard was split, and nothing was deleted. Reading the page again also fetches the new map.
+                Err(Value::Error(text)) if text.starts_with("TRYAGAIN") && text.ends_with(SEVERAL_SHARDS) => {
+                    Some(start)
+                }
                 Err(error) => return Err(error),
             };
         }
@@ -330,11 +371,62 @@ impl Tasks {
         Ok(())
     }
 
-    async fn keyspace(&self, text: String) -> Result<Value, Value> {
-        let mut counts = Vec::new();
-        for namespace in 0..NAMESPACES {
-            counts.push(self.size(namespace, ReadConsistency::Stale).await.unwrap_or(0));
+    /// Asks the leader of the meta shard to change users. Waits until this node knows the change, so that the client's next
+    /// command sees it.
+    async fn change_users(&self, ops: Vec<ClusterOp>) -> Result<Value, Value> {
+        let gateway = &self.server.gateway;
+        let removes = matches!(ops[0], ClusterOp::RemoveUser { .. });
+        let (mut changed, mut epoch) = (0, 0);
+        for op in ops {
+            match gateway.call(Mode::Proxy, 0, META_SHARD, Op::Cluster(op)).await {
+                Ok(Answer::Cluster(account)) => (changed, epoch) = (changed + 1, account.epoch),
+                Ok(_) => return Err(unexpected()),
+                // The user does not exist.
+                Err(GatewayError::Refused(Refusal::Conflict { .. })) if removes => {}
+                Err(error) => return Err(failed(&error, 0, &self.server)),
+            }
         }
-        Ok(info::keyspace(text, &counts))
+        let begun = Instant::now();
+        while gateway.guard().epoch() < epoch && begun.elapsed() < USERS_WAIT_MAX {
+            glommio::timer::sleep(USERS_PAUSE).await;
+        }
+        Ok(if removes { number(changed) } else { Value::OK })
+    }
+
+    async fn keyspace(&self, text: String) -> Result<Value, Value> {
+        let counts = self.key_counts();
+        if counts.begin() {
+            let tasks = self.clone();
+            glommio::spawn_local(async move { tasks.key_counts().end(tasks.count_all().await) }).detach();
+        }
+        let begun = Instant::now();
+        while counts.is_worth_waiting(begun.elapsed()) {
+            glommio::timer::sleep(CHECK_PAUSE).await;
+        }
+        let keys = counts.last().unwrap_or_else(|| self.estimate());
+        Ok(info::keyspace(text, &keys))
+    }
+
+    fn key_counts(&self) -> &KeyCounts {
+        let registry = self.server.registry();
+        if self.cluster { &registry.led_keys } else { &registry.all_keys }
+    }
+
+    async fn count_all(&self) -> Option<Keys> {
+        let mut keys = Keys::default();
+        for (namespace, count) in (0..).zip(&mut keys) {
+            *count = self.size(namespace, ReadConsistency::Stale).await.ok()?;
+        }
+        Some(keys)
+    }
+
+    /// Returns the number of keys as estimated by the storage engines, which do not know the namespaces.
+    fn estimate(&self) -> Keys {
+        let (keys, slots) = self.keys_here();
+        let asked =
+            self.shards().iter().map(|(_, slots)| u64::from(slots.last - slots.first) + 1).sum::<u64>();
+        let mut estimate = Keys::default();
+        estimate[0] = keys * asked / u64::from(slots).max(1);
+        estimate
     }
 }

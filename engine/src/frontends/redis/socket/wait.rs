@@ -38,7 +38,7 @@ impl Written {
         }
         match &touched.slots {
             Slots::Key(slot, _) | Slots::One(slot) => drop(self.slots.insert(*slot)),
-            Slots::Many(slots) => self.slots.extend(slots),
+            Slots::Many(slots) => self.slots.extend(slots.iter()),
         }
         if self.slots.len() > SLOTS_MAX {
             self.note_all();
@@ -155,17 +155,18 @@ fn is_gone(client: RawFd) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::frontends::redis::action::SlotSet;
 
     #[test]
-    fn what_was_written_is_remembered_up_to_a_bound() {
+    fn written_slots_are_remembered_up_to_a_limit() {
         let mut written = Written::default();
         let touches = |write, slots| Touches { write, slots };
         written.note(&touches(false, Slots::One(5)));
         assert!(written.slots.is_empty() && !written.is_everywhere, "reads leave nothing behind");
         written.note(&touches(true, Slots::One(5)));
-        written.note(&touches(true, Slots::Many(vec![5, 6])));
+        written.note(&touches(true, Slots::Many(SlotSet::new(vec![5, 6]))));
         assert_eq!(written.slots.iter().copied().collect::<Vec<u16>>(), [5, 6]);
-        written.note(&touches(true, Slots::Many((0..100).collect())));
+        written.note(&touches(true, Slots::Many(SlotSet::new((0..100).collect()))));
         assert!(written.is_everywhere && written.slots.is_empty());
     }
 }

@@ -13,7 +13,7 @@ use net::resp::Value;
 use super::RedisServer;
 use super::answers::{Answered, answered, each, executed, failed, merged, unexpected};
 use crate::driver::gateway::{self, GatewayError};
-use crate::frontends::redis::{Call, Merge, Session, Shape};
+use crate::frontends::redis::{Call, Merge, Part, Session, Shape};
 
 /// One command in progress.
 pub(super) enum Work {
@@ -31,22 +31,45 @@ pub(super) enum Work {
         slot: u16,
     },
     Calls {
-        parts: Vec<Part>,
+        parts: Vec<PartCall>,
         merge: Merge,
     },
     Watch {
-        parts: Vec<Part>,
+        parts: Vec<PartCall>,
         keys: Vec<(u8, Bytes)>,
     },
     Execute {
         call: Option<(gateway::Call, u16)>,
         parts: Vec<Option<Value>>,
     },
+    /// A transaction over several shards.
+    ExecuteEach {
+        programs: Vec<ShardProgram>,
+        parts: Vec<Part>,
+    },
     Task(Pin<Box<dyn Future<Output = Value>>>),
 }
 
+/// The part of a transaction that one shard executes.
+pub(super) struct ShardProgram {
+    pub call: gateway::Call,
+    pub slot: u16,
+    /// The replies that are not taken yet, or the error of the whole program.
+    pub replies: Option<Result<VecDeque<Answered>, Value>>,
+}
+
+impl ShardProgram {
+    fn take_reply(&mut self) -> Value {
+        match &mut self.replies {
+            Some(Ok(replies)) => replies.pop_front().map_or_else(unexpected, Answered::into_value),
+            Some(Err(error)) => error.clone(),
+            None => unexpected(),
+        }
+    }
+}
+
 /// One of several calls for a command.
-pub(super) struct Part {
+pub(super) struct PartCall {
     pub call: gateway::Call,
     pub shape: Shape,
     pub slot: u16,
@@ -122,13 +145,19 @@ impl Work {
                     Err(error) => failed(&error, *slot, server),
                 }
             }
+            Work::ExecuteEach { programs, parts } => {
+                if poll_programs(programs, cx, server).is_pending() {
+                    return Poll::Pending;
+                }
+                executed_each(programs, std::mem::take(parts))
+            }
             Work::Task(task) => return task.as_mut().poll(cx).map(Answered::Value),
         };
         Poll::Ready(Answered::Value(value))
     }
 }
 
-fn poll_parts(parts: &mut [Part], cx: &mut Context<'_>, server: &RedisServer) -> Poll<Vec<Value>> {
+fn poll_parts(parts: &mut [PartCall], cx: &mut Context<'_>, server: &RedisServer) -> Poll<Vec<Value>> {
     for part in parts.iter_mut().filter(|part| part.value.is_none()) {
         if let Poll::Ready(result) = Pin::new(&mut part.call).poll(cx) {
             part.value = Some(match result {
@@ -141,6 +170,28 @@ fn poll_parts(parts: &mut [Part], cx: &mut Context<'_>, server: &RedisServer) ->
         return Poll::Pending;
     }
     Poll::Ready(parts.iter_mut().filter_map(|part| part.value.take()).collect())
+}
+
+fn poll_programs(programs: &mut [ShardProgram], cx: &mut Context<'_>, server: &RedisServer) -> Poll<()> {
+    for program in programs.iter_mut().filter(|program| program.replies.is_none()) {
+        if let Poll::Ready(result) = Pin::new(&mut program.call).poll(cx) {
+            program.replies = Some(result.map(each).map_err(|error| failed(&error, program.slot, server)));
+        }
+    }
+    if programs.iter().all(|program| program.replies.is_some()) { Poll::Ready(()) } else { Poll::Pending }
+}
+
+/// Returns the reply of a transaction over several shards. If a shard did not execute its part, each of its
+/// commands has the error.
+fn executed_each(programs: &mut [ShardProgram], parts: Vec<Part>) -> Value {
+    let reply = |part| match part {
+        Part::Known(value) => value,
+        Part::Next(from, merge) => {
+            let values = from.iter().map(|program| programs[*program].take_reply()).collect();
+            merged(&merge, values)
+        }
+    };
+    Value::Array(parts.into_iter().map(reply).collect())
 }
 
 /// Handles the versions of the watched keys.

@@ -83,7 +83,7 @@ fn listed() -> impl Iterator<Item = &'static CommandSpec> {
 }
 
 /// Finds a command by name, or a subcommand by `command|subcommand`.
-fn named(name: &[u8]) -> Option<&'static CommandSpec> {
+pub fn named(name: &[u8]) -> Option<&'static CommandSpec> {
     let mut words = name.splitn(2, |&byte| byte == b'|');
     let spec = lookup(words.next()?).filter(|spec| !spec.flags.contains(CommandFlags::INTERNAL))?;
     match words.next() {
@@ -188,28 +188,28 @@ fn get_keys(args: &[Bytes], with_flags: bool) -> Value {
     };
     let keys = positions.map(|position| {
         let key = Value::Bulk(args[position].clone());
-        if with_flags { Value::Array(vec![key, key_flags(spec, position, args)]) } else { key }
+        let flags = || Value::Set(key_flags(spec, position, args).into_iter().map(simple).collect());
+        if with_flags { Value::Array(vec![key, flags()]) } else { key }
     });
     Value::Array(keys.collect())
 }
 
 /// Returns how the command accesses the key at this position: the flags of the key specification that covers
 /// it.
-fn key_flags(spec: &CommandSpec, position: usize, args: &[Bytes]) -> Value {
+pub fn key_flags<'a>(spec: &'a CommandSpec, position: usize, args: &[Bytes]) -> Vec<&'a str> {
     let specs = spec.key_specs.as_array().map_or(&[][..], Vec::as_slice);
     let covering = specs.iter().rev().find(|key_spec| {
         let first = key_spec["begin_search"]["spec"]["index"].as_u64().unwrap_or(u64::MAX);
         usize::try_from(first).is_ok_and(|first| first <= position)
     });
-    let Some(covering) = covering else { return Value::Set(Vec::new()) };
-    let flags: &[&str] = match spec.name.as_str() {
-        "set" if args[3..].iter().any(|option| is_word(option, b"get")) => &["RW", "access", "update"],
-        "set" => &["OW", "update"],
-        "bitfield" if only_gets(&args[2..]) => &["RO", "access"],
-        "bitfield" => &["RW", "access", "update"],
-        _ => return field("flags", &covering["flags"]),
-    };
-    Value::Set(flags.iter().map(|flag| simple(flag)).collect())
+    let Some(covering) = covering else { return Vec::new() };
+    match spec.name.as_str() {
+        "set" if args[3..].iter().any(|option| is_word(option, b"get")) => vec!["RW", "access", "update"],
+        "set" => vec!["OW", "update"],
+        "bitfield" if only_gets(&args[2..]) => vec!["RO", "access"],
+        "bitfield" => vec!["RW", "access", "update"],
+        _ => covering["flags"].as_array().into_iter().flatten().filter_map(Json::as_str).collect(),
+    }
 }
 
 /// True if the operations of a BITFIELD are well-formed and all of them are GETs.

@@ -4,6 +4,7 @@ use bitflags::Flags;
 use serde_json::Value as Json;
 
 use super::{CommandFlags, CommandSpec};
+use crate::cluster::level::Level;
 
 const COMMANDS: &str = include_str!("commands.json");
 
@@ -31,6 +32,7 @@ fn spec(entry: &Json) -> CommandSpec {
         tips: texts(&entry["tips"]),
         group: text(&docs["group"]),
         since: text(&docs["since"]),
+        level: Level(u16::try_from(entry["level"].as_u64().unwrap_or(0)).expect("levels are small")),
         complexity: text(&docs["complexity"]),
         summary: text(&docs["summary"]),
         subcommands: list(&entry["subcommands"]).iter().map(spec).collect(),

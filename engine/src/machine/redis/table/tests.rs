@@ -29,7 +29,7 @@ fn every_command_is_found_in_any_case() {
 }
 
 #[test]
-fn keys_are_where_redis_says() {
+fn key_positions_match_redis() {
     let cases = [
         ("GET a", Ok(vec!["a"])),
         ("MSET a 1 b 2", Ok(vec!["a", "b"])),
@@ -52,7 +52,7 @@ fn keys_are_where_redis_says() {
 }
 
 #[test]
-fn what_is_not_there_is_refused_in_the_words_of_redis() {
+fn unknown_commands_get_the_errors_of_redis() {
     let cases = [
         ("NOPE a b", "ERR unknown command 'NOPE', with args beginning with: 'a' 'b' "),
         ("RINGKV.VERSION a", "ERR unknown command 'RINGKV.VERSION', with args beginning with: 'a' "),

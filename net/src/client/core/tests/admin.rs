@@ -17,13 +17,8 @@ fn take_admin(script: &mut Script) -> (ConnectionId, Request) {
     script.sent.remove(at)
 }
 
-const CHANGES: [AdminOp; 5] = [
-    AdminOp::AddReplica { node: 3 },
-    AdminOp::RemoveReplica { node: 3 },
-    AdminOp::TransferLeader { node: None },
-    AdminOp::TakeSnapshot,
-    AdminOp::Compact,
-];
+const TRANSFER: AdminOp = AdminOp::TransferLeader { node: Some(3) };
+const CHANGES: [AdminOp; 3] = [TRANSFER, AdminOp::TakeSnapshot, AdminOp::Compact];
 
 #[test]
 fn a_change_goes_to_the_leader_and_follows_it() {
@@ -66,7 +61,7 @@ fn a_change_without_outcome_is_not_sent_again() {
 #[test]
 fn a_change_that_was_not_executed_is_tried_again() {
     let (mut script, one, _) = Script::connected(config());
-    admin(&mut script, AdminOp::AddReplica { node: 3 });
+    admin(&mut script, TRANSFER);
     let (_, request) = take_admin(&mut script);
     script.reply(one, &request, Err(Refusal::Unavailable { why: "no leader".into() }));
     script.pass(Duration::from_secs(1));
@@ -89,11 +84,11 @@ fn a_question_is_asked_again_when_its_answer_is_lost() {
 }
 
 #[test]
-fn what_the_shard_does_not_allow_is_refused_with_its_reason() {
+fn refused_changes_return_the_reason() {
     let (mut script, one, _) = Script::connected(config());
-    admin(&mut script, AdminOp::AddReplica { node: 3 });
+    admin(&mut script, TRANSFER);
     let (_, request) = take_admin(&mut script);
-    let refusal = Refusal::Conflict { why: "node 3 has a replica already".into() };
+    let refusal = Refusal::Conflict { why: "node 3 has no voting replica".into() };
     script.reply(one, &request, Err(refusal.clone()));
     assert_eq!(script.take_completed(), (1, Err(ClientError::Refused(refusal))));
 }

@@ -1,4 +1,4 @@
-//! Servers tell the client about changes of leaders, replicas, addresses and limits, and the client adapts.
+//! Servers report changes of leaders, replicas, addresses and limits, and the client adapts.
 
 use super::*;
 
@@ -48,7 +48,7 @@ fn connections_follow_a_node_that_moves_and_leave_one_that_goes() {
     sent.extend(script.sent.iter().map(|(to, _)| *to));
     assert!(dialled.iter().all(|address| address == "n1:8050"), "{dialled:?}");
     assert!(sent.iter().all(|to| *to == two), "{sent:?}");
-    assert!(!dialled.is_empty() || !sent.is_empty(), "the write goes on");
+    assert!(!dialled.is_empty() || !sent.is_empty(), "the write continues");
 }
 
 #[test]
@@ -60,11 +60,11 @@ fn frames_may_be_as_long_as_the_servers_say() {
         other => panic!("{other}"),
     };
     assert_eq!(limit(script.refused(big())), 500);
-    let told = HelloReply { frame_bytes_max: Some(10_000), ..hello(1, test_map(1)) };
-    script.event(Event::Connected { connection: one, hello: told });
+    let hello_reply = HelloReply { frame_bytes_max: Some(10_000), ..hello(1, test_map(1)) };
+    script.event(Event::Connected { connection: one, hello: hello_reply });
     script.submit(big(), 1);
-    let told = HelloReply { frame_bytes_max: Some(300), ..hello(1, test_map(1)) };
-    script.event(Event::Connected { connection: one, hello: told });
+    let hello_reply = HelloReply { frame_bytes_max: Some(300), ..hello(1, test_map(1)) };
+    script.event(Event::Connected { connection: one, hello: hello_reply });
     assert_eq!(limit(script.refused(big())), 300);
     script.event(Event::Connected { connection: one, hello: hello(1, test_map(1)) });
     assert_eq!(limit(script.refused(big())), 500, "a server that does not say");
@@ -80,5 +80,5 @@ fn an_unconfirmed_leader_does_not_outweigh_a_refusal() {
     script.event(Event::Connected { connection: two, hello: hello(2, test_map(1)) });
     assert_eq!(leader(&script), Some(2), "node 2 repeats an old rumour about node 1");
     script.event(Event::Connected { connection: one, hello: hello(1, test_map(1)) });
-    assert_eq!(leader(&script), Some(1), "node 1 speaks for itself");
+    assert_eq!(leader(&script), Some(1), "node 1 reports its own leadership");
 }

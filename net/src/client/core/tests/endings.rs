@@ -13,7 +13,7 @@ fn the_last_endpoint_is_tried_though_those_before_it_stay_dead() {
             script.down(connection);
         }
         assert!(script.now < Nanos(0).after(Duration::from_secs(1)), "only {tried:?} within a second");
-        let at = script.core.next_deadline().expect("it goes on trying");
+        let at = script.core.next_deadline().expect("it still tries");
         script.pass(at.since(script.now));
     }
 }

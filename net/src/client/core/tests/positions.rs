@@ -1,4 +1,4 @@
-//! A write carries a log position from before its first attempt, by which a server tells a new write from a
+//! A write carries a log position from before its first attempt, by which a server distinguishes a new write from a
 //! forgotten one.
 
 use super::*;
@@ -22,7 +22,7 @@ fn a_first_write_asks_where_the_log_is_and_a_lost_question_leaves_no_doubt() {
 }
 
 #[test]
-fn a_retry_says_what_the_first_attempt_said_however_much_is_known_by_then() {
+fn a_retry_repeats_the_position_of_the_first_attempt() {
     let (mut script, one) = connected_without_positions();
     script.submit(put("bar"), 1);
     let (_, question) = script.take_sent();
@@ -37,11 +37,15 @@ fn a_retry_says_what_the_first_attempt_said_however_much_is_known_by_then() {
     let (_, retry) = script.take_sent();
     assert_eq!((stamp(&retry).since, stamp(&retry).retry), (Some(5), true));
     script.submit(put("bar"), 3);
-    assert_eq!(stamp(&script.take_sent().1).since, Some(7), "as the answer to the other write told");
+    assert_eq!(
+        stamp(&script.take_sent().1).since,
+        Some(7),
+        "the position from the answer to the other write"
+    );
 }
 
 #[test]
-fn an_old_position_is_none() {
+fn an_old_position_counts_as_none() {
     let (mut script, _, _) = Script::connected(config());
     script.pass(Duration::from_secs(11));
     script.submit(put("bar"), 1);

@@ -76,7 +76,8 @@ impl Servers {
             ..ShardInfo::default()
         };
         let nodes = self.nodes.iter().map(node).collect();
-        self.published = ClusterMap { epoch: self.epoch, nodes, shards: vec![shard] };
+        self.published =
+            ClusterMap { epoch: self.epoch, nodes, shards: vec![shard], ..ClusterMap::default() };
         self.heard.insert(self.leader, self.published.clone());
     }
 

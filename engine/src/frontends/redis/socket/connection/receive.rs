@@ -2,12 +2,11 @@
 //! long request.
 
 use std::io;
-use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
 use bytes::BytesMut;
-use futures_lite::AsyncRead;
+use net::credentials::tls;
 use net::resp::Value;
 
 use super::{Connection, Entry, Phase, READ_BYTES_MIN, Work};
@@ -24,10 +23,15 @@ impl Connection {
     /// Receives once, and appends the data to `input`.
     pub(super) fn receive(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let held = self.input.len();
+        let was_handshaking = self.stream.is_handshaking();
         let received = match held {
             0..=READ_BYTES_MIN => self.receive_into_pool(cx),
             _ => self.receive_into_own(cx),
         };
+        if was_handshaking && !self.stream.is_handshaking() {
+            self.session.use_certificate(self.stream.subject());
+            self.decoder.set_authenticated(self.session.is_authenticated());
+        }
         match received {
             Poll::Ready(Ok(0)) => self.phase = Phase::Ended,
             Poll::Ready(Ok(count)) => {
@@ -35,7 +39,12 @@ impl Connection {
                 let count = u64_of(count);
                 self.server.registry().bytes_in.fetch_add(count, Ordering::Relaxed);
             }
-            Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
+            Poll::Ready(Err(error)) => {
+                if was_handshaking && tls::describe_error(&error).is_some() {
+                    self.session.note_failed_handshake();
+                }
+                return Poll::Ready(Err(error));
+            }
             Poll::Pending => {
                 if self.pooled {
                     // A few bytes must not keep a whole buffer in memory.
@@ -58,7 +67,7 @@ impl Connection {
         if pool.len() < held + READ_BYTES_MIN {
             *pool = BytesMut::zeroed(POOL_BYTES);
         }
-        let received = Pin::new(&mut self.stream).poll_read(cx, &mut pool[held..]);
+        let received = self.stream.poll_read(cx, &mut pool[held..]);
         if let Poll::Ready(Ok(count)) = received
             && count > 0
         {
@@ -82,7 +91,7 @@ impl Connection {
             self.pooled = false;
         }
         self.input.resize(held + more, 0);
-        let received = Pin::new(&mut self.stream).poll_read(cx, &mut self.input[held..]);
+        let received = self.stream.poll_read(cx, &mut self.input[held..]);
         let count = if let Poll::Ready(Ok(count)) = received { count } else { 0 };
         self.input.truncate(held + count);
         received
@@ -91,7 +100,9 @@ impl Connection {
     /// Updates this connection's share of the bytes of incomplete requests. Closes the connection if the
     /// limit is exceeded.
     fn count_unfinished(&mut self) {
-        let now = if self.input.len() > READ_BYTES_MIN { self.input.capacity() } else { 0 };
+        // Clients that have not logged in have limits of their own, and must not use up the shared limit.
+        let counts = self.input.len() > READ_BYTES_MIN && self.session.is_authenticated();
+        let now = if counts { self.input.capacity() } else { 0 };
         let all = &self.server.unfinished_bytes;
         all.set(all.get() - self.counted_bytes + now);
         let more = now > self.counted_bytes;

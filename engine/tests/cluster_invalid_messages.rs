@@ -11,7 +11,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use harness::{Cluster, MIB, Pretender, Settings, Wire, key_in, until};
+use harness::{Cluster, FakePeer, MIB, Settings, Wire, key_in, until};
 use net::map::encode_map;
 use net::peer::{AppendResult, GroupBody, GroupMessage, MapChange, PeerEntry, ShardReport};
 use net::protocol::{Answer, Mutation, Op, WriteConsistency};
@@ -103,23 +103,23 @@ fn bodies(at: u64, node: u64) -> Vec<GroupBody> {
 
 /// Returns maps that no log produced: truncated ones, and complete ones with high epochs.
 fn maps(cluster: &Cluster) -> Vec<GroupBody> {
-    let honest = cluster.map();
-    let mut alone = net::map::ClusterMap { epoch: 1 << 40, ..honest.clone() };
+    let valid = cluster.map();
+    let mut alone = net::map::ClusterMap { epoch: 1 << 40, ..valid.clone() };
     alone.nodes.truncate(1);
-    let mut gaps = net::map::ClusterMap { epoch: 1 << 41, ..honest.clone() };
+    let mut gaps = net::map::ClusterMap { epoch: 1 << 41, ..valid.clone() };
     gaps.shards.truncate(2);
-    let mut vast = net::map::ClusterMap { epoch: 77, ..honest.clone() };
-    vast.nodes[0].cores = u32::MAX;
-    let later = net::map::ClusterMap { epoch: 1 << 50, ..honest };
+    let mut huge = net::map::ClusterMap { epoch: 77, ..valid.clone() };
+    huge.nodes[0].cores = u32::MAX;
+    let later = net::map::ClusterMap { epoch: 1 << 50, ..valid };
     let cut = encode_map(&later);
-    let mut maps: Vec<Bytes> = [&alone, &gaps, &vast, &later].map(encode_map).to_vec();
+    let mut maps: Vec<Bytes> = [&alone, &gaps, &huge, &later].map(encode_map).to_vec();
     maps.push(cut.slice(..cut.len() / 2));
     maps.push(Bytes::new());
     maps.into_iter().map(|map| GroupBody::Map { map }).collect()
 }
 
 #[test]
-fn absurd_messages_of_every_kind_end_no_node_and_leave_nothing_behind() {
+fn invalid_messages_of_every_kind_end_no_node_and_have_no_lasting_effect() {
     let mut cluster = Cluster::start(Settings::default());
     takes_writes(&cluster);
     let maps = maps(&cluster);
@@ -127,10 +127,10 @@ fn absurd_messages_of_every_kind_end_no_node_and_leave_nothing_behind() {
         for term in EXTREMES {
             // Each impersonation needs a new connection, because the real node reconnects immediately.
             let hello = until("a node to say who it is", SOON, || {
-                Pretender::imitate(cluster.node(node), "tested", to).map_err(|error| error.to_string())
+                FakePeer::imitate(cluster.node(node), "tested", to).map_err(|error| error.to_string())
             });
-            let Ok(mut pretender) = Pretender::dial(cluster.node(to).peer, &hello) else { continue };
-            if pretender.welcome().is_err() {
+            let Ok(mut fake_peer) = FakePeer::dial(cluster.node(to).peer, &hello) else { continue };
+            if fake_peer.wait_accepted().is_err() {
                 continue;
             }
             let mut messages = Vec::new();
@@ -156,19 +156,18 @@ fn absurd_messages_of_every_kind_end_no_node_and_leave_nothing_behind() {
             }));
             // Send the messages in chunks, so that many arrive before the real node is back.
             for piece in messages.chunks(64) {
-                if pretender.send(piece).is_err() {
+                if fake_peer.send(piece).is_err() {
                     break;
                 }
             }
         }
     }
     takes_writes(&cluster);
-    // Without the id of the node's data directory, nobody can take the place of a connected node.
+    // Without the id of the node's data directory, no process can take the place of a connected node.
     until("an impostor to be refused", SOON, || {
-        let hello = Pretender::hello(2, "tested");
-        let mut impostor =
-            Pretender::dial(cluster.node(1).peer, &hello).map_err(|error| error.to_string())?;
-        impostor.welcome().err().map(drop).ok_or_else(|| "it is welcome".to_owned())
+        let hello = FakePeer::hello(2, "tested");
+        let mut impostor = FakePeer::dial(cluster.node(1).peer, &hello).map_err(|error| error.to_string())?;
+        impostor.wait_accepted().err().map(drop).ok_or_else(|| "it was accepted".to_owned())
     });
     assert!(cluster.map().epoch < 77, "no map but that of the log");
     for (id, status) in cluster.statuses() {
@@ -186,7 +185,7 @@ fn absurd_messages_of_every_kind_end_no_node_and_leave_nothing_behind() {
 }
 
 #[test]
-fn garbage_at_every_port_costs_neither_memory_nor_the_log() {
+fn invalid_data_at_every_port_fill_neither_memory_nor_the_log() {
     let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
     let node = cluster.node(1);
     let (memory, log) = (node.resident_bytes(), node.log_bytes());
@@ -215,14 +214,14 @@ fn garbage_at_every_port_costs_neither_memory_nor_the_log() {
     }
     // Rejected handshakes, each with a different long text.
     for number in 0..50 {
-        let hello = Pretender::hello(1, &format!("{number}{}", "x".repeat(200 << 10)));
-        let stranger = Pretender::dial(node.peer, &hello).expect("the node takes connections");
-        stranger.wait_closed().expect("the node closes");
+        let hello = FakePeer::hello(1, &format!("{number}{}", "x".repeat(200 << 10)));
+        let foreign = FakePeer::dial(node.peer, &hello).expect("the node takes connections");
+        foreign.wait_closed().expect("the node closes");
     }
     takes_writes(&cluster);
-    let (grown, told) = (node.resident_bytes().saturating_sub(memory), node.log_bytes() - log);
+    let (grown, reported) = (node.resident_bytes().saturating_sub(memory), node.log_bytes() - log);
     assert!(grown < 128 * MIB, "{grown} bytes of memory");
-    assert!(told < 64 << 10, "{told} bytes of log");
+    assert!(reported < 64 << 10, "{reported} bytes of log");
 }
 
 #[test]
@@ -262,10 +261,10 @@ fn the_first_request_before_the_password_is_bounded_too() {
         .expect("it can be written");
     cluster.start_all();
     cluster.wait_until_all_shards_have_leaders();
-    let mut stranger = TcpStream::connect(cluster.node(1).resp).expect("the node takes connections");
-    stranger.set_read_timeout(Some(Duration::from_secs(5))).expect("a timeout can be set");
-    stranger.write_all(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$900000\r\n").expect("the node reads");
+    let mut foreign = TcpStream::connect(cluster.node(1).resp).expect("the node takes connections");
+    foreign.set_read_timeout(Some(Duration::from_secs(5))).expect("a timeout can be set");
+    foreign.write_all(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$900000\r\n").expect("the node reads");
     let mut answer = String::new();
-    stranger.read_to_string(&mut answer).expect("the node answers and closes");
+    foreign.read_to_string(&mut answer).expect("the node answers and closes");
     assert!(answer.contains("unauthenticated bulk length"), "{answer}");
 }

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use net::peer::{
-    GroupBody, GroupMessage, PEER_VERSION, PeerEncoder, PeerEntry, PeerHello, Purpose, StoreInfo,
+    GroupBody, GroupMessage, PEER_VERSIONS, PeerEncoder, PeerEntry, PeerHello, Purpose, StoreInfo,
 };
+use net::version::Level;
 
 use super::load::spawn;
 use super::random::Random;
@@ -95,10 +96,10 @@ fn nonsense(random: &mut Random) -> Vec<u8> {
 }
 
 /// Connects as an unknown node or in the name of another one, and sends invalid messages.
-pub fn stranger(node: &Node, stop: &Arc<AtomicBool>) -> JoinHandle<()> {
+pub fn foreign(node: &Node, stop: &Arc<AtomicBool>) -> JoinHandle<()> {
     let (address, to, stop) = (node.peer, node.id, Arc::clone(stop));
     let mut random = Random::new(node.id);
-    spawn("stranger", move || {
+    spawn("foreign", move || {
         while !stop.load(Ordering::Relaxed) {
             if let Some(mut connection) = dial(address) {
                 // The node may have closed the connection before it had read everything.
@@ -111,15 +112,16 @@ pub fn stranger(node: &Node, stop: &Arc<AtomicBool>) -> JoinHandle<()> {
 
 fn absurd(to: u64, random: &mut Random) -> BytesMut {
     let hello = PeerHello {
-        version: PEER_VERSION,
+        versions: PEER_VERSIONS,
         // The id of an unknown node or of one of the others.
         node: if random.below(2) == 0 { 90 + random.below(10) } else { 1 + to % 3 },
         core: 0,
         cluster_id: "tested".to_owned(),
         wants_core: 0,
         purpose: Purpose::Messages,
-        store: StoreInfo { store: random.below(u64::MAX), settled: true, founders: Vec::new() },
+        store: StoreInfo { store: random.below(u64::MAX), settled: true, ..StoreInfo::default() },
         vote_hold_ms: 0,
+        level: Level(u16::MAX),
     };
     let huge = 1 << (20 + random.below(42));
     let body = match random.below(6) {

@@ -7,25 +7,26 @@ use std::time::Duration;
 use bytes::BytesMut;
 use net::frame::{FrameDecoder, FrameKind};
 use net::peer::{
-    GroupMessage, PEER_VERSION, PeerEncoder, PeerHello, PeerHelloReply, Purpose, StoreInfo,
+    GroupMessage, PEER_VERSIONS, PeerEncoder, PeerHello, PeerHelloReply, Purpose, StoreInfo,
     decode_peer_hello_reply,
 };
+use net::version::Level;
 
 use super::node::Node;
 
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// A connection to a peer port.
-pub struct Pretender {
+pub struct FakePeer {
     stream: TcpStream,
     encoder: PeerEncoder,
 }
 
-impl Pretender {
+impl FakePeer {
     /// Returns the handshake of a core of a node.
     pub fn hello(node: u64, cluster_id: &str) -> PeerHello {
         PeerHello {
-            version: PEER_VERSION,
+            versions: PEER_VERSIONS,
             node,
             core: 0,
             cluster_id: cluster_id.to_owned(),
@@ -33,31 +34,32 @@ impl Pretender {
             purpose: Purpose::Messages,
             store: StoreInfo::default(),
             vote_hold_ms: 500,
+            level: Level(u16::MAX),
         }
     }
 
     /// Returns the handshake of a core of a running node, with the id of its data directory, which the node
-    /// tells anyone who asks.
+    /// reports to any process.
     pub fn imitate(node: &Node, cluster_id: &str, asker: u64) -> io::Result<PeerHello> {
-        let identity = PeerHello { purpose: Purpose::Identity, ..Pretender::hello(asker, cluster_id) };
-        let store = Pretender::dial(node.peer, &identity)?.welcome()?.store;
-        Ok(PeerHello { store, ..Pretender::hello(node.id, cluster_id) })
+        let identity = PeerHello { purpose: Purpose::Identity, ..FakePeer::hello(asker, cluster_id) };
+        let store = FakePeer::dial(node.peer, &identity)?.wait_accepted()?.store;
+        Ok(PeerHello { store, ..FakePeer::hello(node.id, cluster_id) })
     }
 
     /// Connects and sends the handshake without waiting for the answer.
-    pub fn dial(address: SocketAddr, hello: &PeerHello) -> io::Result<Pretender> {
+    pub fn dial(address: SocketAddr, hello: &PeerHello) -> io::Result<FakePeer> {
         let stream = TcpStream::connect_timeout(&address, PATIENCE)?;
         stream.set_read_timeout(Some(PATIENCE))?;
         stream.set_write_timeout(Some(PATIENCE))?;
-        let mut pretender = Pretender { stream, encoder: PeerEncoder::new(1 << 20, 64 << 20) };
+        let mut fake_peer = FakePeer { stream, encoder: PeerEncoder::new(1 << 20, 64 << 20) };
         let mut frame = BytesMut::new();
-        pretender.encoder.hello(hello, &mut frame).expect("a hello within the frame limit");
-        pretender.stream.write_all(&frame)?;
-        Ok(pretender)
+        fake_peer.encoder.hello(hello, &mut frame).expect("a hello within the frame limit");
+        fake_peer.stream.write_all(&frame)?;
+        Ok(fake_peer)
     }
 
     /// Waits for the answer to the handshake.
-    pub fn welcome(&mut self) -> io::Result<PeerHelloReply> {
+    pub fn wait_accepted(&mut self) -> io::Result<PeerHelloReply> {
         let mut decoder = FrameDecoder::new(64 << 10, 64 << 20);
         loop {
             if let Some(frame) = decoder.next_frame().map_err(io::Error::other)? {

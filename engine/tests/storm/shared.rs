@@ -73,7 +73,7 @@ struct Trouble {
 }
 
 /// State shared by all clients.
-pub struct Crew {
+pub struct Shared {
     /// The timeline.
     pub journal: Arc<Journal>,
     /// Initial cluster map, which assigns keys to shards.
@@ -84,34 +84,34 @@ pub struct Crew {
     pub counters: Vec<Counter>,
     stop: AtomicBool,
     done: Mutex<BTreeMap<&'static str, u64>>,
-    troubles: Mutex<BTreeMap<(&'static str, String), Trouble>>,
+    problems: Mutex<BTreeMap<(&'static str, String), Trouble>>,
     flows: BTreeMap<Who, Mutex<Flow>>,
     registers: Mutex<BTreeMap<u64, History>>,
 }
 
-impl Crew {
+impl Shared {
     /// Creates the state before the clients start.
-    pub fn new(journal: Arc<Journal>, map: ClusterMap, counters: usize) -> Crew {
+    pub fn new(journal: Arc<Journal>, map: ClusterMap, counters: usize) -> Shared {
         let flow = || Mutex::new(Flow { last: journal.now(), gaps: Vec::new() });
         let shards = map.shards.iter().filter(|shard| shard.slots.is_some());
         let shards = shards.map(|shard| Who::Shard(shard.id));
         let nodes = map.nodes.iter().map(|node| Who::Node(node.id));
         let flows = shards.chain(nodes).map(|who| (who, flow())).collect();
-        Crew {
+        Shared {
             journal,
             map,
             kept: Mutex::default(),
             counters: (0..counters).map(|_| Counter::default()).collect(),
             stop: AtomicBool::new(false),
             done: Mutex::default(),
-            troubles: Mutex::default(),
+            problems: Mutex::default(),
             flows,
             registers: Mutex::default(),
         }
     }
 
     /// True until the clients must stop.
-    pub fn goes_on(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
 
@@ -132,7 +132,7 @@ impl Crew {
 
     /// Records that a shard has acknowledged a write, or that a node has answered any request.
     pub fn answered(&self, who: Who) {
-        let mut flow = self.flows[&who].lock().expect("nobody panics with a flow");
+        let mut flow = self.flows[&who].lock().expect("not poisoned");
         let now = self.journal.now().max(flow.last);
         if now - flow.last >= nanos(GAP_MIN) {
             let gap = (flow.last, now);
@@ -143,7 +143,7 @@ impl Crew {
 
     /// Returns the shards and nodes that have not answered since `from`.
     pub fn silent_since(&self, from: Nanos) -> Vec<Who> {
-        let last = |flow: &Mutex<Flow>| flow.lock().expect("nobody panics with a flow").last;
+        let last = |flow: &Mutex<Flow>| flow.lock().expect("not poisoned").last;
         self.flows.iter().filter(|(_, flow)| last(flow) <= from).map(|(who, _)| *who).collect()
     }
 
@@ -152,7 +152,7 @@ impl Crew {
     pub fn gaps(&self, present_min: Duration) -> Vec<(Who, Nanos, Nanos)> {
         let now = self.journal.now();
         let gaps = self.flows.iter().flat_map(|(who, flow)| {
-            let mut flow = flow.lock().expect("nobody panics with a flow");
+            let mut flow = flow.lock().expect("not poisoned");
             if now.saturating_sub(flow.last) >= nanos(present_min) {
                 let gap = (flow.last, now);
                 flow.gaps.push(gap);
@@ -171,7 +171,7 @@ impl Crew {
 
     /// Records an answered operation.
     pub fn succeeded(&self, by: &'static str) {
-        *self.done.lock().expect("nobody panics while counting").entry(by).or_default() += 1;
+        *self.done.lock().expect("not poisoned").entry(by).or_default() += 1;
     }
 
     /// Records a failed operation that started at `from`.
@@ -186,34 +186,34 @@ impl Crew {
                 ("absurd", text)
             }
         };
-        let mut troubles = self.troubles.lock().expect("nobody panics while counting");
+        let mut problems = self.problems.lock().expect("not poisoned");
         let mut text = format!("{class}: {}", without_numbers(text));
-        if troubles.len() >= TEXTS_MAX && !troubles.contains_key(&(by, text.clone())) {
+        if problems.len() >= TEXTS_MAX && !problems.contains_key(&(by, text.clone())) {
             text = format!("{class}: others");
         }
-        let trouble =
-            troubles.entry((by, text)).or_insert_with(|| Trouble { first: now, ..Trouble::default() });
-        trouble.count += 1;
-        trouble.calm += u64::from(calm);
-        trouble.last = now;
+        let problem =
+            problems.entry((by, text)).or_insert_with(|| Trouble { first: now, ..Trouble::default() });
+        problem.count += 1;
+        problem.calm += u64::from(calm);
+        problem.last = now;
     }
 
     /// Returns the errors that occurred while no fault was active, as text.
     pub fn unexplained(&self) -> Vec<String> {
-        let troubles = self.troubles.lock().expect("nobody panics while counting");
-        let calm = troubles.iter().filter(|(_, trouble)| trouble.calm > 0);
-        calm.map(|((by, text), trouble)| format!("{by}: {} times {text}", trouble.calm)).collect()
+        let problems = self.problems.lock().expect("not poisoned");
+        let calm = problems.iter().filter(|(_, problem)| problem.calm > 0);
+        calm.map(|((by, text), problem)| format!("{by}: {} times {text}", problem.calm)).collect()
     }
 
     /// Returns the answered operations and the errors, by protocol.
     pub fn document(&self) -> (Value, Value) {
         let seconds = |at| Duration::from_nanos(at).as_secs_f64();
-        let troubles = self.troubles.lock().expect("nobody panics while counting");
-        let troubles = troubles.iter().map(|((by, text), it)| {
+        let problems = self.problems.lock().expect("not poisoned");
+        let problems = problems.iter().map(|((by, text), it)| {
             let (first, last) = (seconds(it.first), seconds(it.last));
             json!({"by": by, "error": text, "count": it.count, "without_fault": it.calm, "first_s": first, "last_s": last})
         });
-        (json!(*self.done.lock().expect("nobody panics while counting")), troubles.collect())
+        (json!(*self.done.lock().expect("not poisoned")), problems.collect())
     }
 
     /// Returns the current generation of registers.
@@ -223,7 +223,7 @@ impl Crew {
 
     /// Records the end of an operation on a register of a generation.
     pub fn record(&self, generation: u64, record: Record) {
-        let mut registers = self.registers.lock().expect("nobody panics while recording");
+        let mut registers = self.registers.lock().expect("not poisoned");
         registers.entry(generation).or_default().extend([record]);
     }
 
@@ -238,7 +238,7 @@ impl Crew {
         };
         let mut checked = 0;
         loop {
-            let next = take(&mut self.registers.lock().expect("nobody panics while recording"));
+            let next = take(&mut self.registers.lock().expect("not poisoned"));
             let Some((generation, history)) = next else { return checked };
             checked += history.count(|_| true);
             if let Err(violation) = history.check() {

@@ -1,0 +1,228 @@
+//! The users of a running node, and the identity of each connection.
+//!
+//! A connection keeps its user. A request costs one atomic load to see whether the users have changed.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use net::credentials::Subject;
+use net::map::{ClusterMap, UserInfo};
+use net::protocol::{ClusterOp, Op};
+
+use super::audit::{self, Audit, Source};
+use super::permission::{Checked, Denial};
+use super::rules::{User, password_rule};
+use super::users::{self, DEFAULT};
+use crate::config::Protection;
+
+/// The users of a node, for all its cores. There are none before the first call of [`Guard::follow`].
+#[derive(Default)]
+pub struct Guard {
+    protection: Protection,
+    table: Mutex<Table>,
+    /// The epoch of the map that the users come from.
+    epoch: AtomicU64,
+    /// The node's audit log.
+    pub audit: Audit,
+}
+
+#[derive(Default)]
+struct Table {
+    stored: Option<Arc<BTreeMap<String, UserInfo>>>,
+    accounts: BTreeMap<String, Arc<Account>>,
+}
+
+struct Account {
+    name: String,
+    /// See [`UserInfo::created`]; `None` for a node.
+    created: Option<u64>,
+    user: User,
+}
+
+/// The client of one connection.
+#[derive(Clone)]
+pub struct Caller {
+    guard: Arc<Guard>,
+    port: &'static str,
+    address: String,
+    account: Option<Arc<Account>>,
+    /// The epoch of the users when `account` was last refreshed.
+    epoch: u64,
+}
+
+impl Guard {
+    /// Creates the guard of a node.
+    pub fn new(protection: Protection) -> Guard {
+        Guard { protection, ..Guard::default() }
+    }
+
+    /// Loads the users of a map. They apply to the next request of every connection.
+    pub fn follow(&self, map: &ClusterMap) {
+        if self.table().stored.as_ref() != Some(&map.users) {
+            let account = |(name, info): (String, UserInfo)| {
+                let user = User::parse(&info.rules).unwrap_or_default();
+                (name.clone(), Arc::new(Account { name, created: Some(info.created), user }))
+            };
+            let accounts = users::all(map, self.protection).into_iter().map(account).collect();
+            *self.table() = Table { stored: Some(map.users.clone()), accounts };
+        }
+        self.epoch.store(map.epoch, Ordering::Release);
+    }
+
+    /// Returns the epoch of the map that the users come from; 0 while the node knows no users.
+    pub fn epoch(&self) -> u64 {
+        self.epoch.load(Ordering::Acquire)
+    }
+
+    /// Returns all users, ordered by name.
+    pub fn users(&self) -> Vec<(String, User)> {
+        self.table().accounts.values().map(|account| (account.name.clone(), account.user.clone())).collect()
+    }
+
+    /// Returns a user.
+    pub fn user(&self, name: &[u8]) -> Option<User> {
+        self.account(name).map(|account| account.user.clone())
+    }
+
+    /// True if clients must log in.
+    pub fn requires_login(&self) -> bool {
+        self.anonymous().is_none()
+    }
+
+    /// Returns the account of clients that do not log in, if they are accepted.
+    fn anonymous(&self) -> Option<Arc<Account>> {
+        self.account(DEFAULT.as_bytes()).filter(|account| account.user.is_enabled && account.user.no_password)
+    }
+
+    fn account(&self, name: &[u8]) -> Option<Arc<Account>> {
+        self.table().accounts.get(std::str::from_utf8(name).ok()?).cloned()
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Caller {
+    /// Creates a client that has not logged in. `port` names the protocol, and `address` is that of the client.
+    pub fn new(guard: &Arc<Guard>, port: &'static str, address: String) -> Caller {
+        Caller { guard: guard.clone(), port, address, account: None, epoch: 0 }
+    }
+
+    /// Logs in without a password: as the owner of a verified certificate if that is a node or an enabled user, or else
+    /// as `default` if that user needs no password.
+    pub fn identify(&mut self, subject: Option<&Subject>) {
+        self.epoch = self.guard.epoch();
+        let certified = match subject {
+            Some(node @ Subject::Node(_)) => return self.identify_as_node(node.to_string()),
+            Some(Subject::User(name)) => self.guard.account(name.as_bytes()).filter(|it| it.user.is_enabled),
+            None => None,
+        };
+        self.account = certified.or_else(|| self.guard.anonymous());
+    }
+
+    /// Logs in with all permissions. `name` must contain a space, so that it cannot be a user name.
+    pub fn identify_as_node(&mut self, name: String) {
+        let user = User::parse("on ~* +@all").expect("valid rules");
+        self.account = Some(Arc::new(Account { name, created: None, user }));
+    }
+
+    /// Logs in with a password. After a failure, the client keeps its identity. `instead_of_none` is the password of
+    /// `default` at this port, if that user has none.
+    pub fn log_in(&mut self, name: &[u8], password: &[u8], instead_of_none: Option<&str>) -> bool {
+        let epoch = self.guard.epoch();
+        let account = self.guard.account(name);
+        // The password is hashed for an unknown user too, so that timing does not reveal which users exist.
+        let mut user = account.as_ref().map(|account| account.user.clone()).unwrap_or_default();
+        if let Some(required) = instead_of_none.filter(|_| name == DEFAULT.as_bytes() && user.no_password) {
+            user.apply(&password_rule(required.as_bytes())).expect("a valid rule");
+        }
+        if !user.accepts(password) {
+            // An unknown name may be a password in the wrong place.
+            self.note_failed_login(account.as_ref().map_or(audit::UNKNOWN, |account| &account.name));
+            return false;
+        }
+        (self.account, self.epoch) = (account, epoch);
+        true
+    }
+
+    /// Forgets the user.
+    pub fn log_out(&mut self) {
+        self.account = None;
+    }
+
+    /// Writes a failed login to the audit log.
+    pub fn note_failed_login(&self, user: &str) {
+        self.guard.audit.failed_login(Source { user, ..self.source() });
+    }
+
+    /// Writes a failed login to the audit log if the client relies on a certificate whose user is unknown or disabled.
+    pub fn note_refused_certificate(&self, subject: Option<&Subject>) {
+        if let (Some(subject), None) = (subject, &self.account) {
+            self.note_failed_login(&subject.to_string());
+        }
+    }
+
+    /// Returns the name of the user; `None` if the client has not logged in.
+    pub fn name(&self) -> Option<&str> {
+        self.account.as_ref().map(|account| account.name.as_str())
+    }
+
+    /// Returns the users of the node.
+    pub fn guard(&self) -> &Guard {
+        &self.guard
+    }
+
+    /// Returns the current rules of the user. The client is logged out if the user was removed or disabled.
+    pub fn user(&mut self) -> Option<&User> {
+        let epoch = self.guard.epoch();
+        if self.epoch != epoch {
+            self.epoch = epoch;
+            if let Some(former) = self.account.take_if(|account| account.created.is_some()) {
+                let current = self.guard.account(former.name.as_bytes());
+                self.account = current.filter(|it| it.created == former.created && it.user.is_enabled);
+            }
+        }
+        self.account.as_ref().map(|account| &account.user)
+    }
+
+    /// Checks a request, and records a denial for `ACL LOG`.
+    pub fn check(&mut self, check: impl FnOnce(&User) -> Checked) -> Checked {
+        let user = self.user().ok_or(Denial::Login)?;
+        if user.is_unrestricted() {
+            return Ok(());
+        }
+        check(user).inspect_err(|denial| self.guard.audit.denied(self.source(), denial))
+    }
+
+    /// Checks a request of the binary protocol, and writes it to the audit log if it is administrative.
+    pub fn check_op(&mut self, op: &Op, shard: u32, database: u8) -> Checked {
+        let mut checked = self.check(|user| user.check_op(op, database));
+        let joins = matches!(op, Op::Cluster(ClusterOp::Join { .. }));
+        // If no login is required, any client could give itself `manage`. So a join needs a node's credentials.
+        let is_node = || self.account.as_ref().is_some_and(|account| account.created.is_none());
+        if joins && self.guard.protection != Protection::None && !self.guard.requires_login() && !is_node() {
+            checked = Err(Denial::Join);
+        }
+        if let Some(action) = audit::action_of_op(op, shard) {
+            self.audit(&action, &checked);
+        }
+        checked
+    }
+
+    /// Writes an administrative action to the audit log, before it is executed.
+    pub fn audit(&self, action: &str, checked: &Checked) {
+        self.guard.audit.action(self.source(), action, checked.is_ok());
+    }
+
+    fn source(&self) -> Source<'_> {
+        Source { user: self.name().unwrap_or(audit::UNKNOWN), port: self.port, address: &self.address }
+    }
+}
+
+impl std::fmt::Debug for Caller {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.source().fmt(f)
+    }
+}

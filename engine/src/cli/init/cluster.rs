@@ -1,0 +1,109 @@
+//! `ringkv init --out`: the files of all nodes of a cluster, or of nodes that join it.
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use engine::access::authority::CERTIFICATE_DAYS;
+use engine::access::users;
+use engine::config::{Address, Config};
+use net::credentials::Subject;
+
+use super::Init;
+use crate::cli::setup_dir::{self, ADMIN, SetupDir};
+
+const CONFIG: &str = "ringkv.toml";
+/// Every certificate of a node is valid for these hosts, so that clients on its machine can use them.
+const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+impl Init {
+    pub(super) fn write_cluster(mut self, dir: PathBuf) -> Result<()> {
+        let setup = SetupDir(dir);
+        let joins = setup.0.join(ADMIN).exists();
+        if joins && self.cluster.is_none() {
+            self.cluster = Some(cluster_name(&setup.0)?);
+        }
+        let first = self.nodes.first().map_or(1, |node| node.id);
+        let cluster = Config::parse(&self.text(first)?, Path::new(CONFIG))?.cluster;
+        let mut nodes = Vec::new();
+        for node in &cluster.nodes {
+            let name = format!("node-{}", node.id);
+            ensure!(
+                !setup.0.join(&name).exists(),
+                "{} exists, and nothing was changed; give only new nodes, or use another directory",
+                setup.0.join(&name).display()
+            );
+            let address: Address = node.binary.parse().map_err(anyhow::Error::msg)?;
+            nodes.push((node.id, name, address.host().to_owned()));
+        }
+        let tls = self.tls
+            || self.bind.is_some_and(|ip| !ip.is_loopback())
+            || nodes.iter().any(|(.., host)| !is_loopback(host));
+        let endpoints = if joins {
+            ensure!(
+                !tls || setup.has_tls(),
+                "this cluster has no certificates, so new nodes must use loopback addresses and cannot use --tls"
+            );
+            setup.endpoints()?
+        } else {
+            setup.create(tls)?;
+            cluster.nodes.iter().map(|node| node.binary.clone()).collect()
+        };
+        let join = if joins { format!(" --join {}", endpoints.join(",")) } else { String::new() };
+        let mut commands = Vec::new();
+        for (id, name, host) in nodes {
+            let hosts =
+                LOOPBACK.map(str::to_owned).into_iter().chain([host.clone()]).chain(self.hosts.clone());
+            let dir = setup.add(&name, &Subject::Node(id), hosts.collect(), &endpoints, CERTIFICATE_DAYS)?;
+            let mut text = self.text(id)?;
+            for (key, file) in setup.credential_files() {
+                text = text.replacen(&format!("# {key} = {file:?}"), &format!("{key} = {file:?}  "), 1);
+            }
+            setup_dir::write(&dir, CONFIG, &text)?;
+            commands.push(format!("  on {host}: ringkv serve --config {}{join}", dir.join(CONFIG).display()));
+        }
+        // Nothing is printed before all files exist: the process ends if the reader of its output is gone.
+        let advice = if joins { String::new() } else { write_admin(&setup, &cluster.id, &endpoints)? };
+        print!(
+            "Copy the directory of each node to its machine, and start the node there:\n{}\n{advice}",
+            commands.join("\n")
+        );
+        Ok(())
+    }
+}
+
+/// Writes the administrator's profile. Returns what to tell the operator.
+fn write_admin(setup: &SetupDir, cluster: &str, endpoints: &[String]) -> Result<String> {
+    let dir =
+        setup.add(ADMIN, &Subject::User(users::ADMIN.to_owned()), Vec::new(), endpoints, CERTIFICATE_DAYS)?;
+    if !setup.has_tls() {
+        return Ok(
+            "The nodes authenticate each other with a cluster secret. Clients need no login; for TLS, use --tls.\n".to_owned()
+        );
+    }
+    let profile = match setup.install(cluster) {
+        Ok(installed) => format!(
+            "Then run `ringkv status`. It uses the administrator's profile in {}.",
+            installed.display()
+        ),
+        Err(why) => format!(
+            "Then run `ringkv status --profile {}`. The profile was not installed: {why:#}.",
+            dir.display()
+        ),
+    };
+    Ok(format!(
+        "{profile}\nKeep {} secret, and make a backup: you need it to add nodes and to renew certificates.\n",
+        setup.0.display()
+    ))
+}
+
+/// Returns the name of the cluster from the configuration of one of its nodes.
+fn cluster_name(dir: &Path) -> Result<String> {
+    let found = fs::read_dir(dir)?.flatten().find_map(|entry| Config::load(&entry.path().join(CONFIG)).ok());
+    Ok(found.context("cannot find the name of the cluster; give it with --cluster")?.cluster.id)
+}
+
+fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}

@@ -1,0 +1,247 @@
+//! `ringkv recover`: continues a cluster after a majority of its disks was lost.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, IsTerminal, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, Result};
+use clap::Args;
+use engine::cluster::recovery::{Loss, Plan, PlanError, RecoveredShard, Report, list};
+use engine::config::{Config, Log};
+use engine::host::logging;
+use engine::server::recover::{self, RecoverError, Recovery, Resumed};
+use net::map::META_SHARD;
+use serde_json::json;
+
+use super::{Output, text};
+
+#[derive(Debug, Args)]
+pub struct Recover {
+    /// The configuration file of this node, which must be stopped.
+    #[arg(long)]
+    config: PathBuf,
+    /// The reports of all nodes that still have their data, including this one. Not needed if it is the only one.
+    reports: Vec<PathBuf>,
+    /// Only write a report about the data of this node to this file.
+    #[arg(long, value_name = "FILE", conflicts_with = "reports")]
+    report: Option<PathBuf>,
+    /// Use the intact replica of a shard even if a damaged one has later writes. Use this option on all nodes or on none.
+    #[arg(long, conflicts_with_all = ["report", "undo", "delete_former"])]
+    prefer_intact: bool,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+    /// Undo the last recovery: the next start uses the data from before it. The present data is kept as former data.
+    #[arg(long, conflicts_with_all = ["reports", "report"])]
+    undo: bool,
+    /// Permanently delete the former data: all that recoveries and --undo have replaced. The node may be running.
+    #[arg(long, conflicts_with_all = ["reports", "report", "undo"])]
+    delete_former: bool,
+    /// The output format.
+    #[arg(long, value_enum, default_value = "text")]
+    output: Output,
+}
+
+impl Recover {
+    pub(super) fn run(self) -> Result<ExitCode> {
+        let config = Config::load(&self.config)?;
+        // For warnings such as that of a full disk.
+        logging::start(&Log { level: "warn".to_owned(), ..config.log.clone() })?;
+        engine::host::raise_limits();
+        match recover::resume(&config)? {
+            Some(Resumed::Recovery) if !self.undo && !self.delete_former && self.report.is_none() => {
+                self.show(&json!({ "resumed": "recovery" }), || {
+                    "completed an interrupted recovery of this node; start it".to_owned()
+                });
+                return Ok(ExitCode::SUCCESS);
+            }
+            Some(Resumed::Undo) if self.undo => return Ok(self.show_undone()),
+            Some(_) => eprintln!("ringkv: first completed a recovery or --undo that was interrupted"),
+            None => {}
+        }
+        if self.delete_former {
+            return self.delete_former(&config);
+        }
+        if self.undo {
+            recover::undo(&config)?;
+            return Ok(self.show_undone());
+        }
+        let recovery =
+            Recovery::examine(config, &|shard| eprintln!("ringkv: reading the data of shard {shard}"))?;
+        if let Some(path) = &self.report {
+            // Only the owner may read the report: its cluster map contains password hashes.
+            engine::host::files::create(path)
+                .and_then(|file| Ok(serde_json::to_writer_pretty(file, recovery.report())?))
+                .with_context(|| format!("cannot write {}", path.display()))?;
+            let node = recovery.report().node;
+            self.show(&json!({ "report": path }), || {
+                format!(
+                    "wrote the report of node {node} to {}; do not start the node before it is recovered",
+                    path.display()
+                )
+            });
+            return Ok(ExitCode::SUCCESS);
+        }
+        self.recover(recovery)
+    }
+
+    fn recover(&self, recovery: Recovery) -> Result<ExitCode> {
+        let reports = self.reports.iter().map(|path| read_report(path)).collect::<Result<Vec<Report>>>()?;
+        let mut problems: Vec<(u64, String)> = Vec::new();
+        for report in if reports.is_empty() { std::slice::from_ref(recovery.report()) } else { &reports } {
+            problems.extend(report.problems.iter().map(|problem| (report.node, problem.clone())));
+        }
+        let node = recovery.report().node;
+        let plan = match recovery.plan(reports, self.prefer_intact) {
+            Err(RecoverError::Plan(error @ PlanError::NothingLost(_))) => {
+                eprintln!("ringkv: {error}");
+                return Ok(ExitCode::from(1));
+            }
+            Err(done @ RecoverError::Done(_)) => {
+                self.show(&json!({ "recovered": node }), || done.to_string());
+                return Ok(ExitCode::SUCCESS);
+            }
+            plan => plan?,
+        };
+        if self.output == Output::Text {
+            println!("{}", describe(&plan, &problems));
+        }
+        recovery.check_others_are_stopped(&plan)?;
+        let question = format!("Replace the data of node {node} as described above?");
+        if !self.yes && !confirmed(&question)? {
+            eprintln!("ringkv: nothing was changed");
+            return Ok(ExitCode::from(1));
+        }
+        let kept = recovery.carry_out(&plan)?;
+        self.show(&json!({ "recovered": node, "kept": kept, "plan": plan }), || {
+            next_steps(&plan, node, &kept)
+        });
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn delete_former(&self, config: &Config) -> Result<ExitCode> {
+        let question = format!(
+            "Permanently delete the former data of node {}: all that recoveries and --undo have replaced?",
+            config.node.id
+        );
+        if !self.yes && !confirmed(&question)? {
+            eprintln!("ringkv: nothing was deleted");
+            return Ok(ExitCode::from(1));
+        }
+        let count = recover::delete_former(config)?;
+        self.show(&json!({ "deleted": count }), || match count {
+            0 => "there was no former data".to_owned(),
+            _ => "deleted the former data".to_owned(),
+        });
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn show_undone(&self) -> ExitCode {
+        self.show(&json!({ "undone": true }), || {
+            "the next start uses the data from before the last recovery; run --undo on all recovered nodes before you \
+             start any of them"
+                .to_owned()
+        });
+        ExitCode::SUCCESS
+    }
+
+    fn show(&self, document: &serde_json::Value, text: impl FnOnce() -> String) {
+        match self.output {
+            Output::Text => println!("{}", text()),
+            Output::Json => println!("{document}"),
+        }
+    }
+}
+
+fn read_report(path: &Path) -> Result<Report> {
+    let read = || Ok::<Report, anyhow::Error>(serde_json::from_slice(&std::fs::read(path)?)?);
+    read().with_context(|| format!("{} is not a report of `ringkv recover --report`", path.display()))
+}
+
+/// Asks for the operator's consent.
+fn confirmed(question: &str) -> Result<bool> {
+    if !std::io::stdin().is_terminal() {
+        eprintln!("ringkv: {question} Use --yes to skip this question.");
+        return Ok(false);
+    }
+    print!("\n{question} Type yes to continue: ");
+    std::io::stdout().flush()?;
+    let mut answer = String::new();
+    std::io::stdin().lock().read_line(&mut answer)?;
+    Ok(answer.trim() == "yes")
+}
+
+fn describe(plan: &Plan, problems: &[(u64, String)]) -> String {
+    let mut text = format!("cluster `{}`: recovery from the data of {}", plan.cluster, list(&plan.survivors));
+    let lost = plan.lost_nodes();
+    if !lost.is_empty() {
+        text += &format!(
+            "\nThe cluster continues without the data of {}. Never start these nodes with that data again.",
+            list(&lost)
+        );
+    }
+    for (node, problem) in problems {
+        text += &format!("\nproblem on node {node}: {problem}");
+    }
+    text += &format!(
+        "\n\n{:>5}  {:>4}  {:>12}  {:<19}  MAY BE MISSING",
+        "SHARD", "NODE", "LAST ENTRY", "LAST WRITE (UTC)"
+    );
+    for shard in &plan.shards {
+        text += &format!("\n{}", row(plan, shard));
+    }
+    for shard in &plan.shards {
+        let Some((node, intact)) = &shard.intact else { continue };
+        text += &format!(
+            "\n\nThe data of shard {} on node {node} is intact, but ends at entry {} ({}). To use it instead, run this \
+             command with --prefer-intact on all nodes.",
+            shard.shard,
+            intact.last.1,
+            text::utc(intact.written_ms)
+        );
+    }
+    text
+}
+
+fn row(plan: &Plan, recovered: &RecoveredShard) -> String {
+    let RecoveredShard { shard, node, source, loss, .. } = recovered;
+    let (entry, time) = match source {
+        Some(source) => (source.last.1.to_string(), text::utc(source.written_ms)),
+        None => ("-".to_owned(), "-".to_owned()),
+    };
+    let missing = match loss {
+        Loss::Nothing => "nothing".to_owned(),
+        _ if *shard == META_SHARD => format!("changes of the cluster map after epoch {}", plan.known_epoch),
+        Loss::LaterWrites { nodes } if nodes.is_subset(&plan.survivors) => {
+            format!("later writes, because data of {} is damaged", list(nodes))
+        }
+        Loss::LaterWrites { nodes } => format!("later writes, which {} may have had", list(nodes)),
+        Loss::DamagedParts { parts, nodes } if nodes.is_empty() => format!("damaged parts: {parts}"),
+        Loss::DamagedParts { parts, nodes } => {
+            format!("damaged parts: {parts}; later writes, which {} may have had", list(nodes))
+        }
+        Loss::Everything { nodes } => format!("all keys, which {} had", list(nodes)),
+    };
+    format!("{shard:>5}  {node:>4}  {entry:>12}  {time:<19}  {missing}")
+}
+
+fn next_steps(plan: &Plan, node: u64, kept: &str) -> String {
+    let others: BTreeSet<u64> = plan.survivors.iter().copied().filter(|other| *other != node).collect();
+    let mut text = format!("\nnode {node} is recovered");
+    if !others.is_empty() {
+        text += &format!("\n- run this command on {} too, with the same reports", list(&others));
+    }
+    text += "\n- start the recovered nodes as usual, and check the data";
+    let lost = plan.lost_nodes();
+    if !lost.is_empty() {
+        text += &format!(
+            "\n- start {} with empty data directories, or remove them with `ringkv admin leave`",
+            list(&lost)
+        );
+    }
+    text += &format!(
+        "\n- the former data is kept as {kept}: --undo puts it back, --delete-former deletes it and frees the space"
+    );
+    text
+}

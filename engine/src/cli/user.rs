@@ -1,0 +1,228 @@
+//! `ringkv user`: the users of a cluster. Passwords are generated or read from a file, and sent only as hashes.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Result, anyhow};
+use clap::{Args, Subcommand, ValueEnum};
+use engine::access::User;
+use engine::access::rules::password_rule;
+use net::credentials::{random_bytes, read_secret};
+use net::protocol::{ClusterOp, Refusal};
+use net::{Client, ClientError};
+use serde_json::json;
+
+use super::{Cluster, Output, namespace, on_executor};
+
+/// What client libraries send when they connect, and to find the nodes.
+const BASIC_RULES: &str = "+@connection +@transaction -@dangerous +info +time +acl|whoami +cluster|info +cluster|keyslot \
+                           +cluster|myid +cluster|nodes +cluster|shards +cluster|slots";
+
+#[derive(Debug, Subcommand)]
+pub enum UserCommand {
+    /// Add a user, and print its new password.
+    Add {
+        #[command(flatten)]
+        user: Named,
+        /// What the user may do.
+        #[arg(long, value_enum, value_delimiter = ',', required = true)]
+        can: Vec<Ability>,
+        /// The keys that the user may use, such as 'app:*'; repeat this option for more patterns.
+        #[arg(long, value_name = "PATTERN", default_value = "*")]
+        keys: Vec<String>,
+        /// The namespaces (Redis databases) that the user may use. Default: all.
+        #[arg(long, value_delimiter = ',', value_parser = namespace())]
+        namespaces: Vec<u8>,
+        /// Give the user no password: it logs in with a certificate from `ringkv cert user`.
+        #[arg(long, conflicts_with = "password_file")]
+        certificate_only: bool,
+        #[command(flatten)]
+        password: Password,
+    },
+    /// Change a user with Redis ACL rules, for example: ringkv user set app -- off -del '~cache:*'
+    Set {
+        #[command(flatten)]
+        user: Named,
+        /// The rules. For passwords, use `ringkv user passwd`.
+        #[arg(required = true)]
+        rules: Vec<String>,
+    },
+    /// Replace the password of a user, and print the new one. Open connections continue.
+    Passwd {
+        #[command(flatten)]
+        user: Named,
+        /// Keep the current passwords valid too, so that clients can switch one at a time.
+        #[arg(long)]
+        keep_old: bool,
+        /// Remove all passwords except the newest, without generating a new one.
+        #[arg(long, conflicts_with_all = ["keep_old", "password_file"])]
+        drop_old: bool,
+        #[command(flatten)]
+        password: Password,
+    },
+    /// Remove a user. Its open connections are refused from their next request on.
+    Remove(Named),
+    /// List the users and their permissions.
+    List {
+        #[command(flatten)]
+        cluster: Cluster,
+        /// The output format.
+        #[arg(long, value_enum, default_value = "text")]
+        output: Output,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct Named {
+    /// The name of the user.
+    name: String,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+#[derive(Debug, Args)]
+pub struct Password {
+    /// Read the password from this file instead of generating one.
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Ability {
+    /// Read values, and scan the names of keys.
+    Read,
+    /// Set and delete keys.
+    Write,
+    /// Read the status and the metrics.
+    Monitor,
+    /// Run all commands, including changes to the cluster and to users.
+    Admin,
+}
+
+impl UserCommand {
+    pub(super) fn run(self) -> Result<ExitCode> {
+        on_executor(async move || {
+            let Err(error) = self.execute().await else { return Ok(ExitCode::SUCCESS) };
+            let Some(ClientError::Refused(Refusal::Invalid { why } | Refusal::Conflict { why })) =
+                error.downcast_ref()
+            else {
+                return Err(error);
+            };
+            eprintln!("ringkv: refused, nothing was changed: {why}");
+            Ok(ExitCode::FAILURE)
+        })
+    }
+
+    async fn execute(self) -> Result<()> {
+        match self {
+            UserCommand::Add { user, can, keys, namespaces, certificate_only, password } => {
+                user.set(rules_of(&can, &keys, &namespaces), false, (!certificate_only).then_some(password))
+                    .await
+            }
+            UserCommand::Set { rules, .. } if rules.iter().any(|rule| rule.starts_with(['>', '<'])) => {
+                Err(anyhow!(
+                    "other users of this machine can see a password in an argument; use `ringkv user passwd`"
+                ))
+            }
+            UserCommand::Set { user, rules } => user.set(rules, true, None).await,
+            UserCommand::Passwd { user, drop_old: true, .. } => {
+                let all = users(&user.cluster.clone().connect().await?).await?;
+                let found = all.iter().filter(|(name, _)| *name == user.name);
+                let mut rules: Vec<_> =
+                    found.flat_map(|(_, it)| it.password_hashes()).map(|hash| format!("!{hash}")).collect();
+                rules.pop();
+                user.set(rules, true, None).await
+            }
+            UserCommand::Passwd { user, keep_old, password, .. } => {
+                user.set(Vec::from_iter((!keep_old).then(|| "resetpass".to_owned())), true, Some(password))
+                    .await
+            }
+            UserCommand::Remove(Named { name, cluster }) => {
+                cluster.connect().await?.cluster(ClusterOp::RemoveUser { name: name.clone() }).await?;
+                eprintln!("removed user {name}");
+                Ok(())
+            }
+            UserCommand::List { cluster, output } => {
+                show(&users(&cluster.connect().await?).await?, output);
+                Ok(())
+            }
+        }
+    }
+}
+
+impl Named {
+    /// Applies rules, and adds a password. Standard output gets only a generated password, for scripts.
+    async fn set(self, mut rules: Vec<String>, exists: bool, password: Option<Password>) -> Result<()> {
+        let mut generated = None;
+        match password.map(|password| password.password_file) {
+            Some(Some(file)) => rules.push(password_rule(read_secret(&file)?.as_bytes())),
+            Some(None) => {
+                rules.push(password_rule(generated.insert(hex::encode(random_bytes::<16>())).as_bytes()))
+            }
+            None => {}
+        }
+        let op = ClusterOp::SetUser { name: self.name.clone(), rules, exists: Some(exists) };
+        let result = self.cluster.connect().await?.cluster(op).await;
+        if result.is_ok() {
+            let hint = if generated.is_some() { "; the password is shown only once" } else { "" };
+            eprintln!("{} user {}{hint}", if exists { "changed" } else { "added" }, self.name);
+        }
+        // After an unknown outcome, this may be the only valid password.
+        if let (Some(password), Ok(_) | Err(ClientError::Indeterminate { .. })) = (generated, &result) {
+            println!("{password}");
+        }
+        Ok(result.map(drop)?)
+    }
+}
+
+fn rules_of(can: &[Ability], keys: &[String], namespaces: &[u8]) -> Vec<String> {
+    let given = |ability, rule| if can.contains(&ability) { rule } else { "" };
+    let commands = [
+        given(Ability::Read, "+@read"),
+        given(Ability::Write, "+@write"),
+        BASIC_RULES,
+        given(Ability::Monitor, "+metrics"),
+        given(Ability::Admin, "+@all"),
+    ];
+    let mut rules = vec!["on".to_owned()];
+    rules.extend(commands.iter().flat_map(|rules| rules.split_whitespace()).map(str::to_owned));
+    // Some writes, such as GETSET, also return the value.
+    let reads = can.contains(&Ability::Read) || can.contains(&Ability::Admin);
+    if reads || can.contains(&Ability::Write) {
+        rules.extend(keys.iter().map(|pattern| format!("{}~{pattern}", if reads { "" } else { "%W" })));
+    }
+    if !namespaces.is_empty() {
+        rules.push(format!("db={}", namespaces.iter().map(u8::to_string).collect::<Vec<_>>().join(",")));
+    }
+    rules
+}
+
+async fn users(client: &Client) -> Result<Vec<(String, User)>> {
+    let users = client.cluster(ClusterOp::Users).await?.users.into_iter();
+    users.map(|(name, info)| Ok((name, User::parse(&info.rules).map_err(|why| anyhow!(why))?))).collect()
+}
+
+fn show(users: &[(String, User)], output: Output) {
+    let width = users.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
+    if output == Output::Text {
+        println!("{:width$}  state  passwords  permissions", "user");
+    }
+    for (name, user) in users {
+        let rules = [user.key_rules(), user.database_rule().unwrap_or_default(), user.command_rules()];
+        let rules = rules.into_iter().filter(|rule| !rule.is_empty()).collect::<Vec<_>>().join(" ");
+        let count = user.password_hashes().count();
+        if output == Output::Json {
+            let (enabled, nopass) = (user.is_enabled, user.no_password);
+            println!(
+                "{}",
+                json!({"name": name, "enabled": enabled, "nopass": nopass, "passwords": count, "rules": rules})
+            );
+        } else {
+            let passwords = if user.no_password { "any".to_owned() } else { count.to_string() };
+            println!(
+                "{name:width$}  {:5}  {passwords:9}  {rules}",
+                if user.is_enabled { "on" } else { "off" }
+            );
+        }
+    }
+}

@@ -1,0 +1,386 @@
+//! Plans how a cluster continues after a majority of its disks was lost, from reports about the data that are
+//! left. `engine::server::recover` writes the reports and carries the plan out.
+//!
+//! The recovered cluster is founded anew, on a new [`Timeline`], but with data: each shard gets one founding
+//! replica, made from the most advanced replica that is left. The controller then adds replicas on the other
+//! nodes. So no old vote, member or log entry has any meaning in the recovered cluster.
+//!
+//! Invariants:
+//! - the plan is a function of the reports, whatever their order: every surviving node computes the same one;
+//! - of the replicas of a shard, the one with the highest last term, then the highest last index is used. That
+//!   is Raft's rule for elections: if a majority of the voters is left, it has every acknowledged write. Of equal ones,
+//!   an intact one is used. An operator may prefer intact replicas even if they end earlier;
+//! - all log positions and epochs of the recovered cluster are above those that any node can have used before.
+//!   Clients keep versions of values and epochs of maps, and must not mistake new ones for old ones.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use net::map::{ClusterMap, META_SHARD, NodeInfo, ReplicaInfo, ShardInfo, ShardPlan, SlotRange};
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use super::placement::{core_of, place_founders};
+use super::replica_id::{node_of, raft_id};
+use super::timeline::Timeline;
+
+mod splits;
+
+/// Version of the reports.
+pub const FORMAT: u32 = 1;
+
+/// Distance between the highest known log position and the first one of the recovered cluster. No log grows
+/// that much while a node is away.
+const INDEX_GAP: u64 = 1 << 40;
+/// The same for the epochs of the cluster map. Nodes refuse a map whose epoch rises by more than 2³².
+const EPOCH_GAP: u64 = 1 << 20;
+
+/// Facts about the data of one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// [`FORMAT`].
+    pub format: u32,
+    /// Random number, drawn for this report.
+    pub nonce: u64,
+    /// Name of the cluster.
+    pub cluster: String,
+    /// The node.
+    pub node: u64,
+    /// Timeline of its data.
+    pub timeline: Timeline,
+    /// The newest cluster map that the node knows.
+    pub map: ClusterMap,
+    /// Its replicas.
+    pub replicas: Vec<ReplicaReport>,
+    /// Damage and other problems, for the operator.
+    pub problems: Vec<String>,
+}
+
+/// Facts about one replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaReport {
+    /// The shard.
+    pub shard: u32,
+    /// Generation of the replica.
+    pub generation: u64,
+    /// Term and index of the last entry that can be used.
+    pub last: (u64, u64),
+    /// Term and index of the last entry that is not empty, as far as the log still has it. Replicas with the same one have
+    /// the same data.
+    pub last_write: (u64, u64),
+    /// Time of the last write in it, in milliseconds since 1970; 0 if there is none.
+    pub written_ms: u64,
+    /// The voters as of the last entry; those of both configurations during a membership change.
+    pub voters: [Vec<u64>; 2],
+    /// Its slots as of the last entry; `None` for the meta shard.
+    pub slots: Option<SlotRange>,
+    /// The slots whose keys it has: more than `slots` if the end of its log splits it.
+    pub held_slots: Option<SlotRange>,
+    /// False if entries at its end may be lost, because its log or its data are damaged or missing.
+    pub is_intact: bool,
+    /// Number of parts of its data that cannot be read. A recovery leaves them out.
+    pub damaged_parts: u64,
+}
+
+/// The way in which a cluster continues.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Plan {
+    /// Name of the cluster.
+    pub cluster: String,
+    /// Timeline of the recovered cluster.
+    pub timeline: Timeline,
+    /// Its map.
+    pub map: ClusterMap,
+    /// Epoch of the newest map in the reports.
+    pub known_epoch: u64,
+    /// Term and index at which the logs of all shards begin.
+    pub start: (u64, u64),
+    /// The nodes with reports.
+    pub survivors: BTreeSet<u64>,
+    /// All shards, in order.
+    pub shards: Vec<RecoveredShard>,
+}
+
+/// The way in which a shard continues.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RecoveredShard {
+    /// The shard.
+    pub shard: u32,
+    /// The node that gets its first replica.
+    pub node: u64,
+    /// The replica of that node that it is made from. `None`: all keys of the shard are lost. The meta shard
+    /// gets the cluster map of the plan.
+    pub source: Option<ReplicaReport>,
+    /// Writes that may be missing.
+    pub loss: Loss,
+    /// If parts of the source are damaged: the best replica without damage, and its node. It ends earlier.
+    pub intact: Option<(u64, ReplicaReport)>,
+}
+
+/// Writes of a shard that may be missing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case", tag = "missing")]
+pub enum Loss {
+    /// None: a majority of the voters is left.
+    Nothing,
+    /// Writes after the last entry of the source.
+    LaterWrites {
+        /// The nodes that may have had them.
+        nodes: BTreeSet<u64>,
+    },
+    /// Parts of the source that cannot be read.
+    DamagedParts {
+        /// Their number.
+        parts: u64,
+        /// The nodes that may have had writes after the last entry of the source.
+        nodes: BTreeSet<u64>,
+    },
+    /// All.
+    Everything {
+        /// The nodes that had the shard, as far as known.
+        nodes: BTreeSet<u64>,
+    },
+}
+
+/// Reasons why there is no plan.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum PlanError {
+    /// There are no reports.
+    #[error("there are no reports")]
+    Nothing,
+    /// Another version of the program wrote a report.
+    #[error(
+        "the report of node {0} was written by another version of ringkv; write all reports with the same version"
+    )]
+    Format(u64),
+    /// The reports are from different clusters.
+    #[error("node {0} belongs to cluster `{1}`, but node {2} to `{3}`")]
+    Clusters(u64, String, u64, String),
+    /// Some of the nodes were recovered without the others.
+    #[error(
+        "the nodes {0} and {1} were not recovered together. To use the data of both, run this command with --undo on each \
+         recovered node, then write all reports again"
+    )]
+    Timelines(u64, u64),
+    /// There are two reports of one node.
+    #[error("there are two reports of node {0}; use the newer one")]
+    Twice(u64),
+    /// The nodes have no data.
+    #[error(
+        "there is no data of this cluster on {}, so nothing can be recovered; run this command on a node that has data",
+        list(.0)
+    )]
+    NoData(BTreeSet<u64>),
+    /// Every shard has a majority, and no node reports a problem.
+    #[error(
+        "nothing needs to be recovered: every shard has a majority of its replicas on {}; start the cluster as usual",
+        list(.0)
+    )]
+    NothingLost(BTreeSet<u64>),
+}
+
+/// Names nodes in a message.
+pub fn list(nodes: &BTreeSet<u64>) -> String {
+    let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();
+    match nodes.len() {
+        0 => "other nodes".to_owned(),
+        1 => format!("node {}", nodes[0]),
+        _ => format!("nodes {}", nodes.join(", ")),
+    }
+}
+
+/// A replica and its node.
+type Candidate<'a> = (u64, &'a ReplicaReport);
+
+impl Plan {
+    /// Plans the recovery from the reports of all nodes whose data are left. With `prefer_intact`, a shard continues from
+    /// an intact replica even if a damaged one has later writes.
+    pub fn of(reports: &[Report], prefer_intact: bool) -> Result<Plan, PlanError> {
+        check(reports)?;
+        let survivors: BTreeSet<u64> = reports.iter().map(|report| report.node).collect();
+        let newest = reports.iter().max_by_key(|report| (report.map.epoch, report.node)).expect("checked");
+        let all = || reports.iter().flat_map(|report| &report.replicas);
+        if all().all(|replica| replica.last.1 == 0 || replica.shard == META_SHARD) {
+            return Err(PlanError::NoData(survivors));
+        }
+        let map = current_map(&newest.map, reports);
+        let (term, index) = all()
+            .fold((0, 0), |(term, index), replica| (replica.last.0.max(term), replica.last.1.max(index)));
+        let mut homes: BTreeMap<u64, usize> = survivors.iter().map(|node| (*node, 0)).collect();
+        let mut recover = |info: &mut ShardInfo| {
+            let best = |prefer_intact| source(reports, info, &homes, prefer_intact);
+            let is_damaged =
+                |(_, replica): &Candidate<'_>| replica.damaged_parts > 0 && info.id != META_SHARD;
+            let source = best(prefer_intact);
+            let intact = source.filter(is_damaged).and_then(|_| best(true)).filter(|best| !is_damaged(best));
+            let intact = intact.map(|(node, replica)| (node, replica.clone()));
+            let loss = loss(reports, info, source);
+            let vacant =
+                || homes.iter().min_by_key(|(node, shards)| (**shards, **node)).map(|(node, _)| *node);
+            let node = source.map(|(node, _)| node).or_else(vacant).expect("there is a report");
+            *homes.get_mut(&node).expect("a survivor") += 1;
+            refound(info, node, map.epoch, &map.nodes);
+            let source = source.filter(|_| info.id != META_SHARD).map(|(_, replica)| replica.clone());
+            RecoveredShard { shard: info.id, node, source, loss, intact }
+        };
+        let mut infos = map.shards.clone();
+        let shards: Vec<RecoveredShard> = infos.iter_mut().map(&mut recover).collect();
+        let map = ClusterMap { shards: infos, ..map };
+        // With a problem, a node may not start although its replicas are complete.
+        let has_problems = reports.iter().any(|report| !report.problems.is_empty());
+        if !has_problems && shards.iter().all(|shard| shard.loss == Loss::Nothing) {
+            return Err(PlanError::NothingLost(survivors));
+        }
+        // The same reports and preference give the same timeline on every node, and any others give another one.
+        let random = reports.iter().fold(u64::from(prefer_intact), |random, report| random ^ report.nonce);
+        Ok(Plan {
+            cluster: newest.cluster.clone(),
+            timeline: newest.timeline.next(random),
+            map,
+            known_epoch: newest.map.epoch,
+            start: (term + 1, index + INDEX_GAP),
+            survivors,
+            shards,
+        })
+    }
+
+    /// Returns the nodes of the cluster without a report. They must never start with their former data.
+    pub fn lost_nodes(&self) -> BTreeSet<u64> {
+        self.map.nodes.iter().map(|node| node.id).filter(|node| !self.survivors.contains(node)).collect()
+    }
+}
+
+fn check(reports: &[Report]) -> Result<(), PlanError> {
+    let first = reports.first().ok_or(PlanError::Nothing)?;
+    let mut nodes = BTreeSet::new();
+    for report in reports {
+        if report.format != FORMAT {
+            return Err(PlanError::Format(report.node));
+        }
+        if report.cluster != first.cluster {
+            let (one, other) = (first.cluster.clone(), report.cluster.clone());
+            return Err(PlanError::Clusters(first.node, one, report.node, other));
+        }
+        if report.timeline != first.timeline {
+            return Err(PlanError::Timelines(first.node, report.node));
+        }
+        if !nodes.insert(report.node) {
+            return Err(PlanError::Twice(report.node));
+        }
+    }
+    Ok(())
+}
+
+/// Brings the newest known map up to date with the data, and gives it an epoch that no node can know.
+fn current_map(newest: &ClusterMap, reports: &[Report]) -> ClusterMap {
+    let mut map = newest.clone();
+    map.epoch += EPOCH_GAP;
+    // Nodes may have joined after the newest known map was made.
+    for report in reports.iter().filter(|report| newest.node(report.node).is_none()) {
+        map.nodes.extend(report.map.node(report.node).cloned());
+    }
+    map.nodes.sort_by_key(|node| node.id);
+    // The data directories of all nodes will be new ones.
+    map.nodes.iter_mut().for_each(|node| node.store = 0);
+    let replicas = reports.iter().flat_map(|report| &report.replicas).filter(|replica| replica.last.1 > 0);
+    // The most advanced replica of each shard comes last, so its slots count.
+    let mut known: Vec<_> =
+        replicas.filter_map(|replica| Some((replica.last, replica.shard, replica.slots?))).collect();
+    known.sort_unstable_by_key(|(last, _, slots)| (*last, Reverse(slots.last)));
+    splits::follow(&mut map, &known.into_iter().map(|(_, shard, slots)| (shard, slots)).collect());
+    place_founders(&mut map);
+    map
+}
+
+/// Returns the most advanced replica of a shard, or the most advanced intact one if `prefer_intact` is set and there is
+/// one. Of equal ones, returns that with the least damage, on the node with the fewest shards so far.
+/// If there is none, returns a replica of the shard that it was split from, or of an earlier one, that still has the
+/// keys.
+fn source<'a>(
+    reports: &'a [Report],
+    info: &ShardInfo,
+    homes: &BTreeMap<u64, usize>,
+    prefer_intact: bool,
+) -> Option<Candidate<'a>> {
+    let all =
+        || reports.iter().flat_map(|report| report.replicas.iter().map(|replica| (report.node, replica)));
+    let best = |candidates: Vec<Candidate<'a>>| {
+        let rank = |(node, replica): &Candidate<'a>| {
+            // A shard that was split later has newer keys, and the positions of different logs cannot be compared.
+            let is_avoided = prefer_intact && replica.damaged_parts > 0;
+            let newest = (Reverse(replica.shard), is_avoided, Reverse(replica.last));
+            (newest, replica.damaged_parts, !replica.is_intact, homes[node], *node, replica.generation)
+        };
+        let best = candidates.iter().copied().min_by_key(rank)?;
+        let is_same = |(_, replica): &Candidate<'a>| {
+            (replica.shard, replica.last_write) == (best.1.shard, best.1.last_write)
+        };
+        // Later entries without data, as a new leader writes them, do not matter.
+        let same = candidates.into_iter().filter(is_same);
+        same.min_by_key(|candidate| (candidate.1.damaged_parts, rank(candidate)))
+    };
+    let has_keys = |(_, replica): &Candidate<'a>| {
+        let (Some(held), Some(wanted)) = (replica.held_slots, info.slots) else { return false };
+        held.first <= wanted.first && held.last >= wanted.last
+    };
+    let own = all().filter(|(_, replica)| replica.shard == info.id && replica.last.1 > 0);
+    best(own.collect()).or_else(|| best(all().filter(has_keys).collect()))
+}
+
+/// Returns the writes that may be missing if a shard continues from `source`.
+fn loss(reports: &[Report], info: &ShardInfo, source: Option<Candidate<'_>>) -> Loss {
+    let listed = || {
+        let plan = [&info.plan.placed, &info.plan.founders].into_iter().flatten().copied();
+        info.replicas.iter().map(|replica| replica.node).chain(plan).collect()
+    };
+    let Some((_, replica)) = source else { return Loss::Everything { nodes: listed() } };
+    if replica.shard != info.id {
+        return Loss::LaterWrites { nodes: listed() };
+    }
+    let intact = |id: &u64| {
+        let report = reports.iter().find(|report| report.node == node_of(*id));
+        report.is_some_and(|report| {
+            let is_it = |other: &ReplicaReport| {
+                other.shard == info.id && other.is_intact && raft_id(report.node, other.generation) == *id
+            };
+            report.replicas.iter().any(is_it)
+        })
+    };
+    let has_majority = |voters: &Vec<u64>| {
+        voters.iter().filter(|id| intact(id)).count() > voters.len() / 2 || voters.is_empty()
+    };
+    let is_ahead = |other: &ReplicaReport| {
+        other.shard == info.id && other.last > replica.last && other.last_write != replica.last_write
+    };
+    let ahead =
+        reports.iter().filter(|report| report.replicas.iter().any(is_ahead)).map(|report| report.node);
+    let mut nodes: BTreeSet<u64> = ahead.collect();
+    let is_known = !replica.voters[0].is_empty() && replica.voters.iter().all(has_majority);
+    let has_all_writes = is_known && nodes.is_empty();
+    if !is_known {
+        nodes.extend(replica.voters.iter().flatten().filter(|id| !intact(id)).map(|id| node_of(*id)));
+    }
+    match replica.damaged_parts {
+        // The recovery makes a new meta shard.
+        parts @ 1.. if info.id != META_SHARD => Loss::DamagedParts { parts, nodes },
+        _ if has_all_writes => Loss::Nothing,
+        _ => Loss::LaterWrites { nodes },
+    }
+}
+
+/// Describes a shard that starts with one replica, on `node`. The controller restores the former placement. A
+/// split that the replica has not applied is cancelled.
+fn refound(info: &mut ShardInfo, node: u64, epoch: u64, nodes: &[NodeInfo]) {
+    let plan = &mut info.plan;
+    if plan.placed.is_empty() {
+        plan.placed = vec![node];
+    }
+    let copies = u32::try_from(plan.placed.len()).expect("nodes are numbered in 20 bits").max(plan.copies);
+    *plan = ShardPlan { epoch, founders: vec![node], copies, split: None, ..plan.clone() };
+    let cores = nodes.iter().find(|known| known.id == node).map_or(1, |known| known.cores);
+    info.replicas = vec![ReplicaInfo { node, core: core_of(info.id, cores) }];
+    info.leader = None;
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,76 @@
+//! The section of the storage engine in the configuration file.
+
+use serde::{Deserialize, Serialize};
+
+use super::{ConfigError, invalid};
+
+const MIB: u64 = 1 << 20;
+
+/// `[storage]`: the storage engine of the state machine.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Storage {
+    /// The storage engine.
+    pub engine: EngineKind,
+    /// Size of the node's cache of blocks and values, shared by its shards.
+    pub cache_bytes: u64,
+    /// Size of the node's memtables, shared by its shards.
+    pub write_buffer_bytes: u64,
+    /// Free disk space below which writes that add data are refused; 0 for a size that depends on the file
+    /// system.
+    pub free_bytes_min: u64,
+    /// Number of background threads for flushes and compactions.
+    pub background_threads: u32,
+    /// Number of threads per core for reads that need the disk.
+    pub reader_threads: u32,
+    /// Time between two comparisons of the data of a shard's replicas, in seconds; 0 for never.
+    pub compare_interval_s: u64,
+}
+
+/// The storage engines of RingKV.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EngineKind {
+    /// RocksDB with key-value separation.
+    Rocksdb,
+    /// An ordered map in memory, restored at every start from its last image and the log.
+    Memory,
+}
+
+impl std::fmt::Display for EngineKind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            EngineKind::Rocksdb => "rocksdb",
+            EngineKind::Memory => "memory",
+        })
+    }
+}
+
+impl Default for Storage {
+    fn default() -> Self {
+        Self {
+            engine: EngineKind::Rocksdb,
+            cache_bytes: 1024 * MIB,
+            write_buffer_bytes: 128 * MIB,
+            free_bytes_min: 0,
+            background_threads: 2,
+            reader_threads: 4,
+            compare_interval_s: 3600,
+        }
+    }
+}
+
+impl Storage {
+    pub(super) fn validate(&self) -> Result<(), ConfigError> {
+        if self.write_buffer_bytes < 8 * MIB {
+            return invalid("storage.write_buffer_bytes", "must be at least 8 MiB");
+        }
+        if self.background_threads == 0 || self.background_threads > 256 {
+            return invalid("storage.background_threads", "give 1 to 256");
+        }
+        if self.reader_threads == 0 || self.reader_threads > 64 {
+            return invalid("storage.reader_threads", "give 1 to 64");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,71 @@
+//! Feature levels ([`crate::cluster::level`]): raising that of the cluster, and replicas whose log contains an entry
+//! that this node does not know.
+//!
+//! Such an entry means that this version runs in a cluster with a higher feature level. The replica stops applying just
+//! before the entry, keeps its log, and continues after an upgrade. The other shards of the node are not affected.
+
+use std::collections::BTreeMap;
+
+use raft::mutation::{self, Mutation};
+
+use super::Core;
+use crate::cluster::level::Level;
+use crate::cluster::topology::ChangeKind;
+
+/// Ticks between two attempts to hand over groups that this node cannot apply.
+const ATTEMPT_TICKS: u32 = 10;
+
+impl Core {
+    /// Returns the highest feature level of each node in the map, as the nodes reported it. The list lacks nodes that
+    /// are not connected: they may come back with another version.
+    pub(super) fn levels(&self) -> BTreeMap<u64, Level> {
+        let silent = self.silent_nodes();
+        let is_heard =
+            |node| silent.get(&node).is_some_and(|time| *time < self.config.raft.election_timeout());
+        let level = |node: u64| match self.peers.process(node) {
+            _ if node == self.config.node => Some(self.config.level),
+            process => process.filter(|it| it.is_connected && is_heard(node)).map(|process| process.level),
+        };
+        self.map.nodes.iter().filter_map(|node| Some((node.id, level(node.id)?))).collect()
+    }
+
+    /// Returns the change that raises the feature level, if all nodes of the cluster support a higher one.
+    pub(super) fn next_level(&self) -> Option<ChangeKind> {
+        let levels = self.levels();
+        let knows_all = levels.len() == self.map.nodes.len() || mutation::active(Mutation::RaiseLevelEarly);
+        let lowest = match mutation::active(Mutation::RaiseLevelEarly) {
+            true => levels.values().max(),
+            false => levels.values().min(),
+        };
+        let level = lowest.copied().filter(|level| knows_all && *level > self.map.level)?;
+        Some(ChangeKind::RaiseLevel { level })
+    }
+
+    /// Takes note that the next entry of a replica cannot be applied by this version.
+    pub(super) fn halt(&mut self, shard: u32) {
+        let replica = self.shards.replica_mut(shard);
+        self.lane.queued_bytes -= replica.apply.clear();
+        let index = replica.raft.applied().0 + 1;
+        tracing::error!(
+            shard,
+            index,
+            "the log contains an entry of a newer version of RingKV, so this replica stops before it; upgrade this node"
+        );
+        self.follow_priority(shard);
+    }
+
+    /// Hands over the groups that this node leads but cannot apply.
+    pub(super) fn tick_halted(&mut self) {
+        if !self.clocks.every(ATTEMPT_TICKS) {
+            return;
+        }
+        for shard in self.shards.led() {
+            let replica = self.shards.replica(shard);
+            let successor = replica.raft.best_successor().filter(|_| replica.apply.is_halted());
+            // If Raft refuses, a later attempt follows.
+            if successor.is_some_and(|to| self.shards.replica_mut(shard).raft.transfer_leader(to).is_ok()) {
+                self.shards.touch(shard);
+            }
+        }
+    }
+}

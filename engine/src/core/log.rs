@@ -1,0 +1,268 @@
+//! The log of one core, and what waits for it: promises that may leave once they are on disk, and the deletion of
+//! removed replicas.
+//!
+//! Invariants:
+//! - a promise (vote, append acknowledgement, own vote toward commit) is sent only after the log position it
+//!   depends on is flushed;
+//! - a log that cannot grow keeps room for votes, terms, and the records that free its segments.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::mem::{replace, take};
+use std::rc::Rc;
+
+use raft::mutation::{self, Mutation};
+use raft::{Message, Nanos, Ready, ReadyId};
+use wal::{BatchId, Lsn, SegmentTask, StreamId, Wal};
+
+use super::{Effect, ReplicaId};
+use crate::convert;
+
+/// Pause after a failed segment task.
+const SEGMENT_PAUSE: Nanos = Nanos::from_millis(500);
+
+/// The log of one core.
+pub(super) struct Log {
+    /// Shared with the replicas' view of it ([`WalLog`](super::replica::WalLog)).
+    pub wal: Rc<RefCell<Wal>>,
+    /// In the order of their log positions.
+    unflushed: VecDeque<(Lsn, Unflushed)>,
+    /// Deletions that wait until the log says that the replicas were removed, in the order of their positions.
+    removals: VecDeque<(Lsn, Effect)>,
+    /// The end of the log when it was last sealed.
+    sealed: Lsn,
+    watch: WriteWatch,
+    /// True if writes were slow, or the log could not grow, at the last check.
+    pub is_slow: bool,
+    /// True if no further segment can be created.
+    pub is_confined: bool,
+    /// Time of the next segment task after a failure.
+    segments_due: Nanos,
+    /// Bytes of entries that were accepted in this turn and are not in the log yet.
+    accepted_bytes: u64,
+}
+
+/// A `Ready` whose log records are not flushed yet.
+pub(super) struct Unflushed {
+    pub replica: ReplicaId,
+    pub ready: ReadyId,
+    /// Messages that promise what the records say.
+    pub messages: Vec<Message>,
+}
+
+impl Log {
+    pub fn new(wal: Wal) -> Log {
+        Log {
+            wal: Rc::new(RefCell::new(wal)),
+            unflushed: VecDeque::new(),
+            removals: VecDeque::new(),
+            sealed: Lsn::default(),
+            watch: WriteWatch::default(),
+            is_slow: false,
+            is_confined: false,
+            segments_due: Nanos::ZERO,
+            accepted_bytes: 0,
+        }
+    }
+
+    /// Appends the entries and the hard state of a `Ready`. Returns the position of the last record, if there is any.
+    pub fn append(&mut self, stream: StreamId, ready: &mut Ready) -> Option<Lsn> {
+        let mut wal = self.wal.borrow_mut();
+        let mut lsn = ready.truncate_from.map(|from| wal.truncate_suffix(stream, from.0));
+        let entries: Vec<wal::Entry> = take(&mut ready.entries).into_iter().map(convert::wal_entry).collect();
+        if !entries.is_empty() {
+            lsn = Some(wal.append(stream, &entries));
+        }
+        // A new commit index alone is not worth a write: a restarted replica learns it from the leader.
+        if let Some(hard_state) = ready.hard_state.filter(|_| ready.must_sync || !entries.is_empty()) {
+            lsn = Some(wal.set_state(stream, convert::stream_state(hard_state)));
+        }
+        lsn
+    }
+
+    /// Queues a `Ready` until its log position is flushed. A `Ready` that wrote nothing waits for those before
+    /// it; if there are none, it is returned.
+    pub fn await_flush(&mut self, lsn: Option<Lsn>, waiting: Unflushed) -> Option<Unflushed> {
+        match lsn.or_else(|| self.unflushed.back().map(|(lsn, _)| *lsn)) {
+            Some(lsn) if !mutation::active(Mutation::AckBeforeFlush) => {
+                self.unflushed.push_back((lsn, waiting));
+                None
+            }
+            _ => Some(waiting),
+        }
+    }
+
+    /// Notes that a batch is on disk. Returns the time at which its write began.
+    pub fn on_written(&mut self, batch: BatchId, now: Nanos) -> Option<Nanos> {
+        self.wal.borrow_mut().on_written(batch);
+        self.watch.end(batch, now)
+    }
+
+    /// Removes the first `Ready` whose log position is flushed.
+    pub fn pop_flushed(&mut self) -> Option<Unflushed> {
+        let flushed = self.wal.borrow().flushed_lsn();
+        let (lsn, _) = self.unflushed.front()?;
+        if *lsn <= flushed { self.unflushed.pop_front().map(|(_, waiting)| waiting) } else { None }
+    }
+
+    /// Carries out `deletion` once the log is flushed up to `lsn`, where it says that a replica was removed.
+    pub fn delete_after(&mut self, lsn: Lsn, deletion: Effect) {
+        self.removals.push_back((lsn, deletion));
+    }
+
+    /// Removes the deletions whose log position is flushed.
+    pub fn due_deletions(&mut self) -> impl Iterator<Item = Effect> {
+        let flushed = self.wal.borrow().flushed_lsn();
+        let due = self.removals.partition_point(|(lsn, _)| *lsn <= flushed);
+        self.removals.drain(..due).map(|(_, deletion)| deletion)
+    }
+
+    /// Starts the writes and segment tasks that are due.
+    pub fn write(&mut self, now: Nanos, effects: &mut Vec<Effect>) {
+        let mut wal = self.wal.borrow_mut();
+        self.accepted_bytes = 0;
+        while now >= self.segments_due
+            && let Some(task) = wal.poll_segment_task()
+        {
+            effects.push(Effect::Segment(task));
+        }
+        while let Some(batch) = wal.poll_write() {
+            self.watch.begin(batch.id, now);
+            effects.push(Effect::WriteWal(batch));
+        }
+        self.watch.note_room(!wal.lacks_segment(), now);
+    }
+
+    /// True if nothing is being written, or waits for it.
+    pub fn is_idle(&self) -> bool {
+        let wal = self.wal.borrow();
+        wal.inflight() == 0 && !wal.has_queued()
+    }
+
+    /// Records in an idle log that all of it is flushed. Without such a record, damage to the last batch
+    /// cannot be distinguished from a write that was torn by a crash.
+    pub fn seal_if_idle(&mut self) {
+        let flushed = self.wal.borrow().flushed_lsn();
+        if self.is_idle() && flushed > self.sealed {
+            self.sealed = flushed;
+            self.wal.borrow_mut().seal();
+        }
+    }
+
+    /// Checks whether writes take longer than `limit` (zero: no limit), and logs a warning when that begins.
+    pub fn check(&mut self, now: Nanos, limit: Nanos) -> Slowness {
+        let (slowest, stuck) = (self.watch.slowest(now), self.watch.stuck_for(now));
+        let over = |time: Nanos| limit > Nanos::ZERO && time >= limit;
+        let found = Slowness { is_slow: over(slowest), is_stuck: over(stuck) };
+        let was_slow = replace(&mut self.is_slow, found.is_slow || found.is_stuck);
+        if self.is_slow && !was_slow {
+            let millis = slowest.max(stuck).0 / 1_000_000;
+            match found.is_stuck {
+                true => tracing::error!(
+                    millis,
+                    "the log cannot grow because its disk is full; transferring leaderships to other nodes; free space \
+                     on the disk of the log"
+                ),
+                false => tracing::warn!(
+                    millis,
+                    "writes to the log are slow; transferring leaderships to other nodes; check the disk of the log"
+                ),
+            }
+        }
+        found
+    }
+
+    // ---- Full disks ----------------------------------------------------------------------------------------------
+
+    /// Handles a segment that was created or recycled.
+    pub fn on_segment_done(&mut self, task: SegmentTask) {
+        let is_new = matches!(task, SegmentTask::Create { .. });
+        let mut wal = self.wal.borrow_mut();
+        wal.on_segment_task_done(task);
+        if self.is_confined && is_new {
+            tracing::info!("created a log segment: the disk of the log has free space again");
+        }
+        // If there are enough spare segments, none is created. The next creation will show whether there is
+        // room.
+        self.is_confined &= !is_new && wal.spare_segments() < wal.config().pool_min;
+    }
+
+    /// Handles a segment that could not be created because the disk of the log is full. From now on the log
+    /// uses only its existing segments: state machines are flushed and old entries dropped as soon as that
+    /// frees a segment (`super::compaction`).
+    pub fn on_segment_failed(&mut self, task: SegmentTask, now: Nanos) {
+        self.wal.borrow_mut().on_segment_task_failed(task);
+        self.is_confined = true;
+        self.segments_due = now.saturating_add(SEGMENT_PAUSE);
+    }
+
+    /// True if the log may take this many more bytes of entries.
+    pub fn has_room_for(&self, bytes: u64) -> bool {
+        !self.is_confined || self.wal.borrow().has_room_for(self.accepted_bytes + bytes)
+    }
+
+    /// Counts entries that this turn will append.
+    pub fn accept(&mut self, bytes: u64) {
+        self.accepted_bytes += bytes;
+    }
+
+    /// True if the log cannot grow and uses its last spare segments.
+    pub fn is_full(&self) -> bool {
+        let wal = self.wal.borrow();
+        let is_last = 2 * wal.spare_segments() < wal.config().pool_min;
+        self.is_confined && is_last && !mutation::active(Mutation::LeadWhenStuck)
+    }
+}
+
+/// The result of a check of the log's speed.
+#[derive(Clone, Copy)]
+pub(super) struct Slowness {
+    /// True if a write took too long.
+    pub is_slow: bool,
+    /// True if the log had no segment to write to for too long.
+    pub is_stuck: bool,
+}
+
+/// The writes in flight, with their start times.
+#[derive(Default)]
+struct WriteWatch {
+    under_way: VecDeque<(BatchId, Nanos)>,
+    /// The longest write that completed since the last check.
+    slowest: Nanos,
+    /// Start of the time for which the log has had no segment to write to.
+    stuck_since: Option<Nanos>,
+}
+
+impl WriteWatch {
+    fn begin(&mut self, batch: BatchId, now: Nanos) {
+        self.under_way.push_back((batch, now));
+    }
+
+    /// Removes a write, and returns its start time.
+    fn end(&mut self, batch: BatchId, now: Nanos) -> Option<Nanos> {
+        // Batches complete nearly in order, so this checks only the first few.
+        let position = self.under_way.iter().position(|(id, _)| *id == batch)?;
+        let (_, begun) = self.under_way.remove(position)?;
+        self.slowest = self.slowest.max(now.since(begun));
+        Some(begun)
+    }
+
+    /// Notes whether the log has a segment to write to.
+    fn note_room(&mut self, has_room: bool, now: Nanos) {
+        self.stuck_since = if has_room { None } else { self.stuck_since.or(Some(now)) };
+    }
+
+    /// Returns the longest duration of any write since the last check, including the current duration of
+    /// those in flight.
+    fn slowest(&mut self, now: Nanos) -> Nanos {
+        let waiting = self.under_way.front().map_or(Nanos::ZERO, |(_, begun)| now.since(*begun));
+        take(&mut self.slowest).max(waiting)
+    }
+
+    /// Returns the time for which the log has not been able to grow.
+    fn stuck_for(&self, now: Nanos) -> Nanos {
+        self.stuck_since
+            .filter(|_| !mutation::active(Mutation::LeadWhenStuck))
+            .map_or(Nanos::ZERO, |at| now.since(at))
+    }
+}

@@ -1,0 +1,262 @@
+//! Applying committed entries: the replica's queue, and the tasks that the apply thread gets from it.
+//!
+//! Invariant: entries leave the queue in index order, and the next ones only when those before are applied.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use raft::mutation::{self, Mutation};
+use raft::{Entry, EntryKind, Index, Nanos, NodeId};
+
+use super::digest::{self, DigestTask};
+use super::retention::compaction_index;
+use super::{Clock, Outputs, Replica, ReplicaId};
+use crate::cluster::level::{self, Level};
+use crate::cluster::topology::Change;
+use crate::machine::{
+    self, AppliedBatch, ApplyError, Domain, Machine, MachineEntry, Outcome, Recall, SplitPlan, Times,
+};
+use crate::store::{Applied as Position, StorageEngine};
+
+/// Committed entries that wait for the apply lane.
+#[derive(Debug, Default)]
+pub(crate) struct ApplyQueue {
+    entries: VecDeque<Entry>,
+    /// Time since which the first of `entries` has been waiting.
+    pub since: Nanos,
+    /// True while a task with entries of this replica is in flight.
+    is_busy: bool,
+    /// True if the next entry is one that this version does not know: see `core::levels`.
+    is_halted: bool,
+}
+
+impl ApplyQueue {
+    /// True if all committed entries are applied.
+    pub fn is_drained(&self) -> bool {
+        self.entries.is_empty() && !self.is_busy
+    }
+
+    /// True if the next task may have entries of this replica. Only one at a time has, so that they are
+    /// applied in order.
+    pub fn is_ready(&self) -> bool {
+        !self.entries.is_empty() && !self.is_busy
+    }
+
+    pub fn holds(&self, index: Index) -> bool {
+        self.entries.iter().any(|entry| entry.index == index)
+    }
+
+    /// True if this version cannot apply the next entry, and so none of the later ones.
+    pub fn is_halted(&self) -> bool {
+        self.is_halted
+    }
+
+    /// True if a digest entry is waiting.
+    pub fn has_digest_entry(&self) -> bool {
+        self.entries.iter().any(|entry| digest_part(entry).is_some())
+    }
+
+    /// Queues committed and flushed entries. Returns their bytes. After a halt, they stay in the log.
+    pub fn push(&mut self, entries: Vec<Entry>, now: Nanos) -> u64 {
+        if self.is_halted {
+            return 0;
+        }
+        if self.entries.is_empty() {
+            self.since = now;
+        }
+        let bytes = entries.iter().map(entry_bytes).sum();
+        self.entries.extend(entries);
+        bytes
+    }
+
+    /// Drops the waiting entries, and returns their bytes. Entries that a task has taken are counted when the
+    /// task completes.
+    pub fn clear(&mut self) -> u64 {
+        self.entries.drain(..).map(|entry| entry_bytes(&entry)).sum()
+    }
+}
+
+/// Returns the size of an entry in byte-bounded queues: its payload and an overhead.
+fn entry_bytes(entry: &Entry) -> u64 {
+    const OVERHEAD: u64 = 64;
+    u64::try_from(entry.data.len()).expect("an entry fits the address space") + OVERHEAD
+}
+
+/// Entries of one replica to apply.
+#[derive(Debug)]
+pub struct ApplyBatch {
+    /// The replica.
+    pub replica: ReplicaId,
+    /// The entries, in index order; an empty payload changes only the applied position.
+    pub entries: Vec<MachineEntry>,
+    pub(crate) bytes: u64,
+    compact_to: Option<Index>,
+    /// Set if the batch consists of one entry that splits the shard.
+    split: Option<SplitTask>,
+    /// Set if the batch ends with a digest entry, and its digest is wanted: the first key of the part to compare.
+    pub(crate) digest: Option<Bytes>,
+}
+
+/// The split that a batch carries out.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SplitTask {
+    pub into: u32,
+    /// The Raft id of the replica. It makes a replica of the child only if it is a voter. If the node has
+    /// lost its disk, a later replica reads the same log, but does not know what the node's first replica of
+    /// the child has promised.
+    voter: NodeId,
+    /// True to make a replica of the child.
+    pub make: bool,
+}
+
+impl ApplyBatch {
+    /// Applies the batch. If it splits the shard, `found` first makes the child's replica from the state
+    /// before the entry, durably; and the entry itself is durable when this returns.
+    pub fn apply(
+        &self,
+        machine: &mut Machine,
+        found: impl FnOnce(&dyn StorageEngine, &SplitPlan, Position),
+    ) -> Result<Applied, ApplyError> {
+        let Some(split) = &self.split else {
+            let result = machine.apply(&self.entries)?;
+            return self.done(machine, result, false);
+        };
+        let [entry] = self.entries.as_slice() else { panic!("a split entry must be applied alone") };
+        let plan = machine.split_by(entry).filter(|_| split.make);
+        let votes = machine.conf_state().voters.contains(&split.voter);
+        let plan = plan.filter(|_| votes || mutation::active(Mutation::FoundAgain));
+        if let Some(plan) = &plan {
+            found(machine.engine().as_ref(), plan, Position { index: entry.index, term: entry.term });
+        }
+        let result = machine.apply(&self.entries)?;
+        machine.engine().flush_for_certain()?;
+        self.done(machine, result, plan.is_some())
+    }
+
+    /// Returns the completion of this batch.
+    fn done(&self, machine: &Machine, result: AppliedBatch, made: bool) -> Result<Applied, ApplyError> {
+        let index = Index(result.applied.index);
+        let digest =
+            self.digest.as_ref().map(|first| DigestTask::new(machine.engine().as_ref(), index, first));
+        Ok(Applied {
+            replica: self.replica,
+            applied: Index(result.applied.index),
+            times: machine.times(),
+            recall: machine.recall(),
+            domain: machine.domain(),
+            outcomes: result.outcomes,
+            changes: result.changes,
+            bytes: self.bytes,
+            compact_to: self.compact_to,
+            has_split: self.split.map(|split| (split, made)),
+            digest: digest.transpose()?,
+        })
+    }
+}
+
+/// The result of applying entries of one replica.
+#[derive(Debug)]
+pub struct Applied {
+    pub(crate) replica: ReplicaId,
+    applied: Index,
+    times: Times,
+    recall: Recall,
+    /// The shard's slots as the state machine has recorded them.
+    domain: Option<Domain>,
+    outcomes: Vec<(u64, Outcome)>,
+    /// Changes of the cluster map.
+    pub(crate) changes: Vec<Change>,
+    pub(crate) bytes: u64,
+    compact_to: Option<Index>,
+    /// The split, and whether a replica of the child was made.
+    pub(crate) has_split: Option<(SplitTask, bool)>,
+    /// The digest to compute.
+    pub(crate) digest: Option<DigestTask>,
+}
+
+/// Returns the first key of the part in a digest entry; `None` for any other entry.
+fn digest_part(entry: &Entry) -> Option<Bytes> {
+    digest::part_in(&entry.data).filter(|_| entry.kind == EntryKind::Normal)
+}
+
+/// True if a node that supports a feature level can apply the entry.
+pub(crate) fn is_known(entry: &Entry, level: Level) -> bool {
+    entry.kind != EntryKind::Normal
+        || machine::is_known(&entry.data, level)
+        || compaction_index(&entry.data).is_some()
+        || (digest::part_in(&entry.data).is_some() && level >= level::DIGESTS)
+}
+
+/// Converts a committed entry for the state machine.
+pub(crate) fn machine_entry(entry: Entry, want_outcome: bool) -> MachineEntry {
+    let is_normal = entry.kind == EntryKind::Normal;
+    // Entries that change only the applied position of the state machine.
+    let is_bare =
+        is_normal && (compaction_index(&entry.data).is_some() || digest::part_in(&entry.data).is_some());
+    MachineEntry {
+        index: entry.index.0,
+        term: entry.term.0,
+        kind: entry.kind,
+        want_outcome: is_normal && !is_bare && want_outcome,
+        payload: if is_bare { bytes::Bytes::new() } else { entry.data },
+    }
+}
+
+impl Replica {
+    /// Takes entries for one task of the apply lane: at most about `bytes_max` bytes, and none if the next
+    /// entry splits the shard and the stream of the child is not ready yet. `level` is the highest feature level that
+    /// this node supports: the replica halts before an entry that needs a higher one.
+    pub fn take_batch(&mut self, bytes_max: u64, level: Level, now: Nanos) -> Option<ApplyBatch> {
+        let mut batch = ApplyBatch {
+            replica: self.id,
+            entries: Vec::with_capacity(self.apply.entries.len().min(256)),
+            bytes: 0,
+            compact_to: None,
+            split: None,
+            digest: None,
+        };
+        // A split entry is applied alone, and an entry whose digest is wanted last.
+        while batch.bytes < bytes_max && batch.split.is_none() && batch.digest.is_none() {
+            let Some(entry) = self.apply.entries.front() else { break };
+            if !is_known(entry, level) {
+                self.apply.is_halted = batch.entries.is_empty();
+                break;
+            }
+            if let Some(pending) = self.splits.pending_at(entry.index) {
+                let Some(make) = pending.make.filter(|_| batch.entries.is_empty()) else { break };
+                batch.split = Some(SplitTask { into: pending.into, voter: self.raft.id(), make });
+            }
+            let entry = self.apply.entries.pop_front().expect("just seen");
+            batch.bytes += entry_bytes(&entry);
+            if entry.kind == EntryKind::Normal {
+                batch.compact_to = batch.compact_to.max(compaction_index(&entry.data));
+            }
+            batch.digest = digest_part(&entry).filter(|_| self.wants_digest(entry.index));
+            let wanted = self.writes.want_outcome(entry.index);
+            let entry = machine_entry(entry, wanted);
+            self.digests.is_due |= !entry.payload.is_empty();
+            batch.entries.push(entry);
+        }
+        if mutation::active(Mutation::ReorderApply) {
+            batch.entries.reverse();
+        }
+        self.apply.is_busy = !batch.entries.is_empty();
+        self.apply.since = now;
+        self.apply.is_busy.then_some(batch)
+    }
+
+    /// Takes over the result of a task, and answers the writes that waited for it. Returns the bytes that are
+    /// no longer in flight.
+    pub fn on_applied(&mut self, done: Applied, clock: Clock, outputs: &mut Outputs) -> u64 {
+        self.apply.is_busy = false;
+        self.snapshots.note_applied(done.bytes);
+        self.raft.on_applied(done.applied);
+        self.clock.applied(done.times);
+        // Many values may have expired at once: the removal of the rest does not wait for the next tick.
+        self.continue_removal(clock);
+        self.follow_domain(done.domain);
+        self.splits.on_applied(done.applied);
+        self.retention.agree(done.compact_to);
+        self.writes.on_applied(done.applied, done.recall, done.outcomes, outputs)
+    }
+}

@@ -1,0 +1,288 @@
+//! Reading the state of a replica: in memory on the core's own thread, or on a reader thread.
+//!
+//! Trim or snapshot may overtake a read on its way to a reader thread. So the thread checks the recorded
+//! slots once more after it has read.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use net::map::SlotRange;
+use net::protocol::{self, Answer, Program, Refusal, Reply};
+use net::slot::slot_of;
+use net::types::{RequestId, Value};
+use raft::Nanos;
+
+use super::program::{self, ProgramTask, ReadHalt};
+use super::{Origin, ReplicaId};
+use crate::convert::SPLITTING;
+use crate::machine::redis::table;
+use crate::machine::{self, ReadValue, StoredValue, split};
+use crate::store::{ReadTier, StorageEngine, StoreError};
+use crate::width::u64_of;
+
+/// Operation of a read. Its keys are copies: a request may wait long, and must not keep its receive buffer
+/// alive.
+#[derive(Clone, Debug)]
+pub(crate) enum Query {
+    Get {
+        namespace: u8,
+        slot: u16,
+        key: Bytes,
+    },
+    Exists {
+        namespace: u8,
+        slot: u16,
+        key: Bytes,
+    },
+    /// A read-only program. `is_light`: short enough for the executor, if its keys are in memory.
+    Program {
+        program: Program,
+        is_light: bool,
+        value_bytes_max: usize,
+    },
+    Count {
+        namespace: u8,
+        slots: SlotRange,
+    },
+    Scan {
+        namespace: u8,
+        slots: SlotRange,
+        start: Bytes,
+        end: Option<Bytes>,
+        limit: u32,
+        keys_only: bool,
+    },
+}
+
+impl Query {
+    /// True if the whole query is within these slots.
+    pub(super) fn lies_in(&self, own: SlotRange) -> bool {
+        let has = |slot: u16| own.contains(slot);
+        match self {
+            Query::Get { slot, .. } | Query::Exists { slot, .. } => has(*slot),
+            // The keys of a program may be in several slots of the shard, so each one is checked.
+            Query::Program { program, .. } => program_keys(program).all(|key| has(slot_of(key))),
+            Query::Scan { slots, .. } | Query::Count { slots, .. } => has(slots.first) && has(slots.last),
+        }
+    }
+}
+
+/// Returns the keys of a program that was checked when it arrived.
+fn program_keys(program: &Program) -> impl Iterator<Item = &[u8]> {
+    let watched = program.watched.iter().map(|watched| &watched.key[..]);
+    let keys = program.commands.iter().flat_map(|command| {
+        let spec = table::lookup(&command.args[0]).expect("a command that was checked");
+        table::keys(spec, &command.args).into_iter().flatten().map(|key| &key[..])
+    });
+    watched.chain(keys)
+}
+
+/// A read and the destination of its answer.
+#[derive(Debug)]
+pub(crate) struct ReadRequest {
+    pub origin: Origin,
+    pub request: RequestId,
+    pub query: Query,
+    /// The shard's slots when the read arrived, which include those of the read.
+    pub slots: Option<SlotRange>,
+    /// True if it may be answered at once, however old the state is.
+    pub stale: bool,
+    pub deadline: Nanos,
+    /// The shard's time at which the read found an expired value, if it did. The read then waits until the
+    /// log has recorded the expiry.
+    pub as_of_ms: Option<u64>,
+}
+
+impl ReadRequest {
+    /// Returns the size of the read while it waits: its keys and an overhead.
+    pub(super) fn bytes(&self) -> u64 {
+        const OVERHEAD: u64 = 256;
+        let keys = match &self.query {
+            Query::Get { key, .. } | Query::Exists { key, .. } => key.len(),
+            Query::Scan { start, end, .. } => start.len() + end.as_ref().map_or(0, Bytes::len),
+            Query::Program { program, .. } => {
+                program.pieces().map(|piece| piece.len() + std::mem::size_of::<Bytes>()).sum()
+            }
+            Query::Count { .. } => 0,
+        };
+        u64_of(keys) + OVERHEAD
+    }
+}
+
+/// A read that may be served now.
+pub struct ReadTask {
+    /// The replica to read from.
+    pub replica: ReplicaId,
+    /// Its data.
+    pub engine: Arc<dyn StorageEngine>,
+    /// The connection that waits for the answer.
+    pub origin: Origin,
+    /// The request to answer.
+    pub request: RequestId,
+    /// The shard's time.
+    pub(super) now_ms: u64,
+    /// The time that decides whether a value has expired. A value that has expired by `now_ms`, but not by
+    /// this time, is due.
+    pub(super) seen_ms: u64,
+    /// Lead of both times over the wall clocks.
+    pub(super) ahead_ms: i64,
+    pub(super) deadline: Nanos,
+    /// Applied index of the replica when the task was created.
+    pub applied_index: u64,
+    /// Possible age of the answer, if the read asked for no guarantee.
+    pub freshness: Option<protocol::Freshness>,
+    /// The shard's slots when the task was created.
+    pub(super) slots: Option<SlotRange>,
+    pub(super) query: Query,
+}
+
+impl std::fmt::Debug for ReadTask {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ReadTask").field("replica", &self.replica).field("query", &self.query).finish()
+    }
+}
+
+/// The result of a [`ReadTask`].
+#[derive(Debug)]
+pub struct ReadDone(pub(crate) End);
+
+/// Results of a read.
+#[derive(Debug)]
+pub(crate) enum End {
+    /// The read was answered.
+    Answered { origin: Origin, reply: Reply },
+    /// The read found a value that is due to expire.
+    Due { replica: ReplicaId, read: Box<ReadRequest> },
+}
+
+/// Reasons why a read has no answer.
+pub(super) enum Unread {
+    /// A value is due to expire.
+    Due,
+    /// The read is refused.
+    Refused(Refusal),
+}
+
+impl From<Refusal> for Unread {
+    fn from(refusal: Refusal) -> Unread {
+        Unread::Refused(refusal)
+    }
+}
+
+impl ReadTask {
+    /// Reads from memory alone, or from disk too. Returns `None` if the data are not in memory. A reader
+    /// thread calls this with [`ReadTier::All`], which always returns an answer.
+    pub fn run(&self, tier: ReadTier) -> Option<ReadDone> {
+        let result = match self.read(tier)? {
+            Ok(answer) if tier == ReadTier::All => self.still_own().map(|()| answer),
+            Ok(answer) => Ok(answer),
+            Err(Unread::Due) => return Some(self.due()),
+            Err(Unread::Refused(refusal)) => Err(refusal),
+        };
+        let reply = Reply { id: self.request, result };
+        Some(ReadDone(End::Answered { origin: self.origin, reply }))
+    }
+
+    /// Returns the same read, to be repeated when the log has recorded the expiry.
+    fn due(&self) -> ReadDone {
+        let read = ReadRequest {
+            origin: self.origin,
+            request: self.request,
+            query: self.query.clone(),
+            slots: self.slots,
+            stale: self.freshness.is_some(),
+            deadline: self.deadline,
+            as_of_ms: Some(self.now_ms),
+        };
+        ReadDone(End::Due { replica: self.replica, read: Box::new(read) })
+    }
+
+    /// True if a visible value has expired by the shard's time, but the log does not say so yet.
+    pub(super) fn is_due(&self, value: &StoredValue) -> bool {
+        value.expiry_ms != 0 && value.expiry_ms <= self.now_ms
+    }
+
+    /// Checks that the keys of the query have not moved to a child shard and been trimmed here since the task
+    /// was created.
+    fn still_own(&self) -> Result<(), Refusal> {
+        let failed = |why: String| Refusal::Internal { why };
+        match split::read(self.engine.as_ref()) {
+            Ok(Ok(Some(own))) if Some(own.slots) != self.slots && !self.query.lies_in(own.slots) => {
+                Err(Refusal::Unavailable { why: SPLITTING.to_owned() })
+            }
+            Ok(Ok(_)) | Err(StoreError::Destroyed { .. }) => Ok(()),
+            Ok(Err(error)) => Err(failed(error.to_string())),
+            Err(error) => Err(failed(error.to_string())),
+        }
+    }
+
+    fn read(&self, tier: ReadTier) -> Option<Result<Answer, Unread>> {
+        Some(match &self.query {
+            Query::Get { namespace, slot, key } => self.value(*namespace, *slot, key, tier)?.map(|value| {
+                let value = value.map(|value| Value { data: value.data, version: value.version });
+                Answer::Value { value, freshness: self.freshness }
+            }),
+            Query::Exists { namespace, slot, key } => self
+                .value(*namespace, *slot, key, tier)?
+                .map(|value| Answer::Exists { exists: value.is_some(), freshness: self.freshness }),
+            Query::Program { is_light: false, .. } if tier == ReadTier::Memory => return None,
+            Query::Program { program, value_bytes_max, .. } => {
+                let task = ProgramTask {
+                    engine: self.engine.as_ref(),
+                    tier,
+                    now_ms: self.now_ms,
+                    seen_ms: self.seen_ms,
+                    ahead_ms: self.ahead_ms,
+                    value_bytes_max: *value_bytes_max,
+                };
+                let executed = match program::run(&task, program) {
+                    Ok(replies) => Ok(replies),
+                    Err(ReadHalt::NotInMemory) => return None,
+                    Err(ReadHalt::Due) => Err(Unread::Due),
+                    Err(ReadHalt::Failed(error)) => Err(failed(&error).into()),
+                    Err(ReadHalt::Writes) => {
+                        Err(Refusal::Internal { why: "a read-only command wrote data".to_owned() }.into())
+                    }
+                };
+                let (index, freshness) = (self.applied_index, self.freshness);
+                executed.map(|replies| Answer::Executed { index, replies, freshness })
+            }
+            Query::Scan { .. } | Query::Count { .. } if tier == ReadTier::Memory => return None,
+            Query::Count { namespace, slots } => {
+                machine::count_stored(self.engine.as_ref(), *namespace, *slots)
+                    .map(|count| Answer::Counted { count })
+                    .map_err(|error| failed(&error.into()).into())
+            }
+            Query::Scan { namespace, slots, start, end, limit, keys_only } => {
+                self.scan(*namespace, *slots, start, end.as_ref(), *limit, *keys_only)
+            }
+        })
+    }
+
+    fn value(
+        &self,
+        namespace: u8,
+        slot: u16,
+        key: &[u8],
+        tier: ReadTier,
+    ) -> Option<Result<Option<StoredValue>, Unread>> {
+        match machine::read_value(self.engine.as_ref(), namespace, slot, key, self.seen_ms, tier) {
+            Ok(ReadValue::Found(value)) if self.is_due(&value) => Some(Err(Unread::Due)),
+            Ok(ReadValue::Found(value)) => Some(Ok(Some(value))),
+            Ok(ReadValue::Missing) => Some(Ok(None)),
+            Ok(ReadValue::NotInMemory) => None,
+            Err(error) => Some(Err(failed(&error).into())),
+        }
+    }
+}
+
+/// Returns the refusal of a read that the state machine could not answer.
+pub(super) fn failed(error: &machine::ReadError) -> Refusal {
+    let why = error.to_string();
+    match error {
+        // A snapshot has replaced the data in the meantime, or the replica was removed: another attempt will
+        // succeed or be redirected.
+        machine::ReadError::Store(StoreError::Destroyed { .. }) => Refusal::Unavailable { why },
+        _ => Refusal::Internal { why },
+    }
+}

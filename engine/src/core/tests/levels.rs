@@ -1,0 +1,194 @@
+//! Tests of nodes with different feature levels, and of comparing the data of replicas.
+
+use std::sync::Arc;
+
+use net::map::META_SHARD;
+use net::resp::Value;
+
+use super::cluster::store_of;
+use super::programs::{WRITE, execute, replies};
+use super::*;
+use crate::cluster::level::FUTURE;
+use crate::core::usize_of;
+use crate::machine::Machine;
+use crate::store::{Applied, MemEngine, StorageEngine, Write, WriteSet};
+
+/// Restarts a node with a version that supports a feature level, as far as the other nodes can see.
+fn support(cluster: &mut Cluster, node: u64, level: u16) {
+    let level = Level(level);
+    cluster.node(node).core.config.level = level;
+    for other in (1..=3).filter(|other| *other != node) {
+        let vote_hold = Nanos::from_millis(5_000);
+        let linked = Event::PeerLinked { node, vote_hold, store: store_of(node), level };
+        cluster.node(other).events.push_back(linked);
+    }
+}
+
+fn levels(cluster: &Cluster) -> Vec<u16> {
+    cluster.nodes.iter().map(|node| node.core.known_map().level.0).collect()
+}
+
+/// Starts a cluster of which all nodes support a level.
+fn at_level(level: u16) -> Cluster {
+    let mut cluster = Cluster::new();
+    (1..=3).for_each(|node| support(&mut cluster, node, level));
+    cluster.pass_until("the level rises", 5_000, |cluster| levels(cluster) == [level; 3]);
+    cluster
+}
+
+fn increase(cluster: &mut Cluster) -> i64 {
+    match replies(cluster.do_at_leader("n", execute("n", WRITE, &[&["INCR", "n"]])))[..] {
+        [Value::Integer(sum)] => sum,
+        ref other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn the_level_rises_when_all_nodes_support_a_higher_one() {
+    let mut cluster = Cluster::new();
+    support(&mut cluster, 1, FUTURE.0);
+    support(&mut cluster, 2, FUTURE.0);
+    cluster.pass(3_000);
+    assert_eq!(levels(&cluster), [0; 3], "node 3 has an earlier version");
+    assert_eq!(increase(&mut cluster), 1);
+    support(&mut cluster, 3, 1);
+    cluster.pass(3_000);
+    assert_eq!(levels(&cluster), [1; 3]);
+    assert_eq!(increase(&mut cluster), 2);
+    let meta = cluster.leader(META_SHARD).unwrap();
+    let down = meta % 3 + 1;
+    // One of several connections breaks: the node is still connected.
+    cluster.node(meta).events.push_back(Event::PeerLost { node: down, is_connected: true });
+    cluster.settle();
+    assert_eq!(cluster.node(meta).core.levels().len(), 3);
+    cluster.cut.push(down);
+    support(&mut cluster, 3, FUTURE.0);
+    cluster.node(meta).events.push_back(Event::PeerLost { node: down, is_connected: false });
+    cluster.pass(5_000);
+    assert!(!levels(&cluster).contains(&FUTURE.0), "node {down} may come back with an earlier version");
+    cluster.cut.clear();
+    support(&mut cluster, down, FUTURE.0);
+    cluster.pass_until("the level rises", 5_000, |cluster| levels(cluster) == [FUTURE.0; 3]);
+    assert_eq!(increase(&mut cluster), 4, "a future version changes the meaning of INCR");
+}
+
+#[test]
+fn a_replica_stops_before_an_entry_that_its_version_does_not_know() {
+    let mut cluster = at_level(1);
+    // From now on no leadership moves.
+    cluster.pass(20_000);
+    assert_eq!(increase(&mut cluster), 1);
+    let leaders = [cluster.leader(META_SHARD).unwrap(), cluster.leader_of("n")];
+    let old = (1..=3).find(|node| !leaders.contains(node)).unwrap();
+    (1..=3).for_each(|node| support(&mut cluster, node, FUTURE.0));
+    // The node has returned to an earlier version, and the others have not noticed yet.
+    cluster.node(old).core.config.level = Level(1);
+    cluster.pass(2_000);
+    let mut expected = vec![FUTURE.0; 3];
+    expected[usize_of(u32::try_from(old).unwrap()) - 1] = 1;
+    assert_eq!(levels(&cluster), expected);
+    assert_eq!((increase(&mut cluster), increase(&mut cluster)), (3, 5), "the others continue");
+    cluster.pass(500);
+    let shard = cluster.node(old).shard(shard_of("n")).unwrap();
+    assert!(shard.halted && shard.applied < shard.committed, "{shard:?}");
+    assert_eq!(shard.committed, shard.last_index, "it keeps the log");
+}
+
+fn counts(cluster: &Cluster) -> (u64, u64) {
+    let counters = cluster.nodes.iter().map(|node| node.core.status().counters);
+    counters.fold((0, 0), |(compared, differ), it| {
+        (compared + it.digests_compared, differ + it.digest_differences)
+    })
+}
+
+/// Adds a key to the state machine of one replica.
+fn damage(cluster: &mut Cluster, node: u64, shard: u32) {
+    let node = cluster.node(node);
+    let replica = *node.machines.keys().find(|replica| replica.shard == shard).unwrap();
+    let machine = &node.machines[&replica];
+    let applied = machine.applied();
+    let items = machine.engine().scan(&[], &[0xff], usize::MAX, usize::MAX).unwrap().items;
+    let extra = (Bytes::from_static(b"\x01\0\0\0extra"), Bytes::from_static(b"x"));
+    let writes: Vec<_> = items.iter().chain([&extra]).map(|(key, value)| Write::Put { key, value }).collect();
+    let engine = Arc::new(MemEngine::new());
+    engine.apply(&WriteSet { applied: Applied { ..applied }, writes: &writes }).unwrap();
+    let machine = Machine::open(engine, machine.conf_state().clone()).unwrap();
+    node.machines.insert(replica, machine);
+}
+
+#[test]
+fn replicas_are_compared_after_changes_and_a_difference_is_reported() {
+    let mut cluster = at_level(1);
+    compare_every(&mut cluster, 5_000);
+    for number in 0..50 {
+        let key = format!("key{number}");
+        assert!(cluster.do_at_leader(&key, put(&key, &"v".repeat(60_000))).is_ok());
+    }
+    cluster.pass(30_000);
+    let (compared, differ) = counts(&cluster);
+    assert!(compared >= u64::from(SHARDS) && differ == 0, "{compared} {differ}");
+    cluster.pass(30_000);
+    assert_eq!(counts(&cluster), (compared, 0), "nothing has changed since");
+    let leader = cluster.leader_of("k");
+    let wrong = leader % 3 + 1;
+    damage(&mut cluster, wrong, shard_of("k"));
+    assert!(cluster.do_at_leader("k", put("k", "v")).is_ok());
+    cluster.pass(10_000);
+    assert!(counts(&cluster).1 > 0);
+    let status = cluster.node(leader).shard(shard_of("k")).unwrap();
+    assert_eq!(status.differing, [wrong]);
+    assert!(cluster.do_at_leader("k", put("k", "w")).is_ok(), "the shard continues to serve");
+}
+
+fn compare_every(cluster: &mut Cluster, ms: u64) {
+    for node in &mut cluster.nodes {
+        node.core.config.tuning.compare_interval = Nanos::from_millis(ms);
+    }
+}
+
+#[test]
+fn comparisons_do_not_wait_for_a_node_that_is_down_and_it_skips_old_ones_later() {
+    let mut cluster = at_level(1);
+    compare_every(&mut cluster, 1_000);
+    let down = cluster.leader_of("k") % 3 + 1;
+    cluster.cut.push(down);
+    cluster.pass(30_000);
+    let (before, _) = counts(&cluster);
+    for _ in 0..30 {
+        assert!(cluster.do_at_leader("k", put("k", "v")).is_ok());
+        cluster.pass(2_000);
+    }
+    let (compared, differ) = counts(&cluster);
+    assert!(compared >= before + 25 && differ == 0, "{} parts in 60 s", compared - before);
+    let digests = cluster.node(down).digests;
+    cluster.cut.clear();
+    cluster.pass(3_000);
+    let digests = cluster.node(down).digests - digests;
+    assert!(digests < 10, "{digests} digests while catching up");
+}
+
+#[test]
+fn a_core_computes_few_digests_at_the_same_time() {
+    let mut cluster = at_level(1);
+    compare_every(&mut cluster, 1_000);
+    cluster.node(2).holds_digests = true;
+    cluster.pass(60_000);
+    let node = cluster.node(2);
+    assert_eq!(node.held_digests.len(), 2);
+    node.holds_digests = false;
+    let held = std::mem::take(&mut node.held_digests);
+    node.events.extend(held);
+    assert!(cluster.do_at_leader("k", put("k", "v")).is_ok());
+    cluster.pass(30_000);
+    assert!(cluster.node(2).digests > 2, "it continues");
+}
+
+#[test]
+fn a_single_replica_is_not_compared() {
+    let mut cluster = Cluster::with(Settings { nodes: 1, ..Settings::default() });
+    cluster.node(1).core.config.level = Level(1);
+    compare_every(&mut cluster, 1_000);
+    assert!(cluster.do_at_leader("k", put("k", "v")).is_ok());
+    cluster.pass(10_000);
+    assert_eq!((levels(&cluster), cluster.node(1).digests), (vec![1], 0));
+}

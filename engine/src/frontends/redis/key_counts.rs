@@ -1,0 +1,122 @@
+//! The number of keys in each namespace, for `INFO`.
+//!
+//! Monitoring tools send `INFO` every few seconds, and counting reads all keys. So the node counts in the
+//! background, at most one fiftieth of the time, and `INFO` returns the last result. It waits for a new one
+//! only if that takes very little time, which makes it exact for small databases.
+
+use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use crate::machine::redis::NAMESPACES;
+
+/// Longest time for which `INFO` waits for a count.
+const WAIT_MAX: Duration = Duration::from_millis(20);
+/// Pause between two long counts, as a multiple of the time that the last one took.
+const PAUSE_FACTOR: u32 = 50;
+/// Pause between two checks whether a count has ended.
+pub const CHECK_PAUSE: Duration = Duration::from_millis(1);
+
+/// Number of keys, by namespace.
+pub type Keys = [u64; NAMESPACES as usize];
+
+/// The counts of a node. All cores share them.
+#[derive(Debug, Default)]
+pub struct KeyCounts(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// Result of the last successful count.
+    keys: Option<Keys>,
+    /// The last count, even if it failed.
+    last: Option<Count>,
+    /// Start of the count in progress.
+    begun: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Count {
+    ended: Instant,
+    took: Duration,
+}
+
+impl KeyCounts {
+    /// Returns true if the caller must start a count, and then call [`KeyCounts::end`].
+    pub fn begin(&self) -> bool {
+        let mut state = self.state();
+        let is_recent =
+            |last: &Count| last.took > WAIT_MAX && last.ended.elapsed() < last.took * PAUSE_FACTOR;
+        let due = state.begun.is_none() && !state.last.as_ref().is_some_and(is_recent);
+        if due {
+            state.begun = Some(Instant::now());
+        }
+        due
+    }
+
+    /// Stores the result of a count; `None` if it failed. A count that failed after a long time is not repeated
+    /// soon either: otherwise every `INFO` would start one while a shard does not answer.
+    pub fn end(&self, keys: Option<Keys>) {
+        let mut state = self.state();
+        let took = state.begun.take().map_or(Duration::ZERO, |begun| begun.elapsed());
+        state.last = Some(Count { ended: Instant::now(), took });
+        state.keys = keys.or(state.keys);
+    }
+
+    /// True if an `INFO` that has already waited for `waited` should wait for the count in progress.
+    pub fn is_worth_waiting(&self, waited: Duration) -> bool {
+        let state = self.state();
+        let is_short = state.last.is_none_or(|last| last.took <= WAIT_MAX);
+        state.begun.is_some() && is_short && waited < WAIT_MAX
+    }
+
+    /// Returns the result of the last successful count; `None` before the first one has ended.
+    pub fn last(&self) -> Option<Keys> {
+        self.state().keys
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().expect("the process ends when a thread panics")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SOME: Keys = [7; NAMESPACES as usize];
+
+    #[test]
+    fn a_short_count_is_repeated_each_time_and_waited_for() {
+        let counts = KeyCounts::default();
+        for _ in 0..2 {
+            assert!(counts.begin());
+            assert!(!counts.begin(), "one at a time");
+            assert!(counts.is_worth_waiting(Duration::ZERO) && !counts.is_worth_waiting(WAIT_MAX));
+            counts.end(Some(SOME));
+            assert_eq!(counts.last(), Some(SOME));
+            assert!(!counts.is_worth_waiting(Duration::ZERO));
+        }
+        assert!(counts.begin());
+        counts.end(None);
+        assert_eq!(counts.last(), Some(SOME), "a failed count changes no result");
+    }
+
+    #[test]
+    fn a_long_count_is_neither_repeated_soon_nor_waited_for() {
+        let counts = KeyCounts::default();
+        let long = Count { ended: Instant::now(), took: 2 * WAIT_MAX };
+        counts.state().last = Some(long);
+        assert!(!counts.begin());
+        let ended = Instant::now().checked_sub(long.took * PAUSE_FACTOR).expect("the host runs for longer");
+        counts.state().last = Some(Count { ended, ..long });
+        assert!(counts.begin() && !counts.is_worth_waiting(Duration::ZERO));
+    }
+
+    #[test]
+    fn a_count_that_failed_after_a_long_time_is_not_repeated_soon() {
+        let counts = KeyCounts::default();
+        assert!(counts.begin());
+        counts.state().begun = Instant::now().checked_sub(2 * WAIT_MAX);
+        counts.end(None);
+        assert!(counts.last().is_none() && !counts.begin());
+    }
+}

@@ -1,0 +1,74 @@
+//! The start of a Redis connection, the time for its login, and its end.
+
+use std::future::poll_fn;
+use std::io;
+use std::net::Shutdown;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::rc::Rc;
+use std::task::Poll;
+use std::time::Duration;
+
+use net::transport::Detached;
+
+use super::{Connection, Node, Phase, READ_BYTES_MIN, RedisServer, wall_us};
+
+/// A connection is closed after this time without any sign of life from the client's host.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// Time limit for the TLS handshake and the login, if one is required.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time limit for a closing connection to deliver its queued replies.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Serves a connection until its end.
+pub(crate) async fn serve(server: Rc<RedisServer>, cluster: bool, fd: OwnedFd) -> io::Result<()> {
+    let tls = server.gateway.config().security.credentials.tls.as_ref();
+    let stream = Detached::accepted(fd, tls).attach(SILENCE_MAX)?;
+    let row = server.registry().enter(
+        stream.peer_address(),
+        stream.local_address(),
+        stream.as_raw_fd(),
+        wall_us() / 1000,
+    );
+    let mut connection = Connection::new(server.clone(), cluster, stream, row.clone());
+    let mut awaited = None;
+    if !connection.session.is_authenticated() {
+        awaited = Some(server.gateway.node_state().anonymous.enter(&connection.stream));
+        let login = poll_fn(|cx| match connection.poll(cx) {
+            Poll::Pending if !connection.session.is_authenticated() => Poll::Pending,
+            _ => Poll::Ready(Ok(())),
+        });
+        if glommio::timer::timeout(LOGIN_TIMEOUT, login).await.is_err() {
+            connection.phase = Phase::Broken;
+        }
+        awaited.take_if(|_| connection.session.is_authenticated());
+    }
+    poll_fn(|cx| connection.poll(cx)).await;
+    let ended = glommio::timer::timeout(CLOSE_TIMEOUT, async { Ok(connection.end().await) }).await;
+    drop(awaited);
+    server.registry().leave(row.id);
+    ended.unwrap_or(Ok(()))
+}
+
+impl Connection {
+    /// Delivers the remaining replies and closes the connection. After an error message, it waits until the
+    /// client closes too: closing with unread input would discard the message.
+    async fn end(&mut self) -> io::Result<()> {
+        poll_fn(|cx| {
+            self.flush(cx);
+            if self.output.is_empty() || self.phase == Phase::Broken {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        })
+        .await;
+        self.stream.shutdown(Shutdown::Write);
+        if self.phase == Phase::Closing {
+            let mut discarded = vec![0; READ_BYTES_MIN];
+            while poll_fn(|cx| self.stream.poll_read(cx, &mut discarded)).await? > 0 {
+                glommio::executor().yield_if_needed().await;
+            }
+        }
+        Ok(())
+    }
+}

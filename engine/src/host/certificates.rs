@@ -1,0 +1,54 @@
+//! The expiry of the node's certificates, for the log and for `ringkv doctor`.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use net::credentials::Tls;
+
+const DAY_S: u64 = 24 * 60 * 60;
+/// Time before the expiry from which a certificate should be replaced; at most a third of its validity.
+const CERTIFICATE_WARNING_S: u64 = 30 * DAY_S;
+/// The same for an authority, which all clients must learn too.
+const AUTHORITY_WARNING_S: u64 = 180 * DAY_S;
+
+/// The state of one certificate.
+pub struct Expiry {
+    /// A sentence that names the certificate, and says when it expires.
+    pub text: String,
+    /// True if other nodes and clients accept it now.
+    pub is_valid: bool,
+    /// What to do; `None` if there is enough time.
+    pub remedy: Option<&'static str>,
+}
+
+/// Returns the state of the node's certificate, and of the authority that expires first.
+pub fn expiries(tls: &Tls) -> Vec<Expiry> {
+    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let expiry = |what: &str, valid: std::ops::Range<u64>, warning_s: u64, remedy| {
+        let left_s = valid.end.saturating_sub(now_s);
+        let is_valid = valid.contains(&now_s);
+        let text = match is_valid {
+            true => format!("{what} expires in {} days", left_s / DAY_S),
+            false if left_s == 0 => format!("{what} has expired, so new connections fail"),
+            false => format!("{what} is not valid yet, or the clock of this machine is wrong"),
+        };
+        let is_due = left_s < warning_s.min(valid.end.saturating_sub(valid.start) / 3);
+        Expiry { text, is_valid, remedy: (is_due || !is_valid).then_some(remedy) }
+    };
+    let own = tls.certificate().map(|own| {
+        let remedy = "run `ringkv cert renew`, and copy the new files to this node";
+        expiry(
+            "the certificate of this node",
+            own.not_before_s..own.not_after_s,
+            CERTIFICATE_WARNING_S,
+            remedy,
+        )
+    });
+    let remedy = "replace the authority; see docs/security.md";
+    let authority = expiry(
+        "the certificate of the authority",
+        0..tls.authority_not_after_s(),
+        AUTHORITY_WARNING_S,
+        remedy,
+    );
+    own.into_iter().chain([authority]).collect()
+}

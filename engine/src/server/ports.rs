@@ -1,0 +1,170 @@
+//! Binds the ports of the node. A host name may have several addresses, such as `localhost` with `::1` and
+//! `127.0.0.1`: the node listens on all that belong to this machine.
+
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::AsRawFd;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::{ServeError, start_failed};
+use crate::config::{Address, Config};
+use crate::data_dir::identity::DataDir;
+use crate::driver::{Listeners, PortKind, Progress};
+use crate::frontends::Ports;
+use crate::frontends::http::early::EarlyHttp;
+use crate::host::ports::{bind_each, is_exposed};
+
+/// Time to wait for a port that the previous process may still hold.
+const PORT_FREE_MAX: Duration = Duration::from_secs(3);
+const PORT_PAUSE: Duration = Duration::from_millis(50);
+/// Time to wait for the address of a host name: the machine may just have started, too.
+const NAME_KNOWN_MAX: Duration = Duration::from_secs(10);
+const NAME_PAUSE: Duration = Duration::from_millis(500);
+
+/// Binds all ports, and starts to answer health checks.
+pub(super) fn bind_all(config: &Config, data: &DataDir) -> Result<(Listeners, Ports), ServeError> {
+    let listen = &config.listen;
+    let others = [
+        (PortKind::Resp, &listen.resp, "listen.resp"),
+        (PortKind::RespCluster, &listen.resp_cluster, "listen.resp_cluster"),
+        (PortKind::Http, &listen.http, "listen.http"),
+    ];
+    let mut all = Vec::new();
+    for (kind, address, key) in others {
+        let Some(address) = address else { continue };
+        all.extend(bind(address, key)?.into_iter().map(|listener| (kind, listener)));
+    }
+    let progress = Progress::default();
+    progress.set("checking the data directory");
+    let http = all.iter().filter(|(kind, _)| *kind == PortKind::Http);
+    let early = http
+        .map(|(_, listener)| EarlyHttp::start(listener, config, progress.clone()))
+        .collect::<io::Result<Vec<_>>>();
+    let early = early.map_err(|error| start_failed("a thread", &error))?;
+    let listeners = Listeners {
+        binary: bind(&listen.binary, "listen.binary")?,
+        peer: bind(&listen.peer, "listen.peer")?,
+        progress,
+    };
+    let ports = Ports { all, early };
+    check_access(config, data, &listeners, &ports)?;
+    Ok((listeners, ports))
+}
+
+/// Refuses ports that other machines can use without authentication, unless the configuration allows it. Nodes that
+/// served such ports before this was checked only log a warning: an upgrade must not stop a cluster.
+fn check_access(
+    config: &Config,
+    data: &DataDir,
+    listeners: &Listeners,
+    ports: &Ports,
+) -> Result<(), ServeError> {
+    let is_protected = |kind| config.authenticates(kind != PortKind::Http);
+    let others = ports.all.iter().filter(|(kind, _)| !is_protected(*kind)).map(|(_, listener)| listener);
+    let unprotected =
+        listeners.binary.iter().chain(&listeners.peer).filter(|_| !config.authenticates(false)).chain(others);
+    let exposed = unprotected.filter(|listener| is_exposed(listener));
+    let open: Vec<String> =
+        exposed.filter_map(|listener| Some(listener.local_addr().ok()?.to_string())).collect();
+    if open.is_empty() || config.security.open {
+        return Ok(data.note_access_checked()?);
+    }
+    let open = open.join(", ");
+    if data.is_access_checked() {
+        return Err(ServeError::Open { ports: open });
+    }
+    tracing::warn!(
+        ports = open,
+        "other machines can read and change all data through these ports, because they need no authentication; let only \
+         trusted machines reach them, then write `open = true` under [security]: without it, this node does not start on \
+         an empty data directory"
+    );
+    Ok(())
+}
+
+/// Binds all addresses of a host that belong to this machine; at least one.
+fn bind(address: &Address, key: &'static str) -> Result<Vec<TcpListener>, ServeError> {
+    let failed =
+        |source: io::Error, remedy| ServeError::Listen { address: address.clone(), key, source, remedy };
+    let found = resolve(address)
+        .map_err(|error| failed(error, "; correct the host name, or write an IP address of this machine"))?;
+    let bound = bind_each(&found, bind_one).map_err(|error| {
+        let remedy = remedy_for(error.kind());
+        failed(error, remedy)
+    })?;
+    let host = address.host();
+    let is_name = host.parse::<std::net::IpAddr>().is_err() && host != "localhost";
+    if is_name && found.iter().all(|socket| socket.ip().is_loopback()) {
+        tracing::warn!(%address, key, resolved = ?found,
+            "this host name is a loopback address on this machine, so no other machine can connect; correct \
+             /etc/hosts, or write an IP address");
+    }
+    Ok(bound)
+}
+
+fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
+    let begun = Instant::now();
+    loop {
+        match address.resolve() {
+            Err(_) if begun.elapsed() < NAME_KNOWN_MAX => thread::sleep(NAME_PAUSE),
+            result => return result,
+        }
+    }
+}
+
+fn bind_one(socket: SocketAddr) -> io::Result<TcpListener> {
+    let begun = Instant::now();
+    loop {
+        match TcpListener::bind(socket).and_then(with_full_backlog) {
+            // After a process was killed, the kernel releases its sockets only together with its io_uring
+            // rings, which takes a moment.
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && begun.elapsed() < PORT_FREE_MAX => {
+                thread::sleep(PORT_PAUSE);
+            }
+            result => return result,
+        }
+    }
+}
+
+fn remedy_for(kind: io::ErrorKind) -> &'static str {
+    match kind {
+        io::ErrorKind::AddrInUse => "; another process uses this port: stop it, or choose another port",
+        io::ErrorKind::AddrNotAvailable => {
+            "; this machine does not have this address: use one of its addresses"
+        }
+        io::ErrorKind::PermissionDenied => "; ports below 1024 need CAP_NET_BIND_SERVICE",
+        _ => "",
+    }
+}
+
+/// Lets as many connections wait to be accepted as the host allows (net.core.somaxconn). The standard library
+/// allows 128. If more clients connect at the same time, the kernel ignores their requests, and they try again
+/// after a second.
+fn with_full_backlog(listener: TcpListener) -> io::Result<TcpListener> {
+    // SAFETY: listen(2) accesses no memory, and the listener keeps its descriptor open during the call.
+    match unsafe { libc::listen(listener.as_raw_fd(), libc::c_int::MAX) } {
+        0 => Ok(listener),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_with_two_addresses_is_reached_at_both() {
+        let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let address: Address = format!("localhost:{free}").parse().unwrap();
+        let bound = bind(&address, "listen.http").unwrap();
+        let reached = |listener: &TcpListener| std::net::TcpStream::connect(listener.local_addr().unwrap());
+        assert!(!bound.is_empty() && bound.iter().all(|listener| reached(listener).is_ok()));
+        let elsewhere = "192.0.2.1:0".parse().unwrap();
+        let error = bind(&elsewhere, "listen.http").unwrap_err().to_string();
+        assert!(
+            error.contains("192.0.2.1:0 (listen.http)") && error.contains("one of its addresses"),
+            "{error}"
+        );
+    }
+}

@@ -1,0 +1,505 @@
+//! Recovers a cluster that has lost a majority of its disks: `ringkv recover`.
+//!
+//! ```text
+//!   examine    on each node that has its data: a report                       changes nothing
+//!   plan       from the reports of all these nodes (`cluster::recovery`)      changes nothing
+//!   carry_out  on each of them: new contents for the data directory, made from the old ones
+//! ```
+//!
+//! It works on the data directories of stopped nodes, not through running ones. A stopped node cannot vote, accept
+//! writes or receive a message of a node that comes back, so nothing changes between the report and the recovery. And
+//! it works if a node cannot start.
+//!
+//! Each recovered shard starts from the state machine of one replica, with its whole log applied. The new contents
+//! are made next to the old ones, mostly of hard links, and then replace them ([`crate::data_dir::contents`]). The old
+//! contents stay until an operator deletes them, and can be put back.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use net::map::{ClusterMap, META_SHARD};
+use raft::{ConfState, NodeId};
+use thiserror::Error;
+use wal::disk::files::FilesError;
+use wal::{RecoveryMode, StreamId, WalConfig};
+
+mod logs;
+mod remains;
+
+use super::{ServeError, check_level, open_shared};
+use crate::cluster::level;
+use crate::cluster::placement::{self, core_of};
+use crate::cluster::recovery::{FORMAT, Plan, PlanError, RecoveredShard, Report, list};
+use crate::cluster::replica_id::{self, FOUNDING};
+use crate::config::Config;
+use crate::data_dir::contents::{self, DRAFT};
+use crate::data_dir::identity::{self, DataDir, DataDirError, Stage};
+use crate::data_dir::log_owner::{self, Verdict};
+use crate::data_dir::map_file::{self, MapFileError};
+use crate::data_dir::undone;
+use crate::driver::join::{self, Running};
+use crate::host::{files, space};
+use crate::machine::split;
+use crate::store::{Applied, RocksEngine, RocksShared};
+use crate::width::usize_of;
+use logs::CoreLog;
+use remains::{CoreData, Remains};
+
+/// Reasons why a recovery stops. Unless the variant says otherwise, the data directory is unchanged.
+#[derive(Debug, Error)]
+pub enum RecoverError {
+    /// There is no data directory.
+    #[error("{0} is not the data directory of a node; check node.data_dir, and that its disk is mounted")]
+    NoData(PathBuf),
+    /// Another recovery is at work.
+    #[error("another `ringkv recover` is working on {0}")]
+    Busy(PathBuf),
+    /// The node could not use the files that this process would create.
+    #[error(
+        "the data in {path} belongs to user {owner}; run this command as that user: sudo -u '#{owner}' ringkv recover …"
+    )]
+    OtherUser {
+        /// The data directory.
+        path: PathBuf,
+        /// User id of the owner.
+        owner: u32,
+    },
+    /// Other nodes of the cluster run with their data.
+    #[error(
+        "other nodes are running with data of this cluster: {}. If a majority of the nodes can run, start them \
+         instead: nothing is lost then. Otherwise stop them, and recover from all nodes that have data: see \
+         docs/recovery.md",
+        list(.0)
+    )]
+    Running(BTreeSet<u64>),
+    /// It is not known whether other nodes run with their data.
+    #[error(
+        "cannot find out whether other nodes run with their data ({0}). Stop what is running there. If it is a node \
+         that you have recovered with the same reports, wait until it serves. Then run this command again"
+    )]
+    Unclear(String),
+    /// The data directory is in use, or belongs to another node.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// The cluster map cannot be read.
+    #[error(transparent)]
+    Map(#[from] MapFileError),
+    /// There is no cluster map.
+    #[error(
+        "{path} is damaged ({why}), and no replica on this node contains the cluster map; copy {path} from the data \
+         directory of another node of this cluster, and run this command again"
+    )]
+    NoMap {
+        /// The file with the map.
+        path: PathBuf,
+        /// Description of the damage.
+        why: String,
+    },
+    /// A newer version has written an entry.
+    #[error(
+        "entry {index} in the log of shard {shard} was written by a newer version of ringkv; run this command with \
+         that newer version"
+    )]
+    NewerEntry {
+        /// The shard.
+        shard: u32,
+        /// Index of the entry.
+        index: u64,
+    },
+    /// The log of a core is missing, or belongs to another core or node.
+    #[error(
+        "core {core}: {path} does not contain its log. Check that the disk of the log is mounted and that directories \
+         were not swapped. If the log is lost for good, run `ringkv data accept-loss` first: the recovery then uses \
+         the data without the latest writes"
+    )]
+    NoLog {
+        /// The core.
+        core: u32,
+        /// Expected directory of the log.
+        path: PathBuf,
+    },
+    /// The log cannot be used.
+    #[error(transparent)]
+    Log(#[from] FilesError),
+    /// The storage engines cannot be opened, or the cluster uses a feature level that this version does not support.
+    #[error(transparent)]
+    Store(#[from] ServeError),
+    /// The reports do not allow a recovery.
+    #[error(transparent)]
+    Plan(#[from] PlanError),
+    /// The report of this node is missing among the given ones.
+    #[error(
+        "the report of node {0} is missing; every node must get the same reports, including its own: write it with \
+         --report"
+    )]
+    NoOwnReport(u64),
+    /// The data has changed since the report.
+    #[error(
+        "the data of node {0} has changed since its report was written; stop all nodes, then write all reports again"
+    )]
+    Changed(u64),
+    /// A recovery with the same reports would get the same timeline: nodes that got their data from the recovered
+    /// cluster could take the new one for it.
+    #[error("the recovery with these reports was undone; write all reports again")]
+    Undone,
+    /// This node's part of the recovery is done.
+    #[error("node {0} was already recovered with these reports; start it")]
+    Done(u64),
+    /// A shard cannot be recovered from the data that the plan names.
+    #[error("cannot recover shard {shard}: {why}")]
+    Shard {
+        /// The shard.
+        shard: u32,
+        /// Cause.
+        why: String,
+    },
+    /// The recovered data have not been used yet.
+    #[error(
+        "node {0} has not started since it was recovered; start it and check its data before you delete the former data"
+    )]
+    NotStarted(u64),
+    /// There are no former contents.
+    #[error("there is no former data in {0}: the node was not recovered, or its former data was deleted")]
+    NothingKept(PathBuf),
+    /// Reading or writing failed. If the contents are being replaced, run the command again.
+    #[error("{path}: {source}")]
+    Io {
+        /// The file or directory.
+        path: PathBuf,
+        /// The system's error.
+        source: io::Error,
+    },
+}
+
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> RecoverError {
+    let path = path.to_owned();
+    move |source| RecoverError::Io { path, source }
+}
+
+/// A replacement of contents that was interrupted and is complete now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resumed {
+    /// A recovery.
+    Recovery,
+    /// The former contents were being put back.
+    Undo,
+}
+
+/// Completes a replacement of contents that was interrupted, if there is one.
+pub fn resume(config: &Config) -> Result<Option<Resumed>, RecoverError> {
+    let dir = &config.node.data_dir;
+    if !contents::is_underway(dir) {
+        return Ok(None);
+    }
+    let (_alone, _lock) = (lock_contents(dir)?, identity::lock(dir)?);
+    let installed = contents::resume(dir).map_err(io_error(dir))?;
+    Ok(installed.map(|set| if set == DRAFT { Resumed::Recovery } else { Resumed::Undo }))
+}
+
+/// Excludes other recoveries of this node. Also checks that the node can use the files that this process creates.
+fn lock_contents(dir: &Path) -> Result<File, RecoverError> {
+    let core = dir.join("core-0");
+    if !core.exists() {
+        return Err(RecoverError::NoData(dir.to_owned()));
+    }
+    if let Some(owner) = files::other_owner(&core).map_err(io_error(&core))? {
+        return Err(RecoverError::OtherUser { path: dir.to_owned(), owner });
+    }
+    contents::lock(dir).map_err(io_error(dir))?.ok_or_else(|| RecoverError::Busy(dir.to_owned()))
+}
+
+/// Puts the contents from before the last recovery back, for the next start.
+pub fn undo(config: &Config) -> Result<(), RecoverError> {
+    let dir = &config.node.data_dir;
+    let _alone = lock_contents(dir)?;
+    let (data, _) = DataDir::examine(config)?;
+    let former = contents::kept_name(&data.dir_status().timeline.to_string());
+    if !contents::is_kept(dir, &former) {
+        return Err(RecoverError::NothingKept(dir.clone()));
+    }
+    let timeline = data.dir_status().timeline;
+    space::wait_for_room("undoing the recovery", || undone::add(dir, timeline)).map_err(io_error(dir))?;
+    let undone = contents::free_name(dir, &format!("{timeline}-undone"));
+    contents::replace(dir, &former, &undone).map_err(io_error(dir))
+}
+
+/// Permanently deletes all former contents. The node may be running. Returns how many there were.
+pub fn delete_former(config: &Config) -> Result<usize, RecoverError> {
+    let dir = &config.node.data_dir;
+    let _alone = lock_contents(dir)?;
+    if identity::stage_of(dir)? == Some(Stage::Recovered) {
+        return Err(RecoverError::NotStarted(config.node.id));
+    }
+    let kept = contents::kept(dir).map_err(io_error(dir))?;
+    kept.iter().try_for_each(|set| contents::remove(dir, set)).map_err(io_error(dir))?;
+    Ok(kept.len())
+}
+
+/// A recovery of one node. The data directory stays locked until this is dropped.
+pub struct Recovery {
+    config: Config,
+    data: DataDir,
+    shared: Option<RocksShared>,
+    /// By core.
+    logs: Vec<Option<CoreLog>>,
+    remains: Vec<Remains>,
+    report: Report,
+    _alone: File,
+}
+
+impl Recovery {
+    /// Finds out what is left on this node. Reads all data; calls `on_read` with each shard before its data are read.
+    pub fn examine(config: Config, on_read: &dyn Fn(u32)) -> Result<Recovery, RecoverError> {
+        let alone = lock_contents(&config.node.data_dir)?;
+        let (data, damage) = DataDir::examine(&config)?;
+        // This is an emergency, and even examining the data takes some space.
+        space::release_reserve(&config).map_err(io_error(&config.node.data_dir))?;
+        let shared = open_shared(&config, None)?;
+        let (mut problems, mut logs) = (Vec::new(), Vec::new());
+        for core in 0..config.cores() {
+            let log = open_log(&config, &data, core)?;
+            problems.extend(log.iter().flat_map(CoreLog::problems));
+            logs.push(log);
+        }
+        let core_data = |core: u32| CoreData {
+            core,
+            folder: data.core(core),
+            log: logs[usize_of(core)].as_ref(),
+            shared: shared.as_ref(),
+            is_recovered: data.stage() == Stage::Recovered,
+            supported: level::supported(&config),
+            on_read,
+        };
+        let saved = match data.map() {
+            // Without the identity, it is not known whether there was a map.
+            Ok(None) if damage.is_some() => Err(map_file::missing(&config.node.data_dir)),
+            saved => saved,
+        };
+        let in_meta_shard = || core_data(core_of(META_SHARD, config.cores())).cluster_map();
+        let mut map = choose_map(saved, || placement::cluster_map(&config), in_meta_shard, &mut problems)?;
+        check_level(&config, map.level)?;
+        if let Some(DataDirError::Damaged { path, detail }) = damage {
+            problems.push(format!(
+                "{} is damaged ({detail}); the recovery uses the configuration, and assumes {} earlier recoveries",
+                path.display(),
+                data.dir_status().timeline.recoveries()
+            ));
+        }
+        if map.node(config.node.id).is_none() {
+            map.nodes.push(placement::own_entry(&config, 0));
+        }
+        let mut remains = Vec::new();
+        for core in 0..config.cores() {
+            remains.extend(core_data(core).examine(&map, &mut problems)?);
+        }
+        let report = Report {
+            format: FORMAT,
+            nonce: super::random_seed(),
+            cluster: config.cluster.id.clone(),
+            node: config.node.id,
+            timeline: data.dir_status().timeline,
+            map,
+            replicas: remains.iter().map(|remains| remains.report.clone()).collect(),
+            problems,
+        };
+        Ok(Recovery { config, data, shared, logs, remains, report, _alone: alone })
+    }
+
+    /// The report of this node.
+    pub fn report(&self) -> &Report {
+        &self.report
+    }
+
+    /// Fails if other nodes run with data of the cluster: they may have what the recovery would give up. Nodes that
+    /// the same plan has recovered do not count.
+    pub fn check_others_are_stopped(&self, plan: &Plan) -> Result<(), RecoverError> {
+        let own = placement::own_entry(&self.config, self.data.dir_status().store.0);
+        let running = join::running(self.config.clone().into(), own, &plan.map);
+        let (mut others, mut unclear) = (BTreeSet::new(), Vec::new());
+        for (node, running) in running.map_err(io_error(&self.config.node.data_dir))? {
+            match running {
+                Running::WithData(timeline) if timeline == plan.timeline => {}
+                Running::WithData(_) => {
+                    others.insert(node);
+                }
+                Running::Unclear(why) => unclear.push(why),
+            }
+        }
+        match (others.is_empty(), unclear.is_empty()) {
+            (true, true) => Ok(()),
+            (true, false) => Err(RecoverError::Unclear(unclear.join("; "))),
+            (false, _) => Err(RecoverError::Running(others)),
+        }
+    }
+
+    /// Plans the recovery. `reports` are those of all nodes that have their data, including this one; none if it
+    /// is the only one. `prefer_intact`: see [`Plan::of`].
+    pub fn plan(&self, mut reports: Vec<Report>, prefer_intact: bool) -> Result<Plan, RecoverError> {
+        let node = self.report.node;
+        if reports.is_empty() {
+            reports.push(self.report.clone());
+        }
+        let plan = Plan::of(&reports, prefer_intact)?;
+        if plan.timeline == self.report.timeline {
+            return Err(RecoverError::Done(node));
+        }
+        let dir = &self.config.node.data_dir;
+        if undone::contains(dir, plan.timeline).map_err(io_error(dir))? {
+            return Err(RecoverError::Undone);
+        }
+        let own = reports.iter().find(|report| report.node == node).ok_or(RecoverError::NoOwnReport(node))?;
+        let (nonce, problems) = (own.nonce, own.problems.clone());
+        if (Report { nonce, problems, ..self.report.clone() }) != *own {
+            return Err(RecoverError::Changed(node));
+        }
+        Ok(plan)
+    }
+
+    /// Carries out this node's part of the plan. Returns the name of the set that holds the former contents.
+    pub fn carry_out(self, plan: &Plan) -> Result<String, RecoverError> {
+        // A node may have started while the operator was reading the plan.
+        self.check_others_are_stopped(plan)?;
+        let dir = &self.config.node.data_dir;
+        let made = self.make(plan);
+        if made.is_err() {
+            contents::remove(dir, DRAFT).map_err(io_error(dir))?;
+        }
+        made?;
+        let kept = contents::kept_name(&plan.timeline.to_string());
+        contents::replace(dir, DRAFT, &kept).map_err(io_error(dir))?;
+        Ok(kept)
+    }
+
+    /// Makes the new contents of the data directory, durably.
+    fn make(&self, plan: &Plan) -> Result<(), RecoverError> {
+        let dir = &self.config.node.data_dir;
+        contents::remove(dir, DRAFT).map_err(io_error(dir))?;
+        for shard in plan.shards.iter().filter(|shard| shard.node == self.report.node) {
+            space::wait_for_room("recovering a shard", || self.make_shard(plan, shard))
+                .map_err(|why| RecoverError::Shard { shard: shard.shard, why })?;
+        }
+        let draft = dir.join(DRAFT);
+        let write = || {
+            files::ensure_dir(&draft)?;
+            identity::write_recovered(&draft, &self.config, plan.timeline)?;
+            map_file::write(&draft, &plan.map)
+        };
+        space::wait_for_room("writing the cluster map", write).map_err(io_error(&draft))
+    }
+
+    /// Makes the first replica of a recovered shard.
+    fn make_shard(&self, plan: &Plan, recovered: &RecoveredShard) -> Result<(), String> {
+        let RecoveredShard { shard, source, .. } = recovered;
+        let core = self.data.core(core_of(*shard, self.config.cores()));
+        let source = source.as_ref().map(|report| {
+            self.remains.iter().find(|remains| remains.report == *report).expect("the plan is of this report")
+        });
+        let store = source.and_then(|remains| remains.store.as_deref());
+        let open = |store| {
+            let held = (*shard, FOUNDING);
+            let opened = remains::open_copy(store, &core, self.shared.as_ref(), held, &ConfState::default());
+            opened.map_err(|error| error.to_string())
+        };
+        let mut machine = open(store)?;
+        if source.is_some_and(|remains| remains.report.damaged_parts > 0) {
+            let readable = core.join(DRAFT).join("readable");
+            let copy = || {
+                files::remove(&readable)?;
+                files::ensure_dir(&readable)
+            };
+            copy().map_err(|error| error.to_string())?;
+            let copied = machine.engine().salvage(Some(&RocksEngine::first_database(&readable)));
+            copied.map_err(|error| error.to_string())?;
+            drop(machine);
+            machine = open(Some(&readable))?;
+            files::remove(&readable).map_err(|error| error.to_string())?;
+        }
+        if let Some(Remains { core, report, .. }) = source {
+            let stream = StreamId(replica_id::stream_id(report.shard, report.generation));
+            let log = self.logs.get(usize_of(*core)).and_then(Option::as_ref);
+            remains::replay(&mut machine, log, stream, report.last.1, level::supported(&self.config))?;
+        }
+        let voters = vec![NodeId(replica_id::raft_id(self.report.node, FOUNDING))];
+        let founders = ConfState { voters, ..ConfState::default() };
+        let slots = plan.map.shard(*shard).and_then(|info| info.slots);
+        let (term, index) = plan.start;
+        let refounded = split::refound(machine.engine().as_ref(), &founders, slots, Applied { index, term });
+        refounded.map_err(|error| error.to_string())?;
+        drop(machine);
+        let draft = core.join(DRAFT);
+        let synced = files::sync_all(&draft.join(replica_id::folder(*shard, FOUNDING)));
+        synced.and_then(|()| files::sync(&draft)).map_err(|error| error.to_string())
+    }
+}
+
+/// Opens the log of a core. Fails if it should exist but does not, or belongs to another core.
+fn open_log(config: &Config, data: &DataDir, core: u32) -> Result<Option<CoreLog>, RecoverError> {
+    let path = data.wal(core);
+    match log_owner::examine(data, core).map_err(io_error(&path))? {
+        (_, Verdict::Sound) => Ok(CoreLog::open(&path, &wal_config(config, core))?),
+        (_, Verdict::Missing | Verdict::Foreign) => Err(RecoverError::NoLog { core, path }),
+    }
+}
+
+/// Returns the newest cluster map that the node knows: `saved`, the one in its file, or `configured`, if it has never had
+/// another one. If the file is damaged, returns the map in the meta shard. The one from the configuration would be a
+/// guess: with wrong slots, the recovered shards would lose keys.
+fn choose_map(
+    saved: Result<Option<ClusterMap>, MapFileError>,
+    configured: impl FnOnce() -> ClusterMap,
+    in_meta_shard: impl FnOnce() -> Result<Option<ClusterMap>, RecoverError>,
+    problems: &mut Vec<String>,
+) -> Result<ClusterMap, RecoverError> {
+    let (path, why) = match saved {
+        Ok(saved) => return Ok(saved.unwrap_or_else(configured)),
+        Err(MapFileError::Damaged { path, why }) => (path, why),
+        Err(error) => return Err(error.into()),
+    };
+    let Some(map) = in_meta_shard()? else { return Err(RecoverError::NoMap { path, why }) };
+    problems.push(format!(
+        "{} is damaged ({why}); the recovery uses the cluster map with epoch {} from the meta shard",
+        path.display(),
+        map.epoch
+    ));
+    Ok(map)
+}
+
+fn wal_config(config: &Config, core: u32) -> WalConfig {
+    let core = u16::try_from(core).expect("validated: at most 512");
+    WalConfig { recovery_mode: RecoveryMode::Quarantine, ..WalConfig::new(config.node.id, core) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn map(epoch: u64) -> ClusterMap {
+        ClusterMap { epoch, ..ClusterMap::default() }
+    }
+
+    /// Returns the epoch of the chosen map, and the number of problems.
+    fn chosen(
+        saved: Result<Option<ClusterMap>, MapFileError>,
+        in_meta_shard: Option<ClusterMap>,
+    ) -> Result<(u64, usize), RecoverError> {
+        let mut problems = Vec::new();
+        let map = choose_map(saved, || map(1), || Ok(in_meta_shard), &mut problems)?;
+        Ok((map.epoch, problems.len()))
+    }
+
+    #[test]
+    fn a_damaged_map_is_never_replaced_by_that_of_the_configuration() {
+        let damaged = || Err(map_file::missing(Path::new("data")));
+        assert_eq!(chosen(Ok(Some(map(7))), Some(map(8))).expect("a map"), (7, 0));
+        assert_eq!(chosen(Ok(None), None).expect("the first map"), (1, 0));
+        assert_eq!(chosen(damaged(), Some(map(8))).expect("a map"), (8, 1));
+        let error = chosen(damaged(), None).expect_err("there is no map");
+        assert!(error.to_string().contains("copy data/cluster.map from"), "{error}");
+        let source = io::Error::from_raw_os_error(libc::EACCES);
+        let unreadable = MapFileError::Unreadable { path: PathBuf::new(), source };
+        let error = chosen(Err(unreadable), Some(map(8))).expect_err("the map may be intact");
+        assert!(matches!(error, RecoverError::Map(MapFileError::Unreadable { .. })), "{error}");
+    }
+}

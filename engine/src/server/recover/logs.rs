@@ -1,0 +1,214 @@
+//! Reads the log of a stopped core, as far as it can be read.
+//!
+//! If a stream is damaged, only its entries before the first damage are used. Later entries may replace entries that
+//! were lost.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use wal::disk::files::{self, FilesError};
+use wal::{BLOCK_BYTES, Damage, Entry, ReadError, Recovered, Recovery, SegmentId, StreamId, Wal, WalConfig};
+
+use crate::host::files::is_damage;
+use crate::width::{u64_of, usize_of};
+
+/// Limit on the bytes of entries that are read at once.
+const READ_BYTES_MAX: u64 = 4 << 20;
+
+/// The log of a core.
+pub(super) struct CoreLog {
+    all: Log,
+    /// The log before the first damage.
+    early: Option<Log>,
+    damage: Vec<Damage>,
+}
+
+/// A recovered log and its files.
+struct Log {
+    dir: PathBuf,
+    wal: Wal,
+}
+
+impl CoreLog {
+    /// Reads the log in `dir`; `None` if there is none.
+    pub fn open(dir: &Path, config: &WalConfig) -> Result<Option<CoreLog>, FilesError> {
+        let mut recovered = match recover(dir, config, None) {
+            Err(FilesError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+                return Ok(None);
+            }
+            recovered => recovered?,
+        };
+        let damage = std::mem::take(&mut recovered.damage);
+        let first =
+            damage.iter().filter_map(|damage| Some((wal::parse_file_name(&damage.file)?, damage.offset)));
+        let early = match first.min().map(|first| recover(dir, config, Some(first))) {
+            Some(Err(error @ FilesError::Io { .. })) => return Err(error),
+            early => early.and_then(Result::ok),
+        };
+        let log = |recovered| Log { dir: dir.to_owned(), wal: Wal::new(config.clone(), recovered) };
+        Ok(Some(CoreLog { all: log(recovered), early: early.map(log), damage }))
+    }
+
+    /// Returns a description of the damage.
+    pub fn problems(&self) -> impl Iterator<Item = String> + '_ {
+        self.damage.iter().map(|damage| {
+            let path = self.all.dir.join(&damage.file);
+            format!("{} is damaged at offset {}: {}", path.display(), damage.offset, damage.why)
+        })
+    }
+
+    /// Returns all streams, including the damaged ones.
+    pub fn streams(&self) -> BTreeSet<StreamId> {
+        let damaged = self.damage.iter().flat_map(|damage| damage.streams.iter().copied());
+        self.all.wal.streams().chain(damaged).collect()
+    }
+
+    /// True if a stream exists and has lost no entries.
+    pub fn is_intact(&self, stream: StreamId) -> bool {
+        let is_damaged = self.damage.iter().any(|damage| damage.streams.contains(&stream));
+        !is_damaged && self.all.wal.contains(stream)
+    }
+
+    /// Returns the index of the first entry of a stream.
+    pub fn first_index(&self, stream: StreamId) -> u64 {
+        self.of(stream).map_or(1, |log| log.wal.first_index(stream))
+    }
+
+    /// Returns the index of the last entry of a stream.
+    pub fn last_index(&self, stream: StreamId) -> u64 {
+        self.of(stream).map_or(0, |log| log.wal.last_index(stream))
+    }
+
+    /// Returns the term of an entry, if the log knows it.
+    pub fn term(&self, stream: StreamId, index: u64) -> Option<u64> {
+        self.of(stream)?.wal.term(stream, index).ok()
+    }
+
+    /// Returns the next entries of a stream, from `index` on; none at the end of what can be read.
+    pub fn read(&self, stream: StreamId, index: u64) -> Vec<Entry> {
+        self.of(stream).and_then(|log| log.read(stream, index)).unwrap_or_default()
+    }
+
+    fn of(&self, stream: StreamId) -> Option<&Log> {
+        if self.is_intact(stream) { Some(&self.all) } else { self.early.as_ref() }
+    }
+}
+
+impl Log {
+    fn read(&self, stream: StreamId, index: u64) -> Option<Vec<Entry>> {
+        let end = self.wal.last_index(stream) + 1;
+        match self.wal.entries(stream, index, end, READ_BYTES_MAX) {
+            Ok(entries) => Some(entries),
+            Err(ReadError::OnDisk) => {
+                let plan = self.wal.plan_read(stream, index, end, READ_BYTES_MAX)?;
+                let extents = plan.extents().iter();
+                let read = extents.map(|extent| {
+                    files::read(&self.dir, extent.segment, extent.offset_bytes, extent.len_bytes)
+                });
+                plan.decode(&read.collect::<Result<Vec<_>, _>>().ok()?).ok()
+            }
+            Err(ReadError::Compacted | ReadError::Unavailable) => None,
+        }
+    }
+}
+
+/// Runs the log's recovery over its files without changing them. With `end`, as if nothing had been written from
+/// that segment and offset on. Parts of the disk that cannot be read count as damaged.
+///
+/// # Errors
+/// If the files cannot be read for another reason, such as missing permissions: this says nothing about the data.
+fn recover(dir: &Path, config: &WalConfig, end: Option<(SegmentId, u64)>) -> Result<Recovered, FilesError> {
+    let mut segments = files::list(dir)?;
+    segments.retain(|segment| end.is_none_or(|(last, _)| segment.id <= last));
+    let mut recovery = Recovery::new(config, segments)?;
+    let mut unreadable = None;
+    while let Some(request) = recovery.poll_read() {
+        let (segment, offset, length) = (request.segment, request.offset_bytes, request.len_bytes);
+        let read = |offset, length| files::read(dir, segment, offset, length);
+        let (mut bytes, defect) = read_around_defects(&read, offset, length)?;
+        let defect = defect.map(|(offset, why)| (segment, offset, why));
+        unreadable = unreadable.into_iter().chain(defect).min();
+        if let Some((_, from)) = end.filter(|(last, _)| *last == segment) {
+            let kept = usize_of(from.saturating_sub(offset)).min(bytes.len());
+            bytes[kept..].fill(0);
+        }
+        recovery.on_read(&bytes)?;
+    }
+    let mut recovered = recovery.finish(0)?;
+    // At the end of the log, the missing part looks as if nothing had been written there.
+    if let Some((segment, offset, why)) = unreadable.filter(|_| recovered.damage.is_empty()) {
+        let streams = recovered.streams().collect();
+        recovered.damage.push(Damage {
+            file: wal::file_name(segment),
+            offset,
+            why,
+            streams,
+            may_hide_streams: true,
+        });
+    }
+    Ok(recovered)
+}
+
+/// The offset of a part that cannot be read, and the reason.
+type Defect = (u64, String);
+
+/// Reads a part of a file with `read`, which gets an offset and a length. Returns zeros for the blocks that the disk
+/// cannot read, and the first of them.
+fn read_around_defects(
+    read: &impl Fn(u64, usize) -> Result<Vec<u8>, FilesError>,
+    offset: u64,
+    length: usize,
+) -> Result<(Vec<u8>, Option<Defect>), FilesError> {
+    let why = match read(offset, length) {
+        Err(FilesError::Io { source, .. }) if is_damage(&source) => source.to_string(),
+        result => return Ok((result?, None)),
+    };
+    if length <= BLOCK_BYTES {
+        return Ok((vec![0; length], Some((offset, why))));
+    }
+    let half = (length / 2).next_multiple_of(BLOCK_BYTES);
+    let (mut bytes, first) = read_around_defects(read, offset, half)?;
+    if bytes.len() < half {
+        return Ok((bytes, first));
+    }
+    let (rest, second) = read_around_defects(read, offset + u64_of(half), length - half)?;
+    bytes.extend(rest);
+    Ok((bytes, first.or(second)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Reads a file of ones whose block 5 fails with this error.
+    fn read(error: i32) -> Result<(Vec<u8>, Option<Defect>), FilesError> {
+        let bad = 5 * BLOCK_BYTES;
+        let read = |offset: u64, length: usize| {
+            let offset = usize_of(offset);
+            if (offset..offset + length).contains(&bad) {
+                let source = io::Error::from_raw_os_error(error);
+                return Err(FilesError::Io { path: PathBuf::new(), source });
+            }
+            Ok(vec![1; length.min(9 * BLOCK_BYTES - offset)])
+        };
+        read_around_defects(&read, 0, 16 * BLOCK_BYTES)
+    }
+
+    #[test]
+    fn only_the_blocks_that_the_disk_cannot_read_are_missing() {
+        for error in [libc::EIO, libc::EUCLEAN] {
+            let (bytes, defect) = read(error).expect("the rest can be read");
+            let missing: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] == 0).collect();
+            assert_eq!((bytes.len(), missing.len(), missing[0]), (9 << 12, 1 << 12, 5 << 12));
+            assert_eq!(defect.map(|(offset, _)| offset), Some(5 << 12));
+        }
+    }
+
+    #[test]
+    fn errors_that_say_nothing_about_the_disk_are_returned() {
+        for error in [libc::EACCES, libc::EMFILE, libc::ENOMEM] {
+            assert!(read(error).is_err());
+        }
+    }
+}

@@ -1,0 +1,420 @@
+//! Finds out what is left of the replicas of a stopped node, without changing them.
+//!
+//! Opening a state machine writes to its directory. So a copy is opened, which consists of hard links to the
+//! files that never change.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use net::map::{ClusterMap, META_SHARD, SlotRange};
+use raft::confchange::changed;
+use raft::{ConfState, Entry, EntryKind};
+use wal::StreamId;
+
+use super::logs::CoreLog;
+use super::{RecoverError, ServeError, io_error};
+use crate::cluster::level::Level;
+use crate::cluster::recovery::ReplicaReport;
+use crate::cluster::{placement, replica_id};
+use crate::convert;
+use crate::core;
+use crate::data_dir::contents::DRAFT;
+use crate::data_dir::replica_dirs::{ReplicaDirError, ReplicaDirs};
+use crate::host::{files, space};
+use crate::machine::command::{ClockOffset, SplitEntry, time_of};
+use crate::machine::{Domain, Machine, MachineEntry, SplitPlan};
+use crate::store::{RocksShared, StoreError};
+
+/// What is left of a replica.
+pub(super) struct Remains {
+    /// Its core.
+    pub core: u32,
+    /// The directory of its storage engine. `None` if there is none, or it cannot be opened: then the log has
+    /// all entries.
+    pub store: Option<PathBuf>,
+    /// The facts for the plan.
+    pub report: ReplicaReport,
+}
+
+/// A replica directory, or a stream of the log without one.
+struct Place {
+    shard: u32,
+    generation: u64,
+    folder: Option<PathBuf>,
+    /// True if the node had found the replica damaged, or removed it.
+    is_sealed: bool,
+}
+
+impl Place {
+    fn stream(&self) -> StreamId {
+        StreamId(replica_id::stream_id(self.shard, self.generation))
+    }
+}
+
+/// Copies the storage engine in `store`, if any, and opens the copy as the replica `(shard, generation)` of the
+/// core's draft directory. Waits if the disk is full.
+pub(super) fn open_copy(
+    store: Option<&Path>,
+    core: &Path,
+    shared: Option<&RocksShared>,
+    held: (u32, u64),
+    founders: &ConfState,
+) -> Result<Machine, ReplicaDirError> {
+    space::wait_for_room("copying a state machine", || copy_once(store, core, shared, held, founders.clone()))
+}
+
+fn copy_once(
+    store: Option<&Path>,
+    core: &Path,
+    shared: Option<&RocksShared>,
+    (shard, generation): (u32, u64),
+    founders: ConfState,
+) -> Result<Machine, ReplicaDirError> {
+    let drafts = ReplicaDirs::new(core.join(DRAFT), shared.cloned());
+    let folder = drafts.replica(shard, generation);
+    let copy = || {
+        files::remove(&folder)?;
+        files::ensure_dir(&folder)?;
+        // Tables and blob files never change once they are written.
+        let is_final = |name: &str| name.ends_with(".sst") || name.ends_with(".blob");
+        store.map_or(Ok(()), |store| files::copy_all(store, &folder.join("store"), is_final))
+    };
+    copy().map_err(|error| {
+        let why = format!("cannot copy it to {}: {error}", folder.display());
+        if files::is_damage(&error) { ReplicaDirError::Damaged(why) } else { ReplicaDirError::Refused(why) }
+    })?;
+    drafts.open(shard, generation, founders)
+}
+
+/// Applies the entries of a replica's log that its state machine lacks, up to `last`. Entries about its group
+/// have no effect: the recovered shard has another one. Nor has a split: the recovered shard has the slots of
+/// the recovered map.
+pub(super) fn replay(
+    machine: &mut Machine,
+    log: Option<&CoreLog>,
+    stream: StreamId,
+    last: u64,
+    supported: Level,
+) -> Result<(), String> {
+    loop {
+        let next = machine.applied().index + 1;
+        let entries = log.map(|log| known(log.read(stream, next), stream, supported)).transpose();
+        let mut entries = entries.map_err(|error| error.to_string())?.unwrap_or_default();
+        entries.retain(|entry| entry.index.0 <= last);
+        if entries.is_empty() {
+            break;
+        }
+        let entries: Vec<MachineEntry> = entries.into_iter().map(machine_entry).collect();
+        machine.apply(&entries).map_err(|error| error.to_string())?;
+    }
+    let applied = machine.applied().index;
+    if applied == last { Ok(()) } else { Err(format!("its log cannot be read after entry {applied}")) }
+}
+
+/// Converts entries of a log.
+///
+/// # Errors
+/// If this version does not know one of them. A newer version has written it, and applying it would damage the data.
+fn known(entries: Vec<wal::Entry>, stream: StreamId, supported: Level) -> Result<Vec<Entry>, RecoverError> {
+    let check = |entry: Entry| match core::is_known(&entry, supported) {
+        true => Ok(entry),
+        false => {
+            Err(RecoverError::NewerEntry { shard: replica_id::of_stream(stream.0).0, index: entry.index.0 })
+        }
+    };
+    entries.into_iter().map(convert::raft_entry).map(check).collect()
+}
+
+/// Converts an entry for the state machine. Changes of the members and splits have no effect: both follow from the
+/// recovered map.
+fn machine_entry(entry: Entry) -> MachineEntry {
+    let mut entry = core::machine_entry(entry, false);
+    if entry.kind != EntryKind::Normal || SplitEntry::decode(&entry.payload).is_some() {
+        (entry.kind, entry.payload) = (EntryKind::Normal, Bytes::new());
+    }
+    entry
+}
+
+/// The data of one core. Methods fail if the host prevents them, or if a newer version has written the data: this says
+/// nothing about their condition.
+pub(super) struct CoreData<'a> {
+    pub core: u32,
+    pub folder: PathBuf,
+    pub log: Option<&'a CoreLog>,
+    pub shared: Option<&'a RocksShared>,
+    /// True if a recovery made the data and the node has not started since: then its replicas have no logs yet.
+    pub is_recovered: bool,
+    /// The highest feature level that this version supports.
+    pub supported: Level,
+    /// Called with a shard before its data are read, which may take long.
+    pub on_read: &'a dyn Fn(u32),
+}
+
+/// A copy of a replica's state machine.
+struct Opened {
+    /// The directory of the original; `None` if the log has all entries and is used instead.
+    store: Option<PathBuf>,
+    machine: Machine,
+    /// Number of damaged parts, which cannot be read.
+    damaged_parts: u64,
+}
+
+impl CoreData<'_> {
+    /// Examines all replicas of the core, including those that were set aside. Adds the reasons why data cannot be used
+    /// to `problems`.
+    pub fn examine(
+        &self,
+        map: &ClusterMap,
+        problems: &mut Vec<String>,
+    ) -> Result<Vec<Remains>, RecoverError> {
+        let places = self.places().map_err(io_error(&self.folder))?;
+        let remains = places.iter().map(|place| self.examine_one(place, map, problems));
+        let remains = remains.collect::<Result<Vec<_>, _>>();
+        self.remove_copies()?;
+        Ok(remains?.into_iter().flatten().collect())
+    }
+
+    /// Returns the newest cluster map in the core's replicas of the meta shard, if there is any.
+    pub fn cluster_map(&self) -> Result<Option<ClusterMap>, RecoverError> {
+        let places = self.places().map_err(io_error(&self.folder))?;
+        let metas = places.iter().filter(|place| place.shard == META_SHARD);
+        let maps = metas.map(|place| self.map_in(place)).collect::<Result<Vec<_>, _>>();
+        self.remove_copies()?;
+        Ok(maps?.into_iter().flatten().max_by_key(|map| map.epoch))
+    }
+
+    fn map_in(&self, place: &Place) -> Result<Option<ClusterMap>, RecoverError> {
+        let opened = self.open(place, &ConfState::default(), &mut Vec::new())?;
+        let Some(Opened { mut machine, .. }) = opened else { return Ok(None) };
+        let mut end = End::of(&machine, None);
+        end.follow(self.log, place.stream(), self.supported)?;
+        if replay(&mut machine, self.log, place.stream(), end.last.1, self.supported).is_err() {
+            return Ok(None);
+        }
+        Ok(machine.topology().map(|topology| ClusterMap::clone(topology.map())))
+    }
+
+    fn remove_copies(&self) -> Result<(), RecoverError> {
+        files::remove(&self.folder.join(DRAFT)).map_err(io_error(&self.folder))
+    }
+
+    fn places(&self) -> std::io::Result<Vec<Place>> {
+        let replica_dirs = ReplicaDirs::new(self.folder.clone(), None);
+        let mut places = Vec::new();
+        for (shard, generation) in replica_dirs.replicas()? {
+            let folder = Some(replica_dirs.replica(shard, generation));
+            places.push(Place { shard, generation, folder, is_sealed: false });
+        }
+        for (name, (shard, generation)) in replica_dirs.asides()? {
+            places.push(Place { shard, generation, folder: Some(self.folder.join(name)), is_sealed: true });
+        }
+        let known: BTreeSet<(u32, u64)> =
+            places.iter().map(|place| (place.shard, place.generation)).collect();
+        let streams = self.log.into_iter().flat_map(CoreLog::streams);
+        let streams =
+            streams.map(|stream| replica_id::of_stream(stream.0)).filter(|held| !known.contains(held));
+        places.extend(streams.map(|(shard, generation)| Place {
+            shard,
+            generation,
+            folder: None,
+            is_sealed: false,
+        }));
+        Ok(places)
+    }
+
+    /// Opens a copy of a replica's state machine, and reads all of it. Returns `None` if nothing of the replica can be
+    /// used.
+    fn open(
+        &self,
+        place: &Place,
+        founders: &ConfState,
+        problems: &mut Vec<String>,
+    ) -> Result<Option<Opened>, RecoverError> {
+        let Place { shard, generation, .. } = *place;
+        let stream = place.stream();
+        let has_all_entries = self.log.is_some_and(|log| log.first_index(stream) == 1);
+        let store = place.folder.as_ref().map(|folder| folder.join("store")).filter(|store| store.is_dir());
+        let open = |store| open_copy(store, &self.folder, self.shared, (shard, generation), founders);
+        let opened = open(store.as_deref()).and_then(|machine| {
+            if store.is_some() {
+                (self.on_read)(shard);
+            }
+            let damaged_parts = machine.engine().salvage(None).map_err(|error| match error {
+                StoreError::Corrupt { .. } => ReplicaDirError::Damaged(error.to_string()),
+                _ => ReplicaDirError::Refused(error.to_string()),
+            })?;
+            let in_log = self.log.filter(|log| log.is_intact(stream)).map_or(0, |log| log.last_index(stream));
+            if damaged_parts > 0 && has_all_entries && in_log >= machine.applied().index {
+                let why =
+                    format!("damaged parts: {damaged_parts}; the log has all entries and is used instead");
+                return Err(ReplicaDirError::Damaged(why));
+            }
+            Ok((machine, damaged_parts))
+        });
+        let failed = |why: String| io_error(&self.folder)(std::io::Error::other(why));
+        let (store, machine, damaged_parts) = match opened {
+            Ok((machine, damaged_parts)) => (store, machine, damaged_parts),
+            Err(ReplicaDirError::Refused(why)) => return Err(failed(why)),
+            Err(ReplicaDirError::Damaged(why)) => {
+                problems
+                    .push(format!("the data of shard {shard} on core {} cannot be used: {why}", self.core));
+                if !has_all_entries {
+                    return Ok(None);
+                }
+                (None, open(None).map_err(|error| failed(error.to_string()))?, 0)
+            }
+        };
+        if damaged_parts > 0 {
+            problems.push(format!(
+                "the data of shard {shard} on core {} has damaged parts: {damaged_parts}; check the disk",
+                self.core
+            ));
+        }
+        // The log may be ahead of the saved map.
+        let level = machine.topology().map(|topology| topology.map().level).unwrap_or_default();
+        if level > self.supported {
+            return Err(ServeError::Level { level, supported: self.supported }.into());
+        }
+        Ok(Some(Opened { store, machine, damaged_parts }))
+    }
+
+    /// Returns the term and index of the last entry up to `last` that is not empty, or those of `last` if the log does not
+    /// have it any more.
+    fn last_write(&self, stream: StreamId, last: (u64, u64)) -> (u64, u64) {
+        let Some(log) = self.log else { return last };
+        let mut entries = (log.first_index(stream)..=last.1).rev().map_while(|index| {
+            log.read(stream, index).into_iter().next().filter(|entry| entry.index == index)
+        });
+        let write = entries.find(|entry| !entry.payload.is_empty());
+        write.map_or(last, |entry| (entry.term, entry.index))
+    }
+
+    /// Returns `None` if nothing of the replica can be used.
+    fn examine_one(
+        &self,
+        place: &Place,
+        map: &ClusterMap,
+        problems: &mut Vec<String>,
+    ) -> Result<Option<Remains>, RecoverError> {
+        let Place { shard, generation, .. } = *place;
+        let stream = place.stream();
+        let opened = self.open(place, &placement::founders(map, shard), problems)?;
+        let Some(Opened { store, machine, damaged_parts }) = opened else { return Ok(None) };
+        let held_slots =
+            machine.domain().map(|domain| domain.slots).or(map.shard(shard).and_then(|info| info.slots));
+        let mut end = End::of(&machine, held_slots);
+        let is_complete = end.follow(self.log, stream, self.supported)?;
+        let has_log = self.log.is_some_and(|log| log.streams().contains(&stream));
+        let is_intact = match self.is_recovered && !has_log {
+            true => !place.is_sealed,
+            false => is_complete && !place.is_sealed && self.log.is_some_and(|log| log.is_intact(stream)),
+        };
+        let report = ReplicaReport {
+            shard,
+            generation,
+            last: end.last,
+            last_write: self.last_write(stream, end.last),
+            written_ms: end.written_ms(),
+            voters: [&end.members.voters, &end.members.voters_outgoing]
+                .map(|voters| voters.iter().map(|id| id.0).collect()),
+            slots: end.slots,
+            held_slots,
+            is_intact,
+            damaged_parts,
+        };
+        Ok(Some(Remains { core: self.core, store, report }))
+    }
+}
+
+/// The end of a replica's log, and what is known there.
+struct End {
+    /// Term and index of the last entry.
+    last: (u64, u64),
+    members: ConfState,
+    slots: Option<SlotRange>,
+    /// The shard's time at the last write, and its difference to the wall clocks.
+    clock_ms: u64,
+    ahead_ms: i64,
+}
+
+impl End {
+    fn of(machine: &Machine, slots: Option<SlotRange>) -> End {
+        let (applied, times) = (machine.applied(), machine.times());
+        End {
+            last: (applied.term, applied.index),
+            members: machine.conf_state().clone(),
+            slots,
+            clock_ms: times.clock_ms,
+            ahead_ms: times.ahead_ms,
+        }
+    }
+
+    /// Follows the log from the end of the state machine to its own end. Returns false if the log is not the
+    /// continuation of the state machine.
+    ///
+    /// # Errors
+    /// If this version does not know an entry.
+    fn follow(
+        &mut self,
+        log: Option<&CoreLog>,
+        stream: StreamId,
+        supported: Level,
+    ) -> Result<bool, RecoverError> {
+        let Some(log) = log else { return Ok(false) };
+        let (term, applied) = self.last;
+        // An installed snapshot may be newer than the log.
+        if log.term(stream, applied).is_some_and(|held| held != term) {
+            return Ok(true);
+        }
+        if log.first_index(stream) > applied + 1 {
+            return Ok(false);
+        }
+        loop {
+            let entries = known(log.read(stream, self.last.1 + 1), stream, supported)?;
+            if entries.is_empty() {
+                return Ok(self.last.1 >= log.last_index(stream));
+            }
+            entries.iter().for_each(|entry| self.pass(entry));
+        }
+    }
+
+    fn pass(&mut self, entry: &Entry) {
+        self.last = (entry.term.0, entry.index.0);
+        if entry.kind == EntryKind::ConfChange {
+            // A change that does not fit has no effect. Only the report depends on it.
+            self.members = changed(&self.members, &entry.data).unwrap_or_else(|_| self.members.clone());
+        } else if let Some(split) = SplitEntry::decode(&entry.data) {
+            let recorded = self.slots.map(|slots| Domain { slots, is_trimmed: false });
+            let plan = SplitPlan::of(split, recorded, &self.members);
+            self.slots = plan.map_or(self.slots, |plan| Some(plan.kept));
+        } else if let Some(ClockOffset { ahead_ms }) = ClockOffset::decode(&entry.data) {
+            self.ahead_ms = ahead_ms;
+        } else if let Some(time_ms) = time_of(&entry.data) {
+            self.clock_ms = self.clock_ms.max(time_ms);
+        }
+    }
+
+    fn written_ms(&self) -> u64 {
+        self.clock_ms.saturating_add_signed(self.ahead_ms.saturating_neg())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::command::encode_program;
+
+    #[test]
+    fn entries_of_newer_versions_are_refused() {
+        let entry = |index, level| {
+            let payload = encode_program(1, 2, Level(level), 9, [].into_iter(), [].into_iter());
+            wal::Entry { term: 1, index, kind: EntryKind::Normal.into(), payload }
+        };
+        let stream = StreamId(replica_id::stream_id(3, 0));
+        let read = |entries| known(entries, stream, Level(1));
+        assert_eq!(read(vec![entry(7, 0), entry(8, 1)]).expect("both are known").len(), 2);
+        let error = read(vec![entry(7, 0), entry(8, 2)]).expect_err("level 2 is newer");
+        assert!(matches!(error, RecoverError::NewerEntry { shard: 3, index: 8 }), "{error}");
+    }
+}

@@ -1,0 +1,167 @@
+//! Reads a database that has damaged files, as far as that is possible.
+//!
+//! RocksDB ends an iteration at the first block that it cannot read. Behind the block, reading works again:
+//!
+//! ```text
+//! keys of the damaged table   ──────┤ damaged part ├──────▶
+//! keys of other tables        ───┼──────┼───────┼──────┼──▶
+//!                              start ▲              ▲ end
+//! ```
+//!
+//! Other tables may have keys within the damaged part. An iteration that leaves out the damaged table finds them, and a
+//! lookup of each decides: it fails if the damaged part may contain a newer value or the deletion of the key. So an old
+//! value never replaces one that cannot be read.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+
+use rocksdb::{DB, ReadOptions, WriteBatch};
+
+use super::live::{Live, write_options};
+use super::shared::RocksShared;
+use super::{damage, keys};
+use crate::store::StoreError;
+
+/// A key that is greater than all others: no key begins with this byte.
+const AFTER_ALL_KEYS: [u8; 1] = [u8::MAX];
+/// A copy is flushed after this many bytes, so that it needs little memory.
+const COPY_BYTES: usize = 16 << 20;
+/// Limit on the length of a common prefix of two keys between which a damaged part can end.
+const PREFIX_BYTES_MAX: usize = 256;
+
+/// Receives a record that can be read.
+type Keep<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), StoreError> + 'a;
+
+/// Passes all records that can be read to `keep`, in key order. Returns the number of damaged parts.
+pub(super) fn read(live: &Live, keep: &mut Keep<'_>) -> Result<u64, StoreError> {
+    let (mut damaged, mut start) = (0, vec![0]);
+    loop {
+        let mut options = ReadOptions::default();
+        options.fill_cache(false);
+        let mut cursor = live.database().raw_iterator_opt(options);
+        cursor.seek(&start);
+        while let Some((key, value)) = cursor.item() {
+            keep(key, value)?;
+            set_after(&mut start, key);
+            cursor.next();
+        }
+        match cursor.status() {
+            Ok(()) => return Ok(damaged),
+            Err(error) if !is_damage(&error) => return Err(live.failure(error.to_string())),
+            Err(_) => start = read_part(live, start, keep)?,
+        }
+        damaged += 1;
+    }
+}
+
+/// Writes all records that can be read to a new database at `folder`. Returns the number of damaged parts.
+pub(super) fn copy(live: &Live, folder: &Path, shared: &RocksShared) -> Result<u64, StoreError> {
+    let failed =
+        |error: rocksdb::Error| StoreError::Io { path: folder.to_owned(), detail: error.into_string() };
+    let mut options = shared.options().map_err(failed)?;
+    options.create_if_missing(true);
+    let database = DB::open(&options, folder).map_err(failed)?;
+    let write = |batch: &mut WriteBatch| {
+        database
+            .write_opt(std::mem::take(batch), &write_options())
+            .and_then(|()| database.flush())
+            .map_err(failed)
+    };
+    let mut batch = WriteBatch::default();
+    let damaged = read(live, &mut |key, value| {
+        batch.put(key, value);
+        if batch.size_in_bytes() < COPY_BYTES { Ok(()) } else { write(&mut batch) }
+    })?;
+    write(&mut batch)?;
+    Ok(damaged)
+}
+
+/// Passes the records of the damaged part at `start` to `keep` that can be read nevertheless. Returns the end of the
+/// part.
+fn read_part(live: &Live, mut start: Vec<u8>, keep: &mut Keep<'_>) -> Result<Vec<u8>, StoreError> {
+    let database = live.database();
+    let end = match first_key(database, &start) {
+        // The key can be read, but not its value in a blob file.
+        Ok(Some(key)) => [&key[..], &[0]].concat(),
+        Ok(None) => AFTER_ALL_KEYS.to_vec(),
+        // A table cannot be read at all, and may have newer values of any key.
+        Err(error) if first_key(database, &AFTER_ALL_KEYS).is_err() => return Err(live.failure(error)),
+        Err(_) => end_of_part(&start, &|key| first_key(database, key).is_ok()),
+    };
+    let mut left_out = Vec::new();
+    loop {
+        let (mut next, mut kept) = (start.clone(), Ok(()));
+        let visited = keys::visit(database, &left_out, &start, &end, &mut |key, _| {
+            set_after(&mut next, key);
+            kept = match database.get_pinned(key) {
+                Ok(Some(value)) => keep(key, &value),
+                Err(error) if !is_damage(&error) => Err(live.failure(error.to_string())),
+                Ok(None) | Err(_) => Ok(()),
+            };
+            if kept.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+        kept?;
+        start = next;
+        match visited.map_err(|error| table_in(&error)) {
+            Err(Some(table)) if !left_out.contains(&table) => left_out.push(table),
+            Ok(()) | Err(_) => return Ok(end),
+        }
+    }
+}
+
+/// Returns the first position after `start` from which the database can be read.
+fn end_of_part(start: &[u8], can_read: &dyn Fn(&[u8]) -> bool) -> Vec<u8> {
+    let longer = |prefix: &[u8], byte: u8| [prefix, &[byte]].concat();
+    let is_behind = |position: &[u8]| position > start && can_read(position);
+    // The search begins close to `start`, because another damaged part may follow.
+    let ends_with = |length: &usize| is_behind(&longer(&start[..*length], u8::MAX));
+    let length = (0..start.len()).rev().find(ends_with).unwrap_or(0);
+    let mut prefix = start[..length].to_vec();
+    let mut end = longer(&prefix, u8::MAX);
+    let bytes: Vec<u8> = (0..=u8::MAX).collect();
+    while prefix.len() <= length.max(PREFIX_BYTES_MAX) {
+        let is_end = |byte: &u8| is_behind(&longer(&prefix, *byte));
+        let first = match prefix.len() == length {
+            true => bytes.iter().position(is_end).unwrap_or(bytes.len()),
+            false => bytes.partition_point(|byte| !is_end(byte)),
+        };
+        if let Some(byte) = bytes.get(first) {
+            end = longer(&prefix, *byte);
+        }
+        // If the position directly after `prefix` can be read, nothing is between the two.
+        let Some(last) = first.checked_sub(1) else { break };
+        prefix.push(bytes[last]);
+    }
+    end
+}
+
+/// Returns the first key from `start` on, without reading its value from a blob file.
+fn first_key(database: &DB, start: &[u8]) -> Result<Option<Vec<u8>>, String> {
+    let mut first = None;
+    keys::visit(database, &[], start, &AFTER_ALL_KEYS, &mut |key, _| {
+        first = Some(key.to_vec());
+        ControlFlow::Break(())
+    })?;
+    Ok(first)
+}
+
+/// Sets `position` to the one directly after `key`.
+fn set_after(position: &mut Vec<u8>, key: &[u8]) {
+    position.clear();
+    position.extend_from_slice(key);
+    position.push(0);
+}
+
+/// True if an error of RocksDB means that data is lost, and not that the host prevents reading it.
+fn is_damage(error: &rocksdb::Error) -> bool {
+    damage::is_reported(error.as_ref())
+}
+
+/// Returns the number of the table that an error of RocksDB names.
+fn table_in(error: &str) -> Option<u64> {
+    let (before, _) = error.rsplit_once(".sst")?;
+    before.rsplit('/').next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests;

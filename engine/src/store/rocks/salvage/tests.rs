@@ -1,0 +1,141 @@
+//! Reading around inverted bytes in the files of a real database.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use super::*;
+use crate::store::rocks::{RocksConfig, RocksEngine};
+use crate::store::{Applied, StorageEngine, Write, WriteSet};
+
+type Records = BTreeMap<Vec<u8>, Vec<u8>>;
+
+fn shared() -> RocksShared {
+    RocksShared::new(RocksConfig { blob_min_bytes: 2000, ..RocksConfig::default() })
+        .expect("the shared parts")
+}
+
+fn key(number: u32) -> Vec<u8> {
+    [&[1, 0][..], &(number / 50).to_be_bytes()[2..], format!("user:{number:08}:name").as_bytes()].concat()
+}
+
+/// Writes records, or deletes those without a value.
+fn write(engine: &RocksEngine, records: impl Iterator<Item = (u32, Option<Vec<u8>>)>) {
+    let records: Vec<_> = records.map(|(number, value)| (key(number), value)).collect();
+    let writes: Vec<Write<'_>> = records
+        .iter()
+        .map(|(key, value)| match value {
+            Some(value) => Write::Put { key, value },
+            None => Write::Delete { key },
+        })
+        .collect();
+    let applied = Applied { index: engine.applied().expect("applied").index + 1, term: 1 };
+    engine.apply(&WriteSet { applied, writes: &writes }).expect("apply");
+    engine.flush().expect("flush");
+}
+
+/// Returns the newest file of an engine with this extension.
+fn newest(root: &Path, extension: &str) -> PathBuf {
+    let entries = fs::read_dir(RocksEngine::first_database(root)).expect("a database").flatten();
+    let files = entries.map(|entry| entry.path());
+    files.filter(|path| path.extension().is_some_and(|found| found == extension)).max().expect("a file")
+}
+
+/// Inverts 64 bytes at this part of a file.
+fn invert(path: &Path, percent: u64) {
+    let file = File::options().read(true).write(true).open(path).expect("a file");
+    let at = file.metadata().expect("a file").len() * percent / 100;
+    let mut bytes = [0; 64];
+    file.read_exact_at(&mut bytes, at).expect("bytes");
+    file.write_all_at(&bytes.map(|byte| !byte), at).expect("it is on a disk");
+}
+
+/// Returns the data that can be read, and the number of damaged parts.
+fn readable(engine: &RocksEngine) -> (Records, u64) {
+    let mut found = Records::new();
+    let live = engine.live().expect("open");
+    let damaged = read(&live, &mut |key, value| {
+        assert!(found.last_key_value().is_none_or(|(last, _)| last[..] < *key), "in order, once");
+        found.insert(key.to_vec(), value.to_vec());
+        Ok(())
+    });
+    found.retain(|key, _| key[0] == 1);
+    (found, damaged.expect("a damaged part is no error"))
+}
+
+#[test]
+fn only_the_damaged_blocks_are_left_out() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared());
+    let (root, copy) = (folder.path().join("engine"), folder.path().join("copy"));
+    let value = |number: u32| format!("{number}").repeat(10).into_bytes();
+    let engine = RocksEngine::open(&root, &shared).expect("open");
+    write(&engine, (0..20_000).map(|number| (number, Some(value(number)))));
+    assert_eq!((readable(&engine).0.len(), engine.salvage(None).expect("a result")), (20_000, 0));
+    drop(engine);
+    [30, 31, 70].iter().for_each(|percent| invert(&newest(&root, "sst"), *percent));
+
+    let engine = RocksEngine::open(&root, &shared).expect("open");
+    let (left, damaged) = readable(&engine);
+    assert_eq!(damaged, 3);
+    // A block has 4 KiB.
+    assert!((19_500..20_000).contains(&left.len()), "{} are left", left.len());
+    assert!((0..20_000).all(|number| left.get(&key(number)).is_none_or(|found| *found == value(number))));
+
+    assert_eq!(engine.salvage(Some(&RocksEngine::first_database(&copy))).expect("a copy"), 3);
+    let copied = RocksEngine::open(&copy, &shared).expect("open");
+    assert_eq!(copied.applied().expect("applied"), engine.applied().expect("applied"));
+    assert_eq!(readable(&copied), (left, 0));
+}
+
+#[test]
+fn old_values_do_not_replace_unreadable_ones() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared());
+    let engine = RocksEngine::open(folder.path(), &shared).expect("open");
+    write(&engine, (0..20_000).map(|number| (number, Some(b"old".to_vec()))));
+    // Every fifth key has a newer value, and every fifth is deleted. One block has many of them.
+    let newer = |number: u32| (number % 5 == 1).then(|| b"new".to_vec());
+    write(&engine, (0..20_000).filter(|number| number % 5 < 2).map(|number| (number, newer(number))));
+    drop(engine);
+    invert(&newest(folder.path(), "sst"), 50);
+
+    let engine = RocksEngine::open(folder.path(), &shared).expect("open");
+    let (left, damaged) = readable(&engine);
+    assert_eq!(damaged, 1);
+    let count = |kind: u32, value: &[u8]| {
+        let numbers = (0..20_000).filter(|number| number % 5 == kind);
+        let found: Vec<_> = numbers.filter_map(|number| left.get(&key(number))).collect();
+        assert!(found.iter().all(|found| **found == value), "{kind}");
+        found.len()
+    };
+    assert_eq!(count(0, b""), 0, "deleted keys stay deleted");
+    assert!((3700..4000).contains(&count(1, b"new")));
+    // The filter of the damaged table excludes nearly all other keys.
+    let others: usize = (2..5).map(|kind| count(kind, b"old")).sum();
+    assert!((11_900..=12_000).contains(&others), "{others}");
+}
+
+#[test]
+fn a_damaged_separate_value_costs_one_key() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared());
+    let engine = RocksEngine::open(folder.path(), &shared).expect("open");
+    write(&engine, (0..500).map(|number| (number, Some(vec![7; 3000]))));
+    drop(engine);
+    invert(&newest(folder.path(), "blob"), 50);
+    let (left, damaged) = readable(&RocksEngine::open(folder.path(), &shared).expect("open"));
+    assert_eq!((left.len(), damaged), (499, 1));
+}
+
+#[test]
+fn the_end_of_a_damaged_part_is_found_exactly() {
+    let parts = [
+        (&b"a"[..], &b"b"[..]),
+        (b"user:17", b"user:1799:x"),
+        (b"v\xff\xff", b"v\xff\xff\xff\x00"),
+        (b"z", b"z"),
+    ];
+    let can_read = |at: &[u8]| !parts.iter().any(|(first, last)| *first <= at && at <= *last);
+    for (first, last) in parts {
+        assert_eq!(end_of_part(first, &can_read), [last, &[0]].concat());
+    }
+}

@@ -1,0 +1,420 @@
+//! Loss of a majority of the disks: `ringkv recover` continues the cluster with the rest, and a lost node that comes
+//! back with its old disk does not disturb it.
+
+#[allow(dead_code, unused_imports)] // each test binary uses its own part
+#[path = "harness/harness.rs"]
+mod harness;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::{FileExt, chown};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use bytes::Bytes;
+use harness::{
+    Cluster, Groups, MIB, Redis, Settings, Signal, SmallDisk, key_in, read_back, shard_of, until, value_of,
+    with_client,
+};
+use net::resp::Value;
+
+const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
+const EXIT: Duration = Duration::from_secs(30);
+const SOON: Duration = Duration::from_secs(60);
+const ALL: [u64; 3] = [1, 2, 3];
+
+/// Runs `ringkv` without input. Returns its exit code and everything that it wrote.
+fn ringkv(arguments: &[&str]) -> (Option<i32>, String) {
+    let mut command = Command::new(RINGKV);
+    command.args(arguments).env_remove("RINGKV_ENDPOINTS").stdin(Stdio::null());
+    let output = command.output().expect("the command runs");
+    let said =
+        [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
+    eprintln!("$ ringkv {}: {:?}\n{said}", arguments.join(" "), output.status.code());
+    (output.status.code(), said)
+}
+
+/// Runs `ringkv recover` on a node.
+fn recover(cluster: &Cluster, node: u64, arguments: &[&str]) -> (Option<i32>, String) {
+    let config = cluster.node(node).config_path();
+    ringkv(&[&["recover", "--config", config.to_str().expect("UTF-8")], arguments].concat())
+}
+
+/// Writes values to all shards through these nodes. Returns the keys, each with its value's token.
+fn write(cluster: &Cluster, nodes: &[u64], tokens: std::ops::Range<u64>) -> Vec<(Bytes, u64)> {
+    with_client(endpoints(cluster, nodes), async move |client| {
+        let mut written = Vec::new();
+        for token in tokens {
+            let key = Bytes::from(format!("kept-{token}"));
+            client.put(key.clone(), value_of(token)).await.expect("the cluster takes writes");
+            written.push((key, token));
+        }
+        written
+    })
+}
+
+fn endpoints(cluster: &Cluster, nodes: &[u64]) -> Vec<String> {
+    nodes.iter().map(|node| cluster.node(*node).binary.to_string()).collect()
+}
+
+fn has_all(cluster: &Cluster, nodes: &[u64], written: &[(Bytes, u64)]) {
+    let lost = read_back(endpoints(cluster, nodes), written.to_vec());
+    assert!(lost.is_empty(), "{} values are lost, such as {}", lost.len(), lost[0]);
+}
+
+/// Moves the data directory of a stopped node away.
+fn lose(cluster: &Cluster, node: u64) -> PathBuf {
+    let (data, away) = (cluster.node(node).data_dir(), cluster.node(node).data_dir().with_extension("lost"));
+    fs::rename(&data, &away).expect("the node has data");
+    away
+}
+
+fn put_back(cluster: &Cluster, node: u64) {
+    let data = cluster.node(node).data_dir();
+    fs::rename(data.with_extension("lost"), data).expect("there is no other");
+}
+
+fn stop(cluster: &mut Cluster, node: u64) {
+    cluster.node(node).signal(Signal::Terminate);
+    cluster.node_mut(node).wait_exit(EXIT);
+}
+
+/// Returns the contents of all files that make up a node's data. Logs of the databases do not count.
+fn files_of(dir: &Path) -> BTreeSet<(PathBuf, Vec<u8>)> {
+    let mut found = BTreeSet::new();
+    for entry in fs::read_dir(dir).expect("a folder") {
+        let path = entry.expect("an entry").path();
+        if path.ends_with("ballast") {
+            continue;
+        }
+        if path.is_dir() {
+            found.extend(files_of(&path));
+        } else {
+            found.insert((path.clone(), fs::read(&path).expect("a file")));
+        }
+    }
+    found
+}
+
+/// Starts three nodes with data: part of it is only in the state machines, the rest only in the logs.
+fn start_with_data() -> (Cluster, Vec<(Bytes, u64)>) {
+    let cluster = Cluster::start(Settings { cores: 2, ..Settings::default() });
+    let mut written = write(&cluster, &ALL, 1..300);
+    let endpoints = cluster.endpoints().join(",");
+    let compacted = ringkv(&["admin", "compact", "2", "--wait", "--endpoints", &endpoints]);
+    assert_eq!(compacted.0, Some(0));
+    written.extend(write(&cluster, &ALL, 300..400));
+    cluster.wait_until_all_caught_up(SOON);
+    (cluster, written)
+}
+
+/// Kills all nodes, and moves the data of nodes 2 and 3 away.
+fn lose_two(cluster: &mut Cluster) {
+    cluster.kill_all();
+    [2, 3].iter().for_each(|node| drop(lose(cluster, *node)));
+}
+
+/// Replaces the data directories of nodes 2 and 3 with empty ones, and waits until they have all shards again.
+fn replace_two(cluster: &mut Cluster) {
+    for node in [2, 3] {
+        if cluster.node(node).data_dir().exists() {
+            cluster.node_mut(node).wipe();
+        }
+        cluster.node_mut(node).start();
+    }
+    let groups = Groups::at(endpoints(cluster, &[1]));
+    for shard in 0..=cluster.settings.shards {
+        groups.wait_for_voters(shard, &ALL.into(), SOON);
+    }
+}
+
+/// Runs a recovery that must fail with this message.
+fn is_refused(cluster: &Cluster, arguments: &[&str], code: i32, message: &str) {
+    let (found, said) = recover(cluster, 1, arguments);
+    assert!(found == Some(code) && said.contains(message), "`{message}` is missing in: {said}");
+}
+
+/// Dumps the data of node 1 alone, which may lack the last write of each shard: it was not known to be committed.
+fn dump_the_rest(cluster: &mut Cluster, keys: usize) {
+    let least = keys - usize::try_from(cluster.settings.shards).expect("a few shards");
+    let dump = cluster.node(1).data_dir().with_extension("dump").display().to_string();
+    let endpoint = cluster.node(1).binary.to_string();
+    until("the remaining node to be read", SOON, || {
+        match ringkv(&["dump", &dump, "--force", "--consistency", "stale", "--endpoints", &endpoint]) {
+            (Some(0), said) if (least..=keys).any(|keys| said.contains(&format!("{keys} keys dumped"))) => {
+                Ok(())
+            }
+            (_, said) => Err(said),
+        }
+    });
+    stop(cluster, 1);
+}
+
+#[test]
+fn one_of_three_disks_is_enough_to_continue() {
+    let (mut cluster, written) = start_with_data();
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    assert_eq!(redis.ask("SET brief x EX 5000"), Value::Simple("OK".into()));
+    cluster.wait_until_all_caught_up(SOON);
+    is_refused(&cluster, &["--yes"], 3, "in use by another ringkv process");
+    cluster.node_mut(1).kill();
+    is_refused(&cluster, &["--yes"], 3, "are running with data of this cluster: nodes 2, 3");
+    cluster.node_mut(1).start();
+    cluster.wait_until_all_caught_up(SOON);
+
+    lose_two(&mut cluster);
+    let before = files_of(&cluster.node(1).data_dir());
+    is_refused(&cluster, &[], 1, "later writes, which nodes 2, 3 may have had");
+    is_refused(&cluster, &[], 1, "nothing was changed");
+    assert!(files_of(&cluster.node(1).data_dir()) == before, "a question changes nothing");
+    cluster.node_mut(1).start();
+    dump_the_rest(&mut cluster, written.len() + 1);
+
+    assert_eq!(recover(&cluster, 1, &["--yes"]).0, Some(0));
+    is_refused(&cluster, &["--yes"], 1, "nothing needs to be recovered");
+    is_refused(&cluster, &["--delete-former", "--yes"], 3, "has not started since");
+    cluster.node_mut(1).start();
+    cluster.wait_until_all_shards_have_leaders();
+    has_all(&cluster, &[1], &written);
+    let left = Redis::connect(cluster.node(1).resp).ask("TTL brief");
+    assert!(matches!(left, Value::Integer(4000..=5000)), "{left:?}");
+    let written = [written, write(&cluster, &[1], 400..500)].concat();
+
+    replace_two(&mut cluster);
+    assert_eq!(recover(&cluster, 1, &["--delete-former", "--yes"]).0, Some(0));
+    cluster.node_mut(1).kill();
+    has_all(&cluster, &[2, 3], &written);
+    cluster.node_mut(1).start();
+    cluster.wait_until_all_caught_up(SOON);
+}
+
+#[test]
+fn lost_nodes_that_return_with_their_old_disks_are_refused() {
+    let (mut cluster, written) = start_with_data();
+    lose_two(&mut cluster);
+    assert_eq!(recover(&cluster, 1, &["--yes"]).0, Some(0));
+    cluster.node_mut(1).start();
+    cluster.wait_until_all_shards_have_leaders();
+    let written = [written, write(&cluster, &[1], 400..500)].concat();
+
+    // Together they are a majority of the former groups.
+    for node in [2, 3] {
+        put_back(&cluster, node);
+        cluster.node_mut(node).start();
+    }
+    until("the nodes to be refused", SOON, || {
+        let told = ALL.map(|node| cluster.node(node).says("from before the cluster was recovered"));
+        if told.iter().all(|count| *count > 0) { Ok(()) } else { Err(format!("{told:?}")) }
+    });
+    has_all(&cluster, &[1], &written);
+    let groups = Groups::at(endpoints(&cluster, &[1]));
+    for shard in 0..=cluster.settings.shards {
+        let described = groups.describe(shard).expect("node 1 leads it");
+        assert_eq!(harness::voters(&described).into_keys().collect::<Vec<u64>>(), [1]);
+    }
+
+    [2, 3].iter().for_each(|node| cluster.node_mut(*node).kill());
+    replace_two(&mut cluster);
+    cluster.wait_until_all_caught_up(SOON);
+    has_all(&cluster, &ALL, &written);
+}
+
+#[test]
+fn survivors_without_all_shards_recover_together_and_may_undo_it() {
+    // Of three replicas each, one or two are left; node 1 has no replica of shard 1, node 4 none of shard 4.
+    let mut cluster = Cluster::start(Settings { nodes: 4, replicas: 3, ..Settings::default() });
+    let written = write(&cluster, &[1, 2, 3, 4], 1..300);
+    cluster.wait_until_all_caught_up(SOON);
+    cluster.kill_all();
+    [2, 3].iter().for_each(|node| drop(lose(&cluster, *node)));
+
+    let report = |node: u64| cluster.node(node).data_dir().with_extension("json").display().to_string();
+    let reports = [1, 4].map(report);
+    for (node, path) in [1, 4].into_iter().zip(&reports) {
+        assert_eq!(recover(&cluster, node, &["--report", path]).0, Some(0));
+    }
+    let [first, second] = reports.each_ref().map(String::as_str);
+    let (code, said) = recover(&cluster, 1, &[second, "--yes"]);
+    assert!(code == Some(3) && said.contains("the report of node 1 is missing"), "{said}");
+    for node in [1, 4] {
+        // It may be killed at any time, and run again.
+        for pause_ms in [50, 100, 200, 400, 800] {
+            let mut command = Command::new(RINGKV);
+            command
+                .args(["recover", first, second, "--yes", "--config"])
+                .arg(cluster.node(node).config_path());
+            let mut child = command.stdin(Stdio::null()).spawn().expect("the command runs");
+            std::thread::sleep(Duration::from_millis(pause_ms));
+            child.kill().expect("it is a child");
+            child.wait().expect("it is a child");
+        }
+        assert_eq!(recover(&cluster, node, &[first, second, "--yes"]).0, Some(0));
+        let (code, said) = recover(&cluster, node, &[second, first, "--yes"]);
+        assert!(code == Some(0) && said.contains("already recovered"), "{said}");
+    }
+    [1, 4].iter().for_each(|node| cluster.node_mut(*node).start());
+    cluster.wait_until_all_shards_have_leaders();
+    has_all(&cluster, &[1, 4], &written);
+    let groups = Groups::at(endpoints(&cluster, &[1, 4]));
+    for shard in [2, 3] {
+        groups.wait_for_voters(shard, &[1, 4].into(), SOON);
+    }
+    write(&cluster, &[4], 300..310);
+
+    // The lost disks are found after all.
+    for node in [1, 4] {
+        stop(&mut cluster, node);
+        assert_eq!(recover(&cluster, node, &["--undo"]).0, Some(0));
+        let is_refused = || {
+            let (code, said) = recover(&cluster, node, &[first, second, "--yes"]);
+            assert!(code == Some(3) && said.contains("write all reports again"), "{said}");
+        };
+        is_refused();
+        assert_eq!(recover(&cluster, node, &["--delete-former", "--yes"]).0, Some(0));
+        is_refused();
+    }
+    [2, 3].iter().for_each(|node| put_back(&cluster, *node));
+    cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
+    cluster.wait_until_all_caught_up(SOON);
+    has_all(&cluster, &[1, 2, 3, 4], &written);
+    let gone = with_client(cluster.endpoints(), async |client| client.get("kept-305").await.expect("a read"));
+    assert_eq!(gone, None, "it was written to the recovered cluster");
+}
+
+/// Flips a bit of the entry with this value in a log.
+fn damage(log: &Path, value: &[u8]) {
+    let segments = fs::read_dir(log).expect("a log").map(|entry| entry.expect("an entry").path());
+    let find = |path: PathBuf| {
+        let bytes = fs::read(&path).ok()?;
+        let at = bytes.windows(value.len()).position(|window| window == value)?;
+        Some((path, bytes[at], at))
+    };
+    let (path, byte, at) =
+        segments.filter(|path| path.is_file()).find_map(find).expect("the value is in the log");
+    let file = fs::File::options().write(true).open(path).expect("a segment");
+    file.write_all_at(&[byte ^ 0x10], at.try_into().expect("a small file")).expect("it is on a disk");
+}
+
+#[test]
+fn a_damaged_log_on_a_full_disk_is_used_as_far_as_it_can_be_read() {
+    let mut cluster = Cluster::prepare(Settings::default());
+    let disk = match SmallDisk::mount(&cluster.node(1).data_dir(), 256 * MIB) {
+        Ok(disk) => disk,
+        Err(why) => return eprintln!("SKIPPED, for the test needs a file system of its own: {why}"),
+    };
+    cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
+    let map = cluster.map();
+    let early = write(&cluster, &ALL, 1..200);
+    let (key, marker) = (key_in(&map, 1, "marked-"), value_of(1_000_000));
+    let value = marker.clone();
+    with_client(cluster.endpoints(), async move |client| client.put(key, value).await.expect("a write"));
+    let mut late = write(&cluster, &ALL, 200..400);
+    cluster.wait_until_all_caught_up(SOON);
+    cluster.kill_all();
+    [2, 3].iter().for_each(|node| drop(lose(&cluster, *node)));
+    damage(&cluster.node(1).wal_dir(0), &marker);
+    let data = cluster.node(1).data_dir();
+    fs::write(data.join("cluster.map"), "damaged").expect("a file");
+
+    // The command would use this reserve first.
+    fs::remove_file(data.join("ballast")).expect("the node has a reserve");
+    disk.fill();
+    let mut command = Command::new(RINGKV);
+    command.args(["recover", "--yes", "--config"]).arg(cluster.node(1).config_path());
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().expect("the command runs");
+    let mut log = BufReader::new(child.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
+    assert!(log.any(|line| line.contains("waiting for free space")), "it did not wait");
+    disk.free();
+    log.for_each(|line| eprintln!("{line}"));
+    let output = child.wait_with_output().expect("it is a child");
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && said.contains("is damaged at offset"), "{said}");
+    assert!(said.contains("from the meta shard"), "{said}");
+
+    // Other users could not start the node afterwards.
+    let core = cluster.node(1).data_dir().join("core-0");
+    chown(&core, Some(1234), None).expect("only root may mount disks");
+    let (code, said) = recover(&cluster, 1, &["--undo"]);
+    assert!(code == Some(3) && said.contains("sudo -u '#1234'"), "{said}");
+    chown(&core, Some(0), None).expect("as before");
+
+    cluster.node_mut(1).start();
+    cluster.wait_until_all_shards_have_leaders();
+    has_all(&cluster, &[1], &early);
+    late.retain(|(key, _)| shard_of(&map, key) != 1);
+    has_all(&cluster, &[1], &late);
+}
+
+/// Inverts 64 bytes in the middle of the largest table of a shard.
+fn damage_table(cluster: &Cluster, node: u64, shard: u32) {
+    let name = format!("shard-{shard}");
+    let is_table = |path: &Path| {
+        path.extension().is_some_and(|found| found == "sst") && path.iter().any(|part| *part == *name)
+    };
+    let tables = files_of(&cluster.node(node).data_dir()).into_iter().filter(|(path, _)| is_table(path));
+    let (path, bytes) = tables.max_by_key(|(_, bytes)| bytes.len()).expect("the shard has a table");
+    let middle = bytes.len() / 2;
+    let inverted: Vec<u8> = bytes[middle..middle + 64].iter().map(|byte| !byte).collect();
+    let file = fs::File::options().write(true).open(path).expect("a table");
+    file.write_all_at(&inverted, middle.try_into().expect("a small file")).expect("it is on a disk");
+}
+
+#[test]
+fn damaged_data_come_from_another_survivor_or_are_left_out() {
+    let (mut cluster, written) = start_with_data();
+    // After a recovery, the logs do not have the data any more.
+    lose_two(&mut cluster);
+    assert_eq!(recover(&cluster, 1, &["--yes"]).0, Some(0));
+    cluster.node_mut(1).start();
+    cluster.wait_until_all_shards_have_leaders();
+    replace_two(&mut cluster);
+    cluster.wait_until_all_caught_up(SOON);
+    cluster.kill_all();
+    damage_table(&cluster, 1, 2);
+    let reports =
+        [1, 2].map(|node| cluster.node(node).data_dir().with_extension("json").display().to_string());
+    for (node, path) in [1, 2].into_iter().zip(&reports) {
+        assert_eq!(recover(&cluster, node, &["--report", path]).0, Some(0));
+    }
+    for node in [1, 2] {
+        let (code, said) = recover(&cluster, node, &[&reports[0], &reports[1], "--yes"]);
+        assert!(code == Some(0) && said.contains("problem on node 1: the data of shard 2 on core"), "{said}");
+        assert!(said.contains("has damaged parts: 1;"), "{said}");
+        cluster.node_mut(node).start();
+    }
+    cluster.wait_until_all_shards_have_leaders();
+    has_all(&cluster, &[1, 2], &written);
+
+    // Only the damaged data are left.
+    for node in [1, 2] {
+        stop(&mut cluster, node);
+        assert_eq!(recover(&cluster, node, &["--undo"]).0, Some(0));
+    }
+    is_refused(&cluster, &[], 1, "damaged parts: 1; later writes, which nodes 2, 3 may have had");
+    assert_eq!(recover(&cluster, 1, &["--yes"]).0, Some(0));
+    cluster.node_mut(1).start();
+    cluster.wait_until_all_shards_have_leaders();
+    let lost = read_back(endpoints(&cluster, &[1]), written.clone());
+    assert!((1..40).contains(&lost.len()), "{} values are lost", lost.len());
+    assert!(lost.iter().all(|lost| lost.ends_with("is Ok(None)")), "{lost:?}");
+    dump_the_rest(&mut cluster, written.len() - lost.len());
+}
+
+#[test]
+fn a_single_node_that_cannot_start_is_recovered_without_loss() {
+    let mut cluster = Cluster::start(Settings { nodes: 1, ..Settings::default() });
+    let written = write(&cluster, &[1], 1..300);
+    stop(&mut cluster, 1);
+    is_refused(&cluster, &["--yes"], 1, "nothing needs to be recovered");
+    fs::write(cluster.node(1).data_dir().join("IDENTITY"), "damaged").expect("a file");
+    let (code, said) = recover(&cluster, 1, &["--yes"]);
+    assert!(code == Some(0) && said.contains("IDENTITY is damaged"), "{said}");
+    cluster.node_mut(1).start();
+    cluster.wait_until_all_shards_have_leaders();
+    has_all(&cluster, &[1], &written);
+}

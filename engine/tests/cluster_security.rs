@@ -1,0 +1,175 @@
+//! Access to the ports of a node: web pages and clients that may not use them.
+
+#[allow(dead_code)] // each test binary uses its own part
+#[path = "http/client.rs"]
+mod client;
+#[allow(dead_code, unused_imports)] // each test binary uses its own part
+#[path = "harness/harness.rs"]
+mod harness;
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use client::{Http, Response};
+use harness::{Cluster, Settings, Signal, Wire, until};
+
+const SOON: Duration = Duration::from_secs(20);
+
+/// Sends a request as the browser does for a page of `origin` that calls the node `host`.
+fn from_page(cluster: &Cluster, method: &str, target: &str, host: &str, origin: Option<&str>) -> Response {
+    let mut http = Http::connect(cluster.node(1).http, SOON);
+    let origin = origin.map_or_else(String::new, |origin| format!("origin: {origin}\r\n"));
+    let body = if method == "POST" { "key=a&value=planted" } else { "" };
+    let length = body.len();
+    let head =
+        format!("{method} {target} HTTP/1.1\r\nhost: {host}\r\n{origin}content-length: {length}\r\n\r\n");
+    http.send(format!("{head}{body}").as_bytes());
+    http.receive(false).expect("an answer")
+}
+
+#[test]
+fn web_sites_can_neither_read_nor_write() {
+    let cluster = Cluster::start(Settings::default());
+    let port = cluster.node(1).http.port();
+    let own = format!("localhost:{port}");
+    assert_eq!(from_page(&cluster, "POST", "/raft/write", &own, Some(&format!("http://{own}"))).status, 200);
+    // DNS rebinding: the name of the site leads to this node, so for the browser both have the same origin.
+    let rebound = format!("evil.example:{port}");
+    let origin = format!("http://{rebound}");
+    for target in ["/get?key=a", "/v1/kv/a", "/v1/scan", "/status", "/metrics", "/v1/cluster", "/"] {
+        for origin in [None, Some(&*origin)] {
+            let refused = from_page(&cluster, "GET", target, &rebound, origin);
+            assert_eq!(refused.status, 403, "{target}");
+            let why = refused.json()["message"].to_string();
+            assert!(why.contains("`evil.example`") && why.contains("http_hosts"), "{why}");
+        }
+    }
+    let planted = from_page(&cluster, "POST", "/raft/write", &rebound, Some(&origin));
+    assert_eq!(planted.status, 403);
+    assert_eq!(from_page(&cluster, "GET", "/health", &rebound, None).status, 200, "a probe with any name");
+    // Other origins cannot read answers, except for the status pages of the other nodes.
+    let reader = |origin: &str| {
+        let answer = from_page(&cluster, "GET", "/status", &own, Some(origin));
+        answer.header("access-control-allow-origin").map(str::to_owned)
+    };
+    let other_node = format!("http://{}", cluster.node(2).http);
+    assert_eq!(reader(&other_node), Some(other_node.clone()));
+    assert_eq!(reader("http://evil.example"), None);
+    assert_eq!(reader("http://localhost:3000"), None);
+    let image = from_page(&cluster, "GET", "/v1/kv/a", &own, None);
+    assert_eq!(image.header("cross-origin-resource-policy"), Some("same-origin"));
+    assert_eq!(image.header("x-content-type-options"), Some("nosniff"));
+}
+
+#[test]
+fn the_status_page_shows_no_markup_from_other_nodes() {
+    let cluster = Cluster::start(Settings::default());
+    cluster.wait_for_preferred_leaders();
+    let page = from_page(&cluster, "GET", "/", "localhost", None);
+    let policy = page.header("content-security-policy").expect("a policy");
+    assert!(policy.contains("script-src 'self';"), "{policy}");
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/http/status_page.js");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/src/frontends/http/page.js");
+    let [own, other] = [1, 2].map(|node| cluster.node(node).http.to_string());
+    let run = Command::new("node").args([folder, script, &own, &other]).output().expect("node (tools/setup)");
+    let (shown, errors) = (String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
+    assert!(run.status.success(), "{errors}");
+    assert!(
+        shown.contains("nodes: ") && shown.contains("shards: ") && shown.contains("img src=x"),
+        "{shown}"
+    );
+    assert!(!shown.contains("<img"), "{shown}");
+}
+
+#[test]
+fn ports_that_other_machines_can_use_need_a_permission() {
+    let mut cluster = Cluster::prepare(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let config = cluster.node(1).config_path();
+    let local = fs::read_to_string(&config).expect("the configuration exists");
+    let port = cluster.node(1).binary.port();
+    let (own, everywhere) =
+        (format!("binary = \"127.0.0.1:{port}\""), format!("binary = \"0.0.0.0:{port}\""));
+    let exposed = local.replacen(&own, &everywhere, 1);
+    assert_ne!(exposed, local);
+    let permitted = format!("{exposed}\n[security]\nopen = true\n");
+    let set = |text: &str| fs::write(&config, text).expect("the test folder is writable");
+    let refused = |cluster: &mut Cluster| {
+        let before = cluster.node(1).log().len();
+        cluster.node_mut(1).start();
+        assert_eq!(cluster.node_mut(1).wait_exit(SOON).code(), Some(3));
+        let log = cluster.node(1).log()[before..].to_owned();
+        assert!(log.contains(&format!("0.0.0.0:{port}")) && log.contains("open = true"), "{log}");
+    };
+    let served = |cluster: &mut Cluster| {
+        cluster.start_all();
+        cluster.wait_until_all_shards_have_leaders();
+        cluster.node(1).signal(Signal::Terminate);
+        cluster.node_mut(1).wait_exit(SOON);
+    };
+    set(&exposed);
+    refused(&mut cluster);
+    refused(&mut cluster);
+    set(&permitted);
+    served(&mut cluster);
+    set(&exposed);
+    refused(&mut cluster);
+    // A node of an earlier version served these ports without a permission, and must survive the upgrade.
+    let identity = cluster.node(1).data_dir().join("IDENTITY");
+    let known = fs::read_to_string(&identity).expect("it was written");
+    fs::write(&identity, known.replace("access_checked = true\n", "")).expect("the test folder is writable");
+    served(&mut cluster);
+    assert_eq!(cluster.node(1).says("other machines can read and change all data"), 1, "a warning");
+    // It has the exception until its ports need none.
+    set(&local);
+    served(&mut cluster);
+    set(&exposed);
+    refused(&mut cluster);
+}
+
+/// Opens connections that send nothing.
+fn silent(port: SocketAddr, count: usize) -> Vec<TcpStream> {
+    (0..count).map(|_| TcpStream::connect(port).expect("the kernel accepts connections")).collect()
+}
+
+#[test]
+fn clients_that_do_not_identify_themselves_use_up_no_connections() {
+    let resp = "password = \"secret\"";
+    let settings = Settings { nodes: 1, shards: 1, connections_max: 64, resp, ..Settings::default() };
+    let cluster = Cluster::start(settings);
+    let node = cluster.node(1);
+    // Without the password, a connection ends after 30 seconds, also if it sends commands.
+    let begun = Instant::now();
+    let redis = |request: &[u8]| {
+        let mut client = TcpStream::connect(node.resp).expect("the node accepts connections");
+        client.set_read_timeout(Some(2 * SOON)).expect("a timeout can be set");
+        client.write_all(request).expect("the node reads");
+        client
+    };
+    let (mut unknown, mut known) = (redis(b"PING\r\n"), redis(b"AUTH secret\r\n"));
+    let mut answer = [0; 5];
+    known.read_exact(&mut answer).expect("a reply");
+    known.write_all(b"RESET\r\n").expect("the node reads");
+    let mut answer = String::new();
+    unknown.read_to_string(&mut answer).expect("the node closes the connection");
+    assert!(answer.starts_with("-NOAUTH") && begun.elapsed() > Duration::from_secs(25), "{answer}");
+
+    let waiting = silent(node.binary, 200);
+    let heard = Wire::connect(node.binary, None);
+    assert!(heard.is_ok(), "{:?}", heard.err());
+    drop((waiting, heard));
+
+    let waiting = silent(node.http, 64);
+    until("an HTTP client to be served", SOON, || {
+        let answer = Http::connect(node.http, SOON).try_get("/status").map_err(|error| error.to_string())?;
+        if answer.status == 200 { Ok(()) } else { Err(format!("{answer:?}")) }
+    });
+    drop(waiting);
+
+    known.write_all(b"AUTH secret\r\n").expect("the node reads");
+    let mut answers = [0; 13];
+    known.read_exact(&mut answers).expect("the client has sent the password before");
+    assert_eq!(&answers, b"+RESET\r\n+OK\r\n");
+}

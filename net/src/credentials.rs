@@ -1,0 +1,82 @@
+//! How the two ends of a connection prove who they are.
+//!
+//! - [`tls`]: certificates and keys, which can be replaced while they are in use.
+//! - [`secret`]: a secret that the nodes of a cluster share, for clusters without TLS.
+//! - [`Login`]: the name and password of a user.
+//! - [`Profile`]: a directory with the addresses of a cluster and the credentials for it.
+
+mod profile;
+pub mod secret;
+pub mod tls;
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+pub use profile::{Profile, ProfileError};
+pub use secret::Secret;
+pub use tls::{Certificate, Subject, Tls, TlsFiles};
+
+/// The credentials of a client or a node. The default is none, and no encryption.
+#[derive(Clone, Debug, Default)]
+pub struct Credentials {
+    /// Encrypts connections, and verifies the other end.
+    pub tls: Option<Tls>,
+    /// The cluster secret. It gives all permissions.
+    pub secret: Option<Secret>,
+    /// The user to log in as. It takes precedence over the user of a certificate, and over the secret.
+    pub login: Option<Login>,
+}
+
+/// The name and password of a user.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Login {
+    /// The name.
+    pub user: String,
+    /// The password.
+    pub password: String,
+}
+
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Login").field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
+/// A file with credentials cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("cannot use {path}: {why}")]
+pub struct FileError {
+    /// The file.
+    pub path: PathBuf,
+    /// The reason, as text. It never contains a secret.
+    pub why: String,
+}
+
+impl FileError {
+    fn new(path: &Path, why: impl fmt::Display) -> FileError {
+        FileError { path: path.to_owned(), why: why.to_string() }
+    }
+}
+
+/// Reads a file with a password or another secret. A line break at its end is not part of the secret.
+///
+/// # Errors
+/// [`FileError`] if the file cannot be read, or is empty.
+pub fn read_secret(path: &Path) -> Result<String, FileError> {
+    let text = std::fs::read_to_string(path).map_err(|error| FileError::new(path, error))?;
+    match text.trim_end_matches(['\r', '\n']) {
+        "" => Err(FileError::new(path, "the file is empty")),
+        secret => Ok(secret.to_owned()),
+    }
+}
+
+/// Returns unpredictable bytes from the operating system.
+///
+/// # Panics
+/// If the kernel has no getrandom(2).
+#[must_use]
+pub fn random_bytes<const N: usize>() -> [u8; N] {
+    aws_lc_rs::rand::generate(&aws_lc_rs::rand::SystemRandom::new())
+        .expect("the kernel has random numbers")
+        .expose()
+}

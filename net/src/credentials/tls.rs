@@ -1,0 +1,310 @@
+//! Certificates and keys from PEM files, as configurations of rustls.
+//!
+//! The common name of a certificate says who its owner is: `node 3` is a node, and any other name is a user. User
+//! names have no spaces, so no user can be mistaken for a node.
+//!
+//! Sessions are never resumed: each connection is verified against the authorities that are trusted at that time.
+
+use std::fmt;
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use rustls::client::{Resumption, verify_server_name};
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::{CipherSuite, ClientConfig, RootCertStore, ServerConfig};
+use x509_parser::extensions::GeneralName;
+
+use super::FileError;
+
+/// The first byte that a TLS client sends. No other protocol of a node begins with it.
+pub const FIRST_BYTE: u8 = 0x16;
+
+/// The PEM files for TLS.
+#[derive(Clone, Debug)]
+pub struct TlsFiles {
+    /// The certificates of the trusted authorities.
+    pub ca: PathBuf,
+    /// The certificate chain of this end, and its private key. A client with a password needs none.
+    pub identity: Option<(PathBuf, PathBuf)>,
+}
+
+/// The owner of a certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Subject {
+    /// The node with this id.
+    Node(u64),
+    /// The user with this name.
+    User(String),
+}
+
+impl fmt::Display for Subject {
+    /// Writes the common name.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Subject::Node(id) => write!(f, "node {id}"),
+            Subject::User(name) => f.write_str(name),
+        }
+    }
+}
+
+/// The fields of a certificate that RingKV uses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Certificate {
+    /// The owner.
+    pub subject: Subject,
+    /// The host names and IP addresses for which it is valid.
+    pub hosts: Vec<String>,
+    /// The start of its validity, in seconds since 1970.
+    pub not_before_s: u64,
+    /// The end of its validity, likewise.
+    pub not_after_s: u64,
+}
+
+impl Certificate {
+    /// Parses a certificate in DER, without verifying it.
+    #[must_use]
+    pub fn parse(der: &[u8]) -> Option<Certificate> {
+        let (_, parsed) = x509_parser::parse_x509_certificate(der).ok()?;
+        let name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
+        let name = name.unwrap_or_default();
+        let node = name.strip_prefix("node ").and_then(|id| id.parse().ok());
+        let names = parsed.subject_alternative_name().ok()?;
+        let seconds = |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
+        Some(Certificate {
+            subject: node.map_or_else(|| Subject::User(name.to_owned()), Subject::Node),
+            hosts: names.iter().flat_map(|names| &names.value.general_names).filter_map(host_of).collect(),
+            not_before_s: seconds(parsed.validity().not_before),
+            not_after_s: seconds(parsed.validity().not_after),
+        })
+    }
+
+    /// Reads the first certificate of a PEM file.
+    ///
+    /// # Errors
+    /// [`FileError`]
+    pub fn load(path: &Path) -> Result<Certificate, FileError> {
+        parse_from(path, &read_chain(path)?[0])
+    }
+}
+
+/// The current certificates of a client or node. Clones share them.
+#[derive(Clone)]
+pub struct Tls {
+    files: Arc<TlsFiles>,
+    current: Arc<Mutex<Arc<Loaded>>>,
+}
+
+struct Loaded {
+    /// The certificates of the authorities and of this end, to detect a change.
+    chains: [Chain; 2],
+    client: Arc<ClientConfig>,
+    own: Option<(Certificate, Arc<ServerConfig>)>,
+    authority_not_after_s: u64,
+}
+
+type Chain = Vec<CertificateDer<'static>>;
+
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.files.fmt(f)
+    }
+}
+
+impl Tls {
+    /// Reads the files. An expired certificate is accepted, because the clock may be wrong.
+    ///
+    /// # Errors
+    /// [`FileError`] if a file cannot be read, the key does not match the certificate, or no trusted authority has
+    /// signed the certificate.
+    pub fn load(files: TlsFiles) -> Result<Tls, FileError> {
+        let loaded = Loaded::new(&files, files.read_chains()?)?;
+        Ok(Tls { files: Arc::new(files), current: Arc::new(Mutex::new(Arc::new(loaded))) })
+    }
+
+    /// Reads the files again. Returns true if they have changed: new connections then use them, and open ones
+    /// continue.
+    ///
+    /// # Errors
+    /// As for [`Tls::load`], and if the new certificate has another owner or is not valid now. The former
+    /// certificates stay in use.
+    pub fn reload(&self) -> Result<bool, FileError> {
+        let (chains, former) = (self.files.read_chains()?, self.current());
+        if chains == former.chains {
+            return Ok(false);
+        }
+        let loaded = Loaded::new(&self.files, chains)?;
+        if let (Some((path, _)), Some((new, _)), Some((old, _))) =
+            (&self.files.identity, &loaded.own, &former.own)
+        {
+            if new.subject != old.subject {
+                return Err(FileError::new(
+                    path,
+                    format!("it belongs to `{}`, not to `{}`", new.subject, old.subject),
+                ));
+            }
+            if !(new.not_before_s..new.not_after_s).contains(&UnixTime::now().as_secs()) {
+                return Err(FileError::new(path, "it has expired or is not valid yet; check the clock"));
+            }
+        }
+        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(loaded);
+        Ok(true)
+    }
+
+    /// Returns the configuration for a connection to a server.
+    #[must_use]
+    pub fn client(&self) -> Arc<ClientConfig> {
+        self.current().client.clone()
+    }
+
+    /// Returns the configuration for a connection from a client, which may or may not present a certificate.
+    ///
+    /// # Panics
+    /// If this end has no certificate.
+    #[must_use]
+    pub fn server(&self) -> Arc<ServerConfig> {
+        self.current().own.as_ref().expect("a server has a certificate").1.clone()
+    }
+
+    /// Returns the certificate of this end.
+    #[must_use]
+    pub fn certificate(&self) -> Option<Certificate> {
+        self.current().own.as_ref().map(|(certificate, _)| certificate.clone())
+    }
+
+    /// True if the certificate of this end is valid for the host of `host:port`.
+    #[must_use]
+    pub fn is_valid_for(&self, address: &str) -> bool {
+        let current = self.current();
+        let own = current.chains[1].first().and_then(|own| ParsedCertificate::try_from(own).ok());
+        own.zip(server_name(address).ok()).is_some_and(|(own, name)| verify_server_name(&own, &name).is_ok())
+    }
+
+    /// Returns when the first of the trusted authorities expires, in seconds since 1970.
+    #[must_use]
+    pub fn authority_not_after_s(&self) -> u64 {
+        self.current().authority_not_after_s
+    }
+
+    fn current(&self) -> Arc<Loaded> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl TlsFiles {
+    fn read_chains(&self) -> Result<[Chain; 2], FileError> {
+        let own = self.identity.as_ref().map(|(certificate, _)| read_chain(certificate));
+        Ok([read_chain(&self.ca)?, own.transpose()?.unwrap_or_default()])
+    }
+}
+
+impl Loaded {
+    fn new(files: &TlsFiles, chains: [Chain; 2]) -> Result<Loaded, FileError> {
+        let [authorities, chain] = &chains;
+        let (mut roots, mut authority_not_after_s) = (RootCertStore::empty(), u64::MAX);
+        for authority in authorities {
+            authority_not_after_s = authority_not_after_s.min(parse_from(&files.ca, authority)?.not_after_s);
+            roots.add(authority.clone()).map_err(|error| FileError::new(&files.ca, error))?;
+        }
+        let roots = Arc::new(roots);
+        let client = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+        let client = client.expect("the provider supports them").with_root_certificates(roots.clone());
+        let (mut client, own) = match &files.identity {
+            None => (client.with_no_client_auth(), None),
+            Some((path, key_path)) => {
+                let certificate = parse_from(path, &chain[0])?;
+                let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider());
+                let verifier = verifier.allow_unauthenticated().build().expect("there is an authority");
+                let verify = |seconds| {
+                    let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
+                    verifier.verify_client_cert(&chain[0], &chain[1..], time)
+                };
+                let now_s = UnixTime::now().as_secs();
+                verify(now_s.max(certificate.not_before_s).min(certificate.not_after_s)).map_err(
+                    |error| {
+                        FileError::new(
+                            path,
+                            format!("it cannot be verified with {} ({error})", files.ca.display()),
+                        )
+                    },
+                )?;
+                let key = read_key(key_path)?;
+                let mismatch = |error| {
+                    FileError::new(key_path, format!("it is not the key of {} ({error})", path.display()))
+                };
+                let server =
+                    ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+                let server = server.expect("the provider supports them").with_client_cert_verifier(verifier);
+                let mut server = server.with_single_cert(chain.clone(), key.clone_key()).map_err(mismatch)?;
+                server.session_storage = Arc::new(NoServerSessionStorage {});
+                server.send_tls13_tickets = 0;
+                server.ignore_client_order = true;
+                let client = client.with_client_auth_cert(chain.clone(), key).map_err(mismatch)?;
+                (client, Some((certificate, Arc::new(server))))
+            }
+        };
+        client.resumption = Resumption::disabled();
+        Ok(Loaded { chains, client: Arc::new(client), own, authority_not_after_s })
+    }
+}
+
+/// Returns the name that the certificate of the server at `host:port` must contain.
+///
+/// # Errors
+/// If the host is neither a DNS name nor an IP address.
+pub fn server_name(address: &str) -> io::Result<ServerName<'static>> {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    ServerName::try_from(host.to_owned()).map_err(io::Error::other)
+}
+
+/// Describes a TLS error, with advice. Returns `None` for any other socket error.
+#[must_use]
+pub fn describe_error(error: &io::Error) -> Option<String> {
+    let error = error.get_ref()?.downcast_ref::<rustls::Error>()?;
+    let advice = match error {
+        rustls::Error::InvalidMessage(_) => "check that both ends use TLS",
+        _ => "check ca_file, the certificates' host names and expiry dates, and both clocks",
+    };
+    Some(format!("TLS failed: {error}; {advice}"))
+}
+
+/// Returns the algorithms, with the fastest cipher first.
+fn provider() -> Arc<CryptoProvider> {
+    let mut provider = aws_lc_rs::default_provider();
+    provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    Arc::new(provider)
+}
+
+/// Reads at least one certificate.
+fn read_chain(path: &Path) -> Result<Chain, FileError> {
+    let text = std::fs::read(path).map_err(|error| FileError::new(path, error))?;
+    let chain = CertificateDer::pem_slice_iter(&text).collect::<Result<Chain, _>>().ok();
+    let why = "it contains no certificate in PEM format, or an incomplete one";
+    chain.filter(|chain| !chain.is_empty()).ok_or_else(|| FileError::new(path, why))
+}
+
+fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
+    let text = std::fs::read(path).map_err(|error| FileError::new(path, error))?;
+    PrivateKeyDer::from_pem_slice(&text)
+        .map_err(|_| FileError::new(path, "it contains no unencrypted private key in PEM format"))
+}
+
+fn parse_from(path: &Path, der: &[u8]) -> Result<Certificate, FileError> {
+    Certificate::parse(der).ok_or_else(|| FileError::new(path, "it contains an invalid certificate"))
+}
+
+fn host_of(name: &GeneralName<'_>) -> Option<String> {
+    match name {
+        GeneralName::DNSName(name) => Some((*name).to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+            Some(v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok()?.to_string())
+        }
+        _ => None,
+    }
+}

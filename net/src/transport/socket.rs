@@ -1,0 +1,320 @@
+//! A TCP connection on glommio, with or without TLS.
+//!
+//! A server's handshake runs as part of its first reads, so the time limits of each protocol apply to it. A client that
+//! does not begin with TLS is not disconnected here: the protocol sees [`Socket::lacks_tls`], and can send an error that
+//! the client understands.
+//!
+//! futures-rustls is not used, because its sessions cannot move to another executor, and because it makes one system call
+//! per 4 KiB received and, on glommio, per record sent.
+
+use std::cell::RefCell;
+use std::io::{self, IoSlice, Read, Write};
+use std::net::{Shutdown, SocketAddr};
+use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use futures_lite::future::poll_fn;
+use futures_lite::io::{AsyncRead, AsyncWrite};
+use glommio::net::TcpStream;
+
+use super::link::detect_silence;
+use super::listener::duplicate;
+use crate::credentials::tls::{FIRST_BYTE, server_name};
+use crate::credentials::{Certificate, Subject, Tls};
+
+/// Limit on the bytes that are encrypted, or received, for one system call.
+const BATCH_BYTES_MAX: usize = 128 << 10;
+/// Number of bytes received at once, even if the caller has less room.
+const RECEIVE_BYTES_MIN: usize = 4 << 10;
+
+thread_local! {
+    /// The buffer for encrypted data that all sockets of an executor share.
+    static RECEIVED: RefCell<Vec<u8>> = RefCell::new(vec![0; BATCH_BYTES_MAX]);
+}
+
+/// A connection of this executor.
+#[derive(Debug)]
+pub struct Socket {
+    stream: TcpStream,
+    layer: Layer,
+}
+
+/// A connection that moves between executors.
+#[derive(Debug)]
+pub struct Detached {
+    fd: OwnedFd,
+    layer: Layer,
+}
+
+#[derive(Debug)]
+enum Layer {
+    Plain,
+    /// The server has TLS, and the client has sent nothing yet.
+    Expected(Tls),
+    /// The server has TLS, but the client does not use it.
+    Lacking,
+    Tls(Box<Session>),
+}
+
+#[derive(Debug)]
+struct Session {
+    tls: rustls::Connection,
+    /// Encrypted data for which the last read had no room.
+    unread: Vec<u8>,
+    /// Bytes of the caller's data that are encrypted, but not completely sent.
+    writing: usize,
+}
+
+impl Detached {
+    /// Wraps an accepted socket. With `tls`, its client must begin with a TLS handshake.
+    #[must_use]
+    pub fn accepted(fd: OwnedFd, tls: Option<&Tls>) -> Detached {
+        Detached { fd, layer: tls.cloned().map_or(Layer::Plain, Layer::Expected) }
+    }
+
+    /// Takes the connection over on the current executor. It counts as broken when the other host has been silent for
+    /// `silence_max`.
+    ///
+    /// # Errors
+    /// Those of setsockopt(2): the socket is already dead.
+    pub fn attach(self, silence_max: Duration) -> io::Result<Socket> {
+        // SAFETY: an owned descriptor gives up its ownership; if it is not a TCP socket, calls on it fail.
+        let stream = unsafe { TcpStream::from_raw_fd(self.fd.into_raw_fd()) };
+        Ok(Socket { layer: self.layer, ..Socket::new(stream, silence_max)? })
+    }
+}
+
+impl Socket {
+    pub(super) fn new(stream: TcpStream, silence_max: Duration) -> io::Result<Socket> {
+        stream.set_nodelay(true).map_err(io::Error::from)?;
+        detect_silence(&stream, silence_max)?;
+        Ok(Socket { stream, layer: Layer::Plain })
+    }
+
+    /// Performs the TLS handshake as the client of the server at `host:port`.
+    pub(super) async fn start_tls(&mut self, tls: &Tls, address: &str) -> io::Result<()> {
+        let client = rustls::ClientConnection::new(tls.client(), server_name(address)?);
+        let mut session = Session::new(client.map_err(io::Error::other)?.into(), &[]);
+        // The server sends no data before the client does.
+        poll_fn(|cx| match session.poll_read(&mut self.stream, cx, &mut [0]) {
+            Poll::Pending if session.tls.is_handshaking() => Poll::Pending,
+            Poll::Pending => Poll::Ready(Ok(())),
+            Poll::Ready(read) => Poll::Ready(read.and(Err(io::ErrorKind::ConnectionAborted.into()))),
+        })
+        .await?;
+        self.layer = Layer::Tls(session);
+        Ok(())
+    }
+
+    pub(super) fn detach(self) -> io::Result<Detached> {
+        Ok(Detached { fd: duplicate(&self.stream)?, layer: self.layer })
+    }
+
+    /// True if the server has TLS, but the client does not use it. The server must not accept its credentials.
+    #[must_use]
+    pub fn lacks_tls(&self) -> bool {
+        matches!(self.layer, Layer::Expected(_) | Layer::Lacking)
+    }
+
+    /// True until the TLS handshake is complete, or it is clear that there is none.
+    #[must_use]
+    pub fn is_handshaking(&self) -> bool {
+        match &self.layer {
+            Layer::Plain | Layer::Lacking => false,
+            Layer::Expected(_) => true,
+            Layer::Tls(session) => session.tls.is_handshaking(),
+        }
+    }
+
+    /// Returns the owner of the other end's verified certificate, once the handshake is complete.
+    #[must_use]
+    pub fn subject(&self) -> Option<Subject> {
+        let Layer::Tls(session) = &self.layer else { return None };
+        let chain = session.tls.peer_certificates().filter(|_| !session.tls.is_handshaking())?;
+        Some(Certificate::parse(chain.first()?)?.subject)
+    }
+
+    /// Returns the address of the other end; empty if the connection is gone.
+    #[must_use]
+    pub fn peer_address(&self) -> String {
+        self.stream.peer_addr().map(address_text).unwrap_or_default()
+    }
+
+    /// Returns the address of this end.
+    #[must_use]
+    pub fn local_address(&self) -> String {
+        self.stream.local_addr().map(address_text).unwrap_or_default()
+    }
+
+    /// Receives data. Returns 0 if the other end sends nothing more.
+    pub fn poll_read(&mut self, cx: &mut Context<'_>, room: &mut [u8]) -> Poll<io::Result<usize>> {
+        match &mut self.layer {
+            Layer::Plain | Layer::Lacking => Pin::new(&mut self.stream).poll_read(cx, room),
+            Layer::Tls(session) => session.poll_read(&mut self.stream, cx, room),
+            Layer::Expected(tls) => {
+                let count = ready!(Pin::new(&mut self.stream).poll_read(cx, room))?;
+                if room[..count].first() != Some(&FIRST_BYTE) {
+                    self.layer = Layer::Lacking;
+                    return Poll::Ready(Ok(count));
+                }
+                let server = rustls::ServerConnection::new(tls.server()).map_err(io::Error::other)?;
+                self.layer = Layer::Tls(Session::new(server.into(), &room[..count]));
+                self.poll_read(cx, room)
+            }
+        }
+    }
+
+    /// Sends data. Returns the number of bytes that the kernel has taken, so no flush is needed.
+    ///
+    /// After `Pending`, the data of the next call must begin with the same bytes: they may already be encrypted.
+    pub fn poll_write(&mut self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        let Layer::Tls(session) = &mut self.layer else {
+            return Pin::new(&mut self.stream).poll_write(cx, data);
+        };
+        if session.writing == 0 {
+            session.writing = session.tls.writer().write(data)?;
+        }
+        ready!(session.poll_send(&mut self.stream, cx))?;
+        Poll::Ready(Ok(std::mem::take(&mut session.writing)))
+    }
+
+    /// Ends one or both directions immediately.
+    pub fn shutdown(&mut self, how: Shutdown) {
+        if how != Shutdown::Read
+            && let Layer::Tls(session) = &mut self.layer
+            && session.writing == 0
+        {
+            session.tls.send_close_notify();
+            let _ = session.poll_send(&mut self.stream, &mut Context::from_waker(Waker::noop()));
+        }
+        let how = match how {
+            Shutdown::Read => libc::SHUT_RD,
+            Shutdown::Write => libc::SHUT_WR,
+            Shutdown::Both => libc::SHUT_RDWR,
+        };
+        // SAFETY: shutdown(2) accesses no memory, and the stream keeps its descriptor open during the call. It
+        // fails only on a connection that is already closed, which is the intended state.
+        let _ = unsafe { libc::shutdown(self.as_raw_fd(), how) };
+    }
+}
+
+impl AsRawFd for Socket {
+    fn as_raw_fd(&self) -> RawFd {
+        self.stream.as_raw_fd()
+    }
+}
+
+impl Session {
+    fn new(mut tls: rustls::Connection, received: &[u8]) -> Box<Session> {
+        tls.set_buffer_limit(Some(BATCH_BYTES_MAX));
+        Box::new(Session { tls, unread: received.to_vec(), writing: 0 })
+    }
+
+    fn poll_read(
+        &mut self,
+        stream: &mut TcpStream,
+        cx: &mut Context<'_>,
+        room: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        let unread = std::mem::take(&mut self.unread);
+        let mut decrypted = self.decrypt(&unread, room);
+        let mut received_bytes = 0;
+        loop {
+            // Sends the handshake, or an alert. A waiting writer does that itself, and its waker must not be replaced.
+            if self.writing == 0 {
+                let _ = self.poll_send(stream, cx);
+            }
+            if let Some(count) = decrypted? {
+                return Poll::Ready(Ok(count));
+            }
+            if received_bytes >= BATCH_BYTES_MAX {
+                // Endless records without data must not keep the other tasks from running.
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            decrypted = ready!(RECEIVED.with_borrow_mut(|buffer| {
+                let buffer = &mut buffer[..room.len().clamp(RECEIVE_BYTES_MIN, BATCH_BYTES_MAX)];
+                let count = ready!(Pin::new(&mut *stream).poll_read(cx, buffer))?;
+                received_bytes += count;
+                // Many clients close without a TLS alert. All protocols detect incomplete messages themselves.
+                Poll::Ready(if count == 0 { Ok(Some(0)) } else { self.decrypt(&buffer[..count], room) })
+            }));
+        }
+    }
+
+    /// Decrypts into `room`, and keeps the rest of `encrypted`. Returns the number of bytes: 0 at the end of the
+    /// stream, and `None` if more must be received first.
+    fn decrypt(&mut self, mut encrypted: &[u8], room: &mut [u8]) -> io::Result<Option<usize>> {
+        let mut filled = 0;
+        while filled < room.len() {
+            match self.tls.reader().read(&mut room[filled..]) {
+                Ok(0) => break,
+                Ok(count) => filled += count,
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
+                Err(_) if encrypted.is_empty() => return Ok((filled > 0).then_some(filled)),
+                Err(_) => {
+                    self.tls.read_tls(&mut encrypted)?;
+                    self.tls.process_new_packets().map_err(io::Error::other)?;
+                }
+            }
+        }
+        self.unread = encrypted.to_vec();
+        Ok(Some(filled))
+    }
+
+    /// Sends all encrypted records.
+    fn poll_send(&mut self, stream: &mut TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.tls.wants_write() {
+            match self.tls.write_tls(&mut Sender { stream, cx }) {
+                Ok(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                Ok(_) => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Poll::Pending,
+                Err(error) => return Poll::Ready(Err(error)),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// Adapts a stream to `Write` for rustls. `WouldBlock` means that the task will be woken.
+struct Sender<'a, 'b> {
+    stream: &'a mut TcpStream,
+    cx: &'a mut Context<'b>,
+}
+
+impl Write for Sender<'_, '_> {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        match Pin::new(&mut *self.stream).poll_write(self.cx, data) {
+            Poll::Ready(result) => result,
+            Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
+        }
+    }
+
+    fn write_vectored(&mut self, records: &[IoSlice<'_>]) -> io::Result<usize> {
+        // SAFETY: zeroes are a valid `msghdr`, and `IoSlice` has the layout of `iovec`. The kernel only reads the
+        // records, which live through the call.
+        let sent = unsafe {
+            let mut message: libc::msghdr = std::mem::zeroed();
+            message.msg_iov = records.as_ptr().cast_mut().cast();
+            message.msg_iovlen = records.len();
+            libc::sendmsg(
+                self.stream.as_raw_fd(),
+                &raw const message,
+                libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL,
+            )
+        };
+        // After a failure, glommio either reports an error or waits for room.
+        usize::try_from(sent).or_else(|_| self.write(records.first().map_or(&[], |first| first)))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Formats an address. A port for IPv6 also accepts IPv4, with addresses such as `::ffff:10.0.0.1`.
+fn address_text(address: SocketAddr) -> String {
+    SocketAddr::new(address.ip().to_canonical(), address.port()).to_string()
+}

@@ -1,0 +1,208 @@
+"""Measures RingKV and other systems one after the other, on the same disk. See tools/compare.
+
+Each system is started, measured with every load, stopped, and removed before the next one starts. The bytes written come
+from the counters of the disk. These include the file system's journal, but also the writes of other programs, so the machine
+must be idle; the report contains a warning if it was not.
+"""
+
+import argparse
+import json
+import os
+import signal
+import statistics
+import sys
+import time
+
+import proc
+from compare_loads import Load
+from compare_report import BLOCK_BYTES, DISK, LIMIT_BLOCK_BYTES, LIMIT_DEPTH, WORKLOAD, Report
+from compare_systems import SYSTEMS
+
+WARMUP_SECONDS = 0.5
+# Time that each load needs in addition to its measurement: the warm-up, and two starts of the load generator.
+EXTRA_SECONDS = 1.5
+SECONDS_MIN = 0.5
+# Lengths of the attempts to measure a load, relative to the first.
+LONGER = (1, 2, 4)
+
+
+def say(text):
+    print(f"compare: {text}", file=sys.stderr, flush=True)
+
+
+def disk_of(path):
+    """Returns the sysfs directory of the disk that contains `path`, or None if the kernel does not name one (btrfs)."""
+    number = os.stat(path).st_dev
+    device = os.path.realpath(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}")
+    while os.path.exists(f"{device}/stat"):
+        slaves = os.listdir(f"{device}/slaves") if os.path.isdir(f"{device}/slaves") else []
+        if os.path.exists(f"{device}/partition"):
+            device = os.path.dirname(device)
+        elif len(slaves) == 1:
+            device = os.path.realpath(f"{device}/slaves/{slaves[0]}")
+        else:
+            return device
+    return None
+
+
+def disk_counters(disk):
+    """Returns the bytes written to the disk, and the number of cache flushes: fields 7 and 16 of block/stat."""
+    fields = [int(field) for field in proc.read_text(f"{disk}/stat").split()]
+    return fields[6] * 512, fields[15]
+
+
+def idle_seconds():
+    """Returns the idle time, summed over the CPUs."""
+    fields = proc.read_text("/proc/stat").split("\n", 1)[0].split()
+    return (int(fields[4]) + int(fields[5])) / os.sysconf("SC_CLK_TCK")
+
+
+def busy_share():
+    """Returns the share of the CPUs that other programs use, measured for one second."""
+    idle, begun = idle_seconds(), time.monotonic()
+    time.sleep(1)
+    return max(0.0, 1 - (idle_seconds() - idle) / (time.monotonic() - begun) / os.cpu_count())
+
+
+def observe(system, disk, load, seconds):
+    """Measures a load once. Returns the generator's results, and the row for the report."""
+    disk_before = disk_counters(disk) if disk else None
+    before = proc.snapshot(system.processes)
+    measured = system.generator.measure(load, seconds)
+    servers = proc.delta(before, proc.snapshot(system.processes))["processes"].values()
+    written, flushes = sum(counters["disk_written_bytes"] for counters in servers), None
+    if disk:
+        written, flushes = (after - earlier for after, earlier in zip(disk_counters(disk), disk_before))
+    requests = max(1, measured.requests)
+    server_cpu_us = sum(counters["user_ns"] + counters["system_ns"] for counters in servers) / 1e3 / requests
+    return measured, {
+        "system": system.name, "workload": load.operation, "value_size": load.value_bytes, "clients": load.clients,
+        "pipeline": load.pipeline, "qps": measured.qps, "p50_us": measured.p50_us, "p99_us": measured.p99_us,
+        "disk_bytes": written / requests, "cpu_us": server_cpu_us + measured.cpu_us, "client_cpu_us": measured.cpu_us,
+        "syncs": None if flushes is None else flushes / requests,
+    }
+
+
+def measure(system, disk, load, seconds):
+    """Returns the row of a load, after a warm-up."""
+    system.generator.prepare(load)
+    system.generator.measure(load, min(WARMUP_SECONDS, seconds))
+    # If a run answers few requests besides the first of each client, its figures are wrong. Large values then need more
+    # time. After a change of leader, the run must be repeated.
+    for factor in LONGER:
+        system.generator.prepare(load)
+        measured, row = observe(system, disk, load, seconds * factor)
+        if measured.requests >= 2 * load.in_flight:
+            break
+    if not measured.requests:
+        raise SystemExit(f"no answer within {seconds * LONGER[-1]:.0f} s; "
+                         "increase --seconds, or choose fewer clients with --loads")
+    return row
+
+
+class Pace:
+    """Chooses the length of the next measurement so that all of them end before the limit."""
+
+    def __init__(self, seconds, limit, count):
+        self.seconds, self.count = seconds, count
+        self.deadline = time.monotonic() + limit if limit else None
+
+    def next(self):
+        if not self.deadline:
+            return self.seconds
+        left = self.deadline - time.monotonic()
+        if left < SECONDS_MIN + EXTRA_SECONDS:
+            raise SystemExit("no time left; measure less with --systems, --sizes or --loads, or omit --quick")
+        share = left / max(1, self.count) - EXTRA_SECONDS
+        self.count -= 1
+        return min(self.seconds, max(SECONDS_MIN, share))
+
+
+def loads_for(name, options):
+    if name == DISK:
+        blocks = dict.fromkeys(-(-size // BLOCK_BYTES) * BLOCK_BYTES for size in options.sizes)
+        return [*(Load("write", block, 1, 1) for block in blocks), Load("write", LIMIT_BLOCK_BYTES, 1, LIMIT_DEPTH)]
+    return [Load(operation, size, clients, pipeline) for size in options.sizes for operation in options.operations
+            for clients, pipeline in options.loads]
+
+
+def measure_system(name, options, disk, pace, rows):
+    """Adds the rows of one system to `rows`. Returns error messages."""
+    failures = []
+    try:
+        with SYSTEMS[name](options) as system:
+            for load in loads_for(name, options):
+                seconds = pace.next()
+                try:
+                    rows.append(measure(system, disk, load, seconds))
+                    say(f"{name}: {load}: {rows[-1]['qps']:,.0f}/s")
+                except SystemExit as error:
+                    # The other loads may still succeed.
+                    system.show_logs()
+                    failures.append(f"{name}: {load}: {error}")
+                    say(failures[-1])
+    except (SystemExit, OSError) as error:
+        # If a server ends unexpectedly, connecting to it or reading its /proc directory causes an OSError.
+        failures.append(f"{name}: {error}")
+        say(failures[-1])
+    finally:
+        # Otherwise the kernel would write this system's data while the next one is measured.
+        os.sync()
+    return failures
+
+
+def medians(rounds):
+    """Returns one row for each system and load: the medians of all rounds."""
+    grouped = {}
+    for row in rounds:
+        grouped.setdefault(tuple(row[key] for key in WORKLOAD), []).append(row)
+    return [{key: value if key in WORKLOAD or value is None else statistics.median(row[key] for row in rows)
+             for key, value in rows[0].items()} for rows in grouped.values()]
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(description=__doc__)
+    numbers = lambda text: [int(word) for word in text.split(",")]
+    parser.add_argument("--systems", type=lambda text: text.split(","), required=True)
+    parser.add_argument("--sizes", type=numbers, required=True)
+    parser.add_argument("--operations", type=lambda text: text.split(","), required=True)
+    pairs = lambda text: [tuple(map(int, word.split("x"))) for word in text.split(",")]
+    parser.add_argument("--loads", type=pairs, required=True)
+    parser.add_argument("--seconds", type=float, required=True)
+    parser.add_argument("--limit", type=float, help="the maximum total time in seconds")
+    parser.add_argument("--rounds", type=int, required=True)
+    parser.add_argument("--data", required=True, help="the directory for the data of the systems")
+    parser.add_argument("--json")
+    parser.add_argument("--html", required=True)
+    for program in ("cluster", "ringkv", "bench", "etcd", "valkey"):
+        parser.add_argument(f"--{program}", default="")
+    return parser.parse_args()
+
+
+def main():
+    options = parse_arguments()
+    # SIGTERM also stops the servers, as Ctrl-C does.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    disk = disk_of(options.data)
+    busy = busy_share()
+    pace = Pace(options.seconds, options.limit, options.rounds * sum(len(loads_for(name, options)) for name in options.systems))
+    rounds, failures = [], []
+    try:
+        for name in options.systems * options.rounds:
+            failures += measure_system(name, options, disk, pace, rounds)
+    except KeyboardInterrupt:
+        failures.append("interrupted; the remaining loads were not measured")
+    rows = medians(rounds)
+    if options.json:
+        with open(options.json, "w", encoding="utf-8") as file:
+            json.dump(rows, file, indent=1)
+            file.write("\n")
+    report = Report(rows, {name: SYSTEMS[name](options) for name in options.systems}, failures, busy)
+    report.print()
+    report.write_html(options.html)
+    say(f"the report is {options.html}")
+    sys.exit(1 if failures else 0)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,229 @@
+"""Runs the load generators of tools/compare.
+
+All loops are closed: each of `clients` connections keeps `pipeline` requests in flight. If a generator fails or a server
+refuses a request, SystemExit contains the message.
+"""
+
+import base64
+import dataclasses
+import json
+import os
+import re
+import resource
+import struct
+import subprocess
+import sys
+import urllib.request
+
+from redis_reference import until
+
+# Time for a generator to connect, and to wait for its last answers.
+GRACE_SECONDS = 30
+# The only key in etcd.
+ETCD_KEY = b"key:000000000000"
+
+
+@dataclasses.dataclass(frozen=True)
+class Load:
+    """One load: the operation ("write" or "read"), the size of the values, and the number of requests in flight."""
+
+    operation: str
+    value_bytes: int
+    clients: int
+    pipeline: int
+
+    @property
+    def in_flight(self):
+        return self.clients * self.pipeline
+
+    @property
+    def keys(self):
+        """Returns the number of keys. Reads use few keys, so that all systems have the values in memory."""
+        most, bytes_max = (100_000, 400_000_000) if self.operation == "write" else (5_000, 32_000_000)
+        return min(most, max(1, bytes_max // self.value_bytes))
+
+    def __str__(self):
+        return f"{self.operation}s of {self.value_bytes} bytes, {self.clients} x {self.pipeline} in flight"
+
+
+@dataclasses.dataclass(frozen=True)
+class Measured:
+    """Results: successful requests, their rate, latencies, and the generator's CPU time per request."""
+
+    requests: int
+    qps: float
+    p50_us: float
+    p99_us: float
+    cpu_us: float
+
+
+def cpu_seconds():
+    """Returns the CPU time of all load generators that have ended."""
+    used = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return used.ru_utime + used.ru_stime
+
+
+def run(words, seconds):
+    """Runs a load generator that should take `seconds`, and returns its output."""
+    try:
+        done = subprocess.run(words, capture_output=True, text=True, timeout=seconds * 4 + GRACE_SECONDS, check=False)
+    except subprocess.TimeoutExpired as error:
+        raise SystemExit(f"the load generator was killed after {error.timeout:.0f} s: {' '.join(words)}") from None
+    except OSError as error:
+        raise SystemExit(f"cannot run {words[0]} ({error.strerror}); install it with tools/setup") from None
+    if done.returncode:
+        raise SystemExit(f"the load generator failed: {' '.join(words)}\n{(done.stdout + done.stderr)[-2000:].strip()}")
+    return done.stdout
+
+
+class Generator:
+    """The base class of the load generators."""
+
+    name = ""
+    # The size of the values that `fill` has written, until a load writes others.
+    filled = None
+
+    def prepare(self, load):
+        """Writes the keys that a load reads."""
+        if load.operation == "read" and self.filled != load.value_bytes:
+            self.fill(load)
+        self.filled = load.value_bytes if load.operation == "read" else None
+
+    def fill(self, load):
+        """Writes every key of the load."""
+        raise NotImplementedError
+
+    def measure(self, load, seconds):
+        """Sends requests for `seconds`. Returns `Measured`."""
+        raise NotImplementedError
+
+
+class RingkvBench(Generator):
+    """ringkv-bench, through RingKV's binary protocol."""
+
+    name = "ringkv-bench"
+
+    def __init__(self, program, endpoints, directory):
+        self.program, self.endpoints, self.report = program, endpoints, os.path.join(directory, "bench.json")
+
+    def fill(self, load):
+        self.run(load, 0.1)
+
+    def measure(self, load, seconds):
+        self.run(load, seconds, *["--no-load"] * (load.operation == "read"))
+        with open(self.report, encoding="utf-8") as file:
+            report = json.load(file)
+        latency = report["latency_us"]
+        return Measured(report["requests"], report["qps"], latency["p50"], latency["p99"],
+                        report["generator"]["cpu_us_per_request"])
+
+    def run(self, load, seconds, *more):
+        run([self.program, load.operation, "--endpoints", self.endpoints, "--value-size", str(load.value_bytes),
+             "--clients", str(load.clients), "--pipeline", str(load.pipeline), "--keys", str(load.keys),
+             "--distribution", "uniform", "--seconds", str(seconds), "--warmup", "0", "--json", self.report, *more], seconds)
+
+
+class RedisLoad(Generator):
+    """tools/redis_load.py, for one server or for a cluster."""
+
+    name = "tools/redis_load.py"
+
+    def __init__(self, port, cluster=False, synced=False, fill_port=None):
+        self.port, self.cluster, self.synced = port, cluster, synced
+        self.fill_port = fill_port or port
+
+    def fill(self, load):
+        self.run(self.fill_port, "fill", dataclasses.replace(load, clients=8, pipeline=16), GRACE_SECONDS)
+
+    def measure(self, load, seconds):
+        more = ["--cluster"] * self.cluster + ["--synced"] * (self.synced and load.operation == "write")
+        return Measured(**json.loads(self.run(self.port, load.operation, load, seconds, *more)))
+
+    @staticmethod
+    def run(port, operation, load, seconds, *more):
+        program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "redis_load.py")
+        return run([sys.executable, program, str(port), operation, "--clients", str(load.clients),
+                    "--pipeline", str(load.pipeline), "--value-size", str(load.value_bytes), "--keys", str(load.keys),
+                    "--seconds", str(seconds), *more], seconds)
+
+
+class H2load(Generator):
+    """h2load from nghttp2, as a gRPC client of etcd. It repeats one request, so all requests have the same key."""
+
+    name = "h2load"
+
+    def __init__(self, url, admin_url, directory):
+        self.url, self.admin_url, self.directory = url, admin_url, directory
+
+    def prepare(self, load):
+        """Writes the key. This also waits for requests that the previous measurement has left behind."""
+        until("a write to etcd", GRACE_SECONDS, lambda: self.put(os.urandom(load.value_bytes)))
+
+    def put(self, value):
+        """Writes the key through the HTTP port."""
+        body = {"key": base64.b64encode(ETCD_KEY).decode(), "value": base64.b64encode(value).decode()}
+        with urllib.request.urlopen(f"{self.admin_url}/v3/kv/put", data=json.dumps(body).encode(), timeout=GRACE_SECONDS):
+            return True
+
+    def measure(self, load, seconds):
+        message, method = protobuf_field(1, ETCD_KEY), "Range"
+        if load.operation == "write":
+            message, method = message + protobuf_field(2, os.urandom(load.value_bytes)), "Put"
+        body, latency_file = os.path.join(self.directory, "request"), os.path.join(self.directory, "latencies")
+        with open(body, "wb") as file:
+            file.write(b"\0" + struct.pack(">I", len(message)) + message)
+        # h2load appends to the file.
+        open(latency_file, "wb").close()
+        errors, cpu = self.errors(method), cpu_seconds()
+        run(["h2load", "-c", str(load.clients), "-m", str(load.pipeline), "-D", f"{seconds * 1000:.0f}ms", "-d", body,
+             "-H", "content-type: application/grpc", "-H", "te: trailers", "--log-file", latency_file,
+             f"{self.url}/etcdserverpb.KV/{method}"], seconds)
+        with open(latency_file, encoding="ascii") as file:
+            latencies = sorted(int(line.rsplit("\t", 1)[1]) for line in file)
+        count = len(latencies)
+        if self.errors(method) != errors:
+            raise SystemExit(f"etcd answered requests with errors: {self.errors(method)}; check its log")
+        if not count:
+            return Measured(0, 0, 0, 0, 0)
+        cpu_us = (cpu_seconds() - cpu) / count * 1e6
+        return Measured(count, count / seconds, latencies[count // 2], latencies[count * 99 // 100], cpu_us)
+
+    def errors(self, method):
+        """Returns the number of answers for each error code. The HTTP status does not show errors of gRPC."""
+        with urllib.request.urlopen(f"{self.admin_url}/metrics", timeout=GRACE_SECONDS) as metrics:
+            text = metrics.read().decode()
+        counters = re.findall(rf'^grpc_server_handled_total{{grpc_code="(\w+)",grpc_method="{method}".*}} (\S+)$', text, re.M)
+        # At the end, h2load cancels the requests in flight.
+        return {code: float(count) for code, count in counters if code not in ("OK", "Canceled") and float(count)}
+
+
+def protobuf_field(number, value):
+    """Encodes a length-delimited field of a protocol buffer."""
+    length, encoded = len(value), b""
+    while length > 127:
+        encoded, length = encoded + bytes([length & 127 | 128]), length >> 7
+    return bytes([number << 3 | 2]) + encoded + bytes([length]) + value
+
+
+class Fio(Generator):
+    """fio, which overwrites a file with synced writes, as the log of a server does."""
+
+    name = "fio"
+
+    def __init__(self, directory):
+        self.file = os.path.join(directory, "fio")
+        self.common = ["fio", f"--filename={self.file}", "--size=512M", "--direct=1", "--thread", "--output-format=json"]
+
+    def prepare(self, load):
+        if not os.path.exists(self.file):
+            run([*self.common, "--name=fill", "--rw=write", "--bs=1M", "--end_fsync=1"], GRACE_SECONDS)
+
+    def measure(self, load, seconds):
+        cpu = cpu_seconds()
+        output = run([*self.common, "--name=append", "--rw=write", "--ioengine=io_uring", "--sync=dsync",
+                      f"--bs={load.value_bytes}", f"--iodepth={load.in_flight}", "--time_based",
+                      f"--runtime={seconds * 1000:.0f}ms"], seconds)
+        write = json.loads(output[output.index("{"):])["jobs"][0]["write"]
+        percentile = write["clat_ns"]["percentile"]
+        return Measured(write["total_ios"], write["iops"], percentile["50.000000"] / 1000, percentile["99.000000"] / 1000,
+                        (cpu_seconds() - cpu) / write["total_ios"] * 1e6)

@@ -1,0 +1,193 @@
+"""Prints the results of tools/compare as tables, and writes them as an HTML page with diagrams."""
+
+import html
+import itertools
+import math
+import os
+import platform
+import textwrap
+import time
+
+from report import cpu_model, print_table
+
+WORKLOAD = ("system", "workload", "value_size", "clients", "pipeline")
+DISK = "fio"
+# The fio measurement that gives the limit of the disk: large synced writes, a few in flight.
+LIMIT_BLOCK_BYTES, LIMIT_DEPTH = 131_072, 4
+BLOCK_BYTES = 4096
+# Bytes that a log entry needs besides the value, for the key and a header.
+ENTRY_BYTES = 100
+# If other programs use a larger share of the CPUs, the report contains a warning.
+BUSY_SHARE_MAX = 0.05
+
+HEAD = ["clients", "pipeline", "system", "req/s", "ratio", "P50 ms", "P99 ms", "disk bytes", "syncs", "CPU µs", "client µs",
+        "of disk", "of CPUs"]
+NOTES = {
+    "ratio": "RingKV's throughput divided by that of this system.",
+    "disk bytes, syncs": "bytes written to the disk and flushes of its cache, per request.",
+    "CPU µs, client µs": "CPU time of all servers and the client, and of the client alone, per request.",
+    "of disk": "throughput relative to what the disk allows. That is the lower of two limits: each server writes the value and "
+               f"{ENTRY_BYTES} more bytes once, as fast as fio with {LIMIT_DEPTH} writes of {LIMIT_BLOCK_BYTES // 1024} KiB in "
+               "flight; and each request takes at least as long as one synced write of fio.",
+    "of CPUs": "share of the machine's CPU time that the servers and the client used.",
+}
+
+COLOURS = ("#0072b2", "#56b4e9", "#d55e00", "#009e73", "#cc79a7", "#7f7f7f")
+WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 460, 300, 52, 12, 28, 40
+STYLE = """body{font:15px/1.45 system-ui,sans-serif;color:#222;background:#fff;max-width:1060px;margin:2em auto;padding:0 1em}
+table{border-collapse:collapse;margin:.5em 0 1.5em}th,td{padding:.15em .6em;text-align:right;border-bottom:1px solid #ddd}
+th{font-weight:600}td{white-space:nowrap}td.text,th.text{text-align:left}.scroll{overflow-x:auto}
+.warning{background:#fff3cd;padding:.5em 1em}
+.key span{margin-right:1.2em;white-space:nowrap}svg{max-width:100%}svg text{font:11px system-ui,sans-serif;fill:#444}"""
+
+
+def row_of(rows, **wanted):
+    """Returns the first row with these values, or None."""
+    return next((row for row in rows if all(row[key] == value for key, value in wanted.items())), None)
+
+
+def number(value, digits=0):
+    return "-" if value is None else f"{value:,.{digits}f}"
+
+
+def percent(share):
+    return "-" if share is None else f"{share * 100:.0f} %"
+
+
+class Report:
+    """The results: rows, the systems by name, error messages, and the share of the CPUs that other programs used (`busy`)."""
+
+    def __init__(self, rows, systems, failures, busy):
+        self.rows, self.systems = rows, systems
+        self.warnings = list(failures)
+        if busy > BUSY_SHARE_MAX:
+            self.warnings.insert(0, f"Other programs used {busy * 100:.0f} % of the CPUs, so these figures are not "
+                                    "representative. Stop the programs, and measure again.")
+
+    def machine(self):
+        text = f"{os.cpu_count()} CPUs ({cpu_model()}), Linux {platform.release()}, {time.strftime('%Y-%m-%d %H:%M')}."
+        limit = row_of(self.rows, system=DISK, value_size=LIMIT_BLOCK_BYTES)
+        if limit:
+            text += f" The disk takes {limit['qps'] * LIMIT_BLOCK_BYTES / 1e6:,.0f} MB/s of synced writes"
+            single = row_of(self.rows, system=DISK, value_size=BLOCK_BYTES)
+            text += f", and {single['qps']:,.0f} single ones of 4 KiB a second." if single else "."
+        return text + " The systems ran one after the other. All servers and the client share the machine."
+
+    def disk_share(self, row):
+        """Returns the throughput relative to what the disk allows, as explained in NOTES."""
+        block = -(-row["value_size"] // BLOCK_BYTES) * BLOCK_BYTES
+        single = row_of(self.rows, system=DISK, value_size=block)
+        limit = row_of(self.rows, system=DISK, value_size=LIMIT_BLOCK_BYTES)
+        copies = self.systems[row["system"]].copies
+        if row["workload"] != "write" or not (copies and single and limit):
+            return None
+        allowed = min(limit["qps"] * LIMIT_BLOCK_BYTES / copies / (row["value_size"] + ENTRY_BYTES),
+                      single["qps"] * row["clients"] * row["pipeline"])
+        return row["qps"] / allowed
+
+    def cells(self, row):
+        ringkv = row_of(self.rows, **{**{key: row[key] for key in WORKLOAD}, "system": "ringkv"})
+        ratio = ringkv["qps"] / row["qps"] if ringkv and row["qps"] else None
+        writes = row["workload"] == "write"
+        return [str(row["clients"]), str(row["pipeline"]), row["system"], number(row["qps"]), number(ratio, 2),
+                number(row["p50_us"] / 1000, 2), number(row["p99_us"] / 1000, 2), number(row["disk_bytes"] if writes else None),
+                number(row["syncs"] if writes else None, 3), number(row["cpu_us"], 1), number(row["client_cpu_us"], 1),
+                percent(self.disk_share(row)), percent(row["qps"] * row["cpu_us"] / 1e6 / os.cpu_count())]
+
+    def sections(self):
+        """Yields a title and the rows for each operation and value size, grouped by load."""
+        for operation, size in dict.fromkeys((row["workload"], row["value_size"]) for row in self.rows if row["system"] != DISK):
+            rows = [row for row in self.rows
+                    if row["system"] != DISK and (row["workload"], row["value_size"]) == (operation, size)]
+            loads = list(dict.fromkeys((row["clients"], row["pipeline"]) for row in rows))
+            yield f"{operation}s of {size:,} bytes", sorted(rows, key=lambda row: loads.index((row["clients"], row["pipeline"])))
+
+    def promises(self):
+        head = ["system", "version", "acknowledged writes are", "load generator"]
+        return head, [[name, system.version(), system.promise, system.driver] for name, system in self.systems.items()]
+
+    def print(self):
+        print(self.machine())
+        head, rows = self.promises()
+        print()
+        for line in (head, *rows):
+            print(f"{line[0]:14}{line[1]:10}{line[2]:38}{line[3]}")
+        for title, rows in self.sections():
+            print(f"\n{title}")
+            print_table(HEAD, [self.cells(row) for row in rows])
+        print()
+        for term, meaning in NOTES.items():
+            print(textwrap.fill(f"{term}: {meaning}", 120, subsequent_indent="  "))
+        for warning in self.warnings:
+            print(f"\nWARNING: {warning}")
+
+    def write_html(self, path):
+        colours = dict(zip((name for name in self.systems if name != DISK), COLOURS))
+        sections = list(self.sections())
+        key = "".join(f'<span><b style="color:{colour}">●</b> {name}</span>' for name, colour in colours.items())
+        parts = [
+            f'<!doctype html><html lang="en"><meta charset="utf-8"><title>RingKV compared</title><style>{STYLE}</style>',
+            f"<h1>RingKV compared</h1><p>{html.escape(self.machine())}</p>",
+            *(f'<p class="warning">{html.escape(warning)}</p>' for warning in self.warnings),
+            table(*self.promises(), texts=4),
+            "<h2>Latency over throughput</h2><p>Each dot shows the median latency of one load; the line above it ends at "
+            "the 99th percentile. Hollow dots are loads with pipelining. Better results are further right and lower.</p>"
+            f'<p class="key">{key}</p>',
+            *(chart(title, rows, colours) for title, rows in sections),
+            "<h2>Figures</h2><ul>",
+            *(f"<li><b>{term}</b>: {html.escape(meaning)}</li>" for term, meaning in NOTES.items()), "</ul>",
+            *(f"<h3>{title}</h3>" + table(HEAD, [self.cells(row) for row in rows]) for title, rows in sections),
+        ]
+        with open(path, "w", encoding="utf-8") as file:
+            file.write("\n".join(parts) + "</html>\n")
+
+
+def table(head, rows, texts=0):
+    """Returns an HTML table. The first `texts` columns are aligned as text, the others as numbers."""
+    lines = []
+    for tag, cells in [("th", head), *(("td", row) for row in rows)]:
+        classes = [" class=text"] * texts + [""] * (len(cells) - texts)
+        lines.append("".join(f"<{tag}{kind}>{html.escape(cell)}</{tag}>" for kind, cell in zip(classes, cells)))
+    return f'<div class="scroll"><table><tr>{"</tr><tr>".join(lines)}</tr></table></div>'
+
+
+def scale(values, start, end):
+    """Returns a logarithmic axis: a function from a value to its position, and the values to label."""
+    low, high = math.log10(min(values)) - 0.05, math.log10(max(values)) + 0.05
+    steps = (1, 2, 5) if high - low < 2.5 else (1,)
+    marks = [step * 10.0 ** power for power in range(math.floor(low), math.ceil(high) + 1) for step in steps]
+    place = lambda value: start + (math.log10(value) - low) / (high - low) * (end - start)
+    return place, [mark for mark in marks if low <= math.log10(mark) <= high]
+
+
+def chart(title, rows, colours):
+    """Returns an SVG diagram of latency over throughput, with a line for each system."""
+    rows = [row for row in rows if row["qps"] and row["p50_us"]]
+    if not rows:
+        return ""
+    x, x_marks = scale([row["qps"] for row in rows], LEFT, WIDTH - RIGHT)
+    y, y_marks = scale([row[key] / 1000 for row in rows for key in ("p50_us", "p99_us")], HEIGHT - BOTTOM, TOP)
+    parts = [f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" width="{WIDTH}" role="img"><title>{title}</title>',
+             f'<text x="{LEFT}" y="16" style="font-weight:600">{title}</text>',
+             f'<text x="{WIDTH - RIGHT}" y="{HEIGHT - 6}" text-anchor="end">requests/s</text>',
+             f'<text x="4" y="{HEIGHT - 6}">ms</text>']
+    for mark in x_marks:
+        parts.append(f'<path d="M{x(mark):.1f} {TOP}V{HEIGHT - BOTTOM}" stroke="#eee"/>'
+                     f'<text x="{x(mark):.1f}" y="{HEIGHT - BOTTOM + 14}" text-anchor="middle">{mark:,.0f}</text>')
+    for mark in y_marks:
+        parts.append(f'<path d="M{LEFT} {y(mark):.1f}H{WIDTH - RIGHT}" stroke="#eee"/>'
+                     f'<text x="{LEFT - 5}" y="{y(mark) + 4:.1f}" text-anchor="end">{mark:g}</text>')
+    for name, pipelined in itertools.product(colours, (False, True)):
+        own = sorted((row for row in rows if row["system"] == name and (row["pipeline"] > 1) == pipelined),
+                     key=lambda row: row["clients"] * row["pipeline"])
+        points = [(x(row["qps"]), y(row["p50_us"] / 1000), y(row["p99_us"] / 1000), row) for row in own]
+        line = " ".join(f"{at:.1f},{median:.1f}" for at, median, _, _ in points)
+        colour = colours[name]
+        fill = "#fff" if pipelined else colour
+        parts.append(f'<polyline points="{line}" fill="none" stroke="{colour}" stroke-width="1.5"/>')
+        for at, median, high, row in points:
+            label = (f"{name}, {row['clients']} x {row['pipeline']} in flight: {row['qps']:,.0f}/s, "
+                    f"P50 {row['p50_us'] / 1000:.2f} ms, P99 {row['p99_us'] / 1000:.2f} ms")
+            parts.append(f'<g><title>{label}</title><path d="M{at:.1f} {median:.1f}V{high:.1f}" stroke="{colour}" opacity=".5"/>'
+                         f'<circle cx="{at:.1f}" cy="{median:.1f}" r="4" fill="{fill}" stroke="{colour}" stroke-width="1.5"/></g>')
+    return "".join(parts) + "</svg>"

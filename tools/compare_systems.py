@@ -1,0 +1,253 @@
+"""Starts and stops the systems that tools/compare measures, and connects each with its load generator.
+
+Each system is a context manager. Inside the context it serves on loopback. On exit, its processes end and its data is
+removed.
+"""
+
+import contextlib
+import glob
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+import urllib.request
+
+from compare_loads import Fio, H2load, RedisLoad, RingkvBench
+from redis_reference import START_SECONDS, Raw, Redis, end_with_parent, free_ports, until
+
+ON_MAJORITY = "synced on 2 of 3 servers"
+# The Redis ports of the first node of tools/cluster.
+PLAIN_PORT, CLUSTER_PORT = (port + int(os.environ.get("RINGKV_PORT_OFFSET", "0")) for port in (63791, 64791))
+# After a start, leaderships move to their preferred nodes, which takes 3 s or more.
+SETTLED_SECONDS = 4
+ALWAYS = ("--appendonly", "yes", "--appendfsync", "always")
+
+
+class System:
+    """The base class of the systems."""
+
+    name = ""
+    # The guarantee for an acknowledged write.
+    promise = ""
+    # The number of servers that write each value to the disk.
+    copies = 3
+    driver = RedisLoad.name
+
+    def __init__(self, options):
+        self.options = options
+        self.directory = os.path.join(options.data, self.name)
+        self.undo = contextlib.ExitStack()
+        self.generator = None
+        # {name: pid} of the servers.
+        self.processes = {}
+
+    def __enter__(self):
+        self.clear()
+        os.makedirs(self.directory)
+        self.undo.callback(self.clear)
+        try:
+            self.start()
+        except BaseException as error:
+            self.__exit__(type(error))
+            raise
+        return self
+
+    def __exit__(self, failure, *_):
+        if failure not in (None, KeyboardInterrupt):
+            self.show_logs()
+        self.undo.close()
+
+    def clear(self):
+        """Removes the data, even if it is from a run that was killed."""
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+    def show_logs(self):
+        """Prints the last lines of the logs, because the logs are removed with the data."""
+        for path in sorted(glob.glob(f"{self.directory}/*.log") + glob.glob(f"{self.directory}/*/log")):
+            with contextlib.suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
+                print(f"the end of {path}:\n{''.join(file.readlines()[-5:])}", file=sys.stderr)
+
+    def start(self):
+        """Starts the servers. Sets `generator` and `processes`."""
+        raise NotImplementedError
+
+    def program(self):
+        """Returns the path of the server's program."""
+        raise NotImplementedError
+
+    def version(self):
+        said = subprocess.run([self.program(), "--version"], capture_output=True, text=True, check=False).stdout
+        number = re.search(r"\d+\.\d+(\.\d+)?", said)
+        return number[0] if number else "unknown"
+
+
+class Ringkv(System):
+    name = "ringkv"
+    promise = ON_MAJORITY
+    driver = RingkvBench.name
+
+    def cluster(self, *words):
+        """Runs tools/cluster, and returns its output."""
+        environment = {**os.environ, "RINGKV_CLUSTER_DIR": self.directory}
+        done = subprocess.run([self.options.cluster, *words], env=environment, stdout=subprocess.PIPE, text=True, check=False)
+        if done.returncode:
+            raise SystemExit(f"tools/cluster {words[0]} failed; see above")
+        return done.stdout.strip()
+
+    def pids(self):
+        pids = {}
+        for path in glob.glob(f"{self.directory}/node-*/pid"):
+            with open(path, encoding="ascii") as file:
+                pids[path.split("/")[-2]] = int(file.read().split()[0])
+        return pids
+
+    def clear(self):
+        if self.pids():
+            self.cluster("stop")
+        super().clear()
+
+    def start(self):
+        self.cluster("start", "--nodes", "3")
+        self.processes = self.pids()
+        self.settle()
+        self.generate(self.cluster("endpoints"))
+
+    def settle(self):
+        """Waits until leaderships have stopped moving."""
+        leaders, since = None, time.monotonic()
+        deadline = since + START_SECONDS
+        while time.monotonic() < min(deadline, since + SETTLED_SECONDS):
+            with Raw(("127.0.0.1", CLUSTER_PORT)) as raw:
+                now = raw.call(b"CLUSTER", b"SLOTS").raw
+            if now != leaders:
+                leaders, since = now, time.monotonic()
+            time.sleep(0.1)
+
+    def program(self):
+        return self.options.ringkv
+
+    def generate(self, endpoints):
+        self.generator = RingkvBench(self.options.bench, endpoints, self.directory)
+
+
+class RingkvRedis(Ringkv):
+    """RingKV, through its port for Redis Cluster clients."""
+
+    name = "ringkv-redis"
+    driver = RedisLoad.name
+
+    def generate(self, endpoints):
+        self.generator = RedisLoad(CLUSTER_PORT, cluster=True, fill_port=PLAIN_PORT)
+
+
+class Etcd(System):
+    name = "etcd"
+    promise = ON_MAJORITY
+    driver = H2load.name
+
+    def start(self):
+        urls = [f"http://127.0.0.1:{port}" for port in free_ports(9)]
+        clients, peers, admins = urls[:3], urls[3:6], urls[6:]
+        members = ",".join(f"n{number}={peer}" for number, peer in enumerate(peers))
+        for number, (client, peer, admin) in enumerate(zip(clients, peers, admins)):
+            words = [self.options.etcd, "--name", f"n{number}", "--data-dir", f"{self.directory}/n{number}", "--log-level", "warn",
+                     "--listen-client-urls", client, "--advertise-client-urls", client, "--listen-peer-urls", peer,
+                     # etcd recommends separate ports for gRPC and HTTP.
+                     "--listen-client-http-urls", admin,
+                     "--initial-advertise-peer-urls", peer, "--initial-cluster", members,
+                     # By default, etcd refuses writes after 2 GB, and a long run writes more.
+                     "--quota-backend-bytes", "-1"]
+            with open(f"{self.directory}/n{number}.log", "wb") as log:
+                process = subprocess.Popen(
+                    words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=end_with_parent)
+            self.undo.callback(process.wait)
+            self.undo.callback(process.kill)
+            self.processes[f"n{number}"] = process.pid
+        # The other members would forward the requests to the leader.
+        leader = until("etcd's election", START_SECONDS, lambda: self.leader(admins))
+        self.generator = H2load(clients[admins.index(leader)], leader, self.directory)
+
+    def program(self):
+        return self.options.etcd
+
+    @staticmethod
+    def leader(admins):
+        """Returns the HTTP address of the leader, or None."""
+        for admin in admins:
+            request = urllib.request.Request(f"{admin}/v3/maintenance/status", data=b"{}")
+            with urllib.request.urlopen(request, timeout=5) as reply:
+                status = json.load(reply)
+            if status.get("leader") == status["header"]["member_id"]:
+                return admin
+        return None
+
+
+class RedisAlways(System):
+    name = "redis-always"
+    promise = "synced on the only server"
+    copies = 1
+    persistence = ALWAYS
+
+    def program(self):
+        return "redis-server"
+
+    def server(self, *options):
+        """Starts a server in its own directory."""
+        directory = f"{self.directory}/{len(self.processes)}"
+        os.mkdir(directory)
+        server = self.undo.enter_context(Redis(*options, folder=directory, program=self.program()))
+        self.processes[str(len(self.processes))] = server.process.pid
+        return server
+
+    def start(self):
+        self.generator = RedisLoad(self.server(*self.persistence).port)
+
+
+class RedisMemory(RedisAlways):
+    name = "redis-memory"
+    promise = "in memory on the only server"
+    copies = 0
+    persistence = ()
+
+
+class Valkey(RedisAlways):
+    name = "valkey"
+    promise = ON_MAJORITY
+    copies = 3
+
+    def program(self):
+        return self.options.valkey
+
+    def start(self):
+        primary = self.server(*ALWAYS, "--repl-diskless-sync-delay", "0")
+        for _ in range(2):
+            self.server(*ALWAYS, "--replicaof", f"127.0.0.1 {primary.port}")
+
+        def synced():
+            with Raw(primary.address) as raw:
+                raw.call(b"SET", b"key", b"")
+                return raw.call(b"WAITAOF", b"1", b"2", b"2000").raw == b"*2\r\n:1\r\n:2\r\n"
+
+        until("the replicas of Valkey", START_SECONDS, synced)
+        self.generator = RedisLoad(primary.port, synced=True)
+
+
+class Disk(System):
+    """The disk alone, without a server."""
+
+    name = "fio"
+    promise = "synced"
+    copies = 1
+    driver = Fio.name
+
+    def program(self):
+        return "fio"
+
+    def start(self):
+        self.generator = Fio(self.directory)
+
+
+SYSTEMS = {system.name: system for system in (Disk, Ringkv, RingkvRedis, Etcd, Valkey, RedisAlways, RedisMemory)}
