@@ -6,8 +6,9 @@ mod harness;
 
 use std::collections::BTreeSet;
 use std::process::Command;
+use std::time::Duration;
 
-use harness::{Cluster, Settings};
+use harness::{Cluster, Groups, Settings};
 use serde_json::Value;
 
 const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
@@ -50,6 +51,13 @@ fn voters(described: &Value) -> BTreeSet<u64> {
     let members = described["members"].as_array().expect("a list");
     let voters = members.iter().filter(|member| member["role"] == "voter");
     voters.map(|member| member["node"].as_u64().expect("a number")).collect()
+}
+
+/// Waits until the leader of shard 1 can hand over: another voter must have acknowledged its first entry.
+fn wait_for_a_successor(cluster: &Cluster) {
+    Groups::at(cluster.endpoints()).wait("the other voter to follow", 1, Duration::from_secs(20), |group| {
+        group.members.iter().all(|member| member.is_active && member.lag == 0).then_some(())
+    });
 }
 
 #[test]
@@ -97,6 +105,7 @@ fn an_operator_moves_a_replica_and_a_leader_and_looks_after_the_log() {
     }
     let said = done(&cluster, &format!("admin transfer-leader 1 {newcomer} --wait"));
     assert_eq!(said, format!("shard 1: node {newcomer} leads\n"));
+    wait_for_a_successor(&cluster);
     done(&cluster, "admin transfer-leader 1 --wait");
 
     let text = done(&cluster, "admin snapshot 1 --wait --output json");

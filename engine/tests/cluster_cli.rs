@@ -78,7 +78,11 @@ fn keys_by_hand() {
     expect(&cluster, &["get", "a", "--namespace", "3"], 1, "");
     expect(&cluster, &["set", "a", "three", "--namespace", "3", "--consistency", "leader"], 0, "OK\n");
     expect(&cluster, &["get", "a"], 0, "one\n");
-    let reported = json(&ringkv(&cluster, &["get", "a", "--namespace", "3", "--output", "json"]));
+    // A write with consistency `leader` is answered before it is committed, and reads see it only then.
+    let reported = until("the write to be committed", Duration::from_secs(10), || {
+        let said = ringkv(&cluster, &["get", "a", "--namespace", "3", "--output", "json"]);
+        if said.code == Some(1) { Err(said.text()) } else { Ok(json(&said)) }
+    });
     assert_eq!(
         (&reported["key"], &reported["value"], &reported["found"]),
         (&"a".into(), &"three".into(), &true.into())

@@ -114,7 +114,12 @@ fn a_wall_clock_that_was_wrong_for_a_moment_changes_nothing() {
         }
         assert_locks_expire(&cluster, &label.replace(' ', "-"));
     }
-    assert_eq!(asked(address(2), "PEXPIRETIME key0"), by_hour);
+    // Nodes remember the wrong clocks of the others for up to ten seconds. If this test took longer than five
+    // since all clocks were set, the shard has adopted their time of day, and needs a while to return.
+    until("the time of the expiry to be what it was", SOON, || {
+        let found = redis(address(2), "PEXPIRETIME key0")?;
+        if found == by_hour { Ok(()) } else { Err(format!("{found} instead of {by_hour}")) }
+    });
 }
 
 #[test]

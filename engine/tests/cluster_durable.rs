@@ -14,6 +14,8 @@ use net::protocol::{Answer, Mutation, Op, ReadConsistency, Refusal, WriteConsist
 
 /// Time within which an answer arrives on loopback.
 const SOON: Duration = Duration::from_secs(5);
+/// For tests that remember a leader: it keeps its leadership even if the disk stalls.
+const LEADERS_STAY: &str = "slow_write_ms = 0";
 
 fn put(key: &Bytes, value: impl Into<Bytes>) -> Op {
     let mutation = Mutation::Put { key: key.clone(), value: value.into(), ttl_ms: None };
@@ -66,23 +68,38 @@ fn to_leader(cluster: &Cluster, shard: u32) -> Wire {
     })
 }
 
+/// Stops a node and waits for that: its threads work on until one of them has handled the signal.
+fn freeze(cluster: &Cluster, node: u64) {
+    cluster.node(node).signal(Signal::Stop);
+    let path = format!("/proc/{}/status", cluster.node(node).pid());
+    until("the node to stand still", SOON, || {
+        let status = std::fs::read_to_string(&path).map_err(|error| error.to_string())?;
+        if status.contains("State:\tT") { Ok(()) } else { Err(status) }
+    });
+}
+
 #[test]
 fn a_minority_may_freeze_but_not_a_majority() {
-    let cluster = Cluster::start(Settings { shards: 1, request_timeout_ms: 2_000, ..Settings::default() });
+    let cluster = Cluster::start(Settings {
+        shards: 1,
+        request_timeout_ms: 2_000,
+        raft: LEADERS_STAY,
+        ..Settings::default()
+    });
     let leader = cluster.wait_for_preferred_leaders()[&1];
     let [first, second] = [1, 2, 3].into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..] else {
         panic!("three nodes")
     };
     let mut wire = connect(&cluster, leader);
     let key = |number: u32| Bytes::from(format!("durable-{number}"));
-    cluster.node(first).signal(Signal::Stop);
+    freeze(&cluster, first);
     let mut acknowledged = Vec::new();
     for number in 0..100 {
         let written = wire.call(1, put(&key(number), "one follower stands still"));
         assert!(matches!(written, Ok(Answer::Written { .. })), "{written:?}");
         acknowledged.push(key(number));
     }
-    cluster.node(second).signal(Signal::Stop);
+    freeze(&cluster, second);
     let sent: Vec<_> = (100..120)
         .map(|number| wire.send(1, put(&key(number), "both stand still")).expect("the leader takes requests"))
         .collect();
@@ -109,7 +126,7 @@ fn a_minority_may_freeze_but_not_a_majority() {
 
 #[test]
 fn logs_are_open_for_direct_and_synced_writes_only() {
-    let cluster = Cluster::start(Settings::default());
+    let cluster = Cluster::start(Settings { raft: LEADERS_STAY, ..Settings::default() });
     let leader = cluster.wait_for_preferred_leaders()[&1];
     let mut wire = connect(&cluster, leader);
     let key = key_in(&cluster.map(), 1, "direct-");
@@ -131,7 +148,7 @@ fn logs_are_open_for_direct_and_synced_writes_only() {
 
 #[test]
 fn acknowledged_writes_are_flushed_on_a_majority() {
-    let cluster = Cluster::start(Settings::default());
+    let cluster = Cluster::start(Settings { raft: LEADERS_STAY, ..Settings::default() });
     let leaders = cluster.wait_for_preferred_leaders();
     let map = cluster.map();
     for shard in 1..=cluster.settings.shards {

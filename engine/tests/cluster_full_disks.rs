@@ -95,11 +95,18 @@ fn say(address: SocketAddr, text: &str) -> String {
 }
 
 /// Repeats a write until the answer begins with `refusal`, and returns that answer. The leaders of different shards do not learn
-/// at the same moment that a majority has no room.
-fn refused(address: SocketAddr, write: &str, refusal: &str) -> String {
-    until(refusal, Duration::from_secs(5), || {
+/// at the same moment that a majority has no room. And a node that is short of space shrinks its log, which may make
+/// room again; more values then use that up.
+fn refused(cluster: &Cluster, address: SocketAddr, write: &str, refusal: &str) -> String {
+    const UNUSED_KEYS: u32 = 1_000_000;
+    let mut next = UNUSED_KEYS;
+    until(refusal, Duration::from_secs(20), || {
         let answer = say(address, write);
-        if answer.starts_with(refusal) { Ok(answer) } else { Err(answer) }
+        if answer.starts_with(refusal) {
+            return Ok(answer);
+        }
+        next = fill_by_writing(cluster, next);
+        Err(answer)
     })
 }
 
@@ -129,11 +136,11 @@ fn full_disks_refuse_writes_on_every_protocol_and_end_no_process() {
     assert!(written > 500, "only {written} values fitted");
 
     let node = cluster.node(1);
-    let redis = refused(node.resp, "*3\r\n$3\r\nSET\r\n$4\r\nsome\r\n$5\r\nvalue\r\n", "-OOM ");
+    let redis = refused(&cluster, node.resp, "*3\r\n$3\r\nSET\r\n$4\r\nsome\r\n$5\r\nvalue\r\n", "-OOM ");
     assert!(redis.contains("disk"), "{redis}");
     assert!(say(node.resp, "*2\r\n$3\r\nDEL\r\n$4\r\nnone\r\n").starts_with(":0"));
     let put = "PUT /v1/kv/some HTTP/1.1\r\nhost: tested\r\ncontent-length: 5\r\n\r\nvalue";
-    let http = refused(node.http, put, "HTTP/1.1 507 ");
+    let http = refused(&cluster, node.http, put, "HTTP/1.1 507 ");
     assert!(http.contains("delete keys"), "{http}");
     let metrics = say(node.http, "GET /metrics HTTP/1.1\r\nhost: tested\r\n\r\n");
     assert!(metrics.contains("ringkv_disk_free_bytes{of=\"data\"}"), "{metrics}");

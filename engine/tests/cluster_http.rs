@@ -58,6 +58,8 @@ fn every_route_matches_the_openapi_document() {
         assert!(read.json()["value_base64"].is_string(), "{read:?}");
     }
     expect(&checked.request(&mut http, "GET", "/get?key=nothing", &[], b""), 404, "no_key");
+    // This node's replica may lag. A follower read waits until it has the key.
+    expect(&http.get("/get?key=key+1&consistency=follower"), 200, "value 1");
     let stale = checked.request(&mut http, "GET", "/get?key=key+1&consistency=stale", &[], b"").json();
     assert!(stale["freshness"]["applied_index"].as_u64().is_some_and(|index| index > 0), "{stale}");
     let deleted = checked.request(&mut http, "DELETE", "/delete?key=key+3", &[], b"").json();
@@ -251,15 +253,28 @@ fn follow(
     panic!("{method} {target} is sent around in circles");
 }
 
+/// Waits until the core of a connection knows these leaders. It learns those of other cores a tick later.
+fn wait_for_leaders(http: &mut Http, leaders: &BTreeMap<u32, u64>) {
+    until("a core to know the leaders", SOON, || {
+        let map = http.get("/v1/cluster").json();
+        let known = map["shards"].as_array().expect("a list").iter().map(|shard| shard["leader"].as_u64());
+        if known.eq(leaders.values().copied().map(Some)) { Ok(()) } else { Err(map.to_string()) }
+    });
+}
+
 #[test]
 fn redirection_to_the_leader_on_request() {
-    let cluster = Cluster::start(Settings { shards: 4, cores: 2, ..Settings::default() });
-    cluster.wait_for_preferred_leaders();
+    // A stall of the host's disk must move no leadership.
+    let raft = "slow_write_ms = 0";
+    let cluster = Cluster::start(Settings { shards: 4, cores: 2, raft, ..Settings::default() });
+    let leaders = cluster.wait_for_preferred_leaders();
     let mut http = open(&cluster, 1);
     let mut checked = client::Checked::new(&http.get("/openapi.json").json());
     // Use one connection to each node for everything: an unread body must not be taken for the next request.
     let mut addresses: BTreeMap<_, _> =
         [1, 2, 3].map(|node| (cluster.node(node).http.to_string(), open(&cluster, node))).into();
+    wait_for_leaders(&mut http, &leaders);
+    addresses.values_mut().for_each(|node| wait_for_leaders(node, &leaders));
     let first = cluster.node(1).http.to_string();
     let (mut here, mut elsewhere) = (0, Vec::new());
     for number in 0..24 {

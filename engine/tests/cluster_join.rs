@@ -8,6 +8,7 @@ use std::fs;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine::data_dir::map_file;
 use harness::{Cluster, Settings, Signal, Topology, Wire, move_to, until, with_client};
 use net::map::{ClusterMap, NodeInfo};
 use net::protocol::ClusterOp;
@@ -302,6 +303,13 @@ fn a_removed_node_is_informed_and_may_rejoin() {
     serves_everything(&cluster, 1, 1);
     let reply = redis_get(&cluster, joined, "key-7");
     assert!(reply.contains("1-key-7"), "it still forwards requests: {reply:?}");
+    // A node reports a new map before it has saved it.
+    until("the node to save the map without itself", SOON, || {
+        match map_file::read(&cluster.node(joined).data_dir()).map_err(|error| error.to_string())? {
+            Some(map) if map.node(joined).is_none() => Ok(()),
+            _ => Err("it has not yet".to_owned()),
+        }
+    });
     cluster.node_mut(joined).kill();
     cluster.node_mut(joined).start();
     let status = cluster.node_mut(joined).wait_exit(SOON);

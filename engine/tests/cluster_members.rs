@@ -30,6 +30,14 @@ fn nodes_of(groups: &Groups, shard: u32) -> BTreeSet<u64> {
     groups.wait("the shard to be led", shard, SOON, |shard| Some(voters(shard).into_keys().collect()))
 }
 
+/// Starts all nodes and waits until each answers, which may take longer than a client tries to connect.
+fn start_again(cluster: &mut Cluster) {
+    cluster.start_all();
+    for node in cluster.nodes() {
+        until("a node to answer", CHANGE_MAX, || node.status().map_err(|error| error.to_string()));
+    }
+}
+
 fn replace_a_node_under_load(engine: &'static str) {
     const LEAVES: u64 = 3;
     let mut cluster = Cluster::start(four_nodes(engine));
@@ -111,6 +119,8 @@ fn a_joint_change_completes_after_a_crash_of_all_nodes() {
     load.wait_until_writes_flow(load.now(), SOON);
     let mut caught = 0;
     for round in 0..ROUNDS {
+        // A follower that has not applied the end of the last change still needs a majority of the old voters.
+        cluster.wait_until_all_caught_up(CHANGE_MAX);
         let leader = cluster.wait_until_all_shards_have_leaders()[&1];
         let wiped = if leader == 1 { 2 } else { 1 };
         // Until the meta shard has replaced its member too, another lost disk would cost its majority.
@@ -127,7 +137,7 @@ fn a_joint_change_completes_after_a_crash_of_all_nodes() {
             "round {round}: node {leader} led when all died, and knew of {}",
             &last[last.find("members=").unwrap_or(0)..]
         );
-        cluster.start_all();
+        start_again(&mut cluster);
         for (shard, before) in before {
             groups.wait("the change to be over", shard, CHANGE_MAX, |shard| {
                 let voters = voters(shard);
@@ -162,10 +172,15 @@ fn interrupted_membership_changes_complete() {
         let asked = topology.ask(move_to(1, &nodes)).map(|account| account.epoch);
         load.wait_for_operations(round / 2 * 20, SOON);
         cluster.kill_all();
-        cluster.start_all();
+        start_again(&mut cluster);
         let map = topology.wait_until_settled(&all, CHANGE_MAX, |_| {});
         let placed = &map.shard(1).expect("a user shard").plan.placed;
         println!("round {round}: {asked:?}, then the shard was on {placed:?}");
+        // Two nodes are enough to settle, but a move to a node without contact is refused.
+        until("the controller to hear all nodes", SOON, || {
+            let silent = topology.account()?.silent_ms;
+            if silent.is_empty() { Ok(()) } else { Err(format!("{silent:?}")) }
+        });
         topology.place(1, &nodes, CHANGE_MAX);
     }
     load.wait_for_operations(200, SOON);

@@ -128,10 +128,14 @@ fn fill(cluster: &Cluster) {
 fn compact(topology: &Topology) {
     let groups = topology.groups();
     let before = groups.describe(SHARD).map_or(0, |shard| shard.first_index);
-    until("the leader to compact", SOON, || {
-        groups.ask(async move |client| client.compact(SHARD).await).map_err(|error| error.to_string())
+    // Only the leader that is asked flushes its state machine. If the leadership moves, ask the new one.
+    until("the log to be compacted", SOON, || {
+        groups.ask(async move |client| client.compact(SHARD).await).map_err(|error| error.to_string())?;
+        harness::within(Duration::from_secs(2), || {
+            let shard = groups.describe(SHARD)?;
+            if shard.first_index > before { Ok(()) } else { Err(format!("{shard:?}")) }
+        })
     });
-    groups.wait("the log to be compacted", SHARD, SOON, |shard| (shard.first_index > before).then_some(()));
 }
 
 fn map_of(topology: &Topology) -> net::map::ClusterMap {
@@ -152,6 +156,11 @@ fn interrupt(
     source_leads: bool,
 ) -> (Step, Duration) {
     let topology = Topology::at(cluster.endpoints());
+    // The last victim may still be starting, and a move to a node without contact is refused.
+    until("the controller to hear all nodes", SOON, || {
+        let silent = topology.account()?.silent_ms;
+        if silent.is_empty() { Ok(()) } else { Err(format!("{silent:?}")) }
+    });
     let nodes = map_of(&topology).shard(SHARD).expect("a user shard").plan.placed.clone();
     let leader = leader_of(&topology, SHARD);
     let source =

@@ -35,8 +35,22 @@ fn small() -> Settings {
     }
 }
 
+/// Starts a cluster in which a stall of the host's disk moves no leadership.
+fn start_steady() -> Cluster {
+    Cluster::start(Settings { raft: "slow_write_ms = 0", ..small() })
+}
+
 fn connect(cluster: &Cluster, node: u64) -> Wire {
     Wire::connect(cluster.node(node).binary, None).expect("the node runs").0
+}
+
+/// Returns the leader when it takes writes. The first one refuses them until it has applied its first entry;
+/// a read waits for that.
+fn writable_leader(cluster: &Cluster) -> u64 {
+    let leader = cluster.wait_for_preferred_leaders()[&1];
+    let read = Op::Exists { key: "k".into(), consistency: ReadConsistency::Linearizable };
+    connect(cluster, leader).call(1, read).expect("the leader reads");
+    leader
 }
 
 #[track_caller]
@@ -108,8 +122,8 @@ fn flood(cluster: &Cluster, node: u64, flooder: usize, count: usize) -> Tally {
 
 #[test]
 fn a_leader_without_a_majority_answers_busy_and_recovers() {
-    let cluster = Cluster::start(small());
-    let leader = cluster.wait_for_preferred_leaders()[&1];
+    let cluster = start_steady();
+    let leader = writable_leader(&cluster);
     let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     for follower in &followers {
         cluster.node(*follower).signal(Signal::Stop);
@@ -134,7 +148,7 @@ fn clients_faster_than_the_disks_do_not_fill_the_memory() {
     const FLOODERS: usize = 8;
     const REQUESTS: usize = 2_000;
     let cluster = Cluster::start(small());
-    let leader = cluster.wait_for_preferred_leaders()[&1];
+    let leader = writable_leader(&cluster);
     let tallies: Vec<Tally> = thread::scope(|scope| {
         let flooders: Vec<_> = (0..FLOODERS)
             .map(|flooder| {
@@ -157,8 +171,8 @@ fn clients_faster_than_the_disks_do_not_fill_the_memory() {
 fn clients_that_never_read_affect_no_other_client() {
     const CLIENTS: usize = 24;
     const REQUESTS: usize = 500;
-    let cluster = Cluster::start(small());
-    let leader = cluster.wait_for_preferred_leaders()[&1];
+    let cluster = start_steady();
+    let leader = writable_leader(&cluster);
     let mut other_client = connect(&cluster, leader);
     let large = Bytes::from(vec![9; usize_of(MIB)]);
     let written = other_client.call(1, put("large".to_owned(), large.clone(), WriteConsistency::Strong));
@@ -201,8 +215,8 @@ fn a_thousand_idle_connections_cost_little() {
     /// Limit on the memory that an idle connection costs a node.
     const IDLE_BYTES_MAX: u64 = 48 << 10;
     raise_open_files();
-    let cluster = Cluster::start(small());
-    let leader = cluster.wait_for_preferred_leaders()[&1];
+    let cluster = start_steady();
+    let leader = writable_leader(&cluster);
     let node = cluster.node(leader);
     let before = node.resident_bytes();
     let mut idle: Vec<Wire> = (0..CONNECTIONS).map(|_| connect(&cluster, leader)).collect();

@@ -64,6 +64,25 @@ fn has_all(cluster: &Cluster, nodes: &[u64], written: &[(Bytes, u64)]) {
     assert!(lost.is_empty(), "{} values are lost, such as {}", lost.len(), lost[0]);
 }
 
+/// Waits until all nodes have applied the whole log of every shard. This asks the leaders for the ends of the logs: in a
+/// node's status, the positions of the other cores may be a second old.
+fn wait_until_applied(cluster: &Cluster) {
+    let groups = Groups::at(cluster.endpoints());
+    for shard in 0..=cluster.settings.shards {
+        until("all nodes to apply the whole log", SOON, || {
+            let last = groups.describe(shard)?.last_index;
+            for node in cluster.nodes() {
+                let status = node.status().map_err(|error| error.to_string())?;
+                let applied = status.shard(shard).map_or(0, |replica| replica.applied);
+                if applied < last {
+                    return Err(format!("node {} has applied {applied} of {last} in shard {shard}", node.id));
+                }
+            }
+            Ok(())
+        });
+    }
+}
+
 /// Moves the data directory of a stopped node away.
 fn lose(cluster: &Cluster, node: u64) -> PathBuf {
     let (data, away) = (cluster.node(node).data_dir(), cluster.node(node).data_dir().with_extension("lost"));
@@ -106,7 +125,7 @@ fn start_with_data() -> (Cluster, Vec<(Bytes, u64)>) {
     let compacted = ringkv(&["admin", "compact", "2", "--wait", "--endpoints", &endpoints]);
     assert_eq!(compacted.0, Some(0));
     written.extend(write(&cluster, &ALL, 300..400));
-    cluster.wait_until_all_caught_up(SOON);
+    wait_until_applied(&cluster);
     (cluster, written)
 }
 
@@ -128,6 +147,8 @@ fn replace_two(cluster: &mut Cluster) {
     for shard in 0..=cluster.settings.shards {
         groups.wait_for_voters(shard, &ALL.into(), SOON);
     }
+    // A node knows that it is a voter only when it has applied the change.
+    wait_until_applied(cluster);
 }
 
 /// Runs a recovery that must fail with this message.
@@ -162,7 +183,7 @@ fn one_of_three_disks_is_enough_to_continue() {
     cluster.node_mut(1).kill();
     is_refused(&cluster, &["--yes"], 3, "are running with data of this cluster: nodes 2, 3");
     cluster.node_mut(1).start();
-    cluster.wait_until_all_caught_up(SOON);
+    wait_until_applied(&cluster);
 
     lose_two(&mut cluster);
     let before = files_of(&cluster.node(1).data_dir());
@@ -307,6 +328,9 @@ fn a_damaged_log_on_a_full_disk_is_used_as_far_as_it_can_be_read() {
     };
     cluster.start_all();
     cluster.wait_until_all_shards_have_leaders();
+    // The recovery needs the map in the meta shard, which gets it a moment after its first election.
+    let topology = harness::Topology::at(cluster.endpoints());
+    until("the meta shard to have the map", SOON, || topology.account().map(drop));
     let map = cluster.map();
     let early = write(&cluster, &ALL, 1..200);
     let (key, marker) = (key_in(&map, 1, "marked-"), value_of(1_000_000));
@@ -386,6 +410,8 @@ fn damaged_data_come_from_another_survivor_or_are_left_out() {
         assert!(code == Some(0) && said.contains("problem on node 1: the data of shard 2 on core"), "{said}");
         assert!(said.contains("has damaged parts: 1;"), "{said}");
         cluster.node_mut(node).start();
+        // The next recovery refuses to work while this node has opened its ports but does not answer yet.
+        until("the node to serve", SOON, || cluster.node(node).status().map_err(|error| error.to_string()));
     }
     cluster.wait_until_all_shards_have_leaders();
     has_all(&cluster, &[1, 2], &written);

@@ -190,6 +190,8 @@ fn info_does_not_depend_on_the_number_of_keys() {
         line.and_then(|line| line.split(',').next()).map_or(0, |keys| keys.parse().expect("a number"))
     };
     let mut wait_for = |keys: u64| {
+        // The node counts its own replicas. If a count misses keys, the next one follows after 50 times its duration.
+        cluster.wait_until_caught_up(1, Duration::from_secs(30));
         until("INFO to count the keys", Duration::from_secs(30), || {
             let found = number(&text(client.ask("INFO")));
             if found == keys { Ok(()) } else { Err(format!("{found} keys instead of {keys}")) }

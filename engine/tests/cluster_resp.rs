@@ -15,6 +15,11 @@ use harness::{Cluster, Groups, Redis, Settings, Signal, cut_at, keys_of, until};
 use net::resp::Value;
 use net::slot::slot_of;
 
+/// Settings for tests that remember leaders: a stall of the host's disk moves no leadership.
+fn steady() -> Settings {
+    Settings { raft: "slow_write_ms = 0", ..Settings::default() }
+}
+
 fn bulk(text: &str) -> Value {
     Value::bulk(text.to_owned())
 }
@@ -28,7 +33,7 @@ fn error(value: Value) -> String {
 
 #[test]
 fn redis_clients_are_served_by_every_node() {
-    let cluster = Cluster::start(Settings::default());
+    let cluster = Cluster::start(steady());
     let mut clients: Vec<Redis> = cluster.nodes().iter().map(|node| Redis::connect(node.resp)).collect();
     for client in &mut clients {
         a_pipeline_is_a_sequence(client);
@@ -225,6 +230,8 @@ fn http_ends_the_connection(cluster: &Cluster) {
 }
 
 fn redirections_lead_to_the_leader(cluster: &Cluster) {
+    // A leadership that moves between two commands would cause a second redirection.
+    cluster.wait_for_preferred_leaders();
     let mut redirected = 0;
     for key in ["a", "b", "c", "d", "e", "f", "g", "h"] {
         let mut client = Redis::connect(cluster.node(1).resp_cluster);
@@ -253,6 +260,9 @@ fn redirections_lead_to_the_leader(cluster: &Cluster) {
 
 /// While a shard has no leader, there is no node to redirect to: the answer is delayed instead of an error.
 fn a_hand_over_is_waited_out(cluster: &Cluster) {
+    // The keys must exist: a node may redirect the first `SET`, become the leader, and answer the `GET`.
+    let pairs: Vec<String> = (0..16).map(|number| format!("hand:{number} v")).collect();
+    assert_eq!(Redis::connect(cluster.node(1).resp).ask(&format!("MSET {}", pairs.join(" "))), Value::OK);
     let nodes: Vec<SocketAddr> = cluster.nodes().iter().map(|node| node.resp_cluster).collect();
     let groups = Groups::at(cluster.endpoints());
     let shards = cluster.settings.shards;
@@ -365,7 +375,7 @@ fn bad_clients_are_bounded() {
 
 #[test]
 fn wait_returns_the_number_of_replicas_with_the_writes() {
-    let cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings { shards: 1, ..steady() });
     let leader = cluster.wait_for_preferred_leaders()[&1];
     let mut client = Redis::connect(cluster.node(leader % 3 + 1).resp);
     let wait = |client: &mut Redis, command: &str| {

@@ -177,6 +177,8 @@ fn an_emptied_store_gives_its_disk_space_back_without_writes() {
         let full = state_bytes(&cluster);
         if full.iter().all(|bytes| *bytes > 50 * MIB) { Ok(()) } else { Err(format!("{full:?} bytes")) }
     });
+    // A node refuses writes while it has too much left to apply.
+    cluster.wait_until_all_caught_up(Duration::from_secs(30));
     assert_eq!(client.ask("FLUSHALL"), Value::OK);
     until("the state machines to give their space back", Duration::from_secs(90), || {
         let left = state_bytes(&cluster);

@@ -35,10 +35,22 @@ fn data(value: Option<Value>) -> Option<Bytes> {
     value.map(|value| value.data)
 }
 
+/// Settings for tests that remember leaders: a stall of the host's disk moves no leadership.
+fn steady() -> Settings {
+    Settings { raft: "slow_write_ms = 0", ..Settings::default() }
+}
+
+/// Waits until a leader takes writes. The first one refuses them until it has applied its first entry; a read
+/// waits for that.
+fn wait_until_writable(wire: &mut Wire, map: &ClusterMap, shard: u32) {
+    content(wire, shard, &key_in(map, shard, "any-"));
+}
+
 /// Connects to the leader of a shard.
 fn leader_of(cluster: &Cluster, shard: u32) -> (Wire, u64) {
     let leader = cluster.wait_for_preferred_leaders()[&shard];
-    let (wire, _) = Wire::connect(cluster.node(leader).binary, None).expect("the leader runs");
+    let (mut wire, hello) = Wire::connect(cluster.node(leader).binary, None).expect("the leader runs");
+    wait_until_writable(&mut wire, &hello.map, shard);
     (wire, leader)
 }
 
@@ -238,7 +250,7 @@ async fn keys_expire(client: &Client) {
 
 #[test]
 fn replicas_report_their_freshness_and_refuse_leader_requests() {
-    let cluster = Cluster::start(Settings::default());
+    let cluster = Cluster::start(steady());
     let map = cluster.map();
     let shard = 1;
     let key = key_in(&map, shard, "fresh-");
@@ -300,7 +312,7 @@ fn content(wire: &mut Wire, shard: u32, key: &Bytes) -> Option<Value> {
 
 #[test]
 fn a_retried_write_executes_once_even_on_another_leader() {
-    let mut cluster = Cluster::start(Settings::default());
+    let mut cluster = Cluster::start(steady());
     let map = cluster.map();
     let shard = 2;
     let key = key_in(&map, shard, "once-");
@@ -336,7 +348,7 @@ fn a_retried_write_executes_once_even_on_another_leader() {
 
 #[test]
 fn a_deep_pipeline_of_one_session_loses_no_acknowledged_write() {
-    let cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings { shards: 1, ..steady() });
     let (mut wire, _) = leader_of(&cluster, 1);
     // More writes than a session remembers overtake the first one.
     let mut reported = Vec::new();
@@ -366,7 +378,7 @@ fn a_deep_pipeline_of_one_session_loses_no_acknowledged_write() {
 
 #[test]
 fn requests_find_the_core_of_their_shard() {
-    let cluster = Cluster::start(Settings { cores: 2, ..Settings::default() });
+    let cluster = Cluster::start(Settings { cores: 2, ..steady() });
     let map = cluster.map();
     let leaders = cluster.wait_for_preferred_leaders();
     for shard in 1..=cluster.settings.shards {
@@ -375,6 +387,7 @@ fn requests_find_the_core_of_their_shard() {
         for core in 0..2 {
             let (mut wire, hello) = Wire::connect(node.binary, Some(core)).expect("the leader runs");
             assert_eq!(hello.core, core, "a connection goes to the core it asks for");
+            wait_until_writable(&mut wire, &map, shard);
             written(wire.call(shard, write(put(&key, format!("by core {core}")), None)));
             let found = content(&mut wire, shard, &key).map(|value| value.data);
             assert_eq!(found, Some(format!("by core {core}").into()));

@@ -20,6 +20,8 @@ const RECEIVED: &str = "received a snapshot";
 /// Time within which a shard of a few megabytes has recovered, on two busy CPUs.
 const RECOVERY_MAX: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(20);
+/// For tests that remember a leader: it keeps its leadership even if the disk stalls.
+const LEADERS_STAY: &str = "slow_write_ms = 0";
 
 fn groups(cluster: &Cluster) -> Groups {
     Groups::at(cluster.endpoints())
@@ -84,9 +86,15 @@ fn wait_for_successors(cluster: &Cluster, node: u64) {
 fn compact(cluster: &Cluster) {
     let groups = groups(cluster);
     for shard in 1..=cluster.settings.shards {
-        let compacted = groups.ask(async move |client| client.compact(shard).await);
-        compacted.expect("the leader compacts");
-        groups.wait("the log to be compacted", shard, SOON, |shard| (shard.first_index > 1).then_some(()));
+        // Only the leader that is asked flushes its state machine, and a new leader drops nothing before all
+        // followers have answered it. So ask again, as `ringkv admin compact --wait` does.
+        until("the log to be compacted", SOON, || {
+            groups.ask(async move |client| client.compact(shard).await).expect("the leader compacts");
+            harness::within(Duration::from_secs(2), || {
+                let described = groups.describe(shard)?;
+                if described.first_index > 1 { Ok(()) } else { Err(format!("{described:?}")) }
+            })
+        });
     }
 }
 
@@ -171,7 +179,8 @@ fn damage(cluster: &Cluster, node: u64, shard: u32) {
 fn damaged_data_is_not_sent_and_is_replaced_at_the_next_start() {
     // The comparison of replicas would find the damage first.
     let compare_interval_s = Some(0);
-    let mut cluster = Cluster::start(Settings { shards: 1, compare_interval_s, ..Settings::default() });
+    let mut cluster =
+        Cluster::start(Settings { shards: 1, compare_interval_s, raft: LEADERS_STAY, ..Settings::default() });
     fill(&cluster, "before", 200);
     let damaged = cluster.wait_for_preferred_leaders()[&1];
     let [intact, wiped] = [damaged % 3 + 1, (damaged + 1) % 3 + 1];
@@ -189,6 +198,8 @@ fn damaged_data_is_not_sent_and_is_replaced_at_the_next_start() {
         let is_settled = !shard.joint && shard.members.len() == 3 && voters.len() == 3;
         voters.get(&damaged).filter(|raft_id| is_settled && **raft_id != damaged).map(drop)
     });
+    // A follower that has not applied the end of the change still needs a majority of the old voters.
+    cluster.wait_until_all_caught_up(RECOVERY_MAX);
     cluster.node_mut(intact).kill();
     cluster.wait_until_all_shards_have_leaders();
     is_filled(&cluster, "before", 200);
@@ -248,11 +259,15 @@ fn a_node_that_was_away_too_long_gets_a_snapshot_in_memory() {
 /// Starts a cluster with one shard of 16 MiB, whose transfer takes about eight seconds, and restarts one node
 /// without its data.
 fn slow_transfer() -> (Cluster, u64) {
-    let mut cluster =
-        Cluster::start(Settings { shards: 1, snapshot: "send_bytes_per_s = 2097152", ..Settings::default() });
+    let mut cluster = Cluster::start(Settings {
+        shards: 1,
+        snapshot: "send_bytes_per_s = 2097152",
+        raft: LEADERS_STAY,
+        ..Settings::default()
+    });
     fill(&cluster, "big", 512);
-    compact(&cluster);
     let leader = cluster.wait_for_preferred_leaders()[&1];
+    compact(&cluster);
     let wiped = [1, 2, 3].into_iter().find(|node| *node != leader).expect("three nodes");
     cluster.node_mut(wiped).kill();
     cluster.node_mut(wiped).wipe();
@@ -310,7 +325,12 @@ fn the_recovery_survives_a_killed_sender() {
 
 #[test]
 fn a_snapshot_on_demand_is_taken_and_only_so_many_are_kept() {
-    let cluster = Cluster::start(Settings { shards: 1, snapshot: "keep = 2", ..Settings::default() });
+    let cluster = Cluster::start(Settings {
+        shards: 1,
+        snapshot: "keep = 2",
+        raft: LEADERS_STAY,
+        ..Settings::default()
+    });
     let leader = cluster.wait_for_preferred_leaders()[&1];
     for round in 0..4u64 {
         with_client(cluster.endpoints(), async move |client| {

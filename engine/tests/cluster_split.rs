@@ -111,8 +111,10 @@ fn both_halves_serve_within_a_second_and_nothing_is_lost() {
     let load = Load::start(cluster.endpoints(), LoadConfig { seed: 5, ..LoadConfig::default() });
     load.wait_for_operations(1_000, SOON);
     let (mut shard, mut count) = (1, 3);
+    // The map is kept from split to split: a core that is asked later may not know the child yet.
+    let mut map = cluster.map();
     for _ in 0..3 {
-        let slots = cluster.map().shard(shard).and_then(|info| info.slots).expect("a user shard");
+        let slots = map.shard(shard).and_then(|info| info.slots).expect("a user shard");
         let middle = slots.first + (slots.last - slots.first) / 2 + 1;
         let probes: [Probe; 2] = [
             key_with(|slot| slot >= slots.first && slot < middle),
@@ -123,7 +125,7 @@ fn both_halves_serve_within_a_second_and_nothing_is_lost() {
         let begun = Instant::now();
         let into = ask_for_split(&cluster, shard);
         assert_eq!(into, count);
-        wait_until_split(&cluster, shard, into);
+        map = wait_until_split(&cluster, shard, into);
         let took = begun.elapsed();
         load.wait_for_operations(500, SOON);
         let outages = probes.map(Probe::finish);

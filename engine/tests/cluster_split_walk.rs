@@ -216,11 +216,17 @@ fn interrupt(cluster: &mut Cluster, load: &Load, victim: Victim, step: Step) -> 
     for node in &die {
         cluster.node_mut(*node).start();
     }
+    // A start with many replicas may take longer than a client tries to connect.
+    for node in cluster.nodes() {
+        until("a node to answer", SOON, || node.status().map_err(|error| error.to_string()));
+    }
     let halves = division.wait_for_halves(&topology);
     halves.into_iter().for_each(|slots| serves(cluster, slots));
     for half in [division.shard, division.into] {
         topology.groups().wait_for_voters(half, &(1..=3).collect(), SOON);
     }
+    // Wait for the children too: until each has all its replicas, the next victim could cost its majority.
+    cluster.settings.shards = division.into;
     cluster.wait_until_all_caught_up(SOON);
     let outage = load.worst_outage(begun, load.now());
     println!(

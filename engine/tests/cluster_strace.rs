@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use harness::{Cluster, Load, LoadConfig, Settings, Strace, Trace, Wire, key_in, read_back};
+use harness::{Cluster, Load, LoadConfig, Settings, Signal, Strace, Trace, Wire, key_in, read_back};
 use net::protocol::{Answer, Mutation, Op, WriteConsistency};
 
 const WRITES: usize = 200;
@@ -72,13 +72,15 @@ fn an_answer_leaves_after_two_nodes_have_synced_the_write() {
         println!("SKIPPED: system calls cannot be traced here: {why}");
         return;
     }
-    let cluster = Cluster::start(buffered());
+    // All writes go to one node, which must stay the leader if the disk stalls.
+    let cluster = Cluster::start(Settings { raft: "slow_write_ms = 0", ..buffered() });
     let leader = cluster.wait_for_preferred_leaders()[&1];
     let (mut wire, _) = Wire::connect(cluster.node(leader).binary, None).expect("the leader runs");
     let key = key_in(&cluster.map(), 1, "traced-");
     let scratch = scratch();
     let pids: Vec<u32> = cluster.nodes().iter().map(|node| node.pid()).collect();
-    let args = ["-e".to_owned(), "trace=pwrite64,fdatasync,sendto".to_owned()];
+    // A node that was behind writes many values with one call, and the trace must show all of them.
+    let args = ["-e", "trace=pwrite64,fdatasync,sendto", "-s", "1048576"].map(str::to_owned);
     let strace = Strace::follow(&pids, &scratch.path().join("trace"), &args);
     for number in 0..WRITES {
         let value: Vec<u8> = marker(number).bytes().cycle().take(VALUE_BYTES).collect();
@@ -142,7 +144,10 @@ fn fault(cluster: &mut Cluster, load: &Load, victim: u64, call: &str, errno: &st
     for file in wal_files(&cluster.node(victim).wal_dir(0)) {
         args.extend(["-P".to_owned(), file.display().to_string()]);
     }
+    // A running node could reach the failing call and end before the test has seen that it is traced.
+    cluster.node(victim).signal(Signal::Stop);
     let strace = Strace::follow(&[cluster.node(victim).pid()], &scratch.path().join("trace"), &args);
+    cluster.node(victim).signal(Signal::Continue);
     let status = cluster.node_mut(victim).wait_exit(Duration::from_secs(30));
     let failed = load.now();
     let trace = strace.finish();

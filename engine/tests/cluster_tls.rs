@@ -186,7 +186,8 @@ fn long_values_and_snapshots_pass_through_tls() {
     until("the log to be compacted", SOON, || {
         cluster.try_run("ringkv admin compact 1")?;
         let shard = client.describe_shard(1).map_err(|error| error.to_string())?;
-        (shard.first_index > 1).then_some(()).ok_or(format!("{shard:?}"))
+        // Only the leader is sure to compact its log, so it must be the preferred one, which stays.
+        (shard.node == 2 && shard.first_index > 1).then_some(()).ok_or(format!("{shard:?}"))
     });
     cluster.nodes[2].kill();
     cluster.run("rm -r data/node-3");

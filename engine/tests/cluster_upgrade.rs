@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use engine::cluster::level::NEWEST;
-use harness::{Cluster, Load, LoadConfig, Redis, Settings, Signal, Topology, read_back, until};
+use harness::{Cluster, Load, LoadConfig, Redis, Settings, Signal, Topology, Wire, read_back, until};
 use net::protocol::ClusterOp;
 use net::resp::Value;
 
@@ -88,11 +88,17 @@ impl Upgrade {
         });
     }
 
+    /// Waits until all nodes know a feature level: each leader uses that of its own map.
     fn wait_for_level(&self, level: u16) {
-        until("the feature level to rise", SOON, || match self.cluster.map().level.0 {
-            found if found == level => Ok(()),
-            found => Err(format!("it is {found} instead of {level}")),
-        });
+        for node in self.cluster.nodes() {
+            until("the feature level to rise", SOON, || {
+                let (_, hello) = Wire::connect(node.binary, None).map_err(|error| error.to_string())?;
+                match hello.map.level.0 {
+                    found if found == level => Ok(()),
+                    found => Err(format!("it is {found} instead of {level} on node {}", node.id)),
+                }
+            });
+        }
     }
 
     /// Waits until the replicas of every shard were compared, and checks that they are equal.

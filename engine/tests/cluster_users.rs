@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use engine::data_dir::map_file;
 use engine::frontends::http::route;
 use engine::machine::redis::table::{self, CommandFlags};
 use harness::{Redis, Secured, exchange, frames_of, replies_of, until};
@@ -34,6 +35,20 @@ fn with_users() -> Secured {
     cluster
 }
 
+/// Waits until all nodes have saved the current cluster map. A node uses a change of the users before it has saved it,
+/// and starts with the users of the saved map.
+fn wait_until_users_are_saved(cluster: &Secured) {
+    let client = net::blocking::Client::connect(cluster.profile("admin")).unwrap();
+    let epoch = client.cluster(ClusterOp::Users).unwrap().epoch;
+    for node in &cluster.nodes {
+        let dir = cluster.path(&format!("data/node-{}", node.id));
+        until("a node to save the users", SOON, || {
+            let saved = map_file::read(&dir).unwrap().map_or(0, |map| map.epoch);
+            (saved >= epoch).then_some(()).ok_or(format!("node {} has epoch {saved} of {epoch}", node.id))
+        });
+    }
+}
+
 /// Returns each user, and whether it is denied a request that needs a command, and perhaps a key or a database.
 fn denied_users(uses_key: bool, uses_database: bool) -> [(&'static str, bool); 4] {
     [("no-commands", true), ("no-keys", uses_key), ("no-database", uses_database), ("allowed", false)]
@@ -47,6 +62,7 @@ fn is_error(reply: &Value, word: &str) -> bool {
 fn every_redis_command_needs_a_login_and_a_permission() {
     let mut cluster = with_users();
     cluster.run("sed -i 's/^debug_commands = false/debug_commands = true/' shop/node-1/ringkv.toml");
+    wait_until_users_are_saved(&cluster);
     cluster.nodes[0].kill();
     cluster.start_node(1, &[]);
     cluster.wait_until_healthy();
@@ -277,6 +293,7 @@ fn changes_apply_to_open_connections_and_are_audited() {
 fn users_survive_crashes_a_lost_disk_and_a_recovery() {
     let mut cluster = Secured::start("");
     cluster.run("ringkv user set default off --profile shop/admin");
+    wait_until_users_are_saved(&cluster);
     cluster.add_user("app", "~* +@write");
     // The keys are in all shards, so the node must forward some of them.
     let is_protected = |cluster: &Secured, id: usize| {
@@ -299,6 +316,7 @@ fn users_survive_crashes_a_lost_disk_and_a_recovery() {
     cluster.start_node(3, &[]);
     is_protected(&cluster, 3);
 
+    wait_until_users_are_saved(&cluster);
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.run("rm -r data/node-2 data/node-3");
     until("the recovery", SOON, || cluster.try_run("ringkv recover --config shop/node-1/ringkv.toml --yes"));
