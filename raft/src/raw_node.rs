@@ -177,9 +177,9 @@ impl<S: LogStorage> RawNode<S> {
         self.raft.wake(None);
     }
 
-    /// Changes [`Config::priority`]. The new value counts from the next election timeout on.
+    /// Changes [`Config::priority`]. The new value also applies to the election timeout that is running.
     pub fn set_priority(&mut self, priority: u8) {
-        self.raft.config.priority = priority;
+        self.raft.set_priority(priority);
     }
 
     /// Suspends the lease until a quorum answers a round that is opened after this call. Call this when the
@@ -257,6 +257,16 @@ impl<S: LogStorage> RawNode<S> {
     /// Returns the last entry of the log.
     pub fn last_index(&self) -> Index {
         self.raft.log.last_index()
+    }
+
+    /// True if the log contains an entry with this index and term, or was compacted exactly up to it.
+    pub fn has_entry(&self, index: Index, term: Term) -> bool {
+        self.raft.log.matches(index, term)
+    }
+
+    /// True if this node leads, and is transferring its leadership.
+    pub fn is_transferring(&self) -> bool {
+        self.raft.is_transferring()
     }
 
     /// Returns the index that the next accepted [`propose`](RawNode::propose) gets.

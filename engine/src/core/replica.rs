@@ -8,8 +8,8 @@
 //! to [`Replica`], and stand in the same file.
 //!
 //! Invariants:
-//! - a waiter belongs to an entry that this replica proposed in the term it still leads. When the leadership
-//!   ends, every waiter is answered "outcome unknown" in the same turn;
+//! - a waiter belongs to an entry that this replica proposed, and that is still in its log. When the leadership
+//!   ends, except by a transfer, every waiter is answered "outcome unknown" in the same turn;
 //! - entries enter the apply lane once, in index order, and only when they are committed and flushed here;
 //! - a linearizable read is served only when `applied` has reached the read index that Raft returned for it.
 

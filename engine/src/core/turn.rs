@@ -120,7 +120,7 @@ impl Core {
         }
         self.advance_snapshot(shard);
         let replica = self.shards.replica_mut(shard);
-        self.lane.proposed_bytes -= replica.answer_progress(&mut self.outputs);
+        self.lane.proposed_bytes -= replica.answer_progress(clock.now, &mut self.outputs);
         for proposed_at in replica.newly_committed() {
             self.stages.replicate.record(proposed_at, clock.now);
         }

@@ -27,7 +27,8 @@ pub fn expiries(tls: &Tls) -> Vec<Expiry> {
         let left_s = valid.end.saturating_sub(now_s);
         let is_valid = valid.contains(&now_s);
         let text = match is_valid {
-            true => format!("{what} expires in {} days", left_s / DAY_S),
+            // A part of the current second has passed.
+            true => format!("{what} expires in {} days", (left_s - 1) / DAY_S),
             false if left_s == 0 => format!("{what} has expired, so new connections fail"),
             false => format!("{what} is not valid yet, or the clock of this machine is wrong"),
         };

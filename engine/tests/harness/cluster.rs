@@ -13,7 +13,7 @@ use std::time::Duration;
 use net::map::ClusterMap;
 use tempfile::TempDir;
 
-use super::deadline::until;
+use super::deadline::{until, within};
 use super::node::Node;
 use super::ports;
 use super::settings::{Addresses, Settings};
@@ -90,10 +90,16 @@ impl Cluster {
         self.node_mut(id).set_addresses(addresses);
     }
 
-    /// Starts all nodes and waits until every shard has a leader.
+    /// Starts all nodes, and waits until every shard has a leader and every node has saved the cluster map.
     pub fn start(settings: Settings) -> Cluster {
         let mut cluster = Cluster::prepare(settings);
         cluster.start_all();
+        for node in &cluster.nodes {
+            let map = node.data_dir().join("cluster.map");
+            until("a saved cluster map", START, || fs::metadata(&map).map_err(|error| error.to_string()));
+        }
+        // A node that started very late has lost its elections. A few shards return to it in seconds.
+        let _ = within(Duration::from_secs(8), || cluster.preferred_leaders());
         cluster.wait_until_all_shards_have_leaders();
         cluster
     }
@@ -157,16 +163,16 @@ impl Cluster {
     /// Waits until every shard is led by its preferred leader, so that no leadership moves by itself while a
     /// test talks to a leader.
     pub fn wait_for_preferred_leaders(&self) -> BTreeMap<u32, u64> {
-        until("leaders to be where they belong", START, || {
-            let leaders = self.leaders()?;
-            let away = leaders
-                .iter()
-                .find(|(shard, leader)| **leader != u64::from(**shard) % self.settings.nodes + 1);
-            match away {
-                None => Ok(leaders),
-                Some((shard, leader)) => Err(format!("shard {shard} is led by node {leader}")),
-            }
-        })
+        until("leaders to be where they belong", START, || self.preferred_leaders())
+    }
+
+    fn preferred_leaders(&self) -> Result<BTreeMap<u32, u64>, String> {
+        let leaders = self.leaders()?;
+        match leaders.iter().find(|(shard, leader)| **leader != u64::from(**shard) % self.settings.nodes + 1)
+        {
+            None => Ok(leaders),
+            Some((shard, leader)) => Err(format!("shard {shard} is led by node {leader}")),
+        }
     }
 
     /// Waits until every replica of `node` has applied all entries that were committed at the time of the

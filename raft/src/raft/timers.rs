@@ -10,7 +10,7 @@ use rand_xoshiro::rand_core::Rng;
 use super::{Raft, State};
 use crate::mutation::mutated;
 use crate::storage::LogStorage;
-use crate::types::{Nanos, NodeId};
+use crate::types::{Nanos, NodeId, Term};
 
 /// The clock and the election timer of a node.
 #[derive(Debug)]
@@ -61,11 +61,28 @@ pub(super) fn draw_timeout(election_ticks: u32, priority: u8, rng: &mut SplitMix
 
 impl<S: LogStorage> Raft<S> {
     pub(super) fn reset_election_timer(&mut self) {
+        self.timers.elapsed_ticks = 0;
+        self.choose_timeout();
+    }
+
+    pub(crate) fn set_priority(&mut self, priority: u8) {
+        if std::mem::replace(&mut self.config.priority, priority) != priority {
+            self.choose_timeout();
+        }
+    }
+
+    fn choose_timeout(&mut self) {
         // The priority applies only to the first attempt: otherwise two nodes with the same high priority
         // could split every vote.
         let priority = if self.timers.stood { 0 } else { self.config.priority };
-        self.timers.elapsed_ticks = 0;
-        self.timers.timeout_ticks = draw_timeout(self.config.election_ticks, priority, &mut self.rng);
+        let drawn = draw_timeout(self.config.election_ticks, priority, &mut self.rng);
+        // The members of a new group do not start at the same time. So the one with the highest priority repeats its
+        // pre-vote quickly, and those with a lower priority wait for it.
+        self.timers.timeout_ticks = match (self.term, self.config.priority, self.timers.stood) {
+            (Term(0), u8::MAX, true) => self.config.heartbeat_ticks,
+            (Term(0), 1..u8::MAX, false) => drawn + self.config.election_ticks,
+            _ => drawn,
+        };
     }
 
     /// Notes a sign of life from the leader of this term.

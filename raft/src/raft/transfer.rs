@@ -39,6 +39,10 @@ impl<S: LogStorage> Raft<S> {
         Ok(())
     }
 
+    pub(crate) fn is_transferring(&self) -> bool {
+        matches!(&self.state, State::Leader(leader) if leader.transfer.is_some())
+    }
+
     /// Tells `node` to stand for election if it is the target and holds the whole log.
     pub(super) fn pursue_transfer(&mut self, node: NodeId) {
         let last = self.log.last_index();

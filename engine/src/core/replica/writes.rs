@@ -10,7 +10,7 @@ use net::protocol::{Answer, Mutation, MutationOutcome, Program, Refusal, Session
 use net::slot::slot_of;
 use net::types::RequestId;
 use raft::mutation::{self, Mutation as Fault};
-use raft::{Index, Nanos, ProposeError, Term};
+use raft::{Index, Nanos, ProposeError, Role, Term};
 
 use super::{Clock, Origin, Output, Outputs, Replica};
 use crate::cluster::level::Level;
@@ -18,6 +18,10 @@ use crate::cluster::replica_id;
 use crate::convert;
 use crate::machine::command::{self, KeyPlace, NewCommand, NewWatched};
 use crate::machine::{Outcome, Recall};
+
+/// Time for which a write waits for this node's disk after a leadership transfer. A slow disk may be the reason for the
+/// transfer; then the client should try the new leader.
+const FORMER_LEADER_WAIT: Nanos = Nanos::from_millis(500);
 
 /// A write that the core has checked against limits, shard and slots.
 pub(crate) struct Admit<'a> {
@@ -101,6 +105,9 @@ pub(super) struct Writes {
     /// End of the log when that leadership began. Earlier entries may have effects that this leader knows
     /// only once they are applied.
     log_at_election: Index,
+    /// The last entry of a leadership that is being transferred, or was. While the log contains it, it also contains the
+    /// entries of all waiters, so they can still get their answers.
+    transferred: Option<(Index, Term)>,
     on_flush: VecDeque<Waiter>,
     on_commit: VecDeque<Waiter>,
     on_apply: VecDeque<Waiter>,
@@ -141,6 +148,7 @@ impl Replica {
         assert_eq!(index.0, version, "the leader appends at the index it announced");
         self.note_stamped(index, time_ms);
         let outcomes = write.change.outcomes();
+        self.writes.transferred = None;
         let is_certain = self.is_remembered(&write.change, index, outcomes);
         self.writes.proposed.push_back(Proposed { index, bytes, outcomes, at: write.clock.now });
         self.writes.proposed_outcomes += outcomes;
@@ -233,20 +241,29 @@ impl Replica {
     }
 
     /// Answers the writes whose entries are flushed or committed by now. If the leadership under which they
-    /// were proposed has ended, it answers all of them with "outcome unknown", and returns the bytes that are
-    /// no longer in flight.
-    pub fn answer_progress(&mut self, outputs: &mut Outputs) -> u64 {
-        let leads = self.raft.is_leader().then(|| self.raft.term());
-        if self.writes.led_term != leads {
-            let freed = self.writes.abandon(outputs);
-            self.reads.look_again();
-            self.writes.led_term = None;
-            self.note_leadership();
-            return freed;
+    /// were proposed was lost, it answers all of them with "outcome unknown". Returns the bytes that are no longer in
+    /// flight.
+    pub fn answer_progress(&mut self, now: Nanos, outputs: &mut Outputs) -> u64 {
+        let (raft, writes) = (&self.raft, &mut self.writes);
+        let leads = raft.is_leader().then(|| raft.term());
+        let has_changed = writes.led_term != leads;
+        let is_intact = |(index, term)| raft.role() == Role::Follower && raft.has_entry(index, term);
+        let mut freed = 0;
+        if leads.is_some() && !has_changed {
+            writes.transferred = raft.is_transferring().then(|| (raft.last_index(), raft.term()));
+        } else if writes.is_empty() || !writes.transferred.is_some_and(is_intact) {
+            freed = writes.abandon(outputs);
+        } else if has_changed {
+            writes.limit_wait(raft.flushed(), now.saturating_add(FORMER_LEADER_WAIT));
         }
-        answer_up_to(self.raft.flushed(), &mut self.writes.on_flush, outputs);
-        answer_up_to(self.raft.committed(), &mut self.writes.on_commit, outputs);
-        0
+        answer_up_to(raft.flushed(), &mut writes.on_flush, outputs);
+        answer_up_to(raft.committed(), &mut writes.on_commit, outputs);
+        if has_changed {
+            writes.led_term = None;
+            self.reads.look_again();
+            self.note_leadership();
+        }
+        freed
     }
 
     /// Returns the times at which entries were proposed here that are committed since the last call.
@@ -299,6 +316,14 @@ impl Writes {
         freed
     }
 
+    /// Sets an earlier time limit for the writes whose entries come after `flushed`.
+    fn limit_wait(&mut self, flushed: Index, deadline: Nanos) {
+        let waiters = [&mut self.on_flush, &mut self.on_commit, &mut self.on_apply].into_iter().flatten();
+        for waiter in waiters.filter(|waiter| waiter.index > flushed) {
+            waiter.deadline = waiter.deadline.min(deadline);
+        }
+    }
+
     /// Answers the writes that have reached their time limit. They may still take effect.
     pub fn expire(&mut self, now: Nanos, outputs: &mut Outputs) {
         for queue in [&mut self.on_flush, &mut self.on_commit, &mut self.on_apply] {
@@ -313,6 +338,7 @@ impl Writes {
         for queue in [&mut self.on_flush, &mut self.on_commit, &mut self.on_apply] {
             queue.drain(..).for_each(|waiter| outputs.push(unknown(waiter)));
         }
+        self.transferred = None;
         self.proposed_committed = 0;
         self.proposed_outcomes = 0;
         self.proposed.drain(..).map(|entry| entry.bytes).sum()

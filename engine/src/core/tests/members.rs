@@ -381,3 +381,15 @@ fn a_name_that_is_in_use_is_given_to_nobody_else() {
     assert!(join(&mut cluster, other, 7).is_ok(), "its disk was lost");
     assert_eq!(store_in_map(&mut cluster, other), 7);
 }
+
+#[test]
+fn preferred_leaders_win_the_first_election_although_one_starts_late() {
+    let mut cluster = Cluster::idle(Settings::default());
+    cluster.node(2).asleep = true;
+    cluster.pass(300);
+    cluster.node(2).asleep = false;
+    cluster.pass(1_500);
+    for shard in 0..=SHARDS {
+        assert_eq!(cluster.leader(shard), Some(u64::from(shard) % 3 + 1), "shard {shard}");
+    }
+}

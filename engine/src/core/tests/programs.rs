@@ -1,6 +1,6 @@
 //! Tests of programs on a whole cluster: where they are refused, and that all replicas get the same state.
 
-use net::protocol::{Access, Oversize, Program, ProgramCommand, Watched};
+use net::protocol::{Access, AdminOp, Oversize, Program, ProgramCommand, Watched};
 use net::resp::{Value, decode_value};
 
 use super::*;
@@ -100,5 +100,26 @@ fn stages_count_what_was_written() {
     for stage in [&stages.replicate, &stages.queue, &stages.apply, &stages.wal] {
         assert!(stage.count > 0, "{stages:?}");
         assert_eq!(stage.buckets.iter().sum::<u64>(), stage.count);
+    }
+}
+
+#[test]
+fn writes_in_progress_are_answered_after_a_leadership_transfer() {
+    for disk_returns in [true, false] {
+        let mut cluster = Cluster::new();
+        let (leader, shard) = (cluster.leader_of("n"), shard_of("n"));
+        cluster.node(leader).disk_works = false;
+        let id = cluster.ask(leader, execute("n", WRITE, &[&["INCR", "n"]]), "n");
+        let successor = Some(leader % 3 + 1);
+        assert!(cluster.do_at_shard(shard, Op::Admin(AdminOp::TransferLeader { node: successor })).is_ok());
+        cluster.pass_until("a new leader", 300, |cluster| cluster.leader(shard) == successor);
+        if disk_returns {
+            cluster.node(leader).release_writes();
+        }
+        cluster.pass(600);
+        match cluster.answer(leader, id).expect("answered") {
+            answer if disk_returns => assert_eq!(replies(answer), [Value::Integer(1)]),
+            answer => assert_eq!(answer, Err(Refusal::Timeout)),
+        }
     }
 }
