@@ -112,6 +112,7 @@ class Ringkv(System):
     def start(self):
         self.cluster("start", "--nodes", "3")
         self.processes = self.pids()
+        self.cluster("settle")
         self.settle()
         self.generate(self.cluster("endpoints"))
 

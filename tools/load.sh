@@ -22,6 +22,7 @@ load_begin() {
     mkdir -p "$1"
     "$ringkv_root/tools/cluster" start --fresh --nodes 3
     trap load_ended EXIT
+    "$ringkv_root/tools/cluster" settle
     endpoints=$("$ringkv_root/tools/cluster" endpoints)
 }
 

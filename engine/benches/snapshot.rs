@@ -44,7 +44,7 @@ impl Replica {
             let key = [&[1], &index.wrapping_mul(0x9E37_79B9_7F4A_7C15).to_be_bytes()[..]].concat();
             let writes = [Write::Put { key: &key, value: &self.value }];
             self.engine
-                .apply(&WriteSet { applied: Applied { index, term: 1 }, writes: &writes })
+                .apply(&WriteSet { shared: &[], applied: Applied { index, term: 1 }, writes: &writes })
                 .expect("apply");
         }
     }

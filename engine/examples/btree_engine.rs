@@ -230,7 +230,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let folder = std::env::temp_dir().join(format!("btree-engine-{}", std::process::id()));
     let engine = BTreeEngine::open(&folder)?;
     let writes = [Write::Put { key: b"\x01greeting", value: b"hello" }];
-    engine.apply(&WriteSet { applied: Applied { index: 1, term: 1 }, writes: &writes })?;
+    engine.apply(&WriteSet { shared: &[], applied: Applied { index: 1, term: 1 }, writes: &writes })?;
     engine.flush()?;
     drop(engine);
     let engine = BTreeEngine::open(&folder)?;

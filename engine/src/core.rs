@@ -260,6 +260,7 @@ impl Core {
             Event::Map(news) => self.on_map_news(&news),
             Event::Reports(reports) => self.on_reports(reports),
             Event::DiskFull(is_full) => self.on_disk_full(is_full),
+            Event::AmpleSpace(is_ample) => self.log.has_ample_space = is_ample,
             Event::Shutdown => self.on_shutdown(),
         }
     }

@@ -137,6 +137,8 @@ struct Driver {
     inbox: Rc<Inbox>,
     disk: Disk,
     store: Store,
+    /// Results of the entries that this turn has applied itself.
+    applied: RefCell<Vec<Event>>,
     mesh: Mesh,
     clients: Rc<Clients>,
     /// Requests from the HTTP and Redis ports.
@@ -201,6 +203,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
         mesh,
         inbox,
         config,
+        applied: RefCell::default(),
         reads: RefCell::default(),
         reads_in_flight: Cell::new(0),
         transfers,
@@ -295,8 +298,12 @@ impl Driver {
                 break;
             }
         }
-        for effect in core.settle() {
-            self.perform(effect);
+        core.settle().for_each(|effect| self.perform(effect));
+        if !self.applied.borrow().is_empty() {
+            self.applied.borrow_mut().drain(..).for_each(|event| core.handle(event));
+            core.settle().for_each(|effect| self.perform(effect));
+            // A long backlog must not keep the other tasks from running.
+            self.applied.borrow_mut().drain(..).for_each(|event| self.inbox.push(event));
         }
         if core.wants_turn() {
             self.inbox.tick();
@@ -335,7 +342,7 @@ impl Driver {
             Effect::WriteWal(batch) => self.disk.write(batch),
             Effect::Segment(task) => self.disk.segment(task),
             Effect::ReadWal { replica, fetch, plan } => self.disk.read(replica, fetch, plan),
-            Effect::Apply(batches) => self.store.apply(batches),
+            Effect::Apply(batches) => self.applied.borrow_mut().extend(self.store.apply(batches)),
             Effect::Digest { replica, task } => self.store.digest(replica, task),
             Effect::Read(task) => self.reads.borrow_mut().push_back(task),
             Effect::QueryDurable { replica, engine, flush } => {
@@ -388,12 +395,16 @@ impl Driver {
     /// Starts a turn at least twice per Raft tick.
     async fn keep_time(self: Rc<Self>) {
         let pause = Duration::from_millis(self.config.raft.tick_ms) / 2;
-        let mut was_full = false;
+        let (mut was_full, mut was_ample) = (false, false);
         loop {
             glommio::timer::sleep(pause).await;
             let is_full = self.space.is_full();
             if std::mem::replace(&mut was_full, is_full) != is_full {
                 self.inbox.push(Event::DiskFull(is_full));
+            }
+            let is_ample = self.space.is_ample(&self.config, was_ample);
+            if std::mem::replace(&mut was_ample, is_ample) != is_ample {
+                self.inbox.push(Event::AmpleSpace(is_ample));
             }
             self.inbox.tick();
         }

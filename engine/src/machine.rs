@@ -1,4 +1,4 @@
-//! A replica's state machine. Runs on the apply thread and applies committed entries to the storage engine.
+//! A replica's state machine. Applies committed entries to the storage engine.
 //!
 //! Invariants:
 //! - **Deterministic.** State and outcomes are a function of the log alone. Time comes from the entries
@@ -23,6 +23,7 @@ pub mod command;
 mod error;
 mod expiry;
 mod hash_order;
+mod in_memory;
 mod known;
 pub(crate) mod membership;
 mod outcome;
@@ -290,7 +291,7 @@ impl Machine {
         let mut overlay = Overlay::with_capacity(swept.len() + entries.len() + 2);
         overlay.begin_command();
         swept.iter().for_each(|key| overlay.push(Write::Delete { key }));
-        let mut count = 0;
+        let (mut count, mut shared) = (0, Vec::new());
         for entry in entries {
             assert!(
                 entry.index > self.applied.index,
@@ -308,6 +309,7 @@ impl Machine {
                 Some(split) => self.split(&mut overlay, arena, split).map(Some)?,
                 None => self.apply_entry(&mut overlay, arena, entry)?,
             };
+            shared.extend(overlay.last_value_in(&entry.payload));
             if entry.want_outcome {
                 outcomes.push(entry.index, outcome.expect("an outcome that is wanted is computed"));
             }
@@ -317,13 +319,13 @@ impl Machine {
                 break;
             }
         }
-        self.write(overlay.into_writes())?;
+        self.write(overlay.into_writes(), &shared)?;
         Ok(count)
     }
 
     /// Writes the changes of the commands, and those of the machine's own records that changed since the last
     /// write.
-    fn write(&mut self, commanded: Vec<Write<'_>>) -> Result<(), StoreError> {
+    fn write(&mut self, commanded: Vec<Write<'_>>, shared: &[Bytes]) -> Result<(), StoreError> {
         let mut scratch = std::mem::take(&mut self.scratch);
         let clock = self.clock.encode();
         let records = self.sessions.drain_touched(&mut scratch);
@@ -355,7 +357,7 @@ impl Machine {
             domain = split::encode(own);
             writes.push(Write::Put { key: &split::KEY, value: &domain });
         }
-        self.engine.apply(&WriteSet { applied: self.applied, writes: &writes })?;
+        self.engine.apply(&WriteSet { shared, applied: self.applied, writes: &writes })?;
         drop(writes);
         self.expiries.written();
         self.clock_stored = true;

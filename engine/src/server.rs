@@ -34,7 +34,7 @@ use crate::driver::{
 };
 use crate::frontends::Frontends;
 use crate::host::descriptors::{self, Share};
-use crate::host::space::Space;
+use crate::host::space::{self, Space};
 use crate::host::{self, HostError, fatal, files, logging, notify};
 use crate::store::{RocksConfig, RocksShared};
 use crate::width::{u64_of, usize_of};
@@ -361,7 +361,7 @@ fn open_shared(config: &Config, open_tables_max: Option<u32>) -> Result<Option<R
         direct_writes: config.wal.io == WalIo::Direct,
         block_cache_bytes: usize_of(config.storage.cache_bytes / 4),
         blob_cache_bytes: usize_of(config.storage.cache_bytes / 4 * 3),
-        memtables_bytes: usize_of(config.storage.write_buffer_bytes),
+        memtables_bytes: usize_of(space::write_buffer_bytes(config, disk_bytes(config))),
         background_jobs: u16::try_from(config.storage.background_threads).expect("validated: at most 256"),
         open_tables_max,
         ..RocksConfig::default()
@@ -373,8 +373,12 @@ fn open_shared(config: &Config, open_tables_max: Option<u32>) -> Result<Option<R
 /// tenth of the disk.
 fn disk_reserve(config: &Config) -> u64 {
     let logs = config.wal.retain_bytes.saturating_mul(u64::from(config.cores()));
-    let total = files::space(&config.node.data_dir).map_or(u64::MAX, |space| space.total);
-    logs.min(total / 10)
+    logs.min(disk_bytes(config) / 10)
+}
+
+/// Returns the size of the data directory's file system.
+fn disk_bytes(config: &Config) -> u64 {
+    files::space(&config.node.data_dir).map_or(u64::MAX, |space| space.total)
 }
 
 /// Inputs for starting one core.
@@ -427,7 +431,7 @@ impl CoreSetup {
             cpu: self.cpu(),
             replica_dirs: self.replica_dirs.clone(),
             hosted,
-            memtables: self.shared.clone().map(|shared| (shared, self.memtables_max())),
+            memtables: self.shared.clone(),
             reader_threads: self.config.storage.reader_threads,
             snapshots_kept: usize_of(self.config.snapshot.keep),
             transfers: self.transfers.clone(),
@@ -457,12 +461,6 @@ impl CoreSetup {
         std::future::pending().await
     }
 
-    /// Returns the limit on memtable memory. Memtables may exceed their budget during a flush, but not
-    /// without bound.
-    fn memtables_max(&self) -> usize {
-        usize_of(2 * self.config.storage.write_buffer_bytes)
-    }
-
     fn wal_config(&self) -> WalConfig {
         let section = &self.config.wal;
         WalConfig {
@@ -472,6 +470,7 @@ impl CoreSetup {
             pool_min: section.pool_min,
             pool_max: section.pool_max,
             cache_bytes_max: section.cache_bytes,
+            replay_bytes_max: self.config.storage.write_buffer_bytes / u64::from(self.config.cores()),
             // Derived from the segment size, not from the current limits: entries written before the limits
             // were lowered must still fit.
             payload_bytes_max: usize_of(section.segment_bytes - (16 << 10)),

@@ -13,7 +13,7 @@
 //!   position of that `apply`. It is not below the last reported `applied_durable()`.
 //! - Reads see every `apply` that returned before they began.
 //!
-//! Threads: only the apply thread calls `apply` and `install_checkpoint`, and `destroy` after the last of
+//! Threads: one thread at a time calls `apply` and `install_checkpoint`, and `destroy` after the last of
 //! them. Any thread may call the other methods. `get` and `read_consistently` with [`ReadTier::Memory`] never
 //! wait for a disk, so an executor may call them; all other methods may block.
 
@@ -21,6 +21,7 @@
 pub mod conformance;
 pub mod mem;
 pub mod rocks;
+pub(crate) mod young;
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -76,6 +77,9 @@ pub struct WriteSet<'a> {
     pub applied: Applied,
     /// The writes, in order.
     pub writes: &'a [Write<'a>],
+    /// Some of the values in `writes`, in the same order and at the same addresses. An engine may keep these instead of
+    /// copies: each fills most of its allocation.
+    pub shared: &'a [Bytes],
 }
 
 /// Limit on where a read looks for data.
@@ -125,13 +129,18 @@ impl ScanPage {
         let mut bytes = 0;
         for (key, value) in entries {
             bytes += key.len() + value.len();
-            if page.items.len() == limit || (!page.items.is_empty() && bytes > bytes_max) {
+            if page.is_full(limit, bytes > bytes_max) {
                 page.more = true;
                 break;
             }
             page.items.push((key.clone(), value.clone()));
         }
         page
+    }
+
+    /// True if the next item does not belong to this page. `is_too_large`: it would exceed the limit on bytes.
+    fn is_full(&self, limit: usize, is_too_large: bool) -> bool {
+        self.items.len() == limit || (is_too_large && !self.items.is_empty())
     }
 }
 
@@ -279,6 +288,11 @@ pub trait StorageEngine: Send + Sync {
     /// # Panics
     /// If the position does not grow: the caller applied an entry twice.
     fn apply(&self, writes: &WriteSet<'_>) -> Result<(), StoreError>;
+
+    /// True if [`Self::apply`] never waits for a disk unless it removes a range. Then an executor may call it.
+    fn applies_in_memory(&self) -> bool {
+        false
+    }
 
     /// Returns the position of the last `apply`. Cheap.
     fn applied(&self) -> Result<Applied, StoreError>;

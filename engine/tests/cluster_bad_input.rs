@@ -44,15 +44,6 @@ fn get(key: impl Into<Bytes>) -> Op {
     Op::Get { key: key.into(), consistency: ReadConsistency::Linearizable }
 }
 
-/// Starts a single node and waits until it takes writes. A new leader refuses them until it has applied its
-/// first entry; a read waits for that.
-fn start_writable(settings: Settings) -> Cluster {
-    let cluster = Cluster::start(settings);
-    let (mut wire, _) = Wire::connect(cluster.node(1).binary, None).expect("the node runs");
-    wire.call(1, get("k")).expect("the leader reads");
-    cluster
-}
-
 /// Checks that another client can still write and read.
 #[track_caller]
 fn still_works(other_client: &mut Wire) {
@@ -86,7 +77,7 @@ const BROKEN_FRAMES: [Spoiled; 6] = [
 
 #[test]
 fn invalid_frames_close_only_their_connection() {
-    let cluster = start_writable(alone());
+    let cluster = Cluster::start(alone());
     let node = cluster.node(1);
     let (mut other_client, _) = Wire::connect(node.binary, None).expect("the node runs");
     let (_, valid) = other_client.encode(1, 0, get("some key"));
@@ -114,7 +105,7 @@ fn invalid_frames_close_only_their_connection() {
 
 #[test]
 fn invalid_requests_are_refused_and_the_connection_stays_open() {
-    let cluster = start_writable(alone());
+    let cluster = Cluster::start(alone());
     let (mut wire, _) = Wire::connect(cluster.node(1).binary, None).expect("the node runs");
     let refused = |wire: &mut Wire, id: RequestId, why: &str| match wire.reply_to(id, SOON).expect("a reply")
     {
@@ -144,7 +135,7 @@ fn invalid_requests_are_refused_and_the_connection_stays_open() {
 
 #[test]
 fn invalid_hellos_get_the_reason() {
-    let cluster = start_writable(Settings { connections_max: 20, ..alone() });
+    let cluster = Cluster::start(Settings { connections_max: 20, ..alone() });
     let node = cluster.node(1);
     let greet = |hello: ClientHello| {
         let mut wire = Wire::dial(node.binary).expect("the node accepts");
@@ -182,7 +173,7 @@ fn invalid_hellos_get_the_reason() {
 
 #[test]
 fn keys_values_and_batches_over_the_limit_are_refused_by_name() {
-    let cluster = start_writable(alone());
+    let cluster = Cluster::start(alone());
     let (mut wire, hello) = Wire::connect(cluster.node(1).binary, None).expect("the node runs");
     assert_eq!(u64::from(hello.value_bytes_max), MIB, "the hello contains the limits");
     let key_max = usize_of(hello.key_bytes_max);

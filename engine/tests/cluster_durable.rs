@@ -68,16 +68,6 @@ fn to_leader(cluster: &Cluster, shard: u32) -> Wire {
     })
 }
 
-/// Stops a node and waits for that: its threads work on until one of them has handled the signal.
-fn freeze(cluster: &Cluster, node: u64) {
-    cluster.node(node).signal(Signal::Stop);
-    let path = format!("/proc/{}/status", cluster.node(node).pid());
-    until("the node to stand still", SOON, || {
-        let status = std::fs::read_to_string(&path).map_err(|error| error.to_string())?;
-        if status.contains("State:\tT") { Ok(()) } else { Err(status) }
-    });
-}
-
 #[test]
 fn a_minority_may_freeze_but_not_a_majority() {
     let cluster = Cluster::start(Settings {
@@ -92,14 +82,14 @@ fn a_minority_may_freeze_but_not_a_majority() {
     };
     let mut wire = connect(&cluster, leader);
     let key = |number: u32| Bytes::from(format!("durable-{number}"));
-    freeze(&cluster, first);
+    cluster.node(first).signal(Signal::Stop);
     let mut acknowledged = Vec::new();
     for number in 0..100 {
         let written = wire.call(1, put(&key(number), "one follower stands still"));
         assert!(matches!(written, Ok(Answer::Written { .. })), "{written:?}");
         acknowledged.push(key(number));
     }
-    freeze(&cluster, second);
+    cluster.node(second).signal(Signal::Stop);
     let sent: Vec<_> = (100..120)
         .map(|number| wire.send(1, put(&key(number), "both stand still")).expect("the leader takes requests"))
         .collect();

@@ -223,7 +223,7 @@ fn a_store_recovers_from_a_full_disk_while_flushes_are_requested() {
     let store = RocksEngine::open(&place.join("store"), &shared).expect("an empty store");
     let write = |index: u64| {
         let writes = [StoreWrite::Put { key: b"key", value: &[7; 100_000] }];
-        store.apply(&WriteSet { writes: &writes, applied: Applied { index, term: 1 } })
+        store.apply(&WriteSet { shared: &[], writes: &writes, applied: Applied { index, term: 1 } })
     };
     write(1).expect("room in memory");
     disks[0].fill();

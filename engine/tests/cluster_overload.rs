@@ -44,15 +44,6 @@ fn connect(cluster: &Cluster, node: u64) -> Wire {
     Wire::connect(cluster.node(node).binary, None).expect("the node runs").0
 }
 
-/// Returns the leader when it takes writes. The first one refuses them until it has applied its first entry;
-/// a read waits for that.
-fn writable_leader(cluster: &Cluster) -> u64 {
-    let leader = cluster.wait_for_preferred_leaders()[&1];
-    let read = Op::Exists { key: "k".into(), consistency: ReadConsistency::Linearizable };
-    connect(cluster, leader).call(1, read).expect("the leader reads");
-    leader
-}
-
 #[track_caller]
 fn all_stay_small(cluster: &Cluster) {
     for node in cluster.nodes() {
@@ -123,7 +114,7 @@ fn flood(cluster: &Cluster, node: u64, flooder: usize, count: usize) -> Tally {
 #[test]
 fn a_leader_without_a_majority_answers_busy_and_recovers() {
     let cluster = start_steady();
-    let leader = writable_leader(&cluster);
+    let leader = cluster.wait_for_preferred_leaders()[&1];
     let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     for follower in &followers {
         cluster.node(*follower).signal(Signal::Stop);
@@ -148,7 +139,7 @@ fn clients_faster_than_the_disks_do_not_fill_the_memory() {
     const FLOODERS: usize = 8;
     const REQUESTS: usize = 2_000;
     let cluster = Cluster::start(small());
-    let leader = writable_leader(&cluster);
+    let leader = cluster.wait_for_preferred_leaders()[&1];
     let tallies: Vec<Tally> = thread::scope(|scope| {
         let flooders: Vec<_> = (0..FLOODERS)
             .map(|flooder| {
@@ -172,7 +163,7 @@ fn clients_that_never_read_affect_no_other_client() {
     const CLIENTS: usize = 24;
     const REQUESTS: usize = 500;
     let cluster = start_steady();
-    let leader = writable_leader(&cluster);
+    let leader = cluster.wait_for_preferred_leaders()[&1];
     let mut other_client = connect(&cluster, leader);
     let large = Bytes::from(vec![9; usize_of(MIB)]);
     let written = other_client.call(1, put("large".to_owned(), large.clone(), WriteConsistency::Strong));
@@ -216,7 +207,7 @@ fn a_thousand_idle_connections_cost_little() {
     const IDLE_BYTES_MAX: u64 = 48 << 10;
     raise_open_files();
     let cluster = start_steady();
-    let leader = writable_leader(&cluster);
+    let leader = cluster.wait_for_preferred_leaders()[&1];
     let node = cluster.node(leader);
     let before = node.resident_bytes();
     let mut idle: Vec<Wire> = (0..CONNECTIONS).map(|_| connect(&cluster, leader)).collect();

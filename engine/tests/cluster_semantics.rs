@@ -40,17 +40,10 @@ fn steady() -> Settings {
     Settings { raft: "slow_write_ms = 0", ..Settings::default() }
 }
 
-/// Waits until a leader takes writes. The first one refuses them until it has applied its first entry; a read
-/// waits for that.
-fn wait_until_writable(wire: &mut Wire, map: &ClusterMap, shard: u32) {
-    content(wire, shard, &key_in(map, shard, "any-"));
-}
-
 /// Connects to the leader of a shard.
 fn leader_of(cluster: &Cluster, shard: u32) -> (Wire, u64) {
     let leader = cluster.wait_for_preferred_leaders()[&shard];
-    let (mut wire, hello) = Wire::connect(cluster.node(leader).binary, None).expect("the leader runs");
-    wait_until_writable(&mut wire, &hello.map, shard);
+    let (wire, _) = Wire::connect(cluster.node(leader).binary, None).expect("the leader runs");
     (wire, leader)
 }
 
@@ -387,7 +380,6 @@ fn requests_find_the_core_of_their_shard() {
         for core in 0..2 {
             let (mut wire, hello) = Wire::connect(node.binary, Some(core)).expect("the leader runs");
             assert_eq!(hello.core, core, "a connection goes to the core it asks for");
-            wait_until_writable(&mut wire, &map, shard);
             written(wire.call(shard, write(put(&key, format!("by core {core}")), None)));
             let found = content(&mut wire, shard, &key).map(|value| value.data);
             assert_eq!(found, Some(format!("by core {core}").into()));

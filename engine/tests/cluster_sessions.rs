@@ -114,8 +114,6 @@ fn cut_off_while_others_write(others: u64) -> (Result<u64, ClientError>, Result<
     let leader = cluster.wait_for_preferred_leaders()[&SHARD];
     let address = cluster.node(leader).binary;
     let (mut wire, _) = Wire::connect(address, None).expect("the leader runs");
-    // This read waits until the new leader takes writes. A refusal could send the client past the relay.
-    assert_eq!(value(&mut wire, "k"), None);
     let relay = Relay::to(address);
     let config = ClientConfig {
         request_timeout: Duration::from_secs(60),

@@ -4,8 +4,8 @@
 #[path = "harness/harness.rs"]
 mod harness;
 
-use std::io::Write;
-use std::net::TcpStream;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -223,7 +223,8 @@ fn forgeries(map: &ClusterMap) -> Vec<BytesMut> {
 }
 
 /// Makes 10,000 attempts at 1,000 per second, in each of these ways: with some TLS or none, and with bytes before the hello.
-/// Prints the latency of writes in each second of the attack, and in a quiet second before it.
+/// Prints the latency of writes during the attack, and in quiet seconds. The attacker shares the CPUs with the nodes, so it
+/// also prints the latency while the attacker uses a port of this process instead.
 fn attack(cluster: &Secured, ways: &[(Option<Tls>, BytesMut)]) {
     let client = Client::connect(cluster.profile("admin")).unwrap();
     let (node, forgeries) = (&cluster.nodes[2], forgeries(&client.cluster_map()));
@@ -240,20 +241,30 @@ fn attack(cluster: &Secured, ways: &[(Option<Tls>, BytesMut)]) {
             None => assert!(tls.is_some(), "only a failed TLS handshake has no answer"),
         }
     };
-    let (logged, mut quiet, mut attacked) = (node.log_bytes(), Vec::new(), Vec::new());
-    for _ in 0..10 {
-        quiet.push(under_load(&client, || thread::sleep(Duration::from_secs(1))));
-        attacked.push(under_load(&client, || {
+    let decoy = TcpListener::bind("127.0.0.1:0").unwrap();
+    let elsewhere = decoy.local_addr().unwrap();
+    thread::spawn(move || decoy.incoming().flatten().for_each(|mut stream| _ = stream.read(&mut [0; 8192])));
+    let control = |number: usize| {
+        exchange(elsewhere, ways[number / 4 % ways.len()].0.as_ref(), &forgeries[number % 4]);
+    };
+    let for_a_second = |attempt: &(dyn Fn(usize) + Sync)| {
+        under_load(&client, || {
             let begun = Instant::now();
             for number in 0..1000_u16 {
                 thread::sleep(Duration::from_millis(number.into()).saturating_sub(begun.elapsed()));
                 attempt(number.into());
             }
-        }));
+        })
+    };
+    let (logged, mut rounds) = (node.log_bytes(), Vec::new());
+    for _ in 0..10 {
+        let quiet = under_load(&client, || thread::sleep(Duration::from_secs(1)));
+        rounds.push([quiet, for_a_second(&control), for_a_second(&attempt)]);
     }
-    quiet.sort_unstable();
-    attacked.sort_unstable();
-    println!("median P99 of writes: {:?} quiet, {:?} under attack", quiet[5], attacked[5]);
+    for (at, name) in ["quiet", "attack on another process", "attack on a node"].into_iter().enumerate() {
+        rounds.sort_unstable_by_key(|round| round[at]);
+        println!("median P99 of writes, {name}: {:?}", rounds[5][at]);
+    }
     let map = client.cluster(ClusterOp::Map { epoch: None }).unwrap().map.unwrap();
     assert!(map.nodes.len() == 3 && map.epoch < 1000 && client.describe_shard(0).unwrap().term < 1000);
     assert!(node.log_bytes() - logged < 100_000 && node.says("more failures") > 0, "the log is limited");

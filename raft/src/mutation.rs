@@ -85,6 +85,12 @@ pub enum Mutation {
     RaiseLevelEarly,
     /// The storage engine: contains a key that was never written.
     ExtraKey,
+    /// Young values: a removed key does not hide its stored value.
+    ForgetYoungRemoval,
+    /// Young values: a lookup ignores the table that is being stored.
+    SkipFrozenTable,
+    /// Young values: a table is stored with the position of later writes.
+    StoreLatestPosition,
 }
 
 /// Every mutation with its name on command lines.
@@ -127,6 +133,9 @@ pub const ALL: &[(&str, Mutation)] = &[
     ("expire-unlogged", Mutation::ExpireUnlogged),
     ("raise-level-early", Mutation::RaiseLevelEarly),
     ("extra-key", Mutation::ExtraKey),
+    ("forget-young-removal", Mutation::ForgetYoungRemoval),
+    ("skip-frozen-table", Mutation::SkipFrozenTable),
+    ("store-latest-position", Mutation::StoreLatestPosition),
 ];
 
 #[cfg(feature = "mutations")]

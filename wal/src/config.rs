@@ -39,6 +39,9 @@ pub struct WalConfig {
     /// Limit on payload bytes kept in memory for reads, over all streams. Beyond it the oldest flushed
     /// entries are dropped from memory; they stay readable from disk. Unflushed entries are never dropped.
     pub cache_bytes_max: u64,
+    /// Additional memory for recovered entries, until [`crate::Wal::release_replay_memory`]. Reading them again,
+    /// one stream at a time, would take many small reads.
+    pub replay_bytes_max: u64,
     /// Size limit of a payload. A larger one is a bug of the caller, and `append` panics.
     pub payload_bytes_max: usize,
     /// Choice for damage found while opening.
@@ -80,6 +83,7 @@ impl WalConfig {
             segment_bytes: 64 << 20,
             batch_bytes_max: 1 << 20,
             inflight_max: 4,
+            replay_bytes_max: 0,
             pool_min: 2,
             pool_max: 8,
             cache_bytes_max: 64 << 20,

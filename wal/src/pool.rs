@@ -113,11 +113,12 @@ impl Pool {
         to_u64(self.ready.len()) * self.segment_bytes + free + working
     }
 
-    pub(crate) fn poll_task(&mut self) -> Option<SegmentTask> {
+    /// Returns the next task. With `wants_more`, it also creates spares beyond the minimum.
+    pub(crate) fn poll_task(&mut self, wants_more: bool) -> Option<SegmentTask> {
         if self.running.is_some() {
             return None;
         }
-        let (task, segment) = self.failed_task().or_else(|| self.next_task())?;
+        let (task, segment) = self.failed_task().or_else(|| self.next_task(wants_more))?;
         self.running = Some((task.clone(), segment));
         Some(task)
     }
@@ -139,7 +140,7 @@ impl Pool {
         Some((SegmentTask::Recycle { old: free.id, header: *header }, free))
     }
 
-    fn next_task(&mut self) -> Option<(SegmentTask, FreeSegment)> {
+    fn next_task(&mut self, wants_more: bool) -> Option<(SegmentTask, FreeSegment)> {
         if let Some(segment) = self.surplus.pop() {
             return Some((SegmentTask::Delete { id: segment.id }, segment));
         }
@@ -152,7 +153,7 @@ impl Pool {
             };
             return Some((task, segment));
         }
-        if self.ready.len() >= self.min {
+        if self.ready.len() >= if wants_more { self.max } else { self.min } {
             return None;
         }
         let header = self.next_header();

@@ -170,7 +170,8 @@ impl Recovery {
     fn start(&mut self, pass: Pass, oldest_lsn: Lsn) {
         self.chain = Chain::build(&self.heads, oldest_lsn);
         let purged = self.chain.oldest_lsn > Lsn(0);
-        let replay = Replay::new(self.config.cache_bytes_max, purged, pass != Pass::Strict);
+        let cache_bytes = self.config.cache_bytes_max + self.config.replay_bytes_max;
+        let replay = Replay::new(cache_bytes, purged, pass != Pass::Strict);
         let survey = match pass {
             Pass::Strict => None,
             Pass::Survey { flushed } => Some(flushed),

@@ -62,6 +62,8 @@ pub struct Wal {
     pub(crate) streams: BTreeMap<StreamId, StreamLog>,
     pub(crate) ledger: Ledger,
     pub(crate) cache: Cache,
+    /// See [`Wal::prepare_spares`].
+    prepared_bytes: u64,
     pub(crate) pool: Pool,
     /// A purge that was decided and is not recorded on disk yet.
     pub(crate) purge: Option<PendingPurge>,
@@ -103,6 +105,7 @@ impl Wal {
         let state = recovered.state;
         let mut wal = Self {
             cache: state.cache,
+            prepared_bytes: 0,
             pool: Pool::new(&config, recovered.nonce, state.next_segment, state.free),
             config,
             streams: state.streams,
@@ -126,7 +129,8 @@ impl Wal {
             seal_wanted: false,
             flushed_lsn_stamped: Lsn(0),
         };
-        wal.cache.set_bytes_max(wal.config.cache_bytes_max);
+        let replayed = wal.cache.bytes().min(wal.config.replay_bytes_max);
+        wal.cache.set_bytes_max(wal.config.cache_bytes_max + replayed);
         wal.maintain();
         wal
     }
@@ -248,6 +252,19 @@ impl Wal {
         self.pool.shrink();
     }
 
+    /// Creates spare segments beyond `pool_min`, up to `pool_max`, while all files together take less than `bytes`.
+    /// Applies until the next call.
+    pub fn prepare_spares(&mut self, bytes: u64) {
+        self.prepared_bytes = bytes;
+    }
+
+    /// Gives up at most `bytes` of the memory for [`WalConfig::replay_bytes_max`].
+    pub fn release_replay_memory(&mut self, bytes: u64) {
+        self.cache
+            .set_bytes_max(self.cache.bytes_max().saturating_sub(bytes).max(self.config.cache_bytes_max));
+        self.cache.evict(&mut self.streams, self.flushed_lsn);
+    }
+
     /// Frees what the last queued command made obsolete. Returns the end of that command, not of the records
     /// that freeing queued.
     fn maintained(&mut self) -> Lsn {
@@ -302,7 +319,8 @@ impl Wal {
 
     /// Returns work on segment files, one task at a time. Call this after every input.
     pub fn poll_segment_task(&mut self) -> Option<SegmentTask> {
-        self.pool.poll_task()
+        let wants_more = self.prepared_bytes > 0 && self.disk_bytes() < self.prepared_bytes;
+        self.pool.poll_task(wants_more)
     }
 
     fn activate(&mut self) -> Option<Active> {
@@ -471,6 +489,11 @@ impl Wal {
     /// Returns the number of batches handed out and not yet reported.
     pub fn inflight(&self) -> usize {
         self.writing
+    }
+
+    /// Returns the bytes of the segments that contain the log.
+    pub fn used_bytes(&self) -> u64 {
+        self.ledger.bytes()
     }
 
     /// Returns the bytes of all segment files.

@@ -309,3 +309,17 @@ fn batches_take_everything_queued_and_leave_at_once_within_the_limit_in_flight()
     assert_eq!(wal.on_written(second.id), third.header().end_lsn(), "two at once");
     assert_eq!(wal.on_written(fourth.id), wal.end_lsn());
 }
+
+#[test]
+fn recovered_entries_stay_in_memory_until_the_replay_ends() {
+    let config = WalConfig { cache_bytes_max: 10_000, replay_bytes_max: 100_000, ..tiny(8 * BLOCK) };
+    let mut node = Node::new(config, 5);
+    (1..=20).for_each(|index| _ = node.give(1, append(1, index, 3000)));
+    node.settle();
+    assert!(node.wal.cache_bytes() <= 10_000);
+    node.restart();
+    assert!(node.wal.cache_bytes() >= 60_000);
+    node.wal.release_replay_memory(u64::MAX);
+    assert!(node.wal.cache_bytes() <= 10_000);
+    node.assert_holds_model();
+}

@@ -14,7 +14,7 @@ pub struct Storage {
     pub engine: EngineKind,
     /// Size of the node's cache of blocks and values, shared by its shards.
     pub cache_bytes: u64,
-    /// Size of the node's memtables, shared by its shards.
+    /// Limit on the node's writes that are only in memory and in the log, shared by its shards.
     pub write_buffer_bytes: u64,
     /// Free disk space below which writes that add data are refused; 0 for a size that depends on the file
     /// system.
@@ -50,8 +50,8 @@ impl Default for Storage {
     fn default() -> Self {
         Self {
             engine: EngineKind::Rocksdb,
-            cache_bytes: 1024 * MIB,
-            write_buffer_bytes: 128 * MIB,
+            cache_bytes: 640 * MIB,
+            write_buffer_bytes: 512 * MIB,
             free_bytes_min: 0,
             background_threads: 2,
             reader_threads: 4,

@@ -9,7 +9,7 @@
 //!   after the other.
 //! - If a core's log exceeds `wal_retain_bytes`, its oldest segment is released: the state machine whose
 //!   entries keep it is flushed, and the entries are dropped on this node, without agreement of the group. On
-//!   a full disk this begins much earlier.
+//!   a full disk, and for nearly idle shards, this begins earlier.
 //!
 //! While a shard is being split, nothing is dropped, even over the limits (`super::split` explains why).
 //! This ends when the child has a leader, some tenths of a second after the split. It lasts longer only if
@@ -27,6 +27,8 @@ const ROUND_TICKS: u32 = 5;
 /// For a small `log_bytes_max` the minimum is lower: the number of entries of this size that the log may
 /// contain.
 const ENTRY_BYTES: u64 = 512;
+/// A shard is nearly idle if its log is smaller than the limit on the core's log divided by this.
+const IDLE_PART: u64 = 1024;
 /// Factor by which the limits grow while a follower needs a snapshot.
 const SENDING_FACTOR: u64 = 4;
 
@@ -103,15 +105,20 @@ impl Core {
     /// entries in it.
     fn release_oldest_segment(&mut self) {
         let wal = self.log.wal.borrow();
-        let (bytes, wanted) = (wal.disk_bytes(), self.log_bytes_wanted());
-        if bytes < wanted {
+        // Spare segments count only on a full disk: a released segment becomes one, so the sum does not shrink.
+        let bytes = if self.has_no_room() { wal.disk_bytes() } else { wal.used_bytes() };
+        let wanted = self.log_bytes_wanted();
+        let early = wanted / 3 * 2;
+        if bytes < early {
             return;
         }
         let Some(pin) = wal.pinned_by() else { return };
         drop(wal);
         let (shard, generation) = replica_id::of_stream(pin.stream.0);
         let Some(replica) = self.shards.get(shard) else { return };
-        let most = wanted.saturating_mul(self.sending_factor(replica.id));
+        // Nothing else flushes a nearly idle shard. If it waited for the limit, every busy log would grow to it.
+        let is_idle = replica.log().bytes() < wanted / IDLE_PART;
+        let most = if is_idle { early } else { wanted }.saturating_mul(self.sending_factor(replica.id));
         if replica_id::generation_of(replica.raft.id().0) != generation || bytes < most {
             return;
         }

@@ -111,6 +111,12 @@ impl Core {
     }
 
     fn reset_control(&mut self) {
+        // The change may have been applied since the last tick, before or after the leadership ended.
+        if let (Some((term, ..)), Some(proposed)) = (self.control.led, &self.control.under_way)
+            && self.shards.get(META_SHARD).is_some_and(|meta| meta.raft.has_entry(proposed.index, term))
+        {
+            self.settle_change();
+        }
         self.control.controller = Controller::default();
         self.control.led = None;
         // Another leader may still apply the change.

@@ -184,6 +184,8 @@ pub enum Event {
     Reports(Vec<ShardReport>),
     /// The file systems of the node are nearly full (true), or have free space again (false).
     DiskFull(bool),
+    /// The disk of the log has enough free space to prepare all spare segments ahead of time (true), or no longer has.
+    AmpleSpace(bool),
     /// The process is shutting down: the core hands over all its leaderships.
     Shutdown,
 }

@@ -20,6 +20,9 @@ use crate::convert;
 
 /// Pause after a failed segment task.
 const SEGMENT_PAUSE: Nanos = Nanos::from_millis(500);
+/// Period for which the log's writes are counted, and the bytes up to which the log counts as idle.
+const IDLE_PERIOD: Nanos = Nanos::from_millis(250);
+const IDLE_BYTES_MAX: u64 = 16 << 10;
 
 /// The log of one core.
 pub(super) struct Log {
@@ -40,6 +43,10 @@ pub(super) struct Log {
     segments_due: Nanos,
     /// Bytes of entries that were accepted in this turn and are not in the log yet.
     accepted_bytes: u64,
+    /// True if the disk has room for all spare segments.
+    pub has_ample_space: bool,
+    /// Start of the current [`IDLE_PERIOD`], and the end of the log at that time.
+    period: (Nanos, Lsn),
 }
 
 /// A `Ready` whose log records are not flushed yet.
@@ -62,6 +69,8 @@ impl Log {
             is_confined: false,
             segments_due: Nanos::ZERO,
             accepted_bytes: 0,
+            has_ample_space: false,
+            period: (Nanos::ZERO, Lsn::default()),
         }
     }
 
@@ -146,6 +155,17 @@ impl Log {
         if self.is_idle() && flushed > self.sealed {
             self.sealed = flushed;
             self.wal.borrow_mut().seal();
+        }
+    }
+
+    /// Lets an idle log create spare segments, until all its files take `bytes`. Filling a new segment with zeros
+    /// under load would double the bytes that the log writes.
+    pub fn prepare_if_idle(&mut self, now: Nanos, bytes: u64) {
+        let mut wal = self.wal.borrow_mut();
+        let is_idle = wal.end_lsn().0 - self.period.1.0 <= IDLE_BYTES_MAX;
+        if !is_idle || now.since(self.period.0) >= IDLE_PERIOD {
+            self.period = (now, wal.end_lsn());
+            wal.prepare_spares(if is_idle && self.has_ample_space && !self.is_confined { bytes } else { 0 });
         }
     }
 

@@ -4,6 +4,8 @@
 mod clocks;
 mod cluster;
 mod full_disks;
+#[cfg(not(debug_assertions))]
+mod instructions;
 #[cfg(feature = "mutations")]
 mod levels;
 mod maps;

@@ -8,8 +8,10 @@ use super::replica::Output;
 use super::{Core, Effect};
 use crate::cluster::replica_id;
 
-/// Ticks without use of spare log segments after which most of them are released: half a minute by default.
+/// Ticks without use of spare log segments after which most of them are released, unless the disk has ample space.
 const SPARES_TICKS: u32 = 300;
+/// Rate at which the log frees the entries that it has recovered: much slower than they are applied.
+const REPLAY_BYTES_PER_TICK: u64 = 1 << 20;
 
 /// Ticks between two status messages if nothing changed.
 const STATUS_TICKS: u32 = 20;
@@ -46,8 +48,10 @@ impl Core {
         self.tick_condition();
         self.tick_halted();
         self.tick_digests();
+        self.log.wal.borrow_mut().release_replay_memory(REPLAY_BYTES_PER_TICK);
         self.log.seal_if_idle();
-        if self.clocks.every(SPARES_TICKS) {
+        self.log.prepare_if_idle(self.now, self.config.wal_retain_bytes);
+        if self.clocks.every(SPARES_TICKS) && !self.log.has_ample_space {
             self.log.wal.borrow_mut().release_spares();
         }
         self.tick_status();

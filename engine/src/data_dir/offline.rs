@@ -99,8 +99,11 @@ pub fn list(config: &Config) -> Result<Vec<Aside>, OfflineError> {
         let folder = config.node.data_dir.join(format!("core-{core}"));
         let asides = ReplicaDirs::new(folder.clone(), None).asides().map_err(io_error(&folder))?;
         for (name, (shard, _)) in asides {
-            let bytes = size(&folder.join(&name)).map_err(io_error(&folder))?;
-            all.push(Aside { name, core, shard, bytes });
+            match size(&folder.join(&name)) {
+                // The running node has just deleted it.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                bytes => all.push(Aside { name, core, shard, bytes: bytes.map_err(io_error(&folder))? }),
+            }
         }
     }
     Ok(all)

@@ -94,7 +94,11 @@ mod tests {
     }
 
     fn put(engine: &dyn StorageEngine, index: u64, key: &[u8]) -> Result<(), StoreError> {
-        engine.apply(&WriteSet { applied: at(index), writes: &[Write::Put { key, value: &[7; 3000] }] })
+        engine.apply(&WriteSet {
+            shared: &[],
+            applied: at(index),
+            writes: &[Write::Put { key, value: &[7; 3000] }],
+        })
     }
 
     /// After a crash at any point, the child's directory is missing or complete, the next attempt succeeds,

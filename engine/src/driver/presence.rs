@@ -105,6 +105,7 @@ impl Driver {
     /// Saves the newest map, and then passes it to the other cores. So after a crash no core of this node has
     /// used a newer map than the one on disk.
     async fn save_maps(self: Rc<Self>) {
+        let mut took = Duration::ZERO;
         loop {
             // A task starts at once, while the core is still in the middle of a turn.
             glommio::executor().yield_now().await;
@@ -117,7 +118,9 @@ impl Driver {
             let rest = match glommio::executor().spawn_blocking(move || data.save_map(&saved)).await {
                 Ok(()) => {
                     self.send_to_siblings(unsent, map);
-                    begun.elapsed().saturating_mul(SAVE_REST).min(SAVE_REST_MAX)
+                    // One slow write must not delay the next map: a split waits for it.
+                    let took_before = std::mem::replace(&mut took, begun.elapsed());
+                    took.min(took_before).saturating_mul(SAVE_REST).min(SAVE_REST_MAX)
                 }
                 Err(error) => {
                     tracing::error!(%error, "cannot save the cluster map, trying again; check the disk");

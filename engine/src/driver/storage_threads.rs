@@ -2,10 +2,12 @@
 //! in memory, one flushes state machines and creates and removes replicas, one keeps snapshots
 //! (`snapshot_thread`), and one computes digests. Jobs and answers are batches, so one wake-up serves many entries.
 //!
-//! Invariant: all changes of a state machine go through the apply thread, in the order that the core
-//! determined.
+//! Invariant: the changes of a state machine happen in the order that the core determined. The executor applies
+//! entries itself only while the apply thread has no job.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
@@ -31,10 +33,13 @@ use crate::width::usize_of;
 /// Pause before a replica that could not be created or removed is tried again: there may be free disk space
 /// later.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// Limit on the entries that an executor applies at once: about a millisecond of work.
+const AT_ONCE_ENTRIES_MAX: usize = 1024;
 
 /// The executor's access to a core's storage threads.
 pub struct Store {
-    apply: flume::Sender<ApplyJob>,
+    apply: ApplySender,
+    applier: Arc<Mutex<Applier>>,
     read: flume::Sender<Vec<ReadTask>>,
     reader_threads: usize,
     maintain: flume::Sender<Maintenance>,
@@ -72,6 +77,21 @@ enum ApplyJob {
     Remove { replica: ReplicaId, generation: u64, engine: Engine },
 }
 
+/// The queue of the apply thread.
+#[derive(Clone)]
+struct ApplySender {
+    jobs: flume::Sender<ApplyJob>,
+    /// Number of jobs for which the thread has not locked the [`Applier`] yet.
+    waiting: Arc<AtomicUsize>,
+}
+
+impl ApplySender {
+    fn send(&self, job: ApplyJob) {
+        self.waiting.fetch_add(1, Ordering::SeqCst);
+        must_be_there(self.jobs.send(job).is_ok(), "apply");
+    }
+}
+
 /// Jobs that may take long.
 pub(super) enum Maintenance {
     /// Get the durable position of an engine, after a flush if `flush` is set.
@@ -100,8 +120,8 @@ pub struct StoreParams {
     pub replica_dirs: ReplicaDirs,
     /// The replicas of the core.
     pub hosted: Vec<Hosted>,
-    /// The memtables of the node, and the limit on their bytes.
-    pub memtables: Option<(RocksShared, usize)>,
+    /// The node's budget for writes that are not flushed.
+    pub memtables: Option<RocksShared>,
     /// Number of threads for reads of data that are not in memory.
     pub reader_threads: u32,
     /// Number of snapshots kept for each shard.
@@ -116,7 +136,8 @@ impl Store {
         let (to_executor, events) = flume::unbounded();
         // The core limits the jobs in these channels: two apply tasks, one installation or removal for each
         // replica, a few digests, and reads by the number of requests in flight.
-        let (apply, apply_jobs) = flume::unbounded();
+        let (jobs, apply_jobs) = flume::unbounded();
+        let apply = ApplySender { jobs, waiting: Arc::default() };
         let (read, read_jobs) = flume::unbounded();
         let (maintain, maintain_jobs) = flume::unbounded();
         let StoreParams { core, cores, cpu, replica_dirs, hosted, memtables, reader_threads, .. } = params;
@@ -127,16 +148,16 @@ impl Store {
             snapshot_stores.all().insert(replica.shard, (replica.generation, replica.snapshot_store));
             machines.insert(replica.shard, replica.machine);
         }
-        let mut applier = Applier {
+        let applier = Arc::new(Mutex::new(Applier {
             machines,
             replica_dirs: replica_dirs.clone(),
             cores,
             snapshot_stores: snapshot_stores.clone(),
             maintain: maintain.clone(),
             memtables,
-        };
-        let done = to_executor.clone();
-        spawn(format!("apply-{core}"), cpu, move || applier.work(&apply_jobs, &done))?;
+        }));
+        let (shared, waiting, done) = (applier.clone(), apply.waiting.clone(), to_executor.clone());
+        spawn(format!("apply-{core}"), cpu, move || apply_loop(&shared, &waiting, &apply_jobs, &done))?;
         for reader in 0..reader_threads {
             let (jobs, done) = (read_jobs.clone(), to_executor.clone());
             spawn(format!("read-{core}-{reader}"), cpu, move || read_loop(&jobs, &done))?;
@@ -157,34 +178,41 @@ impl Store {
         background::spawn(format!("digest-{core}"), move || digest_loop(&digest_jobs, &done))?;
         spawn(format!("store-{core}"), cpu, move || maintainer.work(&maintain_jobs, &to_executor))?;
         let reader_threads = usize_of(reader_threads);
-        Ok(Store { apply, read, reader_threads, maintain, keep, digest, events, snapshot_stores })
+        Ok(Store { apply, applier, read, reader_threads, maintain, keep, digest, events, snapshot_stores })
     }
 
-    pub(super) fn apply(&self, batches: Vec<ApplyBatch>) {
-        self.order(ApplyJob::Entries(batches));
+    /// Applies entries on this thread and returns the result, if that cannot block. This saves two thread switches.
+    /// Otherwise passes them to the apply thread.
+    pub(super) fn apply(&self, batches: Vec<ApplyBatch>) -> Option<Event> {
+        if self.apply.waiting.load(Ordering::SeqCst) == 0
+            && let Ok(mut applier) = self.applier.try_lock()
+            && applier.applies_at_once(&batches)
+        {
+            return Some(Event::Applied(
+                batches.into_iter().map(|batch| applier.apply(batch, false)).collect(),
+            ));
+        }
+        self.apply.send(ApplyJob::Entries(batches));
+        None
     }
 
     pub(super) fn open(&self, replica: ReplicaId) {
-        self.order(ApplyJob::Open { replica });
+        self.apply.send(ApplyJob::Open { replica });
     }
 
     pub(super) fn install(&self, replica: ReplicaId, engine: Engine, snapshot: ReceivedSnapshot) {
-        self.order(ApplyJob::Install { replica, engine, snapshot });
+        self.apply.send(ApplyJob::Install { replica, engine, snapshot });
     }
 
     pub(super) fn remove(&self, replica: ReplicaId, generation: u64, engine: Engine) {
-        self.order(ApplyJob::Remove { replica, generation, engine });
+        self.apply.send(ApplyJob::Remove { replica, generation, engine });
     }
 
     /// Flushes all state machines after all earlier jobs. The returned receiver reports the completion.
     pub(super) fn flush(&self) -> flume::Receiver<()> {
         let (done, wait) = flume::bounded(1);
-        self.order(ApplyJob::Flush(done));
+        self.apply.send(ApplyJob::Flush(done));
         wait
-    }
-
-    fn order(&self, job: ApplyJob) {
-        must_be_there(self.apply.send(job).is_ok(), "apply");
     }
 
     /// Distributes reads evenly over the reader threads.
@@ -238,7 +266,7 @@ fn spawn(name: String, cpu: Option<usize>, run: impl FnOnce() + Send + 'static) 
     thread::Builder::new().name(name).spawn(body).map(drop)
 }
 
-/// The apply thread.
+/// The state machines of a core.
 struct Applier {
     machines: HashMap<u32, Machine>,
     replica_dirs: ReplicaDirs,
@@ -246,48 +274,66 @@ struct Applier {
     cores: u32,
     snapshot_stores: SnapshotStores,
     maintain: flume::Sender<Maintenance>,
-    memtables: Option<(RocksShared, usize)>,
+    memtables: Option<RocksShared>,
+}
+
+fn apply_loop(
+    applier: &Mutex<Applier>,
+    waiting: &AtomicUsize,
+    jobs: &flume::Receiver<ApplyJob>,
+    done: &flume::Sender<Vec<Event>>,
+) {
+    while let Ok(job) = jobs.recv() {
+        let mut applier = applier.lock().expect("a panic ends the process");
+        waiting.fetch_sub(1, Ordering::SeqCst);
+        let event = applier.work(job);
+        drop(applier);
+        if event.is_some_and(|event| done.send(vec![event]).is_err()) {
+            return;
+        }
+    }
 }
 
 impl Applier {
-    fn work(&mut self, jobs: &flume::Receiver<ApplyJob>, done: &flume::Sender<Vec<Event>>) {
-        while let Ok(job) = jobs.recv() {
-            let event = match job {
-                ApplyJob::Entries(batches) => {
-                    Event::Applied(batches.into_iter().map(|batch| self.apply(batch)).collect())
-                }
-                ApplyJob::Host { shard, machine } => {
-                    self.machines.insert(shard, *machine);
-                    continue;
-                }
-                ApplyJob::Open { replica } => {
-                    Event::ReplicaOpened { replica, opened: self.open(replica.shard) }
-                }
-                ApplyJob::Install { replica, engine, snapshot } => {
-                    let result = self.install(replica, engine, &snapshot);
-                    Event::SnapshotInstalled { replica, result }
-                }
-                ApplyJob::Flush(done) => {
-                    self.flush();
-                    // The requester may have stopped waiting.
-                    let _ = done.send(());
-                    continue;
-                }
-                ApplyJob::Remove { replica, generation, engine } => {
-                    self.remove(replica.shard, generation, engine);
-                    continue;
-                }
-            };
-            if done.send(vec![event]).is_err() {
-                return;
+    fn work(&mut self, job: ApplyJob) -> Option<Event> {
+        match job {
+            ApplyJob::Entries(batches) => {
+                let applied = batches.into_iter().map(|batch| self.apply(batch, self.is_too_full()));
+                return Some(Event::Applied(applied.collect()));
+            }
+            ApplyJob::Open { replica } => {
+                return Some(Event::ReplicaOpened { replica, opened: self.open(replica.shard) });
+            }
+            ApplyJob::Install { replica, engine, snapshot } => {
+                let result = self.install(replica, engine, &snapshot);
+                return Some(Event::SnapshotInstalled { replica, result });
+            }
+            ApplyJob::Host { shard, machine } => drop(self.machines.insert(shard, *machine)),
+            ApplyJob::Flush(done) => {
+                self.flush();
+                // The requester may have stopped waiting.
+                let _ = done.send(());
+            }
+            ApplyJob::Remove { replica, generation, engine } => {
+                self.remove(replica.shard, generation, engine)
             }
         }
+        None
     }
 
-    fn apply(&mut self, batch: ApplyBatch) -> Applied {
+    fn is_too_full(&self) -> bool {
+        self.memtables.as_ref().is_some_and(RocksShared::is_over_budget)
+    }
+
+    fn applies_at_once(&self, batches: &[ApplyBatch]) -> bool {
+        batches.iter().map(|batch| batch.entries.len()).sum::<usize>() <= AT_ONCE_ENTRIES_MAX
+            && !self.is_too_full()
+            && batches.iter().all(|batch| batch.applies_in_memory(&self.machines[&batch.replica.shard]))
+    }
+
+    fn apply(&mut self, batch: ApplyBatch, too_full: bool) -> Applied {
         let shard = batch.replica.shard;
         let machine = self.machines.get_mut(&shard).expect("a machine for every replica of the core");
-        let too_full = self.memtables.as_ref().is_some_and(|(shared, max)| shared.memtables_bytes() > *max);
         // If flushing is too slow, applying waits for it, and admission control refuses further writes:
         // memory stays bounded. Each replica flushes its own memtable, so that idle memtables cannot delay
         // all others.
@@ -427,7 +473,7 @@ fn read_loop(jobs: &flume::Receiver<Vec<ReadTask>>, done: &flume::Sender<Vec<Eve
 struct Maintainer {
     replica_dirs: ReplicaDirs,
     snapshot_stores: SnapshotStores,
-    apply: flume::Sender<ApplyJob>,
+    apply: ApplySender,
     /// The thread's own queue, for jobs that failed and are tried again.
     again: flume::Sender<Maintenance>,
 }
@@ -499,10 +545,7 @@ impl Maintainer {
             Ok((machine, snapshot_store)) => {
                 let engine = Engine(machine.engine().clone());
                 self.snapshot_stores.all().insert(shard, (generation, snapshot_store));
-                must_be_there(
-                    self.apply.send(ApplyJob::Host { shard, machine: Box::new(machine) }).is_ok(),
-                    "apply",
-                );
+                self.apply.send(ApplyJob::Host { shard, machine: Box::new(machine) });
                 Some(Event::ReplicaCreated { replica, engine })
             }
             Err(error) => {

@@ -37,7 +37,7 @@ const RESERVE_PART_MAX: u64 = 5;
 /// `COMPACTION_BYTES_MAX`.
 const COMPACTION_PART: u64 = 100;
 const COMPACTION_BYTES_MAX: u64 = 16 << 30;
-/// Space for reopening every database at a start. The ballast holds this and some log segments.
+/// Space for reopening every database at a start. The ballast holds this, some log segments and the write buffer.
 const START_BYTES: u64 = 64 << 20;
 
 /// Returns how many bytes must stay free on the data directory's file system, which has `total` bytes.
@@ -52,6 +52,12 @@ pub fn reserve_bytes(config: &Config, total: u64) -> u64 {
     let wanted = memtables.saturating_add(u64::from(config.cores()).saturating_mul(of_a_core));
     let compaction = (total / COMPACTION_PART).min(COMPACTION_BYTES_MAX);
     wanted.saturating_add(compaction).min(total / RESERVE_PART_MAX)
+}
+
+/// Returns the limit on writes that are not flushed. On a small file system it is lower than configured: the log can
+/// only shrink after a flush, so the reserve must have room for one.
+pub fn write_buffer_bytes(config: &Config, total: u64) -> u64 {
+    config.storage.write_buffer_bytes.min((reserve_bytes(config, total) / 3).max(8 << 20))
 }
 
 /// Decides at each check whether to refuse writes that add data, and what to do with the ballast.
@@ -77,7 +83,7 @@ impl Gauge {
     fn new(config: &Config, total: u64) -> Gauge {
         let reserve = reserve_bytes(config, total);
         let segments = config.wal.segment_bytes * u64::from(config.cores());
-        let start = 2 * segments + START_BYTES;
+        let start = 2 * segments + START_BYTES + write_buffer_bytes(config, total);
         // Less than what remains free after the ballast is created; otherwise it would be deleted and created
         // in turn.
         let low = segments.max(reserve / 8).min(reserve / 2);
@@ -143,6 +149,14 @@ impl Space {
     /// True if writes that add data must be refused.
     pub fn is_full(&self) -> bool {
         self.seen.is_full.load(Ordering::Relaxed)
+    }
+
+    /// True if the logs may keep all their spare segments. The space that these take does not change the answer, given
+    /// the last one.
+    pub fn is_ample(&self, config: &Config, was_ample: bool) -> bool {
+        let logs = config.wal.retain_bytes.saturating_mul(u64::from(config.cores()));
+        let wanted = logs.saturating_mul(if was_ample { 2 } else { 6 });
+        self.log_free_bytes().saturating_sub(2 * self.reserve_bytes()) > wanted
     }
 
     /// Returns the free bytes on the data directory's file system.

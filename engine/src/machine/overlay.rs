@@ -7,6 +7,8 @@
 
 use std::collections::HashMap;
 
+use bytes::Bytes;
+
 use crate::store::Write;
 
 #[derive(Debug)]
@@ -71,6 +73,13 @@ impl<'a> Overlay<'a> {
             index
         });
         index.get(key).map(|at| self.writes[*at])
+    }
+
+    /// Returns the value of the last write as a part of `payload`, if it is one, and takes up most of it.
+    pub(super) fn last_value_in(&self, payload: &Bytes) -> Option<Bytes> {
+        let Write::Put { value, .. } = self.writes.last()? else { return None };
+        let is_most = value.len() > payload.len() / 8 * 7;
+        (is_most && payload.as_ptr_range().contains(&value.as_ptr())).then(|| payload.slice_ref(value))
     }
 
     pub(super) fn into_writes(self) -> Vec<Write<'a>> {

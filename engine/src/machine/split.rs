@@ -120,7 +120,7 @@ pub(crate) fn refound(
     if mutation::active(Mutation::SplitForgetsSessions) {
         writes.push(Write::DeleteRange { start: &SESSION_RANGE.0, end: &SESSION_RANGE.1 });
     }
-    engine.apply(&WriteSet { applied, writes: &writes })?;
+    engine.apply(&WriteSet { shared: &[], applied, writes: &writes })?;
     engine.flush()
 }
 

@@ -321,7 +321,9 @@ fn damaged_records_of_the_machine_are_named() {
     let write = |key: &[u8], value: &[u8]| {
         let engine = Arc::new(MemEngine::new());
         let writes = [Write::Put { key, value }];
-        engine.apply(&WriteSet { applied: Applied { index: 1, term: 1 }, writes: &writes }).expect("apply");
+        engine
+            .apply(&WriteSet { shared: &[], applied: Applied { index: 1, term: 1 }, writes: &writes })
+            .expect("apply");
         engine
     };
     let open = |engine| Machine::open(engine, founders()).map(drop).expect_err("damaged");
@@ -413,7 +415,20 @@ fn a_membership_change_that_does_not_fit_is_an_error_and_changes_nothing() {
     assert_eq!(machine.engine().applied().expect("applied"), Applied::default());
     let writes = [Write::Put { key: &membership::KEY, value: b"\x09" }];
     let applied = Applied { index: 1, term: 1 };
-    machine.engine().apply(&WriteSet { applied, writes: &writes }).expect("apply");
+    machine.engine().apply(&WriteSet { shared: &[], applied, writes: &writes }).expect("apply");
     let error = Machine::open(Arc::clone(machine.engine()), founders()).map(drop).expect_err("damaged");
     assert!(matches!(error, MachineOpenError::ConfState(_)), "{error}");
+}
+
+#[test]
+fn only_entries_that_read_nothing_are_applied_in_memory() {
+    let mut machine = machine();
+    let lasting = entry(1, 10, stamp(7, 1, 1), &[put_until("b", "2", 100)]);
+    let is_quick =
+        |time_ms, next| machine.applies_in_memory(&[lasting.clone(), entry(2, time_ms, None, &[next])]);
+    assert!(is_quick(99, put("c", "3")));
+    assert!(!is_quick(100, put("c", "3")), "the removal of an expired value reads it");
+    assert!(!is_quick(10, delete("a")) && !is_quick(10, swap("a", Expected::Absent, None)));
+    machine.apply(&[lasting]).expect("apply");
+    assert!(!machine.applies_in_memory(&[entry(2, 1000, None, &[put("c", "3")])]));
 }

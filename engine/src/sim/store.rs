@@ -1,12 +1,12 @@
 //! Storage engine for a simulated replica: an ordered map in memory, with a method that simulates a crash.
 //!
-//! The engine records how to undo the changes that are not durable yet. It also maintains a hash of its
-//! content: equal states have equal hashes, so comparing two replicas is cheap.
+//! The map is the durable state. Later writes are young values, as in the RocksDB engine. The engine also maintains a
+//! hash of its content: equal states have equal hashes, so comparing two replicas is cheap.
 //!
-//! Invariants: `durable ≤ applied`; undoing all recorded changes gives the map as of `durable`; `hash` is the
-//! sum of the hashes of all items.
+//! Invariants: `durable ≤ applied`; `hash` is the sum of the hashes of all items.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,9 +17,10 @@ use raft::{ConfState, Index, SnapshotMeta, Term};
 
 use super::rng::{Rng, hash_bytes};
 use crate::machine::SessionLimits;
+use crate::store::young::Young;
 use crate::store::{
-    Applied, Look, Lookup, OpenError, ReadTier, ScanPage, StorageEngine, StoreError, StoreStats, Write,
-    WriteSet,
+    Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, StorageEngine, StoreError, StoreStats,
+    Write, WriteSet,
 };
 
 /// Complete content of a state machine at one position.
@@ -38,8 +39,10 @@ struct State {
     map: BTreeMap<Bytes, Bytes>,
     applied: Applied,
     durable: Applied,
-    /// Values replaced by each write since `durable`, oldest first.
-    undo: Vec<(Bytes, Option<Bytes>)>,
+    /// The writes since `durable`.
+    young: Young,
+    /// Hash of `map` alone.
+    durable_hash: u64,
     hash: u64,
     destroyed: bool,
     /// Chance, in parts per million, that a value is not in memory.
@@ -55,25 +58,52 @@ fn item_hash(key: &[u8], value: &[u8]) -> u64 {
     hash_bytes(hash_bytes(1, key), value)
 }
 
+/// Chance, in parts per million, that an `apply` freezes the young values, like a flush that has not stored them yet.
+const FREEZE: u64 = 50_000;
+
 impl State {
-    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<Bytes> {
-        let old = match value {
-            Some(value) => {
-                self.hash = self.hash.wrapping_add(item_hash(key, value));
-                self.map.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))
-            }
-            None => self.map.remove(key),
-        };
-        if let Some(old) = &old {
-            self.hash = self.hash.wrapping_sub(item_hash(key, old));
-        }
-        old
+    fn get(&self, key: &[u8]) -> Lookup {
+        self.young
+            .get(key)
+            .unwrap_or_else(|| self.map.get(key).cloned().map_or(Lookup::Missing, Lookup::Found))
     }
 
-    /// Like [`State::set`], but also records how to undo the change.
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> ScanPage {
+        let keys = |visit: &mut KeyVisitor<'_>| {
+            let mut stored = self.map.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end)));
+            let _ = stored.try_for_each(|(key, _)| visit(key, None));
+            Ok::<(), Infallible>(())
+        };
+        let Ok(page) = self.young.scan(start..end, limit, bytes_max, keys, |key| Ok(self.map[key].clone()));
+        page
+    }
+
     fn change(&mut self, key: &[u8], value: Option<&[u8]>) {
-        let old = self.set(key, value);
-        self.undo.push((Bytes::copy_from_slice(key), old));
+        if let Lookup::Found(old) = self.get(key) {
+            self.hash = self.hash.wrapping_sub(item_hash(key, &old));
+        }
+        self.hash = self.hash.wrapping_add(value.map_or(0, |value| item_hash(key, value)));
+        let write = value.map_or(Write::Delete { key }, |value| Write::Put { key, value });
+        self.young.apply(&WriteSet { applied: self.applied, writes: &[write], shared: &[] });
+    }
+
+    /// Makes one table of young values durable. Returns false if there is none.
+    fn store(&mut self) -> bool {
+        let Some((table, applied)) = self.young.freeze() else { return false };
+        for write in table.writes() {
+            let (key, old) = match write {
+                Write::Put { key, value } => {
+                    self.durable_hash = self.durable_hash.wrapping_add(item_hash(key, value));
+                    (key, self.map.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))
+                }
+                Write::Delete { key } => (key, self.map.remove(key)),
+                Write::DeleteRange { .. } => unreachable!("a table has no ranges"),
+            };
+            self.durable_hash = self.durable_hash.wrapping_sub(old.map_or(0, |old| item_hash(key, &old)));
+        }
+        self.young.release();
+        self.durable = applied;
+        true
     }
 }
 
@@ -84,7 +114,8 @@ impl SimEngine {
             map: BTreeMap::new(),
             applied: Applied::default(),
             durable: Applied::default(),
-            undo: Vec::new(),
+            young: Young::default(),
+            durable_hash: 0,
             hash: 0,
             destroyed: false,
             cold,
@@ -101,14 +132,13 @@ impl SimEngine {
         if state.destroyed { Err(StoreError::Destroyed { path: PathBuf::new() }) } else { Ok(state) }
     }
 
-    /// Simulates a crash: changes that were not durable are lost.
+    /// Simulates a crash: young values are lost, except perhaps those that were being stored.
     pub fn crash(&self) {
         let mut state = self.state();
-        let undo = std::mem::take(&mut state.undo);
-        for (key, old) in undo.into_iter().rev() {
-            state.set(&key, old.as_deref());
+        if state.young.has_frozen() && state.rng.coin() {
+            state.store();
         }
-        state.applied = state.durable;
+        (state.young, state.applied, state.hash) = (Young::default(), state.durable, state.durable_hash);
     }
 
     /// Returns the hash of the content.
@@ -119,18 +149,16 @@ impl SimEngine {
     /// Returns a copy of the content.
     pub fn image(&self) -> Image {
         let state = self.state();
-        Image { map: state.map.clone(), applied: state.applied, hash: state.hash }
+        let map = state.scan(&[], &[u8::MAX], usize::MAX, usize::MAX).items.into_iter().collect();
+        Image { map, applied: state.applied, hash: state.hash }
     }
 
     /// Replaces the content, durably.
     pub fn install(&self, image: &Image) {
         let mut state = self.state();
-        state.undo.clear();
-        state.map.clear();
-        state.hash = 0;
-        for (key, value) in &image.map {
-            state.set(key, Some(value));
-        }
+        let hash = image.map.iter().fold(0, |sum, (key, value)| item_hash(key, value).wrapping_add(sum));
+        (state.young, state.map) = (Young::default(), image.map.clone());
+        (state.hash, state.durable_hash) = (hash, hash);
         (state.applied, state.durable) = (image.applied, image.applied);
     }
 }
@@ -151,20 +179,21 @@ impl StorageEngine for SimEngine {
     fn apply(&self, writes: &WriteSet<'_>) -> Result<(), StoreError> {
         let mut state = self.live()?;
         assert!(writes.applied.index > state.applied.index, "the applied position must grow");
+        state.applied = writes.applied;
+        state.young.apply(&WriteSet { writes: &[], ..*writes });
         for write in writes.writes {
             match write {
                 Write::Put { key, value } => state.change(key, Some(value)),
                 Write::Delete { key } => state.change(key, None),
-                Write::DeleteRange { start, end } if start < end => {
-                    let range = (Bound::Included(*start), Bound::Excluded(*end));
-                    let keys: Vec<Bytes> =
-                        state.map.range::<[u8], _>(range).map(|(key, _)| key.clone()).collect();
-                    keys.iter().for_each(|key| state.change(key, None));
+                Write::DeleteRange { start, end } => {
+                    let page = state.scan(start, end, usize::MAX, usize::MAX);
+                    page.items.iter().for_each(|(key, _)| state.change(key, None));
                 }
-                Write::DeleteRange { .. } => {}
             }
         }
-        state.applied = writes.applied;
+        if state.rng.chance(FREEZE) {
+            state.young.freeze();
+        }
         Ok(())
     }
 
@@ -182,7 +211,7 @@ impl StorageEngine for SimEngine {
         if tier == ReadTier::Memory && state.rng.chance(cold) {
             return Ok(Lookup::NotInMemory);
         }
-        Ok(state.map.get(key).map_or(Lookup::Missing, |value| Lookup::Found(value.clone())))
+        Ok(state.get(key))
     }
 
     /// Nothing is applied in the meantime, because there is only one thread.
@@ -193,12 +222,7 @@ impl StorageEngine for SimEngine {
     }
 
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
-        if start >= end {
-            return Ok(ScanPage::default());
-        }
-        let state = self.live()?;
-        let range = (Bound::Included(start), Bound::Excluded(end));
-        Ok(ScanPage::of(state.map.range::<[u8], _>(range), limit, bytes_max))
+        Ok(self.live()?.scan(start, end, limit, bytes_max))
     }
 
     fn create_checkpoint(&self, path: &Path) -> Result<Applied, StoreError> {
@@ -215,8 +239,7 @@ impl StorageEngine for SimEngine {
 
     fn flush(&self) -> Result<(), StoreError> {
         let mut state = self.live()?;
-        state.undo.clear();
-        state.durable = state.applied;
+        while state.store() {}
         // The hash does not show it: only a digest of the whole content does.
         if mutation::active(Mutation::ExtraKey) && state.rng.coin() {
             state.map.insert(Bytes::from_static(b"\x01\xff\0\0extra"), Bytes::new());
@@ -228,7 +251,7 @@ impl StorageEngine for SimEngine {
         let mut state = self.live()?;
         state.destroyed = true;
         state.map.clear();
-        state.undo.clear();
+        state.young = Young::default();
         Ok(())
     }
 
@@ -247,7 +270,9 @@ mod tests {
             Some(value) => Write::Put { key, value: value.as_bytes() },
             None => Write::Delete { key },
         };
-        engine.apply(&WriteSet { applied: Applied { index, term: 1 }, writes: &[write] }).unwrap();
+        engine
+            .apply(&WriteSet { shared: &[], applied: Applied { index, term: 1 }, writes: &[write] })
+            .unwrap();
     }
 
     #[test]

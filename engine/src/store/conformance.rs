@@ -58,7 +58,7 @@ fn put<'a>(key: &'a [u8], value: &'a [u8]) -> Write<'a> {
 }
 
 fn apply(engine: &dyn StorageEngine, index: u64, writes: &[Write<'_>]) {
-    engine.apply(&WriteSet { applied: at(index), writes }).expect("apply");
+    engine.apply(&WriteSet { shared: &[], applied: at(index), writes }).expect("apply");
 }
 
 fn get(engine: &dyn StorageEngine, key: &[u8]) -> Option<Vec<u8>> {
@@ -522,7 +522,7 @@ pub fn a_destroyed_engine_is_gone(open: Open) {
     engine.flush().expect("flush");
     engine.destroy().expect("destroy");
     let gone = |result: Result<(), StoreError>| assert!(matches!(result, Err(StoreError::Destroyed { .. })));
-    gone(engine.apply(&WriteSet { applied: at(2), writes: &[] }));
+    gone(engine.apply(&WriteSet { shared: &[], applied: at(2), writes: &[] }));
     gone(engine.get(b"\x01a", ReadTier::Memory).map(drop));
     gone(engine.read_consistently(&mut |_| ()));
     gone(engine.scan(ALL.0, ALL.1, 1, 1).map(drop));

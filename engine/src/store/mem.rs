@@ -120,6 +120,10 @@ impl StorageEngine for MemEngine {
         Ok(())
     }
 
+    fn applies_in_memory(&self) -> bool {
+        true
+    }
+
     fn applied(&self) -> Result<Applied, StoreError> {
         Ok(self.read()?.applied)
     }

@@ -1,8 +1,8 @@
 //! RocksDB as the storage engine: one database per replica. The databases of a node share caches and threads.
 //!
-//! RocksDB's own log is disabled, because the Raft log takes its place. Data, the machine's records and the
-//! applied position are in one column family. So every `apply` is one write batch in one memtable, and
-//! becomes durable as a whole when that memtable is flushed.
+//! RocksDB's own log is disabled, because the Raft log takes its place. Writes stay in memory as
+//! young values (`store::young`). A flush passes them to RocksDB in one write batch, together with the applied
+//! position, so they become durable as a whole.
 //!
 //! A replica's directory holds one database per *generation*; installing a checkpoint adds the next:
 //!
@@ -47,8 +47,8 @@ use super::{
 };
 use crate::host::space;
 use folder::Folder;
+use keys::View;
 use live::Live;
-use pinned::View;
 
 /// The storage engine of one replica.
 pub struct RocksEngine {
@@ -121,6 +121,7 @@ impl Drop for RocksEngine {
     fn drop(&mut self) {
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(State { live, folder }) = state {
+            self.shared.budget().leave(&live);
             tidy::close(live);
             // The directory stays locked until the database is closed.
             drop(folder);
@@ -143,6 +144,10 @@ impl StorageEngine for RocksEngine {
         space::wait_for_room("applying entries", || self.live()?.apply(writes))
     }
 
+    fn applies_in_memory(&self) -> bool {
+        true
+    }
+
     fn applied(&self) -> Result<Applied, StoreError> {
         Ok(self.live()?.applied())
     }
@@ -161,7 +166,7 @@ impl StorageEngine for RocksEngine {
     }
 
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
-        self.live()?.scan(start, end, limit, bytes_max)
+        View::new(&self.live()?).scan(start, end, limit, bytes_max)
     }
 
     fn scan_later(
@@ -209,6 +214,7 @@ impl StorageEngine for RocksEngine {
 
     fn salvage(&self, copy: Option<&Path>) -> Result<u64, StoreError> {
         let live = self.live()?;
+        live.store_young()?;
         match copy {
             Some(copy) => salvage::copy(&live, copy, &self.shared),
             None => salvage::read(&live, &mut |_, _| Ok(())),

@@ -222,7 +222,8 @@ fn leaders_of(statuses: &BTreeMap<u64, NodeStatus>, shards: u32) -> Result<BTree
         let replicas: Vec<(u64, &ShardStatus)> =
             statuses.iter().filter_map(|(id, status)| Some((*id, status.shard(shard)?))).collect();
         let leader = replicas.first().map_or(0, |(_, replica)| replica.leader);
-        let leads = replicas.iter().any(|(id, replica)| *id == leader && replica.role == "leader");
+        // The first leader of a shard takes writes only after it has applied an entry.
+        let leads = replicas.iter().any(|(id, it)| *id == leader && it.role == "leader" && it.applied > 0);
         if !leads || replicas.iter().any(|(_, replica)| replica.leader != leader) {
             return Err(format!("shard {shard} has no leader all agree on: {replicas:?}"));
         }

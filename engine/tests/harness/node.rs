@@ -188,6 +188,15 @@ impl Node {
         let pid = libc::pid_t::try_from(self.pid()).expect("process ids are positive and small");
         // SAFETY: kill(2) touches no memory; the process is a child not waited for, so the id is still its own.
         assert_eq!(unsafe { libc::kill(pid, number) }, 0, "{}", io::Error::last_os_error());
+        if number == libc::SIGSTOP {
+            // The threads of the process work on until one of them has handled the signal.
+            super::deadline::until("the node to stand still", Duration::from_secs(30), || {
+                let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a child");
+                let is_still =
+                    ["T", "t", "Z"].iter().any(|state| status.contains(&format!("State:\t{state}")));
+                if is_still { Ok(()) } else { Err(status) }
+            });
+        }
     }
 
     /// Waits for the process to end by itself.

@@ -172,7 +172,17 @@ impl Wire {
 
 /// Returns the status of the node at `address`.
 pub fn status(address: SocketAddr, limit: Duration) -> io::Result<NodeStatus> {
-    let (mut wire, _) = Wire::connect(address, None)?;
+    let mut status = status_at_core(address, 0, limit)?;
+    // What a core reports of the others may be a second old.
+    for core in status.cores.iter_mut().filter(|core| core.core != 0) {
+        let mut reported = status_at_core(address, core.core, limit)?.cores.into_iter();
+        *core = reported.find(|own| own.core == core.core).expect("a core reports itself");
+    }
+    Ok(status)
+}
+
+fn status_at_core(address: SocketAddr, core: u32, limit: Duration) -> io::Result<NodeStatus> {
+    let (mut wire, _) = Wire::connect(address, Some(core))?;
     let id = wire.send(0, Op::Status)?;
     match wire.reply_to(id, limit)? {
         Ok(Answer::Status(json)) => serde_json::from_slice(&json).map_err(io::Error::other),

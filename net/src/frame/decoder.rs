@@ -9,9 +9,11 @@
 use super::{Frame, FrameError, HEADER_BYTES, Header};
 use bytes::{Bytes, BytesMut};
 
-/// Lower limit on the room for a read. A shorter read is not worth a system call, so a new buffer comes
-/// first.
-const READ_BYTES_MIN: usize = 16 * 1024;
+/// Lower limit on the room in a new buffer.
+const BUFFER_BYTES_MIN: usize = 16 * 1024;
+/// Lower limit on the room for a read: a value of 4 KiB fits. It is much less than a new buffer, so that one buffer
+/// serves many short frames before another one must be filled with zeros.
+const READ_BYTES_MIN: usize = 5 * 1024;
 
 /// Turns a stream of bytes into frames. Fill it (`unfilled` + `advance`, or `feed`), then call `next_frame`
 /// until it returns `None`.
@@ -38,8 +40,8 @@ impl FrameDecoder {
             buffer: BytesMut::new(),
             filled: 0,
             header: None,
-            buffer_bytes: READ_BYTES_MIN,
-            buffer_bytes_max: buffer_bytes_max.max(READ_BYTES_MIN),
+            buffer_bytes: BUFFER_BYTES_MIN,
+            buffer_bytes_max: buffer_bytes_max.max(BUFFER_BYTES_MIN),
             frame_bytes_max,
             failed: None,
         }
@@ -153,7 +155,7 @@ impl FrameDecoder {
     /// Makes the buffer long enough for `missing` more bytes and a worthwhile read. This happens in place if
     /// every frame from the buffer has been dropped.
     fn make_room(&mut self, missing: usize) {
-        let length = self.buffer_bytes.max(self.filled + missing).max(self.filled + READ_BYTES_MIN);
+        let length = self.buffer_bytes.max(self.filled + missing).max(self.filled + BUFFER_BYTES_MIN);
         self.buffer.truncate(self.filled);
         if self.buffer.try_reclaim(length - self.filled) {
             self.buffer.resize(length, 0);

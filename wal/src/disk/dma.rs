@@ -164,6 +164,9 @@ impl DmaDisk {
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(true).mode(0o600);
         let file = file.dma_open(path).await.map_err(plain)?;
+        if let Some(result) = write_zeroes(path, bytes).await {
+            return result.and(file.close().await.map_err(plain));
+        }
         // This allocates contiguous space, and detects a full disk at once.
         file.pre_allocate(bytes, false).await.map_err(plain)?;
         let chunk = FILL_BYTES.min(len_of(bytes));
@@ -260,6 +263,21 @@ impl DmaDisk {
     fn folder_failed(&self, source: io::Error) -> OpenError {
         OpenError::Folder { path: self.inner.dir.clone(), source }
     }
+}
+
+/// Lets the device fill an empty file with zeros, without a transfer of data. Returns `None` if it cannot; that needs
+/// Linux 6.17, and support in the file system and the device.
+async fn write_zeroes(path: &Path, bytes: u64) -> Option<io::Result<()>> {
+    const FALLOC_FL_WRITE_ZEROES: libc::c_int = 0x80;
+    let path = path.to_owned();
+    let fill = move || {
+        let file = File::options().write(true).open(path).ok()?;
+        // SAFETY: the descriptor is open for the whole call, which takes no pointer.
+        let result =
+            unsafe { libc::fallocate(file.as_raw_fd(), FALLOC_FL_WRITE_ZEROES, 0, bytes.cast_signed()) };
+        (result == 0).then(|| file.sync_data())
+    };
+    glommio::executor().spawn_blocking(fill).await
 }
 
 async fn open_durable(path: &Path) -> io::Result<DmaFile> {

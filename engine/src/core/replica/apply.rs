@@ -110,6 +110,11 @@ pub(crate) struct SplitTask {
 }
 
 impl ApplyBatch {
+    /// True if [`Self::apply`] certainly does not wait for a disk.
+    pub fn applies_in_memory(&self, machine: &Machine) -> bool {
+        self.split.is_none() && self.digest.is_none() && machine.applies_in_memory(&self.entries)
+    }
+
     /// Applies the batch. If it splits the shard, `found` first makes the child's replica from the state
     /// before the entry, durably; and the entry itself is durable when this returns.
     pub fn apply(

@@ -271,7 +271,9 @@ mod tests {
     fn put(engine: &MemEngine, index: u64, key: &[u8], value: &[u8]) {
         let stored = crate::machine::command::StoredKeyBuf::new(0, 7, key);
         let writes = [Write::Put { key: stored.as_bytes(), value }];
-        engine.apply(&WriteSet { applied: Applied { index, term: 1 }, writes: &writes }).unwrap();
+        engine
+            .apply(&WriteSet { shared: &[], applied: Applied { index, term: 1 }, writes: &writes })
+            .unwrap();
     }
 
     #[test]

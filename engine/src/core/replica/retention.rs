@@ -92,11 +92,12 @@ impl Replica {
         if index.0 < agreed.0 + entries_min || index <= *proposed {
             return false;
         }
-        *proposed = index;
         let mut payload = [COMPACTION_TAG; 9];
         payload[1..].copy_from_slice(&index.0.to_le_bytes());
         // A refused proposal is repeated in the next round.
-        let _ = self.raft.propose(bytes::Bytes::copy_from_slice(&payload));
+        if self.raft.propose(bytes::Bytes::copy_from_slice(&payload)).is_ok() {
+            *proposed = index;
+        }
         true
     }
 

@@ -256,7 +256,9 @@ impl Replica {
         } else if has_changed {
             writes.limit_wait(raft.flushed(), now.saturating_add(FORMER_LEADER_WAIT));
         }
-        answer_up_to(raft.flushed(), &mut writes.on_flush, outputs);
+        // A former leader promises only what is committed.
+        let flushed = if leads.is_some() { raft.flushed() } else { raft.flushed().min(raft.committed()) };
+        answer_up_to(flushed, &mut writes.on_flush, outputs);
         answer_up_to(raft.committed(), &mut writes.on_commit, outputs);
         if has_changed {
             writes.led_term = None;

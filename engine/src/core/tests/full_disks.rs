@@ -177,3 +177,22 @@ fn full_nodes_keep_their_leaderships_and_groups_hibernate() {
         assert!(cluster.node(id).core.status().shards.iter().all(|shard| shard.asleep));
     }
 }
+
+#[test]
+fn spare_segments_are_prepared_only_when_idle_and_with_ample_space() {
+    let mut cluster = Cluster::new();
+    let spares = |cluster: &mut Cluster| cluster.node(1).core.log.wal.borrow().spare_segments();
+    let config = cluster.node(1).core.log.wal.borrow().config().clone();
+    cluster.pass(1_000);
+    cluster.node(1).events.push_back(Event::AmpleSpace(true));
+    for _ in 0..10 {
+        assert!(cluster.do_at_leader(KEY, put(KEY, &"v".repeat(20_000))).is_ok());
+        cluster.pass(100);
+    }
+    assert_eq!(spares(&mut cluster), config.pool_min);
+    cluster.pass(70_000);
+    assert_eq!(spares(&mut cluster), config.pool_max);
+    cluster.node(1).events.push_back(Event::AmpleSpace(false));
+    cluster.pass(70_000);
+    assert_eq!(spares(&mut cluster), config.pool_min);
+}

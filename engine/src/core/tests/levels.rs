@@ -111,7 +111,7 @@ fn damage(cluster: &mut Cluster, node: u64, shard: u32) {
     let extra = (Bytes::from_static(b"\x01\0\0\0extra"), Bytes::from_static(b"x"));
     let writes: Vec<_> = items.iter().chain([&extra]).map(|(key, value)| Write::Put { key, value }).collect();
     let engine = Arc::new(MemEngine::new());
-    engine.apply(&WriteSet { applied: Applied { ..applied }, writes: &writes }).unwrap();
+    engine.apply(&WriteSet { shared: &[], applied: Applied { ..applied }, writes: &writes }).unwrap();
     let machine = Machine::open(engine, machine.conf_state().clone()).unwrap();
     node.machines.insert(replica, machine);
 }

@@ -20,7 +20,7 @@ impl<E: StorageEngine> Store<E> {
     fn write(&mut self, writes: &[Write<'_>]) {
         self.index += 1;
         let applied = Applied { index: self.index, term: 1 };
-        self.engine.apply(&WriteSet { applied, writes }).expect("apply");
+        self.engine.apply(&WriteSet { shared: &[], applied, writes }).expect("apply");
     }
 
     fn put(&mut self, slot: u16, key: &[u8], expiry_ms: u64, value_bytes: usize) {

@@ -85,7 +85,7 @@ fn copy_of(machine: &Machine) -> MemEngine {
     let copy = MemEngine::new();
     let all = machine.engine().scan(&[], &[0xff], usize::MAX, usize::MAX).expect("scan").items;
     let writes: Vec<_> = all.iter().map(|(key, value)| Write::Put { key, value }).collect();
-    copy.apply(&WriteSet { applied: machine.applied(), writes: &writes }).expect("apply");
+    copy.apply(&WriteSet { shared: &[], applied: machine.applied(), writes: &writes }).expect("apply");
     copy
 }
 

@@ -1,40 +1,20 @@
 //! An ordered map with cheap snapshots: a checkpoint is written from a copy while writes continue.
-//!
-//! Items are stored in sorted chunks, which copies share. A copy clones the list of chunks, which has about a
-//! hundredth as many entries as the map. A write clones the chunk that it modifies, if a copy shares it. Keys
-//! and values are never copied.
-//!
-//! Invariants:
-//! - The items of a chunk are sorted. They are at or above its bound and below the bound of the next chunk.
-//! - No chunk is empty, and none has more than [`CHUNK_ITEMS_MAX`] items.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::Arc;
 
 use bytes::Bytes;
+use imbl::OrdMap;
 
-/// Maximum size of a chunk. It is large enough to keep the list of chunks short, and small enough that
-/// cloning a chunk does not slow down an `apply`.
-const CHUNK_ITEMS_MAX: usize = 128;
-
-type Item = (Bytes, Bytes);
-type Chunk = Arc<Vec<Item>>;
-
-/// The map. Cloning it is cheap.
+/// The map. A clone takes constant time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CowMap {
-    /// Chunks by their bound. The first bound may be above the lowest possible key only if there are no items
-    /// below it.
-    chunks: BTreeMap<Bytes, Chunk>,
-    items: usize,
-    /// Total size of keys and values.
+    items: OrdMap<Bytes, Bytes>,
     bytes: usize,
 }
 
 impl CowMap {
     pub(super) fn len(&self) -> usize {
-        self.items
+        self.items.len()
     }
 
     /// Total size of all keys and values.
@@ -43,110 +23,41 @@ impl CowMap {
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&Bytes> {
-        let (_, chunk) = self.chunks.range::<[u8], _>(up_to(key)).next_back()?;
-        let at = find(chunk, key).ok()?;
-        Some(&chunk[at].1)
+        self.items.get(key)
     }
 
     pub(super) fn insert(&mut self, key: Bytes, value: Bytes) {
-        self.bytes += key.len() + value.len();
-        let Some((_, chunk)) = self.chunks.range_mut::<[u8], _>(up_to(&key)).next_back() else {
-            // The key is below all chunks, or the map is empty. The empty bound is below every key.
-            let replaced = self.chunks.insert(Bytes::new(), Arc::new(vec![(key, value)]));
-            assert!(replaced.is_none(), "a chunk with the empty bound is found for every key");
-            self.items += 1;
-            return;
-        };
-        let items = Arc::make_mut(chunk);
-        match find(items, &key) {
-            Ok(at) => {
-                let old = std::mem::replace(&mut items[at].1, value);
-                self.bytes -= key.len() + old.len();
-            }
-            Err(at) => {
-                items.insert(at, (key, value));
-                self.items += 1;
-                if items.len() > CHUNK_ITEMS_MAX {
-                    // Ascending keys leave full chunks behind; otherwise the chunk is halved.
-                    let middle = if at == CHUNK_ITEMS_MAX { at } else { CHUNK_ITEMS_MAX / 2 };
-                    let upper = items.split_off(middle);
-                    self.chunks.insert(upper[0].0.clone(), Arc::new(upper));
-                }
-            }
-        }
+        let key_bytes = key.len();
+        self.bytes += key_bytes + value.len();
+        self.bytes -= self.items.insert(key, value).map_or(0, |old| key_bytes + old.len());
     }
 
     pub(super) fn remove(&mut self, key: &[u8]) {
-        let Some((bound, chunk)) = self.chunks.range_mut::<[u8], _>(up_to(key)).next_back() else { return };
-        // Checked first, so that a shared chunk is not cloned if the key does not exist.
-        let Ok(at) = find(chunk, key) else { return };
-        let items = Arc::make_mut(chunk);
-        let (key, value) = items.remove(at);
-        self.bytes -= key.len() + value.len();
-        self.items -= 1;
-        if items.is_empty() {
-            let bound = bound.clone();
-            self.chunks.remove(&bound);
-        }
+        self.bytes -= self.items.remove(key).map_or(0, |old| key.len() + old.len());
     }
 
     /// Removes the items of `[start, end)`.
     pub(super) fn remove_range(&mut self, start: &[u8], end: &[u8]) {
-        let keys: Vec<Bytes> = self.range(start, end).map(|(key, _)| key.clone()).collect();
-        keys.iter().for_each(|key| self.remove(key));
+        if start < end {
+            self.clone().range(start, end).for_each(|(key, _)| self.remove(key));
+        }
     }
 
     /// Returns the items of `[start, end)`, in order.
-    pub(super) fn range<'a>(
-        &'a self,
-        start: &'a [u8],
-        end: &'a [u8],
-    ) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> + 'a {
-        let first = self.chunks.range::<[u8], _>(up_to(start)).next_back();
-        let later = self.chunks.range::<[u8], _>((Bound::Excluded(start), Bound::Unbounded));
-        let items = first.into_iter().chain(later).flat_map(|(_, chunk)| chunk.iter());
-        let items = items.skip_while(move |(key, _)| key.as_ref() < start);
-        items.take_while(move |(key, _)| key.as_ref() < end).map(|(key, value)| (key, value))
+    pub(super) fn range(&self, start: &[u8], end: &[u8]) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+        self.items.range::<_, [u8]>((Bound::Included(start), Bound::Excluded(end)))
     }
 
     /// Returns all items, in order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
-        self.chunks.values().flat_map(|chunk| chunk.iter()).map(|(key, value)| (key, value))
-    }
-
-    /// Checks the invariants.
-    #[cfg(test)]
-    fn check_invariants(&self) {
-        let mut before: Option<&Bytes> = None;
-        let (mut count, mut bytes) = (0, 0);
-        for (bound, chunk) in &self.chunks {
-            assert!(!chunk.is_empty() && chunk.len() <= CHUNK_ITEMS_MAX);
-            assert!(before.is_none_or(|before| before < bound || bound.is_empty()));
-            for (key, value) in chunk.iter() {
-                assert!(key >= bound && before.is_none_or(|before| before < key));
-                before = Some(key);
-                count += 1;
-                bytes += key.len() + value.len();
-            }
-        }
-        assert_eq!((count, bytes), (self.items, self.bytes));
-    }
-}
-
-fn up_to(key: &[u8]) -> (Bound<&[u8]>, Bound<&[u8]>) {
-    (Bound::Unbounded, Bound::Included(key))
-}
-
-fn find(items: &[Item], key: &[u8]) -> Result<usize, usize> {
-    // Fast path for ascending keys, and for loading an image.
-    match items.last() {
-        Some((last, _)) if last.as_ref() < key => Err(items.len()),
-        _ => items.binary_search_by(|(item, _)| item.as_ref().cmp(key)),
+        self.items.iter()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -179,7 +90,7 @@ mod tests {
     }
 
     fn same(map: &CowMap, model: &BTreeMap<Bytes, Bytes>) {
-        map.check_invariants();
+        assert_eq!(map.bytes(), model.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>());
         assert!(map.iter().eq(model.iter()));
     }
 

@@ -14,7 +14,7 @@ conformance_tests!(open);
 fn apply_one(engine: &MemEngine, index: u64) {
     let applied = Applied { index, term: 1 };
     let writes = [Write::Put { key: b"\x01key", value: b"value" }];
-    engine.apply(&WriteSet { applied, writes: &writes }).expect("apply");
+    engine.apply(&WriteSet { shared: &[], applied, writes: &writes }).expect("apply");
 }
 
 #[test]

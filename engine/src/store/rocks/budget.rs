@@ -1,74 +1,106 @@
-//! One memory budget for the memtables of all databases of a node. When it is nearly used up, the largest
-//! memtable is flushed.
+//! One budget for the young values of all databases of a node. When it is nearly used up, a thread flushes the database
+//! that has the most.
 //!
-//! RocksDB's own rule makes the next writer flush its own memtable. If idle databases use most of the budget,
-//! the only active one would flush a few KiB at every write. So RocksDB's rule is only the last resort here,
-//! at twice the budget.
-//!
-//! Memtables only grow by writes, so their sizes are checked after a certain amount of written data.
+//! Under an even load, the databases are flushed in turn, each at twice its share of the budget. So the log must keep
+//! about twice the budget, and a restart replays about the budget.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, Weak};
+use std::{io, thread};
 
+use super::config::RocksConfig;
 use super::live::Live;
+use super::tidy::lock;
+use crate::store::StoreError;
 
-/// Share of the budget for memtables that still grow. The rest is for those being flushed.
-const GROWING: (usize, usize) = (7, 8);
-/// Minimum amount of written data between two checks, as a fraction of the budget.
+/// Share of the budget for young values. The rest is for the memtables that are being flushed.
+const YOUNG_SHARE: (usize, usize) = (7, 8);
+/// Growth of the young values between two checks, as a fraction of the budget.
 const LOOK: usize = 64;
+
+/// A database, and whether the thread may use it. That flag is locked while it does.
+struct Member(Weak<Live>, Mutex<bool>);
+
+impl Member {
+    fn with<T>(&self, work: impl FnOnce(&Live) -> T) -> Option<T> {
+        let is_member = lock(&self.1);
+        is_member.then(|| self.0.upgrade()).flatten().map(|live| work(&live))
+    }
+}
+
+type Databases = Mutex<Vec<Arc<Member>>>;
 
 /// The budget and the databases that share it.
 pub(super) struct Budget {
-    /// Limit on the memtables that still grow, in bytes.
-    growing_max: usize,
-    pause: usize,
-    /// Bytes written by all databases since the last check; may wrap.
-    written: AtomicUsize,
-    /// Value of `written` at which the next check is due.
-    due: AtomicUsize,
-    databases: Mutex<Vec<Weak<Live>>>,
+    /// Size of all young values.
+    bytes: AtomicUsize,
+    look_bytes: usize,
+    databases: Arc<Databases>,
+    wake: SyncSender<()>,
 }
 
 impl Budget {
-    pub(super) fn new(bytes: usize) -> Budget {
-        let pause = (bytes / LOOK).max(1);
-        Budget {
-            growing_max: bytes / GROWING.1 * GROWING.0,
-            pause,
-            written: AtomicUsize::new(0),
-            due: AtomicUsize::new(pause),
-            databases: Mutex::default(),
-        }
+    /// Starts the thread. It ends when this is dropped.
+    pub(super) fn start(config: &RocksConfig) -> io::Result<Budget> {
+        let (wake, woken) = sync_channel(1);
+        let databases = Arc::<Databases>::default();
+        let (all_max, one_max) =
+            (config.memtables_bytes / YOUNG_SHARE.1 * YOUNG_SHARE.0, config.memtable_bytes);
+        let watched = Arc::clone(&databases);
+        thread::Builder::new().name("store-flush".to_owned()).spawn(move || {
+            for () in woken {
+                let members = lock(&watched).clone();
+                flush_largest(&members, all_max, one_max);
+            }
+        })?;
+        let look_bytes = (config.memtables_bytes / LOOK).max(1);
+        Ok(Budget { bytes: AtomicUsize::new(0), look_bytes, databases, wake })
     }
 
     /// Adds a database.
     pub(super) fn enter(&self, live: &Arc<Live>) {
-        let mut databases = self.databases.lock().expect("nothing panics while holding it");
-        databases.retain(|known| known.strong_count() > 0);
-        databases.push(Arc::downgrade(live));
+        let mut databases = lock(&self.databases);
+        databases.retain(|known| known.0.strong_count() > 0);
+        databases.push(Arc::new(Member(Arc::downgrade(live), Mutex::new(true))));
     }
 
-    /// Records that `bytes` were written to one of the databases. Starts a flush of the largest memtable if
-    /// it is due, and does not wait for it.
-    pub(super) fn wrote(&self, bytes: usize) {
-        let written = self.written.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if written < self.due.load(Ordering::Relaxed) {
-            return;
+    /// Removes a database. Afterwards the thread has no reference that would keep it open.
+    pub(super) fn leave(&self, live: &Arc<Live>) {
+        let member =
+            lock(&self.databases).iter().find(|known| known.0.as_ptr() == Arc::as_ptr(live)).cloned();
+        *lock(&member.expect("an open database has entered").1) = false;
+    }
+
+    /// Returns the size of all young values.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Records a new size of one database's young values. Does not block.
+    pub(super) fn resize(&self, before: usize, after: usize) {
+        let all = self.bytes.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+        if (all - before + after) / self.look_bytes > all / self.look_bytes {
+            // If the channel is full, the thread checks again anyway.
+            let _ = self.wake.try_send(());
         }
-        // If another thread is checking, it includes this write, or the next check will.
-        let Ok(databases) = self.databases.try_lock() else { return };
-        self.written.store(0, Ordering::Relaxed);
-        // References are dropped at once, because an owner that closes a database expects it to be closed.
-        let sizes = databases.iter().map(|known| known.upgrade().map_or(0, |live| live.growing_bytes()));
-        let sizes: Vec<usize> = sizes.collect();
-        let mut growing: usize = sizes.iter().sum();
-        if growing > self.growing_max
-            && let Some((at, bytes)) = sizes.into_iter().enumerate().max_by_key(|(_, bytes)| *bytes)
-            && let Some(live) = databases[at].upgrade()
-        {
-            live.begin_flush();
-            growing -= bytes;
+    }
+}
+
+/// Starts flushes of the databases with the most young values, until the others are within the limits.
+fn flush_largest(members: &[Arc<Member>], all_max: usize, one_max: usize) {
+    let mut sizes: Vec<_> =
+        members.iter().filter_map(|member| Some((member.with(Live::young_bytes)?, member))).collect();
+    sizes.sort_unstable_by_key(|(bytes, _)| *bytes);
+    let mut all: usize = sizes.iter().map(|(bytes, _)| bytes).sum();
+    while let Some((bytes, member)) = sizes.pop().filter(|(bytes, _)| *bytes > one_max || all > all_max) {
+        all -= bytes;
+        match member.with(Live::begin_flush) {
+            None | Some(Ok(()) | Err(StoreError::Destroyed { .. } | StoreError::NoSpace { .. })) => {}
+            // The log keeps the values. When it or the memory reaches its limit, another flush gets the same error.
+            Some(Err(error)) => {
+                tracing::warn!(%error, "cannot start flushing a state machine; check the disk")
+            }
         }
-        self.due.store(self.growing_max.saturating_sub(growing).max(self.pause), Ordering::Relaxed);
     }
 }

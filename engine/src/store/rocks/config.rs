@@ -21,10 +21,10 @@ pub struct RocksConfig {
     /// Size of the cache of values in blob files for the whole node, in bytes. A value that is neither in
     /// this cache nor in a memtable costs a disk read on a reader thread.
     pub blob_cache_bytes: usize,
-    /// Limit on the memtables of the whole node, in bytes. Shortly before it is reached, the largest memtable
-    /// is flushed. Writes never wait for that.
+    /// Limit on the writes of the whole node that are not flushed, in bytes. Shortly before it is reached, the database
+    /// with the most of them is flushed. Writes never wait for that.
     pub memtables_bytes: usize,
-    /// Size at which one memtable is flushed, in bytes.
+    /// The same limit for one database. A flush briefly needs twice as much memory in addition.
     pub memtable_bytes: usize,
     /// Values of at least this many bytes, including their header, are stored in blob files instead of
     /// tables.
@@ -55,8 +55,8 @@ impl Default for RocksConfig {
         Self {
             block_cache_bytes: 256 << 20,
             blob_cache_bytes: 256 << 20,
-            memtables_bytes: 128 << 20,
-            memtable_bytes: 16 << 20,
+            memtables_bytes: 512 << 20,
+            memtable_bytes: 64 << 20,
             blob_min_bytes: 1024,
             blob_compression: BlobCompression::None,
             blob_file_bytes: 256 << 20,

@@ -7,11 +7,15 @@
 use std::ffi::{CStr, c_char, c_uchar, c_void};
 use std::ops::ControlFlow;
 use std::ptr;
+use std::sync::Arc;
 
+use bytes::Bytes;
 use librocksdb_sys as ffi;
 use rocksdb::{AsRawPtr, DB};
 
-use crate::store::KeyVisitor;
+use super::live::Live;
+use crate::store::young::Young;
+use crate::store::{KeyVisitor, ScanPage, StoreError};
 
 /// Calls `visit` with the keys of `[start, end)` in order, from one view of the database, and with those
 /// values that are stored next to their keys. Leaves out the tables with the numbers `left_out`. Returns RocksDB's
@@ -23,28 +27,60 @@ pub(super) fn visit(
     end: &[u8],
     visit: &mut KeyVisitor<'_>,
 ) -> Result<(), String> {
-    let walk = Walk::new(database, &left_out, end);
-    // SAFETY: `walk.iterator` is valid until `walk` is dropped, and `start` for the duration of the call.
-    unsafe { ffi::rocksdb_iter_seek(walk.iterator, start.as_ptr().cast::<c_char>(), start.len()) };
-    while let Some((key, value)) = walk.item() {
-        // Values in blob files appear as empty.
-        if visit(key, (!value.is_empty()).then_some(value)) == ControlFlow::Break(()) {
-            break;
-        }
-        // SAFETY: the iterator is valid, and `key` and `value` are not used after this.
-        unsafe { ffi::rocksdb_iter_next(walk.iterator) };
-    }
-    walk.status()
+    Walk::new(database, &left_out, end, ptr::null()).visit(start, visit)
 }
 
-/// An iterator with its options. The database, the end key and `left_out` must outlive it.
+/// A view of a database and its young values at one point in time, which can be read later.
+pub(super) struct View {
+    snapshot: *const ffi::rocksdb_snapshot_t,
+    young: Young,
+    live: Arc<Live>,
+}
+
+// SAFETY: a snapshot of RocksDB is immutable, and any thread may use or release it.
+unsafe impl Send for View {}
+
+impl View {
+    pub(super) fn new(live: &Arc<Live>) -> View {
+        // SAFETY: the database is open, and the view keeps it so.
+        let take = |database: &DB| unsafe { ffi::rocksdb_create_snapshot(database.as_raw_ptr()) };
+        let (young, snapshot) = live.snapshot(take);
+        View { snapshot, young, live: Arc::clone(live) }
+    }
+
+    /// Returns a page. Does not read the stored values of keys that were overwritten or removed since the last flush.
+    pub(super) fn scan(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+        bytes_max: usize,
+    ) -> Result<ScanPage, StoreError> {
+        let (database, left_out) = (self.live.database(), &[][..]);
+        let walk = Walk::new(database, &left_out, end, self.snapshot);
+        let (stored, load) =
+            (|visit: &mut KeyVisitor<'_>| walk.visit(start, visit), |key: &[u8]| walk.get(database, key));
+        self.young
+            .scan(start..end, limit, bytes_max, stored, load)
+            .map_err(|detail| self.live.failure(detail))
+    }
+}
+
+impl Drop for View {
+    fn drop(&mut self) {
+        // SAFETY: the snapshot belongs to this database, and no iterator uses it any more.
+        unsafe { ffi::rocksdb_release_snapshot(self.live.database().as_raw_ptr(), self.snapshot) };
+    }
+}
+
+/// An iterator with its options. The database, the end key, the snapshot and `left_out` must outlive it.
 struct Walk {
     options: *mut ffi::rocksdb_readoptions_t,
     iterator: *mut ffi::rocksdb_iterator_t,
 }
 
 impl Walk {
-    fn new(database: &DB, left_out: &&[u64], end: &[u8]) -> Walk {
+    fn new(database: &DB, left_out: &&[u64], end: &[u8], snapshot: *const ffi::rocksdb_snapshot_t) -> Walk {
         // SAFETY: only this iterator uses the options, and they are freed after it. They refer to `database`,
         // `left_out` and `end`, which the caller borrows until the iteration ends.
         unsafe {
@@ -57,6 +93,7 @@ impl Walk {
             // These keys are read once, and would evict frequently used ones from the cache.
             ffi::rocksdb_readoptions_set_fill_cache(options, 0);
             ffi::rocksdb_readoptions_set_allow_unprepared_value(options, 1);
+            ffi::rocksdb_readoptions_set_snapshot(options, snapshot);
             if !left_out.is_empty() {
                 let state = ptr::from_ref(left_out).cast_mut().cast::<c_void>();
                 ffi::rocksdb_readoptions_set_table_filter(options, state, None, Some(is_included));
@@ -81,19 +118,55 @@ impl Walk {
         }
     }
 
-    fn status(&self) -> Result<(), String> {
-        let mut error: *mut c_char = ptr::null_mut();
-        // SAFETY: the iterator is valid. The error is a string allocated by RocksDB, which its own function
-        // must free.
+    fn visit(&self, start: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), String> {
+        // SAFETY: the iterator is valid, and so is `start` for the duration of the call.
+        unsafe { ffi::rocksdb_iter_seek(self.iterator, start.as_ptr().cast::<c_char>(), start.len()) };
+        while let Some((key, value)) = self.item() {
+            // Values in blob files appear as empty.
+            if visit(key, (!value.is_empty()).then_some(value)) == ControlFlow::Break(()) {
+                break;
+            }
+            // SAFETY: the iterator is valid, and `key` and `value` are not used after this.
+            unsafe { ffi::rocksdb_iter_next(self.iterator) };
+        }
+        let mut error = ptr::null_mut();
+        // SAFETY: the iterator is valid, and the error comes from RocksDB.
         unsafe {
             ffi::rocksdb_iter_get_error(self.iterator, &raw mut error);
-            if error.is_null() {
-                return Ok(());
-            }
-            let text = CStr::from_ptr(error).to_string_lossy().into_owned();
-            ffi::rocksdb_free(error.cast());
-            Err(text)
+            take_error(error)
         }
+    }
+
+    /// Returns the value of a key that the iterator has found in a snapshot.
+    fn get(&self, database: &DB, key: &[u8]) -> Result<Bytes, String> {
+        let (mut error, mut bytes) = (ptr::null_mut(), 0);
+        // SAFETY: all pointers are valid during the calls. The value is copied before it is freed.
+        unsafe {
+            let (database, at) = (database.as_raw_ptr(), key.as_ptr().cast::<c_char>());
+            let pinned = ffi::rocksdb_get_pinned(database, self.options, at, key.len(), &raw mut error);
+            take_error(error)?;
+            if pinned.is_null() {
+                return Err("Corruption: a scan found a key that a lookup does not find".to_owned());
+            }
+            let data = ffi::rocksdb_pinnableslice_value(pinned, &raw mut bytes);
+            let value = Bytes::copy_from_slice(slice(data, bytes));
+            ffi::rocksdb_pinnableslice_destroy(pinned);
+            Ok(value)
+        }
+    }
+}
+
+/// # Safety
+/// `error` must be null, or a string that RocksDB has allocated. It is freed.
+unsafe fn take_error(error: *mut c_char) -> Result<(), String> {
+    if error.is_null() {
+        return Ok(());
+    }
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        let text = CStr::from_ptr(error).to_string_lossy().into_owned();
+        ffi::rocksdb_free(error.cast());
+        Err(text)
     }
 }
 

@@ -1,15 +1,17 @@
 //! One open database.
 
+mod write;
+
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    BottommostLevelCompaction, CompactOptions, DB, DBPinnableSlice, ErrorKind, FlushOptions, LiveFile,
-    ReadOptions, ReadTier as RocksTier, WriteBatch, WriteOptions,
+    BottommostLevelCompaction, CompactOptions, DB, DBPinnableSlice, ErrorKind, LiveFile, ReadOptions,
+    ReadTier as RocksTier, WriteOptions,
 };
 
 use super::pinned::Pinned;
@@ -17,10 +19,11 @@ use super::shared::{RetiredDatabase, RocksShared};
 use super::tidy::Turn;
 use super::{damage, keys};
 use crate::host::files;
+use crate::store::young::Young;
 use crate::store::{
-    Applied, KeyVisitor, Look, Lookup, META_TAG, OpenError, ReadTier, ScanPage, StoreError, StoreStats,
-    Write, WriteSet,
+    Applied, KeyVisitor, Look, Lookup, META_TAG, OpenError, ReadTier, StoreError, StoreStats,
 };
+use crate::width::u64_of;
 
 /// Key of the applied position: index u64, term u64, little-endian.
 const APPLIED_KEY: [u8; 2] = [META_TAG, b'a'];
@@ -33,9 +36,6 @@ const CURRENT: &str = "CURRENT";
 /// Values up to this size are copied instead of pinned. That costs the same, and does not keep the database
 /// open.
 const COPY_BYTES_MAX: usize = 1024;
-/// Maximum overhead of a write in a write batch, in addition to key and value.
-const BATCH_WRITE_BYTES: usize = 11;
-const BATCH_HEADER_BYTES: usize = 12;
 const APPLIED_BYTES: usize = 16;
 
 /// An open database. It closes when the last `Arc` is dropped, and deletes its files if it was retired.
@@ -44,8 +44,12 @@ pub(super) struct Live {
     database: Option<DB>,
     folder: PathBuf,
     generation: u64,
-    /// The position returned by `applied`. The database stores it too.
+    /// The position returned by `applied`.
     applied: Mutex<Applied>,
+    /// The writes that the database does not have yet. Never locked during disk I/O, because executors use it.
+    young: RwLock<Young>,
+    /// Held while young values are written to the database, so that the tables arrive in order.
+    storing: Mutex<()>,
     write_options: WriteOptions,
     read_memory: ReadOptions,
     read_all: ReadOptions,
@@ -88,6 +92,8 @@ impl Live {
             folder: folder.to_owned(),
             generation,
             applied: Mutex::new(applied),
+            young: RwLock::default(),
+            storing: Mutex::default(),
             write_options: write_options(),
             read_memory: read_options(RocksTier::BlockCache),
             read_all: read_options(RocksTier::All),
@@ -153,48 +159,6 @@ impl Live {
         self.generation
     }
 
-    pub(super) fn apply(&self, writes: &WriteSet<'_>) -> Result<(), StoreError> {
-        // The lock is not held during the write, because executors call `applied` and must not wait for it.
-        // Only one thread applies.
-        assert!(writes.applied.index > self.applied().index, "the applied position must grow");
-        let mut batch = WriteBatch::with_capacity_bytes(batch_bytes(writes));
-        for write in writes.writes {
-            match write {
-                Write::Put { key, value } => batch.put(key, value),
-                Write::Delete { key } => batch.delete(key),
-                // RocksDB would later report a reversed range as corruption.
-                Write::DeleteRange { start, end } if start < end => batch.delete_range(start, end),
-                Write::DeleteRange { .. } => {}
-            }
-        }
-        batch.put(APPLIED_KEY, encode_applied(writes.applied));
-        let bytes = batch.size_in_bytes();
-        self.database().write_opt(batch, &self.write_options).map_err(|error| self.error(&error))?;
-        *self.applied.lock().unwrap_or_else(PoisonError::into_inner) = writes.applied;
-        self.writes.fetch_add(1, Ordering::Relaxed);
-        self.shared.wrote(bytes);
-        Ok(())
-    }
-
-    /// Returns the size of the active memtable.
-    pub(super) fn growing_bytes(&self) -> usize {
-        let bytes = self.database().property_int_value("rocksdb.cur-size-active-mem-table");
-        // RocksDB returns an error only for unknown property names.
-        bytes.ok().flatten().and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(0)
-    }
-
-    /// Starts a flush of the memtable, and does not wait for it.
-    pub(super) fn begin_flush(&self) {
-        let mut options = FlushOptions::default();
-        options.set_wait(false);
-        // The next write or flush of this database returns the same error.
-        if let Err(error) = self.check_writable().and_then(|()| self.database().flush_opt(&options))
-            && !self.retired.load(Ordering::Acquire)
-        {
-            tracing::warn!(directory = %self.folder.display(), %error, "cannot start flushing a memtable");
-        }
-    }
-
     pub(super) fn applied(&self) -> Applied {
         *self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -209,11 +173,20 @@ impl Live {
     }
 
     pub(super) fn get(this: &Arc<Self>, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError> {
+        if let Some(found) = this.young().get(key) {
+            return Ok(found);
+        }
         Self::lookup(this, this.database().get_pinned_opt(key, this.tier(tier)))
     }
 
+    /// Returns the young values, and a snapshot of the database as of the same moment.
+    pub(super) fn snapshot<'a, S>(&'a self, take: impl FnOnce(&'a DB) -> S) -> (Young, S) {
+        let young = self.young();
+        (young.clone(), take(self.database()))
+    }
+
     pub(super) fn read_consistently(this: &Arc<Self>, read: &mut dyn FnMut(&Look<'_>)) {
-        let snapshot = this.database().snapshot();
+        let (young, snapshot) = this.snapshot(DB::snapshot);
         let options = |tier| {
             let mut options = read_options(tier);
             options.set_snapshot(&snapshot);
@@ -225,51 +198,10 @@ impl Live {
                 ReadTier::Memory => &memory,
                 ReadTier::All => &all,
             };
-            Self::lookup(this, this.database().get_pinned_opt(key, options))
+            young
+                .get(key)
+                .map_or_else(|| Self::lookup(this, this.database().get_pinned_opt(key, options)), Ok)
         });
-    }
-
-    pub(super) fn scan(
-        &self,
-        start: &[u8],
-        end: &[u8],
-        limit: usize,
-        bytes_max: usize,
-    ) -> Result<ScanPage, StoreError> {
-        self.scan_with(ReadOptions::default(), start, end, limit, bytes_max)
-    }
-
-    /// Like [`Self::scan`], with options, which may name a snapshot.
-    pub(super) fn scan_with(
-        &self,
-        mut options: ReadOptions,
-        start: &[u8],
-        end: &[u8],
-        limit: usize,
-        bytes_max: usize,
-    ) -> Result<ScanPage, StoreError> {
-        let mut page = ScanPage::default();
-        if start >= end {
-            return Ok(page);
-        }
-        options.set_iterate_upper_bound(end);
-        // A scan reads each value once, and would evict frequently used ones from the cache.
-        options.fill_cache(false);
-        let mut cursor = self.database().raw_iterator_opt(options);
-        cursor.seek(start);
-        let mut bytes = 0;
-        while let Some((key, value)) = cursor.item() {
-            let item_bytes = key.len() + value.len();
-            if page.items.len() == limit || (!page.items.is_empty() && bytes + item_bytes > bytes_max) {
-                page.more = true;
-                break;
-            }
-            bytes += item_bytes;
-            page.items.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-            cursor.next();
-        }
-        cursor.status().map_err(|error| self.error(&error))?;
-        Ok(page)
     }
 
     pub(super) fn visit_keys(
@@ -278,27 +210,20 @@ impl Live {
         end: &[u8],
         visit: &mut KeyVisitor<'_>,
     ) -> Result<(), StoreError> {
-        keys::visit(self.database(), &[], start, end, visit).map_err(|detail| self.failure(detail))
+        let young = self.young().clone();
+        let visited =
+            young.visit(start, end, visit, |visit| keys::visit(self.database(), &[], start, end, visit));
+        visited.map_err(|detail| self.failure(detail))
     }
 
     pub(super) fn create_checkpoint(&self, path: &Path) -> Result<(), StoreError> {
+        self.store_young()?;
         let checkpoint = Checkpoint::new(self.database()).map_err(|error| self.error(&error))?;
         checkpoint.create_checkpoint(path).map_err(|error| self.error(&error))?;
         let parent = path.parent().unwrap_or(Path::new("."));
         std::fs::File::open(parent)
             .and_then(|parent| parent.sync_all())
             .map_err(|error| StoreError::Io { path: parent.to_owned(), detail: error.to_string() })
-    }
-
-    pub(super) fn flush(&self) -> Result<(), StoreError> {
-        self.check_writable().and_then(|()| self.database().flush()).map_err(|error| self.error(&error))
-    }
-
-    /// Returns the error that stops all writes, such as a full disk. RocksDB recovers from it only when no flush
-    /// is scheduled, and a flush that was requested meanwhile fails after a second. So repeated requests would
-    /// prevent the recovery, although the disk has free space again.
-    fn check_writable(&self) -> Result<(), rocksdb::Error> {
-        self.database().write_opt(WriteBatch::default(), &self.write_options)
     }
 
     /// Number of writes since the database was opened.
@@ -313,7 +238,9 @@ impl Live {
 
     /// Number of tombstones that were not flushed yet.
     pub(super) fn removals_in_memory(&self) -> Result<u64, StoreError> {
-        Ok(self.figure("rocksdb.num-deletes-active-mem-table")?
+        let young = u64_of(self.young().removals());
+        Ok(young
+            + self.figure("rocksdb.num-deletes-active-mem-table")?
             + self.figure("rocksdb.num-deletes-imm-mem-tables")?)
     }
 
@@ -390,13 +317,14 @@ impl Live {
 
     pub(super) fn stats(&self) -> Result<StoreStats, StoreError> {
         let read = |name: &str| self.figure(name);
+        let young = self.young().clone();
         Ok(StoreStats {
-            memtable_bytes: read("rocksdb.cur-size-all-mem-tables")?,
+            memtable_bytes: u64_of(young.bytes()) + read("rocksdb.cur-size-all-mem-tables")?,
             immutable_memtables: read("rocksdb.num-immutable-mem-table")?,
             table_bytes: read("rocksdb.total-sst-files-size")?,
             blob_bytes: read("rocksdb.total-blob-file-size")?,
             blob_garbage_bytes: read("rocksdb.live-blob-file-garbage-size")?,
-            keys_estimate: read("rocksdb.estimate-num-keys")?,
+            keys_estimate: u64_of(young.values()) + read("rocksdb.estimate-num-keys")?,
             compaction_pending_bytes: read("rocksdb.estimate-pending-compaction-bytes")?,
             level0_files: self.level0_files()?,
             flushes_running: read("rocksdb.num-running-flushes")?,
@@ -478,15 +406,18 @@ impl Live {
             return None;
         }
         let folder = std::mem::take(&mut *self.remains.lock().unwrap_or_else(PoisonError::into_inner));
-        self.database.take().map(|database| RetiredDatabase { database, folder })
+        let young = self.young().clone();
+        self.database.take().map(|database| RetiredDatabase { database, young, folder })
     }
 }
 
 impl Drop for Live {
     fn drop(&mut self) {
         // The last owner may be an executor, which closing and deleting would block.
-        if let Some(take_retired) = self.take_retired()
-            && let Err(unsent) = self.reaper.send(take_retired)
+        let retired = self.take_retired();
+        self.change_young(std::mem::take);
+        if let Some(retired) = retired
+            && let Err(unsent) = self.reaper.send(retired)
         {
             unsent.0.remove();
         }
@@ -564,17 +495,6 @@ fn decode_applied(record: &[u8]) -> Result<Applied, String> {
         u64::from_le_bytes(word)
     };
     Ok(Applied { index: word(0), term: word(8) })
-}
-
-/// Returns an upper bound for the size of the write batch, so that it is allocated once.
-fn batch_bytes(writes: &WriteSet<'_>) -> usize {
-    let bytes = |write: &Write<'_>| match write {
-        Write::Put { key, value } => BATCH_WRITE_BYTES + key.len() + value.len(),
-        Write::Delete { key } => BATCH_WRITE_BYTES + key.len(),
-        Write::DeleteRange { start, end } => BATCH_WRITE_BYTES + start.len() + end.len(),
-    };
-    let all: usize = writes.writes.iter().map(bytes).sum();
-    BATCH_HEADER_BYTES + all + BATCH_WRITE_BYTES + APPLIED_KEY.len() + APPLIED_BYTES
 }
 
 fn down_to_the_last_level() -> CompactOptions {

@@ -1,11 +1,10 @@
-//! Parts of a database that keep it open: values in its memory, and views of its content.
+//! Values in the memory of a database, which keep it open.
 
 use std::sync::Arc;
 
-use rocksdb::{DBPinnableSlice, ReadOptions, Snapshot};
+use rocksdb::DBPinnableSlice;
 
 use super::live::Live;
-use crate::store::{ScanPage, StoreError};
 
 /// A value in RocksDB's memory, with its database.
 pub(super) struct Pinned {
@@ -26,33 +25,5 @@ impl Pinned {
 impl AsRef<[u8]> for Pinned {
     fn as_ref(&self) -> &[u8] {
         &self.slice
-    }
-}
-
-/// A view of a database at one point in time, which can be read later.
-pub(super) struct View {
-    /// Declared first, so that it is released before the database can close.
-    snapshot: Snapshot<'static>,
-    live: Arc<Live>,
-}
-
-impl View {
-    pub(super) fn new(live: &Arc<Live>) -> Self {
-        // SAFETY: as for `Pinned`: `live` keeps the database open and in place, and the snapshot is dropped first.
-        let snapshot =
-            unsafe { std::mem::transmute::<Snapshot<'_>, Snapshot<'static>>(live.database().snapshot()) };
-        Self { snapshot, live: Arc::clone(live) }
-    }
-
-    pub(super) fn scan(
-        &self,
-        start: &[u8],
-        end: &[u8],
-        limit: usize,
-        bytes_max: usize,
-    ) -> Result<ScanPage, StoreError> {
-        let mut options = ReadOptions::default();
-        options.set_snapshot(&self.snapshot);
-        self.live.scan_with(options, start, end, limit, bytes_max)
     }
 }

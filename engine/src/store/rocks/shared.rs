@@ -17,6 +17,7 @@ use super::live::Live;
 use super::tidy::Tidier;
 use crate::host::background;
 use crate::store::OpenError;
+use crate::store::young::Young;
 
 /// Number of memtables of a database that may wait for their flush before RocksDB blocks writes. Admission
 /// control limits their bytes long before; see [`crate::store::StoreStats::memtable_bytes`].
@@ -25,6 +26,8 @@ const MEMTABLES_MAX: c_int = 64;
 /// With RocksDB's default of up to 1 MiB, a node with a hundred shards would flush a memtable at nearly every
 /// write.
 const ARENA_BLOCK_BYTES: usize = 64 << 10;
+/// After a full disk, RocksDB continues only when its `write_buffer_size` is free. A larger batch still lies in one memtable.
+const WRITE_BUFFER_BYTES_MAX: usize = 16 << 20;
 /// Limit on the concurrent flushes and compactions.
 const BACKGROUND_JOBS_MAX: u16 = 64;
 /// Number of unmerged files at which RocksDB slows down or blocks writes: never reached.
@@ -44,13 +47,14 @@ const BLOOM_BITS_PER_KEY: f64 = 10.0;
 /// A replaced or destroyed database that is pending deletion.
 pub(super) struct RetiredDatabase {
     pub(super) database: DB,
+    pub(super) young: Young,
     pub(super) folder: PathBuf,
 }
 
 impl RetiredDatabase {
     /// Closes the database and deletes its files. Blocks.
     pub(super) fn remove(self) {
-        drop(self.database);
+        drop((self.database, self.young));
         if let Err(error) = folder::remove(&self.folder) {
             // Not fatal: the next open of the replica's directory tries again.
             tracing::warn!(%error, "cannot delete a database that is no longer used");
@@ -91,7 +95,7 @@ impl RocksShared {
             block_cache: Cache::new_lru_cache(config.block_cache_bytes),
             blob_cache: Cache::new_lru_cache(config.blob_cache_bytes),
             memtables: WriteBufferManager::new_write_buffer_manager(2 * config.memtables_bytes, false),
-            budget: Budget::new(config.memtables_bytes),
+            budget: Budget::start(&config).map_err(|error| failed(error.to_string()))?,
             tidier: Tidier::start().map_err(|error| failed(error.to_string()))?,
             config,
             env,
@@ -100,10 +104,16 @@ impl RocksShared {
         Ok(Self { parts: Arc::new(parts) })
     }
 
-    /// Returns the total size of the node's memtables. Admission control compares it with
-    /// [`RocksConfig::memtables_bytes`]. Cheap.
+    /// Returns the total size of the node's young values and memtables. Cheap.
     pub fn memtables_bytes(&self) -> usize {
-        self.parts.memtables.get_usage()
+        self.parts.budget.bytes() + self.parts.memtables.get_usage()
+    }
+
+    /// True if flushes do not keep up. Then a database must be flushed before more is applied to it. Cheap.
+    pub fn is_over_budget(&self) -> bool {
+        let config = &self.parts.config;
+        self.memtables_bytes()
+            > config.memtables_bytes + config.memtables_bytes.min(2 * config.memtable_bytes)
     }
 
     /// Registers an opened database with the memtable budget and the background thread of `tidy`.
@@ -112,9 +122,8 @@ impl RocksShared {
         self.parts.tidier.enter(live);
     }
 
-    /// Records that `bytes` were written to one of the databases.
-    pub(super) fn wrote(&self, bytes: usize) {
-        self.parts.budget.wrote(bytes);
+    pub(super) fn budget(&self) -> &Budget {
+        &self.parts.budget
     }
 
     /// Percentage of the blob files, oldest first, from which compaction moves values.
@@ -173,7 +182,7 @@ fn start_threads(env: &mut Env, config: &RocksConfig) -> std::io::Result<()> {
 
 /// There is one writer and no log, so all optimizations for concurrent writers are disabled.
 fn set_write_path(options: &mut Options, config: &RocksConfig) {
-    options.set_write_buffer_size(config.memtable_bytes);
+    options.set_write_buffer_size(config.memtable_bytes.min(WRITE_BUFFER_BYTES_MAX));
     options.set_arena_block_size(ARENA_BLOCK_BYTES.min(config.memtable_bytes / 8));
     options.set_allow_concurrent_memtable_write(false);
     options.set_enable_write_thread_adaptive_yield(false);

@@ -39,7 +39,9 @@ fn open_error(folder: &Path) -> OpenError {
 fn apply_one(engine: &dyn StorageEngine, index: u64) {
     let value = index.to_le_bytes().repeat(256);
     let writes = [Write::Put { key: b"\x01key", value: &value }];
-    engine.apply(&WriteSet { applied: Applied { index, term: 1 }, writes: &writes }).expect("apply");
+    engine
+        .apply(&WriteSet { shared: &[], applied: Applied { index, term: 1 }, writes: &writes })
+        .expect("apply");
 }
 
 #[test]
@@ -178,6 +180,7 @@ fn a_referenced_value_keeps_its_destroyed_database() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let engine = open(folder.path());
     apply_one(engine.as_ref(), 1);
+    engine.flush().expect("flush");
     let Lookup::Found(value) = engine.get(b"\x01key", ReadTier::All).expect("get") else {
         panic!("the value was written")
     };
@@ -200,6 +203,7 @@ fn a_replaced_database_does_not_return_when_its_successor_is_deleted() {
     let (directory, copy) = (folder.path().join("engine"), folder.path().join("copy"));
     let engine = open(&directory);
     apply_one(engine.as_ref(), 1);
+    engine.flush().expect("flush");
     let old = engine.get(b"\x01key", ReadTier::All).expect("get");
     engine.create_checkpoint(&copy).expect("checkpoint");
     engine.install_checkpoint(&copy).expect("install");
@@ -215,14 +219,15 @@ fn a_replaced_database_does_not_return_when_its_successor_is_deleted() {
 #[test]
 fn statistics_cover_memory_and_disk() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = open(folder.path());
+    let shared = shared(64 << 10);
+    let engine: Box<dyn StorageEngine> = Box::new(RocksEngine::open(folder.path(), &shared).expect("open"));
     let empty = engine.stats().expect("stats");
     for index in 1..=8 {
         apply_one(engine.as_ref(), index);
     }
     let filled = engine.stats().expect("stats");
     assert!(filled.memtable_bytes >= empty.memtable_bytes + 8 * 2048, "{filled:?}");
-    assert!(SHARED.memtables_bytes() > 0);
+    assert!(shared.memtables_bytes() > 0);
     engine.flush().expect("flush");
     let flushed = engine.stats().expect("stats");
     assert!(flushed.memtable_bytes < filled.memtable_bytes);
@@ -260,6 +265,14 @@ fn files_made(root: &Path) -> u64 {
     numbers.max().unwrap_or(0)
 }
 
+fn wait_for_a_flush(engines: &[RocksEngine]) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while engines.iter().all(|engine| engine.applied_durable().expect("durable").index == 0) {
+        assert!(Instant::now() < deadline, "nothing was flushed");
+        std::thread::yield_now();
+    }
+}
+
 #[test]
 fn an_active_database_is_not_flushed_for_idle_ones() {
     let config =
@@ -277,14 +290,21 @@ fn an_active_database_is_not_flushed_for_idle_ones() {
     }
     let busy = open("busy");
     let before = files_made(&folder.path().join("busy"));
-    for index in 1..=500 {
-        apply_one(&busy, index);
-        while busy.stats().expect("stats").immutable_memtables > 0 {
-            std::thread::yield_now();
-        }
-    }
+    (1..=500).for_each(|index| apply_one(&busy, index));
+    wait_for_a_flush(&idle);
     let made = files_made(&folder.path().join("busy")) - before;
     assert!(made < 20, "{made} files for 1 MB: others had more to flush");
+}
+
+#[test]
+fn the_budget_flushes_young_values_without_the_overwritten_ones() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(1 << 20));
+    let engine = RocksEngine::open(folder.path(), &shared).expect("open");
+    (1..=700).for_each(|index| apply_one(&engine, index));
+    wait_for_a_flush(std::slice::from_ref(&engine));
+    assert!(engine.stats().expect("stats").blob_bytes < 2 * 2048);
+    drop(engine);
+    assert_eq!(shared.budget().bytes(), 0);
 }
 
 #[test]
@@ -338,7 +358,9 @@ fn run_until_killed(folder: &Path) {
                 None => Write::Delete { key },
             })
             .collect();
-        engine.apply(&WriteSet { applied: Applied { index, term: 1 }, writes: &writes }).expect("apply");
+        engine
+            .apply(&WriteSet { shared: &[], applied: Applied { index, term: 1 }, writes: &writes })
+            .expect("apply");
         if index.is_multiple_of(97) {
             engine.flush().expect("flush");
         }
@@ -415,7 +437,7 @@ fn removed_keys_give_their_disk_space_back_without_another_write() {
     let mut index = 0;
     let mut write = |writes: &[Write<'_>]| {
         index += 1;
-        engine.apply(&WriteSet { applied: Applied { index, term: 1 }, writes }).expect("apply");
+        engine.apply(&WriteSet { shared: &[], applied: Applied { index, term: 1 }, writes }).expect("apply");
     };
     for number in 0..2000 {
         // Half of the values are in blob files, the others in tables.

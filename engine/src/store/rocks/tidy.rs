@@ -40,7 +40,7 @@ const REMOVALS_FLUSHED_BUSY: u64 = 50_000;
 const REMOVALS_SHARE: u64 = 8;
 /// Limit on the compactions of a database per examination.
 const RANGES_MAX: usize = 16;
-/// Minimum garbage in blob files that triggers a rewrite; it must also be half of their size.
+/// Minimum garbage in blob files that triggers a rewrite; it must also be most of their size.
 const GARBAGE_BYTES_MIN: u64 = 16 << 20;
 
 /// Lock that gives access to a database that may be about to be closed.
@@ -89,7 +89,7 @@ fn look_at_all(watched: &Mutex<Vec<Watched>>) {
     lock(watched).append(&mut databases);
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -170,11 +170,16 @@ fn tidy(live: &Live, flushed_from: u64) -> Result<(), StoreError> {
         left = removals;
         live.compact_range(start, end);
     }
+    // Under constant writes, most of the values that are left are overwritten soon, and compactions collect garbage too.
+    let garbage_percent = if flushed_from == REMOVALS_FLUSHED_BUSY { 85 } else { 50 };
     let mut garbage_left = u64::MAX;
     for _ in 0..RANGES_MAX {
         let stats = live.stats()?;
         let garbage = stats.blob_garbage_bytes;
-        if garbage < GARBAGE_BYTES_MIN || 2 * garbage < stats.blob_bytes || garbage >= garbage_left {
+        if garbage < GARBAGE_BYTES_MIN
+            || 100 * garbage < garbage_percent * stats.blob_bytes
+            || garbage >= garbage_left
+        {
             break;
         }
         garbage_left = garbage;

@@ -31,7 +31,7 @@ fn write(engine: &RocksEngine, records: impl Iterator<Item = (u32, Option<Vec<u8
         })
         .collect();
     let applied = Applied { index: engine.applied().expect("applied").index + 1, term: 1 };
-    engine.apply(&WriteSet { applied, writes: &writes }).expect("apply");
+    engine.apply(&WriteSet { shared: &[], applied, writes: &writes }).expect("apply");
     engine.flush().expect("flush");
 }
 

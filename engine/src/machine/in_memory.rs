@@ -1,0 +1,30 @@
+//! Decides which entries an executor may apply itself.
+
+use raft::EntryKind;
+
+use super::command::{Op, decode};
+use super::{Machine, MachineEntry};
+
+impl Machine {
+    /// True if [`Machine::apply`] certainly does not wait for a disk: each entry puts at most one value, and no value
+    /// expires meanwhile.
+    pub fn applies_in_memory(&self, entries: &[MachineEntry]) -> bool {
+        let (mut clock_ms, mut due_ms) = (self.clock.ms, self.expiries.next_ms());
+        for entry in entries.iter().filter(|entry| !entry.payload.is_empty()) {
+            let command = decode(&entry.payload).ok().filter(|_| entry.kind == EntryKind::Normal);
+            let Some(command) =
+                command.filter(|command| command.program.is_none() && command.ops().len() <= 1)
+            else {
+                return false;
+            };
+            clock_ms = clock_ms.max(command.time_ms);
+            for op in command.ops() {
+                let Op::Put { record, .. } = op else { return false };
+                if record.expiry_ms() != 0 {
+                    due_ms = due_ms.min(record.expiry_ms());
+                }
+            }
+        }
+        clock_ms < due_ms && self.engine.applies_in_memory()
+    }
+}

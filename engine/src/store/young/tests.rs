@@ -1,0 +1,83 @@
+//! Compares young values in front of a map with a map alone.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::*;
+
+type Map = BTreeMap<Bytes, Bytes>;
+
+/// Returns keys that fit into the tree's nodes, and longer ones.
+fn key(number: u16) -> Bytes {
+    number.to_be_bytes().repeat(usize::from(1 + number % 20)).into()
+}
+
+fn store(map: &mut Map, write: Write<'_>) {
+    match write {
+        Write::Put { key, value } => map.insert(key.to_vec().into(), value.to_vec().into()),
+        Write::Delete { key } => map.remove(key),
+        Write::DeleteRange { .. } => unreachable!("no test removes a range"),
+    };
+}
+
+fn compare(young: &Young, stored: &Map, model: &Map, (start, end, limit): (u16, u16, usize)) {
+    let (start, end) = (key(start), key(end));
+    let look = |map: &Map| map.get(&start).cloned().map_or(Lookup::Missing, Lookup::Found);
+    assert_eq!(young.get(&start).unwrap_or_else(|| look(stored)), look(model));
+    let is_in = |(key, _): &(&Bytes, &Bytes)| (&start..&end).contains(key);
+    let keys = |visit: &mut KeyVisitor<'_>| {
+        let _ = stored.iter().filter(is_in).try_for_each(|(key, _)| visit(key, None));
+        Ok::<(), Infallible>(())
+    };
+    let load = |key: &[u8]| {
+        assert_eq!(young.get(key), None, "a hidden value is not read");
+        Ok(stored[key].clone())
+    };
+    let Ok(page) = young.scan(&start[..]..&end[..], limit, 3000, keys, load);
+    assert_eq!(page, ScanPage::of(model.iter().filter(is_in), limit, 3000));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn reads_and_stored_states_match_the_model(
+        steps in vec((0..600_u16, any::<bool>(), 0..300_u16, (0..600_u16, 0..600_u16, 0..200_usize)), 0..1000),
+    ) {
+        let (mut young, mut stored, mut states) = (Young::default(), Map::new(), vec![Map::new()]);
+        let mut earlier = (young.clone(), stored.clone(), Map::new());
+        for (index, (number, is_put, action, range)) in (1_u64..).zip(steps) {
+            let (key, value, mut model) = (key(number), index.to_le_bytes(), states[states.len() - 1].clone());
+            let write = if is_put { Write::Put { key: &key, value: &value } } else { Write::Delete { key: &key } };
+            young.apply(&WriteSet { applied: Applied { index, term: 1 }, writes: &[write], shared: &[] });
+            store(&mut model, write);
+            states.push(model.clone());
+            // A flush fails (0), has stored the table (1), or is complete (2).
+            if action < 3 && let Some((table, applied)) = young.freeze() && action > 0 {
+                earlier = (young.clone(), stored.clone(), model.clone());
+                table.writes().for_each(|write| store(&mut stored, write));
+                prop_assert_eq!(&stored, &states[usize::try_from(applied.index).unwrap()]);
+                if action == 2 {
+                    young.release();
+                }
+            }
+            compare(&young, &stored, &model, range);
+            compare(&earlier.0, &earlier.1, &earlier.2, range);
+        }
+    }
+}
+
+#[test]
+fn shared_values_are_not_copied_and_overwritten_ones_are_not_stored() {
+    let (mut young, shared) = (Young::default(), [Bytes::from(vec![7; 4096])]);
+    let writes = [&[1; 4096], &shared[0][..]].map(|value| Write::Put { key: b"key", value });
+    young.apply(&WriteSet { applied: Applied { index: 1, term: 1 }, writes: &writes, shared: &shared });
+    assert!(matches!(young.get(b"key"), Some(Lookup::Found(value)) if value.as_ptr() == shared[0].as_ptr()));
+    assert!(young.freeze().unwrap().0.writes().eq([writes[1]]));
+    assert!(young.bytes() > 2 * 4096);
+    young.release();
+    assert!(young.bytes() == 0 && young.freeze().is_none());
+}
