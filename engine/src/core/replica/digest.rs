@@ -231,7 +231,7 @@ impl Digests {
         let part = self.part.take().expect("just seen");
         let difference = difference(&part);
         self.found.extend(difference.iter().flat_map(|it| &it.nodes));
-        match part.own {
+        match part.own.filter(|_| part.hashes.len() > 1 || missing.is_empty()) {
             Some(Digest { next, .. }) => {
                 if next.is_none() {
                     self.found_before = std::mem::take(&mut self.found);
@@ -239,7 +239,7 @@ impl Digests {
                 (self.next, self.unanswered) = (next, missing);
             }
             // The end of the part is not known: this replica has not applied the entry in time, or dropped the digest.
-            // The round continues with the same part.
+            // Or no other replica has answered, so nothing was compared. The round continues with the same part.
             None => self.next = Some(part.first),
         }
         Some((part.hashes.len(), difference))
