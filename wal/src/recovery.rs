@@ -7,6 +7,7 @@
 //!    began. A generation is void from where the next one began, and must be readable up to there.
 //! 2. *The tail.* In the last generation, the log ends at the first batch that cannot be read. But if any
 //!    batch, wherever it lies, says that more was flushed, then acknowledged records are lost.
+//!    Segments are used in order, so after a segment without any batch, only the first batch of the following ones is read.
 //! 3. *The front.* The log begins at the highest `oldest_lsn` in any batch. Earlier segments were purged;
 //!    later ones must exist.
 //! 4. *Damage.* If acknowledged records are lost, the log is *surveyed*: recovery reads past every hole, to
@@ -182,7 +183,10 @@ impl Recovery {
         self.begin_segment(pass, 0);
     }
 
-    fn begin_segment(&mut self, pass: Pass, at: usize) {
+    fn begin_segment(&mut self, pass: Pass, mut at: usize) {
+        if pass == Pass::Strict && self.chain.defect().is_none() {
+            at += self.chain.links[at..].iter().take_while(|link| self.scan.is_spare(link)).count();
+        }
         match self.chain.links.get(at) {
             Some(link) => {
                 self.scan.begin_segment(link);

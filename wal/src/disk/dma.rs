@@ -13,7 +13,7 @@
 //! opening a segment waits for its lock: otherwise an old write could land in a segment that is in use again.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -36,6 +36,11 @@ use crate::width::{len_of, to_u64};
 
 /// Number of zeros written at once while filling a segment: small enough not to delay a batch.
 const FILL_BYTES: usize = 1 << 20;
+/// Number of reads in flight during recovery, so that the disk works while records are checked.
+const READS_AHEAD: usize = 4;
+
+/// Reads of consecutive extents that recovery will probably ask for.
+type ReadAhead = VecDeque<(ReadExtent, glommio::Task<io::Result<DmaRead>>)>;
 
 /// The folder of one core's WAL. Clones refer to the same disk; several tasks of one executor may call its
 /// methods concurrently.
@@ -76,16 +81,18 @@ impl DmaDisk {
         drop(probed.map_err(|source| disk.folder_failed(source))?);
         let files = disk.open_segments().await?;
         let mut recovery = Recovery::new(config, files)?;
+        let mut ahead = ReadAhead::new();
         while let Some(request) = recovery.poll_read() {
             let extent = ReadExtent {
                 segment: request.segment,
                 offset_bytes: request.offset_bytes,
                 len_bytes: request.len_bytes,
             };
-            let bytes = disk.read_extent(extent).await;
+            let bytes = disk.read_ahead(extent, &mut ahead).await;
             let bytes = bytes.map_err(|source| disk.failed(extent.segment, extent.offset_bytes, source))?;
             recovery.on_read(bytes.as_ref())?;
         }
+        finish_reads(&mut ahead).await;
         let recovered = recovery.finish(folder::random().map_err(|source| disk.folder_failed(source))?)?;
         // A write that was in progress when a process was killed may have been read from the drive's cache.
         // It counts as flushed from now on, so it must be synced.
@@ -144,6 +151,21 @@ impl DmaDisk {
     async fn read_extent(&self, extent: ReadExtent) -> io::Result<DmaRead> {
         let file = self.file(extent.segment)?;
         file.read_at_aligned(extent.offset_bytes, extent.len_bytes).await.map(DmaRead).map_err(plain)
+    }
+
+    /// Reads an extent for recovery, and starts to read the following ones.
+    async fn read_ahead(&self, extent: ReadExtent, ahead: &mut ReadAhead) -> io::Result<DmaRead> {
+        if ahead.front().is_some_and(|(expected, _)| *expected != extent) {
+            finish_reads(ahead).await;
+        }
+        // Recovery first reads only the head of each file.
+        let count = if extent.offset_bytes == 0 { 1 } else { READS_AHEAD };
+        for position in ahead.len()..count {
+            let offset_bytes = extent.offset_bytes + to_u64(position * extent.len_bytes);
+            let (disk, next) = (self.clone(), ReadExtent { offset_bytes, ..extent });
+            ahead.push_back((next, glommio::spawn_local(async move { disk.read_extent(next).await })));
+        }
+        ahead.pop_front().expect("at least one read was started").1.await
     }
 
     async fn create(&self, header: &SegmentHeader) -> io::Result<()> {
@@ -262,6 +284,13 @@ impl DmaDisk {
 
     fn folder_failed(&self, source: io::Error) -> OpenError {
         OpenError::Folder { path: self.inner.dir.clone(), source }
+    }
+}
+
+/// Waits for reads that are not needed, because they keep their files open and locked.
+async fn finish_reads(ahead: &mut ReadAhead) {
+    for (_, read) in ahead.drain(..) {
+        let _ = read.await;
     }
 }
 

@@ -71,6 +71,8 @@ pub(super) struct Link {
     pub(super) bytes: u64,
     pub(super) file_bytes: u64,
     pub(super) seed: SegmentSeed,
+    /// Identifies the process that made the segment.
+    pub(super) nonce: u64,
     pub(super) first: Option<BatchHeader>,
     /// Position at which the next generation began: batches from there on are void. `None` in the last
     /// generation.
@@ -126,6 +128,7 @@ impl Chain {
                     bytes: header.segment_bytes.min(head.file.bytes) / BLOCK * BLOCK,
                     file_bytes: head.file.bytes,
                     seed: header.seed(),
+                    nonce: header.nonce,
                     first: head.first,
                     void_from: head.first.and_then(|first| void_from(first.generation)),
                     gap_before: None,

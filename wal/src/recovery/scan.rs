@@ -91,6 +91,8 @@ pub(super) struct Scan {
     oldest_lsn: Lsn,
     /// True if a valid batch was seen that is not part of the log.
     saw_dropped: bool,
+    /// The nonce of the current segment, until a batch is found in it.
+    unused: Option<u64>,
     /// Set while surveying damage: continue past holes before this position.
     survey: Option<Lsn>,
     /// Losses that are known to be dealt with, in a survey.
@@ -113,6 +115,7 @@ impl Scan {
             flushed_lsn: Lsn(0),
             oldest_lsn: Lsn(0),
             saw_dropped: false,
+            unused: None,
             survey,
             resolved: Vec::new(),
             losses: Vec::new(),
@@ -127,8 +130,14 @@ impl Scan {
         self.oldest_lsn
     }
 
+    /// True if `link` is a spare: it starts with no batch, and the segment that its process made before it has none at all.
+    pub(super) fn is_spare(&self, link: &Link) -> bool {
+        link.first.is_none() && self.unused == Some(link.nonce)
+    }
+
     pub(super) fn begin_segment(&mut self, link: &Link) {
         self.carry.clear();
+        self.unused = link.first.is_none().then_some(link.nonce);
         self.at = BLOCK;
         self.mode = match (link.first, self.next) {
             (None, _) => {
@@ -292,6 +301,7 @@ impl Scan {
     }
 
     fn note(&mut self, header: &BatchHeader) {
+        self.unused = None;
         self.flushed_lsn = self.flushed_lsn.max(header.flushed_lsn);
         self.oldest_lsn = self.oldest_lsn.max(header.oldest_lsn);
     }
@@ -339,8 +349,8 @@ impl Scan {
             return None;
         }
         match self.check_records(link, &header, &rest[..len]) {
-            Ok(()) => {
-                self.apply_records(link, &header, &rest[..len]);
+            Ok(records) => {
+                self.apply_records(link, &header, &records);
                 Some(len)
             }
             Err((offset, why)) => {
@@ -355,24 +365,24 @@ impl Scan {
         }
     }
 
-    fn check_records(
+    fn check_records<'a>(
         &self,
         link: &Link,
         header: &BatchHeader,
-        batch: &[u8],
-    ) -> Result<(), (u64, &'static str)> {
+        batch: &'a [u8],
+    ) -> Result<Vec<RecordView<'a>>, (u64, &'static str)> {
         let end = header.records_end();
-        let (mut at, mut count) = (BATCH_HEADER_BYTES, 0_u32);
+        let (mut at, mut records) = (BATCH_HEADER_BYTES, Vec::new());
         while at < end {
             let offset = self.at + to_u64(at);
             let view = RecordView::parse(link.seed, offset, &batch[at..end]).map_err(|why| (offset, why))?;
             at += view.len_bytes();
-            count += 1;
+            records.push(view);
         }
-        if count != header.records {
+        if records.len() != to_usize(header.records) {
             return Err((self.at, "the number of records differs from the batch header"));
         }
-        Ok(())
+        Ok(records)
     }
 
     /// Applies the valid records of a damaged batch, and notes the streams of the others. Returns false if
@@ -399,14 +409,12 @@ impl Scan {
         true
     }
 
-    fn apply_records(&mut self, link: &Link, header: &BatchHeader, batch: &[u8]) {
-        let end = header.records_end();
+    fn apply_records(&mut self, link: &Link, header: &BatchHeader, records: &[RecordView<'_>]) {
         let (mut at, mut lsn) = (BATCH_HEADER_BYTES, header.first_lsn);
         self.replay.enter(link, header.first_lsn);
-        while at < end {
+        for view in records {
             let offset = self.at + to_u64(at);
-            let view = RecordView::parse(link.seed, offset, &batch[at..end]).expect("checked before");
-            if let Err(why) = self.replay.apply(&view, lsn, link.id, offset) {
+            if let Err(why) = self.replay.apply(view, lsn, link.id, offset) {
                 let why = format!("{why} ({})", view.stream);
                 self.definite.get_or_insert(Hole { segment: link.id, offset, lsn, why });
             }
