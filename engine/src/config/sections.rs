@@ -241,7 +241,7 @@ impl Default for WalSection {
             batch_bytes_max: MIB,
             inflight_max: 4,
             pool_min: 4,
-            pool_max: 16,
+            pool_max: 20,
             cache_bytes: 128 * MIB,
             retain_bytes: 1024 * MIB,
         }

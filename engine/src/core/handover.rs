@@ -3,9 +3,9 @@
 //!
 //! A leader sends entries while its own write is in flight, so its groups do not wait for its disk. But the
 //! cause of one slow write makes the next one slow, and each election, new group or restart waits for the
-//! disk. So a core whose log takes longer than `slow_write` for a batch hands its groups over to followers
-//! that keep up, as long as there are any. A log that cannot grow completes no batch at all, so the time for
-//! which it has had no segment to write to counts as well.
+//! disk. So a core whose log takes longer than `slow_write` for a record, including the time in its queue,
+//! hands its groups over to followers that keep up, as long as there are any. A log that cannot grow completes
+//! no batch at all, so the time for which it has had no segment to write to counts as well.
 
 use raft::Nanos;
 

@@ -17,6 +17,7 @@ use wal::{BatchId, Lsn, SegmentTask, StreamId, Wal};
 
 use super::{Effect, ReplicaId};
 use crate::convert;
+use crate::width::u64_of;
 
 /// Pause after a failed segment task.
 const SEGMENT_PAUSE: Nanos = Nanos::from_millis(500);
@@ -53,6 +54,8 @@ pub(super) struct Log {
 pub(super) struct Unflushed {
     pub replica: ReplicaId,
     pub ready: ReadyId,
+    /// Time at which it began to wait.
+    pub since: Nanos,
     /// Messages that promise what the records say.
     pub messages: Vec<Message>,
 }
@@ -158,20 +161,26 @@ impl Log {
         }
     }
 
-    /// Lets an idle log create spare segments, until all its files take `bytes`. Filling a new segment with zeros
+    /// Lets an idle log create spare segments, until it can grow to `bytes`. Filling a new segment with zeros
     /// under load would double the bytes that the log writes.
     pub fn prepare_if_idle(&mut self, now: Nanos, bytes: u64) {
         let mut wal = self.wal.borrow_mut();
         let is_idle = wal.end_lsn().0 - self.period.1.0 <= IDLE_BYTES_MAX;
         if !is_idle || now.since(self.period.0) >= IDLE_PERIOD {
             self.period = (now, wal.end_lsn());
+            // A full log still needs its spares, and one segment while the oldest is released.
+            let bytes = bytes.saturating_add(u64_of(wal.config().pool_min + 1) * wal.config().segment_bytes);
             wal.prepare_spares(if is_idle && self.has_ample_space && !self.is_confined { bytes } else { 0 });
         }
     }
 
     /// Checks whether writes take longer than `limit` (zero: no limit), and logs a warning when that begins.
     pub fn check(&mut self, now: Nanos, limit: Nanos) -> Slowness {
-        let (slowest, stuck) = (self.watch.slowest(now), self.watch.stuck_for(now));
+        // A disk may complete each write in time, and still fall further and further behind. On a full disk, records wait
+        // for another reason.
+        let oldest = self.unflushed.front().filter(|_| !self.is_confined && self.watch.stuck_since.is_none());
+        let backlog = oldest.map_or(Nanos::ZERO, |(_, waiting)| now.since(waiting.since));
+        let (slowest, stuck) = (self.watch.slowest(now).max(backlog), self.watch.stuck_for(now));
         let over = |time: Nanos| limit > Nanos::ZERO && time >= limit;
         let found = Slowness { is_slow: over(slowest), is_stuck: over(stuck) };
         let was_slow = replace(&mut self.is_slow, found.is_slow || found.is_stuck);

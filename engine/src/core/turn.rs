@@ -176,7 +176,8 @@ impl Core {
         self.prepare_children(shard, &ready.committed);
         let replica = self.shards.replica_mut(shard);
         self.lane.queued_bytes += replica.apply.push(ready.committed, self.now);
-        let waiting = Unflushed { replica: id, ready: ready.id, messages: ready.persisted_messages };
+        let waiting =
+            Unflushed { replica: id, ready: ready.id, since: self.now, messages: ready.persisted_messages };
         if let Some(flushed) = self.log.await_flush(lsn, waiting) {
             self.persisted(flushed);
         }

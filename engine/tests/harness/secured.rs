@@ -65,7 +65,7 @@ impl Secured {
             let addresses = Addresses::of(&[7051, 7061, 63791, 64791, 8081].map(address));
             self.nodes.push(Node::new(id as u64, addresses, self.path(&format!("shop/node-{id}"))));
             self.run(&format!(
-                "sed -i 's/^segment_bytes = [0-9]*/segment_bytes = 20971520/; s/^pool_min = 4/pool_min = 2/; s/^pool_max = 16/pool_max = 2/' shop/node-{id}/ringkv.toml"
+                "sed -i 's/^segment_bytes = [0-9]*/segment_bytes = 20971520/; s/^pool_min = 4/pool_min = 2/; s/^pool_max = [0-9]*/pool_max = 2/' shop/node-{id}/ringkv.toml"
             ));
         }
         self.nodes[id - 1].start_with(|command| {

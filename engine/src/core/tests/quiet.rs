@@ -159,6 +159,30 @@ fn a_core_with_a_slow_log_hands_its_groups_over_within_a_second() {
 }
 
 #[test]
+fn a_core_whose_log_falls_behind_hands_over_although_each_write_is_in_time() {
+    let mut cluster = Cluster::with(Settings {
+        slow_write: Nanos::from_millis(300),
+        inflight_bytes_max: 64 << 20,
+        ..Settings::default()
+    });
+    cluster.pass(20_000);
+    let leader = cluster.leader_of("k");
+    let config = cluster.node(leader).core.log.wal.borrow().config().clone();
+    let large = "x".repeat(60 << 10);
+    for _ in 0..10 {
+        // Each write takes 100 ms, and twice as much arrives meanwhile as the writes in flight contain.
+        cluster.node(leader).disk_works = false;
+        for _ in 0..2 * config.inflight_max * config.batch_bytes_max / large.len() {
+            cluster.ask(leader, put("k", &large), "k");
+            cluster.settle();
+        }
+        cluster.pass(100);
+        cluster.node(leader).release_writes();
+    }
+    assert_ne!(cluster.leader_of("k"), leader);
+}
+
+#[test]
 fn a_process_transfers_its_leaderships_before_it_ends() {
     let mut cluster = sleeping();
     let leader = cluster.leader_of("k");
