@@ -25,7 +25,13 @@ pub fn wal_io(io: WalIo) -> wal::disk::Io {
 
 /// Converts a Raft entry to one of the log.
 pub fn wal_entry(entry: Entry) -> wal::Entry {
-    wal::Entry { index: entry.index.0, term: entry.term.0, kind: entry.kind.into(), payload: entry.data }
+    wal::Entry {
+        index: entry.index.0,
+        term: entry.term.0,
+        kind: entry.kind.into(),
+        payload: entry.data,
+        checksum: entry.checksum,
+    }
 }
 
 /// Converts an entry of the log to one of Raft.
@@ -39,6 +45,7 @@ pub fn raft_entry(entry: wal::Entry) -> Entry {
         index: Index(entry.index),
         kind: EntryKind::try_from(entry.kind).expect("the log holds only kinds that Raft wrote"),
         data: entry.payload,
+        checksum: entry.checksum,
     }
 }
 
@@ -219,7 +226,13 @@ pub fn raft_message(message: GroupMessage) -> Option<Message> {
 }
 
 fn peer_entry(entry: Entry) -> PeerEntry {
-    PeerEntry { term: entry.term.0, index: entry.index.0, kind: entry.kind.into(), data: entry.data }
+    PeerEntry {
+        term: entry.term.0,
+        index: entry.index.0,
+        kind: entry.kind.into(),
+        data: entry.data,
+        checksum: entry.checksum,
+    }
 }
 
 fn entry_in(entry: PeerEntry) -> Option<Entry> {
@@ -227,7 +240,7 @@ fn entry_in(entry: PeerEntry) -> Option<Entry> {
     // Copied, because the entry stays in the log's cache for long, and must not keep the whole received frame
     // in memory.
     let data = bytes::Bytes::copy_from_slice(&entry.data);
-    Some(Entry { term: Term(entry.term), index: Index(entry.index), kind, data })
+    Some(Entry { term: Term(entry.term), index: Index(entry.index), kind, data, checksum: entry.checksum })
 }
 
 fn append_result_out(result: AppendResult) -> peer::AppendResult {

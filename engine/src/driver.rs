@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use gateway::Gateway;
 use net::map::ClusterMap;
+use net::protocol::{Answer, Op};
 use net::transport::ConnectionConfig;
 use net::types::Limits;
 use raft::Nanos;
@@ -287,7 +288,8 @@ impl Driver {
     /// [`TURN_MAX`]), and carries out the effects.
     fn turn(self: &Rc<Self>) {
         let mut core = self.core.borrow_mut();
-        core.handle(self.clock.read());
+        let (now, wall_ms) = self.clock.read();
+        core.handle(Event::Tick { now, wall_ms });
         let begun = Instant::now();
         let mut handled = 0u32;
         while let Some(event) = self.inbox.pop() {
@@ -309,6 +311,11 @@ impl Driver {
             self.inbox.tick();
         }
         self.feed_readers();
+    }
+
+    /// Answers a read without a turn, if possible.
+    fn read_now(&self, shard: u32, namespace: u8, op: &Op) -> Option<Answer> {
+        self.core.borrow_mut().read_now(|| self.clock.read(), shard, namespace, op)
     }
 
     /// Passes reads to the reader threads in batches. Their number is limited, because the answers are held
@@ -338,7 +345,7 @@ impl Driver {
                 let origin = crate::core::Origin { core: self.mesh.core, connection };
                 self.mesh.send(core, MeshMessage::Request(origin, request));
             }
-            Effect::Send { node, core, messages } => self.peers.send(node, core, &messages),
+            Effect::Send { node, core, messages } => self.peers.send(node, core, messages),
             Effect::WriteWal(batch) => self.disk.write(batch),
             Effect::Segment(task) => self.disk.segment(task),
             Effect::ReadWal { replica, fetch, plan } => self.disk.read(replica, fetch, plan),

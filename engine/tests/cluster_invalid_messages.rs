@@ -15,6 +15,7 @@ use harness::{Cluster, FakePeer, MIB, Settings, Wire, key_in, until};
 use net::map::encode_map;
 use net::peer::{AppendResult, GroupBody, GroupMessage, MapChange, PeerEntry, ShardReport};
 use net::protocol::{Answer, Mutation, Op, WriteConsistency};
+use raft::Checksum;
 
 /// Time within which nodes agree again after invalid messages.
 const SOON: Duration = Duration::from_secs(30);
@@ -59,7 +60,13 @@ const EXTREMES: [u64; 8] = [0, 1, 3, 1 << 32, 1 << 40, 1 << 62, u64::MAX >> 1, u
 
 /// Returns messages of every kind about position `at`.
 fn bodies(at: u64, node: u64) -> Vec<GroupBody> {
-    let entry = |index: u64| PeerEntry { term: at, index, kind: 0, data: Bytes::from_static(b"nonsense") };
+    let entry = |index: u64| PeerEntry {
+        term: at,
+        index,
+        kind: 0,
+        data: Bytes::from_static(b"nonsense"),
+        checksum: Checksum::UNKNOWN,
+    };
     let report = ShardReport {
         shard: u32::try_from(at).unwrap_or(u32::MAX),
         term: at,

@@ -3,6 +3,7 @@
 #![allow(missing_docs)]
 
 use bytes::{Bytes, BytesMut};
+use checksum::Checksum;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use net::peer::{GroupBody, GroupMessage, PeerEncoder, PeerEntry, decode_messages};
 use net::protocol::{Encoder, Mutation, Op, Request, WriteConsistency, decode_request};
@@ -31,7 +32,13 @@ fn appends(count: u32) -> Vec<GroupMessage> {
         body: GroupBody::Append {
             prev_index: 10,
             prev_term: 3,
-            entries: vec![PeerEntry { term: 3, index: 11, kind: 0, data: data.clone() }],
+            entries: vec![PeerEntry {
+                term: 3,
+                index: 11,
+                kind: 0,
+                data: data.clone(),
+                checksum: Checksum::UNKNOWN,
+            }],
             commit: 9,
             round: 4,
         },

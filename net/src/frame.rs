@@ -15,11 +15,14 @@
 //! slices of the read buffer; after a fatal [`FrameError`] the decoder returns no more frames.
 
 mod decoder;
+mod send_buffer;
 
 pub use decoder::FrameDecoder;
+pub use send_buffer::{FrameSink, SendBuffer};
 
 use crate::types::{RequestId, wide};
 use bytes::{BufMut, Bytes, BytesMut};
+use checksum::Checksum;
 
 /// Length of a frame header.
 pub const HEADER_BYTES: usize = 32;
@@ -202,10 +205,7 @@ pub struct FrameWriter<'a> {
     start: usize,
     /// End of the frame in `out`.
     end: usize,
-    kind: FrameKind,
-    id: RequestId,
-    meta_bytes: u32,
-    payload_bytes: u32,
+    header: OpenHeader,
     finished: bool,
 }
 
@@ -222,27 +222,13 @@ impl<'a> FrameWriter<'a> {
         payload_bytes: usize,
         limit: u32,
     ) -> Result<FrameWriter<'a>, FrameTooLong> {
-        let length = u64::try_from(meta.len().saturating_add(payload_bytes)).unwrap_or(u64::MAX);
-        let (Ok(meta_len), Ok(payload_len), true) =
-            (u32::try_from(meta.len()), u32::try_from(payload_bytes), length <= u64::from(limit))
-        else {
-            return Err(FrameTooLong { length, limit });
-        };
+        let header = OpenHeader::new(kind, id, meta.len(), payload_bytes, limit)?;
         let start = out.len();
         let total = HEADER_BYTES + meta.len() + payload_bytes;
         out.reserve(total);
         out.put_bytes(0, HEADER_BYTES);
         out.put_slice(meta);
-        Ok(FrameWriter {
-            out,
-            start,
-            end: start + total,
-            kind,
-            id,
-            meta_bytes: meta_len,
-            payload_bytes: payload_len,
-            finished: false,
-        })
+        Ok(FrameWriter { out, start, end: start + total, header, finished: false })
     }
 
     /// Appends a piece of the payload. An outgoing value is copied only here.
@@ -258,15 +244,7 @@ impl<'a> FrameWriter<'a> {
     pub fn finish(mut self) {
         assert_eq!(self.out.len(), self.end, "payload is not as long as announced");
         let (header, body) = self.out[self.start..].split_at_mut(HEADER_BYTES);
-        header[0..2].copy_from_slice(&MAGIC);
-        header[2] = FRAME_VERSION;
-        header[3] = self.kind.code();
-        header[8..16].copy_from_slice(&self.id.0.to_le_bytes());
-        header[16..20].copy_from_slice(&self.meta_bytes.to_le_bytes());
-        header[20..24].copy_from_slice(&self.payload_bytes.to_le_bytes());
-        header[24..28].copy_from_slice(&crc32c::crc32c(body).to_le_bytes());
-        let checksum = crc32c::crc32c(&header[..HEADER_CHECKED_BYTES]);
-        header[HEADER_CHECKED_BYTES..].copy_from_slice(&checksum.to_le_bytes());
+        header.copy_from_slice(&self.header.close(crc32c::crc32c(body)));
         self.finished = true;
     }
 }
@@ -276,6 +254,63 @@ impl Drop for FrameWriter<'_> {
         if !self.finished {
             self.out.truncate(self.start);
         }
+    }
+}
+
+/// Writes a frame without an id. It does not read pieces whose checksum is known, and `out` need not copy them.
+pub(crate) fn write_shared<'a>(
+    out: &mut impl FrameSink,
+    kind: FrameKind,
+    meta: &[u8],
+    payload: impl Iterator<Item = (&'a Bytes, Checksum)> + Clone,
+    limit: u32,
+) -> Result<(), FrameTooLong> {
+    let (mut payload_bytes, mut crc) = (0, crc32c::crc32c(meta));
+    for (piece, checksum) in payload.clone() {
+        payload_bytes += piece.len();
+        crc = checksum.append_to(crc, piece);
+    }
+    let header = OpenHeader::new(kind, RequestId(0), meta.len(), payload_bytes, limit)?;
+    out.tail().put_slice(&header.close(crc));
+    out.tail().put_slice(meta);
+    payload.for_each(|(piece, _)| out.share(piece));
+    Ok(())
+}
+
+/// The header of an outgoing frame, without its checksums.
+#[derive(Clone, Copy, Debug)]
+struct OpenHeader([u8; HEADER_BYTES]);
+
+impl OpenHeader {
+    fn new(
+        kind: FrameKind,
+        id: RequestId,
+        meta_bytes: usize,
+        payload_bytes: usize,
+        limit: u32,
+    ) -> Result<OpenHeader, FrameTooLong> {
+        let length = u64::try_from(meta_bytes.saturating_add(payload_bytes)).unwrap_or(u64::MAX);
+        let (Ok(meta_bytes), Ok(payload_bytes), true) =
+            (u32::try_from(meta_bytes), u32::try_from(payload_bytes), length <= u64::from(limit))
+        else {
+            return Err(FrameTooLong { length, limit });
+        };
+        let mut header = [0; HEADER_BYTES];
+        header[0..2].copy_from_slice(&MAGIC);
+        header[2] = FRAME_VERSION;
+        header[3] = kind.code();
+        header[8..16].copy_from_slice(&id.0.to_le_bytes());
+        header[16..20].copy_from_slice(&meta_bytes.to_le_bytes());
+        header[20..24].copy_from_slice(&payload_bytes.to_le_bytes());
+        Ok(OpenHeader(header))
+    }
+
+    fn close(self, body_checksum: u32) -> [u8; HEADER_BYTES] {
+        let OpenHeader(mut header) = self;
+        header[24..28].copy_from_slice(&body_checksum.to_le_bytes());
+        let checksum = crc32c::crc32c(&header[..HEADER_CHECKED_BYTES]);
+        header[HEADER_CHECKED_BYTES..].copy_from_slice(&checksum.to_le_bytes());
+        header
     }
 }
 

@@ -38,6 +38,7 @@ pub mod transport;
 pub mod types;
 pub mod version;
 
+pub use checksum::Checksum;
 pub use client::{ClientConfig, ClientError, ConnectError};
 #[cfg(any(feature = "glommio", feature = "tokio"))]
 pub use client::{PutOptions, ScanPage, Swap};

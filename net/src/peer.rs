@@ -23,6 +23,7 @@ pub use snapshot::{
 use crate::map::SlotRange;
 use crate::version::{Level, Versions};
 use bytes::Bytes;
+use checksum::Checksum;
 
 /// Versions of the peer protocol that this build supports. They determine how the hellos and frames are read. What
 /// the messages and log entries may contain depends on the feature level of the cluster.
@@ -354,6 +355,8 @@ pub struct PeerEntry {
     pub kind: u8,
     /// The data of the entry.
     pub data: Bytes,
+    /// The checksum of the data. The sender derives the frame's checksum from it, so a valid frame confirms it.
+    pub checksum: Checksum,
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! same message.
 
 use bytes::{Bytes, BytesMut};
+use checksum::Checksum;
 use net::frame::{Frame, FrameDecoder, FrameKind, FrameWriter};
 use net::map::{ClusterMap, NodeInfo, ReplicaInfo, ShardInfo, SlotRange};
 use net::peer::{
@@ -48,7 +49,13 @@ fn group_message(body: GroupBody) -> GroupMessage {
 }
 
 fn bodies() -> Vec<GroupBody> {
-    let entry = |index| PeerEntry { term: 8, index, kind: 1, data: Bytes::from_static(b"entry data") };
+    let entry = |index| PeerEntry {
+        term: 8,
+        index,
+        kind: 1,
+        data: Bytes::from_static(b"entry data"),
+        checksum: Checksum::UNKNOWN,
+    };
     vec![
         GroupBody::PreVote { last_index: 4, last_term: 3 },
         GroupBody::PreVoteResponse { granted: true },

@@ -1,6 +1,7 @@
 //! Log entries, and the state of a node that must survive a crash.
 
 use bytes::Bytes;
+use checksum::Checksum;
 
 use crate::error::UnknownEntryKind;
 use crate::types::{Index, NodeId, Term};
@@ -54,6 +55,8 @@ pub struct Entry {
     pub kind: EntryKind,
     /// The payload. A clone shares its memory.
     pub data: Bytes,
+    /// The checksum of the payload, for the log and the transport.
+    pub checksum: Checksum,
 }
 
 impl Entry {

@@ -37,6 +37,7 @@ pub mod storage;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
+pub use checksum::Checksum;
 pub use confchange::{ConfChange, ConfChangeStep};
 pub use config::Config;
 pub use entry::{ConfState, ENTRY_OVERHEAD_BYTES, Entry, EntryKind, HardState, InitialState, SnapshotMeta};

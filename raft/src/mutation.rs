@@ -91,6 +91,10 @@ pub enum Mutation {
     SkipFrozenTable,
     /// Young values: a table is stored with the position of later writes.
     StoreLatestPosition,
+    /// A read between turns checks the lease with the time of the last turn.
+    ReadWithOldClock,
+    /// A read between turns does not wait until the commit index is applied.
+    ReadBeforeApply,
 }
 
 /// Every mutation with its name on command lines.
@@ -136,6 +140,8 @@ pub const ALL: &[(&str, Mutation)] = &[
     ("forget-young-removal", Mutation::ForgetYoungRemoval),
     ("skip-frozen-table", Mutation::SkipFrozenTable),
     ("store-latest-position", Mutation::StoreLatestPosition),
+    ("read-with-old-clock", Mutation::ReadWithOldClock),
+    ("read-before-apply", Mutation::ReadBeforeApply),
 ];
 
 #[cfg(feature = "mutations")]

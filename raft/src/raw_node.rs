@@ -144,6 +144,12 @@ impl<S: LogStorage> RawNode<S> {
         self.raft.read_index(context, now)
     }
 
+    /// Returns the index that a linearizable read must see, if this leader's lease is valid at `now`. Unlike
+    /// [`RawNode::read_index`], it never causes a `Ready`.
+    pub fn lease_index(&mut self, now: Nanos) -> Option<Index> {
+        self.raft.lease_index(now)
+    }
+
     /// Transfers the leadership to `to` once it has the whole log. Gives up after an election timeout.
     ///
     /// # Errors

@@ -7,6 +7,7 @@
 mod node;
 
 use bytes::Bytes;
+use checksum::Checksum;
 use raft::{
     AppendResult, ConfChange, ConfChangeStep, ConfState, Entry, EntryKind, Index, LogStorage, MemStorage,
     MessageBody, Nanos, NodeId, ProposeConfError, RawNode, Role, Round, SnapshotMeta, StepError, Term,
@@ -24,7 +25,13 @@ fn voters(ids: &[u64]) -> ConfState {
 
 fn change_entry(index: u64, term: u64, step: ConfChangeStep) -> Entry {
     let data = ConfChange::one(step).encode();
-    Entry { term: Term(term), index: Index(index), kind: EntryKind::ConfChange, data }
+    Entry {
+        term: Term(term),
+        index: Index(index),
+        kind: EntryKind::ConfChange,
+        data,
+        checksum: Checksum::UNKNOWN,
+    }
 }
 
 /// Returns node 1 as leader of term 1 with `count` voters, all of which hold its first entry.

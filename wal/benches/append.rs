@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use checksum::Checksum;
 use criterion::{BenchmarkId, Criterion, Throughput};
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use wal::disk::dma::DmaDisk;
@@ -200,7 +201,16 @@ async fn worker(
                 if index.is_multiple_of(COMPACT_EVERY) {
                     wal.compact_to(STREAM, index - COMPACT_EVERY / 2, 1);
                 }
-                wal.append(STREAM, &[Entry { index, term: 1, kind: 0, payload: payload.clone() }]);
+                wal.append(
+                    STREAM,
+                    &[Entry {
+                        index,
+                        term: 1,
+                        kind: 0,
+                        payload: payload.clone(),
+                        checksum: Checksum::UNKNOWN,
+                    }],
+                );
             }
             wal.poll_write()
         };

@@ -24,6 +24,7 @@ mod wal;
 mod width;
 
 pub use batch::{BatchHeader, WriteBatch};
+pub use checksum::Checksum;
 pub use config::{ConfigError, RecoveryMode, WalConfig};
 pub use error::{CorruptRecord, ReadError, RecoveryError};
 pub use pool::SegmentTask;

@@ -18,6 +18,7 @@
 //! which streams lost nothing.
 
 use bytes::Bytes;
+use checksum::Checksum;
 
 use crate::segment::SegmentSeed;
 use crate::types::{Entry, Lsn, StreamId, StreamState};
@@ -130,7 +131,9 @@ impl Record {
         put_u64(buf, 24, a);
         put_u64(buf, 32, b);
         buf[RECORD_HEADER_BYTES..].copy_from_slice(payload);
-        let crc = seed.crc(offset, &buf[4..]);
+        let checksum =
+            if let Change::Append(entry) = &self.change { entry.checksum } else { Checksum::UNKNOWN };
+        let crc = checksum.append_to(seed.crc(offset, &buf[4..RECORD_HEADER_BYTES]), payload);
         put_u32(buf, 0, crc);
         len
     }
@@ -211,6 +214,7 @@ impl<'a> RecordView<'a> {
                 term: self.b,
                 kind: self.entry_kind,
                 payload: Bytes::copy_from_slice(self.payload),
+                checksum: Checksum::UNKNOWN,
             }),
             TRUNCATE => Change::Truncate { from_index: self.a },
             STATE => {
@@ -243,7 +247,13 @@ mod tests {
     }
 
     fn every_change() -> Vec<Change> {
-        let entry = Entry { index: 7, term: 3, kind: 2, payload: Bytes::from_static(b"value") };
+        let entry = Entry {
+            index: 7,
+            term: 3,
+            kind: 2,
+            payload: Bytes::from_static(b"value"),
+            checksum: Checksum::UNKNOWN,
+        };
         vec![
             Change::Append(entry),
             Change::Truncate { from_index: 4 },

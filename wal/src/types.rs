@@ -6,6 +6,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use checksum::Checksum;
 
 /// The unit of every disk access, in bytes: a block that holds flushed records is never rewritten.
 pub const BLOCK_BYTES: usize = 4096;
@@ -71,6 +72,8 @@ pub struct Entry {
     pub kind: u8,
     /// Opaque to the WAL. Reference-counted, and copied only once, into the buffer that goes to the disk.
     pub payload: Bytes,
+    /// The checksum of the payload. The log trusts it: with a wrong one, the record cannot be read back.
+    pub checksum: Checksum,
 }
 
 /// The state a Raft group must not forget (thesis §3.4).

@@ -7,13 +7,20 @@ mod node;
 
 use std::collections::BTreeSet;
 
+use checksum::Checksum;
 use model::{Command, payload};
 use node::{Node, tiny};
 use wal::disk::sim::Landing;
 use wal::{BLOCK, BatchId, Entry, Lsn, RecoveryError, SegmentId, StreamId, StreamState, Wal};
 
 fn append(stream: u64, index: u64, len: usize) -> Command {
-    Command::Append(Entry { index, term: 1, kind: 0, payload: payload(StreamId(stream), index, 1, len) })
+    Command::Append(Entry {
+        index,
+        term: 1,
+        kind: 0,
+        payload: payload(StreamId(stream), index, 1, len),
+        checksum: Checksum::UNKNOWN,
+    })
 }
 
 fn state(term: u64) -> Command {
@@ -49,7 +56,13 @@ fn resets_under_way(seed: u64) -> Node {
     node.give(2, state(4));
     node.settle();
     node.give(1, Command::Reset { index: 2, term: 5 });
-    let entry = Entry { index: 3, term: 5, kind: 0, payload: payload(StreamId(1), 3, 5, 5000) };
+    let entry = Entry {
+        index: 3,
+        term: 5,
+        kind: 0,
+        payload: payload(StreamId(1), 3, 5, 5000),
+        checksum: Checksum::UNKNOWN,
+    };
     node.give(1, Command::Append(entry));
     let successor = 77 << 20 | 2;
     node.give(successor, Command::Reset { index: 0, term: 0 });
@@ -227,4 +240,21 @@ fn another_nodes_log_is_refused_by_name() {
         }
         other => panic!("{other:?}"),
     }
+}
+
+#[test]
+fn recovery_reads_only_the_first_spare_segment_to_its_end() {
+    let mut node = Node::new(wal::WalConfig { pool_min: 8, pool_max: 8, ..tiny(6 * BLOCK) }, 1);
+    node.give(1, append(1, 1, 100));
+    node.settle();
+    let files: std::collections::BTreeMap<_, _> = node.disk.files().collect();
+    let listed = files.keys().map(|id| wal::SegmentFile { id: *id, bytes: 6 * BLOCK });
+    let mut recovery = wal::Recovery::new(&node.config, listed.collect()).unwrap();
+    let mut scanned = 0;
+    while let Some(request) = recovery.poll_read() {
+        scanned += usize::from(request.offset_bytes > 0);
+        recovery.on_read(&files[&request.segment][usize::try_from(request.offset_bytes).unwrap()..]).unwrap();
+    }
+    assert_eq!((files.len(), scanned), (9, 2));
+    assert_eq!(recovery.finish(0).unwrap().end_lsn(), node.wal.end_lsn());
 }

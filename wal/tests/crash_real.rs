@@ -12,6 +12,7 @@ mod rig;
 use std::collections::BTreeSet;
 use std::fs;
 
+use checksum::Checksum;
 use glommio::{LocalExecutorBuilder, Placement};
 use model::{Command, payload};
 use node::{Node, tiny};
@@ -28,7 +29,10 @@ fn three_under_way() -> Node {
     let mut node = Node::new(tiny(6 * BLOCK), 9);
     let give = |node: &mut Node, index, len| {
         let payload = payload(StreamId(1), index, 1, len);
-        node.give(1, Command::Append(Entry { index, term: 1, kind: 0, payload }));
+        node.give(
+            1,
+            Command::Append(Entry { index, term: 1, kind: 0, payload, checksum: Checksum::UNKNOWN }),
+        );
         node.give(2, Command::State(StreamState { term: index, vote: 1, ..StreamState::default() }));
     };
     give(&mut node, 1, 100);

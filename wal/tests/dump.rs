@@ -11,6 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
+use checksum::Checksum;
 use glommio::{LocalExecutorBuilder, Placement};
 use model::payload;
 use rig::{Rig, folder};
@@ -38,7 +39,13 @@ fn a_log_is_printed_and_verified_while_open_and_when_damaged() {
     let first = executor.run(async {
         let mut rig = Rig::open(dir.path(), &config, Io::Direct).await.expect("a new folder");
         rig.wal.borrow_mut().set_state(StreamId(5), StreamState { term: 3, vote: 2, commit: 1, lost: None });
-        let entry = Entry { index: 1, term: 3, kind: 1, payload: payload(StreamId(5), 1, 3, 700) };
+        let entry = Entry {
+            index: 1,
+            term: 3,
+            kind: 1,
+            payload: payload(StreamId(5), 1, 3, 700),
+            checksum: Checksum::UNKNOWN,
+        };
         rig.wal.borrow_mut().append(StreamId(5), &[entry]);
         let first = rig.settle().await.expect("a batch");
         rig.wal.borrow_mut().reset(StreamId(6), 40, 2);

@@ -8,6 +8,7 @@ mod node;
 
 use std::collections::BTreeSet;
 
+use checksum::Checksum;
 use model::{Command, Streams, payload};
 use node::{Node, tiny};
 use wal::disk::sim::SimDisk;
@@ -18,7 +19,13 @@ use wal::{
 };
 
 fn append(stream: u64, index: u64, len: usize) -> Command {
-    Command::Append(Entry { index, term: 1, kind: 0, payload: payload(StreamId(stream), index, 1, len) })
+    Command::Append(Entry {
+        index,
+        term: 1,
+        kind: 0,
+        payload: payload(StreamId(stream), index, 1, len),
+        checksum: Checksum::UNKNOWN,
+    })
 }
 
 fn state(term: u64) -> Command {

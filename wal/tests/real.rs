@@ -12,6 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 use std::time::Duration;
 
+use checksum::Checksum;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use model::{Command, Model, Streams, payload};
 use rig::{Rig, folder};
@@ -42,7 +43,13 @@ fn small() -> WalConfig {
 }
 
 fn entry(stream: u64, index: u64, len: usize) -> Command {
-    Command::Append(Entry { index, term: 1, kind: 3, payload: payload(StreamId(stream), index, 1, len) })
+    Command::Append(Entry {
+        index,
+        term: 1,
+        kind: 3,
+        payload: payload(StreamId(stream), index, 1, len),
+        checksum: Checksum::UNKNOWN,
+    })
 }
 
 fn entries_survive_restarts_recycling_and_come_back_from_disk(io: Io) {
@@ -239,7 +246,13 @@ fn after_a_failed_write_no_write_is_reported_durable() {
 }
 
 fn plain_entry(index: u64) -> Entry {
-    Entry { index, term: 1, kind: 3, payload: payload(StreamId(1), index, 1, 100) }
+    Entry {
+        index,
+        term: 1,
+        kind: 3,
+        payload: payload(StreamId(1), index, 1, 100),
+        checksum: Checksum::UNKNOWN,
+    }
 }
 
 /// A write that the device received before its process was killed holds the file open until the write ends,

@@ -7,6 +7,7 @@ mod node;
 
 use std::collections::BTreeSet;
 
+use checksum::Checksum;
 use model::{Command, Streams, payload};
 use node::{Node, tiny};
 use proptest::prelude::*;
@@ -73,7 +74,16 @@ fn run(node: &mut Node, step: &Step) {
             let term = log.last_term().max(1) + u64::from(new_term || back > 0);
             for index in first..first + count {
                 let payload = payload(StreamId(stream), index, term, len);
-                node.give(stream, Command::Append(Entry { index, term, kind: 1, payload }));
+                node.give(
+                    stream,
+                    Command::Append(Entry {
+                        index,
+                        term,
+                        kind: 1,
+                        checksum: Checksum::of(&payload),
+                        payload,
+                    }),
+                );
             }
         }
         Step::Truncate { stream, back } => {

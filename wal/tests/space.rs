@@ -7,13 +7,20 @@ mod node;
 
 use std::collections::BTreeSet;
 
+use checksum::Checksum;
 use model::{Command, payload};
 use node::{Node, tiny};
 use wal::disk::sim::{SimConfig, SimDisk};
 use wal::{BLOCK, Entry, ReadError, SegmentTask, StreamId, StreamState, Wal, WalConfig};
 
 fn append(stream: u64, index: u64, len: usize) -> Command {
-    Command::Append(Entry { index, term: 1, kind: 0, payload: payload(StreamId(stream), index, 1, len) })
+    Command::Append(Entry {
+        index,
+        term: 1,
+        kind: 0,
+        payload: payload(StreamId(stream), index, 1, len),
+        checksum: Checksum::UNKNOWN,
+    })
 }
 
 #[test]
@@ -119,8 +126,13 @@ fn a_reset_stream_keeps_no_segment_and_counts_only_its_new_entries() {
         node.settle();
         assert!(node.wal.disk_bytes() < before, "{} of {before} bytes", node.wal.disk_bytes());
         assert_ne!(node.wal.pinned_by().map(|pin| pin.stream), Some(StreamId(2)));
-        let entry =
-            Entry { index: index + 1, term: 7, kind: 0, payload: payload(StreamId(2), index + 1, 7, 60) };
+        let entry = Entry {
+            index: index + 1,
+            term: 7,
+            kind: 0,
+            payload: payload(StreamId(2), index + 1, 7, 60),
+            checksum: Checksum::UNKNOWN,
+        };
         node.give(2, Command::Append(entry));
         assert_eq!(node.wal.stream_bytes(StreamId(2)), 100);
         // The base outlives the segment its record was written to.
@@ -281,7 +293,13 @@ fn batches_take_everything_queued_and_leave_at_once_within_the_limit_in_flight()
     let config = tiny(64 * BLOCK);
     let mut disk = SimDisk::new(SimConfig::default(), 7);
     let mut wal = Wal::new(config.clone(), disk.recover(&config).expect("an empty disk"));
-    let entry = |index| Entry { index, term: 1, kind: 0, payload: payload(StreamId(1), index, 1, 498) };
+    let entry = |index| Entry {
+        index,
+        term: 1,
+        kind: 0,
+        payload: payload(StreamId(1), index, 1, 498),
+        checksum: Checksum::UNKNOWN,
+    };
     wal.append(StreamId(1), &[entry(1)]);
     assert_eq!(wal.poll_write(), None, "no segment is ready");
     let Some(task @ SegmentTask::Create { .. }) = wal.poll_segment_task() else {

@@ -83,9 +83,14 @@ impl Clocks {
         parted
     }
 
+    /// True if [`Clocks::tick`] would start a tick.
+    pub fn is_tick_due(&self, now: Nanos) -> bool {
+        now >= self.next_tick
+    }
+
     /// Starts a tick if one is due. Missed ticks are not made up for.
     pub fn tick(&mut self, now: Nanos, interval: Nanos) -> bool {
-        let is_due = now >= self.next_tick;
+        let is_due = self.is_tick_due(now);
         if is_due {
             self.next_tick = Nanos(now.0 + interval.0);
             self.ticks += 1;

@@ -47,6 +47,41 @@ impl Core {
         }
     }
 
+    /// Answers a `get` between two turns, if this core has the shard's lease and the value is in memory. It has no effects.
+    /// After `None`, pass the request in as an event.
+    ///
+    /// `time` reads the clocks of [`Event::Tick`](super::Event::Tick). The lease must be valid after the request arrived.
+    pub fn read_now(
+        &mut self,
+        time: impl FnOnce() -> (Nanos, u64),
+        shard: u32,
+        namespace: u8,
+        op: &Op,
+    ) -> Option<Answer> {
+        let Op::Get { key, consistency: ReadConsistency::Linearizable | ReadConsistency::Follower } = op
+        else {
+            return None;
+        };
+        self.shard_of(shard, false)?;
+        if !self.shards.get(shard)?.raft.is_leader() || self.outputs.are_full() {
+            return None;
+        }
+        let slot = self.check_key(shard, key).ok()?;
+        if !mutation::active(Fault::ReadWithOldClock) {
+            let (now, wall_ms) = time();
+            // A tick has effects.
+            if self.clocks.is_tick_due(now) {
+                return None;
+            }
+            self.on_time(now, wall_ms);
+        }
+        let clock = self.clock();
+        let answer = self.shards.replica_mut(shard).read_now(namespace, slot, key, clock)?;
+        self.counters.requests += 1;
+        self.outputs.count_read(Some(&answer));
+        Some(answer)
+    }
+
     /// Returns the shard if it takes such requests: the meta shard has no keys.
     fn shard_of(&self, shard: u32, is_admin: bool) -> Option<&ShardInfo> {
         // Shards are listed in order, the meta shard first.

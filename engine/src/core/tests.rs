@@ -265,3 +265,22 @@ fn a_leader_whose_peer_promises_no_votes_reads_by_quorum_alone() {
     promises(&mut cluster, 500);
     assert!(reads_alone(&mut cluster), "it was restarted with leases");
 }
+
+#[test]
+fn a_read_is_answered_between_turns_only_with_a_lease() {
+    let mut cluster = Cluster::new();
+    cluster.do_at_leader("k", put("k", "v")).unwrap();
+    let leader = cluster.leader_of("k");
+    let read = |cluster: &mut Cluster, node, later_ms, set_ms| {
+        let core = &mut cluster.node(node).core;
+        let time =
+            (core.now.saturating_add(Nanos::from_millis(later_ms)), core.clock().wall_ms + later_ms + set_ms);
+        let answer = core.read_now(|| time, shard_of("k"), 0, &get("k", ReadConsistency::Linearizable));
+        assert_eq!(core.settle().count(), 0);
+        answer.and_then(|answer| value(Ok(answer)))
+    };
+    assert_eq!(read(&mut cluster, leader, 0, 0).unwrap(), "v");
+    assert_eq!(read(&mut cluster, leader % 3 + 1, 0, 0), None);
+    assert_eq!(read(&mut cluster, leader, 5_000, 0), None, "the process stood still");
+    assert_eq!(read(&mut cluster, leader, 0, 5_000), None, "the host stood still");
+}

@@ -13,7 +13,8 @@ use std::time::Duration;
 use net::frame::{Frame, FrameError, FrameKind};
 use net::map::ClusterMap;
 use net::protocol::{
-    Answer, Encoder, ErrorCode, ErrorReport, HelloReply, PROTOCOL_VERSION, Refusal, Reply, decode_request,
+    Answer, Encoder, ErrorCode, ErrorReport, HelloReply, PROTOCOL_VERSION, Refusal, Reply, Request,
+    decode_request,
 };
 use net::transport::connection::ReadError;
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff};
@@ -31,6 +32,9 @@ const TURN_REQUESTS_MAX: usize = 32;
 const TURN_BYTES_MAX: usize = 256 << 10;
 /// Time limit for a closing connection to deliver its queued answers.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Answers a request without a turn of the core, if possible.
+type ReadNow<'a> = &'a dyn Fn(&Request) -> Option<Answer>;
 
 /// This core's client connections.
 pub(super) struct Clients {
@@ -141,7 +145,7 @@ impl Clients {
     }
 
     /// Serves one connection whose hello has been read.
-    pub async fn serve(self: Rc<Self>, handoff: Handoff, caller: Caller, hello: HelloReply) {
+    pub async fn serve(&self, handoff: Handoff, caller: Caller, hello: HelloReply, read_now: ReadNow<'_>) {
         let Ok(connection) = Connection::from_handoff(handoff, self.connection) else { return };
         let id = ConnectionId(self.next_id.replace(self.next_id.get() + 1));
         let (reader, sender) = connection.split();
@@ -151,7 +155,7 @@ impl Clients {
         }
         let client = Rc::new(Client { sender, caller: RefCell::new(caller), unanswered: Cell::new(0) });
         self.open.borrow_mut().insert(id, client.clone());
-        if let Err(report) = self.read_requests(id, &client, reader).await {
+        if let Err(report) = self.read_requests(id, &client, reader, read_now).await {
             tracing::debug!(connection = id.0, error = %report, "closing a client connection");
             let _ = client.sender.append(|buffer| self.encoder.borrow_mut().error(&report, buffer));
         }
@@ -168,6 +172,7 @@ impl Clients {
         id: ConnectionId,
         client: &Client,
         mut reader: FrameReader,
+        read_now: ReadNow<'_>,
     ) -> Result<(), ErrorReport> {
         let origin = Origin { core: self.core, connection: id };
         let mut share = Share::default();
@@ -191,7 +196,7 @@ impl Clients {
             match reader.read_frame().await {
                 Ok(Some(frame)) => {
                     share.take(self.inbox.turns(), frame.meta.len() + frame.payload.len());
-                    self.on_frame(origin, client, &frame)?;
+                    self.on_frame(origin, client, &frame, read_now)?;
                 }
                 Ok(None) => return self.drain(client).await,
                 // The frame was complete, so its sender may wait for an answer.
@@ -213,7 +218,13 @@ impl Clients {
         Ok(())
     }
 
-    fn on_frame(&self, origin: Origin, client: &Client, frame: &Frame) -> Result<(), ErrorReport> {
+    fn on_frame(
+        &self,
+        origin: Origin,
+        client: &Client,
+        frame: &Frame,
+        read_now: ReadNow<'_>,
+    ) -> Result<(), ErrorReport> {
         if frame.kind != FrameKind::Request {
             let why = format!("expected a request, got a {:?} frame", frame.kind);
             return Err(report(ErrorCode::BadMessage, why));
@@ -225,10 +236,13 @@ impl Clients {
                 checked.map(|()| request).map_err(|denial| Refusal::Denied { why: denial.to_string() })
             });
         match request {
-            Ok(request) => {
-                client.unanswered.set(client.unanswered.get() + 1);
-                self.inbox.push(Event::Request { origin, request });
-            }
+            Ok(request) => match read_now(&request) {
+                Some(answer) => self.send(client, &Reply { id: request.id, result: Ok(answer) }),
+                None => {
+                    client.unanswered.set(client.unanswered.get() + 1);
+                    self.inbox.push(Event::Request { origin, request });
+                }
+            },
             // The frame was complete and its checksum correct, so the stream is intact. Only this request is
             // refused, by its id.
             Err(refusal) => self.send(client, &Reply { id: frame.id, result: Err(refusal) }),

@@ -8,8 +8,6 @@ use std::time::Duration;
 
 use raft::Nanos;
 
-use crate::core::Event;
-
 /// The clocks that a core uses.
 pub(super) struct Clock {
     /// The boot clock at the start of the core.
@@ -26,8 +24,9 @@ impl Clock {
         Clock { zero: read(libc::CLOCK_BOOTTIME) }
     }
 
-    /// Reads both clocks at the same moment. If they diverged, the core would assume a pause of the host.
-    pub fn read(&self) -> Event {
+    /// Returns the boot clock, and the wall clock in milliseconds, as of the same moment. If they diverged, the core
+    /// would assume a pause of the host.
+    pub fn read(&self) -> (Nanos, u64) {
         let mut attempt = 0;
         loop {
             let (before, wall) = (read(libc::CLOCK_BOOTTIME), read(libc::CLOCK_REALTIME));
@@ -35,10 +34,8 @@ impl Clock {
             attempt += 1;
             if now.saturating_sub(before) <= READING_MAX || attempt == ATTEMPTS {
                 let nanos = now.saturating_sub(self.zero).as_nanos();
-                return Event::Tick {
-                    now: Nanos(u64::try_from(nanos).unwrap_or(u64::MAX)),
-                    wall_ms: u64::try_from(wall.as_millis()).unwrap_or(u64::MAX),
-                };
+                let wall_ms = u64::try_from(wall.as_millis()).unwrap_or(u64::MAX);
+                return (Nanos(u64::try_from(nanos).unwrap_or(u64::MAX)), wall_ms);
             }
         }
     }
@@ -68,7 +65,7 @@ mod tests {
     fn a_reading_contains_both_clocks() {
         let clock = Clock::start();
         std::thread::sleep(Duration::from_millis(2));
-        let Event::Tick { now, wall_ms: read } = clock.read() else { panic!("a clock returns the time") };
+        let (now, read) = clock.read();
         assert!(now >= Nanos::from_millis(2));
         assert!(read <= wall_ms() && read + 60_000 > wall_ms());
     }

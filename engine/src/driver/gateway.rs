@@ -5,7 +5,7 @@
 //! this cluster, which finds leaders and waits for elections to end. So do requests that were refused here
 //! because the leadership has just moved.
 //!
-//! A call has started when [`Gateway::call`] returns. Consecutive calls share a turn of the core, and calls
+//! A call has started when [`Gateway::call`] returns. Consecutive calls share a turn of the core, and writes
 //! for one shard reach it in order. There is no further guarantee: a later call may overtake a call
 //! that is forwarded or repeated. To order two calls, wait for the first one.
 
@@ -304,6 +304,8 @@ impl Gateway {
         calls.bytes.set(calls.bytes.get() + bytes);
         if u64::try_from(calls.bytes.get()).is_ok_and(|held| held > self.config().limits.inflight_bytes_max) {
             call.state = State::Ended(Err(GatewayError::Refused(Refusal::Busy { retry_after_ms: 10 })));
+        } else if let Some(answer) = self.driver.read_now(shard, namespace, &op) {
+            call.state = State::Ended(Ok(answer));
         } else if self.answers(shard, &op) {
             call.again = Some((namespace, op.clone()));
             call.state = State::Here(self.ask_machine(namespace, shard, op));

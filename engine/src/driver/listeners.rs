@@ -8,7 +8,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use net::peer::{PEER_VERSIONS, PeerHello, Purpose, StoreInfo, decode_peer_hello};
-use net::protocol::{ClientHello, Encoder, ErrorCode, ErrorReport, PROTOCOL_VERSIONS, decode_client_hello};
+use net::protocol::{
+    ClientHello, Encoder, ErrorCode, ErrorReport, PROTOCOL_VERSIONS, Request, decode_client_hello,
+};
 use net::transport::{Connection, ConnectionConfig, Detached, Handoff, Listener};
 use net::version::Level;
 
@@ -95,12 +97,13 @@ async fn admit_client(
 }
 
 /// Serves a client whose hello was read by this core or another one.
-pub(super) fn serve_client(driver: &Driver, handoff: Handoff, caller: Caller, slot: ConnectionSlot) {
+pub(super) fn serve_client(driver: &Rc<Driver>, handoff: Handoff, caller: Caller, slot: ConnectionSlot) {
     let map = driver.core.borrow().map();
     let hello = greeting(driver.config.node.id, driver.mesh.core, &driver.limits, map);
-    let clients = driver.clients.clone();
+    let driver = driver.clone();
     glommio::spawn_local(async move {
-        clients.serve(handoff, caller, hello).await;
+        let read_now = |request: &Request| driver.read_now(request.shard, request.namespace, &request.op);
+        driver.clients.serve(handoff, caller, hello, &read_now).await;
         drop(slot);
     })
     .detach();

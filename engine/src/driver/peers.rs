@@ -7,14 +7,18 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use glommio::timer::Timer;
 use net::frame::{Frame, FrameKind};
 use net::peer::{
-    GroupMessage, PEER_VERSION, PEER_VERSIONS, PeerEncoder, PeerHello, PeerHelloReply, Purpose, StoreInfo,
-    decode_messages, decode_sent_at,
+    GroupBody, GroupMessage, PEER_VERSION, PEER_VERSIONS, PeerEncoder, PeerHello, PeerHelloReply, Purpose,
+    StoreInfo, decode_messages, decode_sent_at,
 };
 use net::protocol::{ErrorCode, ErrorReport};
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff};
@@ -40,6 +44,12 @@ const CLOCK_PAUSE: Duration = Duration::from_millis(100);
 /// Approximate size up to which frames grow: large enough for a low cost per message, small enough to be
 /// checked and handled without a long pause.
 const FRAME_BYTES_TARGET: usize = 1 << 20;
+/// Time for which a new commit index waits for other messages, so that it costs no system call and no wake-up of its own.
+const COMMIT_DELAY: Duration = Duration::from_millis(2);
+/// Reads on a follower wait for the commit index. So it is not delayed for this time after such a read.
+const FOLLOWER_READS_LAST: Duration = Duration::from_secs(1);
+/// Time for which the entries for a new connection are verified.
+const VERIFY_AFTER_CONNECTING: Duration = Duration::from_secs(2);
 
 /// A connection to a core of another node.
 struct Link {
@@ -47,6 +57,14 @@ struct Link {
     greeting: Greeting,
     /// True if messages were dropped, so that the core believes the node lost.
     is_lost: Cell<bool>,
+    /// Commit indexes that wait for other messages, and the end of their delay. This is not a task, because glommio never
+    /// frees a task that is cancelled while it sleeps.
+    delayed: RefCell<Option<(Vec<GroupMessage>, Timer)>>,
+    /// Wakes the task that serves the connection.
+    waker: Waker,
+    connected_at: Instant,
+    /// Time at which the other node was last sent a read index.
+    read_at: Cell<Option<Instant>>,
 }
 
 /// What the other node said about itself when it connected.
@@ -154,9 +172,43 @@ impl Peers {
     }
 
     /// Sends messages. Drops them if there is no connection, or its queue is full.
-    pub fn send(&self, node: u64, core: u32, messages: &[GroupMessage]) {
+    pub fn send(&self, node: u64, core: u32, mut messages: Vec<GroupMessage>) {
         let links = self.links.borrow();
-        let Some(Link { sender: link, greeting, is_lost }) = links.get(&(node, core)) else { return };
+        let Some(link) = links.get(&(node, core)) else { return };
+        if messages.iter().any(|message| matches!(message.body, GroupBody::ReadIndexResponse { .. })) {
+            link.read_at.set(Some(Instant::now()));
+        }
+        // A heartbeat without a round only carries the commit index, and gets no response.
+        let may_wait = !messages.is_empty()
+            && messages.iter().all(|message| matches!(message.body, GroupBody::Heartbeat { round: 0, .. }))
+            && link.read_at.get().is_none_or(|at| at.elapsed() >= FOLLOWER_READS_LAST);
+        let (earlier, timer) = link.delayed.take().unzip();
+        messages.splice(..0, earlier.unwrap_or_default());
+        if may_wait {
+            link.delayed.replace(Some((messages, timer.unwrap_or_else(|| Timer::new(COMMIT_DELAY)))));
+            self.send_if_due(node, core);
+        } else {
+            self.send_now(node, core, link, &messages);
+        }
+    }
+
+    /// Sends the delayed messages if their delay has ended. Otherwise its end will wake the task of the connection.
+    fn send_if_due(&self, node: u64, core: u32) {
+        let links = self.links.borrow();
+        let Some(link) = links.get(&(node, core)) else { return };
+        let mut context = Context::from_waker(&link.waker);
+        let due =
+            link.delayed.borrow_mut().take_if(|(_, timer)| Pin::new(timer).poll(&mut context).is_ready());
+        if let Some((messages, _)) = due {
+            self.send_now(node, core, link, &messages);
+        }
+    }
+
+    fn send_now(&self, node: u64, core: u32, link: &Link, messages: &[GroupMessage]) {
+        if link.connected_at.elapsed() < VERIFY_AFTER_CONNECTING {
+            messages.iter().for_each(verify_entries);
+        }
+        let Link { sender: link, greeting, is_lost, .. } = link;
         if link.is_full() {
             is_lost.set(true);
             tracing::warn!(
@@ -175,7 +227,7 @@ impl Peers {
             encoder.set_time(super::clock::wall_ms());
             encoder.messages(messages, buffer)
         };
-        match link.append(encode) {
+        match link.append_shared(encode) {
             Ok(Ok(_frames)) => {}
             Ok(Err(error)) => tracing::error!(node, core, %error, "cannot encode messages to another node"),
             Err(_closed) => {}
@@ -335,13 +387,25 @@ impl Peers {
     ) {
         tracing::info!(node, core, "connected to another node");
         self.linked(node, greeting);
-        let link = Link { sender: sender.clone(), greeting, is_lost: Cell::new(false) };
+        let link = Link {
+            sender: sender.clone(),
+            greeting,
+            is_lost: Cell::new(false),
+            delayed: RefCell::default(),
+            read_at: Cell::new(None),
+            waker: poll_fn(|context| Poll::Ready(context.waker().clone())).await,
+            connected_at: Instant::now(),
+        };
         if let Some(former) = self.links.borrow_mut().insert((node, core), link) {
             former.sender.abort();
         }
         let mut clock_read_at: Option<Instant> = None;
         let why = loop {
-            match reader.read_frame().await {
+            let send_delayed = poll_fn(|_| {
+                self.send_if_due(node, core);
+                Poll::Pending
+            });
+            match futures_lite::future::or(reader.read_frame(), send_delayed).await {
                 Ok(Some(frame)) if frame.kind == FrameKind::PeerMessages => match decode(&frame) {
                     Ok((messages, refused)) => {
                         if refused > 0 {
@@ -369,6 +433,19 @@ impl Peers {
         if links.get(&(node, core)).is_some_and(|link| link.sender.is_closed()) {
             links.remove(&(node, core));
         }
+    }
+}
+
+/// Ends the process if an entry has changed in memory. The receiver would close every connection that carries it.
+fn verify_entries(message: &GroupMessage) {
+    let GroupBody::Append { entries, .. } = &message.body else { return };
+    for entry in entries.iter().filter(|entry| entry.checksum.is_known()) {
+        assert!(
+            crc32c::crc32c(&entry.data) == entry.checksum.0,
+            "entry {} of shard {} is damaged in memory; check the RAM of this host, then start the node again",
+            entry.index,
+            message.group
+        );
     }
 }
 

@@ -20,7 +20,7 @@ use super::trace::note;
 use super::workload::Workload;
 use crate::cluster::placement;
 use crate::config;
-use crate::core::{ConnectionId, Event, Origin};
+use crate::core::{ConnectionId, Effect, Event, Origin};
 use crate::data_dir::founding::{self, Decision};
 use crate::data_dir::identity::Stage;
 
@@ -377,7 +377,20 @@ impl World {
         }
         let Some(core) = slot.running.as_mut() else { return Ok(()) };
         self.counts.turns += 1;
-        core.handle(Event::Tick { now: node.clock.monotonic(now), wall_ms: node.clock.wall_ms(now) });
+        let time = (node.clock.monotonic(now), node.clock.wall_ms(now));
+        let mut effects = Vec::new();
+        // Connections try their reads before the turn. Some reads skip that, like those from another core.
+        slot.inbox.retain(|event| {
+            let Event::Request { origin, request } = event else { return true };
+            let mut read = || core.read_now(|| time, request.shard, request.namespace, &request.op);
+            let Some(answer) = (!handled_max.is_multiple_of(4)).then(&mut read).flatten() else {
+                return true;
+            };
+            effects
+                .push(Effect::Reply { origin: *origin, reply: Reply { id: request.id, result: Ok(answer) } });
+            false
+        });
+        core.handle(Event::Tick { now: time.0, wall_ms: time.1 });
         let mut handled = 0;
         while handled < handled_max
             && let Some(event) = slot.inbox.pop_front()
@@ -385,7 +398,7 @@ impl World {
             core.handle(event);
             handled += 1;
         }
-        let effects: Vec<_> = core.settle().collect();
+        effects.extend(core.settle());
         let again = core.wants_turn() || !slot.inbox.is_empty();
         self.look(place)?;
         for effect in effects {

@@ -12,6 +12,7 @@ use net::peer::{
     GroupBody, GroupMessage, PEER_VERSIONS, PeerEncoder, PeerEntry, PeerHello, Purpose, StoreInfo,
 };
 use net::version::Level;
+use raft::Checksum;
 
 use super::load::spawn;
 use super::random::Random;
@@ -131,7 +132,13 @@ fn absurd(to: u64, random: &mut Random) -> BytesMut {
         3 => GroupBody::MapEpoch { epoch: huge, takes_changes: true },
         4 => GroupBody::Gone { index: huge },
         _ => {
-            let entry = PeerEntry { term: huge, index: 2, kind: 0, data: Bytes::from_static(b"?") };
+            let entry = PeerEntry {
+                term: huge,
+                index: 2,
+                kind: 0,
+                data: Bytes::from_static(b"?"),
+                checksum: Checksum::UNKNOWN,
+            };
             GroupBody::Append { prev_index: 1, prev_term: 1, entries: vec![entry], commit: huge, round: 1 }
         }
     };

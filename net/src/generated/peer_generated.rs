@@ -1762,6 +1762,7 @@ impl<'a> Append<'a> {
   pub const VT_COMMIT: ::flatbuffers::VOffsetT = 8;
   pub const VT_ROUND: ::flatbuffers::VOffsetT = 10;
   pub const VT_ENTRIES: ::flatbuffers::VOffsetT = 12;
+  pub const VT_CHECKSUMS: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1777,6 +1778,7 @@ impl<'a> Append<'a> {
     builder.add_commit(args.commit);
     builder.add_prev_term(args.prev_term);
     builder.add_prev_index(args.prev_index);
+    if let Some(x) = args.checksums { builder.add_checksums(x); }
     if let Some(x) = args.entries { builder.add_entries(x); }
     builder.finish()
   }
@@ -1817,6 +1819,13 @@ impl<'a> Append<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, Entry>>>(Append::VT_ENTRIES, None)}
   }
+  #[inline]
+  pub fn checksums(&self) -> Option<::flatbuffers::Vector<'a, u32>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u32>>>(Append::VT_CHECKSUMS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Append<'_> {
@@ -1830,6 +1839,7 @@ impl ::flatbuffers::Verifiable for Append<'_> {
      .visit_field::<u64>("commit", Self::VT_COMMIT, false)?
      .visit_field::<u64>("round", Self::VT_ROUND, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Entry>>>("entries", Self::VT_ENTRIES, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u32>>>("checksums", Self::VT_CHECKSUMS, false)?
      .finish();
     Ok(())
   }
@@ -1840,6 +1850,7 @@ pub struct AppendArgs<'a> {
     pub commit: u64,
     pub round: u64,
     pub entries: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Entry>>>,
+    pub checksums: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u32>>>,
 }
 impl<'a> Default for AppendArgs<'a> {
   #[inline]
@@ -1850,6 +1861,7 @@ impl<'a> Default for AppendArgs<'a> {
       commit: 0,
       round: 0,
       entries: None,
+      checksums: None,
     }
   }
 }
@@ -1880,6 +1892,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> AppendBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Append::VT_ENTRIES, entries);
   }
   #[inline]
+  pub fn add_checksums(&mut self, checksums: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u32>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Append::VT_CHECKSUMS, checksums);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> AppendBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     AppendBuilder {
@@ -1902,6 +1918,7 @@ impl ::core::fmt::Debug for Append<'_> {
       ds.field("commit", &self.commit());
       ds.field("round", &self.round());
       ds.field("entries", &self.entries());
+      ds.field("checksums", &self.checksums());
       ds.finish()
   }
 }

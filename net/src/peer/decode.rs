@@ -12,6 +12,7 @@ use crate::protocol::DecodeError;
 use crate::protocol::{Payload, expect_kind, verified};
 use crate::version::{Level, Versions};
 use bytes::Bytes;
+use checksum::Checksum;
 use std::collections::HashSet;
 
 /// Reads a [`PeerHello`].
@@ -303,6 +304,7 @@ fn append_body(append: &wire::Append<'_>, payload: &mut Payload) -> Result<Group
     if let Some(list) = append.entries() {
         entries.reserve_exact(list.len());
         let mut index = append.prev_index();
+        let mut checksums = append.checksums().into_iter().flatten();
         for entry in list {
             index = index.wrapping_add(1);
             if entry.index() != index {
@@ -313,6 +315,7 @@ fn append_body(append: &wire::Append<'_>, payload: &mut Payload) -> Result<Group
                 index,
                 kind: entry.kind(),
                 data: payload.take(entry.data_len())?,
+                checksum: checksums.next().map_or(Checksum::UNKNOWN, Checksum),
             });
         }
     }

@@ -1,19 +1,20 @@
-//! Encodes peer messages as frames: many messages per frame, entry data copied once.
+//! Encodes peer messages as frames: many messages per frame.
 
 use super::{
     AppendResult, FRAME_MESSAGES_MAX, GroupBody, GroupMessage, MapChange, PeerEntry, PeerHello,
     PeerHelloReply, Purpose, ShardReport, StoreInfo,
 };
-use crate::frame::{FrameKind, FrameTooLong, FrameWriter};
+use crate::frame::{FrameKind, FrameSink, FrameTooLong, FrameWriter, write_shared};
 use crate::generated::peer_generated as wire;
 use crate::protocol::{Builder, piece_len};
 use crate::types::RequestId;
 use bytes::{Bytes, BytesMut};
+use checksum::Checksum;
 use flatbuffers::{FlatBufferBuilder, UnionWIPOffset, WIPOffset};
 
 /// Estimated metadata of one message and of one entry. Only the distribution over frames depends on them.
 const MESSAGE_META_BYTES: usize = 128;
-const ENTRY_META_BYTES: usize = 24;
+const ENTRY_META_BYTES: usize = 28;
 const REPORT_META_BYTES: usize = 160;
 const MAP_CHANGE_META_BYTES: usize = 16;
 
@@ -114,7 +115,7 @@ impl PeerEncoder {
     pub fn messages(
         &mut self,
         messages: &[GroupMessage],
-        out: &mut BytesMut,
+        out: &mut impl FrameSink,
     ) -> Result<usize, PeerEncodeError> {
         let (mut first, mut frames) = (0, 0);
         while first < messages.len() || frames == 0 {
@@ -146,7 +147,7 @@ impl PeerEncoder {
         messages.len()
     }
 
-    fn one_frame(&mut self, messages: &[GroupMessage], out: &mut BytesMut) -> Result<(), FrameTooLong> {
+    fn one_frame(&mut self, messages: &[GroupMessage], out: &mut impl FrameSink) -> Result<(), FrameTooLong> {
         self.builder.reset();
         self.offsets.clear();
         let mut condition = 0;
@@ -163,22 +164,8 @@ impl PeerEncoder {
             &wire::MessagesArgs { messages: Some(list), condition, wall_ms },
         );
         self.builder.finish(root, None);
-        let data = || messages.iter().flat_map(pieces);
-        let payload_bytes = data().map(Bytes::len).sum();
-        let meta = self.builder.finished_data();
-        let mut frame = FrameWriter::begin(
-            out,
-            FrameKind::PeerMessages,
-            RequestId(0),
-            meta,
-            payload_bytes,
-            self.frame_bytes_max,
-        )?;
-        for piece in data() {
-            frame.put(piece);
-        }
-        frame.finish();
-        Ok(())
+        let (meta, payload) = (self.builder.finished_data(), messages.iter().flat_map(pieces));
+        write_shared(out, FrameKind::PeerMessages, meta, payload, self.frame_bytes_max)
     }
 
     fn seal_bare<T>(
@@ -230,10 +217,11 @@ fn founders(builder: &mut Builder, store: &StoreInfo) -> Option<Founders> {
 }
 
 /// Returns the parts of a message that belong in the payload.
-fn pieces(message: &GroupMessage) -> impl Iterator<Item = &Bytes> {
+fn pieces(message: &GroupMessage) -> impl Iterator<Item = (&Bytes, Checksum)> + Clone {
     let entries = if let GroupBody::Append { entries, .. } = &message.body { &entries[..] } else { &[] };
     let changes = if let GroupBody::MapChanges(changes) = &message.body { &changes[..] } else { &[] };
-    entries.iter().map(|entry| &entry.data).chain(changes.iter().map(|change| &change.change))
+    let changes = changes.iter().map(|change| (&change.change, Checksum::UNKNOWN));
+    entries.iter().map(|entry| (&entry.data, entry.checksum)).chain(changes)
 }
 
 fn estimated_bytes(message: &GroupMessage) -> usize {
@@ -269,10 +257,8 @@ fn body(builder: &mut Builder, body: &GroupBody) -> (wire::Body, WIPOffset<Union
     use wire::Body;
     match *body {
         GroupBody::Append { prev_index, prev_term, ref entries, commit, round } => {
-            let vector =
-                |builder: &mut Builder| builder.create_vector_from_iter(entries.iter().map(wire_entry));
-            let entries = if entries.is_empty() { None } else { Some(vector(builder)) };
-            let args = wire::AppendArgs { prev_index, prev_term, commit, round, entries };
+            let args =
+                wire::AppendArgs { prev_index, prev_term, commit, round, ..entry_vectors(builder, entries) };
             (Body::Append, wire::Append::create(builder, &args).as_union_value())
         }
         GroupBody::AppendResponse { result, round } => append_response(builder, result, round),
@@ -386,6 +372,18 @@ fn append_response(
             let args = wire::AppendRejectedArgs { rejected_index, hint_index, hint_term, round };
             (wire::Body::AppendRejected, wire::AppendRejected::create(builder, &args).as_union_value())
         }
+    }
+}
+
+/// Builds the fields of an append that describe its entries.
+fn entry_vectors(builder: &mut Builder, entries: &[PeerEntry]) -> wire::AppendArgs<'static> {
+    let has_checksums = entries.iter().any(|entry| entry.checksum.is_known());
+    let checksums = entries.iter().map(|entry| entry.checksum.0);
+    wire::AppendArgs {
+        entries: (!entries.is_empty())
+            .then(|| builder.create_vector_from_iter(entries.iter().map(wire_entry))),
+        checksums: has_checksums.then(|| builder.create_vector_from_iter(checksums)),
+        ..wire::AppendArgs::default()
     }
 }
 

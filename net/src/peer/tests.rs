@@ -4,6 +4,7 @@ use crate::generated::peer_generated as wire;
 use crate::protocol::{DecodeError, verified};
 use crate::types::RequestId;
 use bytes::BytesMut;
+use checksum::Checksum;
 use proptest::option;
 use proptest::prelude::*;
 
@@ -27,6 +28,7 @@ fn append(group: u32, prev_index: u64, data: &[&[u8]]) -> GroupMessage {
         index,
         kind: 0,
         data: Bytes::copy_from_slice(data),
+        checksum: Checksum::UNKNOWN,
     });
     let body =
         GroupBody::Append { prev_index, prev_term: 1, entries: entries.collect(), commit: 1, round: 4 };
@@ -76,7 +78,13 @@ fn bodies() -> impl Strategy<Value = GroupBody> {
                 prev_term,
                 entries: (prev_index + 1..)
                     .zip(entries)
-                    .map(|(index, (term, kind, data))| PeerEntry { term, index, kind, data: data.into() })
+                    .map(|(index, (term, kind, data))| PeerEntry {
+                        term,
+                        index,
+                        kind,
+                        data: data.into(),
+                        checksum: Checksum::UNKNOWN
+                    })
                     .collect(),
                 commit,
                 round,
@@ -295,7 +303,7 @@ fn a_message_with_a_position_that_no_log_reaches_is_left_out_and_the_others_arri
     refused(1, GroupBody::Heartbeat { commit: past, round: 1 });
     refused(1, GroupBody::Sleep { commit: past });
     refused(1, GroupBody::ReadIndexResponse { context: 1, index: Some(past) });
-    let entry = PeerEntry { term: 1, index: past, kind: 0, data: Bytes::new() };
+    let entry = PeerEntry { term: 1, index: past, kind: 0, data: Bytes::new(), checksum: Checksum::UNKNOWN };
     let entries = vec![entry];
     refused(1, GroupBody::Append { prev_index: POSITION_MAX, prev_term: 1, entries, commit: 1, round: 1 });
     let hint = AppendResult::Rejected { rejected_index: 1, hint_index: 1, hint_term: TERM_MAX + 1 };

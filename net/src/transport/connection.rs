@@ -15,21 +15,18 @@ use super::link::{self, LinkError};
 use super::signal::Signal;
 use super::socket::{Detached, Socket};
 use crate::credentials::Credentials;
-use crate::frame::{Frame, FrameDecoder, FrameError};
+use crate::frame::{Frame, FrameDecoder, FrameError, FrameSink, SendBuffer};
 use crate::types::Limits;
 use bytes::{Bytes, BytesMut};
 use futures_lite::future::poll_fn;
 use glommio::net::TcpStream;
 use std::cell::{Cell, Ref, RefCell};
-use std::io;
+use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
-
-/// Size beyond which a write buffer gives its memory back after a burst.
-const KEPT_BUFFER_BYTES: usize = 1024 * 1024;
 
 /// The settings of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -200,7 +197,7 @@ impl Connection {
     /// # Errors
     /// Those of send(2): close the connection.
     pub async fn send(&mut self, frame: &[u8]) -> io::Result<()> {
-        self.reader.shared.send_all(frame).await
+        self.reader.shared.send_all(&mut [IoSlice::new(frame)]).await
     }
 
     /// Reads one frame, usually the hello; see [`FrameReader::read_frame`].
@@ -223,7 +220,7 @@ impl Connection {
     fn new(stream: Socket, config: ConnectionConfig) -> Connection {
         let shared = Rc::new(Shared {
             stream: RefCell::new(stream),
-            pending: RefCell::new(BytesMut::new()),
+            pending: RefCell::default(),
             sending_bytes: Cell::new(0),
             state: Cell::new(State::Open),
             work: Signal::default(),
@@ -320,6 +317,14 @@ impl FrameSender {
     /// # Errors
     /// [`SenderClosed`]; `write` was not called.
     pub fn append<R>(&self, write: impl FnOnce(&mut BytesMut) -> R) -> Result<R, SenderClosed> {
+        self.append_shared(|buffer| write(buffer.tail()))
+    }
+
+    /// Like [`FrameSender::append`], but large values need not be copied.
+    ///
+    /// # Errors
+    /// [`SenderClosed`]; `write` was not called.
+    pub fn append_shared<R>(&self, write: impl FnOnce(&mut SendBuffer) -> R) -> Result<R, SenderClosed> {
         let shared = &self.handle.shared;
         if shared.state.get() != State::Open {
             return Err(SenderClosed);
@@ -409,7 +414,7 @@ enum State {
 struct Shared {
     /// Borrowed only inside a poll, never across an await.
     stream: RefCell<Socket>,
-    pending: RefCell<BytesMut>,
+    pending: RefCell<SendBuffer>,
     /// Bytes of the current batch that the kernel has not taken yet.
     sending_bytes: Cell<usize>,
     state: Cell<State>,
@@ -446,7 +451,7 @@ impl Shared {
     }
 
     /// Swaps the pending batch into `sending`. Returns false if there will be no more batches.
-    async fn next_batch(&self, sending: &mut BytesMut) -> bool {
+    async fn next_batch(&self, sending: &mut SendBuffer) -> bool {
         poll_fn(|cx| {
             let mut pending = self.pending.borrow_mut();
             if self.state.get() == State::Broken {
@@ -466,41 +471,36 @@ impl Shared {
         .await
     }
 
-    async fn send_all(&self, batch: &[u8]) -> io::Result<()> {
-        let mut sent = 0;
-        while sent < batch.len() {
-            let rest = &batch[sent..];
+    async fn send_all(&self, mut rest: &mut [IoSlice<'_>]) -> io::Result<()> {
+        while !rest.is_empty() {
             let count = poll_fn(|cx| {
                 if self.state.get() == State::Broken {
                     return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
                 }
-                self.stream.borrow_mut().poll_write(cx, rest)
+                self.stream.borrow_mut().poll_write_vectored(cx, rest)
             })
             .await?;
             if count == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
-            sent += count;
-            if self.state.get() != State::Broken {
-                self.sending_bytes.set(batch.len() - sent);
-            }
+            IoSlice::advance_slices(&mut rest, count);
+            // A handshake is not counted, and a failure resets the count.
+            self.sending_bytes.set(self.sending_bytes.get().saturating_sub(count));
         }
         Ok(())
     }
 }
 
 async fn write_loop(shared: Rc<Shared>) {
-    let mut sending = BytesMut::new();
+    let mut sending = SendBuffer::default();
     while shared.next_batch(&mut sending).await {
-        if let Err(error) = shared.send_all(&sending).await {
+        let mut pieces: Vec<_> = sending.pieces().map(IoSlice::new).collect();
+        if let Err(error) = shared.send_all(&mut pieces).await {
             tracing::debug!(%error, "send failed, closing the connection");
             shared.fail();
             return;
         }
         sending.clear();
-        if sending.capacity() > KEPT_BUFFER_BYTES {
-            sending = BytesMut::new();
-        }
         shared.room.notify();
     }
     if shared.state.get() == State::Closing {

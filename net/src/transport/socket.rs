@@ -26,6 +26,8 @@ use crate::credentials::{Certificate, Subject, Tls};
 
 /// Limit on the bytes that are encrypted, or received, for one system call.
 const BATCH_BYTES_MAX: usize = 128 << 10;
+/// Limit on the pieces of one system call; the kernel accepts 1,024.
+const PIECES_MAX: usize = 256;
 /// Number of bytes received at once, even if the caller has less room.
 const RECEIVE_BYTES_MIN: usize = 4 << 10;
 
@@ -170,11 +172,24 @@ impl Socket {
     ///
     /// After `Pending`, the data of the next call must begin with the same bytes: they may already be encrypted.
     pub fn poll_write(&mut self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(data)])
+    }
+
+    /// Like [`Socket::poll_write`], for data in several pieces. The first piece must not be empty.
+    pub(super) fn poll_write_vectored(
+        &mut self,
+        cx: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let pieces = &pieces[..pieces.len().min(PIECES_MAX)];
         let Layer::Tls(session) = &mut self.layer else {
-            return Pin::new(&mut self.stream).poll_write(cx, data);
+            return match (Sender { stream: &mut self.stream, cx }).write_vectored(pieces) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
+                sent => Poll::Ready(sent),
+            };
         };
         if session.writing == 0 {
-            session.writing = session.tls.writer().write(data)?;
+            session.writing = session.tls.writer().write_vectored(pieces)?;
         }
         ready!(session.poll_send(&mut self.stream, cx))?;
         Poll::Ready(Ok(std::mem::take(&mut session.writing)))
@@ -278,7 +293,7 @@ impl Session {
     }
 }
 
-/// Adapts a stream to `Write` for rustls. `WouldBlock` means that the task will be woken.
+/// Adapts a stream to `Write`. `WouldBlock` means that the task will be woken.
 struct Sender<'a, 'b> {
     stream: &'a mut TcpStream,
     cx: &'a mut Context<'b>,
@@ -293,6 +308,9 @@ impl Write for Sender<'_, '_> {
     }
 
     fn write_vectored(&mut self, records: &[IoSlice<'_>]) -> io::Result<usize> {
+        if let [only] = records {
+            return self.write(only);
+        }
         // SAFETY: zeroes are a valid `msghdr`, and `IoSlice` has the layout of `iovec`. The kernel only reads the
         // records, which live through the call.
         let sent = unsafe {

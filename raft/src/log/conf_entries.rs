@@ -86,10 +86,17 @@ mod tests {
     use super::*;
     use crate::confchange::{ConfChange, ConfChangeStep};
     use crate::types::{NodeId, Term};
+    use checksum::Checksum;
 
     fn change(index: u64, floor: u64) -> Entry {
         let data = ConfChange::one(ConfChangeStep::AddLearner(NodeId(9))).encode_after(Index(floor));
-        Entry { term: Term(1), index: Index(index), kind: EntryKind::ConfChange, data }
+        Entry {
+            term: Term(1),
+            index: Index(index),
+            kind: EntryKind::ConfChange,
+            data,
+            checksum: Checksum::UNKNOWN,
+        }
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The log's own rules: conflicts, reading across its two halves, and what may be acknowledged when.
 
 use bytes::Bytes;
+use checksum::Checksum;
 
 use super::*;
 use crate::entry::EntryKind;
@@ -12,6 +13,7 @@ fn entry(index: u64, term: u64) -> Entry {
         index: Index(index),
         kind: EntryKind::Normal,
         data: Bytes::from_static(b"data"),
+        checksum: Checksum::UNKNOWN,
     }
 }
 

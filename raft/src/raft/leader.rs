@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use checksum::Checksum;
 
 use super::transfer::Transfer;
 use super::{Raft, State};
@@ -161,7 +162,8 @@ impl<S: LogStorage> Raft<S> {
             return Err(ProposeError::Transferring { to });
         }
         let index = self.log.last_index().next();
-        let entry = Entry { term: self.term, index, kind: EntryKind::Normal, data };
+        let entry =
+            Entry { term: self.term, index, kind: EntryKind::Normal, checksum: Checksum::of(&data), data };
         let size = entry.size_bytes();
         if !leader.uncommitted.admits(size, self.config.uncommitted_bytes_max) {
             return Err(ProposeError::Busy);
@@ -180,7 +182,13 @@ impl<S: LogStorage> Raft<S> {
         // limit.
         leader.uncommitted.push(0);
         let index = leader.first_of_term;
-        self.log.push(Entry { term: self.term, index, kind: EntryKind::Noop, data: Bytes::new() });
+        self.log.push(Entry {
+            term: self.term,
+            index,
+            kind: EntryKind::Noop,
+            data: Bytes::new(),
+            checksum: Checksum::UNKNOWN,
+        });
     }
 
     // Inputs

@@ -15,6 +15,7 @@
 //! when it is appended.)
 
 use bytes::Bytes;
+use checksum::Checksum;
 
 use super::{Raft, State};
 use crate::confchange::{ConfChange, changed, changed_by};
@@ -74,7 +75,13 @@ impl<S: LogStorage> Raft<S> {
         // The size is not charged: a change is rare, and must be accepted even at the limit.
         leader.uncommitted.push(0);
         leader.pending_change = index;
-        self.log.push(Entry { term: self.term, index, kind: EntryKind::ConfChange, data });
+        self.log.push(Entry {
+            term: self.term,
+            index,
+            kind: EntryKind::ConfChange,
+            data,
+            checksum: Checksum::UNKNOWN,
+        });
         index
     }
 
@@ -93,7 +100,13 @@ impl<S: LogStorage> Raft<S> {
         let index = self.log.last_index().next();
         let State::Leader(leader) = &mut self.state else { unreachable!("only a leader appends") };
         leader.uncommitted.push(0);
-        self.log.push(Entry { term: self.term, index, kind: EntryKind::Noop, data: Bytes::new() });
+        self.log.push(Entry {
+            term: self.term,
+            index,
+            kind: EntryKind::Noop,
+            data: Bytes::new(),
+            checksum: Checksum::UNKNOWN,
+        });
     }
 
     // Applying

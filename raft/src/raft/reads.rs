@@ -32,6 +32,11 @@ impl<S: LogStorage> Raft<S> {
         Ok(ReadStart::Pending)
     }
 
+    pub(crate) fn lease_index(&mut self, now: Nanos) -> Option<Index> {
+        self.timers.observe(now);
+        self.committed_in_term().filter(|_| !self.dormant && self.has_lease())
+    }
+
     // On the leader
 
     /// True while the lease is valid: no other node can have been elected yet.

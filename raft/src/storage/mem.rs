@@ -132,6 +132,7 @@ impl LogStorage for MemStorage {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use checksum::Checksum;
 
     use super::*;
     use crate::entry::EntryKind;
@@ -142,6 +143,7 @@ mod tests {
             index: Index(index),
             kind: EntryKind::Normal,
             data: Bytes::from_static(b"0123456789"),
+            checksum: Checksum::UNKNOWN,
         }
     }
 

@@ -52,5 +52,6 @@ pub(super) fn entry(index: u64, term: u64, data: &'static str) -> Entry {
         index: Index(index),
         kind: crate::entry::EntryKind::Normal,
         data: bytes::Bytes::from_static(data.as_bytes()),
+        checksum: crate::Checksum::UNKNOWN,
     }
 }

@@ -391,6 +391,7 @@ fn set(config: &mut Config, key: &str, value: &str) {
 /// Creates a disk that durably holds a log of entries of these terms.
 fn disk(terms: &[u64], term: Option<u64>) -> Disk {
     let entry = |(index, term): (u64, &u64)| Entry {
+        checksum: crate::Checksum::UNKNOWN,
         term: Term(*term),
         index: Index(index),
         kind: EntryKind::Normal,

@@ -4,6 +4,7 @@
 #![allow(dead_code)]
 
 use bytes::Bytes;
+use checksum::Checksum;
 use raft::{
     AppendResult, ConfState, Config, Entry, EntryKind, HardState, Index, InitialState, MemStorage, Message,
     MessageBody, Nanos, NodeId, RawNode, Ready, Round, Term,
@@ -18,7 +19,13 @@ pub fn config(id: u64) -> Config {
 }
 
 pub fn entry(index: u64, term: u64) -> Entry {
-    Entry { term: Term(term), index: Index(index), kind: EntryKind::Normal, data: Bytes::from_static(b"x") }
+    Entry {
+        term: Term(term),
+        index: Index(index),
+        kind: EntryKind::Normal,
+        data: Bytes::from_static(b"x"),
+        checksum: Checksum::UNKNOWN,
+    }
 }
 
 /// Returns node 1 of `voters` with this log, in this term.

@@ -50,13 +50,18 @@ impl Outputs {
 
     /// Adds the answer to a read.
     pub fn push_read(&mut self, origin: Origin, reply: Reply) {
-        let bytes = match &reply.result {
-            Ok(Answer::Value { value: Some(value), .. }) => value.data.len(),
-            Ok(Answer::Executed { replies: Some(replies), .. }) => replies.len(),
+        self.count_read(reply.result.as_ref().ok());
+        self.push(Output::Reply { origin, reply });
+    }
+
+    /// Counts the answer to a read toward the limit of the turn.
+    pub fn count_read(&mut self, answer: Option<&Answer>) {
+        let bytes = match answer {
+            Some(Answer::Value { value: Some(value), .. }) => value.data.len(),
+            Some(Answer::Executed { replies: Some(replies), .. }) => replies.len(),
             _ => 0,
         };
         self.read_bytes_left = self.read_bytes_left.saturating_sub(u64_of(bytes) + ANSWER_OVERHEAD_BYTES);
-        self.push(Output::Reply { origin, reply });
     }
 
     /// True if further reads must wait for the next turn, when the connections can report that their queues are

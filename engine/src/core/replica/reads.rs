@@ -14,13 +14,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use net::protocol::{self, ReadConsistency, Refusal};
+use net::protocol::{self, Answer, ReadConsistency, Refusal};
+use net::types::Value;
 use raft::mutation::{self, Mutation as Fault};
 use raft::{Index, Nanos, ReadError, ReadStart, ReadState};
 
 use super::read_task::{End, ReadDone, ReadRequest, ReadTask};
 use super::{Clock, Output, Outputs, Replica};
 use crate::convert::SPLITTING;
+use crate::machine::{self, ReadValue};
 use crate::store::ReadTier;
 
 /// The waiting reads.
@@ -74,6 +76,32 @@ impl Replica {
             Err(ReadError::Busy) => return Err(Refusal::Busy { retry_after_ms: 5 }),
         }
         Ok(())
+    }
+
+    /// Reads a key of this shard linearizably. Returns `None` if the read would have to wait, or fails.
+    pub fn read_now(&mut self, namespace: u8, slot: u16, key: &[u8], clock: Clock) -> Option<Answer> {
+        let index = self.raft.lease_index(clock.now)?;
+        let is_applied = index <= self.raft.applied() || mutation::active(Fault::ReadBeforeApply);
+        if !is_applied || self.snapshots.is_installing() {
+            return None;
+        }
+        self.active_at = clock.now;
+        let (now_ms, seen_ms) = (self.clock.read(clock), self.clock.applied_ms);
+        let value = match machine::read_value(
+            self.engine.as_ref(),
+            namespace,
+            slot,
+            key,
+            seen_ms,
+            ReadTier::Memory,
+        ) {
+            // The log must record an expiry before a read reports it.
+            Ok(ReadValue::Found(value)) if (1..=now_ms).contains(&value.expiry_ms) => return None,
+            Ok(ReadValue::Found(value)) => Some(Value { data: value.data, version: value.version }),
+            Ok(ReadValue::Missing) => None,
+            Ok(ReadValue::NotInMemory) | Err(_) => return None,
+        };
+        Some(Answer::Value { value, freshness: None })
     }
 
     /// Returns the size of the reads that wait for a quorum, for apply or for the next turn.

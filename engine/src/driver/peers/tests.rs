@@ -81,3 +81,28 @@ fn a_node_whose_level_is_too_low_by_now_is_refused() {
         assert!(answer != FrameKind::Error && node.peers.is_linked(2), "{answer:?}");
     });
 }
+
+#[test]
+fn a_commit_index_travels_with_the_next_message_or_alone_after_a_delay() {
+    LocalExecutor::default().run(async {
+        let node = Node::new(Level(0));
+        let (mut theirs, _) = node.connect(0, Level(0)).await;
+        let message = |body| GroupMessage { group: 1, from: 1, to: 2, term: 1, body, time_ms: None };
+        let commit = |commit| message(GroupBody::Heartbeat { commit, round: 0 });
+        let read = message(GroupBody::ReadIndexResponse { context: 1, index: Some(9) });
+        let heartbeat = message(GroupBody::Heartbeat { commit: 2, round: 1 });
+        // The second message of each case, and whether the two may share a frame. After a read, the follower needs the
+        // commit index at once.
+        for (second, may_share) in [(heartbeat, true), (commit(2), true), (read, true), (commit(9), false)] {
+            let (sent, begun) = ([commit(1), second], Instant::now());
+            sent.iter().for_each(|message| node.peers.send(2, 0, vec![message.clone()]));
+            let was_quick = begun.elapsed() < COMMIT_DELAY;
+            let mut frames: Vec<Vec<GroupMessage>> = Vec::new();
+            while frames.concat().len() < sent.len() {
+                frames.push(decode(&theirs.read_frame().await.unwrap().unwrap()).unwrap().0);
+            }
+            assert_eq!(frames.concat(), sent);
+            assert!(!was_quick || (frames.len() == 1) == may_share, "{frames:?}");
+        }
+    });
+}

@@ -404,12 +404,19 @@ impl End {
 mod tests {
     use super::*;
     use crate::machine::command::encode_program;
+    use raft::Checksum;
 
     #[test]
     fn entries_of_newer_versions_are_refused() {
         let entry = |index, level| {
             let payload = encode_program(1, 2, Level(level), 9, [].into_iter(), [].into_iter());
-            wal::Entry { term: 1, index, kind: EntryKind::Normal.into(), payload }
+            wal::Entry {
+                term: 1,
+                index,
+                kind: EntryKind::Normal.into(),
+                payload,
+                checksum: Checksum::UNKNOWN,
+            }
         };
         let stream = StreamId(replica_id::stream_id(3, 0));
         let read = |entries| known(entries, stream, Level(1));

@@ -82,10 +82,17 @@ impl Commitment {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use raft::Checksum;
     use raft::{EntryKind, Index};
 
     fn entry(index: u64, term: u64) -> Entry {
-        Entry { index: Index(index), term: Term(term), kind: EntryKind::Noop, data: bytes::Bytes::new() }
+        Entry {
+            index: Index(index),
+            term: Term(term),
+            kind: EntryKind::Noop,
+            data: bytes::Bytes::new(),
+            checksum: Checksum::UNKNOWN,
+        }
     }
 
     fn three() -> ConfState {

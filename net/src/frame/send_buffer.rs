@@ -1,0 +1,130 @@
+//! Outgoing frames that refer to large values, so that a value is not copied for each connection.
+
+use bytes::{Bytes, BytesMut};
+
+/// A shorter piece is copied: that costs less than a separate element in a vectored write.
+const SHARED_BYTES_MIN: usize = 2048;
+/// Size beyond which a buffer gives its memory back after a burst.
+const KEPT_BYTES_MAX: usize = 1 << 20;
+
+/// A destination of frames.
+pub trait FrameSink {
+    /// Returns a buffer to append to. Its present content must not be changed.
+    fn tail(&mut self) -> &mut BytesMut;
+
+    /// Appends `piece`, if possible without copying it.
+    fn share(&mut self, piece: &Bytes);
+}
+
+impl FrameSink for BytesMut {
+    fn tail(&mut self) -> &mut BytesMut {
+        self
+    }
+
+    fn share(&mut self, piece: &Bytes) {
+        self.extend_from_slice(piece);
+    }
+}
+
+/// Bytes to send: some copied, some shared.
+#[derive(Debug, Default)]
+pub struct SendBuffer {
+    copied: BytesMut,
+    /// Each shared piece, after the offset in `copied` at which it belongs.
+    shared: Vec<(usize, Bytes)>,
+    shared_bytes: usize,
+}
+
+impl SendBuffer {
+    /// Returns the number of bytes.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.copied.len() + self.shared_bytes
+    }
+
+    /// True if there is nothing to send.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the content in order. No piece is empty.
+    pub fn pieces(&self) -> impl Iterator<Item = &[u8]> {
+        let shared = self.shared.iter().map(|(offset, piece)| (*offset, &piece[..]));
+        let mut start = 0;
+        (shared.chain([(self.copied.len(), &[][..])]))
+            .flat_map(move |(end, piece)| [&self.copied[std::mem::replace(&mut start, end)..end], piece])
+            .filter(|piece| !piece.is_empty())
+    }
+
+    /// Removes the content.
+    pub fn clear(&mut self) {
+        if self.copied.capacity() > KEPT_BYTES_MAX {
+            self.copied = BytesMut::new();
+        }
+        self.copied.clear();
+        self.shared.clear();
+        self.shared_bytes = 0;
+    }
+}
+
+impl FrameSink for SendBuffer {
+    fn tail(&mut self) -> &mut BytesMut {
+        &mut self.copied
+    }
+
+    fn share(&mut self, piece: &Bytes) {
+        if piece.len() < SHARED_BYTES_MIN {
+            return self.copied.share(piece);
+        }
+        self.shared_bytes += piece.len();
+        self.shared.push((self.copied.len(), piece.clone()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use checksum::Checksum;
+
+    use super::*;
+    use crate::frame::{FrameDecoder, FrameError};
+    use crate::peer::{GroupBody, GroupMessage, PeerEncoder, PeerEntry, decode_messages};
+
+    fn entry(index: u8, length: usize) -> PeerEntry {
+        let data = Bytes::from(vec![index; length]);
+        PeerEntry { term: 1, index: index.into(), kind: 0, checksum: Checksum::of(&data), data }
+    }
+
+    fn encode(entries: Vec<PeerEntry>, buffer: &mut SendBuffer) -> FrameDecoder {
+        let body = GroupBody::Append { prev_index: 0, prev_term: 0, entries, commit: 0, round: 1 };
+        let message = GroupMessage { group: 1, from: 1, to: 2, term: 1, body, time_ms: None };
+        PeerEncoder::new(1 << 20, 1 << 20).messages(&[message], buffer).unwrap();
+        let mut decoder = FrameDecoder::new(1 << 20, 1 << 20);
+        buffer.pieces().for_each(|piece| decoder.feed(piece));
+        assert_eq!(decoder.buffered_bytes(), buffer.len());
+        decoder
+    }
+
+    #[test]
+    fn large_entries_are_not_copied_and_arrive_with_their_checksums() {
+        let sent =
+            vec![entry(1, 4097), entry(2, 3000), entry(3, 0), entry(4, 1500), entry(5, 7), entry(6, 9000)];
+        let (mut buffer, mut messages) = (SendBuffer::default(), Vec::new());
+        decode_messages(&encode(sent.clone(), &mut buffer).next_frame().unwrap().unwrap(), &mut messages)
+            .unwrap();
+        let GroupBody::Append { entries, .. } = &messages[0].body else { panic!("{messages:?}") };
+        assert_eq!(*entries, sent);
+        for (received, sent) in entries.iter().zip(&sent) {
+            assert_eq!(received.checksum.0, sent.checksum.0);
+            let is_shared = buffer.pieces().any(|piece| std::ptr::eq(piece, &sent.data[..]));
+            assert_eq!(is_shared, sent.data.len() >= SHARED_BYTES_MIN);
+        }
+    }
+
+    #[test]
+    fn the_receiver_detects_data_that_changed_in_the_memory_of_the_sender() {
+        let changed = PeerEntry { data: entry(2, 4096).data, ..entry(1, 4096) };
+        let received = encode(vec![changed], &mut SendBuffer::default()).next_frame();
+        assert!(matches!(received, Err(FrameError::BadBodyChecksum { .. })), "{received:?}");
+    }
+}

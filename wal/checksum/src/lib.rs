@@ -1,0 +1,101 @@
+//! The CRC32C of a log entry's data. The leader computes it once, and it travels with the entry.
+//!
+//! The checksums of frames and log records are derived from it without reading the data again. They have the same values
+//! as if the data had been read, so readers verify them as usual. They also reveal data that changed in memory meanwhile.
+
+/// For shorter data, reading is faster than deriving.
+const BYTES_MIN: usize = 1024;
+
+/// The CRC32C of some data, if it is known. It must be replaced together with the data.
+///
+/// All values compare equal, so that equal entries stay equal whether their checksum is known or not.
+#[derive(Clone, Copy, Debug, Eq)]
+pub struct Checksum(pub u32);
+
+impl Checksum {
+    /// The data must be read. This is also correct for data whose CRC32C is zero.
+    pub const UNKNOWN: Checksum = Checksum(0);
+
+    /// Computes the checksum of `data`. Returns [`Checksum::UNKNOWN`] if deriving would be slower than reading.
+    #[must_use]
+    pub fn of(data: &[u8]) -> Checksum {
+        if data.len() < BYTES_MIN || !cfg!(target_arch = "x86_64") {
+            Checksum::UNKNOWN
+        } else {
+            Checksum(crc32c::crc32c(data))
+        }
+    }
+
+    /// False for [`Checksum::UNKNOWN`].
+    #[must_use]
+    pub fn is_known(self) -> bool {
+        self.0 != 0
+    }
+
+    /// Returns `crc32c::crc32c_append(crc, data)`. `data` must be the data of this checksum.
+    #[must_use]
+    pub fn append_to(self, crc: u32, data: &[u8]) -> u32 {
+        if !self.is_known() {
+            return crc32c::crc32c_append(crc, data);
+        }
+        #[cfg(target_arch = "x86_64")]
+        if is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq") {
+            // SAFETY: the CPU has both features.
+            return unsafe { shift(crc, data.len()) } ^ self.0;
+        }
+        crc32c::crc32c_combine(crc, self.0, data.len())
+    }
+}
+
+impl PartialEq for Checksum {
+    fn eq(&self, _: &Checksum) -> bool {
+        true
+    }
+}
+
+/// Multiplies `crc` by x^(8 · `bytes`), modulo the polynomial of CRC32C, by repeated squaring. `crc32c::crc32c_combine`
+/// does that with matrices, which takes longer than reading the data.
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "sse4.2,pclmulqdq")]
+fn shift(crc: u32, bytes: usize) -> u32 {
+    use std::arch::x86_64::{
+        _mm_clmulepi64_si128, _mm_crc32_u8, _mm_crc32_u64, _mm_cvtsi64_si128, _mm_cvtsi128_si64,
+    };
+
+    // Returns a · b · x^33. So each power below is stored divided by x^33.
+    let multiply = |a: u64, b: u64| {
+        let product =
+            _mm_clmulepi64_si128::<0>(_mm_cvtsi64_si128(a.cast_signed()), _mm_cvtsi64_si128(b.cast_signed()));
+        _mm_crc32_u64(0, _mm_cvtsi128_si64(product).cast_unsigned())
+    };
+    let mut crc = u64::from((0..bytes % 8).fold(crc, |crc, _| _mm_crc32_u8(crc, 0)));
+    // One word is x^64, stored as x^31, which is the lowest bit.
+    let (mut words, mut power) = (bytes / 8, 1);
+    while words > 0 {
+        if words % 2 == 1 {
+            crc = multiply(crc, power);
+        }
+        power = multiply(power, power);
+        words /= 2;
+    }
+    u32::try_from(crc).expect("the instruction returns 32 bits")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_derived_checksum_equals_a_computed_one() {
+        let all: Vec<u8> = (0..=250).cycle().take(1 << 26).collect();
+        let mut crc = 0;
+        for length in (0..5000).chain((13..=26).flat_map(|bits| [(1 << bits) - 1, 1 << bits])) {
+            let data = &all[..length];
+            let computed = crc32c::crc32c_append(crc, data);
+            for checksum in [Checksum::UNKNOWN, Checksum::of(data), Checksum(crc32c::crc32c(data))] {
+                assert_eq!(checksum.append_to(crc, data), computed, "{length} bytes");
+            }
+            crc = computed;
+        }
+    }
+}
