@@ -74,16 +74,8 @@ fn run(node: &mut Node, step: &Step) {
             let term = log.last_term().max(1) + u64::from(new_term || back > 0);
             for index in first..first + count {
                 let payload = payload(StreamId(stream), index, term, len);
-                node.give(
-                    stream,
-                    Command::Append(Entry {
-                        index,
-                        term,
-                        kind: 1,
-                        checksum: Checksum::of(&payload),
-                        payload,
-                    }),
-                );
+                let checksum = Checksum::of(&payload);
+                node.give(stream, Command::Append(Entry { index, term, kind: 1, payload, checksum }));
             }
         }
         Step::Truncate { stream, back } => {
