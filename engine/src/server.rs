@@ -356,12 +356,15 @@ fn open_shared(config: &Config, open_tables_max: Option<u32>) -> Result<Option<R
     if config.storage.engine != EngineKind::Rocksdb {
         return Ok(None);
     }
+    let memtables_bytes = usize_of(space::write_buffer_bytes(config, disk_bytes(config)));
     let shared = RocksShared::new(RocksConfig {
         // If the file system does not support O_DIRECT for the log, tables cannot use it either.
         direct_writes: config.wal.io == WalIo::Direct,
         block_cache_bytes: usize_of(config.storage.cache_bytes / 4),
         blob_cache_bytes: usize_of(config.storage.cache_bytes / 4 * 3),
-        memtables_bytes: usize_of(space::write_buffer_bytes(config, disk_bytes(config))),
+        memtables_bytes,
+        // With a fixed limit per shard, a node with few shards could not use a larger buffer.
+        memtable_bytes: RocksConfig::default().memtable_bytes.max(memtables_bytes / 8),
         background_jobs: u16::try_from(config.storage.background_threads).expect("validated: at most 256"),
         open_tables_max,
         ..RocksConfig::default()
