@@ -52,7 +52,7 @@ raise_limits() {
 
 # Builds the two binaries with optimizations.
 build_release() {
-    say "building (the first time compiles RocksDB: about 15 minutes on two CPUs)"
+    say "building (the first time compiles RocksDB: 15 to 30 minutes on two CPUs)"
     (cd "$ringkv_root" && cargo build --release --locked --bin ringkv --bin ringkv-bench)
 }
 
