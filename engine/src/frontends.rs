@@ -6,7 +6,7 @@
 //!   serve   accepts connections on the first core, and spreads them over all
 //! ```
 //!
-//! The driver does not know them: it passes each connection to the function that [`Frontends::start`] returns. Only `serve`
+//! The driver does not know them: it passes each connection to the function that `Frontends::start` returns. Only `serve`
 //! and the two `socket` modules do I/O, and `http::early`, which answers while the node starts.
 
 pub mod http;

@@ -46,9 +46,9 @@ const CLOCK_PAUSE: Duration = Duration::from_millis(100);
 const FRAME_BYTES_TARGET: usize = 1 << 20;
 /// Time for which a new commit index waits for other messages, so that it costs no system call and no wake-up of its own.
 const COMMIT_DELAY: Duration = Duration::from_millis(2);
-/// Reads on a follower wait for the commit index. So it is not delayed for this time after such a read.
+/// Time after a follower read during which commit indexes are sent at once, because such reads wait for them.
 const FOLLOWER_READS_LAST: Duration = Duration::from_secs(1);
-/// Time for which the entries for a new connection are verified.
+/// Time after connecting during which outgoing entries are verified: a damaged one may have closed the last connection.
 const VERIFY_AFTER_CONNECTING: Duration = Duration::from_secs(2);
 
 /// A connection to a core of another node.

@@ -397,7 +397,7 @@ impl super::Machine {
         self.sessions.len()
     }
 
-    /// The writes that are certain not to be refused as forgotten, as of [`Machine::applied`].
+    /// The writes that are certain not to be refused as forgotten, as of [`super::Machine::applied`].
     pub fn recall(&self) -> Recall {
         self.sessions.recall(self.applied.index)
     }

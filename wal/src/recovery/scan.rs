@@ -130,7 +130,7 @@ impl Scan {
         self.oldest_lsn
     }
 
-    /// True if `link` is a spare: it starts with no batch, and the segment that its process made before it has none at all.
+    /// True if `link` is a spare: it does not start with a batch, and the previous segment of its process contains none.
     pub(super) fn is_spare(&self, link: &Link) -> bool {
         link.first.is_none() && self.unused == Some(link.nonce)
     }

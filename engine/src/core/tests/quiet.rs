@@ -170,7 +170,7 @@ fn a_core_whose_log_falls_behind_hands_over_although_each_write_is_in_time() {
     let config = cluster.node(leader).core.log.wal.borrow().config().clone();
     let large = "x".repeat(60 << 10);
     for _ in 0..10 {
-        // Each write takes 100 ms, and twice as much arrives meanwhile as the writes in flight contain.
+        // Each write takes 100 ms, and data arrives twice as fast as the disk writes it.
         cluster.node(leader).disk_works = false;
         for _ in 0..2 * config.inflight_max * config.batch_bytes_max / large.len() {
             cluster.ask(leader, put("k", &large), "k");
