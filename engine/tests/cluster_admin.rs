@@ -1,15 +1,12 @@
 //! `ringkv admin` on a real cluster, in the order an operator would use it: output and exit codes.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
-use harness::{Cluster, Groups, Settings};
 use serde_json::Value;
+
+use crate::harness::{Cluster, Groups, Settings};
 
 const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
 

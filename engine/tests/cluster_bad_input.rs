@@ -1,9 +1,5 @@
 //! Mistakes of clients, operators and disks: each error is reported precisely and affects no other client.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::fs;
 use std::io::{self, Read};
 use std::net::TcpListener;
@@ -15,16 +11,17 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use engine::width::{u64_of, usize_of};
-use harness::{
-    Cluster, Forge, Groups, Incoming, MIB, Node, Settings, Signal, Wire, key_in, read_back, refuse_io_uring,
-    until, value_of, voters, with_client,
-};
 use net::protocol::{
     Answer, ClientHello, ErrorCode, Mutation, Op, Oversize, PROTOCOL_VERSIONS, ReadConsistency, Refusal,
     WriteConsistency,
 };
 use net::types::RequestId;
 use net::version::Versions;
+
+use crate::harness::{
+    Cluster, Forge, Groups, Incoming, MIB, Node, Settings, Signal, Wire, key_in, read_back, refuse_io_uring,
+    until, value_of, voters, with_client,
+};
 
 /// Time within which an answer arrives on loopback.
 const SOON: Duration = Duration::from_secs(5);

@@ -1,14 +1,11 @@
 //! The command line on a real cluster: `ringkv get|set|del|status` and, if it was built, `ringkv-bench`.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use harness::{Cluster, Settings, Signal};
 use serde_json::Value;
+
+use crate::harness::{Cluster, Settings, Signal};
 
 const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
 

@@ -1,17 +1,15 @@
 //! The command line on a real cluster, as used by people and scripts: output and exit codes.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::fs;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use harness::{Cluster, Settings, until};
 use serde_json::Value;
+
+use crate::harness;
+use crate::harness::{Cluster, Settings, until};
 
 const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
 

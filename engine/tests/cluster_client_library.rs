@@ -1,17 +1,14 @@
 //! The client library on tokio and without a runtime, on real nodes: every call, and writers that do not
 //! notice the death of a leader. All other cluster tests use the client for glommio.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use harness::{Cluster, Settings, until};
 use net::protocol::{Expected, Mutation, MutationOutcome, ReadConsistency, WriteConsistency};
 use net::{ClientConfig, PutOptions, Swap, blocking, tokio as on_tokio};
+
+use crate::harness::{Cluster, Settings, until};
 
 const SHARDS: u32 = 3;
 const WRITERS: u64 = 8;

@@ -1,9 +1,5 @@
 //! Clocks that are wrong, jump or stop: no stale reads, no keys that expire early, no locks that stay.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -11,8 +7,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use harness::{Cluster, HostClock, Relay, Settings, Signal, TestClock, Wire, key_in, until, with_client};
 use net::protocol::{Answer, Op, ReadConsistency, Refusal};
+
+use crate::harness::{
+    Cluster, HostClock, Relay, Settings, Signal, TestClock, Wire, key_in, until, with_client,
+};
 
 const DAY: Duration = Duration::from_secs(86_400);
 const HOUR_MS: u64 = 3_600_000;

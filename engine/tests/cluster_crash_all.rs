@@ -1,13 +1,9 @@
 //! Kills all nodes at the same moment with `kill -9`, under load: after the restart, all acknowledged data
 //! are there.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::time::Duration;
 
-use harness::{Cluster, Load, LoadConfig, Settings, read_back};
+use crate::harness::{Cluster, Load, LoadConfig, Settings, read_back};
 
 const ROUNDS: u32 = 5;
 /// Acknowledged operations between two crashes.

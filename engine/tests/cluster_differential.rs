@@ -2,13 +2,9 @@
 //! text: individually and pipelined, in transactions, in both versions of the protocol, and for invalid
 //! bytes.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::process::Command;
 
-use harness::{Cluster, Settings};
+use crate::harness::{Cluster, Settings};
 
 const TOOL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/redis-differential");
 

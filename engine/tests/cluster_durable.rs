@@ -1,16 +1,13 @@
 //! The guarantee of an acknowledgement: a majority has written the entry through to the disk.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use harness::{Cluster, Incoming, Settings, Signal, Wire, key_in, read_log, until, with_client};
 use net::protocol::{Answer, Mutation, Op, ReadConsistency, Refusal, WriteConsistency};
+
+use crate::harness::{Cluster, Incoming, Settings, Signal, Wire, key_in, read_log, until, with_client};
 
 /// Time within which an answer arrives on loopback.
 const SOON: Duration = Duration::from_secs(5);

@@ -5,19 +5,19 @@
 //! `RINGKV_ELASTIC_SECONDS` for the duration of the quiet periods between changes, `RINGKV_ELASTIC_KEYS` for
 //! the number of keys written first, and `RINGKV_ELASTIC_JSON` for the path of the results.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use harness::{Cluster, Load, LoadConfig, Settings, Topology, read_back, until, value_of, with_client};
 use net::protocol::ClusterOp;
 use serde_json::{Value, json};
+
+use crate::harness;
+use crate::harness::{
+    Cluster, Load, LoadConfig, Settings, Topology, read_back, until, value_of, with_client,
+};
 
 const SHARDS: u32 = 16;
 const COPIES: usize = 3;

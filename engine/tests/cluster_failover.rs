@@ -1,14 +1,10 @@
 //! Kills a leader under load with `kill -9`, ten times: no acknowledged write is lost, every key stays
 //! linearizable, writes continue within two seconds, and the restarted node catches up.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use harness::{Cluster, Load, LoadConfig, Outage, Settings, read_back};
+use crate::harness::{Cluster, Load, LoadConfig, Outage, Settings, read_back};
 
 const ROUNDS: u32 = 10;
 const SHARDS: u32 = 6;

@@ -1,9 +1,5 @@
 //! Full disks cause refused requests, but no process ends and none blocks.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
@@ -13,9 +9,10 @@ use bytes::Bytes;
 use engine::store::{
     Applied, RocksConfig, RocksEngine, RocksShared, StorageEngine, Write as StoreWrite, WriteSet,
 };
-use harness::{Cluster, Load, LoadConfig, MIB, Settings, SmallDisk, read_back, until, with_client};
 use net::ClientError;
 use net::protocol::Refusal;
+
+use crate::harness::{Cluster, Load, LoadConfig, MIB, Settings, SmallDisk, read_back, until, with_client};
 
 const VALUE_BYTES: usize = 200 << 10;
 /// More values than fit into the log on the small disk.

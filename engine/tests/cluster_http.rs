@@ -1,19 +1,15 @@
 //! The HTTP port of real nodes: every route, through any node and during a change of leader; invalid
 //! requests; and clients that are slow on purpose.
 
-#[path = "http/client.rs"]
-mod client;
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use client::{Http, Response, percent_encode};
-use harness::{Cluster, MIB, Settings, until};
 use serde_json::{Value, json};
+
+use crate::client;
+use crate::client::{Http, Response, percent_encode};
+use crate::harness::{Cluster, MIB, Settings, until};
 
 /// Time within which an answer arrives on loopback, even during an election.
 const SOON: Duration = Duration::from_secs(20);

@@ -1,21 +1,18 @@
 //! A broken node, a process that impersonates one, and garbage on every port: no node ends, no invalid state
 //! is kept, and well-behaved clients are served.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use harness::{Cluster, FakePeer, MIB, Settings, Wire, key_in, until};
 use net::map::encode_map;
 use net::peer::{AppendResult, GroupBody, GroupMessage, MapChange, PeerEntry, ShardReport};
 use net::protocol::{Answer, Mutation, Op, WriteConsistency};
 use raft::Checksum;
+
+use crate::harness::{Cluster, FakePeer, MIB, Settings, Wire, key_in, until};
 
 /// Time within which nodes agree again after invalid messages.
 const SOON: Duration = Duration::from_secs(30);

@@ -1,17 +1,14 @@
 //! Nodes that join a running cluster, and nodes that come back with other addresses or another disk.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::fs;
 use std::time::Duration;
 
 use bytes::Bytes;
 use engine::data_dir::map_file;
-use harness::{Cluster, Settings, Signal, Topology, Wire, move_to, until, with_client};
 use net::map::{ClusterMap, NodeInfo};
 use net::protocol::ClusterOp;
+
+use crate::harness::{Cluster, Settings, Signal, Topology, Wire, move_to, until, with_client};
 
 /// Time within which a node has joined, or a change of its entry is in every map.
 const SOON: Duration = Duration::from_secs(30);

@@ -1,17 +1,14 @@
 //! Moves replicas between nodes under load; every interrupted change is completed or undone.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use harness::{
-    Cluster, Groups, Load, LoadConfig, Settings, Signal, Topology, move_to, read_back, until, voters,
-};
 use net::ClientError;
 use net::protocol::Refusal;
+
+use crate::harness::{
+    Cluster, Groups, Load, LoadConfig, Settings, Signal, Topology, move_to, read_back, until, voters,
+};
 
 /// Time within which one membership change is complete, on two busy CPUs.
 const CHANGE_MAX: Duration = Duration::from_secs(30);

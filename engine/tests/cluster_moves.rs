@@ -2,17 +2,15 @@
 //! which decides; the source node; or the target node. The move is still completed, every slot has
 //! exactly one owner, and no client waits longer than an election takes.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use harness::{
+use net::protocol::ClusterOp;
+
+use crate::harness;
+use crate::harness::{
     Cluster, Load, LoadConfig, Settings, Topology, assert_slots_have_one_owner, read_back, until, with_client,
 };
-use net::protocol::ClusterOp;
 
 /// The shard that moves.
 const SHARD: u32 = 1;

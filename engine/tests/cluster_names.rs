@@ -1,16 +1,13 @@
 //! Nodes and clients on hosts with names and with IPv6 addresses: names of which not all addresses answer, a
 //! node that gets a new address, and redirections that Redis and HTTP clients can follow.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::process::Command;
 use std::time::Duration;
 
-use harness::{Cluster, HostNames, Settings, Signal, until};
+use crate::harness;
+use crate::harness::{Cluster, HostNames, Settings, Signal, until};
 
 const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
 

@@ -1,10 +1,6 @@
 //! Overload: a node refuses requests immediately, its memory stays bounded, and it works again when the flood
 //! is over.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -12,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use engine::width::usize_of;
-use harness::{Cluster, Incoming, MIB, Settings, Signal, Wire, until};
 use net::protocol::{Answer, Mutation, Op, ReadConsistency, Refusal, WriteConsistency};
+
+use crate::harness::{Cluster, Incoming, MIB, Settings, Signal, Wire, until};
 
 /// Limit on a node's memory: its caches and queues with the settings of these tests, plus a reserve.
 const RESIDENT_MAX: u64 = 400 * MIB;

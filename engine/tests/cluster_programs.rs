@@ -1,10 +1,6 @@
 //! Programs of Redis commands on a real cluster: atomic, executed at most once, and readable at each allowed
 //! consistency.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -13,11 +9,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use harness::{Cluster, Settings, Signal, until, with_client};
 use net::protocol::{Access, Program, ProgramCommand, ReadConsistency, Refusal, Watched, WriteConsistency};
 use net::resp::{Value, decode_value};
 use net::slot::slot_of;
 use net::{Client, ClientError};
+
+use crate::harness::{Cluster, Settings, Signal, until, with_client};
 
 const WRITE: Access = Access::Write(WriteConsistency::Strong);
 const READ: Access = Access::Read(ReadConsistency::Linearizable);

@@ -1,10 +1,6 @@
 //! Loss of a majority of the disks: `ringkv recover` continues the cluster with the rest, and a lost node that comes
 //! back with its old disk does not disturb it.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -14,11 +10,13 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
-use harness::{
+use net::resp::Value;
+
+use crate::harness;
+use crate::harness::{
     Cluster, Groups, MIB, Redis, Settings, Signal, SmallDisk, key_in, read_back, shard_of, until, value_of,
     with_client,
 };
-use net::resp::Value;
 
 const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
 const EXIT: Duration = Duration::from_secs(30);

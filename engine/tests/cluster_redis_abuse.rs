@@ -1,16 +1,12 @@
 //! Misbehaving clients on the Redis port: memory stays bounded, other clients are not affected, and errors
 //! are clear.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use harness::{Cluster, MIB, Node, Settings, until};
+use crate::harness::{Cluster, MIB, Node, Settings, until};
 
 /// Time within which a well-behaved client gets an answer, whatever the others do.
 const SOON: Duration = Duration::from_secs(10);

@@ -2,18 +2,15 @@
 //! transaction around each pipeline, or with INFO every second. Each test is a case that users of similar
 //! stores have reported.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::AsRawFd;
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
-use harness::{Cluster, MIB, Redis, Settings, until};
 use net::resp::Value;
+
+use crate::harness::{Cluster, MIB, Redis, Settings, until};
 
 /// Settings like those of the shipped configuration.
 fn as_shipped() -> Settings {

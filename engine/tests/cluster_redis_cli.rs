@@ -1,16 +1,12 @@
 //! The first steps of a new user: redis-cli on one node while another node is stopped, written to, restarted,
 //! and read.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;
 
-use harness::{Cluster, Settings, Signal, until};
+use crate::harness::{Cluster, Settings, Signal, until};
 
 /// Runs redis-cli and returns its output.
 fn redis_cli(address: SocketAddr, arguments: &[&str]) -> String {

@@ -2,15 +2,11 @@
 //! while a node dies; ioredis, node-redis and redis-rb do what applications do. The results are compared with a
 //! real Redis and a real Redis Cluster.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
-use harness::{Cluster, Node, Settings};
+use crate::harness::{Cluster, Node, Settings};
 
 const TOOL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/redis-clients");
 

@@ -1,19 +1,16 @@
 //! The Redis ports of real nodes: order within a pipeline, transactions, redirections, scans over all keys,
 //! and misbehaving clients.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use harness::{Cluster, Groups, Redis, Settings, Signal, cut_at, keys_of, until};
 use net::resp::Value;
 use net::slot::slot_of;
+
+use crate::harness::{Cluster, Groups, Redis, Settings, Signal, cut_at, keys_of, until};
 
 /// Settings for tests that remember leaders: a stall of the host's disk moves no leadership.
 fn steady() -> Settings {

@@ -1,17 +1,14 @@
 //! `SCAN` on real nodes: a cursor works on every node, whatever happens between two pages, and the scan ends.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use harness::{Cluster, MIB, Node, Redis, Settings, cut_at, keys_of, until};
 use net::resp::Value;
 use net::slot::slot_of;
+
+use crate::harness::{Cluster, MIB, Node, Redis, Settings, cut_at, keys_of, until};
 
 /// Hash tag of many keys. Its slot is in the upper half of its shard, so a split moves it to the child.
 const TAG: &[u8] = b"many";

@@ -1,20 +1,13 @@
 //! Access to the ports of a node: web pages and clients that may not use them.
 
-#[allow(dead_code)] // each test binary uses its own part
-#[path = "http/client.rs"]
-mod client;
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use client::{Http, Response};
-use harness::{Cluster, Settings, Signal, Wire, until};
+use crate::client::{Http, Response};
+use crate::harness::{Cluster, Settings, Signal, Wire, until};
 
 const SOON: Duration = Duration::from_secs(20);
 

@@ -1,15 +1,10 @@
 //! Guarantees of every operation, tested on a real cluster with the client library and with the bare
 //! protocol.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use harness::{Cluster, MIB, Settings, Wire, key_in, shard_of, until, with_client};
 use net::map::ClusterMap;
 use net::protocol::{
     Answer, Expected, Mutation, MutationOutcome, Op, ReadConsistency, Refusal, SessionStamp, WriteConsistency,
@@ -18,6 +13,8 @@ use net::slot::slot_of;
 use net::transport::client::{ScanPage, Swap};
 use net::types::Value;
 use net::{Client, PutOptions};
+
+use crate::harness::{Cluster, MIB, Settings, Wire, key_in, shard_of, until, with_client};
 
 fn put(key: &Bytes, value: impl Into<Bytes>) -> Mutation {
     Mutation::Put { key: key.clone(), value: value.into(), ttl_ms: None }

@@ -1,10 +1,6 @@
 //! A client loses its connection while thousands of others write: its write is not executed twice, and is not
 //! reported as failed.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,11 +9,12 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use harness::{Cluster, Settings, Wire, until};
 use net::protocol::{
     Answer, Expected, Mutation, Op, ReadConsistency, Refusal, SessionStamp, WriteConsistency,
 };
 use net::{ClientConfig, ClientError, Swap, blocking};
+
+use crate::harness::{Cluster, Settings, Wire, until};
 
 const SHARD: u32 = 1;
 /// More sessions than a shard remembers.

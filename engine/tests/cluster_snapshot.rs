@@ -1,16 +1,14 @@
 //! A replica that is far behind or has lost all data recovers from a snapshot while its shard serves. Nodes
 //! that die in the meantime cause no loss of acknowledged writes.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use harness::{
+
+use crate::harness;
+use crate::harness::{
     Cluster, Groups, Load, LoadConfig, MIB, Settings, Signal, read_back, until, value_of, voters, with_client,
 };
 

@@ -1,9 +1,5 @@
 //! Shards are split while clients work.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,10 +7,11 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use harness::{Cluster, Load, LoadConfig, Settings, read_back, until, with_client};
 use net::map::{ClusterMap, ShardInfo};
 use net::protocol::ClusterOp;
 use net::slot::slot_of;
+
+use crate::harness::{Cluster, Load, LoadConfig, Settings, read_back, until, with_client};
 
 /// Time within which a split is complete.
 const SOON: Duration = Duration::from_secs(30);

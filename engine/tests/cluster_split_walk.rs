@@ -3,20 +3,17 @@
 //! map contains parent and child, both have a replica on every node and serve, and nothing is lost. If only
 //! one node dies, no client waits longer than an election takes.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use harness::{
-    Cluster, Load, LoadConfig, Settings, Topology, assert_slots_have_one_owner, read_back, until, with_client,
-};
 use net::map::{ClusterMap, ShardInfo, SlotRange};
 use net::protocol::ClusterOp;
 use net::slot::slot_of;
+
+use crate::harness::{
+    Cluster, Load, LoadConfig, Settings, Topology, assert_slots_have_one_owner, read_back, until, with_client,
+};
 
 /// Time within which a split is complete, including the restart of a node.
 const SOON: Duration = Duration::from_secs(30);

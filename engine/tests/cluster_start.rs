@@ -1,10 +1,6 @@
 //! Starts with missing, swapped, changed or damaged files, on one node and on all nodes at once: they lose no
 //! data, and when the cause is fixed, all data are back.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -12,7 +8,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
-use harness::{Cluster, Groups, Settings, Signal, key_in, read_back, until, value_of, voters, with_client};
+
+use crate::harness::{
+    Cluster, Groups, Settings, Signal, key_in, read_back, until, value_of, voters, with_client,
+};
 
 const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
 const EXIT: Duration = Duration::from_secs(30);

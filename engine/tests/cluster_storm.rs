@@ -19,12 +19,6 @@
 //! `RINGKV_STORM_SEED`, `RINGKV_STORM_ONLY` (names of faults, separated by commas), and `RINGKV_STORM_JSON`
 //! (path of the results).
 
-#[allow(dead_code)] // each test binary uses its own part
-#[path = "http/client.rs"]
-mod client;
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
 #[path = "storm/storm.rs"]
 mod storm;
 
@@ -36,10 +30,11 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use engine::sim::history::Nanos;
-use harness::{Settings, Signal, read_back, within};
 use net::blocking::Client;
 use serde_json::{Value, json};
 use storm::{Active, Fault, Journal, Load, Plan, Shared, Site, Who};
+
+use crate::harness::{Settings, Signal, read_back, within};
 
 /// Longest time without an acknowledged write for a shard with a healthy majority.
 const SILENCE_MAX: Duration = Duration::from_secs(3);

@@ -1,10 +1,6 @@
 //! Verifies durability with system call traces: a write is acknowledged only after it was synced on two
 //! nodes, and a node that cannot write its log exits while the others continue.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -13,8 +9,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use harness::{Cluster, Load, LoadConfig, Settings, Signal, Strace, Trace, Wire, key_in, read_back};
 use net::protocol::{Answer, Mutation, Op, WriteConsistency};
+
+use crate::harness;
+use crate::harness::{Cluster, Load, LoadConfig, Settings, Signal, Strace, Trace, Wire, key_in, read_back};
 
 const WRITES: usize = 200;
 const VALUE_BYTES: usize = 4096;

@@ -1,13 +1,6 @@
 //! Nodes under ordinary supervisors: probes from the first second, signals, blocked log output, and few
 //! open files.
 
-#[allow(dead_code)] // each test binary uses its own part
-#[path = "http/client.rs"]
-mod client;
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::fs;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -18,8 +11,8 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::Duration;
 
-use client::{Http, Response};
-use harness::{Cluster, Node, Settings, until};
+use crate::client::{Http, Response};
+use crate::harness::{Cluster, Node, Settings, until};
 
 /// Time within which a node on a busy host starts or answers.
 const SOON: Duration = Duration::from_secs(60);

@@ -1,9 +1,5 @@
 //! Clusters with certificates or a cluster secret: their setup, new certificates under load, and attackers.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
@@ -11,7 +7,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use harness::{FakePeer, Secured, exchange, frames_of, replies_of, until, with_config};
 use net::blocking::Client;
 use net::credentials::{Secret, Tls, TlsFiles};
 use net::map::{ClusterMap, NodeInfo, encode_map};
@@ -22,6 +17,9 @@ use net::protocol::{
 };
 use net::resp::Value;
 use net::{ConnectError, FrameKind, RequestId};
+
+use crate::harness;
+use crate::harness::{FakePeer, Secured, exchange, frames_of, replies_of, until, with_config};
 
 const SOON: Duration = Duration::from_secs(30);
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");

@@ -4,17 +4,14 @@
 //! One binary plays both versions: `cluster.level_max` makes it behave like a version of an earlier feature level. To
 //! test with the binary of an earlier version instead, set `RINGKV_OLD_BIN` to its path.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::path::PathBuf;
 use std::time::Duration;
 
 use engine::cluster::level::NEWEST;
-use harness::{Cluster, Load, LoadConfig, Redis, Settings, Signal, Topology, Wire, read_back, until};
 use net::protocol::ClusterOp;
 use net::resp::Value;
+
+use crate::harness::{Cluster, Load, LoadConfig, Redis, Settings, Signal, Topology, Wire, read_back, until};
 
 const SHARDS: u32 = 4;
 const SOON: Duration = Duration::from_secs(30);

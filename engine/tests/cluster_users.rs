@@ -1,10 +1,6 @@
 //! Users and permissions on every port. The lists of requests come from the tables of the code, so a new request fails
 //! these tests until it has a rule.
 
-#[allow(dead_code, unused_imports)] // each test binary uses its own part
-#[path = "harness/harness.rs"]
-mod harness;
-
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -12,7 +8,6 @@ use bytes::{Bytes, BytesMut};
 use engine::data_dir::map_file;
 use engine::frontends::http::route;
 use engine::machine::redis::table::{self, CommandFlags};
-use harness::{Redis, Secured, exchange, frames_of, replies_of, until};
 use net::map::{NodeInfo, SlotRange};
 use net::protocol::{
     Access, AdminOp, Answer, ClientHello, ClusterOp, Encoder, ErrorCode, Expected, Mutation, Op,
@@ -21,6 +16,8 @@ use net::protocol::{
 };
 use net::resp::Value;
 use net::{Login, RequestId};
+
+use crate::harness::{Redis, Secured, exchange, frames_of, replies_of, until};
 
 const SOON: Duration = Duration::from_secs(30);
 

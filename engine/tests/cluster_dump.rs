@@ -1,0 +1,1 @@
+//! A dump holds one consistent state of each shard.

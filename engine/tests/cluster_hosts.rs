@@ -1,0 +1,1 @@
+//! Nodes on unusual hosts: block devices, file systems and containers.

@@ -1,0 +1,1 @@
+//! The commands of one Redis connection take effect in their order.

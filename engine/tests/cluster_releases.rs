@@ -1,0 +1,1 @@
+//! Commands, configurations, programs and data of earlier releases keep working.
