@@ -5,7 +5,7 @@
 //! per log write in flight, and one task each for the clock, the storage threads and the other cores. The
 //! main task runs once per wake-up and handles everything that has arrived. All batching results from this.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::TcpListener;
 use std::os::fd::OwnedFd;
@@ -144,8 +144,6 @@ struct Driver {
     clients: Rc<Clients>,
     /// Requests from the HTTP and Redis ports.
     calls: gateway::Calls,
-    /// Set before the first connection comes.
-    serve_frontend: OnceCell<ServeFrontend>,
     /// Statistics of the storage engines of all cores, by shard.
     store_stats: RefCell<BTreeMap<u32, StoreStats>>,
     peers: Rc<Peers>,
@@ -199,7 +197,6 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
             inbox.clone(),
         )),
         calls: gateway::Calls::default(),
-        serve_frontend: OnceCell::new(),
         store_stats: RefCell::default(),
         mesh,
         inbox,
@@ -221,7 +218,9 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
     if let Some(listeners) = listeners {
         listeners::open(&driver, listeners);
     }
-    driver.serve_frontend.get_or_init(|| start_frontends(Gateway::new(driver.clone())));
+    // A task runs as soon as it is spawned, and cores that started earlier may have sent connections already.
+    let serve_frontend = start_frontends(Gateway::new(driver.clone()));
+    glommio::spawn_local(driver.clone().receive_from_cores(serve_frontend)).detach();
     driver.work().await;
 }
 
@@ -263,7 +262,6 @@ impl Driver {
         glommio::spawn_local(self.clone().keep_time()).detach();
         glommio::spawn_local(self.clone().make_room()).detach();
         glommio::spawn_local(self.clone().receive_from_store()).detach();
-        glommio::spawn_local(self.clone().receive_from_cores()).detach();
         glommio::spawn_local(self.clone().keep_store_stats()).detach();
         if self.mesh.core == 0 {
             glommio::spawn_local(self.clone().register_own_entry()).detach();
@@ -454,16 +452,13 @@ impl Driver {
         crate::host::fatal::abort(crate::host::fatal::Reason::ThreadGone { thread: "apply" });
     }
 
-    async fn receive_from_cores(self: Rc<Self>) {
+    async fn receive_from_cores(self: Rc<Self>, serve_frontend: ServeFrontend) {
         loop {
             match self.mesh.receive().await {
                 MeshMessage::Client(handoff, caller, slot) => {
                     listeners::serve_client(&self, handoff, caller, slot)
                 }
-                MeshMessage::Frontend(kind, fd, slot) => {
-                    let serve = self.serve_frontend.get().expect("set before the first connection comes");
-                    serve(kind, fd, slot);
-                }
+                MeshMessage::Frontend(kind, fd, slot) => serve_frontend(kind, fd, slot),
                 MeshMessage::Peer(handoff, hello) => listeners::serve_peer(&self, handoff, hello),
                 MeshMessage::Request(origin, request) => self.inbox.push(Event::Request { origin, request }),
                 MeshMessage::Reply(connection, reply) => {

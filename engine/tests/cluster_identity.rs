@@ -1,1 +1,4 @@
-//! Clients and nodes work only with their own cluster, and with its current users.
+//! Nodes that start, stop or come back while clients keep working, and addresses at which another cluster answers.
+
+#[path = "identity/restarts.rs"]
+mod restarts;

@@ -198,12 +198,10 @@ impl Mesh {
         self.connections.iter().map(|count| count.load(Ordering::Relaxed)).sum()
     }
 
-    /// Sends a message to a core. If that core has ended, the process aborts, so no message is lost silently.
+    /// Sends a message to a core.
     pub fn send(&self, core: u32, message: MeshMessage) {
-        let to = usize_of(core);
-        if self.to[to].send(message).is_err() {
-            crate::host::fatal::abort(crate::host::fatal::Reason::ThreadGone { thread: "core" });
-        }
+        // A core ends only if it cannot start. Its error then ends the process; an abort here would hide that error.
+        let _ = self.to[usize_of(core)].send(message);
     }
 
     /// Sends a message to every other core.
