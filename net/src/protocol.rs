@@ -41,7 +41,7 @@ pub const PROTOCOL_VERSIONS: Versions = Versions::only(1);
 /// The newest of them.
 pub const PROTOCOL_VERSION: u16 = PROTOCOL_VERSIONS.newest;
 
-/// Number of namespaces. A request for any other is refused: its keys would be in no dump, and survive FLUSHALL.
+/// Number of namespaces that are also Redis databases and HTTP namespaces. The binary protocol reaches all 256.
 pub const NAMESPACES: u8 = 16;
 
 /// First frame of a client.
@@ -152,7 +152,7 @@ pub struct Request {
     pub shard: u32,
     /// Epoch of the map that the sender used.
     pub epoch: u64,
-    /// The namespace, below [`NAMESPACES`]; 0 is the default one.
+    /// The namespace; 0 is the default one.
     pub namespace: u8,
     /// The operation.
     pub op: Op,

@@ -38,7 +38,7 @@ pub enum DecodeError {
         /// The contradiction.
         why: &'static str,
     },
-    /// The namespace does not exist.
+    /// Not returned: every namespace exists. Kept for programs that match it.
     #[error("there is no namespace {found}; they are numbered from 0 to {}", NAMESPACES - 1)]
     UnknownNamespace {
         /// The value received.
@@ -81,11 +81,6 @@ pub(crate) fn expect_kind(frame: &Frame, expected: FrameKind) -> Result<(), Deco
         return Ok(());
     }
     Err(DecodeError::WrongKind { expected, found: frame.kind })
-}
-
-/// Checks that a namespace exists.
-pub(crate) fn known_namespace(found: u8) -> Result<u8, DecodeError> {
-    if found < NAMESPACES { Ok(found) } else { Err(DecodeError::UnknownNamespace { found }) }
 }
 
 /// Runs the FlatBuffers verifier.

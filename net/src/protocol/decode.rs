@@ -1,7 +1,7 @@
 //! Decodes frames into plain types. Pure, and safe on any input: everything is verified before it is used,
 //! and memory is allocated only for data that was received.
 
-use super::checks::{DecodeError, Payload, expect_kind, known_namespace, length64, verified, within};
+use super::checks::{DecodeError, Payload, expect_kind, length64, verified, within};
 use super::encode::codes;
 use super::{
     Answer, ClientHello, ClusterAccount, ClusterOp, ErrorCode, ErrorReport, Expected, Freshness, HelloReply,
@@ -73,7 +73,7 @@ pub fn decode_request(frame: &Frame, limits: &Limits) -> Result<Request, DecodeE
         id: frame.id,
         shard: request.shard(),
         epoch: request.epoch(),
-        namespace: known_namespace(request.namespace())?,
+        namespace: request.namespace(),
         op,
     })
 }

@@ -5,7 +5,7 @@
 //! The payload of a request is all watched keys, then all arguments; that of an answer is the unchanged
 //! replies. This crate does not interpret the commands.
 
-use super::checks::{DecodeError, Payload, known_namespace, within};
+use super::checks::{DecodeError, Payload, within};
 use super::encode::{Builder, piece_len, read_consistency, write_consistency};
 use super::{Op, Oversize, ReadConsistency, WriteConsistency, decode};
 use crate::frame::FrameWriter;
@@ -142,8 +142,7 @@ pub(super) fn decode_execute(
     for it in watched.iter().flatten() {
         within(Oversize::Key, u64::from(it.key_len()), limits.key_bytes_max)?;
         let key = payload.take(it.key_len())?;
-        let namespace = known_namespace(it.namespace())?;
-        program.watched.push(Watched { namespace, key, version: it.version() });
+        program.watched.push(Watched { namespace: it.namespace(), key, version: it.version() });
     }
     let arg_bytes_max = limits.value_bytes_max.max(limits.key_bytes_max);
     let mut lengths = lengths.iter();
@@ -159,7 +158,7 @@ pub(super) fn decode_execute(
             within(Oversize::Value, u64::from(length), arg_bytes_max)?;
             args.push(payload.take(length)?);
         }
-        program.commands.push(ProgramCommand { namespace: known_namespace(command.namespace())?, args });
+        program.commands.push(ProgramCommand { namespace: command.namespace(), args });
     }
     if lengths.len() != 0 {
         return Err(DecodeError::Inconsistent { why: "arguments of no command" });

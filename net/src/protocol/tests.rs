@@ -101,12 +101,12 @@ fn ops() -> impl Strategy<Value = Op> {
 }
 
 fn programs() -> impl Strategy<Value = Program> {
-    let watched = (0..NAMESPACES, blob(), any::<u64>()).prop_map(|(namespace, key, version)| Watched {
+    let watched = (any::<u8>(), blob(), any::<u64>()).prop_map(|(namespace, key, version)| Watched {
         namespace,
         key,
         version,
     });
-    let command = (0..NAMESPACES, prop::collection::vec(blob(), 1..5))
+    let command = (any::<u8>(), prop::collection::vec(blob(), 1..5))
         .prop_map(|(namespace, args)| ProgramCommand { namespace, args });
     (0u16..SLOT_COUNT, prop::collection::vec(watched, 0..3), prop::collection::vec(command, 1..4))
         .prop_map(|(slot, watched, commands)| Program { slot, watched, commands })
@@ -215,7 +215,7 @@ fn refusals() -> impl Strategy<Value = Refusal> {
 
 proptest! {
     #[test]
-    fn requests_round_trip(id: u64, shard: u32, epoch: u64, namespace in 0..NAMESPACES, op in ops()) {
+    fn requests_round_trip(id: u64, shard: u32, epoch: u64, namespace in any::<u8>(), op in ops()) {
         let request = Request { id: RequestId(id), shard, epoch, namespace, op };
         prop_assert_eq!(decode_request(&request_frame(&request), &Limits::DEFAULT), Ok(request));
     }
@@ -412,22 +412,6 @@ fn contradictory_programs_are_refused() {
     let result = decode(0, &[PROGRAM_ARGS_MAX + 1], &vec![0; many], 0, 0);
     let most = u64::from(PROGRAM_ARGS_MAX);
     assert_eq!(result, too_large(Oversize::Batch, most + 1, most));
-}
-
-#[test]
-fn a_namespace_that_does_not_exist_is_refused() {
-    let get = || Op::Get { key: "a".into(), consistency: ReadConsistency::Stale };
-    let program = |namespace| Op::Execute {
-        program: Program::single(1, namespace, vec!["GET".into(), "a".into()]),
-        consistency: Access::Read(ReadConsistency::Stale),
-    };
-    for (namespace, op) in [(NAMESPACES, get()), (0, program(u8::MAX))] {
-        let request = Request { id: RequestId(5), shard: 3, epoch: 9, namespace, op };
-        let refused = decode_request(&request_frame(&request), &Limits::DEFAULT).unwrap_err();
-        assert!(matches!(refused, DecodeError::UnknownNamespace { .. }), "{refused}");
-        let Refusal::Invalid { why } = refused.refusal() else { panic!("{refused}") };
-        assert!(why.contains("0 to 15"), "{why}");
-    }
 }
 
 #[test]
