@@ -329,7 +329,7 @@ impl Core {
                 Ok(ChangeKind::SetLeaving { node: *node, leaving: !stay })
             }
             ClusterOp::Move { shard, nodes, .. } => {
-                self.may_take(nodes)?;
+                self.may_take(*shard, nodes)?;
                 Ok(ChangeKind::Place(vec![Place { shard: *shard, nodes: nodes.clone(), pinned: true }]))
             }
             ClusterOp::SetUser { name, rules, exists } => {
@@ -377,12 +377,18 @@ impl Core {
     }
 
     /// Refuses to move a shard to nodes that are leaving or silent: the move would wait for them.
-    pub(super) fn may_take(&self, nodes: &[u64]) -> Result<(), Refusal> {
+    pub(super) fn may_take(&self, shard: u32, nodes: &[u64]) -> Result<(), Refusal> {
         let leaves = |id: &&u64| self.map.node(**id).is_some_and(|node| node.leaving);
         if let Some(node) = nodes.iter().find(leaves) {
             return conflict(format!("node {node} is leaving the cluster"));
         }
-        match self.first_silent(nodes) {
+        // A node that holds the shard already may be silent while the others are a majority: an operator may add the
+        // replacement of a failed replica first, and remove that afterwards.
+        let silent = nodes.iter().filter(|node| self.first_silent(&[**node]).is_some()).count();
+        let holds = |node: &u64| self.map.shard(shard).is_some_and(|shard| shard.plan.placed.contains(node));
+        let needed: Vec<u64> =
+            nodes.iter().copied().filter(|node| 2 * silent >= nodes.len() || !holds(node)).collect();
+        match self.first_silent(&needed) {
             Some((node, seconds)) => conflict(format!(
                 "no contact with node {node} for {seconds} s; start the node first, or choose another one"
             )),
