@@ -5,6 +5,7 @@ use super::operations::{OpId, Operation, Route, State};
 use super::{ClientCore, ConnectionId, Effect};
 use crate::map::{ClusterMap, NodeInfo, ReplicaInfo, RoutingTable, ShardInfo};
 use crate::protocol::{HelloReply, Op, PROTOCOL_VERSIONS};
+use crate::slot::slot_of;
 use crate::types::Nanos;
 use crate::version::Versions;
 use crate::{ClientError, client::core::Health};
@@ -27,6 +28,8 @@ enum Way {
     Later(Nanos),
     /// There is no destination: no shard owns the slot.
     Nowhere,
+    /// The keys of a batch are no longer all in its shard.
+    Apart,
 }
 
 impl ClientCore {
@@ -52,6 +55,7 @@ impl ClientCore {
             }
             Way::Later(at) => self.park(op, at),
             Way::Nowhere => self.fail(op, ClientError::NoSuchShard),
+            Way::Apart => self.fail(op, ClientError::BatchSpansShards),
         }
     }
 
@@ -204,6 +208,13 @@ impl ClientCore {
             Route::AnyNode | Route::Endpoint(_) => None,
         };
         let Some(shard) = shard else { return Way::Nowhere };
+        // After a split, no server would ever accept the batch.
+        if let (Op::Write { mutations, .. }, Some(slots)) = (&operation.request.op, shard.slots)
+            && mutations.len() > 1
+            && !mutations.iter().all(|mutation| slots.contains(slot_of(mutation.key())))
+        {
+            return Way::Apart;
+        }
         operation.request.shard = shard.id;
         operation.request.epoch = table.epoch();
         let first = if operation.needs_leader() && operation.retries == 0 { 0 } else { random };

@@ -82,3 +82,22 @@ fn an_unconfirmed_leader_does_not_outweigh_a_refusal() {
     script.event(Event::Connected { connection: one, hello: hello(1, test_map(1)) });
     assert_eq!(leader(&script), Some(1), "node 1 reports its own leadership");
 }
+
+#[test]
+fn a_batch_fails_at_once_if_a_split_separates_its_keys() {
+    let (mut script, one, _) = Script::connected(config());
+    // The slots of these keys are 3,300 and 5,061.
+    let mutations = ["b", "bar"].map(|key| Mutation::Delete { key: key.into() }).to_vec();
+    script.submit(Op::Write { session: None, consistency: WriteConsistency::Strong, mutations }, 1);
+    let (_, request) = script.take_sent();
+    script.reply(one, &request, Err(Refusal::WrongShard { epoch: 2 }));
+    let mut map = test_map(2);
+    map.shards[1].slots = Some(SlotRange { first: 0, last: 4095 });
+    let child =
+        ShardInfo { id: 3, slots: Some(SlotRange { first: 4096, last: 8191 }), ..map.shards[1].clone() };
+    map.shards.push(child);
+    let (asked, fetch) = script.take_sent();
+    script.reply(asked, &fetch, Ok(Answer::ClusterMap(map)));
+    script.pass(Duration::from_millis(50));
+    assert_eq!(script.take_completed(), (1, Err(ClientError::BatchSpansShards)));
+}
