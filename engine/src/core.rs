@@ -52,6 +52,7 @@ mod stages;
 mod status;
 mod suspicion;
 mod turn;
+pub mod views;
 
 pub use effect::{Effect, Engine, MapNews, SnapshotOffer, SplitMessage, Transfer};
 pub use event::{Event, OpenedChild};
@@ -156,6 +157,7 @@ pub struct Core {
     sending: snapshots::Sending,
     disks: condition::Disks,
     comparison: digests::Comparison,
+    views: views::Views,
     shutdown: Option<handover::Shutdown>,
     siblings: status::Siblings,
     now: Nanos,
@@ -190,6 +192,7 @@ impl Core {
             sending: snapshots::Sending::default(),
             disks: condition::Disks::default(),
             comparison: digests::Comparison::default(),
+            views: views::Views::default(),
             shutdown: None,
             siblings: status::Siblings::default(),
             config,

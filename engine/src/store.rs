@@ -25,6 +25,7 @@ pub(crate) mod young;
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -146,6 +147,17 @@ impl ScanPage {
 
 /// A scan that was prepared and can run later: see [`StorageEngine::scan_later`].
 pub type PendingScan = Box<dyn FnOnce() -> Result<ScanPage, StoreError> + Send>;
+
+/// The state of an engine at one point in time: see [`StorageEngine::view`].
+pub trait StateView: Send + Sync {
+    /// Like [`StorageEngine::scan`], in this state.
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError>;
+
+    /// Returns the memory that the view keeps from being freed, as far as the engine knows.
+    fn held_bytes(&self) -> u64 {
+        0
+    }
+}
 
 /// Statistics for metrics and admission control. Fields that an engine does not know are zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -313,8 +325,14 @@ pub trait StorageEngine: Send + Sync {
     /// `limit` is not 0. May block.
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError>;
 
+    /// Returns the state as of this call, which any thread can scan later; `None` if the engine cannot keep one. Old data
+    /// are not freed until it is dropped. Does not block. Consistent dumps need it.
+    fn view(&self) -> Result<Option<Arc<dyn StateView>>, StoreError> {
+        Ok(None)
+    }
+
     /// Prepares a scan that can run later on any thread, and returns the items as of this call. Until it has run, old
-    /// data are not freed. Does not block, except for engines that scan at once.
+    /// data are not freed. Does not block, except for engines without views, which scan at once.
     fn scan_later(
         &self,
         start: &[u8],
@@ -322,6 +340,10 @@ pub trait StorageEngine: Send + Sync {
         limit: usize,
         bytes_max: usize,
     ) -> Result<PendingScan, StoreError> {
+        if let Some(view) = self.view()? {
+            let (start, end) = (start.to_vec(), end.to_vec());
+            return Ok(Box::new(move || view.scan(&start, &end, limit, bytes_max)));
+        }
         let page = self.scan(start, end, limit, bytes_max)?;
         Ok(Box::new(move || Ok(page)))
     }

@@ -1,1 +1,187 @@
 //! A dump holds one consistent state of each shard.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::Read;
+use std::path::Path;
+use std::process::{Child, Command, Output, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Buf;
+use net::resp::Value;
+use net::slot::slot_of;
+
+use crate::harness::{Cluster, MIB, Redis, Settings, cut_at, until};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// The value and the expiry time of each key, by namespace and key.
+type Dumped = BTreeMap<(u8, String), (Vec<u8>, u64)>;
+
+fn start(cluster: &Cluster, arguments: &[&str]) -> Child {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
+    command.args(arguments).args(["--endpoints", &cluster.endpoints().join(",")]);
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the binary starts")
+}
+
+fn run(cluster: &Cluster, arguments: &[&str]) -> Output {
+    start(cluster, arguments).wait_with_output().expect("it ends")
+}
+
+#[track_caller]
+fn succeeded(output: Output) -> Vec<u8> {
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    output.stdout
+}
+
+/// Reads a dump without the product's reader.
+fn parse(dump: &[u8]) -> Dumped {
+    let (mut rest, mut dumped) = (&dump[24..], Dumped::new());
+    loop {
+        let (kind, length, _crc) = (rest.get_u8(), rest.get_u32_le(), rest.get_u32_le());
+        let mut block = rest.copy_to_bytes(length as usize);
+        if kind == 2 {
+            assert_eq!((block.get_u64_le(), rest.len()), (dumped.len() as u64, 0), "the end of the dump");
+            return dumped;
+        }
+        while !block.is_empty() {
+            let (namespace, expiry_ms) = (block.get_u8(), block.get_u64_le());
+            let (key, value) = (block.get_u32_le() as usize, block.get_u32_le() as usize);
+            let key = String::from_utf8(block.split_to(key).to_vec()).expect("a text");
+            let twice = dumped.insert((namespace, key), (block.split_to(value).to_vec(), expiry_ms));
+            assert!(twice.is_none(), "a key is dumped twice");
+        }
+    }
+}
+
+/// Stores `count` keys with values of `bytes` bytes.
+fn fill(cluster: &Cluster, key: impl Fn(usize) -> String, count: usize, bytes: usize) {
+    let (mut redis, value) = (Redis::connect(cluster.node(1).resp), "v".repeat(bytes));
+    let commands: Vec<String> = (0..count).map(|number| format!("SET {} {value}", key(number))).collect();
+    for some in commands.chunks(100) {
+        let replies = redis.ask_all(&some.iter().map(String::as_str).collect::<Vec<_>>());
+        assert!(replies.iter().all(|reply| matches!(reply, Value::Simple(_))), "{replies:?}");
+    }
+}
+
+/// Changes keys at both ends of one slot, and in two namespaces, together.
+fn change(redis: &mut Redis, round: u64) {
+    let (from, to) = if round.is_multiple_of(2) { ("a", "z") } else { ("z", "a") };
+    let lease = if round.is_multiple_of(2) { "permanent" } else { "temporary EX 600" };
+    let set = |key: &str| format!("SET {{t}}{key} {round}");
+    let (rename, lease) =
+        (format!("RENAME {{t}}{from}-moving {{t}}{to}-moving"), format!("SET {{t}}lease {lease}"));
+    let (first, last) = (set("a"), set("z"));
+    let replies =
+        redis.ask_all(&["MULTI", &first, &last, &rename, &lease, "SELECT 3", &first, "SELECT 0", "EXEC"]);
+    assert!(matches!(replies.last(), Some(Value::Array(_))), "{replies:?}");
+}
+
+#[test]
+fn a_dump_under_writes_has_one_state_of_each_shard() {
+    let cluster = Cluster::start(Settings { shards: 2, cores: 2, ..Settings::default() });
+    // Several pages lie between the keys that change.
+    fill(&cluster, |number| format!("{{t}}m{number}"), 3_000, 10);
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    redis.ask("SET {t}a-moving here");
+    change(&mut redis, 0);
+    let (is_done, rounds) = (AtomicBool::new(false), AtomicU64::new(1));
+    let dumps: Vec<Output> = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                change(&mut redis, rounds.fetch_add(1, Ordering::Relaxed));
+            }
+        });
+        let levels = ["linearizable", "follower"].iter().cycle().take(10);
+        let dumps = levels.map(|level| run(&cluster, &["dump", "--all", "--consistency", level])).collect();
+        is_done.store(true, Ordering::Relaxed);
+        dumps
+    });
+    assert!(rounds.into_inner() > 10, "the keys changed during the dumps");
+    for dump in dumps {
+        let dumped = parse(&succeeded(dump));
+        let of = |namespace: u8, key: &str| dumped.get(&(namespace, format!("{{t}}{key}")));
+        assert_eq!((of(0, "a"), of(0, "a")), (of(0, "z"), of(3, "a")), "a transaction is torn");
+        assert_ne!(of(0, "a-moving").is_some(), of(0, "z-moving").is_some(), "the renamed key exists once");
+        let (lease, expiry_ms) = of(0, "lease").expect("it always exists");
+        assert_eq!(lease == b"permanent", *expiry_ms == 0, "a value has its own expiry time");
+        assert_eq!(dumped.len(), 3_005);
+    }
+}
+
+/// Starts a command that prints more than a pipe holds, and returns when it is under way, with its first byte.
+fn blocked(cluster: &Cluster, arguments: &[&str]) -> (Child, u8) {
+    let (mut child, mut first) = (start(cluster, arguments), [0]);
+    child.stdout.as_mut().expect("it is piped").read_exact(&mut first).expect("it prints");
+    (child, first[0])
+}
+
+#[test]
+fn dump_and_scan_continue_after_a_split() {
+    let cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
+    // All positions are in the half that the shard gives away.
+    let keys: Vec<String> = (0..)
+        .map(|number| format!("key{number}"))
+        .filter(|key| slot_of(key.as_bytes()) > 9_000)
+        .take(3_000)
+        .collect();
+    fill(&cluster, |number| keys[number].clone(), keys.len(), 2_000);
+    let (dump, scan) = (blocked(&cluster, &["dump"]), blocked(&cluster, &["scan", "--values"]));
+    cut_at(&cluster, 16_000);
+    let all = |(child, first): (Child, u8)| {
+        [vec![first], succeeded(child.wait_with_output().expect("it ends"))].concat()
+    };
+    assert_eq!(parse(&all(dump)).len(), keys.len());
+    assert_eq!(String::from_utf8(all(scan)).expect("a text").lines().count(), keys.len());
+    assert_eq!(parse(&succeeded(run(&cluster, &["dump"]))).len(), keys.len());
+}
+
+fn signal(child: &Child, number: libc::c_int) {
+    // SAFETY: kill(2) touches no memory; the child was not waited for, so the id is still its own.
+    assert_eq!(unsafe { libc::kill(child.id().try_into().expect("a small number"), number) }, 0);
+}
+
+#[test]
+fn a_restart_repeats_the_shard_in_a_file_and_fails_a_pipe() {
+    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    fill(&cluster, |number| format!("key{number}"), 8_000, 8_000);
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let path = folder.path().join("dump");
+    let (piped, _) = blocked(&cluster, &["dump"]);
+    let mut to_file = start(&cluster, &["dump", path.to_str().expect("UTF-8")]);
+    while fs::metadata(path.with_extension("partial")).map_or(0, |about| about.len()) < MIB {
+        assert!(to_file.try_wait().expect("a child").is_none(), "the dump has ended too early");
+        std::thread::yield_now();
+    }
+    signal(&to_file, libc::SIGSTOP);
+    cluster.kill_all();
+    cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
+    until("a write", LIMIT, || match Redis::connect(cluster.node(1).resp).ask("SET later value") {
+        Value::Simple(_) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    signal(&to_file, libc::SIGCONT);
+    succeeded(to_file.wait_with_output().expect("it ends"));
+    assert_eq!(parse(&fs::read(&path).expect("a dump")).len(), 8_001, "the state after the restart");
+    let failed = piped.wait_with_output().expect("it ends");
+    let error = String::from_utf8_lossy(&failed.stderr);
+    assert!(failed.status.code() == Some(3) && error.contains("run the dump again"), "{error}");
+}
+
+#[test]
+fn load_names_the_key_and_the_limit_that_it_exceeds() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let path = folder.path().join("dump");
+    let path = Path::to_str(&path).expect("UTF-8");
+    {
+        let cluster = Cluster::start(Settings { nodes: 1, value_bytes_max: 2 * MIB, ..Settings::default() });
+        fill(&cluster, |_| "large\x1b".to_owned(), 1, 1_500_000);
+        succeeded(run(&cluster, &["dump", path]));
+    }
+    let failed = run(&Cluster::start(Settings { nodes: 1, ..Settings::default() }), &["load", path]);
+    let error = String::from_utf8_lossy(&failed.stderr);
+    let advice = "raise limits.value_bytes_max to at least 1500000";
+    assert!(error.contains("the key \"large\\x1b\"") && error.contains(advice), "{error}");
+}

@@ -1,24 +1,22 @@
 //! `ringkv dump`: writes all keys of one or all namespaces to a file. See [`mod@format`] for its format.
 //!
-//! Keys are read in pages, each with the requested consistency. The dump as a whole is not a snapshot of one
-//! point in time: a key that changes meanwhile has the value from when its page was read. Its expiry time is
-//! read just after that.
+//! Each shard is read from one view, so the dump has one state of it, with all namespaces. Different shards are read at
+//! different times.
 
+mod by_key;
 pub mod format;
+mod view;
 
 use std::io::{BufWriter, Write};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
-use bytes::{Bytes, BytesMut};
 use clap::Args;
-use engine::driver::executor;
-use engine::machine::redis::NAMESPACES;
 use indicatif::ProgressBar;
-use net::protocol::{Access, Program, ProgramCommand, ReadConsistency, Refusal, ScanItem};
-use net::resp::{self, Value};
+use net::protocol::{NAMESPACES, ReadConsistency, Refusal, ScanItem};
 use net::slot::{SLOT_COUNT, slot_of};
 use net::{Client, ClientError};
 use serde_json::json;
@@ -27,6 +25,10 @@ use super::files::Sink;
 use super::progress::{Unit, bar};
 use super::{Data, Output, ReadLevel, scan};
 use format::{Header, Record, Writer};
+use view::View;
+
+/// Number of times that a shard is begun, if its views end early.
+const ATTEMPTS_MAX: u32 = 5;
 
 #[derive(Debug, Args)]
 pub struct Dump {
@@ -51,8 +53,7 @@ pub struct Dump {
 impl Dump {
     pub(super) fn run(self) -> Result<ExitCode> {
         let Dump { file, all, force, without_expiry, consistency, data } = self;
-        let namespaces = if all { 0..NAMESPACES } else { data.namespace..data.namespace + 1 };
-        let namespaces: Vec<u8> = namespaces.collect();
+        let namespaces = if all { 0..=u8::MAX } else { data.namespace..=data.namespace };
         let (output, consistency) = (data.output, ReadConsistency::from(consistency));
         let sink = Sink::open(file.as_deref(), force)?;
         if sink.is_terminal() {
@@ -61,132 +62,151 @@ impl Dump {
             );
         }
         data.with_client(async move |client| {
-            let keeps_expiry = !without_expiry && reports_expiry(&client, consistency).await.context("cannot read all keys with their expiry times")?;
-            if !keeps_expiry && !without_expiry {
-                eprintln!(
-                    "ringkv: the cluster does not report expiry times, so the keys of the dump will not expire"
-                );
-            }
-            let header = Header { created_ms: now_ms(), keeps_expiry };
+            let header = Header { created_ms: now_ms(), keeps_expiry: !without_expiry };
             let mut dumping = Dumping {
                 writer: Writer::new(BufWriter::new(sink.writer()?), header)?,
-                keeps_expiry,
+                sink: &sink,
+                namespaces,
+                keeps_expiry: header.keeps_expiry,
                 consistency,
-                bar: bar("dumped", Some(SLOTS * u64::try_from(namespaces.len())?), Unit::Slots),
-                keys: 0,
+                is_consistent: true,
+                bar: bar("dumped", Some(u64::from(SLOT_COUNT)), Unit::Slots),
             };
-            for (earlier, namespace) in (0..).zip(&namespaces) {
-                let client = client.with_namespace(*namespace);
-                let page = &mut async |items: Vec<ScanItem>| {
-                    dumping.show(earlier * SLOTS, &items);
-                    dumping.page(&client, items).await.map(|()| true)
-                };
-                scan::walk(&client, consistency, false, page).await?;
+            let mut first = 0;
+            while first < SLOT_COUNT {
+                first = dumping.shard(&client, first).await? + 1;
             }
             dumping.bar.finish_and_clear();
-            let (records, out) = dumping.writer.finish()?;
+            let Dumping { writer, keeps_expiry, is_consistent, .. } = dumping;
+            let (records, out) = writer.finish()?;
             drop(out);
             let destination = sink.finish()?;
             match output {
-                Output::Json => eprintln!("{}", json!({"keys": records, "keeps_expiry": keeps_expiry})),
-                Output::Text => eprintln!("{records} keys dumped to {destination}"),
+                Output::Json => {
+                    eprintln!("{}", json!({"keys": records, "keeps_expiry": keeps_expiry, "consistent": is_consistent}));
+                }
+                Output::Text if is_consistent => eprintln!("{records} keys dumped to {destination}"),
+                Output::Text => eprintln!(
+                    "{records} keys dumped to {destination}\nringkv: some nodes cannot keep one state of a shard for a dump, so \
+                     it may have only a part of a transaction; upgrade the nodes, or dump while no client writes"
+                ),
             }
             Ok(ExitCode::SUCCESS)
         })
     }
 }
 
-/// Number of slots in a namespace. Keys are read in the order of their slots, so these show the progress
-/// without counting all keys first.
-const SLOTS: u64 = SLOT_COUNT as u64;
-
-struct Dumping {
+struct Dumping<'a> {
     writer: Writer<BufWriter<Box<dyn Write>>>,
+    sink: &'a Sink,
+    namespaces: RangeInclusive<u8>,
     keeps_expiry: bool,
     consistency: ReadConsistency,
+    /// True as long as every shard came from a view.
+    is_consistent: bool,
     bar: ProgressBar,
-    keys: usize,
 }
 
-impl Dumping {
-    /// Shows the progress. `before` is the number of slots in the namespaces that are complete.
-    fn show(&mut self, before: u64, items: &[ScanItem]) {
-        self.keys += items.len();
-        if let Some(last) = items.last() {
-            self.bar.set_position(before + u64::from(slot_of(&last.key)));
-            self.bar.set_message(format!("{} keys dumped", self.keys));
+impl Dumping<'_> {
+    /// Dumps the slots from `first` to the end of its shard, and returns the last of them.
+    async fn shard(&mut self, client: &Client, first: u16) -> Result<u16> {
+        let mark = self.writer.mark()?;
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let error = match self.attempt(client, first).await {
+                Err(error) if attempts < ATTEMPTS_MAX && error.is::<Ended>() => error,
+                result => return result,
+            };
+            if let Err(cause) = self.writer.return_to(mark, |length| self.sink.cut(length)) {
+                let advice = "run the dump again; a dump to a file does that by itself for the one shard";
+                return Err(error.context(format!("the dump cannot continue, because {cause}; {advice}")));
+            }
         }
     }
 
-    async fn page(&mut self, client: &Client, items: Vec<ScanItem>) -> Result<()> {
-        let expiries = match self.keeps_expiry {
-            true => expiries(client, &items, self.consistency).await?,
-            false => vec![Some(0); items.len()],
+    async fn attempt(&mut self, client: &Client, first: u16) -> Result<u16> {
+        let opened = View::open(client, first, &self.namespaces, self.consistency).await;
+        let opened = opened.map_err(|error| match error.downcast_ref() {
+            // The shard was split, and the client has the new map by now.
+            Some(ClientError::Refused(Refusal::Conflict { .. })) => error.context(Ended(first)),
+            _ => error,
+        });
+        let Some(mut view) = opened? else { return self.by_key(client, first).await };
+        let written = loop {
+            match view.page().await {
+                Ok(None) => break Ok(view.last_slot()),
+                Ok(Some(records)) => match self.push(records) {
+                    Ok(()) => {}
+                    Err(error) => break Err(error),
+                },
+                Err(
+                    error @ (ClientError::TimedOut { .. } | ClientError::Refused(Refusal::Conflict { .. })),
+                ) => {
+                    return Err(anyhow::Error::from(error).context(Ended(first)));
+                }
+                Err(error) => break Err(error.into()),
+            }
         };
-        for (item, expiry_ms) in items.into_iter().zip(expiries) {
-            // A key without an expiry result was deleted after its page was read.
-            let Some(expiry_ms) = expiry_ms else { continue };
-            let (namespace, key, value) = (client.namespace(), item.key, item.value.data);
-            self.writer.push(&Record { namespace, expiry_ms, key, value })?;
+        view.close().await;
+        written
+    }
+
+    /// Like [`Self::shard`], without a view.
+    async fn by_key(&mut self, client: &Client, first: u16) -> Result<u16> {
+        self.is_consistent = false;
+        let (last, consistency) = (scan::shard_of(client, first)?.1.last, self.consistency);
+        for namespace in self.namespaces.clone() {
+            let client = client.with_namespace(namespace);
+            let page = &mut async |items: Vec<ScanItem>| {
+                let record = |item: ScanItem| Record {
+                    namespace,
+                    expiry_ms: 0,
+                    key: item.key,
+                    value: item.value.data,
+                };
+                let records = match self.keeps_expiry {
+                    true => by_key::with_expiry(&client, items, consistency).await.context(
+                        "cannot read the keys with their expiry times; --without-expiry leaves the times out",
+                    )?,
+                    false => items.into_iter().map(record).collect(),
+                };
+                self.push(records).map(|()| true)
+            };
+            let Err(error) = scan::walk(&client, first..last + 1, consistency, false, page).await else {
+                continue;
+            };
+            // Some versions without views also serve only the first namespaces.
+            let is_unknown = matches!(
+                error.downcast_ref(),
+                Some(ClientError::Refused(Refusal::Invalid { .. } | Refusal::Denied { .. }))
+            );
+            if is_unknown && namespace == NAMESPACES && self.namespaces.contains(&0) {
+                break;
+            }
+            return Err(error);
         }
+        Ok(last)
+    }
+
+    fn push(&mut self, records: Vec<Record>) -> Result<()> {
+        // Keys are read in the order of their slots, which show the progress without counting all keys first.
+        if let Some(last) = records.last() {
+            self.bar.set_position(self.bar.position().max(u64::from(slot_of(&last.key))));
+        }
+        for record in records {
+            let expiry_ms = if self.keeps_expiry { record.expiry_ms } else { 0 };
+            self.writer.push(&Record { expiry_ms, ..record })?;
+        }
+        self.bar.set_message(format!("{} keys dumped", self.writer.records()));
         Ok(())
     }
 }
 
-/// Returns the expiry time of each key: 0 for never, `None` for a deleted key. Sends one request per group of
-/// keys with the same slot.
-async fn expiries(
-    client: &Client,
-    items: &[ScanItem],
-    consistency: ReadConsistency,
-) -> Result<Vec<Option<u64>>> {
-    let groups = items.chunk_by(|one, other| slot_of(&one.key) == slot_of(&other.key));
-    let asked = groups.map(|group| {
-        let (client, program) = (client.clone(), expiry_program(client.namespace(), group));
-        async move { client.execute(program, Access::Read(consistency)).await }
-    });
-    let mut expiries = Vec::with_capacity(items.len());
-    for replies in executor::together(asked).await {
-        let mut replies = replies?.context("the cluster's answer is empty")?;
-        while let Some(value) = resp::decode_value(&mut replies)? {
-            expiries.push(match value {
-                Value::Integer(-2) => None,
-                Value::Integer(-1) => Some(0),
-                Value::Integer(at) => Some(u64::try_from(at)?),
-                other => bail!("the cluster's answer to PEXPIRETIME cannot be read: {other:?}"),
-            });
-        }
-    }
-    if expiries.len() != items.len() {
-        bail!("the cluster returned {} expiry times for {} keys", expiries.len(), items.len());
-    }
-    Ok(expiries)
-}
-
-fn expiry_program(namespace: u8, items: &[ScanItem]) -> Program {
-    let command = |item: &ScanItem| ProgramCommand {
-        namespace,
-        args: vec![Bytes::from_static(b"PEXPIRETIME"), owned(&item.key)],
-    };
-    let slot = items.first().map_or(0, |item| slot_of(&item.key));
-    Program { slot, watched: Vec::new(), commands: items.iter().map(command).collect() }
-}
-
-/// Returns a copy that does not keep the whole page in memory.
-fn owned(bytes: &Bytes) -> Bytes {
-    BytesMut::from(&bytes[..]).freeze()
-}
-
-/// True if the nodes can report expiry times.
-async fn reports_expiry(client: &Client, consistency: ReadConsistency) -> Result<bool> {
-    let args = vec![Bytes::from_static(b"PEXPIRETIME"), Bytes::from_static(b"x")];
-    let probe = Program::single(slot_of(b"x"), client.namespace(), args);
-    match client.execute(probe, Access::Read(consistency)).await {
-        Ok(Some(mut replies)) => Ok(matches!(resp::decode_value(&mut replies), Ok(Some(Value::Integer(_))))),
-        Ok(None) | Err(ClientError::Refused(Refusal::Invalid { .. })) => Ok(false),
-        Err(error) => Err(error.into()),
-    }
-}
+/// Marks the error of a view that ended before it was read. Another view of the shard may succeed.
+#[derive(Debug, thiserror::Error)]
+#[error("the shard with slot {0} could not be read to its end")]
+struct Ended(u16);
 
 pub(super) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

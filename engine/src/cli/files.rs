@@ -3,7 +3,7 @@
 //! ever replaced.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{self, ErrorKind, IsTerminal, Write};
+use std::io::{self, ErrorKind, IsTerminal, Seek, SeekFrom, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -221,6 +221,19 @@ impl Sink {
                 Box::new(Overwriting { file: file.try_clone()?, has_begun: false })
             }
         })
+    }
+
+    /// Cuts a regular file to this length. Its writer continues there.
+    pub fn cut(&self, length: u64) -> io::Result<()> {
+        match self {
+            Sink::Standard | Sink::Direct { .. } => {
+                Err(io::Error::other("what was written to a pipe or a device cannot be taken back"))
+            }
+            Sink::Overwritten { file, .. } | Sink::Replaced { file, .. } => {
+                file.set_len(length)?;
+                (&*file).seek(SeekFrom::Start(length)).map(drop)
+            }
+        }
     }
 
     /// Makes the output durable and gives a regular file its name. Returns the name for the user.

@@ -12,9 +12,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use bytes::Bytes;
 use clap::Args;
 use engine::driver::executor;
 use indicatif::ProgressBar;
+use net::protocol::{Oversize, Refusal};
 use net::{Client, ClientError, PutOptions};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -23,7 +25,10 @@ use super::dump::format::{Header, Reader, Record};
 use super::dump::now_ms;
 use super::files::Place;
 use super::progress::{Unit, bar};
-use super::{Cluster, Output, WriteLevel};
+use super::{Cluster, Output, WriteLevel, text};
+
+/// Length to which a key is cut in an error.
+const SHOWN_KEY_BYTES: usize = 200;
 
 #[derive(Debug, Args)]
 pub struct Load {
@@ -33,7 +38,7 @@ pub struct Load {
     #[arg(long, requires = "file")]
     resume: bool,
     /// Load all keys into this namespace instead of their original namespaces.
-    #[arg(long, value_parser = super::namespace())]
+    #[arg(long)]
     namespace: Option<u8>,
     /// When a write counts as done.
     #[arg(long, value_enum, default_value = "strong")]
@@ -123,7 +128,7 @@ impl Target {
             let results = executor::together(writes).await;
             let loaded = u64::try_from(results.len())?;
             if let Some(error) = results.into_iter().find_map(Result::err) {
-                return Err(notes.explain(error.into()));
+                return Err(error.explain(notes.advice()));
             }
             done.loaded += loaded;
             done.expired += count - loaded;
@@ -135,11 +140,56 @@ impl Target {
         Ok(done)
     }
 
-    fn write(&self, record: Record, now_ms: u64) -> impl Future<Output = Result<u64, ClientError>> + 'static {
-        let client = self.client.with_namespace(self.namespace.unwrap_or(record.namespace));
+    fn write(&self, record: Record, now_ms: u64) -> impl Future<Output = Result<u64, Unwritten>> + 'static {
+        let namespace = self.namespace.unwrap_or(record.namespace);
+        let client = self.client.with_namespace(namespace);
         let ttl = (record.expiry_ms != 0).then(|| Duration::from_millis(record.expiry_ms - now_ms));
         let options = PutOptions { ttl, consistency: self.level.into() };
-        async move { client.put_with(record.key, record.value, options).await }
+        let Record { key, value, .. } = record;
+        async move {
+            let written = client.put_with(key.clone(), value, options).await;
+            written.map_err(|error| Unwritten { namespace, key, error })
+        }
+    }
+}
+
+/// A key that could not be written.
+struct Unwritten {
+    namespace: u8,
+    key: Bytes,
+    error: ClientError,
+}
+
+impl Unwritten {
+    /// Returns an error that names the key, what must change before the key can be written, and `then`.
+    fn explain(self, then: &str) -> anyhow::Error {
+        let Unwritten { namespace, key, error } = self;
+        let setting = |what: &Oversize| match what {
+            Oversize::Key => "limits.key_bytes_max",
+            Oversize::Value | Oversize::Batch | Oversize::Request => "limits.value_bytes_max",
+        };
+        let first = match &error {
+            ClientError::TooLarge { what, actual, .. } => {
+                format!("raise {} to at least {actual} on all nodes and restart them, then ", setting(what))
+            }
+            ClientError::Refused(Refusal::TooLarge { what, .. }) => {
+                format!("raise {} on all nodes and restart them, then ", setting(what))
+            }
+            ClientError::Refused(Refusal::DiskFull { .. }) => {
+                "free disk space or add nodes, then ".to_owned()
+            }
+            ClientError::Refused(Refusal::Denied { .. }) => {
+                "use a user who may write this key, and ".to_owned()
+            }
+            ClientError::Refused(Refusal::Invalid { .. }) => {
+                "correct the cause of the refusal, then ".to_owned()
+            }
+            _ => "when `ringkv status` shows a healthy cluster, ".to_owned(),
+        };
+        let shown = text::printable(&key[..key.len().min(SHOWN_KEY_BYTES)]);
+        let more = if key.len() > SHOWN_KEY_BYTES { "…" } else { "" };
+        let what = format!("cannot load the key \"{shown}{more}\" of namespace {namespace} ({first}{then})");
+        anyhow::Error::from(error).context(what)
     }
 }
 
@@ -204,12 +254,11 @@ impl Notes {
         }
     }
 
-    fn explain(&self, error: anyhow::Error) -> anyhow::Error {
+    /// Returns how to go on after an interruption.
+    fn advice(&self) -> &'static str {
         match &*self.path.borrow() {
-            Some(path) if path.exists() => {
-                error.context("the load was interrupted; continue it with --resume")
-            }
-            _ => error.context("the load was interrupted; it is safe to start it again"),
+            Some(path) if path.exists() => "continue the load with --resume",
+            _ => "start the load again, which is safe",
         }
     }
 }

@@ -2,15 +2,17 @@
 
 use std::ffi::OsString;
 use std::io::{BufWriter, Write};
+use std::ops::Range;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use clap::Args;
-use net::Client;
+use net::client::Target;
 use net::map::SlotRange;
-use net::protocol::{ReadConsistency, ScanItem};
-use net::slot::SLOT_COUNT;
+use net::protocol::{Answer, Op, ReadConsistency, ScanItem};
+use net::slot::{SLOT_COUNT, slot_of};
+use net::{Client, ClientError};
 use serde_json::Map;
 
 use super::progress::{Unit, bar};
@@ -18,7 +20,7 @@ use super::{Data, Output, ReadLevel, bytes, text};
 use crate::output::Stdout;
 
 /// Number of items to request at once. The servers may return fewer, and limit the bytes.
-const PAGE_ITEMS: u32 = 1000;
+pub(super) const PAGE_ITEMS: u32 = 1000;
 
 #[derive(Debug, Args)]
 pub struct Scan {
@@ -58,7 +60,7 @@ impl Scan {
                 out.flush()?;
                 Ok(left > 0)
             };
-            walk(&client, consistency.into(), !values, &mut visit).await?;
+            walk(&client, 0..SLOT_COUNT, consistency.into(), !values, &mut visit).await?;
             bar.finish_and_clear();
             Ok(ExitCode::SUCCESS)
         })
@@ -83,40 +85,42 @@ fn print(out: &mut impl Write, item: &ScanItem, values: bool, output: Output) ->
     }
 }
 
-/// Reads all keys of the client's namespace, shard by shard, with one page in memory. Stops when `visit`
-/// returns false. A shard may be split meanwhile, so the next shard is determined by the slots that this one
-/// has at the end.
+/// Reads the keys of the client's namespace in these slots, with one page in memory. Stops when `visit` returns false.
+/// Shards may be split meanwhile, so each request goes to the shard that has the slot of its position.
 pub(super) async fn walk(
     client: &Client,
+    slots: Range<u16>,
     consistency: ReadConsistency,
     keys_only: bool,
     visit: &mut impl AsyncFnMut(Vec<ScanItem>) -> Result<bool>,
 ) -> Result<()> {
-    let mut slot = Some(0);
-    while let Some(first) = slot {
-        let shard = shard_with(client, |slots| slots.contains(first)).context("a slot without a shard")?.0;
-        let mut next = Some(Bytes::copy_from_slice(&first.to_be_bytes()));
-        while let Some(start) = next {
-            let page = if keys_only {
-                client.scan_keys(shard, start, None, PAGE_ITEMS, consistency).await?
-            } else {
-                client.scan(shard, start, None, PAGE_ITEMS, consistency).await?
-            };
-            if !visit(page.items).await? {
-                return Ok(());
-            }
-            next = page.next;
+    let slot_start = |slot: u16| Bytes::copy_from_slice(&slot.to_be_bytes());
+    let mut start = slot_start(slots.start);
+    loop {
+        let slot = u16::from_be_bytes(*start.first_chunk().ok_or(ClientError::UnexpectedAnswer)?);
+        if slot >= slots.end {
+            return Ok(());
         }
-        let (_, slots) =
-            shard_with(client, |slots| slots.contains(first)).context("a slot without a shard")?;
-        slot = (slots.last + 1 < SLOT_COUNT).then_some(slots.last + 1);
+        let (_, before) = shard_of(client, slot)?;
+        let op = Op::Scan { start: start.clone(), end: None, limit: PAGE_ITEMS, consistency, keys_only };
+        let Answer::Scan { mut items, next, .. } = client.call(Target::Key, op).await? else {
+            return Err(ClientError::UnexpectedAnswer.into());
+        };
+        // After a split during the request, the map does not tell at which slot the answer ended.
+        if next.is_none() && shard_of(client, slot)?.1 != before {
+            continue;
+        }
+        items.retain(|item| slots.end == SLOT_COUNT || slot_of(&item.key) < slots.end);
+        if !visit(items).await? {
+            return Ok(());
+        }
+        start = next.unwrap_or_else(|| slot_start(before.last + 1));
     }
-    Ok(())
 }
 
-/// Finds a shard by its slots in the client's current map.
-fn shard_with(client: &Client, wanted: impl Fn(&SlotRange) -> bool) -> Option<(u32, SlotRange)> {
+/// Returns the shard that has a slot in the client's current map, and all its slots.
+pub(super) fn shard_of(client: &Client, slot: u16) -> Result<(u32, SlotRange)> {
     let map = client.cluster_map();
     let mut shards = map.shards.iter().filter_map(|shard| Some((shard.id, shard.slots?)));
-    shards.find(|(_, slots)| wanted(slots))
+    shards.find(|(_, slots)| slots.contains(slot)).with_context(|| format!("no shard has slot {slot}"))
 }

@@ -38,6 +38,7 @@ mod scan;
 mod snapshots;
 mod split;
 mod start;
+mod view;
 mod writes;
 
 pub use apply::{Applied, ApplyBatch};
@@ -53,6 +54,7 @@ pub use read_task::{ReadDone, ReadTask};
 pub(crate) use retention::COMPACTION_ENTRIES_MIN;
 pub use snapshots::{Installed, ReceivedSnapshot, TakenSnapshot};
 pub use start::ReplicaSeed;
+pub(crate) use view::ShardView;
 pub(crate) use writes::{Admit, Change, program_bytes};
 
 use apply::ApplyQueue;

@@ -12,7 +12,7 @@ use raft::Nanos;
 use raft::mutation::{self, Mutation as Fault};
 
 use super::replica::{Admit, Change, Clock, End, Query, ReadDone, ReadRequest, program_bytes};
-use super::{Core, Effect, Origin, usize_of};
+use super::{Core, Effect, Origin, usize_of, views};
 use crate::cluster::placement::core_of;
 use crate::convert::{SEVERAL_SHARDS, SPLITTING};
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
@@ -28,10 +28,13 @@ impl Core {
             _ => {}
         }
         let is_admin = matches!(request.op, Op::Admin(_) | Op::Cluster(_));
-        if self.shard_of(request.shard, is_admin).is_none() {
+        // A page of a view is sent to a node, and only its position names the shard.
+        let page = views::page_of(&request);
+        let shard = page.as_ref().map_or(request.shard, |(at, _)| at.shard);
+        if self.shard_of(shard, is_admin).is_none() {
             return self.answer(origin, &request, Err(Refusal::WrongShard { epoch: self.map.epoch }));
         }
-        let core = core_of(request.shard, self.config.cores);
+        let core = core_of(shard, self.config.cores);
         if core != self.config.core {
             if origin.core == self.config.core {
                 self.counters.forwarded += 1;
@@ -40,6 +43,9 @@ impl Core {
                 self.answer(origin, &request, Err(Refusal::WrongShard { epoch: self.map.epoch }));
             }
             return;
+        }
+        if let Some((at, limit)) = page {
+            return self.read_view(origin, &request, at, limit);
         }
         if let Err(refusal) = self.admit_data(&request).and_then(|()| self.execute(origin, &request)) {
             self.counters.refused += 1;
@@ -216,6 +222,10 @@ impl Core {
     pub(super) fn on_read(&mut self, done: ReadDone) {
         match done.0 {
             End::Answered { origin, reply } => self.effects.push(Effect::Reply { origin, reply }),
+            End::Viewed { origin, request, namespace, view } => {
+                let reply = Reply { id: request, result: self.keep_view(*view, namespace) };
+                self.effects.push(Effect::Reply { origin, reply });
+            }
             End::Due { replica, read } => {
                 let clock = self.clock();
                 let shard = replica.shard;

@@ -15,6 +15,7 @@ mod programs;
 mod quiet;
 mod snapshots;
 mod split;
+mod views;
 
 use bytes::Bytes;
 use net::protocol::{

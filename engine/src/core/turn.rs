@@ -48,6 +48,7 @@ impl Core {
         self.tick_condition();
         self.tick_halted();
         self.tick_digests();
+        self.views.tick(self.now);
         self.log.wal.borrow_mut().release_replay_memory(REPLAY_BYTES_PER_TICK);
         self.log.seal_if_idle();
         self.log.prepare_if_idle(self.now, self.config.wal_retain_bytes);

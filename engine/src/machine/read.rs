@@ -11,7 +11,7 @@ use super::command::{
     slot_range_end, slot_range_start,
 };
 use super::redis::Entry;
-use crate::store::{Lookup, ReadTier, StorageEngine, StoreError};
+use crate::store::{Lookup, ReadTier, ScanPage, StorageEngine, StoreError};
 
 /// A user's value, as returned by a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,20 +118,26 @@ pub fn scan_values(
 ) -> Result<ScanValues, ReadError> {
     let end = slot_range_end(namespace, last_slot);
     let from = StoredKeyBuf::new(namespace, start.slot, &start.key);
-    let page = engine.scan(from.as_bytes(), &end, limit, bytes_max)?;
-    let next = match (page.more, page.items.last()) {
-        (true, Some((key, _))) => Some(successor(StoredKey::parse(key)?)),
-        (true, None) => Some(start.clone()),
-        (false, _) => None,
-    };
-    let mut items = Vec::with_capacity(page.items.len());
-    for (key, record) in page.items {
-        let slot = StoredKey::parse(&key)?.slot();
-        if let Some(value) = visible(record, now_ms)? {
-            items.push(ScanItem { slot, key: key.slice(STORED_KEY_PREFIX_BYTES..), value });
+    ScanValues::of(engine.scan(from.as_bytes(), &end, limit, bytes_max)?, start, now_ms)
+}
+
+impl ScanValues {
+    /// Returns the items that are visible at `now_ms` in a page of stored items that begins at `start`.
+    pub(crate) fn of(page: ScanPage, start: &ScanPosition, now_ms: u64) -> Result<ScanValues, ReadError> {
+        let next = match (page.more, page.items.last()) {
+            (true, Some((key, _))) => Some(successor(StoredKey::parse(key)?)),
+            (true, None) => Some(start.clone()),
+            (false, _) => None,
+        };
+        let mut items = Vec::with_capacity(page.items.len());
+        for (key, record) in page.items {
+            let slot = StoredKey::parse(&key)?.slot();
+            if let Some(value) = visible(record, now_ms)? {
+                items.push(ScanItem { slot, key: key.slice(STORED_KEY_PREFIX_BYTES..), value });
+            }
         }
+        Ok(ScanValues { items, next })
     }
-    Ok(ScanValues { items, next })
 }
 
 /// Counts the stored items of `namespace` in `slots`. Expired items

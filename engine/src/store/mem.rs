@@ -18,12 +18,12 @@ mod cow_map;
 mod image;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
 
 use super::{
-    Applied, Look, Lookup, OpenError, PendingScan, ReadTier, ScanPage, StorageEngine, StoreError, StoreStats,
+    Applied, Look, Lookup, OpenError, ReadTier, ScanPage, StateView, StorageEngine, StoreError, StoreStats,
     Write, WriteSet,
 };
 use crate::host::files;
@@ -101,6 +101,15 @@ impl MemEngine {
     }
 }
 
+impl StateView for CowMap {
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
+        match start < end {
+            true => Ok(ScanPage::of(self.range(start, end), limit, bytes_max)),
+            false => Ok(ScanPage::default()),
+        }
+    }
+}
+
 impl StorageEngine for MemEngine {
     fn apply(&self, writes: &WriteSet<'_>) -> Result<(), StoreError> {
         let mut state = self.write()?;
@@ -143,25 +152,11 @@ impl StorageEngine for MemEngine {
     }
 
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
-        if start >= end {
-            return Ok(ScanPage::default());
-        }
-        let state = self.read()?;
-        Ok(ScanPage::of(state.map.range(start, end), limit, bytes_max))
+        self.read()?.map.scan(start, end, limit, bytes_max)
     }
 
-    fn scan_later(
-        &self,
-        start: &[u8],
-        end: &[u8],
-        limit: usize,
-        bytes_max: usize,
-    ) -> Result<PendingScan, StoreError> {
-        let ((map, _), start, end) = (self.frozen()?, start.to_vec(), end.to_vec());
-        Ok(Box::new(move || match start < end {
-            true => Ok(ScanPage::of(map.range(&start, &end), limit, bytes_max)),
-            false => Ok(ScanPage::default()),
-        }))
+    fn view(&self) -> Result<Option<Arc<dyn StateView>>, StoreError> {
+        Ok(Some(Arc::new(self.frozen()?.0)))
     }
 
     fn create_checkpoint(&self, path: &Path) -> Result<Applied, StoreError> {

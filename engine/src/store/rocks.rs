@@ -42,7 +42,7 @@ pub use config::{BlobCompression, RocksConfig};
 pub use shared::RocksShared;
 
 use super::{
-    Applied, KeyVisitor, Look, Lookup, OpenError, PendingScan, ReadTier, ScanPage, StorageEngine, StoreError,
+    Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, StateView, StorageEngine, StoreError,
     StoreStats, WriteSet,
 };
 use crate::host::space;
@@ -169,15 +169,8 @@ impl StorageEngine for RocksEngine {
         View::new(&self.live()?).scan(start, end, limit, bytes_max)
     }
 
-    fn scan_later(
-        &self,
-        start: &[u8],
-        end: &[u8],
-        limit: usize,
-        bytes_max: usize,
-    ) -> Result<PendingScan, StoreError> {
-        let (view, start, end) = (View::new(&self.live()?), start.to_vec(), end.to_vec());
-        Ok(Box::new(move || view.scan(&start, &end, limit, bytes_max)))
+    fn view(&self) -> Result<Option<Arc<dyn StateView>>, StoreError> {
+        Ok(Some(Arc::new(View::new(&self.live()?))))
     }
 
     fn visit_keys(&self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), StoreError> {

@@ -80,6 +80,15 @@ pub enum FormatError {
 pub struct Writer<W> {
     out: W,
     block: BytesMut,
+    /// Number of bytes passed to `out`.
+    offset: u64,
+    records: u64,
+}
+
+/// The end of a block, to which a [`Writer`] can return.
+#[derive(Clone, Copy, Debug)]
+pub struct Mark {
+    offset: u64,
     records: u64,
 }
 
@@ -92,7 +101,7 @@ impl<W: Write> Writer<W> {
         bytes.put_u64_le(header.created_ms);
         bytes.put_u32_le(crc32c::crc32c(&bytes));
         out.write_all(&bytes)?;
-        Ok(Writer { out, block: BytesMut::new(), records: 0 })
+        Ok(Writer { out, block: BytesMut::new(), offset: wide(HEADER_BYTES), records: 0 })
     }
 
     /// Adds a record.
@@ -114,11 +123,33 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// Writes the end of the dump. Returns the number of records, and the output.
-    pub fn finish(mut self) -> io::Result<(u64, W)> {
+    /// Returns the number of records so far.
+    pub fn records(&self) -> u64 {
+        self.records
+    }
+
+    /// Ends the current block, and returns the place after it.
+    pub fn mark(&mut self) -> io::Result<Mark> {
         if !self.block.is_empty() {
             self.write_block(RECORDS)?;
         }
+        Ok(Mark { offset: self.offset, records: self.records })
+    }
+
+    /// Takes back the records after a mark. If some were written already, `cut` must cut the output to this length.
+    pub fn return_to(&mut self, mark: Mark, cut: impl FnOnce(u64) -> io::Result<()>) -> io::Result<()> {
+        if self.offset != mark.offset {
+            self.out.flush()?;
+            cut(mark.offset)?;
+        }
+        self.block.clear();
+        (self.offset, self.records) = (mark.offset, mark.records);
+        Ok(())
+    }
+
+    /// Writes the end of the dump. Returns the number of records, and the output.
+    pub fn finish(mut self) -> io::Result<(u64, W)> {
+        self.mark()?;
         self.block.put_u64_le(self.records);
         self.write_block(END)?;
         self.out.flush()?;
@@ -137,6 +168,7 @@ impl<W: Write> Writer<W> {
         header.put_u32_le(crc);
         self.out.write_all(&header)?;
         self.out.write_all(&self.block)?;
+        self.offset += wide(BLOCK_HEADER_BYTES) + u64::from(length);
         self.block.clear();
         Ok(())
     }

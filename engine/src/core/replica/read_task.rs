@@ -13,8 +13,9 @@ use net::types::{RequestId, Value};
 use raft::Nanos;
 
 use super::program::{self, ProgramTask, ReadHalt};
-use super::{Origin, ReplicaId};
+use super::{Origin, ReplicaId, ShardView};
 use crate::convert::SPLITTING;
+use crate::core::views::{self, Position};
 use crate::machine::redis::table;
 use crate::machine::{self, ReadValue, StoredValue, split};
 use crate::store::{ReadTier, StorageEngine, StoreError};
@@ -52,6 +53,8 @@ pub(crate) enum Query {
         limit: u32,
         keys_only: bool,
     },
+    /// A page of a view: its start, and the limit on its items.
+    Page(Box<(ShardView, Position, u32)>),
 }
 
 impl Query {
@@ -63,6 +66,8 @@ impl Query {
             // The keys of a program may be in several slots of the shard, so each one is checked.
             Query::Program { program, .. } => program_keys(program).all(|key| has(slot_of(key))),
             Query::Scan { slots, .. } | Query::Count { slots, .. } => has(slots.first) && has(slots.last),
+            // A view keeps the keys that it had.
+            Query::Page(_) => true,
         }
     }
 }
@@ -103,7 +108,7 @@ impl ReadRequest {
             Query::Program { program, .. } => {
                 program.pieces().map(|piece| piece.len() + std::mem::size_of::<Bytes>()).sum()
             }
-            Query::Count { .. } => 0,
+            Query::Count { .. } | Query::Page(_) => 0,
         };
         u64_of(keys) + OVERHEAD
     }
@@ -153,12 +158,16 @@ pub(crate) enum End {
     Answered { origin: Origin, reply: Reply },
     /// The read found a value that is due to expire.
     Due { replica: ReplicaId, read: Box<ReadRequest> },
+    /// The read opened a view, which the core must keep.
+    Viewed { origin: Origin, request: RequestId, namespace: u8, view: Box<ShardView> },
 }
 
 /// Reasons why a read has no answer.
 pub(super) enum Unread {
     /// A value is due to expire.
     Due,
+    /// The read opened a view, to be read from this namespace on.
+    Viewed(Box<ShardView>, u8),
     /// The read is refused.
     Refused(Refusal),
 }
@@ -177,6 +186,10 @@ impl ReadTask {
             Ok(answer) if tier == ReadTier::All => self.still_own().map(|()| answer),
             Ok(answer) => Ok(answer),
             Err(Unread::Due) => return Some(self.due()),
+            Err(Unread::Viewed(view, namespace)) => {
+                let (origin, request) = (self.origin, self.request);
+                return Some(ReadDone(End::Viewed { origin, request, namespace, view }));
+            }
             Err(Unread::Refused(refusal)) => Err(refusal),
         };
         let reply = Reply { id: self.request, result };
@@ -247,14 +260,27 @@ impl ReadTask {
                 let (index, freshness) = (self.applied_index, self.freshness);
                 executed.map(|replies| Answer::Executed { index, replies, freshness })
             }
-            Query::Scan { .. } | Query::Count { .. } if tier == ReadTier::Memory => return None,
+            Query::Scan { .. } | Query::Count { .. } | Query::Page(_) if tier == ReadTier::Memory => {
+                return None;
+            }
             Query::Count { namespace, slots } => {
                 machine::count_stored(self.engine.as_ref(), *namespace, *slots)
                     .map(|count| Answer::Counted { count })
                     .map_err(|error| failed(&error.into()).into())
             }
-            Query::Scan { namespace, slots, start, end, limit, keys_only } => {
-                self.scan(*namespace, *slots, start, end.as_ref(), *limit, *keys_only)
+            Query::Scan { namespace, slots, start, end, limit, keys_only } => match views::opened_slot(start)
+            {
+                // Pages have values, so the request must need the permission to read them.
+                Some(first) if !keys_only => self
+                    .open_view(first, *slots)
+                    .and_then(|view| self.still_own().map(|()| view))
+                    .map_err(Unread::Refused)
+                    .and_then(|view| Err(Unread::Viewed(Box::new(view), *namespace))),
+                _ => self.scan(*namespace, *slots, start, end.as_ref(), *limit, *keys_only),
+            },
+            Query::Page(page) => {
+                let (view, at, limit) = &**page;
+                view.read(at, *limit).map_err(Unread::Refused)
             }
         })
     }

@@ -200,6 +200,7 @@ impl Replica {
                 outputs.push_read(origin, reply);
             }
             Some(ReadDone(End::Due { read, .. })) => self.await_expiry(*read, clock, outputs),
+            Some(ReadDone(End::Viewed { .. })) => unreachable!("only reader threads open views"),
             None => outputs.push(Output::Read(task)),
         }
     }

@@ -10,8 +10,8 @@ use crate::machine::{self, HashPosition, ScanPosition};
 use crate::width::usize_of;
 
 /// Limits on the items and, approximately, on the bytes of one answer, whatever limit the client gives.
-const SCAN_ITEMS_MAX: u32 = 10_000;
-const SCAN_BYTES_MAX: usize = 4 << 20;
+pub(super) const SCAN_ITEMS_MAX: u32 = 10_000;
+pub(super) const SCAN_BYTES_MAX: usize = 4 << 20;
 
 impl ReadTask {
     pub(super) fn scan(

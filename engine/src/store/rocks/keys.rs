@@ -15,7 +15,8 @@ use rocksdb::{AsRawPtr, DB};
 
 use super::live::Live;
 use crate::store::young::Young;
-use crate::store::{KeyVisitor, ScanPage, StoreError};
+use crate::store::{KeyVisitor, ScanPage, StateView, StoreError};
+use crate::width::u64_of;
 
 /// Calls `visit` with the keys of `[start, end)` in order, from one view of the database, and with those
 /// values that are stored next to their keys. Leaves out the tables with the numbers `left_out`. Returns RocksDB's
@@ -39,6 +40,8 @@ pub(super) struct View {
 
 // SAFETY: a snapshot of RocksDB is immutable, and any thread may use or release it.
 unsafe impl Send for View {}
+// SAFETY: each scan has an iterator of its own, and any number of them may read one snapshot.
+unsafe impl Sync for View {}
 
 impl View {
     pub(super) fn new(live: &Arc<Live>) -> View {
@@ -47,15 +50,15 @@ impl View {
         let (young, snapshot) = live.snapshot(take);
         View { snapshot, young, live: Arc::clone(live) }
     }
+}
+
+impl StateView for View {
+    fn held_bytes(&self) -> u64 {
+        u64_of(self.young.bytes())
+    }
 
     /// Returns a page. Does not read the stored values of keys that were overwritten or removed since the last flush.
-    pub(super) fn scan(
-        &self,
-        start: &[u8],
-        end: &[u8],
-        limit: usize,
-        bytes_max: usize,
-    ) -> Result<ScanPage, StoreError> {
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
         let (database, left_out) = (self.live.database(), &[][..]);
         let walk = Walk::new(database, &left_out, end, self.snapshot);
         let (stored, load) =

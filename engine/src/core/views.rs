@@ -1,0 +1,106 @@
+//! Views: states of shards that clients read over many requests, such as `ringkv dump`.
+//!
+//! | scan request | sent to | answer |
+//! |---|---|---|
+//! | `start` = [`opening`] | the shard, with any consistency | no items; `next` is the first [`Position`] |
+//! | `start` = a [`Position`] | the node that it names | a page. `version` of an item is its expiry time by the wall clock, or 0 |
+//! | the same with `limit` = 0 | the same node | none; the view is closed |
+//!
+//! After the last key of a namespace, `next` is the start of the next namespace that has keys. A view belongs to the core, not
+//! to the replica, so it outlives changes of the leader and splits. It ends with the process, or with the replica's
+//! files. Requests for a view that has ended are refused as [`Refusal::Conflict`].
+//!
+//! Invariant: views are bounded in number, in the memory that they keep from being freed, and in idle time.
+
+mod position;
+
+use std::collections::BTreeMap;
+
+use net::protocol::{Answer, Op, Refusal, Request};
+use raft::Nanos;
+
+pub(crate) use position::opened_slot;
+pub use position::{Position, opening};
+
+use super::replica::ShardView;
+use super::{Core, Effect, Origin};
+
+/// Number of views for which a core always has room. Further ones must stay within the next two limits.
+const VIEWS_MIN: usize = 2;
+/// Limits on the open views of a core, and on the young values that they hold.
+const VIEWS_MAX: usize = 8;
+const HELD_BYTES_MAX: u64 = 32 << 20;
+/// Idle time after which a view ends. Until then, the engine cannot free the disk space of its values.
+const IDLE_MAX: Nanos = Nanos::from_millis(300_000);
+/// Idle time after which a view makes room for a new one. Its client may have been killed.
+const IDLE_CONTENDED_MAX: Nanos = Nanos::from_millis(5_000);
+
+/// The open views of a core.
+#[derive(Debug, Default)]
+pub(super) struct Views {
+    /// Each view with the time of its last use, by id.
+    open: BTreeMap<u64, (ShardView, Nanos)>,
+    last_id: u64,
+}
+
+impl Views {
+    /// Ends the views that were not used for long.
+    pub fn tick(&mut self, now: Nanos) {
+        self.open.retain(|_, (_, used)| now.since(*used) < IDLE_MAX);
+    }
+
+    /// Returns the id of the new view; `None` if views that are in use leave no room for it.
+    fn insert(&mut self, view: ShardView, now: Nanos, wall_ms: u64) -> Option<u64> {
+        while !self.has_room_for(&view) {
+            let (id, (_, used)) = self.open.iter().min_by_key(|(_, (_, used))| *used)?;
+            if now.since(*used) < IDLE_CONTENDED_MAX {
+                return None;
+            }
+            self.open.remove(&{ *id });
+        }
+        // The time makes ids differ from those before a restart, which clients may still use.
+        self.last_id = (self.last_id + 1).max(wall_ms << 16);
+        self.open.insert(self.last_id, (view, now));
+        Some(self.last_id)
+    }
+
+    fn has_room_for(&self, new: &ShardView) -> bool {
+        let held: u64 = self.open.values().map(|(view, _)| view.held_bytes()).sum();
+        self.open.len() < VIEWS_MIN
+            || (self.open.len() < VIEWS_MAX && held + new.held_bytes() <= HELD_BYTES_MAX)
+    }
+}
+
+/// Returns the position and the limit of a request for a page of a view.
+pub(super) fn page_of(request: &Request) -> Option<(Position, u32)> {
+    let Op::Scan { start, limit, keys_only: false, .. } = &request.op else { return None };
+    Some((Position::of_wire(start)?, *limit))
+}
+
+impl Core {
+    /// Keeps a view that a reader thread has opened, and returns the answer for its client.
+    pub(super) fn keep_view(&mut self, view: ShardView, namespace: u8) -> Result<Answer, Refusal> {
+        let unnumbered = view.start(self.config.node, namespace);
+        let id = self.views.insert(view, self.now, self.clocks.wall_ms());
+        let start = Position { view: id.ok_or(Refusal::Busy { retry_after_ms: 200 })?, ..unnumbered };
+        Ok(Answer::Scan { items: Vec::new(), next: Some(start.wire()), freshness: None })
+    }
+
+    /// Lets a reader thread read a page of a view. A limit of 0 closes the view.
+    pub(super) fn read_view(&mut self, origin: Origin, request: &Request, at: Position, limit: u32) {
+        let is_named = |(view, _): &&mut (ShardView, Nanos)| at.node == self.config.node && view.shows(&at);
+        let Some((view, used)) = self.views.open.get_mut(&at.view).filter(is_named) else {
+            let why = "the view has ended, because it was idle or the node was restarted".to_owned();
+            return self.answer(origin, request, Err(Refusal::Conflict { why }));
+        };
+        *used = self.now;
+        // Permissions were checked for the namespace of the request.
+        let at = Position { namespace: request.namespace, ..at };
+        let (id, task) = (at.view, view.page(origin, request.id, at, limit));
+        if limit == 0 {
+            // The task has the last reference, so the reader thread frees the memory.
+            self.views.open.remove(&id);
+        }
+        self.effects.push(Effect::Read(task));
+    }
+}
