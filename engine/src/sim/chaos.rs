@@ -56,6 +56,8 @@ pub enum Chaos {
     Join(usize),
     /// An operator transfers a leadership.
     Transfer,
+    /// An operator transfers the leadership of this shard.
+    TransferOf(u32),
     /// An operator requests a snapshot or a compaction.
     Maintain,
     /// The clients pause.
@@ -105,6 +107,7 @@ impl World {
             Chaos::Restart(_)
             | Chaos::Join(_)
             | Chaos::Strike(_)
+            | Chaos::TransferOf(_)
             | Chaos::Blackout
             | Chaos::SetRight(..)
             | Chaos::Reconnect(_)
@@ -179,6 +182,7 @@ impl World {
                 let node = self.streams.members.coin().then(|| self.some_node_id());
                 self.admin(AdminOp::TransferLeader { node });
             }
+            Chaos::TransferOf(shard) => self.admin_of(*shard, AdminOp::TransferLeader { node: None }),
             Chaos::Maintain => {
                 let op = if self.streams.members.coin() { AdminOp::TakeSnapshot } else { AdminOp::Compact };
                 self.admin(op);
@@ -404,6 +408,10 @@ impl World {
     fn admin(&mut self, op: AdminOp) {
         let shards = u64::from(self.oracle.shards());
         let shard = u32::try_from(self.streams.members.below(shards)).expect("few shards");
+        self.admin_of(shard, op);
+    }
+
+    fn admin_of(&mut self, shard: u32, op: AdminOp) {
         let leader = self.leader_of(shard);
         let node = leader.unwrap_or_else(|| self.streams.members.index(self.nodes.len()));
         if !self.nodes[node].up {

@@ -13,14 +13,16 @@ use super::chaos::{ADMIN, Chaos};
 use super::oracle::Verdict;
 use super::plan::MS;
 use super::trace::note;
-use super::world::{Happening, World};
-use crate::core::{Event, Origin};
+use super::world::{Happening, Place, World};
+use crate::core::{ApplyBatch, Event, Origin};
 use crate::data_dir::identity::Stage;
 
 /// Time between two join requests of a node.
 const JOIN_PAUSE: u64 = 500 * MS;
 /// Limit on the number of splits in a run.
 const SPLITS_MAX: u32 = 3;
+/// Limit on the time that a replica takes to copy its state machine in a split.
+const SPLIT_TIME_MAX: u64 = 800 * MS;
 
 impl World {
     /// True if a node belongs to the initial cluster.
@@ -119,6 +121,23 @@ impl World {
             let shard = 1 + u32::try_from(self.streams.splits.below(u64::from(shards) - 1)).expect("few");
             self.operate(ClusterOp::Split { shard, at: None, dry_run: false });
         }
+    }
+
+    /// Returns the additional time that these batches take. A split copies a state machine, which may take long. Meanwhile the
+    /// leadership may pass to a replica that has the split in its log, but has not applied it.
+    pub(super) fn disturb_split(&mut self, place: Place, batches: &[ApplyBatch]) -> u64 {
+        let Some(shard) = batches.iter().find(|batch| batch.is_split()).map(|batch| batch.replica.shard)
+        else {
+            return 0;
+        };
+        if self.healed {
+            return 0;
+        }
+        if self.leader_of(shard) == Some(place.node) && self.streams.splits.coin() {
+            let delay = self.streams.splits.below(20 * MS);
+            self.after(delay, Happening::Chaos(Chaos::TransferOf(shard)));
+        }
+        self.streams.splits.below(SPLIT_TIME_MAX)
     }
 
     /// Sends an operator request to the leader of the meta shard.

@@ -302,8 +302,12 @@ impl World {
 
     fn lane(&mut self, place: Place, job: Job) {
         let (fastest, slowest) = self.setup.plan.store.apply;
+        let longer = match &job {
+            Job::Apply(batches) => self.disturb_split(place, batches),
+            _ => 0,
+        };
         let slot = &mut self.nodes[place.node].cores[place.core];
-        let at = slot.lane_free_at.max(self.now) + self.streams.store.between(fastest, slowest);
+        let at = slot.lane_free_at.max(self.now) + self.streams.store.between(fastest, slowest) + longer;
         slot.lane_free_at = at;
         slot.lane.push_back(job);
         self.at(at, Happening::Lane(place));

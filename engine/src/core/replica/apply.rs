@@ -110,6 +110,11 @@ pub(crate) struct SplitTask {
 }
 
 impl ApplyBatch {
+    /// True if the batch splits the shard.
+    pub fn is_split(&self) -> bool {
+        self.split.is_some()
+    }
+
     /// True if [`Self::apply`] certainly does not wait for a disk.
     pub fn applies_in_memory(&self, machine: &Machine) -> bool {
         self.split.is_none() && self.digest.is_none() && machine.applies_in_memory(&self.entries)
