@@ -10,6 +10,8 @@ build_dir=${CARGO_TARGET_DIR:-$ringkv_root/target}
 export CARGO_TARGET_DIR=$build_dir
 # shellcheck disable=SC2034 # read by the scripts that source this file
 output_dir=$ringkv_root/target
+# shellcheck disable=SC2034 # the same
+checkers=$output_dir/checkers
 
 # The clusters of these scripts need no credentials, even if an installed profile has the same addresses.
 export RINGKV_PROFILE=${RINGKV_PROFILE:-none}
@@ -52,7 +54,7 @@ raise_limits() {
 
 # Builds the two binaries with optimizations.
 build_release() {
-    say "building (the first time compiles RocksDB: 15 to 30 minutes on two CPUs)"
+    say "building (the first time takes 10 minutes on two CPUs, and 30 more if RocksDB must be compiled)"
     (cd "$ringkv_root" && cargo build --release --locked --bin ringkv --bin ringkv-bench)
 }
 
