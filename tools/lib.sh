@@ -52,6 +52,12 @@ raise_limits() {
     fi
 }
 
+# Cargo's options for all tests and checks. Tests must unwind, and a `ringkv` that aborts would make cargo compile every crate
+# twice; its panic hook ends the process in any case. Leaving out the line tables saves more time.
+# shellcheck disable=SC2034 # read by the scripts that source this file
+test_build=(--workspace --release --locked --all-features
+    --config 'profile.release.panic="unwind"' --config profile.release.debug=false)
+
 # Builds the two binaries with optimizations.
 build_release() {
     say "building (the first time takes 10 minutes on two CPUs, and 30 more if RocksDB must be compiled)"
