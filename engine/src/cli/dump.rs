@@ -16,14 +16,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use indicatif::ProgressBar;
+use net::ClientError;
 use net::protocol::{NAMESPACES, ReadConsistency, Refusal, ScanItem};
 use net::slot::{SLOT_COUNT, slot_of};
-use net::{Client, ClientError};
 use serde_json::json;
 
 use super::files::Sink;
 use super::progress::{Unit, bar};
-use super::{Data, Output, ReadLevel, scan};
+use super::{Client, Data, Output, ReadLevel, scan};
 use format::{Header, Record, Writer};
 use view::View;
 

@@ -14,10 +14,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use clap::Args;
-use engine::driver::executor;
 use indicatif::ProgressBar;
 use net::protocol::{Oversize, Refusal};
-use net::{Client, ClientError, PutOptions};
+use net::{ClientError, PutOptions};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -25,7 +24,7 @@ use super::dump::format::{Header, Reader, Record};
 use super::dump::now_ms;
 use super::files::Place;
 use super::progress::{Unit, bar};
-use super::{Cluster, Output, WriteLevel, text};
+use super::{Client, Cluster, Output, WriteLevel, executor, text};
 
 /// Length to which a key is cut in an error.
 const SHOWN_KEY_BYTES: usize = 200;

@@ -8,15 +8,15 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use clap::Args;
+use net::ClientError;
 use net::client::Target;
 use net::map::SlotRange;
 use net::protocol::{Answer, Op, ReadConsistency, ScanItem};
 use net::slot::{SLOT_COUNT, slot_of};
-use net::{Client, ClientError};
 use serde_json::Map;
 
 use super::progress::{Unit, bar};
-use super::{Data, Output, ReadLevel, bytes, text};
+use super::{Client, Data, Output, ReadLevel, bytes, text};
 use crate::output::Stdout;
 
 /// Number of items to request at once. The servers may return fewer, and limit the bytes.

@@ -3,13 +3,12 @@
 
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
-use engine::driver::executor;
-use net::Client;
 use net::protocol::{Access, Program, ProgramCommand, ReadConsistency, ScanItem};
 use net::resp::{self, Value};
 use net::slot::slot_of;
 
 use super::format::Record;
+use crate::cli::{Client, executor};
 
 /// Reads the keys of a page again, each in one step with its expiry time. Leaves out keys that were deleted meanwhile.
 pub(super) async fn with_expiry(

@@ -5,11 +5,12 @@ use std::ops::RangeInclusive;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use engine::core::views::{self, Position};
+use net::ClientError;
 use net::client::Target;
 use net::protocol::{Answer, Op, ReadConsistency, Refusal, ScanItem};
-use net::{Client, ClientError};
 
 use super::format::Record;
+use crate::cli::Client;
 use crate::cli::scan::{PAGE_ITEMS, shard_of};
 
 /// An open view.
