@@ -6,12 +6,14 @@
 
 use std::path::{Path, PathBuf};
 
+use net::credentials::{existing_path, read_text};
 use serde::Deserialize;
 use thiserror::Error;
 
 mod address;
 mod changes;
 mod cluster;
+mod data_dir;
 mod sections;
 mod security;
 mod storage;
@@ -97,21 +99,44 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// Reads and validates a configuration file, and the certificates and secrets that it names.
+    /// Reads and validates a configuration file, and the certificates and secrets that it names. Finds the data directory.
     pub fn load(path: &Path) -> Result<Config, ConfigError> {
-        let text = std::fs::read_to_string(path)
-            .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
-        Config::parse(&text, path)
+        let path = &existing_path(Path::new(""), path).unwrap_or_else(|_| path.to_owned());
+        let text = read_text(path).map_err(|source| match source.kind() {
+            std::io::ErrorKind::InvalidData => {
+                ConfigError::Syntax { path: path.clone(), message: source.to_string() }
+            }
+            _ => ConfigError::Unreadable { path: path.clone(), source },
+        })?;
+        let mut config = Config::parse(&text, path)?;
+        // A process may run in a directory that was deleted.
+        let working = std::env::current_dir().unwrap_or_else(|_| "/".into());
+        let file = working.join(path);
+        // A pipe or an open descriptor has no directory of its own.
+        let is_stream =
+            !file.is_file() || ["/dev/fd", "/dev/stdin", "/proc"].iter().any(|dir| file.starts_with(dir));
+        let base = file.parent().filter(|_| !is_stream).unwrap_or(&working);
+        let (dir, remark) = data_dir::find(&config.node.data_dir, base, &working)
+            .or_else(|why| invalid("node.data_dir", why))?;
+        config.node.data_dir = dir;
+        config.origin.remarks.extend(remark);
+        Ok(config)
     }
 
-    /// Like [`Config::load`], for the text of the file `path`.
+    /// Returns what the operator should change in the file, although the node can run with it.
+    pub fn remarks(&self) -> &[String] {
+        &self.origin.remarks
+    }
+
+    /// Like [`Config::load`], for the text of the file `path`. The data directory stays as it is written.
     pub fn parse(text: &str, path: &Path) -> Result<Config, ConfigError> {
         let syntax = |error: toml::de::Error| ConfigError::Syntax {
             path: path.to_owned(),
             message: error.to_string(),
         };
         let mut config: Config = toml::from_str(text).map_err(syntax)?;
-        config.origin = Origin { path: path.to_owned(), table: text.parse().map_err(syntax)? };
+        config.origin =
+            Origin { path: path.to_owned(), table: text.parse().map_err(syntax)?, remarks: Vec::new() };
         // All nodes must have the same order, because it determines the preferred leaders.
         config.cluster.nodes.sort_by_key(|node| node.id);
         config.validate()?;

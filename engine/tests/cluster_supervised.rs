@@ -313,3 +313,35 @@ fn doctor_findings(mut doctor: Command, node: &Node) -> String {
     let files = findings.iter().find(|finding| finding["subject"] == "open files").expect("it is looked at");
     files["found"].as_str().expect("text").to_owned()
 }
+
+#[test]
+fn a_node_finds_its_data_from_every_working_directory() {
+    let mut cluster = Cluster::prepare(alone());
+    let (http, absolute) = (cluster.node(1).http, cluster.node(1).data_dir());
+    let config = fs::read_to_string(cluster.node(1).config_path()).expect("a configuration");
+    let home = absolute.parent().expect("the node's directory").to_owned();
+    let elsewhere = home.join("elsewhere");
+    fs::create_dir(&elsewhere).expect("the test folder is writable");
+    for (round, (typed, working)) in
+        [("data", &home), ("data", &elsewhere), ("~/data", &elsewhere)].iter().enumerate()
+    {
+        let config = config.replace(&format!("{absolute:?}"), &format!("{typed:?}"));
+        fs::write(cluster.node(1).config_path(), config).expect("the test folder is writable");
+        cluster.node_mut(1).start_with(|command| {
+            command.current_dir(working).env("HOME", &home);
+        });
+        wait_for(http, "/ready", 200, "true");
+        if round == 0 {
+            put(http, "key", "value");
+        }
+        assert_eq!(body(&ask(http, "/v1/kv/key").expect("an answer")), "value", "{typed} from {working:?}");
+        cluster.node_mut(1).kill();
+    }
+    // An earlier release has put the data into a directory with the name `~`.
+    fs::create_dir(elsewhere.join("~")).expect("the test folder is writable");
+    fs::rename(&absolute, elsewhere.join("~/data")).expect("the node has data");
+    cluster.node_mut(1).start_with(|command| {
+        command.current_dir(&elsewhere).env("HOME", &home);
+    });
+    wait_for(http, "/v1/kv/key", 200, "value");
+}

@@ -1,5 +1,8 @@
 //! Clusters with certificates or a cluster secret: their setup, new certificates under load, and attackers.
 
+#[path = "tls/own_authority.rs"]
+mod own_authority;
+
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
@@ -289,7 +292,7 @@ fn a_program_without_the_certificate_of_a_node_cannot_take_part() {
         |profile| frames_of(exchange(cluster.nodes[2].peer, tls_of(profile).as_ref(), hello))[0].kind;
     assert_eq!([answer("node-1"), answer("node-2")], [FrameKind::PeerHelloReply, FrameKind::Error]);
     let error = cluster.try_run("ringkv status --profile other/admin --endpoints 10.0.0.1:7051").unwrap_err();
-    assert!(error.contains("UnknownIssuer"), "clients verify the node: {error}");
+    assert!(error.contains("its authority is unknown"), "clients verify the node: {error}");
 }
 
 #[test]

@@ -4,9 +4,11 @@
 //! - [`secret`]: a secret that the nodes of a cluster share, for clusters without TLS.
 //! - [`Login`]: the name and password of a user.
 //! - [`Profile`]: a directory with the addresses of a cluster and the credentials for it.
+//! - [`read_text`], [`meant_path`]: files and paths as people save and type them.
 
 mod profile;
 pub mod secret;
+mod text;
 pub mod tls;
 
 use std::fmt;
@@ -14,6 +16,7 @@ use std::path::{Path, PathBuf};
 
 pub use profile::{Profile, ProfileError};
 pub use secret::Secret;
+pub use text::{existing_path, meant_path, read_text};
 pub use tls::{Certificate, Subject, Tls, TlsFiles};
 
 /// The credentials of a client or a node. The default is none, and no encryption.
@@ -34,6 +37,19 @@ pub struct Login {
     pub user: String,
     /// The password.
     pub password: String,
+}
+
+impl Login {
+    /// Returns a likely mistake in a password. Passwords may contain any character, so none is removed.
+    #[must_use]
+    pub fn remark(password: &str) -> Option<&'static str> {
+        if password.trim() != password {
+            return Some("the password begins or ends with a blank, which counts as a part of it");
+        }
+        password
+            .contains(['\r', '\n'])
+            .then_some("the password has several lines, which all count as a part of it")
+    }
 }
 
 impl fmt::Debug for Login {
@@ -58,12 +74,12 @@ impl FileError {
     }
 }
 
-/// Reads a file with a password or another secret. A line break at its end is not part of the secret.
+/// Reads a file with a password or another secret. A byte order mark, and a line break at the end, are not part of the secret.
 ///
 /// # Errors
 /// [`FileError`] if the file cannot be read, or is empty.
 pub fn read_secret(path: &Path) -> Result<String, FileError> {
-    let text = std::fs::read_to_string(path).map_err(|error| FileError::new(path, error))?;
+    let text = read_text(path).map_err(|error| FileError::new(path, error))?;
     match text.trim_end_matches(['\r', '\n']) {
         "" => Err(FileError::new(path, "the file is empty")),
         secret => Ok(secret.to_owned()),

@@ -17,7 +17,7 @@ use anyhow::{Context, Result, ensure};
 use engine::access::authority::{self, Issued};
 use engine::host::files;
 use net::Profile;
-use net::credentials::{Certificate, Subject, Tls, TlsFiles, random_bytes};
+use net::credentials::{Certificate, Subject, Tls, TlsFiles, random_bytes, read_text};
 
 const AUTHORITY: &str = "authority.key";
 const CA: &str = "ca.pem";
@@ -167,7 +167,7 @@ impl SetupDir {
 }
 
 fn read(dir: &Path, name: &str) -> Result<String> {
-    fs::read_to_string(dir.join(name)).with_context(|| format!("cannot read {}", dir.join(name).display()))
+    read_text(&dir.join(name)).with_context(|| format!("cannot read {}", dir.join(name).display()))
 }
 
 /// Replaces a file in one step, because a running node may read it.

@@ -29,6 +29,7 @@ pub struct Origin {
     /// The file.
     pub path: PathBuf,
     pub(super) table: Table,
+    pub(super) remarks: Vec<String>,
 }
 
 impl fmt::Debug for Origin {

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use net::credentials::{Credentials, FileError, Secret, Subject, Tls, TlsFiles};
+use net::credentials::{Credentials, FileError, Secret, Subject, Tls, TlsFiles, existing_path};
 use serde::Deserialize;
 
 use super::{ClusterNode, ConfigError, invalid};
@@ -62,7 +62,9 @@ impl Security {
     pub(super) fn load(&mut self, dir: &Path, node: &ClusterNode) -> Result<(), ConfigError> {
         let mut files =
             [&mut self.ca_file, &mut self.certificate_file, &mut self.key_file, &mut self.secret_file];
-        files.iter_mut().filter_map(|file| file.as_mut()).for_each(|file| *file = dir.join(&file));
+        for file in files.iter_mut().filter_map(|file| file.as_mut()) {
+            *file = existing_path(dir, file).or_else(|why| invalid("security", why))?;
+        }
         let unusable = |error: FileError| ConfigError::Invalid { key: "security", why: error.to_string() };
         match files.map(|file| file.clone()) {
             [None, None, None, secret] => {
@@ -79,14 +81,7 @@ impl Security {
                     );
                     return invalid("security.certificate_file", why);
                 }
-                if let Some(address) =
-                    [&node.binary, &node.peer].into_iter().find(|address| !tls.is_valid_for(address))
-                {
-                    let why = format!(
-                        "the certificate is not valid for {address}; add the host with `ringkv cert renew DIR --host HOST`"
-                    );
-                    return invalid("security.certificate_file", why);
-                }
+                let tls = tls.serving(&[node.binary.clone(), node.peer.clone()]).map_err(unusable)?;
                 self.credentials.tls = Some(tls);
             }
             _ => {

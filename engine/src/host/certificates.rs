@@ -20,7 +20,7 @@ pub struct Expiry {
     pub remedy: Option<&'static str>,
 }
 
-/// Returns the state of the node's certificate, and of the authority that expires first.
+/// Returns the state of the node's certificate or, if that expires first, of an intermediate one; and of the authority that expires first.
 pub fn expiries(tls: &Tls) -> Vec<Expiry> {
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let expiry = |what: &str, valid: std::ops::Range<u64>, warning_s: u64, remedy| {
@@ -35,14 +35,17 @@ pub fn expiries(tls: &Tls) -> Vec<Expiry> {
         let is_due = left_s < warning_s.min(valid.end.saturating_sub(valid.start) / 3);
         Expiry { text, is_valid, remedy: (is_due || !is_valid).then_some(remedy) }
     };
-    let own = tls.certificate().map(|own| {
-        let remedy = "run `ringkv cert renew`, and copy the new files to this node";
-        expiry(
-            "the certificate of this node",
-            own.not_before_s..own.not_after_s,
-            CERTIFICATE_WARNING_S,
-            remedy,
-        )
+    let own = tls.certificate().zip(tls.chain_validity_s()).map(|(own, chain)| {
+        let own = own.not_before_s..own.not_after_s;
+        // The node's own certificate is named if it is the reason.
+        if own.contains(&now_s) && (chain.end < own.end || chain.start > now_s) {
+            let remedy = "get a new chain from your authority, and write it to certificate_file";
+            // The certificate may be much younger than the intermediate one, and must not shorten the warning.
+            let start = if chain.start > now_s { chain.start } else { 0 };
+            return expiry("an intermediate certificate of this node", start..chain.end, CERTIFICATE_WARNING_S, remedy);
+        }
+        let remedy = "run `ringkv cert renew`, or get a new one from your own authority, and copy the files to this node";
+        expiry("the certificate of this node", own, CERTIFICATE_WARNING_S, remedy)
     });
     let remedy = "replace the authority; see docs/security.md";
     let authority = expiry(

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::{Credentials, FileError, Login, Secret, Tls, TlsFiles, read_secret};
+use super::{Credentials, FileError, Login, Secret, Tls, TlsFiles, existing_path, read_secret, read_text};
 use crate::client::ClientConfig;
 
 /// The addresses of a cluster and the credentials for it.
@@ -67,7 +67,14 @@ impl Profile {
     /// # Errors
     /// [`ProfileError`]
     pub fn find(name: Option<&Path>, endpoints: Vec<String>) -> Result<Profile, ProfileError> {
-        let mut settings = match name {
+        // No shell has expanded a path from a variable in a service file, or in `--profile=~/…`.
+        let expand =
+            |path: &Path| existing_path(Path::new(""), path).map_err(|why| FileError::new(path, why));
+        let is_installed = |name: &Path| Profile::home().is_some_and(|home| home.join(name).exists());
+        let name = name
+            .map(|name| if is_installed(name) { Ok(name.to_owned()) } else { expand(name) })
+            .transpose()?;
+        let mut settings = match name.as_deref() {
             Some(name) if name == Path::new("none") => Settings::default(),
             Some(name) if name.ends_with(Profile::FILE) => Settings::read(&name.with_file_name(""))?,
             Some(name) => {
@@ -82,7 +89,8 @@ impl Profile {
             settings.endpoints = endpoints;
         }
         settings.user = variable("RINGKV_USER").or(settings.user);
-        settings.ca_file = variable("RINGKV_CA_FILE").map(PathBuf::from).or(settings.ca_file);
+        settings.ca_file =
+            variable("RINGKV_CA_FILE").map(|path| expand(Path::new(&path))).transpose()?.or(settings.ca_file);
         settings.open(variable("RINGKV_PASSWORD"))
     }
 
@@ -103,7 +111,7 @@ impl From<Profile> for ClientConfig {
 impl Settings {
     fn read(dir: &Path) -> Result<Settings, FileError> {
         let path = dir.join(Profile::FILE);
-        let text = fs::read_to_string(&path).map_err(|error| FileError::new(&path, error))?;
+        let text = read_text(&path).map_err(|error| FileError::new(&path, error))?;
         // The whole error would quote the line, which may contain a password by mistake.
         let mut settings: Settings =
             toml::from_str(&text).map_err(|error| FileError::new(&path, error.message()))?;
@@ -112,7 +120,7 @@ impl Settings {
             return Err(FileError::new(&path, "a certificate needs certificate_file, key_file and ca_file"));
         }
         for file in [ca_file, certificate_file, key_file, secret_file, password_file].into_iter().flatten() {
-            *file = dir.join(&file);
+            *file = existing_path(dir, file).map_err(|why| FileError::new(&path, why))?;
         }
         Ok(settings)
     }

@@ -10,13 +10,16 @@
 //! proof, and the two labels prevent its use in the other direction. The HMACs also cover the server's IP address and
 //! port, so a process on the port of a stopped node cannot relay a handshake to another node. Later frames are not
 //! protected: that needs TLS.
+//!
+//! A byte order mark and blanks around the secret are not part of it, but were in earlier releases. So a client marks its
+//! nonce with [`TRIMS`]; a server uses its secret as it was saved for all other clients, and a client accepts both forms.
 
 use std::path::Path;
 
 use aws_lc_rs::hmac;
 use bytes::BytesMut;
 
-use super::{FileError, random_bytes, read_secret};
+use super::{FileError, random_bytes, text};
 use crate::frame::{Frame, FrameKind, FrameWriter};
 use crate::types::RequestId;
 
@@ -24,11 +27,17 @@ const NONCE_BYTES: usize = 32;
 /// Any client gets a proof from the server, and can try secrets against it. So the secret must be long.
 const SECRET_BYTES_MIN: usize = 32;
 
+/// The beginning of the nonce of a client that trims its secret.
+const TRIMS: &[u8; 4] = b"trim";
+
 type Nonce = [u8; NONCE_BYTES];
 
 /// The secret of a cluster.
 #[derive(Clone, Debug)]
-pub struct Secret(hmac::Key);
+pub struct Secret {
+    trimmed: hmac::Key,
+    saved: hmac::Key,
+}
 
 /// The other end has not proved that it knows the secret. Close the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,7 +54,7 @@ pub struct ClientHandshake<'a> {
 
 /// A server that waits for the client's proof.
 pub struct ServerHandshake<'a> {
-    secret: &'a Secret,
+    key: &'a hmac::Key,
     expected: Vec<u8>,
 }
 
@@ -53,7 +62,14 @@ impl Secret {
     /// Returns `None` if the text has fewer than 32 bytes.
     #[must_use]
     pub fn new(text: &str) -> Option<Secret> {
-        (text.len() >= SECRET_BYTES_MIN).then(|| Secret(hmac::Key::new(hmac::HMAC_SHA256, text.as_bytes())))
+        Secret::of(text.trim_start_matches('\u{feff}').trim(), text)
+    }
+
+    fn of(trimmed: &str, saved: &str) -> Option<Secret> {
+        let key = |text: &str| hmac::Key::new(hmac::HMAC_SHA256, text.as_bytes());
+        // A secret that is long enough only with its blanks keeps them.
+        let trimmed = if trimmed.len() >= SECRET_BYTES_MIN { trimmed } else { saved };
+        (trimmed.len() >= SECRET_BYTES_MIN).then(|| Secret { trimmed: key(trimmed), saved: key(saved) })
     }
 
     /// Reads the secret from a file.
@@ -63,13 +79,17 @@ impl Secret {
     pub fn load(path: &Path) -> Result<Secret, FileError> {
         let why =
             "a cluster secret needs at least 32 random characters; make one with `openssl rand -hex 32`";
-        Secret::new(&read_secret(path)?).ok_or_else(|| FileError::new(path, why))
+        let bytes = std::fs::read(path).map_err(|error| FileError::new(path, error))?;
+        let text = text::decode(&bytes).map_err(|why| FileError::new(path, why))?;
+        let saved = std::str::from_utf8(&bytes).unwrap_or(&text).trim_end_matches(['\r', '\n']);
+        Secret::of(text.trim(), saved).ok_or_else(|| FileError::new(path, why))
     }
 
     /// Begins the handshake as the client. Returns the frame to send.
     #[must_use]
     pub fn challenge(&self) -> (ClientHandshake<'_>, BytesMut) {
-        let client = random_bytes();
+        let mut client: Nonce = random_bytes();
+        client[..TRIMS.len()].copy_from_slice(TRIMS);
         (ClientHandshake { secret: self, client }, encode(&client))
     }
 
@@ -82,11 +102,11 @@ impl Secret {
         frame: &Frame,
         address: &str,
     ) -> Result<(ServerHandshake<'_>, BytesMut), WrongSecret> {
-        let client = payload(frame)?.try_into().map_err(|_| WrongSecret)?;
+        let client: &Nonce = payload(frame)?.try_into().map_err(|_| WrongSecret)?;
         let server = random_bytes();
-        let proof = hmac::sign(&self.0, &signed(b"server", client, &server, address));
-        let handshake =
-            ServerHandshake { secret: self, expected: signed(b"client", client, &server, address) };
+        let key = if client.starts_with(TRIMS) { &self.trimmed } else { &self.saved };
+        let proof = hmac::sign(key, &signed(b"server", client, &server, address));
+        let handshake = ServerHandshake { key, expected: signed(b"client", client, &server, address) };
         Ok((handshake, encode(&[&server[..], proof.as_ref()].concat())))
     }
 }
@@ -98,9 +118,10 @@ impl ClientHandshake<'_> {
     /// [`WrongSecret`]
     pub fn finish(self, frame: &Frame, address: &str) -> Result<BytesMut, WrongSecret> {
         let (server, proof) = payload(frame)?.split_first_chunk().ok_or(WrongSecret)?;
-        let key = &self.secret.0;
-        hmac::verify(key, &signed(b"server", &self.client, server, address), proof)
-            .map_err(|_| WrongSecret)?;
+        let expected = signed(b"server", &self.client, server, address);
+        let keys = [&self.secret.trimmed, &self.secret.saved];
+        let key =
+            keys.into_iter().find(|key| hmac::verify(key, &expected, proof).is_ok()).ok_or(WrongSecret)?;
         Ok(encode(hmac::sign(key, &signed(b"client", &self.client, server, address)).as_ref()))
     }
 }
@@ -111,7 +132,7 @@ impl ServerHandshake<'_> {
     /// # Errors
     /// [`WrongSecret`]
     pub fn finish(self, frame: &Frame) -> Result<(), WrongSecret> {
-        hmac::verify(&self.secret.0, &self.expected, payload(frame)?).map_err(|_| WrongSecret)
+        hmac::verify(self.key, &self.expected, payload(frame)?).map_err(|_| WrongSecret)
     }
 }
 
@@ -169,5 +190,21 @@ mod tests {
         let (_, response) = secret.respond(&frame(&challenge), "a:1").unwrap();
         assert_eq!(client.finish(&frame(&response), "a:2"), Err(WrongSecret), "a relayed handshake");
         assert!(Secret::new("short").is_none());
+    }
+
+    #[test]
+    fn blanks_around_a_secret_count_only_for_earlier_releases() {
+        let agree = |client: &Secret, marks: bool, server: &Secret| {
+            let (mut handshake, _) = client.challenge();
+            handshake.client[0] ^= u8::from(!marks);
+            let (server, response) = server.respond(&frame(&encode(&handshake.client)), "a:1").unwrap();
+            handshake.finish(&frame(&response), "a:1").and_then(|proof| server.finish(&frame(&proof))).is_ok()
+        };
+        let plain = "a".repeat(32);
+        let saved = format!("\u{feff}{plain} ");
+        let earlier = Secret::of(&saved, &saved).unwrap();
+        let [plain, saved] = [plain, saved].map(|text| Secret::new(&text).unwrap());
+        assert!(agree(&plain, true, &saved) && agree(&saved, true, &plain));
+        assert!(agree(&earlier, false, &saved) && agree(&saved, true, &earlier));
     }
 }

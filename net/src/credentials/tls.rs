@@ -5,14 +5,17 @@
 //!
 //! Sessions are never resumed: each connection is verified against the authorities that are trusted at that time.
 
+mod refusal;
+
 use std::fmt;
 use std::io;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use rustls::client::{Resumption, verify_server_name};
+use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -20,7 +23,8 @@ use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVeri
 use rustls::{CipherSuite, ClientConfig, RootCertStore, ServerConfig};
 use x509_parser::extensions::GeneralName;
 
-use super::FileError;
+use super::{FileError, text};
+use refusal::LoggingVerifier;
 
 /// The first byte that a TLS client sends. No other protocol of a node begins with it.
 pub const FIRST_BYTE: u8 = 0x16;
@@ -97,6 +101,8 @@ impl Certificate {
 #[derive(Clone)]
 pub struct Tls {
     files: Arc<TlsFiles>,
+    /// The addresses at which this end is a server.
+    addresses: Arc<[String]>,
     current: Arc<Mutex<Arc<Loaded>>>,
 }
 
@@ -104,8 +110,17 @@ struct Loaded {
     /// The certificates of the authorities and of this end, to detect a change.
     chains: [Chain; 2],
     client: Arc<ClientConfig>,
-    own: Option<(Certificate, Arc<ServerConfig>)>,
+    own: Option<Own>,
+    roots: Arc<RootCertStore>,
     authority_not_after_s: u64,
+}
+
+/// The identity of this end.
+struct Own {
+    certificate: Certificate,
+    /// The time in which the certificate and the intermediate ones that it needs are valid.
+    valid_s: Range<u64>,
+    server: Arc<ServerConfig>,
 }
 
 type Chain = Vec<CertificateDer<'static>>;
@@ -124,7 +139,21 @@ impl Tls {
     /// signed the certificate.
     pub fn load(files: TlsFiles) -> Result<Tls, FileError> {
         let loaded = Loaded::new(&files, files.read_chains()?)?;
-        Ok(Tls { files: Arc::new(files), current: Arc::new(Mutex::new(Arc::new(loaded))) })
+        Ok(Tls {
+            files: Arc::new(files),
+            addresses: Arc::new([]),
+            current: Arc::new(Mutex::new(Arc::new(loaded))),
+        })
+    }
+
+    /// Checks that clients accept this end as the server at these addresses (`host:port`). [`Tls::reload`] then checks that
+    /// too.
+    ///
+    /// # Errors
+    /// [`FileError`] if the certificate lacks a host, or the key usage of a server.
+    pub fn serving(self, addresses: &[String]) -> Result<Tls, FileError> {
+        self.current().check_server(&self.files, addresses)?;
+        Ok(Tls { addresses: addresses.into(), ..self })
     }
 
     /// Reads the files again. Returns true if they have changed: new connections then use them, and open ones
@@ -139,19 +168,23 @@ impl Tls {
             return Ok(false);
         }
         let loaded = Loaded::new(&self.files, chains)?;
-        if let (Some((path, _)), Some((new, _)), Some((old, _))) =
-            (&self.files.identity, &loaded.own, &former.own)
-        {
+        if let (Some((path, _)), Some(own), Some(old)) = (&self.files.identity, &loaded.own, &former.own) {
+            let (new, old) = (&own.certificate, &old.certificate);
             if new.subject != old.subject {
                 return Err(FileError::new(
                     path,
                     format!("it belongs to `{}`, not to `{}`", new.subject, old.subject),
                 ));
             }
-            if !(new.not_before_s..new.not_after_s).contains(&UnixTime::now().as_secs()) {
-                return Err(FileError::new(path, "it has expired or is not valid yet; check the clock"));
+            if !own.valid_s.contains(&UnixTime::now().as_secs()) {
+                let [start, end] = [own.valid_s.start, own.valid_s.end].map(|it| refusal::date(time_of(it)));
+                let why = format!(
+                    "it has expired or is not valid yet: its chain is valid from {start} to {end}; check the clock"
+                );
+                return Err(FileError::new(path, why));
             }
         }
+        loaded.check_server(&self.files, &self.addresses)?;
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(loaded);
         Ok(true)
     }
@@ -168,13 +201,20 @@ impl Tls {
     /// If this end has no certificate.
     #[must_use]
     pub fn server(&self) -> Arc<ServerConfig> {
-        self.current().own.as_ref().expect("a server has a certificate").1.clone()
+        self.current().own.as_ref().expect("a server has a certificate").server.clone()
     }
 
     /// Returns the certificate of this end.
     #[must_use]
     pub fn certificate(&self) -> Option<Certificate> {
-        self.current().own.as_ref().map(|(certificate, _)| certificate.clone())
+        self.current().own.as_ref().map(|own| own.certificate.clone())
+    }
+
+    /// Returns the time in which the certificate of this end and the intermediate ones that it needs are all valid, in seconds
+    /// since 1970.
+    #[must_use]
+    pub fn chain_validity_s(&self) -> Option<Range<u64>> {
+        self.current().own.as_ref().map(|own| own.valid_s.clone())
     }
 
     /// True if the certificate of this end is valid for the host of `host:port`.
@@ -209,7 +249,9 @@ impl Loaded {
         let (mut roots, mut authority_not_after_s) = (RootCertStore::empty(), u64::MAX);
         for authority in authorities {
             authority_not_after_s = authority_not_after_s.min(parse_from(&files.ca, authority)?.not_after_s);
-            roots.add(authority.clone()).map_err(|error| FileError::new(&files.ca, error))?;
+            roots
+                .add(authority.clone())
+                .map_err(|error| FileError::new(&files.ca, refusal::reason_of(&error, &[])))?;
         }
         let roots = Arc::new(roots);
         let client = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
@@ -217,26 +259,30 @@ impl Loaded {
         let (mut client, own) = match &files.identity {
             None => (client.with_no_client_auth(), None),
             Some((path, key_path)) => {
-                let certificate = parse_from(path, &chain[0])?;
-                let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider());
+                let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
                 let verifier = verifier.allow_unauthenticated().build().expect("there is an authority");
-                let verify = |seconds| {
-                    let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-                    verifier.verify_client_cert(&chain[0], &chain[1..], time)
-                };
-                let now_s = UnixTime::now().as_secs();
-                verify(now_s.max(certificate.not_before_s).min(certificate.not_after_s)).map_err(
-                    |error| {
-                        FileError::new(
-                            path,
-                            format!("it cannot be verified with {} ({error})", files.ca.display()),
-                        )
-                    },
-                )?;
+                let parsed = chain.iter().map(|der| parse_from(path, der)).collect::<Result<Vec<_>, _>>()?;
+                let verify =
+                    |seconds| verifier.verify_client_cert(&chain[0], &chain[1..], time_of(seconds)).map(drop);
+                let valid_s = validity_s(&parsed, verify).map_err(|error| {
+                    let why = refusal::reason_of(&error, chain);
+                    FileError::new(path, format!("it cannot be verified with {}: {why}", files.ca.display()))
+                })?;
                 let key = read_key(key_path)?;
-                let mismatch = |error| {
-                    FileError::new(key_path, format!("it is not the key of {} ({error})", path.display()))
+                let mismatch = |error| match error {
+                    rustls::Error::InconsistentKeys(_) => FileError::new(
+                        key_path,
+                        format!(
+                            "it is not the key of {}; copy the key and the certificate together",
+                            path.display()
+                        ),
+                    ),
+                    _ => FileError::new(
+                        key_path,
+                        "its kind of key is not supported; use ECDSA, Ed25519, or RSA with at least 2048 bits",
+                    ),
                 };
+                let verifier = Arc::new(LoggingVerifier::new(verifier));
                 let server =
                     ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
                 let server = server.expect("the provider supports them").with_client_cert_verifier(verifier);
@@ -245,11 +291,29 @@ impl Loaded {
                 server.send_tls13_tickets = 0;
                 server.ignore_client_order = true;
                 let client = client.with_client_auth_cert(chain.clone(), key).map_err(mismatch)?;
-                (client, Some((certificate, Arc::new(server))))
+                (client, Some(Own { certificate: parsed[0].clone(), valid_s, server: Arc::new(server) }))
             }
         };
         client.resumption = Resumption::disabled();
-        Ok(Loaded { chains, client: Arc::new(client), own, authority_not_after_s })
+        Ok(Loaded { chains, client: Arc::new(client), own, roots, authority_not_after_s })
+    }
+
+    fn check_server(&self, files: &TlsFiles, addresses: &[String]) -> Result<(), FileError> {
+        let (Some((path, _)), Some(own), chain) = (&files.identity, &self.own, &self.chains[1]) else {
+            return Ok(());
+        };
+        let refused = |error| FileError::new(path, refusal::reason_of(&error, chain));
+        for address in addresses {
+            let parsed = ParsedCertificate::try_from(&chain[0]).map_err(refused)?;
+            let (time, algorithms) =
+                (time_of(own.valid_s.end), provider().signature_verification_algorithms.all);
+            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, &chain[1..], time, algorithms)
+                .map_err(refused)?;
+            let name =
+                server_name(address).map_err(|error| FileError::new(path, format!("{address}: {error}")))?;
+            verify_server_name(&parsed, &name).map_err(refused)?;
+        }
+        Ok(())
     }
 }
 
@@ -266,11 +330,29 @@ pub fn server_name(address: &str) -> io::Result<ServerName<'static>> {
 #[must_use]
 pub fn describe_error(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<rustls::Error>()?;
-    let advice = match error {
-        rustls::Error::InvalidMessage(_) => "check that both ends use TLS",
-        _ => "check ca_file, the certificates' host names and expiry dates, and both clocks",
+    Some(format!("TLS failed: {}", refusal::explain(error)))
+}
+
+fn time_of(seconds: u64) -> UnixTime {
+    UnixTime::since_unix_epoch(Duration::from_secs(seconds))
+}
+
+/// Returns the time in which a chain is accepted, or why it never is. A chain may have certificates that it does not need,
+/// such as an expired cross-signed one, so the verifier decides which dates count.
+fn validity_s(
+    chain: &[Certificate],
+    verify: impl Fn(u64) -> Result<(), rustls::Error>,
+) -> Result<Range<u64>, rustls::Error> {
+    let (own, starts) = (&chain[0], chain.iter().map(|it| it.not_before_s));
+    let nearest_s = UnixTime::now().as_secs().max(own.not_before_s).min(own.not_after_s);
+    let valid_s = match verify(nearest_s) {
+        Ok(()) => nearest_s,
+        Err(error) => starts.clone().find(|start| verify(*start).is_ok()).ok_or(error)?,
     };
-    Some(format!("TLS failed: {error}; {advice}"))
+    let start = starts.filter(|start| *start <= valid_s && verify(start.saturating_sub(1)).is_err()).max();
+    let ends = chain.iter().map(|it| it.not_after_s);
+    let end = ends.filter(|end| *end >= valid_s && verify(end.saturating_add(1)).is_err()).min();
+    Ok(start.unwrap_or(own.not_before_s)..end.unwrap_or(own.not_after_s))
 }
 
 /// Returns the algorithms, with the fastest cipher first.
@@ -282,16 +364,33 @@ fn provider() -> Arc<CryptoProvider> {
 
 /// Reads at least one certificate.
 fn read_chain(path: &Path) -> Result<Chain, FileError> {
-    let text = std::fs::read(path).map_err(|error| FileError::new(path, error))?;
-    let chain = CertificateDer::pem_slice_iter(&text).collect::<Result<Chain, _>>().ok();
+    let text = read_pem(path)?;
+    let chain = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Chain, _>>().ok();
     let why = "it contains no certificate in PEM format, or an incomplete one";
     chain.filter(|chain| !chain.is_empty()).ok_or_else(|| FileError::new(path, why))
 }
 
 fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
-    let text = std::fs::read(path).map_err(|error| FileError::new(path, error))?;
-    PrivateKeyDer::from_pem_slice(&text)
-        .map_err(|_| FileError::new(path, "it contains no unencrypted private key in PEM format"))
+    let text = read_pem(path)?;
+    let why = match text.contains("ENCRYPTED") {
+        true => "the key is encrypted with a passphrase; decrypt it with `openssl pkey`",
+        false => "it contains no unencrypted private key in PEM format",
+    };
+    let key = PrivateKeyDer::from_pem_slice(text.as_bytes())
+        .ok()
+        .filter(|_| !text.contains("Proc-Type: 4,ENCRYPTED"));
+    key.ok_or_else(|| FileError::new(path, why))
+}
+
+fn read_pem(path: &Path) -> Result<String, FileError> {
+    match std::fs::read(path).map_err(|error| FileError::new(path, error))?.as_slice() {
+        // A long ASN.1 sequence.
+        [0x30, 0x80..=0x84, ..] => Err(FileError::new(
+            path,
+            "it is binary (DER or PKCS#12); convert it to PEM with `openssl x509`, `openssl pkey` or `openssl pkcs12`",
+        )),
+        bytes => Ok(text::strict_pem(bytes)),
+    }
 }
 
 fn parse_from(path: &Path, der: &[u8]) -> Result<Certificate, FileError> {
