@@ -7,6 +7,7 @@
 //!   placement    where shards belong: slots, nodes, cores, preferred leaders
 //!   recovery     how the cluster continues after a majority of its disks was lost
 //!   replica_id   the names of a replica, by node, shard and generation
+//!   stop_check   whether a node may stop without costing a shard its majority
 //!   timeline     which history of the cluster's data a node has
 //! ```
 //!
@@ -17,5 +18,6 @@ pub mod level;
 pub mod placement;
 pub mod recovery;
 pub mod replica_id;
+pub mod stop_check;
 pub mod timeline;
 pub mod topology;

@@ -49,6 +49,7 @@ mod shards;
 mod snapshots;
 mod split;
 mod stages;
+mod startup;
 mod status;
 mod suspicion;
 mod turn;
@@ -160,6 +161,7 @@ pub struct Core {
     views: views::Views,
     shutdown: Option<handover::Shutdown>,
     siblings: status::Siblings,
+    startup: startup::Startup,
     now: Nanos,
     clocks: clocks::Clocks,
     counters: Counters,
@@ -195,6 +197,7 @@ impl Core {
             views: views::Views::default(),
             shutdown: None,
             siblings: status::Siblings::default(),
+            startup: startup::Startup::default(),
             config,
             shards: Shards::new(map.shards.len()),
             map,
@@ -214,6 +217,7 @@ impl Core {
                 core.follow_topology(topology);
             }
         }
+        core.begin_replay();
         Ok(core)
     }
 

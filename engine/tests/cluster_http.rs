@@ -72,6 +72,12 @@ fn every_route_matches_the_openapi_document() {
         status => Err(format!("{status}")),
     });
     expect(&checked.request(&mut http, "GET", "/ready", &[], b""), 200, "true");
+    until("the node to be dispensable", SOON, || {
+        match checked.request(&mut http, "GET", "/can-stop", &[], b"") {
+            Response { status: 200, .. } => Ok(()),
+            response => Err(response.json().to_string()),
+        }
+    });
     let metrics = checked.request(&mut http, "GET", "/metrics", &[], b"");
     for name in [
         "ringkv_requests_total{core=\"1\"} ",
@@ -127,6 +133,44 @@ fn probes_and_proxies_are_answered() {
     let through = [("origin", "https://kv.example"), ("x-forwarded-host", "kv.example")];
     assert_eq!(http.request("GET", "/v1/kv/a", &through, b"").status, 200);
     assert_eq!(http.request("GET", "/v1/kv/a", &through[..1], b"").status, 403);
+}
+
+#[test]
+fn conditions_hold_on_every_route_that_writes() {
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let mut http = open(&cluster, 1);
+    let mut checked = client::Checked::new(&http.get("/openapi.json").json());
+    let writes: [(&str, &str, &[u8]); 4] = [
+        ("POST", "/set", br#"{"key": "k", "value": "new"}"#),
+        ("POST", "/raft/write", b"key=k&value=new"),
+        ("PUT", "/v1/kv/k?ttl=60", b"new"),
+        ("DELETE", "/delete?key=k", b""),
+    ];
+    for (method, target, body) in writes {
+        let stored = http.request("PUT", "/v1/kv/k", &[], b"old");
+        for condition in [("if-match", "\"999999\""), ("if-none-match", "*")] {
+            expect(&checked.request(&mut http, method, target, &[condition], body), 412, "mismatch");
+        }
+        if method != "DELETE" {
+            let part = ("content-range", "bytes 6-8/9");
+            expect(&checked.request(&mut http, method, target, &[part], body), 400, "Content-Range");
+        }
+        assert_eq!(http.get("/v1/kv/k").body, b"old", "{target}");
+        let current = ("if-match", stored.header("etag").expect("a version"));
+        let words = if method == "DELETE" { "\"deleted\":true" } else { "version" };
+        expect(&checked.request(&mut http, method, target, &[current], body), 200, words);
+        assert_ne!(http.get("/v1/kv/k").body, b"old", "{target}");
+    }
+    // No tag matches an absent key.
+    for tag in ["\"0\"", "\"18446744073709551615\"", "\"9223372036854775907\""] {
+        for target in ["/v1/kv/k", "/v1/kv/k?ttl=60"] {
+            expect(&http.request("PUT", target, &[("if-match", tag)], b"new"), 412, "does not exist");
+        }
+    }
+    let weak = br#"{"key": "k", "value": "new", "consistency": "leader"}"#;
+    expect(&http.request("POST", "/set", &[("if-none-match", "*")], weak), 400, "always strong");
+    expect(&http.request("GET", "/get?key=k", &[("if-match", "\"1\"")], b""), 400, "only for writes");
+    assert_eq!(http.get("/v1/kv/k").status, 404);
 }
 
 fn checked_kv(checked: &mut client::Checked, http: &mut Http) {

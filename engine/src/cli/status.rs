@@ -3,22 +3,37 @@
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, ensure};
 use clap::Args;
-use engine::driver::executor;
+use engine::cluster::stop_check::{self, StopCheck};
+use net::ClientError;
 use net::protocol::Refusal;
-use net::{Client, ClientError};
 use serde_json::{Value, json};
 
-use super::{Cluster, Output, on_executor};
+use super::{Client, Cluster, Output, executor, on_executor};
 
 /// Time within which a leadership moves from one working node to another.
 const TRANSFER_MAX: Duration = Duration::from_millis(300);
 
+/// Time between two attempts of `--wait`.
+const WAIT_PAUSE: Duration = Duration::from_millis(500);
+
 #[derive(Debug, Args)]
 pub struct Status {
+    /// Only check whether this node may stop: exit code 0 if every shard keeps a majority of caught-up voters without it.
+    #[arg(long, value_name = "NODE")]
+    can_stop: Option<u64>,
+    /// Repeat the check for up to this many seconds, until it succeeds.
+    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
+    wait: u64,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Debug, Args)]
+struct Common {
     #[command(flatten)]
     cluster: Cluster,
     /// The output format.
@@ -27,15 +42,71 @@ pub struct Status {
 }
 
 impl Status {
-    /// Prints the cluster's status. The exit code is 1 if a shard has no leader or a node does not answer.
+    /// Prints the cluster's status. The exit code is 1 if a shard has no leader, or a node does not answer or has not
+    /// caught up.
     pub(super) fn run(self) -> Result<ExitCode> {
         on_executor(async move || {
-            let client = self.cluster.connect().await?;
-            let report = look(&client).await?;
-            report.show(self.output);
-            Ok(report.exit_code())
+            let Common { cluster, output } = self.common;
+            let client = cluster.connect().await?;
+            let wait = Duration::from_secs(self.wait);
+            let Some(node) = self.can_stop else {
+                let report = repeat(wait, async || look(&client).await, Report::is_well).await?;
+                report.show(output);
+                return Ok(report.exit_code());
+            };
+            let obstacles = repeat(wait, async || stop_obstacles(&client, node).await, Vec::is_empty).await?;
+            let can_stop = obstacles.is_empty();
+            match output {
+                Output::Json => {
+                    println!("{}", json!({"can_stop": can_stop, "node": node, "obstacles": obstacles}))
+                }
+                Output::Text if can_stop => println!("node {node} may stop"),
+                Output::Text => println!("node {node} must keep running:\n{}", obstacles.join("\n")),
+            }
+            Ok(ExitCode::from(u8::from(!can_stop)))
         })
     }
+}
+
+/// Repeats a check until its result is good, or `wait` has passed. Returns the last result.
+async fn repeat<T>(wait: Duration, check: impl AsyncFn() -> Result<T>, is_good: fn(&T) -> bool) -> Result<T> {
+    let begun = Instant::now();
+    loop {
+        let result = check().await?;
+        if is_good(&result) || begun.elapsed() >= wait {
+            return Ok(result);
+        }
+        executor::pause(WAIT_PAUSE).await;
+    }
+}
+
+/// Returns the reasons why a node must keep running.
+async fn stop_obstacles(client: &Client, node: u64) -> Result<Vec<String>> {
+    ensure!(
+        client.cluster_map().node(node).is_some(),
+        "the cluster has no node {node}; see `ringkv admin map`"
+    );
+    let mut check = StopCheck::new(node);
+    loop {
+        let asked = client.cluster_map().shards.into_iter().map(|shard| {
+            let client = client.clone();
+            async move {
+                match client.describe_shard(shard.id).await {
+                    Err(ClientError::Refused(Refusal::Denied { why })) => Err(denied(&why)),
+                    described => Ok((shard.id, described.map_err(|error| error.to_string()))),
+                }
+            }
+        });
+        let shards = executor::together(asked).await.into_iter().collect::<Result<Vec<_>>>()?;
+        if let Some(obstacles) = check.look(&shards) {
+            return Ok(obstacles);
+        }
+        executor::pause(stop_check::PAUSE).await;
+    }
+}
+
+fn denied(why: &str) -> anyhow::Error {
+    anyhow!("permission denied: {why}; use a user that was added with `--can monitor`")
 }
 
 #[derive(Debug, Args)]
@@ -47,14 +118,14 @@ pub struct Watch {
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
     #[command(flatten)]
-    status: Status,
+    common: Common,
 }
 
 impl Watch {
     /// Prints the status repeatedly.
     pub(super) fn run(self) -> Result<ExitCode> {
         on_executor(async move || {
-            let Status { cluster, output } = self.status;
+            let Common { cluster, output } = self.common;
             let client = cluster.connect().await?;
             let screen = output == Output::Text && std::io::stdout().is_terminal();
             let mut looks = 0;
@@ -93,9 +164,7 @@ async fn look_once(client: &Client) -> Result<Report> {
         async move {
             let answer = match client.status(&address).await {
                 Ok(bytes) => serde_json::from_slice::<Value>(&bytes).map_err(|error| error.to_string()),
-                Err(ClientError::Refused(Refusal::Denied { why })) => {
-                    bail!("permission denied: {why}; use a user that was added with `--can monitor`")
-                }
+                Err(ClientError::Refused(Refusal::Denied { why })) => return Err(denied(&why)),
                 Err(error) => Err(error.to_string()),
             };
             Ok((id, (address, answer)))
@@ -151,9 +220,13 @@ impl Report {
         self.shards.iter().all(|shard| self.leaders.contains_key(shard))
     }
 
-    /// Describes replicas with other data, and replicas that this version cannot continue.
+    /// Describes nodes that have not caught up, replicas with other data, and replicas that this version cannot continue.
     fn faults(&self) -> Vec<String> {
         let mut faults = Vec::new();
+        for (id, (_, status)) in &self.nodes {
+            let why = status.iter().flat_map(cores).find_map(|core| core["catching_up"].as_str());
+            faults.extend(why.map(|why| format!("node {id} has not caught up since its start: {why}")));
+        }
         for (id, replica) in
             self.nodes.iter().flat_map(|(id, (_, status))| replicas(status).map(move |it| (id, it)))
         {
@@ -215,7 +288,7 @@ impl Report {
                 json!({"id": shard, "leader": leader, "members": self.members(*shard)})
             })
             .collect();
-        json!({"well": self.is_well(), "nodes": nodes, "shards": shards})
+        json!({"well": self.is_well(), "faults": self.faults(), "nodes": nodes, "shards": shards})
     }
 
     /// Returns the nodes with a replica of a shard, as reported by its leader; empty if there is no leader.

@@ -5,12 +5,13 @@
 //! ```
 //!
 //! So every core of every node knows the leaders and can redirect clients, and each node that becomes leader
-//! of the meta shard has all reports.
+//! of the meta shard has all reports. After a restart, a leader reports only when it has replayed its log, because starting
+//! nodes take a report as the sign that the shard serves (`super::startup`).
 
 use std::collections::BTreeMap;
 
 use net::peer::{GroupBody, GroupMessage, ShardReport};
-use raft::Nanos;
+use raft::{Index, Nanos};
 
 use super::replica::Replica;
 use super::{Core, Effect, usize_of};
@@ -36,6 +37,8 @@ pub(super) struct ShardReports {
     /// True if this core's groups have changed since the last report.
     pub due: bool,
     next: Nanos,
+    /// By shard: the end of the log at the start of the process, for replicas that have not applied that much yet.
+    replaying: BTreeMap<u32, Index>,
 }
 
 impl ShardReports {
@@ -121,9 +124,31 @@ impl Core {
         self.send_epoch(node, true);
     }
 
+    /// Notes the logs that the replicas found at the start have to apply.
+    pub(super) fn begin_replay(&mut self) {
+        let ends = self.shards.hosted().map(|replica| (replica.id.shard, replica.raft.last_index()));
+        self.shard_reports.replaying = ends.collect();
+    }
+
+    /// Notes the replicas that have applied the log that they started with, or cannot continue for now.
+    fn follow_replay(&mut self) {
+        if self.shard_reports.replaying.is_empty() {
+            return;
+        }
+        let (shards, has_room) = (&self.shards, !self.has_no_room());
+        let ShardReports { replaying, due, .. } = &mut self.shard_reports;
+        replaying.retain(|shard, end| {
+            let Some(Replica { raft, apply, .. }) = shards.get(*shard) else { return false };
+            let continues = raft.applied() < raft.last_index().min(*end) && has_room && !apply.is_halted();
+            *due |= !continues && raft.is_leader();
+            continues
+        });
+    }
+
     /// Reports the groups that this core leads, at once after a change, and otherwise at regular intervals.
     pub(super) fn tick_reports(&mut self) {
         self.ask_if_behind();
+        self.follow_replay();
         if !self.shard_reports.due && self.now < self.shard_reports.next {
             return;
         }
@@ -132,7 +157,9 @@ impl Core {
         }
         self.shard_reports.due = false;
         self.shard_reports.next = self.now.saturating_add(REPORT_PAUSE);
-        let led = self.shards.hosted().filter(|replica| replica.raft.is_leader());
+        let replaying = &self.shard_reports.replaying;
+        let led =
+            self.shards.hosted().filter(|it| it.raft.is_leader() && !replaying.contains_key(&it.id.shard));
         let reports: Vec<ShardReport> = led.map(Replica::report).collect();
         if reports.is_empty() {
             return;

@@ -36,6 +36,8 @@ pub struct CoreStatus {
     /// Difference between the node's wall clock and the median of all nodes, in milliseconds; positive if it
     /// is ahead.
     pub clock_skew_ms: i64,
+    /// What the node has been waiting for since its start; `None` once it does its part for all shards.
+    pub catching_up: Option<String>,
 }
 
 /// Counts since the start of the process.
@@ -85,6 +87,13 @@ pub(super) struct Siblings {
     pub need_status: bool,
 }
 
+impl Siblings {
+    /// Returns their replicas.
+    pub fn shards(&self) -> impl Iterator<Item = &ShardStatus> {
+        self.statuses.values().flat_map(|status| &status.shards)
+    }
+}
+
 /// Status of a node.
 #[derive(Serialize)]
 struct NodeStatus {
@@ -113,6 +122,7 @@ impl Core {
             log_is_slow: self.log.is_slow,
             disk_is_full: self.has_no_room(),
             clock_skew_ms: self.clocks.skew_ms(),
+            catching_up: self.startup.pending.map(|pending| pending.to_string()),
         }
     }
 

@@ -55,6 +55,7 @@ impl Core {
         if self.clocks.every(SPARES_TICKS) && !self.log.has_ample_space {
             self.log.wal.borrow_mut().release_spares();
         }
+        self.tick_startup();
         self.tick_status();
     }
 

@@ -12,14 +12,16 @@
 //!   requests  counts and durations by route
 //!   cluster   nodes, shards and leaders as JSON
 //!   metrics   the statistics of a node as Prometheus text
-//!   probes    whether a node is alive, and ready for requests
+//!   probes    whether a node is alive, ready for requests, and may stop
 //! ```
 //!
-//! Nothing here waits or reads a clock: the driver reads the sockets and sends the requests to the shards.
+//! None of these waits or reads a clock: `socket` reads the requests and sends them to the shards, and `health` collects
+//! the inputs of the probes.
 
 pub mod body;
 pub mod cluster;
 pub mod early;
+mod health;
 pub mod hosts;
 pub mod login;
 pub mod metrics;
@@ -31,6 +33,8 @@ pub mod requests;
 pub mod route;
 pub mod scan;
 pub(crate) mod socket;
+
+pub(crate) use health::obstacle;
 
 /// The status page. It loads data only from the nodes of the cluster.
 pub const PAGE: &str = include_str!("http/page.html");

@@ -101,6 +101,10 @@ impl Cluster {
         // A node that started very late has lost its elections. A few shards return to it in seconds.
         let _ = within(Duration::from_secs(8), || cluster.preferred_leaders());
         cluster.wait_until_all_shards_have_leaders();
+        until("the nodes to catch up", START, || {
+            let mut cores = cluster.statuses().into_values().flat_map(|status| status.cores);
+            cores.find_map(|core| core.catching_up).map_or(Ok(()), Err)
+        });
         cluster
     }
 

@@ -22,6 +22,8 @@ pub struct CoreStatus {
     pub counters: Counters,
     /// Bytes that were proposed and not applied yet.
     pub inflight_bytes: u64,
+    /// What the node has been waiting for since its start.
+    pub catching_up: Option<String>,
 }
 
 /// Counters of a core since its start.

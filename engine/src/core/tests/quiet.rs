@@ -106,7 +106,9 @@ fn a_hibernating_group_whose_leader_falls_silent_elects_another() {
     let mut cluster = sleeping();
     let leader = cluster.leader_of("k");
     cluster.cut.push(leader);
-    cluster.pass_until("another leads", 5_000, |cluster| cluster.leader(shard_of("k")).is_some());
+    // As for a group that is awake: within two election timeouts.
+    let timeout_ms = cluster.node(leader).core.config.raft.election_timeout().0 / 1_000_000;
+    cluster.pass_until("another leads", 2 * timeout_ms, |cluster| cluster.leader(shard_of("k")).is_some());
     assert!(cluster.do_at_leader("k", put("k", "v")).is_ok());
 }
 

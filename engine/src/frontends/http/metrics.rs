@@ -34,7 +34,7 @@ pub struct NodeFacts {
     pub uptime_seconds: f64,
     /// Number of failed logins, and of requests without the necessary permission.
     pub refusals: (u64, u64),
-    /// Expiry of the node's certificate and of the authority, in seconds since 1970.
+    /// Earliest expiry in the chain of the node's certificate, and that of the authority, in seconds since 1970.
     pub expiry_s: Option<(u64, u64)>,
 }
 
@@ -95,11 +95,9 @@ const CORE_GAUGES: &[Metric<CoreStatus>] = &[
     ("wal_slow", "1 while writes to the log take longer than raft.slow_write_ms.", |core| {
         u64::from(core.log_is_slow)
     }),
-    (
-        "clock_skew_ms",
-        "Absolute difference between the node's wall clock and the median of all nodes.",
-        |core| core.clock_skew_ms.unsigned_abs(),
-    ),
+    ("clock_skew_ms", "The same as ringkv_clock_skew_seconds, in milliseconds.", |core| {
+        core.clock_skew_ms.unsigned_abs()
+    }),
 ];
 
 const SHARD_GAUGES: &[Metric<ShardStatus>] = &[
@@ -206,6 +204,7 @@ pub fn render(
             }
         }
     }
+    clock_skew(&mut text, cores);
     stages(&mut text, cores);
     http_requests(&mut text, requests);
     for (name, help, value) in SHARD_GAUGES {
@@ -221,6 +220,15 @@ pub fn render(
         }
     }
     text.0
+}
+
+fn clock_skew(text: &mut Text, cores: &[CoreStatus]) {
+    let help = "Absolute difference between the node's wall clock and the median of all nodes.";
+    text.family("clock_skew_seconds", "gauge", help);
+    for core in cores {
+        let skew = Duration::from_millis(core.clock_skew_ms.unsigned_abs());
+        text.sample("clock_skew_seconds", format_args!("core=\"{}\"", core.core), skew.as_secs_f64());
+    }
 }
 
 fn stages(text: &mut Text, cores: &[CoreStatus]) {

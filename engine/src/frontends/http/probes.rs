@@ -1,5 +1,5 @@
 //! Health checks for supervisors and load balancers: `/health` and `/ready`, also while the node starts and
-//! stops.
+//! stops, and `/can-stop`.
 
 use std::fmt::Write;
 
@@ -22,6 +22,8 @@ pub struct Outlook<'a> {
     pub shards: usize,
     /// The shards among them without a known leader.
     pub leaderless: &'a [u32],
+    /// What the node has been waiting for since its start.
+    pub catching_up: Option<&'a str>,
 }
 
 impl Outlook<'_> {
@@ -30,7 +32,7 @@ impl Outlook<'_> {
     /// A single shard without a leader is no reason: it has no leader on the other nodes either, and requests
     /// for all other shards would have nowhere to go.
     pub fn obstacle(&self) -> Option<String> {
-        let Outlook { state, nodes, linked, shards, leaderless } = *self;
+        let Outlook { state, nodes, linked, shards, leaderless, catching_up } = *self;
         if state != State::Serving {
             return Some(format!("the node is {}", state.word()));
         }
@@ -42,7 +44,7 @@ impl Outlook<'_> {
         if shards > 0 && 2 * leaderless.len() >= shards {
             return Some(format!("{} of {shards} shards have no known leader", leaderless.len()));
         }
-        None
+        catching_up.map(str::to_owned)
     }
 
     /// Returns the reply to `/ready`.
@@ -57,6 +59,16 @@ impl Outlook<'_> {
 fn not_ready(why: &str, leaderless: &[u32]) -> Reply {
     let body = json!({ "ready": false, "why": why, "shards_without_leader": leaderless });
     Reply::json(503, &body).with("retry-after", "1")
+}
+
+/// Returns the reply to `/can-stop`. `obstacles` are the reasons why the node must keep running.
+pub fn can_stop(node: u64, obstacles: &[String]) -> Reply {
+    let body = json!({ "can_stop": obstacles.is_empty(), "node": node, "obstacles": obstacles });
+    if obstacles.is_empty() {
+        Reply::json(200, &body)
+    } else {
+        Reply::json(503, &body).with("retry-after", "1")
+    }
 }
 
 /// Returns the reply to `/health`. `doing` describes the current step of the start.
@@ -110,7 +122,14 @@ mod tests {
 
     #[test]
     fn one_shard_without_a_leader_does_not_make_a_node_unready() {
-        let well = Outlook { state: State::Serving, nodes: 3, linked: 3, shards: 16, leaderless: &[] };
+        let well = Outlook {
+            state: State::Serving,
+            nodes: 3,
+            linked: 3,
+            shards: 16,
+            leaderless: &[],
+            catching_up: None,
+        };
         assert_eq!(well.obstacle(), None);
         assert_eq!(Outlook { leaderless: &[5], ..well }.obstacle(), None);
         assert_eq!(Outlook { linked: 2, ..well }.obstacle(), None);
@@ -118,6 +137,7 @@ mod tests {
         let unready = [
             Outlook { state: State::Starting, ..well },
             Outlook { state: State::Stopping, ..well },
+            Outlook { catching_up: Some("the node is still applying the log of shard 1"), ..well },
             Outlook { linked: 1, ..well },
             Outlook { nodes: 4, linked: 2, ..well },
             Outlook { shards: 1, leaderless: &[1], ..well },

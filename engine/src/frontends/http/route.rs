@@ -45,6 +45,7 @@ const ENTRIES: &[Entry] = &[
     Entry { path: "/openapi.json", methods: &["GET"], shared: true },
     Entry { path: "/health", methods: &["GET"], shared: true },
     Entry { path: "/ready", methods: &["GET"], shared: true },
+    Entry { path: "/can-stop", methods: &["GET"], shared: false },
     Entry { path: "/status", methods: &["GET"], shared: true },
     Entry { path: "/metrics", methods: &["GET"], shared: true },
     Entry { path: "/v1/cluster", methods: &["GET"], shared: true },
@@ -98,6 +99,16 @@ pub struct WriteOptions {
     pub ttl_ms: Option<u64>,
     /// The condition.
     pub condition: Condition,
+}
+
+impl WriteOptions {
+    /// Adds the condition of the request's head.
+    pub fn with_condition(self, condition: Condition) -> Result<WriteOptions, Problem> {
+        if condition != Condition::None && self.consistency != WriteConsistency::Strong {
+            return Err(Problem::invalid("a conditional write is always strong; remove `consistency`"));
+        }
+        Ok(WriteOptions { condition, ..self })
+    }
 }
 
 /// The versions of a value that a client already has.
@@ -157,6 +168,8 @@ pub enum Route {
     Health,
     /// `/ready`
     Ready,
+    /// `/can-stop`
+    CanStop,
     /// `/status`
     Status,
     /// `/metrics`
@@ -168,9 +181,9 @@ pub enum Route {
     /// `/v1/kv/…`: returns the bytes of a value, unless the client already has this version.
     GetRaw(Read, Known),
     /// `/set`: writes the key and value in the JSON body.
-    SetJson,
+    SetJson(Condition),
     /// `/raft/write`: writes the key and value in the form body.
-    SetForm,
+    SetForm(Condition),
     /// `/v1/kv/…`: writes the body as the value.
     PutRaw(Bytes, WriteOptions),
     /// `/delete`
@@ -283,6 +296,12 @@ fn allowed(entry: &Entry) -> String {
 
 fn routed(path: &'static str, method: &str, head: &Head<'_>) -> Result<Route, Problem> {
     let nothing = |route: Route| Query::parse(head.query.as_bytes(), &[]).map(|_| route);
+    let reads_keys = method == "GET" && matches!(path, "/get" | "/raft/read" | "/v1/scan" | KV);
+    if reads_keys && head.if_match.is_some() {
+        return Err(Problem::invalid(
+            "If-Match is only for writes; use If-None-Match with GET /v1/kv/KEY for reads",
+        ));
+    }
     match path {
         // These routes ignore parameters: links to pages often get additional ones, and probes add some to
         // bypass caches.
@@ -290,12 +309,13 @@ fn routed(path: &'static str, method: &str, head: &Head<'_>) -> Result<Route, Pr
         "/page.js" => Ok(Route::PageScript),
         "/health" => Ok(Route::Health),
         "/ready" => Ok(Route::Ready),
+        "/can-stop" => nothing(Route::CanStop),
         "/metrics" => Ok(Route::Metrics),
         "/openapi.json" => Ok(Route::OpenApi),
         "/status" => Ok(Route::Status),
         "/v1/cluster" => Ok(Route::Cluster),
-        "/set" => nothing(Route::SetJson),
-        "/raft/write" => nothing(Route::SetForm),
+        "/set" => nothing(Route::SetJson(condition_of(head)?)),
+        "/raft/write" => nothing(Route::SetForm(condition_of(head)?)),
         "/get" => {
             let query = Query::parse(head.query.as_bytes(), &["key", "consistency", "namespace"])?;
             read_of(query.need("key")?.clone(), &query).map(Route::GetJson)
@@ -306,7 +326,7 @@ fn routed(path: &'static str, method: &str, head: &Head<'_>) -> Result<Route, Pr
         }
         "/delete" => {
             let query = Query::parse(head.query.as_bytes(), &["key", "consistency", "namespace"])?;
-            let options = write_of(&query, Condition::None)?;
+            let options = write_of(&query, condition_of(head)?)?;
             Ok(Route::DeleteJson(query.need("key")?.clone(), options))
         }
         "/v1/scan" => scan_of(head.query).map(Route::Scan),
@@ -321,9 +341,6 @@ fn kv_of(method: &str, head: &Head<'_>) -> Result<Route, Problem> {
     }
     if method == "GET" {
         let query = Query::parse(head.query.as_bytes(), &["consistency", "namespace"])?;
-        if head.if_match.is_some() {
-            return Err(Problem::invalid("If-Match is only for PUT and DELETE; use If-None-Match for reads"));
-        }
         let known = head.if_none_match.map_or(Known::These(Vec::new()), Known::parse);
         return Ok(Route::GetRaw(read_of(key, &query)?, known));
     }
@@ -385,11 +402,8 @@ pub fn write_options(
             ));
         }
     };
-    if condition != Condition::None && consistency != WriteConsistency::Strong {
-        return Err(Problem::invalid("a conditional write is always strong; remove `consistency`"));
-    }
     let ttl_ms = ttl.map(ttl_ms).transpose()?;
-    Ok(WriteOptions { namespace, consistency, ttl_ms, condition })
+    WriteOptions { namespace, consistency, ttl_ms, condition: Condition::None }.with_condition(condition)
 }
 
 /// A thousand years.

@@ -244,7 +244,8 @@ fn the_openapi_document_lists_the_routes_there_are() {
 
 #[test]
 fn metrics_are_one_family_after_the_other() {
-    let core = crate::core::CoreStatus { core: 1, inflight_bytes: 77, ..Default::default() };
+    let core =
+        crate::core::CoreStatus { core: 1, inflight_bytes: 77, clock_skew_ms: -1500, ..Default::default() };
     let facts = metrics::NodeFacts { node: 3, ..Default::default() };
     let requests = Requests::default();
     for (path, status, ms) in [("/get", 200, 3), ("/get", 404, 5), ("/v1/kv/a", 200, 1), ("/nowhere", 404, 1)]
@@ -254,6 +255,8 @@ fn metrics_are_one_family_after_the_other() {
     let stores = [(5, crate::store::StoreStats::default())].into();
     let text = metrics::render(&facts, &[core], &stores, &requests);
     for line in [
+        "ringkv_clock_skew_seconds{core=\"1\"} 1.5",
+        "ringkv_clock_skew_ms{core=\"1\"} 1500",
         "ringkv_http_requests_total{route=\"/get\",status=\"2xx\"} 1",
         "ringkv_http_requests_total{route=\"/get\",status=\"4xx\"} 1",
         "ringkv_http_requests_total{route=\"/v1/kv/\",status=\"2xx\"} 1",

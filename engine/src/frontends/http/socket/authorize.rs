@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use hyper::HeaderMap;
-use hyper::header::AUTHORIZATION;
+use hyper::header::{AUTHORIZATION, CONTENT_RANGE};
 
 use super::stream::Line;
 use crate::access::permission::{Checked, METRICS};
@@ -52,6 +52,14 @@ pub(super) fn authorize(
     }
     line.logged_in();
     caller.check(|user| check_route(user, route)).map_err(denied)?;
+    // The part would replace the whole value (RFC 9110, 14.5).
+    if headers.contains_key(CONTENT_RANGE)
+        && matches!(route, Route::SetJson(_) | Route::SetForm(_) | Route::PutRaw(..))
+    {
+        return Err(Problem::invalid(
+            "a value cannot be written in parts; send all of it, without Content-Range",
+        ));
+    }
     Ok(caller)
 }
 
@@ -68,11 +76,11 @@ fn check_route(user: &User, route: &Route) -> Checked {
         | Route::Health
         | Route::Ready
         | Route::Options(_) => Ok(()),
-        Route::Status | Route::Metrics | Route::Cluster => user.check(METRICS),
+        Route::CanStop | Route::Status | Route::Metrics | Route::Cluster => user.check(METRICS),
         Route::GetJson(read) | Route::GetRaw(read, _) => {
             user.check_key("get", read.namespace, &read.key, KeyUse::READ)
         }
-        Route::SetJson | Route::SetForm => user.check("set"),
+        Route::SetJson(_) | Route::SetForm(_) => user.check("set"),
         Route::PutRaw(key, options) => user.check_key("set", options.namespace, key, KeyUse::WRITE),
         Route::DeleteJson(key, options) | Route::DeleteRaw(key, options) => {
             user.check_key("del", options.namespace, key, KeyUse::WRITE)

@@ -21,10 +21,9 @@ use crate::access::Caller;
 use crate::driver::gateway::{Gateway, GatewayError, Mode};
 use crate::frontends::http::body::{self, Set};
 use crate::frontends::http::metrics::{self, NodeFacts};
-use crate::frontends::http::probes::{self, Outlook};
 use crate::frontends::http::reply::{self, Problem, Reply, etag};
 use crate::frontends::http::route::{Condition, Known, Read, Route, Scan, WriteOptions};
-use crate::frontends::http::{OPENAPI, PAGE, PAGE_SCRIPT, cluster, scan};
+use crate::frontends::http::{OPENAPI, PAGE, PAGE_SCRIPT, cluster, health, obstacle, probes, scan};
 use crate::host;
 use crate::width::usize_of;
 
@@ -59,7 +58,8 @@ pub(super) async fn handle(
         Route::PageScript => Ok(Reply::new(200, "text/javascript; charset=utf-8", PAGE_SCRIPT)),
         Route::OpenApi => Ok(Reply::new(200, reply::JSON, OPENAPI)),
         Route::Health => Ok(probes::health(gateway.config().node.id, gateway.node_state().get(), None)),
-        Route::Ready => Ok(with_outlook(gateway, |outlook| outlook.reply())),
+        Route::Ready => Ok(health::ready(gateway)),
+        Route::CanStop => Ok(health::can_stop(gateway).await),
         Route::Status => Ok(Reply::new(200, reply::JSON, gateway.status_json())),
         Route::Metrics => Ok(Reply::new(200, metrics::CONTENT_TYPE, metrics_of(gateway, server))),
         Route::Cluster => {
@@ -71,15 +71,15 @@ pub(super) async fn handle(
         }
         Route::GetJson(read) => get_json(gateway, read).await,
         Route::GetRaw(read, known) => get_raw(gateway, read, known).await,
-        Route::SetJson => {
+        Route::SetJson(condition) => {
             let bytes_max = body::json_bytes_max(limits.key_bytes_max, limits.value_bytes_max);
             let (body, _held) = body_of(bytes_max).await?;
-            set(gateway, caller, body::set_of_json(&body)?, redirect_request).await
+            set(gateway, caller, body::set_of_json(&body)?, condition, redirect_request).await
         }
-        Route::SetForm => {
+        Route::SetForm(condition) => {
             let bytes_max = body::form_bytes_max(limits.key_bytes_max, limits.value_bytes_max);
             let (body, _held) = body_of(bytes_max).await?;
-            set(gateway, caller, body::set_of_form(&body)?, redirect_request).await
+            set(gateway, caller, body::set_of_form(&body)?, condition, redirect_request).await
         }
         Route::PutRaw(key, options) => {
             let (value, _held) = body_of(limits.value_bytes_max).await?;
@@ -89,7 +89,8 @@ pub(super) async fn handle(
         Route::DeleteJson(key, options) => {
             let deleted = match write(gateway, &key, None, options).await? {
                 Done::Removed(existed) => Some(existed),
-                _ => None,
+                Done::Stored(_) => Some(options.condition != Condition::Absent),
+                Done::Accepted => None,
             };
             Ok(Reply::json(200, &json!({ "deleted": deleted })))
         }
@@ -106,32 +107,19 @@ pub(super) async fn handle(
 const PAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'self'; img-src data:; \
     connect-src http: https:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Calls `judge` with the current state that determines the node's readiness.
-fn with_outlook<T>(gateway: &Gateway, judge: impl FnOnce(&Outlook<'_>) -> T) -> T {
-    let map = gateway.map();
-    let leaderless = cluster::leaderless(&map);
-    judge(&Outlook {
-        state: gateway.node_state().get(),
-        nodes: map.nodes.len(),
-        linked: gateway.linked_nodes(),
-        shards: map.shards.iter().filter(|shard| shard.slots.is_some()).count(),
-        leaderless: &leaderless,
-    })
-}
-
 fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
     let tls = gateway.config().security.credentials.tls.as_ref();
     let facts = NodeFacts {
         node: gateway.config().node.id,
         connections: gateway.connections(),
         connections_max: gateway.node_state().connections_max(),
-        is_ready: with_outlook(gateway, |outlook| outlook.obstacle().is_none()),
+        is_ready: obstacle(gateway).is_none() && health::catching_up(gateway).is_none(),
         log_lines_dropped: crate::host::logging::dropped_lines(),
         resident_bytes: host::resident_bytes(),
         disk: gateway.disk_bytes(),
         uptime_seconds: gateway.uptime().as_secs_f64(),
         refusals: gateway.guard().audit.totals(),
-        expiry_s: tls.and_then(|tls| Some((tls.certificate()?.not_after_s, tls.authority_not_after_s()))),
+        expiry_s: tls.and_then(|tls| Some((tls.chain_validity_s()?.end, tls.authority_not_after_s()))),
     };
     metrics::render(&facts, &gateway.statuses(), &gateway.store_stats(), &server.requests)
 }
@@ -200,11 +188,13 @@ async fn set(
     gateway: &Gateway,
     mut caller: Caller,
     set: Set,
+    condition: Condition,
     redirect_request: RedirectRequest<'_>,
 ) -> Result<Reply, Problem> {
-    authorize_set(&mut caller, &set.key, set.options)?;
+    let options = set.options.with_condition(condition)?;
+    authorize_set(&mut caller, &set.key, options)?;
     redirect_request.redirect(gateway, &set.key, ReadConsistency::Linearizable)?;
-    let version = write(gateway, &set.key, Some(set.value), set.options).await?.version()?;
+    let version = write(gateway, &set.key, Some(set.value), options).await?.version()?;
     Ok(Reply::json(200, &json!({ "ok": true, "version": version })))
 }
 
@@ -267,7 +257,10 @@ async fn swap(
     options: WriteOptions,
     expected: Expected,
 ) -> Result<Result<Done, Option<u64>>, Problem> {
-    let (Some(value), Some(ttl_ms)) = (&new, options.ttl_ms) else {
+    // No value has version 0 or one from 2^62 on, but to a program they mean that the key is absent.
+    let is_impossible = matches!(expected, Expected::Version(version) if version == 0 || version >= 1 << 62);
+    let ttl_ms = options.ttl_ms.filter(|_| !is_impossible);
+    let (Some(value), Some(ttl_ms)) = (&new, ttl_ms) else {
         let swap = Mutation::CompareAndSwap { key: key.clone(), expected, new };
         return mutate(gateway, key, options, swap).await;
     };

@@ -1,0 +1,166 @@
+//! Decides whether a node may stop: every shard must keep a majority of caught-up voters without it.
+//!
+//! The evidence is the leaders' descriptions of their groups. One description is not enough. A hibernating leader does not
+//! know which members are alive until the request has woken it, and under load every follower lacks the newest entries. So
+//! a voter counts if it has the entries that were committed one look earlier.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use net::protocol::{MemberDescription, MemberProgress, MemberRole, ShardDescription};
+
+/// Time between two looks.
+pub const PAUSE: Duration = Duration::from_millis(250);
+/// Number of looks before the answer is no. A group may begin to hibernate between the first two.
+const LOOKS_MAX: u32 = 3;
+
+/// The check for one node. Call [`StopCheck::look`] every [`PAUSE`] until it returns the result.
+#[derive(Debug)]
+pub struct StopCheck {
+    node: u64,
+    looks: u32,
+    /// By shard: the commit index at the previous look.
+    committed: BTreeMap<u32, u64>,
+    /// By shard: why it needs the node, or `None` once a look has shown that it does not.
+    verdicts: BTreeMap<u32, Option<String>>,
+}
+
+impl StopCheck {
+    /// Begins the check for a node.
+    pub fn new(node: u64) -> StopCheck {
+        StopCheck { node, looks: 0, committed: BTreeMap::new(), verdicts: BTreeMap::new() }
+    }
+
+    /// Takes the description of every shard, or the reason why there is none. Returns `None` if another look is
+    /// needed, and otherwise the reasons why the node must keep running: none if it may stop.
+    pub fn look(&mut self, shards: &[(u32, Result<ShardDescription, String>)]) -> Option<Vec<String>> {
+        let unknown = shards.iter().filter_map(|(shard, described)| {
+            Some(format!("shard {shard}: no leader answers ({})", described.as_ref().err()?))
+        });
+        let unknown: Vec<String> = unknown.collect();
+        if !unknown.is_empty() {
+            return Some(unknown);
+        }
+        for described in shards.iter().filter_map(|(_, described)| described.as_ref().ok()) {
+            let earlier = self.committed.insert(described.shard, described.committed);
+            let verdict = obstacle(described, self.node, earlier.unwrap_or(u64::MAX));
+            if self.verdicts.get(&described.shard) != Some(&None) {
+                self.verdicts.insert(described.shard, verdict);
+            }
+        }
+        self.looks += 1;
+        let obstacles: Vec<String> = self.verdicts.values().flatten().cloned().collect();
+        (obstacles.is_empty() || self.looks >= LOOKS_MAX).then_some(obstacles)
+    }
+}
+
+/// Returns why a shard needs `node`, if it does. During a joint change, both the old and the new voters need a majority.
+fn obstacle(described: &ShardDescription, node: u64, committed: u64) -> Option<String> {
+    let remains = |member: &&MemberDescription| {
+        let follows = member.is_active && member.progress == MemberProgress::Replicate;
+        member.node != node && follows && member.match_index >= committed
+    };
+    [MemberRole::Incoming, MemberRole::Outgoing].into_iter().find_map(|changing| {
+        // In a joint change, the leader describes the voters of both configurations as `Voter`.
+        let voters =
+            described.members.iter().filter(|it| it.role == MemberRole::Voter || it.role == changing);
+        let (all, left) = (voters.clone().count(), voters.clone().filter(remains).count());
+        let behind = voters.filter(|it| it.node != node && !remains(it));
+        let behind: Vec<String> = behind.map(|it| format!("node {}", it.node)).collect();
+        let cause = match behind.is_empty() {
+            true => "it needs at least three replicas to do without one".to_owned(),
+            false => format!("down or not caught up: {}", behind.join(", ")),
+        };
+        let shard = described.shard;
+        (2 * left <= all).then(|| format!("shard {shard} would keep only {left} of {all} voters; {cause}"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(node: u64, role: MemberRole) -> MemberDescription {
+        let progress = MemberProgress::Replicate;
+        let is_leader = node == 1;
+        MemberDescription {
+            raft_id: node,
+            node,
+            role,
+            is_leader,
+            is_active: true,
+            match_index: 100,
+            lag: 0,
+            progress,
+        }
+    }
+
+    fn voters(count: u64) -> Vec<MemberDescription> {
+        (1..=count).map(|node| member(node, MemberRole::Voter)).collect()
+    }
+
+    fn shard(members: &[MemberDescription], committed: u64) -> [(u32, Result<ShardDescription, String>); 1] {
+        let described = ShardDescription {
+            shard: 7,
+            node: 1,
+            term: 1,
+            members: members.to_vec(),
+            joint: false,
+            first_index: 1,
+            last_index: committed,
+            committed,
+            applied: committed,
+            applied_durable: 0,
+            log_bytes: 0,
+            snapshot: None,
+        };
+        [(7, Ok(described))]
+    }
+
+    fn obstacles(members: &[MemberDescription], node: u64) -> Vec<String> {
+        let mut check = StopCheck::new(node);
+        (0..LOOKS_MAX).find_map(|_| check.look(&shard(members, 100))).expect("a result")
+    }
+
+    #[test]
+    fn a_node_may_stop_if_a_majority_remains() {
+        assert!((1..=4).all(|node| obstacles(&voters(3), node).is_empty()));
+        assert!(obstacles(&voters(2), 1)[0].contains("only 1 of 2 voters; it needs at least three"));
+        assert!(obstacles(&voters(1), 2).is_empty(), "the node has no replica");
+        let faults: [fn(&mut MemberDescription); 3] =
+            [|it| it.is_active = false, |it| it.match_index = 99, |it| it.progress = MemberProgress::Probe];
+        for fault in faults {
+            let (mut three, mut five) = (voters(3), voters(5));
+            fault(&mut three[2]);
+            fault(&mut five[2]);
+            // The replacement of a lost replica does not count before it votes.
+            three.push(member(3, MemberRole::Learner));
+            let expected = "shard 7 would keep only 1 of 3 voters; down or not caught up: node 3";
+            assert_eq!(obstacles(&three, 2), [expected]);
+            assert!(obstacles(&three, 3).is_empty() && obstacles(&five, 2).is_empty());
+        }
+    }
+
+    #[test]
+    fn a_joint_change_needs_both_majorities() {
+        let mut members = voters(2);
+        members.extend([member(3, MemberRole::Outgoing), member(4, MemberRole::Incoming)]);
+        assert!(obstacles(&members, 2).is_empty());
+        for down in [2, 3] {
+            let mut members = members.clone();
+            members[down].is_active = false;
+            assert_eq!(obstacles(&members, 2).len(), 1);
+        }
+    }
+
+    #[test]
+    fn a_follower_under_load_or_after_hibernation_counts() {
+        let mut asleep = voters(3);
+        asleep[2].is_active = false;
+        let mut check = StopCheck::new(2);
+        assert_eq!(check.look(&shard(&asleep, 100)), None);
+        assert_eq!(check.look(&shard(&voters(3), 5000)), Some(Vec::new()));
+        let unanswered = StopCheck::new(2).look(&[(7, Err("timed out".to_owned()))]);
+        assert_eq!(unanswered, Some(vec!["shard 7: no leader answers (timed out)".to_owned()]));
+    }
+}
