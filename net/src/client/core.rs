@@ -20,6 +20,7 @@ mod outcome;
 mod positions;
 mod routing;
 mod session;
+mod stalls;
 
 use super::{ClientConfig, ClientError, ConnectError};
 use crate::map::{ClusterMap, RoutingTable};
@@ -168,6 +169,8 @@ pub struct ClientCore {
     frame_bytes_max: u32,
     /// The pending request for a newer map.
     map_fetch: Option<OpId>,
+    /// Earliest time of the next check for stalled connections.
+    stall_check_at: Nanos,
     /// Deadlines of all operations, including ended ones. They are in order, because every operation gets the
     /// same time.
     deadlines: VecDeque<(Nanos, OpId)>,
@@ -206,6 +209,7 @@ impl ClientCore {
             lengths_max: None,
             frame_bytes_max: config.frame_bytes_max,
             map_fetch: None,
+            stall_check_at: Nanos(0),
             deadlines: VecDeque::new(),
             parked: BTreeSet::new(),
             effects: VecDeque::new(),
@@ -234,7 +238,7 @@ impl ClientCore {
         let operation = self.deadlines.front().map(|&(at, _)| at);
         let parked = self.parked.first().map(|&(at, _)| at);
         let connection = self.connections.next_deadline(self.config.silence_timeout);
-        [operation, parked, connection].into_iter().flatten().min()
+        [operation, parked, connection, self.next_stall_check()].into_iter().flatten().min()
     }
 
     /// Returns the number of operations submitted and not ended, including the client's own.

@@ -25,8 +25,8 @@ pub(super) struct Connection {
     queue: VecDeque<OpId>,
     in_flight: usize,
     in_flight_bytes: usize,
-    /// Time since when requests are in flight and nothing was received; `None`: nothing is in flight.
-    silent_since: Option<Nanos>,
+    /// Time since when the hello or requests are in flight and nothing was received; `None`: nothing is in flight.
+    pub(super) silent_since: Option<Nanos>,
 }
 
 #[derive(Debug, Default)]
@@ -137,7 +137,7 @@ impl ClientCore {
             queue: VecDeque::new(),
             in_flight: 0,
             in_flight_bytes: 0,
-            silent_since: None,
+            silent_since: Some(now),
         };
         self.connections.live.insert(id, connection);
         if let Some(replica) = replica {

@@ -9,6 +9,7 @@
 use super::operations::{OpId, Operation, State};
 use super::{ClientCore, ConnectionId, Effect};
 use crate::client::{ClientError, ConnectError};
+use crate::credentials::Login;
 use crate::protocol::{Answer, Op, Oversize, Refusal, Reply, WriteConsistency};
 use crate::types::{Nanos, RequestId};
 use rand_xoshiro::rand_core::Rng;
@@ -95,7 +96,10 @@ impl ClientCore {
         {
             let (addresses, last) = &mut self.rejected;
             addresses.insert(connection.address.clone());
-            *last = Some(format!("{}: {why}", connection.address));
+            let login = self.config.credentials.login.as_ref();
+            let remark = login.and_then(|login| Login::remark(&login.password));
+            let remark = remark.map(|remark| format!(" ({remark})")).unwrap_or_default();
+            *last = Some(format!("{}: {why}{remark}", connection.address));
             if self.endpoints.iter().all(|endpoint| addresses.contains(endpoint)) {
                 self.fail(fetch, ClientError::Refused(Refusal::Denied { why: why.to_owned() }));
             }
@@ -121,6 +125,7 @@ impl ClientCore {
             self.parked.remove(&(at, op));
             self.dispatch(op, now);
         }
+        self.check_stalls(now);
     }
 
     /// Ends an operation with this error, or with [`ClientError::Indeterminate`] if it may have been

@@ -73,10 +73,16 @@ impl ClientCore {
         if self.map_fetch.is_some_and(|op| self.operations.contains(op)) {
             return;
         }
+        let op = self.new_map_fetch(now);
+        self.dispatch(op, now);
+    }
+
+    /// Creates the request for a newer map, without routing it.
+    pub(super) fn new_map_fetch(&mut self, now: Nanos) -> OpId {
         let op = self.operations.insert(Operation::new(Route::AnyNode, 0, Op::ClusterMap));
         self.map_fetch = Some(op);
         self.deadlines.push_back((now.after(self.config.request_timeout), op));
-        self.dispatch(op, now);
+        op
     }
 
     pub(super) fn on_connected(&mut self, id: ConnectionId, hello: HelloReply, now: Nanos) {
@@ -93,6 +99,7 @@ impl ClientCore {
             return;
         }
         connection.phase = Phase::Ready;
+        connection.heard(now);
         let address = Arc::clone(&connection.address);
         self.health.succeeded(&address);
         self.connections.identify(id, hello.node, hello.core);
@@ -110,6 +117,7 @@ impl ClientCore {
         }
         if known == Some(map.epoch) {
             self.learn_leaders(&map, from, now);
+            self.replace_stalled_leaders(&map, now);
             return;
         }
         let Ok(table) = map.into_routing() else { return };

@@ -8,6 +8,7 @@ mod endings;
 mod positions;
 mod programs;
 mod random_cluster;
+mod stalls;
 
 use super::*;
 use crate::map::{NodeInfo, ReplicaInfo, ShardInfo, SlotRange};
