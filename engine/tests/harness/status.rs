@@ -5,8 +5,6 @@ use serde::Deserialize;
 /// Status of a node.
 #[derive(Clone, Debug, Deserialize)]
 pub struct NodeStatus {
-    /// Id of the node.
-    pub node: u64,
     /// Its cores.
     pub cores: Vec<CoreStatus>,
 }
@@ -20,8 +18,6 @@ pub struct CoreStatus {
     pub shards: Vec<ShardStatus>,
     /// Counters since its start.
     pub counters: Counters,
-    /// Bytes that were proposed and not applied yet.
-    pub inflight_bytes: u64,
     /// What the node has been waiting for since its start.
     pub catching_up: Option<String>,
 }
@@ -29,8 +25,6 @@ pub struct CoreStatus {
 /// Counters of a core since its start.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Counters {
-    /// Number of refused requests.
-    pub refused: u64,
     /// Number of requests forwarded to another core.
     pub forwarded: u64,
     /// Number of parts of shards that were compared with other replicas.
