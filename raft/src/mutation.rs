@@ -3,6 +3,8 @@
 //! Without the feature `mutations`, [`active`] is a constant and no fault is compiled in. The list includes
 //! the faults of the crates above, so that one switch serves a whole simulation.
 
+mod aliases;
+
 /// A rule broken on purpose.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Mutation {

@@ -7,6 +7,7 @@
 //! A change is sent once. With `--wait`, the command then looks at the cluster repeatedly until that shows the
 //! result. So a change is reported as complete only if the cluster confirms it.
 
+mod aliases;
 mod cluster;
 mod describe;
 mod shard;
@@ -21,6 +22,7 @@ use net::ClientError;
 use net::protocol::{ClusterOp, Refusal};
 
 use super::{Cluster, Output, UNKNOWN, on_executor};
+use aliases::{Replica, Shard, hint};
 use shard::Action;
 
 /// Exit code if the change was refused and nothing was changed.
@@ -45,6 +47,8 @@ pub enum Admin {
     Describe {
         /// The shard. If it is not given, all shards are shown.
         shard: Option<u32>,
+        #[arg(long = "shard", hide = true, value_name = "SHARD", conflicts_with = "shard")]
+        shard_option: Option<u32>,
         #[command(flatten)]
         access: Access,
     },
@@ -66,6 +70,8 @@ pub enum Admin {
         /// Cancel an earlier `leave`: the node stays in the cluster.
         #[arg(long)]
         cancel: bool,
+        #[arg(long, hide = true)]
+        stay: bool,
         #[command(flatten)]
         change: Change,
     },
@@ -96,31 +102,40 @@ pub enum Admin {
     },
     /// Transfer the leadership of a shard to another node, until the preferred leader takes it back.
     TransferLeader {
-        /// The shard.
-        shard: u32,
+        #[command(flatten)]
+        shard: Shard,
         /// The new leader. If it is not given, the current leader chooses one.
         node: Option<u64>,
+        #[arg(long = "node", hide = true, value_name = "NODE", conflicts_with = "node")]
+        node_option: Option<u64>,
         #[command(flatten)]
         change: Change,
     },
     /// Take a snapshot of a shard on its leader.
     Snapshot {
-        /// The shard.
-        shard: u32,
+        #[command(flatten)]
+        shard: Shard,
         #[command(flatten)]
         change: Change,
     },
     /// Delete the log entries of a shard that no replica needs any more.
     Compact {
-        /// The shard.
-        shard: u32,
+        #[command(flatten)]
+        shard: Shard,
         #[command(flatten)]
         change: Change,
     },
+    /// Move a shard to its present nodes and one more, and pin it there. `move` replaces this command.
+    #[command(hide = true)]
+    AddReplica(Replica),
+    /// Move a shard to its present nodes except one, and pin it there. `move` replaces this command.
+    #[command(hide = true)]
+    RemoveReplica(Replica),
 }
 
 /// Options of all commands that change something.
 #[derive(Debug, Args)]
+#[command(mut_arg("timeout", aliases::earlier_timeout))]
 pub struct Change {
     /// Only show what the change would do.
     #[arg(long, conflicts_with = "wait")]
@@ -129,6 +144,8 @@ pub struct Change {
     /// or for --timeout if that is longer.
     #[arg(long)]
     wait: bool,
+    #[arg(long, hide = true, conflicts_with = "dry_run")]
+    watch: bool,
     #[command(flatten)]
     access: Access,
 }
@@ -146,12 +163,16 @@ pub struct Access {
 pub fn run(admin: Admin) -> Result<ExitCode> {
     let (op, change) = match admin {
         Admin::Map { epoch, access } => return on_executor(async move || cluster::show(epoch, access).await),
-        Admin::Describe { shard, access } => {
+        Admin::Describe { shard, shard_option, access } => {
+            let shard = shard.or(shard_option.inspect(|_| hint("--shard SHARD", "SHARD")));
             return on_executor(async move || describe::run(shard, access).await);
         }
-        Admin::TransferLeader { shard, node, change } => {
+        Admin::TransferLeader { shard, node, node_option, change } => {
+            let node = node.or(node_option.inspect(|_| hint("--node NODE", "NODE")));
             return on_shard(shard, Action::TransferLeader(node), change);
         }
+        Admin::AddReplica(replica) => return replica.run("add-replica", Action::AddReplica),
+        Admin::RemoveReplica(replica) => return replica.run("remove-replica", Action::RemoveReplica),
         Admin::Snapshot { shard, change } => return on_shard(shard, Action::Snapshot, change),
         Admin::Compact { shard, change } => return on_shard(shard, Action::Compact, change),
         Admin::Join { config, change } => {
@@ -161,8 +182,11 @@ pub fn run(admin: Admin) -> Result<ExitCode> {
             }
             (ClusterOp::Join { node }, change)
         }
-        Admin::Leave { node, cancel, change } => {
-            (ClusterOp::Leave { node, stay: cancel, dry_run: change.dry_run }, change)
+        Admin::Leave { node, cancel, stay, change } => {
+            if stay {
+                hint("--stay", "--cancel");
+            }
+            (ClusterOp::Leave { node, stay: cancel || stay, dry_run: change.dry_run }, change)
         }
         Admin::Move { shard, nodes, change } => {
             (ClusterOp::Move { shard, nodes, dry_run: change.dry_run }, change)
@@ -175,8 +199,9 @@ pub fn run(admin: Admin) -> Result<ExitCode> {
     on_executor(async move || cluster::run(op, change).await)
 }
 
-fn on_shard(shard: u32, action: Action, change: Change) -> Result<ExitCode> {
-    on_executor(async move || shard::run(shard, action, change).await)
+fn on_shard(shard: Shard, action: Action, change: Change) -> Result<ExitCode> {
+    let (shard, has_deadline) = shard.resolve();
+    on_executor(async move || shard::run(shard, action, change, has_deadline).await)
 }
 
 /// Reasons for which a command stops waiting.
@@ -186,6 +211,8 @@ enum GivenUp {
     Unanswered(Duration, String),
     /// The change cannot be completed any more; contains the reason.
     Void(String),
+    /// The change was not complete within this time.
+    Late(Duration),
 }
 
 /// The time for which a command waits for a cluster that does not answer.
@@ -195,8 +222,14 @@ struct Patience {
 }
 
 impl Patience {
-    fn new(timeout: u64) -> Patience {
-        Patience { limit: Duration::from_secs(timeout).max(PATIENCE_MIN), answered: Instant::now() }
+    /// Returns the patience of a command that waits for its change; `None` if it does not wait.
+    fn of(change: &Change) -> Option<Patience> {
+        let timeout = Duration::from_secs(change.access.cluster.timeout);
+        if change.watch {
+            hint("--watch", "--wait");
+        }
+        let limit = if change.watch { timeout } else { timeout.max(PATIENCE_MIN) };
+        (change.wait || change.watch).then(|| Patience { limit, answered: Instant::now() })
     }
 
     fn note_answer(&mut self) {
@@ -216,6 +249,14 @@ fn given_up(why: GivenUp, check: &str) -> ExitCode {
         GivenUp::Void(why) => {
             eprintln!("ringkv: {why}");
             ExitCode::from(REFUSED)
+        }
+        GivenUp::Late(limit) => {
+            eprintln!(
+                "ringkv: the change is not complete after {} s; it continues without this command: check with \
+                 `ringkv admin {check}`, or wait longer with --timeout",
+                limit.as_secs()
+            );
+            ExitCode::from(UNKNOWN)
         }
         GivenUp::Unanswered(limit, last) => {
             eprintln!(

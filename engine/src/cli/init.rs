@@ -65,6 +65,9 @@ pub struct Init {
     /// Allow other machines to use the ports without authentication. Let only trusted machines reach them.
     #[arg(long)]
     open: bool,
+    /// The password of Redis clients, as earlier releases took it.
+    #[arg(long, hide = true, conflicts_with = "out")]
+    password: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -109,6 +112,12 @@ impl Init {
     pub(super) fn run(self) -> Result<ExitCode> {
         if let Some(dir) = self.out.clone() {
             return self.write_cluster(dir).map(|()| ExitCode::SUCCESS);
+        }
+        if self.password.is_some() {
+            eprintln!(
+                "ringkv: warning: other users of this machine can see the argument of --password; set `password` under \
+                 [resp] in the file instead, or add users with `ringkv user add`"
+            );
         }
         let text = self.text(self.id)?;
         let place = Place::of_output(&self.file);
@@ -159,6 +168,9 @@ impl Init {
         set(&mut document, "security", "http_hosts", names.collect::<Value>());
         if self.open {
             set(&mut document, "security", "open", true);
+        }
+        if let Some(password) = &self.password {
+            set(&mut document, "resp", "password", password.as_str());
         }
         let text = document.to_string();
         Config::parse(&text, &self.file).context("the given values do not form a valid configuration")?;

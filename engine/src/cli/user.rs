@@ -7,12 +7,13 @@ use anyhow::{Result, anyhow};
 use clap::{Args, Subcommand, ValueEnum};
 use engine::access::User;
 use engine::access::rules::password_rule;
+use net::ClientError;
 use net::credentials::{random_bytes, read_secret};
 use net::protocol::{ClusterOp, Refusal};
-use net::{Client, ClientError};
 use serde_json::json;
 
 use super::{Cluster, Output, namespace, on_executor};
+use crate::cli::Client;
 
 /// What client libraries send when they connect, and to find the nodes.
 const BASIC_RULES: &str = "+@connection +@transaction -@dangerous +info +time +acl|whoami +cluster|info +cluster|keyslot \

@@ -12,12 +12,13 @@ use std::process::ExitCode;
 use anyhow::Result;
 use engine::cluster::placement;
 use engine::config::Config;
+use net::ClientError;
 use net::map::{META_SHARD, NodeInfo};
 use net::protocol::{ClusterAccount, ClusterOp, Refusal};
-use net::{Client, ClientError};
 
 use super::super::Output;
-use super::{Access, Change, Patience, given_up, refused};
+use super::{Access, Change, Patience, aliases, given_up, refused};
+use crate::cli::Client;
 use watch::Goal;
 
 /// The command that shows the state of all these changes.
@@ -66,18 +67,16 @@ pub async fn would_join(node: &NodeInfo, Access { cluster, output }: Access) -> 
 
 /// Carries out a change.
 pub async fn run(op: ClusterOp, change: Change) -> Result<ExitCode> {
-    let (output, patience) = (change.access.output, Patience::new(change.access.cluster.timeout));
-    let client = change.access.cluster.connect().await?;
+    let (output, patience) = (change.access.output, Patience::of(&change));
+    let client = aliases::connect(&change, change.watch).await?;
     let account = match client.cluster(op.clone()).await {
         Ok(account) => account,
         Err(error) => return refused(META_SHARD, &error, CHECK),
     };
-    if !change.wait || output == Output::Text {
+    if patience.is_none() || output == Output::Text {
         report(&op, &account, change.dry_run, output);
     }
-    if !change.wait {
-        return Ok(ExitCode::SUCCESS);
-    }
+    let Some(patience) = patience else { return Ok(ExitCode::SUCCESS) };
     let goal = Goal::of(&op, &account);
     match watch::until(&client, &goal, account, patience).await {
         Ok(account) => {

@@ -1,16 +1,16 @@
-//! `ringkv admin transfer-leader|snapshot|compact`: requests to the leader of one shard.
+//! `ringkv admin transfer-leader|snapshot|compact|add-replica|remove-replica`: changes of one shard.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use engine::driver::executor;
-use net::protocol::{AdminAccepted, Refusal, ShardDescription};
-use net::{Client, ClientError};
+use net::ClientError;
+use net::protocol::{AdminAccepted, MemberRole, Refusal, ShardDescription};
 use serde_json::json;
 
 use super::super::Output;
-use super::{Change, GivenUp, LOOK_EVERY, Patience, describe, failure, given_up, refused};
+use super::{Change, GivenUp, LOOK_EVERY, Patience, aliases, describe, failure, given_up, refused};
+use crate::cli::{Client, executor};
 
 /// Time without any effect after which a change is requested again: a new leader may not know of it.
 const ASK_AGAIN: Duration = Duration::from_secs(5);
@@ -21,15 +21,33 @@ pub enum Action {
     TransferLeader(Option<u64>),
     Snapshot,
     Compact,
+    AddReplica(u64),
+    RemoveReplica(u64),
 }
 
-/// Carries out the command.
-pub async fn run(shard: u32, action: Action, change: Change) -> Result<ExitCode> {
-    let (output, patience) = (change.access.output, Patience::new(change.access.cluster.timeout));
-    let client = change.access.cluster.connect().await?;
+/// How far a change is when the command ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    DryRun,
+    Begun,
+    Done,
+}
+
+/// Carries out the command. With `has_deadline`, `--timeout` also limits the wait for the change as a whole.
+pub async fn run(shard: u32, action: Action, change: Change, has_deadline: bool) -> Result<ExitCode> {
+    let (output, patience) = (change.access.output, Patience::of(&change));
+    let (started, timeout) = (Instant::now(), Duration::from_secs(change.access.cluster.timeout));
+    let client = aliases::connect(&change, has_deadline).await?;
     if change.dry_run {
         let described = client.describe_shard(shard).await.map_err(|error| failure(shard, &error))?;
-        report(shard, &action.would(&described), false, AdminAccepted::default(), Some(&described), output);
+        report(
+            shard,
+            &action.would(&described),
+            Stage::DryRun,
+            AdminAccepted::default(),
+            Some(&described),
+            output,
+        );
         return Ok(ExitCode::SUCCESS);
     }
     let check = format!("describe {shard}");
@@ -38,24 +56,32 @@ pub async fn run(shard: u32, action: Action, change: Change) -> Result<ExitCode>
         Err(error) => return refused(shard, &error, &check),
     };
     let goal = Goal::of(action, accepted);
-    if !change.wait {
-        report(shard, &goal.begun(), false, accepted, None, output);
+    let Some(patience) = patience else {
+        report(shard, &goal.begun(), Stage::Begun, accepted, None, output);
         return Ok(ExitCode::SUCCESS);
-    }
-    match wait(&client, shard, &goal, patience).await {
+    };
+    let waiting = wait(&client, shard, &goal, patience);
+    let waited = match has_deadline {
+        true => executor::within(timeout.saturating_sub(started.elapsed()), waiting).await,
+        false => Some(waiting.await),
+    };
+    match waited.unwrap_or(Err(GivenUp::Late(timeout))) {
         Ok(described) => {
-            report(shard, &goal.done(), true, accepted, Some(&described), output);
+            report(shard, &goal.done(), Stage::Done, accepted, Some(&described), output);
             Ok(ExitCode::SUCCESS)
         }
         Err(why) => Ok(given_up(why, &check)),
     }
 }
 
+#[expect(deprecated, reason = "the commands of earlier releases use the methods of the same names")]
 async fn submit(client: &Client, shard: u32, action: Action) -> Result<AdminAccepted, ClientError> {
     match action {
         Action::TransferLeader(node) => client.transfer_leader(shard, node).await,
         Action::Snapshot => client.take_snapshot(shard).await,
         Action::Compact => client.compact(shard).await,
+        Action::AddReplica(node) => client.add_replica(shard, node).await,
+        Action::RemoveReplica(node) => client.remove_replica(shard, node).await,
     }
 }
 
@@ -81,8 +107,10 @@ async fn wait(
             Err(error) => patience.check(error.to_string())?,
         }
         if asked.elapsed() >= ASK_AGAIN {
+            // A change of the replicas is refused as long as the cluster map contains it.
             if let Err(ClientError::Refused(Refusal::Conflict { why } | Refusal::Invalid { why })) =
                 submit(client, shard, goal.action()).await
+                && !matches!(goal, Goal::Votes { .. } | Goal::Absent { .. })
             {
                 return Err(GivenUp::Void(format!("the change is not complete, and was refused now: {why}")));
             }
@@ -95,7 +123,7 @@ async fn wait(
 fn report(
     shard: u32,
     what: &str,
-    is_done: bool,
+    stage: Stage,
     accepted: AdminAccepted,
     seen: Option<&ShardDescription>,
     output: Output,
@@ -105,8 +133,14 @@ fn report(
         Output::Json => {
             let AdminAccepted { index, node } = accepted;
             let seen = seen.map(describe::json);
-            let told =
-                json!({"shard": shard, "done": is_done, "index": index, "node": node, "description": seen});
+            let told = json!({
+                "shard": shard,
+                "begun": stage != Stage::DryRun,
+                "done": stage == Stage::Done,
+                "index": index,
+                "node": node,
+                "description": seen,
+            });
             println!("{told}");
         }
     }
@@ -132,6 +166,8 @@ impl Action {
                 "the replicas would delete the log entries that none of them needs; the leader has entries {} to {}",
                 shard.first_index, shard.last_index
             ),
+            Action::AddReplica(node) => format!("node {node} would get a replica"),
+            Action::RemoveReplica(node) => format!("the replica of node {node} would be removed"),
         }
     }
 }
@@ -145,6 +181,10 @@ enum Goal {
     Snapshot { index: u64 },
     /// The leader's log begins after this entry.
     Compacted { index: u64 },
+    /// The node has a voter, and no change of the voters is in progress.
+    Votes { node: u64 },
+    /// The node has no replica, and no change of the voters is in progress.
+    Absent { node: u64 },
 }
 
 impl Goal {
@@ -155,6 +195,8 @@ impl Goal {
             Action::TransferLeader(node) => Goal::Leads { node: accepted.node.or(node).unwrap_or(0) },
             Action::Snapshot => Goal::Snapshot { index },
             Action::Compact => Goal::Compacted { index },
+            Action::AddReplica(node) => Goal::Votes { node },
+            Action::RemoveReplica(node) => Goal::Absent { node },
         }
     }
 
@@ -164,6 +206,8 @@ impl Goal {
             Goal::Leads { node } => Action::TransferLeader(Some(node)),
             Goal::Snapshot { .. } => Action::Snapshot,
             Goal::Compacted { .. } => Action::Compact,
+            Goal::Votes { node } => Action::AddReplica(node),
+            Goal::Absent { node } => Action::RemoveReplica(node),
         }
     }
 
@@ -172,6 +216,10 @@ impl Goal {
             Goal::Leads { node } => shard.node == node,
             Goal::Snapshot { index } => shard.snapshot.is_some_and(|snapshot| snapshot.index >= index),
             Goal::Compacted { index } => shard.first_index > index,
+            Goal::Votes { node } => {
+                !shard.joint && shard.member_on(node).is_some_and(|member| member.role == MemberRole::Voter)
+            }
+            Goal::Absent { node } => !shard.joint && shard.member_on(node).is_none(),
         }
     }
 
@@ -189,6 +237,12 @@ impl Goal {
                 "the log begins at entry {}, expected after {index}; the storage engine has flushed up to entry {}",
                 shard.first_index, shard.applied_durable
             ),
+            Goal::Votes { .. } | Goal::Absent { .. } if shard.joint => "the voters are changing".to_owned(),
+            Goal::Votes { node } => match shard.member_on(node) {
+                Some(member) => format!("node {node} is catching up, {} entries behind", member.lag),
+                None => format!("node {node} has no replica yet"),
+            },
+            Goal::Absent { node } => format!("node {node} still has a replica"),
         }
     }
 
@@ -200,6 +254,10 @@ impl Goal {
             Goal::Compacted { index } => format!(
                 "the replicas are deleting log entries up to {index}, as far as their storage engines have flushed them"
             ),
+            Goal::Votes { node } => {
+                format!("node {node} is getting a replica, which votes when it has caught up")
+            }
+            Goal::Absent { node } => format!("the replica of node {node} is being removed"),
         }
     }
 
@@ -209,13 +267,15 @@ impl Goal {
             Goal::Leads { node } => format!("node {node} leads"),
             Goal::Snapshot { index } => format!("the leader has a snapshot at entry {index} or later"),
             Goal::Compacted { index } => format!("the leader's log begins after entry {index}"),
+            Goal::Votes { node } => format!("node {node} has a replica that votes"),
+            Goal::Absent { node } => format!("node {node} has no replica any more"),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::describe::tests::shard;
+    use super::super::describe::tests::{member, shard};
     use super::*;
 
     #[test]
@@ -229,6 +289,20 @@ mod tests {
         assert!(!goal.is_reached(&now));
         now.node = 2;
         assert!(goal.is_reached(&now));
+    }
+
+    #[test]
+    fn replicas_are_added_and_removed_when_the_change_of_voters_is_over() {
+        let (added, removed) = (Goal::Votes { node: 4 }, Goal::Absent { node: 1 });
+        let mut now = shard();
+        now.members.push(member(4, MemberRole::Learner));
+        assert!(!added.is_reached(&now) && !removed.is_reached(&now));
+        now.members[3].role = MemberRole::Voter;
+        now.members.remove(0);
+        now.joint = true;
+        assert!(!added.is_reached(&now) && !removed.is_reached(&now));
+        now.joint = false;
+        assert!(added.is_reached(&now) && removed.is_reached(&now));
     }
 
     #[test]

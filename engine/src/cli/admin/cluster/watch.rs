@@ -3,14 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use engine::driver::executor;
-use net::Client;
 use net::protocol::{ClusterAccount, ClusterOp};
 
 use super::super::super::progress::{Unit, bar};
 use super::super::{GivenUp, LOOK_EVERY, Patience};
 use super::account::stuck_for;
 use super::look;
+use crate::cli::{Client, executor};
 
 /// If nothing changes for this long, the obstacles are printed, and then again at this interval.
 const REMIND_EVERY: Duration = Duration::from_secs(60);
