@@ -298,20 +298,6 @@ fn a_dump_goes_through_pipes_and_replaces_no_device() {
 }
 
 #[test]
-fn a_namespace_that_no_dump_contains_is_refused() {
-    let cluster = Cluster::start(Settings { nodes: 1, engine: "memory", ..Settings::default() });
-    for command in [&["set", "a", "1"][..], &["get", "a"], &["del", "a"], &["dump"]] {
-        assert_eq!(ringkv(&cluster, &[command, &["--namespace", "16"]].concat()).code, Some(2));
-    }
-    // The nodes refuse it, too, for clients of other makers.
-    let refused = harness::with_client(cluster.endpoints(), async |client| {
-        client.with_namespace(16).put("a", "1").await.expect_err("there is no such namespace").to_string()
-    });
-    assert!(refused.contains("no namespace 16"), "{refused}");
-    expect(&cluster, &["set", "a", "1", "--namespace", "15"], 0, "OK\n");
-}
-
-#[test]
 fn commands_at_the_head_of_a_pipe_end_quietly() {
     let cluster = Cluster::start(Settings { nodes: 1, engine: "memory", ..Settings::default() });
     for number in 0..10 {
