@@ -89,12 +89,17 @@ pub fn in_category(category: &str) -> Vec<&'static str> {
     commands.map(|spec| spec.name.as_str()).chain(own).collect()
 }
 
-/// True if a rule may name this command or `@category`, which is in lower case.
+/// The commands and categories of Redis and Valkey that RingKV lacks. Users are often copied from there.
+const FOREIGN_NAMES: &str = include_str!("foreign_names.txt");
+
+/// True if a rule may name this command or `@category`, which is in lower case. Any other name is a typing error, which
+/// must not pass: `-flushal` would leave `FLUSHALL` allowed.
 pub(super) fn exists(name: &str) -> bool {
-    match name.strip_prefix('@') {
+    let is_own = match name.strip_prefix('@') {
         Some(category) => category == "all" || CATEGORIES.contains(&category),
         None => [METRICS, MANAGE].contains(&name) || table::named(name.as_bytes()).is_some(),
-    }
+    };
+    is_own || FOREIGN_NAMES.split_whitespace().any(|foreign| foreign == name)
 }
 
 impl User {

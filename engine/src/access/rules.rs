@@ -135,9 +135,10 @@ impl User {
         self.is_enabled && (self.no_password || is_known)
     }
 
-    /// True if the user may use this database.
+    /// True if the user may use this database. Rules cannot name the namespaces from [`NAMESPACES`] on: they are open to
+    /// the users that have all databases.
     pub fn has_database(&self, database: u8) -> bool {
-        database < NAMESPACES && self.databases & (1 << database) != 0
+        self.databases == ALL_DATABASES || (database < NAMESPACES && self.databases & (1 << database) != 0)
     }
 
     /// True if the user may do everything.
