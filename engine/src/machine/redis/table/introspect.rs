@@ -58,6 +58,11 @@ const DOC_FIELDS: &[&str] = &[
     "limit",
 ];
 
+/// Limit on the names of `COMMAND INFO` and `COMMAND DOCS`, each of which takes kilobytes. Redis has fewer commands.
+const NAMES_MAX: usize = 512;
+/// Limit on the arguments of `COMMAND GETKEYSANDFLAGS`, whose reply takes far more memory than they do.
+const FLAGGED_ARGS_MAX: usize = 32 << 10;
+
 /// Answers `COMMAND` and its subcommands; `args` has passed [`super::resolve`].
 pub fn command(args: &[Bytes]) -> Value {
     let Some(subcommand) = args.get(1) else {
@@ -66,6 +71,12 @@ pub fn command(args: &[Bytes]) -> Value {
     let rest = &args[2..];
     match subcommand.to_ascii_lowercase().as_slice() {
         b"count" => Value::Integer(i64::try_from(listed().count()).expect("there are some hundred commands")),
+        b"info" | b"docs" if rest.len() > NAMES_MAX => {
+            Value::error(format!("ERR more than {NAMES_MAX} command names; give none to get all commands"))
+        }
+        b"getkeysandflags" if rest.len() > FLAGGED_ARGS_MAX => Value::error(format!(
+            "ERR the command may have at most {FLAGGED_ARGS_MAX} arguments; use COMMAND GETKEYS"
+        )),
         b"info" if rest.is_empty() => Value::Array(listed().map(info).collect()),
         b"info" => Value::Array(rest.iter().map(|name| named(name).map_or(Value::Null, info)).collect()),
         b"docs" if rest.is_empty() => Value::Map(listed().map(documented).collect()),
@@ -161,6 +172,12 @@ fn list(args: &[Bytes]) -> Value {
             b"aclcat" => {
                 let category = format!("@{}", argument.to_lowercase());
                 Box::new(move |spec| spec.acl_categories.contains(&category))
+            }
+            b"pattern" if argument.len() > glob::NAME_PATTERN_BYTES_MAX => {
+                return Value::error(format!(
+                    "ERR a pattern may have at most {} bytes",
+                    glob::NAME_PATTERN_BYTES_MAX
+                ));
             }
             b"pattern" => {
                 Box::new(move |spec| glob::matches(argument.as_bytes(), spec.name.as_bytes(), true))
