@@ -18,6 +18,7 @@
 //! After an error of [`Machine::apply`] the machine must be dropped, because its sessions may be ahead of the
 //! engine. Open a new machine on the engine to continue.
 
+mod census;
 mod clock;
 pub mod command;
 mod error;
@@ -26,11 +27,13 @@ mod hash_order;
 mod in_memory;
 mod known;
 pub(crate) mod membership;
+mod mutations;
 mod outcome;
 mod overlay;
 mod program;
 mod read;
 pub mod redis;
+mod removals;
 mod session;
 pub(crate) mod split;
 mod topology;
@@ -44,10 +47,13 @@ use raft::confchange::changed;
 use raft::mutation::{self, Mutation};
 use raft::{ConfState, EntryKind};
 
+use crate::cluster::level;
 use crate::cluster::topology::{Change, Topology};
-use crate::store::{Applied, Lookup, ReadTier, StorageEngine, StoreError, Write, WriteSet};
-use command::{ClockOffset, Command, Expected, Op, Record, SplitEntry, StoredKey, decode, removal_time};
+use crate::store::{Applied, StorageEngine, StoreError, Write, WriteSet};
+use command::{ClockOffset, SplitEntry, StoredKey, decode, removal_time};
 
+pub use census::Census;
+pub(crate) use census::census;
 pub use clock::Times;
 pub(crate) use clock::clock_in;
 pub use error::{ApplyError, MachineOpenError};
@@ -61,14 +67,16 @@ pub use read::{
     ReadError, ReadValue, ScanItem, ScanPosition, ScanValues, StoredValue, count_stored, read_value,
     scan_values,
 };
+pub(crate) use removals::History;
 pub use session::{Recall, SessionCorrupt, SessionLimits};
 pub use split::{Domain, SlotsCorrupt, SplitPlan};
 pub use topology::TopologyCorrupt;
 
 use clock::Clock;
-use expiry::Expiries;
+use expiry::{Expiries, Swept};
 use outcome::BatchOutcomes;
 use overlay::Overlay;
+use removals::Removals;
 use session::{Admission, SessionTable};
 
 /// A committed entry, as input of [`Machine::apply`].
@@ -118,6 +126,7 @@ pub struct Machine {
     domain: Option<Domain>,
     domain_stored: bool,
     expiries: Expiries,
+    removals: Removals,
     /// Number of entries between two removals of expired values.
     sweep_every: u64,
     /// Buffer for the session records of the current batch; kept to reuse its capacity.
@@ -167,6 +176,7 @@ impl Machine {
             applied.index = applied.index.saturating_sub(1);
         }
         let expiries = Expiries::load(engine.as_ref())?;
+        let removals = Removals::load(engine.as_ref())?;
         let topology = topology::load(engine.as_ref())??;
         Ok(Self {
             engine,
@@ -179,6 +189,7 @@ impl Machine {
             domain,
             domain_stored: true,
             expiries,
+            removals,
             sweep_every: SWEEP_EVERY,
             scratch: Vec::new(),
             topology,
@@ -268,7 +279,7 @@ impl Machine {
     fn apply_run(
         &mut self,
         entries: &[MachineEntry],
-        swept: &[Bytes],
+        swept: &[Swept],
         outcomes: &mut BatchOutcomes,
     ) -> Result<usize, ApplyError> {
         let mut arena = std::mem::take(&mut self.arena);
@@ -285,12 +296,17 @@ impl Machine {
         &mut self,
         arena: &Bump,
         entries: &[MachineEntry],
-        swept: &[Bytes],
+        swept: &[Swept],
         outcomes: &mut BatchOutcomes,
     ) -> Result<usize, ApplyError> {
         let mut overlay = Overlay::with_capacity(swept.len() + entries.len() + 2);
         overlay.begin_command();
-        swept.iter().for_each(|key| overlay.push(Write::Delete { key }));
+        for Swept { key, version } in swept {
+            if let Some(version) = *version {
+                self.removals.note(self.engine.as_ref(), &mut overlay, arena, key, version)?;
+            }
+            overlay.push(Write::Delete { key });
+        }
         let (mut count, mut shared) = (0, Vec::new());
         for entry in entries {
             assert!(
@@ -434,12 +450,16 @@ impl Machine {
         }
         self.clock_stored &= self.clock.ms >= command.time_ms;
         self.clock.ms = self.clock.ms.max(command.time_ms);
+        if command.level >= level::REMOVALS {
+            self.removals.start(overlay);
+        }
         if let Some(program) = &command.program {
             let context = program::Context {
                 engine: self.engine.as_ref(),
                 clock: self.clock,
                 slots: self.slots(),
                 expiries: &mut self.expiries,
+                removals: self.removals,
             };
             return program::execute(context, overlay, arena, entry, program).map(Some);
         }
@@ -449,148 +469,24 @@ impl Machine {
             return Ok(Some(Outcome::WrongShard));
         }
         let Some(session) = command.session else {
-            return self.execute(overlay, index, &command, entry.want_outcome);
+            return self.execute(overlay, arena, index, &command, entry.want_outcome);
         };
         match self.sessions.admit(index, session) {
             Admission::Expired => Ok(Some(Outcome::SessionExpired)),
             Admission::Duplicate(remembered) => Ok(Some(remembered)),
             Admission::Fresh => {
                 // The outcome becomes part of the session on every replica, so every replica must compute it.
-                let outcome = self.execute(overlay, index, &command, true)?;
+                let outcome = self.execute(overlay, arena, index, &command, true)?;
                 let outcome = outcome.expect("an outcome that is wanted is computed");
                 self.sessions.remember(session, &outcome);
                 Ok(Some(outcome))
             }
         }
     }
-
-    /// Executes the operations of a command, all or nothing.
-    fn execute<'a>(
-        &mut self,
-        overlay: &mut Overlay<'a>,
-        index: u64,
-        command: &Command<'a>,
-        wanted: bool,
-    ) -> Result<Option<Outcome>, ApplyError> {
-        let ops = command.ops();
-        let count = ops.len();
-        let mut outcomes = outcome::Collector::new(count, wanted);
-        let mark = self.expiries.mark();
-        overlay.begin_command();
-        for (at, op) in ops.enumerate() {
-            let outcome = match op {
-                Op::Put { key, record } => {
-                    self.put(overlay, key, record);
-                    MutationOutcome::Put { version: index }
-                }
-                Op::Delete { key } => self.delete(overlay, index, key, wanted)?,
-                Op::CompareAndSwap { key, expected, new } => {
-                    self.compare_and_swap(overlay, index, key, expected, new)?
-                }
-            };
-            if matches!(outcome, MutationOutcome::NotSwapped { .. }) {
-                overlay.undo_command();
-                self.expiries.undo(mark);
-                return Ok(wanted.then(|| Outcome::refused(count, at, outcome)));
-            }
-            outcomes.push(outcome);
-        }
-        Ok(outcomes.finish())
-    }
-
-    fn put<'a>(&mut self, overlay: &mut Overlay<'a>, key: StoredKey<'a>, record: Record<'a>) {
-        self.expiries.note(key.as_bytes(), record.expiry_ms(), self.clock.ms);
-        overlay.push(Write::Put { key: key.as_bytes(), value: record.as_bytes() });
-    }
-
-    /// Removes a key. Finding out whether the key existed costs a read, so that is done only if the outcome
-    /// is `wanted`.
-    fn delete<'a>(
-        &self,
-        overlay: &mut Overlay<'a>,
-        index: u64,
-        key: StoredKey<'a>,
-        wanted: bool,
-    ) -> Result<MutationOutcome, ApplyError> {
-        let write = Write::Delete { key: key.as_bytes() };
-        if !wanted {
-            overlay.push(write);
-            return Ok(MutationOutcome::Deleted { existed: false });
-        }
-        let existed = match self.current(overlay, key)? {
-            None => false,
-            Some(current) => {
-                overlay.push(write);
-                current.record(index)?.is_visible(self.clock.ms)
-            }
-        };
-        Ok(MutationOutcome::Deleted { existed })
-    }
-
-    fn compare_and_swap<'a>(
-        &mut self,
-        overlay: &mut Overlay<'a>,
-        index: u64,
-        key: StoredKey<'a>,
-        expected: Expected<'a>,
-        new: Option<Record<'a>>,
-    ) -> Result<MutationOutcome, ApplyError> {
-        let current = self.current(overlay, key)?;
-        let record = current.as_ref().map(|current| current.record(index)).transpose()?;
-        let visible = record.filter(|record| record.is_visible(self.clock.ms));
-        let holds = match (expected, visible) {
-            (Expected::Absent, None) => true,
-            (Expected::Version(version), Some(record)) => record.version() == version,
-            (Expected::Value(value), Some(record)) => record.value() == value,
-            (Expected::Absent, Some(_)) | (Expected::Version(_) | Expected::Value(_), None) => false,
-        };
-        if !holds {
-            return Ok(MutationOutcome::NotSwapped { current: visible.map(|record| record.version()) });
-        }
-        match new {
-            Some(record) => self.put(overlay, key, record),
-            None => overlay.push(Write::Delete { key: key.as_bytes() }),
-        }
-        Ok(MutationOutcome::Swapped { version: index })
-    }
-
-    /// Returns the value of `key`, expired or not, as of this point in the batch.
-    fn current<'a>(
-        &self,
-        overlay: &mut Overlay<'a>,
-        key: StoredKey<'a>,
-    ) -> Result<Option<Current<'a>>, StoreError> {
-        match overlay.find(key.as_bytes()) {
-            Some(Write::Put { value, .. }) => return Ok(Some(Current::Batch(value))),
-            Some(Write::Delete { .. } | Write::DeleteRange { .. }) => return Ok(None),
-            None => {}
-        }
-        match self.engine.get(key.as_bytes(), ReadTier::All)? {
-            Lookup::Found(value) => Ok(Some(Current::Stored(value))),
-            Lookup::Missing => Ok(None),
-            Lookup::NotInMemory => unreachable!("a read of every tier answers"),
-        }
-    }
 }
 
 fn split_entry_in(entry: &MachineEntry) -> Option<SplitEntry> {
     if entry.kind == EntryKind::Normal { SplitEntry::decode(&entry.payload) } else { None }
-}
-
-/// A stored value, written earlier in the batch or read from the engine.
-enum Current<'a> {
-    Batch(&'a [u8]),
-    Stored(Bytes),
-}
-
-impl Current<'_> {
-    fn record(&self, index: u64) -> Result<Record<'_>, ApplyError> {
-        let bytes = match self {
-            Current::Batch(bytes) => bytes,
-            Current::Stored(bytes) => bytes.as_ref(),
-        };
-        Record::parse(bytes).map_err(|source| ApplyError::StoredRecord { index, source })
-    }
 }
 
 #[cfg(test)]

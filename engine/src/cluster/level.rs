@@ -10,6 +10,7 @@
 //! | 0 | the versions before there were levels |
 //! | 1 | replicas compare digests of their state |
 //! | 2 | the cluster map contains users |
+//! | 3 | replicas record the versions of removed values, for `WATCH`; mutations carry their level |
 //!
 //! To change the meaning of anything that replicas execute, raise [`NEWEST`], add a constant and a line to the table,
 //! and execute entries of lower levels as before: the log still contains them, and leaders still write them until all
@@ -26,13 +27,16 @@ pub use net::version::Level;
 use crate::config::Config;
 
 /// The highest level of this version.
-pub const NEWEST: Level = Level(2);
+pub const NEWEST: Level = Level(3);
 
 /// Replicas compare digests of their state.
 pub const DIGESTS: Level = Level(1);
 
 /// The cluster map contains users.
 pub const USERS: Level = Level(2);
+
+/// Replicas record the versions of removed values, so that `WATCH` notices a key that was created and removed.
+pub const REMOVALS: Level = Level(3);
 
 /// The level of a future version: it exists only in tests, for which `INCR` adds 2 since then. Nodes support it if
 /// `cluster.level_max` names it, and the feature `mutations` is compiled in.

@@ -9,13 +9,16 @@
 //! ```text
 //! payload  = header session? op*  or  header program               all integers little-endian
 //! header   = format u8 | flags u8 (bit 0: session, bit 1: program, bit 2: since,
-//!            bit 3: work is bounded) | level u16, for a program | op count u32
+//!            bit 3: work is bounded) | level u16 | op count u32
 //!          | time_ms u64 | version u64                                                 24 bytes
 //! session  = client u64 | sequence u64 | acked_below u64 | since u64, with its flag    24 or 32 bytes
 //! op       = kind u8 | expected u8 | has_new u8 | reserved u8
 //!          | stored key length u32 | expected length u32 | record length u32           16 bytes
 //!          | stored key | expected | record
 //! ```
+//!
+//! Mutations carry their level from [`REMOVALS`](crate::cluster::level::REMOVALS) on, and 0 before: earlier versions refuse
+//! any other number there.
 //!
 //! A payload that is only a header lets the state machine remove values that have expired by its time
 //! ([`encode_removal`]).
@@ -34,9 +37,11 @@ mod program;
 mod record;
 mod split;
 
+use net::version::Level;
+
 pub use clock::ClockOffset;
 pub use decode::{DecodeError, Ops, decode, level_of, removal_time, time_of};
-pub use encode::{encode, encode_removal};
+pub use encode::{encode, encode_at_level, encode_removal};
 pub(crate) use key::{DATA_RANGE, SESSION_RANGE, SLOT_LAST, session_client, session_key, slot_range_start};
 pub use key::{KeyError, META_TAG, STORED_KEY_PREFIX_BYTES, StoredKey, StoredKeyBuf, slot_range_end};
 pub use program::{NewCommand, NewWatched, Program, Watched, encode_program, program_bytes};
@@ -162,6 +167,8 @@ pub struct Command<'a> {
     pub time_ms: u64,
     /// The version of every written value: the index of the entry that carries the command.
     pub version: u64,
+    /// The feature level that determines the meaning of the command.
+    pub level: Level,
     /// The session of the write, if the client uses deduplication.
     pub session: Option<Session>,
     /// The program, if the payload holds one instead of mutations.

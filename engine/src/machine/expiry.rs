@@ -53,6 +53,14 @@ pub(super) struct Expiries {
     keys: Vec<u8>,
 }
 
+/// A key that a sweep removes.
+#[derive(Debug)]
+pub(super) struct Swept {
+    pub(super) key: Bytes,
+    /// The version of an expired value; `None` for a due record.
+    pub(super) version: Option<u64>,
+}
+
 /// State between two commands, for [`Expiries::undo`].
 #[derive(Clone, Copy)]
 pub(super) struct Mark {
@@ -128,7 +136,7 @@ impl Expiries {
         engine: &dyn StorageEngine,
         index: u64,
         clock_ms: u64,
-    ) -> Result<Vec<Bytes>, ApplyError> {
+    ) -> Result<Vec<Swept>, ApplyError> {
         assert!(self.pending.is_empty(), "a sweep sees what is written only");
         let end = prefix(clock_ms.saturating_add(1));
         let page = engine.scan(&self.lowest, &end, SWEPT_MAX, SWEPT_BYTES_MAX)?;
@@ -139,10 +147,10 @@ impl Expiries {
                 let record =
                     Record::parse(&value).map_err(|source| ApplyError::StoredRecord { index, source })?;
                 if !record.is_visible(clock_ms) {
-                    keys.push(key);
+                    keys.push(Swept { key, version: Some(record.version()) });
                 }
             }
-            keys.push(due.clone());
+            keys.push(Swept { key: due.clone(), version: None });
         }
         self.lowest.clear();
         self.next_ms = match page.items.last() {

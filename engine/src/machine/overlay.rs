@@ -9,7 +9,7 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 
-use crate::store::Write;
+use crate::store::{Lookup, ReadTier, StorageEngine, StoreError, Write};
 
 #[derive(Debug)]
 pub(super) struct Overlay<'a> {
@@ -75,6 +75,30 @@ impl<'a> Overlay<'a> {
         index.get(key).map(|at| self.writes[*at])
     }
 
+    /// Returns the stored value of `key` as of this point in the batch. A value of the batch is copied, so that the caller
+    /// may keep it for longer than the batch exists.
+    pub(super) fn get(
+        &mut self,
+        engine: &dyn StorageEngine,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, StoreError> {
+        Ok(match self.find(key) {
+            Some(Write::Put { value, .. }) => Some(Bytes::copy_from_slice(value)),
+            Some(Write::Delete { .. } | Write::DeleteRange { .. }) => None,
+            None => match engine.get(key, ReadTier::All)? {
+                Lookup::Found(value) => Some(value),
+                Lookup::Missing => None,
+                Lookup::NotInMemory => unreachable!("a read of every tier answers"),
+            },
+        })
+    }
+
+    /// Removes a range of keys. Nothing may be looked up afterwards.
+    pub(super) fn push_range(&mut self, start: &'a [u8], end: &'a [u8]) {
+        self.index = None;
+        self.writes.push(Write::DeleteRange { start, end });
+    }
+
     /// Returns the value of the last write as a part of `payload`, if it is one, and takes up most of it.
     pub(super) fn last_value_in(&self, payload: &Bytes) -> Option<Bytes> {
         let Write::Put { value, .. } = self.writes.last()? else { return None };
@@ -90,7 +114,7 @@ impl<'a> Overlay<'a> {
 fn key_of<'a>(write: Write<'a>) -> &'a [u8] {
     match write {
         Write::Put { key, .. } | Write::Delete { key } => key,
-        Write::DeleteRange { .. } => unreachable!("ranges go in batches in which nothing is looked up"),
+        Write::DeleteRange { .. } => unreachable!("nothing is looked up after a range"),
     }
 }
 

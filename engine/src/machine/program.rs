@@ -22,9 +22,10 @@ use super::command::{self, Record, StoredKeyBuf};
 use super::expiry::Expiries;
 use super::overlay::Overlay;
 use super::redis::{self, Entry, Keyspace};
+use super::removals::{History, Removals};
 use super::{ApplyError, Outcome, read};
-use crate::cluster::level::Level;
-use crate::store::{Lookup, ReadTier, StorageEngine, Write};
+use crate::cluster::level::{self, Level};
+use crate::store::{StorageEngine, Write};
 use crate::width::{u64_of, usize_of};
 
 /// Limit on the bytes that a program writes, as a multiple of the value size limit. The writes stay in memory
@@ -218,6 +219,8 @@ pub(super) struct ProgramKeys<'k, 'a> {
     last: LastValue,
     /// Changes of the program so far, by stored key; `None` for a deleted key.
     changed: BTreeMap<Vec<u8>, Option<Entry>>,
+    /// The versions of the values that it has deleted, if removals are recorded.
+    removed: Option<BTreeMap<Vec<u8>, u64>>,
 }
 
 impl<'k, 'a> ProgramKeys<'k, 'a> {
@@ -241,6 +244,7 @@ impl<'k, 'a> ProgramKeys<'k, 'a> {
             writes_left: u64_of(value_bytes_max).saturating_mul(WRITES_MAX),
             last: LastValue::default(),
             changed: BTreeMap::new(),
+            removed: None,
         }
     }
 
@@ -269,16 +273,30 @@ impl<'k, 'a> ProgramKeys<'k, 'a> {
             if !self.reads.look_up(bytes) {
                 return Ok(true);
             }
-            if found.map_or(0, |entry| entry.version) != watched.version {
+            let is_unchanged = match found {
+                None if self.level >= level::REMOVALS && History::is_mark(watched.version) => {
+                    self.history(watched.key.as_bytes())?.is_unchanged_since(watched.version)
+                }
+                found => found.map_or(0, |entry| entry.version) == watched.version,
+            };
+            if !is_unchanged {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
+    /// Returns the history of a stored key before the program.
+    fn history(&mut self, key: &[u8]) -> Result<History, ApplyError> {
+        Ok(History::read(key, |key| self.overlay.get(self.engine, key))?)
+    }
+
     /// Adds the program's changes to the batch.
-    fn finish(self, arena: &'a Bump, expiries: &mut Expiries) {
+    fn finish(self, arena: &'a Bump, expiries: &mut Expiries, removals: Removals) -> Result<(), ApplyError> {
         self.overlay.begin_command();
+        for (key, version) in self.removed.iter().flatten() {
+            removals.note(self.engine, self.overlay, arena, key, *version)?;
+        }
         for (key, change) in self.changed {
             let key = arena.alloc_slice_copy(&key);
             self.overlay.push(match change {
@@ -294,6 +312,7 @@ impl<'k, 'a> ProgramKeys<'k, 'a> {
                 }
             });
         }
+        Ok(())
     }
 }
 
@@ -305,16 +324,7 @@ fn stored(
     at: (u64, u64),
     key: &[u8],
 ) -> Result<Option<Entry>, ApplyError> {
-    let stored = match overlay.find(key) {
-        // Copied, because the command may keep the value for longer than the batch exists.
-        Some(Write::Put { value, .. }) => Bytes::copy_from_slice(value),
-        Some(Write::Delete { .. } | Write::DeleteRange { .. }) => return Ok(None),
-        None => match engine.get(key, ReadTier::All)? {
-            Lookup::Found(value) => value,
-            Lookup::Missing => return Ok(None),
-            Lookup::NotInMemory => unreachable!("a read of every tier answers"),
-        },
-    };
+    let Some(stored) = overlay.get(engine, key)? else { return Ok(None) };
     let (index, clock_ms) = at;
     let visible = read::visible(stored, clock_ms);
     visible.map(|it| it.map(Entry::from)).map_err(|source| ApplyError::StoredRecord { index, source })
@@ -359,8 +369,18 @@ impl Keyspace for ProgramKeys<'_, '_> {
         self.writes_left = self.writes_left.saturating_sub(u64_of(key.len()));
         let key = StoredKeyBuf::new(namespace, slot_of(key), key).as_bytes().to_vec();
         self.pass(&key);
+        if self.removed.is_some() {
+            // A command deletes a key without a visible value if it writes a value that has already expired.
+            let version = self.find(&key).map_err(Halt::Failed)?.0.map_or(self.index, |entry| entry.version);
+            self.removed.get_or_insert_default().insert(key.clone(), version);
+        }
         self.changed.insert(key, None);
         Ok(())
+    }
+
+    fn absence(&mut self, namespace: u8, key: &[u8]) -> Result<u64, Self::Error> {
+        let key = StoredKeyBuf::new(namespace, slot_of(key), key);
+        self.history(key.as_bytes()).map(History::mark).map_err(Halt::Failed)
     }
 
     fn work(&mut self, bytes: usize) -> Result<(), Self::Error> {
@@ -390,6 +410,7 @@ pub(super) struct Context<'m> {
     pub(super) clock: Clock,
     pub(super) slots: Option<SlotRange>,
     pub(super) expiries: &'m mut Expiries,
+    pub(super) removals: Removals,
 }
 
 /// Executes a whole program. Does nothing if a watched key has changed or a key lies outside of the shard's
@@ -407,6 +428,7 @@ pub(super) fn execute<'a>(
     let mut keys = ProgramKeys::new(context.engine, overlay, at, value_bytes_max, work_max);
     keys.slots = context.slots;
     keys.level = program.level;
+    keys.removed = context.removals.is_recording().then(BTreeMap::new);
     let is_as_watched = keys.is_as_watched(program)?;
     if keys.went_outside {
         return Ok(Outcome::WrongShard);
@@ -430,6 +452,6 @@ pub(super) fn execute<'a>(
     if keys.went_outside {
         return Ok(Outcome::WrongShard);
     }
-    keys.finish(arena, context.expiries);
+    keys.finish(arena, context.expiries, context.removals)?;
     Ok(Outcome::Executed(Some(replies.finish())))
 }

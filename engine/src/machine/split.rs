@@ -137,7 +137,7 @@ pub(super) fn trim<'a>(
         for (start, end) in [below, above] {
             if start < end && !engine.scan(&start, &end, 1, 1)?.items.is_empty() {
                 let (start, end) = (arena.alloc(start), arena.alloc(end));
-                overlay.push(Write::DeleteRange { start: &start[..], end: &end[..] });
+                overlay.push_range(&start[..], &end[..]);
             }
         }
     }

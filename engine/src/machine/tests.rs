@@ -2,15 +2,18 @@
 
 mod programs;
 mod reference;
+mod removals;
 mod sessions;
 mod split;
 mod topology;
 
 use raft::{ConfChange, ConfChangeStep, NodeId};
 
-use super::command::{KeyPlace, META_TAG, Mutation, NewValue, Session, StoredKeyBuf, encode, encode_removal};
+use super::command::{
+    Expected, KeyPlace, META_TAG, Mutation, NewValue, Record, Session, StoredKeyBuf, encode, encode_removal,
+};
 use super::*;
-use crate::store::MemEngine;
+use crate::store::{Lookup, MemEngine, ReadTier};
 
 const PLACE: KeyPlace = KeyPlace { namespace: 0, slot: 42 };
 

@@ -3,12 +3,16 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
+use net::map::SlotRange;
 use net::protocol::Program;
+use net::resp::Value;
 use net::slot::slot_of;
 
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::redis::{Entry, Keyspace};
-use crate::machine::{self, Budgeted, Halt, LastValue, ReadBudget, Replies, WORK_BYTES_MAX, run_command};
+use crate::machine::{
+    self, Budgeted, Halt, History, LastValue, ReadBudget, Replies, WORK_BYTES_MAX, run_command,
+};
 use crate::store::{Look, Lookup, ReadTier, StorageEngine};
 
 /// Reasons why a program returned no replies.
@@ -38,6 +42,12 @@ pub(super) struct ProgramTask<'e> {
 
 /// Executes a program; returns `None` if a watched key has changed.
 pub(super) fn run(task: &ProgramTask<'_>, program: &Program) -> Result<Option<Bytes>, ReadHalt> {
+    if let ([], [command]) = (&program.watched[..], &program.commands[..])
+        && let [name, first, last, keys_max] = &command.args[..]
+        && name.eq_ignore_ascii_case(b"ringkv.keyspace")
+    {
+        return keyspace(task, SlotRange { first: slot_of(first), last: slot_of(last) }, keys_max).map(Some);
+    }
     if is_of_one_read(program) {
         return run_over(task, program, &|key, tier| task.engine.get(key, tier));
     }
@@ -47,9 +57,31 @@ pub(super) fn run(task: &ProgramTask<'_>, program: &Program) -> Result<Option<By
     done.expect("an engine calls back once")
 }
 
+/// `RINGKV.KEYSPACE first last limit`: returns namespace, keys, keys with an expiry and their average time to live, for
+/// each namespace with keys in the slots from key `first` to key `last`. It needs the whole engine, which no other command
+/// sees.
+fn keyspace(task: &ProgramTask<'_>, slots: SlotRange, keys_max: &[u8]) -> Result<Bytes, ReadHalt> {
+    let keys_max = std::str::from_utf8(keys_max).ok().and_then(|text| text.parse().ok());
+    let reply = match keys_max.filter(|_| slots.first <= slots.last) {
+        None => Value::error("ERR syntax error"),
+        Some(keys_max) => {
+            let all = machine::census(task.engine, slots, keys_max, task.now_ms).map_err(ReadHalt::Failed)?;
+            let figures = |(namespace, it): (u8, machine::Census)| {
+                [namespace.into(), it.keys, it.expires, it.average_ttl_ms()]
+            };
+            let integer = |figure: u64| Value::Integer(i64::try_from(figure).unwrap_or(i64::MAX));
+            Value::Array(all.into_iter().flat_map(figures).map(integer).collect())
+        }
+    };
+    // The reply has at most 256 rows, whatever the limit on values.
+    let mut replies = Replies::new(usize::MAX);
+    replies.push(&reply);
+    Ok(replies.finish())
+}
+
 /// True if the program certainly reads only one key, once. Then it needs no consistent view.
 fn is_of_one_read(program: &Program) -> bool {
-    let short = |args: &[Bytes]| args.len() == 2;
+    let short = |args: &[Bytes]| args.len() == 2 && !args[0].eq_ignore_ascii_case(b"ringkv.watch");
     program.watched.is_empty() && program.commands.len() == 1 && short(&program.commands[0].args)
 }
 
@@ -68,7 +100,13 @@ fn run_over(task: &ProgramTask<'_>, program: &Program, look: &Look<'_>) -> Resul
             // After this, no command is executed.
             break;
         }
-        if found.map_or(0, |entry| entry.version) != watched.version {
+        let is_unchanged = match found {
+            None if History::is_mark(watched.version) => {
+                keys.history(watched.namespace, &watched.key)?.is_unchanged_since(watched.version)
+            }
+            found => found.map_or(0, |entry| entry.version) == watched.version,
+        };
+        if !is_unchanged {
             return Ok(None);
         }
     }
@@ -122,6 +160,16 @@ impl ReadKeys<'_> {
         };
         self.last.get_or(key.as_bytes(), read)
     }
+
+    fn history(&self, namespace: u8, key: &[u8]) -> Result<History, ReadHalt> {
+        History::read(StoredKeyBuf::new(namespace, slot_of(key), key).as_bytes(), |key| {
+            match (self.look)(key, self.task.tier).map_err(|error| ReadHalt::Failed(error.into()))? {
+                Lookup::NotInMemory => Err(ReadHalt::NotInMemory),
+                Lookup::Missing => Ok(None),
+                Lookup::Found(stored) => Ok(Some(stored)),
+            }
+        })
+    }
 }
 
 impl Budgeted for ReadKeys<'_> {
@@ -154,6 +202,10 @@ impl Keyspace for ReadKeys<'_> {
 
     fn delete(&mut self, _: u8, _: &[u8]) -> Result<(), Self::Error> {
         Err(Halt::Failed(ReadHalt::Writes))
+    }
+
+    fn absence(&mut self, namespace: u8, key: &[u8]) -> Result<u64, Self::Error> {
+        self.history(namespace, key).map(History::mark).map_err(Halt::Failed)
     }
 
     fn work(&mut self, bytes: usize) -> Result<(), Self::Error> {

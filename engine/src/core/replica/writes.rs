@@ -372,11 +372,11 @@ fn encode(change: &Change<'_>, time_ms: u64, version: u64, level: Level) -> byte
     };
     let one = |mutation, slot| convert::mutation(mutation, KeyPlace { namespace, slot }, time_ms);
     if let ([mutation], [slot]) = (mutations, slots) {
-        return command::encode(time_ms, version, session, &[one(mutation, *slot)]);
+        return command::encode_at_level(time_ms, version, level, session, &[one(mutation, *slot)]);
     }
     let mutations: Vec<command::Mutation<'_>> =
         mutations.iter().zip(slots).map(|(mutation, slot)| one(mutation, *slot)).collect();
-    command::encode(time_ms, version, session, &mutations)
+    command::encode_at_level(time_ms, version, level, session, &mutations)
 }
 
 /// Returns the size of a program's entry.

@@ -10,6 +10,7 @@ use super::{
     FLAG_SESSION, FLAG_SINCE, FLAG_WORK_BOUND, FORMAT, HEADER_BYTES, KIND_COMPARE_AND_SWAP, KIND_DELETE,
     KIND_PUT, OP_HEADER_BYTES, Op, SESSION_BYTES, SINCE_BYTES, Session,
 };
+use crate::cluster::level::REMOVALS;
 
 /// The flag combinations that this or an earlier version writes.
 const KNOWN_FLAGS: [u8; 5] =
@@ -129,7 +130,8 @@ pub fn decode(payload: &[u8]) -> Result<Command<'_>, DecodeError> {
         return Err(DecodeError::Flags { found: header[1] });
     }
     let is_program = header[1] & FLAG_PROGRAM != 0;
-    if header[2..4] != [0, 0] && !is_program {
+    let level = Level(u16::from_le_bytes([header[2], header[3]]));
+    if level != Level(0) && level < REMOVALS && !is_program {
         return Err(DecodeError::Reserved { at: 2 });
     }
     let count = u32_at(header, 4);
@@ -162,7 +164,7 @@ pub fn decode(payload: &[u8]) -> Result<Command<'_>, DecodeError> {
         ops.remaining = 0;
     }
     match payload.len() - cursor.at {
-        0 => Ok(Command { time_ms, version, session, program, ops }),
+        0 => Ok(Command { time_ms, version, level, session, program, ops }),
         bytes => Err(DecodeError::Trailing { bytes }),
     }
 }

@@ -9,14 +9,26 @@ use super::{
     FORMAT, HEADER_BYTES, KIND_COMPARE_AND_SWAP, KIND_DELETE, KIND_PUT, KeyPlace, Mutation, NewValue,
     OP_HEADER_BYTES, SESSION_BYTES, SINCE_BYTES, Session,
 };
+use crate::cluster::level::{Level, REMOVALS};
+
+/// Encodes a command of level 0; see [`encode_at_level`].
+pub fn encode(time_ms: u64, version: u64, session: Option<Session>, mutations: &[Mutation<'_>]) -> Bytes {
+    encode_at_level(time_ms, version, Level(0), session, mutations)
+}
 
 /// Encodes a command. `time_ms` is the leader's clock (milliseconds since the Unix epoch), `version` the
-/// index that the entry will get.
+/// index that the entry will get, `level` the feature level of the cluster.
 ///
 /// # Panics
 /// If a key, a value or the number of mutations does not fit 32 bits, or a slot does not exist. The servers'
 /// limits on requests are far lower.
-pub fn encode(time_ms: u64, version: u64, session: Option<Session>, mutations: &[Mutation<'_>]) -> Bytes {
+pub fn encode_at_level(
+    time_ms: u64,
+    version: u64,
+    level: Level,
+    session: Option<Session>,
+    mutations: &[Mutation<'_>],
+) -> Bytes {
     let total = encoded_bytes(session, mutations);
     let mut payload = BytesMut::with_capacity(total);
     payload.put_u8(FORMAT);
@@ -25,7 +37,7 @@ pub fn encode(time_ms: u64, version: u64, session: Option<Session>, mutations: &
         Some(Session { since: None, .. }) => FLAG_SESSION,
         Some(Session { since: Some(_), .. }) => FLAG_SESSION | FLAG_SINCE,
     });
-    payload.put_u16_le(0);
+    payload.put_u16_le(if level >= REMOVALS { level.0 } else { 0 });
     payload.put_u32_le(length(mutations.len()));
     payload.put_u64_le(time_ms);
     payload.put_u64_le(version);

@@ -177,7 +177,7 @@ fn each_kind_of_damage_has_its_error() {
     };
     assert_eq!(damaged(0, 9), DecodeError::Format { found: 9 });
     assert_eq!(damaged(1, 3), DecodeError::Flags { found: 3 });
-    assert_eq!(damaged(3, 1), DecodeError::Reserved { at: 2 });
+    assert_eq!(damaged(2, 1), DecodeError::Reserved { at: 2 });
     assert_eq!(damaged(put_at + 3, 1), DecodeError::Reserved { at: put_at + 3 });
     let what = |error| match error {
         DecodeError::Op { op: 0, at, what } if at == put_at => what,

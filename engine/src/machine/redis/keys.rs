@@ -4,7 +4,7 @@ use bytes::Bytes;
 pub use net::protocol::NAMESPACES;
 use net::resp::Value;
 
-use super::arguments::{Complaint, NOT_AN_INTEGER, count, integer, is_word, syntax};
+use super::arguments::{Complaint, Halt, NOT_AN_INTEGER, count, integer, is_word, syntax};
 use super::execute::{Context, Outcome, commands};
 use super::keyspace::{ENCODING_RAW, ENCODING_TEXT, ENCODING_UNSHARED, Entry, Keyspace};
 
@@ -16,7 +16,7 @@ commands! {
     "copy" => copy,
     "object|encoding" | "object|refcount" | "object|idletime" | "object|freq" => object,
     "object|help" => help,
-    "ringkv.version" => version,
+    "ringkv.version" | "ringkv.watch" => version,
 }
 
 /// DEL and UNLINK.
@@ -169,8 +169,14 @@ pub fn object_help() -> Value {
     Value::Array(lines.into_iter().map(|line| Value::Simple(line.into())).collect())
 }
 
-/// RINGKV.VERSION: returns the version of a key, which WATCH remembers.
+/// RINGKV.VERSION and RINGKV.WATCH: return the version of a key, which WATCH remembers. For an absent key, the first
+/// returns 0, and the second [`Keyspace::absence`].
 fn version<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
-    let version = context.get(&context.args[1])?.map_or(0, |entry| entry.version);
+    let key = &context.args[1];
+    let version = match context.get(key)? {
+        Some(entry) => entry.version,
+        None if context.spec.name == "ringkv.version" => 0,
+        None => context.keyspace.absence(context.namespace, key).map_err(Halt::Keyspace)?,
+    };
     Ok(Value::Integer(i64::try_from(version).expect("versions are log indexes, below 2^63")))
 }

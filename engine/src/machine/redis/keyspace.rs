@@ -57,6 +57,12 @@ pub trait Keyspace {
     /// Removes a key, if it exists.
     fn delete(&mut self, namespace: u8, key: &[u8]) -> Result<(), Self::Error>;
 
+    /// Returns what `WATCH` remembers of a key without a visible value. 0 means only that the key is absent; a keyspace
+    /// that records removals returns a mark, by which it can tell later whether the key was written in between.
+    fn absence(&mut self, _namespace: u8, _key: &[u8]) -> Result<u64, Self::Error> {
+        Ok(0)
+    }
+
     /// The time that determines which values have expired, in milliseconds since the Unix epoch. For a write
     /// it is the leader's stamp in the log entry, so all replicas agree; for a read it is the leader's time.
     /// It advances with real time, even if wall clocks are changed.

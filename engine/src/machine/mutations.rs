@@ -1,0 +1,151 @@
+//! Puts, deletes and compare-and-swaps, executed on top of the current batch.
+
+use bumpalo::Bump;
+use bytes::Bytes;
+
+use super::command::{Command, Expected, Op, Record, StoredKey};
+use super::overlay::Overlay;
+use super::{ApplyError, Machine, MutationOutcome, Outcome, outcome};
+use crate::store::{Lookup, ReadTier, StoreError, Write};
+
+impl Machine {
+    /// Executes the operations of a command, all or nothing.
+    pub(super) fn execute<'a>(
+        &mut self,
+        overlay: &mut Overlay<'a>,
+        arena: &'a Bump,
+        index: u64,
+        command: &Command<'a>,
+        wanted: bool,
+    ) -> Result<Option<Outcome>, ApplyError> {
+        let ops = command.ops();
+        let count = ops.len();
+        let mut outcomes = outcome::Collector::new(count, wanted);
+        let mark = self.expiries.mark();
+        overlay.begin_command();
+        for (at, op) in ops.enumerate() {
+            let outcome = match op {
+                Op::Put { key, record } => {
+                    self.put(overlay, key, record);
+                    MutationOutcome::Put { version: index }
+                }
+                Op::Delete { key } => self.delete(overlay, arena, index, key, wanted)?,
+                Op::CompareAndSwap { key, expected, new } => {
+                    self.compare_and_swap(overlay, arena, index, key, expected, new)?
+                }
+            };
+            if matches!(outcome, MutationOutcome::NotSwapped { .. }) {
+                overlay.undo_command();
+                self.expiries.undo(mark);
+                return Ok(wanted.then(|| Outcome::refused(count, at, outcome)));
+            }
+            outcomes.push(outcome);
+        }
+        Ok(outcomes.finish())
+    }
+
+    fn put<'a>(&mut self, overlay: &mut Overlay<'a>, key: StoredKey<'a>, record: Record<'a>) {
+        self.expiries.note(key.as_bytes(), record.expiry_ms(), self.clock.ms);
+        overlay.push(Write::Put { key: key.as_bytes(), value: record.as_bytes() });
+    }
+
+    /// Removes a key. Finding out whether the key existed costs a read, so that is done only if the outcome
+    /// is `wanted` or removals are recorded.
+    fn delete<'a>(
+        &self,
+        overlay: &mut Overlay<'a>,
+        arena: &'a Bump,
+        index: u64,
+        key: StoredKey<'a>,
+        wanted: bool,
+    ) -> Result<MutationOutcome, ApplyError> {
+        let write = Write::Delete { key: key.as_bytes() };
+        if !wanted && !self.removals.is_recording() {
+            overlay.push(write);
+            return Ok(MutationOutcome::Deleted { existed: false });
+        }
+        let existed = match self.current(overlay, key)? {
+            None => false,
+            Some(current) => {
+                let record = current.record(index)?;
+                self.removals.note(self.engine.as_ref(), overlay, arena, key.as_bytes(), record.version())?;
+                overlay.push(write);
+                record.is_visible(self.clock.ms)
+            }
+        };
+        Ok(MutationOutcome::Deleted { existed })
+    }
+
+    fn compare_and_swap<'a>(
+        &mut self,
+        overlay: &mut Overlay<'a>,
+        arena: &'a Bump,
+        index: u64,
+        key: StoredKey<'a>,
+        expected: Expected<'a>,
+        new: Option<Record<'a>>,
+    ) -> Result<MutationOutcome, ApplyError> {
+        let current = self.current(overlay, key)?;
+        let record = current.as_ref().map(|current| current.record(index)).transpose()?;
+        let visible = record.filter(|record| record.is_visible(self.clock.ms));
+        let holds = match (expected, visible) {
+            (Expected::Absent, None) => true,
+            (Expected::Version(version), Some(record)) => record.version() == version,
+            (Expected::Value(value), Some(record)) => record.value() == value,
+            (Expected::Absent, Some(_)) | (Expected::Version(_) | Expected::Value(_), None) => false,
+        };
+        if !holds {
+            return Ok(MutationOutcome::NotSwapped { current: visible.map(|record| record.version()) });
+        }
+        match new {
+            Some(record) => self.put(overlay, key, record),
+            None => {
+                if let Some(old) = record {
+                    self.removals.note(
+                        self.engine.as_ref(),
+                        overlay,
+                        arena,
+                        key.as_bytes(),
+                        old.version(),
+                    )?;
+                }
+                overlay.push(Write::Delete { key: key.as_bytes() });
+            }
+        }
+        Ok(MutationOutcome::Swapped { version: index })
+    }
+
+    /// Returns the value of `key`, expired or not, as of this point in the batch.
+    fn current<'a>(
+        &self,
+        overlay: &mut Overlay<'a>,
+        key: StoredKey<'a>,
+    ) -> Result<Option<Current<'a>>, StoreError> {
+        match overlay.find(key.as_bytes()) {
+            Some(Write::Put { value, .. }) => return Ok(Some(Current::Batch(value))),
+            Some(Write::Delete { .. } | Write::DeleteRange { .. }) => return Ok(None),
+            None => {}
+        }
+        match self.engine.get(key.as_bytes(), ReadTier::All)? {
+            Lookup::Found(value) => Ok(Some(Current::Stored(value))),
+            Lookup::Missing => Ok(None),
+            Lookup::NotInMemory => unreachable!("a read of every tier answers"),
+        }
+    }
+}
+
+/// A stored value, written earlier in the batch or read from the engine.
+enum Current<'a> {
+    Batch(&'a [u8]),
+    Stored(Bytes),
+}
+
+impl Current<'_> {
+    fn record(&self, index: u64) -> Result<Record<'_>, ApplyError> {
+        let bytes = match self {
+            Current::Batch(bytes) => bytes,
+            Current::Stored(bytes) => bytes.as_ref(),
+        };
+        Record::parse(bytes).map_err(|source| ApplyError::StoredRecord { index, source })
+    }
+}
