@@ -1,1 +1,247 @@
 //! What users and tools of Redis take for granted: `WATCH`, `INFO`, `ACL` rules and the `CLUSTER` replies.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use net::protocol::ClusterOp;
+use net::resp::Value;
+
+use crate::harness::{Cluster, MIB, Redis, Settings, Signal, Topology, until, with_client};
+
+const SOON: Duration = Duration::from_secs(60);
+
+fn one_node() -> Cluster {
+    Cluster::start(Settings { nodes: 1, shards: 2, request_timeout_ms: 15_000, ..Settings::default() })
+}
+
+fn text(value: Value) -> String {
+    match value {
+        Value::Bulk(text) | Value::Verbatim { text, .. } => String::from_utf8(text.to_vec()).expect("text"),
+        Value::Simple(text) => text.into_owned(),
+        Value::Error(text) => text,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn items(value: Value) -> Vec<Value> {
+    match value {
+        Value::Array(items) => items,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Sends a command until the cluster executes it.
+fn insist(redis: &mut Redis, command: &str) -> Value {
+    until(command, SOON, || match redis.ask(command) {
+        Value::Error(error) => Err(error),
+        reply => Ok(reply),
+    })
+}
+
+/// Ends a transaction with this command; returns false if a watched key has changed.
+fn commits(redis: &mut Redis, command: &str) -> bool {
+    match redis.ask_all(&["MULTI", command, "EXEC"]).remove(2) {
+        Value::Array(_) => true,
+        Value::Null | Value::NullArray => false,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn watch_notices_an_absent_key_that_was_created_and_removed() {
+    let cluster = one_node();
+    let (mut watcher, mut other) =
+        (Redis::connect(cluster.node(1).resp), Redis::connect(cluster.node(1).resp));
+    let ways: [(&[&str], bool); 7] = [
+        (&["SET job 1", "DEL job"], false),
+        (&["SET job 1", "GETDEL job"], false),
+        (&["MULTI", "SET job 1", "DEL job", "EXEC"], false),
+        (&["SET job 1 PX 1"], false),
+        (&["SET job 1", "FLUSHALL"], false),
+        (&["DEL job", "FLUSHALL"], true),
+        (&["SET {job}2 1", "DEL {job}2", "SELECT 1", "SET job 1", "DEL job", "SELECT 0"], true),
+    ];
+    for (commands, expected) in ways {
+        for last in ["SET {job}done 1", "GET {job}done"] {
+            assert_eq!(watcher.ask("WATCH job"), Value::OK);
+            for command in commands {
+                insist(&mut other, command);
+            }
+            until("the key to be absent", SOON, || match other.ask("EXISTS job") {
+                Value::Integer(0) => Ok(()),
+                reply => Err(format!("{reply:?}")),
+            });
+            assert_eq!(commits(&mut watcher, last), expected, "{last} after {commands:?}");
+        }
+    }
+}
+
+#[test]
+fn watch_of_an_absent_key_outlasts_a_split_and_restarts() {
+    let mut cluster =
+        Cluster::start(Settings { shards: 1, request_timeout_ms: 15_000, ..Settings::default() });
+    let connect = |cluster: &Cluster| Redis::connect(cluster.node(1).resp);
+    // The child of the split gets foo, and the parent keeps bar.
+    let cases = [("foo", false), ("bar", false), ("{foo}untouched", true), ("{bar}untouched", true)];
+    let mut watchers = cases.map(|(key, _)| {
+        let mut watcher = connect(&cluster);
+        insist(&mut watcher, &format!("WATCH {key}"));
+        watcher
+    });
+    let mut other = connect(&cluster);
+    insist(&mut other, "MSET foo 1 bar 1");
+    insist(&mut other, "DEL foo bar");
+    let topology = Topology::at(cluster.endpoints());
+    until("the split to begin", SOON, || {
+        topology
+            .ask(ClusterOp::Split { shard: 1, at: None, dry_run: false })
+            .map_err(|error| error.to_string())
+    });
+    until("the split to end", SOON, || match cluster.map().shards.len() {
+        3 => Ok(()),
+        count => Err(format!("there are {count} shards")),
+    });
+    cluster.settings.shards = 2;
+    cluster.wait_until_all_caught_up(SOON);
+    for id in [2, 3] {
+        cluster.node_mut(id).kill();
+        cluster.node_mut(id).start();
+    }
+    cluster.wait_until_all_caught_up(SOON);
+    for (watcher, (key, expected)) in watchers.iter_mut().zip(cases) {
+        insist(&mut other, &format!("GET {key}"));
+        assert_eq!(commits(watcher, &format!("GET {key}")), expected, "{key}");
+    }
+}
+
+#[test]
+fn namespaces_beyond_the_redis_databases_work_and_are_flushed() {
+    let cluster = one_node();
+    let address = cluster.node(1).resp;
+    with_client(cluster.endpoints(), async move |client| {
+        let clients = [0, 15, 16, 200, 255].map(|namespace| client.with_namespace(namespace));
+        for client in &clients {
+            for key in ["foo", "bar", "gone"] {
+                client.put(key, "v").await.expect("put");
+            }
+            client.delete("gone").await.expect("delete");
+            assert!(client.get("foo").await.expect("get").is_some());
+            assert!(client.get("gone").await.expect("get").is_none());
+        }
+        assert_eq!(Redis::connect(address).ask("FLUSHALL"), Value::OK);
+        for client in &clients {
+            for key in ["foo", "bar"] {
+                assert!(client.get(key).await.expect("get").is_none(), "{key} in {}", client.namespace());
+            }
+        }
+    });
+}
+
+#[test]
+fn info_counts_the_keys_that_expire() {
+    let mut cluster = one_node();
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    let long = "x".repeat(8000);
+    for number in 0..30 {
+        let (value, ttl) =
+            (if number < 15 { "v" } else { &long }, if number % 3 == 0 { " EX 1000" } else { "" });
+        assert_eq!(redis.ask(&format!("SET key{number} {value}{ttl}")), Value::OK);
+    }
+    redis.ask_all(&["SELECT 7", "SET a v"]);
+    let counted = |redis: &mut Redis| {
+        let ttl_ms: u64 = until("INFO to count the keys", SOON, || {
+            let info = text(redis.ask("INFO keyspace"));
+            let ttl_ms = info.lines().find_map(|line| line.strip_prefix("db0:keys=30,expires=10,avg_ttl="));
+            let ttl_ms = ttl_ms.filter(|_| info.contains("db7:keys=1,expires=0,avg_ttl=0"));
+            ttl_ms.and_then(|text| text.parse().ok()).ok_or(info.clone())
+        });
+        assert!((500_000..=1_000_000).contains(&ttl_ms), "{ttl_ms}");
+    };
+    counted(&mut redis);
+    // After a stop, the long values are stored apart from their keys.
+    cluster.node(1).signal(Signal::Terminate);
+    cluster.node_mut(1).wait_exit(SOON);
+    cluster.node_mut(1).start();
+    cluster.wait_until_all_shards_have_leaders();
+    counted(&mut Redis::connect(cluster.node(1).resp));
+}
+
+#[test]
+fn rules_and_parameters_of_redis_are_accepted_but_typing_errors_are_not() {
+    let cluster = one_node();
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    let rules = "on >secret ~* +@all -shutdown -client|kill -SCRIPT|FLUSH -@json +hgetall -flushall";
+    assert_eq!(redis.ask(&format!("ACL SETUSER app {rules}")), Value::OK);
+    for rule in ["-flushal", "-client|kil", "-@dangerus", "-shutdown|now", "-"] {
+        let error = text(redis.ask(&format!("ACL SETUSER app {rule}")));
+        assert!(error.contains("Unknown command or category"), "{rule}: {error}");
+    }
+    for name in
+        ["notify-keyspace-events", "slave-read-only", "cluster-require-full-coverage", "slowlog-max-len"]
+    {
+        assert_eq!(items(redis.ask(&format!("CONFIG GET {name}"))).len(), 2, "{name}");
+    }
+    let info = text(redis.ask("INFO"));
+    for field in ["run_id", "used_memory_peak", "instantaneous_ops_per_sec", "evicted_keys"] {
+        assert!(info.contains(&format!("\n{field}:")), "{field}: {info}");
+    }
+    assert_eq!(redis.ask_all(&["AUTH app secret", "SET a 1", "CLIENT SETNAME a"]), [Value::OK; 3]);
+    assert!(text(redis.ask("FLUSHALL")).starts_with("NOPERM"));
+}
+
+#[test]
+fn cluster_shards_lists_each_owner_once_and_slots_end_with_a_map() {
+    let cluster = Cluster::start(Settings { shards: 7, ..Settings::default() });
+    let mut redis = Redis::connect(cluster.node(1).resp_cluster);
+    let (mut owners, mut slots) = (BTreeSet::new(), 0);
+    for entry in items(redis.ask("CLUSTER SHARDS")) {
+        let [_, ranges, _, nodes] = items(entry).try_into().expect("slots and nodes");
+        let owner = text(items(items(nodes).remove(0)).remove(1));
+        assert!(owners.insert(owner), "an owner has two entries");
+        for range in items(ranges).chunks(2) {
+            let [Value::Integer(first), Value::Integer(last)] = range else { panic!("{range:?}") };
+            slots += last - first + 1;
+        }
+    }
+    assert_eq!(slots, 16384);
+    redis.ask("HELLO 3");
+    let owner = items(items(redis.ask("CLUSTER SLOTS")).remove(0)).remove(2);
+    assert_eq!(items(owner)[3], Value::Map(Vec::new()));
+}
+
+#[test]
+fn a_transaction_of_reports_takes_limited_memory() {
+    let cluster = one_node();
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    let before = cluster.node(1).resident_peak_bytes();
+    redis.ask_all(&[&["MULTI"][..], &["COMMAND"; 1000]].concat());
+    let replies = items(redis.ask("EXEC"));
+    let grown = cluster.node(1).resident_peak_bytes() - before;
+    assert!(grown < 100 * MIB, "{} MiB", grown / MIB);
+    assert!(matches!((&replies[0], &replies[999]), (Value::Array(_), Value::Error(_))));
+}
+
+#[test]
+fn a_slow_pattern_lets_other_clients_go_on() {
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let (mut slow, mut other) = (Redis::connect(cluster.node(1).resp), Redis::connect(cluster.node(1).resp));
+    let key = format!("{}z", "a".repeat(1000));
+    assert_eq!(slow.ask(&format!("SET {key} v")), Value::OK);
+    let pattern = format!("*[{}]", "z".repeat(60_000));
+    for command in [format!("KEYS {pattern}"), format!("SCAN 0 MATCH {pattern}")] {
+        let answered = std::thread::scope(|scope| {
+            let matching = scope.spawn(|| slow.ask(&command));
+            let mut answered = 0;
+            while !matching.is_finished() {
+                assert_eq!(text(other.ask("PING")), "PONG");
+                answered += 1;
+                std::thread::sleep(Duration::from_millis(2));
+            }
+            assert!(format!("{:?}", matching.join().expect("a reply")).contains(&key));
+            answered
+        });
+        // The match pauses 200 times.
+        assert!(answered >= 25, "only {answered} commands were answered meanwhile");
+    }
+    assert!(text(slow.ask(&format!("KEYS {}", "*".repeat(200_000)))).contains("at most 131072 bytes"));
+}

@@ -23,6 +23,7 @@ mod server_commands;
 pub mod session;
 pub(crate) mod socket;
 mod transaction;
+pub mod vitals;
 
 pub use action::{Action, Call, Merge, Part, Shape, Task, Touches};
 pub use cluster::moved;

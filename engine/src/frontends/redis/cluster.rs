@@ -38,7 +38,7 @@ pub(super) fn cluster(subcommand: &str, args: &[Bytes], on_cluster_port: bool, n
         "slots" => slots(&node.map(), node),
         "shards" => shards(&node.map(), node),
         "nodes" => text(nodes(&node.map(), node)),
-        "info" => text(info(&node.map())),
+        "info" => text(info(&node.map(), node)),
         _ => Value::Array(HELP.iter().map(|line| Value::Simple((*line).into())).collect()),
     }
 }
@@ -134,7 +134,7 @@ fn bulk(text: &str) -> Value {
 fn slots(map: &ClusterMap, own: &dyn Node) -> Value {
     let described = |node: &NodeInfo| {
         let (host, port) = endpoint(node)?;
-        let metadata = Value::Array(Vec::new());
+        let metadata = Value::Map(Vec::new());
         let name = Value::bulk(name_of(node.id));
         Some(Value::Array(vec![bulk(host), Value::Integer(port.into()), name, metadata]))
     };
@@ -150,6 +150,7 @@ fn slots(map: &ClusterMap, own: &dyn Node) -> Value {
     Value::Array(entries.collect())
 }
 
+/// Answers `CLUSTER SHARDS`. A shard of Redis is a master with all its slots, and clients keep one entry per master.
 fn shards(map: &ClusterMap, own: &dyn Node) -> Value {
     let described = |node: &NodeInfo, role: &str| {
         let (host, port) = endpoint(node)?;
@@ -166,10 +167,16 @@ fn shards(map: &ClusterMap, own: &dyn Node) -> Value {
     };
     let served = served(map);
     let owners = owners(&served);
-    let entries = served.iter().map(|Served { slots, shard, owner }| {
-        let owner = owner.and_then(|owner| map.node(owner)).and_then(|node| described(node, "master"));
-        let others = replicas(map, shard, &owners).filter_map(|node| described(node, "replica"));
-        let slots = vec![Value::Integer(slots.first.into()), Value::Integer(slots.last.into())];
+    let entries = owners.iter().map(|&id| {
+        let owner = map.node(id).and_then(|node| described(node, "master"));
+        // Clients read any slot of the entry from its replicas.
+        let has_all = |node: &&NodeInfo| {
+            let mut led = served.iter().filter(|it| it.owner == Some(id));
+            !owners.contains(&node.id) && led.all(|it| it.shard.replica_on(node.id).is_some())
+        };
+        let others = map.nodes.iter().filter(has_all).filter_map(|node| described(node, "replica"));
+        let ends = owned(&served, id).into_iter().flat_map(|range| [range.first, range.last]);
+        let slots = ends.map(|slot| Value::Integer(slot.into())).collect();
         Value::Map(vec![
             (bulk("slots"), Value::Array(slots)),
             (bulk("nodes"), Value::Array(owner.into_iter().chain(others).collect())),
@@ -215,7 +222,7 @@ fn nodes(map: &ClusterMap, own: &dyn Node) -> String {
     lines
 }
 
-fn info(map: &ClusterMap) -> String {
+fn info(map: &ClusterMap, own: &dyn Node) -> String {
     let served = served(map);
     let slots = |with_leader: bool| {
         let counted = served.iter().filter(|it| !with_leader || it.shard.leader.is_some());
@@ -223,7 +230,8 @@ fn info(map: &ClusterMap) -> String {
     };
     let (assigned, ok) = (slots(false), slots(true));
     let size = owners(&served).len();
-    let state = if assigned == ok && ok > 0 { "ok" } else { "fail" };
+    let is_up = own.registry().vitals.down().is_none();
+    let state = if is_up && assigned == ok && ok > 0 { "ok" } else { "fail" };
     format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{assigned}\r\ncluster_slots_ok:{ok}\r\n\
          cluster_slots_pfail:0\r\ncluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\ncluster_size:{size}\r\n\

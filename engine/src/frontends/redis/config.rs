@@ -38,28 +38,56 @@ fn parameters(on_cluster_port: bool, node: &dyn Node) -> Vec<Parameter> {
     let facts = node.facts(on_cluster_port);
     let yes_no = |yes: bool| if yes { "yes" } else { "no" }.to_owned();
     vec![
+        ("aclfile", String::new()),
+        ("activedefrag", "no".to_owned()),
         ("appendfsync", "always".to_owned()),
         ("appendonly", "yes".to_owned()),
         ("bind", facts.bind.clone()),
         ("cluster-enabled", yes_no(on_cluster_port)),
+        ("cluster-require-full-coverage", "no".to_owned()),
+        ("daemonize", "no".to_owned()),
         ("databases", NAMESPACES.to_string()),
         ("dir", facts.dir.clone()),
         ("enable-debug-command", yes_no(node.allows_debug())),
+        ("io-threads", facts.cores.to_string()),
+        ("latency-monitor-threshold", "0".to_owned()),
+        ("latency-tracking", "no".to_owned()),
         ("maxclients", facts.connections_max.to_string()),
         ("maxmemory", "0".to_owned()),
         ("maxmemory-policy", "noeviction".to_owned()),
         ("min-replicas-to-write", "0".to_owned()),
+        ("min-slaves-to-write", "0".to_owned()),
+        ("notify-keyspace-events", String::new()),
         ("port", facts.port.to_string()),
         ("proto-max-bulk-len", facts.value_bytes_max.to_string()),
+        ("replica-read-only", "yes".to_owned()),
+        ("replicaof", String::new()),
         ("requirepass", node.password().map_or_else(String::new, |_| "(hidden)".to_owned())),
         ("save", String::new()),
+        ("slave-read-only", "yes".to_owned()),
+        ("slaveof", String::new()),
+        ("slowlog-log-slower-than", "-1".to_owned()),
+        ("slowlog-max-len", "0".to_owned()),
+        ("stop-writes-on-bgsave-error", "no".to_owned()),
         ("tcp-keepalive", "60".to_owned()),
         ("timeout", "0".to_owned()),
+        ("unixsocket", String::new()),
     ]
 }
 
-fn get(patterns: &[Bytes], parameters: &[Parameter]) -> Value {
-    let wanted = |name: &str| patterns.iter().any(|it| glob::matches(it, name.as_bytes(), true));
+fn get(args: &[Bytes], parameters: &[Parameter]) -> Value {
+    let (patterns, names): (Vec<&Bytes>, Vec<&Bytes>) =
+        args.iter().partition(|arg| arg.iter().any(|byte| b"*?[\\".contains(byte)));
+    if patterns.iter().map(|it| it.len()).sum::<usize>() > glob::NAME_PATTERN_BYTES_MAX {
+        return Value::error(format!(
+            "ERR the patterns may have at most {} bytes in total",
+            glob::NAME_PATTERN_BYTES_MAX
+        ));
+    }
+    let wanted = |name: &str| {
+        names.iter().any(|it| it.eq_ignore_ascii_case(name.as_bytes()))
+            || patterns.iter().any(|it| glob::matches(it, name.as_bytes(), true))
+    };
     let found = parameters.iter().filter(|(name, _)| wanted(name));
     let pair = |(name, value): &Parameter| (Value::bulk(name.as_bytes()), Value::bulk(value.clone()));
     Value::Map(found.map(pair).collect())

@@ -1,13 +1,20 @@
 //! `INFO`: statistics of the node, in the sections and with the names that tools for Redis expect.
 
 use std::fmt::Write;
+use std::sync::LazyLock;
 
 use bytes::Bytes;
+use net::credentials::random_bytes;
 use net::resp::Value;
 
 use super::action::Task;
 use super::server_commands::{REDIS_VERSION, text};
 use super::session::Node;
+use super::vitals::Vitals;
+use crate::machine::Census;
+
+/// Tools notice a restart by a change of this.
+static RUN_ID: LazyLock<String> = LazyLock::new(|| hex::encode(random_bytes::<20>()));
 
 /// Statistics of the node.
 #[derive(Clone, Debug, Default)]
@@ -59,8 +66,8 @@ pub struct Facts {
 }
 
 /// Returns `INFO` without its last section.
-pub(super) fn info(args: &[Bytes], facts: &Facts) -> Value {
-    text(render(&args[1..], facts))
+pub(super) fn info(args: &[Bytes], on_cluster_port: bool, node: &dyn Node) -> Value {
+    text(render(&args[1..], &node.facts(on_cluster_port), &node.registry().vitals))
 }
 
 /// Returns the task for an `INFO` that includes the section about keys, because the shards must count them.
@@ -68,7 +75,7 @@ pub(super) fn keyspace_task(args: &[Bytes], on_cluster_port: bool, node: &dyn No
     let sections = &args[1..];
     let wanted = sections.iter().any(|section| section.eq_ignore_ascii_case(b"keyspace"));
     (wanted || is_whole(sections)).then(|| {
-        let mut text = render(sections, &node.facts(on_cluster_port));
+        let mut text = render(sections, &node.facts(on_cluster_port), &node.registry().vitals);
         if !text.is_empty() {
             text.push_str("\r\n");
         }
@@ -76,11 +83,12 @@ pub(super) fn keyspace_task(args: &[Bytes], on_cluster_port: bool, node: &dyn No
     })
 }
 
-/// Appends the section about keys, given the number of keys in each namespace.
-pub fn keyspace(mut text: String, counts: &[u64]) -> Value {
+/// Appends the section about keys, given the census of each database.
+pub fn keyspace(mut text: String, counts: &[Census]) -> Value {
     text.push_str("# Keyspace\r\n");
-    for (namespace, count) in counts.iter().enumerate().filter(|(_, count)| **count > 0) {
-        write!(text, "db{namespace}:keys={count},expires=0,avg_ttl=0\r\n").expect("a string");
+    for (namespace, census) in counts.iter().enumerate().filter(|(_, census)| census.keys > 0) {
+        let (keys, expires, ttl_ms) = (census.keys, census.expires, census.average_ttl_ms());
+        write!(text, "db{namespace}:keys={keys},expires={expires},avg_ttl={ttl_ms}\r\n").expect("a string");
     }
     super::server_commands::text(text)
 }
@@ -90,18 +98,18 @@ fn is_whole(sections: &[Bytes]) -> bool {
     sections.is_empty() || sections.iter().any(|it| whole.iter().any(|name| it.eq_ignore_ascii_case(name)))
 }
 
-fn render(sections: &[Bytes], facts: &Facts) -> String {
-    type Section = fn(&Facts) -> String;
-    let all: [(&str, Section); 9] = [
-        ("Server", server),
-        ("Clients", clients),
-        ("Memory", memory),
-        ("Persistence", persistence),
-        ("Stats", stats),
-        ("Replication", replication),
-        ("CPU", cpu),
-        ("Errorstats", errors),
-        ("Cluster", |facts| format!("cluster_enabled:{}\r\n", u8::from(facts.on_cluster_port))),
+fn render(sections: &[Bytes], facts: &Facts, vitals: &Vitals) -> String {
+    let all: [(&str, &dyn Fn() -> String); 10] = [
+        ("Server", &|| server(facts)),
+        ("Clients", &|| clients(facts)),
+        ("Memory", &|| memory(facts, vitals)),
+        ("Persistence", &persistence),
+        ("Stats", &|| stats(facts, vitals)),
+        ("Replication", &|| replication(facts, vitals)),
+        ("CPU", &|| cpu(facts)),
+        ("Modules", &String::new),
+        ("Errorstats", &|| errors(facts)),
+        ("Cluster", &|| format!("cluster_enabled:{}\r\n", u8::from(facts.on_cluster_port))),
     ];
     let whole = is_whole(sections);
     let mut text = String::new();
@@ -110,7 +118,7 @@ fn render(sections: &[Bytes], facts: &Facts) -> String {
             if !text.is_empty() {
                 text.push_str("\r\n");
             }
-            write!(text, "# {name}\r\n{}", section(facts)).expect("a string");
+            write!(text, "# {name}\r\n{}", section()).expect("a string");
         }
     }
     text
@@ -121,11 +129,13 @@ fn server(facts: &Facts) -> String {
     let mode = if facts.on_cluster_port { "cluster" } else { "standalone" };
     format!(
         "redis_version:{REDIS_VERSION}\r\nredis_mode:{mode}\r\nringkv_version:{}\r\nringkv_node:{}\r\nos:Linux\r\n\
-         arch_bits:64\r\nmultiplexing_api:io_uring\r\nprocess_id:{}\r\ntcp_port:{}\r\nserver_time_usec:{}\r\n\
+         arch_bits:64\r\nmultiplexing_api:io_uring\r\nprocess_id:{}\r\nrun_id:{}\r\n\
+         tcp_port:{}\r\nserver_time_usec:{}\r\n\
          uptime_in_seconds:{uptime}\r\nuptime_in_days:{}\r\nio_threads_active:{}\r\n",
         facts.version,
         facts.node,
         facts.process,
+        *RUN_ID,
         facts.port,
         facts.wall_us,
         uptime / 86400,
@@ -135,46 +145,62 @@ fn server(facts: &Facts) -> String {
 
 fn clients(facts: &Facts) -> String {
     format!(
-        "connected_clients:{}\r\nmaxclients:{}\r\nblocked_clients:0\r\n",
+        "connected_clients:{}\r\nmaxclients:{}\r\nblocked_clients:0\r\ntracking_clients:0\r\n",
         facts.clients, facts.connections_max
     )
 }
 
-fn memory(facts: &Facts) -> String {
+fn memory(facts: &Facts, vitals: &Vitals) -> String {
     let used = facts.resident_bytes;
-    let human = format!("{}.{:02}M", used >> 20, ((used & 0xf_ffff) * 100) >> 20);
+    let peak = vitals.resident_peak_bytes().max(used);
+    let human = |bytes: u64| format!("{}.{:02}M", bytes >> 20, ((bytes & 0xf_ffff) * 100) >> 20);
+    let (used_human, peak_human) = (human(used), human(peak));
     format!(
-        "used_memory:{used}\r\nused_memory_human:{human}\r\nused_memory_rss:{used}\r\nmaxmemory:0\r\n\
-         maxmemory_policy:noeviction\r\nmem_allocator:jemalloc\r\n"
+        "used_memory:{used}\r\nused_memory_human:{used_human}\r\nused_memory_rss:{used}\r\n\
+         used_memory_rss_human:{used_human}\r\nused_memory_peak:{peak}\r\nused_memory_peak_human:{peak_human}\r\n\
+         used_memory_lua:0\r\nmaxmemory:0\r\nmaxmemory_human:0B\r\nmaxmemory_policy:noeviction\r\n\
+         mem_fragmentation_ratio:1.00\r\nmem_allocator:jemalloc\r\n"
     )
 }
 
-fn persistence(_: &Facts) -> String {
-    "loading:0\r\nrdb_bgsave_in_progress:0\r\naof_enabled:1\r\naof_last_write_status:ok\r\n".to_owned()
+fn persistence() -> String {
+    "loading:0\r\nasync_loading:0\r\nrdb_changes_since_last_save:0\r\nrdb_bgsave_in_progress:0\r\n\
+     rdb_last_bgsave_status:ok\r\naof_enabled:1\r\naof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0\r\n\
+     aof_last_bgrewrite_status:ok\r\naof_last_write_status:ok\r\n"
+        .to_owned()
 }
 
-fn stats(facts: &Facts) -> String {
+fn stats(facts: &Facts, vitals: &Vitals) -> String {
     format!(
-        "total_connections_received:{}\r\ntotal_commands_processed:{}\r\ntotal_net_input_bytes:{}\r\n\
-         total_net_output_bytes:{}\r\ntotal_error_replies:{}\r\n",
+        "total_connections_received:{}\r\ntotal_commands_processed:{}\r\ninstantaneous_ops_per_sec:{}\r\n\
+         total_net_input_bytes:{}\r\ntotal_net_output_bytes:{}\r\nevicted_keys:0\r\npubsub_channels:0\r\n\
+         pubsub_patterns:0\r\nlatest_fork_usec:0\r\ntotal_error_replies:{}\r\n",
         facts.received,
         facts.commands,
+        vitals.commands_per_s(),
         facts.bytes_in,
         facts.bytes_out,
         facts.errors.iter().map(|(_, count)| count).sum::<u64>(),
     )
 }
 
-fn replication(facts: &Facts) -> String {
+fn replication(facts: &Facts, vitals: &Vitals) -> String {
+    // Not `slave`: proxies would send reads here, and clients would remember that the node takes no writes.
+    let role = if vitals.down().is_some() { "none" } else { "master" };
     format!(
-        "role:master\r\nconnected_slaves:{}\r\nmaster_failover_state:no-failover\r\nringkv_shards_led:{}\r\n",
+        "role:{role}\r\nconnected_slaves:{}\r\nmaster_failover_state:no-failover\r\nmaster_repl_offset:0\r\n\
+         ringkv_shards_led:{}\r\n",
         facts.others, facts.led,
     )
 }
 
 fn cpu(facts: &Facts) -> String {
     let seconds = |us: u64| format!("{}.{:06}", us / 1_000_000, us % 1_000_000);
-    format!("used_cpu_sys:{}\r\nused_cpu_user:{}\r\n", seconds(facts.cpu_us.1), seconds(facts.cpu_us.0))
+    let (user, system) = (seconds(facts.cpu_us.0), seconds(facts.cpu_us.1));
+    format!(
+        "used_cpu_sys:{system}\r\nused_cpu_user:{user}\r\nused_cpu_sys_children:0.000000\r\n\
+         used_cpu_user_children:0.000000\r\n"
+    )
 }
 
 fn errors(facts: &Facts) -> String {

@@ -7,6 +7,7 @@
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use crate::machine::Census;
 use crate::machine::redis::NAMESPACES;
 
 /// Longest time for which `INFO` waits for a count.
@@ -16,8 +17,8 @@ const PAUSE_FACTOR: u32 = 50;
 /// Pause between two checks whether a count has ended.
 pub const CHECK_PAUSE: Duration = Duration::from_millis(1);
 
-/// Number of keys, by namespace.
-pub type Keys = [u64; NAMESPACES as usize];
+/// The keys of each database.
+pub type Keys = [Census; NAMESPACES as usize];
 
 /// The counts of a node. All cores share them.
 #[derive(Debug, Default)]
@@ -82,7 +83,9 @@ impl KeyCounts {
 mod tests {
     use super::*;
 
-    const SOME: Keys = [7; NAMESPACES as usize];
+    fn some() -> Option<Keys> {
+        Some([Census::new(7, 2, 100); NAMESPACES as usize])
+    }
 
     #[test]
     fn a_short_count_is_repeated_each_time_and_waited_for() {
@@ -91,13 +94,13 @@ mod tests {
             assert!(counts.begin());
             assert!(!counts.begin(), "one at a time");
             assert!(counts.is_worth_waiting(Duration::ZERO) && !counts.is_worth_waiting(WAIT_MAX));
-            counts.end(Some(SOME));
-            assert_eq!(counts.last(), Some(SOME));
+            counts.end(some());
+            assert_eq!(counts.last(), some());
             assert!(!counts.is_worth_waiting(Duration::ZERO));
         }
         assert!(counts.begin());
         counts.end(None);
-        assert_eq!(counts.last(), Some(SOME), "a failed count changes no result");
+        assert_eq!(counts.last(), some(), "a failed count changes no result");
     }
 
     #[test]

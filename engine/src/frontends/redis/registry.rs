@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::key_counts::KeyCounts;
+use super::vitals::Vitals;
 
 /// All Redis connections, and their total statistics.
 #[derive(Debug, Default)]
@@ -25,6 +26,10 @@ pub struct Registry {
     pub all_keys: KeyCounts,
     /// Number of keys in the shards that this node leads.
     pub led_keys: KeyCounts,
+    /// The health and the load of the node.
+    pub vitals: Vitals,
+    /// True once the cluster map was seen at a level at which shards record removals. Levels never fall.
+    pub(super) records_removals: AtomicBool,
     /// Number of error replies since then, by the first word of the error.
     errors: Mutex<BTreeMap<String, u64>>,
 }

@@ -1,5 +1,7 @@
 //! Commands about the connection and the server, which the session answers itself.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use net::resp::{Value, Version};
 
@@ -24,7 +26,7 @@ impl Session {
     pub(super) fn local(&mut self, spec: &CommandSpec, args: &[Bytes], node: &dyn Node) -> Value {
         let (name, subcommand) = spec.name.split_once('|').unwrap_or((&spec.name, ""));
         match name {
-            "ping" => self.ping(args),
+            "ping" => ping(args, node),
             "echo" => Value::Bulk(args[1].clone()),
             "time" => time(node),
             "select" => self.select(&args[1]),
@@ -43,20 +45,12 @@ impl Session {
             "command" => table::command(args),
             "object" => crate::machine::redis::object_help(),
             "config" => self.config(args, node),
-            "info" => info::info(args, &node.facts(self.cluster)),
+            "info" => info::info(args, self.cluster, node),
             "cluster" => cluster::cluster(subcommand, args, self.cluster, node),
             "function" => function(args),
             "debug" => debug(args),
             "unwatch" => Value::OK,
             _ => Value::error(format!("ERR '{name}' is not supported on this connection")),
-        }
-    }
-
-    fn ping(&self, args: &[Bytes]) -> Value {
-        match args {
-            [_] => Value::Simple("PONG".into()),
-            [_, text] => Value::Bulk(text.clone()),
-            _ => Value::error("ERR wrong number of arguments for 'ping' command"),
         }
     }
 
@@ -268,7 +262,7 @@ fn client_list(options: &[Bytes], node: &dyn Node) -> Value {
             }
         }
         [option, ids @ ..] if option.eq_ignore_ascii_case(b"id") && !ids.is_empty() => {
-            let ids: Option<Vec<u64>> =
+            let ids: Option<BTreeSet<u64>> =
                 ids.iter().map(|id| integer(id).and_then(|id| u64::try_from(id).ok())).collect();
             match ids {
                 Some(ids) => text(node.registry().list(now_ms, |id| ids.contains(&id))),
@@ -276,6 +270,15 @@ fn client_list(options: &[Bytes], node: &dyn Node) -> Value {
             }
         }
         _ => Value::error(SYNTAX),
+    }
+}
+
+fn ping(args: &[Bytes], node: &dyn Node) -> Value {
+    match (args, node.registry().vitals.down()) {
+        ([_, _, _, ..], _) => Value::error("ERR wrong number of arguments for 'ping' command"),
+        (_, Some(why)) => Value::error(format!("CLUSTERDOWN {why}")),
+        ([_, text], None) => Value::Bulk(text.clone()),
+        (_, None) => Value::Simple("PONG".into()),
     }
 }
 

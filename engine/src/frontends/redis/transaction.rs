@@ -2,6 +2,8 @@
 //! versions of the watched keys. If the configuration allows it, a transaction over several shards becomes one
 //! program for each of them.
 
+use std::sync::atomic::Ordering;
+
 use bytes::Bytes;
 use net::protocol::{PROGRAM_ARGS_MAX, ProgramCommand, Watched};
 use net::resp::Value;
@@ -12,6 +14,7 @@ use super::data::{ARGUMENT_BYTES, CROSS_SLOT, is_write, pieces, slots_of, splitt
 use super::session::{Node, Session, integer};
 use crate::access::User;
 use crate::access::permission::Checked;
+use crate::cluster::level;
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::CommandSpec;
 use crate::width::usize_of;
@@ -24,6 +27,12 @@ const ONE_SLOT_NEEDED: &str = "CROSSSLOT Keys in the transaction don't hash to t
                                that uses several keys at once, give them a common {hash tag}";
 /// Limit on the watched keys of a session.
 const WATCHED_MAX: usize = 1024;
+/// Limit on the memory of the replies that the session builds for a transaction, unless two values may take more.
+const OWN_REPLIES_BYTES_MAX: usize = 16 << 20;
+/// Minimum cost of a report about the node. Even a short one may take a millisecond, and a transaction has no pauses.
+const REPORT_BYTES_MIN: usize = 128 << 10;
+/// A reply up to this size is never replaced by an error, which would save nothing.
+const SHORT_REPLY_BYTES: usize = 128;
 
 /// A transaction after `MULTI`.
 #[derive(Debug, Default)]
@@ -92,15 +101,17 @@ impl Session {
         // A key that is already watched keeps its version, so that changes since then are detected.
         let known =
             |key: &Bytes| self.watched.iter().any(|(other, held, _)| *other == namespace && held == key);
-        let keys: Vec<Bytes> = args[1..].iter().filter(|key| !known(key)).cloned().collect();
+        let keys: Vec<Bytes> = args[1..].iter().filter(|key| !known(key)).map(|key| detached(key)).collect();
         if self.watched.len() + keys.len() > WATCHED_MAX {
             return Action::Reply(Value::error(format!("ERR more than {WATCHED_MAX} keys watched")));
         }
         if keys.is_empty() {
             return Action::Reply(Value::OK);
         }
+        let name: &[u8] = if records_removals(node) { b"RINGKV.WATCH" } else { b"RINGKV.VERSION" };
         let calls = keys.iter().map(|key| {
-            let commands = vec![ProgramCommand { namespace, args: version_of(key) }];
+            let commands =
+                vec![ProgramCommand { namespace, args: vec![Bytes::from_static(name), key.clone()] }];
             let slot = slot_of(key);
             self.program(commands, Vec::new(), false, slot, Slots::Key(slot, key.clone()), node)
         });
@@ -134,7 +145,7 @@ impl Session {
             ));
         }
         if !transaction.is_aborted {
-            transaction.commands.push((spec, args));
+            transaction.commands.push((spec, args.iter().map(|arg| detached(arg)).collect()));
         }
         Action::Reply(Value::Simple("QUEUED".into()))
     }
@@ -167,13 +178,14 @@ impl Session {
         let mut program = Vec::new();
         let mut parts = Vec::with_capacity(transaction.commands.len());
         let mut write = false;
+        let mut own = OwnReplies::new(node);
         for (spec, args) in transaction.commands {
             if spec.has_keys() {
                 write |= is_write(spec);
                 program.push(ProgramCommand { namespace: self.namespace, args });
                 parts.push(None);
             } else {
-                parts.push(Some(self.local(spec, &args, node)));
+                parts.push(Some(own.build(spec, || self.local(spec, &args, node))));
             }
         }
         let Some(&slot) = slots.first() else { return Action::Execute(None, parts) };
@@ -209,10 +221,11 @@ impl Session {
             return None;
         }
         let mut programs: Vec<ShardProgram> = Vec::new();
+        let mut own = OwnReplies::new(node);
         let mut parts = Vec::with_capacity(transaction.commands.len());
         for (spec, args) in transaction.commands {
             if !spec.has_keys() {
-                parts.push(Part::Known(self.local(spec, &args, node)));
+                parts.push(Part::Known(own.build(spec, || self.local(spec, &args, node))));
                 continue;
             }
             let slots = slots_of(spec, &args);
@@ -253,6 +266,66 @@ impl Session {
         });
         Some(Action::ExecuteEach(calls.collect(), parts))
     }
+}
+
+/// The budget for the replies of a transaction that the session builds itself. They are in memory together.
+struct OwnReplies {
+    bytes_left: usize,
+    bytes_max: usize,
+}
+
+impl OwnReplies {
+    fn new(node: &dyn Node) -> OwnReplies {
+        let bytes_max = OWN_REPLIES_BYTES_MAX.max(2 * node.value_bytes_max());
+        OwnReplies { bytes_left: bytes_max, bytes_max }
+    }
+
+    /// Returns the reply of a command, or an error if it exceeds the budget. Reports are then no longer executed; all other
+    /// commands are, because later ones may depend on them.
+    fn build(&mut self, spec: &CommandSpec, execute: impl FnOnce() -> Value) -> Value {
+        let command = spec.name.split('|').next().unwrap_or_default();
+        let is_report = matches!(command, "acl" | "cluster" | "command" | "config" | "info")
+            || spec.name == "client|list";
+        let bytes_min = if is_report { REPORT_BYTES_MIN } else { 0 };
+        if self.bytes_left >= bytes_min {
+            let reply = execute();
+            let bytes = memory_of(&reply).max(bytes_min);
+            let fits = bytes <= self.bytes_left.max(SHORT_REPLY_BYTES);
+            self.bytes_left = self.bytes_left.saturating_sub(bytes);
+            if fits {
+                return reply;
+            }
+        }
+        Value::error(format!("ERR the replies are longer than {} bytes in total", self.bytes_max))
+    }
+}
+
+fn memory_of(reply: &Value) -> usize {
+    let own = match reply {
+        Value::Bulk(bytes) | Value::Verbatim { text: bytes, .. } => bytes.len(),
+        Value::Simple(text) => text.len(),
+        Value::Error(text) | Value::BigNumber(text) => text.len(),
+        Value::Array(values) | Value::Set(values) | Value::Push(values) => values.iter().map(memory_of).sum(),
+        Value::Map(pairs) => pairs.iter().map(|(key, value)| memory_of(key) + memory_of(value)).sum(),
+        Value::Null | Value::NullArray | Value::Integer(_) | Value::Double(_) | Value::Boolean(_) => 0,
+    };
+    own + size_of::<Value>()
+}
+
+/// Copies an argument that the session keeps. A slice would keep the whole receive buffer alive, which may be mostly the
+/// data of other connections.
+fn detached(arg: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(arg)
+}
+
+/// True if all nodes can tell whether an absent key was written and removed again.
+fn records_removals(node: &dyn Node) -> bool {
+    // The answer is kept, because the map is copied for each look at it.
+    let known = &node.registry().records_removals;
+    if !known.load(Ordering::Relaxed) && node.map().level >= level::REMOVALS {
+        known.store(true, Ordering::Relaxed);
+    }
+    known.load(Ordering::Relaxed)
 }
 
 /// Returns the namespace of a valid `SELECT`.

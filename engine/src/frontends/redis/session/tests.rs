@@ -1,3 +1,5 @@
+mod habits;
+
 use net::map::{NodeInfo, ReplicaInfo, ShardInfo, SlotRange};
 use net::protocol::{Access, Mutation, Op};
 use net::slot::slot_of;

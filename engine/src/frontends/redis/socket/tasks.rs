@@ -1,5 +1,7 @@
 //! Commands over all keys of a namespace, executed page by page and shard by shard.
 
+mod keyspace;
+
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -17,10 +19,9 @@ use super::RedisServer;
 use super::answers::failed;
 use crate::convert::SEVERAL_SHARDS;
 use crate::driver::gateway::{GatewayError, Mode};
-use crate::frontends::redis::key_counts::{CHECK_PAUSE, KeyCounts, Keys};
-use crate::frontends::redis::{Node, Task, info};
+use crate::frontends::redis::Task;
 use crate::machine::HashPosition;
-use crate::machine::redis::{NAMESPACES, glob};
+use crate::machine::redis::glob;
 use crate::width::usize_of;
 
 /// Number of keys per page.
@@ -34,6 +35,11 @@ const USERS_WAIT_MAX: Duration = Duration::from_secs(1);
 const USERS_PAUSE: Duration = Duration::from_millis(2);
 /// Memory of a key in addition to its bytes.
 const KEY_OVERHEAD_BYTES: usize = 64;
+/// Limit on the pattern of `KEYS` and `SCAN`. One step of a match may read all of it.
+const PATTERN_BYTES_MAX: usize = 128 << 10;
+/// Work of matching between two pauses, less than a millisecond, and the length of a pause.
+const MATCH_STEPS_MAX: usize = 256 << 10;
+const MATCH_PAUSE: Duration = Duration::from_millis(1);
 
 /// Runs a command that takes several steps, and returns its reply.
 pub(super) async fn run(server: Rc<RedisServer>, cluster: bool, task: Task) -> Value {
@@ -128,13 +134,17 @@ impl Tasks {
         pattern: &[u8],
         consistency: ReadConsistency,
     ) -> Result<Value, Value> {
+        let mut filter = Filter::new(pattern)?;
         let mut keys = Vec::new();
         let mut bytes = 0;
         let mut next = Some(slot_start(0));
         while let Some(start) = next {
             let (items, rest) = self.step(namespace, start, PAGE_KEYS, consistency).await?;
             next = rest;
-            for item in items.iter().filter(|item| glob::matches(pattern, &item.key, false)) {
+            for item in &items {
+                if !filter.accepts(&item.key).await {
+                    continue;
+                }
                 bytes += item.key.len() + KEY_OVERHEAD_BYTES;
                 // The key is copied, because a slice would keep the whole page in memory.
                 keys.push(Value::Bulk(Bytes::copy_from_slice(&item.key)));
@@ -158,6 +168,7 @@ impl Tasks {
         let Some(mut at) = HashPosition::of_cursor(cursor) else {
             return Err(Value::error("ERR invalid cursor"));
         };
+        let mut filter = Filter::new(pattern.as_deref().unwrap_or(b"*"))?;
         let mut keys = Vec::new();
         let mut left = count.min(PAGE_KEYS * 10);
         let cursor = loop {
@@ -171,9 +182,11 @@ impl Tasks {
             }
             let (items, next) = self.page(namespace, shard, at.wire(), left, consistency).await?;
             left = left.saturating_sub(u32::try_from(items.len()).unwrap_or(u32::MAX));
-            let wanted = |key: &[u8]| any && pattern.as_ref().is_none_or(|it| glob::matches(it, key, false));
-            let wanted = items.into_iter().map(|item| item.key).filter(|key| wanted(key));
-            keys.extend(wanted.map(Value::Bulk));
+            for item in items {
+                if any && filter.accepts(&item.key).await {
+                    keys.push(Value::Bulk(item.key));
+                }
+            }
             let Some(next) = next else { break 0 };
             at = HashPosition::of_wire(&next).ok_or_else(unexpected)?;
         };
@@ -198,24 +211,17 @@ impl Tasks {
         shards: &[(u32, SlotRange)],
         consistency: ReadConsistency,
     ) -> Result<u64, Value> {
-        let width = self.counted_slots();
         let count = |(shard, slots): (u32, SlotRange)| {
             let tasks = self.clone();
             glommio::spawn_local(async move {
                 let mut sum = 0;
-                let mut first = slots.first;
-                loop {
-                    let last = slots.last.min(first.saturating_add(width - 1));
-                    let op = Op::Count { slots: SlotRange { first, last }, consistency };
-                    match tasks.ask(namespace, shard, first, op).await? {
+                for slots in tasks.counted_parts(slots) {
+                    match tasks.ask(namespace, shard, slots.first, Op::Count { slots, consistency }).await? {
                         Answer::Counted { count } => sum += count,
                         _ => return Err(unexpected()),
                     }
-                    if last == slots.last {
-                        return Ok(sum);
-                    }
-                    first = last + 1;
                 }
+                Ok(sum)
             })
         };
         let counts: Vec<_> = shards.iter().copied().map(count).collect();
@@ -226,12 +232,14 @@ impl Tasks {
         Ok(sum)
     }
 
-    /// Returns the number of slots whose keys one request may count, so that it is answered in time.
-    fn counted_slots(&self) -> u16 {
+    /// Divides the slots of a shard into parts whose keys one request may count, so that it is answered in time.
+    fn counted_parts(&self, whole: SlotRange) -> impl Iterator<Item = SlotRange> + use<> {
         let (keys, slots) = self.keys_here();
         // Without statistics, all slots of a shard are counted at once.
         let width = if slots == 0 { u64::MAX } else { COUNTED_KEYS_MAX * u64::from(slots) / keys.max(1) };
-        u16::try_from(width).unwrap_or(SLOT_COUNT).clamp(1, SLOT_COUNT)
+        let width = u16::try_from(width).unwrap_or(SLOT_COUNT).clamp(1, SLOT_COUNT);
+        let part = move |first: u16| SlotRange { first, last: whole.last.min(first + width - 1) };
+        (whole.first..=whole.last).step_by(width.into()).map(part)
     }
 
     /// Returns the estimated number of keys in the replicas of this node, and the number of their slots.
@@ -312,11 +320,14 @@ impl Tasks {
 
     /// Deletes all keys page by page, with all shards in parallel.
     async fn flush(&self, namespace: Option<u8>) -> Result<Value, Value> {
-        let namespaces = namespace.map_or(0..NAMESPACES, |namespace| namespace..namespace + 1);
         let mut under_way = Vec::new();
-        for (_, slots) in self.shards() {
-            let (tasks, namespaces) = (self.clone(), namespaces.clone());
+        for (shard, slots) in self.shards() {
+            let tasks = self.clone();
             under_way.push(glommio::spawn_local(async move {
+                let namespaces = match namespace {
+                    Some(namespace) => vec![namespace],
+                    None => tasks.used_namespaces(shard, slots).await?,
+                };
                 for namespace in namespaces {
                     tasks.flush_slots(namespace, slots).await?;
                 }
@@ -392,41 +403,32 @@ impl Tasks {
         }
         Ok(if removes { number(changed) } else { Value::OK })
     }
+}
 
-    async fn keyspace(&self, text: String) -> Result<Value, Value> {
-        let counts = self.key_counts();
-        if counts.begin() {
-            let tasks = self.clone();
-            glommio::spawn_local(async move { tasks.key_counts().end(tasks.count_all().await) }).detach();
+/// Matches keys against a pattern. That takes up to the product of their lengths, so it pauses in between, also within one
+/// key: Raft and the other clients of the core must go on.
+struct Filter<'a> {
+    pattern: &'a [u8],
+    steps_left: usize,
+}
+
+impl Filter<'_> {
+    fn new(pattern: &[u8]) -> Result<Filter<'_>, Value> {
+        if pattern.len() > PATTERN_BYTES_MAX {
+            return Err(Value::error(format!("ERR a pattern may have at most {PATTERN_BYTES_MAX} bytes")));
         }
-        let begun = Instant::now();
-        while counts.is_worth_waiting(begun.elapsed()) {
-            glommio::timer::sleep(CHECK_PAUSE).await;
-        }
-        let keys = counts.last().unwrap_or_else(|| self.estimate());
-        Ok(info::keyspace(text, &keys))
+        Ok(Filter { pattern, steps_left: MATCH_STEPS_MAX })
     }
 
-    fn key_counts(&self) -> &KeyCounts {
-        let registry = self.server.registry();
-        if self.cluster { &registry.led_keys } else { &registry.all_keys }
-    }
-
-    async fn count_all(&self) -> Option<Keys> {
-        let mut keys = Keys::default();
-        for (namespace, count) in (0..).zip(&mut keys) {
-            *count = self.size(namespace, ReadConsistency::Stale).await.ok()?;
+    async fn accepts(&mut self, key: &[u8]) -> bool {
+        let mut matching = glob::Matching::new(self.pattern, key, false);
+        loop {
+            if let Some(is_match) = matching.advance(&mut self.steps_left) {
+                return is_match;
+            }
+            // A timer, because a task that only yields runs again before the executor looks for input.
+            glommio::timer::sleep(MATCH_PAUSE).await;
+            self.steps_left = MATCH_STEPS_MAX;
         }
-        Some(keys)
-    }
-
-    /// Returns the number of keys as estimated by the storage engines, which do not know the namespaces.
-    fn estimate(&self) -> Keys {
-        let (keys, slots) = self.keys_here();
-        let asked =
-            self.shards().iter().map(|(_, slots)| u64::from(slots.last - slots.first) + 1).sum::<u64>();
-        let mut estimate = Keys::default();
-        estimate[0] = keys * asked / u64::from(slots).max(1);
-        estimate
     }
 }
