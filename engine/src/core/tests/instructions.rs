@@ -93,6 +93,12 @@ fn hot_paths_take_no_more_instructions_than_recorded() {
         .arg(env::current_exe().expect("the test binary"))
         .arg("hot_paths_take")
         .env(COUNTING, "1")
+        // jemalloc trims its thread cache and returns memory at intervals of real time. That work would be counted, and it
+        // decides which later allocations are slow, or must be copied to grow.
+        .env(
+            "MALLOC_CONF",
+            "experimental_tcache_gc:false,dirty_decay_ms:-1,muzzy_decay_ms:-1,abort_conf:true",
+        )
         // From a length that depends on the CPU, glibc uses `rep`, which counts as one instruction per byte.
         .env(
             "GLIBC_TUNABLES",
