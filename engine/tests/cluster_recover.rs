@@ -442,3 +442,32 @@ fn a_single_node_that_cannot_start_is_recovered_without_loss() {
     cluster.wait_until_all_shards_have_leaders();
     has_all(&cluster, &[1], &written);
 }
+
+#[test]
+fn a_replica_from_before_a_split_gives_its_keys_to_both_halves() {
+    let mut cluster = Cluster::start(Settings { shards: 2, ..Settings::default() });
+    let written = write(&cluster, &ALL, 1..100);
+    wait_until_applied(&cluster);
+    stop(&mut cluster, 1);
+    let data = cluster.node(1).data_dir();
+    let before = data.with_extension("before");
+    assert!(Command::new("cp").arg("-a").args([&data, &before]).status().expect("cp runs").success());
+    cluster.node_mut(1).start();
+    cluster.wait_until_all_caught_up(SOON);
+    harness::cut_at(&cluster, 8000);
+    until("node 2 to save the new map", SOON, || {
+        let saved = engine::data_dir::map_file::read(&cluster.node(2).data_dir()).expect("a map");
+        saved.filter(|map| map.shards.len() == 4).map(drop).ok_or_else(String::new)
+    });
+    cluster.kill_all();
+
+    // Node 1 has missed the split, but has the map that lists the child.
+    cluster.node_mut(1).wipe();
+    fs::rename(before, &data).expect("it was copied");
+    fs::copy(cluster.node(2).data_dir().join("cluster.map"), data.join("cluster.map")).expect("a file");
+    let (code, said) = recover(&cluster, 1, &["--yes"]);
+    assert!(code == Some(0) && !said.contains("all keys"), "{said}");
+    cluster.node_mut(1).start();
+    cluster.wait_until_all_shards_have_leaders();
+    has_all(&cluster, &[1], &written);
+}

@@ -138,6 +138,20 @@ pub fn founders(map: &ClusterMap, shard: u32) -> raft::ConfState {
     raft::ConfState { voters: founders.iter().map(id).collect(), ..raft::ConfState::default() }
 }
 
+/// Returns the slots of a shard before its first split. The children of splits have no founders, and a shard keeps its
+/// first slot, so the slots end where those of the next founding shard begin. For a child, returns its slots in the map.
+pub fn founding_slots(map: &ClusterMap, shard: u32) -> Option<SlotRange> {
+    let info = map.shard(shard)?;
+    let slots = info.slots?;
+    if info.plan.founders.is_empty() {
+        return Some(slots);
+    }
+    let founding = map.shards.iter().filter(|other| !other.plan.founders.is_empty());
+    let next =
+        founding.filter_map(|other| Some(other.slots?.first)).filter(|first| *first > slots.first).min();
+    Some(SlotRange { first: slots.first, last: next.unwrap_or(SLOT_COUNT) - 1 })
+}
+
 /// Returns the nodes whose replicas vote, or will vote after the current membership change, ordered by id.
 pub fn voter_nodes(members: &raft::ConfState) -> Vec<u64> {
     let mut nodes: Vec<u64> = members.voters.iter().map(|id| replica_id::node_of(id.0)).collect();
@@ -162,6 +176,29 @@ mod tests {
             }
             assert_eq!(next, u32::from(SLOT_COUNT));
         }
+    }
+
+    #[test]
+    fn founding_slots_include_those_of_all_later_children() {
+        let shard = |id, first, last, founders: &[u64]| ShardInfo {
+            id,
+            slots: (id != META_SHARD).then_some(SlotRange { first, last }),
+            plan: ShardPlan { founders: founders.to_vec(), ..ShardPlan::default() },
+            ..ShardInfo::default()
+        };
+        // Shard 1 was split twice, and shard 2 once.
+        let shards = vec![
+            shard(0, 0, 0, &[1]),
+            shard(1, 0, 99, &[1]),
+            shard(2, 8192, 8999, &[1]),
+            shard(3, 200, 8191, &[]),
+            shard(4, 100, 199, &[]),
+            shard(5, 9000, 16383, &[]),
+        ];
+        let map = ClusterMap { shards, ..ClusterMap::default() };
+        let found =
+            [0, 1, 2, 4, 9].map(|shard| founding_slots(&map, shard).map(|slots| (slots.first, slots.last)));
+        assert_eq!(found, [None, Some((0, 8191)), Some((8192, 16383)), Some((100, 199)), None]);
     }
 
     #[test]

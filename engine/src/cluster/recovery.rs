@@ -321,7 +321,8 @@ fn source<'a>(
     };
     let has_keys = |(_, replica): &Candidate<'a>| {
         let (Some(held), Some(wanted)) = (replica.held_slots, info.slots) else { return false };
-        held.first <= wanted.first && held.last >= wanted.last
+        // A replica that still waits for its first snapshot has no keys.
+        replica.last.1 > 0 && held.first <= wanted.first && held.last >= wanted.last
     };
     let own = all().filter(|(_, replica)| replica.shard == info.id && replica.last.1 > 0);
     best(own.collect()).or_else(|| best(all().filter(has_keys).collect()))

@@ -190,6 +190,12 @@ fn a_lost_child_is_recovered_from_an_older_replica_of_its_parent() {
     let child = plan.shards.last().expect("the child");
     assert_eq!((child.node, child.source.as_ref()), (1, Some(&old.replicas[1])));
     assert_eq!(child.loss, later(&NODES));
+
+    // Node 1 has the new map, and an empty replica of the child that waits for a snapshot.
+    let mut returned = Report { map: split.clone(), ..old.clone() };
+    returned.replicas.push(replica(&split, id, (0, 0)));
+    let plan = plan_of(&[returned]).expect("a plan");
+    assert_eq!(plan.shards.last().expect("the child").source.as_ref(), Some(&old.replicas[1]));
 }
 
 #[test]

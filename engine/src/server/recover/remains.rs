@@ -301,8 +301,9 @@ impl CoreData<'_> {
         let stream = place.stream();
         let opened = self.open(place, &placement::founders(map, shard), problems)?;
         let Some(Opened { store, machine, damaged_parts }) = opened else { return Ok(None) };
+        // A replica without a record of its slots has applied no split, however many the map has.
         let held_slots =
-            machine.domain().map(|domain| domain.slots).or(map.shard(shard).and_then(|info| info.slots));
+            machine.domain().map(|domain| domain.slots).or_else(|| placement::founding_slots(map, shard));
         let mut end = End::of(&machine, held_slots);
         let is_complete = end.follow(self.log, stream, self.supported)?;
         let has_log = self.log.is_some_and(|log| log.streams().contains(&stream));
