@@ -8,6 +8,8 @@ use net::protocol::{Answer, ClusterAccount, ClusterOp, Refusal, Reply, Request};
 use net::types::RequestId;
 use raft::{Index, Nanos, Term};
 
+mod confirm;
+
 use super::{Core, Effect, Origin, usize_of};
 use crate::access::users;
 use crate::cluster::controller::{Controller, View};
@@ -30,6 +32,8 @@ pub(super) struct Control {
     due: bool,
     /// The change that was proposed and is not applied yet.
     under_way: Option<Proposed>,
+    /// The answers that wait until this core knows that it still leads, oldest first.
+    unconfirmed: Vec<confirm::Unconfirmed>,
 }
 
 /// A change that was proposed.
@@ -75,6 +79,7 @@ impl Core {
             return self.reset_control();
         }
         self.settle_change();
+        self.confirm_answers();
         let due = self.control.due || self.clocks.every(LOOK_TICKS);
         if !due || self.control.under_way.is_some() || self.shutdown.is_some() {
             return;
@@ -119,6 +124,7 @@ impl Core {
         }
         self.control.controller = Controller::default();
         self.control.led = None;
+        self.refuse_unconfirmed();
         // Another leader may still apply the change.
         if let Some((origin, id)) = self.control.under_way.take().and_then(|proposed| proposed.waiter) {
             let reply = Reply { id, result: Err(Refusal::Timeout) };
@@ -216,13 +222,13 @@ impl Core {
         account
     }
 
-    /// Handles a cluster operation. Returns the answer; `None` if it follows when the change is applied.
+    /// Handles a cluster operation. Unless it is refused here, its answer is an effect, now or later.
     pub(super) fn administer_cluster(
         &mut self,
         origin: Origin,
         request: &Request,
         op: &ClusterOp,
-    ) -> Result<Option<Answer>, Refusal> {
+    ) -> Result<(), Refusal> {
         if request.shard != META_SHARD {
             return Err(Refusal::Invalid {
                 why: "cluster operations must be sent to the meta shard".to_owned(),
@@ -239,6 +245,22 @@ impl Core {
             return Err(Refusal::Busy { retry_after_ms: 50 });
         }
         self.settle_change();
+        match self.decide(origin, request, op).transpose() {
+            None => Ok(()),
+            Some(Err(busy @ Refusal::Busy { .. })) => Err(busy),
+            Some(result) => self.answer_when_confirmed(origin, Reply { id: request.id, result }),
+        }
+    }
+
+    /// Returns the answer to a cluster operation according to this core's map; `None` if it follows when the change is
+    /// applied.
+    fn decide(
+        &mut self,
+        origin: Origin,
+        request: &Request,
+        op: &ClusterOp,
+    ) -> Result<Option<Answer>, Refusal> {
+        let epoch = self.map.epoch;
         if let ClusterOp::Map { epoch } = op {
             return self.map_of(*epoch).map(|account| Some(Answer::Cluster(Box::new(account))));
         }

@@ -158,12 +158,7 @@ impl Core {
                 self.answer(origin, request, Ok(answer));
                 return Ok(());
             }
-            Op::Cluster(op) => {
-                if let Some(answer) = self.administer_cluster(origin, request, op)? {
-                    self.answer(origin, request, Ok(answer));
-                }
-                return Ok(());
-            }
+            Op::Cluster(op) => return self.administer_cluster(origin, request, op),
             Op::ClusterMap | Op::Status => unreachable!("answered before"),
         };
         self.read(origin, request, query, consistency)

@@ -85,6 +85,8 @@ fn a_leader_that_was_paused_does_not_take_the_others_for_silent() {
     cluster.now = cluster.now.saturating_add(Nanos::from_millis(3_600_000));
     let asked = cluster.ask_shard(leader, Op::Cluster(ClusterOp::Map { epoch: None }), META_SHARD);
     cluster.settle();
+    // The answer is made at once, and waits for a new lease.
+    cluster.pass(300);
     match cluster.answer(leader, asked).expect("answered") {
         Ok(Answer::Cluster(account)) => assert_eq!(account.silent_ms, [].into()),
         other => panic!("{other:?}"),
@@ -128,4 +130,47 @@ fn a_replica_that_does_not_know_its_slots_yet_refuses_and_learns_them_from_the_m
     cluster.node(other).events.push_back(Event::Map(MapNews::Whole(Arc::new(map))));
     cluster.settle();
     assert_eq!(value(read(&mut cluster)).as_deref(), Some("v"));
+}
+
+#[test]
+fn a_leader_that_is_cut_off_answers_no_cluster_operation_from_its_own_map() {
+    let mut cluster = Cluster::new();
+    cluster.pass(20_000);
+    let leader = cluster.leader(META_SHARD).unwrap();
+    // Its process stands still while the others elect a successor, which adds a node.
+    cluster.cut.extend([leader, 9]);
+    cluster.node(leader).asleep = true;
+    cluster.pass(5_000);
+    let node = NodeInfo { id: 9, cores: 1, weight: 1, ..NodeInfo::default() };
+    operate(&mut cluster, &ClusterOp::Join { node }).expect("taken in");
+    cluster.node(leader).asleep = false;
+    let leave = ClusterOp::Leave { node: 9, stay: true, dry_run: false };
+    let asked = [ClusterOp::Users, ClusterOp::Map { epoch: None }, leave]
+        .map(|op| cluster.ask_shard(leader, Op::Cluster(op), META_SHARD));
+    cluster.pass(5_000);
+    for id in asked {
+        let answer = cluster.answer(leader, id).expect("answered");
+        assert!(matches!(answer, Err(Refusal::NotLeader { .. } | Refusal::Unavailable { .. })), "{answer:?}");
+    }
+}
+
+#[test]
+fn a_leader_without_leases_confirms_its_answers_by_an_entry() {
+    let mut cluster = Cluster::new();
+    cluster.pass(20_000);
+    let leader = cluster.leader(META_SHARD).unwrap();
+    // This node promises to hold no votes back, so the leader uses no lease.
+    let (node, level) = (leader % 3 + 1, crate::cluster::level::Level(0));
+    cluster.node(leader).events.push_back(Event::PeerLinked {
+        node,
+        vote_hold: Nanos::ZERO,
+        store: 0,
+        level,
+    });
+    cluster.settle();
+    let asked = cluster.ask_shard(leader, Op::Cluster(ClusterOp::Users), META_SHARD);
+    cluster.settle();
+    assert_eq!(cluster.answer(leader, asked), None);
+    cluster.pass(500);
+    assert!(matches!(cluster.answer(leader, asked), Some(Ok(Answer::Cluster(_)))));
 }
