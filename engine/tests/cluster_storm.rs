@@ -1,16 +1,19 @@
 //! All kinds of ordinary events at once, on real processes, repeatedly, and under load by every protocol:
 //! disks that fill up, blocked log output, wrong clocks, nodes that stall, signals, too many connections,
-//! and garbage. No process ends, no acknowledged write is lost, no read is stale, and no shard with a healthy
-//! majority is without writes for long.
+//! garbage, and restarts. Each node has two cores. No process ends by itself, no acknowledged write is lost, no
+//! read is stale, pipelines keep their order, and no shard with a healthy majority is without writes for long.
 //!
 //! ```text
 //!   storm/plan      schedule of the faults, drawn from the seed
 //!     fault         effect of each fault on a node, and its end
 //!     abuse         too many connections, garbage, and peers that do not belong to the cluster
+//!     restart       SIGTERM or kill -9, and the next start
 //!     site          the cluster: small disks, test clocks, pipes for logs
 //!   storm/load      clients that write and read, each with one access pattern
 //!     access        the client library, the two Redis ports, HTTP
 //!     probe, lock   stale reads and outages of each shard; locks that are held too long or too briefly
+//!     pipeline      the order of the commands in Redis pipelines
+//!     visitor       new connections to every port, also while a node starts
 //!     shared        shared state of the clients: acknowledged data and errors
 //!   storm/journal   timeline of faults and findings
 //! ```
@@ -52,7 +55,7 @@ const DEATHS_MAX: u32 = 10;
 const SECONDS: u64 = 60;
 
 /// Faults that are active in the test suite.
-const IN_SUITE: &str = "hangup,log,garbage,foreign,crowd,freeze,suspend,clock,disk,disks";
+const IN_SUITE: &str = "restart,kill,hangup,log,garbage,foreign,crowd,freeze,suspend,clock,disk,disks";
 
 /// Set by Ctrl-C: the run ends early and prints its results.
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
@@ -156,7 +159,7 @@ impl Storm {
     fn round(&mut self, plan: &mut Plan) {
         let leaders: Vec<u64> = self.site.cluster.leaders().unwrap_or_default().into_values().collect();
         for planned in plan.next(&leaders) {
-            self.active.push(Active::begin(&self.site, &self.journal, planned));
+            self.active.push(Active::begin(&mut self.site, &self.journal, planned));
         }
         while !self.active.is_empty() {
             self.watch();
@@ -164,8 +167,8 @@ impl Storm {
             let (over, active) = self.active.drain(..).partition(|active| all_end || active.is_over());
             self.active = active;
             let over: Vec<Active> = over;
-            over.into_iter().for_each(|active| active.end(&self.site, &self.journal));
-            self.active.iter_mut().for_each(|active| active.go_on(&self.site));
+            over.into_iter().for_each(|active| active.end(&mut self.site, &self.journal));
+            self.active.iter_mut().for_each(|active| active.go_on(&mut self.site, &self.journal));
             thread::sleep(Duration::from_millis(50));
         }
     }
@@ -332,7 +335,7 @@ fn nodes_survive_all_faults_at_the_same_time() {
     // SAFETY: the handler only stores to an atomic.
     unsafe { libc::signal(libc::SIGINT, interrupt as *const () as libc::sighandler_t) };
     storm::allow_many_descriptors();
-    let site = Site::start(Settings { value_bytes_max: 1 << 20, ..Settings::default() });
+    let site = Site::start(Settings { cores: 2, value_bytes_max: 1 << 20, ..Settings::default() });
     let journal = Arc::new(Journal::start(site.cluster.settings.nodes));
     let (faults, left_out) = choose(&site, &journal);
     let shared = Arc::new(Shared::new(Arc::clone(&journal), site.cluster.map(), 8));

@@ -132,26 +132,26 @@ impl Redis {
 
     /// Sends a command on a key. Errors of the server are returned as failures.
     pub fn command(&mut self, key: &str, words: &[&[u8]]) -> Outcome<Reply> {
-        let mut request = format!("*{}\r\n", words.len()).into_bytes();
-        for word in words {
-            request.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-            request.extend_from_slice(word);
-            request.extend_from_slice(b"\r\n");
+        let mut replies = self.pipeline(key, &encode(words), 1)?;
+        match replies.remove(0) {
+            Reply::Error(error) => Err(redis_failure(error)),
+            reply => Ok(reply),
         }
+    }
+
+    /// Sends `count` encoded commands for the shard of a key at once, and returns their replies. It follows a redirection
+    /// only if all commands get one.
+    pub fn pipeline(&mut self, key: &str, request: &[u8], count: usize) -> Outcome<Vec<Reply>> {
         let slot = slot_of(key.as_bytes());
         for _ in 0..REDIRECTS_MAX {
             let start = self.addresses[self.start % self.addresses.len()];
             let address = self.moved.get(&slot).copied().unwrap_or(start);
-            match self.exchange(address, &request) {
-                Ok(Reply::Error(error)) => match error.strip_prefix("MOVED ") {
-                    Some(rest) => {
-                        let leader = rest.split(' ').nth(1).and_then(|address| address.parse().ok());
-                        let leader = leader.ok_or_else(|| Failure::Unknown(error.clone()))?;
-                        self.moved.insert(slot, leader);
-                    }
-                    None => return Err(redis_failure(error)),
-                },
-                Ok(reply) => return Ok(reply),
+            match self.exchange(address, request, count) {
+                Ok(replies) => {
+                    let leaders: Option<Vec<SocketAddr>> = replies.iter().map(moved_to).collect();
+                    let Some(leaders) = leaders else { return Ok(replies) };
+                    self.moved.insert(slot, leaders[0]);
+                }
                 Err(failure) => {
                     self.open.remove(&address);
                     self.moved.remove(&slot);
@@ -164,7 +164,7 @@ impl Redis {
         Err(Failure::Refused(format!("sent on more than {REDIRECTS_MAX} times")))
     }
 
-    fn exchange(&mut self, address: SocketAddr, request: &[u8]) -> Outcome<Reply> {
+    fn exchange(&mut self, address: SocketAddr, request: &[u8], count: usize) -> Outcome<Vec<Reply>> {
         if let std::collections::hash_map::Entry::Vacant(place) = self.open.entry(address) {
             let connect = || {
                 let stream = TcpStream::connect_timeout(&address, PATIENCE)?;
@@ -177,9 +177,27 @@ impl Redis {
                 .insert(connect().map_err(|error: io::Error| Failure::Refused(format!("connect: {error}")))?);
         }
         let connection = self.open.get_mut(&address).expect("it was just made");
-        let answer = connection.get_ref().write_all(request).and_then(|()| read_reply(connection));
+        let answer = connection.get_ref().write_all(request);
+        let answer = answer.and_then(|()| (0..count).map(|_| read_reply(connection)).collect());
         answer.map_err(|error| Failure::Unknown(no_answer(&error)))
     }
+}
+
+/// Encodes a Redis command.
+pub fn encode(words: &[&[u8]]) -> Vec<u8> {
+    let mut request = format!("*{}\r\n", words.len()).into_bytes();
+    for word in words {
+        request.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
+        request.extend_from_slice(word);
+        request.extend_from_slice(b"\r\n");
+    }
+    request
+}
+
+/// Returns the address to which a reply redirects.
+fn moved_to(reply: &Reply) -> Option<SocketAddr> {
+    let Reply::Error(error) = reply else { return None };
+    error.strip_prefix("MOVED ")?.split(' ').nth(1)?.parse().ok()
 }
 
 /// Describes an error. A read timeout appears as `WouldBlock`, which would mean nothing to readers.
@@ -194,7 +212,8 @@ fn absurd(command: &str, reply: &Reply) -> Failure {
     Failure::Absurd(format!("{command} is answered with {reply:?}"))
 }
 
-fn redis_failure(error: String) -> Failure {
+/// Classifies an error of the Redis ports.
+pub fn redis_failure(error: String) -> Failure {
     let in_doubt = ["INDETERMINATE", "ERR timed out", "ERR internal"];
     match in_doubt.iter().any(|begin| error.starts_with(begin)) {
         true => Failure::Unknown(error),

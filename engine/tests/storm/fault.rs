@@ -10,6 +10,7 @@ use super::abuse;
 use super::journal::Journal;
 use super::links;
 use super::plan::Planned;
+use super::restart::Restart;
 use super::site::Site;
 use crate::harness::{HostClock, Signal, clocks_missing};
 
@@ -45,11 +46,17 @@ pub enum Fault {
     Garbage,
     /// A process that is not a node uses the peer protocol.
     Foreign,
+    /// A node receives SIGTERM, and is started again.
+    Restart,
+    /// A node is killed, and is started again.
+    Kill,
 }
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Fault; 10] = [
+    pub const ALL: [Fault; 12] = [
+        Fault::Restart,
+        Fault::Kill,
         Fault::HangUp,
         Fault::Log,
         Fault::Garbage,
@@ -75,6 +82,8 @@ impl Fault {
             Fault::Crowd => "crowd",
             Fault::Garbage => "garbage",
             Fault::Foreign => "foreign",
+            Fault::Restart => "restart",
+            Fault::Kill => "kill",
         }
     }
 
@@ -96,14 +105,19 @@ impl Fault {
 
     /// True if the node cannot be expected to lead or serve during the fault.
     pub fn hurts(self) -> bool {
-        matches!(self, Fault::Disk | Fault::Clock | Fault::Freeze | Fault::Suspend)
+        matches!(
+            self,
+            Fault::Disk | Fault::Clock | Fault::Freeze | Fault::Suspend | Fault::Restart | Fault::Kill
+        )
     }
 
     /// True if the two faults cannot affect a node at the same time.
     pub fn excludes(self, other: Fault) -> bool {
         let disks = [Fault::Disk, Fault::Disks];
-        let frozen = [Fault::Freeze, Fault::Suspend];
-        [disks, frozen].iter().any(|group| group.contains(&self) && group.contains(&other))
+        let stopped = [Fault::Freeze, Fault::Suspend, Fault::Restart, Fault::Kill];
+        // SIGHUP ends any process in the moment between its start and its first instruction.
+        let signalled = [Fault::HangUp, Fault::Restart, Fault::Kill];
+        [&disks[..], &stopped, &signalled].iter().any(|group| group.contains(&self) && group.contains(&other))
     }
 
     /// Returns what this host lacks for the fault, if anything.
@@ -127,6 +141,8 @@ impl Fault {
             Fault::Crowd => format!("node {node} has more clients than descriptors"),
             Fault::Garbage => format!("garbage is sent to all ports of node {node}"),
             Fault::Foreign => format!("a foreign process sends peer messages to node {node}"),
+            Fault::Restart => format!("node {node} is sent SIGTERM and started again"),
+            Fault::Kill => format!("node {node} is killed and started again"),
         }
     }
 }
@@ -140,11 +156,12 @@ pub struct Active {
     last_done: Option<Instant>,
     stop: Arc<AtomicBool>,
     abuse: Option<JoinHandle<()>>,
+    restart: Option<Restart>,
 }
 
 impl Active {
     /// Starts a fault.
-    pub fn begin(site: &Site, journal: &Journal, planned: Planned) -> Active {
+    pub fn begin(site: &mut Site, journal: &Journal, planned: Planned) -> Active {
         let Planned { fault, node, lasts } = planned;
         let all = 1..=site.cluster.settings.nodes;
         let hurts: BTreeSet<u64> = match fault {
@@ -154,6 +171,8 @@ impl Active {
         };
         let event = journal.begin(fault.name(), format!("{}, for {lasts:.1?}", fault.describe(node)), hurts);
         let stop = Arc::new(AtomicBool::new(false));
+        let restart = matches!(fault, Fault::Restart | Fault::Kill)
+            .then(|| Restart::begin(site, node, fault == Fault::Kill, lasts / 4));
         let target = site.cluster.node(node);
         let mut abuse = None;
         match fault {
@@ -168,21 +187,24 @@ impl Active {
                 site.equipment(node).clock().shift(HostClock::Wall, HOUR, is_ahead(lasts));
             }
             Fault::Freeze | Fault::Suspend => site.signal(node, Signal::Stop),
-            Fault::HangUp => {}
+            Fault::HangUp | Fault::Restart | Fault::Kill => {}
             Fault::Crowd => abuse = Some(abuse::crowd(target, &stop)),
             Fault::Garbage => abuse = Some(abuse::garbage(target, &stop)),
             Fault::Foreign => abuse = Some(abuse::foreign(target, &stop)),
         }
-        Active { planned, event, since: Instant::now(), last_done: None, stop, abuse }
+        Active { planned, event, since: Instant::now(), last_done: None, stop, abuse, restart }
     }
 
     /// True if its time is over.
     pub fn is_over(&self) -> bool {
-        self.since.elapsed() >= self.planned.lasts
+        self.restart.as_ref().map_or(self.since.elapsed() >= self.planned.lasts, Restart::is_done)
     }
 
     /// Performs the actions that are due during the fault.
-    pub fn go_on(&mut self, site: &Site) {
+    pub fn go_on(&mut self, site: &mut Site, journal: &Journal) {
+        if let Some(restart) = &mut self.restart {
+            return restart.go_on(site, journal);
+        }
         let node = self.planned.node;
         match self.planned.fault {
             Fault::HangUp if self.last_done.is_none_or(|last| last.elapsed() >= HANG_UP_PACE) => {
@@ -198,7 +220,11 @@ impl Active {
     }
 
     /// Ends the fault.
-    pub fn end(self, site: &Site, journal: &Journal) {
+    pub fn end(mut self, site: &mut Site, journal: &Journal) {
+        while let Some(restart) = self.restart.as_mut().filter(|restart| !restart.is_done()) {
+            restart.go_on(site, journal);
+            std::thread::sleep(Duration::from_millis(50));
+        }
         let node = self.planned.node;
         self.stop.store(true, Ordering::Relaxed);
         if let Some(abuse) = self.abuse {
@@ -217,7 +243,8 @@ impl Active {
                 site.equipment(node).clock().shift(HostClock::Monotonic, self.since.elapsed(), false);
                 site.signal(node, Signal::Continue);
             }
-            Fault::HangUp | Fault::Crowd | Fault::Garbage | Fault::Foreign => {}
+            Fault::HangUp | Fault::Crowd | Fault::Garbage | Fault::Foreign | Fault::Restart | Fault::Kill => {
+            }
         }
         journal.end(self.event);
     }

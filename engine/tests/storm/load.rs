@@ -14,7 +14,7 @@ use engine::sim::history::{Action, Answer, End, Record};
 use super::access::{Access, Failure, Json, Library, Outcome, Redis, Reply};
 use super::random::Random;
 use super::shared::{Kept, Shared};
-use super::{lock, probe};
+use super::{lock, pipeline, probe, visitor};
 use crate::harness::{Cluster, Node, token_of, value_of};
 
 /// Number of registers in use.
@@ -100,6 +100,8 @@ impl Load {
         }
         load.threads.extend(probe::start(cluster, shared));
         load.threads.extend(lock::start(cluster, shared));
+        load.threads.extend(pipeline::start(cluster, shared, seed));
+        load.threads.extend(visitor::start(cluster, shared));
         load
     }
 

@@ -32,7 +32,7 @@ pub struct Site {
     /// The nodes.
     pub cluster: Cluster,
     equipment: Vec<Equipment>,
-    /// Nodes whose process has ended.
+    /// Nodes whose process has ended, or is being stopped.
     pub down: BTreeSet<u64>,
 }
 

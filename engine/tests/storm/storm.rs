@@ -7,11 +7,14 @@ mod journal;
 mod links;
 mod load;
 mod lock;
+mod pipeline;
 mod plan;
 mod probe;
 mod random;
+mod restart;
 mod shared;
 mod site;
+mod visitor;
 
 pub use fault::{Active, Fault};
 pub use journal::{Journal, Who};
