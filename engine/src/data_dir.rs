@@ -17,6 +17,7 @@
 pub mod contents;
 pub mod founding;
 pub mod identity;
+pub mod lineage;
 pub mod log_owner;
 pub mod map_file;
 pub mod offline;

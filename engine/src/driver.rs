@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use gateway::Gateway;
 use net::map::ClusterMap;
-use net::protocol::{Answer, Op};
+use net::protocol::{Answer, Op, Reply};
 use net::transport::ConnectionConfig;
 use net::types::Limits;
 use raft::Nanos;
@@ -45,6 +45,7 @@ mod stop;
 mod storage_threads;
 mod store_stats;
 mod transfers;
+mod users;
 
 pub use mesh::{ConnectionSlot, Cores, Mesh, MeshMessage, PortKind, Protocol};
 pub use node_state::{NodeState, Progress, State};
@@ -57,7 +58,7 @@ use crate::access::Guard;
 use crate::config::Config;
 use crate::convert;
 use crate::core::{Core, Effect, Event, ReadTask, Tuning};
-use crate::data_dir::identity::DataDir;
+use crate::data_dir::identity::{DataDir, StoreId};
 use crate::host::space::Space;
 use crate::store::StoreStats;
 use crate::width::usize_of;
@@ -129,6 +130,8 @@ const TURN_LOOK_EVENTS: u32 = 16;
 struct Driver {
     config: Arc<Config>,
     data: Arc<DataDir>,
+    /// The ids of the cluster from before its recovery. This copy spares the executor the lock of `data`.
+    former_ids: Vec<StoreId>,
     map: CurrentMap,
     /// The state of saving the map to disk; used by the first core.
     saving: presence::Saving,
@@ -208,6 +211,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
         space,
         finishing: Cell::new(false),
         stopped: Cell::new(false),
+        former_ids: data.former_ids(),
         data,
         map,
         saving: presence::Saving::default(),
@@ -265,7 +269,8 @@ impl Driver {
         glommio::spawn_local(self.clone().keep_store_stats()).detach();
         if self.mesh.core == 0 {
             glommio::spawn_local(self.clone().register_own_entry()).detach();
-            glommio::spawn_local(self.clone().learn_users()).detach();
+            glommio::spawn_local(self.clone().keep_users_current()).detach();
+            glommio::spawn_local(self.clone().save_founders()).detach();
             glommio::spawn_local(self.clone().look_for_newer_map()).detach();
         }
     }
@@ -275,6 +280,9 @@ impl Driver {
         while !self.stopped.get() {
             self.inbox.wait().await;
             self.turn();
+            if self.mesh.core == 0 {
+                self.doubt_users_if_cut_off();
+            }
             if self.inbox.end_turn() {
                 // The writes, flushes and apply tasks of this turn start before the next turn.
                 glommio::executor().yield_now().await;
@@ -290,8 +298,17 @@ impl Driver {
         core.handle(Event::Tick { now, wall_ms });
         let begun = Instant::now();
         let mut handled = 0u32;
+        let has_current_users = self.has_current_users();
         while let Some(event) = self.inbox.pop() {
-            core.handle(event);
+            if !has_current_users
+                && let Event::Request { origin, request } = &event
+                && users::needs_current_users(&request.op)
+            {
+                let reply = Reply { id: request.id, result: Err(users::unconfirmed()) };
+                self.perform(Effect::Reply { origin: *origin, reply });
+            } else {
+                core.handle(event);
+            }
             handled += 1;
             // Large answers take long to read, and are held in memory until the end of the turn.
             if handled.is_multiple_of(TURN_LOOK_EVENTS) && begun.elapsed() >= TURN_MAX {
@@ -313,6 +330,9 @@ impl Driver {
 
     /// Answers a read without a turn, if possible.
     fn read_now(&self, shard: u32, namespace: u8, op: &Op) -> Option<Answer> {
+        if !matches!(op, Op::Get { .. }) || !self.has_current_users() {
+            return None;
+        }
         self.core.borrow_mut().read_now(|| self.clock.read(), shard, namespace, op)
     }
 

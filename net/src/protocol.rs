@@ -12,6 +12,7 @@ mod checks;
 mod cluster;
 mod decode;
 mod encode;
+mod identity;
 pub mod position;
 mod program;
 
@@ -28,6 +29,8 @@ pub use decode::{
 };
 pub(crate) use encode::{Builder, piece_len};
 pub use encode::{Encoder, encode_map};
+pub(crate) use identity::Relation;
+pub use identity::{ClusterIdentity, decode_cluster_identity};
 pub use program::{Access, PROGRAM_ARGS_MAX, Program, ProgramCommand, Watched};
 
 use crate::credentials::Login;

@@ -23,6 +23,11 @@ pub struct Guard {
     table: Mutex<Table>,
     /// The epoch of the map that the users come from.
     epoch: AtomicU64,
+    /// Time since the start of the process, in milliseconds, until which the users count as current; 0 if they do not.
+    current_until_ms: AtomicU64,
+    /// Rises when the node finds that it has used outdated users, and again when the requests that it checked against
+    /// them are over. So it is odd in between.
+    outdated: AtomicU64,
     /// The node's audit log.
     pub audit: Audit,
 }
@@ -73,6 +78,29 @@ impl Guard {
     /// Returns the epoch of the map that the users come from; 0 while the node knows no users.
     pub fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Acquire)
+    }
+
+    /// True if no change of the users can have passed this node unnoticed. `now_ms` returns the time since the start of
+    /// the process.
+    pub fn is_current(&self, now_ms: impl FnOnce() -> u64) -> bool {
+        let until_ms = self.current_until_ms.load(Ordering::Acquire);
+        until_ms == u64::MAX || now_ms() < until_ms
+    }
+
+    /// Lets the users count as current until a time since the start of the process; `u64::MAX`: until the next call.
+    pub fn set_current_until(&self, until_ms: u64) {
+        self.current_until_ms.store(until_ms, Ordering::Release);
+    }
+
+    /// Begins or ends the time in which requests may be left that were checked against outdated users.
+    pub fn toggle_outdated(&self) {
+        self.outdated.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Returns a number that stays the same as long as the node finds no outdated users; `None` while requests may be
+    /// left that were checked against such users.
+    pub fn validity(&self) -> Option<u64> {
+        Some(self.outdated.load(Ordering::Acquire)).filter(|count| count.is_multiple_of(2))
     }
 
     /// Returns all users, ordered by name.

@@ -116,6 +116,9 @@ struct Identity {
     /// Timeline of the data.
     #[serde(default)]
     timeline: Timeline,
+    /// The ids by which clients knew the cluster before it was recovered: see [`super::lineage`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    former_ids: Vec<StoreId>,
     /// Storage engine of the replicas; `None` in directories of releases that did not record it.
     engine: Option<EngineKind>,
     /// Cores that have a log; `None` in directories of releases that did not record it.
@@ -273,6 +276,18 @@ impl DataDir {
         }
     }
 
+    /// Returns the ids by which clients knew the cluster before it was recovered.
+    pub fn former_ids(&self) -> Vec<StoreId> {
+        self.identity().former_ids.clone()
+    }
+
+    /// Records durably the directories of the founders, for a node that did not know them.
+    pub fn note_founders(&self, founders: &BTreeMap<u64, StoreId>) -> Result<(), DataDirError> {
+        self.change(|identity| {
+            identity.founders = founders.iter().map(|(node, store)| (node.to_string(), *store)).collect();
+        })
+    }
+
     /// Returns the cluster map saved last; `None` while the configuration determines the map.
     pub fn map(&self) -> Result<Option<ClusterMap>, MapFileError> {
         match map_file::read(&self.path)? {
@@ -425,6 +440,7 @@ impl Identity {
             mapped: false,
             joined: false,
             timeline: Timeline::FIRST,
+            former_ids: Vec::new(),
             engine: Some(config.storage.engine),
             logs: Some(BTreeSet::new()),
             access_checked: true,
@@ -433,12 +449,17 @@ impl Identity {
 }
 
 /// Writes, to the directory `dir`, the identity of a data directory that a recovery has made.
-pub fn write_recovered(dir: &Path, config: &Config, timeline: Timeline) -> io::Result<()> {
+pub fn write_recovered(
+    dir: &Path,
+    config: &Config,
+    timeline: Timeline,
+    former_ids: Vec<StoreId>,
+) -> io::Result<()> {
     let (store, stage) = (Some(draw_store()?), Some(Stage::Recovered));
     // The cluster may have changed since it was founded, so the configuration determines only this node. A recovered
     // node must start with the configuration that it had.
     let known = Identity { mapped: true, joined: true, access_checked: false, ..Identity::of(config) };
-    let identity = Identity { store, stage, timeline, ..known };
+    let identity = Identity { store, stage, timeline, former_ids, ..known };
     write_durably(&dir.join(NAME), &identity)
 }
 

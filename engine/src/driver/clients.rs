@@ -13,8 +13,8 @@ use std::time::Duration;
 use net::frame::{Frame, FrameError, FrameKind};
 use net::map::ClusterMap;
 use net::protocol::{
-    Answer, Encoder, ErrorCode, ErrorReport, HelloReply, PROTOCOL_VERSION, Refusal, Reply, Request,
-    decode_request,
+    Answer, ClusterIdentity, Encoder, ErrorCode, ErrorReport, HelloReply, PROTOCOL_VERSION, Refusal, Reply,
+    Request, decode_request,
 };
 use net::transport::connection::ReadError;
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff};
@@ -145,11 +145,18 @@ impl Clients {
     }
 
     /// Serves one connection whose hello has been read.
-    pub async fn serve(&self, handoff: Handoff, caller: Caller, hello: HelloReply, read_now: ReadNow<'_>) {
+    pub async fn serve(
+        &self,
+        handoff: Handoff,
+        caller: Caller,
+        hello: (HelloReply, Option<ClusterIdentity>),
+        read_now: ReadNow<'_>,
+    ) {
         let Ok(connection) = Connection::from_handoff(handoff, self.connection) else { return };
         let id = ConnectionId(self.next_id.replace(self.next_id.get() + 1));
         let (reader, sender) = connection.split();
-        let greeted = sender.append(|buffer| self.encoder.borrow_mut().hello_reply(&hello, buffer));
+        let greeted = sender
+            .append(|buffer| self.encoder.borrow_mut().hello_reply_of(&hello.0, hello.1.as_ref(), buffer));
         if !matches!(greeted, Ok(Ok(()))) {
             return;
         }

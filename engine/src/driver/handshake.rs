@@ -152,12 +152,26 @@ async fn greet(
     }
 }
 
-/// Returns why two nodes must not exchange messages, because their data belong to different timelines. A node
-/// with a new data directory has no timeline yet.
+/// Returns why two nodes must not exchange messages, because their data belong to different timelines, or to
+/// different clusters with the same name. A node with a new data directory has no timeline yet.
 pub(super) fn conflict(one: (u64, &StoreInfo), other: (u64, &StoreInfo)) -> Option<String> {
     let of = |(node, store): (u64, &StoreInfo)| (node, Timeline(store.timeline));
     let both = one.1.settled && other.1.settled;
-    both.then(|| timeline::conflict(of(one), of(other))).flatten()
+    both.then(|| timeline::conflict(of(one), of(other)).or_else(|| founded_apart(one, other))).flatten()
+}
+
+/// Returns a reason if both nodes have founded a cluster, but not the same one.
+fn founded_apart(one: (u64, &StoreInfo), other: (u64, &StoreInfo)) -> Option<String> {
+    let lists =
+        |info: &StoreInfo, of: &StoreInfo| info.founders.iter().any(|founder| founder.store == of.store);
+    let are_founders = lists(one.1, one.1) && lists(other.1, other.1);
+    (are_founders && !lists(one.1, other.1) && !lists(other.1, one.1)).then(|| {
+        format!(
+            "nodes {} and {} belong to different clusters with the same cluster.id; check the addresses in \
+             [[cluster.nodes]]",
+            one.0, other.0
+        )
+    })
 }
 
 /// Sends the identity of this node, and closes the connection.
@@ -170,4 +184,24 @@ pub(super) async fn answer_identity(connection: Connection, config: &Config, sto
         let _ = glommio::timer::timeout(FLUSH_TIMEOUT, async { Ok(sender.flushed().await) }).await;
     }
     sender.close();
+}
+
+#[cfg(test)]
+mod tests {
+    use net::peer::Founder;
+
+    use super::*;
+
+    #[test]
+    fn founders_of_different_clusters_exchange_no_messages() {
+        let info = |store, founders: [u64; 2]| {
+            let founders = (1..).zip(founders).map(|(node, store)| Founder { node, store }).collect();
+            StoreInfo { store, settled: true, founders, timeline: 0 }
+        };
+        let own = info(10, [10, 20]);
+        assert_eq!(conflict((1, &own), (2, &info(20, [10, 20]))), None);
+        assert_eq!(conflict((1, &own), (2, &info(21, [10, 20]))), None, "it replaces a lost directory");
+        let why = conflict((1, &own), (2, &info(21, [11, 21]))).expect("another cluster");
+        assert!(why.contains("different clusters"), "{why}");
+    }
 }

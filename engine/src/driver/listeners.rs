@@ -99,7 +99,8 @@ async fn admit_client(
 /// Serves a client whose hello was read by this core or another one.
 pub(super) fn serve_client(driver: &Rc<Driver>, handoff: Handoff, caller: Caller, slot: ConnectionSlot) {
     let map = driver.core.borrow().map();
-    let hello = greeting(driver.config.node.id, driver.mesh.core, &driver.limits, map);
+    let hello =
+        (greeting(driver.config.node.id, driver.mesh.core, &driver.limits, map), driver.cluster_identity());
     let driver = driver.clone();
     glommio::spawn_local(async move {
         let read_now = |request: &Request| driver.read_now(request.shard, request.namespace, &request.op);
@@ -121,7 +122,7 @@ async fn accept_peers(driver: Rc<Driver>, pending: Rc<PendingConnections>, liste
 
 /// Reads a peer's hello, and passes the connection to the core that it asks for.
 async fn admit_peer(driver: Rc<Driver>, pending: Rc<PendingConnections>, mut connection: Connection) {
-    let (level, own) = (driver.map.level(), &driver.peers.store);
+    let (level, own) = (driver.map.level(), &driver.peers.store());
     let cores_of = |node| driver.map.cores_of(node);
     let caller = Caller::new(&driver.clients.guard, "peer", connection.socket().peer_address());
     let hello = read_peer_hello(&driver.config, level, own, cores_of, &mut connection);
@@ -136,7 +137,7 @@ async fn admit_peer(driver: Rc<Driver>, pending: Rc<PendingConnections>, mut con
         }
     };
     if hello.purpose == Purpose::Identity {
-        let store = driver.peers.store.clone();
+        let store = driver.peers.store();
         return handshake::answer_identity(connection, &driver.config, store).await;
     }
     let Ok(handoff) = connection.into_handoff() else { return };

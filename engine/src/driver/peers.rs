@@ -83,7 +83,7 @@ pub(super) struct Peers {
     core: u32,
     map: CurrentMap,
     /// The identity of this node's data directory, as sent to other nodes.
-    pub store: StoreInfo,
+    store: RefCell<StoreInfo>,
     /// Time for which this node's replicas vote for no other candidate after they have heard from a leader.
     pub vote_hold: Nanos,
     pub connection: ConnectionConfig,
@@ -109,7 +109,7 @@ impl Peers {
             config,
             core,
             map,
-            store,
+            store: RefCell::new(store),
             vote_hold,
             connection,
             inbox,
@@ -139,6 +139,19 @@ impl Peers {
                 // It must not get anything of the new level.
                 link.sender.abort();
             }
+        }
+    }
+
+    /// Returns the identity of this node's data directory.
+    pub fn store(&self) -> StoreInfo {
+        self.store.borrow().clone()
+    }
+
+    /// Takes over the founders from a node of this cluster, if this node has joined later and knows none.
+    fn learn_founders(&self, theirs: &StoreInfo) {
+        let mut own = self.store.borrow_mut();
+        if own.founders.is_empty() && theirs.settled {
+            own.founders.clone_from(&theirs.founders);
         }
     }
 
@@ -243,6 +256,7 @@ impl Peers {
             match self.connect(node, core, &address).await {
                 Ok((reader, sender, reply)) => {
                     pause = REDIAL_MIN;
+                    self.learn_founders(&reply.store);
                     let PeerHelloReply { vote_hold_ms, level, .. } = reply;
                     let greeting = Greeting { vote_hold_ms, store: reply.store.store, level };
                     self.serve(node, core, reader, sender, greeting).await;
@@ -319,7 +333,7 @@ impl Peers {
             cluster_id: self.config.cluster.id.clone(),
             wants_core,
             purpose,
-            store: self.store.clone(),
+            store: self.store(),
             vote_hold_ms: self.vote_hold_ms(),
             level: level::supported(&self.config),
         }
@@ -331,7 +345,7 @@ impl Peers {
             version: PEER_VERSION,
             node: self.config.node.id,
             core: self.core,
-            store: self.store.clone(),
+            store: self.store(),
             vote_hold_ms: self.vote_hold_ms(),
             level: level::supported(&self.config),
         }
@@ -359,6 +373,7 @@ impl Peers {
             self.refusals.log(&refusal);
             return refuse(connection, &refusal).await;
         }
+        self.learn_founders(&hello.store);
         let (reader, sender) = connection.split();
         let reply = self.hello_reply();
         let sent = sender.append(|buffer| self.encoder.borrow_mut().hello_reply(&reply, buffer));

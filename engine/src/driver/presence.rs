@@ -8,14 +8,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use net::map::{ClusterMap, META_SHARD, NodeInfo};
-use net::protocol::{Answer, ClusterOp, Op, Refusal};
+use net::protocol::{Answer, ClusterIdentity, ClusterOp, Op, Refusal};
 use net::transport::client::Target;
+use net::{Client, ClientConfig};
 
-use super::gateway::{Gateway, GatewayError, Mode};
+use super::gateway::{Gateway, GatewayError, Mode, client_config};
 use super::{Driver, MeshMessage, join};
 use crate::cluster::placement::own_entry;
+use crate::cluster::timeline::Timeline;
 use crate::cluster::topology::{Change, ChangeKind};
+use crate::convert;
 use crate::core::{Event, MapNews};
+use crate::data_dir::lineage;
 
 /// Pause between two checks or attempts.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -143,20 +147,23 @@ impl Driver {
         self.mesh.broadcast(|| MeshMessage::Map(news.clone()));
     }
 
-    /// Lets a node that has started without users accept them once its map is current. Until then it may replay old
-    /// maps, with users that were removed since.
-    pub(super) async fn learn_users(self: Rc<Self>) {
-        let (gateway, guard) = (Gateway::new(self.clone()), &self.clients.guard);
-        let mut current = None;
-        while guard.epoch() == 0 {
-            match current {
-                Some(epoch) if self.map.epoch() >= epoch => guard.follow(&self.map.get()),
-                Some(_) => glommio::timer::sleep(PAUSE / 10).await,
-                None => match gateway.call(Mode::Proxy, 0, META_SHARD, Op::Cluster(ClusterOp::Users)).await {
-                    Ok(Answer::Cluster(account)) => current = Some(account.epoch),
-                    _ => glommio::timer::sleep(PAUSE).await,
-                },
-            }
+    /// Returns the identity of this node's cluster, if it knows one.
+    pub(super) fn cluster_identity(&self) -> Option<ClusterIdentity> {
+        lineage::identity(&convert::dir_status(self.peers.store()), &self.former_ids, &self.map.get())
+    }
+
+    /// Saves the founders of the cluster once another node has named them. They identify the cluster even if this node
+    /// is no longer in its map.
+    pub(super) async fn save_founders(self: Rc<Self>) {
+        // A recovered cluster has no founders: its timeline identifies it.
+        let own = self.data.dir_status();
+        let mut is_done = !own.founders.is_empty() || own.timeline != Timeline::FIRST;
+        while !is_done {
+            glommio::timer::sleep(PAUSE).await;
+            let (data, founders) = (self.data.clone(), convert::dir_status(self.peers.store()).founders);
+            // If the disk is full, a later attempt follows.
+            is_done = !founders.is_empty()
+                && glommio::executor().spawn_blocking(move || data.note_founders(&founders)).await.is_ok();
         }
     }
 
@@ -204,27 +211,46 @@ impl Driver {
         }
     }
 
-    async fn ask_other_nodes(self: &Rc<Self>, known: &ClusterMap) -> Option<ClusterMap> {
-        let client = Gateway::new(self.clone()).client().await.ok()?;
+    async fn ask_other_nodes(&self, known: &ClusterMap) -> Option<ClusterMap> {
         for node in known.nodes.iter().filter(|node| node.id != self.config.node.id) {
+            // Each address gets a client of its own, because another cluster may use it now.
+            let endpoints = vec![node.binary_addr.clone()];
+            let Ok(client) = Client::connect(ClientConfig { endpoints, ..client_config(self) }).await else {
+                continue;
+            };
             let target = Target::Endpoint(node.binary_addr.as_str().into());
             if let Ok(Answer::ClusterMap(map)) = client.call(target, Op::ClusterMap).await
                 && map.epoch > known.epoch
             {
-                // Another cluster may now use the address of a node of this cluster.
-                let dir_status = self.data.dir_status();
-                let own = own_entry(&self.config, dir_status.store.0);
-                match join::is_of_cluster(self.config.clone(), own, dir_status.timeline, &map).await {
+                match self.check_source(&client, &map).await {
                     Ok(()) => return Some(map),
-                    Err(why) => tracing::warn!(
-                        at = node.binary_addr,
-                        why,
-                        "ignoring a newer cluster map from a client port: no node confirms it through its peer port"
-                    ),
+                    Err(why) => {
+                        tracing::warn!(
+                            at = node.binary_addr,
+                            why,
+                            "ignoring a newer cluster map from a client port"
+                        );
+                    }
                 }
             }
         }
         None
+    }
+
+    /// Checks that a map which `client` has received belongs to this node's cluster.
+    async fn check_source(&self, client: &Client, map: &ClusterMap) -> Result<(), String> {
+        if let (Some(own), Some(theirs)) = (self.cluster_identity(), client.cluster_identity())
+            && !own.is_same(&theirs)
+        {
+            return Err(
+                "it belongs to another cluster, or only one of the two nodes was recovered".to_owned()
+            );
+        }
+        // Nodes of earlier releases name no cluster at their client ports.
+        let dir_status = self.data.dir_status();
+        let own = own_entry(&self.config, dir_status.store.0);
+        let confirmed = join::is_of_cluster(self.config.clone(), own, dir_status.timeline, map).await;
+        confirmed.map_err(|why| format!("no node confirms it through its peer port: {why}"))
     }
 }
 

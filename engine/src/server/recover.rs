@@ -35,10 +35,10 @@ use crate::cluster::recovery::{FORMAT, Plan, PlanError, RecoveredShard, Report, 
 use crate::cluster::replica_id::{self, FOUNDING};
 use crate::config::Config;
 use crate::data_dir::contents::{self, DRAFT};
-use crate::data_dir::identity::{self, DataDir, DataDirError, Stage};
+use crate::data_dir::identity::{self, DataDir, DataDirError, Stage, StoreId};
 use crate::data_dir::log_owner::{self, Verdict};
 use crate::data_dir::map_file::{self, MapFileError};
-use crate::data_dir::undone;
+use crate::data_dir::{lineage, undone};
 use crate::driver::join::{self, Running};
 use crate::host::{files, space};
 use crate::machine::split;
@@ -381,9 +381,11 @@ impl Recovery {
                 .map_err(|why| RecoverError::Shard { shard: shard.shard, why })?;
         }
         let draft = dir.join(DRAFT);
+        let former = lineage::identity(&self.data.dir_status(), &self.data.former_ids(), &self.report.map);
         let write = || {
+            let former_ids = former.iter().flat_map(|former| former.ids()).map(StoreId).collect();
             files::ensure_dir(&draft)?;
-            identity::write_recovered(&draft, &self.config, plan.timeline)?;
+            identity::write_recovered(&draft, &self.config, plan.timeline, former_ids)?;
             map_file::write(&draft, &plan.map)
         };
         space::wait_for_room("writing the cluster map", write).map_err(io_error(&draft))

@@ -10,11 +10,14 @@
 //!   its deadline is handled.
 //! - A write that may have reached a server is sent again only with the session stamp it had.
 //! - A write is reported as not executed only if none of its attempts can have been executed.
+//! - No request goes to a server that names another cluster, or an earlier timeline, than the first server did
+//!   (`identity`).
 //! - The first attempt of a write carries a recent position of its shard's log. Without one, it only asks for
 //!   the position, and no server executes it (`positions`).
 
 mod connections;
 mod health;
+mod identity;
 mod operations;
 mod outcome;
 mod positions;
@@ -24,7 +27,9 @@ mod stalls;
 
 use super::{ClientConfig, ClientError, ConnectError};
 use crate::map::{ClusterMap, RoutingTable};
-use crate::protocol::{Answer, HASH_ORDER, HelloReply, Mutation, Op, Oversize, Reply, Request};
+use crate::protocol::{
+    Answer, ClusterIdentity, HASH_ORDER, HelloReply, Mutation, Op, Oversize, Reply, Request,
+};
 use crate::slot::slot_of;
 use crate::types::{Nanos, RequestId};
 use connections::Connections;
@@ -157,6 +162,10 @@ pub struct ClientCore {
     /// The endpoints at which authentication failed during the search for the cluster, and the last reason.
     rejected: (BTreeSet<Arc<str>>, Option<String>),
     table: Option<RoutingTable>,
+    /// The cluster of this client; `None` until a server has named it.
+    identity: Option<ClusterIdentity>,
+    /// True if the client changes to a later timeline of its cluster.
+    follows_recoveries: bool,
     operations: Operations,
     connections: Connections,
     health: Health,
@@ -200,6 +209,8 @@ impl ClientCore {
             endpoints,
             rejected: Default::default(),
             table: None,
+            identity: None,
+            follows_recoveries: true,
             operations: Operations::default(),
             connections: Connections::default(),
             health: Health::new(config.retry_backoff_min, config.retry_backoff_max),

@@ -3365,6 +3365,137 @@ impl ::core::fmt::Debug for ClusterMap<'_> {
       ds.finish()
   }
 }
+pub enum ClusterIdentityOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct ClusterIdentity<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for ClusterIdentity<'a> {
+  type Inner = ClusterIdentity<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> ClusterIdentity<'a> {
+  pub const VT_TIMELINE: ::flatbuffers::VOffsetT = 4;
+  pub const VT_RECOVERIES: ::flatbuffers::VOffsetT = 6;
+  pub const VT_IDS: ::flatbuffers::VOffsetT = 8;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    ClusterIdentity { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args ClusterIdentityArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<ClusterIdentity<'bldr>> {
+    let mut builder = ClusterIdentityBuilder::new(_fbb);
+    builder.add_recoveries(args.recoveries);
+    builder.add_timeline(args.timeline);
+    if let Some(x) = args.ids { builder.add_ids(x); }
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn timeline(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(ClusterIdentity::VT_TIMELINE, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn recoveries(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(ClusterIdentity::VT_RECOVERIES, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn ids(&self) -> ::flatbuffers::Vector<'a, u64> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u64>>>(ClusterIdentity::VT_IDS, None).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for ClusterIdentity<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("timeline", Self::VT_TIMELINE, false)?
+     .visit_field::<u64>("recoveries", Self::VT_RECOVERIES, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u64>>>("ids", Self::VT_IDS, true)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct ClusterIdentityArgs<'a> {
+    pub timeline: u64,
+    pub recoveries: u64,
+    pub ids: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u64>>>,
+}
+impl<'a> Default for ClusterIdentityArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    ClusterIdentityArgs {
+      timeline: 0,
+      recoveries: 0,
+      ids: None, // required field
+    }
+  }
+}
+
+pub struct ClusterIdentityBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ClusterIdentityBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_timeline(&mut self, timeline: u64) {
+    self.fbb_.push_slot::<u64>(ClusterIdentity::VT_TIMELINE, timeline, 0);
+  }
+  #[inline]
+  pub fn add_recoveries(&mut self, recoveries: u64) {
+    self.fbb_.push_slot::<u64>(ClusterIdentity::VT_RECOVERIES, recoveries, 0);
+  }
+  #[inline]
+  pub fn add_ids(&mut self, ids: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u64>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ClusterIdentity::VT_IDS, ids);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ClusterIdentityBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    ClusterIdentityBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<ClusterIdentity<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, ClusterIdentity::VT_IDS,"ids");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for ClusterIdentity<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("ClusterIdentity");
+      ds.field("timeline", &self.timeline());
+      ds.field("recoveries", &self.recoveries());
+      ds.field("ids", &self.ids());
+      ds.finish()
+  }
+}
 pub enum HelloReplyOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -3388,6 +3519,7 @@ impl<'a> HelloReply<'a> {
   pub const VT_VALUE_BYTES_MAX: ::flatbuffers::VOffsetT = 12;
   pub const VT_MAP: ::flatbuffers::VOffsetT = 14;
   pub const VT_FRAME_BYTES_MAX: ::flatbuffers::VOffsetT = 16;
+  pub const VT_IDENTITY: ::flatbuffers::VOffsetT = 18;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3400,6 +3532,7 @@ impl<'a> HelloReply<'a> {
   ) -> ::flatbuffers::WIPOffset<HelloReply<'bldr>> {
     let mut builder = HelloReplyBuilder::new(_fbb);
     builder.add_node(args.node);
+    if let Some(x) = args.identity { builder.add_identity(x); }
     if let Some(x) = args.frame_bytes_max { builder.add_frame_bytes_max(x); }
     if let Some(x) = args.map { builder.add_map(x); }
     builder.add_value_bytes_max(args.value_bytes_max);
@@ -3459,6 +3592,13 @@ impl<'a> HelloReply<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(HelloReply::VT_FRAME_BYTES_MAX, None)}
   }
+  #[inline]
+  pub fn identity(&self) -> Option<ClusterIdentity<'a>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<ClusterIdentity>>(HelloReply::VT_IDENTITY, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for HelloReply<'_> {
@@ -3474,6 +3614,7 @@ impl ::flatbuffers::Verifiable for HelloReply<'_> {
      .visit_field::<u32>("value_bytes_max", Self::VT_VALUE_BYTES_MAX, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<ClusterMap>>("map", Self::VT_MAP, true)?
      .visit_field::<u32>("frame_bytes_max", Self::VT_FRAME_BYTES_MAX, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<ClusterIdentity>>("identity", Self::VT_IDENTITY, false)?
      .finish();
     Ok(())
   }
@@ -3486,6 +3627,7 @@ pub struct HelloReplyArgs<'a> {
     pub value_bytes_max: u32,
     pub map: Option<::flatbuffers::WIPOffset<ClusterMap<'a>>>,
     pub frame_bytes_max: Option<u32>,
+    pub identity: Option<::flatbuffers::WIPOffset<ClusterIdentity<'a>>>,
 }
 impl<'a> Default for HelloReplyArgs<'a> {
   #[inline]
@@ -3498,6 +3640,7 @@ impl<'a> Default for HelloReplyArgs<'a> {
       value_bytes_max: 0,
       map: None, // required field
       frame_bytes_max: None,
+      identity: None,
     }
   }
 }
@@ -3536,6 +3679,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HelloReplyBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<u32>(HelloReply::VT_FRAME_BYTES_MAX, frame_bytes_max);
   }
   #[inline]
+  pub fn add_identity(&mut self, identity: ::flatbuffers::WIPOffset<ClusterIdentity<'b >>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<ClusterIdentity>>(HelloReply::VT_IDENTITY, identity);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HelloReplyBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     HelloReplyBuilder {
@@ -3561,6 +3708,7 @@ impl ::core::fmt::Debug for HelloReply<'_> {
       ds.field("value_bytes_max", &self.value_bytes_max());
       ds.field("map", &self.map());
       ds.field("frame_bytes_max", &self.frame_bytes_max());
+      ds.field("identity", &self.identity());
       ds.finish()
   }
 }

@@ -4,8 +4,8 @@
 //! function.
 
 use super::{
-    Answer, ClientHello, ErrorCode, ErrorReport, Expected, Freshness, HelloReply, Mutation, MutationOutcome,
-    Op, Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem, SessionStamp, WriteConsistency, admin,
+    Answer, ClientHello, ErrorCode, ErrorReport, Expected, Freshness, Mutation, MutationOutcome, Op,
+    Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem, SessionStamp, WriteConsistency, admin,
     program,
 };
 use crate::frame::{FrameKind, FrameTooLong, FrameWriter};
@@ -61,7 +61,7 @@ pub(crate) type Builder = FlatBufferBuilder<'static>;
 
 /// Encodes messages of the client protocol as frames.
 pub struct Encoder {
-    builder: Builder,
+    pub(super) builder: Builder,
     frame_bytes_max: u32,
 }
 
@@ -92,26 +92,6 @@ impl Encoder {
         };
         let root = wire::ClientHello::create(&mut self.builder, &args);
         self.seal(root, FrameKind::ClientHello, RequestId(0), 0, out, |_| ())
-    }
-
-    /// Appends the answer to a hello.
-    ///
-    /// # Errors
-    /// [`FrameTooLong`]; nothing was appended.
-    pub fn hello_reply(&mut self, reply: &HelloReply, out: &mut BytesMut) -> Result<(), FrameTooLong> {
-        self.builder.reset();
-        let map = cluster_map(&mut self.builder, &reply.map);
-        let args = wire::HelloReplyArgs {
-            version: reply.version,
-            node: reply.node,
-            core: reply.core,
-            key_bytes_max: reply.key_bytes_max,
-            value_bytes_max: reply.value_bytes_max,
-            frame_bytes_max: reply.frame_bytes_max,
-            map: Some(map),
-        };
-        let root = wire::HelloReply::create(&mut self.builder, &args);
-        self.seal(root, FrameKind::HelloReply, RequestId(0), 0, out, |_| ())
     }
 
     /// Appends a request.
@@ -188,7 +168,7 @@ impl Encoder {
         self.seal(root, FrameKind::Error, RequestId(0), 0, out, |_| ())
     }
 
-    fn seal<T>(
+    pub(super) fn seal<T>(
         &mut self,
         root: WIPOffset<T>,
         kind: FrameKind,
@@ -337,7 +317,7 @@ fn mutation(mutation: &Mutation) -> wire::Mutation {
     )
 }
 
-fn cluster_map(builder: &mut Builder, map: &ClusterMap) -> WIPOffset<wire::ClusterMap<'static>> {
+pub(super) fn cluster_map(builder: &mut Builder, map: &ClusterMap) -> WIPOffset<wire::ClusterMap<'static>> {
     let nodes: Vec<_> = map.nodes.iter().map(|node| node_info(builder, node)).collect();
     let shards: Vec<_> = map.shards.iter().map(|shard| shard_info(builder, shard)).collect();
     let users: Vec<_> = map.users.iter().map(|(name, user)| user_info(builder, name, user)).collect();

@@ -19,8 +19,8 @@ use crate::client::methods::typed_methods;
 use crate::client::{ClientConfig, ClientError, ConnectError, calls};
 use crate::map::ClusterMap;
 use crate::protocol::{
-    Access, AdminAccepted, AdminOp, Answer, ClusterAccount, ClusterOp, Expected, Freshness, Mutation,
-    MutationOutcome, Op, Program, ReadConsistency, ShardDescription, WriteConsistency,
+    Access, AdminAccepted, AdminOp, Answer, ClusterAccount, ClusterIdentity, ClusterOp, Expected, Freshness,
+    Mutation, MutationOutcome, Op, Program, ReadConsistency, ShardDescription, WriteConsistency,
 };
 use crate::types::Value;
 use bytes::Bytes;
@@ -44,7 +44,19 @@ impl Client {
     /// # Errors
     /// [`ConnectError`] if none did within `config.request_timeout`.
     pub async fn connect(config: ClientConfig) -> Result<Client, ConnectError> {
-        let driver = Driver::start(config)?;
+        Client::connect_within(config, None).await
+    }
+
+    /// Like [`Client::connect`]. With an identity, the client uses only nodes of that cluster and timeline, even at its
+    /// first connection, and does not follow a recovery.
+    ///
+    /// # Errors
+    /// [`ConnectError`] if no such node answered within `config.request_timeout`.
+    pub async fn connect_within(
+        config: ClientConfig,
+        only: Option<ClusterIdentity>,
+    ) -> Result<Client, ConnectError> {
+        let driver = Driver::start(config, only)?;
         let shutdown = Rc::new(Shutdown::new(Rc::clone(&driver)));
         driver.bootstrapped().await?;
         Ok(Client { driver, _shutdown: shutdown, namespace: 0 })
@@ -62,6 +74,12 @@ impl Client {
     #[must_use]
     pub fn map_epoch(&self) -> u64 {
         self.driver.map_epoch()
+    }
+
+    /// Returns the identity of the cluster; `None` if its nodes are of an earlier release.
+    #[must_use]
+    pub fn cluster_identity(&self) -> Option<ClusterIdentity> {
+        self.driver.cluster_identity()
     }
 
     /// Sends any request. All other methods use this one. The session of a write is stamped on the way.

@@ -3,6 +3,7 @@
 use super::operations::OpId;
 use super::{ClientCore, ConnectionId, Effect, State};
 use crate::map::ReplicaInfo;
+use crate::protocol::ClusterIdentity;
 use crate::types::Nanos;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,6 +21,8 @@ pub(super) struct Connection {
     pub(super) address: Arc<str>,
     /// The node, known once the hello is answered, or from the start if the connection is for a replica.
     pub(super) node: Option<u64>,
+    /// The cluster that the server has named, until its hello is handled.
+    pub(super) identity: Option<ClusterIdentity>,
     pub(super) phase: Phase,
     /// Operations that wait for the connection; may include ended ones.
     queue: VecDeque<OpId>,
@@ -133,6 +136,7 @@ impl ClientCore {
         let connection = Connection {
             address: Arc::clone(&address),
             node: replica.map(|replica| replica.node),
+            identity: None,
             phase: Phase::Connecting(now.after(self.config.connect_timeout)),
             queue: VecDeque::new(),
             in_flight: 0,

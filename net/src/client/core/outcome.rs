@@ -109,8 +109,7 @@ impl ClientCore {
 
     pub(super) fn on_deadline(&mut self, now: Nanos) {
         for (id, why) in self.connections.overdue(now, self.config.silence_timeout) {
-            self.effects.push_back(Effect::Close { connection: id });
-            self.on_closed(id, why, now);
+            self.close(id, why, now);
         }
         while let Some(&(at, op)) = self.deadlines.front() {
             if at > now && self.operations.contains(op) {

@@ -86,18 +86,19 @@ impl ClientCore {
     }
 
     pub(super) fn on_connected(&mut self, id: ConnectionId, hello: HelloReply, now: Nanos) {
+        let Some(connection) = self.connections.get(id) else { return };
+        let checked = if connection.node.is_some_and(|node| node != hello.node) {
+            Err("another node uses this address")
+        } else if PROTOCOL_VERSIONS.common(Versions::only(hello.version)).is_none() {
+            Err("the server uses another protocol version")
+        } else {
+            self.check_identity(id, now)
+        };
+        let outdated = match checked {
+            Ok(outdated) => outdated,
+            Err(why) => return self.close(id, why, now),
+        };
         let Some(connection) = self.connections.get_mut(id) else { return };
-        let is_other_node = connection.node.is_some_and(|node| node != hello.node);
-        if PROTOCOL_VERSIONS.common(Versions::only(hello.version)).is_none() || is_other_node {
-            let why = if is_other_node {
-                "another node uses this address"
-            } else {
-                "the server uses another protocol version"
-            };
-            self.effects.push_back(Effect::Close { connection: id });
-            self.on_closed(id, why, now);
-            return;
-        }
         connection.phase = Phase::Ready;
         connection.heard(now);
         let address = Arc::clone(&connection.address);
@@ -106,7 +107,16 @@ impl ClientCore {
         self.lengths_max = Some((hello.key_bytes_max, hello.value_bytes_max));
         self.frame_bytes_max = hello.frame_bytes_max.unwrap_or(self.config.frame_bytes_max);
         self.install_map(hello.map, Some(hello.node), now);
+        for other in outdated {
+            self.close(other, "the node has data from before the cluster was recovered", now);
+        }
         self.pump(id, now);
+    }
+
+    /// Closes a connection, and sends its requests elsewhere.
+    pub(super) fn close(&mut self, id: ConnectionId, why: &str, now: Nanos) {
+        self.effects.push_back(Effect::Close { connection: id });
+        self.on_closed(id, why, now);
     }
 
     /// Installs a map that came from the node `from`, if it is valid and not older than ours.
@@ -121,6 +131,9 @@ impl ClientCore {
             return;
         }
         let Ok(table) = map.into_routing() else { return };
+        if let Some(identity) = &mut self.identity {
+            identity.learn(table.map());
+        }
         let (endpoints, nodes) = (&self.endpoints, &table.map().nodes);
         self.health.retain(|address| {
             endpoints.iter().any(|it| &**it == address) || nodes.iter().any(|it| it.binary_addr == address)
@@ -130,8 +143,7 @@ impl ClientCore {
             self.effects.push_back(Effect::Ready);
         }
         for (id, why) in self.connections_out_of_place(former.as_ref()) {
-            self.effects.push_back(Effect::Close { connection: id });
-            self.on_closed(id, why, now);
+            self.close(id, why, now);
         }
     }
 

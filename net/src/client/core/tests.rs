@@ -5,6 +5,7 @@
 mod admin;
 mod changes;
 mod endings;
+mod identity;
 mod positions;
 mod programs;
 mod random_cluster;

@@ -9,7 +9,7 @@ use crate::client::core::{ClientCore, ConnectionId, Effect, Event, OpId, Target}
 use crate::client::{ClientConfig, ClientError, ConnectError};
 use crate::credentials::Credentials;
 use crate::map::ClusterMap;
-use crate::protocol::{Answer, Encoder, FrameTooLong, Op};
+use crate::protocol::{Answer, ClusterIdentity, Encoder, FrameTooLong, Op, decode_cluster_identity};
 use crate::transport::attempts::first_connected;
 use crate::transport::link::{self, LinkError};
 use crate::transport::names::resolve;
@@ -82,7 +82,10 @@ impl Drop for Shutdown {
 }
 
 impl Driver {
-    pub(super) fn start(config: ClientConfig) -> Result<Rc<Driver>, ConnectError> {
+    pub(super) fn start(
+        config: ClientConfig,
+        only: Option<ClusterIdentity>,
+    ) -> Result<Rc<Driver>, ConnectError> {
         let seed = link::seed(&config);
         let driver = Rc::new(Driver {
             encoder: RefCell::new(Encoder::new(config.frame_bytes_max)),
@@ -100,6 +103,9 @@ impl Driver {
             closed: Cell::new(false),
             core: RefCell::new(ClientCore::new(config, seed)?),
         });
+        if let Some(identity) = only {
+            driver.core.borrow_mut().restrict_to(identity);
+        }
         driver.core.borrow_mut().start(driver.now());
         glommio::spawn_local(run_timer(Rc::clone(&driver))).detach();
         driver.run_effects();
@@ -120,6 +126,10 @@ impl Driver {
 
     pub(super) fn cluster_map(&self) -> ClusterMap {
         self.core.borrow().cluster_map().cloned().unwrap_or_default()
+    }
+
+    pub(super) fn cluster_identity(&self) -> Option<ClusterIdentity> {
+        self.core.borrow().cluster_identity().cloned()
     }
 
     pub(super) fn map_epoch(&self) -> u64 {
@@ -230,6 +240,7 @@ impl Driver {
         }
         let frame = reader.read_frame().await?.ok_or(LinkError::Closed)?;
         let hello = link::read_hello(&frame)?;
+        self.core.borrow_mut().on_identity(id, decode_cluster_identity(&frame)?);
         drop(frame);
         if let Some(frame_bytes_max) = hello.frame_bytes_max {
             reader.set_frame_bytes_max(frame_bytes_max);

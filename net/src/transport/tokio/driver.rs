@@ -9,7 +9,7 @@ use crate::client::{ClientConfig, ClientError, ConnectError};
 use crate::credentials::{Credentials, Secret, tls};
 use crate::frame::FrameDecoder;
 use crate::map::ClusterMap;
-use crate::protocol::{Answer, Encoder, FrameTooLong, Op};
+use crate::protocol::{Answer, Encoder, FrameTooLong, Op, decode_cluster_identity};
 use crate::transport::attempts::first_connected;
 use crate::transport::link::{self, LinkError};
 use crate::transport::slots::Slots;
@@ -330,6 +330,8 @@ impl Driver {
                     link.frame_bytes_max = frame_bytes_max;
                 }
             }
+            let identity = decode_cluster_identity(&frame)?;
+            self.lock().core.on_identity(id, identity);
             *greeted = true;
             events.push(Event::Connected { connection: id, hello });
         }

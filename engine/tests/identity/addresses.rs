@@ -1,0 +1,147 @@
+//! Another cluster, or the same one as it was before a recovery, answers at an address that clients and gateways know.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use net::blocking::Client;
+use net::resp::Value;
+use net::{ClientConfig, ClientError};
+
+use crate::harness::{Cluster, Redis, Settings, Topology, move_to, until};
+
+const SOON: Duration = Duration::from_secs(60);
+
+fn client_of(cluster: &Cluster, node: u64) -> Client {
+    let endpoints = vec![cluster.node(node).binary.to_string()];
+    until("the node to answer", SOON, || {
+        let config =
+            ClientConfig { request_timeout: Duration::from_secs(3), ..ClientConfig::new(endpoints.clone()) };
+        Client::connect(config).map_err(|error| error.to_string())
+    })
+}
+
+fn put(client: &Client, key: &'static str) {
+    until("a write", SOON, || client.put(key, "v").map_err(|error| error.to_string()));
+}
+
+fn has(client: &Client, key: &'static str) -> bool {
+    until("a read", SOON, || client.get(key).map_err(|error| error.to_string())).is_some()
+}
+
+/// Repeats a command until its reply is no error.
+fn ask(redis: &mut Redis, command: &str) -> Value {
+    until(command, SOON, || match redis.ask(command) {
+        Value::Error(error) => Err(format!("{error:?}")),
+        reply => Ok(reply),
+    })
+}
+
+/// Node 1 founds a cluster alone, and nodes 2 and 3 join it. All three hold every shard, and node 1 leads.
+fn grow_from_one_node() -> Cluster {
+    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let topology = Topology::at(cluster.endpoints());
+    for _ in 0..2 {
+        let node = cluster.join_node();
+        drop(client_of(&cluster, node));
+    }
+    let all = BTreeSet::from([1, 2, 3]);
+    for shard in 0..=1 {
+        // A node that has just joined may not have been heard yet.
+        until("the move", SOON, || topology.ask(move_to(shard, &all)).map_err(|error| error.to_string()));
+        topology.groups().wait_for_voters(shard, &all, SOON);
+    }
+    until("node 1 to lead", SOON, || {
+        let leaders = cluster.leaders()?;
+        leaders.values().all(|leader| *leader == 1).then_some(()).ok_or(format!("{leaders:?}"))
+    });
+    cluster
+}
+
+#[test]
+fn a_node_that_founds_a_new_cluster_gets_no_requests_of_the_old_one() {
+    let mut cluster = grow_from_one_node();
+    let (mut redis, client) = (Redis::connect(cluster.node(3).resp), client_of(&cluster, 3));
+    assert_eq!(ask(&mut redis, "SET k v"), Value::OK);
+    assert!(has(&client, "k"));
+
+    cluster.node_mut(1).kill();
+    cluster.node_mut(1).wipe();
+    // Node 3 must forward its requests, whichever node the election would choose.
+    Topology::at(vec![cluster.node(2).binary.to_string()]).groups().wait(
+        "node 2 to lead",
+        1,
+        SOON,
+        |shard| {
+            let leads = shard.node == 2;
+            if !leads {
+                let _ = client_of(&cluster, 2).transfer_leader(1, Some(2));
+            }
+            leads.then_some(())
+        },
+    );
+    cluster.node_mut(1).start();
+    let foreign = client_of(&cluster, 1);
+    assert!(!has(&foreign, "k"), "node 1 has founded a new cluster");
+
+    assert_eq!(ask(&mut redis, "GET k"), Value::bulk("v"));
+    assert!(has(&client, "k"));
+    assert_eq!(ask(&mut redis, "SET by-gateway v"), Value::OK);
+    put(&client, "by-client");
+    let own = client_of(&cluster, 2);
+    for key in ["by-gateway", "by-client"] {
+        assert!(has(&own, key) && !has(&foreign, key), "{key}");
+    }
+}
+
+#[test]
+fn clients_follow_a_recovery_and_never_write_to_the_former_data() {
+    let mut cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
+    let early = client_of(&cluster, 3);
+    put(&early, "before");
+    cluster.wait_until_all_caught_up(SOON);
+    cluster.kill_all();
+    let mut recover = Command::new(env!("CARGO_BIN_EXE_ringkv"));
+    let output =
+        recover.args(["recover", "--yes", "--config"]).arg(cluster.node(3).config_path()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    cluster.node_mut(3).start();
+    put(&early, "after");
+
+    // The other two return with their old disks, and are a majority of the former cluster.
+    let late = client_of(&cluster, 3);
+    cluster.node_mut(3).kill();
+    (1..=2).for_each(|node| cluster.node_mut(node).start());
+    let former = client_of(&cluster, 1);
+    put(&former, "elsewhere");
+    for client in [&early, &late] {
+        let written = client.put("lost", "v");
+        assert!(
+            matches!(written, Err(ClientError::TimedOut { .. } | ClientError::Indeterminate { .. })),
+            "{written:?}"
+        );
+    }
+    assert!(!has(&former, "lost") && !has(&former, "after"));
+    cluster.node_mut(3).start();
+    assert!(has(&late, "after") && has(&early, "before") && !has(&early, "elsewhere"));
+}
+
+#[test]
+fn nodes_that_joined_an_earlier_release_learn_the_founders() {
+    let mut cluster = grow_from_one_node();
+    let path = cluster.node(3).data_dir().join("IDENTITY");
+    let founders = || {
+        let text = fs::read_to_string(&path).expect("the node has an identity");
+        text.split_once("[founders]").map(|(_, founders)| founders.trim().to_owned()).unwrap_or_default()
+    };
+    let learned = || Some(founders()).filter(|founders| !founders.is_empty()).ok_or_else(String::new);
+    let known = until("node 3 to save the founders", SOON, learned);
+    // Earlier releases record no founders on a node that joins.
+    cluster.node_mut(3).kill();
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace(&known, "")).unwrap();
+    assert_eq!(founders(), "");
+    cluster.node_mut(3).start();
+    put(&client_of(&cluster, 3), "k");
+    assert_eq!(until("node 3 to save the founders again", SOON, learned), known);
+}
