@@ -11,8 +11,11 @@ use engine::store::{
 };
 use net::ClientError;
 use net::protocol::Refusal;
+use net::resp::Value;
 
-use crate::harness::{Cluster, Load, LoadConfig, MIB, Settings, SmallDisk, read_back, until, with_client};
+use crate::harness::{
+    Cluster, Load, LoadConfig, MIB, Redis, Settings, SmallDisk, read_back, until, with_client,
+};
 
 const VALUE_BYTES: usize = 200 << 10;
 /// More values than fit into the log on the small disk.
@@ -176,6 +179,29 @@ fn full_disks_refuse_writes_on_every_protocol_and_end_no_process() {
     writes_are_taken(&cluster, written, Duration::from_secs(60));
     has(&cluster, vec![written / 2, written - 1, written]);
     all_run(&mut cluster);
+    drop(disks);
+}
+
+#[test]
+fn flushall_gives_a_full_disk_its_space_back() {
+    let mut cluster = Cluster::prepare(Settings { nodes: 1, shards: 4, ..settings() });
+    let Some(disks) = mount(&[cluster.node(1).data_dir()], 320 * MIB) else { return };
+    cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
+    let first = fill_by_writing(&cluster, 0);
+    assert_eq!(Redis::connect(cluster.node(1).resp).ask("FLUSHALL"), Value::OK);
+    until("the shards to be empty on the disk", Duration::from_secs(25), || {
+        let mut du = std::process::Command::new("du");
+        let sizes = du.arg("-sm").args(cluster.node(1).replica_folders(0)).output().expect("du starts");
+        let sizes = String::from_utf8_lossy(&sizes.stdout).into_owned();
+        let mib = sizes.lines().filter_map(|line| line.split('\t').next()?.parse::<u64>().ok());
+        // RocksDB allocates some MiB in advance for each database.
+        if mib.max().is_some_and(|mib| mib < 12) { Ok(()) } else { Err(sizes) }
+    });
+    writes_are_taken(&cluster, first, Duration::from_secs(20));
+    let second = fill_by_writing(&cluster, first) - first;
+    assert!(10 * second >= 8 * first, "{first} values fitted at first, and then {second}");
+    cluster.kill_all();
     drop(disks);
 }
 

@@ -59,7 +59,8 @@ pub struct Share {
 impl Share {
     /// Divides `limit` open files for a node that holds `shards` replicas in a cluster of `nodes` nodes.
     pub fn new(config: &Config, shards: usize, nodes: usize, limit: u64) -> Share {
-        let (shards, nodes) = (u64_of(shards).max(1), u64_of(nodes));
+        // The snapshot that is being verified is one more database.
+        let (shards, nodes) = (u64_of(shards).max(1) + 1, u64_of(nodes));
         let cores = u64::from(config.cores());
         let wal = &config.wal;
         // While a snapshot is being sent, the log may grow to four times its usual size.
@@ -179,7 +180,7 @@ mod tests {
                 let clients = u64_of(share.connections + share.refused);
                 assert!(share.engine + clients <= limit, "{share:?}");
                 let tables = share.tables.map_or(TABLES_ENOUGH, u64::from);
-                assert!(share.engine >= 17 * (tables + PER_DATABASE) + PROCESS, "{share:?}");
+                assert!(share.engine >= 18 * (tables + PER_DATABASE) + PROCESS, "{share:?}");
             }
         }
         let small = Share::of_config(&config, 1024);

@@ -25,7 +25,9 @@ mod budget;
 mod config;
 mod damage;
 mod folder;
+mod garbage;
 mod keys;
+mod library;
 mod live;
 mod pinned;
 mod salvage;
@@ -39,6 +41,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use bytes::Bytes;
 
 pub use config::{BlobCompression, RocksConfig};
+pub use library::RocksLibrary;
 pub use shared::RocksShared;
 
 use super::{
@@ -258,11 +261,11 @@ impl StorageEngine for RocksEngine {
     }
 
     fn reclaim(&self) -> Result<(), StoreError> {
-        self.live()?.reclaim(self.shared.blob_gc_age_percent())
+        self.live()?.reclaim()
     }
 
     fn reclaim_removed(&self) -> Result<(), StoreError> {
-        self.live()?.compact()
+        self.live()?.reclaim_removed()
     }
 
     fn destroy(&self) -> Result<(), StoreError> {

@@ -16,7 +16,8 @@ pub enum BlobCompression {
 /// Options of all RocksDB engines of a node, which share the budgets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RocksConfig {
-    /// Size of the cache of table blocks for the whole node, in bytes. It holds keys and small values.
+    /// Size of the cache of table blocks for the whole node, in bytes. It holds keys, small values, indexes
+    /// and filters.
     pub block_cache_bytes: usize,
     /// Size of the cache of values in blob files for the whole node, in bytes. A value that is neither in
     /// this cache nor in a memtable costs a disk read on a reader thread.
@@ -33,8 +34,8 @@ pub struct RocksConfig {
     pub blob_compression: BlobCompression,
     /// Maximum size of a blob file.
     pub blob_file_bytes: u64,
-    /// Percentage of the blob files, oldest first, from which compaction moves the values that are still in
-    /// use.
+    /// Percentage of the blob files, oldest first, from which every regular compaction moves the values that are
+    /// still in use, even if the files have no garbage. With 0, files are rewritten only because of their garbage.
     pub blob_gc_age_percent: u8,
     /// Percentage of garbage in those oldest blob files at which RocksDB starts a compaction just to rewrite
     /// them; 100 disables this.
@@ -60,7 +61,7 @@ impl Default for RocksConfig {
             blob_min_bytes: 1024,
             blob_compression: BlobCompression::None,
             blob_file_bytes: 256 << 20,
-            blob_gc_age_percent: 25,
+            blob_gc_age_percent: 0,
             blob_gc_force_percent: 50,
             background_jobs: 3,
             direct_writes: true,

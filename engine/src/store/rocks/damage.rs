@@ -9,6 +9,7 @@ use std::path::Path;
 
 use rocksdb::{BlockBasedOptions, DB, Options, ReadOptions};
 
+use super::shared::RocksShared;
 use crate::host::files;
 
 const NOTE: &str = "DAMAGED";
@@ -51,10 +52,11 @@ pub(super) fn forget(database: &Path) {
 
 /// Reads everything in the database at `path`. The caches of this process are not used: they may hold what the disk has
 /// lost.
-pub(super) fn verify(path: &Path, pace: &dyn Fn(usize)) -> Result<(), rocksdb::Error> {
+pub(super) fn verify(path: &Path, shared: &RocksShared, pace: &dyn Fn(usize)) -> Result<(), rocksdb::Error> {
     let (mut options, mut tables) = (Options::default(), BlockBasedOptions::default());
     tables.disable_cache();
     options.set_block_based_table_factory(&tables);
+    shared.limit_open_files(&mut options);
     read_all(&DB::open_for_read_only(&options, path, false)?, pace)
 }
 

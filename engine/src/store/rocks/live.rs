@@ -1,5 +1,6 @@
 //! One open database.
 
+mod compact;
 mod write;
 
 use std::path::{Path, PathBuf};
@@ -9,16 +10,12 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
 use rocksdb::checkpoint::Checkpoint;
-use rocksdb::{
-    BottommostLevelCompaction, CompactOptions, DB, DBPinnableSlice, ErrorKind, LiveFile, ReadOptions,
-    ReadTier as RocksTier, WriteOptions,
-};
+use rocksdb::{DB, DBPinnableSlice, ErrorKind, LiveFile, ReadOptions, ReadTier as RocksTier, WriteOptions};
 
 use super::pinned::Pinned;
 use super::shared::{RetiredDatabase, RocksShared};
 use super::tidy::Turn;
 use super::{damage, keys};
-use crate::host::files;
 use crate::store::young::Young;
 use crate::store::{
     Applied, KeyVisitor, Look, Lookup, META_TAG, OpenError, ReadTier, StoreError, StoreStats,
@@ -142,7 +139,7 @@ impl Live {
 
     /// Reads everything in the database at `path`, which has the same files as this one.
     pub(super) fn verify_checkpoint(&self, path: &Path, pace: &dyn Fn(usize)) -> Result<(), StoreError> {
-        let verified = damage::verify(path, pace).map_err(|error| self.error(&error));
+        let verified = damage::verify(path, &self.shared, pace).map_err(|error| self.error(&error));
         super::folder::remove_info_logs(path).map_err(|error| self.failure(error.to_string()))?;
         verified
     }
@@ -247,53 +244,6 @@ impl Live {
     /// Metadata of all tables.
     pub(super) fn tables(&self) -> Result<Vec<LiveFile>, StoreError> {
         self.database().live_files().map_err(|error| self.error(&error))
-    }
-
-    /// Merges all tables with keys from `start` to `end`, both included, down to the last level, which
-    /// removes tombstones.
-    pub(super) fn compact_range(&self, start: &[u8], end: &[u8]) {
-        self.database().compact_range_opt(Some(start), Some(end), &down_to_the_last_level());
-    }
-
-    /// Rewrites the values that are still in use in blob files, `live_bytes` in total. The old files are
-    /// deleted only afterwards. If there is little disk space, only the oldest files are rewritten, so that a
-    /// quarter of the free space remains.
-    pub(super) fn reclaim_blobs(&self, live_bytes: u64) -> Result<(), StoreError> {
-        let free = files::space(&self.folder).map_or(0, |space| space.free);
-        let percent = (free / 4 * 3).saturating_mul(100) / live_bytes.max(1);
-        match u8::try_from(percent).unwrap_or(100).min(100) {
-            0 => Ok(()),
-            percent => self.reclaim_oldest(percent, self.shared.blob_gc_age_percent()),
-        }
-    }
-
-    /// Rewrites everything except deleted keys and values. Moves values out of all blob files, whatever their
-    /// age, because a blob file is deleted only when no key refers to it.
-    pub(super) fn reclaim(&self, age_percent: u8) -> Result<(), StoreError> {
-        self.reclaim_oldest(100, age_percent)
-    }
-
-    /// Like [`Self::reclaim`], but moves values only out of the oldest `percent` of the blob files.
-    fn reclaim_oldest(&self, percent: u8, age_percent: u8) -> Result<(), StoreError> {
-        self.flush()?;
-        let cutoff = |percent: u8| (f64::from(percent.min(100)) / 100.0).to_string();
-        let set = |percent| {
-            self.database().set_options(&[("blob_garbage_collection_age_cutoff", &cutoff(percent))])
-        };
-        set(percent).map_err(|error| self.error(&error))?;
-        self.database().compact_range_opt(None::<&[u8]>, None::<&[u8]>, &down_to_the_last_level());
-        set(age_percent).map_err(|error| self.error(&error))
-    }
-
-    /// Merges the tables, which removes deleted keys and all unused blob files. Rewrites the tables, and only
-    /// those separate values that every compaction moves.
-    pub(super) fn compact(&self) -> Result<(), StoreError> {
-        self.flush()?;
-        let mut options = CompactOptions::default();
-        options.set_exclusive_manual_compaction(false);
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        self.database().compact_range_opt(None::<&[u8]>, None::<&[u8]>, &options);
-        Ok(())
     }
 
     /// Cancels flushes and compactions, and waits until they have ended.
@@ -460,11 +410,15 @@ const UNREADABLE: [&str; 7] = [
     "unknown header version",
 ];
 
+/// Parts of RocksDB's messages about a database that another process, or this one, has open.
+const LOCKED: [&str; 2] = ["while lock file", "lock hold by current process"];
+
 /// Converts the error of opening a database. Only real damage is [`OpenError::Corrupt`], because it causes
 /// the replica to be removed. Databases that another version or another host can open are not damaged.
 fn open_error(folder: &Path, error: &rocksdb::Error) -> OpenError {
     let (path, detail) = (folder.to_owned(), error.to_string());
-    let message = detail.to_lowercase();
+    // The path may contain any of the words below.
+    let message = detail.replace(&*folder.to_string_lossy(), "").to_lowercase();
     // RocksDB reports a missing CURRENT file as an invalid argument, because it may not create the database.
     let lacks_files = message.contains("no such file or directory") || message.contains("does not exist");
     match error.kind() {
@@ -472,7 +426,7 @@ fn open_error(folder: &Path, error: &rocksdb::Error) -> OpenError {
         ErrorKind::Corruption | ErrorKind::NotFound => OpenError::Corrupt { path, detail },
         _ if lacks_files => OpenError::Corrupt { path, detail },
         ErrorKind::InvalidArgument | ErrorKind::NotSupported => OpenError::Unreadable { path, detail },
-        _ if message.contains("lock") => OpenError::Locked { path, detail },
+        _ if LOCKED.iter().any(|words| message.contains(words)) => OpenError::Locked { path, detail },
         _ => OpenError::Io { path, detail },
     }
 }
@@ -495,13 +449,6 @@ fn decode_applied(record: &[u8]) -> Result<Applied, String> {
         u64::from_le_bytes(word)
     };
     Ok(Applied { index: word(0), term: word(8) })
-}
-
-fn down_to_the_last_level() -> CompactOptions {
-    let mut options = CompactOptions::default();
-    options.set_exclusive_manual_compaction(false);
-    options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-    options
 }
 
 pub(super) fn write_options() -> WriteOptions {

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 
 use rocksdb::{
-    BlockBasedOptions, Cache, ChecksumType, DB, DBCompressionType, Env, LogLevel, Options, WriteBufferManager,
+    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, ChecksumType, DB,
+    DBCompressionType, Env, LogLevel, Options, WriteBufferManager,
 };
 
 use super::budget::Budget;
@@ -43,6 +44,10 @@ const BLOB_READAHEAD_BYTES: u64 = 1 << 20;
 /// end of a file has little to do.
 const BYTES_PER_SYNC: u64 = 1 << 20;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
+/// Size from which a MANIFEST is replaced, if most of it is history. It grows with every flush, and snapshots copy it.
+const MANIFEST_BYTES: usize = 1 << 20;
+/// The part of `max_open_files` that RocksDB keeps for other files than tables and blob files.
+const OTHER_FILES: u32 = 10;
 
 /// A replaced or destroyed database that is pending deletion.
 pub(super) struct RetiredDatabase {
@@ -126,9 +131,14 @@ impl RocksShared {
         &self.parts.budget
     }
 
-    /// Percentage of the blob files, oldest first, from which compaction moves values.
-    pub(super) fn blob_gc_age_percent(&self) -> u8 {
-        self.parts.config.blob_gc_age_percent
+    /// Sets the limit on the open files of one database.
+    pub(super) fn limit_open_files(&self, options: &mut Options) {
+        let Some(limit) = self.parts.config.open_tables_max else { return };
+        // The cache of open files has 2^bits parts, and RocksDB rounds the size of each part up.
+        let cached = limit.saturating_sub(OTHER_FILES).max(1);
+        let bits = (cached / 32).max(1).ilog2().min(6);
+        options.set_table_cache_num_shard_bits(bits.cast_signed());
+        options.set_max_open_files((OTHER_FILES + (cached >> bits << bits)).cast_signed());
     }
 
     pub(super) fn reaper(&self) -> Sender<RetiredDatabase> {
@@ -152,7 +162,7 @@ impl RocksShared {
         set_no_stalls(&mut options);
         set_blobs(&mut options, config, &parts.blob_cache);
         set_tables(&mut options, &parts.block_cache);
-        options.set_max_open_files(config.open_tables_max.map_or(-1, u32::cast_signed));
+        self.limit_open_files(&mut options);
         set_housekeeping(&mut options);
         Ok(options)
     }
@@ -226,9 +236,15 @@ fn set_tables(options: &mut Options, cache: &Cache) {
     tables.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
     tables.set_format_version(6);
     tables.set_checksum_type(ChecksumType::XXH3);
-    // Tables contain only keys and small values, so their indexes and filters are small. They are kept with
-    // the open table, so that a memory lookup never fails because they are missing.
-    tables.set_cache_index_and_filter_blocks(false);
+    // Indexes and filters grow with the number of keys, so they must count against the cache. They are divided into
+    // blocks, which the cache prefers to data; a miss then reads one block, and not megabytes.
+    tables.set_cache_index_and_filter_blocks(true);
+    tables.set_cache_index_and_filter_blocks_with_high_priority(true);
+    tables.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    tables.set_partition_filters(true);
+    tables.set_pin_top_level_index_and_filter(true);
+    // Tables of older versions are not divided. Their indexes and filters stay in the cache until they are rewritten.
+    tables.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
     options.set_block_based_table_factory(&tables);
     options.set_compression_type(DBCompressionType::Lz4);
     // The first two levels are rewritten so often that compression does not pay off.
@@ -243,5 +259,5 @@ fn set_housekeeping(options: &mut Options) {
     options.set_keep_log_file_num(INFO_LOGS_KEPT);
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
-    options.set_skip_stats_update_on_db_open(true);
+    options.set_max_manifest_file_size(MANIFEST_BYTES);
 }

@@ -1,5 +1,7 @@
 //! The RocksDB engine with the conformance suite, with crashes, and with unexpected files in its directory.
 
+mod costs;
+
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -51,6 +53,20 @@ fn a_directory_is_opened_only_once() {
     assert!(matches!(open_error(folder.path()), OpenError::Locked { .. }));
     drop(engine);
     drop(open(folder.path()));
+}
+
+#[test]
+fn words_in_the_path_do_not_change_an_error() {
+    for name in ["blockstorage", "unsupported", "does not exist"] {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let root = folder.path().join(name);
+        drop(open(&root));
+        let current = RocksEngine::first_database(&root).join("CURRENT");
+        std::fs::remove_file(&current).expect("a database");
+        std::os::unix::fs::symlink("CURRENT", &current).expect("a link that cannot be followed");
+        let error = open_error(&root);
+        assert!(matches!(error, OpenError::Io { .. }), "{error:?}");
+    }
 }
 
 #[test]

@@ -7,8 +7,9 @@
 //!
 //! ```text
 //! many tombstones in memory, or a long time without writes ─▶ flush
+//! tombstones in memory for a large share of the keys       ─▶ flush
 //! a table with a large share of tombstones                 ─▶ compact its key range
-//! blob files that are mostly garbage                       ─▶ rewrite the values that are left
+//! old blob files that are mostly garbage                   ─▶ rewrite the values that are left (`garbage`)
 //! ```
 //!
 //! It processes one database at a time, and then pauses for as long as that took. The cost is proportional to
@@ -20,9 +21,11 @@ use std::time::{Duration, Instant};
 
 use rocksdb::LiveFile;
 
+use super::garbage::Gain;
 use super::live::Live;
 use crate::host::background;
 use crate::store::StoreError;
+use crate::width::u64_of;
 
 /// Time between two checks.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
@@ -40,8 +43,10 @@ const REMOVALS_FLUSHED_BUSY: u64 = 50_000;
 const REMOVALS_SHARE: u64 = 8;
 /// Limit on the compactions of a database per examination.
 const RANGES_MAX: usize = 16;
-/// Minimum garbage in blob files that triggers a rewrite; it must also be most of their size.
-const GARBAGE_BYTES_MIN: u64 = 16 << 20;
+/// Tombstones in memory are also flushed if there is one for this many stored records, and these have at least this
+/// size: a few keys may have large values.
+const REMOVALS_FLUSHED_SHARE: u64 = 4;
+const STORED_BYTES_MIN: u64 = 1 << 20;
 
 /// Lock that gives access to a database that may be about to be closed.
 pub(super) type Turn = Arc<Mutex<()>>;
@@ -158,34 +163,35 @@ impl Pace {
 }
 
 fn tidy(live: &Live, flushed_from: u64) -> Result<(), StoreError> {
-    if live.removals_in_memory()? >= flushed_from {
+    let (removals, stats) = (live.removals_in_memory()?, live.stats()?);
+    let records: u64 = counted(live.tables()?).iter().map(|table| table.num_entries).sum();
+    let is_large_share = removals * REMOVALS_FLUSHED_SHARE > records
+        && stats.table_bytes + stats.blob_bytes >= STORED_BYTES_MIN;
+    if removals >= flushed_from || is_large_share {
         live.flush()?;
     }
     let mut left = u64::MAX;
     for _ in 0..RANGES_MAX {
-        let tables = live.tables()?;
+        let tables = counted(live.tables()?);
         let removals = tables.iter().map(|table| table.num_deletions).sum();
         // Tombstones that a reader's view still needs remain; the next examination finds them.
         let Some((start, end)) = range_to_compact(&tables).filter(|_| removals < left) else { break };
         left = removals;
-        live.compact_range(start, end);
+        live.compact_range(start, end)?;
     }
-    // Under constant writes, most of the values that are left are overwritten soon, and compactions collect garbage too.
-    let garbage_percent = if flushed_from == REMOVALS_FLUSHED_BUSY { 85 } else { 50 };
-    let mut garbage_left = u64::MAX;
-    for _ in 0..RANGES_MAX {
-        let stats = live.stats()?;
-        let garbage = stats.blob_garbage_bytes;
-        if garbage < GARBAGE_BYTES_MIN
-            || 100 * garbage < garbage_percent * stats.blob_bytes
-            || garbage >= garbage_left
-        {
-            break;
-        }
-        garbage_left = garbage;
-        live.reclaim_blobs(stats.blob_bytes.saturating_sub(garbage))?;
+    live.collect_garbage(if flushed_from == REMOVALS_FLUSHED_BUSY { Gain::BUSY } else { Gain::IDLE })
+}
+
+/// Estimates the records of tables without a count from their size. With a limit on open files, RocksDB reads the counts
+/// of only 20 tables when it opens a database, beginning with the newest level.
+fn counted(mut tables: Vec<LiveFile>) -> Vec<LiveFile> {
+    let known = || tables.iter().filter(|table| table.num_entries > 0);
+    let records: u64 = known().map(|table| table.num_entries).sum();
+    let record_bytes = known().map(|table| u64_of(table.size)).sum::<u64>() / records.max(1);
+    for table in tables.iter_mut().filter(|table| table.num_entries == 0) {
+        table.num_entries = u64_of(table.size) / record_bytes.max(1);
     }
-    Ok(())
+    tables
 }
 
 /// Returns the first and the last key of a table.
@@ -238,6 +244,16 @@ mod tests {
         let elsewhere = [large, table(["zz", "zzz"], 10, 5), table(["y", "z"], 90_000, 20_000)];
         assert_eq!(range(&elsewhere), Some(["zz", "zzz"].map(str::to_owned)));
         assert_eq!(range(&[]), None);
+    }
+
+    #[test]
+    fn a_table_without_a_count_is_not_taken_for_empty() {
+        let tables = vec![
+            LiveFile { size: 20_000, ..table(["b", "c"], 1000, 1000) },
+            LiveFile { size: 2_000_000, ..table(["a", "z"], 0, 0) },
+        ];
+        assert!(range_to_compact(&tables).is_some());
+        assert_eq!(range_to_compact(&counted(tables)), None);
     }
 
     #[test]

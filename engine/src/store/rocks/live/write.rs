@@ -78,7 +78,7 @@ impl Live {
     /// Returns the error that stops all writes, such as a full disk. RocksDB recovers from it only when no flush
     /// is scheduled, and a flush that was requested meanwhile fails after a second. So repeated requests would
     /// prevent the recovery, although the disk has free space again.
-    fn check_writable(&self) -> Result<(), StoreError> {
+    pub(super) fn check_writable(&self) -> Result<(), StoreError> {
         self.database()
             .write_opt(WriteBatch::default(), &self.write_options)
             .map_err(|error| self.error(&error))

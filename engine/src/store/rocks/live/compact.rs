@@ -1,0 +1,101 @@
+//! Manual compactions of a database, which give the disk space of deleted and overwritten values back.
+
+use std::ffi::{c_char, c_int};
+use std::ptr;
+
+use librocksdb_sys as ffi;
+use rocksdb::{AsRawPtr, BottommostLevelCompaction};
+
+use super::Live;
+use crate::host::files;
+use crate::store::StoreError;
+use crate::store::rocks::garbage::{BlobFile, Gain};
+
+/// Limit on the compactions of one garbage collection. It needs several only if there is little disk space.
+const STEPS_MAX: usize = 16;
+/// RocksDB's `BlobGarbageCollectionPolicy::kForce`.
+const MOVE_VALUES: c_int = 0;
+
+impl Live {
+    /// Merges all tables with keys from `start` to `end`, both included, down to the last level, which
+    /// removes tombstones.
+    pub fn compact_range(&self, start: &[u8], end: &[u8]) -> Result<(), StoreError> {
+        self.compact(Some((start, end)), 0.0)
+    }
+
+    /// Rewrites everything except deleted keys and values. Moves values out of all blob files, whatever their
+    /// age, because a blob file is deleted only when no key refers to it.
+    pub fn reclaim(&self) -> Result<(), StoreError> {
+        self.flush()?;
+        self.compact(None, 1.0)
+    }
+
+    /// Merges the tables, which removes deleted keys and all unused blob files. Then rewrites blob files with garbage, as
+    /// far as the free space allows.
+    pub fn reclaim_removed(&self) -> Result<(), StoreError> {
+        self.flush()?;
+        self.compact(None, 0.0)?;
+        self.collect_garbage(Gain::FULL_DISK)
+    }
+
+    /// Rewrites the oldest blob files while that has the wanted gain.
+    pub fn collect_garbage(&self, gain: Gain) -> Result<(), StoreError> {
+        for _ in 0..STEPS_MAX {
+            let blobs = self.blob_files()?;
+            // The other half is for flushes, and for the rewrites of other cores.
+            let room_bytes = files::space(&self.folder).map_or(0, |space| space.free / 2);
+            let count =
+                gain.files_to_rewrite(&blobs, self.figure("rocksdb.live-sst-files-size")?, room_bytes);
+            if count == 0 {
+                break;
+            }
+            let float = |count| f64::from(u32::try_from(count).unwrap_or(u32::MAX));
+            // RocksDB multiplies the share by the number of files, and rounds down.
+            self.compact(None, ((float(count) + 0.5) / float(blobs.len())).min(1.0))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the blob files, oldest first.
+    pub fn blob_files(&self) -> Result<Vec<BlobFile>, StoreError> {
+        let text = self.database().property_value("rocksdb.sstables").map_err(|error| self.error(&error))?;
+        Ok(BlobFile::listed_in(&text.unwrap_or_default()))
+    }
+
+    /// Merges the tables of a key range, or all, down to the last level. Moves their values out of the `oldest` share of
+    /// the blob files. The crate `rocksdb` cannot set that share for one compaction, so this uses the C interface.
+    fn compact(&self, range: Option<(&[u8], &[u8])>, oldest: f64) -> Result<(), StoreError> {
+        self.check_writable()?;
+        let errors = self.figure("rocksdb.background-errors")?;
+        let raw = |key: Option<&[u8]>| {
+            key.map_or((ptr::null(), 0), |key| (key.as_ptr().cast::<c_char>(), key.len()))
+        };
+        let (start, end) = (raw(range.map(|range| range.0)), raw(range.map(|range| range.1)));
+        // SAFETY: the database is open, the keys outlive the call, and the options are freed once, after it.
+        unsafe {
+            let options = ffi::rocksdb_compactoptions_create();
+            ffi::rocksdb_compactoptions_set_exclusive_manual_compaction(options, 0);
+            let last_level = BottommostLevelCompaction::ForceOptimized as u8;
+            ffi::rocksdb_compactoptions_set_bottommost_level_compaction(options, last_level);
+            ffi::rocksdb_compactoptions_set_blob_garbage_collection_policy(options, MOVE_VALUES);
+            ffi::rocksdb_compactoptions_set_blob_garbage_collection_age_cutoff(options, oldest);
+            ffi::rocksdb_compact_range_opt(
+                self.database().as_raw_ptr(),
+                options,
+                start.0,
+                start.1,
+                end.0,
+                end.1,
+            );
+            ffi::rocksdb_compactoptions_destroy(options);
+        }
+        // The call drops its status. Most errors stop all writes; the others, such as a lack of space, are only counted.
+        self.check_writable()?;
+        if self.figure("rocksdb.background-errors")? > errors {
+            return Err(
+                self.failure("a compaction failed; the file LOG in this directory says why".to_owned())
+            );
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,180 @@
+//! What a database costs in disk writes, disk space, memory and open files.
+
+use std::fs;
+use std::ops::Range;
+
+use super::*;
+
+const VALUE_BYTES: usize = 4096;
+
+/// Returns keys in no order, like those of clients, which are ordered by their slot.
+fn key(number: u32) -> Vec<u8> {
+    [&[1][..], &number.wrapping_mul(0x9E37_79B9).to_be_bytes(), &[b'k'; 24]].concat()
+}
+
+/// Sets keys, or deletes them if there is no value.
+fn write(engine: &RocksEngine, numbers: impl Iterator<Item = u32>, value: Option<&[u8]>) {
+    let keys: Vec<_> = numbers.map(key).collect();
+    let writes: Vec<_> = keys
+        .iter()
+        .map(|key| value.map_or(Write::Delete { key }, |value| Write::Put { key, value }))
+        .collect();
+    let applied = Applied { index: engine.applied().expect("applied").index + 1, term: 1 };
+    engine.apply(&WriteSet { shared: &[], applied, writes: &writes }).expect("apply");
+}
+
+/// Writes large values, with a flush after every `step`. Waits for the compactions in between.
+fn load(engine: &RocksEngine, numbers: Range<u32>, step: u16) {
+    for first in numbers.step_by(step.into()) {
+        write(engine, first..first + u32::from(step), Some(&[7; VALUE_BYTES]));
+        engine.flush().expect("flush");
+        let live = engine.live().expect("open");
+        live.database().wait_for_compact(&rocksdb::WaitForCompactOptions::default()).expect("compactions");
+    }
+}
+
+fn open_new(config: RocksConfig) -> (RocksEngine, tempfile::TempDir) {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let shared = RocksShared::new(config).expect("the shared parts");
+    (RocksEngine::open(folder.path(), &shared).expect("open"), folder)
+}
+
+fn property(engine: &RocksEngine, name: &str) -> String {
+    engine.live().expect("open").database().property_value(name).expect("a property").expect("a known one")
+}
+
+fn wait_until_smaller(folder: &Path, bytes: u64) {
+    let deadline = Instant::now() + Duration::from_secs(25);
+    while disk_bytes(folder) > bytes {
+        assert!(Instant::now() < deadline, "{} bytes are left", disk_bytes(folder));
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// Counts the open files of this process in a directory.
+fn open_files(folder: &Path) -> usize {
+    let descriptors = fs::read_dir("/proc/self/fd").expect("descriptors").flatten();
+    descriptors.filter(|entry| fs::read_link(entry.path()).is_ok_and(|path| path.starts_with(folder))).count()
+}
+
+#[test]
+fn loading_costs_the_same_at_ten_times_the_size() {
+    let cost = |keys: u32| {
+        let (engine, folder) = open_new(RocksConfig::default());
+        // Keeps every file that was ever written.
+        engine.live().expect("open").database().disable_file_deletions().expect("an open database");
+        load(&engine, 0..keys, 100);
+        100 * disk_bytes(folder.path()) / (u64::from(keys) * crate::width::u64_of(VALUE_BYTES))
+    };
+    let (small, large) = (cost(800), cost(8000));
+    assert!(large <= small + 15 && large < 125, "bytes written per 100 loaded: {small}, then {large}");
+}
+
+#[test]
+fn files_with_garbage_are_rewritten_and_newer_ones_are_not() {
+    let (engine, folder) = open_new(RocksConfig::default());
+    load(&engine, 0..8000, 2000);
+    load(&engine, 8000..10_000, 2000);
+    let blobs = || {
+        let files = fs::read_dir(RocksEngine::first_database(folder.path())).expect("a database").flatten();
+        files.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|it| it == "blob"))
+    };
+    let newest = blobs().max().expect("a blob file");
+    // Every older file keeps a fifth of its values. The others are overwritten or deleted.
+    write(&engine, (0..8000).filter(|number| number % 5 > 2), Some(b"small"));
+    write(&engine, (0..8000).filter(|number| matches!(number % 5, 1 | 2)), None);
+    wait_until_smaller(folder.path(), 17 << 20);
+    assert!(newest.exists(), "it has no garbage");
+    for number in [0, 7995, 9999] {
+        let value = engine.get(&key(number), ReadTier::All).expect("get");
+        assert_eq!(value, Lookup::Found(vec![7; VALUE_BYTES].into()));
+    }
+}
+
+#[test]
+fn a_full_disk_gets_the_space_of_scattered_deletes_back() {
+    let (engine, folder) = open_new(RocksConfig::default());
+    load(&engine, 0..2000, 250);
+    write(&engine, (0..2000).step_by(4), None);
+    engine.reclaim_removed().expect("compactions");
+    wait_until_smaller(folder.path(), 13 << 19);
+}
+
+#[test]
+fn a_few_large_values_give_their_space_back_soon() {
+    let (engine, folder) = open_new(RocksConfig::default());
+    write(&engine, 0..50, Some(&vec![7; 200_000]));
+    engine.flush().expect("flush");
+    write(&engine, 0..50, None);
+    wait_until_smaller(folder.path(), 1 << 20);
+}
+
+#[test]
+fn tables_keep_their_counts_after_a_restart() {
+    let (engine, folder) = open_new(RocksConfig::default());
+    write(&engine, 0..5000, Some(b"value"));
+    engine.flush().expect("flush");
+    let shared = engine.shared.clone();
+    drop(engine);
+    let engine = RocksEngine::open(folder.path(), &shared).expect("open");
+    let keys = engine.stats().expect("stats").keys_estimate;
+    assert!((5000..5010).contains(&keys), "{keys}");
+}
+
+#[test]
+fn indexes_and_filters_stay_within_the_cache() {
+    let (engine, _folder) = open_new(RocksConfig { block_cache_bytes: 64 << 10, ..RocksConfig::default() });
+    write(&engine, 0..100_000, Some(b"value"));
+    engine.flush().expect("flush");
+    for number in (0..100_000).step_by(100) {
+        assert_eq!(engine.get(&key(number), ReadTier::All).expect("get"), Lookup::Found("value".into()));
+    }
+    let bytes = |name| property(&engine, name).parse::<u64>().expect("a number");
+    let (outside, inside) = (bytes("rocksdb.estimate-table-readers-mem"), bytes("rocksdb.block-cache-usage"));
+    assert!(outside < 16 << 10 && inside <= 64 << 10, "{outside} bytes outside of the cache, {inside} in it");
+}
+
+#[test]
+fn reading_and_verifying_keep_the_limit_on_open_files() {
+    let (engine, folder) = open_new(RocksConfig { open_tables_max: Some(20), ..RocksConfig::default() });
+    load(&engine, 0..600, 10);
+    engine.verify().expect("all values");
+    assert!(open_files(folder.path()) <= 20, "{} files are open", open_files(folder.path()));
+    let copies = tempfile::tempdir().expect("a temporary folder");
+    let (copy, most) = (copies.path().join("copy"), std::cell::Cell::new(0));
+    engine.create_checkpoint(&copy).expect("checkpoint");
+    engine.verify_checkpoint(&copy, &|_| most.set(most.get().max(open_files(&copy)))).expect("all values");
+    assert!((1..=20).contains(&most.get()), "{} files were open", most.get());
+}
+
+#[test]
+fn the_manifest_is_replaced_when_it_has_grown() {
+    let (engine, folder) = open_new(RocksConfig::default());
+    // The manifest records the first and the last key of each table.
+    for round in 0..60 {
+        let key = [&[1, round][..], &[b'k'; 60_000]].concat();
+        let applied = Applied { index: u64::from(round) + 1, term: 1 };
+        let writes = [Write::Put { key: &key, value: b"" }, Write::Delete { key: &key }];
+        engine.apply(&WriteSet { shared: &[], applied, writes: &writes }).expect("apply");
+        engine.flush().expect("flush");
+    }
+    let database = RocksEngine::first_database(folder.path());
+    let current = fs::read_to_string(database.join("CURRENT")).expect("a database");
+    let bytes = fs::metadata(database.join(current.trim())).expect("its manifest").len();
+    assert!(bytes < 3 << 20, "{bytes} bytes");
+}
+
+#[test]
+fn a_failed_compaction_is_an_error() {
+    let (engine, folder) = open_new(RocksConfig::default());
+    load(&engine, 0..10, 10);
+    for entry in fs::read_dir(RocksEngine::first_database(folder.path())).expect("a database").flatten() {
+        if entry.path().extension().is_some_and(|extension| extension == "blob") {
+            let mut bytes = fs::read(entry.path()).expect("read");
+            bytes[20_000] ^= 0xff;
+            fs::write(entry.path(), bytes).expect("write");
+        }
+    }
+    let error = engine.reclaim().expect_err("a value cannot be moved");
+    assert!(matches!(error, StoreError::Corrupt { .. }) && engine.is_damaged(), "{error}");
+}
