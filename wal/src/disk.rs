@@ -4,6 +4,7 @@
 //! land in any order, and a segment gets its name when it is complete.
 
 pub mod blocking;
+pub mod device;
 pub mod dma;
 pub mod files;
 mod folder;

@@ -3,6 +3,7 @@
 //! [`Wal`] is pure: it keeps the index, forms batches and decides which segments live, but never
 //! touches a file. A driver in [`disk`] turns its outputs into I/O.
 
+mod aliases;
 mod batch;
 mod cache;
 mod config;

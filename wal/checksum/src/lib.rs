@@ -19,7 +19,7 @@ impl Checksum {
     /// Computes the checksum of `data`. Returns [`Checksum::UNKNOWN`] if deriving would be slower than reading.
     #[must_use]
     pub fn of(data: &[u8]) -> Checksum {
-        if data.len() < BYTES_MIN || !cfg!(target_arch = "x86_64") {
+        if data.len() < BYTES_MIN || !can_shift() {
             Checksum::UNKNOWN
         } else {
             Checksum(crc32c::crc32c(data))
@@ -39,7 +39,7 @@ impl Checksum {
             return crc32c::crc32c_append(crc, data);
         }
         #[cfg(target_arch = "x86_64")]
-        if is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq") {
+        if can_shift() {
             // SAFETY: the CPU has both features.
             return unsafe { shift(crc, data.len()) } ^ self.0;
         }
@@ -51,6 +51,24 @@ impl PartialEq for Checksum {
     fn eq(&self, _: &Checksum) -> bool {
         true
     }
+}
+
+/// True if the CPU has the instructions for `shift`. `is_x86_feature_detected!` would not ask the CPU about features that
+/// the build enables.
+#[cfg(target_arch = "x86_64")]
+fn can_shift() -> bool {
+    const PCLMULQDQ_AND_SSE42: u32 = (1 << 1) | (1 << 20);
+    #[allow(unused_unsafe)]
+    static FEATURES: std::sync::LazyLock<u32> = std::sync::LazyLock::new(|| {
+        // SAFETY: every x86-64 CPU has this leaf. Only older compilers call it unsafe.
+        unsafe { std::arch::x86_64::__cpuid(1).ecx }
+    });
+    *FEATURES & PCLMULQDQ_AND_SSE42 == PCLMULQDQ_AND_SSE42
+}
+
+#[cfg(not(target_arch = "x86_64"))]
+fn can_shift() -> bool {
+    false
 }
 
 /// Multiplies `crc` by x^(8 · `bytes`), modulo the polynomial of CRC32C, by repeated squaring. `crc32c::crc32c_combine`

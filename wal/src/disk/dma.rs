@@ -189,8 +189,11 @@ impl DmaDisk {
         if let Some(result) = write_zeroes(path, bytes).await {
             return result.and(file.close().await.map_err(plain));
         }
-        // This allocates contiguous space, and detects a full disk at once.
-        file.pre_allocate(bytes, false).await.map_err(plain)?;
+        // This allocates contiguous space, and detects a full disk at once, if the file system supports that.
+        match file.pre_allocate(bytes, false).await.map_err(plain) {
+            Err(err) if err.raw_os_error() == Some(libc::EOPNOTSUPP) => {}
+            allocated => allocated?,
+        }
         let chunk = FILL_BYTES.min(len_of(bytes));
         let mut zeros = file.alloc_dma_buffer(chunk);
         zeros.as_bytes_mut().fill(0);

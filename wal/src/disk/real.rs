@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use super::blocking::BlockingDisk;
+use super::device;
 use super::dma::{DmaDisk, DmaRead};
 use super::folder::OpenError;
 use crate::batch::WriteBatch;
@@ -50,14 +51,15 @@ impl AsRef<[u8]> for RealRead {
 }
 
 impl RealDisk {
-    /// Opens a folder, creates it if it does not exist, and recovers the log in it.
+    /// Opens a folder, creates it if it does not exist, and recovers the log in it. Uses [`Io::Buffered`] on a
+    /// host where direct I/O would crash: see [`device`].
     pub async fn open(dir: &Path, config: &WalConfig, io: Io) -> Result<(Self, Recovered), OpenError> {
         Ok(match io {
-            Io::Direct => {
+            Io::Direct if device::missing_property(dir).is_none() => {
                 let (disk, recovered) = DmaDisk::open(dir, config).await?;
                 (Self::Direct(disk), recovered)
             }
-            Io::Buffered => {
+            Io::Direct | Io::Buffered => {
                 let (disk, recovered) = BlockingDisk::open(dir, config)?;
                 (Self::Buffered(disk), recovered)
             }
