@@ -85,8 +85,15 @@ satisfies() {
     esac
 }
 
-# Prints the value to write: the first of several choices.
-setting_of() { if [[ $1 == one-of ]]; then printf '%s' "${2%% *}"; else printf '%s' "$2"; fi; }
+# setting_of RULE VALUE WANTED: prints the value to write. That is the first of several choices. Of several numbers with a
+# limit, only the last one changes.
+setting_of() {
+    case $1 in
+        one-of) printf '%s' "${3%% *}" ;;
+        at-least | at-most) printf '%s%s' "${2%"${2##* }"}" "${3##* }" ;;
+        *) printf '%s' "$3" ;;
+    esac
+}
 
 # Prints the name of a setting: the key of a sysctl, or the path without /sys.
 name_of() {
