@@ -187,6 +187,10 @@ impl Log {
         if self.is_slow && !was_slow {
             let millis = slowest.max(stuck).0 / 1_000_000;
             match found.is_stuck {
+                true if !self.is_confined => tracing::warn!(
+                    millis,
+                    "creating a log segment is slow; transferring leaderships to other nodes; check the disk of the log"
+                ),
                 true => tracing::error!(
                     millis,
                     "the log cannot grow because its disk is full; transferring leaderships to other nodes; free space \

@@ -116,12 +116,15 @@ fn reset_if_behind(wal: &mut Wal, stream: StreamId, seed: &ReplicaSeed) {
     let (index, term) = (seed.applied.0, seed.applied_term.0);
     let disagrees = wal.term(stream, index).is_ok_and(|held| held != term);
     if wal.last_index(stream) < index || disagrees {
-        tracing::warn!(
-            shard = seed.shard,
-            index,
-            term,
-            "the log on disk does not match the installed snapshot; continuing from the snapshot"
-        );
+        // The log of a split's new replica is empty, and begins after the data that the replica got from its parent.
+        if wal.last_index(stream) > 0 {
+            tracing::warn!(
+                shard = seed.shard,
+                index,
+                term,
+                "the log on disk does not match the installed snapshot; continuing from the snapshot"
+            );
+        }
         wal.reset(stream, index, term);
     }
 }
