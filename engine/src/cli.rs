@@ -15,6 +15,7 @@ use bytes::Bytes;
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use engine::config::Config;
 use engine::driver::executor;
+use engine::host::fatal;
 use net::protocol::NAMESPACES;
 use net::{Client, ClientConfig, ClientError, Profile};
 
@@ -38,7 +39,7 @@ mod text;
 mod user;
 
 /// Exit code of a failure.
-const FAILURE: u8 = 3;
+pub const FAILURE: u8 = 3;
 /// Exit code of a change with an unknown outcome.
 const UNKNOWN: u8 = 4;
 
@@ -143,8 +144,8 @@ pub(crate) struct Cluster {
 pub(crate) struct Data {
     #[command(flatten)]
     cluster: Cluster,
-    /// The namespace of the keys, from 0 to 15.
-    #[arg(long, default_value_t = 0, value_parser = namespace())]
+    /// The namespace of the keys, from 0 to 255. Redis and HTTP clients reach 0 to 15.
+    #[arg(long, default_value_t = 0)]
     namespace: u8,
     /// The output format.
     #[arg(long, value_enum, default_value = "text")]
@@ -206,7 +207,9 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
     match arguments.command {
         Command::Serve { config, join } => {
             let config = Config::load(&config)?;
-            engine::server::serve(config, join)?;
+            if let Err(error) = engine::server::serve(config, join) {
+                fatal::fail_with(&format!("ringkv: {:#}\n", anyhow::Error::from(error)), FAILURE);
+            }
             Ok(ExitCode::SUCCESS)
         }
         Command::Get(get) => get.run(),

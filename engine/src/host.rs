@@ -4,6 +4,8 @@
 //!
 //! ```text
 //!   examine      a detailed examination, for `ringkv doctor`
+//!   cpu          refuses a CPU that lacks instructions of this build
+//!   cgroup       the limits of the container or service
 //!   ports        binds the addresses of a host name
 //!   descriptors  divides the open files between the engine and clients
 //!   space        free disk space, and how much of it must stay free
@@ -16,6 +18,9 @@
 
 pub mod background;
 pub mod certificates;
+mod cgroup;
+#[cfg(target_arch = "x86_64")]
+pub mod cpu;
 pub mod descriptors;
 pub mod examine;
 pub mod fatal;
@@ -26,6 +31,7 @@ pub mod ports;
 pub mod space;
 
 use std::io;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 use thiserror::Error;
 
@@ -34,12 +40,12 @@ use thiserror::Error;
 pub enum HostError {
     /// The kernel has no io_uring.
     #[error(
-        "this kernel has no io_uring ({0}); RingKV needs Linux 5.8 or newer with io_uring enabled; see `sysctl kernel.io_uring_disabled` and the container's seccomp profile"
+        "this kernel has no io_uring ({0}); RingKV needs Linux 5.8 or newer with io_uring enabled; see `sysctl kernel.io_uring_disabled`, and allow io_uring_setup, io_uring_enter and io_uring_register in the container's seccomp profile"
     )]
     NoIoUring(io::Error),
     /// io_uring is forbidden to this process.
     #[error(
-        "this process is not allowed to use io_uring ({0}); set `sysctl kernel.io_uring_disabled=0`, or allow io_uring_setup in the container's seccomp profile"
+        "this process is not allowed to use io_uring ({0}); set `sysctl kernel.io_uring_disabled=0`, or allow io_uring_setup, io_uring_enter and io_uring_register in the container's seccomp profile"
     )]
     IoUringForbidden(io::Error),
     /// The limit on locked memory is too low for the io_uring rings.
@@ -71,6 +77,9 @@ pub enum HostError {
 /// Locked memory for the rings of one executor; the runtime refuses to start with less.
 const LOCKED_KIB_PER_CORE: u64 = 512;
 
+/// Memory that a core's executor registers with the kernel for direct I/O.
+pub(crate) const IO_MEMORY_BYTES: usize = 32 << 20;
+
 /// Checks the kernel, the limits and the CPUs.
 pub fn check(cores: u32, cpus: &[usize]) -> Result<(), HostError> {
     check_io_uring()?;
@@ -83,26 +92,48 @@ pub fn check(cores: u32, cpus: &[usize]) -> Result<(), HostError> {
     }
 }
 
+/// Makes all three system calls of io_uring: a seccomp profile may allow only some of them.
 fn check_io_uring() -> Result<(), HostError> {
+    const REGISTER_PROBE: libc::c_uint = 8;
     // The kernel's `struct io_uring_params`: 120 bytes, zero for the defaults.
     let mut params = [0u64; 15];
     // SAFETY: io_uring_setup reads and writes only the structure it is given, which is as long as the kernel's.
     let fd = unsafe { libc::syscall(libc::SYS_io_uring_setup, 2, params.as_mut_ptr()) };
-    if let Ok(fd @ 0..) = libc::c_int::try_from(fd) {
-        // SAFETY: the descriptor was just opened and has no other owner.
-        unsafe { libc::close(fd) };
-        return Ok(());
+    let Ok(fd @ 0..) = libc::c_int::try_from(fd) else { return Err(io_uring_error("io_uring_setup", false)) };
+    // SAFETY: the descriptor was just opened and has no other owner.
+    let ring = unsafe { OwnedFd::from_raw_fd(fd) };
+    let no_signals = std::ptr::null::<libc::sigset_t>();
+    // SAFETY: the call submits nothing, waits for nothing, and gets no memory.
+    if unsafe { libc::syscall(libc::SYS_io_uring_enter, ring.as_raw_fd(), 0, 0, 0, no_signals, 0usize) } < 0 {
+        return Err(io_uring_error("io_uring_enter", true));
     }
+    // The kernel's `struct io_uring_probe`, with room for one operation.
+    let mut probe = [0u64; 3];
+    // SAFETY: the call reads and writes only that structure.
+    if unsafe {
+        libc::syscall(libc::SYS_io_uring_register, ring.as_raw_fd(), REGISTER_PROBE, probe.as_mut_ptr(), 1)
+    } < 0
+    {
+        return Err(io_uring_error("io_uring_register", true));
+    }
+    Ok(())
+}
+
+/// Explains why the last system call, `call`, has failed.
+fn io_uring_error(call: &str, has_ring: bool) -> HostError {
     let error = io::Error::last_os_error();
-    Err(match error.raw_os_error() {
-        Some(libc::EPERM | libc::EACCES) => HostError::IoUringForbidden(error),
+    let named = io::Error::new(error.kind(), format!("{call}: {error}"));
+    match error.raw_os_error() {
+        Some(libc::EPERM | libc::EACCES) => HostError::IoUringForbidden(named),
+        // A kernel has all three calls or none, but some seccomp profiles answer like this.
+        Some(libc::ENOSYS) if has_ring => HostError::IoUringForbidden(named),
         Some(libc::ENOMEM) => HostError::LockedMemory {
             limit_kib: locked_limit_kib(),
             needed_kib: LOCKED_KIB_PER_CORE,
             cores: 1,
         },
-        _ => HostError::NoIoUring(error),
-    })
+        _ => HostError::NoIoUring(named),
+    }
 }
 
 fn check_locked_memory(cores: u32) -> Result<(), HostError> {
@@ -119,6 +150,16 @@ fn locked_limit_kib() -> u64 {
     // SAFETY: getrlimit writes only the structure it is given.
     let result = unsafe { libc::getrlimit(libc::RLIMIT_MEMLOCK, &mut limit) };
     if result == 0 { limit.rlim_cur / 1024 } else { 0 }
+}
+
+/// True if the process has the capability `CAP_IPC_LOCK`, so that the kernel ignores its limit on locked memory.
+fn may_lock_memory() -> bool {
+    const CAP_IPC_LOCK: u64 = 1 << 14;
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let capabilities = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    capabilities
+        .and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok())
+        .is_some_and(|set| set & CAP_IPC_LOCK != 0)
 }
 
 /// Raises the soft limits on open files and locked memory as far as the hard limits allow: a node has many

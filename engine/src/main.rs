@@ -24,8 +24,19 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 static MALLOC_CONF: Option<&'static std::ffi::c_char> =
     // SAFETY: the literal ends with a zero byte and lives as long as the program.
     Some(unsafe {
-        &*c"thp:default,background_thread:true,dirty_decay_ms:30000,muzzy_decay_ms:0,narenas:4".as_ptr()
+        &*c"thp:never,background_thread:true,dirty_decay_ms:30000,muzzy_decay_ms:0,narenas:4".as_ptr()
     });
+
+/// Checks the CPU before the constructors of RocksDB run, which are compiled for the same instructions.
+#[cfg(target_arch = "x86_64")]
+#[used]
+#[unsafe(link_section = ".preinit_array")]
+static CHECK_CPU: extern "C" fn() = {
+    extern "C" fn check() {
+        engine::host::cpu::require_features(cli::FAILURE);
+    }
+    check
+};
 
 fn main() -> ExitCode {
     // After a panic in one task the node must not continue with the others, even in builds without

@@ -207,8 +207,10 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
     let config = Arc::new(config);
     let signals = signals::block();
     logging::start(&config.log)?;
+    config.remarks().iter().for_each(|remark| tracing::warn!("{remark}"));
     host::raise_limits();
     host::check(config.cores(), &config.node.cpus)?;
+    host::examine::warn_of_limits(&config);
     let data = Arc::new(DataDir::claim(&config)?);
     // Before anything is opened: that may need the disk space reserved for it.
     let space = Space::watch(&config).map_err(|error| start_failed("watching the disk", &error))?;

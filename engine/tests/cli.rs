@@ -134,3 +134,38 @@ fn output_that_cannot_be_written_is_a_failure() {
     assert_eq!(bash(folder.path(), "ringkv doctor --config missing 2>/dev/full").0, Some(3));
     assert_eq!(bash(folder.path(), "ringkv doctor --config missing 2>&-").0, Some(3));
 }
+
+#[test]
+fn doctor_describes_the_build_and_its_rocksdb() {
+    let output =
+        Command::new(RINGKV).args(["doctor", "--output", "json"]).output().expect("the binary starts");
+    let reported: Value = serde_json::from_slice(&output.stdout).expect("one JSON document");
+    let finding = |subject: &str| {
+        let findings = reported["findings"].as_array().expect("a list");
+        let finding = findings.iter().find(|it| it["subject"] == subject).expect(subject);
+        (finding["verdict"].as_str().expect("text"), finding["found"].as_str().expect("text"))
+    };
+    assert_eq!(finding("build").0, "ok");
+    let (verdict, found) = finding("RocksDB");
+    assert!(found.starts_with("11."), "{found}");
+    assert_eq!(verdict, if found.contains("checksums in hardware") { "ok" } else { "advice" });
+    let libraries = Command::new("ldd").arg(RINGKV).output().expect("ldd starts").stdout;
+    match String::from_utf8_lossy(&libraries).contains("librocksdb") {
+        true => assert!(found.contains("prebuilt, from /") && found.contains("librocksdb.so"), "{found}"),
+        false => assert!(found.contains("compiled in; checksums in hardware"), "{found}"),
+    }
+}
+
+#[cfg(target_arch = "x86_64")]
+#[test]
+fn a_cpu_without_the_needed_instructions_is_refused_with_advice() {
+    let on = |cpu| Command::new("qemu-x86_64").args(["-cpu", cpu, RINGKV, "--version"]).output();
+    let Ok(fit) = on("Westmere") else { return eprintln!("SKIPPED, for the package qemu-user is missing") };
+    assert!(fit.status.success(), "{fit:?}");
+    for (cpu, lacks) in [("Nehalem", ": pclmulqdq;"), ("qemu64", "ssse3 sse4_1 sse4_2 popcnt;")] {
+        let output = on(cpu).expect("QEMU starts");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(error.contains(lacks) && error.contains("CPU type `host`"), "{cpu}: {output:?}");
+        assert_eq!(output.status.code(), Some(3));
+    }
+}

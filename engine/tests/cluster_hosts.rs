@@ -1,1 +1,307 @@
 //! Nodes on unusual hosts: block devices, file systems and containers.
+
+use std::ffi::CString;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Output};
+use std::ptr::null;
+use std::time::Duration;
+use std::{fs, io};
+
+use net::resp::Value;
+use tempfile::TempDir;
+
+use crate::harness::{Cluster, MIB, Node, Redis, Settings, SmallDisk, Strace, cut_at, until};
+
+const SOON: Duration = Duration::from_secs(60);
+const IO_URING_CALLS: [&str; 3] = ["io_uring_setup", "io_uring_enter", "io_uring_register"];
+
+fn alone() -> Settings {
+    Settings { nodes: 1, shards: 1, ..Settings::default() }
+}
+
+/// Creates a directory with these files and contents.
+fn mock(files: &[(&str, &str)]) -> TempDir {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+    for (name, text) in files {
+        let path = dir.path().join(name);
+        fs::create_dir_all(path.parent().expect("a directory")).expect("it is writable");
+        fs::write(path, format!("{text}\n")).expect("it is writable");
+    }
+    dir
+}
+
+/// True if the test may mount; otherwise it says that the test is skipped.
+fn is_root() -> bool {
+    // SAFETY: geteuid(2) cannot fail and touches no memory.
+    let is_root = unsafe { libc::geteuid() } == 0;
+    if !is_root {
+        eprintln!("SKIPPED, for only root may mount");
+    }
+    is_root
+}
+
+/// Lets only this command see the directory `mock` at `place`. If that fails, the command does not start.
+fn replace(command: &mut Command, place: &str, mock: &Path) {
+    let place = CString::new(place).expect("a path");
+    let mock = CString::new(mock.as_os_str().as_bytes()).expect("a path");
+    // SAFETY: between fork and exec the closure makes three system calls and allocates nothing.
+    unsafe {
+        command.pre_exec(move || {
+            let is_done = libc::unshare(libc::CLONE_NEWNS) == 0
+                && libc::mount(null(), c"/".as_ptr(), null(), libc::MS_REC | libc::MS_PRIVATE, null()) == 0
+                && libc::mount(mock.as_ptr(), place.as_ptr(), null(), libc::MS_BIND, null()) == 0;
+            if is_done { Ok(()) } else { Err(io::Error::last_os_error()) }
+        });
+    }
+}
+
+/// Returns the line of `ringkv doctor` about `subject`.
+fn doctor(node: &Node, subject: &str, prepare: impl FnOnce(&mut Command)) -> String {
+    let mut command = Command::new(&node.program);
+    prepare(command.arg("doctor").arg("--config").arg(node.config_path()));
+    let text = String::from_utf8(command.output().expect("the binary starts").stdout).expect("text");
+    let line = text.lines().find(|line| line.get(7..).is_some_and(|rest| rest.starts_with(subject)));
+    line.unwrap_or_else(|| panic!("nothing about {subject}: {text}")).to_owned()
+}
+
+/// Starts the only node, and checks that it takes a write.
+fn serves(cluster: &mut Cluster, prepare: impl FnOnce(&mut Command)) {
+    let node = cluster.node_mut(1);
+    let before = node.says("the node is serving");
+    node.start_with(prepare);
+    until("the node to serve", SOON, || {
+        assert!(node.is_running(), "the node has ended");
+        if node.says("the node is serving") > before { Ok(()) } else { Err("it starts".to_owned()) }
+    });
+    cluster.wait_until_all_shards_have_leaders();
+    assert_eq!(Redis::connect(cluster.node(1).resp).ask("SET key value"), Value::OK);
+}
+
+fn run(command: &mut Command) -> String {
+    let output = command.output().expect("the command starts");
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+#[test]
+fn a_node_starts_if_the_first_device_of_its_kind_is_a_partition() {
+    if !is_root() {
+        return;
+    }
+    let mut cluster = Cluster::prepare(alone());
+    let data = cluster.node(1).data_dir();
+    let disk = SmallDisk::mount(&data, 256 * MIB).expect("a loop device");
+    let major = libc::major(data.metadata().expect("it is mounted").dev());
+    let devices = mock(&[(&format!("{major}:0/partition"), "16")]);
+    let prepare = |command: &mut Command| replace(command, "/sys/dev/block", devices.path());
+    serves(&mut cluster, prepare);
+    assert_eq!(cluster.node(1).says("the log uses the page cache"), 1);
+    let line = doctor(cluster.node(1), "log device", prepare);
+    assert!(line.starts_with("advice") && line.contains(&format!("/sys/dev/block/{major}:0/")), "{line}");
+
+    // With the real devices, the same log is written directly.
+    cluster.kill_all();
+    serves(&mut cluster, |_| {});
+    let segments = cluster.node(1).open_files(|path| path.extension().is_some_and(|it| it == "wal"));
+    assert!(!segments.is_empty() && segments.iter().all(|(_, flags)| flags & libc::O_DIRECT != 0));
+    assert_eq!(cluster.node(1).says("the log uses the page cache"), 1);
+    cluster.kill_all();
+    drop(disk);
+}
+
+/// Starts a node on a file system that `mkfs` makes, on a loop device with sectors of this size.
+fn serves_on(mkfs: &str, sector_bytes: u32) -> Cluster {
+    let mut cluster = Cluster::prepare(alone());
+    let (data, scratch) = (cluster.node(1).data_dir(), mock(&[]));
+    // The first disk gives this thread its own mounts, and keeps loop device 0 in use with small sectors.
+    let first = SmallDisk::mount(&scratch.path().join("first"), 8 * MIB).expect("a loop device");
+    let image = scratch.path().join("image");
+    fs::File::create(&image).and_then(|file| file.set_len(256 * MIB)).expect("it is writable");
+    fs::create_dir(&data).expect("it is writable");
+    run(Command::new(mkfs).args(["-q", "-F", "-b", "4096"]).arg(&image));
+    let device =
+        run(Command::new("losetup").args(["-f", "--show", "-b", &sector_bytes.to_string()]).arg(&image));
+    let mounted = Command::new("mount").arg(device.trim()).arg(&data).status();
+    // The kernel releases the device when its last user has ended.
+    run(Command::new("losetup").args(["-d", device.trim()]));
+    assert!(mounted.is_ok_and(|status| status.success()));
+    serves(&mut cluster, |_| {});
+    cluster.kill_all();
+    run(Command::new("umount").arg("--lazy").arg(&data));
+    drop(first);
+    cluster
+}
+
+#[test]
+fn a_node_starts_on_a_file_system_without_fallocate() {
+    if is_root() {
+        serves_on("mkfs.ext3", 512);
+    }
+}
+
+#[test]
+fn large_sectors_cause_no_error_in_the_log() {
+    if is_root() {
+        assert_eq!(serves_on("mkfs.ext4", 4096).node(1).says("ERROR"), 0);
+    }
+}
+
+#[test]
+fn doctor_and_the_start_know_the_limits_of_a_container() {
+    if !is_root() {
+        return;
+    }
+    let groups = fs::read_to_string("/proc/self/cgroup").expect("control groups");
+    let first = [
+        ("memory/memory.limit_in_bytes", "33554432"),
+        ("cpu/cpu.cfs_quota_us", "50000"),
+        ("cpu/cpu.cfs_period_us", "100000"),
+    ];
+    let second = [("memory.max", "33554432"), ("cpu.max", "50000 100000")];
+    // A host has one of the two versions, or both.
+    let versions = [(":memory:", &first[..]), ("0::", &second[..])];
+    let versions: Vec<_> = versions.iter().filter(|(sign, _)| groups.contains(sign)).collect();
+    assert!(!versions.is_empty(), "{groups}");
+    for (_, files) in versions {
+        let (mut cluster, limits) = (Cluster::prepare(alone()), mock(files));
+        let prepare = |command: &mut Command| replace(command, "/sys/fs/cgroup", limits.path());
+        let memory = doctor(cluster.node(1), "memory", prepare);
+        assert!(memory.starts_with("FAULT") && memory.contains(" 32 MiB (the limit of"), "{memory}");
+        let cpus = doctor(cluster.node(1), "CPUs", prepare);
+        assert!(cpus.starts_with("advice") && cpus.contains("0.50"), "{cpus}");
+        serves(&mut cluster, prepare);
+        let node = cluster.node(1);
+        assert_eq!((node.says("memory: 32 MiB"), node.says("raise the CPU limit")), (1, 1));
+    }
+}
+
+#[test]
+fn the_usual_limit_on_locked_memory_costs_one_line() {
+    const CAP_IPC_LOCK: libc::c_ulong = 14;
+    let mut cluster = Cluster::prepare(alone());
+    serves(&mut cluster, |command| {
+        let limit = libc::rlimit { rlim_cur: 8 << 20, rlim_max: 8 << 20 };
+        // SAFETY: between fork and exec the closure makes two system calls and allocates nothing.
+        unsafe {
+            command.pre_exec(move || {
+                // This fails for other users than root, who do not have the capability.
+                libc::prctl(libc::PR_CAPBSET_DROP, CAP_IPC_LOCK);
+                match libc::setrlimit(libc::RLIMIT_MEMLOCK, &limit) {
+                    0 => Ok(()),
+                    _ => Err(io::Error::last_os_error()),
+                }
+            });
+        }
+    });
+    let node = cluster.node(1);
+    assert_eq!((node.says("registering buffers"), node.says("locked memory: the limit is 8192 KiB")), (0, 1));
+}
+
+#[test]
+fn the_heap_has_no_huge_pages() {
+    let mut cluster = Cluster::prepare(alone());
+    serves(&mut cluster, |_| {});
+    let maps = fs::read_to_string(format!("/proc/{}/smaps", cluster.node(1).pid())).expect("a process");
+    // The buffers for direct I/O are one allocation of 32 MiB. Newer kernels exclude stacks by themselves.
+    let mut kib = 0;
+    let is_excluded = maps.lines().any(|line| {
+        let size =
+            line.strip_prefix("Size:").and_then(|size| size.trim_end_matches("kB").trim().parse().ok());
+        kib = size.unwrap_or(kib);
+        line.starts_with("VmFlags:") && line.contains(" nh") && kib >= 32 << 10
+    });
+    let setting = fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled");
+    assert_eq!(is_excluded, setting.is_ok_and(|setting| !setting.contains("[never]")));
+}
+
+/// Runs the binary in a process in which these system calls fail.
+fn without(calls: &str, errno: &str, node: &Node, arguments: &[&str]) -> Output {
+    let mut command = Command::new("timeout");
+    command.args(["-s", "KILL", "60", "strace", "-f", "-o", "/dev/null", "-e", &format!("trace={calls}")]);
+    command.args(["-e", &format!("inject={calls}:error={errno}")]).arg(&node.program).args(arguments);
+    command.env("RINGKV_ENDPOINTS", node.binary.to_string()).env("RINGKV_PROFILE", "none");
+    command.output().expect("strace starts")
+}
+
+fn can_trace() -> bool {
+    Strace::missing().inspect(|why| eprintln!("SKIPPED: {why}")).is_none()
+}
+
+#[test]
+fn each_forbidden_call_of_io_uring_is_named() {
+    if !can_trace() {
+        return;
+    }
+    let cluster = Cluster::prepare(alone());
+    let (node, config) = (cluster.node(1), cluster.node(1).config_path());
+    for (call, errno) in IO_URING_CALLS.into_iter().zip(["EPERM", "ENOSYS", "EPERM"]) {
+        let output = without(call, errno, node, &["serve", "--config", config.to_str().expect("text")]);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(error.contains(&format!("not allowed to use io_uring ({call}: ")), "{error}");
+        assert!(IO_URING_CALLS.iter().all(|call| error.contains(call)), "{error}");
+        assert_eq!(output.status.code(), Some(3));
+    }
+}
+
+#[test]
+fn a_slow_new_segment_is_not_called_a_full_disk() {
+    if !can_trace() {
+        return;
+    }
+    let (cluster, scratch) = (Cluster::start(alone()), mock(&[]));
+    let node = cluster.node(1);
+    // Creating or recycling a segment ends with a sync of its directory.
+    let directory = node.wal_dir(0).display().to_string();
+    let delay = ["-e", "trace=fsync", "-e", "inject=fsync:delay_enter=3000000", "-P", &directory];
+    let strace = Strace::follow(&[node.pid()], &scratch.path().join("trace"), &delay.map(str::to_owned));
+    let (mut redis, write) = (Redis::connect(node.resp), format!("SET key {}", "v".repeat(1_000_000)));
+    until("the log to wait for a segment", 2 * SOON, || {
+        redis.ask(&write);
+        assert_eq!(node.says("disk is full"), 0);
+        if node.says("creating a log segment is slow") > 0 { Ok(()) } else { Err("no warning".to_owned()) }
+    });
+    drop(strace);
+}
+
+#[test]
+fn a_split_causes_no_warning_about_snapshots() {
+    let cluster = Cluster::start(alone());
+    cut_at(&cluster, 16_000);
+    assert_eq!(cluster.node(1).says("installed snapshot"), 0);
+}
+
+#[test]
+fn tuning_never_lowers_a_higher_value() {
+    if !is_root() {
+        return;
+    }
+    let root = mock(&[
+        ("proc/net/core/somaxconn", "65535"),
+        ("proc/net/ipv4/tcp_rmem", "8192\t262144\t6291456"),
+        ("proc/vm/swappiness", "60"),
+        ("etc/sysctl.d/README", ""),
+        ("sys/README", ""),
+    ]);
+    let script = |name: &str| {
+        let mut command =
+            Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../linux-tuning").join(name));
+        for (place, mock) in [("/proc/sys", "proc"), ("/sys", "sys"), ("/etc", "etc")] {
+            replace(&mut command, place, &root.path().join(mock));
+        }
+        run(command.env("RINGKV_TUNING_STATE", root.path().join("state")));
+    };
+    let read = |name: &str| fs::read_to_string(root.path().join(name));
+    // The second run changes nothing, and must keep the settings of the first.
+    for _ in 0..2 {
+        script("apply");
+        let installed = read("etc/sysctl.d/90-ringkv.conf").expect("it was installed");
+        let settings: Vec<&str> = installed.lines().filter(|line| !line.starts_with('#')).collect();
+        assert_eq!(settings, ["vm.swappiness = 1", "net.ipv4.tcp_rmem = 8192 262144 16777216"]);
+    }
+    script("revert");
+    assert_eq!(read("proc/vm/swappiness").expect("a setting"), "60\n");
+    assert!(read("etc/sysctl.d/90-ringkv.conf").is_err());
+}

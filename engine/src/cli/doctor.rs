@@ -7,6 +7,7 @@ use anyhow::Result;
 use clap::Args;
 use engine::config::Config;
 use engine::host::examine::{Finding, Verdict, examine};
+use engine::store::rocks::RocksLibrary;
 use serde_json::json;
 
 use super::{Output, init};
@@ -34,7 +35,8 @@ impl Doctor {
             config.node.data_dir = data_dir;
         }
         engine::host::raise_limits();
-        let findings = examine(&config);
+        let mut findings = examine(&config);
+        findings.insert(2, rocksdb(RocksLibrary::find()));
         let fit = findings.iter().all(|finding| finding.verdict != Verdict::Fault);
         match self.output {
             Output::Text => show(&findings, fit),
@@ -42,6 +44,21 @@ impl Doctor {
         }
         Ok(ExitCode::from(u8::from(!fit)))
     }
+}
+
+fn rocksdb(library: Option<RocksLibrary>) -> Finding {
+    let finding = |verdict, found, remedy| Finding { subject: "RocksDB", verdict, found, remedy };
+    let Some(RocksLibrary { version, path, has_hardware_checksums }) = library else {
+        return finding(Verdict::Unknown, "the library does not describe itself".to_owned(), None);
+    };
+    let place = path.map_or("compiled in".to_owned(), |path| format!("prebuilt, from {}", path.display()));
+    if has_hardware_checksums {
+        return finding(Verdict::Good, format!("{version}, {place}; checksums in hardware"), None);
+    }
+    let found = format!("{version}, {place}; checksums in software, which costs CPU time for large values");
+    let remedy = "`ROCKSDB_COMPILE=1 cargo build --release` in a clone of the repository builds a self-contained binary \
+                  with checksums in hardware";
+    finding(Verdict::Advice, found, Some(remedy.to_owned()))
 }
 
 fn show(findings: &[Finding], fit: bool) {

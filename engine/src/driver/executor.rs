@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 use glommio::timer::Timer;
 use glommio::{LocalExecutorBuilder, Placement};
 
+use crate::host::IO_MEMORY_BYTES;
+
 /// Depth of the submission queue of a core's executor, which has many connections and log writes at the same
 /// time.
 const RING_DEPTH: usize = 1024;
@@ -19,8 +21,6 @@ const RING_DEPTH: usize = 1024;
 const PREEMPT: Duration = Duration::from_millis(5);
 /// The shortest of the [`Alarms`].
 const ALARM_MIN: Duration = Duration::from_millis(100);
-/// Memory that a core's executor registers with the kernel for direct I/O.
-const IO_MEMORY_BYTES: usize = 32 << 20;
 
 /// Starts the executor of a core, pinned to `cpu` if given. `spin` is the time for which it polls before it
 /// sleeps.

@@ -12,13 +12,16 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use super::certificates::{Expiry, expiries};
+use super::cgroup::Limits;
 use super::descriptors::{self, Share};
 use super::ports::{bind_each, is_exposed};
 use super::space::reserve_bytes;
-use super::{LOCKED_KIB_PER_CORE, check_io_uring, locked_limit_kib};
-use crate::config::{Config, EngineKind, WalIo};
+use super::{IO_MEMORY_BYTES, LOCKED_KIB_PER_CORE, check_io_uring, locked_limit_kib, may_lock_memory};
+use crate::config::{Config, WalIo};
+use crate::width::u64_of;
 
 mod kernel;
+mod memory;
 
 /// Result of one check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,20 +72,60 @@ const MIB: u64 = 1 << 20;
 /// Runs all checks.
 #[must_use]
 pub fn examine(config: &Config) -> Vec<Finding> {
-    let mut findings = vec![
-        kernel::version(),
-        io_uring(),
-        locked_memory(config.cores(), locked_limit_kib()),
-        open_files(config, descriptors::limit()),
-        cpus(config),
-        memory(config),
-    ];
+    let mut findings = vec![kernel::version(), build(), io_uring(), open_files(config, descriptors::limit())];
+    findings.extend(resources(config));
     findings.extend(kernel::settings());
+    let remarks = config.remarks().iter();
+    findings.extend(remarks.map(|remark| Finding::advice("data_dir", remark, "write an absolute path")));
     findings.extend(disk(config));
     findings.extend(ports(config));
     findings.extend(config.security.credentials.tls.iter().flat_map(expiries).map(certificate));
     findings.extend(config.security.secret_files().filter_map(secret_file));
     findings
+}
+
+/// Checks the memory and the CPU time that the process may use.
+fn resources(config: &Config) -> [Finding; 3] {
+    let limits = Limits::read();
+    [
+        locked_memory(config.cores(), locked_limit_kib(), may_lock_memory()),
+        cpus(config, limits.cpu_millis),
+        memory::check(config, limits.memory_bytes),
+    ]
+}
+
+/// Logs a warning for each limit of the host that lets a node start, but slows it down or may end it later.
+pub(crate) fn warn_of_limits(config: &Config) {
+    for Finding { subject, found, remedy, .. } in resources(config).into_iter().chain(log_device(config)) {
+        if let Some(remedy) = remedy {
+            tracing::warn!("{subject}: {found}; {remedy}");
+        }
+    }
+}
+
+/// Checks that the program was built with the settings of `.cargo/config.toml`. `cargo install --git` does not read that
+/// file, and `RUSTFLAGS` replaces a part of it.
+fn build() -> Finding {
+    let has_features = cfg!(all(target_feature = "sse4.2", target_feature = "pclmulqdq"));
+    judge_build(
+        has_features || !cfg!(target_arch = "x86_64"),
+        option_env!("AWS_LC_SYS_NO_JITTER_ENTROPY").is_some(),
+    )
+}
+
+fn judge_build(has_features: bool, has_fast_seed: bool) -> Finding {
+    let lacks = [
+        (!has_features).then_some("the CPU features sse4.2 and pclmulqdq, so checksums may be slower"),
+        (!has_fast_seed).then_some("AWS_LC_SYS_NO_JITTER_ENTROPY, so TLS starts slowly"),
+    ];
+    match lacks.into_iter().flatten().collect::<Vec<_>>().join(", and without ") {
+        lacks if lacks.is_empty() => Finding::good("build", "with the settings of .cargo/config.toml"),
+        lacks => Finding::advice(
+            "build",
+            format!("without {lacks}"),
+            "build in a clone of the repository and without RUSTFLAGS, so that cargo uses .cargo/config.toml",
+        ),
+    }
 }
 
 fn certificate(expiry: Expiry) -> Finding {
@@ -109,18 +152,23 @@ fn io_uring() -> Finding {
     }
 }
 
-fn locked_memory(cores: u32, limit_kib: u64) -> Finding {
-    let needed = LOCKED_KIB_PER_CORE * u64::from(cores.max(1));
-    let found = match limit_kib {
-        limit if limit >= u64::MAX / 1024 => "no limit".to_owned(),
-        limit => format!("the limit is {limit} KiB; {cores} core(s) need {needed} KiB"),
-    };
+fn locked_memory(cores: u32, limit_kib: u64, is_exempt: bool) -> Finding {
+    let cores = u64::from(cores.max(1));
+    let needed = LOCKED_KIB_PER_CORE * cores;
+    // An executor registers its buffers with three rings, and the kernel counts them each time.
+    let wanted = cores * (3 * u64_of(IO_MEMORY_BYTES) / 1024 + 4096);
     let remedy = "raise memlock: `ulimit -l unlimited`, LimitMEMLOCK=infinity in the systemd unit, or linux-tuning/limits.conf";
+    let found = |what: String| format!("the limit is {limit_kib} KiB; {cores} core(s) {what}");
     match limit_kib {
-        limit if limit < needed => Finding::fault("locked memory", found, remedy),
-        // Before Linux 5.12, the rings of every connection count as well.
-        limit if limit < 64 * 1024 => Finding::advice("locked memory", found, remedy),
-        _ => Finding::good("locked memory", found),
+        limit if limit < needed => {
+            Finding::fault("locked memory", found(format!("need {needed} KiB")), remedy)
+        }
+        limit if is_exempt || limit >= u64::MAX / 1024 => Finding::good("locked memory", "no limit"),
+        limit if limit < wanted => {
+            let what = format!("need {wanted} KiB to register the log's buffers, which saves CPU time");
+            Finding::advice("locked memory", found(what), remedy)
+        }
+        _ => Finding::good("locked memory", found(format!("use up to {wanted} KiB"))),
     }
 }
 
@@ -135,7 +183,8 @@ fn open_files(config: &Config, limit: u64) -> Finding {
     }
 }
 
-fn cpus(config: &Config) -> Finding {
+/// `quota_millis` is the limit of the control group on CPU time, in thousandths of one CPU.
+fn cpus(config: &Config, quota_millis: Option<u64>) -> Finding {
     let allowed: Vec<usize> =
         core_affinity::get_core_ids().unwrap_or_default().iter().map(|core| core.id).collect();
     if let Some(cpu) = config.node.cpus.iter().find(|cpu| !allowed.contains(cpu)) {
@@ -147,36 +196,40 @@ fn cpus(config: &Config) -> Finding {
     if cores > allowed.len() {
         return Finding::advice("CPUs", found, "lower node.cores to the number of CPUs");
     }
-    Finding::good("CPUs", found)
-}
-
-/// Compares the memory that the configuration allows a node to use with the memory of the host.
-fn memory(config: &Config) -> Finding {
-    let Some(total) = fs::read_to_string("/proc/meminfo").ok().and_then(|text| total_bytes(&text)) else {
-        return Finding::unknown("memory", "/proc/meminfo cannot be read");
-    };
-    let cores = u64::from(config.cores());
-    let storage = match config.storage.engine {
-        EngineKind::Rocksdb => config.storage.cache_bytes + config.storage.write_buffer_bytes,
-        EngineKind::Memory => 0,
-    };
-    let wanted = storage + cores * (config.wal.cache_bytes + config.limits.inflight_bytes_max);
-    let found = format!("{} MiB; caches and queues may use {} MiB", total / MIB, wanted / MIB);
-    if wanted > total / 4 * 3 {
-        return Finding::advice("memory", found, "lower storage.cache_bytes, wal.cache_bytes or node.cores");
+    let Some(millis) = quota_millis else { return Finding::good("CPUs", found) };
+    let found = format!(
+        "{found}; the container or service may use the time of {}.{:02}",
+        millis / 1000,
+        millis % 1000 / 10
+    );
+    if millis < 1000 * u64::from(config.cores()) {
+        let remedy = "raise the CPU limit to at least node.cores: above its limit the whole node pauses, and may lose its \
+                      leaderships";
+        return Finding::advice("CPUs", found, remedy);
     }
-    Finding::good("memory", found)
-}
-
-fn total_bytes(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    Some(kib * 1024)
+    Finding::good("CPUs", found)
 }
 
 fn disk(config: &Config) -> Vec<Finding> {
     let folder = existing(&config.node.data_dir);
-    vec![file_system(&folder), free_space(&folder, config), direct_io(&folder, config.wal.io)]
+    let direct = direct_io(&folder, config.wal.io);
+    [file_system(&folder), free_space(&folder, config), direct]
+        .into_iter()
+        .chain(log_device(config))
+        .collect()
+}
+
+/// Reports a log that is buffered although the configuration asks for direct I/O.
+fn log_device(config: &Config) -> Option<Finding> {
+    let mut logs = (0..config.cores()).map(|core| config.node.data_dir.join(format!("core-{core}/wal")));
+    let missing = logs.find_map(|log| wal::disk::device::missing_property(&log));
+    let found = format!(
+        "the log uses the page cache, which is slower and as safe, because the I/O library needs {} for direct I/O",
+        missing.filter(|_| config.wal.io == WalIo::Direct)?.display()
+    );
+    let remedy = "this happens if that device is a partition; put node.data_dir on a device with another major number, \
+                  such as an LVM volume, or set wal.io = \"buffered\"";
+    Some(Finding::advice("log device", found, remedy))
 }
 
 /// Returns the directory, or its nearest existing parent: a node creates its own.

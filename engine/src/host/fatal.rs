@@ -72,6 +72,14 @@ pub fn leave() -> ! {
     unsafe { libc::_exit(0) }
 }
 
+/// Ends the process at once after an error, with `text` on standard error. Like [`leave`], it runs no exit handlers: if
+/// one core cannot start, the others and their storage engines are still running.
+pub fn fail_with(text: &str, exit_code: u8) -> ! {
+    logging::say_last(text, LAST_WORDS_MAX);
+    // SAFETY: _exit(2) does not access memory of the process.
+    unsafe { libc::_exit(exit_code.into()) }
+}
+
 #[cfg(feature = "sim")]
 thread_local! {
     /// True in a thread that runs a simulated cluster: `abort` panics there.

@@ -27,6 +27,9 @@ const AUDIT_BYTES: usize = 1 << 20;
 const LAST_WORDS_BYTES: usize = AUDIT_BYTES + (64 << 10);
 /// Capacity that the empty queue keeps.
 const QUEUE_BYTES_KEPT: usize = 64 << 10;
+/// Messages of the runtime that mislead. One is an error about polling, whenever the first disk of a kind has smaller
+/// sectors than the disk of the log. The other is about locked memory, which a node explains itself at its start.
+const QUIET_TARGETS: [&str; 2] = ["glommio::reactor=off", "glommio::sys::uring=off"];
 
 static LOGGING: OnceLock<Logging> = OnceLock::new();
 
@@ -80,12 +83,17 @@ pub fn set_level(config: &Log) -> Result<(), ConfigError> {
 
 fn filter_of(config: &Log) -> Result<EnvFilter, ConfigError> {
     let level = &config.level;
-    EnvFilter::try_new(level).or_else(|_| {
+    let filter = EnvFilter::try_new(level).or_else(|_| {
         invalid(
             "log.level",
             format!("`{level}` is not a log level or filter; write for example info, or info,raft=debug"),
         )
-    })
+    })?;
+    if level.contains("glommio") {
+        return Ok(filter);
+    }
+    let quiet = QUIET_TARGETS.iter().map(|target| target.parse().expect("a valid directive"));
+    Ok(quiet.fold(filter, EnvFilter::add_directive))
 }
 
 /// Number of log lines dropped since the start of the process.
@@ -96,8 +104,23 @@ pub fn dropped_lines() -> u64 {
 /// Writes a line of the audit log, whatever the log level.
 pub fn write_audit(line: &str) {
     if let Some(logging) = LOGGING.get() {
-        logging.queue.push(line.as_bytes(), AUDIT_BYTES);
+        logging.queue.push(escaped(line).as_bytes(), AUDIT_BYTES);
     }
+}
+
+/// Escapes the characters with which text from a client could control a terminal, or begin a line. `\uXXXX` has the same
+/// meaning in JSON, whose encoder escapes only the characters below U+0020.
+fn escaped(line: &str) -> String {
+    let mut text = String::with_capacity(line.len());
+    for character in line.strip_suffix('\n').unwrap_or(line).chars() {
+        // Line separators, and marks that reverse the direction of text.
+        let changes_layout = matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        match character.is_control() || changes_layout {
+            true => text.push_str(&format!("\\u{:04x}", u32::from(character))),
+            false => text.push(character),
+        }
+    }
+    text + "\n"
 }
 
 /// Writes `text` to standard error after all log lines, whatever the log level, and waits for that up to
@@ -243,7 +266,7 @@ struct LineWriter<'a>(&'a Queue);
 
 impl Write for LineWriter<'_> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.push(line, 0);
+        self.0.push(escaped(&String::from_utf8_lossy(line)).as_bytes(), 0);
         Ok(line.len())
     }
 
@@ -266,6 +289,14 @@ mod tests {
         let for_thread = queue.clone();
         thread::spawn(move || for_thread.write_to(writer));
         (queue, reader)
+    }
+
+    #[test]
+    fn control_characters_are_escaped() {
+        assert_eq!(
+            escaped("a\u{9b}2J\x7f\x1b\nb\u{202e} é\n"),
+            "a\\u009b2J\\u007f\\u001b\\u000ab\\u202e é\n"
+        );
     }
 
     #[test]

@@ -45,18 +45,25 @@ fn a_port_in_use_and_a_foreign_address_are_named() {
 fn missing_features_of_the_host_are_reported() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut config = config(folder.path());
-    assert_eq!(locked_memory(1, 64).verdict, Verdict::Fault);
-    assert_eq!(locked_memory(4, 4096).verdict, Verdict::Advice);
-    assert_eq!(locked_memory(4, 1 << 20).verdict, Verdict::Good);
+    assert_eq!(locked_memory(1, 64, false).verdict, Verdict::Fault);
+    assert_eq!(locked_memory(4, 4096, false).verdict, Verdict::Advice);
+    assert_eq!(locked_memory(4, 1 << 20, false).verdict, Verdict::Good);
     assert_eq!(open_files(&config, 1 << 20).verdict, Verdict::Good);
     assert_eq!(open_files(&config, 1024).verdict, Verdict::Advice);
     assert_eq!(open_files(&config, 100).verdict, Verdict::Fault);
     config.storage.cache_bytes = 1 << 50;
-    assert_eq!(memory(&config).verdict, Verdict::Advice);
+    assert_eq!(memory::check(&config, None).verdict, Verdict::Advice);
     config.wal.retain_bytes = 1 << 55;
     assert_eq!(free_space(folder.path(), &config).verdict, Verdict::Advice);
     config.node.cpus = vec![100_000];
-    assert_eq!(cpus(&config).verdict, Verdict::Fault);
+    assert_eq!(cpus(&config, None).verdict, Verdict::Fault);
     assert_eq!(direct_io(Path::new("/proc"), WalIo::Direct).verdict, Verdict::Fault);
-    assert_eq!(total_bytes("MemTotal:       16 kB\nMemFree: 1 kB"), Some(16 * 1024));
+}
+
+#[test]
+fn a_build_without_the_shipped_settings_is_reported() {
+    assert_eq!(judge_build(true, true).verdict, Verdict::Good);
+    assert!(judge_build(false, true).found.contains("pclmulqdq"));
+    let both = judge_build(false, false);
+    assert!(both.verdict == Verdict::Advice && both.found.contains("and without AWS_LC"), "{both:?}");
 }

@@ -1,0 +1,108 @@
+//! The memory that a configuration lets a node use, compared with the memory that the node can get.
+
+use std::fs;
+
+use super::{Finding, MIB};
+use crate::config::{Config, EngineKind};
+use crate::host::IO_MEMORY_BYTES;
+use crate::width::u64_of;
+
+/// Code, libraries, stacks, the queue of log lines, and the buffers of flushes and compactions.
+const PROCESS_BYTES: u64 = 96 * MIB;
+/// The allocator rounds sizes up, and keeps freed pages for some seconds: all other memory divided by this.
+const ALLOCATOR_PART: u64 = 8;
+
+/// Limits on the memory of a node, in bytes.
+struct Needs {
+    /// Caches and the write buffer. They fill up in normal use.
+    caches: u64,
+    /// Requests, answers and messages. They fill up only under overload, or if a client or node is slow.
+    queues: u64,
+    /// The rest of the process.
+    process: u64,
+}
+
+impl Needs {
+    fn of(config: &Config) -> Needs {
+        let (cores, storage, limits) = (u64::from(config.cores()), &config.storage, &config.limits);
+        let (stored, flushing) = match storage.engine {
+            // The cache includes indexes and filters. Writes wait only when the flushes of two databases are overdue,
+            // and a flush copies its values once more.
+            EngineKind::Rocksdb => {
+                let buffer = storage.write_buffer_bytes;
+                (storage.cache_bytes.saturating_add(buffer), buffer.min((buffer / 8).max(64 * MIB)) * 3)
+            }
+            EngineKind::Memory => (0, 0),
+        };
+        let caches = stored.saturating_add(cores.saturating_mul(config.wal.cache_bytes));
+        // A core exchanges entries with one core of each other node. Reads and writes have the same limit each.
+        let peers =
+            u64_of(config.cluster.nodes.len().saturating_sub(1)).saturating_mul(limits.peer_bytes_max);
+        let of_a_core = peers.saturating_add(limits.inflight_bytes_max.saturating_mul(2));
+        let queues =
+            cores.saturating_mul(of_a_core).saturating_add(limits.client_memory_bytes(config.cores()));
+        let fixed = PROCESS_BYTES + cores * u64_of(IO_MEMORY_BYTES) + flushing;
+        Needs {
+            caches,
+            queues,
+            process: fixed.saturating_add(caches.saturating_add(queues) / ALLOCATOR_PART),
+        }
+    }
+
+    fn total(&self) -> u64 {
+        self.caches.saturating_add(self.queues).saturating_add(self.process)
+    }
+}
+
+/// Compares the needs of a node with the memory of the host, or with the limit of its control group if that is lower.
+pub(super) fn check(config: &Config, limit: Option<u64>) -> Finding {
+    match fs::read_to_string("/proc/meminfo").ok().and_then(|text| total_bytes(&text)) {
+        Some(host) => judge(config, host, limit),
+        None => Finding::unknown("memory", "/proc/meminfo cannot be read"),
+    }
+}
+
+fn judge(config: &Config, host: u64, limit: Option<u64>) -> Finding {
+    let (needs, limit) = (Needs::of(config), limit.filter(|limit| *limit < host));
+    let [total, caches, queues, process] =
+        [needs.total(), needs.caches, needs.queues, needs.process].map(|bytes| bytes.div_ceil(MIB));
+    let found = format!(
+        "{} MiB{}; the node may use {total} MiB{}: {caches} for caches, {queues} for clients and queues, {process} for the \
+         process",
+        limit.unwrap_or(host) / MIB,
+        if limit.is_some() { " (the limit of the container or service)" } else { "" },
+        if config.storage.engine == EngineKind::Memory { " besides its data" } else { "" },
+    );
+    let remedy = "give the node more memory, or lower storage.cache_bytes, storage.write_buffer_bytes, wal.cache_bytes, \
+                  limits.client_bytes_max or limits.connections_max; the kernel ends a process that exceeds its memory";
+    match limit {
+        Some(limit) if needs.caches > limit => Finding::fault("memory", found, remedy),
+        // The system needs a part of the host's memory.
+        _ if needs.total() > limit.unwrap_or(host / 10 * 9) => Finding::advice("memory", found, remedy),
+        _ => Finding::good("memory", found),
+    }
+}
+
+fn total_bytes(meminfo: &str) -> Option<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
+    Some(kib * 1024)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Verdict::{Advice, Fault, Good};
+    use super::*;
+
+    #[test]
+    fn the_lower_of_host_and_container_counts() {
+        let config = Config::parse(include_str!("../../../../ringkv.toml"), "ringkv.toml".as_ref()).unwrap();
+        let (total, large) = (Needs::of(&config).total(), 1 << 40);
+        assert_eq!(judge(&config, large, None).verdict, Good);
+        assert_eq!(judge(&config, large, Some(total)).verdict, Good);
+        assert_eq!(judge(&config, large, Some(total - 1)).verdict, Advice);
+        assert_eq!(judge(&config, large, Some(256 * MIB)).verdict, Fault);
+        assert_eq!(judge(&config, total, Some(large)).verdict, Advice);
+        assert_eq!(total_bytes("MemTotal:       16 kB\nMemFree: 1 kB"), Some(16 * 1024));
+    }
+}
