@@ -10,14 +10,14 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use bytes::Bytes;
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use engine::config::Config;
-use engine::driver::executor;
 use engine::host::fatal;
 use net::protocol::NAMESPACES;
-use net::{Client, ClientConfig, ClientError, Profile};
+use net::tokio::Client;
+use net::{ClientConfig, ClientError, Profile};
 
 use crate::output::Stdout;
 
@@ -26,6 +26,7 @@ mod cert;
 mod data;
 mod doctor;
 mod dump;
+mod executor;
 mod files;
 mod init;
 mod keys;
@@ -293,9 +294,7 @@ where
     F: AsyncFnOnce() -> Result<ExitCode> + Send + 'static,
 {
     engine::host::raise_limits();
-    engine::host::check(1, &[])?;
-    executor::run_client(move || work())
-        .map_err(|error| anyhow::anyhow!("the client's executor failed: {error}"))?
+    executor::run(work()).context("cannot start the client")?
 }
 
 #[cfg(test)]

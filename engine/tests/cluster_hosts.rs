@@ -247,6 +247,28 @@ fn each_forbidden_call_of_io_uring_is_named() {
 }
 
 #[test]
+fn client_commands_need_no_io_uring() {
+    if !can_trace() {
+        return;
+    }
+    let (cluster, scratch) = (Cluster::start(alone()), mock(&[]));
+    let dump = scratch.path().join("dump").display().to_string();
+    let ringkv = |arguments: &[&str]| {
+        let output = without(&IO_URING_CALLS.join(","), "EPERM", cluster.node(1), arguments);
+        assert!(output.status.success(), "{arguments:?}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    ringkv(&["set", "key", "value"]);
+    ringkv(&["dump", &dump]);
+    ringkv(&["del", "key"]);
+    ringkv(&["load", &dump]);
+    assert_eq!(ringkv(&["get", "key"]).trim(), "value");
+    assert!(ringkv(&["scan"]).contains("key"));
+    ringkv(&["status"]);
+    ringkv(&["admin", "snapshot", "1", "--wait"]);
+}
+
+#[test]
 fn a_slow_new_segment_is_not_called_a_full_disk() {
     if !can_trace() {
         return;

@@ -1,4 +1,4 @@
-//! Starting glommio executors: one per core of a node, or one for a command-line client.
+//! Starting glommio executors: one per core of a node, or one for a node's requests to other nodes at its start.
 
 use std::future::Future;
 use std::io;

@@ -1,0 +1,35 @@
+//! Runs the client commands, on tokio: they must work where io_uring is forbidden, as in Docker's default profile.
+
+use std::io;
+use std::time::Duration;
+
+/// Runs `work` on this thread until it is done.
+pub(super) fn run<T>(work: impl Future<Output = T>) -> io::Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = tokio::task::LocalSet::new().block_on(&runtime, work);
+    // Dropping the runtime would wait for the lookup of a host name that has timed out.
+    runtime.shutdown_background();
+    Ok(result)
+}
+
+/// Waits for `length`.
+pub(super) async fn pause(length: Duration) {
+    tokio::time::sleep(length).await;
+}
+
+/// Runs all of `work` concurrently. Returns the results in the order given.
+pub(super) async fn together<T: 'static>(
+    work: impl Iterator<Item = impl Future<Output = T> + 'static>,
+) -> Vec<T> {
+    let tasks: Vec<_> = work.map(tokio::task::spawn_local).collect();
+    let mut results = Vec::with_capacity(tasks.len());
+    for task in tasks {
+        results.push(task.await.expect("a panic ends the process, and nothing cancels the task"));
+    }
+    results
+}
+
+/// Runs `work`. Returns `None`, and drops the work, if it takes longer than `limit`.
+pub(super) async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+    tokio::time::timeout(limit, work).await.ok()
+}
