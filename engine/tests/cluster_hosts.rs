@@ -95,7 +95,7 @@ fn a_node_starts_if_the_first_device_of_its_kind_is_a_partition() {
     let data = cluster.node(1).data_dir();
     let disk = SmallDisk::mount(&data, 256 * MIB).expect("a loop device");
     let major = libc::major(data.metadata().expect("it is mounted").dev());
-    let devices = mock(&[(&format!("{major}:0/partition"), "16")]);
+    let devices = mock(&[(format!("{major}:0/partition").as_str(), "16")]);
     let prepare = |command: &mut Command| replace(command, "/sys/dev/block", devices.path());
     serves(&mut cluster, prepare);
     assert_eq!(cluster.node(1).says("the log uses the page cache"), 1);
@@ -206,7 +206,7 @@ fn the_heap_has_no_huge_pages() {
     serves(&mut cluster, |_| {});
     let maps = fs::read_to_string(format!("/proc/{}/smaps", cluster.node(1).pid())).expect("a process");
     // The buffers for direct I/O are one allocation of 32 MiB. Newer kernels exclude stacks by themselves.
-    let mut kib = 0;
+    let mut kib: u64 = 0;
     let is_excluded = maps.lines().any(|line| {
         let size =
             line.strip_prefix("Size:").and_then(|size| size.trim_end_matches("kB").trim().parse().ok());

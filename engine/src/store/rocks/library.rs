@@ -30,7 +30,8 @@ impl RocksLibrary {
         options.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Info, move |_, line| {
             lock(&written).extend([line, "\n"]);
         }));
-        drop(DB::open(&options, "/").ok()?);
+        // The crate creates the directory on the real file system too, unless it exists.
+        drop(DB::open(&options, "/proc").ok()?);
         let maps = std::fs::read_to_string("/proc/self/maps").ok()?;
         RocksLibrary::of(&lock(&log), &maps)
     }
