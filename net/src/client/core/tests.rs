@@ -363,6 +363,7 @@ fn a_deadline_reports_whether_the_write_may_have_been_executed() {
     assert!(matches!(outcome(2), Err(ClientError::TimedOut { .. })), "a read has no effect");
     let Err(ClientError::TimedOut { last }) = outcome(3) else { panic!("refused, so not executed") };
     assert!(last.contains("busy"), "{last}");
+    script.pass(Duration::from_secs(1)); // The client's own request for the map ends too.
     assert_eq!(script.core.pending_operations(), 0);
     assert!(script.closed.is_empty(), "{one:?} is not silent for long enough to be given up");
 }
@@ -522,7 +523,7 @@ fn an_expired_session_starts_over_only_if_nothing_can_have_been_executed() {
     let (_, again) = script.take_sent();
     assert_eq!((identity(&again), stamp(&again).since), (identity(&question), Some(9)));
     script.reply(one, &again, Err(Refusal::Timeout));
-    script.pass(Duration::from_secs(1));
+    script.pass(config().retry_backoff_max);
     let (to, third) = script.take_sent();
     assert_eq!(identity(&third), identity(&again));
     script.reply(to, &third, Err(Refusal::SessionExpired));

@@ -29,7 +29,7 @@ fn a_refused_program_is_sent_again_and_a_lost_one_is_indeterminate() {
         let (to, request) = script.take_sent();
         assert_eq!(request.op, program(WRITE));
         script.reply(to, &request, Err(refusal));
-        script.pass(Duration::from_secs(1));
+        script.pass(config().retry_backoff_max);
     }
     let (to, request) = script.take_sent();
     script.reply(to, &request, executed());
@@ -54,7 +54,7 @@ fn a_lost_program_that_only_reads_is_sent_again() {
     script.submit(program(READ), 1);
     let (to, request) = script.take_sent();
     script.reply(to, &request, Err(Refusal::Timeout));
-    script.pass(Duration::from_secs(1));
+    script.pass(config().retry_backoff_max);
     let (to, again) = script.take_sent();
     assert_eq!(again.op, program(READ));
     script.reply(to, &again, executed());
