@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use engine::cluster::level::NEWEST;
+use engine::cluster::level::{NEWEST, REMOVALS};
 use net::protocol::ClusterOp;
 use net::resp::Value;
 
@@ -161,6 +161,55 @@ fn a_cluster_is_upgraded_under_load_and_back() {
     upgrade.increments_by(1);
     upgrade.replicas_are_equal();
     upgrade.end();
+}
+
+/// Returns false if `EXEC` fails because `between` ran after the `WATCH` of an absent key.
+fn commits_after(redis: &mut Redis, between: &[&str]) -> bool {
+    until("a transaction to end", SOON, || {
+        let commands =
+            [&["UNWATCH", "DEL job", "WATCH job"], between, &["MULTI", "DEL job", "EXEC"]].concat();
+        let replies: Vec<Value> = commands.iter().map(|command| redis.ask(command)).collect();
+        match replies.iter().find(|reply| matches!(reply, Value::Error(_))) {
+            Some(error) => Err(format!("{error:?}")),
+            None => Ok(matches!(replies.last(), Some(Value::Array(_)))),
+        }
+    })
+}
+
+#[test]
+fn watch_info_and_flushall_work_before_and_after_removals_are_recorded() {
+    let old = match std::env::var_os("RINGKV_OLD_BIN") {
+        Some(binary) => Version { binary: Some(binary.into()), level_max: None },
+        None => Version { binary: None, level_max: Some(REMOVALS.0 - 1) },
+    };
+    let new = Version { binary: None, level_max: None };
+    let mut cluster = Cluster::prepare(Settings { shards: SHARDS, ..Settings::default() });
+    for (id, version) in [(1, &new), (2, &new), (3, &old)] {
+        configure(&mut cluster, id, version);
+    }
+    cluster.start_all();
+    cluster.wait_for_preferred_leaders();
+    let pairs: Vec<String> = (0..40).map(|number| format!("key{number} v")).collect();
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    assert!(commits_after(&mut redis, &[]) && !commits_after(&mut redis, &["SET job 1"]));
+    redis.ask("DEL job");
+    for (command, expected) in [(format!("MSET {}", pairs.join(" ")), true), ("FLUSHALL".to_owned(), false)] {
+        until(&command, SOON, || {
+            let found = format!("{:?}", redis.ask_all(&[&command, "INFO keyspace"]));
+            let is_counted = if expected { found.contains("db0:keys=40,") } else { !found.contains("db0") };
+            if is_counted && !found.contains("Error") { Ok(()) } else { Err(found) }
+        });
+    }
+    cluster.node_mut(3).kill();
+    configure(&mut cluster, 3, &new);
+    cluster.node_mut(3).start();
+    until("WATCH to notice a removal", SOON, || match commits_after(&mut redis, &["SET job 1", "DEL job"]) {
+        true => Err(format!("the feature level is {}", cluster.map().level)),
+        false => Ok(()),
+    });
+    until("an untouched key to pass", SOON, || {
+        commits_after(&mut redis, &[]).then_some(()).ok_or_else(String::new)
+    });
 }
 
 /// The next version changes the meaning of INCR: see `engine::cluster::level::FUTURE`.
