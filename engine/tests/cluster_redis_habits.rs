@@ -190,6 +190,29 @@ fn rules_and_parameters_of_redis_are_accepted_but_typing_errors_are_not() {
 }
 
 #[test]
+fn a_node_without_a_majority_fails_the_checks_of_proxies() {
+    let mut cluster = Cluster::start(Settings { shards: 2, ..Settings::default() });
+    let address = cluster.node(3).resp;
+    let becomes = |ping: &str, role: &str| {
+        until(ping, SOON, || {
+            let mut redis = Redis::connect(address);
+            let found = (text(redis.ask("PING")), text(redis.ask("INFO replication")));
+            if found.0.starts_with(ping) && found.1.contains(role) {
+                Ok(())
+            } else {
+                Err(format!("{found:?}"))
+            }
+        });
+    };
+    becomes("PONG", "role:master");
+    cluster.node_mut(1).kill();
+    cluster.node_mut(2).kill();
+    becomes("CLUSTERDOWN", "role:none");
+    cluster.node_mut(1).start();
+    becomes("PONG", "role:master");
+}
+
+#[test]
 fn cluster_shards_lists_each_owner_once_and_slots_end_with_a_map() {
     let cluster = Cluster::start(Settings { shards: 7, ..Settings::default() });
     let mut redis = Redis::connect(cluster.node(1).resp_cluster);
@@ -215,9 +238,11 @@ fn a_transaction_of_reports_takes_limited_memory() {
     let mut redis = Redis::connect(cluster.node(1).resp);
     let before = cluster.node(1).resident_peak_bytes();
     redis.ask_all(&[&["MULTI"][..], &["COMMAND"; 1000]].concat());
-    let replies = items(redis.ask("EXEC"));
+    redis.send(&["EXEC"]);
+    redis.stream.peek(&mut [0]).expect("the reply begins");
     let grown = cluster.node(1).resident_peak_bytes() - before;
     assert!(grown < 100 * MIB, "{} MiB", grown / MIB);
+    let replies = items(redis.read().expect("a reply"));
     assert!(matches!((&replies[0], &replies[999]), (Value::Array(_), Value::Error(_))));
 }
 

@@ -57,6 +57,7 @@ impl Frontends {
 
     /// Starts to accept connections. Returns the function that serves connections from other cores.
     pub(crate) fn start(self, gateway: Gateway) -> ServeFrontend {
+        redis_socket::follow_readiness(&gateway, &self.redis);
         let http = http_socket::HttpServer::new(gateway.config(), self.http);
         let serving =
             Rc::new(Serving { gateway, registry: self.redis, http: Rc::new(http), redis: OnceCell::new() });

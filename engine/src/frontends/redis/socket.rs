@@ -30,6 +30,8 @@ use crate::driver::gateway::{Gateway, Mode};
 use crate::host;
 use crate::width::usize_of;
 
+pub(crate) use tasks::follow_readiness;
+
 /// Limit on the bytes of incomplete requests, over all connections of a core.
 const UNFINISHED_BYTES_MAX: usize = 256 << 20;
 /// Size that every request may have in addition to two values.

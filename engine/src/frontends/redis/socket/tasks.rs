@@ -1,6 +1,7 @@
 //! Commands over all keys of a namespace, executed page by page and shard by shard.
 
 mod keyspace;
+mod readiness;
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -23,6 +24,8 @@ use crate::frontends::redis::Task;
 use crate::machine::HashPosition;
 use crate::machine::redis::glob;
 use crate::width::usize_of;
+
+pub(crate) use readiness::follow_readiness;
 
 /// Number of keys per page.
 const PAGE_KEYS: u32 = 1000;

@@ -1,0 +1,30 @@
+//! Feeds the node's [`vitals`], with the signal of `/ready`.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::driver::State;
+use crate::driver::gateway::Gateway;
+use crate::frontends::redis::Registry;
+use crate::frontends::redis::vitals::{self, Observation};
+
+/// Observes the node for as long as it runs, for `PING` and `INFO`. The first core does that for all.
+pub(crate) fn follow_readiness(gateway: &Gateway, registry: &Arc<Registry>) {
+    if gateway.core() != 0 {
+        return;
+    }
+    let (gateway, registry) = (gateway.clone(), registry.clone());
+    glommio::spawn_local(async move {
+        loop {
+            glommio::timer::sleep(vitals::INTERVAL).await;
+            registry.vitals.observe(Observation {
+                uptime: gateway.uptime(),
+                obstacle: crate::frontends::http::obstacle(&gateway),
+                is_stopping: gateway.node_state().get() == State::Stopping,
+                commands: registry.commands.load(Ordering::Relaxed),
+                resident_bytes: crate::host::resident_bytes(),
+            });
+        }
+    })
+    .detach();
+}
