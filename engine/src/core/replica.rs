@@ -55,6 +55,7 @@ pub(crate) use retention::COMPACTION_ENTRIES_MIN;
 pub use snapshots::{Installed, ReceivedSnapshot, TakenSnapshot};
 pub use start::ReplicaSeed;
 pub(crate) use view::ShardView;
+pub use view::position::{Position, opening};
 pub(crate) use writes::{Admit, Change, program_bytes};
 
 use apply::ApplyQueue;

@@ -12,15 +12,12 @@
 //!
 //! Invariant: views are bounded in number, in the memory that they keep from being freed, and in idle time.
 
-mod position;
-
 use std::collections::BTreeMap;
 
 use net::protocol::{Answer, Op, Refusal, Request};
 use raft::Nanos;
 
-pub(crate) use position::opened_slot;
-pub use position::{Position, opening};
+pub use super::replica::{Position, opening};
 
 use super::replica::ShardView;
 use super::{Core, Effect, Origin};

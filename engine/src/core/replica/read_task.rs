@@ -13,9 +13,9 @@ use net::types::{RequestId, Value};
 use raft::Nanos;
 
 use super::program::{self, ProgramTask, ReadHalt};
-use super::{Origin, ReplicaId, ShardView};
+use super::view::position::opened_slot;
+use super::{Origin, Position, ReplicaId, ShardView};
 use crate::convert::SPLITTING;
-use crate::core::views::{self, Position};
 use crate::machine::redis::table;
 use crate::machine::{self, ReadValue, StoredValue, split};
 use crate::store::{ReadTier, StorageEngine, StoreError};
@@ -268,8 +268,7 @@ impl ReadTask {
                     .map(|count| Answer::Counted { count })
                     .map_err(|error| failed(&error.into()).into())
             }
-            Query::Scan { namespace, slots, start, end, limit, keys_only } => match views::opened_slot(start)
-            {
+            Query::Scan { namespace, slots, start, end, limit, keys_only } => match opened_slot(start) {
                 // Pages have values, so the request must need the permission to read them.
                 Some(first) if !keys_only => self
                     .open_view(first, *slots)

@@ -1,4 +1,6 @@
-//! Opening a view of a replica and reading its pages, on a reader thread. [`crate::core::views`] describes the requests.
+//! Opening a view of a replica and reading its pages, on a reader thread. `core::views` describes the requests.
+
+pub(super) mod position;
 
 use std::sync::Arc;
 
@@ -10,8 +12,7 @@ use raft::Nanos;
 
 use super::read_task::{Query, ReadTask, failed};
 use super::scan::{SCAN_BYTES_MAX, SCAN_ITEMS_MAX};
-use super::{Origin, ReplicaId};
-use crate::core::views::Position;
+use super::{Origin, Position, ReplicaId};
 use crate::machine::command::{DATA_RANGE, StoredKey, StoredKeyBuf, slot_range_end, slot_range_start};
 use crate::machine::{self, ReadError, ScanPosition};
 use crate::store::{StateView, StorageEngine, StoreError};
