@@ -156,7 +156,13 @@ impl Named {
     async fn set(self, mut rules: Vec<String>, exists: bool, password: Option<Password>) -> Result<()> {
         let mut generated = None;
         match password.map(|password| password.password_file) {
-            Some(Some(file)) => rules.push(password_rule(read_secret(&file)?.as_bytes())),
+            Some(Some(file)) => {
+                let password = read_secret(&file)?;
+                if let Some(remark) = net::Login::remark(&password) {
+                    eprintln!("ringkv: warning: {remark}");
+                }
+                rules.push(password_rule(password.as_bytes()));
+            }
             Some(None) => {
                 rules.push(password_rule(generated.insert(hex::encode(random_bytes::<16>())).as_bytes()))
             }
