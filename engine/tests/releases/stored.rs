@@ -1,0 +1,228 @@
+//! The data directories and dumps that earlier releases wrote open with every key.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use bytes::Bytes;
+use engine::config::Config;
+use net::ClientConfig;
+use net::blocking::Client;
+use net::protocol::{Access, Program, ReadConsistency};
+use net::resp::Value;
+use net::slot::slot_of;
+use serde::Deserialize;
+
+use super::{done, releases, run};
+use crate::harness::{Cluster, Redis, Settings, Topology, until};
+
+const SOON: Duration = Duration::from_secs(60);
+/// Limit on the change of an expiry time. A dump derives it from the time to live.
+const EXPIRY_ERROR_MAX_MS: u64 = 60_000;
+
+/// The contents of an archive or a dump, according to `tools/record-release`.
+#[derive(Deserialize)]
+struct Listing {
+    keys: Vec<Key>,
+    users: Vec<User>,
+}
+
+#[derive(Deserialize)]
+struct Key {
+    namespace: u8,
+    key_hex: String,
+    /// The value is this text, repeated up to `bytes`.
+    unit: String,
+    bytes: usize,
+    version: u64,
+    expires_at_ms: Option<u64>,
+}
+
+#[derive(Deserialize)]
+struct User {
+    name: String,
+    password: String,
+}
+
+impl Key {
+    fn key(&self) -> Bytes {
+        hex::decode(&self.key_hex).expect("hexadecimal").into()
+    }
+
+    fn value(&self) -> Vec<u8> {
+        self.unit.bytes().cycle().take(self.bytes).collect()
+    }
+}
+
+fn listing(path: &Path) -> Listing {
+    let listing: Listing = serde_json::from_slice(&fs::read(path).expect("a file")).expect("a listing");
+    assert!(!listing.keys.is_empty(), "{} lists no keys", path.display());
+    listing
+}
+
+fn unpack(archive: &Path, into: &Path) {
+    eprintln!("opening {}", archive.display());
+    let ran = run(Command::new("tar").args(["--no-same-owner", "-mxJf"]).arg(archive).arg("-C").arg(into));
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+}
+
+fn directory_of(cluster: &Cluster, node: u64) -> PathBuf {
+    cluster.node(node).config_path().with_file_name("")
+}
+
+fn connect(cluster: &Cluster) -> Client {
+    let config = ClientConfig { request_timeout: SOON, ..ClientConfig::new(cluster.endpoints()) };
+    Client::connect(config).expect("a node answers")
+}
+
+/// Starts the nodes of an archive with their own configurations.
+fn start(archive: &Path) -> (Cluster, Listing) {
+    let mut cluster = Cluster::prepare(Settings::default());
+    let root = directory_of(&cluster, 1).join("..");
+    unpack(archive, &root);
+    for id in 1..=3 {
+        let dir = directory_of(&cluster, id);
+        let node = cluster.node_mut(id);
+        let listen = Config::load(&node.config_path()).expect("a valid configuration").listen;
+        let mut addresses = node.addresses();
+        addresses.binary = listen.binary.to_string().parse().expect("an IP address");
+        addresses.resp = listen.resp.expect("a Redis port").to_string().parse().expect("an IP address");
+        node.set_addresses(addresses);
+        node.start_with(|command| {
+            command.current_dir(dir);
+        });
+    }
+    let topology = Topology::at(cluster.endpoints());
+    until("the nodes to answer", SOON, || match cluster.statuses().len() {
+        3 => topology.account(),
+        count => Err(format!("{count} nodes answer")),
+    });
+    (cluster, listing(&root.join("keys.json")))
+}
+
+/// Returns the keys of all namespaces that exist in a listing, or that are the first or last of a range.
+fn scan(client: &Client, keys: &[Key]) -> BTreeSet<(u8, Bytes)> {
+    let namespaces: BTreeSet<u8> = keys.iter().map(|key| key.namespace).chain([0, 15, 16, 255]).collect();
+    let mut found = BTreeSet::new();
+    for shard in client.fetch_cluster_map().expect("the map").shards.iter().filter(|it| it.slots.is_some()) {
+        for namespace in &namespaces {
+            let client = client.with_namespace(*namespace);
+            let mut next = Some(Bytes::new());
+            while let Some(start) = next {
+                let page = client.scan_keys(shard.id, start, None, 100, ReadConsistency::Linearizable);
+                let page = page.unwrap_or_else(|error| panic!("namespace {namespace}: {error}"));
+                found.extend(page.items.into_iter().map(|item| (*namespace, item.key)));
+                next = page.next;
+            }
+        }
+    }
+    found
+}
+
+fn expiry_of(client: &Client, key: &Key) -> Option<u64> {
+    let program = Program::single(slot_of(&key.key()), key.namespace, vec!["PEXPIRETIME".into(), key.key()]);
+    let replies = client.execute(program, Access::Read(ReadConsistency::Linearizable)).expect("an answer");
+    match net::resp::decode_value(&mut replies.expect("nothing is watched")) {
+        Ok(Some(Value::Integer(time))) => u64::try_from(time).ok(),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Checks that the cluster has these keys and no others, with their values and expiry times. Returns their versions.
+fn check_keys(client: &Client, keys: &[Key]) -> Vec<u64> {
+    let check = |key: &Key| {
+        let name = format!("{:?} in namespace {}", key.key(), key.namespace);
+        let found = client.with_namespace(key.namespace).get(key.key());
+        let found = found.unwrap_or_else(|error| panic!("{name}: {error}"));
+        let found = found.unwrap_or_else(|| panic!("{name} is missing"));
+        assert!(found.data == key.value(), "{name} has another value, of {} bytes", found.data.len());
+        match (expiry_of(client, key), key.expires_at_ms) {
+            (Some(found), Some(stored)) if found.abs_diff(stored) <= EXPIRY_ERROR_MAX_MS => {}
+            (found, stored) => assert_eq!(found, stored, "the expiry time of {name}"),
+        }
+        found.version
+    };
+    let versions = keys.iter().map(check).collect();
+    assert_eq!(scan(client, keys), keys.iter().map(|key| (key.namespace, key.key())).collect());
+    versions
+}
+
+/// Checks that every replica has opened its own data. The cluster would hide a loss by copying that of the others.
+fn check_replicas(cluster: &Cluster) {
+    for node in cluster.nodes() {
+        let log = node.log();
+        let is_bad = |line: &&str| ["ERROR", "damage", "set aside"].iter().any(|word| line.contains(word));
+        assert_eq!(log.lines().find(is_bad), None, "node {}", node.id);
+    }
+}
+
+/// Checks that the stored keys can be changed, dumped and deleted.
+fn check_changes(cluster: &Cluster, client: &Client, keys: &[Key]) {
+    done(cluster, "dump all.dump --all");
+    let one_per_namespace: BTreeMap<u8, &Key> = keys.iter().map(|key| (key.namespace, key)).collect();
+    for (namespace, key) in one_per_namespace {
+        let client = client.with_namespace(namespace);
+        assert!(client.put(key.key(), "new").expect("a write") > key.version);
+        assert_eq!(client.get(key.key()).expect("a read").expect("a value").data, "new");
+        assert!(client.delete(key.key()).expect("a write"));
+    }
+    let flushed = Redis::connect(cluster.node(1).resp).ask("FLUSHALL");
+    assert_eq!(scan(client, keys), BTreeSet::new(), "after FLUSHALL answered {flushed:?}");
+    done(cluster, "load all.dump");
+    check_keys(client, keys);
+}
+
+fn open_all(name: &str) {
+    for release in releases() {
+        let (cluster, Listing { keys, users }) = start(&release.join(format!("{name}.tar.xz")));
+        let client = connect(&cluster);
+        assert_eq!(check_keys(&client, &keys), keys.iter().map(|key| key.version).collect::<Vec<_>>());
+        for User { name, password } in users {
+            let mut redis = Redis::connect(cluster.node(1).resp);
+            let replies =
+                redis.ask_all(&[&format!("AUTH {name} {password}"), "EXISTS key-2-1", "DEL key-2-1"]);
+            assert!(
+                matches!(replies[1..], [Value::Integer(1), Value::Error(_)]),
+                "{name} may only read: {replies:?}"
+            );
+        }
+        check_changes(&cluster, &client, &keys);
+        check_replicas(&cluster);
+    }
+}
+
+#[test]
+fn stopped_nodes_open_with_rocksdb() {
+    open_all("rocksdb-stopped");
+}
+
+#[test]
+fn killed_nodes_open_with_rocksdb() {
+    open_all("rocksdb-killed");
+}
+
+#[test]
+fn stopped_nodes_open_with_the_memory_engine() {
+    open_all("memory-stopped");
+}
+
+#[test]
+fn killed_nodes_open_with_the_memory_engine() {
+    open_all("memory-killed");
+}
+
+#[test]
+fn dumps_are_loaded() {
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    let (client, dir) = (connect(&cluster), directory_of(&cluster, 1));
+    for release in releases() {
+        unpack(&release.join("dumps.tar.xz"), &dir);
+        for name in ["all", "single"] {
+            done(&cluster, &format!("load {name}.dump"));
+            check_keys(&client, &listing(&dir.join(format!("{name}.json"))).keys);
+            Redis::connect(cluster.node(1).resp).ask("FLUSHALL");
+        }
+    }
+}

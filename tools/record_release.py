@@ -1,0 +1,332 @@
+"""Records the interface and the stored data of a release; called by tools/record-release.
+
+The result is a directory for engine/tests/cluster_releases.rs:
+
+    interface.txt     commands, options, routes, metrics and Redis commands, one per line
+    ringkv.toml       the output of `ringkv init`, which has every configuration key
+    ENGINE-END.tar.xz three nodes with their configurations and data, stopped or killed; keys.json lists their keys
+    dumps.tar.xz      dumps, each with the list of its keys
+"""
+
+import io
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+import urllib.request
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+NODES = (1, 2, 3)
+# The tests start the nodes at the same addresses, as an upgrade does. Their other nodes use ports from 10000 on.
+PORTS = {"binary": 9741, "peer": 9742, "resp": 9743, "resp_cluster": 9744, "http": 9745}
+NAMESPACES = (0, 1, 15, 16, 200, 255)
+# Empty, small, and large enough for the files of separated values.
+SIZES = (0, 1, 30, 900, 4096, 20_000, 150_000)
+USER, PASSWORD = "reader", "password-of-the-recorded-user"
+WAIT_S = 120
+
+Key = dict[str, Any]
+
+
+def host(node: int) -> str:
+    return f"127.86.0.{node}"
+
+
+def wait(what: str, is_done: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + WAIT_S
+    while not is_done():
+        if time.monotonic() > deadline:
+            sys.exit(f"record-release: waited {WAIT_S} s for {what}")
+        time.sleep(0.2)
+
+
+def output_of(*words: str | Path) -> str:
+    return subprocess.run(words, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def config(node: int, engine: str) -> str:
+    """Returns a configuration with small logs. With two replicas of three nodes, replicas can move."""
+
+    def addresses(of: int) -> str:
+        return "".join(f'{name} = "{host(of)}:{port}"\n' for name, port in PORTS.items())
+
+    replicas, cores = (3, 2) if engine == "rocksdb" else (2, 1)
+    nodes = "".join(f"[[cluster.nodes]]\nid = {of}\n{addresses(of)}cores = {cores}\n\n" for of in NODES)
+    return (
+        f'[node]\nid = {node}\ndata_dir = "data"\ncores = {cores}\n\n[listen]\n{addresses(node)}\n'
+        f'[cluster]\nid = "recorded"\nshards = 2\nreplicas = {replicas}\n\n{nodes}'
+        "[wal]\nsegment_bytes = 1048576\nbatch_bytes_max = 524288\npool_min = 1\npool_max = 2\n"
+        "cache_bytes = 16777216\nretain_bytes = 67108864\n\n"
+        f'[storage]\nengine = "{engine}"\ncache_bytes = 33554432\nwrite_buffer_bytes = 33554432\n\n'
+        "[limits]\nkey_bytes_max = 1024\nvalue_bytes_max = 200000\n"
+    )
+
+
+class Cluster:
+    """Three nodes of the release, and the keys that they should have."""
+
+    def __init__(self, ringkv: Path, root: Path, engine: str) -> None:
+        self.ringkv, self.root = ringkv, root
+        self.processes: list[subprocess.Popen[bytes]] = []
+        self.keys: dict[tuple[int, bytes], Key] = {}
+        self.users: list[dict[str, str]] = []
+        for node in NODES:
+            (root / f"node-{node}").mkdir(parents=True)
+            (root / f"node-{node}" / "ringkv.toml").write_text(config(node, engine))
+
+    def attempt(self, *words: str | bytes | Path, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+        endpoints = ",".join(f"{host(node)}:{PORTS['binary']}" for node in NODES)
+        return subprocess.run([self.ringkv, *words, "--endpoints", endpoints], input=stdin, capture_output=True, check=False)
+
+    def run(self, *words: str | bytes | Path, stdin: bytes = b"") -> bytes:
+        done = self.attempt(*words, stdin=stdin)
+        if done.returncode != 0:
+            sys.exit(f"record-release: {words!r} failed: {done.stderr.decode()}")
+        return done.stdout
+
+    def offers(self, word: str, *command: str) -> bool:
+        return word in output_of(self.ringkv, *command, "--help").split()
+
+    def admin(self, command: str, shard: int, *more: str) -> None:
+        """Completes a change of a shard, in the form that the release has."""
+        name = ["--shard"] if self.offers("--shard", "admin", command) else []
+        waits = "--wait" if self.offers("--wait", "admin", command) else "--watch"
+        self.run("admin", command, *name, str(shard), *more, waits, "--timeout", str(WAIT_S))
+
+    def start(self) -> None:
+        for node in NODES:
+            with (self.root / f"log-{node}").open("ab") as log:
+                words: list[str | Path] = [self.ringkv, "serve", "--config", "ringkv.toml"]
+                self.processes.append(subprocess.Popen(words, cwd=self.root / f"node-{node}", stdout=log, stderr=log))
+        wait("the cluster to serve", lambda: self.attempt("status").returncode == 0)
+        wait("the cluster map", lambda: self.attempt("admin", "map").returncode == 0)
+
+    def end(self, how: signal.Signals) -> None:
+        processes, self.processes = self.processes, []
+        for process in processes:
+            process.send_signal(how)
+        codes = [process.wait() for process in processes]
+        if how == signal.SIGTERM and any(codes):
+            sys.exit(f"record-release: the nodes stopped with exit codes {codes}")
+
+    def put(self, namespace: int, key: bytes, size: int, ttl: str | None = None) -> None:
+        """Stores a text, repeated up to `size`. The text differs for every write."""
+        unit = f"{namespace}/{key.hex()}/{self.keys.get((namespace, key), {}).get('version')};"
+        value = (unit * (size // len(unit) + 1))[:size].encode()
+        options = ["--namespace", str(namespace), "--output", "json", *(["--ttl", ttl] if ttl else [])]
+        written = json.loads(self.run("set", key, *options, stdin=value))
+        self.keys[namespace, key] = {
+            "namespace": namespace,
+            "key_hex": key.hex(),
+            "unit": unit,
+            "bytes": size,
+            "version": written["version"],
+            "expires_at_ms": int(self.redis(namespace, b"PEXPIRETIME", key)[1:]) if ttl else None,
+        }
+
+    def delete(self, namespace: int, key: bytes) -> None:
+        self.run("del", key, "--namespace", str(namespace))
+        del self.keys[namespace, key]
+
+    def redis(self, namespace: int, *words: bytes) -> bytes:
+        """Returns the reply to a Redis command as it was sent."""
+        commands = [(b"SELECT", str(namespace).encode()), words, (b"QUIT",)]
+        with socket.create_connection((host(1), PORTS["resp"]), WAIT_S) as connection:
+            for command in commands:
+                arguments = b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in command)
+                connection.sendall(b"*%d\r\n%s" % (len(command), arguments))
+            return connection.makefile("rb").read().removeprefix(b"+OK\r\n").removesuffix(b"\r\n+OK\r\n")
+
+    def http(self, path: str) -> str:
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with direct.open(f"http://{host(1)}:{PORTS['http']}{path}", timeout=WAIT_S) as response:
+            return str(response.read().decode())
+
+    def write(self, generation: int) -> None:
+        """Adds keys of all kinds, and overwrites and deletes some of the generation before."""
+        for namespace in NAMESPACES:
+            # Some releases refuse namespaces above 15 as wrong usage.
+            if self.attempt("get", "any", "--namespace", str(namespace)).returncode == 2:
+                continue
+            for size in SIZES if namespace in (0, 200) else SIZES[2:5]:
+                self.put(namespace, f"key-{generation}-{size}".encode(), size)
+            self.put(namespace, b"\xff\x01{tag}\r\n%d" % generation, 30)
+            if generation > 1:
+                self.put(namespace, f"key-{generation - 1}-30".encode(), 5000)
+                self.delete(namespace, f"key-{generation - 1}-4096".encode())
+        for namespace, size in ((0, 30), (15, 4096)):
+            self.put(namespace, f"expires-{generation}".encode(), size, ttl="36500d")
+        self.run("set", f"expired-{generation}", "value", "--ttl", "100ms")
+        wait("a key to expire", lambda: self.attempt("get", f"expired-{generation}").returncode == 1)
+
+    def move_a_replica(self) -> None:
+        members = json.loads(self.run("admin", "describe", "--output", "json"))[1]["members"]
+        leaves, stays = (str(member["node"]) for member in members)
+        (joins,) = {str(node) for node in NODES} - {leaves, stays}
+        if self.offers("add-replica", "admin"):
+            self.admin("add-replica", 1, "--node", joins)
+            self.admin("remove-replica", 1, "--node", leaves)
+        else:
+            self.admin("move", 1, f"{stays},{joins}")
+
+    def add_user(self) -> None:
+        if self.offers("user"):
+            (self.root / "password").write_text(PASSWORD)
+            words = ("user", "add", USER, "--can", "read", "--password-file", str(self.root / "password"))
+            wait("the feature level for users", lambda: self.attempt(*words).returncode == 0)
+            self.users.append({"name": USER, "password": PASSWORD})
+
+    def listing(self, is_included: Callable[[int], bool] = lambda _: True) -> bytes:
+        keys = [key for (namespace, _), key in sorted(self.keys.items()) if is_included(namespace)]
+        return json.dumps({"keys": keys, "users": self.users}, indent=1).encode()
+
+    def files(self) -> dict[str, bytes | None]:
+        """Returns the directories and files of the nodes, without RocksDB's diagnostic logs and the reserve of disk space."""
+        paths = [path for node in NODES for path in sorted((self.root / f"node-{node}").rglob("*"))]
+        kept = (path for path in paths if not path.name.startswith("LOG") and path.name != "ballast")
+        found = {str(path.relative_to(self.root)): None if path.is_dir() else path.read_bytes() for path in kept}
+        return {**found, "keys.json": self.listing()}
+
+
+def archive(path: Path, files: dict[str, bytes | None], private: list[bytes]) -> None:
+    """Writes an archive that says nothing about this machine."""
+    with tarfile.open(path, "w:xz") as tar:
+        for name, content in files.items():
+            entry = tarfile.TarInfo(name)
+            if content is None:
+                entry.type, entry.mode = tarfile.DIRTYPE, 0o700
+                tar.addfile(entry)
+                continue
+            if any(text in content for text in private):
+                sys.exit(f"record-release: {name} contains a path of this machine")
+            entry.size, entry.mode = len(content), 0o600
+            tar.addfile(entry, io.BytesIO(content))
+
+
+def command_line(program: Path, *command: str) -> Iterator[str]:
+    """Lists a command with its options and their values and variables, then its subcommands."""
+    name = " ".join([program.name, *command])
+    yield f"command {name}"
+    text = output_of(program, *command, "-h")
+    for line in re.split(r"\n(?= +-)", text.partition("\nOptions:")[2])[1:]:
+        option = re.match(r" +(?:-\w, )?(--[\w-]+)( <)?", line)
+        if not option or option[1] in ("--help", "--version"):
+            continue
+        values = re.search(r"\[possible\s+values:\s+([^]]+)]", line)
+        for value in re.split(r",\s+", values[1]) if values else ():
+            yield f"option {name} {option[1]}={value}"
+        if not values:
+            yield f"option {name} {option[1]}{'=' if option[2] else ''}"
+        for variable in re.findall(r"\[env:\s+(\w+)", line):
+            yield f"variable {name} {variable}"
+    for subcommand in re.findall(r"^  ([\w-]+)", text.partition("\nCommands:")[2].partition("\n\n")[0], re.MULTILINE):
+        if subcommand != "help":
+            yield from command_line(program, *command, subcommand)
+
+
+def fields(value: object, path: str = "") -> Iterator[str]:
+    """Lists the paths of all fields in a JSON document. `*` stands for the items of a list."""
+    if isinstance(value, list):
+        for item in value:
+            yield from fields(item, f"{path}/*")
+    elif isinstance(value, dict):
+        for name, item in value.items():
+            inner = f"{path}/{'*' if name.isdigit() else name}"
+            yield inner
+            yield from fields(item, inner)
+
+
+def served(cluster: Cluster) -> Iterator[str]:
+    """Lists the routes, metrics, Redis commands and JSON fields of a running cluster."""
+    document = json.loads(cluster.http("/openapi.json"))
+    for path, item in document["paths"].items():
+        for method in sorted(item.keys() - {"parameters"}):
+            yield f"route {method} {path}"
+            for parameter in item.get("parameters", []) + item[method].get("parameters", []):
+                reference = parameter.get("$ref", "").rpartition("/")[2]
+                name = (document["components"]["parameters"][reference] if reference else parameter)["name"]
+                yield f"route {method} {path} {name}"
+    metrics = cluster.http("/metrics")
+    for name, kind in re.findall(r"^# TYPE (\w+) (\w+)", metrics, re.MULTILINE):
+        yield f"metric {name} {kind}"
+    for name, labels in re.findall(r"^(\w+)\{(.*)}", metrics, re.MULTILINE):
+        yield from (f"label {name} {label}" for label in re.findall(r'(\w+)="', labels))
+    for name in cluster.redis(0, b"COMMAND", b"LIST").decode().split("\r\n")[2::2]:
+        yield f"redis {name}"
+    for command in ("status", "admin map", "admin describe"):
+        printed = json.loads(cluster.run(*command.split(), "--output", "json"))
+        yield from (f"field {command} {field}" for field in fields(printed))
+
+
+def dumps(cluster: Cluster) -> dict[str, bytes | None]:
+    """Returns a dump of `--all`, which in some releases has namespaces 0 to 15 only, and one of a single namespace."""
+    single = 200 if any(namespace == 200 for namespace, _ in cluster.keys) else 15
+    everything = cluster.run("dump", "--all")
+    all_max = 255 if b"200/" + b"key-3-900".hex().encode() in everything else 15
+    return {
+        "all.dump": everything,
+        "all.json": cluster.listing(lambda namespace: namespace <= all_max),
+        "single.dump": cluster.run("dump", "--namespace", str(single)),
+        "single.json": cluster.listing(lambda namespace: namespace == single),
+    }
+
+
+def record(binaries: Path, work: Path, out: Path, engine: str) -> None:
+    private = [os.fsencode(work), os.fsencode(binaries)]
+    cluster = Cluster(binaries / "ringkv", work / engine, engine)
+    try:
+        cluster.start()
+        cluster.write(1)
+        if engine == "rocksdb":
+            lines = [*command_line(cluster.ringkv), *command_line(binaries / "ringkv-bench"), *served(cluster)]
+            (out / "interface.txt").write_text("".join(f"{line}\n" for line in sorted(set(lines))))
+            cluster.admin("split", 2)
+        else:
+            cluster.move_a_replica()
+        cluster.add_user()
+        # The first generation of this shard is then in no log any more.
+        cluster.admin("snapshot", 1)
+        cluster.admin("compact", 1)
+        cluster.write(2)
+        cluster.end(signal.SIGTERM)
+        archive(out / f"{engine}-stopped.tar.xz", cluster.files(), private)
+
+        # The storage engines have not flushed this generation when the nodes are killed: only the logs have it.
+        cluster.start()
+        cluster.write(3)
+        if engine == "rocksdb":
+            archive(out / "dumps.tar.xz", dumps(cluster), private)
+        cluster.end(signal.SIGKILL)
+        archive(out / f"{engine}-killed.tar.xz", cluster.files(), private)
+    except SystemExit:
+        for log in sorted(cluster.root.glob("log-*")):
+            print(log.read_text()[-2000:], file=sys.stderr)
+        raise
+    finally:
+        cluster.end(signal.SIGKILL)
+
+
+def main() -> None:
+    binaries, scratch, out = (Path(argument) for argument in sys.argv[1:])
+    socket.sethostname("recorded")
+    with tempfile.TemporaryDirectory(dir=scratch) as name:
+        work = Path(name)
+        draft = work / "draft"
+        draft.mkdir()
+        (draft / "ringkv.toml").write_text(output_of(binaries / "ringkv", "init", "-"))
+        for engine in ("rocksdb", "memory"):
+            record(binaries, work, draft, engine)
+        shutil.copytree(draft, out)
+
+
+if __name__ == "__main__":
+    main()
