@@ -61,9 +61,8 @@ fn words_in_the_path_do_not_change_an_error() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let root = folder.path().join(name);
         drop(open(&root));
-        let current = RocksEngine::first_database(&root).join("CURRENT");
-        std::fs::remove_file(&current).expect("a database");
-        std::os::unix::fs::symlink("CURRENT", &current).expect("a link that cannot be followed");
+        let lock = RocksEngine::first_database(&root).join("LOCK");
+        std::fs::remove_file(&lock).and_then(|()| std::fs::create_dir(&lock)).expect("a database");
         let error = open_error(&root);
         assert!(matches!(error, OpenError::Io { .. }), "{error:?}");
     }
