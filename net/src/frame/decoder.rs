@@ -22,6 +22,8 @@ pub struct FrameDecoder {
     /// `buffer[..filled]` is received and not returned yet; the rest is zeroed room.
     buffer: BytesMut,
     filled: usize,
+    /// Size of the allocation that `buffer` is a part of.
+    memory_bytes: usize,
     /// Header of the frame at the front, once it is complete and checked.
     header: Option<Header>,
     /// Length of the next buffer, up to `buffer_bytes_max`.
@@ -39,6 +41,7 @@ impl FrameDecoder {
         FrameDecoder {
             buffer: BytesMut::new(),
             filled: 0,
+            memory_bytes: 0,
             header: None,
             buffer_bytes: BUFFER_BYTES_MIN,
             buffer_bytes_max: buffer_bytes_max.max(BUFFER_BYTES_MIN),
@@ -56,6 +59,19 @@ impl FrameDecoder {
     #[must_use]
     pub fn buffered_bytes(&self) -> usize {
         self.filled
+    }
+
+    /// Returns the memory that the decoder keeps in use. An incomplete frame counts with its announced length.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
+    /// Frees a long buffer that contains no data, and starts again with a short one.
+    pub fn shrink(&mut self) {
+        if self.filled == 0 && self.memory_bytes > BUFFER_BYTES_MIN {
+            (self.buffer, self.memory_bytes, self.buffer_bytes) = (BytesMut::new(), 0, BUFFER_BYTES_MIN);
+        }
     }
 
     /// Returns room to read into; never empty. Call [`FrameDecoder::advance`] afterwards.
@@ -163,6 +179,7 @@ impl FrameDecoder {
             let mut fresh = BytesMut::zeroed(length);
             fresh[..self.filled].copy_from_slice(&self.buffer);
             self.buffer = fresh;
+            self.memory_bytes = length;
         }
     }
 }

@@ -48,6 +48,12 @@ impl SendBuffer {
         self.len() == 0
     }
 
+    /// Returns the memory that the buffer keeps in use.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.copied.capacity() + self.shared_bytes
+    }
+
     /// Returns the content in order. No piece is empty.
     pub fn pieces(&self) -> impl Iterator<Item = &[u8]> {
         let shared = self.shared.iter().map(|(offset, piece)| (*offset, &piece[..]));

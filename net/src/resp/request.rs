@@ -39,6 +39,9 @@ pub struct RequestDecoder {
     authenticated: bool,
     /// Positions of the arguments read so far, of the request at the front of the buffer.
     positions: Vec<(usize, usize)>,
+    /// Its earlier arguments that are no longer in the buffer, and the memory of the buffers that they refer to.
+    taken: Vec<Bytes>,
+    taken_bytes: usize,
     /// Number of arguments of that request still to be read.
     args_left: usize,
     /// Length of the next argument, once it is known.
@@ -59,6 +62,8 @@ impl RequestDecoder {
             limits,
             authenticated: true,
             positions: Vec::new(),
+            taken: Vec::new(),
+            taken_bytes: 0,
             args_left: 0,
             bulk: None,
             at: 0,
@@ -78,6 +83,23 @@ impl RequestDecoder {
     #[must_use]
     pub fn missing_bytes(&self, buffer: &BytesMut) -> usize {
         self.bulk.map_or(0, |length| (self.at + length + 2).saturating_sub(buffer.len()))
+    }
+
+    /// Returns the memory that the decoder uses for the arguments of an incomplete request.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        let lists = self.positions.capacity() * size_of::<(usize, usize)>()
+            + self.taken.capacity() * size_of::<Bytes>();
+        lists + self.taken_bytes
+    }
+
+    /// Takes the complete arguments of an incomplete request off the buffer, so that only the rest has to be copied
+    /// to a new one. They keep the buffer's allocation of `memory_bytes` in use.
+    pub fn take_arguments(&mut self, buffer: &mut BytesMut, memory_bytes: usize) {
+        if !self.positions.is_empty() {
+            self.split_off_arguments(buffer);
+            self.taken_bytes += memory_bytes;
+        }
     }
 
     /// Takes one request: its name and arguments, never empty. Returns `None` if it has not arrived
@@ -183,12 +205,16 @@ impl RequestDecoder {
     }
 
     fn finish(&mut self, buffer: &mut BytesMut) -> Vec<Bytes> {
-        let request = buffer.split_to(self.at).freeze();
-        let args = self.positions.iter().map(|&(start, end)| request.slice(start..end)).collect();
-        self.positions.clear();
+        self.split_off_arguments(buffer);
         self.positions.shrink_to(KEPT_POSITIONS);
+        self.taken_bytes = 0;
+        std::mem::take(&mut self.taken)
+    }
+
+    fn split_off_arguments(&mut self, buffer: &mut BytesMut) {
+        let read = buffer.split_to(self.at).freeze();
+        self.taken.extend(self.positions.drain(..).map(|(start, end)| read.slice(start..end)));
         self.at = 0;
-        args
     }
 
     /// Finds the end of the line at `self.at`: the position of its CR, once the byte after it has arrived

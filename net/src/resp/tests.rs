@@ -251,3 +251,19 @@ proptest! {
         let _ = decoded(&bytes);
     }
 }
+
+#[test]
+fn arguments_can_leave_the_buffer_before_their_request_is_complete() {
+    let stream = b"*3\r\n$3\r\nSET\r\n$0\r\n\r\n$12\r\nvalue\r\nvalue\r\n*1\r\n$4\r\nPING\r\n";
+    for piece_bytes in 1..stream.len() {
+        let mut decoder = RequestDecoder::new(DecoderLimits::default());
+        let (mut buffer, mut requests) = (BytesMut::new(), Vec::new());
+        for piece in stream.chunks(piece_bytes) {
+            buffer.extend_from_slice(piece);
+            requests.extend(std::iter::from_fn(|| decoder.decode(&mut buffer).unwrap()));
+            decoder.take_arguments(&mut buffer, 1 << 20);
+        }
+        assert_eq!(requests, [vec!["SET", "", "value\r\nvalue"], vec!["PING"]], "{piece_bytes}");
+        assert!(decoder.memory_bytes() < 1 << 20);
+    }
+}

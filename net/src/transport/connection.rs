@@ -11,6 +11,8 @@
 //!
 //! A broken pipe must be an error, not a signal: the Rust runtime ignores `SIGPIPE`, keep it so.
 
+mod meter;
+
 use super::link::{self, LinkError};
 use super::signal::Signal;
 use super::socket::{Detached, Socket};
@@ -20,7 +22,8 @@ use crate::types::Limits;
 use bytes::{Bytes, BytesMut};
 use futures_lite::future::poll_fn;
 use glommio::net::TcpStream;
-use std::cell::{Cell, Ref, RefCell};
+use meter::Meter;
+use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -236,6 +239,7 @@ impl Connection {
             state: Cell::new(State::Open),
             work: Signal::default(),
             room: Signal::default(),
+            meter: OnceCell::new(),
         });
         let decoder = FrameDecoder::new(config.read_buffer_bytes, config.frame_bytes_max);
         Connection { reader: FrameReader { shared, decoder }, config }
@@ -258,9 +262,16 @@ impl FrameReader {
     pub async fn fill(&mut self) -> io::Result<usize> {
         // A peer that always has more to send must not keep the other tasks from running.
         glommio::executor().yield_if_needed().await;
-        let room = self.decoder.unfilled();
-        let shared = &self.shared;
-        let count = poll_fn(|cx| shared.stream.borrow_mut().poll_read(cx, room)).await?;
+        let (shared, decoder) = (&self.shared, &mut self.decoder);
+        let count = poll_fn(|cx| {
+            if let Some(meter) = shared.meter.get() {
+                meter.before_read(decoder, cx.waker());
+            }
+            let read = shared.stream.borrow_mut().poll_read(cx, decoder.unfilled());
+            shared.measure(|meter| meter.receiving.set(decoder.memory_bytes()));
+            read
+        })
+        .await?;
         self.decoder.advance(count);
         Ok(count)
     }
@@ -345,6 +356,7 @@ impl FrameSender {
         let result = write(&mut pending);
         let wake = was_empty && !pending.is_empty();
         drop(pending);
+        shared.measure(|_| {});
         if wake {
             shared.work.notify();
         }
@@ -387,6 +399,27 @@ impl FrameSender {
     /// Drops the queued data and ends both directions now: the reader sees the end of the stream.
     pub fn abort(&self) {
         self.handle.shared.fail();
+    }
+
+    /// Like [`FrameSender::abort`], but the kernel drops its unsent data too.
+    pub fn reset(&self) {
+        self.handle.shared.stream.borrow_mut().reset();
+        self.abort();
+    }
+
+    /// Calls `report` with the memory of the connection's buffers whenever that may have changed. Only the first
+    /// call has an effect.
+    pub fn report_memory(&self, report: impl Fn(usize) + 'static) {
+        self.handle.shared.meter.get_or_init(|| Meter::new(Box::new(report)));
+    }
+
+    /// Lets a connection that reports its memory free the buffers that are empty.
+    pub fn shrink(&self) {
+        let shared = &self.handle.shared;
+        if let Some(meter) = shared.meter.get() {
+            meter.ask_to_shrink();
+            shared.work.notify();
+        }
     }
 
     /// True if nothing more can be appended.
@@ -433,9 +466,18 @@ struct Shared {
     work: Signal,
     /// Wakes the tasks that wait for the queue to shrink.
     room: Signal,
+    meter: OnceCell<Meter>,
 }
 
 impl Shared {
+    /// Reports the memory of the buffers, if the owner has asked for that, after `update` has noted a change.
+    fn measure(&self, update: impl FnOnce(&Meter)) {
+        if let Some(meter) = self.meter.get() {
+            update(meter);
+            meter.report(self.pending.borrow().memory_bytes() + self.stream.borrow().memory_bytes());
+        }
+    }
+
     fn queued_bytes(&self) -> usize {
         self.pending.borrow().len() + self.sending_bytes.get()
     }
@@ -471,11 +513,18 @@ impl Shared {
             if !pending.is_empty() {
                 std::mem::swap(&mut *pending, sending);
                 self.sending_bytes.set(sending.len());
+                drop(pending);
+                self.measure(|meter| meter.sending.set(sending.memory_bytes()));
                 return Poll::Ready(true);
             }
             if self.state.get() == State::Closing {
                 return Poll::Ready(false);
             }
+            if self.meter.get().is_some_and(Meter::shrinks_writer) {
+                (*pending, *sending) = Default::default();
+            }
+            drop(pending);
+            self.measure(|meter| meter.sending.set(sending.memory_bytes()));
             self.work.register(cx.waker());
             Poll::Pending
         })
@@ -488,7 +537,9 @@ impl Shared {
                 if self.state.get() == State::Broken {
                     return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
                 }
-                self.stream.borrow_mut().poll_write_vectored(cx, rest)
+                let written = self.stream.borrow_mut().poll_write_vectored(cx, rest);
+                self.measure(|_| {});
+                written
             })
             .await?;
             if count == 0 {

@@ -129,14 +129,65 @@ pub(super) fn detect_silence(stream: &impl AsRawFd, silence_max: Duration) -> io
         (libc::IPPROTO_TCP, libc::TCP_KEEPCNT, 3),
         (libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, millis),
     ];
-    for (level, option, value) in options {
-        let length = libc::socklen_t::try_from(size_of::<libc::c_int>()).expect("four bytes");
-        // SAFETY: the kernel reads one integer, which lives through the call; the stream keeps its descriptor open.
-        let result =
-            unsafe { libc::setsockopt(stream.as_raw_fd(), level, option, (&raw const value).cast(), length) };
-        if result != 0 {
-            return Err(io::Error::last_os_error());
-        }
+    options.into_iter().try_for_each(|(level, option, value)| set_option(stream, level, option, &value))
+}
+
+/// Changes the options of [`detect_silence`] for the server's end of a client connection.
+#[cfg(feature = "glommio")]
+pub(super) fn tune_for_client(stream: &impl AsRawFd) -> io::Result<()> {
+    const UNSENT_BYTES_MAX: libc::c_int = 128 << 10;
+    const NO_TIMEOUT: libc::c_int = 0;
+    // This timeout also runs while a live client does not read. The probes still detect a host that is gone.
+    set_option(stream, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, &NO_TIMEOUT)?;
+    // Otherwise the kernel keeps megabytes for each slow reader, and charges them to the node's container.
+    set_option(stream, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, &UNSENT_BYTES_MAX)
+}
+
+/// Calls setsockopt(2). `T` must be the C type of the option.
+pub(super) fn set_option<T>(
+    stream: &impl AsRawFd,
+    level: libc::c_int,
+    option: libc::c_int,
+    value: &T,
+) -> io::Result<()> {
+    let length = libc::socklen_t::try_from(size_of::<T>()).expect("a few bytes");
+    // SAFETY: the kernel reads the value, which lives through the call; the stream keeps its descriptor open.
+    let result = unsafe {
+        libc::setsockopt(stream.as_raw_fd(), level, option, std::ptr::from_ref(value).cast(), length)
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+#[cfg(test)]
+#[cfg(feature = "glommio")]
+mod tests {
+    use std::io::Write;
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn a_client_that_pauses_reading_keeps_its_connection() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let connect = |is_client: bool| {
+            let reader = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            let (mut server, _) = listener.accept().unwrap();
+            detect_silence(&server, Duration::from_millis(300)).unwrap();
+            if is_client {
+                tune_for_client(&server).unwrap();
+            }
+            server.set_nonblocking(true).unwrap();
+            while server.write(&vec![0; 64 << 10]).is_ok() {}
+            (reader, server)
+        };
+        let ((_client, to_client), (_peer, to_peer)) = (connect(true), connect(false));
+        let is_broken = |stream: &TcpStream| stream.take_error().unwrap().is_some();
+        let timed_out = (0..300).any(|_| {
+            std::thread::sleep(Duration::from_millis(100));
+            is_broken(&to_peer)
+        });
+        assert!(timed_out, "a closed window counts as silence");
+        std::thread::sleep(Duration::from_millis(500));
+        assert!(!is_broken(&to_client));
     }
-    Ok(())
 }

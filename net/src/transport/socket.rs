@@ -19,7 +19,7 @@ use futures_lite::future::poll_fn;
 use futures_lite::io::{AsyncRead, AsyncWrite};
 use glommio::net::TcpStream;
 
-use super::link::detect_silence;
+use super::link::{self, detect_silence};
 use super::listener::duplicate;
 use crate::credentials::tls::{FIRST_BYTE, server_name};
 use crate::credentials::{Certificate, Subject, Tls};
@@ -114,6 +114,22 @@ impl Socket {
         Ok(Detached { fd: duplicate(&self.stream)?, layer: self.layer })
     }
 
+    /// Prepares the server's end of a client connection: the client may pause reading for any time, and the kernel
+    /// keeps little unsent data for it.
+    ///
+    /// # Errors
+    /// Those of setsockopt(2): the socket is already dead.
+    pub fn tune_for_client(&self) -> io::Result<()> {
+        link::tune_for_client(self)
+    }
+
+    /// Returns the bytes of encrypted data that wait to be sent or decrypted.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        let Layer::Tls(session) = &self.layer else { return 0 };
+        session.writing + session.unread.len()
+    }
+
     /// True if the server has TLS, but the client does not use it. The server must not accept its credentials.
     #[must_use]
     pub fn lacks_tls(&self) -> bool {
@@ -193,6 +209,14 @@ impl Socket {
         }
         ready!(session.poll_send(&mut self.stream, cx))?;
         Poll::Ready(Ok(std::mem::take(&mut session.writing)))
+    }
+
+    /// Ends both directions, and lets the close discard unsent data. Otherwise the kernel would keep them for as long
+    /// as the other end does not read.
+    pub fn reset(&mut self) {
+        let at_once = libc::linger { l_onoff: 1, l_linger: 0 };
+        let _ = link::set_option(self, libc::SOL_SOCKET, libc::SO_LINGER, &at_once);
+        self.shutdown(Shutdown::Both);
     }
 
     /// Ends one or both directions immediately.
