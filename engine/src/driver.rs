@@ -22,6 +22,7 @@ use raft::Nanos;
 
 pub(crate) mod anonymous;
 mod authenticate;
+pub mod client_memory;
 mod clients;
 mod clock;
 mod current_map;
@@ -62,6 +63,7 @@ use crate::data_dir::identity::{DataDir, StoreId};
 use crate::host::space::Space;
 use crate::store::StoreStats;
 use crate::width::usize_of;
+use client_memory::Budget;
 use clients::Clients;
 use clock::Clock;
 use current_map::CurrentMap;
@@ -189,6 +191,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
             limits,
             guard,
             inbox.clone(),
+            Budget::new(&mesh.node, &config),
         )),
         peers: Rc::new(Peers::new(
             config.clone(),

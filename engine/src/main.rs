@@ -42,6 +42,7 @@ fn main() -> ExitCode {
     // After a panic in one task the node must not continue with the others, even in builds without
     // `panic = "abort"`.
     std::panic::set_hook(Box::new(|info| fatal::abort_with(&describe(info))));
+    engine::driver::client_memory::set_purge(purge);
     match cli::run(cli::Arguments::parse()) {
         Ok(code) => code,
         Err(error) => {
@@ -61,4 +62,21 @@ fn describe(info: &PanicHookInfo<'_>) -> String {
         _ => "note: run with `RUST_BACKTRACE=1` environment variable to display a backtrace".to_owned(),
     };
     format!("\nthread '{}' {info}\n{backtrace}\n", thread.name().unwrap_or("<unnamed>"))
+}
+
+/// Makes jemalloc return the free memory of all its arenas to the system now.
+fn purge() {
+    use std::ffi::{c_char, c_int, c_void};
+    use std::ptr::null_mut;
+    unsafe extern "C" {
+        fn mallctl(
+            name: *const c_char,
+            old: *mut c_void,
+            old_len: *mut usize,
+            new: *mut c_void,
+            len: usize,
+        ) -> c_int;
+    }
+    // SAFETY: this control reads and writes no value. 4096 is `MALLCTL_ARENAS_ALL`.
+    unsafe { mallctl(c"arena.4096.purge".as_ptr(), null_mut(), null_mut(), null_mut(), 0) };
 }

@@ -2,10 +2,12 @@
 //!
 //! The node pauses reading from a connection while its client leaves answers unread or has too many
 //! unanswered requests. Each connection also has a limited share of each turn. This bounds the memory that
-//! one client can use, and the delay that it can cause for others; TCP slows the client down.
+//! one client can use, and the delay that it can cause for others; TCP slows the client down. The buffers
+//! of all connections count against the limit of the node (`client_memory`).
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +22,7 @@ use net::transport::connection::ReadError;
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff};
 use net::types::Limits;
 
+use super::client_memory::{Account, Budget, SCARCE_BYTES_MAX};
 use super::inbox::Inbox;
 use crate::access::{Caller, Guard};
 use crate::core::{ConnectionId, Event, Origin};
@@ -32,6 +35,10 @@ const TURN_REQUESTS_MAX: usize = 32;
 const TURN_BYTES_MAX: usize = 256 << 10;
 /// Time limit for a closing connection to deliver its queued answers.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which connections that hold more than `SHRUNK_BYTES_MAX` free their empty buffers. Without this, a
+/// pool of idle connections would keep the buffers of its last burst.
+const SHRINK_PAUSE: Duration = Duration::from_secs(1);
+const SHRUNK_BYTES_MAX: usize = 32 << 10;
 
 /// Answers a request without a turn of the core, if possible.
 type ReadNow<'a> = &'a dyn Fn(&Request) -> Option<Answer>;
@@ -44,20 +51,29 @@ pub(super) struct Clients {
     connection: ConnectionConfig,
     limits: Limits,
     inbox: Rc<Inbox>,
+    budget: Budget,
     encoder: RefCell<Encoder>,
     open: RefCell<HashMap<ConnectionId, Rc<Client>>>,
     next_id: Cell<u64>,
     /// True during shutdown: no more requests are read.
     is_draining: Cell<bool>,
+    /// True while the task that shrinks buffers is running.
+    is_shrinking: Cell<bool>,
 }
 
 struct Client {
     sender: FrameSender,
     caller: RefCell<Caller>,
     unanswered: Cell<usize>,
+    memory: Rc<Account>,
 }
 
 impl Client {
+    /// True if the client must read its answers first, because the node is short of memory.
+    fn must_catch_up(&self) -> bool {
+        self.sender.queued_bytes() >= SCARCE_BYTES_MAX && self.memory.is_scarce()
+    }
+
     /// Removes the users from a cluster map, unless the client may list them.
     fn hide_users(&self, reply: &mut Reply) {
         let map = match &mut reply.result {
@@ -80,6 +96,7 @@ impl Clients {
         limits: Limits,
         guard: Arc<Guard>,
         inbox: Rc<Inbox>,
+        budget: Budget,
     ) -> Clients {
         Clients {
             core,
@@ -87,10 +104,12 @@ impl Clients {
             connection,
             limits,
             inbox,
+            budget,
             encoder: RefCell::new(Encoder::new(connection.frame_bytes_max)),
             open: RefCell::default(),
             next_id: Cell::new(1),
             is_draining: Cell::new(false),
+            is_shrinking: Cell::new(false),
         }
     }
 
@@ -146,23 +165,53 @@ impl Clients {
 
     /// Serves one connection whose hello has been read.
     pub async fn serve(
-        &self,
+        self: &Rc<Self>,
         handoff: Handoff,
         caller: Caller,
         hello: (HelloReply, Option<ClusterIdentity>),
         read_now: ReadNow<'_>,
     ) {
         let Ok(connection) = Connection::from_handoff(handoff, self.connection) else { return };
+        if connection.socket().tune_for_client().is_err() {
+            return;
+        }
+        let memory = Rc::new(self.budget.open("binary", connection.socket().peer_address()));
         let id = ConnectionId(self.next_id.replace(self.next_id.get() + 1));
         let (reader, sender) = connection.split();
+        let account = Rc::downgrade(&memory);
+        sender.report_memory(move |bytes| {
+            if let Some(account) = account.upgrade() {
+                account.set(bytes);
+            }
+        });
         let greeted = sender
             .append(|buffer| self.encoder.borrow_mut().hello_reply_of(&hello.0, hello.1.as_ref(), buffer));
+        // The hello contains a copy of the cluster map.
+        drop(hello);
         if !matches!(greeted, Ok(Ok(()))) {
             return;
         }
-        let client = Rc::new(Client { sender, caller: RefCell::new(caller), unanswered: Cell::new(0) });
+        let client =
+            Rc::new(Client { sender, caller: RefCell::new(caller), unanswered: Cell::new(0), memory });
         self.open.borrow_mut().insert(id, client.clone());
-        if let Err(report) = self.read_requests(id, &client, reader, read_now).await {
+        if !self.is_shrinking.replace(true) {
+            glommio::spawn_local(self.clone().shrink_buffers()).detach();
+        }
+        match client.memory.run(pin!(self.serve_to_end(id, &client, reader, read_now))).await {
+            Some(()) => client.sender.abort(),
+            None => client.sender.reset(),
+        }
+        self.open.borrow_mut().remove(&id);
+    }
+
+    async fn serve_to_end(
+        &self,
+        id: ConnectionId,
+        client: &Client,
+        reader: FrameReader,
+        read_now: ReadNow<'_>,
+    ) {
+        if let Err(report) = self.read_requests(id, client, reader, read_now).await {
             tracing::debug!(connection = id.0, error = %report, "closing a client connection");
             let _ = client.sender.append(|buffer| self.encoder.borrow_mut().error(&report, buffer));
         }
@@ -170,8 +219,17 @@ impl Clients {
         // A client that does not read the rest gets only limited time. Its connection counts until the memory
         // is freed.
         let _ = glommio::timer::timeout(CLOSE_TIMEOUT, async { Ok(client.sender.flushed().await) }).await;
-        client.sender.abort();
-        self.open.borrow_mut().remove(&id);
+    }
+
+    /// Frees empty buffers regularly, until there are no connections left.
+    async fn shrink_buffers(self: Rc<Self>) {
+        while !self.open.borrow().is_empty() {
+            glommio::timer::sleep(SHRINK_PAUSE).await;
+            let open = self.open.borrow();
+            let large = open.values().filter(|client| client.memory.bytes() > SHRUNK_BYTES_MAX);
+            large.for_each(|client| client.sender.shrink());
+        }
+        self.is_shrinking.set(false);
     }
 
     async fn read_requests(
@@ -186,6 +244,9 @@ impl Clients {
         loop {
             if share.is_used_up(self.inbox.turns()) {
                 self.inbox.turn_over().await;
+            }
+            if client.must_catch_up() && client.sender.flushed().await.is_err() {
+                return Ok(());
             }
             while client.unanswered.get() >= UNANSWERED_MAX || client.sender.is_full() {
                 if client.sender.is_closed() {

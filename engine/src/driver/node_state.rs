@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::anonymous::Anonymous;
+use super::client_memory::ClientMemory;
 use crate::host::descriptors::Share;
 
 /// State shared by all threads of a node.
@@ -18,6 +19,8 @@ pub struct NodeState {
     refused_max: AtomicUsize,
     /// The client connections that have not logged in yet.
     pub(crate) anonymous: Anonymous,
+    /// The memory of all client connections.
+    pub(crate) client_memory: Arc<ClientMemory>,
 }
 
 impl NodeState {

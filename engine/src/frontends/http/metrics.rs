@@ -21,6 +21,10 @@ pub struct NodeFacts {
     pub connections: usize,
     /// Limit on the client connections.
     pub connections_max: usize,
+    /// Memory of the client connections.
+    pub client_bytes: usize,
+    /// Number of client connections that were closed because of the limit on that memory.
+    pub client_memory_closed: u64,
     /// True if `/ready` returns 200.
     pub is_ready: bool,
     /// Number of log lines that could not be written.
@@ -178,6 +182,10 @@ pub fn render(
     text.sample("connections", "", facts.connections);
     text.family("connections_max", "gauge", "Maximum number of client connections.");
     text.sample("connections_max", "", facts.connections_max);
+    text.family("client_bytes", "gauge", "Memory of unread replies and unfinished requests of all clients.");
+    text.sample("client_bytes", "", facts.client_bytes);
+    text.family("client_memory_closed_total", "counter", "Connections closed at limits.client_bytes_max.");
+    text.sample("client_memory_closed_total", "", facts.client_memory_closed);
     text.family("ready", "gauge", "1 while /ready answers 200.");
     text.sample("ready", "", u64::from(facts.is_ready));
     text.family(

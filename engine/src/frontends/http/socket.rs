@@ -3,6 +3,7 @@
 //! ```text
 //!   stream    a socket with hyper's traits, and the time limits for its client
 //!   payload   bodies in and out, within the memory limit of a core
+//!   memory    the share of a connection in the memory limit of the node
 //!   authorize the login and the permissions of a request
 //!   handle    a route → calls of the gateway → an answer
 //!   redirect  redirects clients that ask for it to the leader of their key
@@ -15,6 +16,7 @@
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::os::fd::OwnedFd;
+use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,6 +33,7 @@ use hyper::{Request, Response};
 
 mod authorize;
 mod handle;
+mod memory;
 mod payload;
 mod redirect;
 mod stream;
@@ -114,6 +117,14 @@ pub(crate) async fn serve(gateway: Gateway, server: Rc<HttpServer>, fd: OwnedFd,
     if !server.is_watched.replace(true) {
         glommio::spawn_local(server.clone().watch(gateway.clone())).detach();
     }
+    if line.memory.account.run(pin!(serve_line(&gateway, &server, &line, for_probes))).await.is_none() {
+        line.reset();
+    }
+    // The connection counts until its memory is freed.
+    drop(slot);
+}
+
+async fn serve_line(gateway: &Gateway, server: &Rc<HttpServer>, line: &Rc<Line>, for_probes: bool) {
     let service = service_fn(|request| {
         line.head_is_here();
         let (gateway, server, line) = (gateway.clone(), server.clone(), line.clone());
@@ -138,8 +149,6 @@ pub(crate) async fn serve(gateway: Gateway, server: Rc<HttpServer>, fd: OwnedFd,
         None => return,
     }
     line.linger().await;
-    // The connection counts until its memory is freed.
-    drop(slot);
 }
 
 /// Answers one request. A connection beyond the limit may send one health request.
@@ -187,7 +196,7 @@ async fn answer(
         None => (Problem::busy().into_reply(), Held::nothing(&server.held_bytes)),
     };
     server.requests.record(head.path, reply.status, begun.elapsed());
-    let mut response = response_of(reply, held);
+    let mut response = response_of(reply, held, line);
     if shared
         && let Some(origin) = parts.headers.get(ORIGIN)
         && head.origin.is_some_and(|origin| server.hosts.is_status_page(origin, &gateway.map().nodes))
@@ -220,8 +229,8 @@ fn head_of(parts: &Parts) -> Head<'_> {
     }
 }
 
-fn response_of(reply: Reply, held: Held) -> Response<ReplyBody> {
-    let mut response = Response::new(ReplyBody::new(reply.body.clone(), held));
+fn response_of(reply: Reply, held: Held, line: &Line) -> Response<ReplyBody> {
+    let mut response = Response::new(ReplyBody::new(reply.body.clone(), held, line.memory.clone()));
     *response.status_mut() =
         hyper::StatusCode::from_u16(reply.status).unwrap_or(hyper::StatusCode::INTERNAL_SERVER_ERROR);
     let headers = response.headers_mut();

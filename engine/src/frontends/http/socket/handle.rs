@@ -113,6 +113,8 @@ fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
         node: gateway.config().node.id,
         connections: gateway.connections(),
         connections_max: gateway.node_state().connections_max(),
+        client_bytes: gateway.node_state().client_memory.bytes(),
+        client_memory_closed: gateway.node_state().client_memory.closed(),
         is_ready: obstacle(gateway).is_none() && health::catching_up(gateway).is_none(),
         log_lines_dropped: crate::host::logging::dropped_lines(),
         resident_bytes: host::resident_bytes(),

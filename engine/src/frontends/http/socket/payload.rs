@@ -1,5 +1,6 @@
-//! Bodies of requests and answers. The memory for them is limited for all connections of a core together.
-//! Announced data that have not arrived use no memory.
+//! Bodies of requests and answers. The memory for long ones is limited for all connections of a core together, so
+//! that clients get status 503 before the limit of the node closes connections. Announced data that have not arrived
+//! use no memory.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 
+use super::memory::Memory;
 use crate::frontends::http::reply::Problem;
 use crate::width::{u64_of, usize_of};
 
@@ -18,6 +20,8 @@ use crate::width::{u64_of, usize_of};
 const BODY_MAX: Duration = Duration::from_secs(60);
 /// Bytes of an answer given to hyper at a time, because hyper copies them.
 const PIECE_BYTES: usize = 64 << 10;
+/// Bodies up to this size are never refused, so that slow clients cannot lock out the others.
+const SHORT_BYTES_MAX: usize = 64 << 10;
 
 /// A reservation of memory, released when it is dropped.
 pub(super) struct Held {
@@ -40,7 +44,7 @@ impl Held {
     fn grow(&mut self, bytes: usize, limit: usize) -> bool {
         let total = self.all.get() + bytes;
         // A single reservation always succeeds: limits on values are checked elsewhere.
-        if total > limit && self.all.get() > self.bytes {
+        if total > limit && self.all.get() > self.bytes && self.bytes + bytes > SHORT_BYTES_MAX {
             return false;
         }
         self.bytes += bytes;
@@ -130,11 +134,19 @@ pub(super) async fn pass_over(mut body: Incoming, is_expected: bool, bytes_max: 
 pub(super) struct ReplyBody {
     rest: Bytes,
     _held: Held,
+    memory: Rc<Memory>,
 }
 
 impl ReplyBody {
-    pub fn new(rest: Bytes, held: Held) -> ReplyBody {
-        ReplyBody { rest, _held: held }
+    pub fn new(rest: Bytes, held: Held, memory: Rc<Memory>) -> ReplyBody {
+        memory.replying(rest.len());
+        ReplyBody { rest, _held: held, memory }
+    }
+}
+
+impl Drop for ReplyBody {
+    fn drop(&mut self) {
+        self.memory.replying(0);
     }
 }
 

@@ -3,7 +3,7 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::io;
 use std::net::Shutdown;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
@@ -13,6 +13,7 @@ use hyper::rt::{Read, ReadBufCursor, Write};
 use net::credentials::{Subject, tls};
 use net::transport::{Detached, Socket};
 
+use super::memory::Memory;
 use crate::access::{Caller, audit};
 use crate::driver::anonymous::AwaitedLogin;
 use crate::driver::gateway::Gateway;
@@ -42,6 +43,7 @@ pub(super) struct Line {
     awaited: RefCell<Option<AwaitedLogin>>,
     /// The client, before the login of a request.
     pub caller: Caller,
+    pub memory: Rc<Memory>,
     subject: OnceCell<Option<Subject>>,
     /// Borrowed only inside a poll, never across an await.
     stream: RefCell<Socket>,
@@ -62,10 +64,14 @@ impl Line {
     pub fn new(fd: OwnedFd, gateway: &Gateway, for_probes: bool) -> io::Result<Line> {
         let tls = gateway.config().security.credentials.tls.as_ref();
         let stream = Detached::accepted(fd, tls).attach(SILENCE_MAX)?;
+        stream.tune_for_client()?;
         let awaits_login = !for_probes && gateway.guard().requires_login();
+        let memory = Rc::new(Memory::new(gateway, stream.peer_address()));
+        memory.account.set_anonymous(awaits_login);
         Ok(Line {
             awaited: RefCell::new(awaits_login.then(|| gateway.node_state().anonymous.enter(&stream))),
             caller: Caller::new(gateway.guard(), "http", stream.peer_address()),
+            memory,
             subject: OnceCell::new(),
             stream: RefCell::new(stream),
             quiet_since: Cell::new(Instant::now()),
@@ -90,6 +96,7 @@ impl Line {
     /// Notes that a request had valid credentials.
     pub fn logged_in(&self) {
         self.awaited.take();
+        self.memory.account.set_anonymous(false);
     }
 
     /// Notes that the head of a request was read.
@@ -102,6 +109,7 @@ impl Line {
     /// Notes that the answer to the request is ready.
     pub fn answered(&self) {
         self.is_busy.set(false);
+        self.memory.request_ended();
         self.quiet_since.set(Instant::now());
     }
 
@@ -132,19 +140,10 @@ impl Line {
         true
     }
 
-    /// Resets the connection. Unsent data are discarded; otherwise the kernel would keep them for as long as
-    /// the client does not read.
-    fn reset(&self) {
+    /// Resets the connection, and discards unsent data.
+    pub fn reset(&self) {
         self.is_reset.set(true);
-        let at_once = libc::linger { l_onoff: 1, l_linger: 0 };
-        let length = libc::socklen_t::try_from(size_of::<libc::linger>()).expect("a small structure");
-        // SAFETY: the kernel reads one structure, which lives through the call; the stream keeps its
-        // descriptor open.
-        let _ = unsafe {
-            let (fd, value) = (self.stream.borrow().as_raw_fd(), (&raw const at_once).cast());
-            libc::setsockopt(fd, libc::SOL_SOCKET, libc::SO_LINGER, value, length)
-        };
-        self.shutdown(Shutdown::Both);
+        self.stream.borrow_mut().reset();
     }
 
     /// Closes the sending side, and reads for a moment what the client still sends.
@@ -201,6 +200,7 @@ impl Read for Stream {
             }
         })?;
         room.put_slice(&buffer[..count]);
+        line.memory.received(count);
         if count > 0 && !line.is_busy.get() && line.head_since.get().is_none() {
             line.head_since.set(Some(Instant::now()));
         }
@@ -212,6 +212,7 @@ impl Write for Stream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let line = &self.line;
         let written = line.stream.borrow_mut().poll_write(context, bytes);
+        line.memory.sending(bytes.len() + line.stream.borrow().memory_bytes());
         match written {
             Poll::Ready(_) => {
                 line.stuck_since.set(None);

@@ -1,0 +1,319 @@
+//! The memory of all client connections of a node: unread replies and unfinished requests, over all protocols
+//! and cores (`limits.client_bytes_max`).
+//!
+//! Each connection reports the size of its buffers to its `Account`.
+//!
+//! | total | what happens |
+//! |---|---|
+//! | above three quarters of the limit | memory is *scarce*: connections that hold some take no further requests |
+//! | above the limit | the connections that hold most are closed; the others pause until that memory is free |
+
+use std::cell::Cell;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::{Poll, Waker, ready};
+use std::time::{Duration, Instant};
+
+use glommio::timer::Timer;
+
+use super::NodeState;
+use crate::config::Config;
+use crate::width::{u64_of, usize_of};
+
+/// Limit on the unread replies of a connection, and on its requests in progress, while memory is scarce.
+pub(crate) const SCARCE_BYTES_MAX: usize = 64 << 10;
+/// Smaller changes are not reported, so that ordinary requests write nothing that the cores share.
+const STEP_BYTES: usize = 8 << 10;
+/// A connection whose memory has not changed for this long is stalled, and counts as if it held
+/// `STALLED_WEIGHT` times as much. Otherwise many slow readers could displace a client that is just sending one
+/// long value.
+const STALLED_AFTER: Duration = Duration::from_secs(1);
+const STALLED_WEIGHT: usize = 16;
+/// Time for which a connection waits while the total is above the limit.
+const PAUSE: Duration = Duration::from_millis(1);
+/// Minimum time between two log lines about closed connections.
+const LOG_PAUSE: Duration = Duration::from_secs(10);
+
+static PURGE: OnceLock<fn()> = OnceLock::new();
+
+/// Sets the function that makes the allocator return its free memory to the system. An allocator keeps free memory
+/// for the thread that used it. Without a purge, each core could keep as much as the limit of the node.
+pub fn set_purge(purge: fn()) {
+    PURGE.get_or_init(|| purge);
+}
+
+/// The accounts of a node.
+#[derive(Debug, Default)]
+pub(crate) struct ClientMemory {
+    /// The sum of all accounts, including those of connections that are being closed.
+    bytes: AtomicUsize,
+    closed: AtomicU64,
+    /// Bytes of the connections that were closed because of the limit since the last purge.
+    unpurged_bytes: AtomicUsize,
+    accounts: Mutex<Accounts>,
+}
+
+#[derive(Debug, Default)]
+struct Accounts {
+    open: BTreeMap<u64, Arc<Holder>>,
+    next: u64,
+    logged_at: Option<Instant>,
+}
+
+/// The part of an account that other cores see.
+#[derive(Debug)]
+struct Holder {
+    protocol: &'static str,
+    address: String,
+    bytes: AtomicUsize,
+    changed_at: Mutex<Instant>,
+    is_anonymous: AtomicBool,
+    is_closed: AtomicBool,
+    /// The task of the connection.
+    waker: Mutex<Option<Waker>>,
+}
+
+impl ClientMemory {
+    /// Returns the bytes that all connections hold.
+    pub fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of connections that were closed because of the limit.
+    pub fn closed(&self) -> u64 {
+        self.closed.load(Ordering::Relaxed)
+    }
+
+    /// Closes connections until the others hold less than `bytes_max`.
+    fn shed(&self, bytes_max: usize, now: Instant) {
+        let mut accounts = lock(&self.accounts);
+        let open = accounts.open.values().filter(|it| !it.is_closed.load(Ordering::Relaxed));
+        let mut holders: Vec<_> = open.map(|it| (it.bytes.load(Ordering::Relaxed), it.clone())).collect();
+        let mut total: usize = holders.iter().map(|(bytes, _)| bytes).sum();
+        if total <= bytes_max {
+            return;
+        }
+        holders.sort_by_cached_key(|(bytes, holder)| {
+            let is_stalled = now.saturating_duration_since(*lock(&holder.changed_at)) >= STALLED_AFTER;
+            // Clients without a password must not displace the others. A login needs little memory.
+            let goes_first = *bytes > SCARCE_BYTES_MAX && holder.is_anonymous.load(Ordering::Relaxed);
+            Reverse((goes_first, if is_stalled { bytes * STALLED_WEIGHT } else { *bytes }))
+        });
+        let mut count = 0;
+        // Freeing a little more than necessary keeps this scan of all connections rare.
+        while total > bytes_max - bytes_max / 32 {
+            let (bytes, holder) = &holders[count];
+            holder.is_closed.store(true, Ordering::Relaxed);
+            total -= bytes;
+            count += 1;
+        }
+        let closed_total = self.closed.fetch_add(u64_of(count), Ordering::Relaxed) + u64_of(count);
+        let logs = accounts.logged_at.is_none_or(|at| now.saturating_duration_since(at) >= LOG_PAUSE);
+        if logs {
+            accounts.logged_at = Some(now);
+        }
+        drop(accounts);
+        holders[..count].iter().filter_map(|(_, it)| lock(&it.waker).take()).for_each(Waker::wake);
+        if logs {
+            let (held_bytes, first) = &holders[0];
+            tracing::warn!(
+                client = %first.address,
+                protocol = first.protocol,
+                held_bytes,
+                closed_total,
+                "closed a client connection: unread replies and unfinished requests exceed \
+                 limits.client_bytes_max; let clients read while they send, or raise the limit"
+            );
+        }
+    }
+}
+
+/// The accounts of a node and their limit. Clones share the accounts.
+#[derive(Clone, Debug)]
+pub(crate) struct Budget {
+    memory: Arc<ClientMemory>,
+    bytes_max: usize,
+}
+
+impl Budget {
+    pub fn new(node: &NodeState, config: &Config) -> Budget {
+        Budget { memory: node.client_memory.clone(), bytes_max: usize_of(config.limits.client_bytes_max) }
+    }
+
+    /// Opens the account of a connection. `protocol` and `address` identify it in the log.
+    pub fn open(&self, protocol: &'static str, address: String) -> Account {
+        let holder = Arc::new(Holder {
+            protocol,
+            address,
+            bytes: AtomicUsize::new(0),
+            changed_at: Mutex::new(Instant::now()),
+            is_anonymous: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
+            waker: Mutex::new(None),
+        });
+        let mut accounts = lock(&self.memory.accounts);
+        accounts.next += 1;
+        let number = accounts.next;
+        accounts.open.insert(number, holder.clone());
+        Account { budget: self.clone(), number, holder, bytes: Cell::new(0) }
+    }
+}
+
+/// The memory of one connection. It counts until the account is dropped.
+#[derive(Debug)]
+pub(crate) struct Account {
+    budget: Budget,
+    number: u64,
+    holder: Arc<Holder>,
+    bytes: Cell<usize>,
+}
+
+impl Account {
+    /// Returns the bytes that are counted for the connection.
+    pub fn bytes(&self) -> usize {
+        self.bytes.get()
+    }
+
+    /// Reports the bytes that the connection holds now. This may close any connection, including this one.
+    pub fn set(&self, bytes: usize) {
+        if bytes.abs_diff(self.bytes.get()) >= STEP_BYTES {
+            self.change(bytes, Instant::now());
+        }
+    }
+
+    /// Notes whether the client still has to log in.
+    pub fn set_anonymous(&self, is_anonymous: bool) {
+        self.holder.is_anonymous.store(is_anonymous, Ordering::Relaxed);
+    }
+
+    /// True if the connection should hold at most [`SCARCE_BYTES_MAX`], as far as it can choose.
+    pub fn is_scarce(&self) -> bool {
+        self.budget.memory.bytes() > self.budget.bytes_max / 4 * 3
+    }
+
+    /// Runs all work of the connection. Returns `None` if the connection must be closed because of the limit.
+    /// The caller must then drop its buffers and this account without waiting, because all clients wait for that.
+    pub async fn run<F: Future>(&self, mut work: Pin<&mut F>) -> Option<F::Output> {
+        let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+        *lock(&self.holder.waker) = Some(waker);
+        let mut pause: Option<Timer> = None;
+        poll_fn(|context| {
+            if self.is_closed() {
+                return Poll::Ready(None);
+            }
+            // Without a pause, every task that is ready could grow before the closed ones get to run.
+            while self.budget.memory.bytes() > self.budget.bytes_max {
+                ready!(Pin::new(pause.get_or_insert_with(|| Timer::new(PAUSE))).poll(context));
+                pause = None;
+            }
+            pause = None;
+            work.as_mut().poll(context).map(Some)
+        })
+        .await
+    }
+
+    fn is_closed(&self) -> bool {
+        self.holder.is_closed.load(Ordering::Relaxed)
+    }
+
+    fn change(&self, bytes: usize, now: Instant) {
+        let Budget { memory, bytes_max } = &self.budget;
+        let before = self.bytes.replace(bytes);
+        self.holder.bytes.store(bytes, Ordering::Relaxed);
+        *lock(&self.holder.changed_at) = now;
+        // The ordering makes every account in the total visible to the core that finds the total too high.
+        if bytes < before {
+            memory.bytes.fetch_sub(before - bytes, Ordering::AcqRel);
+        } else if memory.bytes.fetch_add(bytes - before, Ordering::AcqRel) + (bytes - before) > *bytes_max {
+            memory.shed(*bytes_max, now);
+        }
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        // Another core may have the last reference to the holder, and must not drop this core's task.
+        lock(&self.holder.waker).take();
+        let (Budget { memory, bytes_max }, bytes) = (&self.budget, self.bytes.get());
+        lock(&memory.accounts).open.remove(&self.number);
+        memory.bytes.fetch_sub(bytes, Ordering::AcqRel);
+        if self.is_closed()
+            && memory.unpurged_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > bytes_max / 8
+        {
+            memory.unpurged_bytes.store(0, Ordering::Relaxed);
+            if let Some(purge) = PURGE.get() {
+                purge();
+            }
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn accounts<const COUNT: usize>() -> (Budget, [Account; COUNT]) {
+        let budget = Budget { memory: Arc::default(), bytes_max: 100 * MIB };
+        let accounts = std::array::from_fn(|_| budget.open("test", String::new()));
+        (budget, accounts)
+    }
+
+    #[test]
+    fn the_connection_that_holds_most_is_closed() {
+        let (budget, [small, large, growing]) = accounts();
+        let now = Instant::now();
+        small.change(10 * MIB, now);
+        large.change(60 * MIB, now);
+        assert!(!small.is_scarce());
+        growing.change(30 * MIB, now);
+        assert!(small.is_scarce() && budget.memory.closed() == 0);
+        growing.change(31 * MIB, now);
+        assert_eq!([&small, &large, &growing].map(Account::is_closed), [false, true, false]);
+        growing.change(40 * MIB, now);
+        assert_eq!(budget.memory.closed(), 1, "memory that is about to be freed closes no other connection");
+        drop(large);
+        assert_eq!(budget.memory.bytes(), 50 * MIB);
+    }
+
+    #[test]
+    fn stalled_connections_are_closed_before_a_larger_active_one() {
+        let (budget, stalled) = accounts::<50>();
+        let (idle, active) = (budget.open("test", String::new()), budget.open("test", String::new()));
+        let now = Instant::now();
+        idle.change(16 << 10, now);
+        stalled.iter().for_each(|account| account.change(MIB * 19 / 10, now));
+        active.change(8 * MIB, now + STALLED_AFTER);
+        assert!(!active.is_closed() && !idle.is_closed());
+        assert_eq!(stalled.iter().filter(|account| account.is_closed()).count(), 4);
+    }
+
+    #[test]
+    fn clients_that_have_not_logged_in_are_closed_first() {
+        let (_, [known, anonymous, logging_in]) = accounts();
+        let now = Instant::now();
+        [&anonymous, &logging_in].into_iter().for_each(|account| account.set_anonymous(true));
+        logging_in.change(16 << 10, now);
+        anonymous.change(10 * MIB, now);
+        known.change(90 * MIB, now);
+        assert_eq!([&known, &anonymous, &logging_in].map(Account::is_closed), [false, true, false]);
+    }
+
+    #[test]
+    fn small_changes_add_up() {
+        let (budget, [account]) = accounts();
+        (0..=MIB).step_by(1024).for_each(|bytes| account.set(bytes));
+        assert_eq!(budget.memory.bytes(), MIB);
+        account.set(0);
+        assert_eq!(budget.memory.bytes(), 0);
+    }
+}
