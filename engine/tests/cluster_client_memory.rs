@@ -1,1 +1,321 @@
 //! Slow readers and unfinished requests stay within the memory that a node has for its clients.
+
+use std::fs;
+use std::io::{ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::process::Command;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use net::protocol::{Answer, Mutation, Op, ReadConsistency, WriteConsistency};
+use net::resp::{Value, Version, encode};
+
+use crate::client::Http;
+use crate::cluster_overload::raise_open_files;
+use crate::harness::{Cluster, MIB, Node, Redis, Settings, Wire, until};
+
+const SOON: Duration = Duration::from_secs(60);
+const VALUE_BYTES: usize = 1 << 20;
+const CLOSED: &str = "closed a client connection";
+
+/// One node with one shard. With two cores, half of the connections are on the core without the shard.
+fn single() -> Settings {
+    Settings { nodes: 1, shards: 1, cores: 2, request_timeout_ms: 30_000, ..Settings::default() }
+}
+
+fn start_with_limit(settings: Settings, client_bytes_max: u64) -> Cluster {
+    let mut cluster = Cluster::prepare(settings);
+    for path in cluster.nodes().iter().map(Node::config_path) {
+        let text = fs::read_to_string(&path).expect("the harness has written it");
+        let text = text.replace("[limits]\n", &format!("[limits]\nclient_bytes_max = {client_bytes_max}\n"));
+        fs::write(&path, text).expect("the directory is writable");
+    }
+    cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
+    cluster
+}
+
+/// Checks the highest memory use of a node against the total that `ringkv doctor` states for it.
+#[track_caller]
+fn assert_within_stated_total(node: &Node) {
+    let doctor = Command::new(&node.program).arg("doctor").arg("--config").arg(node.config_path()).output();
+    let text = String::from_utf8(doctor.expect("the binary runs").stdout).expect("a text");
+    let stated = text.split("may use ").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok());
+    let (stated, peak) =
+        (stated.unwrap_or_else(|| panic!("no total in {text}")), node.resident_peak_bytes() / MIB);
+    println!("the node has used {peak} MiB of {stated} MiB");
+    assert!(peak <= stated, "the node has used {peak} MiB, but doctor states {stated} MiB");
+}
+
+fn metric(node: &Node, name: &str) -> u64 {
+    let text = String::from_utf8(Http::connect(node.http, SOON).get("/metrics").body).expect("a text");
+    let line = text.lines().find(|line| line.starts_with(name)).unwrap_or_else(|| panic!("no {name}"));
+    line.rsplit(' ').next().and_then(|value| value.parse().ok()).expect("a whole number")
+}
+
+fn bulk(bytes: &[u8]) -> Value {
+    Value::Bulk(Bytes::copy_from_slice(bytes))
+}
+
+fn encoded(value: &Value) -> Vec<u8> {
+    let mut bytes = BytesMut::new();
+    encode(value, Version::Resp2, &mut bytes);
+    bytes.to_vec()
+}
+
+fn command(words: &[&[u8]]) -> Vec<u8> {
+    encoded(&Value::Array(words.iter().map(|word| bulk(word)).collect()))
+}
+
+fn connect(address: SocketAddr) -> TcpStream {
+    let stream = TcpStream::connect(address).expect("the node takes connections");
+    stream.set_read_timeout(Some(SOON)).and(stream.set_write_timeout(Some(SOON))).expect("a socket");
+    stream
+}
+
+#[track_caller]
+fn expect(stream: &mut TcpStream, expected: &[u8]) {
+    let mut reply = vec![0; expected.len()];
+    stream.read_exact(&mut reply).expect("a reply");
+    assert!(reply == expected, "{:?}", String::from_utf8_lossy(&reply[..reply.len().min(200)]));
+}
+
+/// Stores a value of the largest size as `large`, and returns the reply to a `GET` of it.
+fn store_large(node: &Node) -> Vec<u8> {
+    let (mut stream, value) = (connect(node.resp), vec![b'v'; VALUE_BYTES]);
+    stream.write_all(&command(&[b"SET", b"large", &value])).expect("the node reads");
+    expect(&mut stream, b"+OK\r\n");
+    encoded(&bulk(&value))
+}
+
+fn get(key: &'static str) -> Op {
+    Op::Get { key: key.into(), consistency: ReadConsistency::Linearizable }
+}
+
+fn put(key: &'static str, value: Bytes) -> Op {
+    let mutations = vec![Mutation::Put { key: key.into(), value, ttl_ms: None }];
+    Op::Write { session: None, consistency: WriteConsistency::Strong, mutations }
+}
+
+/// Well-behaved clients of all protocols, which keep their connections.
+struct Others {
+    redis: Redis,
+    binary: Wire,
+    http: Http,
+}
+
+impl Others {
+    fn connect(node: &Node) -> Others {
+        let redis = Redis::connect(node.resp);
+        let (binary, _) = Wire::connect(node.binary, None).expect("the node takes connections");
+        Others { redis, binary, http: Http::connect(node.http, SOON) }
+    }
+
+    #[track_caller]
+    fn assert_served(&mut self) {
+        assert_eq!(self.redis.ask_all(&["SET other 1", "GET other"]), [Value::OK, bulk(b"1")]);
+        let read = self.binary.call(1, get("other"));
+        assert!(matches!(read, Ok(Answer::Value { value: Some(_), .. })), "{read:?}");
+        let written = self.http.request("PUT", "/v1/kv/other", &[], b"2");
+        assert!((200..300).contains(&written.status), "{written:?}");
+        assert_eq!(self.http.get("/v1/kv/other").body, b"2");
+    }
+}
+
+/// Opens a connection of one of the protocols that requests 40 long values and reads nothing.
+fn slow_reader(node: &Node, number: usize) -> TcpStream {
+    match number % 3 {
+        0 => sent(connect(node.resp), &command(&[b"GET", b"large"]).repeat(40)),
+        1 => sent(connect(node.http), &b"GET /v1/kv/large HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(40)),
+        _ => sent_binary(node, &vec![get("large"); 40], 0),
+    }
+}
+
+/// Opens a connection of one of the protocols that sends a long request, or a transaction, without its end.
+fn unfinished_request(node: &Node, number: usize) -> TcpStream {
+    let value = vec![b'u'; VALUE_BYTES - 1_000];
+    let set = command(&[b"SET", b"unfinished", &value]);
+    let head =
+        format!("PUT /v1/kv/unfinished HTTP/1.1\r\nhost: localhost\r\ncontent-length: {VALUE_BYTES}\r\n\r\n");
+    match number % 4 {
+        0 => sent(connect(node.resp), &set[..set.len() - 10]),
+        1 => sent(connect(node.resp), &[b"MULTI\r\n", &set[..]].concat()),
+        2 => sent(connect(node.http), &[head.as_bytes(), &value].concat()),
+        _ => sent_binary(node, &[put("unfinished", value.into())], 10),
+    }
+}
+
+fn sent_binary(node: &Node, requests: &[Op], missing_bytes: usize) -> TcpStream {
+    let (mut wire, _) = Wire::connect(node.binary, None).expect("the node takes connections");
+    let frames: Vec<u8> =
+        requests.iter().map(|op| wire.encode(1, 0, op.clone()).1).collect::<Vec<_>>().concat();
+    sent(wire.stream().try_clone().expect("a descriptor"), &frames[..frames.len() - missing_bytes])
+}
+
+/// Sends the bytes, unless the node closes the connection first.
+fn sent(mut stream: TcpStream, bytes: &[u8]) -> TcpStream {
+    stream.set_write_timeout(Some(SOON)).expect("a socket");
+    if let Err(error) = stream.write_all(bytes) {
+        assert!(matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe), "{error}");
+    }
+    stream
+}
+
+#[test]
+fn a_thousand_slow_readers_and_a_thousand_unfinished_requests_end_nothing() {
+    raise_open_files();
+    let mut cluster = start_with_limit(Settings { connections_max: 2_500, ..single() }, 64 * MIB);
+    let node = cluster.node(1);
+    let large = store_large(node);
+    let mut others = Others::connect(node);
+    let mut flood = Vec::new();
+    for number in 0..1_000 {
+        flood.push(slow_reader(node, number));
+        flood.push(unfinished_request(node, number));
+        if number % 100 == 0 {
+            others.assert_served();
+        }
+    }
+    others.assert_served();
+    assert_within_stated_total(node);
+    let closed = metric(node, "ringkv_client_memory_closed_total");
+    assert!(closed > 1_000, "{closed}");
+    assert!((1..50).contains(&node.says(CLOSED)), "{} lines for {closed} connections", node.says(CLOSED));
+    drop(flood);
+    until("the memory to be free", SOON, || match metric(node, "ringkv_client_bytes") {
+        ..MIB => Ok(()),
+        bytes => Err(format!("{bytes} bytes")),
+    });
+    expect(&mut sent(connect(node.resp), b"GET large\r\n"), &large);
+    assert!(cluster.node_mut(1).is_running());
+}
+
+#[test]
+fn fifty_slow_readers_stay_within_the_stated_total_and_get_their_replies() {
+    let cluster =
+        Cluster::start(Settings { connection_bytes_max: 16 * MIB, connections_max: 100, ..single() });
+    let node = cluster.node(1);
+    let large = store_large(node);
+    let mut readers: Vec<TcpStream> = (0..50).map(|_| slow_reader(node, 0)).collect();
+    let mut others = Others::connect(node);
+    let mut before = 0;
+    until("the node to stop growing", SOON, || {
+        (0..10).for_each(|_| others.assert_served());
+        let now = node.resident_bytes();
+        let grown = now.saturating_sub(std::mem::replace(&mut before, now));
+        if now > 300 * MIB && grown < MIB { Ok(()) } else { Err(format!("{now} bytes")) }
+    });
+    assert_within_stated_total(node);
+    for reader in readers.iter_mut().step_by(10) {
+        (0..40).for_each(|_| expect(reader, &large));
+    }
+    assert_eq!(node.says(CLOSED), 0);
+}
+
+#[test]
+fn replies_are_freed_as_a_slow_client_reads_them() {
+    let cluster = Cluster::start(single());
+    let node = cluster.node(1);
+    let large = store_large(node);
+    let before = node.resident_peak_bytes();
+    let mut reader = sent(connect(node.resp), &command(&[b"GET", b"large"]).repeat(300));
+    for _ in 0..300 {
+        expect(&mut reader, &large);
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    let grown = (node.resident_peak_bytes() - before) / MIB;
+    assert!(grown < 64, "the node has grown by {grown} MiB");
+}
+
+#[test]
+fn a_client_that_reads_only_after_it_has_sent_everything_is_answered() {
+    const COUNT: usize = 3_000;
+    let cluster = Cluster::start(Settings { raft: "election_timeout_ms = 3000", ..Settings::default() });
+    let value = |key: usize| format!("{key:16}").repeat(1 << 10).into_bytes();
+    let pair = |number: usize| {
+        let key = format!("key{number}").into_bytes();
+        [command(&[b"SET", &key, &value(number)]), command(&[b"GET", &key])].concat()
+    };
+    let mut stream = connect(cluster.node(1).resp);
+    stream.write_all(&(0..COUNT).map(pair).collect::<Vec<_>>().concat()).expect("the node reads everything");
+    for number in 0..COUNT {
+        expect(&mut stream, b"+OK\r\n");
+        expect(&mut stream, &encoded(&bulk(&value(number))));
+    }
+}
+
+#[test]
+fn a_pipeline_beyond_the_limit_of_the_node_is_closed_with_a_log_line() {
+    let cluster = start_with_limit(single(), 32 * MIB);
+    let node = cluster.node(1);
+    let mut others = Others::connect(node);
+    let echo = command(&[b"ECHO", &vec![b'e'; 64 << 10]]);
+    let mut stream = connect(node.resp);
+    let address = stream.local_addr().expect("a socket").to_string();
+    let error =
+        (0..2_000).find_map(|_| stream.write_all(&echo).err()).expect("the node does not take 125 MiB");
+    assert!(matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe), "{error}");
+    until("a log line with the client and the setting", SOON, || {
+        let log = node.log();
+        let names_all =
+            |line: &str| [CLOSED, &address, "client_bytes_max"].iter().all(|it| line.contains(it));
+        if log.lines().any(names_all) { Ok(()) } else { Err(log) }
+    });
+    assert_eq!(metric(node, "ringkv_client_memory_closed_total"), 1);
+    others.assert_served();
+}
+
+#[test]
+fn idle_connections_free_the_buffers_of_their_last_requests() {
+    let cluster = Cluster::start(single());
+    let node = cluster.node(1);
+    let value = Bytes::from(vec![b'v'; VALUE_BYTES / 2]);
+    let used = |_| {
+        let (mut wire, _) = Wire::connect(node.binary, None).expect("the node takes connections");
+        assert!(wire.call(1, put("key", value.clone())).is_ok() && wire.call(1, get("key")).is_ok());
+        let mut redis = sent(connect(node.resp), &command(&[b"ECHO", &value]));
+        expect(&mut redis, &encoded(&bulk(&value)));
+        (wire, redis)
+    };
+    let mut idle: Vec<(Wire, TcpStream)> = (0..20).map(used).collect();
+    until("the buffers to be freed", SOON, || match metric(node, "ringkv_client_bytes") {
+        ..MIB => Ok(()),
+        bytes => Err(format!("{bytes} bytes")),
+    });
+    assert!(idle.iter_mut().all(|(wire, _)| wire.call(1, get("key")).is_ok()));
+}
+
+/// Returns the CPU time of all threads of a node, in nanoseconds.
+fn cpu_ns(node: &Node) -> u64 {
+    let threads = fs::read_dir(format!("/proc/{}/task", node.pid())).expect("the node runs");
+    let of_thread = |thread: fs::DirEntry| {
+        fs::read_to_string(thread.path().join("schedstat")).ok()?.split(' ').next()?.parse::<u64>().ok()
+    };
+    threads.flatten().filter_map(of_thread).sum()
+}
+
+#[test]
+fn a_request_of_ten_times_the_size_takes_at_most_twelve_times_the_cpu_time() {
+    let settings = Settings { cores: 1, engine: "memory", inflight_bytes_max: 64 * MIB, ..single() };
+    let cluster = Cluster::start(settings);
+    let node = cluster.node(1);
+    let mut stream = connect(node.resp);
+    let mut cost = |mib: usize| {
+        let pairs = (0..mib << 10).flat_map(|key| [bulk(key.to_string().as_bytes()), bulk(&[b'v'; 1 << 10])]);
+        let request = encoded(&Value::Array(std::iter::once(bulk(b"MSET")).chain(pairs).collect()));
+        let before = cpu_ns(node);
+        stream.write_all(&request).expect("the node reads");
+        expect(&mut stream, b"+OK\r\n");
+        cpu_ns(node) - before
+    };
+    // Background work and other processes disturb single measurements.
+    let mut costs = Vec::new();
+    let is_linear = (0..5).any(|_| {
+        let short = (0..10).map(|_| cost(4)).sum::<u64>() / 10;
+        let long = cost(40);
+        costs.push((short / 1_000_000, long / 1_000_000));
+        long <= 12 * short
+    });
+    println!("milliseconds for 4 MiB and for 40 MiB: {costs:?}");
+    assert!(is_linear, "milliseconds for 4 MiB and for 40 MiB: {costs:?}");
+}

@@ -237,7 +237,7 @@ fn a_thousand_idle_connections_cost_little() {
 }
 
 /// Raises the limit on open files: the default of some hosts is below a thousand sockets.
-fn raise_open_files() {
+pub fn raise_open_files() {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: both calls touch only the structure they are given.
     let raised = unsafe {

@@ -1,7 +1,5 @@
 //! The actions that a command requires from the driver.
 
-use std::cmp::Ordering;
-
 use bytes::Bytes;
 use net::protocol::{ClusterOp, Op, ReadConsistency};
 use net::resp::Value;
@@ -87,7 +85,7 @@ pub enum Merge {
     Order(Vec<Vec<usize>>),
 }
 
-/// The keys of a call. Calls with common keys must not be reordered.
+/// The keys of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Touches {
     /// True if the call may change the keys.
@@ -107,22 +105,7 @@ pub enum Slots {
     Many(SlotSet),
 }
 
-impl Slots {
-    /// True if the two may have a common key.
-    pub fn meet(&self, other: &Slots) -> bool {
-        match (self, other) {
-            (Slots::Key(slot, key), Slots::Key(other, other_key)) => slot == other && key == other_key,
-            (Slots::Many(slots), Slots::Many(others)) => slots.meets(others),
-            (Slots::Many(slots), Slots::One(slot) | Slots::Key(slot, _))
-            | (Slots::One(slot) | Slots::Key(slot, _), Slots::Many(slots)) => slots.contains(*slot),
-            (Slots::One(slot) | Slots::Key(slot, _), Slots::One(other) | Slots::Key(other, _)) => {
-                slot == other
-            }
-        }
-    }
-}
-
-/// A set of slots. A command may have a million keys, so sets are compared in linear time.
+/// A set of slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotSet {
     /// In ascending order, without duplicates.
@@ -141,26 +124,6 @@ impl SlotSet {
     /// Returns the slots in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u16> {
         self.sorted.iter().copied()
-    }
-
-    fn contains(&self, slot: u16) -> bool {
-        self.sorted.binary_search(&slot).is_ok()
-    }
-
-    /// True if the two sets have a common slot.
-    fn meets(&self, other: &SlotSet) -> bool {
-        let (mut one, mut other) = (&self.sorted[..], &other.sorted[..]);
-        if one.last() < other.first() || other.last() < one.first() {
-            return false;
-        }
-        while let ([slot, one_rest @ ..], [other_slot, other_rest @ ..]) = (one, other) {
-            match slot.cmp(other_slot) {
-                Ordering::Less => one = one_rest,
-                Ordering::Greater => other = other_rest,
-                Ordering::Equal => return true,
-            }
-        }
-        false
     }
 }
 
@@ -239,37 +202,4 @@ pub enum Task {
         /// Duration in milliseconds.
         ms: u64,
     },
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sets_of_slots_meet_if_they_have_a_common_slot() {
-        let many = |slots: &[u16]| Slots::Many(SlotSet::new(slots.to_vec()));
-        let one = many(&[9, 3, 9, 5]);
-        for (other, expected) in [
-            (many(&[1, 2]), false),
-            (many(&[10, 11]), false),
-            (many(&[4, 6, 12]), false),
-            (many(&[12, 5, 1]), true),
-            (many(&[]), false),
-            (Slots::One(5), true),
-            (Slots::One(4), false),
-            (Slots::Key(9, "x".into()), true),
-            (Slots::Key(8, "x".into()), false),
-        ] {
-            assert_eq!(one.meet(&other), expected, "{other:?}");
-            assert_eq!(other.meet(&one), expected, "{other:?}");
-        }
-    }
-
-    #[test]
-    fn commands_with_a_million_keys_are_compared_quickly() {
-        let slots = |odd: u16| (0..1_000_000_u32).map(|key| (key % 8192) as u16 * 2 + odd).collect();
-        let (even, odd) = (Slots::Many(SlotSet::new(slots(0))), Slots::Many(SlotSet::new(slots(1))));
-        // Comparing each slot with each other one would take several minutes.
-        assert!(!even.meet(&odd) && even.meet(&even));
-    }
 }

@@ -1,17 +1,17 @@
-//! Combines consecutive commands about the same key into one request.
+//! Combines consecutive commands for one shard into one request.
 //!
-//! A command must see the effects of earlier commands on the same key. So two commands on a key must not run
-//! concurrently if one of them writes (see [`super::action::Touches`]). To avoid waiting between commands
-//! that arrive together, they become one write, or one program whose commands the shard executes in order.
+//! A connection has one request in flight per shard, so that its commands take effect in their order. To avoid a
+//! round trip per command, those that have gathered become one write, or one program whose commands the shard
+//! executes in order.
 //!
-//! **Clients cannot observe batching.** Each command gets the same reply as on its own. In a program, large
-//! replies or writes of one command could make a later one fail, so a batch stays far below the limits of a
-//! program. Commands whose cost has no known limit are never batched.
+//! **Each command gets the same reply as on its own.** In a program, large replies or writes of one command could
+//! make a later one fail. So a batch with writes stays far below the limits of a program, and contains no command
+//! whose cost has no known limit. A batch of reads needs no such care, because reads that fail can be sent again.
 
 use bytes::Bytes;
 use net::protocol::{Access, Mutation, Op, Program, ProgramCommand, ReadConsistency, WriteConsistency};
 
-use super::action::{Call, Shape, Slots};
+use super::action::{Call, Slots};
 use crate::machine::redis::table::{self, WholeValue};
 
 /// Limit on the arguments of a batch. A batch is one log entry, and must not delay the entries of others.
@@ -27,7 +27,7 @@ const NUMBER_BYTES: usize = 32;
 /// a program (ARCHITECTURE.md, Limits).
 const REPLIES_MAX: usize = 2;
 const WRITES_MAX: usize = 7;
-/// Limit on the work of a batch, in bytes; below that of a program. The key of a batch is read once.
+/// Limit on the work of a batch, in bytes; below that of a program.
 const WORK_BYTES_MAX: usize = 512 << 20;
 
 /// Size limits for keys and values.
@@ -39,10 +39,49 @@ pub struct Longest {
     pub value_bytes: usize,
 }
 
-/// The maximum cost of the commands in a batch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cost {
+/// Returns how many of the first `calls` may be sent as one request; at least one. A batch without writes has at
+/// most `reads_max` commands.
+pub fn count<'a>(calls: impl Iterator<Item = &'a Call> + Clone, longest: Longest, reads_max: usize) -> usize {
+    match count_to_last_write(calls.clone(), longest) {
+        0 => count_reads(calls.take(reads_max.min(COMMANDS_MAX)), longest).max(1),
+        count => count,
+    }
+}
+
+/// Returns the length of the longest batch that ends with a write. Reads behind it need not go through the log.
+fn count_to_last_write<'a>(calls: impl Iterator<Item = &'a Call>, longest: Longest) -> usize {
+    let (mut total, mut previous, mut count) = (Cost::default(), None, 0);
+    for call in calls {
+        let Some(sum) = Cost::of(call, previous, longest).and_then(|cost| total.and(cost, longest)) else {
+            break;
+        };
+        (total, previous) = (sum, Some(call));
+        if call.touches.write {
+            count = total.commands;
+        }
+    }
+    count
+}
+
+/// Returns the number of reads at the start that have the same consistency and fit into one request.
+fn count_reads<'a>(calls: impl Iterator<Item = &'a Call>, longest: Longest) -> usize {
+    let (mut first, mut bytes) = (None, 0);
+    let fits = |call: &&Call| {
+        let (Some(consistency), Some(arg_bytes)) = (read_consistency(call), arg_bytes(call)) else {
+            return false;
+        };
+        bytes += arg_bytes;
+        *first.get_or_insert(consistency) == consistency && bytes <= ARG_BYTES_MAX.min(longest.value_bytes)
+    };
+    calls.take_while(fits).count()
+}
+
+/// The maximum cost of the commands in a batch with writes.
+#[derive(Clone, Copy, Debug, Default)]
+struct Cost {
     commands: usize,
+    /// True if the batch becomes a program. A write of puts and deletes has no limit on its work.
+    is_program: bool,
     arg_bytes: usize,
     reply_bytes: usize,
     written_bytes: usize,
@@ -50,53 +89,47 @@ pub struct Cost {
 }
 
 impl Cost {
-    /// Returns the cost of one command, or `None` if it cannot be batched.
-    pub fn of(call: &Call, longest: Longest) -> Option<Cost> {
-        let Slots::Key(_, key) = &call.touches.slots else { return None };
-        let (whole, arg_bytes) = match &call.op {
-            Op::Get { key, consistency: ReadConsistency::Linearizable } => {
-                (WholeValue::REPLY, ARG_BYTES + key.len())
-            }
-            Op::Exists { key, consistency: ReadConsistency::Linearizable } => {
-                (WholeValue::empty(), ARG_BYTES + key.len())
-            }
-            Op::Write { session: None, consistency: WriteConsistency::Strong, mutations } => {
-                match &mutations[..] {
-                    [Mutation::Put { key, value, .. }] => {
-                        (WholeValue::empty(), 2 * ARG_BYTES + key.len() + value.len())
-                    }
-                    [Mutation::Delete { key }] => (WholeValue::empty(), ARG_BYTES + key.len()),
-                    _ => return None,
-                }
-            }
-            Op::Execute {
-                program,
-                consistency:
-                    Access::Read(ReadConsistency::Linearizable) | Access::Write(WriteConsistency::Strong),
-            } if program.watched.is_empty() && program.commands.len() == 1 => {
-                let args = &program.commands[0].args;
-                (steps_of(args)?, args.iter().map(|arg| ARG_BYTES + arg.len()).sum())
-            }
-            _ => return None,
-        };
-        // A command that exceeds a size limit must be refused alone.
-        if key.len() > longest.key_bytes || arg_bytes > longest.value_bytes {
+    /// Returns the cost of a command that comes after `previous`, or `None` if it cannot be batched.
+    fn of(call: &Call, previous: Option<&Call>, longest: Longest) -> Option<Cost> {
+        let arg_bytes = arg_bytes(call)?;
+        // Another node may answer a follower read.
+        if read_consistency(call).is_some_and(|consistency| consistency != ReadConsistency::Linearizable) {
             return None;
         }
-        let reply_bytes =
-            SHORT_REPLY_BYTES + if whole.contains(WholeValue::REPLY) { longest.value_bytes } else { 0 };
-        let written_bytes = arg_bytes
-            + NUMBER_BYTES
-            + if whole.contains(WholeValue::WRITE) { longest.value_bytes } else { 0 };
-        let work_bytes =
-            if whole.intersects(WholeValue::WORK | WholeValue::WRITE) { longest.value_bytes } else { 0 };
-        Some(Cost { commands: 1, arg_bytes, reply_bytes, written_bytes, work_bytes })
+        let (whole, keys) = match &call.op {
+            Op::Get { .. } => (WholeValue::REPLY, 1),
+            Op::Execute { program, .. } => steps_of(&program.commands[0].args)?,
+            _ => (WholeValue::empty(), 1),
+        };
+        let values_if = |steps| if whole.intersects(steps) { keys * longest.value_bytes } else { 0 };
+        let is_other_namespace = previous.is_some_and(|previous| previous.namespace != call.namespace);
+        // A program keeps the last value that it has looked up.
+        let is_same_key = matches!(call.touches.slots, Slots::Key(..))
+            && previous.is_some_and(|previous| previous.touches.slots == call.touches.slots);
+        let lookups = if is_same_key && !is_other_namespace { 0 } else { keys };
+        let value_bytes = match (&call.op, previous.map(|previous| &previous.op)) {
+            // The value is the one that the previous command has written.
+            (Op::Get { .. }, Some(Op::Write { mutations, .. })) if lookups == 0 => match &mutations[0] {
+                Mutation::Put { value, .. } => value.len(),
+                _ => 0,
+            },
+            _ => values_if(WholeValue::REPLY),
+        };
+        Some(Cost {
+            commands: 1,
+            is_program: is_other_namespace || !matches!(call.op, Op::Write { .. }),
+            arg_bytes,
+            reply_bytes: SHORT_REPLY_BYTES + value_bytes,
+            written_bytes: arg_bytes + NUMBER_BYTES + values_if(WholeValue::WRITE),
+            work_bytes: lookups * longest.value_bytes + values_if(WholeValue::WORK | WholeValue::WRITE),
+        })
     }
 
     /// Returns the total cost, or `None` if it is too high for one batch.
-    pub fn and(self, other: Cost, longest: Longest) -> Option<Cost> {
+    fn and(self, other: Cost, longest: Longest) -> Option<Cost> {
         let both = Cost {
             commands: self.commands + other.commands,
+            is_program: self.is_program || other.is_program,
             arg_bytes: self.arg_bytes + other.arg_bytes,
             reply_bytes: self.reply_bytes + other.reply_bytes,
             written_bytes: self.written_bytes + other.written_bytes,
@@ -106,68 +139,91 @@ impl Cost {
             && both.arg_bytes <= ARG_BYTES_MAX.min(longest.value_bytes)
             && both.reply_bytes <= REPLIES_MAX * longest.value_bytes
             && both.written_bytes <= WRITES_MAX * longest.value_bytes
-            && both.work_bytes <= WORK_BYTES_MAX;
+            && (both.work_bytes <= WORK_BYTES_MAX || !both.is_program);
         fits.then_some(both)
     }
 }
 
-/// Returns the steps of a command that involve a whole value, or `None` if it cannot be batched.
-fn steps_of(args: &[Bytes]) -> Option<WholeValue> {
-    let steps = table::lookup(&args[0])?.whole_value?;
-    let gets = || args.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"get"));
-    if steps.contains(WholeValue::REPLY_WITH_GET) && gets() {
-        return Some(steps | WholeValue::REPLY);
+/// Returns the size of a call's arguments, or `None` if it is not a single command that a batch can contain.
+fn arg_bytes(call: &Call) -> Option<usize> {
+    match &call.op {
+        Op::Get { key, .. } | Op::Exists { key, .. } => Some(ARG_BYTES + key.len()),
+        Op::Write { session: None, consistency: WriteConsistency::Strong, mutations } => match &mutations[..]
+        {
+            [Mutation::Put { key, value, .. }] => Some(2 * ARG_BYTES + key.len() + value.len()),
+            [Mutation::Delete { key }] => Some(ARG_BYTES + key.len()),
+            _ => None,
+        },
+        Op::Execute { program, consistency: Access::Read(_) | Access::Write(WriteConsistency::Strong) }
+            if program.watched.is_empty() && program.commands.len() == 1 =>
+        {
+            Some(program.commands[0].args.iter().map(|arg| ARG_BYTES + arg.len()).sum())
+        }
+        _ => None,
     }
-    Some(steps)
 }
 
-/// Combines several commands on one key, in order, into one request. Each must have a [`Cost`].
-pub fn merge(calls: Vec<Call>) -> Call {
-    let mut calls = calls.into_iter();
-    let first = calls.next().expect("a batch is of several commands");
-    let (shard, slot, namespace) = (first.shard, first.slot, first.namespace);
-    let mut touches = first.touches.clone();
-    let all: Vec<Call> = std::iter::once(first).chain(calls).collect();
-    touches.write = all.iter().any(|call| call.touches.write);
-    let only_writes = |call: &Call| matches!(call.op, Op::Write { .. }) && call.namespace == namespace;
+/// Returns the consistency of a read; `None` for a write.
+fn read_consistency(call: &Call) -> Option<ReadConsistency> {
+    match &call.op {
+        Op::Get { consistency, .. }
+        | Op::Exists { consistency, .. }
+        | Op::Execute { consistency: Access::Read(consistency), .. } => Some(*consistency),
+        _ => None,
+    }
+}
+
+/// Returns the steps of a command that involve a whole value, and the number of keys that it may look up; `None`
+/// if its cost is unknown.
+fn steps_of(args: &[Bytes]) -> Option<(WholeValue, usize)> {
+    if args[0].eq_ignore_ascii_case(b"mset") {
+        return Some((WholeValue::empty(), 0));
+    }
+    let spec = table::lookup(&args[0])?;
+    let (steps, keys) = (spec.whole_value?, table::keys(spec, args).ok()?.count());
+    let gets = || args.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"get"));
+    if steps.contains(WholeValue::REPLY_WITH_GET) && gets() {
+        return Some((steps | WholeValue::REPLY, keys));
+    }
+    Some((steps, keys))
+}
+
+/// Combines commands, in order, into one operation in the namespace of the first. [`count`] must allow it.
+pub fn merge<'a>(calls: impl Iterator<Item = &'a Call> + Clone) -> Op {
+    let first = calls.clone().next().expect("a batch is of several commands");
+    let mutation_of = |call: &'a Call| match &call.op {
+        Op::Write { mutations, .. } if call.namespace == first.namespace => mutations.first(),
+        _ => None,
+    };
     // A write is preferable to a program, because puts are acknowledged before they are applied, and can be
     // retried.
-    let (op, shape) = if all.iter().all(only_writes) {
-        let mutations = all.into_iter().flat_map(|call| match call.op {
-            Op::Write { mutations, .. } => mutations,
-            _ => unreachable!("just looked at"),
-        });
-        let mutations = mutations.collect();
-        (Op::Write { session: None, consistency: WriteConsistency::Strong, mutations }, Shape::Stored)
-    } else {
-        let consistency = match touches.write {
-            true => Access::Write(WriteConsistency::Strong),
-            false => Access::Read(ReadConsistency::Linearizable),
-        };
-        let commands = all.into_iter().map(command).collect();
-        (
-            Op::Execute { program: Program { slot, watched: Vec::new(), commands }, consistency },
-            Shape::Program,
-        )
+    if calls.clone().all(|call| mutation_of(call).is_some()) {
+        let mutations = calls.filter_map(mutation_of).cloned().collect();
+        return Op::Write { session: None, consistency: WriteConsistency::Strong, mutations };
+    }
+    let consistency = match read_consistency(first) {
+        Some(consistency) if calls.clone().all(|call| !call.touches.write) => Access::Read(consistency),
+        _ => Access::Write(WriteConsistency::Strong),
     };
-    Call { shard, slot, namespace, op, shape, touches }
+    let commands = calls.map(command).collect();
+    Op::Execute { program: Program { slot: first.slot, watched: Vec::new(), commands }, consistency }
 }
 
 /// Converts a call to a command of a program.
-fn command(call: Call) -> ProgramCommand {
+fn command(call: &Call) -> ProgramCommand {
     let word = |word: &'static str| Bytes::from_static(word.as_bytes());
-    let args = match call.op {
-        Op::Get { key, .. } => vec![word("GET"), key],
-        Op::Exists { key, .. } => vec![word("EXISTS"), key],
-        Op::Write { mut mutations, .. } => match mutations.pop() {
-            Some(Mutation::Put { key, value, ttl_ms: None }) => vec![word("SET"), key, value],
-            Some(Mutation::Put { key, value, ttl_ms: Some(ms) }) => {
+    let args = match &call.op {
+        Op::Get { key, .. } => vec![word("GET"), key.clone()],
+        Op::Exists { key, .. } => vec![word("EXISTS"), key.clone()],
+        Op::Write { mutations, .. } => match mutations[0].clone() {
+            Mutation::Put { key, value, ttl_ms: None } => vec![word("SET"), key, value],
+            Mutation::Put { key, value, ttl_ms: Some(ms) } => {
                 vec![word("SET"), key, value, word("PX"), ms.to_string().into()]
             }
-            Some(Mutation::Delete { key }) => vec![word("DEL"), key],
-            other => unreachable!("no command of a batch: {other:?}"),
+            Mutation::Delete { key } => vec![word("DEL"), key],
+            other @ Mutation::CompareAndSwap { .. } => unreachable!("no command of a batch: {other:?}"),
         },
-        Op::Execute { mut program, .. } => program.commands.pop().expect("a program of one command").args,
+        Op::Execute { program, .. } => return program.commands[0].clone(),
         other => unreachable!("no command of a batch: {other:?}"),
     };
     ProgramCommand { namespace: call.namespace, args }

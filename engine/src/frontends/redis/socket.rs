@@ -1,11 +1,11 @@
 //! The Redis port of one core: its connections, and their access to the node.
 //!
-//! One task per connection does all its work, once per wake-up: it takes the available answers in the order
-//! of the commands, starts all commands that have arrived, and sends all replies with one call. It waits only
-//! for the oldest command in progress, so that the many answers of one turn wake a connection only once.
+//! One task per connection does all its work, once per wake-up: it takes the available answers, starts all
+//! commands that have arrived, and sends the replies in the order of the commands.
 
 mod answers;
 mod connection;
+mod lanes;
 mod tasks;
 mod wait;
 mod work;
@@ -26,14 +26,15 @@ use super::{Facts, Node, Registry};
 use crate::access::Guard;
 use crate::config::Address;
 use crate::driver::ConnectionSlot;
+use crate::driver::client_memory::Budget;
 use crate::driver::gateway::{Gateway, Mode};
 use crate::host;
 use crate::width::usize_of;
 
 pub(crate) use tasks::follow_readiness;
 
-/// Limit on the bytes of incomplete requests, over all connections of a core.
-const UNFINISHED_BYTES_MAX: usize = 256 << 20;
+/// Limit on the size of a request, unless two values need more.
+const REQUEST_BYTES_MAX: usize = 128 << 20;
 /// Size that every request may have in addition to two values.
 const REQUEST_ROOM_BYTES: usize = 16 << 20;
 
@@ -62,7 +63,7 @@ pub(crate) struct RedisServer {
     output_bytes_max: usize,
     /// The shared receive buffer: idle connections need none of their own.
     pool: RefCell<BytesMut>,
-    unfinished_bytes: Cell<usize>,
+    budget: Budget,
     random: Cell<u64>,
 }
 
@@ -72,7 +73,7 @@ impl RedisServer {
         let bulk_bytes_max = usize_of(limits.value_bytes_max.max(limits.key_bytes_max));
         let output_bytes_max = usize_of(limits.connection_bytes_max);
         // A command that writes more than may be in flight would never succeed.
-        let request_bytes_max = usize_of(limits.inflight_bytes_max / 4 * 3).min(UNFINISHED_BYTES_MAX / 2);
+        let request_bytes_max = usize_of(limits.inflight_bytes_max / 4 * 3).min(REQUEST_BYTES_MAX);
         let seed = wall_us() ^ u64::from(gateway.core()) << 20;
         RedisServer {
             limits: DecoderLimits {
@@ -86,7 +87,7 @@ impl RedisServer {
             },
             output_bytes_max,
             pool: RefCell::default(),
-            unfinished_bytes: Cell::new(0),
+            budget: Budget::new(gateway.node_state(), gateway.config()),
             random: Cell::new(seed | 1),
             registry,
             gateway,

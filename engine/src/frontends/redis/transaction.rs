@@ -76,6 +76,13 @@ impl Session {
         Action::Reply(Value::OK)
     }
 
+    /// Returns the memory of the queued commands and of the watched keys.
+    pub fn held_bytes(&self) -> usize {
+        const OVERHEAD_BYTES: usize = 64;
+        let queued = self.transaction.as_ref().map_or(0, |it| it.bytes + it.args * OVERHEAD_BYTES);
+        queued + self.watched.iter().map(|(_, key, _)| key.len() + OVERHEAD_BYTES).sum::<usize>()
+    }
+
     pub(super) fn discard(&mut self) -> Action {
         if self.transaction.take().is_none() {
             return Action::Reply(Value::error("ERR DISCARD without MULTI"));

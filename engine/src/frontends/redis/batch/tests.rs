@@ -1,5 +1,5 @@
 use super::*;
-use crate::frontends::redis::action::Touches;
+use crate::frontends::redis::action::{Shape, Touches};
 
 const LONGEST: Longest = Longest { key_bytes: 100, value_bytes: 10_000 };
 const LINEARIZABLE: ReadConsistency = ReadConsistency::Linearizable;
@@ -37,14 +37,17 @@ fn program(line: &str) -> Call {
     call(Op::Execute { program: Program::single(7, 0, args), consistency }, Shape::Program, "k")
 }
 
-fn cost(calls: &[Call]) -> Option<Cost> {
-    let mut costs = calls.iter().map(|call| Cost::of(call, LONGEST));
-    let first = costs.next().expect("some")?;
-    costs.try_fold(first, |sum, cost| sum.and(cost?, LONGEST))
+/// Returns the number of calls in the first request.
+fn first(calls: &[Call]) -> usize {
+    count(calls.iter(), LONGEST, usize::MAX)
 }
 
-fn lines(call: Call) -> Vec<String> {
-    let Op::Execute { program, .. } = call.op else { panic!("{call:?}") };
+fn times(count: usize, line: &str) -> Vec<Call> {
+    (0..count).map(|_| program(line)).collect()
+}
+
+fn lines(op: Op) -> Vec<String> {
+    let Op::Execute { program, .. } = op else { panic!("{op:?}") };
     let line = |args: &[Bytes]| {
         args.iter().map(|it| String::from_utf8(it.to_vec()).unwrap()).collect::<Vec<_>>().join(" ")
     };
@@ -53,69 +56,87 @@ fn lines(call: Call) -> Vec<String> {
 
 #[test]
 fn puts_and_deletes_become_one_write() {
-    let merged = merge(vec![put("1", None), delete(), put("2", Some(5))]);
-    let Op::Write { session: None, consistency: WriteConsistency::Strong, mutations } = merged.op else {
+    let merged = merge([put("1", None), delete(), put("2", Some(5))].iter());
+    let Op::Write { session: None, consistency: WriteConsistency::Strong, mutations } = merged else {
         panic!()
     };
     let values: Vec<Option<Bytes>> = (mutations.iter())
         .map(|it| if let Mutation::Put { value, .. } = it { Some(value.clone()) } else { None })
         .collect();
     assert_eq!(values, [Some("1".into()), None, Some("2".into())]);
-    assert_eq!((merged.shard, merged.slot, merged.touches.write), (3, 7, true));
 }
 
 #[test]
 fn anything_else_becomes_a_program_of_the_same_commands() {
     let exists = call(Op::Exists { key: "k".into(), consistency: LINEARIZABLE }, Shape::Exists, "k");
-    let merged =
-        merge(vec![put("1", None), get("k"), put("2", Some(9)), delete(), exists, program("INCRBY k 4")]);
-    assert!(matches!(merged.op, Op::Execute { consistency: Access::Write(WriteConsistency::Strong), .. }));
-    assert_eq!(lines(merged), ["SET k 1", "GET k", "SET k 2 PX 9", "DEL k", "EXISTS k", "INCRBY k 4"]);
+    let calls = [get("k"), put("1", None), put("2", Some(9)), delete(), exists, program("INCRBY k 4")];
+    let merged = merge(calls.iter());
+    assert!(matches!(merged, Op::Execute { consistency: Access::Write(WriteConsistency::Strong), .. }));
+    assert_eq!(lines(merged), ["GET k", "SET k 1", "SET k 2 PX 9", "DEL k", "EXISTS k", "INCRBY k 4"]);
 }
 
 #[test]
 fn puts_in_two_namespaces_become_a_program() {
     let other = Call { namespace: 4, ..put("2", None) };
-    let Op::Execute { program, .. } = merge(vec![put("1", None), other]).op else { panic!() };
+    let Op::Execute { program, .. } = merge([put("1", None), other].iter()) else { panic!() };
     assert_eq!(program.commands.iter().map(|it| it.namespace).collect::<Vec<_>>(), [0, 4]);
 }
 
 #[test]
+fn reads_of_one_consistency_become_a_program_that_only_reads() {
+    let follower =
+        || call(Op::Get { key: "k".into(), consistency: ReadConsistency::Follower }, Shape::Value, "k");
+    let calls = [get("a"), get("b"), program("DUMP k"), program("MGET a b"), follower()];
+    assert_eq!((first(&calls), count(calls.iter(), LONGEST, 2), count(calls.iter(), LONGEST, 0)), (4, 2, 1));
+    assert!(matches!(merge(calls[..4].iter()), Op::Execute { consistency: Access::Read(LINEARIZABLE), .. }));
+    let calls = [follower(), follower(), put("1", None)];
+    assert_eq!(first(&calls), 2, "another node may answer them");
+    let merged = merge(calls[..2].iter());
+    assert!(matches!(merged, Op::Execute { consistency: Access::Read(ReadConsistency::Follower), .. }));
+    assert_eq!(first(&[put("1", None), put("2", None), get("k")]), 2, "the read needs no log entry");
+}
+
+#[test]
 fn a_batch_respects_the_limit_on_replies() {
-    assert!(cost(&[put("1", None), get("k"), program("INCR k"), program("TTL k")]).is_some());
+    assert_eq!(first(&[put("1", None), get("k"), program("TTL k"), program("INCR k")]), 4);
     // Two values of the maximum size, plus overhead, exceed the reply limit of a program.
-    for second in [get("k"), program("GETDEL k"), program("GETRANGE k 0 -1"), program("SET k v GET")] {
-        assert_eq!(cost(&[put("1", None), get("k"), second]), None);
+    for second in [get("j"), program("GETDEL k"), program("GETRANGE k 0 -1"), program("SET k v GET")] {
+        assert_eq!(first(&[get("k"), put("1", None), second, delete()]), 2);
     }
-    let many: Vec<Call> = (0..30).map(|_| program("INCR k")).collect();
-    assert!(cost(&many).is_some());
-    let more: Vec<Call> = (0..50).map(|_| program("INCR k")).collect();
-    assert_eq!(cost(&more), None, "short replies add up");
+    assert_eq!(first(&[put("1", None), program("MGET a b"), delete()]), 1);
+    let read_back: Vec<Call> = (0..10).flat_map(|_| [put("1", None), get("k")]).collect();
+    assert_eq!(first(&read_back), 19, "the length of a value that was just written is known");
+    assert_eq!(first(&times(50, "INCR k")), 39, "short replies add up");
 }
 
 #[test]
 fn a_batch_respects_the_limit_on_writes() {
     for line in ["APPEND k x", "SETBIT k 1 1", "EXPIRE k 10", "SETRANGE k 1 x"] {
-        let calls: Vec<Call> = (0..6).map(|_| program(line)).collect();
-        assert!(cost(&calls).is_some(), "{line}");
-        let calls: Vec<Call> = (0..7).map(|_| program(line)).collect();
-        assert_eq!(cost(&calls), None, "{line}");
+        assert_eq!(first(&times(7, line)), 6, "{line}");
     }
     let long = "v".repeat(3_000);
-    assert!(cost(&[put(&long, None), put(&long, None)]).is_some());
-    assert_eq!(cost(&[put(&long, None), put(&long, None), put(&long, None), put(&long, None)]), None);
+    assert_eq!(first(&[put(&long, None), put(&long, None), put(&long, None), put(&long, None)]), 3);
 }
 
 #[test]
-fn invalid_commands_are_not_batched() {
-    let key: &'static str = "a key that is longer than any may be, for it has more than the hundred bytes that this test allows one";
-    assert_eq!(cost(&[get(key)]), None);
-    assert_eq!(cost(&[put(&"v".repeat(10_001), None)]), None);
+fn a_program_respects_the_limit_on_lookups() {
+    let longest = Longest { key_bytes: 100, value_bytes: 8 << 20 };
+    let of_key = |mut call: Call, key: usize| {
+        call.touches.slots = Slots::Key(7, key.to_string().into());
+        call
+    };
+    let first = |calls: Vec<Call>| count(calls.iter(), longest, usize::MAX);
+    assert_eq!(first((0..300).map(|key| of_key(program("INCR k"), key)).collect()), 64);
+    assert_eq!(first(times(300, "INCR k")), COMMANDS_MAX, "one key is read once");
+    assert_eq!(first((0..300).map(|key| of_key(put("1", None), key)).collect()), COMMANDS_MAX);
+    assert_eq!(first(times(300, "MSET a 1 b 2")), COMMANDS_MAX);
+}
+
+#[test]
+fn commands_without_a_known_cost_join_no_writes() {
+    assert_eq!(first(&[put(&"v".repeat(10_001), None), delete()]), 1);
     for line in ["BITFIELD k SET u8 0 1", "DUMP k", "RESTORE k 0 x", "LCS k k"] {
-        assert_eq!(cost(&[program(line)]), None, "{line}: nothing bounds it");
+        assert_eq!(first(&[program(line), delete()]), 1, "{line}");
+        assert_eq!(first(&[delete(), program(line), delete()]), 1, "{line}");
     }
-    let follower = Op::Get { key: "k".into(), consistency: ReadConsistency::Follower };
-    assert_eq!(cost(&[call(follower, Shape::Value, "k")]), None, "it may be answered by another node");
-    let several = Call { touches: Touches { write: true, slots: Slots::One(7) }, ..program("MSET k 1 j 2") };
-    assert_eq!(cost(&[several]), None);
 }

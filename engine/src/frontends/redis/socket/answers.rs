@@ -21,6 +21,14 @@ pub(super) enum Answered {
 }
 
 impl Answered {
+    /// Returns the approximate size of the reply, in memory and encoded.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Answered::Value(value) => value_bytes(value),
+            Answered::Written(bytes) => bytes.len(),
+        }
+    }
+
     /// Appends the reply to the output.
     pub fn append(&self, version: Version, out: &mut BytesMut) {
         match self {
@@ -52,6 +60,21 @@ impl Answered {
             Answered::Written(bytes) => read(&bytes),
         }
     }
+}
+
+/// Returns the approximate size of a value, in memory and encoded.
+pub(super) fn value_bytes(value: &Value) -> usize {
+    size_of::<Value>()
+        + match value {
+            Value::Bulk(bytes) | Value::Verbatim { text: bytes, .. } => bytes.len(),
+            Value::Simple(text) => text.len(),
+            Value::Error(text) | Value::BigNumber(text) => text.len(),
+            Value::Array(values) | Value::Set(values) | Value::Push(values) => {
+                values.iter().map(value_bytes).sum()
+            }
+            Value::Map(pairs) => pairs.iter().map(|(key, value)| value_bytes(key) + value_bytes(value)).sum(),
+            Value::Null | Value::NullArray | Value::Integer(_) | Value::Double(_) | Value::Boolean(_) => 0,
+        }
 }
 
 fn read(bytes: &Bytes) -> Value {
@@ -97,29 +120,32 @@ pub(super) fn each(answer: Answer) -> VecDeque<Answered> {
             };
             outcomes.into_iter().map(|outcome| Answered::Value(reply(outcome))).collect()
         }
-        Answer::Executed { replies: Some(mut written), .. } => {
-            let mut replies = VecDeque::new();
-            while !written.is_empty() {
-                let mut rest = written.clone();
-                if !matches!(decode_value(&mut rest), Ok(Some(_))) {
-                    break;
-                }
-                replies.push_back(Answered::Written(written.split_to(written.len() - rest.len())));
-            }
-            replies
-        }
+        Answer::Executed { replies: Some(written), .. } => split(written),
         _ => VecDeque::new(),
     }
 }
 
+/// Returns the replies of the commands of a program.
+pub(super) fn split(mut written: Bytes) -> VecDeque<Answered> {
+    let mut replies = VecDeque::new();
+    while !written.is_empty() {
+        let mut rest = written.clone();
+        if !matches!(decode_value(&mut rest), Ok(Some(_))) {
+            break;
+        }
+        replies.push_back(Answered::Written(written.split_to(written.len() - rest.len())));
+    }
+    replies
+}
+
 /// Returns the reply of a transaction: the replies of its commands in order, from this node or from the
 /// shard.
-pub(super) fn executed(parts: Vec<Option<Value>>, answer: Option<Answer>) -> Value {
-    let mut written = match answer {
+pub(super) fn executed(parts: Vec<Option<Value>>, program: Option<Answered>) -> Value {
+    let mut written = match program {
         None => Bytes::new(),
-        Some(Answer::Executed { replies: Some(replies), .. }) => replies,
-        Some(Answer::Executed { replies: None, .. }) => return Value::NullArray,
-        Some(_) => return unexpected(),
+        Some(Answered::Written(replies)) => replies,
+        // The program was not executed: an error, or null because a watched key has changed.
+        Some(Answered::Value(value)) => return value,
     };
     let next = |part: Option<Value>| match part {
         Some(value) => value,

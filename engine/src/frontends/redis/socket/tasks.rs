@@ -3,6 +3,7 @@
 mod keyspace;
 mod readiness;
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -45,8 +46,13 @@ const MATCH_STEPS_MAX: usize = 256 << 10;
 const MATCH_PAUSE: Duration = Duration::from_millis(1);
 
 /// Runs a command that takes several steps, and returns its reply.
-pub(super) async fn run(server: Rc<RedisServer>, cluster: bool, task: Task) -> Value {
-    let tasks = Tasks { server, cluster };
+pub(super) async fn run(
+    server: Rc<RedisServer>,
+    cluster: bool,
+    task: Task,
+    built_bytes: Rc<Cell<usize>>,
+) -> Value {
+    let tasks = Tasks { server, cluster, built_bytes };
     let result = match task {
         Task::Keys { namespace, pattern, consistency } => tasks.keys(namespace, &pattern, consistency).await,
         Task::Scan { namespace, cursor, pattern, count, any, consistency } => {
@@ -79,6 +85,8 @@ fn number(count: u64) -> Value {
 struct Tasks {
     server: Rc<RedisServer>,
     cluster: bool,
+    /// Size of the reply so far, which counts as memory of the connection.
+    built_bytes: Rc<Cell<usize>>,
 }
 
 type Page = (Vec<ScanItem>, Option<Bytes>);
@@ -152,6 +160,7 @@ impl Tasks {
                 // The key is copied, because a slice would keep the whole page in memory.
                 keys.push(Value::Bulk(Bytes::copy_from_slice(&item.key)));
             }
+            self.built_bytes.set(bytes);
             if bytes > KEYS_BYTES_MAX {
                 return Err(Value::error("ERR too many keys for one reply, use SCAN"));
             }

@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::io;
 use std::net::Shutdown;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
@@ -23,6 +24,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn serve(server: Rc<RedisServer>, cluster: bool, fd: OwnedFd) -> io::Result<()> {
     let tls = server.gateway.config().security.credentials.tls.as_ref();
     let stream = Detached::accepted(fd, tls).attach(SILENCE_MAX)?;
+    stream.tune_for_client()?;
     let row = server.registry().enter(
         stream.peer_address(),
         stream.local_address(),
@@ -30,29 +32,41 @@ pub(crate) async fn serve(server: Rc<RedisServer>, cluster: bool, fd: OwnedFd) -
         wall_us() / 1000,
     );
     let mut connection = Connection::new(server.clone(), cluster, stream, row.clone());
-    let mut awaited = None;
-    if !connection.session.is_authenticated() {
-        awaited = Some(server.gateway.node_state().anonymous.enter(&connection.stream));
-        let login = poll_fn(|cx| match connection.poll(cx) {
-            Poll::Pending if !connection.session.is_authenticated() => Poll::Pending,
-            _ => Poll::Ready(Ok(())),
-        });
-        if glommio::timer::timeout(LOGIN_TIMEOUT, login).await.is_err() {
-            connection.phase = Phase::Broken;
-        }
-        awaited.take_if(|_| connection.session.is_authenticated());
+    let memory = connection.memory.clone();
+    let ended = memory.run(pin!(connection.serve())).await;
+    if ended.is_none() {
+        connection.stream.reset();
     }
-    poll_fn(|cx| connection.poll(cx)).await;
-    let ended = glommio::timer::timeout(CLOSE_TIMEOUT, async { Ok(connection.end().await) }).await;
-    drop(awaited);
     server.registry().leave(row.id);
     ended.unwrap_or(Ok(()))
 }
 
 impl Connection {
+    async fn serve(&mut self) -> io::Result<()> {
+        let mut awaited = None;
+        if !self.session.is_authenticated() {
+            awaited = Some(self.server.gateway.node_state().anonymous.enter(&self.stream));
+            self.memory.set_anonymous(true);
+            let login = poll_fn(|cx| match self.poll(cx) {
+                Poll::Pending if !self.session.is_authenticated() => Poll::Pending,
+                _ => Poll::Ready(Ok(())),
+            });
+            if glommio::timer::timeout(LOGIN_TIMEOUT, login).await.is_err() {
+                self.phase = Phase::Broken;
+            }
+            awaited.take_if(|_| self.session.is_authenticated());
+            self.memory.set_anonymous(awaited.is_some());
+        }
+        poll_fn(|cx| self.poll(cx)).await;
+        let ended = glommio::timer::timeout(CLOSE_TIMEOUT, async { Ok(self.end().await) }).await;
+        drop(awaited);
+        ended.unwrap_or(Ok(()))
+    }
+
     /// Delivers the remaining replies and closes the connection. After an error message, it waits until the
     /// client closes too: closing with unread input would discard the message.
     async fn end(&mut self) -> io::Result<()> {
+        poll_fn(|cx| self.lanes.finish(cx)).await;
         poll_fn(|cx| {
             self.flush(cx);
             if self.output.is_empty() || self.phase == Phase::Broken {

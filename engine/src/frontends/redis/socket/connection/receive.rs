@@ -1,23 +1,39 @@
 //! Receiving data, either into a buffer that all connections of a core share, or into one that grows with a
 //! long request.
+//!
+//! Most client libraries send a whole pipeline before they read the first reply. If the node only stopped
+//! reading at its limit on unread replies, both ends would wait forever. So it reads ahead while a client takes
+//! no replies at all. A client that reads slowly is still slowed down by TCP.
 
 use std::io;
+use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::BytesMut;
+use glommio::timer::Timer;
 use net::credentials::tls;
-use net::resp::Value;
+use net::transport::Socket;
 
-use super::{Connection, Entry, Phase, READ_BYTES_MIN, Work};
+use super::{Connection, Phase, Queue, READ_BYTES_MIN, ROUNDS_MAX};
 use crate::frontends::redis::Node;
-use crate::frontends::redis::socket::UNFINISHED_BYTES_MAX;
 use crate::width::u64_of;
 
 /// Size of the shared buffer.
 const POOL_BYTES: usize = 64 << 10;
 /// Number of bytes of a long request that are received at once.
-const READ_BYTES_MAX: usize = 1 << 20;
+const READ_BYTES_MAX: usize = 256 << 10;
+/// Time without a reply taken after which the node reads ahead.
+const STALL: Duration = Duration::from_millis(200);
+
+/// The progress of a client that has too many unread replies.
+pub(super) enum Reader {
+    Reading,
+    /// The client has taken nothing since the timer started.
+    Pausing(Timer),
+    Stalled,
+}
 
 impl Connection {
     /// Receives once, and appends the data to `input`.
@@ -45,18 +61,43 @@ impl Connection {
                 }
                 return Poll::Ready(Err(error));
             }
-            Poll::Pending => {
-                if self.pooled {
-                    // A few bytes must not keep a whole buffer in memory.
-                    self.input = BytesMut::from(&self.input[..]);
-                    self.pooled = false;
-                }
-                self.count_unfinished();
-                return Poll::Pending;
-            }
+            Poll::Pending => return Poll::Pending,
         }
-        self.count_unfinished();
         Poll::Ready(Ok(()))
+    }
+
+    /// Receives into `ahead` if the client has stopped taking replies. Call this while replies wait for it.
+    pub(super) fn read_ahead(&mut self, cx: &mut Context<'_>) {
+        if matches!(self.reader, Reader::Reading) {
+            self.reader = Reader::Pausing(Timer::new(STALL));
+        }
+        if let Reader::Pausing(timer) = &mut self.reader {
+            if Pin::new(timer).poll(cx).is_pending() {
+                return;
+            }
+            self.reader = Reader::Stalled;
+        }
+        let mut pool = self.server.pool.borrow_mut();
+        if pool.len() < READ_BYTES_MIN {
+            *pool = BytesMut::zeroed(POOL_BYTES);
+        }
+        for _ in 0..ROUNDS_MAX {
+            match self.stream.poll_read(cx, &mut pool[..]) {
+                // `receive` finds the end of the stream again, behind these data.
+                Poll::Pending | Poll::Ready(Ok(0)) => return,
+                Poll::Ready(Ok(count)) => self.ahead.append(count, |it| it.extend_from_slice(&pool[..count])),
+                Poll::Ready(Err(_)) => return self.phase = Phase::Broken,
+            }
+            cx.waker().wake_by_ref();
+        }
+    }
+
+    /// Moves a short rest of the input out of its buffer. A few bytes must not keep a whole buffer in memory.
+    pub(super) fn release_input(&mut self) {
+        if self.input.len() <= READ_BYTES_MIN && self.input_bytes > READ_BYTES_MIN {
+            self.input = BytesMut::from(&self.input[..]);
+            self.input_bytes = self.input.len();
+        }
     }
 
     /// Receives into the shared buffer. This is the usual case, because most requests arrive whole. The start
@@ -67,53 +108,52 @@ impl Connection {
         if pool.len() < held + READ_BYTES_MIN {
             *pool = BytesMut::zeroed(POOL_BYTES);
         }
-        let received = self.stream.poll_read(cx, &mut pool[held..]);
+        let received = read(&mut self.ahead, &mut self.stream, cx, &mut pool[held..]);
         if let Poll::Ready(Ok(count)) = received
             && count > 0
         {
             pool[..held].copy_from_slice(&self.input);
             self.input = pool.split_to(held + count);
-            self.pooled = true;
+            self.input_bytes = POOL_BYTES;
         }
         received
     }
 
-    /// Receives a long request into a buffer of its own, which doubles with the data that have arrived,
-    /// whatever length was announced.
+    /// Receives a long request into buffers of its own. They grow with the data that have arrived, whatever length
+    /// was announced. Only an incomplete argument is copied to the next buffer, which then doubles, so the time is
+    /// linear.
     fn receive_into_own(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let held = self.input.len();
-        let missing = self.decoder.missing_bytes(&self.input).max(READ_BYTES_MIN);
-        let more = held.min(READ_BYTES_MAX).min(missing);
-        if self.pooled || self.input.capacity() < held + more {
-            let mut own = BytesMut::with_capacity(held + more.max(held.min(missing)));
+        if self.input.capacity() == self.input.len() {
+            self.decoder.take_arguments(&mut self.input, self.input_bytes);
+            let held = self.input.len();
+            let least = (held + self.decoder.memory_bytes()).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+            let missing = self.decoder.missing_bytes(&self.input);
+            let mut own = BytesMut::with_capacity(held + missing.min(held).max(least));
             own.extend_from_slice(&self.input);
+            self.input_bytes = own.capacity();
             self.input = own;
-            self.pooled = false;
         }
-        self.input.resize(held + more, 0);
-        let received = self.stream.poll_read(cx, &mut self.input[held..]);
+        let held = self.input.len();
+        self.input.resize(self.input.capacity().min(held + READ_BYTES_MAX), 0);
+        let received = read(&mut self.ahead, &mut self.stream, cx, &mut self.input[held..]);
         let count = if let Poll::Ready(Ok(count)) = received { count } else { 0 };
         self.input.truncate(held + count);
         received
     }
+}
 
-    /// Updates this connection's share of the bytes of incomplete requests. Closes the connection if the
-    /// limit is exceeded.
-    fn count_unfinished(&mut self) {
-        // Clients that have not logged in have limits of their own, and must not use up the shared limit.
-        let counts = self.input.len() > READ_BYTES_MIN && self.session.is_authenticated();
-        let now = if counts { self.input.capacity() } else { 0 };
-        let all = &self.server.unfinished_bytes;
-        all.set(all.get() - self.counted_bytes + now);
-        let more = now > self.counted_bytes;
-        self.counted_bytes = now;
-        if more && all.get() > UNFINISHED_BYTES_MAX && self.phase == Phase::Open {
-            self.phase = Phase::Closing;
-            let error = Value::error("ERR Protocol error: too many unfinished requests on this server");
-            let version = self.session.version();
-            let work = Work::Reply(error);
-            self.under_way.push_back(Entry { work, touches: Vec::new(), silent: false, version, bytes: 0 });
-            self.input = BytesMut::new();
-        }
+/// Returns the next data of the client: first those that were read ahead.
+fn read(
+    ahead: &mut Queue,
+    stream: &mut Socket,
+    cx: &mut Context<'_>,
+    room: &mut [u8],
+) -> Poll<io::Result<usize>> {
+    if ahead.is_empty() {
+        return stream.poll_read(cx, room);
     }
+    let count = room.len().min(ahead.front().len());
+    room[..count].copy_from_slice(&ahead.front()[..count]);
+    ahead.advance(count);
+    Poll::Ready(Ok(count))
 }

@@ -1,0 +1,264 @@
+//! The calls of one Redis connection on their way to the shards.
+//!
+//! **Invariant: the calls of one shard take effect in their order.** Each shard has a lane, and a lane has at
+//! most one request in flight. Two requests could overtake each other in many places: a read may wait for a
+//! reader thread, and a refused request is forwarded or repeated. The calls that have gathered behind a request
+//! leave together as the next one (`frontends/redis/batch`). Lanes do not wait for each other.
+//!
+//! A split would give later calls for a key another lane than earlier ones. So after a change of the cluster
+//! map, no call is admitted until all lanes are empty.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+
+use net::protocol::{Answer, Op, Refusal};
+
+use super::RedisServer;
+use super::answers::{Answered, answered, each, failed, unexpected};
+use crate::driver::gateway::{self, GatewayError, Mode};
+use crate::frontends::redis::{Call, batch};
+use crate::width::u64_of;
+
+/// Limit on the expected replies of one batch of reads.
+const BATCH_REPLY_BYTES_MAX: usize = 1 << 20;
+/// Expected length of a reply before the connection has read anything.
+const UNKNOWN_REPLY_BYTES: usize = 128 << 10;
+/// Number of entries for which an empty queue keeps its memory.
+pub(super) const KEPT_ENTRIES: usize = 8;
+
+/// The calls of a connection, and their replies. In each wake-up, call `receive`, `push`, `send` and `take`.
+pub(super) struct Lanes {
+    server: Rc<RedisServer>,
+    mode: Mode,
+    /// The lanes that have calls.
+    busy: Vec<Lane>,
+    /// The epoch of the map that assigned the calls to their lanes.
+    epoch: u64,
+    replies: Replies,
+}
+
+struct Lane {
+    shard: u32,
+    /// The unanswered calls with their numbers. The request in flight is for the first of them.
+    queue: VecDeque<(u64, Call)>,
+    sent: Option<Sent>,
+    /// Number of calls that are sent one by one, because their batch was refused.
+    alone: usize,
+    /// True if the last request was a `GET` that this node could not answer at once.
+    has_missed: bool,
+}
+
+/// A request in flight.
+struct Sent {
+    call: gateway::Call,
+    /// Number of calls in the request.
+    count: usize,
+    /// Number of calls that were in the lane when the request was sent.
+    waiting: usize,
+    expected_bytes: usize,
+}
+
+/// The replies in the order of the calls, until they are taken.
+#[derive(Default)]
+struct Replies {
+    places: VecDeque<Option<Answered>>,
+    /// The number of the call in the first place.
+    first: u64,
+    bytes: usize,
+    /// The longest of the last few replies to reads.
+    read_bytes: Option<usize>,
+}
+
+impl Lanes {
+    pub fn new(server: Rc<RedisServer>, mode: Mode) -> Lanes {
+        Lanes { server, mode, busy: Vec::new(), epoch: 0, replies: Replies::default() }
+    }
+
+    /// Returns the size of the replies that are not taken yet.
+    pub fn reply_bytes(&self) -> usize {
+        self.replies.bytes
+    }
+
+    /// True if calls may be pushed now.
+    pub fn admits(&self) -> bool {
+        self.busy.is_empty() || self.epoch == self.server.gateway.epoch()
+    }
+
+    /// True if a call waits only for room for its reply.
+    pub fn lacks_room(&self) -> bool {
+        self.busy.iter().any(|lane| lane.sent.is_none())
+    }
+
+    /// Queues a call behind those of its shard.
+    pub fn push(&mut self, mut call: Call) {
+        // The map may have changed while the command waited.
+        self.epoch = self.server.gateway.epoch();
+        call.shard = self.server.gateway.shard_of_slot(call.slot);
+        let at = self.busy.iter().position(|lane| lane.shard == call.shard).unwrap_or_else(|| {
+            let queue = VecDeque::with_capacity(1);
+            self.busy.push(Lane { shard: call.shard, queue, sent: None, alone: 0, has_missed: false });
+            self.busy.len() - 1
+        });
+        self.busy[at].queue.push_back((self.replies.first + u64_of(self.replies.places.len()), call));
+        self.replies.places.push_back(None);
+    }
+
+    /// Takes over the answers that have arrived, so that they count as memory of the connection.
+    pub fn receive(&mut self, cx: &mut Context<'_>) {
+        self.busy.retain_mut(|lane| {
+            lane.receive(cx, &self.server, &mut self.replies);
+            !lane.queue.is_empty()
+        });
+    }
+
+    /// Sends the next request of each idle lane, as long as the replies are expected to fit into `room` bytes.
+    /// The first `needed` calls are sent in any case, because no reply can be taken before theirs.
+    pub fn send(&mut self, cx: &mut Context<'_>, room: usize, needed: usize) {
+        let Lanes { server, mode, busy, epoch, replies } = self;
+        let expected_of = |lane: &Lane| lane.sent.as_ref().map_or(0, |sent| sent.expected_bytes);
+        let mut expected: usize = busy.iter().map(expected_of).sum();
+        busy.retain_mut(|lane| {
+            if lane.sent.is_none() && *epoch != server.gateway.epoch() {
+                for (_, call) in &mut lane.queue {
+                    call.shard = server.gateway.shard_of_slot(call.slot);
+                }
+            }
+            while lane.sent.is_none()
+                && let Some(&(number, _)) = lane.queue.front()
+            {
+                let left = room.saturating_sub(replies.bytes + expected);
+                if left == 0 && number >= replies.first + u64_of(needed) {
+                    break;
+                }
+                let reply_bytes = replies.read_bytes.unwrap_or(UNKNOWN_REPLY_BYTES).max(1);
+                let is_tried_alone = lane.is_likely_in_memory(server);
+                let reads_max = left.min(BATCH_REPLY_BYTES_MAX) / reply_bytes;
+                let count = if is_tried_alone { 1 } else { lane.count(server, reads_max) };
+                lane.send(server, *mode, count, reply_bytes);
+                lane.receive(cx, server, replies);
+                lane.has_missed = is_tried_alone && lane.sent.is_some();
+                expected += expected_of(lane);
+            }
+            !lane.queue.is_empty()
+        });
+    }
+
+    /// Takes the replies to the next `count` calls, if all of them have arrived.
+    pub fn take(&mut self, count: usize) -> Option<impl Iterator<Item = Answered> + use<'_>> {
+        let Replies { places, first, bytes, .. } = &mut self.replies;
+        let taken: Option<usize> = places.range(..count).map(|it| it.as_ref().map(Answered::bytes)).sum();
+        *bytes -= taken?;
+        *first += u64_of(count);
+        Some(places.drain(..count).flatten())
+    }
+
+    /// Frees the memory of a long pipeline that has ended.
+    pub fn shrink(&mut self) {
+        self.replies.places.shrink_to(KEPT_ENTRIES);
+        self.busy.shrink_to(KEPT_ENTRIES);
+    }
+
+    /// Executes the remaining writes of a client that is gone, and discards the replies.
+    pub fn finish(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.receive(cx);
+        self.send(cx, BATCH_REPLY_BYTES_MAX, 1);
+        if !self.busy.iter().flat_map(|lane| &lane.queue).any(|(_, call)| call.touches.write) {
+            return Poll::Ready(());
+        }
+        let ready = self.replies.places.iter().take_while(|it| it.is_some()).count();
+        if ready > 0 {
+            drop(self.take(ready));
+            cx.waker().wake_by_ref();
+        }
+        Poll::Pending
+    }
+}
+
+impl Lane {
+    /// True if the next call is a `GET` that this node may answer at once, which is faster than any batch.
+    fn is_likely_in_memory(&self, server: &RedisServer) -> bool {
+        let (_, call) = &self.queue[0];
+        self.queue.len() > 1
+            && !self.has_missed
+            && matches!(call.op, Op::Get { .. })
+            && server.gateway.is_local(call.shard)
+    }
+
+    /// Returns the number of calls for the next request.
+    fn count(&self, server: &RedisServer, reads_max: usize) -> usize {
+        if self.alone > 0 || self.queue.len() == 1 {
+            return 1;
+        }
+        let shard = self.queue[0].1.shard;
+        let calls = self.queue.iter().map(|(_, call)| call).take_while(|call| call.shard == shard);
+        batch::count(calls, server.longest, reads_max)
+    }
+
+    /// Sends the first `count` calls as one request. Each read is expected to return `reply_bytes`.
+    fn send(&mut self, server: &RedisServer, mode: Mode, count: usize, reply_bytes: usize) {
+        let op = match count {
+            // Only the calls of a batch are ever sent again.
+            1 => std::mem::replace(&mut self.queue[0].1.op, Op::Status),
+            _ => batch::merge(self.queue.range(..count).map(|(_, call)| call)),
+        };
+        let reads = self.queue.range(..count).filter(|(_, call)| !call.touches.write).count();
+        let (_, first) = &self.queue[0];
+        let call = server.gateway.call(mode, first.namespace, first.shard, op);
+        self.sent =
+            Some(Sent { call, count, waiting: self.queue.len(), expected_bytes: reads * reply_bytes });
+    }
+
+    /// Handles the answer to the request in flight, if it has arrived.
+    fn receive(&mut self, cx: &mut Context<'_>, server: &RedisServer, replies: &mut Replies) {
+        let Some(sent) = &mut self.sent else { return };
+        let Poll::Ready(result) = Pin::new(&mut sent.call).poll(cx) else { return };
+        let (count, waiting) = (sent.count, sent.waiting);
+        self.sent = None;
+        match result {
+            Ok(answer) if count == 1 => self.answer(replies, |call| answered(call.shape, answer)),
+            Ok(answer) => self.answer_batch(replies, count, answer),
+            // Nothing was executed, and the reason may concern only some of the calls: a key that is too long,
+            // a full disk, a split.
+            Err(GatewayError::Refused(refusal)) if count > 1 && !matches!(refusal, Refusal::Busy { .. }) => {
+                self.alone = count;
+            }
+            Err(error) => {
+                // The calls behind the request have waited just as long. Each batch must not wait again.
+                let count = if matches!(error, GatewayError::TimedOut { .. }) { waiting } else { count };
+                for _ in 0..count {
+                    self.answer(replies, |call| Answered::Value(failed(&error, call.slot, server)));
+                }
+            }
+        }
+    }
+
+    fn answer_batch(&mut self, replies: &mut Replies, count: usize, answer: Answer) {
+        let only_reads = self.queue.range(..count).all(|(_, call)| !call.touches.write);
+        let mut each = each(answer);
+        for position in 0..count {
+            let reply = each.pop_front().unwrap_or_else(|| Answered::Value(unexpected()));
+            // Earlier reads may have used up the limits of the program. This one begins the next request.
+            if only_reads && position > 0 && reply.error_word().is_some() {
+                return;
+            }
+            self.answer(replies, |_| reply);
+        }
+    }
+
+    /// Ends the first call.
+    fn answer(&mut self, replies: &mut Replies, reply: impl FnOnce(&Call) -> Answered) {
+        let (number, call) = self.queue.pop_front().expect("a request is for calls of its lane");
+        self.alone = self.alone.saturating_sub(1);
+        let reply = reply(&call);
+        let bytes = reply.bytes();
+        replies.bytes += bytes;
+        if !call.touches.write {
+            replies.read_bytes =
+                Some(replies.read_bytes.map_or(bytes, |known| bytes.max(known - known / 16)));
+        }
+        let place = usize::try_from(number - replies.first).expect("a place in the queue");
+        replies.places[place] = Some(reply);
+    }
+}
