@@ -153,13 +153,11 @@ def replace(options: argparse.Namespace) -> Json:
     load = Load(options, cluster, "replace")
     time.sleep(options.seconds)
     begun_at = load.now()
-    moved = 0
-    for group in sorted(cluster.groups(), key=lambda group: group["shard"]):
-        homes = {member["node"] for member in group["members"]}
-        if LOST not in homes:
-            continue
-        cluster.admin("move", str(group["shard"]), ",".join(str(node) for node in range(1, 5) if node != LOST))
-        moved += 1
+    is_there = {group["shard"]: any(member["node"] == LOST for member in group["members"]) for group in cluster.groups()}
+    moved = sum(is_there.values())
+    # The other shards are pinned first: the cluster would move them to the node that has become free.
+    for shard in sorted(is_there, key=lambda shard: is_there[shard]):
+        cluster.admin("move", str(shard), ",".join(str(node) for node in range(1, 5) if node != LOST))
     wait("node 3 to have no replicas", lambda: not cluster.shards_of(LOST))
     ended_at = load.now()
     cluster.tool("kill", str(LOST))
