@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::client::{Http, Response};
-use crate::harness::{Cluster, Settings, Signal, Wire, until};
+use crate::harness::{Cluster, Redis, Settings, Signal, Wire, until};
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -165,4 +165,15 @@ fn clients_that_do_not_identify_themselves_use_up_no_connections() {
     let mut answers = [0; 13];
     known.read_exact(&mut answers).expect("the client has sent the password before");
     assert_eq!(&answers, b"+RESET\r\n+OK\r\n");
+}
+
+#[test]
+fn control_characters_from_clients_do_not_reach_the_log() {
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    Redis::connect(cluster.node(1).resp).ask("ACL DELUSER a\u{9b}2J\u{7f}\u{202e}b");
+    let log = until("the audit line", SOON, || {
+        Some(cluster.node(1).log()).filter(|log| log.contains("remove user a")).ok_or(String::new())
+    });
+    assert!(log.contains(r"remove user a\u009b2J\u007f\u202eb"), "{log}");
+    assert!(!log.contains(|character: char| character.is_control() && character != '\n'), "{log}");
 }
