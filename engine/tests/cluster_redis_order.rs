@@ -167,7 +167,14 @@ fn writes_reach_the_log_in_their_order_and_share_entries() {
         let mut client = Redis::connect(node.resp);
         client.ask_all(&["SET a 1", "SET b 1", "SET a 2"]);
         assert!(version("b") <= version("a"));
-        client.ask_all(&["INCR a", "SET b 1", "BITFIELD c SET u8 0 1", "MSET d 1 e 1", "SET a 2", "SET f 1"]);
+        client.ask_all(&[
+            "INCR a",
+            "SET b 1",
+            "BITFIELD c INCRBY u8 0 1",
+            "MSET d 1 e 1",
+            "SET a 2",
+            "SET f 1",
+        ]);
         assert!(["b", "c", "d", "a", "f"].map(&mut version).is_sorted());
         for command in ["SET key# 1", "INCR key#", "MSET key# 1 other# 1"] {
             let commands: Vec<String> =
