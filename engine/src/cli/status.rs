@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, ensure};
 use clap::Args;
 use engine::cluster::stop_check::{self, StopCheck};
-use net::ClientError;
 use net::protocol::Refusal;
+use net::{ClientError, ConnectError};
 use serde_json::{Value, json};
 
 use super::{Client, Cluster, Output, executor, on_executor};
@@ -47,14 +47,16 @@ impl Status {
     pub(super) fn run(self) -> Result<ExitCode> {
         on_executor(async move || {
             let Common { cluster, output } = self.common;
-            let client = cluster.connect().await?;
+            // Each attempt connects anew: the only endpoint may be restarting, and the map may have new shards.
+            let connect = async || cluster.clone().connect().await;
             let wait = Duration::from_secs(self.wait);
             let Some(node) = self.can_stop else {
-                let report = repeat(wait, async || look(&client).await, Report::is_well).await?;
+                let report = repeat(wait, async || look(&connect().await?).await, Report::is_well).await?;
                 report.show(output);
                 return Ok(report.exit_code());
             };
-            let obstacles = repeat(wait, async || stop_obstacles(&client, node).await, Vec::is_empty).await?;
+            let obstacles =
+                repeat(wait, async || stop_obstacles(&connect().await?, node).await, Vec::is_empty).await?;
             let can_stop = obstacles.is_empty();
             match output {
                 Output::Json => {
@@ -72,9 +74,11 @@ impl Status {
 async fn repeat<T>(wait: Duration, check: impl AsyncFn() -> Result<T>, is_good: fn(&T) -> bool) -> Result<T> {
     let begun = Instant::now();
     loop {
-        let result = check().await?;
-        if is_good(&result) || begun.elapsed() >= wait {
-            return Ok(result);
+        let result = check().await;
+        let is_unreachable =
+            |error: &anyhow::Error| matches!(error.downcast_ref(), Some(ConnectError::Unreachable { .. }));
+        if result.as_ref().map_or_else(|error| !is_unreachable(error), is_good) || begun.elapsed() >= wait {
+            return result;
         }
         executor::pause(WAIT_PAUSE).await;
     }

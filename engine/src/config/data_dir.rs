@@ -4,6 +4,7 @@
 //! earlier releases took it literally, from their working directory. They must find their data, and a node that may have
 //! data elsewhere must not begin empty: if all nodes did, they would found a new cluster.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use net::credentials::meant_path;
@@ -56,7 +57,21 @@ pub(super) fn find(typed: &Path, base: &Path, working: &Path) -> Result<Found, S
     let mut former = base.ancestors().map(|dir| dir.join(typed)).filter(|_| !meant.exists());
     match former.find(|dir| has_data(dir)) {
         Some(former) => ambiguous(&former, "which has data of a node"),
-        None => Ok((meant, None)),
+        None if is_in_home || meant.exists() => Ok((meant, None)),
+        None => {
+            // The working directory may be the volume of a container, whose other files do not last.
+            let device = |dir: &Path| dir.metadata().map(|about| about.dev()).ok();
+            let has_parent = literal.parent().is_some_and(|parent| parent != working && parent.exists());
+            let is_volume = has_parent || device(working) != device(base);
+            let (chosen, other) =
+                if is_volume { (literal.clone(), meant.clone()) } else { (meant.clone(), literal.clone()) };
+            let remark = format!(
+                "node.data_dir does not exist yet, and is taken as {}, not as {}; write the whole path",
+                chosen.display(),
+                other.display()
+            );
+            Ok((chosen, Some(remark)))
+        }
     }
 }
 
@@ -83,9 +98,11 @@ mod tests {
 
     #[test]
     fn new_nodes_use_the_directory_of_the_configuration() {
-        for dirs in [&[][..], &["etc/node/d/core-0", "work/d"], &["etc/node/d", "etc/d/core-0"]] {
+        for dirs in [&["etc/node/d/core-0", "work/d"][..], &["etc/node/d", "etc/d/core-0"]] {
             assert_eq!(choice("d", dirs), Ok(("etc/node/d".to_owned(), false)), "{dirs:?}");
         }
+        assert_eq!(choice("d", &[]), Ok(("etc/node/d".to_owned(), true)));
+        assert_eq!(choice("d/1", &["work/d"]), Ok(("work/d/1".to_owned(), true)), "a prepared volume");
         assert_eq!(choice("/no/such", &[]), Ok(("/no/such".to_owned(), false)));
         let home = std::env::home_dir().unwrap().join("no-such").display().to_string();
         assert_eq!(choice("~/no-such", &["work/~/no-such"]), Ok((home, false)));

@@ -66,8 +66,8 @@ struct Evidence<'a> {
 
 impl Evidence<'_> {
     fn pending(self, shard: &ShardInfo, node: u64) -> Option<Pending> {
-        let voters = self.report.map_or(&shard.plan.placed, |report| &report.voters);
-        let is_needed = voters.contains(&node);
+        // Without a report, the shard has no leader that could give the node a vote.
+        let is_needed = self.report.is_some_and(|report| report.voters.contains(&node));
         match (self.report, self.voter_applied) {
             (_, None) if is_needed => Some(Pending::Vote(shard.id)),
             _ if !self.has_leader => Some(Pending::Election(shard.id)),
@@ -119,8 +119,7 @@ mod tests {
 
     #[test]
     fn a_start_waits_for_what_the_shard_needs_of_the_node() {
-        let mut shard = ShardInfo { id: 5, ..ShardInfo::default() };
-        shard.plan.placed = vec![1, 2, 3, 4];
+        let shard = ShardInfo { id: 5, ..ShardInfo::default() };
         let (voters, learners) = (vec![1, 2, 3], vec![4]);
         let report = ShardReport {
             shard: 5,
@@ -137,7 +136,11 @@ mod tests {
             (3, well, None),
             (3, Evidence { voter_applied: Some(89), ..well }, Some(Pending::Apply(5))),
             (3, Evidence { voter_applied: None, ..well }, Some(Pending::Vote(5))),
-            (3, Evidence { report: None, has_leader: false, voter_applied: None }, Some(Pending::Vote(5))),
+            (
+                3,
+                Evidence { report: None, has_leader: false, voter_applied: None },
+                Some(Pending::Election(5)),
+            ),
             (3, Evidence { report: None, ..well }, Some(Pending::Replay(5))),
             (3, Evidence { has_leader: false, ..well }, Some(Pending::Election(5))),
             // The shard moves to node 4, and does not need it yet.
