@@ -19,6 +19,7 @@ use net::slot::{SLOT_COUNT, slot_of};
 
 use super::RedisServer;
 use super::answers::failed;
+use crate::access::users;
 use crate::convert::SEVERAL_SHARDS;
 use crate::driver::gateway::{GatewayError, Mode};
 use crate::frontends::redis::Task;
@@ -63,7 +64,7 @@ pub(super) async fn run(
         Task::KeysInSlot { slot, count, consistency } => tasks.keys_in_slot(slot, count, consistency).await,
         Task::Flush { namespace } => tasks.flush(namespace).await,
         Task::Keyspace { text } => tasks.keyspace(text).await,
-        Task::Users(ops) => tasks.change_users(ops).await,
+        Task::Users(ops, by) => tasks.change_users(ops, by).await,
         Task::Wait { .. } => unreachable!("the connection knows what it has written"),
         Task::Sleep { ms } => {
             glommio::timer::sleep(Duration::from_millis(ms)).await;
@@ -396,8 +397,12 @@ impl Tasks {
 
     /// Asks the leader of the meta shard to change users. Waits until this node knows the change, so that the client's next
     /// command sees it.
-    async fn change_users(&self, ops: Vec<ClusterOp>) -> Result<Value, Value> {
+    async fn change_users(&self, ops: Vec<ClusterOp>, by: Option<String>) -> Result<Value, Value> {
         let gateway = &self.server.gateway;
+        // A client with the certificate of a node has a name that no user can have.
+        if let Some(name) = by.filter(|name| users::check_name(name).is_ok()) {
+            self.confirm_user(&name).await?;
+        }
         let removes = matches!(ops[0], ClusterOp::RemoveUser { .. });
         let (mut changed, mut epoch) = (0, 0);
         for op in ops {
@@ -409,11 +414,36 @@ impl Tasks {
                 Err(error) => return Err(failed(&error, 0, &self.server)),
             }
         }
-        let begun = Instant::now();
-        while gateway.guard().epoch() < epoch && begun.elapsed() < USERS_WAIT_MAX {
+        self.wait_for_users(epoch).await;
+        Ok(if removes { number(changed) } else { Value::OK })
+    }
+
+    /// Fails unless the leader of the meta shard has this user as this node does. Nodes that were cut off together have
+    /// missed the same changes, and a removed user must not add itself again when they return.
+    async fn confirm_user(&self, name: &str) -> Result<(), Value> {
+        let gateway = &self.server.gateway;
+        let known = gateway.guard().user(name.as_bytes());
+        let epoch = match gateway.call(Mode::Proxy, 0, META_SHARD, Op::Cluster(ClusterOp::Users)).await {
+            Ok(Answer::Cluster(account)) => account.epoch,
+            Ok(_) => return Err(unexpected()),
+            Err(error) => return Err(failed(&error, 0, &self.server)),
+        };
+        match self.wait_for_users(epoch).await
+            && known.is_some()
+            && gateway.guard().user(name.as_bytes()) == known
+        {
+            true => Ok(()),
+            false => Err(Value::error("TRYAGAIN this node had outdated users, so nothing was changed")),
+        }
+    }
+
+    /// Waits until this node has the users of an epoch. Returns false if that takes too long.
+    async fn wait_for_users(&self, epoch: u64) -> bool {
+        let (guard, begun) = (self.server.gateway.guard(), Instant::now());
+        while guard.epoch() < epoch && begun.elapsed() < USERS_WAIT_MAX {
             glommio::timer::sleep(USERS_PAUSE).await;
         }
-        Ok(if removes { number(changed) } else { Value::OK })
+        guard.epoch() >= epoch
     }
 }
 
