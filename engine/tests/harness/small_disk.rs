@@ -69,18 +69,6 @@ impl SmallDisk {
         }
     }
 
-    /// Returns the free space in bytes.
-    pub fn free_bytes(&self) -> u64 {
-        let path = CString::new(self.mounted.as_os_str().as_bytes()).expect("a path without zero bytes");
-        // SAFETY: all-zero bytes are a valid statvfs, and the kernel fills it in while it lives.
-        let about = unsafe {
-            let mut about: libc::statvfs = std::mem::zeroed();
-            assert_eq!(libc::statvfs(path.as_ptr(), &raw mut about), 0, "{}", io::Error::last_os_error());
-            about
-        };
-        about.f_bavail * about.f_frsize
-    }
-
     /// Uses the only directory that every ext4 file system has and no node reads.
     fn filler(&self) -> PathBuf {
         self.mounted.join("lost+found/filler")

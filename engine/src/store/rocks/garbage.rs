@@ -47,6 +47,13 @@ impl Gain {
     /// For a disk that is nearly full.
     pub const FULL_DISK: Gain = Gain { percent: 10, bytes_min: 1 << 20 };
 
+    /// Returns the gain to ask for on a disk with this much free space. Old values that are never overwritten stand in
+    /// the way of every rewrite, so a high gain would let the garbage grow to a multiple of them, and fill the disk.
+    pub fn given(self, free_bytes: u64, total_bytes: u64) -> Gain {
+        let percent_max = if free_bytes < total_bytes / 4 { 25 } else { u64::MAX };
+        Gain { percent: self.percent.min(percent_max), ..self }
+    }
+
     /// Returns how many of the oldest files to empty now; 0 if no number gains enough. Every rewrite also writes the
     /// `table_bytes` again. The old files are deleted only afterwards, so it must fit into `room_bytes`.
     pub fn files_to_rewrite(self, files: &[BlobFile], table_bytes: u64, room_bytes: u64) -> usize {
@@ -89,6 +96,12 @@ mod tests {
         assert_eq!(count(Gain::FULL_DISK, &[90, 70, 55, 20, 0]), 4);
         assert_eq!(count(Gain::IDLE, &[0, 0, 90]), 0);
         assert_eq!(count(Gain::IDLE, &[0, 90, 90, 0]), 3, "a file without garbage is in the way");
+    }
+
+    #[test]
+    fn garbage_behind_cold_files_is_collected_before_the_disk_is_full() {
+        let count = |free| Gain::BUSY.given(free, 100).files_to_rewrite(&files(&[0, 0, 90]), 0, u64::MAX);
+        assert_eq!((count(50), count(20)), (0, 3));
     }
 
     #[test]

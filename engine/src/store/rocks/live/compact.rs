@@ -43,7 +43,8 @@ impl Live {
         for _ in 0..STEPS_MAX {
             let blobs = self.blob_files()?;
             // The other half is for flushes, and for the rewrites of other cores.
-            let room_bytes = files::space(&self.folder).map_or(0, |space| space.free / 2);
+            let Ok(space) = files::space(&self.folder) else { break };
+            let (gain, room_bytes) = (gain.given(space.free, space.total), space.free / 2);
             let count =
                 gain.files_to_rewrite(&blobs, self.figure("rocksdb.live-sst-files-size")?, room_bytes);
             if count == 0 {
