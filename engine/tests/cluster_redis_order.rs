@@ -187,6 +187,48 @@ fn writes_reach_the_log_in_their_order_and_share_entries() {
 }
 
 #[test]
+fn reads_between_writes_share_entries_whatever_their_length() {
+    let cluster = start(1, 1);
+    let [leader, other] = leader_and_other(&cluster);
+    let (mut wire, _) = Wire::connect(leader.binary, None).expect("the node is up");
+    let mut version = |key: &str| {
+        let get = Op::Get { key: key.to_owned().into(), consistency: ReadConsistency::Linearizable };
+        match wire.call(1, get) {
+            Ok(Answer::Value { value: Some(value), .. }) => value.version,
+            other => panic!("{key}: {other:?}"),
+        }
+    };
+    for node in [leader, other] {
+        let (mut client, long) = (Redis::connect(node.resp), "v".repeat(400_000));
+        client.ask_all(&["SET short 1", &format!("SET long {long}"), "DEL count"]);
+        let mixed: Vec<String> =
+            (0..500).flat_map(|key| [format!("SET key{key} 1"), "GET short".to_owned()]).collect();
+        crate::harness::until("the feature level of batches", std::time::Duration::from_secs(30), || {
+            assert!(ask_all(&mut client, &mixed).chunks(2).all(|pair| pair == [Value::OK, bulk("1")]));
+            let entries = version("key499") - version("key0");
+            if entries < 100 { Ok(()) } else { Err(format!("{entries} entries")) }
+        });
+        // The shard ends these batches early. Each command is executed once.
+        let replies = client.ask_all(&["INCR count", "GET long"].repeat(12));
+        assert!(
+            (1..).zip(replies.chunks(2)).all(|(count, pair)| pair == [Value::Integer(count), bulk(&long)])
+        );
+    }
+}
+
+#[test]
+fn a_pipeline_with_an_invalid_request_gets_its_replies() {
+    let cluster = start(1, 1);
+    let (mut client, long) = (Redis::connect(cluster.node(1).resp), "v".repeat(400_000));
+    client.ask(&format!("SET long {long}"));
+    client.stream.set_write_timeout(Some(std::time::Duration::from_secs(20))).expect("a socket");
+    let too_long = format!("SET other {}", "v".repeat(30_000_000));
+    client.send(&[vec!["GET long"; 40], vec![too_long.as_str()]].concat());
+    assert!((0..40).all(|_| client.read() == Some(bulk(&long))));
+    assert!(matches!(client.read(), Some(Value::Error(_))));
+}
+
+#[test]
 fn each_command_of_a_batch_gets_its_own_reply() {
     let cluster = start(1, 1);
     for node in leader_and_other(&cluster) {

@@ -197,6 +197,11 @@ impl Caller {
         self.account.as_ref().map(|account| account.name.as_str())
     }
 
+    /// True if the client has logged in with the credentials of a node.
+    pub fn is_node(&self) -> bool {
+        self.account.as_ref().is_some_and(|account| account.created.is_none())
+    }
+
     /// Returns the users of the node.
     pub fn guard(&self) -> &Guard {
         &self.guard
@@ -229,8 +234,11 @@ impl Caller {
         let mut checked = self.check(|user| user.check_op(op, database));
         let joins = matches!(op, Op::Cluster(ClusterOp::Join { .. }));
         // If no login is required, any client could give itself `manage`. So a join needs a node's credentials.
-        let is_node = || self.account.as_ref().is_some_and(|account| account.created.is_none());
-        if joins && self.guard.protection != Protection::None && !self.guard.requires_login() && !is_node() {
+        if joins
+            && self.guard.protection != Protection::None
+            && !self.guard.requires_login()
+            && !self.is_node()
+        {
             checked = Err(Denial::Join);
         }
         if let Some(action) = audit::action_of_op(op, shard) {

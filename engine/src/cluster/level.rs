@@ -10,7 +10,7 @@
 //! | 0 | the versions before there were levels |
 //! | 1 | replicas compare digests of their state |
 //! | 2 | the cluster map contains users |
-//! | 3 | replicas record the versions of removed values, for `WATCH`; mutations carry their level |
+//! | 3 | replicas record the versions of removed values, for `WATCH`; mutations carry their level; batches of a pipeline may end early |
 //!
 //! To change the meaning of anything that replicas execute, raise [`NEWEST`], add a constant and a line to the table,
 //! and execute entries of lower levels as before: the log still contains them, and leaders still write them until all
@@ -37,6 +37,9 @@ pub const USERS: Level = Level(2);
 
 /// Replicas record the versions of removed values, so that `WATCH` notices a key that was created and removed.
 pub const REMOVALS: Level = Level(3);
+
+/// A program for a pipeline may end before a command whose reply may not fit.
+pub const BATCHES: Level = REMOVALS;
 
 /// The level of a future version: it exists only in tests, for which `INCR` adds 2 since then. Nodes support it if
 /// `cluster.level_max` names it, and the feature `mutations` is compiled in.

@@ -72,6 +72,7 @@ struct Holder {
     bytes: AtomicUsize,
     changed_at: Mutex<Instant>,
     is_anonymous: AtomicBool,
+    is_node: AtomicBool,
     is_closed: AtomicBool,
     /// The task of the connection.
     waker: Mutex<Option<Waker>>,
@@ -101,7 +102,9 @@ impl ClientMemory {
             let is_stalled = now.saturating_duration_since(*lock(&holder.changed_at)) >= STALLED_AFTER;
             // Clients without a password must not displace the others. A login needs little memory.
             let goes_first = *bytes > SCARCE_BYTES_MAX && holder.is_anonymous.load(Ordering::Relaxed);
-            Reverse((goes_first, if is_stalled { bytes * STALLED_WEIGHT } else { *bytes }))
+            // The connection of another node carries the requests of many clients.
+            let is_client = !holder.is_node.load(Ordering::Relaxed) && *bytes > 0;
+            Reverse((goes_first, is_client, if is_stalled { bytes * STALLED_WEIGHT } else { *bytes }))
         });
         let mut count = 0;
         // Freeing a little more than necessary keeps this scan of all connections rare.
@@ -152,6 +155,7 @@ impl Budget {
             bytes: AtomicUsize::new(0),
             changed_at: Mutex::new(Instant::now()),
             is_anonymous: AtomicBool::new(false),
+            is_node: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             waker: Mutex::new(None),
         });
@@ -188,6 +192,11 @@ impl Account {
     /// Notes whether the client still has to log in.
     pub fn set_anonymous(&self, is_anonymous: bool) {
         self.holder.is_anonymous.store(is_anonymous, Ordering::Relaxed);
+    }
+
+    /// Notes that the client is another node, whose connection is closed last.
+    pub fn set_node(&self) {
+        self.holder.is_node.store(true, Ordering::Relaxed);
     }
 
     /// True if the connection should hold at most [`SCARCE_BYTES_MAX`], as far as it can choose.

@@ -176,6 +176,9 @@ impl Clients {
             return;
         }
         let memory = Rc::new(self.budget.open("binary", connection.socket().peer_address()));
+        if caller.is_node() {
+            memory.set_node();
+        }
         let id = ConnectionId(self.next_id.replace(self.next_id.get() + 1));
         let (reader, sender) = connection.split();
         let account = Rc::downgrade(&memory);

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use net::map::{META_SHARD, UserInfo};
 use net::protocol::{Access, AdminOp, Answer, ClusterOp, Op, ReadConsistency, Refusal};
 
-use super::gateway::{Gateway, Mode};
+use super::gateway::{Gateway, GatewayError, Mode};
 use super::{Driver, executor};
 use crate::access::users::{ADMIN, DEFAULT};
 use crate::config::Protection;
@@ -69,6 +69,16 @@ pub(super) fn unconfirmed() -> Refusal {
     let why = "this node does not know whether its users are current: it is starting, has no contact to the other nodes, \
                or was removed from the cluster; try again, or use another node";
     Refusal::Unavailable { why: why.to_owned() }
+}
+
+impl GatewayError {
+    /// True if the request was not executed, and another one for the same shard would probably wait and fail too.
+    pub(crate) fn follows_a_wait(&self) -> bool {
+        match self {
+            GatewayError::Refused(refusal) => *refusal == unconfirmed(),
+            other => matches!(other, GatewayError::TimedOut { .. }),
+        }
+    }
 }
 
 /// True if a request that `before` allows may not be allowed by `after`. The built-in users exist without an entry.

@@ -37,6 +37,8 @@ const READS_MAX: u64 = 8;
 /// Limit on the bytes of a program's replies, as a multiple of the value size limit. A frame has room for two
 /// such values.
 const REPLIES_MAX: usize = 2;
+/// Room that the reply of one command of a batch needs in addition to one value.
+const BATCH_MARGIN_BYTES: usize = 512;
 
 /// Limit on the bytes that the commands of a program read and process together; takes some tenths of a
 /// second.
@@ -415,6 +417,9 @@ pub(super) struct Context<'m> {
 
 /// Executes a whole program. Does nothing if a watched key has changed or a key lies outside of the shard's
 /// slots.
+///
+/// A program that begins with `RINGKV.BATCH` is a part of a pipeline, not a transaction. It ends early if the reply of its next
+/// command may not fit, and its sender passes the rest again. At least one command after the mark is executed.
 pub(super) fn execute<'a>(
     context: Context<'_>,
     overlay: &mut Overlay<'a>,
@@ -437,14 +442,25 @@ pub(super) fn execute<'a>(
         return Ok(Outcome::Executed(None));
     }
     let mut replies = Replies::new(value_bytes_max);
-    for (namespace, args) in program.commands() {
+    let (mut is_batch, mut reply_bytes) = (false, 0_usize);
+    for (position, (namespace, args)) in program.commands().enumerate() {
         let args: Vec<Bytes> = args.into_iter().map(|arg| entry.payload.slice_ref(arg)).collect();
+        if position == 0 {
+            is_batch =
+                program.level >= level::BATCHES && args.first().is_some_and(|name| name == "RINGKV.BATCH");
+        } else if is_batch && position > 1 && reply_bytes + BATCH_MARGIN_BYTES > value_bytes_max {
+            break;
+        }
         let reply = if keys.writes_left == 0 {
             let max = u64_of(value_bytes_max).saturating_mul(WRITES_MAX);
             Value::error(format!("OOM a transaction may write at most {max} bytes"))
         } else {
             run_command(&mut keys, namespace, &args)?
         };
+        // Replicas that keep no replies must end at the same command.
+        if is_batch {
+            reply_bytes = reply_bytes.saturating_add(payload_bytes(&reply));
+        }
         if entry.want_outcome {
             replies.push(&reply);
         }

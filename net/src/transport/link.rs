@@ -132,13 +132,17 @@ pub(super) fn detect_silence(stream: &impl AsRawFd, silence_max: Duration) -> io
     options.into_iter().try_for_each(|(level, option, value)| set_option(stream, level, option, &value))
 }
 
+/// Time for which a client may take none of its replies.
+#[cfg(feature = "glommio")]
+const CLIENT_PAUSE_MAX_MS: libc::c_int = 600_000;
+
 /// Changes the options of [`detect_silence`] for the server's end of a client connection.
 #[cfg(feature = "glommio")]
 pub(super) fn tune_for_client(stream: &impl AsRawFd) -> io::Result<()> {
     const UNSENT_BYTES_MAX: libc::c_int = 128 << 10;
-    const NO_TIMEOUT: libc::c_int = 0;
-    // This timeout also runs while a live client does not read. The probes still detect a host that is gone.
-    set_option(stream, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, &NO_TIMEOUT)?;
+    // This timeout also runs while a live client does not read, so it is long. The probes find a host that is gone
+    // sooner, but only if no replies wait for it.
+    set_option(stream, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, &CLIENT_PAUSE_MAX_MS)?;
     // Otherwise the kernel keeps megabytes for each slow reader, and charges them to the node's container.
     set_option(stream, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, &UNSENT_BYTES_MAX)
 }

@@ -7,6 +7,7 @@
 //! **Each command gets the same reply as on its own.** In a program, large replies or writes of one command could
 //! make a later one fail. So a batch with writes stays far below the limits of a program, and contains no command
 //! whose cost has no known limit. A batch of reads needs no such care, because reads that fail can be sent again.
+//! A *marked* batch may contain many commands that return a value: the shard ends it before the first reply that may not fit.
 
 use bytes::Bytes;
 use net::protocol::{Access, Mutation, Op, Program, ProgramCommand, ReadConsistency, WriteConsistency};
@@ -42,21 +43,47 @@ pub struct Longest {
 /// Returns how many of the first `calls` may be sent as one request; at least one. A batch without writes has at
 /// most `reads_max` commands.
 pub fn count<'a>(calls: impl Iterator<Item = &'a Call> + Clone, longest: Longest, reads_max: usize) -> usize {
-    match count_to_last_write(calls.clone(), longest) {
+    match count_to_last_write(calls.clone(), longest, false) {
         0 => count_reads(calls.take(reads_max.min(COMMANDS_MAX)), longest).max(1),
         count => count,
     }
 }
 
+/// Returns how many of the first `calls` may be sent as one batch with writes after [`mark`].
+pub fn count_marked<'a>(calls: impl Iterator<Item = &'a Call>, longest: Longest) -> usize {
+    count_to_last_write(calls, longest, true)
+}
+
+/// Lets the shard end a merged batch early. Its replies begin with one for the mark.
+pub fn mark(batch: &mut Op) {
+    let Op::Execute { program, .. } = batch else {
+        unreachable!("a batch of puts and deletes needs no mark")
+    };
+    let ProgramCommand { namespace, args } = &program.commands[0];
+    let key = table::lookup(&args[0]).and_then(|spec| table::keys(spec, args).ok()?.next());
+    let args =
+        vec![Bytes::from_static(b"RINGKV.BATCH"), key.expect("a command of a batch has a key").clone()];
+    program.commands.insert(0, ProgramCommand { namespace: *namespace, args });
+}
+
 /// Returns the length of the longest batch that ends with a write. Reads behind it need not go through the log.
-fn count_to_last_write<'a>(calls: impl Iterator<Item = &'a Call>, longest: Longest) -> usize {
+fn count_to_last_write<'a>(
+    calls: impl Iterator<Item = &'a Call>,
+    longest: Longest,
+    is_marked: bool,
+) -> usize {
     let (mut total, mut previous, mut count) = (Cost::default(), None, 0);
     for call in calls {
-        let Some(sum) = Cost::of(call, previous, longest).and_then(|cost| total.and(cost, longest)) else {
+        let Some(mut cost) = Cost::of(call, previous, longest) else { break };
+        // Before each command of a marked batch, the shard checks that there is room for one value.
+        if is_marked && cost.reply_bytes <= SHORT_REPLY_BYTES + longest.value_bytes {
+            cost.reply_bytes = 0;
+        } else if is_marked {
             break;
-        };
+        }
+        let Some(sum) = total.and(cost, longest) else { break };
         (total, previous) = (sum, Some(call));
-        if call.touches.write {
+        if call.touches.write && (total.is_program || !is_marked) {
             count = total.commands;
         }
     }

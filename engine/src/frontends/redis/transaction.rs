@@ -326,7 +326,7 @@ fn detached(arg: &[u8]) -> Bytes {
 }
 
 /// True if all nodes can tell whether an absent key was written and removed again.
-fn records_removals(node: &dyn Node) -> bool {
+pub(super) fn records_removals(node: &dyn Node) -> bool {
     // The answer is kept, because the map is copied for each look at it.
     let known = &node.registry().records_removals;
     if !known.load(Ordering::Relaxed) && node.map().level >= level::REMOVALS {

@@ -16,6 +16,7 @@ commands! {
     "copy" => copy,
     "object|encoding" | "object|refcount" | "object|idletime" | "object|freq" => object,
     "object|help" => help,
+    "ringkv.batch" => batch,
     "ringkv.version" | "ringkv.watch" => version,
 }
 
@@ -167,6 +168,11 @@ pub fn object_help() -> Value {
         "    Prints this help.",
     ];
     Value::Array(lines.into_iter().map(|line| Value::Simple(line.into())).collect())
+}
+
+/// RINGKV.BATCH: does nothing itself. It marks a program: see `machine::program::execute`.
+fn batch<K: Keyspace>(_: &mut Context<'_, K>) -> Outcome<K> {
+    Ok(Value::OK)
 }
 
 /// RINGKV.VERSION and RINGKV.WATCH: return the version of a key, which WATCH remembers. For an absent key, the first

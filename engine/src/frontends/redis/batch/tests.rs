@@ -140,3 +140,14 @@ fn commands_without_a_known_cost_join_no_writes() {
         assert_eq!(first(&[delete(), program(line), delete()]), 1, "{line}");
     }
 }
+
+#[test]
+fn a_marked_batch_takes_many_reads_between_writes() {
+    let mixed: Vec<Call> = (0..10).flat_map(|_| [get("j"), put("1", None)]).collect();
+    assert_eq!((first(&mixed), count_marked(mixed.iter(), LONGEST)), (2, 20));
+    let mut merged = merge(mixed[..2].iter());
+    mark(&mut merged);
+    assert_eq!(lines(merged), ["RINGKV.BATCH j", "GET j", "SET k 1"]);
+    assert_eq!(count_marked([put("1", None), delete()].iter(), LONGEST), 0, "a plain write has no mark");
+    assert_eq!(count_marked([get("j"), delete(), program("MGET a b"), delete()].iter(), LONGEST), 2);
+}

@@ -160,7 +160,8 @@ impl Connection {
         if waited_for_room && (has_collected || has_sent) {
             cx.waker().wake_by_ref();
         }
-        if self.output_room() == 0 && self.phase == Phase::Open && self.session.is_authenticated() {
+        let may_send_more = matches!(self.phase, Phase::Open | Phase::Closing);
+        if self.output_room() == 0 && may_send_more && self.session.is_authenticated() {
             self.read_ahead(cx);
         }
         self.account(commands);

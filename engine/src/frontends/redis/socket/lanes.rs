@@ -18,6 +18,7 @@ use net::protocol::{Answer, Op, Refusal};
 use super::RedisServer;
 use super::answers::{Answered, answered, each, failed, unexpected};
 use crate::driver::gateway::{self, GatewayError, Mode};
+use crate::frontends::redis::transaction::records_removals;
 use crate::frontends::redis::{Call, batch};
 use crate::width::u64_of;
 
@@ -55,6 +56,8 @@ struct Sent {
     call: gateway::Call,
     /// Number of calls in the request.
     count: usize,
+    /// True if the shard may end the batch early.
+    is_marked: bool,
     /// Number of calls that were in the lane when the request was sent.
     waiting: usize,
     expected_bytes: usize,
@@ -135,8 +138,9 @@ impl Lanes {
                 let reply_bytes = replies.read_bytes.unwrap_or(UNKNOWN_REPLY_BYTES).max(1);
                 let is_tried_alone = lane.is_likely_in_memory(server);
                 let reads_max = left.min(BATCH_REPLY_BYTES_MAX) / reply_bytes;
-                let count = if is_tried_alone { 1 } else { lane.count(server, reads_max) };
-                lane.send(server, *mode, count, reply_bytes);
+                let (count, is_marked) =
+                    if is_tried_alone { (1, false) } else { lane.count(server, reads_max) };
+                lane.send(server, *mode, count, is_marked, reply_bytes);
                 lane.receive(cx, server, replies);
                 lane.has_missed = is_tried_alone && lane.sent.is_some();
                 expected += expected_of(lane);
@@ -186,57 +190,82 @@ impl Lane {
             && server.gateway.is_local(call.shard)
     }
 
-    /// Returns the number of calls for the next request.
-    fn count(&self, server: &RedisServer, reads_max: usize) -> usize {
+    /// Returns the number of calls for the next request, and whether their batch must be marked.
+    fn count(&self, server: &RedisServer, reads_max: usize) -> (usize, bool) {
         if self.alone > 0 || self.queue.len() == 1 {
-            return 1;
+            return (1, false);
         }
         let shard = self.queue[0].1.shard;
         let calls = self.queue.iter().map(|(_, call)| call).take_while(|call| call.shard == shard);
-        batch::count(calls, server.longest, reads_max)
+        let plain = batch::count(calls.clone(), server.longest, reads_max);
+        // Reads at the start need not go through the log if the shard answers them in a request of their own.
+        if plain == self.queue.len() || !self.queue.range(..plain).any(|(_, call)| call.touches.write) {
+            return (plain, false);
+        }
+        match batch::count_marked(calls, server.longest) {
+            // `level::BATCHES` is the level of recorded removals.
+            marked if marked > plain && records_removals(server) => (marked, true),
+            _ => (plain, false),
+        }
     }
 
     /// Sends the first `count` calls as one request. Each read is expected to return `reply_bytes`.
-    fn send(&mut self, server: &RedisServer, mode: Mode, count: usize, reply_bytes: usize) {
-        let op = match count {
+    fn send(&mut self, server: &RedisServer, mode: Mode, count: usize, is_marked: bool, reply_bytes: usize) {
+        let mut op = match count {
             // Only the calls of a batch are ever sent again.
             1 => std::mem::replace(&mut self.queue[0].1.op, Op::Status),
             _ => batch::merge(self.queue.range(..count).map(|(_, call)| call)),
         };
+        if is_marked {
+            batch::mark(&mut op);
+        }
         let reads = self.queue.range(..count).filter(|(_, call)| !call.touches.write).count();
         let (_, first) = &self.queue[0];
         let call = server.gateway.call(mode, first.namespace, first.shard, op);
-        self.sent =
-            Some(Sent { call, count, waiting: self.queue.len(), expected_bytes: reads * reply_bytes });
+        self.sent = Some(Sent {
+            call,
+            count,
+            is_marked,
+            waiting: self.queue.len(),
+            expected_bytes: reads * reply_bytes,
+        });
     }
 
     /// Handles the answer to the request in flight, if it has arrived.
     fn receive(&mut self, cx: &mut Context<'_>, server: &RedisServer, replies: &mut Replies) {
         let Some(sent) = &mut self.sent else { return };
         let Poll::Ready(result) = Pin::new(&mut sent.call).poll(cx) else { return };
-        let (count, waiting) = (sent.count, sent.waiting);
+        let (count, is_marked, waiting) = (sent.count, sent.is_marked, sent.waiting);
         self.sent = None;
         match result {
             Ok(answer) if count == 1 => self.answer(replies, |call| answered(call.shape, answer)),
-            Ok(answer) => self.answer_batch(replies, count, answer),
+            Ok(answer) => self.answer_batch(replies, count, is_marked, answer),
+            // The calls behind the request have waited just as long. Each batch must not wait again.
+            Err(error) if error.follows_a_wait() => self.fail(replies, waiting, &error, server),
             // Nothing was executed, and the reason may concern only some of the calls: a key that is too long,
             // a full disk, a split.
             Err(GatewayError::Refused(refusal)) if count > 1 && !matches!(refusal, Refusal::Busy { .. }) => {
                 self.alone = count;
             }
-            Err(error) => {
-                // The calls behind the request have waited just as long. Each batch must not wait again.
-                let count = if matches!(error, GatewayError::TimedOut { .. }) { waiting } else { count };
-                for _ in 0..count {
-                    self.answer(replies, |call| Answered::Value(failed(&error, call.slot, server)));
-                }
-            }
+            Err(error) => self.fail(replies, count, &error, server),
         }
     }
 
-    fn answer_batch(&mut self, replies: &mut Replies, count: usize, answer: Answer) {
+    /// Ends the first `count` calls with an error.
+    fn fail(&mut self, replies: &mut Replies, count: usize, error: &GatewayError, server: &RedisServer) {
+        for _ in 0..count {
+            self.answer(replies, |call| Answered::Value(failed(error, call.slot, server)));
+        }
+    }
+
+    fn answer_batch(&mut self, replies: &mut Replies, mut count: usize, is_marked: bool, answer: Answer) {
         let only_reads = self.queue.range(..count).all(|(_, call)| !call.touches.write);
         let mut each = each(answer);
+        // The calls without a reply were not executed, and begin the next request.
+        if is_marked && each.len() > 1 {
+            each.pop_front();
+            count = count.min(each.len());
+        }
         for position in 0..count {
             let reply = each.pop_front().unwrap_or_else(|| Answered::Value(unexpected()));
             // Earlier reads may have used up the limits of the program. This one begins the next request.

@@ -85,6 +85,8 @@ impl Connection {
             match self.stream.poll_read(cx, &mut pool[..]) {
                 // `receive` finds the end of the stream again, behind these data.
                 Poll::Pending | Poll::Ready(Ok(0)) => return,
+                // Nothing more is executed, but the client reads its replies only when it has sent everything.
+                Poll::Ready(Ok(_)) if self.phase == Phase::Closing => {}
                 Poll::Ready(Ok(count)) => self.ahead.append(count, |it| it.extend_from_slice(&pool[..count])),
                 Poll::Ready(Err(_)) => return self.phase = Phase::Broken,
             }
