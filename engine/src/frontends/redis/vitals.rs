@@ -3,7 +3,7 @@
 //!
 //! Proxies check a Redis port with `PING` or `INFO replication`, but many clients also send these when they connect, and
 //! give up at an error. Their commands would wait for the end of an election. So the node counts as down only when it has
-//! not been ready for [`GRACE`].
+//! not been ready for `GRACE`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
