@@ -12,7 +12,7 @@
 //! protected: that needs TLS.
 //!
 //! A byte order mark and blanks around the secret are not part of it, but were in earlier releases. So a client marks its
-//! nonce with [`TRIMS`]; a server uses its secret as it was saved for all other clients, and a client accepts both forms.
+//! nonce with `TRIMS`; a server uses its secret as it was saved for all other clients, and a client accepts both forms.
 
 use std::path::Path;
 
