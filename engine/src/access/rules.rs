@@ -129,9 +129,13 @@ impl User {
 
     /// True if a client can log in with this password. The comparison takes constant time.
     pub fn accepts(&self, password: &[u8]) -> bool {
-        let given = hash_of(password);
-        let is_known =
-            self.passwords.iter().fold(false, |found, hash| found | bool::from(hash.ct_eq(&given)));
+        // Clients of earlier releases take the byte order mark of a password file as part of the password, both when they
+        // set it and when they log in.
+        let mark = "\u{feff}".as_bytes();
+        let plain = password.strip_prefix(mark).unwrap_or(password);
+        let given = [hash_of(plain), hash_of(&[mark, plain].concat())];
+        let pairs = self.passwords.iter().flat_map(|hash| given.iter().map(move |given| hash.ct_eq(given)));
+        let is_known = pairs.fold(false, |found, is_equal| found | bool::from(is_equal));
         self.is_enabled && (self.no_password || is_known)
     }
 

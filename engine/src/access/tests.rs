@@ -150,3 +150,12 @@ fn the_fuzzing_corpus_passes() {
         credentials_target::credentials(&std::fs::read(entry.unwrap().path()).unwrap());
     }
 }
+
+#[test]
+fn a_byte_order_mark_is_not_part_of_a_password() {
+    for stored in ["secret", "\u{feff}secret"] {
+        let user = User::parse(&format!("on >{stored}")).unwrap();
+        assert!(user.accepts(b"secret") && user.accepts("\u{feff}secret".as_bytes()), "{stored:?}");
+        assert!(!user.accepts("\u{feff}".as_bytes()) && !user.accepts("secret\u{feff}".as_bytes()));
+    }
+}
