@@ -43,6 +43,8 @@ pub(super) fn find(typed: &Path, base: &Path, working: &Path) -> Result<Found, S
         (false, true) => true,
         // An empty directory was made for the node: it may be a volume, or have been emptied.
         (false, false) if is_in_home || !literal.exists() => false,
+        // `.` always exists in both places. Only an empty working directory can have been made for the node.
+        (false, false) if is_empty(&literal) && !is_empty(&meant) => true,
         (false, false) if meant.exists() => return ambiguous(&literal, "and both exist"),
         (false, false) => true,
     };
@@ -78,6 +80,12 @@ pub(super) fn find(typed: &Path, base: &Path, working: &Path) -> Result<Found, S
 /// True if a node has used the directory.
 fn has_data(dir: &Path) -> bool {
     ["LOCK", "IDENTITY", "core-0"].iter().any(|name| dir.join(name).exists())
+}
+
+/// True if the directory exists, and contains no more than a new file system does.
+fn is_empty(dir: &Path) -> bool {
+    dir.read_dir()
+        .is_ok_and(|mut entries| entries.all(|it| it.is_ok_and(|it| it.file_name() == "lost+found")))
 }
 
 #[cfg(test)]
@@ -118,10 +126,18 @@ mod tests {
     }
 
     #[test]
+    fn a_dot_means_an_empty_working_directory() {
+        for dirs in [&["etc/node/certificates"][..], &["etc/node/certificates", "work/lost+found"]] {
+            assert_eq!(choice(".", dirs), Ok(("work".to_owned(), true)), "{dirs:?}");
+        }
+    }
+
+    #[test]
     fn doubt_is_an_error() {
-        let cases: [(&str, &[&str], &str); 4] = [
+        let cases: [(&str, &[&str], &str); 5] = [
             ("d", &["work/d/core-0", "etc/node/d/core-0"], "both have data"),
-            (".", &[], "both exist"),
+            ("d", &["work/d", "etc/node/d"], "both exist"),
+            (".", &["etc/node/certificates", "work/other"], "both exist"),
             ("d", &["etc/d/core-0"], "etc/d, which has data"),
             ("$HOME/d", &[], "variable"),
         ];
