@@ -83,8 +83,13 @@ pub(super) fn keyspace_task(args: &[Bytes], on_cluster_port: bool, node: &dyn No
     })
 }
 
+/// Appends the section about keys, given the number of keys in each namespace.
+pub fn keyspace(text: String, counts: &[u64]) -> Value {
+    keyspace_of(text, &counts.iter().map(|keys| Census::new(*keys, 0, 0)).collect::<Vec<_>>())
+}
+
 /// Appends the section about keys, given the census of each database.
-pub fn keyspace(mut text: String, counts: &[Census]) -> Value {
+pub(super) fn keyspace_of(mut text: String, counts: &[Census]) -> Value {
     text.push_str("# Keyspace\r\n");
     for (namespace, census) in counts.iter().enumerate().filter(|(_, census)| census.keys > 0) {
         let (keys, expires, ttl_ms) = (census.keys, census.expires, census.average_ttl_ms());

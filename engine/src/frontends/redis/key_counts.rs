@@ -17,8 +17,10 @@ const PAUSE_FACTOR: u32 = 50;
 /// Pause between two checks whether a count has ended.
 pub const CHECK_PAUSE: Duration = Duration::from_millis(1);
 
-/// The keys of each database.
-pub type Keys = [Census; NAMESPACES as usize];
+/// Number of keys, by namespace.
+pub type Keys = [u64; NAMESPACES as usize];
+/// The census of each database.
+pub type Censuses = [Census; NAMESPACES as usize];
 
 /// The counts of a node. All cores share them.
 #[derive(Debug, Default)]
@@ -27,7 +29,7 @@ pub struct KeyCounts(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     /// Result of the last successful count.
-    keys: Option<Keys>,
+    keys: Option<Censuses>,
     /// The last count, even if it failed.
     last: Option<Count>,
     /// Start of the count in progress.
@@ -41,7 +43,7 @@ struct Count {
 }
 
 impl KeyCounts {
-    /// Returns true if the caller must start a count, and then call [`KeyCounts::end`].
+    /// Returns true if the caller must start a count, and then call [`KeyCounts::end_census`].
     pub fn begin(&self) -> bool {
         let mut state = self.state();
         let is_recent =
@@ -55,7 +57,7 @@ impl KeyCounts {
 
     /// Stores the result of a count; `None` if it failed. A count that failed after a long time is not repeated
     /// soon either: otherwise every `INFO` would start one while a shard does not answer.
-    pub fn end(&self, keys: Option<Keys>) {
+    pub fn end_census(&self, keys: Option<Censuses>) {
         let mut state = self.state();
         let took = state.begun.take().map_or(Duration::ZERO, |begun| begun.elapsed());
         state.last = Some(Count { ended: Instant::now(), took });
@@ -70,8 +72,18 @@ impl KeyCounts {
     }
 
     /// Returns the result of the last successful count; `None` before the first one has ended.
-    pub fn last(&self) -> Option<Keys> {
+    pub fn last_census(&self) -> Option<Censuses> {
         self.state().keys
+    }
+
+    /// Like [`KeyCounts::end_census`], for a count without expiry times.
+    pub fn end(&self, keys: Option<Keys>) {
+        self.end_census(keys.map(|keys| keys.map(|keys| Census::new(keys, 0, 0))));
+    }
+
+    /// Like [`KeyCounts::last_census`], without expiry times.
+    pub fn last(&self) -> Option<Keys> {
+        self.last_census().map(|all| all.map(|census| census.keys))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -84,7 +96,7 @@ mod tests {
     use super::*;
 
     fn some() -> Option<Keys> {
-        Some([Census::new(7, 2, 100); NAMESPACES as usize])
+        Some([7; NAMESPACES as usize])
     }
 
     #[test]

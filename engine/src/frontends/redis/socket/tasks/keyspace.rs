@@ -11,7 +11,7 @@ use net::slot::{SLOT_COUNT, slot_of};
 
 use super::{RedisServer, Tasks, failed};
 use crate::driver::gateway::GatewayError;
-use crate::frontends::redis::key_counts::{CHECK_PAUSE, KeyCounts, Keys};
+use crate::frontends::redis::key_counts::{CHECK_PAUSE, Censuses, KeyCounts};
 use crate::frontends::redis::{Node, info};
 use crate::machine::Census;
 use crate::machine::redis::NAMESPACES;
@@ -22,14 +22,15 @@ impl Tasks {
         let counts = self.key_counts();
         if counts.begin() {
             let tasks = self.clone();
-            glommio::spawn_local(async move { tasks.key_counts().end(tasks.count_all().await) }).detach();
+            glommio::spawn_local(async move { tasks.key_counts().end_census(tasks.count_all().await) })
+                .detach();
         }
         let begun = Instant::now();
         while counts.is_worth_waiting(begun.elapsed()) {
             glommio::timer::sleep(CHECK_PAUSE).await;
         }
-        let keys = counts.last().unwrap_or_else(|| self.estimate());
-        Ok(info::keyspace(text, &keys))
+        let keys = counts.last_census().unwrap_or_else(|| self.estimate());
+        Ok(info::keyspace_of(text, &keys))
     }
 
     /// Returns the namespaces that may have keys in the slots of a shard.
@@ -49,13 +50,13 @@ impl Tasks {
         if self.cluster { &registry.led_keys } else { &registry.all_keys }
     }
 
-    async fn count_all(&self) -> Option<Keys> {
+    async fn count_all(&self) -> Option<Censuses> {
         let count = |(shard, slots): (u32, SlotRange)| {
             let tasks = self.clone();
             glommio::spawn_local(async move { tasks.count_shard(shard, slots).await })
         };
         let counts: Vec<_> = self.shards().into_iter().map(count).collect();
-        let mut keys = Keys::default();
+        let mut keys = Censuses::default();
         for count in counts {
             match count.await {
                 Ok(found) => keys.iter_mut().zip(found).for_each(|(sum, census)| sum.add(census)),
@@ -66,8 +67,8 @@ impl Tasks {
         Some(keys)
     }
 
-    async fn count_shard(&self, shard: u32, slots: SlotRange) -> Result<Keys, GatewayError> {
-        let mut keys = Keys::default();
+    async fn count_shard(&self, shard: u32, slots: SlotRange) -> Result<Censuses, GatewayError> {
+        let mut keys = Censuses::default();
         for part in self.counted_parts(slots) {
             for (namespace, census) in self.census(shard, part, u64::MAX, ReadConsistency::Stale).await? {
                 if let Some(sum) = keys.get_mut(usize::from(namespace)) {
@@ -79,8 +80,8 @@ impl Tasks {
     }
 
     /// Counts with the requests that nodes of earlier versions know, which say nothing about expiry.
-    async fn count_keys_only(&self) -> Option<Keys> {
-        let mut keys = Keys::default();
+    async fn count_keys_only(&self) -> Option<Censuses> {
+        let mut keys = Censuses::default();
         for (namespace, census) in (0..).zip(&mut keys) {
             census.keys = self.size(namespace, ReadConsistency::Stale).await.ok()?;
         }
@@ -88,11 +89,11 @@ impl Tasks {
     }
 
     /// Returns the number of keys as estimated by the storage engines, which do not know the namespaces.
-    fn estimate(&self) -> Keys {
+    fn estimate(&self) -> Censuses {
         let (keys, slots) = self.keys_here();
         let asked =
             self.shards().iter().map(|(_, slots)| u64::from(slots.last - slots.first) + 1).sum::<u64>();
-        let mut estimate = Keys::default();
+        let mut estimate = Censuses::default();
         estimate[0].keys = keys * asked / u64::from(slots).max(1);
         estimate
     }
