@@ -150,19 +150,23 @@ fn a_read_follows_an_earlier_write_of_another_key() {
     }
 }
 
-#[test]
-fn writes_reach_the_log_in_their_order_and_share_entries() {
-    let cluster = start(1, 1);
-    let [leader, other] = leader_and_other(&cluster);
+/// Returns a function that reads the version of a key, which is the index of its log entry.
+fn versions_at(leader: &Node) -> impl FnMut(&str) -> u64 {
     let (mut wire, _) = Wire::connect(leader.binary, None).expect("the node is up");
-    // The version of a value is the index of its log entry.
-    let mut version = |key: &str| {
+    move |key: &str| {
         let get = Op::Get { key: key.to_owned().into(), consistency: ReadConsistency::Linearizable };
         match wire.call(1, get) {
             Ok(Answer::Value { value: Some(value), .. }) => value.version,
             other => panic!("{key}: {other:?}"),
         }
-    };
+    }
+}
+
+#[test]
+fn writes_reach_the_log_in_their_order_and_share_entries() {
+    let cluster = start(1, 1);
+    let [leader, other] = leader_and_other(&cluster);
+    let mut version = versions_at(leader);
     for node in [leader, other] {
         let mut client = Redis::connect(node.resp);
         client.ask_all(&["SET a 1", "SET b 1", "SET a 2"]);
@@ -190,20 +194,13 @@ fn writes_reach_the_log_in_their_order_and_share_entries() {
 fn reads_between_writes_share_entries_whatever_their_length() {
     let cluster = start(1, 1);
     let [leader, other] = leader_and_other(&cluster);
-    let (mut wire, _) = Wire::connect(leader.binary, None).expect("the node is up");
-    let mut version = |key: &str| {
-        let get = Op::Get { key: key.to_owned().into(), consistency: ReadConsistency::Linearizable };
-        match wire.call(1, get) {
-            Ok(Answer::Value { value: Some(value), .. }) => value.version,
-            other => panic!("{key}: {other:?}"),
-        }
-    };
+    let mut version = versions_at(leader);
     for node in [leader, other] {
         let (mut client, long) = (Redis::connect(node.resp), "v".repeat(400_000));
         client.ask_all(&["SET short 1", &format!("SET long {long}"), "DEL count"]);
         let mixed: Vec<String> =
             (0..500).flat_map(|key| [format!("SET key{key} 1"), "GET short".to_owned()]).collect();
-        crate::harness::until("the feature level of batches", std::time::Duration::from_secs(30), || {
+        until("the feature level of batches", SOON, || {
             assert!(ask_all(&mut client, &mixed).chunks(2).all(|pair| pair == [Value::OK, bulk("1")]));
             let entries = version("key499") - version("key0");
             if entries < 100 { Ok(()) } else { Err(format!("{entries} entries")) }

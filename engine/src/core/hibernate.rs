@@ -106,7 +106,7 @@ impl Core {
         for shard in self.shards.matching(hibernates_under) {
             self.shards.wake(shard, self.now);
             // The leader has been silent for an election timeout already. Without these ticks, a hibernating group would
-            // need twice as long to replace it as one that is awake.
+            // need twice as long as an active group to elect another leader.
             let raft = &mut self.shards.replica_mut(shard).raft;
             (1..self.config.raft.election_ticks).for_each(|_| raft.tick(self.now));
         }

@@ -3,10 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use net::version::Level;
+
 use super::key_counts::KeyCounts;
+use super::session::Node;
 use super::vitals::Vitals;
 
 /// All Redis connections, and their total statistics.
@@ -28,8 +31,8 @@ pub struct Registry {
     pub led_keys: KeyCounts,
     /// The health and the load of the node.
     pub vitals: Vitals,
-    /// True once the cluster map was seen at a level at which shards record removals. Levels never fall.
-    pub(super) records_removals: AtomicBool,
+    /// The highest feature level that the cluster map was seen at. Levels never fall.
+    level: AtomicU16,
     /// Number of error replies since then, by the first word of the error.
     errors: Mutex<BTreeMap<String, u64>>,
 }
@@ -87,6 +90,14 @@ pub struct Detail {
 }
 
 impl Registry {
+    /// True if the cluster has reached a feature level. The answer is kept, because the map is copied for each look at it.
+    pub(super) fn has_level(&self, node: &dyn Node, level: Level) -> bool {
+        if self.level.load(Ordering::Relaxed) < level.0 {
+            self.level.fetch_max(node.map().level.0, Ordering::Relaxed);
+        }
+        self.level.load(Ordering::Relaxed) >= level.0
+    }
+
     /// Adds a connection.
     pub fn enter(&self, peer: String, local: String, fd: i32, now_ms: u64) -> Arc<Row> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed) + 1;

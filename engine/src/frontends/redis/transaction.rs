@@ -2,8 +2,6 @@
 //! versions of the watched keys. If the configuration allows it, a transaction over several shards becomes one
 //! program for each of them.
 
-use std::sync::atomic::Ordering;
-
 use bytes::Bytes;
 use net::protocol::{PROGRAM_ARGS_MAX, ProgramCommand, Watched};
 use net::resp::Value;
@@ -115,7 +113,11 @@ impl Session {
         if keys.is_empty() {
             return Action::Reply(Value::OK);
         }
-        let name: &[u8] = if records_removals(node) { b"RINGKV.WATCH" } else { b"RINGKV.VERSION" };
+        let name: &[u8] = if node.registry().has_level(node, level::REMOVALS) {
+            b"RINGKV.WATCH"
+        } else {
+            b"RINGKV.VERSION"
+        };
         let calls = keys.iter().map(|key| {
             let commands =
                 vec![ProgramCommand { namespace, args: vec![Bytes::from_static(name), key.clone()] }];
@@ -323,16 +325,6 @@ fn memory_of(reply: &Value) -> usize {
 /// data of other connections.
 fn detached(arg: &[u8]) -> Bytes {
     Bytes::copy_from_slice(arg)
-}
-
-/// True if all nodes can tell whether an absent key was written and removed again.
-pub(super) fn records_removals(node: &dyn Node) -> bool {
-    // The answer is kept, because the map is copied for each look at it.
-    let known = &node.registry().records_removals;
-    if !known.load(Ordering::Relaxed) && node.map().level >= level::REMOVALS {
-        known.store(true, Ordering::Relaxed);
-    }
-    known.load(Ordering::Relaxed)
 }
 
 /// Returns the namespace of a valid `SELECT`.

@@ -17,9 +17,9 @@ use net::protocol::{Answer, Op, Refusal};
 
 use super::RedisServer;
 use super::answers::{Answered, answered, each, failed, unexpected};
+use crate::cluster::level;
 use crate::driver::gateway::{self, GatewayError, Mode};
-use crate::frontends::redis::transaction::records_removals;
-use crate::frontends::redis::{Call, batch};
+use crate::frontends::redis::{Call, Node, batch};
 use crate::width::u64_of;
 
 /// Limit on the expected replies of one batch of reads.
@@ -203,8 +203,7 @@ impl Lane {
             return (plain, false);
         }
         match batch::count_marked(calls, server.longest) {
-            // `level::BATCHES` is the level of recorded removals.
-            marked if marked > plain && records_removals(server) => (marked, true),
+            marked if marked > plain && server.registry().has_level(server, level::BATCHES) => (marked, true),
             _ => (plain, false),
         }
     }
