@@ -12,7 +12,7 @@ use net::resp::{Value, Version, encode};
 
 use crate::client::Http;
 use crate::cluster_overload::raise_open_files;
-use crate::harness::{Cluster, MIB, Node, Redis, Settings, Wire, until};
+use crate::harness::{Cluster, MIB, Node, Redis, Settings, Signal, Wire, until};
 
 const SOON: Duration = Duration::from_secs(60);
 const VALUE_BYTES: usize = 1 << 20;
@@ -294,28 +294,47 @@ fn cpu_ns(node: &Node) -> u64 {
     threads.flatten().filter_map(of_thread).sum()
 }
 
+/// Prints the CPU times as a benchmark. A unit test in `connection/receive.rs` counts the bytes that are copied.
 #[test]
-fn a_request_of_ten_times_the_size_takes_at_most_twelve_times_the_cpu_time() {
+fn requests_of_4_and_40_mib_are_stored() {
     let settings = Settings { cores: 1, engine: "memory", inflight_bytes_max: 64 * MIB, ..single() };
     let cluster = Cluster::start(settings);
     let node = cluster.node(1);
     let mut stream = connect(node.resp);
-    let mut cost = |mib: usize| {
+    let mut cost_ms = |mib: usize| {
         let pairs = (0..mib << 10).flat_map(|key| [bulk(key.to_string().as_bytes()), bulk(&[b'v'; 1 << 10])]);
         let request = encoded(&Value::Array(std::iter::once(bulk(b"MSET")).chain(pairs).collect()));
         let before = cpu_ns(node);
         stream.write_all(&request).expect("the node reads");
         expect(&mut stream, b"+OK\r\n");
-        cpu_ns(node) - before
+        (cpu_ns(node) - before) / 1_000_000
     };
-    // Background work and other processes disturb single measurements.
-    let mut costs = Vec::new();
-    let is_linear = (0..5).any(|_| {
-        let short = (0..10).map(|_| cost(4)).sum::<u64>() / 10;
-        let long = cost(40);
-        costs.push((short / 1_000_000, long / 1_000_000));
-        long <= 12 * short
-    });
-    println!("milliseconds for 4 MiB and for 40 MiB: {costs:?}");
-    assert!(is_linear, "milliseconds for 4 MiB and for 40 MiB: {costs:?}");
+    let costs: Vec<_> = (0..5).map(|_| ((0..10).map(|_| cost_ms(4)).sum::<u64>(), cost_ms(40))).collect();
+    println!("milliseconds of CPU time for ten times 4 MiB, and for 40 MiB: {costs:?}");
+    let replies = Redis::connect(node.resp).ask_all(&["DBSIZE", "STRLEN 40959"]);
+    assert_eq!(replies, [Value::Integer(40 << 10), Value::Integer(1 << 10)]);
+}
+
+#[test]
+fn commands_that_wait_for_a_leader_keep_no_receive_buffers() {
+    let cluster = Cluster::start(Settings { nodes: 3, cores: 1, ..single() });
+    (2..=3).for_each(|id| cluster.node(id).signal(Signal::Stop));
+    let node = cluster.node(1);
+    let (mut busy, value) = (connect(node.resp), vec![b'v'; 50 << 10]);
+    let mut waiting: Vec<TcpStream> = (0..10).map(|_| connect(node.resp)).collect();
+    let before = node.resident_bytes();
+    for number in 0..2_000 {
+        let stream = &mut waiting[number % 10];
+        stream
+            .set_nodelay(true)
+            .and_then(|()| stream.write_all(&command(&[b"SET", b"k", b"v"])))
+            .expect("it reads");
+        // This uses up the rest of the buffer that all connections share.
+        busy.write_all(&command(&[b"ECHO", &value])).expect("the node reads");
+        expect(&mut busy, &encoded(&bulk(&value)));
+    }
+    let grown = node.resident_bytes().saturating_sub(before) / MIB;
+    assert!(grown < 32, "2,000 short commands take {grown} MiB");
+    let read = waiting[0].set_nonblocking(true).and_then(|()| waiting[0].read(&mut [0]));
+    assert!(read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock), "the commands did not wait");
 }

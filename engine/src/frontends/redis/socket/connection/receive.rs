@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use glommio::timer::Timer;
 use net::credentials::tls;
+use net::resp::RequestDecoder;
 use net::transport::Socket;
 
 use super::{Connection, Phase, Queue, READ_BYTES_MIN, ROUNDS_MAX};
@@ -115,25 +116,23 @@ impl Connection {
             && count > 0
         {
             pool[..held].copy_from_slice(&self.input);
-            self.input = pool.split_to(held + count);
-            self.input_bytes = POOL_BYTES;
+            // Commands refer to their buffer. While they pile up, each could keep another one in memory.
+            if held + count < READ_BYTES_MIN && !self.under_way.is_empty() {
+                self.input = BytesMut::from(&pool[..held + count]);
+                self.input_bytes = held + count;
+            } else {
+                self.input = pool.split_to(held + count);
+                self.input_bytes = POOL_BYTES;
+            }
         }
         received
     }
 
-    /// Receives a long request into buffers of its own. They grow with the data that have arrived, whatever length
-    /// was announced. Only an incomplete argument is copied to the next buffer, which then doubles, so the time is
-    /// linear.
+    /// Receives a long request into buffers of its own.
     fn receive_into_own(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.input.capacity() == self.input.len() {
-            self.decoder.take_arguments(&mut self.input, self.input_bytes);
-            let held = self.input.len();
-            let least = (held + self.decoder.memory_bytes()).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-            let missing = self.decoder.missing_bytes(&self.input);
-            let mut own = BytesMut::with_capacity(held + missing.min(held).max(least));
-            own.extend_from_slice(&self.input);
-            self.input_bytes = own.capacity();
-            self.input = own;
+            self.input = next_buffer(&mut self.decoder, &mut self.input, self.input_bytes);
+            self.input_bytes = self.input.capacity();
         }
         let held = self.input.len();
         self.input.resize(self.input.capacity().min(held + READ_BYTES_MAX), 0);
@@ -142,6 +141,17 @@ impl Connection {
         self.input.truncate(held + count);
         received
     }
+}
+
+/// Returns the buffer that follows a full one of `memory_bytes`. Buffers grow with the data that have arrived, whatever length
+/// was announced. Only an incomplete argument is copied to the next buffer, which then doubles, so the time is linear.
+fn next_buffer(decoder: &mut RequestDecoder, full: &mut BytesMut, memory_bytes: usize) -> BytesMut {
+    decoder.take_arguments(full, memory_bytes);
+    let held = full.len();
+    let least = (held + decoder.memory_bytes()).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+    let mut next = BytesMut::with_capacity(held + decoder.missing_bytes(full).min(held).max(least));
+    next.extend_from_slice(full);
+    next
 }
 
 /// Returns the next data of the client: first those that were read ahead.
@@ -158,4 +168,44 @@ fn read(
     room[..count].copy_from_slice(&ahead.front()[..count]);
     ahead.advance(count);
     Poll::Ready(Ok(count))
+}
+
+#[cfg(test)]
+mod tests {
+    use net::resp::DecoderLimits;
+
+    use super::*;
+
+    /// Receives a request of `count` arguments, and returns the bytes that were copied from buffer to buffer.
+    fn copied_bytes(count: usize, arg_bytes: usize) -> usize {
+        let arg = format!("${arg_bytes}\r\n{}\r\n", "v".repeat(arg_bytes));
+        let request = format!("*{count}\r\n{}", arg.repeat(count));
+        let (mut decoder, mut input) = (RequestDecoder::new(DecoderLimits::default()), BytesMut::new());
+        let (mut rest, mut copied) = (request.as_bytes(), 0);
+        loop {
+            let memory_bytes = input.len();
+            input = next_buffer(&mut decoder, &mut input, memory_bytes);
+            copied += input.len();
+            let (arrived, later) = rest.split_at(rest.len().min(input.capacity() - input.len()));
+            input.extend_from_slice(arrived);
+            rest = later;
+            if let Some(args) = decoder.decode(&mut input).unwrap() {
+                assert!(args.len() == count && args.iter().all(|arg| arg.len() == arg_bytes));
+                return copied;
+            }
+        }
+    }
+
+    #[test]
+    fn a_long_request_is_copied_at_most_twice() {
+        for total_bytes in [4 << 20, 40 << 20] {
+            for arg_bytes in [100, 1 << 10, 100 << 10, 1 << 20, total_bytes] {
+                let copied = copied_bytes(total_bytes / arg_bytes, arg_bytes);
+                assert!(
+                    copied <= 2 * total_bytes,
+                    "{copied} of {total_bytes} bytes in pieces of {arg_bytes}"
+                );
+            }
+        }
+    }
 }
