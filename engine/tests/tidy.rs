@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 mod architecture;
 #[path = "tidy/layers.rs"]
 mod layers;
+#[path = "tidy/listed.rs"]
+mod listed;
 #[path = "tidy/words.rs"]
 mod words;
 
