@@ -1,13 +1,8 @@
 //! A cluster of nodes on loopback.
-//!
-//! Clusters with the same target directory exclude each other by a lock, so that tests do not disturb each
-//! other, whichever runner starts them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
 use std::net::SocketAddr;
-use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use net::map::ClusterMap;
@@ -18,6 +13,7 @@ use super::node::Node;
 use super::ports;
 use super::settings::{Addresses, Settings};
 use super::status::{NodeStatus, ShardStatus};
+use super::turn::take_turn;
 use super::wire::Wire;
 
 /// Time within which every shard of a started cluster has a leader: two CPUs may have to start six executors
@@ -249,16 +245,4 @@ impl Drop for Cluster {
             }
         }
     }
-}
-
-/// Waits for the clusters of other tests to end. Closing the file releases the lock.
-pub(super) fn take_turn() -> File {
-    let path = concat!(env!("CARGO_TARGET_TMPDIR"), "/cluster.lock");
-    let file = File::create(path).expect("cargo's folder for tests is writable");
-    // SAFETY: flock(2) touches no memory, and the file is open.
-    while unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX) } != 0 {
-        let error = io::Error::last_os_error();
-        assert_eq!(error.kind(), io::ErrorKind::Interrupted, "cannot lock {path}: {error}");
-    }
-    file
 }

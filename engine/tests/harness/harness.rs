@@ -5,6 +5,7 @@
 //!   cluster    a set of nodes; waits for leaders and for replicas to catch up
 //!     node     one process: start, kill -9, SIGTERM, SIGSTOP, memory, exit, log
 //!     status   status report of a node
+//!     turn     which clusters may run at the same time
 //!   secured    a cluster from `ringkv init --out`, with certificates or a secret
 //!   forge      invalid frames, and a kernel without io_uring
 //!   fake_peer  messages to the peer port from a process that is not a node
@@ -47,6 +48,7 @@ mod small_disk;
 mod status;
 mod strace;
 mod topology;
+mod turn;
 mod walread;
 mod wire;
 

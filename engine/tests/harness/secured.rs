@@ -16,10 +16,10 @@ use net::resp::{Value, decode_value};
 use net::{ClientConfig, Frame, FrameDecoder, Profile};
 use tempfile::TempDir;
 
-use super::cluster::take_turn;
 use super::deadline::until;
 use super::node::Node;
 use super::settings::Addresses;
+use super::turn::{SLOTS, slot, take_turn};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -39,7 +39,8 @@ impl Secured {
         let _turn = take_turn();
         let dir =
             tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("cargo's folder for tests is writable");
-        Secured { nodes: Vec::new(), network: format!("127.77.{}.", std::process::id() % 256), dir, _turn }
+        let network = (std::process::id() * u32::from(SLOTS) + u32::from(slot())) % 256;
+        Secured { nodes: Vec::new(), network: format!("127.77.{network}."), dir, _turn }
     }
 
     /// Starts three nodes, with more options of `ringkv init`.
