@@ -1,9 +1,10 @@
-//! Reloads the certificates of a running node.
+//! Reloads the certificates of a running node, and decides whether a starting node may use the users of its saved map.
 //!
-//! The files are read every second. File notifications are not used, because they miss files that are replaced through
-//! symbolic links, as in Kubernetes.
+//! The certificates are read every second. File notifications are not used, because they miss files that are replaced
+//! through symbolic links, as in Kubernetes.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -15,31 +16,61 @@ use crate::access::Guard;
 use crate::cluster::placement;
 use crate::config::{Config, Protection};
 use crate::data_dir::identity::DataDir;
+use crate::data_dir::map_file;
 use crate::host::certificates::{Expiry, expiries};
+use crate::host::files;
 
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time between two warnings about the same problem.
 const WARNING_PAUSE: Duration = Duration::from_secs(60 * 60);
+/// Empty file in the data directory of a node that has not saved confirmed users yet. Its saved map may be of any age.
+const USERS_UNKNOWN: &str = "USERS_UNKNOWN";
 
-/// Starts the thread that reloads the certificates, warns before they expire, and ticks the audit log.
+/// Starts the thread that reloads the certificates, warns before they expire, ticks the audit log, and removes
+/// [`USERS_UNKNOWN`].
 pub(super) fn watch(config: &Config, guard: Arc<Guard>) -> io::Result<()> {
     let mut watcher =
         config.security.credentials.tls.clone().map(|tls| Watcher { tls, error: None, warned_at: None });
+    let dir = config.node.data_dir.clone();
     let work = move || loop {
         watcher.iter_mut().for_each(Watcher::check);
         thread::sleep(PAUSE);
         guard.audit.tick();
+        note_saved_users(&dir, &guard);
     };
     thread::Builder::new().name("credentials".to_owned()).spawn(work).map(drop)
 }
 
 /// False if the node has lost its disk, and has only the map of its configuration. It then accepts no user until it gets the
-/// cluster's map, in which the built-in users may be disabled.
+/// cluster's current map, in which the built-in users may be disabled. It saves older maps on the way, so this is recorded
+/// for later starts. Call it before the cores run.
 pub(super) fn knows_users(config: &Config, data: &DataDir, map: &ClusterMap) -> bool {
     let status = data.dir_status();
-    config.security.protection() == Protection::None
-        || status.founders.get(&config.node.id) == Some(&status.store)
-        || map.epoch > placement::cluster_map(config).epoch
+    let is_founder = status.founders.get(&config.node.id) == Some(&status.store);
+    if config.security.protection() == Protection::None || is_founder {
+        return true;
+    }
+    let mark = config.node.data_dir.join(USERS_UNKNOWN);
+    if map.epoch > placement::cluster_map(config).epoch {
+        return mark.try_exists().is_ok_and(|exists| !exists);
+    }
+    if let Err(error) = files::replace(&mark, &[]) {
+        tracing::error!(%error, path = %mark.display(),
+            "cannot record that this node knows no users; if it restarts before it is ready, it may accept removed users");
+    }
+    false
+}
+
+/// Lets later starts use the saved users, if they were confirmed by now.
+fn note_saved_users(dir: &Path, guard: &Guard) {
+    let (mark, confirmed) = (dir.join(USERS_UNKNOWN), guard.epoch());
+    if confirmed > 0
+        && mark.exists()
+        && matches!(map_file::read(dir), Ok(Some(saved)) if saved.epoch >= confirmed)
+    {
+        // If the file stays, the next start only waits for the leader again. Another attempt follows.
+        let _ = files::remove_file(&mark);
+    }
 }
 
 struct Watcher {
