@@ -1,46 +1,123 @@
-//! A node that has missed the removal of a user must not let that user in.
+//! A node that has missed the removal of a user must not let that user in, nor answer from its old users.
 
 use std::fs;
 use std::net::TcpStream;
 use std::time::Duration;
 
 use engine::data_dir::map_file;
-use net::protocol::ClusterOp;
+use net::map::META_SHARD;
+use net::protocol::{ClusterOp, Op, Refusal};
 use net::resp::Value;
 
-use crate::harness::{Cluster, Redis, Settings, Signal, Topology, until};
+use crate::harness::{Cluster, Node, Redis, Relay, Settings, Signal, Topology, Wire, until};
 
 const SOON: Duration = Duration::from_secs(60);
 const LOGIN: &str = "AUTH former secret";
 const COMMANDS: [&str; 2] = ["SET k by-former", "ACL SETUSER former on >secret ~* +@all"];
 
-/// Starts a cluster with a secret, in which the last node has no replica, and has saved the user `former`.
-fn start() -> (Cluster, u64) {
-    let mut cluster = Cluster::prepare(Settings {
-        nodes: 2,
-        shards: 1,
-        replicas: 1,
-        request_timeout_ms: 3_000,
-        ..Settings::default()
-    });
+/// Prepares a cluster with a secret.
+fn prepare(settings: Settings) -> Cluster {
+    let cluster = Cluster::prepare(settings);
     let secret = cluster.node(1).config_path().with_file_name("secret");
     fs::write(&secret, "0123456789abcdef".repeat(4)).unwrap();
     fs::set_permissions(&secret, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     for node in cluster.nodes() {
-        let config = fs::read_to_string(node.config_path()).unwrap();
-        fs::write(node.config_path(), format!("{config}\n[security]\nsecret_file = {secret:?}\n")).unwrap();
+        edit_config(node, |config| format!("{config}\n[security]\nsecret_file = {secret:?}\n"));
     }
+    cluster
+}
+
+fn edit_config(node: &Node, edit: impl FnOnce(&str) -> String) {
+    let config = fs::read_to_string(node.config_path()).unwrap();
+    fs::write(node.config_path(), edit(&config)).unwrap();
+}
+
+/// Starts all nodes, and waits until the cluster accepts changes of its map.
+fn start_all(cluster: &mut Cluster) -> Topology {
     cluster.start_all();
     cluster.wait_until_all_shards_have_leaders();
     let topology = Topology::at(cluster.endpoints());
     until("the cluster to answer", SOON, || topology.account());
+    topology
+}
+
+/// Starts a cluster in which only node 1 has replicas, and all nodes have saved the user `former`. Also returns the last
+/// node.
+fn start(nodes: u64) -> (Cluster, u64) {
+    let settings =
+        Settings { nodes, shards: 1, replicas: 1, request_timeout_ms: 3_000, ..Settings::default() };
+    let mut cluster = prepare(settings);
+    let topology = start_all(&mut cluster);
     (0..=1).for_each(|shard| drop(topology.place(shard, &[1].into(), SOON)));
     succeed(&cluster, 1, COMMANDS[1]);
-    until("node 2 to save the user", SOON, || {
-        let saved = map_file::read(&cluster.node(2).data_dir()).unwrap();
-        saved.filter(|map| map.users.contains_key("former")).map(drop).ok_or_else(String::new)
+    cluster.nodes().iter().for_each(wait_until_former_is_saved);
+    (cluster, nodes)
+}
+
+/// Starts three nodes that have saved the user `former`. Node 3 leads the meta shard, and the others reach its peer port
+/// through the relay. `raft` is an additional line of its section `[raft]`.
+fn start_with_relay(raft: &str) -> (Cluster, Relay) {
+    // A cluster secret does not work through a relay.
+    let mut cluster =
+        Cluster::prepare(Settings { shards: 1, request_timeout_ms: 1_500, ..Settings::default() });
+    let real = cluster.node(3).peer;
+    let relay = Relay::before(real);
+    for node in cluster.nodes() {
+        edit_config(node, |config| {
+            // The last occurrence is the one in the list of nodes: node 3 itself keeps its listen address.
+            let (before, after) = config.rsplit_once(&real.to_string()).expect("node 3 is listed");
+            format!("{before}{}{after}", relay.address)
+        });
+    }
+    edit_config(cluster.node(3), |config| config.replace("[raft]\n", &format!("[raft]\n{raft}\n")));
+    // The first node of a placement is the preferred leader.
+    start_all(&mut cluster).change(&ClusterOp::Move {
+        shard: META_SHARD,
+        nodes: vec![3, 1, 2],
+        dry_run: false,
     });
-    (cluster, 2)
+    wait_for_leader(&cluster, &[3]);
+    succeed(&cluster, 3, COMMANDS[1]);
+    cluster.nodes().iter().for_each(wait_until_former_is_saved);
+    wait_for_leader(&cluster, &[3]);
+    (cluster, relay)
+}
+
+fn wait_until_former_is_saved(node: &Node) {
+    until("a node to save the user", SOON, || {
+        let saved = map_file::read(&node.data_dir()).unwrap();
+        saved
+            .filter(|map| map.users.contains_key("former"))
+            .map(drop)
+            .ok_or_else(|| format!("node {}", node.id))
+    });
+}
+
+/// Returns whether a node believes that it leads the meta shard.
+fn leads(node: &Node) -> Result<bool, String> {
+    let status = node.status().map_err(|error| error.to_string())?;
+    Ok(status.shard(META_SHARD).is_some_and(|replica| replica.role == "leader"))
+}
+
+/// Waits until one of these nodes leads the meta shard, and returns it.
+fn wait_for_leader(cluster: &Cluster, nodes: &[u64]) -> u64 {
+    until("a leader of the meta shard", SOON, || {
+        let leader = nodes.iter().copied().find(|node| leads(cluster.node(*node)) == Ok(true));
+        leader.ok_or_else(|| format!("none of {nodes:?} leads"))
+    })
+}
+
+/// Connects to the Redis port of a node that may be starting.
+fn connect(node: &Node) -> Redis {
+    until("the port to be open", SOON, || TcpStream::connect(node.resp).map_err(|error| error.to_string()));
+    Redis::connect(node.resp)
+}
+
+/// Returns a connection of the user `former`.
+fn log_in(node: &Node) -> Redis {
+    let mut former = connect(node);
+    assert_eq!(former.ask(LOGIN), Value::OK);
+    former
 }
 
 /// Repeats a command of the user `default` until it succeeds.
@@ -61,15 +138,13 @@ fn assert_refused(cluster: &Cluster, mut former: Redis) {
 
 #[test]
 fn a_removed_user_does_not_get_in_through_a_node_that_starts() {
-    let (mut cluster, node) = start();
+    let (mut cluster, node) = start(2);
     cluster.node_mut(node).kill();
     assert_eq!(succeed(&cluster, 1, "ACL DELUSER former"), Value::Integer(1));
     // The node checks the commands before the new map can reach it.
     cluster.node(1).signal(Signal::Stop);
     cluster.node_mut(node).start();
-    let port = cluster.node(node).resp;
-    until("the port to be open", SOON, || TcpStream::connect(port).map_err(|error| error.to_string()));
-    let mut former = Redis::connect(port);
+    let mut former = connect(cluster.node(node));
     former.send(&[LOGIN, COMMANDS[0], COMMANDS[1]]);
     assert_eq!(former.read(), Some(Value::OK), "the node has the saved users");
     cluster.node(1).signal(Signal::Continue);
@@ -79,13 +154,98 @@ fn a_removed_user_does_not_get_in_through_a_node_that_starts() {
 
 #[test]
 fn a_removed_user_does_not_get_in_through_a_node_that_has_left() {
-    let (cluster, node) = start();
-    let mut former = Redis::connect(cluster.node(node).resp);
-    assert_eq!(former.ask(LOGIN), Value::OK);
+    let (cluster, node) = start(2);
+    let mut former = log_in(cluster.node(node));
     let topology = Topology::at(vec![cluster.node(1).binary.to_string()]);
     topology.change(&ClusterOp::Leave { node, stay: false, dry_run: false });
     topology.wait_until_settled(&[1].into(), SOON, |_| {});
     assert_eq!(succeed(&cluster, 1, "ACL DELUSER former"), Value::Integer(1));
     former.send(&COMMANDS);
     assert_refused(&cluster, former);
+}
+
+#[test]
+fn a_leader_that_is_cut_off_does_not_answer_from_its_old_users() {
+    // With this timeout, node 3 does not notice during the test that it has lost its majority.
+    let (cluster, relay) = start_with_relay("election_timeout_ms = 600000");
+    let old = cluster.node(3);
+    let (mut operator, mut former) = (connect(old), log_in(old));
+    let (mut wire, _) = Wire::connect(old.binary, None).unwrap();
+    relay.cut();
+    let successor = wait_for_leader(&cluster, &[1, 2]);
+    succeed(&cluster, successor, "ACL SETUSER added on >secret");
+    succeed(&cluster, successor, "ACL DELUSER former");
+    assert_eq!(leads(old), Ok(true), "two nodes believe that they lead");
+
+    operator.send(&["ACL DELUSER added"]);
+    former.send(&[COMMANDS[1]]);
+    let ops = [ClusterOp::Users, ClusterOp::RemoveUser { name: "added".to_owned() }];
+    let [list, remove] = ops.map(|op| wire.send(META_SHARD, Op::Cluster(op)).unwrap());
+    let listed = wire.reply_to(list, SOON).unwrap();
+    // The other requests may wait until the node learns of its successor, and may be forwarded to it.
+    relay.restore();
+    let removed = operator.read().unwrap();
+    assert!(matches!(removed, Value::Error(_) | Value::Integer(1)), "ACL DELUSER added: {removed:?}");
+    for answer in [listed, wire.reply_to(remove, SOON).unwrap()] {
+        assert!(!matches!(answer, Ok(_) | Err(Refusal::Conflict { .. })), "{answer:?}");
+    }
+    assert_ne!(former.read(), Some(Value::OK), "the removed user has added itself again");
+    cluster.wait_until_all_caught_up(SOON);
+    assert_eq!(succeed(&cluster, 3, "ACL DELUSER former"), Value::Integer(0));
+}
+
+#[test]
+fn a_removed_user_changes_no_users_through_a_leader_that_was_cut_off() {
+    let (cluster, relay) = start_with_relay("");
+    let mut former = log_in(cluster.node(3));
+    relay.cut();
+    let successor = wait_for_leader(&cluster, &[1, 2]);
+    succeed(&cluster, successor, "ACL DELUSER former");
+    // From then on it forwards requests, and it still reaches the client ports of the others.
+    until("node 3 to step down", SOON, || match leads(cluster.node(3))? {
+        true => Err("it leads".to_owned()),
+        false => Ok(()),
+    });
+    former.send(&[COMMANDS[1]]);
+    assert_ne!(former.read(), Some(Value::OK), "the removed user has added itself again");
+
+    relay.restore();
+    cluster.wait_until_all_caught_up(SOON);
+    assert_eq!(succeed(&cluster, 3, "ACL DELUSER former"), Value::Integer(0));
+}
+
+#[test]
+fn a_removed_user_does_not_get_in_through_a_replaced_node_that_restarts() {
+    let (mut cluster, node) = start(4);
+    // A node takes a whole map at once only if two others have it.
+    let outdated = [2, 3];
+    outdated.iter().for_each(|id| cluster.node_mut(*id).kill());
+    assert_eq!(succeed(&cluster, 1, "ACL DELUSER former"), Value::Integer(1));
+    cluster.node_mut(1).kill();
+    cluster.node_mut(node).kill();
+    cluster.node_mut(node).wipe();
+    // The only map that the empty node can get is that of the nodes that have missed the removal.
+    outdated.iter().for_each(|id| cluster.node_mut(*id).start());
+    cluster.node_mut(node).start();
+    wait_until_former_is_saved(cluster.node(node));
+    assert_ne!(connect(cluster.node(node)).ask(LOGIN), Value::OK, "before the restart");
+    cluster.node_mut(node).kill();
+    cluster.node_mut(node).start();
+    assert_ne!(connect(cluster.node(node)).ask(LOGIN), Value::OK, "after the restart");
+
+    cluster.node_mut(1).start();
+    assert_eq!(succeed(&cluster, node, "SET other v"), Value::OK);
+    assert_ne!(connect(cluster.node(node)).ask(LOGIN), Value::OK, "with the current users");
+
+    // Once it has saved current users, it starts with them like any other node, also without a leader.
+    let mark = cluster.node(node).data_dir().join("USERS_UNKNOWN");
+    until("the node to trust its saved map", SOON, || match mark.exists() {
+        true => Err(format!("{} exists", mark.display())),
+        false => Ok(()),
+    });
+    cluster.kill_all();
+    cluster.node_mut(node).start();
+    let mut client = connect(cluster.node(node));
+    assert_eq!(client.ask("ACL WHOAMI"), Value::Bulk("default".into()));
+    assert_ne!(client.ask(LOGIN), Value::OK, "with the saved users");
 }
