@@ -122,6 +122,8 @@ function alerts(view) {
     else if (node.wal99 > SLOW_SECONDS) found.push(["warn", `Slow disk on node ${node.id}: 1 % of the log writes take ${time(node.wal99)} or more`]);
     if (total(node, "store_background_errors")) found.push(["bad", `Node ${node.id}: the storage engine had background errors; check the log of the node`]);
     if (total(node, "store_write_stopped")) found.push(["bad", `Node ${node.id}: the storage engine has stopped writes`]);
+    const starting = node.status.cores.find(core => core.catching_up);
+    if (starting) found.push(["warn", `Node ${node.id} is not ready: ${starting.catching_up}`]);
     const late = [...view.values()].filter(entry => isLagging(entry.shard.id, node.id)).map(entry => entry.shard.id);
     if (late.length) found.push(["warn", `Replicas on node ${node.id} lag: shard ${list(late)}`]);
   }
