@@ -28,7 +28,7 @@ def end_with_parent():
 def free_ports(count):
     """Returns free ports whose cluster bus ports (10000 higher) are free, too."""
     found = []
-    candidates = list(range(11000, 22000))
+    candidates = list(range(1100, 3000))
     random.shuffle(candidates)
     for port in candidates:
         try:

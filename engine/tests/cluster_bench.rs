@@ -64,7 +64,7 @@ fn bench_binary() -> Option<PathBuf> {
 #[test]
 fn the_load_generator_measures_without_errors() {
     let Some(bench) = bench_binary() else {
-        eprintln!("ringkv-bench has not been built: nothing to test here");
+        eprintln!("SKIPPED: ringkv-bench has not been built");
         return;
     };
     let cluster = Cluster::start(Settings::default());

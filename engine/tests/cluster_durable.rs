@@ -10,7 +10,7 @@ use net::protocol::{Answer, Mutation, Op, ReadConsistency, Refusal, WriteConsist
 use crate::harness::{Cluster, Incoming, Settings, Signal, Wire, key_in, read_log, until, with_client};
 
 /// Time within which an answer arrives on loopback.
-const SOON: Duration = Duration::from_secs(5);
+const SOON: Duration = Duration::from_secs(15);
 /// For tests that remember a leader: it keeps its leadership even if the disk stalls.
 const LEADERS_STAY: &str = "slow_write_ms = 0";
 

@@ -231,7 +231,7 @@ fn a_second_sigterm_does_not_interrupt_the_shutdown() {
     let text = fs::read_to_string(node.config_path()).expect("its configuration");
     cluster.node_mut(1).kill();
     let node = cluster.node(1);
-    fs::write(node.config_path(), text.replace("[node]\n", "[node]\ndrain_ms = 3000\n")).expect("writable");
+    fs::write(node.config_path(), text.replace("[node]\n", "[node]\ndrain_ms = 8000\n")).expect("writable");
     cluster.node_mut(1).start();
     let node = cluster.node(1);
     wait_for(node.http, "/ready", 200, "true");

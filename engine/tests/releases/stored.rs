@@ -175,6 +175,10 @@ fn check_changes(cluster: &Cluster, client: &Client, keys: &[Key]) {
 }
 
 fn open_all(name: &str) {
+    // The addresses are part of the stored data, and the same in all archives.
+    let turn =
+        fs::File::create(concat!(env!("CARGO_TARGET_TMPDIR"), "/stored.lock")).expect("it is writable");
+    turn.lock().expect("a lock");
     for release in releases() {
         let (cluster, Listing { keys, users }) = start(&release.join(format!("{name}.tar.xz")));
         let client = connect(&cluster);
