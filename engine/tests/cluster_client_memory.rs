@@ -317,14 +317,16 @@ fn requests_of_4_and_40_mib_are_stored() {
 
 #[test]
 fn commands_that_wait_for_a_leader_keep_no_receive_buffers() {
+    raise_open_files();
     let cluster = Cluster::start(Settings { nodes: 3, cores: 1, ..single() });
     (2..=3).for_each(|id| cluster.node(id).signal(Signal::Stop));
     let node = cluster.node(1);
     let (mut busy, value) = (connect(node.resp), vec![b'v'; 50 << 10]);
-    let mut waiting: Vec<TcpStream> = (0..10).map(|_| connect(node.resp)).collect();
+    let mut waiting: Vec<TcpStream> = (0..800).map(|_| connect(node.resp)).collect();
+    Redis::connect(node.resp).ask_all(&["ECHO accepted"]);
     let before = node.resident_bytes();
     for number in 0..2_000 {
-        let stream = &mut waiting[number % 10];
+        let stream = &mut waiting[number % 800];
         stream
             .set_nodelay(true)
             .and_then(|()| stream.write_all(&command(&[b"SET", b"k", b"v"])))

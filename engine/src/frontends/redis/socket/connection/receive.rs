@@ -104,7 +104,7 @@ impl Connection {
     }
 
     /// Receives into the shared buffer. This is the usual case, because most requests arrive whole. The start
-    /// of an incomplete request is copied in front of the new data.
+    /// of an incomplete request is copied in front of the new data. Short data are copied out again.
     fn receive_into_pool(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let held = self.input.len();
         let mut pool = self.server.pool.borrow_mut();
@@ -116,8 +116,8 @@ impl Connection {
             && count > 0
         {
             pool[..held].copy_from_slice(&self.input);
-            // Commands refer to their buffer. While they pile up, each could keep another one in memory.
-            if held + count < READ_BYTES_MIN && !self.under_way.is_empty() {
+            // Commands refer to their buffer, so each short one that waits could keep a whole buffer in memory.
+            if held + count < READ_BYTES_MIN {
                 self.input = BytesMut::from(&pool[..held + count]);
                 self.input_bytes = held + count;
             } else {
