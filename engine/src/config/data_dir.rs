@@ -27,7 +27,7 @@ pub(super) fn find(typed: &Path, base: &Path, working: &Path) -> Result<Found, S
         Err(_) if has_data(&literal) => return Ok((literal.clone(), remark("or move the data"))),
         Err(why) => return Err(why),
     };
-    if meant == literal
+    if typed.is_absolute()
         || meant.canonicalize().is_ok_and(|meant| literal.canonicalize().is_ok_and(|it| it == meant))
     {
         return Ok((meant, None));
@@ -59,7 +59,7 @@ pub(super) fn find(typed: &Path, base: &Path, working: &Path) -> Result<Found, S
     let mut former = base.ancestors().map(|dir| dir.join(typed)).filter(|_| !meant.exists());
     match former.find(|dir| has_data(dir)) {
         Some(former) => ambiguous(&former, "which has data of a node"),
-        None if is_in_home || meant.exists() => Ok((meant, None)),
+        None if is_in_home || meant.exists() || meant == literal => Ok((meant, None)),
         None => {
             // The working directory may be the volume of a container, whose other files do not last.
             let device = |dir: &Path| dir.metadata().map(|about| about.dev()).ok();
@@ -130,6 +130,17 @@ mod tests {
         for dirs in [&["etc/node/certificates"][..], &["etc/node/certificates", "work/lost+found"]] {
             assert_eq!(choice(".", dirs), Ok(("work".to_owned(), true)), "{dirs:?}");
         }
+    }
+
+    #[test]
+    fn data_above_the_configuration_are_noticed_from_its_own_directory() {
+        let top = tempfile::tempdir().unwrap();
+        let base = top.path().join("shop/node-1");
+        fs::create_dir_all(&base).unwrap();
+        assert_eq!(find(Path::new("d"), &base, &base), Ok((base.join("d"), None)));
+        fs::create_dir_all(top.path().join("d/core-0")).unwrap();
+        let error = find(Path::new("d"), &base, &base).unwrap_err();
+        assert!(error.contains("which has data"), "{error}");
     }
 
     #[test]
