@@ -15,7 +15,7 @@ use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use clap::Args;
 use indicatif::ProgressBar;
-use net::protocol::{Oversize, Refusal};
+use net::protocol::{ClusterIdentity, Oversize, Refusal};
 use net::{ClientError, PutOptions};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -32,6 +32,7 @@ const SHOWN_KEY_BYTES: usize = 200;
 #[derive(Debug, Args)]
 pub struct Load {
     /// The dump file. Standard input if it is not given, or `-`.
+    #[arg(value_parser = super::path())]
     file: Option<PathBuf>,
     /// Resume an interrupted load of this file.
     #[arg(long, requires = "file")]
@@ -50,7 +51,7 @@ pub struct Load {
 }
 
 /// The progress of a load.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Progress {
     /// Identifies the dump, so that the progress is not applied to another file with the same name.
     created_ms: u64,
@@ -59,6 +60,40 @@ struct Progress {
     offset: u64,
     /// Number of records before it.
     records: u64,
+    /// `None` in files of earlier releases.
+    destination: Option<Destination>,
+}
+
+/// Where the keys are loaded. A load that was resumed elsewhere would leave out the keys before its offset.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Destination {
+    /// `None` if the nodes are of an earlier release.
+    cluster: Option<ClusterIdentity>,
+    namespace: Option<u8>,
+}
+
+impl Destination {
+    fn of(target: &Target) -> Destination {
+        Destination { cluster: target.client.cluster_identity(), namespace: target.namespace }
+    }
+
+    /// Checks that a load which began at `self` may continue at `now`.
+    fn check(&self, now: &Destination) -> Result<()> {
+        if self.cluster.as_ref().zip(now.cluster.as_ref()).is_some_and(|(began, now)| !began.is_same(now)) {
+            bail!(
+                "cannot resume: the load began in another cluster, or before a recovery; start it again without --resume"
+            );
+        }
+        if self.namespace != now.namespace {
+            let option = self
+                .namespace
+                .map_or("without --namespace".to_owned(), |it| format!("with --namespace {it}"));
+            bail!(
+                "cannot resume: the load began {option}; continue it like that, or start it again without --resume"
+            );
+        }
+        Ok(())
+    }
 }
 
 impl Load {
@@ -75,12 +110,14 @@ impl Load {
             let done = match path {
                 None => target.load(Reader::new(std::io::stdin().lock())?, &Notes::none(), None).await?,
                 Some(path) => {
-                    let file =
-                        File::open(&path).with_context(|| format!("cannot read {}", path.display()))?;
+                    let unreadable = || format!("cannot load {}", path.display());
+                    let file = File::open(&path).with_context(unreadable)?;
                     let length = is_regular(&path).then_some(file.metadata()?.len());
-                    let mut reader = Reader::new(BufReader::new(file))?;
+                    let mut reader = Reader::new(BufReader::new(file)).with_context(unreadable)?;
                     let notes = match length {
-                        Some(length) => Notes::beside(&path, reader.header(), length),
+                        Some(length) => {
+                            Notes::beside(&path, reader.header(), length, Destination::of(&target))
+                        }
                         None => Notes::none(),
                     };
                     if resume {
@@ -119,7 +156,8 @@ impl Target {
     async fn load<R: Read>(&self, mut reader: Reader<R>, notes: &Notes, length: Option<u64>) -> Result<Done> {
         let bar: ProgressBar = bar("loaded", length, Unit::Bytes);
         let mut done = Done::default();
-        while let Some(block) = reader.next_block()? {
+        let stopped = |done: Done| format!("the load has stopped after {} keys", done.loaded);
+        while let Some(block) = reader.next_block().with_context(|| stopped(done))? {
             let count = u64::try_from(block.len())?;
             let now = now_ms();
             let alive = move |record: &Record| record.expiry_ms == 0 || record.expiry_ms > now;
@@ -203,10 +241,12 @@ impl Notes {
         Notes { path: RefCell::default(), fresh: Progress::default() }
     }
 
-    fn beside(dump: &Path, header: Header, file_bytes: u64) -> Notes {
+    fn beside(dump: &Path, header: Header, file_bytes: u64, destination: Destination) -> Notes {
         let mut path = dump.to_path_buf().into_os_string();
         path.push(".progress");
-        let fresh = Progress { created_ms: header.created_ms, file_bytes, ..Progress::default() };
+        let destination = Some(destination);
+        let fresh =
+            Progress { created_ms: header.created_ms, file_bytes, destination, ..Progress::default() };
         Notes { path: RefCell::new(Some(path.into())), fresh }
     }
 
@@ -223,6 +263,9 @@ impl Notes {
         if !same {
             bail!("cannot resume: {} belongs to another dump", path.display());
         }
+        if let (Some(began), Some(now)) = (&progress.destination, &self.fresh.destination) {
+            began.check(now)?;
+        }
         Ok(progress)
     }
 
@@ -231,7 +274,7 @@ impl Notes {
     fn write(&self, (offset, records): (u64, u64)) {
         let mut path = self.path.borrow_mut();
         let Some(notes) = &*path else { return };
-        let text = json!(Progress { offset, records, ..self.fresh }).to_string();
+        let text = json!(Progress { offset, records, ..self.fresh.clone() }).to_string();
         let mut partial = notes.clone().into_os_string();
         // Two loads of one dump must not write the same file.
         partial.push(format!(".{}.partial", std::process::id()));
@@ -266,25 +309,55 @@ impl Notes {
 mod tests {
     use super::*;
 
+    fn at(stores: &[u64], namespace: Option<u8>) -> Destination {
+        Destination { cluster: Some(ClusterIdentity::new(0, 0, stores.iter().copied())), namespace }
+    }
+
+    #[test]
+    fn a_load_is_resumed_only_where_it_began() {
+        let folder = tempfile::tempdir().unwrap();
+        let header = Header { created_ms: 5, keeps_expiry: true };
+        let notes = |destination| Notes::beside(&folder.path().join("dump"), header, 1000, destination);
+        notes(at(&[1, 2, 3], Some(7))).write((500, 7));
+        assert!(notes(at(&[3, 4, 5], Some(7))).read().is_ok(), "two nodes were replaced");
+        let refusal = |destination| notes(destination).read().unwrap_err().to_string();
+        assert!(refusal(at(&[4, 5, 6], Some(7))).contains("another cluster"));
+        assert!(refusal(at(&[1, 2, 3], None)).contains("with --namespace 7"));
+        let of_release = r#"{"created_ms":5,"file_bytes":1000,"offset":500,"records":7}"#;
+        std::fs::write(folder.path().join("dump.progress"), of_release).unwrap();
+        assert_eq!(notes(at(&[4], None)).read().unwrap().offset, 500);
+    }
+
     #[test]
     fn notes_are_for_one_dump() {
         let folder = tempfile::tempdir().unwrap();
         let dump = folder.path().join("dump");
         let header = |created_ms| Header { created_ms, keeps_expiry: true };
-        let notes = Notes::beside(&dump, header(5), 1000);
+        let notes = Notes::beside(&dump, header(5), 1000, at(&[1], None));
         assert!(notes.read().is_err(), "nothing was begun");
         notes.write((500, 7));
-        let expected = Progress { created_ms: 5, file_bytes: 1000, offset: 500, records: 7 };
+        let expected = Progress {
+            created_ms: 5,
+            file_bytes: 1000,
+            offset: 500,
+            records: 7,
+            destination: Some(at(&[1], None)),
+        };
         assert_eq!(notes.read().unwrap(), expected);
-        assert!(Notes::beside(&dump, header(6), 1000).read().is_err());
-        assert!(Notes::beside(&dump, header(5), 1001).read().is_err());
+        assert!(Notes::beside(&dump, header(6), 1000, at(&[1], None)).read().is_err());
+        assert!(Notes::beside(&dump, header(5), 1001, at(&[1], None)).read().is_err());
         notes.remove().unwrap();
         assert!(notes.read().is_err());
     }
 
     #[test]
     fn a_dump_in_a_folder_that_takes_no_files_is_loaded_all_the_same() {
-        let notes = Notes::beside(Path::new("/proc/dump"), Header { created_ms: 5, keeps_expiry: true }, 9);
+        let notes = Notes::beside(
+            Path::new("/proc/dump"),
+            Header { created_ms: 5, keeps_expiry: true },
+            9,
+            at(&[1], None),
+        );
         notes.write((500, 7));
         assert!(notes.path.borrow().is_none());
         notes.remove().unwrap();

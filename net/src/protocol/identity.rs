@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use bytes::BytesMut;
+use serde::{Deserialize, Serialize};
 
 use super::encode::cluster_map;
 use super::{DecodeError, Encoder, FrameTooLong, HelloReply, expect_kind, verified};
@@ -20,7 +21,7 @@ const IDS_MAX: usize = 1 << 16;
 /// It consists of random ids: those of the data directories that founded the cluster, that joined it, or from which
 /// it was recovered. Two nodes belong to the same cluster if they have an id in common. Nodes need not agree on a single
 /// id, so clusters that an earlier release founded have an identity from their first start with this one.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterIdentity {
     timeline: u64,
     recoveries: u64,

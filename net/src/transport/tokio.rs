@@ -19,8 +19,8 @@ use crate::client::methods::typed_methods;
 use crate::client::{ClientConfig, ClientError, ConnectError, calls};
 use crate::map::ClusterMap;
 use crate::protocol::{
-    Access, AdminAccepted, AdminOp, Answer, ClusterAccount, ClusterOp, Expected, Freshness, Mutation,
-    MutationOutcome, Op, Program, ReadConsistency, ShardDescription, WriteConsistency,
+    Access, AdminAccepted, AdminOp, Answer, ClusterAccount, ClusterIdentity, ClusterOp, Expected, Freshness,
+    Mutation, MutationOutcome, Op, Program, ReadConsistency, ShardDescription, WriteConsistency,
 };
 use crate::types::Value;
 use ::tokio::runtime::Handle;
@@ -74,6 +74,12 @@ impl Client {
     #[must_use]
     pub fn cluster_map(&self) -> ClusterMap {
         self.driver.cluster_map()
+    }
+
+    /// Returns the identity of the client's cluster; `None` if no server has named it.
+    #[must_use]
+    pub fn cluster_identity(&self) -> Option<ClusterIdentity> {
+        self.driver.cluster_identity()
     }
 
     /// Sends any request. All other methods use this one. The session of a write is stamped on the way.

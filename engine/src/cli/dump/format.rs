@@ -57,6 +57,9 @@ pub enum FormatError {
     /// The file is not a dump.
     #[error("this file is not a RingKV dump")]
     NotADump,
+    /// The file is compressed with gzip.
+    #[error("this file is compressed; load it with `gunzip < FILE | ringkv load`")]
+    Compressed,
     /// A part of the file is damaged.
     #[error("the dump file is damaged at byte {offset}: {what}")]
     Damaged {
@@ -72,7 +75,7 @@ pub enum FormatError {
         offset: u64,
     },
     /// The file cannot be read.
-    #[error("{0}")]
+    #[error(transparent)]
     Io(#[from] io::Error),
 }
 
@@ -192,6 +195,9 @@ impl<R: Read> Reader<R> {
     pub fn new(mut input: R) -> Result<Reader<R>, FormatError> {
         let mut bytes = Vec::with_capacity(HEADER_BYTES);
         input.by_ref().take(wide(HEADER_BYTES)).read_to_end(&mut bytes)?;
+        if bytes.starts_with(&[0x1f, 0x8b]) {
+            return Err(FormatError::Compressed);
+        }
         let Some((head, crc)) = bytes.split_last_chunk::<4>() else { return Err(FormatError::NotADump) };
         if bytes.len() < HEADER_BYTES || !head.starts_with(MAGIC) {
             return Err(FormatError::NotADump);

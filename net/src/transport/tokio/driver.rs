@@ -9,7 +9,7 @@ use crate::client::{ClientConfig, ClientError, ConnectError};
 use crate::credentials::{Credentials, Secret, tls};
 use crate::frame::FrameDecoder;
 use crate::map::ClusterMap;
-use crate::protocol::{Answer, Encoder, FrameTooLong, Op, decode_cluster_identity};
+use crate::protocol::{Answer, ClusterIdentity, Encoder, FrameTooLong, Op, decode_cluster_identity};
 use crate::transport::attempts::first_connected;
 use crate::transport::link::{self, LinkError};
 use crate::transport::slots::Slots;
@@ -142,6 +142,10 @@ impl Driver {
 
     pub(super) fn cluster_map(&self) -> ClusterMap {
         self.lock().core.cluster_map().cloned().unwrap_or_default()
+    }
+
+    pub(super) fn cluster_identity(&self) -> Option<ClusterIdentity> {
+        self.lock().core.cluster_identity().cloned()
     }
 
     pub(super) async fn call(
