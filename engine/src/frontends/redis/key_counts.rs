@@ -12,6 +12,8 @@ use crate::machine::redis::NAMESPACES;
 
 /// Longest time for which `INFO` waits for a count.
 const WAIT_MAX: Duration = Duration::from_millis(20);
+/// Time from the start of the first count for which `INFO` waits, because the estimate before it is poor.
+const FIRST_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Pause between two long counts, as a multiple of the time that the last one took.
 const PAUSE_FACTOR: u32 = 50;
 /// Pause between two checks whether a count has ended.
@@ -67,8 +69,10 @@ impl KeyCounts {
     /// True if an `INFO` that has already waited for `waited` should wait for the count in progress.
     pub fn is_worth_waiting(&self, waited: Duration) -> bool {
         let state = self.state();
-        let is_short = state.last.is_none_or(|last| last.took <= WAIT_MAX);
-        state.begun.is_some() && is_short && waited < WAIT_MAX
+        state.begun.is_some_and(|begun| match state.last {
+            Some(last) => last.took <= WAIT_MAX && waited < WAIT_MAX,
+            None => begun.elapsed().max(waited) < FIRST_WAIT_MAX,
+        })
     }
 
     /// Returns the result of the last successful count; `None` before the first one has ended.
@@ -102,10 +106,10 @@ mod tests {
     #[test]
     fn a_short_count_is_repeated_each_time_and_waited_for() {
         let counts = KeyCounts::default();
-        for _ in 0..2 {
+        for wait_max in [FIRST_WAIT_MAX, WAIT_MAX] {
             assert!(counts.begin());
             assert!(!counts.begin(), "one at a time");
-            assert!(counts.is_worth_waiting(Duration::ZERO) && !counts.is_worth_waiting(WAIT_MAX));
+            assert!(counts.is_worth_waiting(wait_max / 2) && !counts.is_worth_waiting(wait_max));
             counts.end(some());
             assert_eq!(counts.last(), some());
             assert!(!counts.is_worth_waiting(Duration::ZERO));
