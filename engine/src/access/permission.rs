@@ -71,7 +71,8 @@ impl fmt::Display for Denial {
             Denial::AllKeys => write!(f, "{lacks} access all keys, which this request needs"),
             Denial::Database(number) => write!(f, "{lacks} access database {number}"),
             Denial::Join => f.write_str(
-                "adding a node needs a node certificate or the cluster secret; `ringkv init --out` writes the files of a new node",
+                "adding a node needs a node certificate or the cluster secret; `ringkv init --out DIR` writes the files of a new \
+                 node, and `ringkv admin join` uses them with --profile DIR/admin",
             ),
         }
     }
@@ -91,6 +92,8 @@ pub fn in_category(category: &str) -> Vec<&'static str> {
 
 /// The commands and categories of Redis and Valkey that RingKV lacks. Users are often copied from there.
 const FOREIGN_NAMES: &str = include_str!("foreign_names.txt");
+/// The commands of their modules begin with one of these and a dot. RingKV has none of them.
+const MODULE_PREFIXES: [&str; 8] = ["bf", "cf", "cms", "ft", "json", "tdigest", "topk", "ts"];
 
 /// True if a rule may name this command or `@category`, which is in lower case. Any other name is a typing error, which
 /// must not pass: `-flushal` would leave `FLUSHALL` allowed.
@@ -99,7 +102,8 @@ pub(super) fn exists(name: &str) -> bool {
         Some(category) => category == "all" || CATEGORIES.contains(&category),
         None => [METRICS, MANAGE].contains(&name) || table::named(name.as_bytes()).is_some(),
     };
-    is_own || FOREIGN_NAMES.split_whitespace().any(|foreign| foreign == name)
+    let is_of_module = name.split_once('.').is_some_and(|(prefix, _)| MODULE_PREFIXES.contains(&prefix));
+    is_own || is_of_module || FOREIGN_NAMES.split_whitespace().any(|foreign| foreign == name)
 }
 
 impl User {

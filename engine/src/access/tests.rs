@@ -5,7 +5,7 @@ use net::credentials::Subject;
 use net::map::ClusterMap;
 use net::protocol::Refusal;
 
-use super::{Caller, Denial, Guard, User, audit, rules, users};
+use super::{Caller, Denial, Guard, User, audit, permission, rules, users};
 use crate::cluster::level;
 use crate::cluster::topology::{Change, ChangeKind, Recent, digest};
 use crate::config::Protection;
@@ -158,4 +158,10 @@ fn a_byte_order_mark_is_not_part_of_a_password() {
         assert!(user.accepts(b"secret") && user.accepts("\u{feff}secret".as_bytes()), "{stored:?}");
         assert!(!user.accepts("\u{feff}".as_bytes()) && !user.accepts("secret\u{feff}".as_bytes()));
     }
+}
+
+#[test]
+fn rules_may_name_the_commands_of_modules() {
+    assert!(permission::exists("json.set") && permission::exists("ft.search"));
+    assert!(!permission::exists("jsn.set"));
 }

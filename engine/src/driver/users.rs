@@ -67,7 +67,8 @@ pub(super) fn needs_current_users(op: &Op) -> bool {
 /// Returns the refusal of a request while the users are not current.
 pub(super) fn unconfirmed() -> Refusal {
     let why = "this node does not know whether its users are current: it is starting, has no contact to the other nodes, \
-               or was removed from the cluster; try again, or use another node";
+               or was removed from the cluster; try again, or use another node. If a majority of the nodes is down, \
+               only stale reads work";
     Refusal::Unavailable { why: why.to_owned() }
 }
 

@@ -107,6 +107,12 @@ fn reason(error: &CertificateError) -> String {
                 )
             };
             let names: Vec<String> = presented.iter().take(16).map(name).collect();
+            if names.iter().any(|name| *name == expected.to_str()) {
+                let address = expected.to_str();
+                return format!(
+                    "it has {address} as a DNS name; issue it again with the alternative name IP:{address}"
+                );
+            }
             return format!(
                 "it is not valid for {}, only for the alternative names {names:?}; use one of these, or add the host, \
                  for example with `ringkv cert renew DIR --host HOST`",
