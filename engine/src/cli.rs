@@ -6,12 +6,13 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use engine::config::Config;
 use engine::host::fatal;
@@ -252,6 +253,14 @@ pub fn exit_code(error: &anyhow::Error) -> ExitCode {
 /// Returns the parser of a namespace.
 fn namespace() -> clap::builder::RangedI64ValueParser<u8> {
     clap::value_parser!(u8).range(..i64::from(NAMESPACES))
+}
+
+/// Returns the parser of a path. A shell does not expand the `~` in `--out=~/shop`, or in quotes.
+fn path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|typed| match typed.starts_with("~") {
+        true => net::credentials::existing_path(Path::new(""), &typed),
+        false => Ok(typed),
+    })
 }
 
 /// Returns the bytes of an argument, because keys and values need not be text.

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -231,6 +232,7 @@ fn a_dump_can_be_loaded() {
     let dump = fs::read(&one).expect("a dump");
     assert_eq!(ringkv_with(&cluster, &["load", "-", "--namespace", "9"], &dump).code, Some(0));
     expect(&cluster, &["scan", "--namespace", "9", "--values"], 0, "\\xff\\x00\telsewhere\n");
+    assert!(ringkv_with(&cluster, &["load"], &[0x1f, 0x8b, 8, 0]).error.contains("gunzip"));
     let garbage = ringkv_with(&cluster, &["load"], b"this is no dump");
     assert!(garbage.code == Some(3) && garbage.error.contains("not a RingKV dump"), "{}", garbage.error);
 }
@@ -254,6 +256,11 @@ fn an_interrupted_load_is_resumed() {
     let before = ringkv(&cluster, &["scan", "--namespace", "7"]).text().lines().count();
     assert!((100..302).contains(&before), "{before}");
     fs::write(&dump, &whole).expect("a folder");
+    let elsewhere = ringkv(&cluster, &["load", &dump, "--namespace", "8", "--resume"]);
+    assert!(elsewhere.error.contains("began with --namespace 7"), "{}", elsewhere.error);
+    let progress = fs::read_to_string(format!("{dump}.progress")).expect("the load has saved it");
+    let progress: Value = serde_json::from_str(&progress).expect("JSON");
+    assert!(progress["destination"]["cluster"]["ids"][0].is_u64(), "it names the cluster: {progress}");
     let resumed = ringkv(&cluster, &["load", &dump, "--namespace", "7", "--resume", "--output", "json"]);
     assert_eq!(resumed.code, Some(0), "{}", resumed.error);
     let loaded = json(&resumed)["loaded"].as_u64().expect("a number");
@@ -324,4 +331,39 @@ fn commands_at_the_head_of_a_pipe_end_quietly() {
             said.error
         );
     }
+}
+
+/// Runs a command that needs no cluster, in `dir`, with `dir/home` as the home directory. Returns its exit code and all its text.
+fn at_home(dir: &Path, line: &str) -> (Option<i32>, String) {
+    let mut command = Command::new(RINGKV);
+    let output = command.args(line.split(' ')).current_dir(dir).env("HOME", dir.join("home")).output();
+    let output = output.expect("the binary starts");
+    (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+}
+
+#[test]
+fn a_tilde_in_an_option_means_the_home_directory() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let dir = folder.path();
+    fs::create_dir(dir.join("home")).expect("it is writable");
+    for line in ["init --out=~/shop --node 1=127.0.0.1", "init ~/one.toml --password secret"] {
+        let (code, text) = at_home(dir, line);
+        assert_eq!(code, Some(0), "{text}");
+    }
+    assert!(dir.join("home/shop/node-1").is_dir() && !dir.join("~").exists());
+    let permissions = fs::metadata(dir.join("home/one.toml")).expect("it was written").permissions();
+    assert_eq!(permissions.mode() & 0o077, 0, "it contains the password");
+}
+
+#[test]
+fn doctor_refuses_the_data_of_another_cluster() {
+    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    cluster.kill_all();
+    let config = cluster.node(1).config_path();
+    let doctor = || at_home(config.parent().expect("its directory"), "doctor --config ringkv.toml");
+    assert!(!doctor().1.contains("was created with"));
+    let text = fs::read_to_string(&config).expect("the harness has written it");
+    fs::write(&config, text.replace("id = \"tested\"", "id = \"other\"")).expect("it is writable");
+    let (code, text) = doctor();
+    assert!(code == Some(1) && text.contains("was created with cluster.id = tested"), "{text}");
 }

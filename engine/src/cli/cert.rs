@@ -31,11 +31,13 @@ pub enum Cert {
     /// Begin to replace the authority: create a new one, which is trusted alongside the old one.
     NewAuthority {
         /// The directory written by `ringkv init --out`.
+        #[arg(value_parser = super::path())]
         dir: PathBuf,
     },
     /// Stop trusting the old authority, and all certificates that it has signed.
     DropOldAuthority {
         /// The directory written by `ringkv init --out`.
+        #[arg(value_parser = super::path())]
         dir: PathBuf,
     },
 }
@@ -43,6 +45,7 @@ pub enum Cert {
 #[derive(Debug, Args)]
 pub struct Issue {
     /// The directory written by `ringkv init --out`.
+    #[arg(value_parser = super::path())]
     dir: PathBuf,
     /// The number of days for which the certificates are valid.
     #[arg(long, default_value_t = CERTIFICATE_DAYS, value_parser = clap::value_parser!(u32).range(1..=3650))]

@@ -18,7 +18,7 @@ pub struct Doctor {
     #[arg(long)]
     config: Option<PathBuf>,
     /// The data directory to check instead of the configured one.
-    #[arg(long)]
+    #[arg(long, value_parser = super::path())]
     data_dir: Option<PathBuf>,
     /// The output format.
     #[arg(long, value_enum, default_value = "text")]
@@ -31,12 +31,21 @@ impl Doctor {
             Some(path) => Config::load(path)?,
             None => Config::parse(init::SHIPPED, Path::new("the shipped ringkv.toml"))?,
         };
+        let is_own_dir = self.config.is_some() && self.data_dir.is_none();
         if let Some(data_dir) = self.data_dir {
             config.node.data_dir = data_dir;
         }
         engine::host::raise_limits();
         let mut findings = examine(&config);
         findings.insert(2, rocksdb(RocksLibrary::find()));
+        if is_own_dir && let Err(error) = engine::data_dir::identity::check(&config) {
+            findings.push(Finding {
+                subject: "data_dir",
+                verdict: Verdict::Fault,
+                found: error.to_string(),
+                remedy: None,
+            });
+        }
         let fit = findings.iter().all(|finding| finding.verdict != Verdict::Fault);
         match self.output {
             Output::Text => show(&findings, fit),

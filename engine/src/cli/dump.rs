@@ -33,6 +33,7 @@ const ATTEMPTS_MAX: u32 = 5;
 #[derive(Debug, Args)]
 pub struct Dump {
     /// The file to write. Standard output if it is not given, or `-`.
+    #[arg(value_parser = super::path())]
     file: Option<PathBuf>,
     /// Dump all namespaces.
     #[arg(long, conflicts_with = "namespace")]
@@ -70,6 +71,7 @@ impl Dump {
                 keeps_expiry: header.keeps_expiry,
                 consistency,
                 is_consistent: true,
+                has_all_namespaces: true,
                 bar: bar("dumped", Some(u64::from(SLOT_COUNT)), Unit::Slots),
             };
             let mut first = 0;
@@ -77,19 +79,29 @@ impl Dump {
                 first = dumping.shard(&client, first).await? + 1;
             }
             dumping.bar.finish_and_clear();
-            let Dumping { writer, keeps_expiry, is_consistent, .. } = dumping;
+            let Dumping { writer, keeps_expiry, is_consistent, has_all_namespaces, .. } = dumping;
             let (records, out) = writer.finish()?;
             drop(out);
             let destination = sink.finish()?;
             match output {
                 Output::Json => {
-                    eprintln!("{}", json!({"keys": records, "keeps_expiry": keeps_expiry, "consistent": is_consistent}));
+                    let report = json!({
+                        "keys": records, "keeps_expiry": keeps_expiry, "consistent": is_consistent,
+                        "all_namespaces": has_all_namespaces,
+                    });
+                    eprintln!("{report}");
                 }
                 Output::Text if is_consistent => eprintln!("{records} keys dumped to {destination}"),
                 Output::Text => eprintln!(
                     "{records} keys dumped to {destination}\nringkv: some nodes cannot keep one state of a shard for a dump, so \
                      it may have only a part of a transaction; upgrade the nodes, or dump while no client writes"
                 ),
+            }
+            if output == Output::Text && !has_all_namespaces {
+                eprintln!(
+                    "ringkv: some nodes cannot read the namespaces {NAMESPACES} to 255, so the dump lacks keys of those, if \
+                     there are any; dump again when all nodes are upgraded"
+                );
             }
             Ok(ExitCode::SUCCESS)
         })
@@ -104,6 +116,8 @@ struct Dumping<'a> {
     consistency: ReadConsistency,
     /// True as long as every shard came from a view.
     is_consistent: bool,
+    /// True as long as every shard could be read in all of `namespaces`.
+    has_all_namespaces: bool,
     bar: ProgressBar,
 }
 
@@ -184,6 +198,7 @@ impl Dumping<'_> {
                 Some(ClientError::Refused(Refusal::Invalid { .. } | Refusal::Denied { .. }))
             );
             if is_unknown && namespace == NAMESPACES && self.namespaces.contains(&0) {
+                self.has_all_namespaces = false;
                 break;
             }
             return Err(error);

@@ -5,6 +5,7 @@ mod cluster;
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
 use std::net::{IpAddr, Ipv6Addr};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -21,11 +22,11 @@ pub(super) const SHIPPED: &str = include_str!("../../../ringkv.toml");
 #[derive(Debug, Args)]
 pub struct Init {
     /// The file to write, or `-` for standard output. An existing file is never overwritten.
-    #[arg(default_value = "ringkv.toml")]
+    #[arg(default_value = "ringkv.toml", value_parser = super::path())]
     file: PathBuf,
     /// Write the configurations and certificates of all nodes, and an administrator's profile, into this directory. If it
     /// already has a cluster, write the files of new nodes for that cluster.
-    #[arg(long, value_name = "DIR", conflicts_with_all = ["file", "id", "open"])]
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["file", "id", "open"], value_parser = super::path())]
     out: Option<PathBuf>,
     /// Use certificates even if all nodes have loopback addresses. Otherwise such nodes get a cluster secret, and their
     /// clients need no login.
@@ -44,7 +45,7 @@ pub struct Init {
     /// The IP address this node listens on, if it differs from its host in --node; for example 0.0.0.0.
     #[arg(long)]
     bind: Option<IpAddr>,
-    /// The data directory of the node.
+    /// The data directory of the node. A relative path begins at the directory of the configuration.
     #[arg(long)]
     data_dir: Option<String>,
     /// The name of the cluster.
@@ -127,7 +128,8 @@ impl Init {
         }
         let path = self.file.display();
         let is_new = matches!(place, Place::File(_));
-        let mut file = match OpenOptions::new().append(true).create_new(is_new).open(&self.file) {
+        let mode = if self.password.is_some() { 0o600 } else { 0o666 };
+        let mut file = match OpenOptions::new().append(true).create_new(is_new).mode(mode).open(&self.file) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 bail!("{path} exists and was not changed; choose another file name")
             }

@@ -22,9 +22,10 @@ pub struct Recover {
     #[arg(long)]
     config: PathBuf,
     /// The reports of all nodes that still have their data, including this one. Not needed if it is the only one.
+    #[arg(value_parser = super::path())]
     reports: Vec<PathBuf>,
     /// Only write a report about the data of this node to this file.
-    #[arg(long, value_name = "FILE", conflicts_with = "reports")]
+    #[arg(long, value_name = "FILE", conflicts_with = "reports", value_parser = super::path())]
     report: Option<PathBuf>,
     /// Use the intact replica of a shard even if a damaged one has later writes. Use this option on all nodes or on none.
     #[arg(long, conflicts_with_all = ["report", "undo", "delete_former"])]

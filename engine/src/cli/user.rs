@@ -84,7 +84,7 @@ pub struct Named {
 #[derive(Debug, Args)]
 pub struct Password {
     /// Read the password from this file instead of generating one.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = super::path())]
     password_file: Option<PathBuf>,
 }
 

@@ -474,6 +474,14 @@ pub fn stage_of(dir: &Path) -> Result<Option<Stage>, DataDirError> {
     identity.map(|identity| identity.stage).map_err(|error| damaged(&path, &error))
 }
 
+/// Checks that the configuration fits the identity of its data directory, which another process may be using.
+pub fn check(config: &Config) -> Result<(), DataDirError> {
+    let (dir, file) = (&config.node.data_dir, config.node.data_dir.join(NAME));
+    // The checks of the disk report a directory that cannot be read.
+    let Ok(text) = fs::read_to_string(&file) else { return Ok(()) };
+    compare(dir, &file, &text, &Identity::of(config)).map(drop)
+}
+
 fn damaged(path: &Path, error: &toml::de::Error) -> DataDirError {
     DataDirError::Damaged { path: path.to_owned(), detail: error.message().to_owned() }
 }
