@@ -78,8 +78,8 @@ fn change(redis: &mut Redis, round: u64) {
     assert!(matches!(replies.last(), Some(Value::Array(_))), "{replies:?}");
 }
 
-#[test]
-fn a_dump_under_writes_has_one_state_of_each_shard() {
+/// Takes ten dumps while a client runs [`change`].
+fn dumps_under_writes() -> Vec<Dumped> {
     let cluster = Cluster::start(Settings { shards: 2, cores: 2, ..Settings::default() });
     // Several pages lie between the keys that change.
     fill(&cluster, |number| format!("{{t}}m{number}"), 3_000, 10);
@@ -99,13 +99,26 @@ fn a_dump_under_writes_has_one_state_of_each_shard() {
         dumps
     });
     assert!(rounds.into_inner() > 10, "the keys changed during the dumps");
-    for dump in dumps {
-        let dumped = parse(&succeeded(dump));
+    dumps.into_iter().map(|dump| parse(&succeeded(dump))).collect()
+}
+
+#[test]
+fn a_dump_under_writes_has_one_state_of_each_shard() {
+    let (mut torn, mut lost_or_doubled, mut wrong_expiry) = (0, 0, 0);
+    let dumps = dumps_under_writes();
+    for dumped in &dumps {
         let of = |namespace: u8, key: &str| dumped.get(&(namespace, format!("{{t}}{key}")));
-        assert_eq!((of(0, "a"), of(0, "a")), (of(0, "z"), of(3, "a")), "a transaction is torn");
-        assert_ne!(of(0, "a-moving").is_some(), of(0, "z-moving").is_some(), "the renamed key exists once");
+        torn += u32::from(of(0, "a") != of(0, "z") || of(0, "a") != of(3, "a"));
+        lost_or_doubled += u32::from(of(0, "a-moving").is_some() == of(0, "z-moving").is_some());
         let (lease, expiry_ms) = of(0, "lease").expect("it always exists");
-        assert_eq!(lease == b"permanent", *expiry_ms == 0, "a value has its own expiry time");
+        wrong_expiry += u32::from((lease == b"permanent") != (*expiry_ms == 0));
+    }
+    assert!(
+        (torn, lost_or_doubled, wrong_expiry) == (0, 0, 0),
+        "{torn} dumps tore a transaction, {lost_or_doubled} lost or doubled the renamed key, \
+         {wrong_expiry} gave a value the expiry time of another"
+    );
+    for dumped in dumps {
         assert_eq!(dumped.len(), 3_005);
     }
 }
