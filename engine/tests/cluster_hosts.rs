@@ -10,10 +10,11 @@ use std::ptr::null;
 use std::time::Duration;
 use std::{fs, io};
 
+use net::protocol::{Mutation, Op, WriteConsistency};
 use net::resp::Value;
 use tempfile::TempDir;
 
-use crate::harness::{Cluster, MIB, Node, Redis, Settings, SmallDisk, Strace, cut_at, until};
+use crate::harness::{Cluster, MIB, Node, Redis, Settings, SmallDisk, Strace, Wire, cut_at, until};
 
 const SOON: Duration = Duration::from_secs(60);
 const IO_URING_CALLS: [&str; 3] = ["io_uring_setup", "io_uring_enter", "io_uring_register"];
@@ -176,6 +177,32 @@ fn doctor_and_the_start_know_the_limits_of_a_container() {
         let node = cluster.node(1);
         assert_eq!((node.says("memory: 32 MiB"), node.says("raise the CPU limit")), (1, 1));
     }
+}
+
+#[test]
+fn unfinished_binary_requests_count_against_the_default_limit_of_the_node() {
+    crate::cluster_overload::raise_open_files();
+    let cluster = Cluster::start(alone());
+    let node = cluster.node(1);
+    let mutations = vec![Mutation::Put { key: "key".into(), value: vec![0; 1_000_000].into(), ttl_ms: None }];
+    let write = Op::Write { session: None, consistency: WriteConsistency::Strong, mutations };
+    // A node reserves the announced length of a request: here 600 MB in all, and the limit is 512 MiB.
+    let begin = |_| {
+        let (mut wire, _) = Wire::connect(node.binary, None).expect("the node takes connections");
+        let (_, frame) = wire.encode(1, 0, write.clone());
+        wire.send_bytes(&frame[..1_000]).expect("the connection is open");
+        wire.stream().set_nonblocking(true).expect("a socket");
+        wire
+    };
+    let wires: Vec<Wire> = (0..600).map(begin).collect();
+    let is_open = |wire: &&Wire| {
+        wire.stream().peek(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+    };
+    until("the node to close connections", SOON / 3, || match wires.iter().filter(is_open).count() {
+        ..=536 => Ok(()),
+        open => Err(format!("it keeps {open} unfinished requests of 1 MB")),
+    });
+    assert_eq!(Redis::connect(node.resp).ask("SET key value"), Value::OK);
 }
 
 #[test]
