@@ -135,11 +135,17 @@ fn indexes_and_filters_stay_within_the_cache() {
 }
 
 #[test]
-fn reading_and_verifying_keep_the_limit_on_open_files() {
+fn reading_keeps_the_limit_on_open_files() {
     let (engine, folder) = open_new(RocksConfig { open_tables_max: Some(20), ..RocksConfig::default() });
     load(&engine, 0..600, 10);
     engine.verify().expect("all values");
     assert!(open_files(folder.path()) <= 20, "{} files are open", open_files(folder.path()));
+}
+
+#[test]
+fn verifying_a_checkpoint_keeps_the_limit_on_open_files() {
+    let (engine, _folder) = open_new(RocksConfig { open_tables_max: Some(20), ..RocksConfig::default() });
+    load(&engine, 0..600, 10);
     let copies = tempfile::tempdir().expect("a temporary folder");
     let (copy, most) = (copies.path().join("copy"), std::cell::Cell::new(0));
     engine.create_checkpoint(&copy).expect("checkpoint");
