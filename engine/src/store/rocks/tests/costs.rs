@@ -134,18 +134,25 @@ fn indexes_and_filters_stay_within_the_cache() {
     assert!(outside < 16 << 10 && inside <= 64 << 10, "{outside} bytes outside of the cache, {inside} in it");
 }
 
+/// Returns a database with 60 blob files, and a limit of 20 open files.
+fn with_more_files_than_may_be_open() -> (RocksEngine, tempfile::TempDir) {
+    // Compactions that move values would merge the files.
+    let config = RocksConfig { open_tables_max: Some(20), blob_gc_age_percent: 0, ..RocksConfig::default() };
+    let (engine, folder) = open_new(config);
+    load(&engine, 0..600, 10);
+    (engine, folder)
+}
+
 #[test]
 fn reading_keeps_the_limit_on_open_files() {
-    let (engine, folder) = open_new(RocksConfig { open_tables_max: Some(20), ..RocksConfig::default() });
-    load(&engine, 0..600, 10);
+    let (engine, folder) = with_more_files_than_may_be_open();
     engine.verify().expect("all values");
     assert!(open_files(folder.path()) <= 20, "{} files are open", open_files(folder.path()));
 }
 
 #[test]
 fn verifying_a_checkpoint_keeps_the_limit_on_open_files() {
-    let (engine, _folder) = open_new(RocksConfig { open_tables_max: Some(20), ..RocksConfig::default() });
-    load(&engine, 0..600, 10);
+    let (engine, _folder) = with_more_files_than_may_be_open();
     let copies = tempfile::tempdir().expect("a temporary folder");
     let (copy, most) = (copies.path().join("copy"), std::cell::Cell::new(0));
     engine.create_checkpoint(&copy).expect("checkpoint");
