@@ -135,25 +135,23 @@ fn probes_and_proxies_are_answered() {
     assert_eq!(http.request("GET", "/v1/kv/a", &through[..1], b"").status, 403);
 }
 
+/// Method, target and body of each way to change the key `k`.
+const WRITES: [(&str, &str, &[u8]); 4] = [
+    ("POST", "/set", br#"{"key": "k", "value": "new"}"#),
+    ("POST", "/raft/write", b"key=k&value=new"),
+    ("PUT", "/v1/kv/k?ttl=60", b"new"),
+    ("DELETE", "/delete?key=k", b""),
+];
+
 #[test]
 fn conditions_hold_on_every_route_that_writes() {
     let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
     let mut http = open(&cluster, 1);
     let mut checked = client::Checked::new(&http.get("/openapi.json").json());
-    let writes: [(&str, &str, &[u8]); 4] = [
-        ("POST", "/set", br#"{"key": "k", "value": "new"}"#),
-        ("POST", "/raft/write", b"key=k&value=new"),
-        ("PUT", "/v1/kv/k?ttl=60", b"new"),
-        ("DELETE", "/delete?key=k", b""),
-    ];
-    for (method, target, body) in writes {
+    for (method, target, body) in WRITES {
         let stored = http.request("PUT", "/v1/kv/k", &[], b"old");
         for condition in [("if-match", "\"999999\""), ("if-none-match", "*")] {
             expect(&checked.request(&mut http, method, target, &[condition], body), 412, "mismatch");
-        }
-        if method != "DELETE" {
-            let part = ("content-range", "bytes 6-8/9");
-            expect(&checked.request(&mut http, method, target, &[part], body), 400, "Content-Range");
         }
         assert_eq!(http.get("/v1/kv/k").body, b"old", "{target}");
         let current = ("if-match", stored.header("etag").expect("a version"));
@@ -161,15 +159,34 @@ fn conditions_hold_on_every_route_that_writes() {
         expect(&checked.request(&mut http, method, target, &[current], body), 200, words);
         assert_ne!(http.get("/v1/kv/k").body, b"old", "{target}");
     }
-    // No tag matches an absent key.
-    for tag in ["\"0\"", "\"18446744073709551615\"", "\"9223372036854775907\""] {
-        for target in ["/v1/kv/k", "/v1/kv/k?ttl=60"] {
-            expect(&http.request("PUT", target, &[("if-match", tag)], b"new"), 412, "does not exist");
-        }
-    }
     let weak = br#"{"key": "k", "value": "new", "consistency": "leader"}"#;
     expect(&http.request("POST", "/set", &[("if-none-match", "*")], weak), 400, "always strong");
     expect(&http.request("GET", "/get?key=k", &[("if-match", "\"1\"")], b""), 400, "only for writes");
+    assert_eq!(http.get("/v1/kv/k").status, 404);
+}
+
+#[test]
+fn a_partial_upload_is_refused() {
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let mut http = open(&cluster, 1);
+    let mut checked = client::Checked::new(&http.get("/openapi.json").json());
+    http.request("PUT", "/v1/kv/k", &[], b"old");
+    for (method, target, body) in WRITES.into_iter().filter(|write| write.0 != "DELETE") {
+        let part = ("content-range", "bytes 6-8/9");
+        expect(&checked.request(&mut http, method, target, &[part], body), 400, "Content-Range");
+        assert_eq!(http.get("/v1/kv/k").body, b"old", "{target}");
+    }
+}
+
+#[test]
+fn no_tag_matches_an_absent_key() {
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let mut http = open(&cluster, 1);
+    for tag in ["\"0\"", "\"18446744073709551615\"", "\"9223372036854775907\""] {
+        for target in ["/v1/kv/k?ttl=60", "/v1/kv/k"] {
+            expect(&http.request("PUT", target, &[("if-match", tag)], b"new"), 412, "does not exist");
+        }
+    }
     assert_eq!(http.get("/v1/kv/k").status, 404);
 }
 
