@@ -115,6 +115,32 @@ fn watch_of_an_absent_key_outlasts_a_split_and_restarts() {
 }
 
 #[test]
+fn a_read_that_waits_for_a_reader_thread_sees_no_later_write() {
+    // A single node commits the write sooner than its reader threads get to the read.
+    let cluster =
+        Cluster::start(Settings { nodes: 1, shards: 1, request_timeout_ms: 15_000, ..Settings::default() });
+    let connect = || Redis::connect(cluster.node(1).resp);
+    let (mut redis, mut counting) = (connect(), [(); 8].map(|()| connect()));
+    let keys: Vec<String> = (0..5_000).map(|number| format!("{{k}}{number}")).collect();
+    for some in keys.chunks(1_000) {
+        assert_eq!(redis.ask(&format!("MSET {} 1", some.join(" 1 "))), Value::OK);
+    }
+    let (slow, value) = (format!("MGET k {}", keys[..100].join(" ")), Value::Bulk("v".into()));
+    let mut overtaken = 0;
+    for _ in 0..60 {
+        assert_eq!(redis.ask("SET k v"), Value::OK);
+        for other in &mut counting {
+            other.send(&["DBSIZE"]);
+        }
+        let mut replies = redis.ask_all(&[&slow, "GET k", "DEL k"]);
+        overtaken += u32::from(items(replies.remove(0))[0] != value);
+        assert_eq!(replies, [value.clone(), Value::Integer(1)]);
+        assert!(counting.iter_mut().all(|other| matches!(other.read(), Some(Value::Integer(_)))));
+    }
+    assert_eq!(overtaken, 0, "rounds in which MGET saw the later DEL");
+}
+
+#[test]
 fn namespaces_beyond_the_redis_databases_work_and_are_flushed() {
     let cluster = one_node();
     let address = cluster.node(1).resp;
@@ -213,7 +239,7 @@ fn a_node_without_a_majority_fails_the_checks_of_proxies() {
 }
 
 #[test]
-fn cluster_shards_lists_each_owner_once_and_slots_end_with_a_map() {
+fn cluster_shards_lists_each_owner_once() {
     let cluster = Cluster::start(Settings { shards: 7, ..Settings::default() });
     let mut redis = Redis::connect(cluster.node(1).resp_cluster);
     let (mut owners, mut slots) = (BTreeSet::new(), 0);
@@ -227,6 +253,12 @@ fn cluster_shards_lists_each_owner_once_and_slots_end_with_a_map() {
         }
     }
     assert_eq!(slots, 16384);
+}
+
+#[test]
+fn the_nodes_of_cluster_slots_end_with_a_map_in_resp3() {
+    let cluster = one_node();
+    let mut redis = Redis::connect(cluster.node(1).resp_cluster);
     redis.ask("HELLO 3");
     let owner = items(items(redis.ask("CLUSTER SLOTS")).remove(0)).remove(2);
     assert_eq!(items(owner)[3], Value::Map(Vec::new()));
