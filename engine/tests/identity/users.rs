@@ -113,6 +113,18 @@ fn connect(node: &Node) -> Redis {
     Redis::connect(node.resp)
 }
 
+/// Starts a node that was just killed, and connects once it serves. Before that, the port of the former process may still
+/// accept a connection, and reset it.
+fn start_again(node: &mut Node) -> Redis {
+    let logged = node.log_bytes();
+    node.start();
+    until("the node to serve", SOON, || {
+        let log = node.log_from(logged);
+        if log.contains("the node is serving") { Ok(()) } else { Err(log) }
+    });
+    Redis::connect(node.resp)
+}
+
 /// Returns a connection of the user `former`.
 fn log_in(node: &Node) -> Redis {
     let mut former = connect(node);
@@ -230,8 +242,7 @@ fn a_removed_user_does_not_get_in_through_a_replaced_node_that_restarts() {
     wait_until_former_is_saved(cluster.node(node));
     assert_ne!(connect(cluster.node(node)).ask(LOGIN), Value::OK, "before the restart");
     cluster.node_mut(node).kill();
-    cluster.node_mut(node).start();
-    assert_ne!(connect(cluster.node(node)).ask(LOGIN), Value::OK, "after the restart");
+    assert_ne!(start_again(cluster.node_mut(node)).ask(LOGIN), Value::OK, "after the restart");
 
     cluster.node_mut(1).start();
     assert_eq!(succeed(&cluster, node, "SET other v"), Value::OK);
@@ -244,8 +255,7 @@ fn a_removed_user_does_not_get_in_through_a_replaced_node_that_restarts() {
         false => Ok(()),
     });
     cluster.kill_all();
-    cluster.node_mut(node).start();
-    let mut client = connect(cluster.node(node));
+    let mut client = start_again(cluster.node_mut(node));
     assert_eq!(client.ask("ACL WHOAMI"), Value::Bulk("default".into()));
     assert_ne!(client.ask(LOGIN), Value::OK, "with the saved users");
 }
