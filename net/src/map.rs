@@ -124,6 +124,12 @@ pub struct SlotRange {
     pub last: u16,
 }
 
+impl From<(u16, u16)> for SlotRange {
+    fn from((first, last): (u16, u16)) -> SlotRange {
+        SlotRange { first, last }
+    }
+}
+
 impl SlotRange {
     /// True if the range holds `slot`.
     #[must_use]

@@ -168,10 +168,10 @@ macro_rules! typed_methods {
         pub $($async)* fn count(
             &self,
             shard: u32,
-            slots: $crate::SlotRange,
+            slots: impl Into<$crate::SlotRange>,
             consistency: ReadConsistency,
         ) -> Result<u64, ClientError> {
-            self.run(calls::count(shard, slots, consistency))$($await)*
+            self.run(calls::count(shard, slots.into(), consistency))$($await)*
         }
 
         /// Fetches the cluster map from a node.

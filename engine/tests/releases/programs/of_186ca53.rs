@@ -40,7 +40,8 @@ macro_rules! use_keys {
         let has_tag = |shard: &&net::ShardInfo| shard.slots.is_some_and(|slots| slots.contains(slot_of(b"t")));
         let shard = map.shards.iter().find(has_tag).ok_or("no shard has the slot")?;
         let level = ReadConsistency::Linearizable;
-        assert_eq!(client.count(shard.id, shard.slots.ok_or("no slots")?, level)$($await)*?, 2);
+        let slots = shard.slots.ok_or("no slots")?;
+        assert_eq!(client.count(shard.id, (slots.first, slots.last), level)$($await)*?, 2);
         let page = client.scan(shard.id, "", None, 10, level)$($await)*?;
         assert_eq!(page.items.iter().map(|item| &item.value.data[..]).collect::<Vec<_>>(), [b"1", b"4"]);
         assert_eq!(client.scan_keys(shard.id, "", None, 1, level)$($await)*?.items[0].key, "{t}a");
