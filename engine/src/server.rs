@@ -224,7 +224,7 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
     notify::notify(notify::READY);
     let map = Arc::new(join::enter(&config, &data, &listeners, join)?);
     check_level(&config, map.level)?;
-    if credentials::knows_users(&config, &data, &map) {
+    if credentials::knows_users(&config, &data, &map)? {
         guard.follow(&map);
     }
     listeners.progress.set("reading the log and opening the shards");

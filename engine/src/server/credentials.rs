@@ -15,7 +15,7 @@ use net::map::ClusterMap;
 use crate::access::Guard;
 use crate::cluster::placement;
 use crate::config::{Config, Protection};
-use crate::data_dir::identity::DataDir;
+use crate::data_dir::identity::{DataDir, DataDirError};
 use crate::data_dir::map_file;
 use crate::host::certificates::{Expiry, expiries};
 use crate::host::files;
@@ -44,21 +44,18 @@ pub(super) fn watch(config: &Config, guard: Arc<Guard>) -> io::Result<()> {
 /// False if the node has lost its disk, and has only the map of its configuration. It then accepts no user until it gets the
 /// cluster's current map, in which the built-in users may be disabled. It saves older maps on the way, so this is recorded
 /// for later starts. Call it before the cores run.
-pub(super) fn knows_users(config: &Config, data: &DataDir, map: &ClusterMap) -> bool {
+pub(super) fn knows_users(config: &Config, data: &DataDir, map: &ClusterMap) -> Result<bool, DataDirError> {
     let status = data.dir_status();
     let is_founder = status.founders.get(&config.node.id) == Some(&status.store);
     if config.security.protection() == Protection::None || is_founder {
-        return true;
+        return Ok(true);
     }
     let mark = config.node.data_dir.join(USERS_UNKNOWN);
     if map.epoch > placement::cluster_map(config).epoch {
-        return mark.try_exists().is_ok_and(|exists| !exists);
+        return Ok(mark.try_exists().is_ok_and(|exists| !exists));
     }
-    if let Err(error) = files::replace(&mark, &[]) {
-        tracing::error!(%error, path = %mark.display(),
-            "cannot record that this node knows no users; if it restarts before it is ready, it may accept removed users");
-    }
-    false
+    files::replace(&mark, &[]).map_err(|source| DataDirError::Io { action: "write", path: mark, source })?;
+    Ok(false)
 }
 
 /// Lets later starts use the saved users, if they were confirmed by now.
