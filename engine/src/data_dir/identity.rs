@@ -448,8 +448,13 @@ impl Identity {
     }
 }
 
+/// Like [`write_recovered_from`], for a cluster that no client knows.
+pub fn write_recovered(dir: &Path, config: &Config, timeline: Timeline) -> io::Result<()> {
+    write_recovered_from(dir, config, timeline, Vec::new())
+}
+
 /// Writes, to the directory `dir`, the identity of a data directory that a recovery has made.
-pub fn write_recovered(
+pub fn write_recovered_from(
     dir: &Path,
     config: &Config,
     timeline: Timeline,

@@ -45,7 +45,7 @@ const HELP: &[&str] = &[
 ];
 
 /// Returns the action for `ACL SETUSER` or `ACL DELUSER`. Passwords leave this node only as hashes.
-pub(super) fn change(command: &str, args: &[Bytes], by: Option<&str>) -> Action {
+pub(super) fn change(command: &str, args: &[Bytes]) -> Action {
     let ops = if command == "acl|deluser" {
         args[2..].iter().map(|name| ClusterOp::RemoveUser { name: text(name) }).collect()
     } else {
@@ -54,7 +54,7 @@ pub(super) fn change(command: &str, args: &[Bytes], by: Option<&str>) -> Action 
         };
         vec![ClusterOp::SetUser { name: text(&args[2]), rules, exists: None }]
     };
-    Action::Task(Task::Users(ops, by.map(str::to_owned)))
+    Action::Task(Task::Users(ops))
 }
 
 /// Answers the other subcommands. The number of arguments was checked.

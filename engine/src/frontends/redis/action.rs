@@ -195,8 +195,8 @@ pub enum Task {
         /// Maximum time to wait; `None` for no limit.
         timeout_ms: Option<u64>,
     },
-    /// Changes one user, or removes several, on behalf of the named user.
-    Users(Vec<ClusterOp>, Option<String>),
+    /// Changes one user, or removes several.
+    Users(Vec<ClusterOp>),
     /// Sleeps.
     Sleep {
         /// Duration in milliseconds.

@@ -9,11 +9,16 @@
 //! whose cost has no known limit. A batch of reads needs no such care, because reads that fail can be sent again.
 //! A *marked* batch may contain many commands that return a value: the shard ends it before the first reply that may not fit.
 
+mod aliases;
+
 use bytes::Bytes;
 use net::protocol::{Access, Mutation, Op, Program, ProgramCommand, ReadConsistency, WriteConsistency};
 
 use super::action::{Call, Slots};
 use crate::machine::redis::table::{self, WholeValue};
+
+#[allow(deprecated, reason = "earlier releases had it here")]
+pub use aliases::merge;
 
 /// Limit on the arguments of a batch. A batch is one log entry, and must not delay the entries of others.
 const ARG_BYTES_MAX: usize = 256 << 10;
@@ -74,7 +79,7 @@ fn count_to_last_write<'a>(
 ) -> usize {
     let (mut total, mut previous, mut count) = (Cost::default(), None, 0);
     for call in calls {
-        let Some(mut cost) = Cost::of(call, previous, longest) else { break };
+        let Some(mut cost) = Cost::after(call, previous, longest) else { break };
         // Before each command of a marked batch, the shard checks that there is room for one value.
         if is_marked && cost.reply_bytes <= SHORT_REPLY_BYTES + longest.value_bytes {
             cost.reply_bytes = 0;
@@ -104,8 +109,8 @@ fn count_reads<'a>(calls: impl Iterator<Item = &'a Call>, longest: Longest) -> u
 }
 
 /// The maximum cost of the commands in a batch with writes.
-#[derive(Clone, Copy, Debug, Default)]
-struct Cost {
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Cost {
     commands: usize,
     /// True if the batch becomes a program. A write of puts and deletes has no limit on its work.
     is_program: bool,
@@ -117,7 +122,7 @@ struct Cost {
 
 impl Cost {
     /// Returns the cost of a command that comes after `previous`, or `None` if it cannot be batched.
-    fn of(call: &Call, previous: Option<&Call>, longest: Longest) -> Option<Cost> {
+    fn after(call: &Call, previous: Option<&Call>, longest: Longest) -> Option<Cost> {
         let arg_bytes = arg_bytes(call)?;
         // Another node may answer a follower read.
         if read_consistency(call).is_some_and(|consistency| consistency != ReadConsistency::Linearizable) {
@@ -153,7 +158,7 @@ impl Cost {
     }
 
     /// Returns the total cost, or `None` if it is too high for one batch.
-    fn and(self, other: Cost, longest: Longest) -> Option<Cost> {
+    pub fn and(self, other: Cost, longest: Longest) -> Option<Cost> {
         let both = Cost {
             commands: self.commands + other.commands,
             is_program: self.is_program || other.is_program,
@@ -216,7 +221,7 @@ fn steps_of(args: &[Bytes]) -> Option<(WholeValue, usize)> {
 }
 
 /// Combines commands, in order, into one operation in the namespace of the first. [`count`] must allow it.
-pub fn merge<'a>(calls: impl Iterator<Item = &'a Call> + Clone) -> Op {
+pub fn combine<'a>(calls: impl Iterator<Item = &'a Call> + Clone) -> Op {
     let first = calls.clone().next().expect("a batch is of several commands");
     let mutation_of = |call: &'a Call| match &call.op {
         Op::Write { mutations, .. } if call.namespace == first.namespace => mutations.first(),

@@ -225,7 +225,7 @@ impl Session {
                 Action::Reply(Value::OK)
             }
             "quit" => Action::Close(Value::OK),
-            "acl|setuser" | "acl|deluser" => super::acl::change(&spec.name, &args, self.caller.name()),
+            "acl|setuser" | "acl|deluser" => super::acl::change(&spec.name, &args),
             _ if spec.has_keys() => self.data(spec, args, node),
             _ => match self.whole(spec, &args, node) {
                 Some(action) => action,

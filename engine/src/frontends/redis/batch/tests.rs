@@ -56,7 +56,7 @@ fn lines(op: Op) -> Vec<String> {
 
 #[test]
 fn puts_and_deletes_become_one_write() {
-    let merged = merge([put("1", None), delete(), put("2", Some(5))].iter());
+    let merged = combine([put("1", None), delete(), put("2", Some(5))].iter());
     let Op::Write { session: None, consistency: WriteConsistency::Strong, mutations } = merged else {
         panic!()
     };
@@ -70,7 +70,7 @@ fn puts_and_deletes_become_one_write() {
 fn anything_else_becomes_a_program_of_the_same_commands() {
     let exists = call(Op::Exists { key: "k".into(), consistency: LINEARIZABLE }, Shape::Exists, "k");
     let calls = [get("k"), put("1", None), put("2", Some(9)), delete(), exists, program("INCRBY k 4")];
-    let merged = merge(calls.iter());
+    let merged = combine(calls.iter());
     assert!(matches!(merged, Op::Execute { consistency: Access::Write(WriteConsistency::Strong), .. }));
     assert_eq!(lines(merged), ["GET k", "SET k 1", "SET k 2 PX 9", "DEL k", "EXISTS k", "INCRBY k 4"]);
 }
@@ -78,7 +78,7 @@ fn anything_else_becomes_a_program_of_the_same_commands() {
 #[test]
 fn puts_in_two_namespaces_become_a_program() {
     let other = Call { namespace: 4, ..put("2", None) };
-    let Op::Execute { program, .. } = merge([put("1", None), other].iter()) else { panic!() };
+    let Op::Execute { program, .. } = combine([put("1", None), other].iter()) else { panic!() };
     assert_eq!(program.commands.iter().map(|it| it.namespace).collect::<Vec<_>>(), [0, 4]);
 }
 
@@ -88,10 +88,13 @@ fn reads_of_one_consistency_become_a_program_that_only_reads() {
         || call(Op::Get { key: "k".into(), consistency: ReadConsistency::Follower }, Shape::Value, "k");
     let calls = [get("a"), get("b"), program("DUMP k"), program("MGET a b"), follower()];
     assert_eq!((first(&calls), count(calls.iter(), LONGEST, 2), count(calls.iter(), LONGEST, 0)), (4, 2, 1));
-    assert!(matches!(merge(calls[..4].iter()), Op::Execute { consistency: Access::Read(LINEARIZABLE), .. }));
+    assert!(matches!(
+        combine(calls[..4].iter()),
+        Op::Execute { consistency: Access::Read(LINEARIZABLE), .. }
+    ));
     let calls = [follower(), follower(), put("1", None)];
     assert_eq!(first(&calls), 2, "another node may answer them");
-    let merged = merge(calls[..2].iter());
+    let merged = combine(calls[..2].iter());
     assert!(matches!(merged, Op::Execute { consistency: Access::Read(ReadConsistency::Follower), .. }));
     assert_eq!(first(&[put("1", None), put("2", None), get("k")]), 2, "the read needs no log entry");
 }
@@ -145,9 +148,21 @@ fn commands_without_a_known_cost_join_no_writes() {
 fn a_marked_batch_takes_many_reads_between_writes() {
     let mixed: Vec<Call> = (0..10).flat_map(|_| [get("j"), put("1", None)]).collect();
     assert_eq!((first(&mixed), count_marked(mixed.iter(), LONGEST)), (2, 20));
-    let mut merged = merge(mixed[..2].iter());
+    let mut merged = combine(mixed[..2].iter());
     mark(&mut merged);
     assert_eq!(lines(merged), ["RINGKV.BATCH j", "GET j", "SET k 1"]);
     assert_eq!(count_marked([put("1", None), delete()].iter(), LONGEST), 0, "a plain write has no mark");
     assert_eq!(count_marked([get("j"), delete(), program("MGET a b"), delete()].iter(), LONGEST), 2);
+}
+
+#[test]
+#[allow(deprecated, reason = "it tests the functions of a release")]
+fn functions_of_7c12e20_work() {
+    let cost = |call: Call| Cost::of(&call, LONGEST).unwrap();
+    assert!(cost(put("1", None)).and(cost(get("a")), LONGEST).is_some());
+    let merged = merge(vec![get("a"), put("1", None)]);
+    assert!(merged.touches.write && merged.shape == Shape::Program && merged.shard == 3);
+    assert_eq!(merge(vec![put("1", None), delete()]).shape, Shape::Stored);
+    let (one, other) = (get("a").touches.slots, get("b").touches.slots);
+    assert!(one.meet(&one) && one.meet(&Slots::One(7)) && !one.meet(&other) && !one.meet(&Slots::One(8)));
 }

@@ -358,7 +358,8 @@ impl Connection {
                 if matches!(task, Task::Flush { .. }) {
                     self.written.note_all();
                 }
-                Box::pin(tasks::run(server, self.session.is_cluster(), task, self.built_bytes.clone()))
+                let user = self.session.caller.name().map(str::to_owned);
+                Box::pin(tasks::run(server, self.session.is_cluster(), task, user, self.built_bytes.clone()))
             }
         }
     }

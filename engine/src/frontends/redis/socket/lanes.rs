@@ -213,7 +213,7 @@ impl Lane {
         let mut op = match count {
             // Only the calls of a batch are ever sent again.
             1 => std::mem::replace(&mut self.queue[0].1.op, Op::Status),
-            _ => batch::merge(self.queue.range(..count).map(|(_, call)| call)),
+            _ => batch::combine(self.queue.range(..count).map(|(_, call)| call)),
         };
         if is_marked {
             batch::mark(&mut op);

@@ -46,11 +46,12 @@ const PATTERN_BYTES_MAX: usize = 128 << 10;
 const MATCH_STEPS_MAX: usize = 256 << 10;
 const MATCH_PAUSE: Duration = Duration::from_millis(1);
 
-/// Runs a command that takes several steps, and returns its reply.
+/// Runs a command that takes several steps, on behalf of `user`, and returns its reply.
 pub(super) async fn run(
     server: Rc<RedisServer>,
     cluster: bool,
     task: Task,
+    user: Option<String>,
     built_bytes: Rc<Cell<usize>>,
 ) -> Value {
     let tasks = Tasks { server, cluster, built_bytes };
@@ -64,7 +65,7 @@ pub(super) async fn run(
         Task::KeysInSlot { slot, count, consistency } => tasks.keys_in_slot(slot, count, consistency).await,
         Task::Flush { namespace } => tasks.flush(namespace).await,
         Task::Keyspace { text } => tasks.keyspace(text).await,
-        Task::Users(ops, by) => tasks.change_users(ops, by).await,
+        Task::Users(ops) => tasks.change_users(ops, user).await,
         Task::Wait { .. } => unreachable!("the connection knows what it has written"),
         Task::Sleep { ms } => {
             glommio::timer::sleep(Duration::from_millis(ms)).await;
@@ -399,8 +400,9 @@ impl Tasks {
     /// command sees it.
     async fn change_users(&self, ops: Vec<ClusterOp>, by: Option<String>) -> Result<Value, Value> {
         let gateway = &self.server.gateway;
+        let name = by.ok_or_else(|| Value::error("NOAUTH Authentication required."))?;
         // A client with the certificate of a node has a name that no user can have.
-        if let Some(name) = by.filter(|name| users::check_name(name).is_ok()) {
+        if users::check_name(&name).is_ok() {
             self.confirm_user(&name).await?;
         }
         let removes = matches!(ops[0], ClusterOp::RemoveUser { .. });
