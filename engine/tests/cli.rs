@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::TcpListener;
+use std::ops::Range;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Command, Output};
@@ -18,7 +19,7 @@ fn ringkv(folder: &Path, arguments: &[&str]) -> Output {
 #[test]
 fn init_writes_a_valid_configuration_once() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
-    let node = format!("1=127.0.0.1:{}", free_port());
+    let node = format!("1=127.0.0.1:{}", free_port(6_000..6_300));
     let init = ["init", "one.toml", "--node", &node, "--shards", "2", "--data-dir", "here"];
     let output = ringkv(folder.path(), &init);
     assert!(output.status.success(), "{output:?}");
@@ -37,20 +38,21 @@ fn init_writes_a_valid_configuration_once() {
     assert!(!folder.path().join("here").exists(), "the doctor makes nothing");
 }
 
-/// Returns a port such that the node's other ports, at fixed distances from it, are free as well.
-fn free_port() -> u16 {
+/// Returns a port such that the node's other ports, at fixed distances from it, are free as well. Tests run at
+/// once, so each searches in a `range` of its own.
+fn free_port(range: Range<u16>) -> u16 {
     let free = |port: &u16| {
         [0, 10, 1_030, 56_740, 57_740]
             .iter()
             .all(|distance| TcpListener::bind(("127.0.0.1", port + distance)).is_ok())
     };
-    (3_000..7_000).rev().find(free).expect("one of four thousand is free")
+    range.rev().find(free).expect("one of them is free")
 }
 
 #[test]
 fn doctor_names_problems_and_sets_the_exit_code() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
-    let port = free_port();
+    let port = free_port(6_300..6_600);
     let node = format!("1=127.0.0.1:{port}");
     assert!(ringkv(folder.path(), &["init", "--node", &node]).status.success());
     let _taken = TcpListener::bind(("127.0.0.1", port + 10)).expect("it was free");
@@ -65,7 +67,7 @@ fn doctor_names_problems_and_sets_the_exit_code() {
 #[test]
 fn doctor_reports_ports_that_other_machines_can_use() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
-    let node = format!("1=127.0.0.1:{}", free_port());
+    let node = format!("1=127.0.0.1:{}", free_port(6_600..6_900));
     for (file, open, code) in [("closed.toml", None, 1), ("open.toml", Some("--open"), 0)] {
         let init = ["init", file, "--node", &node, "--bind", "0.0.0.0"].into_iter().chain(open);
         assert!(ringkv(folder.path(), &init.collect::<Vec<_>>()).status.success());
