@@ -60,7 +60,7 @@ test_build=(--workspace --release --locked --all-features
 
 # Builds the two binaries with optimizations.
 build_release() {
-    say "building (the first time takes about 15 minutes on two CPUs, and 30 more if RocksDB must be compiled)"
+    say "building (the first time takes about 12 minutes on two CPUs, and 30 more if RocksDB must be compiled)"
     (cd "$ringkv_root" && cargo build --release --locked --bin ringkv --bin ringkv-bench)
 }
 
