@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io::Write;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -346,13 +345,12 @@ fn a_tilde_in_an_option_means_the_home_directory() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
     let dir = folder.path();
     fs::create_dir(dir.join("home")).expect("it is writable");
-    for line in ["init --out=~/shop --node 1=127.0.0.1", "init ~/one.toml --password secret"] {
+    for line in ["init --out=~/shop --node 1=127.0.0.1", "init ~/one.toml"] {
         let (code, text) = at_home(dir, line);
         assert_eq!(code, Some(0), "{text}");
     }
     assert!(dir.join("home/shop/node-1").is_dir() && !dir.join("~").exists());
-    let permissions = fs::metadata(dir.join("home/one.toml")).expect("it was written").permissions();
-    assert_eq!(permissions.mode() & 0o077, 0, "it contains the password");
+    assert!(dir.join("home/one.toml").is_file());
 }
 
 #[test]

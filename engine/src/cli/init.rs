@@ -5,7 +5,6 @@ mod cluster;
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
 use std::net::{IpAddr, Ipv6Addr};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -128,8 +127,7 @@ impl Init {
         }
         let path = self.file.display();
         let is_new = matches!(place, Place::File(_));
-        let mode = if self.password.is_some() { 0o600 } else { 0o666 };
-        let mut file = match OpenOptions::new().append(true).create_new(is_new).mode(mode).open(&self.file) {
+        let mut file = match OpenOptions::new().append(true).create_new(is_new).open(&self.file) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 bail!("{path} exists and was not changed; choose another file name")
             }
