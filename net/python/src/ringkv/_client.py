@@ -1,0 +1,321 @@
+"""`Client` and `Pipeline`."""
+
+from __future__ import annotations
+
+import math
+import os
+import ssl
+import weakref
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar, Union
+
+from . import _commands as commands
+from ._commands import Argument, Batch, Command, Data, Duration
+from ._connection import split_address
+from ._driver import Settings
+from ._errors import Error, PipelineError
+from ._messages import Count, Item, MapQuery, Op, ReadConsistency, Scan, WriteConsistency
+from ._pool import Pool
+from ._routing import SLOTS
+from ._scan import Cursor
+from ._window import Request
+
+File = Union[str, "os.PathLike[str]"]
+T = TypeVar("T")
+
+_LINEARIZABLE = ReadConsistency.LINEARIZABLE
+_STRONG = WriteConsistency.STRONG
+_PAGE_ITEMS = 2000
+_VALUES_AT_ONCE = 64
+
+
+class Client:
+    """A client of one cluster. It sends each request to the right node, and repeats it until `timeout` has passed.
+
+    Threads may share a client, and a forked process may use the client of its parent. Keys and values are bytes; text is
+    encoded as UTF-8. Failed requests raise a subclass of `ringkv.Error`, and wrong arguments `TypeError` or `ValueError`.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Iterable[str] = "127.0.0.1:7051",
+        *,
+        username: str | None = None,
+        password: str | None = None,
+        ca_file: File | None = None,
+        cert_file: File | None = None,
+        key_file: File | None = None,
+        ssl_context: ssl.SSLContext | None = None,
+        namespace: int = 0,
+        timeout: float = 10.0,
+        socket_timeout: float = 2.0,
+    ) -> None:
+        """Connects to the cluster, and waits for at most `timeout` until a node answers.
+
+        Args:
+            endpoints: `listen.binary` of one or more nodes, as a list or separated by commas.
+            username, password: The login. A client certificate can replace it.
+            ca_file: The certificate of the cluster's authority. It turns TLS on.
+            cert_file, key_file: A client certificate and its key.
+            ssl_context: Your own TLS settings, in place of the three files.
+            namespace: One of 256 separate key spaces. 0 to 15 are also the Redis databases.
+            timeout: Seconds for one request, with all its retries.
+            socket_timeout: Seconds after which a node that does not answer counts as down.
+        """
+        addresses = tuple(address.strip() for address in (endpoints.split(",") if isinstance(endpoints, str) else endpoints))
+        if not addresses:
+            raise ValueError("endpoints needs the address of at least one node")
+        for address in addresses:
+            split_address(address)
+        if (username is None) != (password is None):
+            raise ValueError("give both username and password, or neither")
+        if not all(text is None or isinstance(text, str) for text in (username, password)):
+            raise TypeError("username and password must be str")
+        if not isinstance(namespace, int) or not 0 <= namespace <= 255:
+            raise ValueError(f"namespace must be a number from 0 to 255, not {namespace!r}")
+        if not all(isinstance(it, (int, float)) and 0 < it < math.inf for it in (timeout, socket_timeout)):
+            raise ValueError("timeout and socket_timeout must be positive, finite numbers of seconds")
+        tls = _tls_context(ca_file, cert_file, key_file, ssl_context)
+        self._pool = Pool(Settings(addresses, tls, username, password, namespace, timeout, socket_timeout))
+        weakref.finalize(self, self._pool.close).atexit = False
+        try:
+            self.ping()
+        except BaseException:
+            self.close()
+            raise
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Closes the connections. Requests that other threads have begun still finish."""
+        self._pool.close()
+
+    def ping(self) -> None:
+        """Returns as soon as any node of the cluster has answered."""
+        self._ask(MapQuery(), None)
+
+    def get(self, key: Data, *, consistency: ReadConsistency = _LINEARIZABLE) -> bytes | None:
+        """Returns the value, or None if the key does not exist."""
+        return self._run(commands.get(key, consistency))
+
+    def get_item(self, key: Data, *, consistency: ReadConsistency = _LINEARIZABLE) -> Item | None:
+        """Returns the value with its version, or None if the key does not exist."""
+        return self._run(commands.get_item(key, consistency))
+
+    def exists(self, key: Data, *, consistency: ReadConsistency = _LINEARIZABLE) -> bool:
+        """True if the key exists."""
+        return self._run(commands.exists(key, consistency))
+
+    def put(self, key: Data, value: Data, *, ttl: Duration | None = None, consistency: WriteConsistency = _STRONG) -> int:
+        """Stores the value, and returns its version. It expires after `ttl` seconds, or never."""
+        return self._run(commands.write(Batch().put(key, value, ttl=ttl), commands.new_version, consistency))
+
+    def delete(self, key: Data) -> bool:
+        """Deletes the key. True if it existed."""
+        return self._run(commands.write(Batch().delete(key), commands.existed))
+
+    def put_if_absent(self, key: Data, value: Data) -> int | None:
+        """Stores the value, and returns its version. Returns None, and changes nothing, if the key exists."""
+        return self._run(commands.write(Batch().put_if_absent(key, value), commands.version_if_applied))
+
+    def put_if(self, key: Data, value: Data, *, version: int | None = None, equals: Data | None = None) -> int | None:
+        """Stores the value if the key has this `version`, or the value `equals`. Returns the new version, or else None.
+
+        The new value never expires.
+        """
+        return self._run(commands.write(Batch().put_if(key, value, version=version, equals=equals), commands.version_if_applied))
+
+    def delete_if(self, key: Data, *, version: int | None = None, equals: Data | None = None) -> bool:
+        """Deletes the key if it has this `version`, or the value `equals`. True if it did."""
+        return self._run(commands.write(Batch().delete_if(key, version=version, equals=equals), commands.was_applied))
+
+    def write(self, batch: Batch) -> bool:
+        """Applies all writes of the batch atomically. Returns False, and changes nothing, if a condition fails."""
+        return self._run(commands.write(batch, commands.was_applied))
+
+    def ttl(self, key: Data) -> float | None:
+        """Returns the seconds until the key expires: `math.inf` if it never does, None if it does not exist."""
+        return self._run(commands.ttl(key))
+
+    def expire(self, key: Data, ttl: Duration) -> bool:
+        """Lets the key expire after `ttl` seconds. True if it exists. It is retried only as `execute_command` is."""
+        return self._run(commands.expire(key, ttl))
+
+    def execute_command(self, *arguments: Argument, read_only: bool = False) -> Any:
+        """Runs a Redis command whose first argument is a key, and returns its reply. An error reply raises `CommandError`.
+
+        A shard cannot recognize a repeated command. Unless it is `read_only`, a lost reply raises `OutcomeUnknownError` at once.
+        """
+        return self._run(commands.execute_command(arguments, read_only, lambda reply: reply))
+
+    def transaction(
+        self, *redis_commands: Sequence[Argument], watch: Mapping[Any, int] | None = None, read_only: bool = False
+    ) -> list[Any] | None:
+        """Runs Redis commands on keys with one hash tag as one atomic step. It is retried only as `execute_command` is.
+
+        Returns their replies, with a `CommandError` in place of each command that failed; the others still take effect. Returns
+        None, and changes nothing, unless each key in `watch` has the given version (0: it does not exist).
+        """
+        return self._run(commands.transaction(redis_commands, watch or {}, read_only))
+
+    def scan_keys(self, prefix: Data = b"", *, consistency: ReadConsistency = _LINEARIZABLE) -> Iterator[bytes]:
+        """Yields the keys that begin with the prefix, from all shards and not sorted.
+
+        A key that exists during the whole scan appears exactly once. The scan reads the names of all keys in the namespace,
+        unless the prefix contains a whole hash tag. `timeout` applies to each page.
+        """
+        return (item.key for page in self._pages(commands.to_bytes(prefix), consistency, keys_only=True) for item in page)
+
+    def scan(self, prefix: Data = b"", *, consistency: ReadConsistency = _LINEARIZABLE) -> Iterator[Item]:
+        """Like `scan_keys`, but yields the values and versions too. They are not from one moment."""
+        start = commands.to_bytes(prefix)
+        # Nodes do not filter: pages with values would carry the values of all keys, and need the permission to read them.
+        for page in self._pages(start, consistency, keys_only=bool(start)):
+            if not start:
+                yield from page
+                continue
+            for first in range(0, len(page), _VALUES_AT_ONCE):
+                reads = [commands.get_item(it.key, consistency) for it in page[first : first + _VALUES_AT_ONCE]]
+                for item in self._run_all(reads):
+                    if isinstance(item, Error):
+                        raise item
+                    if item is not None:
+                        yield item
+
+    def count(self, *, consistency: ReadConsistency = _LINEARIZABLE) -> int:
+        """Returns the number of keys in the namespace, including expired ones that are not removed yet."""
+        total = slot = 0
+        while slot < SLOTS:
+            # A shard counts only its own slots, and refuses a request that was routed with a map from before its split.
+            count, shard = self._ask(Count(slot, SLOTS - 1, ReadConsistency(consistency)), slot)
+            total, slot = total + count, shard.last_slot + 1
+        return total
+
+    def pipeline(self) -> Pipeline:
+        """Returns a pipeline, which sends many requests without waiting for each reply."""
+        return Pipeline(self)
+
+    def _pages(self, prefix: bytes, consistency: ReadConsistency, keys_only: bool) -> Iterator[list[Item]]:
+        cursor = Cursor(prefix)
+        while cursor.start is not None:
+            op = Scan(cursor.start, cursor.end, _PAGE_ITEMS, ReadConsistency(consistency), keys_only)
+            page, shard = self._ask(op, int.from_bytes(cursor.start[:2], "big"))
+            yield cursor.advance(page, shard.last_slot)
+
+    def _ask(self, op: Op, slot: int | None) -> tuple[Any, Any]:
+        """Returns the answer, and the shard that it is from."""
+        (call,) = self._pool.run([Request(op, slot)])
+        if isinstance(call.result, Error):
+            raise call.result
+        return call.result, call.shard
+
+    def _run(self, command: Command[T]) -> T:
+        (call,) = self._pool.run([command.request])
+        if isinstance(call.result, Error):
+            raise call.result
+        return command.convert(call.result)
+
+    def _run_all(self, queued: Sequence[Command[T]]) -> list[T | Error]:
+        results: list[T | Error] = []
+        for command, call in zip(queued, self._pool.run([command.request for command in queued])):
+            try:
+                results.append(call.result if isinstance(call.result, Error) else command.convert(call.result))
+            except Error as error:
+                results.append(error)
+        return results
+
+
+class Pipeline:
+    """Collects requests for `execute`. The methods are those of `Client`, and return the pipeline. It is for one thread.
+
+    A pipeline is not atomic. Requests for one key take effect in their order, all others in any order.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._queued: list[Command[Any]] = []
+
+    def __enter__(self) -> Pipeline:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        """Discards the requests that were not executed."""
+        self._queued = []
+
+    def execute(self, *, raise_on_error: bool = True) -> list[Any]:
+        """Sends the requests, empties the pipeline, and returns the results in the order of the requests.
+
+        A failed request has its exception as its result. With `raise_on_error`, `PipelineError` then carries the results. After
+        a timeout or an unknown outcome, the requests that have not begun fail with `UnavailableError`.
+        """
+        queued, self._queued = self._queued, []
+        results = self._client._run_all(queued)
+        first_error = next((result for result in results if isinstance(result, Error)), None)
+        if raise_on_error and first_error is not None:
+            raise PipelineError(results) from first_error
+        return results
+
+    def get(self, key: Data, *, consistency: ReadConsistency = _LINEARIZABLE) -> Pipeline:
+        return self._add(commands.get(key, consistency))
+
+    def get_item(self, key: Data, *, consistency: ReadConsistency = _LINEARIZABLE) -> Pipeline:
+        return self._add(commands.get_item(key, consistency))
+
+    def exists(self, key: Data, *, consistency: ReadConsistency = _LINEARIZABLE) -> Pipeline:
+        return self._add(commands.exists(key, consistency))
+
+    def put(self, key: Data, value: Data, *, ttl: Duration | None = None, consistency: WriteConsistency = _STRONG) -> Pipeline:
+        return self._add(commands.write(Batch().put(key, value, ttl=ttl), commands.new_version, consistency))
+
+    def delete(self, key: Data) -> Pipeline:
+        return self._add(commands.write(Batch().delete(key), commands.existed))
+
+    def put_if_absent(self, key: Data, value: Data) -> Pipeline:
+        return self._add(commands.write(Batch().put_if_absent(key, value), commands.version_if_applied))
+
+    def put_if(self, key: Data, value: Data, *, version: int | None = None, equals: Data | None = None) -> Pipeline:
+        return self._add(commands.write(Batch().put_if(key, value, version=version, equals=equals), commands.version_if_applied))
+
+    def delete_if(self, key: Data, *, version: int | None = None, equals: Data | None = None) -> Pipeline:
+        return self._add(commands.write(Batch().delete_if(key, version=version, equals=equals), commands.was_applied))
+
+    def write(self, batch: Batch) -> Pipeline:
+        return self._add(commands.write(batch, commands.was_applied))
+
+    def ttl(self, key: Data) -> Pipeline:
+        return self._add(commands.ttl(key))
+
+    def expire(self, key: Data, ttl: Duration) -> Pipeline:
+        return self._add(commands.expire(key, ttl))
+
+    def execute_command(self, *arguments: Argument, read_only: bool = False) -> Pipeline:
+        return self._add(commands.execute_command(arguments, read_only, lambda reply: reply))
+
+    def _add(self, command: Command[Any]) -> Pipeline:
+        self._queued.append(command)
+        return self
+
+
+def _tls_context(
+    ca_file: File | None, cert_file: File | None, key_file: File | None, given: ssl.SSLContext | None
+) -> ssl.SSLContext | None:
+    if (ca_file, cert_file, key_file) == (None, None, None):
+        return given
+    if given is not None:
+        raise ValueError("give either ssl_context or ca_file, cert_file and key_file")
+    if ca_file is None or (cert_file is None and key_file is not None):
+        raise ValueError("cert_file needs ca_file, and key_file needs both")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    try:
+        context.load_verify_locations(ca_file)
+        if cert_file is not None:
+            context.load_cert_chain(cert_file, key_file)
+    except OSError as error:
+        files = ", ".join(str(file) for file in (ca_file, cert_file, key_file) if file is not None)
+        raise ValueError(f"cannot load the PEM files {files}: {error}") from error
+    return context

@@ -1,0 +1,181 @@
+"""Checks the arguments of each method, builds its request, and converts its answer. `Client` and `Pipeline` share this."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, Generic, TypeVar, Union
+
+from ._errors import CommandError
+from ._messages import (
+    Execute,
+    Executed,
+    Exists,
+    Expectation,
+    Get,
+    Item,
+    Mutation,
+    MutationKind,
+    OutcomeKind,
+    ReadConsistency,
+    Write,
+    WriteConsistency,
+    Written,
+)
+from ._routing import slot_of
+from ._window import Request
+
+Data = Union[bytes, bytearray, memoryview, str]
+"""A key or a value. Text is encoded as UTF-8."""
+Argument = Union[Data, int, float]
+Duration = Union[float, timedelta]
+"""Seconds, or a `timedelta`."""
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Command(Generic[T]):
+    request: Request
+    convert: Callable[[Any], T]
+
+
+def to_bytes(data: Data) -> bytes:
+    if isinstance(data, str):
+        return data.encode()
+    if isinstance(data, (bytes, bytearray, memoryview)):
+        return bytes(data)
+    raise TypeError(f"keys and values must be bytes or str, not {type(data).__name__}")
+
+
+def _to_ms(ttl: Duration) -> int:
+    seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+    if not 0 < seconds < 1e15:
+        raise ValueError(f"a time to live must be a positive, finite number of seconds, not {ttl!r}")
+    return max(round(seconds * 1000), 1)
+
+
+def _check_version(version: int) -> int:
+    if not isinstance(version, int) or not 0 <= version < 1 << 64:
+        raise ValueError(f"{version!r} is not a version; take it from get_item or put")
+    return version
+
+
+def _common_slot(keys: Iterable[bytes]) -> int:
+    # Keys of several slots may share a shard today, but a split would make the same request fail tomorrow.
+    slots = {slot_of(key) for key in keys}
+    if len(slots) != 1:
+        raise ValueError("an atomic request needs at least one key, and all its keys need the same {hash tag}")
+    return slots.pop()
+
+
+class Batch:
+    """Writes that `Client.write` applies in order and atomically. If a condition fails, none is applied.
+
+    All keys need the same hash tag, as in `{user:7}:name` and `{user:7}:email`. The methods are those of `Client`, and return
+    the batch.
+    """
+
+    def __init__(self) -> None:
+        self._mutations: list[Mutation] = []
+
+    def put(self, key: Data, value: Data, *, ttl: Duration | None = None) -> Batch:
+        return self._add(Mutation(MutationKind.PUT, to_bytes(key), to_bytes(value), None if ttl is None else _to_ms(ttl)))
+
+    def delete(self, key: Data) -> Batch:
+        return self._add(Mutation(MutationKind.DELETE, to_bytes(key)))
+
+    def put_if_absent(self, key: Data, value: Data) -> Batch:
+        return self._add(Mutation(MutationKind.COMPARE_AND_SWAP, to_bytes(key), to_bytes(value)))
+
+    def put_if(self, key: Data, value: Data, *, version: int | None = None, equals: Data | None = None) -> Batch:
+        return self._add_if(key, to_bytes(value), version, equals)
+
+    def delete_if(self, key: Data, *, version: int | None = None, equals: Data | None = None) -> Batch:
+        return self._add_if(key, None, version, equals)
+
+    def _add_if(self, key: Data, value: bytes | None, version: int | None, equals: Data | None) -> Batch:
+        swap = Mutation(MutationKind.COMPARE_AND_SWAP, to_bytes(key), value)
+        if version is not None and equals is None:
+            return self._add(swap._replace(expected=Expectation.VERSION, expected_version=_check_version(version)))
+        if equals is not None and version is None:
+            return self._add(swap._replace(expected=Expectation.VALUE, expected_value=to_bytes(equals)))
+        raise ValueError("give either version or equals; put_if_absent is for a key that must not exist")
+
+    def _add(self, mutation: Mutation) -> Batch:
+        self._mutations.append(mutation)
+        return self
+
+
+def write(batch: Batch, convert: Callable[[Written], T], consistency: WriteConsistency = WriteConsistency.STRONG) -> Command[T]:
+    mutations = tuple(batch._mutations)
+    keys = frozenset(mutation.key for mutation in mutations)
+    size = sum(len(it.key) + len(it.value or b"") + len(it.expected_value) for it in mutations)
+    return Command(Request(Write(mutations, WriteConsistency(consistency)), _common_slot(keys), keys, size), convert)
+
+
+def new_version(answer: Written) -> int:
+    return answer.outcomes[0].version
+
+
+def existed(answer: Written) -> bool:
+    return answer.outcomes[0].flag
+
+
+def was_applied(answer: Written) -> bool:
+    return all(outcome.kind is not OutcomeKind.NOT_SWAPPED for outcome in answer.outcomes)
+
+
+def version_if_applied(answer: Written) -> int | None:
+    return new_version(answer) if was_applied(answer) else None
+
+
+def _read(kind: type[Get | Exists], key: bytes, consistency: ReadConsistency) -> Request:
+    return Request(kind(key, ReadConsistency(consistency)), slot_of(key), frozenset([key]), len(key))
+
+
+def get(key: Data, consistency: ReadConsistency) -> Command[bytes | None]:
+    return Command(_read(Get, to_bytes(key), consistency), lambda value: value.data)
+
+
+def get_item(key: Data, consistency: ReadConsistency) -> Command[Item | None]:
+    name = to_bytes(key)
+    return Command(_read(Get, name, consistency), lambda value: None if value.data is None else Item(name, *value))
+
+
+def exists(key: Data, consistency: ReadConsistency) -> Command[bool]:
+    return Command(_read(Exists, to_bytes(key), consistency), bool)
+
+
+def transaction(commands: Iterable[Sequence[Argument]], watch: Mapping[Any, int], read_only: bool) -> Command[list[Any] | None]:
+    program = []
+    for command in commands:
+        if isinstance(command, (str, bytes)) or len(command) < 2:
+            raise ValueError('a command is a list of its name, its key and further arguments, such as ["INCRBY", "hits", 2]')
+        program.append([repr(it).encode() if type(it) in (int, float) else to_bytes(it) for it in command])  # type: ignore[arg-type]
+    if not program:
+        raise ValueError("a transaction needs at least one command")
+    watched = {to_bytes(key): _check_version(version) for key, version in watch.items()}
+    slot = _common_slot([*watched, *(command[1] for command in program)])
+    op = Execute(program, watched, slot, not read_only, ReadConsistency.LINEARIZABLE if read_only else WriteConsistency.STRONG)
+    return Command(Request(op, slot, None, sum(len(it) for command in program for it in command)), lambda answer: answer.replies)
+
+
+def execute_command(arguments: Sequence[Argument], read_only: bool, convert: Callable[[Any], T]) -> Command[T]:
+    def only_reply(answer: Executed) -> T:
+        assert answer.replies is not None
+        if isinstance(answer.replies[0], CommandError):
+            raise answer.replies[0]
+        return convert(answer.replies[0])
+
+    return Command(transaction([arguments], {}, read_only).request, only_reply)
+
+
+def ttl(key: Data) -> Command[float | None]:
+    return execute_command(["PTTL", to_bytes(key)], True, lambda ms: None if ms == -2 else math.inf if ms == -1 else ms / 1000)
+
+
+def expire(key: Data, duration: Duration) -> Command[bool]:
+    return execute_command(["PEXPIRE", to_bytes(key), _to_ms(duration)], False, bool)

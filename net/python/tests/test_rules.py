@@ -1,0 +1,230 @@
+"""The parts without sockets: retries and sessions, routing, the order in pipelines, scans, and arguments."""
+
+import random
+import unittest
+from datetime import timedelta
+
+import ringkv
+from ringkv import _commands as commands
+from ringkv import _messages as m
+from ringkv._call import Call, Session
+from ringkv._messages import RefusalKind, Refused
+from ringkv._routing import SLOTS, Relation, Target, View, slot_of
+from ringkv._scan import Cursor
+from ringkv._window import REQUESTS_MAX, Window
+
+LINEARIZABLE = ringkv.ReadConsistency.LINEARIZABLE
+NODES = {node: m.Node(f"node-{node}", 100 + node) for node in (1, 2, 3)}
+LOWER, UPPER = m.Shard(1, 0, 8191, (1, 2, 3), 2), m.Shard(2, 8192, 16383, (1, 2, 3), 3)
+MAP = m.ClusterMap(5, NODES, (LOWER, UPPER), 2)
+IDENTITY = m.Identity(0, 0, frozenset([101]))
+WRITTEN = m.Written(70, [m.Outcome(m.OutcomeKind.PUT, 70, True)])
+
+
+def put(key="k", value="v", **options):
+    return commands.write(ringkv.Batch().put(key, value), commands.new_version, **options).request
+
+
+def new_view():
+    view = View(["endpoint"])
+    view.meet(IDENTITY, MAP, 1)
+    return view
+
+
+class Retries(unittest.TestCase):
+    def setUp(self):
+        self.view, self.session = new_view(), Session()
+        self.view.note_position(1, 40, 0)
+
+    def call(self, request):
+        return Call(request.op, request.slot, self.view, self.session)
+
+    def write_in_doubt(self):
+        call = self.call(put())
+        first = call.attempt(LOWER, 0)
+        call.on_lost("lost", 0)
+        return call, first
+
+    def test_retry_keeps_session_and_position(self):
+        call, first = self.write_in_doubt()
+        self.assertEqual((first.session, first.since), ((self.session.id, 1, 1, False), 40))
+        self.view.note_position(1, 60, 0)
+        self.assertEqual(call.attempt(LOWER, 1), first._replace(session=(self.session.id, 1, 1, True)))
+
+    def test_retry_at_other_shard_has_no_position(self):
+        self.view.note_position(2, 60, 0)
+        self.assertEqual(self.write_in_doubt()[0].attempt(UPPER, 0).since, 0)
+
+    def test_lost_attempt_without_position_counts_only_at_level_0(self):
+        for level, error in (1, ringkv.UnavailableError), (0, ringkv.OutcomeUnknownError):
+            self.view.map = MAP._replace(level=level)
+            call = self.call(put())
+            self.assertEqual(call.attempt(UPPER, 0).since, 0)
+            call.on_lost("lost", 0)
+            self.assertFalse(call.attempt(UPPER, 0).session[3])
+            call.fail(ringkv.UnavailableError())
+            self.assertIsInstance(call.result, error)
+
+    def test_doubt_outlasts_refusals(self):
+        for refusal in Refused(RefusalKind.INVALID), Refused(RefusalKind.SESSION_EXPIRED), Refused(RefusalKind.KEY_TOO_LARGE):
+            self.view.note_position(1, 40, 0)
+            call, _ = self.write_in_doubt()
+            call.on_answer(Refused(RefusalKind.BUSY), 2, 0)
+            call.on_answer(refusal, 2, 0)
+            self.assertIsInstance(call.result, ringkv.OutcomeUnknownError)
+
+    def test_refusals_have_their_errors(self):
+        for answer, of_write, of_read in [
+            (Refused(RefusalKind.INVALID), ringkv.InvalidRequestError, None),
+            (Refused(RefusalKind.CONFLICT), ringkv.InvalidRequestError, None),
+            (Refused(RefusalKind.INVALID, denied=True), ringkv.PermissionDeniedError, None),
+            (Refused(RefusalKind.UNAVAILABLE, disk_full=True), ringkv.DiskFullError, None),
+            (Refused(RefusalKind.VALUE_TOO_LARGE), ringkv.TooLargeError, None),
+            (Refused(RefusalKind.INTERNAL), ringkv.OutcomeUnknownError, ringkv.ServerError),
+            (m.Written(1, []), ringkv.OutcomeUnknownError, ringkv.ServerError),
+        ]:
+            for request, error in (put(), of_write), (commands.get("k", LINEARIZABLE).request, of_read or of_write):
+                call = self.call(request)
+                call.attempt(LOWER, 0)
+                call.on_answer(answer, 2, 0)
+                self.assertIs(type(call.result), error)
+
+    def test_lost_command_is_repeated_only_if_read_only(self):
+        for read_only, result in (True, type(None)), (False, ringkv.OutcomeUnknownError):
+            call = self.call(commands.transaction([["GETEX", "k"]], {}, read_only).request)
+            call.attempt(LOWER, 0)
+            call.on_answer(Refused(RefusalKind.TIMEOUT), 2, 0)
+            self.assertIsInstance(call.result, result)
+
+    def test_expired_session_is_replaced(self):
+        call, other = self.call(put()), self.call(put())
+        first, others_first = call.attempt(LOWER, 0), other.attempt(LOWER, 0)
+        call.on_answer(Refused(RefusalKind.SESSION_EXPIRED), 2, 0)
+        second = call.attempt(LOWER, 0)
+        self.assertNotEqual(second.session[0], first.session[0])
+        self.assertEqual((second.session[1:], second.since), ((1, 1, False), 0))
+        self.assertEqual(other.attempt(LOWER, 0).session, others_first.session)
+        other.on_answer(WRITTEN, 2, 0)
+
+    def test_acked_below_stops_at_unfinished_write(self):
+        first, second, third, fourth = (self.call(put()) for _ in range(4))
+        first.attempt(LOWER, 0)
+        second.attempt(LOWER, 0)
+        second.on_answer(WRITTEN, 2, 0)
+        self.assertEqual(third.attempt(LOWER, 0).session[1:3], (3, 1))
+        first.fail(ringkv.UnavailableError())
+        self.assertEqual(fourth.attempt(LOWER, 0).session[1:3], (4, 3))
+
+    def test_position_comes_from_recent_strong_writes(self):
+        for consistency, position in (ringkv.WriteConsistency.EVENTUAL, 40), (ringkv.WriteConsistency.STRONG, 70):
+            call = self.call(put(consistency=consistency))
+            call.attempt(LOWER, 0)
+            call.on_answer(WRITTEN, 2, 0)
+            self.assertEqual(self.view.position(1, 9), position)
+        self.assertEqual(self.view.position(1, 10), 0)
+
+    def test_redirects_and_busy_nodes_cause_pauses(self):
+        call = self.call(put())
+        call.attempt(LOWER, 0)
+        pauses = []
+        for _ in range(4):
+            call.on_answer(Refused(RefusalKind.NOT_LEADER, leader=1), 2, 0)
+            pauses.append(call.not_before > 0)
+        self.assertEqual((pauses, self.view.leaders[1]), ([False, False, False, True], 1))
+        call.on_answer(Refused(RefusalKind.BUSY, retry_after_ms=3000), 1, 0)
+        self.assertEqual(call.not_before, 3)
+
+    def test_sessions_ignore_random_seed(self):
+        self.addCleanup(random.seed)
+        self.assertEqual(len({random.seed(1) or Session().id for _ in range(2)}), 2)
+
+
+class Routing(unittest.TestCase):
+    def test_targets_begin_with_leader_and_end_with_endpoints(self):
+        targets = list(new_view().targets(UPPER, needs_leader=True))
+        self.assertEqual((targets[0], targets[-1]), (Target("node-3", 3), Target("endpoint")))
+
+    def test_map_of_same_epoch_changes_only_own_leaderships(self):
+        view = new_view()
+        view.adopt(MAP._replace(shards=(LOWER._replace(leader=1), UPPER._replace(leader=2))), 1)
+        view.adopt(MAP._replace(epoch=4), 2)
+        self.assertEqual((view.map, view.leaders), (MAP, {1: 1, 2: 3}))
+
+    def test_identity_decides_about_map(self):
+        view = new_view()
+        self.assertIs(view.meet(IDENTITY._replace(ids=frozenset([7])), MAP._replace(epoch=9), 1), Relation.FOREIGN)
+        self.assertEqual(view.map.epoch, 5)
+        self.assertIs(view.meet(m.Identity(8, 1, frozenset([103])), MAP._replace(epoch=7), 3), Relation.RECOVERED)
+        self.assertIs(view.meet(IDENTITY, MAP._replace(epoch=9), 1), Relation.OUTDATED)
+        self.assertEqual(view.map.epoch, 7)
+
+
+class Order(unittest.TestCase):
+    def start(self, requests):
+        self.calls = [Call(request.op, request.slot, new_view(), Session()) for request in requests]
+        self.window = Window(requests, self.calls)
+        return self.finish([])
+
+    def finish(self, indexes, result=WRITTEN):
+        for index in indexes:
+            self.calls[index].result = result
+        return [self.calls.index(call) for call in self.window.running(10)]
+
+    def test_requests_wait_for_their_keys(self):
+        command = commands.transaction([["MSET", "{t}b", "1", "{t}c", "1"]], {}, False).request
+        self.assertEqual(self.start([put("{t}a"), put("{t}b"), put("{t}a"), command, put("{t}c"), put("x")]), [0, 1, 5])
+        self.assertEqual(self.finish([0, 5]), [1, 2])
+        self.assertEqual(self.finish([2]), [1])
+        self.assertEqual(self.finish([1]), [3])
+        self.assertEqual(self.finish([3]), [4])
+
+    def test_window_is_bounded(self):
+        self.assertEqual(len(self.start([put(str(number)) for number in range(1000)])), REQUESTS_MAX)
+        self.assertEqual(self.finish(range(1, REQUESTS_MAX)), [0])
+        self.assertEqual(self.start([put(str(number), bytes(5 << 20)) for number in range(3)]), [0, 1])
+
+    def test_unknown_outcome_stops_later_requests(self):
+        self.start([put("a"), put("b"), put("a")])
+        self.assertEqual(self.finish([0], ringkv.OutcomeUnknownError()), [1])
+        self.assertEqual(self.finish([1]), [])
+        self.assertIsInstance(self.calls[2].result, ringkv.UnavailableError)
+
+
+class Scans(unittest.TestCase):
+    def test_cursor_returns_each_key_once_during_splits(self):
+        chance = random.Random(1)
+        keys = [b"%s%d" % (prefix, number) for prefix in (b"", b"a", b"{t}", b"{t}\xff", b"{u}a") for number in range(60)]
+        stored = sorted((slot_of(key).to_bytes(2, "big") + key, key) for key in [b"", b"{t}", *keys])
+        for prefix in b"", b"a", b"a1", b"{t", b"{t}", b"{t}\xff", b"{u}a", b"z":
+            cursor, found, last_slots = Cursor(prefix), [], [SLOTS - 1]
+            while cursor.start is not None:
+                last_slots.append(chance.randrange(SLOTS))
+                last = min(slot for slot in last_slots if slot >= int.from_bytes(cursor.start[:2], "big"))
+                # The replica lags behind all splits, so it also returns the keys of other shards.
+                rest = [it for it in stored if cursor.start <= it[0] < (cursor.end or b"\xff")]
+                page = m.Page([m.Item(key, b"", 1) for _, key in rest[:7]], rest[6][0] + b"\0" if len(rest) > 7 else None)
+                found += [item.key for item in cursor.advance(page, last)]
+            self.assertEqual(found, [key for _, key in stored if key.startswith(prefix)])
+
+
+class Arguments(unittest.TestCase):
+    def test_times_to_live(self):
+        for ttl, ms in (1.5, 1500), (timedelta(minutes=1), 60000), (1e-9, 1):
+            self.assertEqual(ringkv.Batch().put("k", "v", ttl=ttl)._mutations[0].ttl_ms, ms)
+        for ttl in 0, -1, float("nan"), float("inf"):
+            self.assertRaisesRegex(ValueError, "time to live", ringkv.Batch().put, "k", "v", ttl=ttl)
+
+    def test_wrong_arguments_are_explained(self):
+        batch = ringkv.Batch
+        for error, text, build in [
+            (TypeError, "bytes or str, not int", lambda: batch().put("k", 5)),
+            (TypeError, "not NoneType", lambda: batch().put_if("k", None, version=1)),
+            (ValueError, "either version or equals", lambda: batch().put_if("k", "v")),
+            (ValueError, "either version or equals", lambda: batch().delete_if("k", version=1, equals="v")),
+            (ValueError, "not a version", lambda: batch().put_if("k", "v", version=-1)),
+            (ValueError, "hash tag", lambda: commands.write(batch().put("a", "").put("b", ""), bool)),
+            (ValueError, "at least one key", lambda: commands.write(batch(), bool)),
+            (ValueError, "its name, its key", lambda: commands.transaction(["GET k"], {}, False)),
+            (ValueError, "its name, its key", lambda: commands.transaction([["PING"]], {}, False)),
+        ]:
+            self.assertRaisesRegex(error, text, build)
