@@ -235,6 +235,10 @@ impl ClientCore {
         {
             return Way::Apart;
         }
+        // The pauses grew while a split made this shard; the new one has not failed yet.
+        if operation.request.shard != shard.id {
+            operation.retries = operation.retries.min(1);
+        }
         operation.request.shard = shard.id;
         operation.request.epoch = table.epoch();
         let first = if operation.needs_leader() && operation.retries == 0 { 0 } else { random };

@@ -101,3 +101,33 @@ fn a_batch_fails_at_once_if_a_split_separates_its_keys() {
     script.pass(Duration::from_millis(50));
     assert_eq!(script.take_completed(), (1, Err(ClientError::BatchSpansShards)));
 }
+
+#[test]
+fn pauses_start_short_again_in_the_new_shard_of_a_split() {
+    let (mut script, one, _) = Script::connected(config());
+    // With a single node, every attempt uses the same connection.
+    let mut map = test_map(2);
+    map.nodes.truncate(1);
+    for shard in &mut map.shards {
+        shard.replicas.truncate(1);
+        shard.leader = Some(1);
+    }
+    script.event(Event::Connected { connection: one, hello: hello(1, map.clone()) });
+    script.submit(put("bar"), 1);
+    let refuse = |script: &mut Script, pause| {
+        let (to, request) = script.take_sent();
+        script.reply(to, &request, Err(Refusal::Unavailable { why: "splitting".into() }));
+        script.pass(pause);
+        request.shard
+    };
+    for _ in 0..8 {
+        assert_eq!(refuse(&mut script, config().retry_backoff_max), 1);
+    }
+    let slots = Some(SlotRange { first: 4096, last: 8191 });
+    map.shards.push(ShardInfo { id: 3, slots, ..map.shards[1].clone() });
+    (map.epoch, map.shards[1].slots) = (3, Some(SlotRange { first: 0, last: 4095 }));
+    script.event(Event::Connected { connection: one, hello: hello(1, map) });
+    assert_eq!(refuse(&mut script, config().retry_backoff_max), 1);
+    assert_eq!(refuse(&mut script, config().retry_backoff_min * 2), 3);
+    assert_eq!(script.take_sent().1.shard, 3);
+}
