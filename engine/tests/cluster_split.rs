@@ -11,7 +11,9 @@ use net::map::{ClusterMap, ShardInfo};
 use net::protocol::ClusterOp;
 use net::slot::slot_of;
 
-use crate::harness::{Cluster, Load, LoadConfig, Settings, read_back, until, with_client};
+use crate::harness::{
+    Cluster, Load, LoadConfig, Settings, read_back, until, wait_for_quiet_disk, with_client,
+};
 
 /// Time within which a split is complete.
 const SOON: Duration = Duration::from_secs(30);
@@ -103,6 +105,8 @@ fn check(cluster: &Cluster, load: Load) {
 
 #[test]
 fn both_halves_serve_within_a_second_and_nothing_is_lost() {
+    // A split syncs some dozen times, one after the other.
+    wait_for_quiet_disk();
     // The new shards are placed on both cores.
     let cluster = Cluster::start(Settings { shards: 2, cores: 2, ..Settings::default() });
     let load = Load::start(cluster.endpoints(), LoadConfig { seed: 5, ..LoadConfig::default() });

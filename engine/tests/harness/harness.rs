@@ -13,6 +13,7 @@
 //!   wire       the binary protocol on a plain blocking socket, for unusual requests
 //!   clock      clocks that are wrong or stop
 //!   small_disk disks that can be filled
+//!   quiet_disk waits for the disk work of earlier tests
 //!   host_names host names that only one test knows
 //!   redis      the Redis protocol on a plain blocking socket
 //!   strace     system calls of nodes, and injected errors
@@ -39,6 +40,7 @@ mod library;
 mod load;
 mod node;
 mod ports;
+mod quiet_disk;
 mod redis;
 mod register;
 mod relay;
@@ -62,6 +64,7 @@ pub use host_names::HostNames;
 pub use library::{with_client, with_config};
 pub use load::{Load, LoadConfig, Outage, read_back};
 pub use node::{Node, Signal};
+pub use quiet_disk::wait_for_quiet_disk;
 pub use redis::{Redis, keys_of};
 pub use register::{token_of, value_of};
 pub use relay::Relay;
