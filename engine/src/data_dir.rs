@@ -6,6 +6,7 @@
 //!   cluster.map          map_file       the newest cluster map that the node knows
 //!   replaced-…           contents       former contents, kept when they were replaced as a whole
 //!   UNDONE               undone         recoveries that were undone
+//!   USERS_UNKNOWN        users_mark     the saved map may have outdated users
 //!   core-0/              replica_dirs   the folders of a core's replicas, and those that were set aside
 //!     wal/OWNER          log_owner      whether the log is the one that this core wrote
 //!     shard-3/snapshots  snapshot       snapshots taken here, and being received
@@ -26,3 +27,4 @@ pub mod snapshot;
 pub mod split_copy;
 pub(crate) mod start_plan;
 pub mod undone;
+pub(crate) mod users_mark;

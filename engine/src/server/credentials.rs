@@ -4,7 +4,6 @@
 //! through symbolic links, as in Kubernetes.
 
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -16,18 +15,15 @@ use crate::access::Guard;
 use crate::cluster::placement;
 use crate::config::{Config, Protection};
 use crate::data_dir::identity::{DataDir, DataDirError};
-use crate::data_dir::map_file;
+use crate::data_dir::users_mark;
 use crate::host::certificates::{Expiry, expiries};
-use crate::host::files;
 
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time between two warnings about the same problem.
 const WARNING_PAUSE: Duration = Duration::from_secs(60 * 60);
-/// Empty file in the data directory of a node that has not saved confirmed users yet. Its saved map may be of any age.
-const USERS_UNKNOWN: &str = "USERS_UNKNOWN";
 
 /// Starts the thread that reloads the certificates, warns before they expire, ticks the audit log, and removes
-/// [`USERS_UNKNOWN`].
+/// the mark of unknown users.
 pub(super) fn watch(config: &Config, guard: Arc<Guard>) -> io::Result<()> {
     let mut watcher =
         config.security.credentials.tls.clone().map(|tls| Watcher { tls, error: None, warned_at: None });
@@ -36,7 +32,7 @@ pub(super) fn watch(config: &Config, guard: Arc<Guard>) -> io::Result<()> {
         watcher.iter_mut().for_each(Watcher::check);
         thread::sleep(PAUSE);
         guard.audit.tick();
-        note_saved_users(&dir, &guard);
+        users_mark::clear_if_saved(&dir, guard.epoch());
     };
     thread::Builder::new().name("credentials".to_owned()).spawn(work).map(drop)
 }
@@ -50,24 +46,11 @@ pub(super) fn knows_users(config: &Config, data: &DataDir, map: &ClusterMap) -> 
     if config.security.protection() == Protection::None || is_founder {
         return Ok(true);
     }
-    let mark = config.node.data_dir.join(USERS_UNKNOWN);
     if map.epoch > placement::cluster_map(config).epoch {
-        return Ok(mark.try_exists().is_ok_and(|exists| !exists));
+        return Ok(!users_mark::is_set(&config.node.data_dir));
     }
-    files::replace(&mark, &[]).map_err(|source| DataDirError::Io { action: "write", path: mark, source })?;
+    users_mark::set(&config.node.data_dir)?;
     Ok(false)
-}
-
-/// Lets later starts use the saved users, if they were confirmed by now.
-fn note_saved_users(dir: &Path, guard: &Guard) {
-    let (mark, confirmed) = (dir.join(USERS_UNKNOWN), guard.epoch());
-    if confirmed > 0
-        && mark.exists()
-        && matches!(map_file::read(dir), Ok(Some(saved)) if saved.epoch >= confirmed)
-    {
-        // If the file stays, the next start only waits for the leader again. Another attempt follows.
-        let _ = files::remove_file(&mark);
-    }
 }
 
 struct Watcher {
