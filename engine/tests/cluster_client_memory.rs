@@ -294,25 +294,32 @@ fn cpu_ns(node: &Node) -> u64 {
     threads.flatten().filter_map(of_thread).sum()
 }
 
-/// Prints the CPU times as a benchmark. A unit test in `connection/receive.rs` counts the bytes that are copied.
-#[test]
-fn requests_of_4_and_40_mib_are_stored() {
-    let settings = Settings { cores: 1, engine: "memory", inflight_bytes_max: 64 * MIB, ..single() };
-    let cluster = Cluster::start(settings);
-    let node = cluster.node(1);
+/// Sends the same `MSET` twice to a new node, and returns the microseconds of CPU time that each took.
+fn cost_of_mset(mib: usize) -> [u64; 2] {
+    let cluster =
+        Cluster::start(Settings { cores: 1, engine: "memory", inflight_bytes_max: 64 * MIB, ..single() });
+    let (node, keys) = (cluster.node(1), mib << 10);
+    let pairs = (0..keys).flat_map(|key| [bulk(format!("{key:05}").as_bytes()), bulk(&[b'v'; 1 << 10])]);
+    let request = encoded(&Value::Array(std::iter::once(bulk(b"MSET")).chain(pairs).collect()));
     let mut stream = connect(node.resp);
-    let mut cost_ms = |mib: usize| {
-        let pairs = (0..mib << 10).flat_map(|key| [bulk(key.to_string().as_bytes()), bulk(&[b'v'; 1 << 10])]);
-        let request = encoded(&Value::Array(std::iter::once(bulk(b"MSET")).chain(pairs).collect()));
+    let costs = [(); 2].map(|()| {
         let before = cpu_ns(node);
         stream.write_all(&request).expect("the node reads");
         expect(&mut stream, b"+OK\r\n");
-        (cpu_ns(node) - before) / 1_000_000
-    };
-    let costs: Vec<_> = (0..5).map(|_| ((0..10).map(|_| cost_ms(4)).sum::<u64>(), cost_ms(40))).collect();
-    println!("milliseconds of CPU time for ten times 4 MiB, and for 40 MiB: {costs:?}");
-    let replies = Redis::connect(node.resp).ask_all(&["DBSIZE", "STRLEN 40959"]);
-    assert_eq!(replies, [Value::Integer(40 << 10), Value::Integer(1 << 10)]);
+        cpu_ns(node).saturating_sub(before) / 1_000
+    });
+    let replies = Redis::connect(node.resp).ask_all(&["DBSIZE", &format!("STRLEN {:05}", keys - 1)]);
+    assert_eq!(replies, [Value::Integer(keys as i64), Value::Integer(1 << 10)]);
+    costs
+}
+
+/// Prints the CPU times as a benchmark. A unit test in `connection/receive.rs` counts the bytes that are copied.
+#[test]
+fn requests_of_4_and_40_mib_are_stored() {
+    for _ in 0..3 {
+        let (short, long) = (cost_of_mset(4), cost_of_mset(40));
+        println!("µs of CPU time for new keys, and for the same again: 4 MiB {short:?}, 40 MiB {long:?}");
+    }
 }
 
 #[test]
