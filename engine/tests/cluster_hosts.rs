@@ -257,20 +257,32 @@ fn can_trace() -> bool {
     Strace::missing().inspect(|why| eprintln!("SKIPPED: {why}")).is_none()
 }
 
-#[test]
-fn each_forbidden_call_of_io_uring_is_named() {
+fn assert_forbidden_call_is_named(call: &str, errno: &str) {
     if !can_trace() {
         return;
     }
     let cluster = Cluster::prepare(alone());
     let (node, config) = (cluster.node(1), cluster.node(1).config_path());
-    for (call, errno) in IO_URING_CALLS.into_iter().zip(["EPERM", "ENOSYS", "EPERM"]) {
-        let output = without(call, errno, node, &["serve", "--config", config.to_str().expect("text")]);
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(error.contains(&format!("not allowed to use io_uring ({call}: ")), "{error}");
-        assert!(IO_URING_CALLS.iter().all(|call| error.contains(call)), "{error}");
-        assert_eq!(output.status.code(), Some(3));
-    }
+    let output = without(call, errno, node, &["serve", "--config", config.to_str().expect("text")]);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains(&format!("not allowed to use io_uring ({call}: ")), "{error}");
+    assert!(IO_URING_CALLS.iter().all(|call| error.contains(call)), "{error}");
+    assert_eq!(output.status.code(), Some(3));
+}
+
+#[test]
+fn forbidden_io_uring_setup_is_named() {
+    assert_forbidden_call_is_named("io_uring_setup", "EPERM");
+}
+
+#[test]
+fn forbidden_io_uring_enter_is_named() {
+    assert_forbidden_call_is_named("io_uring_enter", "ENOSYS");
+}
+
+#[test]
+fn forbidden_io_uring_register_is_named() {
+    assert_forbidden_call_is_named("io_uring_register", "EPERM");
 }
 
 #[test]

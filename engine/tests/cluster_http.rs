@@ -564,3 +564,13 @@ fn slow_clients_are_disconnected() {
     });
     assert_eq!(open(&cluster, 1).get("/health").status, 200);
 }
+
+#[test]
+fn the_longest_target_is_the_documented_one() {
+    let row = include_str!("../../docs/http.md").lines().find(|line| line.contains("status 414"));
+    let limit = row.expect("docs/http.md states the limit").replace(',', "");
+    let limit: usize = limit.split(' ').find_map(|word| word.parse().ok()).expect("a number of bytes");
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let status = |bytes: usize| open(&cluster, 1).get(&format!("/{}", "x".repeat(bytes - 1))).status;
+    assert_eq!((status(limit), status(limit + 1)), (404, 414));
+}

@@ -279,6 +279,18 @@ fn a_transaction_of_reports_takes_limited_memory() {
 }
 
 #[test]
+fn documentation_of_many_commands_takes_limited_memory() {
+    let cluster = one_node();
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    let before = cluster.node(1).resident_peak_bytes();
+    redis.send(&[&format!("COMMAND DOCS{}", " set".repeat(15_000))]);
+    redis.stream.peek(&mut [0]).expect("the reply begins");
+    let grown = cluster.node(1).resident_peak_bytes() - before;
+    assert!(grown < 50 * MIB, "{} MiB", grown / MIB);
+    assert!(text(redis.read().expect("a reply")).contains("512 command names"));
+}
+
+#[test]
 fn a_slow_pattern_lets_other_clients_go_on() {
     let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
     let (mut slow, mut other) = (Redis::connect(cluster.node(1).resp), Redis::connect(cluster.node(1).resp));

@@ -345,3 +345,21 @@ fn a_node_finds_its_data_from_every_working_directory() {
     });
     wait_for(http, "/v1/kv/key", 200, "value");
 }
+
+#[test]
+fn a_data_dir_with_a_tilde_lies_in_the_home_directory() {
+    let mut cluster = Cluster::prepare(alone());
+    let (http, absolute) = (cluster.node(1).http, cluster.node(1).data_dir());
+    let working = absolute.parent().expect("the node's directory").to_owned();
+    let home = working.join("home");
+    fs::create_dir(&home).expect("the test folder is writable");
+    let config = fs::read_to_string(cluster.node(1).config_path()).expect("a configuration");
+    let config = config.replace(&format!("{absolute:?}"), "\"~/ringkv\"");
+    fs::write(cluster.node(1).config_path(), config).expect("the test folder is writable");
+    cluster.node_mut(1).start_with(|command| {
+        command.current_dir(&working).env("HOME", &home);
+    });
+    wait_for(http, "/ready", 200, "true");
+    assert!(!working.join("~").exists(), "the node has made a directory with the name `~`");
+    assert!(home.join("ringkv/IDENTITY").exists());
+}

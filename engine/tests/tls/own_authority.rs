@@ -129,3 +129,11 @@ fn files_from_windows_mean_the_same() {
     let output = run(&cluster, "echo 'app-password ' > app/password; ringkv get k --profile app");
     assert!(output.contains("the password begins or ends with a blank"), "{output}");
 }
+
+#[test]
+fn a_byte_order_mark_does_not_hide_the_first_authority() {
+    let cluster = prepare();
+    let doctor =
+        run(&cluster, r"printf '\xef\xbb\xbf' | cat - root.pem shop/ca.pem > shop/node-1/ca.pem; doctor");
+    assert!(doctor.contains("certificate of this node expires in"), "{doctor}");
+}
