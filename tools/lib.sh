@@ -19,6 +19,9 @@ export RINGKV_PROFILE=${RINGKV_PROFILE:-none}
 # If rustup has just installed a toolchain, it is not in the PATH of this shell yet.
 cargo_home=${CARGO_HOME:-$HOME/.cargo}
 [[ :$PATH: == *:"$cargo_home/bin":* ]] || PATH=$PATH:$cargo_home/bin
+# tools/setup installs programs here that are not on the PATH.
+cache_dir=${XDG_CACHE_HOME:-$HOME/.cache}/ringkv
+[[ :$PATH: == *:"$cache_dir/nextest/bin":* ]] || PATH=$PATH:$cache_dir/nextest/bin
 
 say() { printf '%s: %s\n' "${0##*/}" "$*" >&2; }
 die() { say "$*"; exit 1; }
