@@ -20,6 +20,7 @@ mod send_buffer;
 pub use decoder::FrameDecoder;
 pub use send_buffer::{FrameSink, SendBuffer};
 
+use crate::generated::frame as wire;
 use crate::types::{RequestId, wide};
 use bytes::{BufMut, Bytes, BytesMut};
 use checksum::Checksum;
@@ -84,19 +85,19 @@ impl FrameKind {
 
     const fn code(self) -> u8 {
         match self {
-            FrameKind::ClientHello => 1,
-            FrameKind::HelloReply => 2,
-            FrameKind::Request => 3,
-            FrameKind::Reply => 4,
-            FrameKind::Error => 5,
-            FrameKind::PeerHello => 6,
-            FrameKind::PeerHelloReply => 7,
-            FrameKind::PeerMessages => 8,
-            FrameKind::SnapshotHeader => 9,
-            FrameKind::SnapshotAnswer => 10,
-            FrameKind::SnapshotChunk => 11,
-            FrameKind::SnapshotEnd => 12,
-            FrameKind::Challenge => 13,
+            FrameKind::ClientHello => wire::FrameKind::ClientHello.0,
+            FrameKind::HelloReply => wire::FrameKind::HelloReply.0,
+            FrameKind::Request => wire::FrameKind::Request.0,
+            FrameKind::Reply => wire::FrameKind::Reply.0,
+            FrameKind::Error => wire::FrameKind::Error.0,
+            FrameKind::PeerHello => wire::FrameKind::PeerHello.0,
+            FrameKind::PeerHelloReply => wire::FrameKind::PeerHelloReply.0,
+            FrameKind::PeerMessages => wire::FrameKind::PeerMessages.0,
+            FrameKind::SnapshotHeader => wire::FrameKind::SnapshotHeader.0,
+            FrameKind::SnapshotAnswer => wire::FrameKind::SnapshotAnswer.0,
+            FrameKind::SnapshotChunk => wire::FrameKind::SnapshotChunk.0,
+            FrameKind::SnapshotEnd => wire::FrameKind::SnapshotEnd.0,
+            FrameKind::Challenge => wire::FrameKind::Challenge.0,
         }
     }
 

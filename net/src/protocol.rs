@@ -529,7 +529,7 @@ pub enum ErrorCode {
     WrongCluster,
     /// Too many connections: come back later.
     TooManyConnections,
-    /// The server is shutting down.
+    /// The node does not serve, because it is starting or stopping: try again, or another node.
     ShuttingDown,
     /// The credentials are missing or wrong.
     Unauthenticated,

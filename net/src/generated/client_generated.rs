@@ -3,6 +3,365 @@
 extern crate alloc;
 
 
+#[allow(unused_imports, dead_code)]
+pub mod ringkv {
+
+#[allow(unused_imports, dead_code)]
+pub mod wire {
+
+
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_READ_CONSISTENCY: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_READ_CONSISTENCY: u8 = 2;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_READ_CONSISTENCY: [ReadConsistency; 3] = [
+  ReadConsistency::Linearizable,
+  ReadConsistency::Follower,
+  ReadConsistency::Stale,
+];
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct ReadConsistency(pub u8);
+#[allow(non_upper_case_globals)]
+impl ReadConsistency {
+  pub const Linearizable: Self = Self(0);
+  pub const Follower: Self = Self(1);
+  pub const Stale: Self = Self(2);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 2;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::Linearizable,
+    Self::Follower,
+    Self::Stale,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::Linearizable => Some("Linearizable"),
+      Self::Follower => Some("Follower"),
+      Self::Stale => Some("Stale"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for ReadConsistency {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for ReadConsistency {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for ReadConsistency {
+    type Output = ReadConsistency;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for ReadConsistency {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for ReadConsistency {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for ReadConsistency {}
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_WRITE_CONSISTENCY: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_WRITE_CONSISTENCY: u8 = 2;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_WRITE_CONSISTENCY: [WriteConsistency; 3] = [
+  WriteConsistency::Strong,
+  WriteConsistency::Leader,
+  WriteConsistency::Eventual,
+];
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct WriteConsistency(pub u8);
+#[allow(non_upper_case_globals)]
+impl WriteConsistency {
+  pub const Strong: Self = Self(0);
+  pub const Leader: Self = Self(1);
+  pub const Eventual: Self = Self(2);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 2;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::Strong,
+    Self::Leader,
+    Self::Eventual,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::Strong => Some("Strong"),
+      Self::Leader => Some("Leader"),
+      Self::Eventual => Some("Eventual"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for WriteConsistency {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for WriteConsistency {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for WriteConsistency {
+    type Output = WriteConsistency;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for WriteConsistency {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for WriteConsistency {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for WriteConsistency {}
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_MUTATION_KIND: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_MUTATION_KIND: u8 = 2;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_MUTATION_KIND: [MutationKind; 3] = [
+  MutationKind::Put,
+  MutationKind::Delete,
+  MutationKind::CompareAndSwap,
+];
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct MutationKind(pub u8);
+#[allow(non_upper_case_globals)]
+impl MutationKind {
+  pub const Put: Self = Self(0);
+  pub const Delete: Self = Self(1);
+  pub const CompareAndSwap: Self = Self(2);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 2;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::Put,
+    Self::Delete,
+    Self::CompareAndSwap,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::Put => Some("Put"),
+      Self::Delete => Some("Delete"),
+      Self::CompareAndSwap => Some("CompareAndSwap"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for MutationKind {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for MutationKind {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for MutationKind {
+    type Output = MutationKind;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for MutationKind {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for MutationKind {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for MutationKind {}
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_EXPECTATION: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_EXPECTATION: u8 = 2;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_EXPECTATION: [Expectation; 3] = [
+  Expectation::Absent,
+  Expectation::Version,
+  Expectation::Value,
+];
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct Expectation(pub u8);
+#[allow(non_upper_case_globals)]
+impl Expectation {
+  pub const Absent: Self = Self(0);
+  pub const Version: Self = Self(1);
+  pub const Value: Self = Self(2);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 2;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::Absent,
+    Self::Version,
+    Self::Value,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::Absent => Some("Absent"),
+      Self::Version => Some("Version"),
+      Self::Value => Some("Value"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for Expectation {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for Expectation {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for Expectation {
+    type Output = Expectation;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for Expectation {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for Expectation {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for Expectation {}
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_OP: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
@@ -137,6 +496,418 @@ impl<'a> ::flatbuffers::Verifiable for Op {
 impl ::flatbuffers::SimpleToVerifyInSlice for Op {}
 pub struct OpUnionTableOffset {}
 
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_OUTCOME_KIND: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_OUTCOME_KIND: u8 = 5;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_OUTCOME_KIND: [OutcomeKind; 6] = [
+  OutcomeKind::Put,
+  OutcomeKind::Deleted,
+  OutcomeKind::Swapped,
+  OutcomeKind::NotSwapped,
+  OutcomeKind::Accepted,
+  OutcomeKind::NotApplied,
+];
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct OutcomeKind(pub u8);
+#[allow(non_upper_case_globals)]
+impl OutcomeKind {
+  pub const Put: Self = Self(0);
+  pub const Deleted: Self = Self(1);
+  pub const Swapped: Self = Self(2);
+  pub const NotSwapped: Self = Self(3);
+  pub const Accepted: Self = Self(4);
+  pub const NotApplied: Self = Self(5);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 5;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::Put,
+    Self::Deleted,
+    Self::Swapped,
+    Self::NotSwapped,
+    Self::Accepted,
+    Self::NotApplied,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::Put => Some("Put"),
+      Self::Deleted => Some("Deleted"),
+      Self::Swapped => Some("Swapped"),
+      Self::NotSwapped => Some("NotSwapped"),
+      Self::Accepted => Some("Accepted"),
+      Self::NotApplied => Some("NotApplied"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for OutcomeKind {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for OutcomeKind {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for OutcomeKind {
+    type Output = OutcomeKind;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for OutcomeKind {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for OutcomeKind {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for OutcomeKind {}
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_MEMBER_ROLE: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_MEMBER_ROLE: u8 = 3;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_MEMBER_ROLE: [MemberRole; 4] = [
+  MemberRole::Voter,
+  MemberRole::Learner,
+  MemberRole::Incoming,
+  MemberRole::Outgoing,
+];
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct MemberRole(pub u8);
+#[allow(non_upper_case_globals)]
+impl MemberRole {
+  pub const Voter: Self = Self(0);
+  pub const Learner: Self = Self(1);
+  pub const Incoming: Self = Self(2);
+  pub const Outgoing: Self = Self(3);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 3;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::Voter,
+    Self::Learner,
+    Self::Incoming,
+    Self::Outgoing,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::Voter => Some("Voter"),
+      Self::Learner => Some("Learner"),
+      Self::Incoming => Some("Incoming"),
+      Self::Outgoing => Some("Outgoing"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for MemberRole {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for MemberRole {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for MemberRole {
+    type Output = MemberRole;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for MemberRole {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for MemberRole {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for MemberRole {}
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_MEMBER_PROGRESS: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_MEMBER_PROGRESS: u8 = 2;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_MEMBER_PROGRESS: [MemberProgress; 3] = [
+  MemberProgress::Probe,
+  MemberProgress::Replicate,
+  MemberProgress::Snapshot,
+];
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct MemberProgress(pub u8);
+#[allow(non_upper_case_globals)]
+impl MemberProgress {
+  pub const Probe: Self = Self(0);
+  pub const Replicate: Self = Self(1);
+  pub const Snapshot: Self = Self(2);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 2;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::Probe,
+    Self::Replicate,
+    Self::Snapshot,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::Probe => Some("Probe"),
+      Self::Replicate => Some("Replicate"),
+      Self::Snapshot => Some("Snapshot"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for MemberProgress {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for MemberProgress {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for MemberProgress {
+    type Output = MemberProgress;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for MemberProgress {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for MemberProgress {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for MemberProgress {}
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_REFUSAL_KIND: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_REFUSAL_KIND: u8 = 13;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_REFUSAL_KIND: [RefusalKind; 14] = [
+  RefusalKind::Busy,
+  RefusalKind::NotLeader,
+  RefusalKind::WrongShard,
+  RefusalKind::Unavailable,
+  RefusalKind::Invalid,
+  RefusalKind::KeyTooLarge,
+  RefusalKind::ValueTooLarge,
+  RefusalKind::BatchTooLarge,
+  RefusalKind::RequestTooLarge,
+  RefusalKind::SessionExpired,
+  RefusalKind::Timeout,
+  RefusalKind::Internal,
+  RefusalKind::Conflict,
+  RefusalKind::PositionRequired,
+];
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct RefusalKind(pub u8);
+#[allow(non_upper_case_globals)]
+impl RefusalKind {
+  pub const Busy: Self = Self(0);
+  pub const NotLeader: Self = Self(1);
+  pub const WrongShard: Self = Self(2);
+  pub const Unavailable: Self = Self(3);
+  pub const Invalid: Self = Self(4);
+  pub const KeyTooLarge: Self = Self(5);
+  pub const ValueTooLarge: Self = Self(6);
+  pub const BatchTooLarge: Self = Self(7);
+  pub const RequestTooLarge: Self = Self(8);
+  pub const SessionExpired: Self = Self(9);
+  pub const Timeout: Self = Self(10);
+  pub const Internal: Self = Self(11);
+  pub const Conflict: Self = Self(12);
+  pub const PositionRequired: Self = Self(13);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 13;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::Busy,
+    Self::NotLeader,
+    Self::WrongShard,
+    Self::Unavailable,
+    Self::Invalid,
+    Self::KeyTooLarge,
+    Self::ValueTooLarge,
+    Self::BatchTooLarge,
+    Self::RequestTooLarge,
+    Self::SessionExpired,
+    Self::Timeout,
+    Self::Internal,
+    Self::Conflict,
+    Self::PositionRequired,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::Busy => Some("Busy"),
+      Self::NotLeader => Some("NotLeader"),
+      Self::WrongShard => Some("WrongShard"),
+      Self::Unavailable => Some("Unavailable"),
+      Self::Invalid => Some("Invalid"),
+      Self::KeyTooLarge => Some("KeyTooLarge"),
+      Self::ValueTooLarge => Some("ValueTooLarge"),
+      Self::BatchTooLarge => Some("BatchTooLarge"),
+      Self::RequestTooLarge => Some("RequestTooLarge"),
+      Self::SessionExpired => Some("SessionExpired"),
+      Self::Timeout => Some("Timeout"),
+      Self::Internal => Some("Internal"),
+      Self::Conflict => Some("Conflict"),
+      Self::PositionRequired => Some("PositionRequired"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for RefusalKind {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for RefusalKind {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for RefusalKind {
+    type Output = RefusalKind;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for RefusalKind {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for RefusalKind {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for RefusalKind {}
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_ANSWER: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
@@ -782,8 +1553,8 @@ impl<'a> Mutation {
     key_len: u32,
     value_len: u32,
     expected_len: u32,
-    kind: u8,
-    expected: u8,
+    kind: MutationKind,
+    expected: Expectation,
     has_value: bool,
     has_ttl: bool,
   ) -> Self {
@@ -945,8 +1716,8 @@ impl<'a> Mutation {
     }
   }
 
-  pub fn kind(&self) -> u8 {
-    let mut mem = ::core::mem::MaybeUninit::<<u8 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+  pub fn kind(&self) -> MutationKind {
+    let mut mem = ::core::mem::MaybeUninit::<<MutationKind as ::flatbuffers::EndianScalar>::Scalar>::uninit();
     // Safety:
     // Created from a valid Table for this object
     // Which contains a valid value in this slot
@@ -954,13 +1725,13 @@ impl<'a> Mutation {
       ::core::ptr::copy_nonoverlapping(
         self.0[28..].as_ptr(),
         mem.as_mut_ptr() as *mut u8,
-        ::core::mem::size_of::<<u8 as ::flatbuffers::EndianScalar>::Scalar>(),
+        ::core::mem::size_of::<<MutationKind as ::flatbuffers::EndianScalar>::Scalar>(),
       );
       mem.assume_init()
     })
   }
 
-  pub fn set_kind(&mut self, x: u8) {
+  pub fn set_kind(&mut self, x: MutationKind) {
     let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
     // Safety:
     // Created from a valid Table for this object
@@ -969,13 +1740,13 @@ impl<'a> Mutation {
       ::core::ptr::copy_nonoverlapping(
         &x_le as *const _ as *const u8,
         self.0[28..].as_mut_ptr(),
-        ::core::mem::size_of::<<u8 as ::flatbuffers::EndianScalar>::Scalar>(),
+        ::core::mem::size_of::<<MutationKind as ::flatbuffers::EndianScalar>::Scalar>(),
       );
     }
   }
 
-  pub fn expected(&self) -> u8 {
-    let mut mem = ::core::mem::MaybeUninit::<<u8 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+  pub fn expected(&self) -> Expectation {
+    let mut mem = ::core::mem::MaybeUninit::<<Expectation as ::flatbuffers::EndianScalar>::Scalar>::uninit();
     // Safety:
     // Created from a valid Table for this object
     // Which contains a valid value in this slot
@@ -983,13 +1754,13 @@ impl<'a> Mutation {
       ::core::ptr::copy_nonoverlapping(
         self.0[29..].as_ptr(),
         mem.as_mut_ptr() as *mut u8,
-        ::core::mem::size_of::<<u8 as ::flatbuffers::EndianScalar>::Scalar>(),
+        ::core::mem::size_of::<<Expectation as ::flatbuffers::EndianScalar>::Scalar>(),
       );
       mem.assume_init()
     })
   }
 
-  pub fn set_expected(&mut self, x: u8) {
+  pub fn set_expected(&mut self, x: Expectation) {
     let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
     // Safety:
     // Created from a valid Table for this object
@@ -998,7 +1769,7 @@ impl<'a> Mutation {
       ::core::ptr::copy_nonoverlapping(
         &x_le as *const _ as *const u8,
         self.0[29..].as_mut_ptr(),
-        ::core::mem::size_of::<<u8 as ::flatbuffers::EndianScalar>::Scalar>(),
+        ::core::mem::size_of::<<Expectation as ::flatbuffers::EndianScalar>::Scalar>(),
       );
     }
   }
@@ -1695,7 +2466,7 @@ impl<'a> Outcome {
   #[allow(clippy::too_many_arguments)]
   pub fn new(
     version: u64,
-    kind: u8,
+    kind: OutcomeKind,
     flag: bool,
   ) -> Self {
     let mut s = Self([0; 16]);
@@ -1734,8 +2505,8 @@ impl<'a> Outcome {
     }
   }
 
-  pub fn kind(&self) -> u8 {
-    let mut mem = ::core::mem::MaybeUninit::<<u8 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+  pub fn kind(&self) -> OutcomeKind {
+    let mut mem = ::core::mem::MaybeUninit::<<OutcomeKind as ::flatbuffers::EndianScalar>::Scalar>::uninit();
     // Safety:
     // Created from a valid Table for this object
     // Which contains a valid value in this slot
@@ -1743,13 +2514,13 @@ impl<'a> Outcome {
       ::core::ptr::copy_nonoverlapping(
         self.0[8..].as_ptr(),
         mem.as_mut_ptr() as *mut u8,
-        ::core::mem::size_of::<<u8 as ::flatbuffers::EndianScalar>::Scalar>(),
+        ::core::mem::size_of::<<OutcomeKind as ::flatbuffers::EndianScalar>::Scalar>(),
       );
       mem.assume_init()
     })
   }
 
-  pub fn set_kind(&mut self, x: u8) {
+  pub fn set_kind(&mut self, x: OutcomeKind) {
     let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
     // Safety:
     // Created from a valid Table for this object
@@ -1758,7 +2529,7 @@ impl<'a> Outcome {
       ::core::ptr::copy_nonoverlapping(
         &x_le as *const _ as *const u8,
         self.0[8..].as_mut_ptr(),
-        ::core::mem::size_of::<<u8 as ::flatbuffers::EndianScalar>::Scalar>(),
+        ::core::mem::size_of::<<OutcomeKind as ::flatbuffers::EndianScalar>::Scalar>(),
       );
     }
   }
@@ -1862,8 +2633,8 @@ impl<'a> Member {
     node: u64,
     match_index: u64,
     lag: u64,
-    role: u8,
-    progress: u8,
+    role: MemberRole,
+    progress: MemberProgress,
     is_leader: bool,
     is_active: bool,
   ) -> Self {
@@ -1995,8 +2766,8 @@ impl<'a> Member {
     }
   }
 
-  pub fn role(&self) -> u8 {
-    let mut mem = ::core::mem::MaybeUninit::<<u8 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+  pub fn role(&self) -> MemberRole {
+    let mut mem = ::core::mem::MaybeUninit::<<MemberRole as ::flatbuffers::EndianScalar>::Scalar>::uninit();
     // Safety:
     // Created from a valid Table for this object
     // Which contains a valid value in this slot
@@ -2004,13 +2775,13 @@ impl<'a> Member {
       ::core::ptr::copy_nonoverlapping(
         self.0[32..].as_ptr(),
         mem.as_mut_ptr() as *mut u8,
-        ::core::mem::size_of::<<u8 as ::flatbuffers::EndianScalar>::Scalar>(),
+        ::core::mem::size_of::<<MemberRole as ::flatbuffers::EndianScalar>::Scalar>(),
       );
       mem.assume_init()
     })
   }
 
-  pub fn set_role(&mut self, x: u8) {
+  pub fn set_role(&mut self, x: MemberRole) {
     let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
     // Safety:
     // Created from a valid Table for this object
@@ -2019,13 +2790,13 @@ impl<'a> Member {
       ::core::ptr::copy_nonoverlapping(
         &x_le as *const _ as *const u8,
         self.0[32..].as_mut_ptr(),
-        ::core::mem::size_of::<<u8 as ::flatbuffers::EndianScalar>::Scalar>(),
+        ::core::mem::size_of::<<MemberRole as ::flatbuffers::EndianScalar>::Scalar>(),
       );
     }
   }
 
-  pub fn progress(&self) -> u8 {
-    let mut mem = ::core::mem::MaybeUninit::<<u8 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+  pub fn progress(&self) -> MemberProgress {
+    let mut mem = ::core::mem::MaybeUninit::<<MemberProgress as ::flatbuffers::EndianScalar>::Scalar>::uninit();
     // Safety:
     // Created from a valid Table for this object
     // Which contains a valid value in this slot
@@ -2033,13 +2804,13 @@ impl<'a> Member {
       ::core::ptr::copy_nonoverlapping(
         self.0[33..].as_ptr(),
         mem.as_mut_ptr() as *mut u8,
-        ::core::mem::size_of::<<u8 as ::flatbuffers::EndianScalar>::Scalar>(),
+        ::core::mem::size_of::<<MemberProgress as ::flatbuffers::EndianScalar>::Scalar>(),
       );
       mem.assume_init()
     })
   }
 
-  pub fn set_progress(&mut self, x: u8) {
+  pub fn set_progress(&mut self, x: MemberProgress) {
     let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
     // Safety:
     // Created from a valid Table for this object
@@ -2048,7 +2819,7 @@ impl<'a> Member {
       ::core::ptr::copy_nonoverlapping(
         &x_le as *const _ as *const u8,
         self.0[33..].as_mut_ptr(),
-        ::core::mem::size_of::<<u8 as ::flatbuffers::EndianScalar>::Scalar>(),
+        ::core::mem::size_of::<<MemberProgress as ::flatbuffers::EndianScalar>::Scalar>(),
       );
     }
   }
@@ -3746,11 +4517,11 @@ impl<'a> Get<'a> {
 
 
   #[inline]
-  pub fn consistency(&self) -> u8 {
+  pub fn consistency(&self) -> ReadConsistency {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u8>(Get::VT_CONSISTENCY, Some(0)).unwrap()}
+    unsafe { self._tab.get::<ReadConsistency>(Get::VT_CONSISTENCY, Some(ReadConsistency::Linearizable)).unwrap()}
   }
 }
 
@@ -3760,19 +4531,19 @@ impl ::flatbuffers::Verifiable for Get<'_> {
     v: &mut ::flatbuffers::Verifier, pos: usize
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
-     .visit_field::<u8>("consistency", Self::VT_CONSISTENCY, false)?
+     .visit_field::<ReadConsistency>("consistency", Self::VT_CONSISTENCY, false)?
      .finish();
     Ok(())
   }
 }
 pub struct GetArgs {
-    pub consistency: u8,
+    pub consistency: ReadConsistency,
 }
 impl<'a> Default for GetArgs {
   #[inline]
   fn default() -> Self {
     GetArgs {
-      consistency: 0,
+      consistency: ReadConsistency::Linearizable,
     }
   }
 }
@@ -3783,8 +4554,8 @@ pub struct GetBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
 }
 impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GetBuilder<'a, 'b, A> {
   #[inline]
-  pub fn add_consistency(&mut self, consistency: u8) {
-    self.fbb_.push_slot::<u8>(Get::VT_CONSISTENCY, consistency, 0);
+  pub fn add_consistency(&mut self, consistency: ReadConsistency) {
+    self.fbb_.push_slot::<ReadConsistency>(Get::VT_CONSISTENCY, consistency, ReadConsistency::Linearizable);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GetBuilder<'a, 'b, A> {
@@ -3842,11 +4613,11 @@ impl<'a> Exists<'a> {
 
 
   #[inline]
-  pub fn consistency(&self) -> u8 {
+  pub fn consistency(&self) -> ReadConsistency {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u8>(Exists::VT_CONSISTENCY, Some(0)).unwrap()}
+    unsafe { self._tab.get::<ReadConsistency>(Exists::VT_CONSISTENCY, Some(ReadConsistency::Linearizable)).unwrap()}
   }
 }
 
@@ -3856,19 +4627,19 @@ impl ::flatbuffers::Verifiable for Exists<'_> {
     v: &mut ::flatbuffers::Verifier, pos: usize
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
-     .visit_field::<u8>("consistency", Self::VT_CONSISTENCY, false)?
+     .visit_field::<ReadConsistency>("consistency", Self::VT_CONSISTENCY, false)?
      .finish();
     Ok(())
   }
 }
 pub struct ExistsArgs {
-    pub consistency: u8,
+    pub consistency: ReadConsistency,
 }
 impl<'a> Default for ExistsArgs {
   #[inline]
   fn default() -> Self {
     ExistsArgs {
-      consistency: 0,
+      consistency: ReadConsistency::Linearizable,
     }
   }
 }
@@ -3879,8 +4650,8 @@ pub struct ExistsBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
 }
 impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ExistsBuilder<'a, 'b, A> {
   #[inline]
-  pub fn add_consistency(&mut self, consistency: u8) {
-    self.fbb_.push_slot::<u8>(Exists::VT_CONSISTENCY, consistency, 0);
+  pub fn add_consistency(&mut self, consistency: ReadConsistency) {
+    self.fbb_.push_slot::<ReadConsistency>(Exists::VT_CONSISTENCY, consistency, ReadConsistency::Linearizable);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ExistsBuilder<'a, 'b, A> {
@@ -3967,11 +4738,11 @@ impl<'a> Scan<'a> {
     unsafe { self._tab.get::<u32>(Scan::VT_LIMIT, Some(0)).unwrap()}
   }
   #[inline]
-  pub fn consistency(&self) -> u8 {
+  pub fn consistency(&self) -> ReadConsistency {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u8>(Scan::VT_CONSISTENCY, Some(0)).unwrap()}
+    unsafe { self._tab.get::<ReadConsistency>(Scan::VT_CONSISTENCY, Some(ReadConsistency::Linearizable)).unwrap()}
   }
   #[inline]
   pub fn keys_only(&self) -> bool {
@@ -3991,7 +4762,7 @@ impl ::flatbuffers::Verifiable for Scan<'_> {
      .visit_field::<u32>("start_len", Self::VT_START_LEN, false)?
      .visit_field::<u32>("end_len", Self::VT_END_LEN, false)?
      .visit_field::<u32>("limit", Self::VT_LIMIT, false)?
-     .visit_field::<u8>("consistency", Self::VT_CONSISTENCY, false)?
+     .visit_field::<ReadConsistency>("consistency", Self::VT_CONSISTENCY, false)?
      .visit_field::<bool>("keys_only", Self::VT_KEYS_ONLY, false)?
      .finish();
     Ok(())
@@ -4001,7 +4772,7 @@ pub struct ScanArgs {
     pub start_len: u32,
     pub end_len: Option<u32>,
     pub limit: u32,
-    pub consistency: u8,
+    pub consistency: ReadConsistency,
     pub keys_only: bool,
 }
 impl<'a> Default for ScanArgs {
@@ -4011,7 +4782,7 @@ impl<'a> Default for ScanArgs {
       start_len: 0,
       end_len: None,
       limit: 0,
-      consistency: 0,
+      consistency: ReadConsistency::Linearizable,
       keys_only: false,
     }
   }
@@ -4035,8 +4806,8 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ScanBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<u32>(Scan::VT_LIMIT, limit, 0);
   }
   #[inline]
-  pub fn add_consistency(&mut self, consistency: u8) {
-    self.fbb_.push_slot::<u8>(Scan::VT_CONSISTENCY, consistency, 0);
+  pub fn add_consistency(&mut self, consistency: ReadConsistency) {
+    self.fbb_.push_slot::<ReadConsistency>(Scan::VT_CONSISTENCY, consistency, ReadConsistency::Linearizable);
   }
   #[inline]
   pub fn add_keys_only(&mut self, keys_only: bool) {
@@ -4108,11 +4879,11 @@ impl<'a> Write<'a> {
 
 
   #[inline]
-  pub fn consistency(&self) -> u8 {
+  pub fn consistency(&self) -> WriteConsistency {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u8>(Write::VT_CONSISTENCY, Some(0)).unwrap()}
+    unsafe { self._tab.get::<WriteConsistency>(Write::VT_CONSISTENCY, Some(WriteConsistency::Strong)).unwrap()}
   }
   #[inline]
   pub fn session(&self) -> Option<&'a Session> {
@@ -4143,7 +4914,7 @@ impl ::flatbuffers::Verifiable for Write<'_> {
     v: &mut ::flatbuffers::Verifier, pos: usize
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
-     .visit_field::<u8>("consistency", Self::VT_CONSISTENCY, false)?
+     .visit_field::<WriteConsistency>("consistency", Self::VT_CONSISTENCY, false)?
      .visit_field::<Session>("session", Self::VT_SESSION, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Mutation>>>("mutations", Self::VT_MUTATIONS, true)?
      .visit_field::<u64>("since", Self::VT_SINCE, false)?
@@ -4152,7 +4923,7 @@ impl ::flatbuffers::Verifiable for Write<'_> {
   }
 }
 pub struct WriteArgs<'a> {
-    pub consistency: u8,
+    pub consistency: WriteConsistency,
     pub session: Option<&'a Session>,
     pub mutations: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Mutation>>>,
     pub since: Option<u64>,
@@ -4161,7 +4932,7 @@ impl<'a> Default for WriteArgs<'a> {
   #[inline]
   fn default() -> Self {
     WriteArgs {
-      consistency: 0,
+      consistency: WriteConsistency::Strong,
       session: None,
       mutations: None, // required field
       since: None,
@@ -4175,8 +4946,8 @@ pub struct WriteBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
 }
 impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> WriteBuilder<'a, 'b, A> {
   #[inline]
-  pub fn add_consistency(&mut self, consistency: u8) {
-    self.fbb_.push_slot::<u8>(Write::VT_CONSISTENCY, consistency, 0);
+  pub fn add_consistency(&mut self, consistency: WriteConsistency) {
+    self.fbb_.push_slot::<WriteConsistency>(Write::VT_CONSISTENCY, consistency, WriteConsistency::Strong);
   }
   #[inline]
   pub fn add_session(&mut self, session: &Session) {
@@ -4937,11 +5708,11 @@ impl<'a> Count<'a> {
     unsafe { self._tab.get::<u16>(Count::VT_LAST_SLOT, Some(0)).unwrap()}
   }
   #[inline]
-  pub fn consistency(&self) -> u8 {
+  pub fn consistency(&self) -> ReadConsistency {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u8>(Count::VT_CONSISTENCY, Some(0)).unwrap()}
+    unsafe { self._tab.get::<ReadConsistency>(Count::VT_CONSISTENCY, Some(ReadConsistency::Linearizable)).unwrap()}
   }
 }
 
@@ -4953,7 +5724,7 @@ impl ::flatbuffers::Verifiable for Count<'_> {
     v.visit_table(pos)?
      .visit_field::<u16>("first_slot", Self::VT_FIRST_SLOT, false)?
      .visit_field::<u16>("last_slot", Self::VT_LAST_SLOT, false)?
-     .visit_field::<u8>("consistency", Self::VT_CONSISTENCY, false)?
+     .visit_field::<ReadConsistency>("consistency", Self::VT_CONSISTENCY, false)?
      .finish();
     Ok(())
   }
@@ -4961,7 +5732,7 @@ impl ::flatbuffers::Verifiable for Count<'_> {
 pub struct CountArgs {
     pub first_slot: u16,
     pub last_slot: u16,
-    pub consistency: u8,
+    pub consistency: ReadConsistency,
 }
 impl<'a> Default for CountArgs {
   #[inline]
@@ -4969,7 +5740,7 @@ impl<'a> Default for CountArgs {
     CountArgs {
       first_slot: 0,
       last_slot: 0,
-      consistency: 0,
+      consistency: ReadConsistency::Linearizable,
     }
   }
 }
@@ -4988,8 +5759,8 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> CountBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<u16>(Count::VT_LAST_SLOT, last_slot, 0);
   }
   #[inline]
-  pub fn add_consistency(&mut self, consistency: u8) {
-    self.fbb_.push_slot::<u8>(Count::VT_CONSISTENCY, consistency, 0);
+  pub fn add_consistency(&mut self, consistency: ReadConsistency) {
+    self.fbb_.push_slot::<ReadConsistency>(Count::VT_CONSISTENCY, consistency, ReadConsistency::Linearizable);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> CountBuilder<'a, 'b, A> {
@@ -6984,11 +7755,11 @@ impl<'a> Refused<'a> {
 
 
   #[inline]
-  pub fn kind(&self) -> u8 {
+  pub fn kind(&self) -> RefusalKind {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u8>(Refused::VT_KIND, Some(0)).unwrap()}
+    unsafe { self._tab.get::<RefusalKind>(Refused::VT_KIND, Some(RefusalKind::Busy)).unwrap()}
   }
   #[inline]
   pub fn retry_after_ms(&self) -> u32 {
@@ -7054,7 +7825,7 @@ impl ::flatbuffers::Verifiable for Refused<'_> {
     v: &mut ::flatbuffers::Verifier, pos: usize
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
-     .visit_field::<u8>("kind", Self::VT_KIND, false)?
+     .visit_field::<RefusalKind>("kind", Self::VT_KIND, false)?
      .visit_field::<u32>("retry_after_ms", Self::VT_RETRY_AFTER_MS, false)?
      .visit_field::<u64>("leader", Self::VT_LEADER, false)?
      .visit_field::<u64>("epoch", Self::VT_EPOCH, false)?
@@ -7068,7 +7839,7 @@ impl ::flatbuffers::Verifiable for Refused<'_> {
   }
 }
 pub struct RefusedArgs<'a> {
-    pub kind: u8,
+    pub kind: RefusalKind,
     pub retry_after_ms: u32,
     pub leader: Option<u64>,
     pub epoch: u64,
@@ -7082,7 +7853,7 @@ impl<'a> Default for RefusedArgs<'a> {
   #[inline]
   fn default() -> Self {
     RefusedArgs {
-      kind: 0,
+      kind: RefusalKind::Busy,
       retry_after_ms: 0,
       leader: None,
       epoch: 0,
@@ -7101,8 +7872,8 @@ pub struct RefusedBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
 }
 impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RefusedBuilder<'a, 'b, A> {
   #[inline]
-  pub fn add_kind(&mut self, kind: u8) {
-    self.fbb_.push_slot::<u8>(Refused::VT_KIND, kind, 0);
+  pub fn add_kind(&mut self, kind: RefusalKind) {
+    self.fbb_.push_slot::<RefusalKind>(Refused::VT_KIND, kind, RefusalKind::Busy);
   }
   #[inline]
   pub fn add_retry_after_ms(&mut self, retry_after_ms: u32) {
@@ -7552,3 +8323,77 @@ impl ::core::fmt::Debug for Reply<'_> {
       ds.finish()
   }
 }
+#[inline]
+/// Verifies that a buffer of bytes contains a `Request`
+/// and returns it.
+/// Note that verification is still experimental and may not
+/// catch every error, or be maximally performant. For the
+/// previous, unchecked, behavior use
+/// `root_as_request_unchecked`.
+pub fn root_as_request(buf: &[u8]) -> Result<Request<'_>, ::flatbuffers::InvalidFlatbuffer> {
+  ::flatbuffers::root::<Request>(buf)
+}
+#[inline]
+/// Verifies that a buffer of bytes contains a size prefixed
+/// `Request` and returns it.
+/// Note that verification is still experimental and may not
+/// catch every error, or be maximally performant. For the
+/// previous, unchecked, behavior use
+/// `size_prefixed_root_as_request_unchecked`.
+pub fn size_prefixed_root_as_request(buf: &[u8]) -> Result<Request<'_>, ::flatbuffers::InvalidFlatbuffer> {
+  ::flatbuffers::size_prefixed_root::<Request>(buf)
+}
+#[inline]
+/// Verifies, with the given options, that a buffer of bytes
+/// contains a `Request` and returns it.
+/// Note that verification is still experimental and may not
+/// catch every error, or be maximally performant. For the
+/// previous, unchecked, behavior use
+/// `root_as_request_unchecked`.
+pub fn root_as_request_with_opts<'b, 'o>(
+  opts: &'o ::flatbuffers::VerifierOptions,
+  buf: &'b [u8],
+) -> Result<Request<'b>, ::flatbuffers::InvalidFlatbuffer> {
+  ::flatbuffers::root_with_opts::<Request<'b>>(opts, buf)
+}
+#[inline]
+/// Verifies, with the given verifier options, that a buffer of
+/// bytes contains a size prefixed `Request` and returns
+/// it. Note that verification is still experimental and may not
+/// catch every error, or be maximally performant. For the
+/// previous, unchecked, behavior use
+/// `root_as_request_unchecked`.
+pub fn size_prefixed_root_as_request_with_opts<'b, 'o>(
+  opts: &'o ::flatbuffers::VerifierOptions,
+  buf: &'b [u8],
+) -> Result<Request<'b>, ::flatbuffers::InvalidFlatbuffer> {
+  ::flatbuffers::size_prefixed_root_with_opts::<Request<'b>>(opts, buf)
+}
+#[inline]
+/// Assumes, without verification, that a buffer of bytes contains a Request and returns it.
+/// # Safety
+/// Callers must trust the given bytes do indeed contain a valid `Request`.
+pub unsafe fn root_as_request_unchecked(buf: &[u8]) -> Request<'_> {
+  unsafe { ::flatbuffers::root_unchecked::<Request>(buf) }
+}
+#[inline]
+/// Assumes, without verification, that a buffer of bytes contains a size prefixed Request and returns it.
+/// # Safety
+/// Callers must trust the given bytes do indeed contain a valid size prefixed `Request`.
+pub unsafe fn size_prefixed_root_as_request_unchecked(buf: &[u8]) -> Request<'_> {
+  unsafe { ::flatbuffers::size_prefixed_root_unchecked::<Request>(buf) }
+}
+#[inline]
+pub fn finish_request_buffer<'a, 'b, A: ::flatbuffers::Allocator + 'a>(
+    fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+    root: ::flatbuffers::WIPOffset<Request<'a>>) {
+  fbb.finish(root, None);
+}
+
+#[inline]
+pub fn finish_size_prefixed_request_buffer<'a, 'b, A: ::flatbuffers::Allocator + 'a>(fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>, root: ::flatbuffers::WIPOffset<Request<'a>>) {
+  fbb.finish_size_prefixed(root, None);
+}
+}  // pub mod wire
+}  // pub mod ringkv
+

@@ -3,6 +3,101 @@
 extern crate alloc;
 
 
+#[allow(unused_imports, dead_code)]
+pub mod ringkv {
+
+#[allow(unused_imports, dead_code)]
+pub mod peer {
+
+
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_PURPOSE: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_PURPOSE: u8 = 2;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_PURPOSE: [Purpose; 3] = [
+  Purpose::Messages,
+  Purpose::Snapshot,
+  Purpose::Identity,
+];
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct Purpose(pub u8);
+#[allow(non_upper_case_globals)]
+impl Purpose {
+  pub const Messages: Self = Self(0);
+  pub const Snapshot: Self = Self(1);
+  pub const Identity: Self = Self(2);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 2;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::Messages,
+    Self::Snapshot,
+    Self::Identity,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::Messages => Some("Messages"),
+      Self::Snapshot => Some("Snapshot"),
+      Self::Identity => Some("Identity"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for Purpose {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for Purpose {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for Purpose {
+    type Output = Purpose;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for Purpose {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for Purpose {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for Purpose {}
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_BODY: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
@@ -866,11 +961,11 @@ impl<'a> PeerHello<'a> {
     unsafe { self._tab.get::<u32>(PeerHello::VT_WANTS_CORE, Some(0)).unwrap()}
   }
   #[inline]
-  pub fn purpose(&self) -> u8 {
+  pub fn purpose(&self) -> Purpose {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u8>(PeerHello::VT_PURPOSE, Some(0)).unwrap()}
+    unsafe { self._tab.get::<Purpose>(PeerHello::VT_PURPOSE, Some(Purpose::Messages)).unwrap()}
   }
   #[inline]
   pub fn store(&self) -> u64 {
@@ -934,7 +1029,7 @@ impl ::flatbuffers::Verifiable for PeerHello<'_> {
      .visit_field::<u32>("core", Self::VT_CORE, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("cluster_id", Self::VT_CLUSTER_ID, true)?
      .visit_field::<u32>("wants_core", Self::VT_WANTS_CORE, false)?
-     .visit_field::<u8>("purpose", Self::VT_PURPOSE, false)?
+     .visit_field::<Purpose>("purpose", Self::VT_PURPOSE, false)?
      .visit_field::<u64>("store", Self::VT_STORE, false)?
      .visit_field::<bool>("settled", Self::VT_SETTLED, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Founder>>>("founders", Self::VT_FOUNDERS, false)?
@@ -952,7 +1047,7 @@ pub struct PeerHelloArgs<'a> {
     pub core: u32,
     pub cluster_id: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub wants_core: u32,
-    pub purpose: u8,
+    pub purpose: Purpose,
     pub store: u64,
     pub settled: bool,
     pub founders: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Founder>>>,
@@ -970,7 +1065,7 @@ impl<'a> Default for PeerHelloArgs<'a> {
       core: 0,
       cluster_id: None, // required field
       wants_core: 0,
-      purpose: 0,
+      purpose: Purpose::Messages,
       store: 0,
       settled: false,
       founders: None,
@@ -1008,8 +1103,8 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> PeerHelloBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<u32>(PeerHello::VT_WANTS_CORE, wants_core, 0);
   }
   #[inline]
-  pub fn add_purpose(&mut self, purpose: u8) {
-    self.fbb_.push_slot::<u8>(PeerHello::VT_PURPOSE, purpose, 0);
+  pub fn add_purpose(&mut self, purpose: Purpose) {
+    self.fbb_.push_slot::<Purpose>(PeerHello::VT_PURPOSE, purpose, Purpose::Messages);
   }
   #[inline]
   pub fn add_store(&mut self, store: u64) {
@@ -5150,3 +5245,77 @@ impl ::core::fmt::Debug for SnapshotEnd<'_> {
       ds.finish()
   }
 }
+#[inline]
+/// Verifies that a buffer of bytes contains a `Messages`
+/// and returns it.
+/// Note that verification is still experimental and may not
+/// catch every error, or be maximally performant. For the
+/// previous, unchecked, behavior use
+/// `root_as_messages_unchecked`.
+pub fn root_as_messages(buf: &[u8]) -> Result<Messages<'_>, ::flatbuffers::InvalidFlatbuffer> {
+  ::flatbuffers::root::<Messages>(buf)
+}
+#[inline]
+/// Verifies that a buffer of bytes contains a size prefixed
+/// `Messages` and returns it.
+/// Note that verification is still experimental and may not
+/// catch every error, or be maximally performant. For the
+/// previous, unchecked, behavior use
+/// `size_prefixed_root_as_messages_unchecked`.
+pub fn size_prefixed_root_as_messages(buf: &[u8]) -> Result<Messages<'_>, ::flatbuffers::InvalidFlatbuffer> {
+  ::flatbuffers::size_prefixed_root::<Messages>(buf)
+}
+#[inline]
+/// Verifies, with the given options, that a buffer of bytes
+/// contains a `Messages` and returns it.
+/// Note that verification is still experimental and may not
+/// catch every error, or be maximally performant. For the
+/// previous, unchecked, behavior use
+/// `root_as_messages_unchecked`.
+pub fn root_as_messages_with_opts<'b, 'o>(
+  opts: &'o ::flatbuffers::VerifierOptions,
+  buf: &'b [u8],
+) -> Result<Messages<'b>, ::flatbuffers::InvalidFlatbuffer> {
+  ::flatbuffers::root_with_opts::<Messages<'b>>(opts, buf)
+}
+#[inline]
+/// Verifies, with the given verifier options, that a buffer of
+/// bytes contains a size prefixed `Messages` and returns
+/// it. Note that verification is still experimental and may not
+/// catch every error, or be maximally performant. For the
+/// previous, unchecked, behavior use
+/// `root_as_messages_unchecked`.
+pub fn size_prefixed_root_as_messages_with_opts<'b, 'o>(
+  opts: &'o ::flatbuffers::VerifierOptions,
+  buf: &'b [u8],
+) -> Result<Messages<'b>, ::flatbuffers::InvalidFlatbuffer> {
+  ::flatbuffers::size_prefixed_root_with_opts::<Messages<'b>>(opts, buf)
+}
+#[inline]
+/// Assumes, without verification, that a buffer of bytes contains a Messages and returns it.
+/// # Safety
+/// Callers must trust the given bytes do indeed contain a valid `Messages`.
+pub unsafe fn root_as_messages_unchecked(buf: &[u8]) -> Messages<'_> {
+  unsafe { ::flatbuffers::root_unchecked::<Messages>(buf) }
+}
+#[inline]
+/// Assumes, without verification, that a buffer of bytes contains a size prefixed Messages and returns it.
+/// # Safety
+/// Callers must trust the given bytes do indeed contain a valid size prefixed `Messages`.
+pub unsafe fn size_prefixed_root_as_messages_unchecked(buf: &[u8]) -> Messages<'_> {
+  unsafe { ::flatbuffers::size_prefixed_root_unchecked::<Messages>(buf) }
+}
+#[inline]
+pub fn finish_messages_buffer<'a, 'b, A: ::flatbuffers::Allocator + 'a>(
+    fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+    root: ::flatbuffers::WIPOffset<Messages<'a>>) {
+  fbb.finish(root, None);
+}
+
+#[inline]
+pub fn finish_size_prefixed_messages_buffer<'a, 'b, A: ::flatbuffers::Allocator + 'a>(fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>, root: ::flatbuffers::WIPOffset<Messages<'a>>) {
+  fbb.finish_size_prefixed(root, None);
+}
+}  // pub mod peer
+}  // pub mod ringkv
+

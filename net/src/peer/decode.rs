@@ -6,7 +6,7 @@ use super::{
     StoreInfo, TERM_MAX,
 };
 use crate::frame::{Frame, FrameKind};
-use crate::generated::peer_generated as wire;
+use crate::generated::peer as wire;
 use crate::map::SlotRange;
 use crate::protocol::DecodeError;
 use crate::protocol::{Payload, expect_kind, verified};
@@ -59,12 +59,12 @@ pub fn decode_peer_hello_reply(frame: &Frame) -> Result<PeerHelloReply, DecodeEr
     })
 }
 
-fn purpose(code: u8) -> Result<Purpose, DecodeError> {
+fn purpose(code: wire::Purpose) -> Result<Purpose, DecodeError> {
     match code {
-        0 => Ok(Purpose::Messages),
-        1 => Ok(Purpose::Snapshot),
-        2 => Ok(Purpose::Identity),
-        other => Err(DecodeError::UnknownVariant { what: "purpose", code: u64::from(other) }),
+        wire::Purpose::Messages => Ok(Purpose::Messages),
+        wire::Purpose::Snapshot => Ok(Purpose::Snapshot),
+        wire::Purpose::Identity => Ok(Purpose::Identity),
+        other => Err(DecodeError::UnknownVariant { what: "purpose", code: u64::from(other.0) }),
     }
 }
 

@@ -5,7 +5,7 @@ use super::{
     PeerHelloReply, Purpose, ShardReport, StoreInfo,
 };
 use crate::frame::{FrameKind, FrameSink, FrameTooLong, FrameWriter, write_shared};
-use crate::generated::peer_generated as wire;
+use crate::generated::peer as wire;
 use crate::protocol::{Builder, piece_len};
 use crate::types::RequestId;
 use bytes::{Bytes, BytesMut};
@@ -198,11 +198,11 @@ impl PeerEncoder {
     }
 }
 
-fn purpose(purpose: Purpose) -> u8 {
+fn purpose(purpose: Purpose) -> wire::Purpose {
     match purpose {
-        Purpose::Messages => 0,
-        Purpose::Snapshot => 1,
-        Purpose::Identity => 2,
+        Purpose::Messages => wire::Purpose::Messages,
+        Purpose::Snapshot => wire::Purpose::Snapshot,
+        Purpose::Identity => wire::Purpose::Identity,
     }
 }
 

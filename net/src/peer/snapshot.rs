@@ -16,7 +16,7 @@
 
 use super::{POSITION_MAX, PeerEncoder, TERM_MAX};
 use crate::frame::{Frame, FrameKind, FrameTooLong};
-use crate::generated::peer_generated as wire;
+use crate::generated::peer as wire;
 use crate::protocol::{DecodeError, Payload, expect_kind, piece_len, verified};
 use bytes::{Bytes, BytesMut};
 use flatbuffers::Vector;

@@ -1,6 +1,6 @@
 use super::*;
 use crate::frame::{Frame, FrameDecoder, FrameKind};
-use crate::generated::peer_generated as wire;
+use crate::generated::peer as wire;
 use crate::protocol::{DecodeError, verified};
 use crate::types::RequestId;
 use bytes::BytesMut;
@@ -182,7 +182,7 @@ fn hello_frame(purpose: u8, founders: &[wire::Founder]) -> Frame {
     let mut builder = flatbuffers::FlatBufferBuilder::new();
     let args = wire::PeerHelloArgs {
         cluster_id: Some(builder.create_string("local")),
-        purpose,
+        purpose: wire::Purpose(purpose),
         founders: Some(builder.create_vector(founders)),
         ..wire::PeerHelloArgs::default()
     };

@@ -4,7 +4,7 @@
 
 use super::checks::DecodeError;
 use super::encode::Builder;
-use crate::generated::client_generated as wire;
+use crate::generated::client as wire;
 use flatbuffers::{UnionWIPOffset, WIPOffset};
 
 /// Limit on the members in a description: every voter and learner of a joint configuration.
@@ -235,15 +235,15 @@ pub(super) fn decode_description(
 
 fn wire_member(member: &MemberDescription) -> wire::Member {
     let role = match member.role {
-        MemberRole::Voter => 0,
-        MemberRole::Learner => 1,
-        MemberRole::Incoming => 2,
-        MemberRole::Outgoing => 3,
+        MemberRole::Voter => wire::MemberRole::Voter,
+        MemberRole::Learner => wire::MemberRole::Learner,
+        MemberRole::Incoming => wire::MemberRole::Incoming,
+        MemberRole::Outgoing => wire::MemberRole::Outgoing,
     };
     let progress = match member.progress {
-        MemberProgress::Probe => 0,
-        MemberProgress::Replicate => 1,
-        MemberProgress::Snapshot => 2,
+        MemberProgress::Probe => wire::MemberProgress::Probe,
+        MemberProgress::Replicate => wire::MemberProgress::Replicate,
+        MemberProgress::Snapshot => wire::MemberProgress::Snapshot,
     };
     wire::Member::new(
         member.raft_id,
@@ -260,17 +260,17 @@ fn wire_member(member: &MemberDescription) -> wire::Member {
 fn member(member: &wire::Member) -> Result<MemberDescription, DecodeError> {
     let unknown = |what, code: u8| DecodeError::UnknownVariant { what, code: u64::from(code) };
     let role = match member.role() {
-        0 => MemberRole::Voter,
-        1 => MemberRole::Learner,
-        2 => MemberRole::Incoming,
-        3 => MemberRole::Outgoing,
-        other => return Err(unknown("role of a member", other)),
+        wire::MemberRole::Voter => MemberRole::Voter,
+        wire::MemberRole::Learner => MemberRole::Learner,
+        wire::MemberRole::Incoming => MemberRole::Incoming,
+        wire::MemberRole::Outgoing => MemberRole::Outgoing,
+        other => return Err(unknown("role of a member", other.0)),
     };
     let progress = match member.progress() {
-        0 => MemberProgress::Probe,
-        1 => MemberProgress::Replicate,
-        2 => MemberProgress::Snapshot,
-        other => return Err(unknown("progress of a member", other)),
+        wire::MemberProgress::Probe => MemberProgress::Probe,
+        wire::MemberProgress::Replicate => MemberProgress::Replicate,
+        wire::MemberProgress::Snapshot => MemberProgress::Snapshot,
+        other => return Err(unknown("progress of a member", other.0)),
     };
     Ok(MemberDescription {
         raft_id: member.raft_id(),

@@ -2,7 +2,6 @@
 //! and memory is allocated only for data that was received.
 
 use super::checks::{DecodeError, Payload, expect_kind, length64, verified, within};
-use super::encode::codes;
 use super::{
     Answer, ClientHello, ClusterAccount, ClusterOp, ErrorCode, ErrorReport, Expected, Freshness, HelloReply,
     Mutation, MutationOutcome, Op, Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem,
@@ -10,7 +9,7 @@ use super::{
 };
 use crate::credentials::Login;
 use crate::frame::{Frame, FrameKind};
-use crate::generated::{client_generated as wire, frame_generated as wire_frame};
+use crate::generated::{client as wire, frame as wire_frame};
 use crate::map::{ClusterMap, NodeInfo, ReplicaInfo, ShardInfo, ShardPlan, SlotRange, Split, UserInfo};
 use crate::types::{Limits, Value};
 use crate::version::{Level, Versions};
@@ -183,48 +182,48 @@ fn mutation(
     if !described.has_value() && !value.is_empty() {
         return Err(DecodeError::Inconsistent { why: "an unexpected value" });
     }
-    let compares_value =
-        described.kind() == codes::COMPARE_AND_SWAP && described.expected() == codes::EXPECT_VALUE;
+    let compares_value = described.kind() == wire::MutationKind::CompareAndSwap
+        && described.expected() == wire::Expectation::Value;
     if !compares_value && !expected.is_empty() {
         return Err(DecodeError::Inconsistent { why: "an unexpected comparison value" });
     }
     match described.kind() {
-        codes::PUT if described.has_value() => {
+        wire::MutationKind::Put if described.has_value() => {
             Ok(Mutation::Put { key, value, ttl_ms: described.has_ttl().then(|| described.ttl_ms()) })
         }
-        codes::PUT => Err(DecodeError::Inconsistent { why: "a put without a value" }),
-        codes::DELETE if described.has_value() => {
+        wire::MutationKind::Put => Err(DecodeError::Inconsistent { why: "a put without a value" }),
+        wire::MutationKind::Delete if described.has_value() => {
             Err(DecodeError::Inconsistent { why: "a delete with a value" })
         }
-        codes::DELETE => Ok(Mutation::Delete { key }),
-        codes::COMPARE_AND_SWAP => {
+        wire::MutationKind::Delete => Ok(Mutation::Delete { key }),
+        wire::MutationKind::CompareAndSwap => {
             let expected = match described.expected() {
-                codes::EXPECT_ABSENT => Expected::Absent,
-                codes::EXPECT_VERSION => Expected::Version(described.expected_version()),
-                codes::EXPECT_VALUE => Expected::Value(expected),
-                other => return Err(unknown("expectation", other)),
+                wire::Expectation::Absent => Expected::Absent,
+                wire::Expectation::Version => Expected::Version(described.expected_version()),
+                wire::Expectation::Value => Expected::Value(expected),
+                other => return Err(unknown("expectation", other.0)),
             };
             Ok(Mutation::CompareAndSwap { key, expected, new: described.has_value().then_some(value) })
         }
-        other => Err(unknown("mutation", other)),
+        other => Err(unknown("mutation", other.0)),
     }
 }
 
-pub(super) fn read_consistency(code: u8) -> Result<ReadConsistency, DecodeError> {
+pub(super) fn read_consistency(code: wire::ReadConsistency) -> Result<ReadConsistency, DecodeError> {
     match code {
-        0 => Ok(ReadConsistency::Linearizable),
-        1 => Ok(ReadConsistency::Follower),
-        2 => Ok(ReadConsistency::Stale),
-        other => Err(unknown("read consistency", other)),
+        wire::ReadConsistency::Linearizable => Ok(ReadConsistency::Linearizable),
+        wire::ReadConsistency::Follower => Ok(ReadConsistency::Follower),
+        wire::ReadConsistency::Stale => Ok(ReadConsistency::Stale),
+        other => Err(unknown("read consistency", other.0)),
     }
 }
 
-pub(super) fn write_consistency(code: u8) -> Result<WriteConsistency, DecodeError> {
+pub(super) fn write_consistency(code: wire::WriteConsistency) -> Result<WriteConsistency, DecodeError> {
     match code {
-        0 => Ok(WriteConsistency::Strong),
-        1 => Ok(WriteConsistency::Leader),
-        2 => Ok(WriteConsistency::Eventual),
-        other => Err(unknown("write consistency", other)),
+        wire::WriteConsistency::Strong => Ok(WriteConsistency::Strong),
+        wire::WriteConsistency::Leader => Ok(WriteConsistency::Leader),
+        wire::WriteConsistency::Eventual => Ok(WriteConsistency::Eventual),
+        other => Err(unknown("write consistency", other.0)),
     }
 }
 
@@ -348,15 +347,15 @@ fn answer(reply: &wire::Reply<'_>, payload: &mut Payload) -> Result<Answer, Deco
 fn outcome(outcome: &wire::Outcome) -> Result<MutationOutcome, DecodeError> {
     let version = outcome.version();
     match outcome.kind() {
-        codes::OUTCOME_PUT => Ok(MutationOutcome::Put { version }),
-        codes::OUTCOME_DELETED => Ok(MutationOutcome::Deleted { existed: outcome.flag() }),
-        codes::OUTCOME_SWAPPED => Ok(MutationOutcome::Swapped { version }),
-        codes::OUTCOME_NOT_SWAPPED => {
+        wire::OutcomeKind::Put => Ok(MutationOutcome::Put { version }),
+        wire::OutcomeKind::Deleted => Ok(MutationOutcome::Deleted { existed: outcome.flag() }),
+        wire::OutcomeKind::Swapped => Ok(MutationOutcome::Swapped { version }),
+        wire::OutcomeKind::NotSwapped => {
             Ok(MutationOutcome::NotSwapped { current: outcome.flag().then_some(version) })
         }
-        codes::OUTCOME_ACCEPTED => Ok(MutationOutcome::Accepted),
-        codes::OUTCOME_NOT_APPLIED => Ok(MutationOutcome::NotApplied),
-        other => Err(unknown("outcome", other)),
+        wire::OutcomeKind::Accepted => Ok(MutationOutcome::Accepted),
+        wire::OutcomeKind::NotApplied => Ok(MutationOutcome::NotApplied),
+        other => Err(unknown("outcome", other.0)),
     }
 }
 
@@ -364,35 +363,37 @@ fn refusal(refused: &wire::Refused<'_>) -> Result<Refusal, DecodeError> {
     let why = || refused.text().unwrap_or_default().to_owned();
     let too_large = |what| Refusal::TooLarge { what, limit: refused.limit() };
     Ok(match refused.kind() {
-        codes::BUSY => Refusal::Busy { retry_after_ms: refused.retry_after_ms() },
-        codes::NOT_LEADER => Refusal::NotLeader { leader: refused.leader(), epoch: refused.epoch() },
-        codes::WRONG_SHARD => Refusal::WrongShard { epoch: refused.epoch() },
-        codes::UNAVAILABLE if refused.disk_full() => Refusal::DiskFull { why: why() },
-        codes::UNAVAILABLE => Refusal::Unavailable { why: why() },
-        codes::INVALID if refused.denied() => Refusal::Denied { why: why() },
-        codes::INVALID => Refusal::Invalid { why: why() },
-        codes::CONFLICT => Refusal::Conflict { why: why() },
-        codes::TOO_LARGE_KEY => too_large(Oversize::Key),
-        codes::TOO_LARGE_VALUE => too_large(Oversize::Value),
-        codes::TOO_LARGE_BATCH => too_large(Oversize::Batch),
-        codes::TOO_LARGE_REQUEST => too_large(Oversize::Request),
-        codes::SESSION_EXPIRED => Refusal::SessionExpired,
-        codes::POSITION_REQUIRED => Refusal::PositionRequired { position: refused.position() },
-        codes::TIMEOUT => Refusal::Timeout,
-        codes::INTERNAL => Refusal::Internal { why: why() },
-        other => return Err(unknown("refusal", other)),
+        wire::RefusalKind::Busy => Refusal::Busy { retry_after_ms: refused.retry_after_ms() },
+        wire::RefusalKind::NotLeader => {
+            Refusal::NotLeader { leader: refused.leader(), epoch: refused.epoch() }
+        }
+        wire::RefusalKind::WrongShard => Refusal::WrongShard { epoch: refused.epoch() },
+        wire::RefusalKind::Unavailable if refused.disk_full() => Refusal::DiskFull { why: why() },
+        wire::RefusalKind::Unavailable => Refusal::Unavailable { why: why() },
+        wire::RefusalKind::Invalid if refused.denied() => Refusal::Denied { why: why() },
+        wire::RefusalKind::Invalid => Refusal::Invalid { why: why() },
+        wire::RefusalKind::Conflict => Refusal::Conflict { why: why() },
+        wire::RefusalKind::KeyTooLarge => too_large(Oversize::Key),
+        wire::RefusalKind::ValueTooLarge => too_large(Oversize::Value),
+        wire::RefusalKind::BatchTooLarge => too_large(Oversize::Batch),
+        wire::RefusalKind::RequestTooLarge => too_large(Oversize::Request),
+        wire::RefusalKind::SessionExpired => Refusal::SessionExpired,
+        wire::RefusalKind::PositionRequired => Refusal::PositionRequired { position: refused.position() },
+        wire::RefusalKind::Timeout => Refusal::Timeout,
+        wire::RefusalKind::Internal => Refusal::Internal { why: why() },
+        other => return Err(unknown("refusal", other.0)),
     })
 }
 
-fn error_code(code: u16) -> ErrorCode {
+fn error_code(code: wire_frame::ErrorCode) -> ErrorCode {
     match code {
-        codes::BAD_FRAME => ErrorCode::BadFrame,
-        codes::BAD_MESSAGE => ErrorCode::BadMessage,
-        codes::UNSUPPORTED_VERSION => ErrorCode::UnsupportedVersion,
-        codes::WRONG_CLUSTER => ErrorCode::WrongCluster,
-        codes::TOO_MANY_CONNECTIONS => ErrorCode::TooManyConnections,
-        codes::SHUTTING_DOWN => ErrorCode::ShuttingDown,
-        codes::UNAUTHENTICATED => ErrorCode::Unauthenticated,
-        other => ErrorCode::Unknown(other),
+        wire_frame::ErrorCode::BadFrame => ErrorCode::BadFrame,
+        wire_frame::ErrorCode::BadMessage => ErrorCode::BadMessage,
+        wire_frame::ErrorCode::UnsupportedVersion => ErrorCode::UnsupportedVersion,
+        wire_frame::ErrorCode::WrongCluster => ErrorCode::WrongCluster,
+        wire_frame::ErrorCode::TooManyConnections => ErrorCode::TooManyConnections,
+        wire_frame::ErrorCode::ShuttingDown => ErrorCode::ShuttingDown,
+        wire_frame::ErrorCode::Unauthenticated => ErrorCode::Unauthenticated,
+        other => ErrorCode::Unknown(other.0),
     }
 }

@@ -9,52 +9,11 @@ use super::{
     program,
 };
 use crate::frame::{FrameKind, FrameTooLong, FrameWriter};
-use crate::generated::{client_generated as wire, frame_generated as wire_frame};
+use crate::generated::{client as wire, frame as wire_frame};
 use crate::map::{ClusterMap, NodeInfo, ShardInfo, ShardPlan, UserInfo};
 use crate::types::RequestId;
 use bytes::{Bytes, BytesMut};
 use flatbuffers::{FlatBufferBuilder, UnionWIPOffset, WIPOffset};
-
-pub(super) mod codes {
-    //! Codes of the enums that travel as plain bytes.
-    pub const PUT: u8 = 0;
-    pub const DELETE: u8 = 1;
-    pub const COMPARE_AND_SWAP: u8 = 2;
-
-    pub const EXPECT_ABSENT: u8 = 0;
-    pub const EXPECT_VERSION: u8 = 1;
-    pub const EXPECT_VALUE: u8 = 2;
-
-    pub const OUTCOME_PUT: u8 = 0;
-    pub const OUTCOME_DELETED: u8 = 1;
-    pub const OUTCOME_SWAPPED: u8 = 2;
-    pub const OUTCOME_NOT_SWAPPED: u8 = 3;
-    pub const OUTCOME_ACCEPTED: u8 = 4;
-    pub const OUTCOME_NOT_APPLIED: u8 = 5;
-
-    pub const BUSY: u8 = 0;
-    pub const NOT_LEADER: u8 = 1;
-    pub const WRONG_SHARD: u8 = 2;
-    pub const UNAVAILABLE: u8 = 3;
-    pub const INVALID: u8 = 4;
-    pub const TOO_LARGE_KEY: u8 = 5;
-    pub const TOO_LARGE_VALUE: u8 = 6;
-    pub const TOO_LARGE_BATCH: u8 = 7;
-    pub const TOO_LARGE_REQUEST: u8 = 8;
-    pub const SESSION_EXPIRED: u8 = 9;
-    pub const TIMEOUT: u8 = 10;
-    pub const INTERNAL: u8 = 11;
-    pub const CONFLICT: u8 = 12;
-    pub const POSITION_REQUIRED: u8 = 13;
-
-    pub const BAD_FRAME: u16 = 1;
-    pub const BAD_MESSAGE: u16 = 2;
-    pub const UNSUPPORTED_VERSION: u16 = 3;
-    pub const WRONG_CLUSTER: u16 = 4;
-    pub const TOO_MANY_CONNECTIONS: u16 = 5;
-    pub const SHUTTING_DOWN: u16 = 6;
-    pub const UNAUTHENTICATED: u16 = 7;
-}
 
 /// A builder that is kept between messages, so that encoding allocates nothing in steady state.
 pub(crate) type Builder = FlatBufferBuilder<'static>;
@@ -262,19 +221,19 @@ fn op(builder: &mut Builder, op: &Op) -> (wire::Op, WIPOffset<UnionWIPOffset>, u
     }
 }
 
-pub(super) fn read_consistency(consistency: ReadConsistency) -> u8 {
+pub(super) fn read_consistency(consistency: ReadConsistency) -> wire::ReadConsistency {
     match consistency {
-        ReadConsistency::Linearizable => 0,
-        ReadConsistency::Follower => 1,
-        ReadConsistency::Stale => 2,
+        ReadConsistency::Linearizable => wire::ReadConsistency::Linearizable,
+        ReadConsistency::Follower => wire::ReadConsistency::Follower,
+        ReadConsistency::Stale => wire::ReadConsistency::Stale,
     }
 }
 
-pub(super) fn write_consistency(consistency: WriteConsistency) -> u8 {
+pub(super) fn write_consistency(consistency: WriteConsistency) -> wire::WriteConsistency {
     match consistency {
-        WriteConsistency::Strong => 0,
-        WriteConsistency::Leader => 1,
-        WriteConsistency::Eventual => 2,
+        WriteConsistency::Strong => wire::WriteConsistency::Strong,
+        WriteConsistency::Leader => wire::WriteConsistency::Leader,
+        WriteConsistency::Eventual => wire::WriteConsistency::Eventual,
     }
 }
 
@@ -293,16 +252,16 @@ fn mutation_pieces(mutation: &Mutation) -> (&[u8], &[u8], &[u8]) {
 fn mutation(mutation: &Mutation) -> wire::Mutation {
     let (key, value, expected_value) = mutation_pieces(mutation);
     let (kind, ttl_ms, has_value) = match mutation {
-        Mutation::Put { ttl_ms, .. } => (codes::PUT, *ttl_ms, true),
-        Mutation::Delete { .. } => (codes::DELETE, None, false),
-        Mutation::CompareAndSwap { new, .. } => (codes::COMPARE_AND_SWAP, None, new.is_some()),
+        Mutation::Put { ttl_ms, .. } => (wire::MutationKind::Put, *ttl_ms, true),
+        Mutation::Delete { .. } => (wire::MutationKind::Delete, None, false),
+        Mutation::CompareAndSwap { new, .. } => (wire::MutationKind::CompareAndSwap, None, new.is_some()),
     };
     let (expected, expected_version) = match mutation {
         Mutation::CompareAndSwap { expected: Expected::Version(version), .. } => {
-            (codes::EXPECT_VERSION, *version)
+            (wire::Expectation::Version, *version)
         }
-        Mutation::CompareAndSwap { expected: Expected::Value(_), .. } => (codes::EXPECT_VALUE, 0),
-        _ => (codes::EXPECT_ABSENT, 0),
+        Mutation::CompareAndSwap { expected: Expected::Value(_), .. } => (wire::Expectation::Value, 0),
+        _ => (wire::Expectation::Absent, 0),
     };
     wire::Mutation::new(
         ttl_ms.unwrap_or(0),
@@ -476,14 +435,14 @@ fn scan_item(item: &ScanItem) -> wire::ScanItem {
 
 fn outcome(outcome: &MutationOutcome) -> wire::Outcome {
     match *outcome {
-        MutationOutcome::Put { version } => wire::Outcome::new(version, codes::OUTCOME_PUT, true),
-        MutationOutcome::Deleted { existed } => wire::Outcome::new(0, codes::OUTCOME_DELETED, existed),
-        MutationOutcome::Swapped { version } => wire::Outcome::new(version, codes::OUTCOME_SWAPPED, true),
+        MutationOutcome::Put { version } => wire::Outcome::new(version, wire::OutcomeKind::Put, true),
+        MutationOutcome::Deleted { existed } => wire::Outcome::new(0, wire::OutcomeKind::Deleted, existed),
+        MutationOutcome::Swapped { version } => wire::Outcome::new(version, wire::OutcomeKind::Swapped, true),
         MutationOutcome::NotSwapped { current } => {
-            wire::Outcome::new(current.unwrap_or(0), codes::OUTCOME_NOT_SWAPPED, current.is_some())
+            wire::Outcome::new(current.unwrap_or(0), wire::OutcomeKind::NotSwapped, current.is_some())
         }
-        MutationOutcome::NotApplied => wire::Outcome::new(0, codes::OUTCOME_NOT_APPLIED, false),
-        MutationOutcome::Accepted => wire::Outcome::new(0, codes::OUTCOME_ACCEPTED, false),
+        MutationOutcome::NotApplied => wire::Outcome::new(0, wire::OutcomeKind::NotApplied, false),
+        MutationOutcome::Accepted => wire::Outcome::new(0, wire::OutcomeKind::Accepted, false),
     }
 }
 
@@ -497,69 +456,69 @@ fn refused(builder: &mut Builder, refusal: &Refusal) -> WIPOffset<UnionWIPOffset
     args.kind = match refusal {
         Refusal::Busy { retry_after_ms } => {
             args.retry_after_ms = *retry_after_ms;
-            codes::BUSY
+            wire::RefusalKind::Busy
         }
         Refusal::NotLeader { leader, epoch } => {
             (args.leader, args.epoch) = (*leader, *epoch);
-            codes::NOT_LEADER
+            wire::RefusalKind::NotLeader
         }
         Refusal::WrongShard { epoch } => {
             args.epoch = *epoch;
-            codes::WRONG_SHARD
+            wire::RefusalKind::WrongShard
         }
         Refusal::Unavailable { why } => {
             args.text = say(why);
-            codes::UNAVAILABLE
+            wire::RefusalKind::Unavailable
         }
         // Older clients treat this as a shard that cannot serve now.
         Refusal::DiskFull { why } => {
             (args.text, args.disk_full) = (say(why), true);
-            codes::UNAVAILABLE
+            wire::RefusalKind::Unavailable
         }
         Refusal::Invalid { why } => {
             args.text = say(why);
-            codes::INVALID
+            wire::RefusalKind::Invalid
         }
         Refusal::Denied { why } => {
             (args.text, args.denied) = (say(why), true);
-            codes::INVALID
+            wire::RefusalKind::Invalid
         }
         Refusal::Conflict { why } => {
             args.text = say(why);
-            codes::CONFLICT
+            wire::RefusalKind::Conflict
         }
         Refusal::TooLarge { what, limit } => {
             args.limit = *limit;
             match what {
-                Oversize::Key => codes::TOO_LARGE_KEY,
-                Oversize::Value => codes::TOO_LARGE_VALUE,
-                Oversize::Batch => codes::TOO_LARGE_BATCH,
-                Oversize::Request => codes::TOO_LARGE_REQUEST,
+                Oversize::Key => wire::RefusalKind::KeyTooLarge,
+                Oversize::Value => wire::RefusalKind::ValueTooLarge,
+                Oversize::Batch => wire::RefusalKind::BatchTooLarge,
+                Oversize::Request => wire::RefusalKind::RequestTooLarge,
             }
         }
-        Refusal::SessionExpired => codes::SESSION_EXPIRED,
+        Refusal::SessionExpired => wire::RefusalKind::SessionExpired,
         Refusal::PositionRequired { position } => {
             args.position = *position;
-            codes::POSITION_REQUIRED
+            wire::RefusalKind::PositionRequired
         }
-        Refusal::Timeout => codes::TIMEOUT,
+        Refusal::Timeout => wire::RefusalKind::Timeout,
         Refusal::Internal { why } => {
             args.text = say(why);
-            codes::INTERNAL
+            wire::RefusalKind::Internal
         }
     };
     wire::Refused::create(builder, &args).as_union_value()
 }
 
-fn error_code(code: ErrorCode) -> u16 {
+fn error_code(code: ErrorCode) -> wire_frame::ErrorCode {
     match code {
-        ErrorCode::BadFrame => codes::BAD_FRAME,
-        ErrorCode::BadMessage => codes::BAD_MESSAGE,
-        ErrorCode::UnsupportedVersion => codes::UNSUPPORTED_VERSION,
-        ErrorCode::WrongCluster => codes::WRONG_CLUSTER,
-        ErrorCode::TooManyConnections => codes::TOO_MANY_CONNECTIONS,
-        ErrorCode::ShuttingDown => codes::SHUTTING_DOWN,
-        ErrorCode::Unauthenticated => codes::UNAUTHENTICATED,
-        ErrorCode::Unknown(code) => code,
+        ErrorCode::BadFrame => wire_frame::ErrorCode::BadFrame,
+        ErrorCode::BadMessage => wire_frame::ErrorCode::BadMessage,
+        ErrorCode::UnsupportedVersion => wire_frame::ErrorCode::UnsupportedVersion,
+        ErrorCode::WrongCluster => wire_frame::ErrorCode::WrongCluster,
+        ErrorCode::TooManyConnections => wire_frame::ErrorCode::TooManyConnections,
+        ErrorCode::ShuttingDown => wire_frame::ErrorCode::ShuttingDown,
+        ErrorCode::Unauthenticated => wire_frame::ErrorCode::Unauthenticated,
+        ErrorCode::Unknown(code) => wire_frame::ErrorCode(code),
     }
 }

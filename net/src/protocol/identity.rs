@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::encode::cluster_map;
 use super::{DecodeError, Encoder, FrameTooLong, HelloReply, expect_kind, verified};
 use crate::frame::{Frame, FrameKind};
-use crate::generated::client_generated as wire;
+use crate::generated::client as wire;
 use crate::map::ClusterMap;
 use crate::types::RequestId;
 

@@ -9,7 +9,7 @@ use super::checks::{DecodeError, Payload, within};
 use super::encode::{Builder, piece_len, read_consistency, write_consistency};
 use super::{Op, Oversize, ReadConsistency, WriteConsistency, decode};
 use crate::frame::FrameWriter;
-use crate::generated::client_generated as wire;
+use crate::generated::client as wire;
 use crate::map::SlotRange;
 use crate::slot::SLOT_COUNT;
 use crate::types::{Limits, wide};
@@ -97,8 +97,8 @@ pub(super) fn encode_execute(
         program.commands.iter().flat_map(|command| &command.args).map(|arg| piece_len(arg)).collect();
     let lengths = builder.create_vector(&lengths);
     let (is_write, consistency) = match consistency {
-        Access::Read(consistency) => (false, read_consistency(consistency)),
-        Access::Write(consistency) => (true, write_consistency(consistency)),
+        Access::Read(consistency) => (false, read_consistency(consistency).0),
+        Access::Write(consistency) => (true, write_consistency(consistency).0),
     };
     let args = wire::ExecuteArgs {
         is_write,
@@ -123,9 +123,9 @@ pub(super) fn decode_execute(
     limits: &Limits,
 ) -> Result<Op, DecodeError> {
     let consistency = if execute.is_write() {
-        Access::Write(decode::write_consistency(execute.consistency())?)
+        Access::Write(decode::write_consistency(wire::WriteConsistency(execute.consistency()))?)
     } else {
-        Access::Read(decode::read_consistency(execute.consistency())?)
+        Access::Read(decode::read_consistency(wire::ReadConsistency(execute.consistency()))?)
     };
     let (listed, lengths) = (execute.commands(), execute.arg_lens());
     let watched = execute.watched();

@@ -1,6 +1,6 @@
 use super::*;
 use crate::frame::{Frame, FrameDecoder, FrameKind};
-use crate::generated::client_generated as wire;
+use crate::generated::client as wire;
 use crate::map::SlotRange;
 use crate::slot::SLOT_COUNT;
 use crate::types::Limits;
@@ -9,6 +9,8 @@ use proptest::option;
 use proptest::prelude::*;
 
 mod cluster;
+mod specification;
+mod vectors;
 
 use cluster::{accounts, cluster_ops, maps};
 
@@ -336,10 +338,11 @@ fn contradictory_mutations_are_refused() {
     type Fields = (u8, u8, bool, u32, u32);
     let decode = |(kind, expected, has_value, value_len, expected_len): Fields| {
         let mut builder = flatbuffers::FlatBufferBuilder::new();
+        let (kind, expected) = (wire::MutationKind(kind), wire::Expectation(expected));
         let mutation =
             wire::Mutation::new(0, 0, 1, value_len, expected_len, kind, expected, has_value, false);
         let list = builder.create_vector(&[mutation]);
-        let args = wire::WriteArgs { consistency: 0, session: None, mutations: Some(list), since: None };
+        let args = wire::WriteArgs { mutations: Some(list), ..wire::WriteArgs::default() };
         let op = wire::Write::create(&mut builder, &args).as_union_value();
         let args =
             wire::RequestArgs { op_type: wire::Op::Write, op: Some(op), ..wire::RequestArgs::default() };
@@ -457,7 +460,9 @@ fn a_table_shared_many_times_is_refused_not_expanded() {
 
 #[test]
 fn descriptions_beyond_bounds_are_refused() {
-    let member = |role, progress| wire::Member::new(1, 1, 0, 0, role, progress, false, true);
+    let member = |role, progress| {
+        wire::Member::new(1, 1, 0, 0, wire::MemberRole(role), wire::MemberProgress(progress), false, true)
+    };
     let decode = |members: &[wire::Member]| {
         let mut builder = flatbuffers::FlatBufferBuilder::new();
         let members = Some(builder.create_vector(members));
