@@ -56,6 +56,10 @@ impl LinkError {
             | LinkError::Reported(ErrorReport { code: ErrorCode::Unauthenticated, message: why }) => {
                 Event::Rejected { connection, why }
             }
+            // The message says whether the node is starting or stopping.
+            LinkError::Reported(ErrorReport { code: ErrorCode::ShuttingDown, message: why }) => {
+                Event::Closed { connection, why }
+            }
             error => Event::Closed { connection, why: error.to_string() },
         }
     }
