@@ -17,7 +17,7 @@ mod driver;
 
 use crate::client::methods::typed_methods;
 use crate::client::{ClientConfig, ClientError, ConnectError, calls};
-use crate::map::ClusterMap;
+use crate::map::{ClusterMap, SlotRange};
 use crate::protocol::{
     Access, AdminAccepted, AdminOp, Answer, ClusterAccount, ClusterIdentity, ClusterOp, Expected, Freshness,
     Mutation, MutationOutcome, Op, Program, ReadConsistency, ShardDescription, WriteConsistency,
@@ -74,6 +74,12 @@ impl Client {
     #[must_use]
     pub fn cluster_map(&self) -> ClusterMap {
         self.driver.cluster_map()
+    }
+
+    /// Returns all slots of the shard that owns `slot` in the last known map, without copying the map.
+    #[must_use]
+    pub fn shard_slots(&self, slot: u16) -> Option<SlotRange> {
+        self.driver.shard_slots(slot)
     }
 
     /// Returns the identity of the client's cluster; `None` if no server has named it.

@@ -8,7 +8,7 @@ use crate::client::core::{ClientCore, ConnectionId, Effect, Event, OpId, Target}
 use crate::client::{ClientConfig, ClientError, ConnectError};
 use crate::credentials::{Credentials, Secret, tls};
 use crate::frame::FrameDecoder;
-use crate::map::ClusterMap;
+use crate::map::{ClusterMap, SlotRange};
 use crate::protocol::{Answer, ClusterIdentity, Encoder, FrameTooLong, Op, decode_cluster_identity};
 use crate::transport::attempts::first_connected;
 use crate::transport::link::{self, LinkError};
@@ -142,6 +142,10 @@ impl Driver {
 
     pub(super) fn cluster_map(&self) -> ClusterMap {
         self.lock().core.cluster_map().cloned().unwrap_or_default()
+    }
+
+    pub(super) fn shard_slots(&self, slot: u16) -> Option<SlotRange> {
+        self.lock().core.shard_slots(slot)
     }
 
     pub(super) fn cluster_identity(&self) -> Option<ClusterIdentity> {

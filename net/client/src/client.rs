@@ -1,0 +1,155 @@
+//! The client and its calls.
+
+use bytes::Bytes;
+use net::ClientError;
+use net::resp::decode_value;
+
+use crate::{
+    Command, Config, Expected, Freshness, FromReply, IntoBytes, Mutation, MutationOutcome, PutOptions,
+    ReadConsistency, Reply, Result, Scan, Swap, Transaction, Value, WriteConsistency,
+};
+
+/// A client of one cluster.
+///
+/// Clone it into any task: all clones share their connections, and concurrent calls are pipelined. Every call ends
+/// within the [time limit](Config::timeout), or fails with an [`Error`](crate::Error). A write whose future is dropped may
+/// still take effect.
+#[derive(Clone, Debug)]
+pub struct Client(net::tokio::Client);
+
+impl Client {
+    /// Connects to a cluster: `"host:port"`, several of them separated by commas, or a [`Config`].
+    ///
+    /// # Errors
+    /// [`Config`](crate::Error::Config), [`Unreachable`](crate::Error::Unreachable) or
+    /// [`Unauthenticated`](crate::Error::Unauthenticated).
+    ///
+    /// # Panics
+    /// Outside of a tokio runtime with I/O and time.
+    pub async fn connect(config: impl Into<Config>) -> Result<Client> {
+        Ok(Client(net::tokio::Client::connect(config.into().checked()?).await?))
+    }
+
+    /// Returns a client for another of the 256 key spaces, on the same connections. The default one is 0.
+    #[must_use]
+    pub fn with_namespace(&self, namespace: u8) -> Client {
+        Client(self.0.with_namespace(namespace))
+    }
+
+    /// Returns the underlying client, for the cluster map, single shards and administration.
+    #[must_use]
+    pub fn as_net(&self) -> &net::tokio::Client {
+        &self.0
+    }
+
+    /// Returns the value of a key and its version. The read is linearizable.
+    pub async fn get(&self, key: impl IntoBytes) -> Result<Option<Value>> {
+        Ok(self.0.get(key.into_bytes()).await?)
+    }
+
+    /// Like [`Client::get`], with another consistency.
+    pub async fn get_with(&self, key: impl IntoBytes, consistency: ReadConsistency) -> Result<Option<Value>> {
+        Ok(self.0.get_with(key.into_bytes(), consistency).await?)
+    }
+
+    /// Returns the value of a key from any replica, and how old it may be.
+    pub async fn get_stale(&self, key: impl IntoBytes) -> Result<(Option<Value>, Option<Freshness>)> {
+        Ok(self.0.get_stale(key.into_bytes()).await?)
+    }
+
+    /// Returns true if a key exists. The read is linearizable.
+    pub async fn exists(&self, key: impl IntoBytes) -> Result<bool> {
+        Ok(self.0.exists(key.into_bytes()).await?)
+    }
+
+    /// Stores a value on the disks of a majority of the replicas. Returns its version.
+    pub async fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<u64> {
+        self.put_with(key, value, PutOptions::default()).await
+    }
+
+    /// Like [`Client::put`], with a time to live or another consistency.
+    pub async fn put_with(
+        &self,
+        key: impl IntoBytes,
+        value: impl IntoBytes,
+        options: PutOptions,
+    ) -> Result<u64> {
+        Ok(self.0.put_with(key.into_bytes(), value.into_bytes(), options).await?)
+    }
+
+    /// Deletes a key. Returns true if it existed.
+    pub async fn delete(&self, key: impl IntoBytes) -> Result<bool> {
+        Ok(self.0.delete(key.into_bytes()).await?)
+    }
+
+    /// Like [`Client::delete`], with another consistency. Returns `None` if the answer came before the key was looked up.
+    pub async fn delete_with(
+        &self,
+        key: impl IntoBytes,
+        consistency: WriteConsistency,
+    ) -> Result<Option<bool>> {
+        Ok(self.0.delete_with(key.into_bytes(), consistency).await?)
+    }
+
+    /// Stores a value if the key is as expected.
+    pub async fn compare_and_swap(
+        &self,
+        key: impl IntoBytes,
+        expected: Expected,
+        new: impl IntoBytes,
+    ) -> Result<Swap> {
+        Ok(self.0.compare_and_swap(key.into_bytes(), expected, Some(new.into_bytes())).await?)
+    }
+
+    /// Deletes a key if it is as expected.
+    pub async fn compare_and_delete(&self, key: impl IntoBytes, expected: Expected) -> Result<Swap> {
+        Ok(self.0.compare_and_swap(key.into_bytes(), expected, None).await?)
+    }
+
+    /// Applies mutations of keys in one shard, all or none. Returns one outcome for each.
+    pub async fn batch(
+        &self,
+        mutations: Vec<Mutation>,
+        consistency: WriteConsistency,
+    ) -> Result<Vec<MutationOutcome>> {
+        Ok(self.0.batch(mutations, consistency).await?)
+    }
+
+    /// Scans the keys with a prefix in all shards, ordered by slot and then by key.
+    ///
+    /// Each key that exists during the whole scan is returned exactly once, even if shards are split. The keys are not read
+    /// at one moment. Keys are stored by slot, so the scan reads the other keys too, unless the prefix contains a whole
+    /// `{hash tag}`.
+    pub fn scan_prefix(&self, prefix: impl IntoBytes) -> Scan {
+        Scan::new(self.0.clone(), prefix.into_bytes())
+    }
+
+    /// Runs a Redis command, and converts its reply into `T`.
+    ///
+    /// Unlike other writes, a command that writes is not repeated if its answer is lost. It fails with
+    /// [`Indeterminate`](crate::Error::Indeterminate).
+    pub async fn execute<T: FromReply>(&self, command: Command) -> Result<T> {
+        let replies = self.transaction(Transaction::new().command(command)).await?;
+        let (reply,) = replies.ok_or(ClientError::UnexpectedAnswer)?;
+        Ok(reply)
+    }
+
+    /// Runs Redis commands as one atomic step, and converts their replies into a tuple, a `Vec` or `()`. Returns `None` if a
+    /// watched key has changed; then no command was executed.
+    ///
+    /// A lost answer is handled as in [`Client::execute`].
+    pub async fn transaction<T: FromReply>(&self, transaction: Transaction) -> Result<Option<T>> {
+        let (program, access) = transaction.into_program(self.0.namespace());
+        let replies = self.0.execute(program, access).await?;
+        replies.map(|replies| T::from_reply(decode_replies(replies)?)).transpose()
+    }
+}
+
+/// Decodes the replies of a program into an array.
+fn decode_replies(mut encoded: Bytes) -> Result<Reply, ClientError> {
+    let mut replies = Vec::new();
+    while !encoded.is_empty() {
+        replies.push(decode_value(&mut encoded).ok().flatten().ok_or(ClientError::UnexpectedAnswer)?);
+    }
+    Ok(Reply::Array(replies))
+}

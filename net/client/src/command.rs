@@ -1,0 +1,118 @@
+//! Redis commands and transactions, and their conversion into programs of the binary protocol.
+
+use bytes::Bytes;
+use net::protocol::{Access, Program, ProgramCommand, ReadConsistency, Watched, WriteConsistency};
+use net::slot::slot_of;
+
+use crate::IntoBytes;
+
+/// The commands on keys that only read. Any other command is sent as a write, which is correct for every command.
+const READ_ONLY: [&str; 19] = [
+    "bitcount",
+    "bitfield_ro",
+    "bitpos",
+    "dump",
+    "exists",
+    "expiretime",
+    "get",
+    "getbit",
+    "getrange",
+    "lcs",
+    "mget",
+    "object",
+    "pexpiretime",
+    "pttl",
+    "strlen",
+    "substr",
+    "touch",
+    "ttl",
+    "type",
+];
+/// The commands whose first key is their second argument, not their first.
+const KEY_IS_SECOND: [&str; 2] = ["bitop", "object"];
+
+/// A Redis command on keys of one shard, for [`Client::execute`](crate::Client::execute).
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Command {
+    /// The name, then the arguments.
+    args: Vec<Bytes>,
+}
+
+impl Command {
+    /// Begins a command, such as `INCRBY`.
+    pub fn new(name: &str) -> Command {
+        Command { args: vec![name.into_bytes()] }
+    }
+
+    /// Appends an argument.
+    pub fn arg(mut self, arg: impl IntoBytes) -> Command {
+        self.args.push(arg.into_bytes());
+        self
+    }
+
+    /// Appends several arguments.
+    pub fn args(mut self, args: impl IntoIterator<Item = impl IntoBytes>) -> Command {
+        self.args.extend(args.into_iter().map(IntoBytes::into_bytes));
+        self
+    }
+
+    /// Returns the first key, which selects the shard.
+    #[must_use]
+    pub fn key(&self) -> Option<&Bytes> {
+        self.args.get(if self.is_one_of(&KEY_IS_SECOND) { 2 } else { 1 })
+    }
+
+    /// True if the command only reads. The client repeats such a command if its answer is lost.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.is_one_of(&READ_ONLY)
+    }
+
+    fn is_one_of(&self, names: &[&str]) -> bool {
+        names.iter().any(|name| self.args[0].eq_ignore_ascii_case(name.as_bytes()))
+    }
+}
+
+/// Redis commands on keys of one shard that run as one atomic step, for
+/// [`Client::transaction`](crate::Client::transaction).
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct Transaction {
+    watched: Vec<(Bytes, Option<u64>)>,
+    commands: Vec<Command>,
+}
+
+impl Transaction {
+    /// Begins an empty transaction.
+    pub fn new() -> Transaction {
+        Transaction::default()
+    }
+
+    /// Lets the transaction run only if the key has this [version](crate::Value::version); `None`: if it does not exist.
+    pub fn watch(mut self, key: impl IntoBytes, version: Option<u64>) -> Transaction {
+        self.watched.push((key.into_bytes(), version));
+        self
+    }
+
+    /// Appends a command. As in Redis, a command that fails does not undo or stop the others.
+    pub fn command(mut self, command: Command) -> Transaction {
+        self.commands.push(command);
+        self
+    }
+
+    pub(crate) fn into_program(self, namespace: u8) -> (Program, Access) {
+        let access = match self.commands.iter().all(Command::is_read_only) {
+            true => Access::Read(ReadConsistency::Linearizable),
+            false => Access::Write(WriteConsistency::Strong),
+        };
+        // Any shard refuses a program without a key, and says why.
+        let slot = self.commands.first().and_then(Command::key).map_or(0, |key| slot_of(key));
+        let watched = (self.watched.into_iter())
+            .map(|(key, version)| Watched { namespace, key, version: version.unwrap_or(0) })
+            .collect();
+        let commands =
+            self.commands.into_iter().map(|Command { args }| ProgramCommand { namespace, args }).collect();
+        (Program { slot, watched, commands }, access)
+    }
+}

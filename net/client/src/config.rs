@@ -1,0 +1,113 @@
+//! The settings of a client.
+
+use std::path::Path;
+use std::time::Duration;
+
+use net::ClientConfig;
+use net::credentials::{Login, Profile, Tls};
+
+use crate::{Error, Result};
+
+/// The addresses of a cluster, the credentials for it, and time limits.
+///
+/// A string converts into it, as in [`Config::new`]. So does a [`ClientConfig`], which has further settings.
+#[derive(Clone, Debug)]
+pub struct Config(ClientConfig);
+
+impl Config {
+    /// Returns the defaults for the client ports of one or more nodes: `host:port`, separated by commas. The client learns
+    /// the other nodes from the first that answers.
+    #[must_use]
+    pub fn new(endpoints: &str) -> Config {
+        let endpoints = endpoints.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty());
+        Config(ClientConfig::new(endpoints.map(str::to_owned).collect()))
+    }
+
+    /// Reads the addresses and credentials from the directory of a profile, as `ringkv user add` writes it.
+    ///
+    /// # Errors
+    /// [`Error::Config`]
+    pub fn from_profile(dir: impl AsRef<Path>) -> Result<Config> {
+        Ok(Profile::load(dir.as_ref())?.into())
+    }
+
+    /// Logs in with a password.
+    #[must_use]
+    pub fn login(mut self, user: impl Into<String>, password: impl Into<String>) -> Config {
+        self.0.credentials.login = Some(Login { user: user.into(), password: password.into() });
+        self
+    }
+
+    /// Uses TLS. Keep a clone of `tls` to load renewed certificates with [`Tls::reload`].
+    #[must_use]
+    pub fn tls(mut self, tls: Tls) -> Config {
+        self.0.credentials.tls = Some(tls);
+        self
+    }
+
+    /// Sets the time limit of connecting, and of each request with all its retries. The default is 10 s.
+    #[must_use]
+    pub fn timeout(mut self, timeout: Duration) -> Config {
+        self.0.request_timeout = timeout;
+        self
+    }
+
+    /// Returns the settings, unless an address can never work. The client would try it until its time limit.
+    pub(crate) fn checked(self) -> Result<ClientConfig> {
+        let is_address = |endpoint: &str| {
+            endpoint.rsplit_once(':').is_some_and(|(host, port)| {
+                !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok()
+            })
+        };
+        match self.0.endpoints.iter().find(|endpoint| !is_address(endpoint)) {
+            Some(wrong) => Err(Error::Config(format!(
+                "`{wrong}` is not an address; write host:port, such as 127.0.0.1:7051"
+            ))),
+            None => Ok(self.0),
+        }
+    }
+}
+
+impl From<&str> for Config {
+    fn from(endpoints: &str) -> Config {
+        Config::new(endpoints)
+    }
+}
+
+impl From<&String> for Config {
+    fn from(endpoints: &String) -> Config {
+        Config::new(endpoints)
+    }
+}
+
+impl From<String> for Config {
+    fn from(endpoints: String) -> Config {
+        Config::new(&endpoints)
+    }
+}
+
+impl From<Profile> for Config {
+    fn from(profile: Profile) -> Config {
+        Config(profile.into())
+    }
+}
+
+impl From<ClientConfig> for Config {
+    fn from(config: ClientConfig) -> Config {
+        Config(config)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_need_host_and_port() {
+        let config = Config::new("a:1, [::1]:7051,").checked().unwrap();
+        assert_eq!(config.endpoints, ["a:1", "[::1]:7051"]);
+        for wrong in ["localhost", ":7051", "a:70000", "ringkv://a:7051", "a:1,b"] {
+            assert!(matches!(Config::new(wrong).checked(), Err(Error::Config(_))), "{wrong}");
+        }
+    }
+}
