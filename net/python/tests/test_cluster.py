@@ -112,6 +112,7 @@ class Methods(unittest.TestCase):
             ["INCR", "{t}a"], ["INCRBYFLOAT", "{t}b", 0.5], ["MGET", "{t}a", "{t}c"], watch={"{t}a": version}
         )
         self.assertEqual((type(failed), replies), (ringkv.CommandError, [b"0.5", [b"text", None]]))
+        self.assertEqual(client.transaction(["bitop", "OR", "{t}c", "{t}a"], ["GET", "{t}c"]), [4, b"text"])
 
     def test_limits(self):
         self.assertRaisesRegex(ringkv.TooLargeError, "1048576 bytes", self.client.put, "k", bytes(1048577))

@@ -3,15 +3,18 @@
 import random
 import unittest
 from datetime import timedelta
+from unittest import mock
 
 import ringkv
 from ringkv import _commands as commands
 from ringkv import _messages as m
 from ringkv._call import Call, Session
+from ringkv._driver import Driver, Settings
 from ringkv._messages import RefusalKind, Refused
+from ringkv._pool import Pool
 from ringkv._routing import SLOTS, Relation, Target, View, slot_of
 from ringkv._scan import Cursor
-from ringkv._window import REQUESTS_MAX, Window
+from ringkv._window import REQUESTS_MAX, Request, Window
 
 LINEARIZABLE = ringkv.ReadConsistency.LINEARIZABLE
 NODES = {node: m.Node(f"node-{node}", 100 + node) for node in (1, 2, 3)}
@@ -134,6 +137,19 @@ class Retries(unittest.TestCase):
         call.on_answer(Refused(RefusalKind.BUSY, retry_after_ms=3000), 1, 0)
         self.assertEqual(call.not_before, 3)
 
+    def test_stale_read_follows_redirect(self):
+        call = self.call(commands.get("k", ringkv.ReadConsistency.STALE).request)
+        call.attempt(LOWER, 0)
+        self.assertFalse(call.prefers_leader)
+        call.on_answer(Refused(RefusalKind.NOT_LEADER, leader=3), 1, 0)
+        self.assertEqual(next(self.view.targets(LOWER, call.prefers_leader)).node, 3)
+        call.on_answer(m.Value(None, 0), 2, 0)
+        self.assertEqual(self.view.leaders[1], 3)
+
+    def test_count_ends_with_its_shard(self):
+        call = self.call(Request(m.Count(8100, 8300, LINEARIZABLE), 8100))
+        self.assertEqual(call.attempt(LOWER, 0)[:2], (8100, 8191))
+
     def test_sessions_ignore_random_seed(self):
         self.addCleanup(random.seed)
         self.assertEqual(len({random.seed(1) or Session().id for _ in range(2)}), 2)
@@ -141,7 +157,7 @@ class Retries(unittest.TestCase):
 
 class Routing(unittest.TestCase):
     def test_targets_begin_with_leader_and_end_with_endpoints(self):
-        targets = list(new_view().targets(UPPER, needs_leader=True))
+        targets = list(new_view().targets(UPPER, prefers_leader=True))
         self.assertEqual((targets[0], targets[-1]), (Target("node-3", 3), Target("endpoint")))
 
     def test_map_of_same_epoch_changes_only_own_leaderships(self):
@@ -158,6 +174,20 @@ class Routing(unittest.TestCase):
         self.assertIs(view.meet(IDENTITY, MAP._replace(epoch=9), 1), Relation.OUTDATED)
         self.assertEqual(view.map.epoch, 7)
 
+    def test_pool_keeps_newest_map(self):
+        pool = Pool(Settings(("endpoint",), None, None, None, 0, 1, 1))
+        recovered = m.Identity(8, 1, IDENTITY.ids), MAP._replace(epoch=9)
+
+        def slow_request(driver, requests):
+            driver.view.meet(IDENTITY, MAP, 1)
+            with mock.patch.object(Driver, "run", lambda other, _: other.view.meet(*recovered, 1)):
+                pool.run([])
+
+        with mock.patch.object(Driver, "run", slow_request):
+            pool.run([])
+        with mock.patch.object(Driver, "run", lambda driver, _: driver.view.identity.timeline):
+            self.assertEqual(pool.run([]), 8)
+
 
 class Order(unittest.TestCase):
     def start(self, requests):
@@ -171,12 +201,15 @@ class Order(unittest.TestCase):
         return [self.calls.index(call) for call in self.window.running(10)]
 
     def test_requests_wait_for_their_keys(self):
-        command = commands.transaction([["MSET", "{t}b", "1", "{t}c", "1"]], {}, False).request
-        self.assertEqual(self.start([put("{t}a"), put("{t}b"), put("{t}a"), command, put("{t}c"), put("x")]), [0, 1, 5])
+        command = commands.transaction([["DEL", "a", "b", "c"]], {}, False).request
+        self.assertEqual(self.start([put("a"), put("b"), put("a"), command, put("c"), put("x")]), [0, 1, 5])
         self.assertEqual(self.finish([0, 5]), [1, 2])
         self.assertEqual(self.finish([2]), [1])
         self.assertEqual(self.finish([1]), [3])
         self.assertEqual(self.finish([3]), [4])
+
+    def test_commands_with_one_key_run_at_once(self):
+        self.assertEqual(self.start([commands.expire(key, 60).request for key in "aba"]), [0, 1])
 
     def test_window_is_bounded(self):
         self.assertEqual(len(self.start([put(str(number)) for number in range(1000)])), REQUESTS_MAX)

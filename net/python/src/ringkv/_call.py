@@ -21,6 +21,7 @@ from ._errors import (
 )
 from ._messages import (
     Answer,
+    Count,
     Execute,
     MapQuery,
     Op,
@@ -80,9 +81,10 @@ class Call:
         self.result: Answer | Error | None = None
         self.shard: Shard | None = None
         """The shard of the last attempt, as it was in the map then."""
-        self.needs_leader = not isinstance(op, MapQuery) and (
+        self._needs_leader = not isinstance(op, MapQuery) and (
             isinstance(op.consistency, WriteConsistency) or op.consistency is ReadConsistency.LINEARIZABLE
         )
+        self.prefers_leader = self._needs_leader
         self.deadline = math.inf
         self.not_before = 0.0
         self.retries = 0
@@ -102,6 +104,9 @@ class Call:
     def attempt(self, shard: Shard | None, now: float) -> Op:
         """Returns the operation to send now."""
         previous, self.shard = self.shard, shard
+        if isinstance(self.op, Count) and shard is not None:
+            # A replica that lags behind a split would also count the slots that it has given away.
+            return self.op._replace(last_slot=min(self.op.last_slot, shard.last_slot))
         if not isinstance(self.op, Write):
             return self.op
         assert shard is not None
@@ -131,7 +136,7 @@ class Call:
         elif not fits(self.op, answer):
             self.on_internal_error(f"the reply of node {node} does not fit the request")
         else:
-            if self.shard is not None and self.needs_leader:
+            if self.shard is not None and self._needs_leader:
                 self._view.leaders[self.shard.id] = node
                 if isinstance(answer, Written) and isinstance(self.op, Write) and self.op.consistency is WriteConsistency.STRONG:
                     self._view.note_position(self.shard.id, answer.log_index, now)
@@ -162,7 +167,7 @@ class Call:
         self.problem = f"node {node} answered for shard {shard}: {refusal.text or kind.name.lower().replace('_', ' ')}"
         view.map_is_stale |= kind is RefusalKind.WRONG_SHARD or refusal.epoch > view.map.epoch
         if kind is RefusalKind.NOT_LEADER and refusal.leader != node and refusal.leader in view.map.nodes:
-            view.leaders[shard] = refusal.leader
+            view.leaders[shard], self.prefers_leader = refusal.leader, True
             self._retry_at_once(now)
         elif kind in (RefusalKind.NOT_LEADER, RefusalKind.WRONG_SHARD):
             view.leaders.pop(shard, None)

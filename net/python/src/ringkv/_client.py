@@ -27,6 +27,8 @@ _LINEARIZABLE = ReadConsistency.LINEARIZABLE
 _STRONG = WriteConsistency.STRONG
 _PAGE_ITEMS = 2000
 _VALUES_AT_ONCE = 64
+_SLOTS_PER_COUNT = 128
+"""A node counts by reading every key. With a whole large shard, it would be silent for longer than `socket_timeout`."""
 
 
 class Client:
@@ -146,7 +148,7 @@ class Client:
         return self._run(commands.expire(key, ttl))
 
     def execute_command(self, *arguments: Argument, read_only: bool = False) -> Any:
-        """Runs a Redis command whose first argument is a key, and returns its reply. An error reply raises `CommandError`.
+        """Runs a Redis command that has a key, and returns its reply. An error reply raises `CommandError`.
 
         A shard cannot recognize a repeated command. Unless it is `read_only`, a lost reply raises `OutcomeUnknownError` at once.
         """
@@ -190,9 +192,9 @@ class Client:
         """Returns the number of keys in the namespace, including expired ones that are not removed yet."""
         total = slot = 0
         while slot < SLOTS:
-            # A shard counts only its own slots, and refuses a request that was routed with a map from before its split.
-            count, shard = self._ask(Count(slot, SLOTS - 1, ReadConsistency(consistency)), slot)
-            total, slot = total + count, shard.last_slot + 1
+            last = min(slot + _SLOTS_PER_COUNT, SLOTS) - 1
+            count, shard = self._ask(Count(slot, last, ReadConsistency(consistency)), slot)
+            total, slot = total + count, min(last, shard.last_slot) + 1
         return total
 
     def pipeline(self) -> Pipeline:

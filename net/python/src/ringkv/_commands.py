@@ -35,6 +35,13 @@ Duration = Union[float, timedelta]
 
 T = TypeVar("T")
 
+_KEY_IS_SECOND = frozenset([b"BITOP", b"OBJECT"])
+_HAS_ONE_KEY = frozenset(
+    b"APPEND DECRBY EXPIRE EXPIREAT GETBIT GETEX GETRANGE GETSET INCRBY INCRBYFLOAT PEXPIRE PEXPIREAT PSETEX SET SETBIT SETEX "
+    b"SETNX SETRANGE".split()
+)
+"""A pipeline takes every argument of other commands for a key. That is safe, but commands with an equal argument then wait."""
+
 
 @dataclass(frozen=True)
 class Command(Generic[T]):
@@ -149,6 +156,13 @@ def exists(key: Data, consistency: ReadConsistency) -> Command[bool]:
     return Command(_read(Exists, to_bytes(key), consistency), bool)
 
 
+def _keys_of(command: list[bytes]) -> list[bytes]:
+    """Returns the first key of a Redis command, followed by all arguments that may be keys."""
+    name = command[0].upper()
+    arguments = command[2:] if name in _KEY_IS_SECOND and len(command) > 2 else command[1:]
+    return arguments[:1] if name in _HAS_ONE_KEY else arguments
+
+
 def transaction(commands: Iterable[Sequence[Argument]], watch: Mapping[Any, int], read_only: bool) -> Command[list[Any] | None]:
     program = []
     for command in commands:
@@ -158,9 +172,11 @@ def transaction(commands: Iterable[Sequence[Argument]], watch: Mapping[Any, int]
     if not program:
         raise ValueError("a transaction needs at least one command")
     watched = {to_bytes(key): _check_version(version) for key, version in watch.items()}
-    slot = _common_slot([*watched, *(command[1] for command in program)])
+    keys = [_keys_of(command) for command in program]
+    slot = _common_slot([*watched, *(of_command[0] for of_command in keys)])
     op = Execute(program, watched, slot, not read_only, ReadConsistency.LINEARIZABLE if read_only else WriteConsistency.STRONG)
-    return Command(Request(op, slot, None, sum(len(it) for command in program for it in command)), lambda answer: answer.replies)
+    size = sum(len(argument) for command in program for argument in command)
+    return Command(Request(op, slot, frozenset(watched).union(*keys), size), lambda answer: answer.replies)
 
 
 def execute_command(arguments: Sequence[Argument], read_only: bool, convert: Callable[[Any], T]) -> Command[T]:

@@ -151,7 +151,7 @@ class Driver:
     def _route(self, call: Call, shard: Shard | None, now: float) -> Target | None:
         """Returns the best connection that is ready, and dials the better ones. None: the call must wait."""
         turn = self._turn + call.retries
-        for target in self.view.targets(shard, call.needs_leader, turn):
+        for target in self.view.targets(shard, call.prefers_leader, turn):
             if target.node in self._ready:
                 return self._ready[target.node]
             failure = self._failures.get(target)

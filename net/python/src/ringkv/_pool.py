@@ -34,7 +34,7 @@ class Pool:
         self._idle: deque[tuple[tuple[int, int], Driver]] = deque()
         self._is_closed = False
         self._known: tuple[Identity | None, ClusterMap] | None = None
-        """What the last driver knew. It keeps all drivers with one cluster, and finds that when the endpoints are gone."""
+        """The newest identity and map. They keep all drivers with one cluster, and lead to it when the endpoints are gone."""
 
     def run(self, requests: Sequence[Request]) -> list[Call]:
         if self._is_closed:
@@ -49,7 +49,8 @@ class Pool:
             # For example KeyboardInterrupt, which may have struck between any two statements.
             driver.close()
             raise
-        self._known = driver.view.identity, driver.view.map
+        if self._known is None or driver.view.map.epoch >= self._known[1].epoch:
+            self._known = driver.view.identity, driver.view.map
         self._idle.append((process, driver))
         if self._is_closed:
             self.close()

@@ -82,25 +82,25 @@ class View:
         if cluster_map.epoch > self.map.epoch or not self.map.shards:
             self.map, self.leaders = cluster_map, {}
             self._first_slots = [shard.first_slot for shard in cluster_map.shards]
+            if self.identity is not None:
+                stores = {node.store for node in cluster_map.nodes.values() if node.store}
+                self.identity = self.identity._replace(ids=self.identity.ids | stores)
         if cluster_map.epoch != self.map.epoch:
             return
         for shard in cluster_map.shards:
             if shard.leader is not None and (shard.leader == sender or shard.id not in self.leaders):
                 self.leaders[shard.id] = shard.leader
-        if self.identity is not None:
-            stores = {node.store for node in cluster_map.nodes.values() if node.store}
-            self.identity = self.identity._replace(ids=self.identity.ids | stores)
 
     def shard_of(self, slot: int) -> Shard | None:
         index = bisect_right(self._first_slots, slot) - 1
         return self.map.shards[index] if index >= 0 and slot <= self.map.shards[index].last_slot else None
 
-    def targets(self, shard: Shard | None = None, needs_leader: bool = False, turn: int = 0) -> Iterator[Target]:
+    def targets(self, shard: Shard | None = None, prefers_leader: bool = False, turn: int = 0) -> Iterator[Target]:
         """Yields where to send a request, the best target first. `turn` chooses among equally good ones."""
         nodes = self.map.nodes
         if shard is not None:
             leader = self.leaders.get(shard.id)
-            if needs_leader and leader in nodes:
+            if prefers_leader and leader in nodes:
                 yield Target(nodes[leader].address, leader)
             yield from (Target(nodes[node].address, node) for node in _rotated(shard.replicas, turn) if node in nodes)
         yield from (Target(nodes[node].address, node) for node in _rotated(list(nodes), turn))

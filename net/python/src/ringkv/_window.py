@@ -23,8 +23,8 @@ _ENDS_PIPELINE = (OutcomeUnknownError, UnavailableError, AuthenticationError, Wr
 class Request(NamedTuple):
     op: Op
     slot: int | None
-    keys: frozenset[bytes] | None = frozenset()
-    """None: any key of the slot."""
+    keys: frozenset[bytes] = frozenset()
+    """All keys that the request may touch."""
     size_bytes: int = 0
 
 
@@ -35,7 +35,7 @@ class Window:
         self._bytes = 0
         self._unfinished: dict[int, list[int]] = {}
         """The admitted requests by index, each with the earlier ones that it may have to wait for."""
-        self._by_slot: dict[int | None, list[int]] = {}
+        self._last_of_key: dict[bytes, int] = {}
         self._started: set[int] = set()
         self._failure: BaseException | None = None
 
@@ -61,9 +61,8 @@ class Window:
         end = min(len(self._requests), next(iter(self._unfinished), self._next) + REQUESTS_MAX)
         while self._next < end and self._bytes < BYTES_MAX:
             request = self._requests[self._next]
-            same_slot = self._by_slot.setdefault(request.slot, [])
-            self._unfinished[self._next] = [index for index in same_slot if _overlap(self._requests[index], request)]
-            same_slot.append(self._next)
+            self._unfinished[self._next] = [self._last_of_key[key] for key in request.keys if key in self._last_of_key]
+            self._last_of_key.update(dict.fromkeys(request.keys, self._next))
             self._bytes += request.size_bytes
             self._next += 1
 
@@ -71,11 +70,9 @@ class Window:
         request, result = self._requests[index], self._calls[index].result
         self._started.remove(index)
         del self._unfinished[index]
-        self._by_slot[request.slot].remove(index)
+        for key in request.keys:
+            if self._last_of_key[key] == index:
+                del self._last_of_key[key]
         self._bytes -= request.size_bytes
         if self._failure is None and isinstance(result, _ENDS_PIPELINE):
             self._failure = result
-
-
-def _overlap(first: Request, second: Request) -> bool:
-    return first.keys is None or second.keys is None or not first.keys.isdisjoint(second.keys)
