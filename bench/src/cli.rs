@@ -3,13 +3,14 @@
 //! Invariant: a [`Plan`] can be run as it is. Contradictions between options are found here, before a
 //! connection is opened, and each error names the options that were given.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use net::credentials::{Credentials, Profile, ProfileError};
 use thiserror::Error;
 
+use crate::runtime::Runtime;
 use crate::schedule::Rate;
 use crate::values;
 
@@ -19,17 +20,38 @@ const VALUE_BYTES_MAX: u32 = 8 * 1024 * 1024;
 const KEYS_MAX: u64 = 1_000_000_000_000;
 /// Longest measurement, and longest warm-up, in seconds.
 const SECONDS_MAX: f64 = 86_400.0;
+/// The first node of `ringkv demo`, and the node of `ringkv serve --data`.
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:7051";
 
 /// Load generator for a RingKV cluster.
 #[derive(Debug, Parser)]
-#[command(name = "ringkv-bench", version, about, propagate_version = true)]
+#[command(name = "ringkv-bench", version = build_version::text!(), about, propagate_version = true)]
 pub struct Cli {
+    /// The subcommand.
     #[command(subcommand)]
-    command: Command,
+    pub command: Command,
+}
+
+/// The subcommands.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    #[command(flatten)]
+    Measure(Box<Measure>),
+    /// Print a completion script for a shell.
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Write the manual pages into a directory.
+    #[command(hide = true)]
+    ManualPages {
+        /// The directory.
+        dir: PathBuf,
+    },
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+pub enum Measure {
     /// Measure writes.
     Write(Options),
     /// Measure reads. The keys are written first.
@@ -52,7 +74,7 @@ enum Command {
 }
 
 #[derive(Debug, Args)]
-struct ReadOptions {
+pub struct ReadOptions {
     /// Do not write the keys first. An earlier run must have written all of them.
     #[arg(long)]
     no_load: bool,
@@ -62,9 +84,10 @@ struct ReadOptions {
 }
 
 #[derive(Debug, Args)]
-struct Options {
-    /// Client addresses (host:port) of the cluster, separated by commas.
-    #[arg(long, value_name = "A,B,C", required_unless_present = "profile", value_delimiter = ',', value_parser = parse_endpoint)]
+pub struct Options {
+    /// Client addresses (host:port) of the cluster, separated by commas. Default: those of --profile, or else of
+    /// RINGKV_ENDPOINTS, or else 127.0.0.1:7051.
+    #[arg(long, value_name = "A,B,C", value_delimiter = ',', value_parser = parse_endpoint)]
     endpoints: Vec<String>,
     /// The addresses and credentials to use: a profile in ~/.config/ringkv, a directory, or `none`. Default: the installed
     /// profile that lists the endpoints.
@@ -112,6 +135,9 @@ struct Options {
     /// The number of threads. The clients are spread over them.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     threads: u32,
+    /// The executor of the threads. Default: glommio if this process can use io_uring, otherwise tokio.
+    #[arg(long, value_enum)]
+    runtime: Option<Runtime>,
     /// The timeout of a request in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=600_000))]
     timeout_ms: u64,
@@ -265,6 +291,8 @@ pub struct Plan {
     pub seed: u64,
     /// Threads, at most as many as clients.
     pub threads: u32,
+    /// The executor that was asked for.
+    pub runtime: Option<Runtime>,
     /// Time after which a request has failed.
     pub request_timeout: Duration,
     /// File for the JSON report.
@@ -284,6 +312,9 @@ pub enum PlanError {
     /// Neither the options nor the profile name a node.
     #[error("give the addresses of the cluster with --endpoints")]
     NoEndpoints,
+    /// The variable with the addresses has an invalid one.
+    #[error("RINGKV_ENDPOINTS: {0}")]
+    Variable(String),
     /// A read level was given for a load without reads, or a write level for one without writes.
     #[error("--consistency {level} applies to {kind}s, but `{load}` makes no {kind}s")]
     ConsistencyWithoutUse {
@@ -316,16 +347,16 @@ pub enum PlanError {
     },
 }
 
-impl Cli {
+impl Measure {
     /// Checks the options against each other.
     ///
     /// # Errors
     /// The first contradiction found.
     pub fn plan(self) -> Result<Plan, PlanError> {
-        let (load, options, preload, allow_missing) = match self.command {
-            Command::Write(options) => (Load::Write, options, false, false),
-            Command::Read { options, reads } => (Load::Read, options, !reads.no_load, reads.allow_missing),
-            Command::Mixed { options, reads, read_ratio } => {
+        let (load, options, preload, allow_missing) = match self {
+            Self::Write(options) => (Load::Write, options, false, false),
+            Self::Read { options, reads } => (Load::Read, options, !reads.no_load, reads.allow_missing),
+            Self::Mixed { options, reads, read_ratio } => {
                 (Load::Mixed { read_ratio }, options, !reads.no_load, reads.allow_missing)
             }
         };
@@ -346,8 +377,9 @@ impl Cli {
             DistributionName::Zipf => Distribution::Zipf { exponent: options.zipf_exponent },
             DistributionName::Sequential => Distribution::Sequential,
         };
-        let Profile { endpoints, credentials } =
-            Profile::find(options.profile.as_deref(), options.endpoints)?;
+        let variable = std::env::var("RINGKV_ENDPOINTS").ok();
+        let endpoints = or_default(options.endpoints, options.profile.as_deref(), variable.as_deref())?;
+        let Profile { endpoints, credentials } = Profile::find(options.profile.as_deref(), endpoints)?;
         if endpoints.is_empty() {
             return Err(PlanError::NoEndpoints);
         }
@@ -370,12 +402,27 @@ impl Cli {
             verify: options.verify,
             seed: options.seed,
             threads: options.threads,
+            runtime: options.runtime,
             request_timeout: Duration::from_millis(options.timeout_ms),
             json: options.json,
             svg: options.svg,
             progress: options.progress,
         })
     }
+}
+
+/// Fills in the endpoints unless the options name a cluster. Unlike `ringkv`, the load generator never falls back to the
+/// only installed profile: that cluster may be in production.
+fn or_default(
+    given: Vec<String>,
+    profile: Option<&Path>,
+    variable: Option<&str>,
+) -> Result<Vec<String>, PlanError> {
+    if !given.is_empty() || profile.is_some_and(|name| name != Path::new("none")) {
+        return Ok(given);
+    }
+    let list = variable.filter(|list| !list.is_empty()).unwrap_or(DEFAULT_ENDPOINT);
+    list.split(',').map(|endpoint| parse_endpoint(endpoint).map_err(PlanError::Variable)).collect()
 }
 
 fn levels(load: Load, given: &[Consistency]) -> Result<(WriteLevel, ReadLevel), PlanError> {

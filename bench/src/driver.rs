@@ -1,4 +1,4 @@
-//! One thread of load on a glommio executor: its clients, their requests in flight, its recorder.
+//! One thread of load on its own executor: its clients, their requests in flight, its recorder.
 //!
 //! ```text
 //!  connect --> load keys --> ready ...(all threads)... start --> warm-up, window --> drain --> done
@@ -14,12 +14,14 @@ mod arrivals;
 mod load;
 
 use std::cell::{Cell, RefCell};
+use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
+use std::thread::JoinHandle;
 use std::time::Duration;
 
-use glommio::{ExecutorJoinHandle, GlommioError, LocalExecutorBuilder, Placement, Task};
+use futures_lite::future;
 use net::client::{ClientError, ConnectError};
 use thiserror::Error;
 
@@ -28,6 +30,7 @@ pub use load::LOAD_IN_FLIGHT_MAX;
 use crate::cli::Plan;
 use crate::clock::{Control, Moment, Start};
 use crate::keys::Keys;
+use crate::runtime::{self, Runtime, Task};
 use crate::sample::{Failure, Finished, Recorder, Sample};
 use crate::schedule::Schedule;
 use crate::target::{self, Target};
@@ -44,8 +47,6 @@ const START_POLL: Duration = Duration::from_millis(1);
 const FAILURE_REST: Duration = Duration::from_millis(10);
 /// Time for which a request is waited for after its own timeout.
 const DRAIN_GRACE: Duration = Duration::from_secs(5);
-/// The executor does no disk I/O, so this is the least memory that glommio accepts.
-const EXECUTOR_IO_BYTES: usize = 64 * 1024;
 
 /// Messages from a load thread to the main thread.
 #[derive(Debug)]
@@ -70,6 +71,11 @@ pub struct Drained {
 /// Reasons why a thread failed.
 #[derive(Debug, Error)]
 pub enum ThreadError {
+    /// The kernel refused a thread, an event descriptor or an io_uring, most likely because of a limit.
+    #[error(
+        "cannot start a load thread: {0}; check the limits on locked memory (`ulimit -l`) and open files (`ulimit -n`)"
+    )]
+    Executor(io::Error),
     /// Check the endpoints, and that the cluster is running.
     #[error("cannot connect to the cluster")]
     Connect(#[source] ConnectError),
@@ -84,27 +90,30 @@ pub enum ThreadError {
     },
 }
 
-/// A running thread; joined by its [`ExecutorJoinHandle`].
-pub type Handle = ExecutorJoinHandle<Result<Drained, ThreadError>>;
+/// A running thread.
+pub type Handle = JoinHandle<Result<Drained, ThreadError>>;
 
 /// Starts thread number `thread` of the plan. The thread sends [`Event::Ready`] unless it fails before, and
 /// [`Event::Ended`] in any case.
 ///
 /// # Errors
-/// If the thread or its executor's event descriptor could not be created.
+/// If the thread could not be created.
 pub fn spawn(
+    runtime: Runtime,
     plan: Arc<Plan>,
     control: Arc<Control>,
     thread: u32,
     events: Sender<Event>,
-) -> Result<Handle, GlommioError<()>> {
+) -> Result<Handle, ThreadError> {
     let guard = SendEnded(events.clone());
-    LocalExecutorBuilder::new(Placement::Unbound).name("ringkv-bench").io_memory(EXECUTOR_IO_BYTES).spawn(
-        move || async move {
-            let _guard = guard;
-            Worker::new(plan, control, thread, events).run().await
-        },
-    )
+    let run = move || {
+        let _guard = guard;
+        runtime.block_on(Worker::new(plan, control, thread, events).run()).map_err(ThreadError::Executor)?
+    };
+    std::thread::Builder::new()
+        .name(format!("ringkv-bench-{}", thread + 1))
+        .spawn(run)
+        .map_err(ThreadError::Executor)
 }
 
 /// Sends [`Event::Ended`] when it is dropped, even if the executor could not be created.
@@ -181,10 +190,10 @@ impl Worker {
         while !self.control.is_stopped() {
             if let Some(start) = self.control.start() {
                 let wait = start.load.since(self.control.now());
-                glommio::timer::sleep(wait).await;
+                runtime::sleep(wait).await;
                 return Some(start);
             }
-            glommio::timer::sleep(START_POLL).await;
+            runtime::sleep(START_POLL).await;
         }
         None
     }
@@ -268,11 +277,11 @@ impl Measurement {
         let mut places: Vec<Task<()>> = Vec::new();
         for target in &targets {
             for _ in 0..this.worker.plan.pipeline {
-                places.push(glommio::spawn_local(this.clone().place(target.clone())));
+                places.push(runtime::spawn(this.clone().place(target.clone())));
             }
         }
         let pacer = this.clone();
-        let pacer = glommio::spawn_local(async move {
+        let pacer = runtime::spawn(async move {
             if let Some(arrivals) = &pacer.arrivals {
                 arrivals.pace().await;
             }
@@ -282,14 +291,18 @@ impl Measurement {
         this.arrivals.iter().for_each(Arrivals::wake_all);
         let all = async {
             for place in places {
-                place.await;
+                place.join().await;
             }
-            Ok(())
+            false
         };
         // Dropping the tasks at the timeout cancels the requests still in flight; `close` counts them.
         let grace = this.worker.plan.request_timeout + DRAIN_GRACE;
-        let drained: Result<(), GlommioError<()>> = glommio::timer::timeout(grace, all).await;
-        this.close(drained.is_err())
+        let timeout = async {
+            runtime::sleep(grace).await;
+            true
+        };
+        let gave_up = future::or(all, timeout).await;
+        this.close(gave_up)
     }
 
     /// Runs one place in flight of one client.
@@ -316,7 +329,7 @@ impl Measurement {
             self.recorder.borrow_mut().record(finished, control.end());
             due = at;
             if outcome.is_err() && self.arrivals.is_none() {
-                glommio::timer::sleep(FAILURE_REST).await;
+                runtime::sleep(FAILURE_REST).await;
                 due = control.now();
             }
         }
@@ -331,7 +344,7 @@ impl Measurement {
             }
             self.recorder.borrow_mut().roll(now);
             self.pass_on();
-            glommio::timer::sleep(end.since(now).min(TICK)).await;
+            runtime::sleep(end.since(now).min(TICK)).await;
         }
     }
 

@@ -1,7 +1,7 @@
 //! `ringkv-bench`: black-box load for a RingKV cluster, through the client library only.
 //!
 //! ```text
-//!  cli --> plan --> run (main thread) ==> driver (a glommio executor per thread) --> target (net)
+//!  cli --> plan --> run (main thread) ==> driver (one runtime per thread) --> target (net)
 //!                    |                      schedule, workload, keys, values: what to send and when
 //!                    |                      sample: what was counted, second by second
 //!                    v
@@ -15,6 +15,7 @@ mod cli;
 mod run;
 
 mod driver;
+mod runtime;
 mod target;
 
 mod clock;
@@ -43,14 +44,18 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{CommandFactory, Parser};
 
-use crate::cli::{Cli, Plan};
+use crate::cli::{Cli, Command, Plan};
 use crate::report::{Report, json, plot, table};
 
 fn main() -> ExitCode {
-    let plan = Cli::parse()
-        .plan()
-        .unwrap_or_else(|error| Cli::command().error(clap::error::ErrorKind::ArgumentConflict, error).exit());
-    match measure(plan) {
+    let result = match Cli::parse().command {
+        Command::Measure(options) => measure(options.plan().unwrap_or_else(|error| {
+            Cli::command().error(clap::error::ErrorKind::ArgumentConflict, error).exit()
+        })),
+        Command::Completions { shell } => print_completions(shell).map(|()| true),
+        Command::ManualPages { dir } => write_manual_pages(&dir).map(|()| true),
+    };
+    match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -83,6 +88,19 @@ fn measure(plan: Plan) -> anyhow::Result<bool> {
         printed => printed.context("cannot write to standard output")?,
     }
     Ok(report.is_clean())
+}
+
+fn print_completions(shell: clap_complete::Shell) -> anyhow::Result<()> {
+    // The generator panics if a write fails.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "ringkv-bench", &mut script);
+    io::stdout().write_all(&script).context("cannot write to standard output")
+}
+
+fn write_manual_pages(dir: &Path) -> anyhow::Result<()> {
+    fs::create_dir_all(dir)
+        .and_then(|()| clap_mangen::generate_to(Cli::command(), dir))
+        .with_context(|| format!("cannot write the manual pages into {}", dir.display()))
 }
 
 fn make_folder_of(file: &Path) -> anyhow::Result<()> {

@@ -18,6 +18,7 @@ use std::time::Duration;
 use crate::cli::{Load, Plan};
 use crate::histogram::Percentiles;
 use crate::run::Outcome;
+use crate::runtime::Runtime;
 use crate::sample::{Counts, Failure, Failures, Tally};
 use crate::timeline::Row;
 
@@ -83,6 +84,8 @@ pub struct Report {
     pub examples: BTreeMap<Failure, String>,
     /// CPU time of the load generator in the window.
     pub cpu: Duration,
+    /// The executor of the load generator.
+    pub runtime: Runtime,
     /// The seconds of the window.
     pub rows: Vec<Row>,
 }
@@ -90,7 +93,7 @@ pub struct Report {
 impl Report {
     /// Computes the figures from the counts of a run.
     pub fn of(outcome: Outcome) -> Self {
-        let Outcome { plan, window, totals, unsent, examples, cpu } = outcome;
+        let Outcome { plan, window, totals, unsent, examples, cpu, runtime } = outcome;
         let Counts { reads, writes, lag } = &totals.inside;
         let late = &totals.late;
         let apart = matches!(plan.load, Load::Mixed { .. })
@@ -109,6 +112,7 @@ impl Report {
             lag,
             examples,
             cpu,
+            runtime,
             rows: totals.rows,
             window,
             plan,

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-use glommio::GlommioError;
 use thiserror::Error;
 
 use crate::cli::Plan;
 use crate::clock::{Control, Moment};
 use crate::driver::{self, Event, Handle, ThreadError};
 use crate::progress::Progress;
+use crate::runtime::Runtime;
 use crate::sample::Failure;
 use crate::timeline::{Timeline, Totals};
 use crate::{cpu, interrupt, limits};
@@ -39,20 +39,16 @@ pub struct Outcome {
     pub examples: BTreeMap<Failure, String>,
     /// CPU time that the load generator used in the window.
     pub cpu: Duration,
+    /// The executor of the load threads.
+    pub runtime: Runtime,
 }
 
 /// Reasons why a run has no result.
 #[derive(Debug, Error)]
 pub enum RunError {
-    /// The kernel refused a thread, an event descriptor or an io_uring, most likely because of a limit.
-    #[error(
-        "cannot start a load thread: {reason}; check the limits on locked memory (`ulimit -l`) and open files (`ulimit -n`)"
-    )]
-    Executor {
-        /// The executor's error as text. The error itself cannot be shared between threads, which an error
-        /// source requires.
-        reason: String,
-    },
+    /// glommio was asked for, and cannot run.
+    #[error("--runtime glommio cannot use io_uring: {0}; leave the option out, or use --runtime tokio")]
+    NoIoUring(std::io::Error),
     /// A load thread failed.
     #[error(transparent)]
     Thread(#[from] ThreadError),
@@ -64,12 +60,6 @@ pub enum RunError {
     Signal(#[source] std::io::Error),
 }
 
-impl From<GlommioError<()>> for RunError {
-    fn from(error: GlommioError<()>) -> Self {
-        Self::Executor { reason: error.to_string() }
-    }
-}
-
 /// Runs a plan to its end.
 ///
 /// # Errors
@@ -78,11 +68,12 @@ pub fn run(plan: Plan) -> Result<Outcome, RunError> {
     let plan = Arc::new(plan);
     let control = Arc::new(Control::new());
     limits::raise();
+    let runtime = Runtime::choose(plan.runtime).map_err(RunError::NoIoUring)?;
     let (events, inbox) = channel();
     let mut handles: Vec<Handle> = Vec::new();
     let masked = interrupt::Masked::new();
     for thread in 0..plan.threads {
-        match driver::spawn(plan.clone(), control.clone(), thread, events.clone()) {
+        match driver::spawn(runtime, plan.clone(), control.clone(), thread, events.clone()) {
             Ok(handle) => handles.push(handle),
             Err(error) => {
                 // The threads already started would wait for a start that never comes.
@@ -99,9 +90,9 @@ pub fn run(plan: Plan) -> Result<Outcome, RunError> {
     collector.collect(&inbox);
     let mut unsent = 0;
     for handle in handles {
-        unsent += handle.join().map_err(RunError::from)??.unsent;
+        unsent += handle.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?.unsent;
     }
-    collector.into_outcome(plan.clone(), unsent).ok_or(RunError::Interrupted)
+    collector.into_outcome(plan.clone(), runtime, unsent).ok_or(RunError::Interrupted)
 }
 
 /// The data that the main thread has received so far.
@@ -188,7 +179,7 @@ impl<'run> Collector<'run> {
         }
     }
 
-    fn into_outcome(self, plan: Arc<Plan>, unsent: u64) -> Option<Outcome> {
+    fn into_outcome(self, plan: Arc<Plan>, runtime: Runtime, unsent: u64) -> Option<Outcome> {
         let start = self.control.start()?;
         let window = self.control.end().since(start.window);
         if window.is_zero() {
@@ -202,6 +193,7 @@ impl<'run> Collector<'run> {
             unsent,
             examples: self.examples,
             cpu: at_end.saturating_sub(self.cpu_at_start.unwrap_or(at_end)),
+            runtime,
         })
     }
 }

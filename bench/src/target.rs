@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use net::PutOptions;
 use net::client::{ClientConfig, ClientError, ConnectError};
 use net::protocol::{ReadConsistency, Refusal, WriteConsistency};
-use net::{Client, PutOptions};
 
 use crate::cli::{Plan, ReadLevel, WriteLevel};
 use crate::keys::KEY_BYTES;
+use crate::runtime::Runtime;
 use crate::sample::Failure;
 
 /// One client with its own connections.
@@ -19,13 +20,23 @@ pub struct Target {
     read: ReadConsistency,
 }
 
+#[derive(Clone)]
+enum Client {
+    Glommio(net::Client),
+    Tokio(net::tokio::Client),
+}
+
 impl Target {
     /// Connects client number `index` of the run.
     ///
     /// # Errors
     /// If no endpoint answered in time.
     pub async fn connect(plan: &Plan, index: u32) -> Result<Self, ConnectError> {
-        let client = Client::connect(config(plan, index)).await?;
+        let config = config(plan, index);
+        let client = match Runtime::current() {
+            Runtime::Glommio => Client::Glommio(net::Client::connect(config).await?),
+            Runtime::Tokio => Client::Tokio(net::tokio::Client::connect(config).await?),
+        };
         let consistency = match plan.write_level {
             WriteLevel::Strong => WriteConsistency::Strong,
             WriteLevel::Leader => WriteConsistency::Leader,
@@ -44,7 +55,10 @@ impl Target {
     /// # Errors
     /// The client's error.
     pub async fn write(&self, key: Bytes, value: Bytes) -> Result<(), ClientError> {
-        self.client.put_with(key, value, self.put).await.map(drop)
+        match &self.client {
+            Client::Glommio(client) => client.put_with(key, value, self.put).await.map(drop),
+            Client::Tokio(client) => client.put_with(key, value, self.put).await.map(drop),
+        }
     }
 
     /// Reads one value.
@@ -52,7 +66,11 @@ impl Target {
     /// # Errors
     /// The client's error.
     pub async fn read(&self, key: Bytes) -> Result<Option<Bytes>, ClientError> {
-        Ok(self.client.get_with(key, self.read).await?.map(|value| value.data))
+        let value = match &self.client {
+            Client::Glommio(client) => client.get_with(key, self.read).await?,
+            Client::Tokio(client) => client.get_with(key, self.read).await?,
+        };
+        Ok(value.map(|value| value.data))
     }
 }
 

@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, Settings, Signal};
+use crate::harness::{Cluster, Settings, Signal, Strace};
 
 const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
 
@@ -91,6 +91,7 @@ fn the_load_generator_measures_without_errors() {
         let report = std::fs::read(&report).expect("a report is written");
         let report: Value = serde_json::from_slice(&report).expect("the report is JSON");
         assert_eq!(report["op"], operation);
+        assert_eq!(report["generator"]["runtime"], "glommio");
         assert_eq!(report["errors"], 0, "{report}");
         assert!(report["requests"].as_u64().is_some_and(|requests| requests > 0), "{report}");
         for number in ["seconds", "qps", "mb_per_s"] {
@@ -100,4 +101,31 @@ fn the_load_generator_measures_without_errors() {
         let order = ["p50", "p90", "p99", "p999", "max"].map(latency);
         assert!(order[0] > 0.0 && order.is_sorted(), "{report}");
     }
+}
+
+#[test]
+fn the_load_generator_needs_no_io_uring() {
+    let Some(bench) = bench_binary() else { return eprintln!("SKIPPED: ringkv-bench has not been built") };
+    if let Some(why) = Strace::missing() {
+        return eprintln!("SKIPPED: {why}");
+    }
+    let cluster = Cluster::start(Settings { nodes: 1, ..Settings::default() });
+    let without = |call: &str, options: &str| {
+        let mut command = Command::new("timeout");
+        command.args(["-s", "KILL", "60", "strace", "-f", "--seccomp-bpf", "-o", "/dev/null"]);
+        command.args([format!("--trace={call}"), format!("--inject={call}:error=EPERM")]).arg(&bench);
+        command.args("mixed --seconds 0.5 --warmup 0 --keys 50 --clients 2 --threads 2 --verify".split(' '));
+        command.args(options.split_whitespace()).env("RINGKV_ENDPOINTS", cluster.endpoints().join(","));
+        command.env("RINGKV_PROFILE", "none").output().expect("strace starts")
+    };
+    for (call, options) in
+        [("io_uring_setup", ""), ("io_uring_enter", "--rate 200"), ("io_uring_register", "")]
+    {
+        let output = without(call, options);
+        let is_on_tokio = String::from_utf8_lossy(&output.stdout).contains("on tokio");
+        assert!(output.status.success() && is_on_tokio, "{call}: {output:?}");
+    }
+    let output = without("io_uring_setup", "--runtime glommio");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("--runtime tokio"), "{output:?}");
+    assert_eq!(output.status.code(), Some(1));
 }

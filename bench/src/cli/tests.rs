@@ -7,8 +7,11 @@ pub fn plan(line: &str) -> Plan {
     parse(line).expect("parses").plan().expect("is consistent")
 }
 
-fn parse(line: &str) -> Result<Cli, clap::Error> {
-    Cli::try_parse_from(std::iter::once("ringkv-bench").chain(line.split_whitespace()))
+fn parse(line: &str) -> Result<Measure, clap::Error> {
+    match Cli::try_parse_from(std::iter::once("ringkv-bench").chain(line.split_whitespace()))?.command {
+        Command::Measure(measure) => Ok(*measure),
+        other => panic!("{other:?} measures nothing"),
+    }
 }
 
 fn parse_failure(line: &str) -> String {
@@ -33,7 +36,16 @@ fn defaults_need_endpoints_alone() {
     assert_eq!(plan.distribution, Distribution::Uniform);
     assert_eq!((plan.write_level, plan.read_level), (WriteLevel::Strong, ReadLevel::Linearizable));
     assert!(!plan.preload && !plan.verify && !plan.allow_missing);
-    assert!(plan_failure("write --profile none").to_string().contains("--endpoints"));
+}
+
+#[test]
+fn endpoints_default_to_the_variable_then_to_loopback() {
+    let (none, shop) = (Some(Path::new("none")), Some(Path::new("shop")));
+    assert_eq!(or_default(Vec::new(), None, None).unwrap(), ["127.0.0.1:7051"]);
+    assert_eq!(or_default(Vec::new(), none, Some("a:1,b:2")).unwrap(), ["a:1", "b:2"]);
+    assert_eq!(or_default(vec!["c:3".to_owned()], None, Some("a:1")).unwrap(), ["c:3"]);
+    assert!(or_default(Vec::new(), shop, Some("a:1")).unwrap().is_empty(), "the profile decides");
+    assert!(or_default(Vec::new(), None, Some("a")).unwrap_err().to_string().contains("RINGKV_ENDPOINTS"));
 }
 
 #[test]

@@ -11,6 +11,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use crate::clock::{Control, Moment};
+use crate::runtime;
 use crate::schedule::Schedule;
 
 /// Shortest sleep. It limits the number of wake-ups per second for pacing. It is also the most that pacing
@@ -79,7 +80,7 @@ impl Arrivals {
                 schedule.next_due()
             };
             // After a wake-up `next_due` may still be in the past, because the woken tasks have not run yet.
-            glommio::timer::sleep(due.since(now).clamp(SLEEP_MIN, SLEEP_MAX)).await;
+            runtime::sleep(due.since(now).clamp(SLEEP_MIN, SLEEP_MAX)).await;
         }
     }
 

@@ -6,9 +6,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use glommio::Task;
-
 use super::{ThreadError, Worker};
+use crate::runtime::{self, Task};
 use crate::target::Target;
 
 /// Requests in flight while loading, over all clients of the run.
@@ -41,12 +40,12 @@ pub async fn load(worker: &Rc<Worker>, targets: &[Target]) -> Result<(), ThreadE
     let mut places: Vec<Task<Result<(), ThreadError>>> = Vec::new();
     for target in targets {
         for _ in 0..places_each {
-            places.push(glommio::spawn_local(share.clone().place(target.clone())));
+            places.push(runtime::spawn(share.clone().place(target.clone())));
         }
     }
     let mut result = Ok(());
     for place in places {
-        result = result.and(place.await);
+        result = result.and(place.join().await);
     }
     result
 }
@@ -87,7 +86,7 @@ impl Share {
                 Err(_) => {}
             }
             attempt += 1;
-            glommio::timer::sleep(RETRY_REST).await;
+            runtime::sleep(RETRY_REST).await;
         }
     }
 }

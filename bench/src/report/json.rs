@@ -69,6 +69,7 @@ struct Latency {
 
 #[derive(Serialize)]
 struct Generator {
+    runtime: &'static str,
     threads: u32,
     busy_threads: f64,
     cpu_us_per_request: f64,
@@ -130,6 +131,7 @@ impl<'a> Document<'a> {
             unsent: report.unsent,
             start_lag_us: report.lag.map(Latency::of),
             generator: Generator {
+                runtime: report.runtime.name(),
                 threads: plan.threads,
                 busy_threads: report.busy_threads(),
                 cpu_us_per_request: report.cpu_micros_per_request(),

@@ -42,9 +42,10 @@ pub fn render(report: &Report) -> String {
     }
     let _ = writeln!(
         text,
-        "load generator: {:.2} threads busy, {:.1} us of CPU time per request",
+        "load generator: {:.2} threads busy, {:.1} us of CPU time per request, on {}",
         report.busy_threads(),
-        report.cpu_micros_per_request()
+        report.cpu_micros_per_request(),
+        report.runtime.name()
     );
     if let Some(lag) = report.lag {
         let _ = writeln!(

@@ -36,7 +36,15 @@ fn outcome(line: &str) -> Outcome {
     let window = Duration::from_millis(2_500);
     let examples = BTreeMap::from([(Failure::Busy, "busy, retry <later> & \"calm\"".to_owned())]);
     let cpu = Duration::from_millis(500);
-    Outcome { plan, window, totals: timeline.finish(window), unsent: 3, examples, cpu }
+    Outcome {
+        plan,
+        window,
+        totals: timeline.finish(window),
+        unsent: 3,
+        examples,
+        cpu,
+        runtime: Runtime::Glommio,
+    }
 }
 
 /// Returns the report of that run, with the plan of this command line.
@@ -165,6 +173,7 @@ fn nothing_measured_is_not_clean() {
         unsent: 0,
         examples: BTreeMap::new(),
         cpu: Duration::ZERO,
+        runtime: Runtime::Glommio,
     });
     assert!(!report.is_clean());
     assert!(report.warnings()[0].contains("no request"));
