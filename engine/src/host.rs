@@ -12,6 +12,7 @@
 //!   files        durable operations on files; tests can stop at each of them
 //!   background   threads that may take long
 //!   logging      the log lines of the process
+//!   signals      blocks signals, and waits for them
 //!   notify       reports the state of the service to systemd
 //!   fatal        everything that ends the process on purpose
 //! ```
@@ -28,6 +29,7 @@ pub mod files;
 pub mod logging;
 pub mod notify;
 pub mod ports;
+pub mod signals;
 pub mod space;
 
 use std::io;
@@ -40,12 +42,12 @@ use thiserror::Error;
 pub enum HostError {
     /// The kernel has no io_uring.
     #[error(
-        "this kernel has no io_uring ({0}); RingKV needs Linux 5.8 or newer with io_uring enabled; see `sysctl kernel.io_uring_disabled`, and allow io_uring_setup, io_uring_enter and io_uring_register in the container's seccomp profile"
+        "this kernel has no io_uring ({0}); RingKV needs Linux 5.8 or newer with io_uring enabled; see `sysctl kernel.io_uring_disabled`, and allow io_uring_setup, io_uring_enter and io_uring_register in the container's seccomp profile; docs/install.md has one for Docker and Kubernetes"
     )]
     NoIoUring(io::Error),
     /// io_uring is forbidden to this process.
     #[error(
-        "this process is not allowed to use io_uring ({0}); set `sysctl kernel.io_uring_disabled=0`, or allow io_uring_setup, io_uring_enter and io_uring_register in the container's seccomp profile"
+        "this process is not allowed to use io_uring ({0}); set `sysctl kernel.io_uring_disabled=0`, or allow io_uring_setup, io_uring_enter and io_uring_register in the container's seccomp profile; docs/install.md has one for Docker and Kubernetes"
     )]
     IoUringForbidden(io::Error),
     /// The limit on locked memory is too low for the io_uring rings.
@@ -82,6 +84,7 @@ pub(crate) const IO_MEMORY_BYTES: usize = 32 << 20;
 
 /// Checks the kernel, the limits and the CPUs.
 pub fn check(cores: u32, cpus: &[usize]) -> Result<(), HostError> {
+    examine::check_kernel()?;
     check_io_uring()?;
     check_locked_memory(cores)?;
     let allowed: Vec<usize> =

@@ -16,7 +16,9 @@ use super::cgroup::Limits;
 use super::descriptors::{self, Share};
 use super::ports::{bind_each, is_exposed};
 use super::space::reserve_bytes;
-use super::{IO_MEMORY_BYTES, LOCKED_KIB_PER_CORE, check_io_uring, locked_limit_kib, may_lock_memory};
+use super::{
+    HostError, IO_MEMORY_BYTES, LOCKED_KIB_PER_CORE, check_io_uring, locked_limit_kib, may_lock_memory,
+};
 use crate::config::{Config, WalIo};
 use crate::width::u64_of;
 
@@ -74,6 +76,7 @@ const MIB: u64 = 1 << 20;
 pub fn examine(config: &Config) -> Vec<Finding> {
     let mut findings = vec![kernel::version(), build(), io_uring(), open_files(config, descriptors::limit())];
     findings.extend(resources(config));
+    findings.push(cores(config, usable_cpus(), config.node.data_dir.join("core-0").exists()));
     findings.extend(kernel::settings());
     let remarks = config.remarks().iter();
     findings.extend(remarks.map(|remark| Finding::advice("data_dir", remark, "write an absolute path")));
@@ -82,6 +85,40 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     findings.extend(config.security.credentials.tls.iter().flat_map(expiries).map(certificate));
     findings.extend(config.security.secret_files().filter_map(secret_file));
     findings
+}
+
+/// Refuses a kernel that is too old: it may have the system calls of io_uring, but not all that the runtime needs.
+pub(super) fn check_kernel() -> Result<(), HostError> {
+    match kernel::version() {
+        Finding { verdict: Verdict::Fault, found, .. } => {
+            Err(HostError::NoIoUring(io::Error::other(format!("{found} is too old"))))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the number of CPUs that this process can keep busy, within the limit of its container or service.
+#[must_use]
+pub fn usable_cpus() -> u32 {
+    std::thread::available_parallelism().map_or(1, |count| count.get().try_into().unwrap_or(u32::MAX))
+}
+
+/// Points out too few cores, and the default of one while it can still be changed.
+fn cores(config: &Config, cpus: u32, has_data: bool) -> Finding {
+    let cores = config.cores();
+    let found = format!("{cores} core(s) on {cpus} CPUs; this cannot be changed once the node has data");
+    let is_few = cores <= cpus / 4 || (cores == 1 && cpus > 1 && !has_data);
+    // An operator who pins the cores has chosen their number.
+    if !is_few || !config.node.cpus.is_empty() {
+        return Finding::good("cores", found);
+    }
+    let remedy = match has_data {
+        true => "to use more CPUs, replace the node by one with more cores; see docs/sizing.md",
+        false => {
+            "choose `cores` under [node] and in [[cluster.nodes]] before the first start; see docs/sizing.md"
+        }
+    };
+    Finding::advice("cores", found, remedy)
 }
 
 /// Checks the memory and the CPU time that the process may use.
@@ -252,7 +289,7 @@ fn file_system(folder: &Path) -> Finding {
     match stat.f_type {
         0xEF53 => Finding::good("file system", named("ext4")),
         0x5846_5342 => Finding::good("file system", named("XFS")),
-        0x0102_1994 => {
+        libc::TMPFS_MAGIC => {
             Finding::fault("file system", named("tmpfs, which loses its data at a reboot"), remedy)
         }
         0x6969 => Finding::fault("file system", named("NFS, a network file system"), remedy),
@@ -299,13 +336,23 @@ fn free_space(folder: &Path, config: &Config) -> Finding {
     Finding::good("disk space", found)
 }
 
+/// True if a log in this directory can use direct I/O. The log refuses it on tmpfs, even if the kernel accepts it.
+#[must_use]
+pub fn has_direct_io(folder: &Path) -> bool {
+    statfs(folder).is_some_and(|stat| stat.f_type != libc::TMPFS_MAGIC) && try_direct(folder).is_ok()
+}
+
 /// Writes one aligned block, bypassing the page cache.
-fn direct_io(folder: &Path, io: WalIo) -> Finding {
+fn try_direct(folder: &Path) -> io::Result<()> {
     let path = folder.join(format!(".ringkv-doctor-{}", std::process::id()));
     let result = write_direct(&path);
     // The file may never have been created.
     let _ = fs::remove_file(&path);
-    match (result, io) {
+    result
+}
+
+fn direct_io(folder: &Path, io: WalIo) -> Finding {
+    match (try_direct(folder), io) {
         (Ok(()), _) => Finding::good("O_DIRECT", format!("works in {}", folder.display())),
         (Err(error), _) if error.raw_os_error() != Some(libc::EINVAL) => {
             let found = format!("cannot write to {}: {error}", folder.display());

@@ -15,28 +15,17 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::host::fatal;
+use crate::host::signals::Blocked;
 
 const TAKEN: [libc::c_int; 6] =
     [libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGQUIT, libc::SIGUSR1, libc::SIGUSR2];
 
 /// Signals that the node handles. They are blocked in this thread and in all threads that it starts later.
-pub(super) struct Signals {
-    set: libc::sigset_t,
-}
+pub(super) struct Signals(Blocked);
 
 /// Blocks the signals. Call it before starting any other thread.
 pub(super) fn block() -> Signals {
-    let mut set = MaybeUninit::uninit();
-    // SAFETY: the set is initialised by the first call and lives through all of them.
-    let set = unsafe {
-        libc::sigemptyset(set.as_mut_ptr());
-        for signal in TAKEN {
-            libc::sigaddset(set.as_mut_ptr(), signal);
-        }
-        libc::pthread_sigmask(libc::SIG_BLOCK, set.as_ptr(), ptr::null_mut());
-        set.assume_init()
-    };
-    Signals { set }
+    Signals(Blocked::new(&TAKEN))
 }
 
 impl Signals {
@@ -51,7 +40,7 @@ impl Signals {
         let mut deadline: Option<Instant> = None;
         let wait = move || loop {
             let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            match self.next(left) {
+            match self.0.next(left) {
                 Some(libc::SIGHUP) => reload(),
                 Some(signal @ libc::SIGQUIT) => {
                     tracing::warn!("received SIGQUIT: stopping at once; the next start replays the log");
@@ -77,18 +66,6 @@ impl Signals {
             }
         };
         thread::Builder::new().name("signals".to_owned()).spawn(wait).map(drop)
-    }
-
-    /// Returns the next signal; `None` after `limit` or if the wait was interrupted.
-    fn next(&self, limit: Option<Duration>) -> Option<libc::c_int> {
-        let limit = limit.map(|limit| libc::timespec {
-            tv_sec: limit.as_secs().try_into().unwrap_or(libc::time_t::MAX),
-            tv_nsec: limit.subsec_nanos().into(),
-        });
-        let limit = limit.as_ref().map_or(ptr::null(), ptr::from_ref);
-        // SAFETY: the set and the limit are initialised, and the kernel accepts a null pointer for the result.
-        let signal = unsafe { libc::sigtimedwait(&raw const self.set, ptr::null_mut(), limit) };
-        (signal > 0).then_some(signal)
     }
 }
 

@@ -1,5 +1,6 @@
-//! Kernel version and settings, read from /proc and /sys. linux-tuning/apply changes the settings.
+//! The version of the kernel, and its settings in /proc and /sys. linux-tuning/apply changes the settings.
 
+use std::ffi::CStr;
 use std::fs;
 
 use super::Finding;
@@ -10,10 +11,16 @@ const NEEDED: (u32, u32) = (5, 8);
 const BETTER: (u32, u32) = (5, 12);
 
 pub(super) fn version() -> Finding {
-    match read("/proc/sys/kernel/osrelease") {
-        Some(release) => judge_version(&release),
-        None => Finding::unknown("kernel", "the version cannot be read"),
+    // SAFETY: all-zero is a valid value of the structure, and uname(2) writes only to it.
+    let (result, names) = unsafe {
+        let mut names: libc::utsname = std::mem::zeroed();
+        (libc::uname(&raw mut names), names)
+    };
+    if result != 0 {
+        return Finding::unknown("kernel", "the version cannot be read");
     }
+    // SAFETY: the kernel ends each name with a zero byte.
+    judge_version(&unsafe { CStr::from_ptr(names.release.as_ptr()) }.to_string_lossy())
 }
 
 fn judge_version(release: &str) -> Finding {
@@ -92,7 +99,7 @@ fn clock_synchronised(state: libc::c_int) -> Finding {
     match state {
         libc::TIME_ERROR => Finding::advice(
             "clock",
-            "not synchronised; keys would expire at the wrong time",
+            "not synchronised; EXPIREAT and the times in the log depend on it",
             "run chrony or systemd-timesyncd",
         ),
         0.. => Finding::good("clock", "synchronised"),

@@ -67,3 +67,21 @@ fn a_build_without_the_shipped_settings_is_reported() {
     let both = judge_build(false, false);
     assert!(both.verdict == Verdict::Advice && both.found.contains("and without AWS_LC"), "{both:?}");
 }
+
+#[test]
+fn cores_get_advice_if_they_are_few() {
+    let mut config = config(Path::new("/"));
+    let cases = [
+        (1, 1, false, Verdict::Good),
+        (1, 2, false, Verdict::Advice),
+        (1, 2, true, Verdict::Good),
+        (2, 8, true, Verdict::Advice),
+        (4, 8, false, Verdict::Good),
+    ];
+    for (count, cpus, has_data, verdict) in cases {
+        config.node.cores = count;
+        assert_eq!(cores(&config, cpus, has_data).verdict, verdict, "{count} cores on {cpus} CPUs");
+    }
+    config.node.cpus = vec![0];
+    assert_eq!(cores(&config, 8, false).verdict, Verdict::Good);
+}
