@@ -1,24 +1,29 @@
 //! `ringkv status` and `ringkv watch-status`: requests the status of every node and combines the results.
 
 use std::collections::BTreeMap;
-use std::io::IsTerminal;
+use std::io::{ErrorKind, IsTerminal};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use clap::Args;
 use engine::cluster::stop_check::{self, StopCheck};
+use futures_lite::future;
+use net::map::META_SHARD;
 use net::protocol::Refusal;
 use net::{ClientError, ConnectError};
 use serde_json::{Value, json};
 
-use super::{Client, Cluster, Output, executor, on_executor};
+use super::{Client, Cluster, Output, TIMEOUT_S, executor, on_executor};
 
 /// Time within which a leadership moves from one working node to another.
 const TRANSFER_MAX: Duration = Duration::from_millis(300);
 
 /// Time between two attempts of `--wait`.
 const WAIT_PAUSE: Duration = Duration::from_millis(500);
+
+/// Time after which a node that refuses connections counts as down. A node that was just started has bound its ports by then.
+const REFUSED_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub struct Status {
@@ -48,10 +53,12 @@ impl Status {
         on_executor(async move || {
             let Common { cluster, output } = self.common;
             // Each attempt connects anew: the only endpoint may be restarting, and the map may have new shards.
-            let connect = async || cluster.clone().connect().await;
+            let connect = async || reach(cluster.clone()).await;
+            let patience = patience(&cluster);
             let wait = Duration::from_secs(self.wait);
             let Some(node) = self.can_stop else {
-                let report = repeat(wait, async || look(&connect().await?).await, Report::is_well).await?;
+                let report =
+                    repeat(wait, async || look(&connect().await?, patience).await, Report::is_well).await?;
                 report.show(output);
                 return Ok(report.exit_code());
             };
@@ -68,6 +75,36 @@ impl Status {
             Ok(ExitCode::from(u8::from(!can_stop)))
         })
     }
+}
+
+/// Returns how long to wait for a node that refuses connections. A `--timeout` above the default asks for a longer wait.
+fn patience(cluster: &Cluster) -> Duration {
+    if cluster.timeout > TIMEOUT_S { Duration::from_secs(cluster.timeout) } else { REFUSED_MAX }
+}
+
+/// Connects to the cluster, but gives up early if none of its nodes runs.
+async fn reach(cluster: Cluster) -> Result<Client> {
+    let patience = patience(&cluster);
+    let config = cluster.client_config()?;
+    let endpoints = config.endpoints.clone();
+    let refused = async { Err(ConnectError::Unreachable { last: refusal(&endpoints, patience).await }) };
+    Ok(future::or(Client::connect(config), refused).await?)
+}
+
+/// Returns the last error if all addresses refuse a connection after `patience`. Otherwise it never returns. The client
+/// library would try again until its timeout, which is right for requests, but delays a status that is already known.
+async fn refusal(addresses: &[String], patience: Duration) -> String {
+    executor::pause(patience).await;
+    let mut last = String::new();
+    for address in addresses {
+        match tokio::net::TcpStream::connect(address.as_str()).await.map(drop) {
+            Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+                last = format!("{address}: {error}")
+            }
+            _ => return future::pending().await,
+        }
+    }
+    last
 }
 
 /// Repeats a check until its result is good, or `wait` has passed. Returns the last result.
@@ -130,11 +167,12 @@ impl Watch {
     pub(super) fn run(self) -> Result<ExitCode> {
         on_executor(async move || {
             let Common { cluster, output } = self.common;
+            let patience = patience(&cluster);
             let client = cluster.connect().await?;
             let screen = output == Output::Text && std::io::stdout().is_terminal();
             let mut looks = 0;
             loop {
-                let report = look(&client).await?;
+                let report = look(&client, patience).await?;
                 if screen {
                     // Clears the screen and moves the cursor to its top.
                     print!("\x1b[2J\x1b[H");
@@ -152,24 +190,26 @@ impl Watch {
 
 /// Requests the status of all nodes. They do not answer at the same time, so a leadership that moves between two nodes
 /// may be missed. If a shard seems to have no leader, this requests the status again.
-async fn look(client: &Client) -> Result<Report> {
-    let report = look_once(client).await?;
+async fn look(client: &Client, patience: Duration) -> Result<Report> {
+    let report = look_once(client, patience).await?;
     if report.has_leaders() || !report.has_all_nodes() {
         return Ok(report);
     }
     executor::pause(TRANSFER_MAX).await;
-    look_once(client).await
+    look_once(client, patience).await
 }
 
-async fn look_once(client: &Client) -> Result<Report> {
+async fn look_once(client: &Client, patience: Duration) -> Result<Report> {
     let map = client.cluster_map();
     let asked = map.nodes.iter().map(|node| {
         let (client, id, address) = (client.clone(), node.id, node.binary_addr.clone());
         async move {
-            let answer = match client.status(&address).await {
-                Ok(bytes) => serde_json::from_slice::<Value>(&bytes).map_err(|error| error.to_string()),
-                Err(ClientError::Refused(Refusal::Denied { why })) => return Err(denied(&why)),
-                Err(error) => Err(error.to_string()),
+            let refused = async { Err(refusal(std::slice::from_ref(&address), patience).await) };
+            let answer = match future::or(async { Ok(client.status(&address).await) }, refused).await {
+                Ok(Ok(bytes)) => serde_json::from_slice::<Value>(&bytes).map_err(|error| error.to_string()),
+                Ok(Err(ClientError::Refused(Refusal::Denied { why }))) => return Err(denied(&why)),
+                Ok(Err(error)) => Err(error.to_string()),
+                Err(refusal) => Err(refusal),
             };
             Ok((id, (address, answer)))
         }
@@ -310,7 +350,9 @@ impl Report {
             "node", "address", "leads", "replicas", "requests", "log MiB"
         );
         for (id, (address, status)) in &self.nodes {
-            let leads = self.leaders.values().filter(|(node, _)| node == id).count();
+            // Like `admin map`, the counts leave out the meta shard.
+            let leads =
+                self.leaders.iter().filter(|(shard, (node, _))| **shard != META_SHARD && node == id).count();
             match status {
                 Ok(status) => {
                     let total = |path: &str| {
@@ -320,7 +362,7 @@ impl Report {
                     };
                     println!(
                         "{id:>5}  {address:<22} {leads:>6} {:>8} {:>12} {:>10}",
-                        replicas_of(status).count(),
+                        replicas_of(status).filter(|it| field(it, "shard") != u64::from(META_SHARD)).count(),
                         total("/counters/requests"),
                         total("/wal_disk_bytes") >> 20
                     );

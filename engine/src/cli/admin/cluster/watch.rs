@@ -121,7 +121,10 @@ pub async fn until(
                 let distance = goal.distance(&account);
                 if distance != told || changed.elapsed() >= REMIND_EVERY {
                     let all = if distance == told { obstacles(&account) } else { Vec::new() };
-                    let line = format!("{} of {total} shards are done: {distance}", total - left(&account));
+                    let line = match total {
+                        0 => format!("waiting for the cluster: {distance}"),
+                        _ => format!("{} of {total} shards are done: {distance}", total - left(&account)),
+                    };
                     tell(&bar, &line, &distance, &all);
                     (told, changed) = (distance, Instant::now());
                 }
