@@ -14,8 +14,6 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
-use engine::config::Config;
-use engine::host::fatal;
 use net::protocol::NAMESPACES;
 use net::tokio::Client;
 use net::{ClientConfig, ClientError, Profile};
@@ -25,6 +23,8 @@ use crate::output::Stdout;
 mod admin;
 mod cert;
 mod data;
+mod debug_bundle;
+mod demo;
 mod doctor;
 mod dump;
 mod executor;
@@ -32,9 +32,14 @@ mod files;
 mod init;
 mod keys;
 mod load;
+mod manual_pages;
+mod node_dir;
+mod profiles;
 mod progress;
 mod recover;
 mod scan;
+mod serve;
+mod settings;
 mod setup_dir;
 mod status;
 mod text;
@@ -44,13 +49,15 @@ mod user;
 pub const FAILURE: u8 = 3;
 /// Exit code of a change with an unknown outcome.
 const UNKNOWN: u8 = 4;
+/// Default of `--timeout`.
+const TIMEOUT_S: u64 = 10;
 
 /// RingKV: a sharded, replicated, strongly consistent key-value store.
 ///
 /// Exit codes: 0 success; 1 the key does not exist, a check failed, or the change was refused; 2 wrong usage; 3
 /// failure; 4 the outcome of a change is unknown, or it did not complete in time.
 #[derive(Debug, Parser)]
-#[command(name = "ringkv", version)]
+#[command(name = "ringkv", version = build_version::text!())]
 pub struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -58,16 +65,10 @@ pub struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a node.
-    Serve {
-        /// The configuration file; `ringkv init` writes one with comments.
-        #[arg(long)]
-        config: PathBuf,
-        /// Join a running cluster instead of creating one: client addresses (host:port) of some of its nodes. Ignored
-        /// unless the data directory is new or its cluster map is lost.
-        #[arg(long, value_name = "ADDR", value_delimiter = ',')]
-        join: Vec<String>,
-    },
+    /// Run a cluster on this machine for trying RingKV out, until Ctrl-C.
+    Demo(demo::Demo),
+    /// Run a node: a single one with `--data DIR`, or any node with `--config FILE`.
+    Serve(serve::Serve),
     /// Print the value of a key. Exit code 1 if the key does not exist.
     Get(keys::Get),
     /// Set a key.
@@ -103,6 +104,9 @@ enum Command {
     Cert(cert::Cert),
     /// Check whether this machine can run a node, and print what to fix. Exit code 1 if it cannot.
     Doctor(doctor::Doctor),
+    /// Write one archive for a bug report: versions, status, cluster map and metrics of all nodes. It contains no
+    /// secrets, keys or values. Exit code 1 if no node answered.
+    DebugBundle(debug_bundle::DebugBundle),
     /// Repair the data directory of a stopped node: replicas that were set aside, and missing data.
     #[command(subcommand)]
     Data(data::Data),
@@ -116,6 +120,12 @@ enum Command {
     Completions {
         /// The shell.
         shell: Shell,
+    },
+    /// Write the manual pages into a directory.
+    #[command(hide = true)]
+    ManualPages {
+        /// The directory.
+        dir: PathBuf,
     },
 }
 
@@ -137,7 +147,7 @@ pub(crate) struct Cluster {
     #[arg(long, env = "RINGKV_PROFILE", value_name = "NAME|DIR")]
     profile: Option<PathBuf>,
     /// Seconds to wait for an answer.
-    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = TIMEOUT_S, value_parser = clap::value_parser!(u64).range(1..))]
     timeout: u64,
 }
 
@@ -207,13 +217,8 @@ impl From<WriteLevel> for net::protocol::WriteConsistency {
 /// Runs the command.
 pub fn run(arguments: Arguments) -> Result<ExitCode> {
     match arguments.command {
-        Command::Serve { config, join } => {
-            let config = Config::load(&config)?;
-            if let Err(error) = engine::server::serve(config, join) {
-                fatal::fail_with(&format!("ringkv: {:#}\n", anyhow::Error::from(error)), FAILURE);
-            }
-            Ok(ExitCode::SUCCESS)
-        }
+        Command::Demo(demo) => demo.run(),
+        Command::Serve(serve) => serve.run(),
         Command::Get(get) => get.run(),
         Command::Set(set) => set.run(),
         Command::Del(del) => del.run(),
@@ -228,8 +233,10 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::User(user) => user.run(),
         Command::Cert(cert) => cert.run(),
         Command::Doctor(doctor) => doctor.run(),
+        Command::DebugBundle(bundle) => bundle.run(),
         Command::Data(data) => data.run(),
         Command::Recover(recover) => recover.run(),
+        Command::ManualPages { dir } => manual_pages::run(&dir),
         Command::Completions { shell } => {
             let shell = match shell {
                 Shell::Bash => clap_complete::Shell::Bash,
@@ -270,17 +277,20 @@ fn bytes(argument: OsString) -> Bytes {
 
 impl Cluster {
     async fn connect(self) -> Result<Client> {
+        Ok(Client::connect(self.client_config()?).await?)
+    }
+
+    fn client_config(self) -> Result<ClientConfig> {
         let timeout = Duration::from_secs(self.timeout);
         let mut profile = Profile::find(self.profile.as_deref(), self.endpoints)?;
         if profile.endpoints.is_empty() {
             profile.endpoints.push("127.0.0.1:7051".to_owned());
         }
-        let config = ClientConfig {
+        Ok(ClientConfig {
             request_timeout: timeout,
             connect_timeout: timeout.min(Duration::from_secs(2)),
             ..profile.into()
-        };
-        Ok(Client::connect(config).await?)
+        })
     }
 }
 

@@ -113,7 +113,7 @@ pub enum ServeError {
     },
     /// Other machines could use ports without authentication.
     #[error(
-        "other machines could read and change all data through {ports}, because these ports need no authentication; set up certificates with `ringkv init --out DIR --node 1=HOST ...` (see docs/security.md), or let only trusted machines reach the ports and write `open = true` under [security]"
+        "other machines could read and change all data through {ports}, because these ports need no authentication; set up certificates with `ringkv init --out DIR --node 1=HOST ...` (see docs/security.md), or let only trusted machines reach the ports and write `open = true` under [security] (with `serve --data`: give --open)"
     )]
     Open {
         /// The addresses.

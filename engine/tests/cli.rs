@@ -171,3 +171,74 @@ fn a_cpu_without_the_needed_instructions_is_refused_with_advice() {
         assert_eq!(output.status.code(), Some(3));
     }
 }
+
+#[test]
+fn init_names_what_the_node_waits_for() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let said = |arguments: &[&str]| String::from_utf8(ringkv(folder.path(), arguments).stdout).expect("text");
+    let of_three = said(&["init"]);
+    for words in ["one of 3 nodes", "(2, 3)", "ringkv serve --data", "ringkv demo"] {
+        assert!(of_three.contains(words), "{of_three}");
+    }
+    let has_more_cpus = std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() > 1);
+    assert_eq!(of_three.contains("cannot be changed"), has_more_cpus, "{of_three}");
+    let alone = said(&["init", "one.toml", "--node", "1=127.0.0.1", "--cores", "1"]);
+    assert!(
+        alone.contains("one replica") && !alone.contains("others") && !alone.contains("cores"),
+        "{alone}"
+    );
+}
+
+#[test]
+fn init_password_warns_of_the_readable_file() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let (code, error) =
+        bash(folder.path(), "umask 022; ringkv init --password x && test $(stat -c %a ringkv.toml) = 644");
+    assert!(code == Some(0) && error.contains("everyone can read the file"), "{error}");
+}
+
+#[test]
+fn serve_needs_a_file_or_a_directory() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    for wrong in ["serve", "serve --config a --data b", "serve --config a --open", "serve --cores 2"] {
+        assert_eq!(bash(folder.path(), &format!("ringkv {wrong}")).0, Some(2), "{wrong}");
+    }
+}
+
+#[test]
+fn serve_data_leaves_other_nodes_alone() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let cases = [
+        ("mkdir a; touch a/IDENTITY", "a", "is the data directory of a node"),
+        ("mkdir b; ringkv init b/ringkv.toml", "b", "was not written by this command"),
+        ("true", "c --node 1=127.0.0.1 --node 2=127.0.0.2", "--id"),
+        ("true", "d --shards 0", "cluster.shards"),
+        ("true", "e --join 127.0.0.1:1", "--node ID=HOST"),
+    ];
+    for (prepare, arguments, why) in cases {
+        let (code, error) =
+            bash(folder.path(), &format!("{prepare}; timeout 20 {RINGKV:?} serve --data {arguments}"));
+        assert!(code == Some(3) && error.contains(why), "{arguments}: {error}");
+    }
+    assert_eq!(
+        bash(folder.path(), "test \"$(echo *)/$(echo */*)\" = 'a b/a/IDENTITY b/ringkv.toml'").0,
+        Some(0)
+    );
+}
+
+#[test]
+fn old_kernel_is_refused_with_advice() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    for command in ["serve --data here", "demo --data there"] {
+        let (code, error) =
+            bash(folder.path(), &format!("timeout 20 setarch --uname-2.6 {RINGKV:?} {command}"));
+        assert!(code == Some(3) && error.contains("is too old") && error.contains("Linux 5.8"), "{error}");
+    }
+}
+
+#[test]
+fn version_names_the_commit() {
+    let output = ringkv(Path::new("/"), &["--version"]);
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(text.starts_with(concat!("ringkv ", env!("CARGO_PKG_VERSION"), " (")), "{text}");
+}

@@ -10,7 +10,7 @@ use engine::host::examine::{Finding, Verdict, examine};
 use engine::store::rocks::RocksLibrary;
 use serde_json::json;
 
-use super::{Output, init};
+use super::{Output, settings};
 
 #[derive(Debug, Args)]
 pub struct Doctor {
@@ -29,7 +29,7 @@ impl Doctor {
     pub(super) fn run(self) -> Result<ExitCode> {
         let mut config = match &self.config {
             Some(path) => Config::load(path)?,
-            None => Config::parse(init::SHIPPED, Path::new("the shipped ringkv.toml"))?,
+            None => Config::parse(settings::SHIPPED, Path::new("the shipped ringkv.toml"))?,
         };
         let is_own_dir = self.config.is_some() && self.data_dir.is_none();
         if let Some(data_dir) = self.data_dir {

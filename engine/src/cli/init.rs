@@ -4,19 +4,16 @@ mod cluster;
 
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
-use std::net::{IpAddr, Ipv6Addr};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use clap::{Args, ValueEnum};
-use engine::config::{Address, Config};
-use toml_edit::{DocumentMut, Item, Table, Value, value};
+use clap::Args;
+use engine::config::Config;
+use engine::host::examine::usable_cpus;
 
 use super::files::Place;
-
-/// The shipped configuration, for three nodes on one machine.
-pub(super) const SHIPPED: &str = include_str!("../../../ringkv.toml");
+use super::settings::{self, Settings, set};
 
 #[derive(Debug, Args)]
 pub struct Init {
@@ -31,81 +28,15 @@ pub struct Init {
     /// clients need no login.
     #[arg(long, requires = "out")]
     tls: bool,
-    /// Another host name or IP address under which clients reach the nodes, such as that of a load balancer.
-    #[arg(long = "host", value_name = "HOST", requires = "out")]
-    hosts: Vec<String>,
-    /// A node of the cluster; repeat this option for every node. PORT is the port of the binary protocol (default
-    /// 7051). The other ports are derived from it: peers PORT + 10, Redis + 56740, Redis Cluster + 57740, HTTP + 1030.
-    #[arg(long = "node", value_name = "ID=HOST[:PORT]", value_parser = node)]
-    nodes: Vec<Node>,
-    /// The id of the node that this configuration is for.
-    #[arg(long, default_value_t = 1)]
-    id: u64,
-    /// The IP address this node listens on, if it differs from its host in --node; for example 0.0.0.0.
-    #[arg(long)]
-    bind: Option<IpAddr>,
-    /// The data directory of the node. A relative path begins at the directory of the configuration.
+    /// The data directory of the node. A relative path begins at the directory of the configuration. Default:
+    /// data/node-ID.
     #[arg(long)]
     data_dir: Option<String>,
-    /// The name of the cluster.
-    #[arg(long)]
-    cluster: Option<String>,
-    /// The number of executor threads of each node.
-    #[arg(long)]
-    cores: Option<u32>,
-    /// The number of shards when the cluster is created.
-    #[arg(long)]
-    shards: Option<u32>,
-    /// The number of replicas of each shard when the cluster is created; 0: one on every node.
-    #[arg(long)]
-    replicas: Option<u32>,
-    /// The storage engine.
-    #[arg(long, value_enum)]
-    engine: Option<Engine>,
-    /// Allow other machines to use the ports without authentication. Let only trusted machines reach them.
-    #[arg(long)]
-    open: bool,
+    #[command(flatten)]
+    settings: Settings,
     /// The password of Redis clients, as earlier releases took it.
     #[arg(long, hide = true, conflicts_with = "out")]
     password: Option<String>,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum Engine {
-    Rocksdb,
-    Memory,
-}
-
-/// A node and its binary address.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Node {
-    id: u64,
-    address: Address,
-}
-
-const PORT: u16 = 7051;
-/// The listeners of a node, and the distance of their ports from the port of the binary protocol.
-const PORTS: [(&str, u16); 5] =
-    [("binary", 0), ("peer", 10), ("resp", 56_740), ("resp_cluster", 57_740), ("http", 1_030)];
-
-fn node(argument: &str) -> Result<Node, String> {
-    let (id, place) = argument.split_once('=').ok_or("write ID=HOST or ID=HOST:PORT, such as 1=10.0.0.1")?;
-    let id = id.parse().map_err(|_| format!("`{id}` is not a node id"))?;
-    // A bare IPv6 address has no port, although it has colons.
-    let with_port = match place.parse::<Ipv6Addr>() {
-        Ok(ip) => format!("[{ip}]:{PORT}"),
-        Err(_) if place.contains(':') && !place.ends_with(']') => place.to_owned(),
-        Err(_) => format!("{place}:{PORT}"),
-    };
-    let address: Address = with_port.parse()?;
-    let (_, largest_distance) = PORTS[3];
-    if address.port() == 0 || address.port().checked_add(largest_distance).is_none() {
-        return Err(format!(
-            "give a port from 1 to {}: the other ports are derived from it",
-            u16::MAX - largest_distance
-        ));
-    }
-    Ok(Node { id, address })
 }
 
 impl Init {
@@ -115,11 +46,12 @@ impl Init {
         }
         if self.password.is_some() {
             eprintln!(
-                "ringkv: warning: other users of this machine can see the argument of --password; set `password` under \
-                 [resp] in the file instead, or add users with `ringkv user add`"
+                "ringkv: warning: other users of this machine can see the argument of --password, and everyone can read \
+                 the file until you restrict it with chmod; set `password` under [resp] in the file instead, or add users \
+                 with `ringkv user add`"
             );
         }
-        let text = self.text(self.id)?;
+        let text = self.text(self.settings.id.unwrap_or(1))?;
         let place = Place::of_output(&self.file);
         if place == Place::Standard {
             print!("{text}");
@@ -134,41 +66,21 @@ impl Init {
             other => other.with_context(|| format!("cannot write {path}"))?,
         };
         file.write_all(text.as_bytes()).with_context(|| format!("cannot write {path}"))?;
-        println!(
-            "wrote {path}; check its settings, run `ringkv doctor --config {path}`, then `ringkv serve --config {path}`"
+        let config = Config::parse(&text, &self.file)?;
+        print!(
+            "wrote {path}; check its settings, run `ringkv doctor --config {path}`, then `ringkv serve --config {path}`\n{}{}",
+            self.other_nodes(&config),
+            fixed_choices(&config, self.settings.cores.is_some(), usable_cpus())
         );
         Ok(ExitCode::SUCCESS)
     }
 
     /// Returns the configuration of a node, or an error if the given values are invalid.
     fn text(&self, id: u64) -> Result<String> {
-        let mut document: DocumentMut =
-            SHIPPED.parse().context("the shipped configuration cannot be read")?;
-        self.fill_cluster(&mut document)?;
-        let own = own_addresses(&document, id)?;
-        let given = self.bind;
-        for (name, address) in own {
-            let host = given.map_or_else(|| address.host().to_owned(), |ip| ip.to_string());
-            set(&mut document, "listen", name, at(&host, address.port()));
-        }
-        set(&mut document, "node", "id", whole(id)?);
+        let mut document = settings::shipped();
+        Settings { id: Some(id), ..self.settings.clone() }.fill(&mut document)?;
         let data_dir = self.data_dir.clone().unwrap_or_else(|| format!("data/node-{id}"));
         set(&mut document, "node", "data_dir", data_dir);
-        if let Some(cores) = self.cores {
-            set(&mut document, "node", "cores", i64::from(cores));
-        }
-        if let Some(engine) = self.engine {
-            let name = match engine {
-                Engine::Rocksdb => "rocksdb",
-                Engine::Memory => "memory",
-            };
-            set(&mut document, "storage", "engine", name);
-        }
-        let names = self.hosts.iter().filter(|host| host.parse::<IpAddr>().is_err());
-        set(&mut document, "security", "http_hosts", names.collect::<Value>());
-        if self.open {
-            set(&mut document, "security", "open", true);
-        }
         if let Some(password) = &self.password {
             set(&mut document, "resp", "password", password.as_str());
         }
@@ -177,94 +89,56 @@ impl Init {
         Ok(text)
     }
 
-    fn fill_cluster(&self, document: &mut DocumentMut) -> Result<()> {
-        if let Some(name) = &self.cluster {
-            set(document, "cluster", "id", name.as_str());
+    /// Says which other nodes must run before this one serves. The default is three nodes, because scripts write their
+    /// files with `--id` alone.
+    fn other_nodes(&self, config: &Config) -> String {
+        let others = config.cluster.nodes.iter().filter(|node| node.id != config.node.id);
+        let others: Vec<String> = others.map(|node| node.id.to_string()).collect();
+        if others.is_empty() {
+            return String::new();
         }
-        for (key, number) in [("shards", self.shards), ("replicas", self.replicas)] {
-            if let Some(number) = number {
-                set(document, "cluster", key, i64::from(number));
+        let instead = match self.settings.nodes.is_empty() {
+            true => {
+                "For a single node, run `ringkv serve --data DIR` instead. To try a cluster, run `ringkv demo`.\n"
             }
-        }
-        let tables = document["cluster"]["nodes"].as_array_of_tables_mut().context("the nodes are tables")?;
-        if !self.nodes.is_empty() {
-            // The comments are at the first table.
-            while tables.len() > self.nodes.len() {
-                tables.remove(tables.len() - 1);
-            }
-            while tables.len() < self.nodes.len() {
-                // Tables are written in the order of their positions, so a copy stays next to its original.
-                let like = tables.get(tables.len() - 1).cloned().unwrap_or_default();
-                tables.push(like);
-            }
-            for (table, node) in tables.iter_mut().zip(&self.nodes) {
-                put(table, "id", whole(node.id)?);
-                for (name, distance) in PORTS {
-                    put(table, name, at(node.address.host(), node.address.port() + distance));
-                }
-            }
-        }
-        if let Some(cores) = self.cores {
-            tables.iter_mut().for_each(|table| put(table, "cores", i64::from(cores)));
-        }
-        Ok(())
+            false => "",
+        };
+        format!(
+            "This is one of {} nodes. It serves only after the others ({}) have started too; write their files with --id.\n{instead}",
+            config.cluster.nodes.len(),
+            others.join(", ")
+        )
     }
 }
 
-/// Returns the addresses of this node as seen by the other nodes, by listener.
-fn own_addresses(document: &DocumentMut, id: u64) -> Result<Vec<(&'static str, Address)>> {
-    let id = whole(id)?;
-    let tables = document["cluster"]["nodes"].as_array_of_tables().context("the nodes are tables")?;
-    let own = tables.iter().find(|table| table.get("id").and_then(Item::as_integer) == Some(id));
-    let own =
-        own.with_context(|| format!("the configuration has no node {id}; add it with --node {id}=HOST"))?;
-    let address = |(name, _): (&'static str, u16)| Some((name, own.get(name)?.as_str()?.parse().ok()?));
-    Ok(PORTS.into_iter().filter_map(address).collect())
-}
-
-/// Formats the address of a host; IPv6 addresses get brackets.
-fn at(host: &str, port: u16) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
-}
-
-fn whole(number: u64) -> Result<i64> {
-    i64::try_from(number).with_context(|| format!("the number {number} is too large"))
-}
-
-fn set(document: &mut DocumentMut, section: &str, key: &str, new: impl Into<Value>) {
-    if let Some(table) = document[section].as_table_mut() {
-        put(table, key, new);
+/// Points out the defaults of a new cluster that are hard to change once it has data.
+pub(super) fn fixed_choices(config: &Config, has_chosen_cores: bool, cpus: u32) -> String {
+    let mut text = String::new();
+    if !has_chosen_cores && cpus > 1 {
+        text += &format!(
+            "The node has 1 core, and this machine has {cpus} CPUs. The number of cores cannot be changed once the node has \
+             data, so choose it now, such as with --cores {}; see docs/sizing.md.\n",
+            (cpus / 2).max(2)
+        );
     }
-}
-
-/// Replaces a value. Keeps the comment after it, in the same column if possible.
-fn put(table: &mut Table, key: &str, new: impl Into<Value>) {
-    let mut new = new.into();
-    if let Some(old) = table.get(key).and_then(Item::as_value) {
-        let width = |value: &Value| value.clone().decorated("", "").to_string().len();
-        let (before, after) = (width(old), width(&new));
-        *new.decor_mut() = old.decor().clone();
-        let comment = old.decor().suffix().and_then(|suffix| suffix.as_str()).unwrap_or_default();
-        let spaces = comment.len() - comment.trim_start().len();
-        if spaces > 0 {
-            let spaces = (spaces + before).saturating_sub(after).max(1);
-            new.decor_mut().set_suffix(format!("{:spaces$}{}", "", comment.trim_start()));
-        }
+    if config.cluster.nodes.len() == 1 {
+        text += "A cluster that one node creates keeps one replica of each shard, also after more nodes have joined.\n";
     }
-    table[key] = value(new);
+    text
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::{Arguments, Command};
     use super::*;
-    use clap::Parser;
+    use crate::cli::settings::SHIPPED;
+    use clap::{CommandFactory, Parser};
     use std::path::Path;
 
     fn text(arguments: &[&str]) -> Result<String> {
         let line = ["ringkv", "init"].iter().chain(arguments);
         let Command::Init(init) = Arguments::try_parse_from(line).unwrap().command else { panic!("init") };
-        init.text(init.id)
+        init.text(init.settings.id.unwrap_or(1))
     }
 
     fn config(arguments: &[&str]) -> Config {
@@ -320,8 +194,31 @@ mod tests {
         for arguments in [vec!["--id", "9"], vec!["--shards", "0"], vec!["--node=1=10.0.0.1", "--id", "2"]] {
             assert!(text(&arguments).is_err(), "{arguments:?}");
         }
-        for wrong in ["10.0.0.1", "1=a b", "1=", "1=10.0.0.1:65000", "x=10.0.0.1"] {
-            assert!(node(wrong).is_err(), "{wrong}");
+    }
+
+    #[test]
+    fn help_states_the_shipped_defaults() {
+        let (command, made) = (Arguments::command(), config(&[]));
+        let defaults = [
+            ("cluster", made.cluster.id.clone()),
+            ("cores", made.cores().to_string()),
+            ("shards", made.cluster.shards.to_string()),
+            ("replicas", made.cluster.replicas.to_string()),
+            ("engine", made.storage.engine.to_string()),
+        ];
+        for (name, default) in defaults {
+            let mut options = command.find_subcommand("init").unwrap().get_arguments();
+            let help =
+                options.find(|option| option.get_id() == name).unwrap().get_help().unwrap().to_string();
+            assert!(format!("{help}.").contains(&format!("Default: {default}.")), "{help}");
         }
+    }
+
+    #[test]
+    fn advice_names_what_cannot_be_changed() {
+        assert!(fixed_choices(&config(&[]), false, 8).contains("--cores 4"));
+        assert_eq!(fixed_choices(&config(&[]), false, 1), "");
+        assert_eq!(fixed_choices(&config(&["--cores", "1"]), true, 8), "");
+        assert!(fixed_choices(&config(&["--node", "1=127.0.0.1"]), true, 8).contains("one replica"));
     }
 }

@@ -102,9 +102,13 @@ fn found(config: &Arc<Config>, data: &DataDir, listeners: &Listeners) -> Result<
     if replicas > 1 && config.cluster.nodes.len() == 1 {
         return Err(ServeError::TooFewNodes { replicas });
     }
-    let peer = listeners.peer.iter().map(TcpListener::try_clone).collect::<io::Result<Vec<_>>>();
-    let peer = peer.map_err(|error| start_failed("the listener of the peer port", &error))?;
-    let decision = driver::founding::run(config.clone(), data.dir_status(), peer, listeners.progress.clone())
+    let copy = |all: &[TcpListener]| {
+        let copies = all.iter().map(TcpListener::try_clone).collect::<io::Result<Vec<_>>>();
+        copies.map_err(|error| start_failed("a listener", &error))
+    };
+    let (binary, peer) = (copy(&listeners.binary)?, copy(&listeners.peer)?);
+    let listeners = Listeners { binary, peer, progress: listeners.progress.clone() };
+    let decision = driver::founding::run_on(config.clone(), data.dir_status(), listeners)
         .map_err(|error| start_failed("an executor", &error))?;
     let (stage, founders, timeline) = match decision {
         Decision::Founder { founders } => {

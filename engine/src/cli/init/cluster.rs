@@ -8,9 +8,11 @@ use anyhow::{Context, Result, ensure};
 use engine::access::authority::CERTIFICATE_DAYS;
 use engine::access::users;
 use engine::config::{Address, Config};
+use engine::host::examine::usable_cpus;
 use net::credentials::Subject;
 
-use super::Init;
+use super::{Init, fixed_choices};
+use crate::cli::profiles;
 use crate::cli::setup_dir::{self, ADMIN, SetupDir};
 
 const CONFIG: &str = "ringkv.toml";
@@ -21,11 +23,12 @@ impl Init {
     pub(super) fn write_cluster(mut self, dir: PathBuf) -> Result<()> {
         let setup = SetupDir(dir);
         let joins = setup.0.join(ADMIN).exists();
-        if joins && self.cluster.is_none() {
-            self.cluster = Some(cluster_name(&setup.0)?);
+        if joins && self.settings.cluster.is_none() {
+            self.settings.cluster = Some(cluster_name(&setup.0)?);
         }
-        let first = self.nodes.first().map_or(1, |node| node.id);
-        let cluster = Config::parse(&self.text(first)?, Path::new(CONFIG))?.cluster;
+        let first = self.settings.nodes.first().map_or(1, |node| node.id);
+        let config = Config::parse(&self.text(first)?, Path::new(CONFIG))?;
+        let cluster = &config.cluster;
         let mut nodes = Vec::new();
         for node in &cluster.nodes {
             let name = format!("node-{}", node.id);
@@ -38,7 +41,7 @@ impl Init {
             nodes.push((node.id, name, address.host().to_owned()));
         }
         let tls = self.tls
-            || self.bind.is_some_and(|ip| !ip.is_loopback())
+            || self.settings.bind.is_some_and(|ip| !ip.is_loopback())
             || nodes.iter().any(|(.., host)| !is_loopback(host));
         let endpoints = if joins {
             ensure!(
@@ -53,8 +56,11 @@ impl Init {
         let join = if joins { format!(" --join {}", endpoints.join(",")) } else { String::new() };
         let mut commands = Vec::new();
         for (id, name, host) in nodes {
-            let hosts =
-                LOOPBACK.map(str::to_owned).into_iter().chain([host.clone()]).chain(self.hosts.clone());
+            let hosts = LOOPBACK
+                .map(str::to_owned)
+                .into_iter()
+                .chain([host.clone()])
+                .chain(self.settings.hosts.clone());
             let dir = setup.add(&name, &Subject::Node(id), hosts.collect(), &endpoints, CERTIFICATE_DAYS)?;
             let mut text = self.text(id)?;
             for (key, file) in setup.credential_files() {
@@ -64,7 +70,17 @@ impl Init {
             commands.push(format!("  on {host}: ringkv serve --config {}{join}", dir.join(CONFIG).display()));
         }
         // Nothing is printed before all files exist: the process ends if the reader of its output is gone.
-        let advice = if joins { String::new() } else { write_admin(&setup, &cluster.id, &endpoints)? };
+        let advice = if joins {
+            // Later nodes and users get these addresses, and the first nodes may have left by then.
+            let added = cluster.nodes.iter().map(|node| &node.binary);
+            if let Err(error) = profiles::change(&setup.0.join(ADMIN), None, added) {
+                eprintln!("ringkv: warning: {error:#}; add the new nodes to its endpoints");
+            }
+            String::new()
+        } else {
+            write_admin(&setup, &cluster.id, &endpoints)?
+                + &fixed_choices(&config, self.settings.cores.is_some(), usable_cpus())
+        };
         print!(
             "Copy the directory of each node to its machine, and start the node there:\n{}\n{advice}",
             commands.join("\n")

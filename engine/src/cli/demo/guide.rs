@@ -1,0 +1,86 @@
+//! What a demo prints when it is ready: its addresses, and commands that work as they are typed.
+
+use std::env;
+use std::path::PathBuf;
+
+use engine::config::{Address, Config, WalIo};
+use net::Profile;
+
+use super::nodes::RESTART_PAUSE;
+use crate::cli::settings::PORT;
+
+/// Describes the running nodes, given with their process ids.
+pub fn text(nodes: &[(&Config, u32)], keeps_data: bool) -> String {
+    let (Some((first, _)), Some((last, pid))) = (nodes.first(), nodes.last()) else { return String::new() };
+    let shown = |address: &Option<Address>| address.as_ref().map(Address::to_string).unwrap_or_default();
+    let row = |[node, binary, resp, resp_cluster, http, process]: [String; 6]| {
+        format!("{node:>4}  {binary:<16} {resp:<17} {resp_cluster:<17} {http:<16} {process}")
+    };
+    let mut lines = vec![
+        format!("RingKV is running, with {} replica(s) of each shard.\n", first.cluster.replicas),
+        row(["node", "ringkv", "Redis", "Redis Cluster", "HTTP", "process"].map(str::to_owned)),
+    ];
+    for (Config { node, listen, .. }, pid) in nodes {
+        let [resp, resp_cluster, http] = [&listen.resp, &listen.resp_cluster, &listen.http].map(shown);
+        lines.push(row([
+            node.id.to_string(),
+            listen.binary.to_string(),
+            resp,
+            resp_cluster,
+            http,
+            pid.to_string(),
+        ]));
+    }
+    let (options, http) = (options(&first.listen.binary), shown(&first.listen.http));
+    let (ringkv, bench) = (program("ringkv"), program("ringkv-bench"));
+    lines.extend([
+        "\nTry these in another terminal:\n".to_owned(),
+        format!("    {ringkv} set greeting hello{options}"),
+        format!("    {ringkv} get greeting{options}"),
+        format!("    redis-cli -p {} get greeting", first.listen.resp.as_ref().map_or(0, Address::port)),
+        format!("    curl http://{http}/v1/kv/greeting"),
+        format!("    {ringkv} status{options}"),
+        format!("    {bench} write --seconds 5 --keys 10000{options}"),
+    ]);
+    if nodes.len() >= 3 {
+        let id = last.node.id;
+        lines.push(format!(
+            "\nKill node {id}. The others serve without it, and it is back after {RESTART_PAUSE:?}:\n"
+        ));
+        lines.push(format!("    kill -9 {pid}"));
+    }
+    lines.push(format!("\nThe status page is at http://{http}/"));
+    lines.push("The nodes have small files and caches, and share this machine, so they are slower than a real cluster.".to_owned());
+    if first.wal.io == WalIo::Buffered {
+        lines.push("They write through the page cache. If their directory is in memory (tmpfs), a reboot loses the data.".to_owned());
+    }
+    lines.push(match keeps_data {
+        true => "Press Ctrl-C to stop. The data stays, and the same command continues with it.".to_owned(),
+        false => "Press Ctrl-C to stop and to remove the data. With --data DIR, a demo keeps it.".to_owned(),
+    });
+    lines.join("\n")
+}
+
+/// Returns the options with which client commands reach the demo. Without them, a profile or a variable would send the
+/// commands to another cluster.
+fn options(endpoint: &Address) -> String {
+    let has_variable = ["RINGKV_ENDPOINTS", "RINGKV_PROFILE"].iter().any(|name| env::var_os(name).is_some());
+    let has_profile = !Profile::find(None, Vec::new()).is_ok_and(|profile| profile.endpoints.is_empty());
+    match (has_variable || has_profile, endpoint.port()) {
+        (true, _) => format!(" --endpoints {endpoint} --profile none"),
+        (false, PORT) => String::new(),
+        (false, _) => format!(" --endpoints {endpoint}"),
+    }
+}
+
+/// Returns how to call a program that is installed beside this one: by its path if this one was called so.
+fn program(name: &str) -> String {
+    let called = PathBuf::from(env::args_os().next().unwrap_or_default());
+    let path =
+        called.parent().filter(|dir| !dir.as_os_str().is_empty()).and_then(|dir| dir.canonicalize().ok());
+    let path = path.unwrap_or_default().join(name).display().to_string();
+    match path.chars().all(|letter| letter.is_alphanumeric() || "/._-+".contains(letter)) {
+        true => path,
+        false => format!("'{}'", path.replace('\'', r"'\''")),
+    }
+}

@@ -1,0 +1,125 @@
+//! The directory of a node that `ringkv serve --data` or `ringkv demo` configures from its options.
+//!
+//! ```text
+//!   ringkv.toml   the options of the last start, and the user's changes to all other keys
+//!   data/         the data directory
+//! ```
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use engine::config::Config;
+use engine::data_dir::identity;
+use engine::host::files;
+use net::credentials::read_text;
+use toml_edit::DocumentMut;
+
+use super::settings::{Settings, set};
+
+/// The first line of the configuration. Options never change a file without it, because they may not fit that node.
+const MARK: &str = "# `ringkv serve --data` or `ringkv demo` writes its options into this file, and keeps all other changes.";
+
+/// The directory, as an absolute path.
+pub struct NodeDir(PathBuf);
+
+/// The configuration of an earlier start.
+pub struct Earlier {
+    text: String,
+    pub config: Config,
+}
+
+impl NodeDir {
+    pub fn new(dir: &Path) -> Result<NodeDir> {
+        Ok(NodeDir(std::path::absolute(dir).with_context(|| format!("cannot find {}", dir.display()))?))
+    }
+
+    pub fn config(&self) -> PathBuf {
+        self.0.join("ringkv.toml")
+    }
+
+    /// Returns the configuration of an earlier start, if there was one.
+    pub fn read(&self) -> Result<Option<Earlier>> {
+        // A node in `data/` would be empty, and would create a new cluster.
+        ensure!(
+            !["IDENTITY", "core-0"].iter().any(|name| self.0.join(name).exists()),
+            "{} is the data directory of a node; start that node with `ringkv serve --config FILE`",
+            self.0.display()
+        );
+        let path = self.config();
+        let text = match read_text(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            text => text.with_context(|| format!("cannot read {}", path.display()))?,
+        };
+        ensure!(
+            text.contains(MARK),
+            "{0} was not written by this command; start its node with `ringkv serve --config {0}`, or choose another \
+             directory",
+            path.display()
+        );
+        let config = Config::parse(&text, &path)?;
+        Ok(Some(Earlier { text, config }))
+    }
+
+    /// Returns the first configuration of the directory, with the values of `base` and the options.
+    pub fn first(&self, mut base: DocumentMut, settings: &Settings) -> Result<DocumentMut> {
+        settings.fill(&mut base)?;
+        set(&mut base, "node", "data_dir", self.data()?);
+        Ok(format!("{MARK}\n{}\n{base}", data_note(Path::new(&self.data()?))).parse()?)
+    }
+
+    /// Returns an earlier configuration with the options.
+    pub fn next(&self, earlier: &Earlier, settings: &Settings) -> Result<DocumentMut> {
+        let note = data_note(&earlier.config.node.data_dir);
+        let mut document: DocumentMut =
+            earlier.text.replace(&note, &data_note(Path::new(&self.data()?))).parse()?;
+        if earlier.text.contains(&note) {
+            set(&mut document, "node", "data_dir", self.data()?);
+        }
+        settings.without_addresses_of(&earlier.config).fill(&mut document)?;
+        Ok(document)
+    }
+
+    /// Saves a configuration. Changes nothing if it is invalid, or does not fit the data.
+    pub fn write(&self, document: &DocumentMut) -> Result<Config> {
+        let text = document.to_string();
+        let mut config = Config::parse(&text, &self.config())
+            .context("the given values do not form a valid configuration")?;
+        config.node.data_dir = self.0.join(&config.node.data_dir);
+        identity::check(&config)?;
+        self.save(&text)?;
+        Ok(config)
+    }
+
+    /// Undoes [`NodeDir::write`].
+    pub fn restore(&self, earlier: Option<&Earlier>) -> Result<()> {
+        match earlier {
+            Some(earlier) => self.save(&earlier.text),
+            None => Ok(fs::remove_file(self.config())?),
+        }
+    }
+
+    fn save(&self, text: &str) -> Result<()> {
+        let path = self.config();
+        // A node must be able to start on a full disk.
+        if read_text(&path).is_ok_and(|old| old == text) {
+            return Ok(());
+        }
+        fs::create_dir_all(&self.0)
+            .and_then(|()| files::replace(&path, text.as_bytes()))
+            .with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// Returns the whole path, because a relative one could also mean a directory under the working directory.
+    fn data(&self) -> Result<String> {
+        let data = self.0.join("data");
+        Ok(data.to_str().with_context(|| format!("{} is not UTF-8", data.display()))?.to_owned())
+    }
+}
+
+/// Returns the comment that records the data directory that the options chose. That one follows the directory when it is
+/// moved or copied. A data directory that the user has chosen stays: in its place, the node would begin empty.
+fn data_note(data: &Path) -> String {
+    format!("# While data_dir is {data:?}, it follows the directory of this file.")
+}

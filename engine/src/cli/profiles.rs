@@ -1,0 +1,77 @@
+//! Keeps the addresses in profiles up to date when nodes are added and removed.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use engine::host::files;
+use net::Profile;
+use net::credentials::{existing_path, read_text};
+use net::map::ClusterMap;
+use toml_edit::{DocumentMut, Value};
+
+use super::Cluster;
+
+/// Replaces a leaving node by the remaining ones in the profile that the command uses, if that lists the node.
+pub fn forget(cluster: &Cluster, map: &ClusterMap, node: u64) {
+    let Some(gone) = map.node(node).map(|node| &node.binary_addr) else { return };
+    let Some(dir) = in_use(cluster).filter(|dir| endpoints(dir).contains(gone)) else { return };
+    let staying = map.nodes.iter().filter(|other| other.id != node && !other.leaving);
+    match change(&dir, Some(gone), staying.map(|other| &other.binary_addr)) {
+        Ok(()) => eprintln!("ringkv: removed {gone} from the profile {}", dir.display()),
+        Err(error) => eprintln!("ringkv: warning: {error:#}; remove {gone} from its endpoints"),
+    }
+}
+
+/// Removes an address from the profile in `dir`, and adds others.
+pub fn change<'a>(dir: &Path, gone: Option<&String>, added: impl Iterator<Item = &'a String>) -> Result<()> {
+    let mut listed = endpoints(dir);
+    listed.retain(|address| Some(address) != gone);
+    for address in added {
+        if !listed.contains(address) {
+            listed.push(address.clone());
+        }
+    }
+    let path = dir.join(Profile::FILE);
+    let write = || -> Result<()> {
+        // The profile may be a link, or be shared with other accounts.
+        let (path, before) = (path.canonicalize()?, path.metadata()?);
+        let mut document: DocumentMut = read_text(&path)?.parse().ok().context("it is not TOML")?;
+        document["endpoints"] = toml_edit::value(listed.iter().collect::<Value>());
+        files::replace(&path, document.to_string().as_bytes())?;
+        fs::set_permissions(&path, before.permissions())?;
+        let after = path.metadata()?;
+        if (after.uid(), after.gid()) != (before.uid(), before.gid()) {
+            chown(&path, Some(before.uid()), Some(before.gid()))?;
+        }
+        Ok(())
+    };
+    write().with_context(|| format!("cannot update {}", path.display()))
+}
+
+/// Returns the addresses in a profile; none if it cannot be read.
+fn endpoints(dir: &Path) -> Vec<String> {
+    let document = read_text(&dir.join(Profile::FILE)).ok().and_then(|text| text.parse::<DocumentMut>().ok());
+    let listed = document.as_ref().and_then(|document| document.get("endpoints")?.as_array());
+    listed.into_iter().flatten().filter_map(|address| Some(address.as_str()?.to_owned())).collect()
+}
+
+/// Returns the directory of the profile that [`Profile::find`] has chosen.
+fn in_use(cluster: &Cluster) -> Option<PathBuf> {
+    let has_profile = |dir: &PathBuf| dir.join(Profile::FILE).exists();
+    let Some(name) = &cluster.profile else {
+        let installed = fs::read_dir(Profile::home()?).ok()?.flatten().map(|entry| entry.path());
+        let is_meant = |dir: &PathBuf| {
+            cluster.endpoints.is_empty() || endpoints(dir).iter().any(|it| cluster.endpoints.contains(it))
+        };
+        return installed.filter(has_profile).find(is_meant);
+    };
+    if name == Path::new("none") {
+        return None;
+    }
+    let is_name = !name.as_os_str().as_encoded_bytes().contains(&b'/');
+    let installed = Profile::home().map(|home| home.join(name)).filter(|dir| is_name && has_profile(dir));
+    let dir = installed.or_else(|| existing_path(Path::new(""), name).ok())?;
+    Some(if dir.ends_with(Profile::FILE) { dir.with_file_name("") } else { dir })
+}

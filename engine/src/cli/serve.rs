@@ -1,0 +1,136 @@
+//! `ringkv serve`: runs a node, from a configuration file or from options alone.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Result, bail, ensure};
+use clap::Args;
+use engine::config::Config;
+use engine::data_dir::identity::DataDirError;
+use engine::host::examine::usable_cpus;
+use engine::host::fatal;
+use engine::server::ServeError;
+
+use super::node_dir::{Earlier, NodeDir};
+use super::settings::{self, Node, PORT, Settings};
+use super::{FAILURE, init};
+
+/// Limit on the cores that a node chooses by itself: each has its own log files and caches.
+const CHOSEN_CORES_MAX: u32 = 4;
+
+#[derive(Debug, Args)]
+pub struct Serve {
+    /// The configuration file; `ringkv init` writes one with comments.
+    #[arg(long, required_unless_present = "data", conflicts_with_all = ["data", "Settings"])]
+    config: Option<PathBuf>,
+    /// Keep the configuration and the data in this directory. The first start writes DIR/ringkv.toml, by default for a
+    /// single node on 127.0.0.1. Later starts write the given options into it and keep all else, but need --open again.
+    #[arg(long, value_name = "DIR", value_parser = super::path())]
+    data: Option<PathBuf>,
+    /// Join a running cluster instead of creating one: client addresses (host:port) of some of its nodes. Ignored
+    /// unless the data directory is new or its cluster map is lost.
+    #[arg(long, value_name = "ADDR", value_delimiter = ',')]
+    join: Vec<String>,
+    #[command(flatten, next_help_heading = "Options for --data")]
+    settings: Settings,
+}
+
+impl Serve {
+    pub(super) fn run(self) -> Result<ExitCode> {
+        let Some(dir) = &self.data else {
+            let path = self.config.expect("clap requires it without --data");
+            return Ok(end(engine::server::serve(Config::load(&path)?, self.join)));
+        };
+        let dir = NodeDir::new(dir)?;
+        let earlier = dir.read()?;
+        self.configure(&dir, earlier.as_ref())?;
+        let result = engine::server::serve(Config::load(&dir.config())?, self.join);
+        // Options that the node refuses must not stay in force at the next start.
+        if let Err(
+            ServeError::Open { .. }
+            | ServeError::Listen { .. }
+            | ServeError::TooFewNodes { .. }
+            | ServeError::DataDir(DataDirError::InUse(_)),
+        ) = result
+        {
+            // The error of the node is the one to report.
+            let _ = dir.restore(earlier.as_ref());
+        }
+        Ok(end(result))
+    }
+
+    /// Writes the options into the configuration in `dir`.
+    fn configure(&self, dir: &NodeDir, earlier: Option<&Earlier>) -> Result<()> {
+        let mut settings = self.settings.clone();
+        if settings.id.is_none() && !settings.nodes.is_empty() {
+            let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+            settings.id = Some(own_id(&settings.nodes, name.trim())?);
+        }
+        if let Some(earlier) = earlier {
+            return dir.write(&dir.next(earlier, &settings)?).map(drop);
+        }
+        if settings.nodes.is_empty() {
+            ensure!(
+                self.join.is_empty(),
+                "a node that joins needs a new id, and an address that the others can reach: give --node ID=HOST"
+            );
+            settings.nodes.push(Node::local(settings.id.unwrap_or(1), PORT));
+        }
+        // All founders must list the same number of cores for each other, whatever their machines are.
+        if settings.nodes.len() == 1 {
+            settings.cores.get_or_insert((usable_cpus() / 2).clamp(1, CHOSEN_CORES_MAX));
+        }
+        let config = dir.write(&dir.first(settings::shipped(), &settings)?)?;
+        let advice = match self.join.is_empty() {
+            true => init::fixed_choices(&config, settings.cores.is_some(), usable_cpus()),
+            false => String::new(),
+        };
+        let text =
+            format!("wrote {} for a node with {} core(s)\n{advice}", dir.config().display(), config.cores());
+        eprintln!("ringkv: {}", text.trim_end());
+        Ok(())
+    }
+}
+
+/// Ends the process at once after an error: other cores may still be running.
+fn end(result: Result<(), ServeError>) -> ExitCode {
+    if let Err(error) = result {
+        fatal::fail_with(&format!("ringkv: {:#}\n", anyhow::Error::from(error)), FAILURE);
+    }
+    ExitCode::SUCCESS
+}
+
+/// Finds this machine among the nodes, so that all pods of a StatefulSet can have the same arguments.
+fn own_id(nodes: &[Node], host_name: &str) -> Result<u64> {
+    // Either name may have a domain that the other one lacks.
+    let extends = |long: &str, short: &str| format!("{long}.").starts_with(&format!("{short}."));
+    let is_own =
+        |node: &&Node| extends(node.address.host(), host_name) || extends(host_name, node.address.host());
+    match (nodes, &nodes.iter().filter(is_own).collect::<Vec<_>>()[..]) {
+        ([only], _) => Ok(only.id),
+        (_, [own]) => Ok(own.id),
+        _ => bail!(
+            "cannot tell from the host name `{host_name}` which --node this is; give its number with --id"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_name_selects_the_node() {
+        let id = |hosts: &[&str], name| {
+            let node = |(id, host)| Node { id, address: format!("{host}:1").parse().unwrap() };
+            own_id(&(1..).zip(hosts).map(node).collect::<Vec<_>>(), name).ok()
+        };
+        assert_eq!(id(&["kv-10.kv", "kv-1.kv", "kv-2.kv"], "kv-1"), Some(2));
+        assert_eq!(id(&["a", "b"], "b.example.com"), Some(2));
+        assert_eq!(id(&["10.0.0.1"], "other"), Some(1));
+        assert_eq!(id(&["a", "b"], "c"), None);
+        assert_eq!(id(&["a", "b"], ""), None);
+        assert_eq!(id(&["kv.east", "kv.west"], "kv"), None);
+    }
+}

@@ -1,0 +1,243 @@
+//! The options that describe a node and its cluster, and how they are written into a configuration. `init`, `serve --data`
+//! and `demo` share them.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use anyhow::{Context, Result};
+use clap::{Args, ValueEnum};
+use engine::config::{Address, Config};
+use toml_edit::{DocumentMut, Item, Table, Value, value};
+
+/// The shipped configuration, for three nodes on one machine.
+pub const SHIPPED: &str = include_str!("../../../ringkv.toml");
+
+#[derive(Clone, Debug, Default, Args)]
+pub struct Settings {
+    /// A node of the cluster; repeat this option for every node. PORT is the port of the binary protocol (default
+    /// 7051). The other ports are derived from it: peers PORT + 10, Redis + 56740, Redis Cluster + 57740, HTTP + 1030.
+    /// Default of `init`: three nodes on 127.0.0.1. Default of `serve`: one.
+    #[arg(long = "node", value_name = "ID=HOST[:PORT]", value_parser = node)]
+    pub nodes: Vec<Node>,
+    /// The id of this node. Default of `init`: 1. Default of `serve`: the --node with the host name of this machine.
+    #[arg(long)]
+    pub id: Option<u64>,
+    /// The IP address this node listens on, for example 0.0.0.0. Default: its host in --node.
+    #[arg(long)]
+    pub bind: Option<IpAddr>,
+    /// Another host name or IP address under which clients reach the nodes, such as that of a load balancer.
+    #[arg(long = "host", value_name = "HOST")]
+    pub hosts: Vec<String>,
+    /// The name of the cluster. Default: local.
+    #[arg(long)]
+    pub cluster: Option<String>,
+    /// The number of executor threads of each node. It cannot be changed once the node has data. Default: 1. With at
+    /// most one --node, `serve` takes half of the CPUs, up to 4.
+    #[arg(long)]
+    pub cores: Option<u32>,
+    /// The number of shards when the cluster is created. Default: 16.
+    #[arg(long)]
+    pub shards: Option<u32>,
+    /// The number of replicas of each shard when the cluster is created; 0: one on every node. Default: 0.
+    #[arg(long)]
+    pub replicas: Option<u32>,
+    /// The storage engine. Default: rocksdb.
+    #[arg(long, value_enum)]
+    pub engine: Option<Engine>,
+    /// Allow other machines to use the ports without authentication. Let only trusted machines reach them.
+    #[arg(long)]
+    pub open: bool,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Engine {
+    Rocksdb,
+    Memory,
+}
+
+/// A node and its binary address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Node {
+    pub id: u64,
+    pub address: Address,
+}
+
+/// The usual port of the binary protocol.
+pub const PORT: u16 = 7051;
+/// The listeners of a node, and the distance of their ports from the port of the binary protocol.
+const PORTS: [(&str, u16); 5] =
+    [("binary", 0), ("peer", 10), ("resp", 56_740), ("resp_cluster", 57_740), ("http", 1_030)];
+
+fn node(argument: &str) -> Result<Node, String> {
+    let (id, place) = argument.split_once('=').ok_or("write ID=HOST or ID=HOST:PORT, such as 1=10.0.0.1")?;
+    let id = id.parse().map_err(|_| format!("`{id}` is not a node id"))?;
+    // A bare IPv6 address has no port, although it has colons.
+    let with_port = match place.parse::<Ipv6Addr>() {
+        Ok(ip) => format!("[{ip}]:{PORT}"),
+        Err(_) if place.contains(':') && !place.ends_with(']') => place.to_owned(),
+        Err(_) => format!("{place}:{PORT}"),
+    };
+    let address: Address = with_port.parse()?;
+    let (_, largest_distance) = PORTS[3];
+    if address.port() == 0 || address.port().checked_add(largest_distance).is_none() {
+        return Err(format!(
+            "give a port from 1 to {}: the other ports are derived from it",
+            u16::MAX - largest_distance
+        ));
+    }
+    Ok(Node { id, address })
+}
+
+impl Node {
+    /// Returns a node on 127.0.0.1.
+    pub fn local(id: u64, port: u16) -> Node {
+        Node { id, address: at("127.0.0.1", port).parse().expect("an IP address with a port") }
+    }
+
+    /// Returns the ports of all listeners.
+    pub fn ports(&self) -> [u16; 5] {
+        PORTS.map(|(_, distance)| self.address.port() + distance)
+    }
+}
+
+/// Returns the shipped configuration, to be filled in.
+pub fn shipped() -> DocumentMut {
+    SHIPPED.parse().expect("the shipped configuration is valid TOML")
+}
+
+impl Settings {
+    /// Returns these options without the addresses if a configuration has them already. Filling them in again would undo
+    /// the user's changes to single ports, and open closed ones.
+    pub fn without_addresses_of(&self, config: &Config) -> Settings {
+        let is_listed = |node: &Node| {
+            config.cluster.node(node.id).is_some_and(|it| it.binary == node.address.to_string())
+        };
+        let has_nodes = self.nodes.len() == config.cluster.nodes.len() && self.nodes.iter().all(is_listed);
+        let has_all = (self.nodes.is_empty() || has_nodes)
+            && self.id.is_none_or(|id| id == config.node.id)
+            && self.bind.is_none_or(|ip| config.listen.binary.host().parse() == Ok(ip));
+        match has_all {
+            true => Settings { nodes: Vec::new(), id: None, bind: None, ..self.clone() },
+            false => self.clone(),
+        }
+    }
+
+    /// Writes the given options into a valid configuration. Other keys keep their values, except for `security.open`: only
+    /// its option may expose a node.
+    pub fn fill(&self, document: &mut DocumentMut) -> Result<()> {
+        self.fill_cluster(document)?;
+        if let Some(id) = self.id {
+            set(document, "node", "id", whole(id)?);
+        }
+        if self.id.is_some() || self.bind.is_some() || !self.nodes.is_empty() {
+            for (name, address) in own_addresses(document)? {
+                let host = self.bind.map_or_else(|| address.host().to_owned(), |ip| ip.to_string());
+                set(document, "listen", name, at(&host, address.port()));
+            }
+        }
+        if let Some(cores) = self.cores {
+            set(document, "node", "cores", i64::from(cores));
+        }
+        if let Some(engine) = self.engine {
+            let name = match engine {
+                Engine::Rocksdb => "rocksdb",
+                Engine::Memory => "memory",
+            };
+            set(document, "storage", "engine", name);
+        }
+        if !self.hosts.is_empty() {
+            let names = self.hosts.iter().filter(|host| host.parse::<IpAddr>().is_err());
+            set(document, "security", "http_hosts", names.collect::<Value>());
+        }
+        set(document, "security", "open", self.open);
+        Ok(())
+    }
+
+    fn fill_cluster(&self, document: &mut DocumentMut) -> Result<()> {
+        if let Some(name) = &self.cluster {
+            set(document, "cluster", "id", name.as_str());
+        }
+        for (key, number) in [("shards", self.shards), ("replicas", self.replicas)] {
+            if let Some(number) = number {
+                set(document, "cluster", key, i64::from(number));
+            }
+        }
+        let tables = document["cluster"]["nodes"].as_array_of_tables_mut().context("the nodes are tables")?;
+        if !self.nodes.is_empty() {
+            // The comments are at the first table.
+            while tables.len() > self.nodes.len() {
+                tables.remove(tables.len() - 1);
+            }
+            while tables.len() < self.nodes.len() {
+                // Tables are written in the order of their positions, so a copy stays next to its original.
+                let like = tables.get(tables.len() - 1).cloned().unwrap_or_default();
+                tables.push(like);
+            }
+            for (table, node) in tables.iter_mut().zip(&self.nodes) {
+                put(table, "id", whole(node.id)?);
+                for (name, distance) in PORTS {
+                    put(table, name, at(node.address.host(), node.address.port() + distance));
+                }
+            }
+        }
+        if let Some(cores) = self.cores {
+            tables.iter_mut().for_each(|table| put(table, "cores", i64::from(cores)));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the addresses of this node as seen by the other nodes, by listener.
+fn own_addresses(document: &DocumentMut) -> Result<Vec<(&'static str, Address)>> {
+    let id = document["node"]["id"].as_integer().context("node.id is a number")?;
+    let tables = document["cluster"]["nodes"].as_array_of_tables().context("the nodes are tables")?;
+    let own = tables.iter().find(|table| table.get("id").and_then(Item::as_integer) == Some(id));
+    let own =
+        own.with_context(|| format!("the configuration has no node {id}; add it with --node {id}=HOST"))?;
+    let address = |(name, _): (&'static str, u16)| Some((name, own.get(name)?.as_str()?.parse().ok()?));
+    Ok(PORTS.into_iter().filter_map(address).collect())
+}
+
+/// Formats the address of a host; IPv6 addresses get brackets.
+fn at(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+fn whole(number: u64) -> Result<i64> {
+    i64::try_from(number).with_context(|| format!("the number {number} is too large"))
+}
+
+/// Sets a key of a section.
+pub fn set(document: &mut DocumentMut, section: &str, key: &str, new: impl Into<Value>) {
+    if let Some(table) = document.entry(section).or_insert_with(toml_edit::table).as_table_mut() {
+        put(table, key, new);
+    }
+}
+
+/// Replaces a value. Keeps the comment after it, in the same column if possible.
+fn put(table: &mut Table, key: &str, new: impl Into<Value>) {
+    let mut new = new.into();
+    if let Some(old) = table.get(key).and_then(Item::as_value) {
+        let width = |value: &Value| value.clone().decorated("", "").to_string().len();
+        let (before, after) = (width(old), width(&new));
+        *new.decor_mut() = old.decor().clone();
+        let comment = old.decor().suffix().and_then(|suffix| suffix.as_str()).unwrap_or_default();
+        let spaces = comment.len() - comment.trim_start().len();
+        if spaces > 0 {
+            let spaces = (spaces + before).saturating_sub(after).max(1);
+            new.decor_mut().set_suffix(format!("{:spaces$}{}", "", comment.trim_start()));
+        }
+    }
+    table[key] = value(new);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_nodes_are_refused() {
+        for wrong in ["10.0.0.1", "1=a b", "1=", "1=10.0.0.1:65000", "x=10.0.0.1"] {
+            assert!(node(wrong).is_err(), "{wrong}");
+        }
+    }
+}
