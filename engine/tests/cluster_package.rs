@@ -1,0 +1,166 @@
+//! The packages of `tools/package`, the files for containers, and `--version`. The scripts in `package/` install and run
+//! them in namespaces, so that the host does not change.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use net::resp::Value;
+
+use crate::harness::{Cluster, Redis, Settings, Signal};
+
+const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
+const SOON: Duration = Duration::from_secs(60);
+
+fn repository() -> PathBuf {
+    Path::new(&std::env::var("CARGO_MANIFEST_DIR").expect("cargo sets it for every test")).join("..")
+}
+
+/// Returns the directory of both programs.
+fn programs() -> &'static Path {
+    Path::new(RINGKV).parent().expect("the program is in a directory")
+}
+
+fn scratch() -> tempfile::TempDir {
+    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("cargo's folder for tests is writable")
+}
+
+/// Runs a command that must succeed, and returns what it printed.
+fn printed(command: &mut Command) -> String {
+    let Output { status, stdout, stderr } = command.output().expect("the command starts");
+    let [stdout, stderr] = [stdout, stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    assert!(status.success(), "{command:?}: {status}\n{stdout}\n{stderr}");
+    stdout
+}
+
+fn package(programs: &Path, out: &Path) -> Command {
+    let mut command = Command::new(repository().join("tools/package"));
+    command.arg("--binaries").arg(programs).arg("--out").arg(out);
+    command
+}
+
+fn has_namespaces() -> bool {
+    let works =
+        Command::new("unshare").args(["--mount", "--net", "true"]).status().is_ok_and(|it| it.success());
+    if !works {
+        eprintln!("SKIPPED: namespaces need root");
+    }
+    works
+}
+
+fn run_script(name: &str, arguments: &[&str]) {
+    printed(
+        Command::new(repository().join("engine/tests/package").join(name)).arg(programs()).args(arguments),
+    );
+}
+
+#[test]
+fn version_names_the_commit() {
+    for program in ["ringkv", "ringkv-bench"] {
+        let said = printed(Command::new(programs().join(program)).arg("--version"));
+        let rest = said.strip_prefix(&format!("{program} {} (", env!("CARGO_PKG_VERSION"))).expect(&said);
+        let commit = rest.trim_end().trim_end_matches(')').trim_end_matches("-dirty");
+        assert!(commit.len() == 10 && commit.bytes().all(|byte| byte.is_ascii_hexdigit()), "{said}");
+        if repository().join(".git").exists() {
+            // A commit may have been made since the build.
+            printed(Command::new("git").args(["merge-base", "--is-ancestor", commit, "HEAD"]));
+        }
+    }
+}
+
+#[test]
+fn packaging_refuses_libraries_outside_the_system() {
+    let (folder, out) = (scratch(), scratch());
+    // libcurl stands in for a prebuilt RocksDB, which not every build has.
+    let curl = printed(Command::new("sh").args(["-c", "command -v curl"]));
+    fs::copy(curl.trim(), folder.path().join("ringkv")).expect("the folder is writable");
+    let output = package(folder.path(), out.path()).output().expect("the script starts");
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("would not run on other machines") && error.contains("libcurl"), "{output:?}");
+    assert_eq!(output.status.code(), Some(1));
+    assert_eq!(fs::read_dir(out.path()).expect("a directory").count(), 0);
+}
+
+#[test]
+fn packages_install_upgrade_and_leave_the_data() {
+    if !has_namespaces() {
+        return;
+    }
+    let out = scratch();
+    let is_prebuilt = printed(Command::new("ldd").arg(RINGKV)).contains("librocksdb");
+    let local = is_prebuilt.then_some("--this-machine-only");
+    if is_prebuilt {
+        let refused = package(programs(), out.path()).output().expect("the script starts");
+        assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("librocksdb"));
+    }
+    let paths = printed(package(programs(), out.path()).args(local));
+    let (archive, debian) = paths.trim().split_once('\n').expect("an archive and a Debian package");
+    let python = printed(&mut Command::new(repository().join("tools/python/install")));
+    run_script("archive", &[archive, python.trim()]);
+    run_script("debian", &[debian]);
+}
+
+#[test]
+fn container_commands_form_clusters() {
+    if has_namespaces() {
+        run_script("containers", &[scratch().path().to_str().expect("the path is text")]);
+    }
+}
+
+/// Returns a script that runs a program under the seccomp profile.
+fn confined(folder: &Path, program: &Path) -> PathBuf {
+    let script = folder.join(program.file_name().expect("a file"));
+    let [launcher, profile] = ["engine/tests/package/seccomp.py", "tools/packaging/seccomp.json"]
+        .map(|file| repository().join(file));
+    fs::write(&script, format!("#!/bin/sh\nexec python3 {launcher:?} {profile:?} {program:?} \"$@\"\n"))
+        .and_then(|()| fs::set_permissions(&script, fs::Permissions::from_mode(0o755)))
+        .expect("the folder is writable");
+    script
+}
+
+#[test]
+fn seccomp_profile_suffices_for_nodes_and_clients() {
+    let folder = scratch();
+    let [ringkv, bench, unshare] =
+        [Path::new(RINGKV), &programs().join("ringkv-bench"), Path::new("unshare")]
+            .map(|program| confined(folder.path(), program));
+    let forbidden = Command::new(unshare).args(["--user", "true"]).current_dir(&folder).status();
+    assert_eq!(forbidden.expect("it starts").signal(), Some(libc::SIGSYS), "the profile is in force");
+
+    let mut cluster = Cluster::prepare(Settings { cores: 2, shards: 2, ..Settings::default() });
+    (1..=3).for_each(|id| cluster.node_mut(id).program.clone_from(&ringkv));
+    printed(Command::new(&ringkv).args(["doctor", "--config"]).arg(cluster.node(1).config_path()));
+    cluster.start_all();
+    let endpoints = cluster.endpoints().join(",");
+    let client = |program: &Path, line: &str| {
+        let mut command = Command::new(program);
+        printed(command.args(line.split(' ')).args(["--endpoints", &endpoints, "--profile", "none"]))
+    };
+    client(&ringkv, "status --wait 60");
+    client(&ringkv, "set greeting hello");
+    let load = client(&bench, "mixed --seconds 0.5 --warmup 0 --keys 500 --clients 2");
+    assert!(load.contains("on glommio"), "{load}");
+    client(&ringkv, "admin snapshot 1 --wait");
+    client(&ringkv, "admin split 2 --wait");
+    cluster.node(1).signal(Signal::HangUp);
+
+    // A node with a new disk receives snapshots, and one that was killed replays its log.
+    cluster.node_mut(3).kill();
+    cluster.node_mut(3).wipe();
+    cluster.node_mut(3).start();
+    client(&ringkv, "status --wait 60");
+    cluster.node_mut(2).kill();
+    cluster.node_mut(2).start();
+    client(&ringkv, "status --wait 60");
+    assert_eq!(client(&ringkv, "get greeting"), "hello\n");
+    assert_eq!(Redis::connect(cluster.node(3).resp).ask("GET greeting"), Value::Bulk("hello".into()));
+    for id in 1..=3 {
+        cluster.node(id).signal(Signal::Terminate);
+    }
+    for id in 1..=3 {
+        assert_eq!(cluster.node_mut(id).wait_exit(SOON).code(), Some(0), "node {id}");
+    }
+}

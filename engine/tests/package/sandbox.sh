@@ -1,0 +1,48 @@
+# shellcheck shell=bash
+# The scripts of this directory source this file first. It runs the script again with its own mounts, processes, network and
+# host name. Changes to /etc, /usr and /var go to memory and end with the script, and so do its processes. Needs root.
+#
+# The scripts get the directory of the built programs as their first argument.
+set -euo pipefail
+if [[ $$ -ne 1 || ${RINGKV_SANDBOX:-} != entered ]]; then
+    exec env -i RINGKV_SANDBOX=entered RINGKV_PROFILE=none PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
+        timeout -s KILL 240 unshare --mount --net --uts --pid --mount-proc --kill-child bash "$0" "$@"
+fi
+
+fail() { echo "FAILED: $*" >&2; exit 1; }
+set -E
+trap 'fail "line $LINENO: $BASH_COMMAND"' ERR
+
+# eventually COMMAND...: repeats the command until it succeeds.
+eventually() {
+    local deadline=$((SECONDS + 60))
+    until "$@" >/run/said 2>&1; do
+        ((SECONDS < deadline)) || fail "$*: $(</run/said)"
+        sleep 0.1
+    done
+}
+
+# prints TEXT COMMAND...: the command must print exactly this text.
+prints() {
+    local said
+    said=$("${@:2}")
+    [[ $said == "$1" ]] || fail "${*:2} printed '$said', not '$1'"
+}
+
+mount -t tmpfs -o mode=755 tmpfs /run
+# These whiteouts hide the files of a node that runs on the host.
+mkdir -p /run/upper/{etc,var/lib}
+mknod /run/upper/etc/ringkv c 0 0
+mknod /run/upper/var/lib/ringkv c 0 0
+for directory in /etc /usr /var; do
+    mkdir -p "/run/upper$directory" "/run/work$directory"
+    mount -t overlay -o "lowerdir=$directory,upperdir=/run/upper$directory,workdir=/run/work$directory" overlay "$directory"
+done
+# Without this link, dpkg would write into the /lib of the host.
+[[ -L /lib ]] || fail "/lib is not a link into /usr"
+ip link set lo up
+
+# A prebuilt RocksDB is usually in a home directory, which other accounts cannot read.
+mkdir /run/libraries
+ldd "$1/ringkv" | awk '$2 == "=>" && $3 !~ "^(/usr)?/lib" { print $3 }' | xargs -r cp -t /run/libraries
+export LD_LIBRARY_PATH=/run/libraries

@@ -1,0 +1,167 @@
+# Three nodes without a login, which only pods with the label ringkv-client=true may reach; see docs/install.md.
+# Before you apply this file, set `image`, and copy seccomp.json to /var/lib/kubelet/seccomp/ringkv.json on every machine.
+
+# Gives each node its name.
+apiVersion: v1
+kind: Service
+metadata:
+  name: ringkv-nodes
+  labels: &labels
+    app.kubernetes.io/name: ringkv
+spec:
+  clusterIP: None
+  # A node becomes ready only after it has reached the others.
+  publishNotReadyAddresses: true
+  selector: *labels
+  ports:
+    - { name: binary, port: 7051 }
+    - { name: peer, port: 7061 }
+    - { name: http, port: 8081 }
+---
+# The address for clients: it leads to nodes that are ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: ringkv
+  labels: &labels
+    app.kubernetes.io/name: ringkv
+spec:
+  selector: *labels
+  ports:
+    - { name: binary, port: 7051 }
+    - { name: redis, port: 63791 }
+    - { name: redis-cluster, port: 64791 }
+    - { name: http, port: 8081 }
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: ringkv
+  labels: &labels
+    app.kubernetes.io/name: ringkv
+spec:
+  serviceName: ringkv-nodes
+  # Do not scale this set: its nodes are those of the --node options.
+  replicas: 3
+  # The first pod is not ready before the others run. Updates still replace one pod at a time.
+  podManagementPolicy: Parallel
+  minReadySeconds: 10
+  selector:
+    matchLabels: *labels
+  template:
+    metadata:
+      labels: *labels
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 60
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        # RuntimeDefault forbids io_uring.
+        seccompProfile: { type: Localhost, localhostProfile: ringkv.json }
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: *labels
+      containers:
+        - name: ringkv
+          image: ringkv
+          imagePullPolicy: IfNotPresent
+          env:
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef: { fieldPath: metadata.namespace }
+          # Each node finds itself in this list by the name of its pod. --cores cannot be changed on existing volumes.
+          args:
+            - serve
+            - --data=/var/lib/ringkv
+            - --bind=0.0.0.0
+            - --open
+            - --cores=1
+            - --cluster=ringkv.$(NAMESPACE)
+            - --node=1=ringkv-0.ringkv-nodes.$(NAMESPACE).svc
+            - --node=2=ringkv-1.ringkv-nodes.$(NAMESPACE).svc
+            - --node=3=ringkv-2.ringkv-nodes.$(NAMESPACE).svc
+            - --host=ringkv
+            - --host=ringkv.$(NAMESPACE)
+            - --host=ringkv.$(NAMESPACE).svc
+            - --host=ringkv.$(NAMESPACE).svc.cluster.local
+          ports:
+            - { name: binary, containerPort: 7051 }
+            - { name: peer, containerPort: 7061 }
+            - { name: redis, containerPort: 63791 }
+            - { name: redis-cluster, containerPort: 64791 }
+            - { name: http, containerPort: 8081 }
+          # /health answers while the node replays its log, so no startup probe is needed.
+          livenessProbe:
+            httpGet: { path: /health, port: http }
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: { path: /ready, port: http }
+            periodSeconds: 2
+            timeoutSeconds: 2
+          lifecycle:
+            # The node serves on until the service has stopped sending it new connections.
+            preStop:
+              exec: { command: [sleep, "5"] }
+          # With the default configuration, a node may use 3 GiB. A limit on CPU time would delay heartbeats.
+          resources:
+            requests: { cpu: "1", memory: 4Gi }
+            limits: { memory: 4Gi }
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/ringkv }
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: { storage: 20Gi }
+---
+# Every shard needs two of the three nodes. A node counts again when it has caught up.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: ringkv
+  labels: &labels
+    app.kubernetes.io/name: ringkv
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: *labels
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: ringkv
+  labels: &labels
+    app.kubernetes.io/name: ringkv
+spec:
+  podSelector:
+    matchLabels: *labels
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: *labels
+    - from:
+        - podSelector:
+            matchLabels: { ringkv-client: "true" }
+      ports:
+        - port: binary
+        - port: redis
+        - port: redis-cluster
+        - port: http
