@@ -9,11 +9,13 @@ use net::types::RequestId;
 use raft::{Index, Nanos, Term};
 
 mod confirm;
+mod summary;
 
 use super::{Core, Effect, Origin, usize_of};
 use crate::access::users;
 use crate::cluster::controller::{Controller, View};
 use crate::cluster::topology::{Change, ChangeKind, Place, Topology, sound};
+use summary::summary;
 
 /// Ticks between two runs of the controller if nothing has changed.
 const LOOK_TICKS: u32 = 4;
@@ -91,7 +93,7 @@ impl Core {
             Some(_) => self.next_level().or_else(|| self.with_view(|controller, view| controller.next(view))),
         };
         if let Some(what) = what {
-            tracing::info!(?what, "the controller is changing the cluster map");
+            tracing::info!(change = summary(&what), "the controller is changing the cluster map");
             self.propose_change(what, None);
         }
     }
@@ -288,7 +290,7 @@ impl Core {
         if self.control.under_way.is_some() {
             return Err(Refusal::Busy { retry_after_ms: 20 });
         }
-        tracing::info!(change = ?change.what, "changing the cluster map on request of an operator");
+        tracing::info!(change = summary(&change.what), "changing the cluster map on request of an operator");
         match self.propose_change(change.what, Some((origin, request.id))) {
             true => Ok(None),
             false => Err(Refusal::Busy { retry_after_ms: 50 }),

@@ -3,10 +3,10 @@
 
 use net::map::{ClusterMap, ReplicaInfo};
 use net::peer::GroupBody;
-use raft::{Entry, EntryKind, NodeId};
+use raft::{ConfState, Entry, EntryKind, NodeId};
 
 use super::{Core, usize_of};
-use crate::cluster::placement;
+use crate::cluster::{placement, replica_id};
 
 /// Ticks between two rounds.
 const ROUND_TICKS: u32 = 5;
@@ -19,7 +19,7 @@ impl Core {
         self.shards.replica_mut(shard).members.index = last.index;
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {
             let members = self.shards.replica_mut(shard).raft.apply_conf_change(entry);
-            tracing::info!(shard, index = entry.index.0, ?members, "the membership of the shard changed");
+            tracing::info!(shard, index = entry.index.0, members = %nodes_in(&members), "the membership of the shard changed");
             self.follow_membership(shard);
         }
     }
@@ -87,4 +87,11 @@ impl Core {
 /// Returns the nodes on which a shard is placed; empty for a new child shard, which is not in the map yet.
 pub(super) fn placed(map: &ClusterMap, shard: u32) -> &[u64] {
     map.shard(shard).map_or(&[], |info| &info.plan.placed)
+}
+
+/// Describes a configuration by the nodes of its members.
+fn nodes_in(conf: &ConfState) -> String {
+    let [voters, learners, outgoing] = [&conf.voters, &conf.learners, &conf.voters_outgoing]
+        .map(|ids| ids.iter().map(|id| replica_id::node_of(id.0)).collect::<Vec<u64>>());
+    format!("{{voters: {voters:?}, learners: {learners:?}, voters_outgoing: {outgoing:?}}}")
 }

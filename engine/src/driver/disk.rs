@@ -66,7 +66,7 @@ impl Disk {
             };
             if this.logged_at.get().is_none_or(|at| at.elapsed() >= LOG_PAUSE) {
                 this.logged_at.set(Some(Instant::now()));
-                tracing::error!(dir = %this.dir.display(), ?task, %error,
+                tracing::error!(dir = %this.dir.display(), %error,
                     "cannot create a log segment, trying again; free space on the disk of the log, or writes stop when \
                      the existing segments are full");
             }

@@ -209,11 +209,16 @@ impl Replica {
         let (shard, change) = (self.id.shard, ConfChange { steps });
         match self.raft.propose_conf_change(&change) {
             Ok((_, index)) => {
-                tracing::info!(shard, index = index.0, ?change, "changing the membership of the shard");
+                tracing::info!(
+                    shard,
+                    index = index.0,
+                    change = summary(&change),
+                    "changing the membership of the shard"
+                );
                 true
             }
             Err(error) => {
-                tracing::debug!(shard, ?change, %error, "cannot change the membership of the shard now");
+                tracing::debug!(shard, change = summary(&change), %error, "cannot change the membership of the shard now");
                 false
             }
         }
@@ -330,6 +335,19 @@ fn removal(members: impl Iterator<Item = NodeId>) -> Option<Vec<ConfChangeStep>>
 /// Returns the node of a replica.
 fn node_of(id: NodeId) -> u64 {
     replica_id::node_of(id.0)
+}
+
+/// Describes a configuration change for the log.
+fn summary(change: &ConfChange) -> String {
+    let step = |step: &ConfChangeStep| match *step {
+        ConfChangeStep::AddLearner(id) => format!("add a learner on node {}", node_of(id)),
+        ConfChangeStep::AddVoter(id) => format!("add a voter on node {}", node_of(id)),
+        ConfChangeStep::Remove(id) => format!("remove a replica on node {}", node_of(id)),
+    };
+    match change.steps.is_empty() {
+        true => "end the joint configuration".to_owned(),
+        false => change.steps.iter().map(step).collect::<Vec<_>>().join(", "),
+    }
 }
 
 /// Returns the nodes of replicas, in order and without duplicates.
