@@ -5,42 +5,73 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use engine::cluster::replica_id::{FOUNDING, generation_of};
+use engine::cluster::stop_check;
 use net::ClientError;
 use net::protocol::{MemberDescription, MemberProgress, MemberRole, ShardDescription};
 use serde_json::{Value, json};
 
 use super::super::Output;
 use super::{Access, failure};
+use crate::cli::{Client, executor};
+
+/// A shard, or the reason why its leader has not described it.
+struct Looked {
+    shard: u32,
+    described: Result<ShardDescription, ClientError>,
+    /// True if the shard hibernated until it was described.
+    hibernated: bool,
+}
 
 /// Prints one shard, or all. The exit code is 1 if one of several shards cannot be described.
 pub async fn run(shard: Option<u32>, Access { cluster, output }: Access) -> Result<ExitCode> {
     let client = cluster.connect().await?;
-    if let Some(shard) = shard {
-        let described = client.describe_shard(shard).await.map_err(|error| failure(shard, &error))?;
-        match output {
-            Output::Text => print!("{}", text(&described)),
-            Output::Json => println!("{}", json(&described)),
-        }
-        return Ok(ExitCode::SUCCESS);
-    }
-    let mut shards = Vec::new();
-    for shard in client.cluster_map().shards {
-        shards.push((shard.id, client.describe_shard(shard.id).await));
+    let all = || client.cluster_map().shards.iter().map(|shard| shard.id).collect();
+    let shards = look(&client, shard.map_or_else(all, |shard| vec![shard])).await;
+    if let (Some(shard), [Looked { described: Err(error), .. }]) = (shard, &shards[..]) {
+        return Err(failure(shard, error));
     }
     match output {
-        Output::Text => shards.iter().for_each(|(shard, described)| match described {
-            Ok(described) => print!("{}", text(described)),
-            Err(error) => println!("shard {shard}: {error}"),
+        Output::Text => shards.iter().for_each(|looked| match &looked.described {
+            Ok(described) => print!("{}", text(described, looked.hibernated)),
+            Err(error) => println!("shard {}: {error}", looked.shard),
         }),
+        Output::Json if shard.is_some() => println!("{}", outcome(&shards[0])),
         Output::Json => println!("{}", Value::from_iter(shards.iter().map(outcome))),
     }
-    Ok(ExitCode::from(u8::from(shards.iter().any(|(_, described)| described.is_err()))))
+    Ok(ExitCode::from(u8::from(shards.iter().any(|looked| looked.described.is_err()))))
 }
 
-fn outcome((shard, described): &(u32, Result<ShardDescription, ClientError>)) -> Value {
-    match described {
-        Ok(described) => json(described),
-        Err(error) => json!({"shard": shard, "error": error.to_string()}),
+/// Describes shards. The request wakes a hibernating shard, whose leader then counts every follower as silent until it has
+/// answered. So a shard without any contact is described a second time.
+async fn look(client: &Client, ids: Vec<u32>) -> Vec<Looked> {
+    let mut shards = Vec::new();
+    for shard in ids {
+        shards.push(Looked { shard, described: client.describe_shard(shard).await, hibernated: false });
+    }
+    let is_doubtful = |looked: &Looked| looked.described.as_ref().is_ok_and(hears_no_follower);
+    if shards.iter().any(is_doubtful) {
+        executor::pause(stop_check::PAUSE).await;
+    }
+    for looked in shards.iter_mut().filter(|looked| is_doubtful(looked)) {
+        looked.described = client.describe_shard(looked.shard).await;
+        looked.hibernated = looked.described.is_ok() && !is_doubtful(looked);
+    }
+    shards
+}
+
+fn hears_no_follower(shard: &ShardDescription) -> bool {
+    shard.members.len() > 1 && shard.members.iter().all(|member| member.is_leader || !member.is_active)
+}
+
+fn outcome(looked: &Looked) -> Value {
+    match &looked.described {
+        Ok(described) => {
+            let mut value = json(described);
+            // Without followers, the description does not show it.
+            value["hibernating"] = (described.members.len() > 1).then_some(looked.hibernated).into();
+            value
+        }
+        Err(error) => json!({"shard": looked.shard, "error": error.to_string()}),
     }
 }
 
@@ -81,13 +112,13 @@ pub fn json(shard: &ShardDescription) -> Value {
     })
 }
 
-fn text(shard: &ShardDescription) -> String {
+fn text(shard: &ShardDescription, hibernated: bool) -> String {
     let mut out = String::new();
-    write_text(shard, &mut out).expect("a string takes everything");
+    write_text(shard, hibernated, &mut out).expect("a string takes everything");
     out
 }
 
-fn write_text(shard: &ShardDescription, out: &mut String) -> std::fmt::Result {
+fn write_text(shard: &ShardDescription, hibernated: bool, out: &mut String) -> std::fmt::Result {
     let changing = if shard.joint { "; membership change in progress" } else { "" };
     writeln!(out, "shard {}: node {} leads in term {}{changing}", shard.shard, shard.node, shard.term)?;
     writeln!(
@@ -114,10 +145,14 @@ fn write_text(shard: &ShardDescription, out: &mut String) -> std::fmt::Result {
     for member in &shard.members {
         let role = if member.is_leader { "leader" } else { role(member.role) };
         let state = if member.is_leader { "-" } else { progress(member.progress) };
-        let silent = if member.is_active || member.is_leader { "" } else { "  no recent contact" };
+        let note = match member.is_active || member.is_leader {
+            true if hibernated => "  hibernating",
+            true => "",
+            false => "  no recent contact",
+        };
         writeln!(
             out,
-            "  {:>6}  {:<11}  {role:<9} {state:<10} {:>14} {:>12}{silent}",
+            "  {:>6}  {:<11}  {role:<9} {state:<10} {:>14} {:>12}{note}",
             member.node,
             generation(member),
             member.match_index,
@@ -215,10 +250,15 @@ shard 3: node 1 leads in term 5
        3  initial      voter     replicate            2040            0
        4  00000000abc  learner   snapshot                0         2040  no recent contact
 ";
-        assert_eq!(text(&described), expected);
+        assert_eq!(text(&described, false), expected);
+        let idle = text(&described, true);
+        assert_eq!(
+            (idle.matches("  hibernating\n").count(), idle.matches("no recent contact").count()),
+            (3, 1)
+        );
         described.snapshot = None;
         described.joint = true;
-        let said = text(&described);
+        let said = text(&described, false);
         assert!(
             said.starts_with("shard 3: node 1 leads in term 5; membership change in progress\n"),
             "{said}"
