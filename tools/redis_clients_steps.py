@@ -256,6 +256,9 @@ def server(r):
     r.shape("config_get", "maxmemory", keys=("maxmemory",))
     r.same("config_get", "nosuchthing")
     r.same("config_set", "nosuchthing", "1")
+    r.same("slowlog_reset")
+    r.shape("slowlog_len")
+    r.same("slowlog_get", 0)
     r.same("function_flush")
     r.shape("wait", 0, 100)
     r.same("execute_command", "COMMAND GETKEYS", "MSET", "a", "1", "b", "2")
@@ -274,6 +277,8 @@ def connection(r):
     r.shape("client_info", keys=("id", "addr", "name", "db", "cmd"))
     r.shape("client_list")
     r.same("client_no_evict", "ON")
+    r.same("client_kill", "127.0.0.1:1")
+    r.same("client_kill_filter", 2**40)
 
 
 def users(r):

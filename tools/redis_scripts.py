@@ -38,6 +38,13 @@ def handshakes(pair, report):
         "CONFIG SET maxmemory", "CONFIG SET nosuch 1", "CONFIG GET nosuch", "CONFIG RESETSTAT", "CONFIG RESETSTAT x",
         "CLIENT REPLY BAD", "CLIENT REPLY", "CLIENT LIST BAD", "CLIENT LIST ID abc", "CLIENT ID x", "CLIENT INFO x",
         "COMMAND COUNT x", "COMMAND GETKEYS", "DEBUG", "DEBUG SLEEP 0", "DEBUG SET-ACTIVE-EXPIRE 1",
+        "SLOWLOG", "SLOWLOG HELP", "SLOWLOG NOSUCH", "SLOWLOG LEN x", "SLOWLOG GET -2", "SLOWLOG GET x", "SLOWLOG get 1 2",
+        "CONFIG GET slowlog-max-len", "CONFIG SET slowlog-max-len -1", "CONFIG SET slowlog-max-len x",
+        "CONFIG SET slowlog-log-slower-than -2", "CONFIG SET slowlog-max-len 1 slowlog-max-len 2",
+        "CONFIG SET slowlog-log-slower-than -1", "CONFIG GET slowlog-log-slower-than", "SLOWLOG RESET", "SLOWLOG LEN",
+        "SLOWLOG GET", "CONFIG SET slowlog-log-slower-than 10000", "CLIENT KILL", "CLIENT KILL x", "CLIENT KILL ID 0",
+        "CLIENT KILL ID x", "CLIENT KILL ID 999999999", "CLIENT KILL ID 1 ID", "CLIENT KILL TYPE x", "CLIENT KILL TYPE pubsub",
+        "CLIENT KILL USER nosuch", "CLIENT KILL SKIPME x", "CLIENT KILL ADDR x LADDR y", "CLIENT KILL NOSUCH 1",
         "OBJECT", "OBJECT HELP x", "QUIT"))
     pair.open()
     done += compare(pair, report, "values as RESP3 returns them", words(

@@ -63,6 +63,7 @@ pub use replica::{
 };
 pub(crate) use replica::{is_known, machine_entry};
 pub use stages::{BUCKETS, Durations, Stages};
+pub(crate) use status::ShardLoad;
 pub use status::{CoreStatus, Counters};
 
 use crate::cluster::level::Level;
@@ -166,6 +167,8 @@ pub struct Core {
     clocks: clocks::Clocks,
     counters: Counters,
     stages: Stages,
+    /// The load of the node's shards, for its status. The driver measures it.
+    load: Vec<ShardLoad>,
     effects: Vec<Effect>,
     /// Lent to replicas; empty between two calls.
     outputs: Outputs,
@@ -206,6 +209,7 @@ impl Core {
             clocks: clocks::Clocks::default(),
             counters: Counters::default(),
             stages: Stages::default(),
+            load: Vec::new(),
             effects: Vec::new(),
             outputs: Outputs::new(),
         };

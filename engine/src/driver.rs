@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use gateway::Gateway;
 use net::map::ClusterMap;
-use net::protocol::{Answer, Op, Reply};
+use net::protocol::{Answer, Op, Reply, Request};
 use net::transport::ConnectionConfig;
 use net::types::Limits;
 use raft::Nanos;
@@ -31,10 +31,13 @@ pub mod executor;
 pub mod founding;
 pub(crate) mod gateway;
 mod handshake;
+mod hot_keys;
 mod inbox;
 pub mod join;
 pub(crate) mod listeners;
+mod load;
 mod mesh;
+pub(crate) mod meter;
 mod node_state;
 mod peers;
 pub(crate) mod pending_connections;
@@ -56,9 +59,10 @@ pub use storage_threads::{Hosted, Store, StoreParams};
 pub use transfers::Transfers;
 
 use crate::access::Guard;
+use crate::cluster::placement::core_of;
 use crate::config::Config;
 use crate::convert;
-use crate::core::{Core, Effect, Event, ReadTask, Tuning};
+use crate::core::{ApplyBatch, Core, Effect, Event, ReadTask, Tuning};
 use crate::data_dir::identity::{DataDir, StoreId};
 use crate::host::space::Space;
 use crate::store::StoreStats;
@@ -69,6 +73,7 @@ use clock::Clock;
 use current_map::CurrentMap;
 use disk::Disk;
 use inbox::Inbox;
+use load::Load;
 use peers::Peers;
 
 /// All opened parts on which a core runs.
@@ -143,14 +148,15 @@ struct Driver {
     inbox: Rc<Inbox>,
     disk: Disk,
     store: Store,
-    /// Results of the entries that this turn has applied itself.
-    applied: RefCell<Vec<Event>>,
+    /// Results of the entries that this turn has applied itself, each with the time that it took.
+    applied: RefCell<Vec<(Event, Nanos)>>,
     mesh: Mesh,
     clients: Rc<Clients>,
     /// Requests from the HTTP and Redis ports.
     calls: gateway::Calls,
     /// Statistics of the storage engines of all cores, by shard.
     store_stats: RefCell<BTreeMap<u32, StoreStats>>,
+    load: RefCell<Load>,
     peers: Rc<Peers>,
     /// Reads of data that are not in memory: those that wait for the reader threads, and the number of those
     /// in progress.
@@ -192,6 +198,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
             guard,
             inbox.clone(),
             Budget::new(&mesh.node, &config),
+            mesh.node.meters.add(),
         )),
         peers: Rc::new(Peers::new(
             config.clone(),
@@ -204,6 +211,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
         )),
         calls: gateway::Calls::default(),
         store_stats: RefCell::default(),
+        load: RefCell::new(Load::new(started.elapsed())),
         mesh,
         inbox,
         config,
@@ -270,6 +278,7 @@ impl Driver {
         glommio::spawn_local(self.clone().make_room()).detach();
         glommio::spawn_local(self.clone().receive_from_store()).detach();
         glommio::spawn_local(self.clone().keep_store_stats()).detach();
+        glommio::spawn_local(self.clone().publish_load()).detach();
         if self.mesh.core == 0 {
             glommio::spawn_local(self.clone().register_own_entry()).detach();
             glommio::spawn_local(self.clone().keep_users_current()).detach();
@@ -310,6 +319,9 @@ impl Driver {
                 let reply = Reply { id: request.id, result: Err(users::unconfirmed()) };
                 self.perform(Effect::Reply { origin: *origin, reply });
             } else {
+                if let Event::Request { request, .. } = &event {
+                    self.note_request(request, &mut core);
+                }
                 core.handle(event);
             }
             handled += 1;
@@ -318,17 +330,44 @@ impl Driver {
                 break;
             }
         }
-        core.settle().for_each(|effect| self.perform(effect));
+        self.settle(&mut core);
         if !self.applied.borrow().is_empty() {
-            self.applied.borrow_mut().drain(..).for_each(|event| core.handle(event));
-            core.settle().for_each(|effect| self.perform(effect));
+            self.applied.borrow_mut().drain(..).for_each(|(event, took)| core.handle_applied(event, took));
+            self.settle(&mut core);
             // A long backlog must not keep the other tasks from running.
-            self.applied.borrow_mut().drain(..).for_each(|event| self.inbox.push(event));
+            self.applied.borrow_mut().drain(..).for_each(|(event, _)| self.inbox.push(event));
         }
         if core.wants_turn() {
             self.inbox.tick();
         }
         self.feed_readers();
+        self.clients.renew_time();
+    }
+
+    /// Carries out the effects of the events that the core has handled.
+    fn settle(self: &Rc<Self>, core: &mut Core) {
+        self.clients.renew_time();
+        core.settle().for_each(|effect| self.perform(effect));
+    }
+
+    /// Counts a request if it is for a shard of this core; the other ones are forwarded or refused. A request for the status
+    /// needs the load of all cores instead.
+    fn note_request(&self, request: &Request, core: &mut Core) {
+        let Request { shard, namespace, op, .. } = request;
+        let exists = usize_of(*shard) < core.known_map().shards.len();
+        if matches!(op, Op::Status) {
+            core.set_load(self.mesh.node.loads.shards());
+        } else if exists && core_of(*shard, self.mesh.cores()) == self.mesh.core {
+            self.load.borrow_mut().count(*shard, *namespace, op);
+        }
+    }
+
+    fn apply(&self, batches: Vec<ApplyBatch>) {
+        let begun = Instant::now();
+        if let Some(event) = self.store.apply(batches) {
+            let took = Nanos(u64::try_from(begun.elapsed().as_nanos()).unwrap_or(u64::MAX));
+            self.applied.borrow_mut().push((event, took));
+        }
     }
 
     /// Answers a read without a turn, if possible.
@@ -336,7 +375,11 @@ impl Driver {
         if !matches!(op, Op::Get { .. }) || !self.has_current_users() {
             return None;
         }
-        self.core.borrow_mut().read_now(|| self.clock.read(), shard, namespace, op)
+        let answer = self.core.borrow_mut().read_now(|| self.clock.read(), shard, namespace, op);
+        if answer.is_some() {
+            self.load.borrow_mut().count(shard, namespace, op);
+        }
+        answer
     }
 
     /// Passes reads to the reader threads in batches. Their number is limited, because the answers are held
@@ -370,7 +413,7 @@ impl Driver {
             Effect::WriteWal(batch) => self.disk.write(batch),
             Effect::Segment(task) => self.disk.segment(task),
             Effect::ReadWal { replica, fetch, plan } => self.disk.read(replica, fetch, plan),
-            Effect::Apply(batches) => self.applied.borrow_mut().extend(self.store.apply(batches)),
+            Effect::Apply(batches) => self.apply(batches),
             Effect::Digest { replica, task } => self.store.digest(replica, task),
             Effect::Read(task) => self.reads.borrow_mut().push_back(task),
             Effect::QueryDurable { replica, engine, flush } => {

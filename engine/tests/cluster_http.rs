@@ -63,6 +63,7 @@ fn every_route_matches_the_openapi_document() {
     let deleted = checked.request(&mut http, "DELETE", "/delete?key=key+3", &[], b"").json();
     assert_eq!(deleted, json!({ "deleted": false }));
     expect(&checked.request(&mut http, "GET", "/v1/cluster", &[], b""), 200, "\"cluster\":\"tested\"");
+    expect(&checked.request(&mut http, "GET", "/v1/hot-keys", &[], b""), 200, "\"hidden\":0");
     expect(&checked.request(&mut http, "GET", "/health", &[], b""), 200, "\"node\":2");
     expect(&checked.request(&mut http, "GET", "/status", &[], b""), 200, "\"cores\"");
     expect(&checked.request(&mut http, "GET", "/", &[], b""), 200, "<!doctype html>");

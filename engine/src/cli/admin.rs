@@ -35,7 +35,7 @@ const PATIENCE_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Subcommand)]
 pub enum Admin {
-    /// Show the nodes, the placement of the shards, and the moves in progress.
+    /// Show the nodes, the placement, size and load of the shards, and the moves in progress.
     Map {
         /// Show the map of this earlier epoch.
         #[arg(long)]

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use raft::Nanos;
 
-use super::{Applied, ApplyBatch, Core, Effect, Engine};
+use super::{Applied, ApplyBatch, Core, Effect, Engine, Event};
 
 /// The state of the apply lane.
 #[derive(Debug, Default)]
@@ -17,6 +17,8 @@ pub(super) struct Lane {
     pub queued_bytes: u64,
     /// Start time of each task in flight, oldest first: tasks complete in order.
     begun: VecDeque<Nanos>,
+    /// The duration of the task that is being completed, if the driver has measured it.
+    took: Option<Nanos>,
     /// The shard at which the next task starts to collect entries, so that no replica starves.
     next_shard: u32,
 }
@@ -66,10 +68,18 @@ impl Core {
         batches
     }
 
+    /// Handles the completion of a task that the driver has run itself. The core's time stands still during a turn, so
+    /// the core cannot measure such a task.
+    pub(crate) fn handle_applied(&mut self, event: Event, took: Nanos) {
+        self.lane.took = Some(took);
+        self.handle(event);
+    }
+
     /// Handles the completion of a task.
     pub(super) fn on_applied(&mut self, done: Vec<Applied>) {
         let begun = self.lane.begun.pop_front().expect("a task was in progress");
-        self.stages.apply.record(begun, self.now);
+        let ended = self.lane.took.take().map_or(self.now, |took| begun.saturating_add(took));
+        self.stages.apply.record(begun, ended);
         let clock = self.clock();
         for mut applied in done {
             self.lane.queued_bytes -= applied.bytes;

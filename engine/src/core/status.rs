@@ -78,6 +78,22 @@ pub struct Counters {
     pub digest_differences: u64,
 }
 
+/// The data and the requests of a replica.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct ShardLoad {
+    pub shard: u32,
+    pub keys: u64,
+    pub bytes: u64,
+    /// Counts since the start of the process.
+    #[serde(skip)]
+    pub reads: u64,
+    #[serde(skip)]
+    pub writes: u64,
+    /// Rates of the last few seconds.
+    pub reads_per_s: f64,
+    pub writes_per_s: f64,
+}
+
 /// The other cores of this node.
 #[derive(Default)]
 pub(super) struct Siblings {
@@ -104,6 +120,7 @@ struct NodeStatus {
     level: Level,
     level_supported: Level,
     cores: Vec<CoreStatus>,
+    load: Vec<ShardLoad>,
 }
 
 impl Core {
@@ -143,6 +160,11 @@ impl Core {
         cores
     }
 
+    /// Sets the load that the status of the node reports.
+    pub(crate) fn set_load(&mut self, load: Vec<ShardLoad>) {
+        self.load = load;
+    }
+
     /// Returns the status of the node.
     pub fn status_json(&self) -> Bytes {
         let cores = self.statuses();
@@ -153,6 +175,7 @@ impl Core {
             level: self.map.level,
             level_supported: self.config.level,
             cores,
+            load: self.load.clone(),
         };
         Bytes::from(serde_json::to_vec(&status).expect("plain numbers and names serialize"))
     }

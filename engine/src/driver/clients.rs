@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use net::frame::{Frame, FrameError, FrameKind};
 use net::map::ClusterMap;
@@ -20,10 +20,12 @@ use net::protocol::{
 };
 use net::transport::connection::ReadError;
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff};
-use net::types::Limits;
+use net::types::{Limits, RequestId};
 
+use super::Protocol;
 use super::client_memory::{Account, Budget, SCARCE_BYTES_MAX};
 use super::inbox::Inbox;
+use super::meter::{Meter, Operation, Reason, micros};
 use crate::access::{Caller, Guard};
 use crate::core::{ConnectionId, Event, Origin};
 
@@ -39,6 +41,11 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// pool of idle connections would keep the buffers of its last burst.
 const SHRINK_PAUSE: Duration = Duration::from_secs(1);
 const SHRUNK_BYTES_MAX: usize = 32 << 10;
+/// Number of unanswered requests for which an idle connection keeps memory.
+const SHRUNK_REQUESTS: usize = 16;
+/// One in so many reads that are answered without a turn is timed, and stands for the following ones. Such a read takes so
+/// little time that two more readings of the clock would show.
+const TIMED_READS: u32 = 16;
 
 /// Answers a request without a turn of the core, if possible.
 type ReadNow<'a> = &'a dyn Fn(&Request) -> Option<Answer>;
@@ -48,6 +55,8 @@ pub(super) struct Clients {
     pub core: u32,
     /// The users of the node.
     pub guard: Arc<Guard>,
+    /// Latency and errors of this core's requests, on all ports.
+    pub meter: Arc<Meter>,
     connection: ConnectionConfig,
     limits: Limits,
     inbox: Rc<Inbox>,
@@ -59,12 +68,18 @@ pub(super) struct Clients {
     is_draining: Cell<bool>,
     /// True while the task that shrinks buffers is running.
     is_shrinking: Cell<bool>,
+    /// The time, if it was read since [`Clients::renew_time`].
+    now: Cell<Option<Instant>>,
+    /// The duration of the last timed read in microseconds, and the number of further reads that it stands for.
+    timed_read: Cell<(u64, u32)>,
 }
 
 struct Client {
     sender: FrameSender,
     caller: RefCell<Caller>,
     unanswered: Cell<usize>,
+    /// The operation and the arrival of each unanswered request.
+    arrivals: RefCell<HashMap<RequestId, (Operation, Instant)>>,
     memory: Rc<Account>,
 }
 
@@ -97,10 +112,12 @@ impl Clients {
         guard: Arc<Guard>,
         inbox: Rc<Inbox>,
         budget: Budget,
+        meter: Arc<Meter>,
     ) -> Clients {
         Clients {
             core,
             guard,
+            meter,
             connection,
             limits,
             inbox,
@@ -110,7 +127,21 @@ impl Clients {
             next_id: Cell::new(1),
             is_draining: Cell::new(false),
             is_shrinking: Cell::new(false),
+            now: Cell::new(None),
+            timed_read: Cell::new((0, 0)),
         }
+    }
+
+    /// Lets the next request or reply read the clock. Call this before the replies of a turn, and at its end: all requests
+    /// between two turns share one reading, and so do the replies of a turn.
+    pub fn renew_time(&self) {
+        self.now.set(None);
+    }
+
+    fn now(&self) -> Instant {
+        let now = self.now.get().unwrap_or_else(Instant::now);
+        self.now.set(Some(now));
+        now
     }
 
     /// Stops reading requests, and closes the connections without unanswered ones. Returns the number of the
@@ -138,19 +169,28 @@ impl Clients {
             &reply.result,
             Ok(Answer::Value { .. } | Answer::Scan { .. } | Answer::Status(_) | Answer::ClusterMap(_))
         );
+        let mut failed = reply.result.as_ref().err().and_then(Reason::of);
         if large && client.sender.is_full() {
             // The client requests more than it reads. The queue for it must stay bounded.
-            self.send(client, &Reply { id: reply.id, result: Err(Refusal::Busy { retry_after_ms: 20 }) });
-            return;
-        }
-        if is_long_program(&reply.result) && client.sender.is_full() {
+            reply.result = Err(Refusal::Busy { retry_after_ms: 20 });
+            failed = Some(Reason::Invalid);
+        } else if is_long_program(&reply.result) && client.sender.is_full() {
             // The same applies here, but the program may have written. "Outcome unknown" is the correct
             // answer.
-            self.send(client, &Reply { id: reply.id, result: Err(Refusal::Timeout) });
-            return;
+            reply.result = Err(Refusal::Timeout);
+            failed = Some(Reason::Invalid);
+        }
+        if let Some((operation, arrived)) = client.arrivals.borrow_mut().remove(&reply.id) {
+            self.meter.record(Protocol::Binary, operation, micros(self.now() - arrived), failed);
         }
         client.hide_users(&mut reply);
         self.send(client, &reply);
+    }
+
+    /// Refuses a request that does not reach the core.
+    fn refuse(&self, client: &Client, id: RequestId, operation: Operation, refusal: Refusal) {
+        self.meter.record(Protocol::Binary, operation, 0, Reason::of(&refusal));
+        self.send(client, &Reply { id, result: Err(refusal) });
     }
 
     fn send(&self, client: &Client, reply: &Reply) {
@@ -194,8 +234,8 @@ impl Clients {
         if !matches!(greeted, Ok(Ok(()))) {
             return;
         }
-        let client =
-            Rc::new(Client { sender, caller: RefCell::new(caller), unanswered: Cell::new(0), memory });
+        let (caller, arrivals) = (RefCell::new(caller), RefCell::default());
+        let client = Rc::new(Client { sender, caller, unanswered: Cell::new(0), arrivals, memory });
         self.open.borrow_mut().insert(id, client.clone());
         if !self.is_shrinking.replace(true) {
             glommio::spawn_local(self.clone().shrink_buffers()).detach();
@@ -231,6 +271,8 @@ impl Clients {
             let open = self.open.borrow();
             let large = open.values().filter(|client| client.memory.bytes() > SHRUNK_BYTES_MAX);
             large.for_each(|client| client.sender.shrink());
+            let idle = open.values().filter(|client| client.unanswered.get() == 0);
+            idle.for_each(|client| client.arrivals.borrow_mut().shrink_to(SHRUNK_REQUESTS));
         }
         self.is_shrinking.set(false);
     }
@@ -272,8 +314,7 @@ impl Clients {
                 Ok(None) => return self.drain(client).await,
                 // The frame was complete, so its sender may wait for an answer.
                 Err(ReadError::Frame(error @ FrameError::UnknownKind { id, .. })) => {
-                    let refusal = Refusal::Invalid { why: error.to_string() };
-                    self.send(client, &Reply { id, result: Err(refusal) });
+                    self.refuse(client, id, Operation::Other, Refusal::Invalid { why: error.to_string() });
                 }
                 Err(ReadError::Io(_)) => return Ok(()),
                 Err(error) => return Err(report(ErrorCode::BadFrame, error.to_string())),
@@ -300,25 +341,33 @@ impl Clients {
             let why = format!("expected a request, got a {:?} frame", frame.kind);
             return Err(report(ErrorCode::BadMessage, why));
         }
-        let request =
-            decode_request(frame, &self.limits).map_err(|error| error.refusal()).and_then(|request| {
-                let checked =
-                    client.caller.borrow_mut().check_op(&request.op, request.shard, request.namespace);
-                checked.map(|()| request).map_err(|denial| Refusal::Denied { why: denial.to_string() })
-            });
-        match request {
-            Ok(request) => match read_now(&request) {
-                Some(answer) => self.send(client, &Reply { id: request.id, result: Ok(answer) }),
-                None => {
-                    client.unanswered.set(client.unanswered.get() + 1);
-                    self.inbox.push(Event::Request { origin, request });
-                }
-            },
+        match decode_request(frame, &self.limits) {
+            Ok(request) => self.on_request(origin, client, request, read_now),
             // The frame was complete and its checksum correct, so the stream is intact. Only this request is
             // refused, by its id.
-            Err(refusal) => self.send(client, &Reply { id: frame.id, result: Err(refusal) }),
+            Err(error) => self.refuse(client, frame.id, Operation::Other, error.refusal()),
         }
         Ok(())
+    }
+
+    fn on_request(&self, origin: Origin, client: &Client, request: Request, read_now: ReadNow<'_>) {
+        let operation = Operation::of(&request.op);
+        let checked = client.caller.borrow_mut().check_op(&request.op, request.shard, request.namespace);
+        if let Err(denial) = checked {
+            return self.refuse(client, request.id, operation, Refusal::Denied { why: denial.to_string() });
+        }
+        let (last_us, untimed) = self.timed_read.get();
+        let begun = (untimed == 0 && operation == Operation::Get).then(Instant::now);
+        if let Some(answer) = read_now(&request) {
+            self.send(client, &Reply { id: request.id, result: Ok(answer) });
+            let (us, count) =
+                begun.map_or((last_us, untimed), |begun| (micros(begun.elapsed()), TIMED_READS));
+            self.timed_read.set((us, count.saturating_sub(1)));
+            return self.meter.record(Protocol::Binary, operation, us, None);
+        }
+        client.unanswered.set(client.unanswered.get() + 1);
+        client.arrivals.borrow_mut().insert(request.id, (operation, self.now()));
+        self.inbox.push(Event::Request { origin, request });
     }
 }
 

@@ -1,6 +1,7 @@
 //! The first start of a node: it asks the other nodes for their identities, and answers the same question,
 //! until it is decided whether this node founds the cluster ([`crate::data_dir::founding`]). This runs on an executor
-//! of its own, with the peer port. Other connections to that port are refused, and try again later.
+//! of its own, with the peer port. Other connections to that port are refused, and try again later. If the wait
+//! takes long, clients of the binary port are told why.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,9 +16,10 @@ use net::protocol::ErrorCode;
 use net::transport::{Connection, ConnectionConfig, Listener};
 use net::version::Level;
 
+use super::authenticate::read_hello;
 use super::clients::report;
 use super::pending_connections::{PendingConnections, Refusals};
-use super::{Progress, executor, handshake, listeners};
+use super::{Listeners, Progress, executor, handshake, listeners};
 use crate::cluster::level;
 use crate::config::Config;
 use crate::convert;
@@ -46,18 +48,28 @@ pub fn run(
     listeners: Vec<TcpListener>,
     progress: Progress,
 ) -> io::Result<Decision> {
+    run_on(config, dir_status, Listeners { binary: Vec::new(), peer: listeners, progress })
+}
+
+/// Like [`run`], and tells the clients of the binary port what the node waits for.
+pub(crate) fn run_on(
+    config: Arc<Config>,
+    dir_status: DirStatus,
+    listeners: Listeners,
+) -> io::Result<Decision> {
     executor::run_client(move || async move {
         let inquiry =
             Rc::new(Inquiry { config, dir_status, answers: RefCell::default(), silence: RefCell::default() });
-        inquiry.work(listeners, &progress).await
+        inquiry.work(listeners).await
     })
 }
 
 impl Inquiry {
-    async fn work(self: Rc<Self>, listeners: Vec<TcpListener>, progress: &Progress) -> Decision {
+    async fn work(self: Rc<Self>, listeners: Listeners) -> Decision {
+        let Listeners { mut binary, peer, progress } = listeners;
         let others: BTreeSet<u64> = self.others().map(|(node, _)| node).collect();
         // All these tasks end with the executor.
-        for listener in listeners {
+        for listener in peer {
             glommio::spawn_local(self.clone().answer(listener)).detach();
         }
         for (node, address) in self.others() {
@@ -73,6 +85,10 @@ impl Inquiry {
             ));
             if logged_at.elapsed() >= LOG_PAUSE {
                 logged_at = Instant::now();
+                // Until now, clients have waited in the kernel's queue: most starts are quick, and then serve them.
+                for listener in std::mem::take(&mut binary) {
+                    glommio::spawn_local(self.clone().refuse_clients(listener, progress.clone())).detach();
+                }
                 let silence = self.silence.borrow();
                 let why: Vec<String> = (missing.iter())
                     .map(|node| {
@@ -123,6 +139,28 @@ impl Inquiry {
         let (_, _, reply) =
             handshake::dial(&self.config, &hello, node, address, ConnectionConfig::default()).await?;
         Ok(reply)
+    }
+
+    /// Tells clients why the node does not serve yet. They try again, or ask another node.
+    async fn refuse_clients(self: Rc<Self>, listener: TcpListener, progress: Progress) {
+        let listener = Listener::from_std(listener).expect("a bound listener has an address");
+        let pending = Rc::new(PendingConnections::new(listeners::PENDING_MAX));
+        loop {
+            let accepted = listeners::accept(&listener, &self.config, listeners::CLIENT_HELLO_BYTES_MAX);
+            let Some(mut connection) = accepted.await else { continue };
+            let (config, progress, pending) = (self.config.clone(), progress.clone(), pending.clone());
+            let answer = async move {
+                let refusal = match read_hello(&mut connection, &config.security.credentials).await {
+                    Ok(None) => return,
+                    Ok(Some(_)) => {
+                        report(ErrorCode::ShuttingDown, format!("the node is starting: {}", progress.get()))
+                    }
+                    Err(refusal) => refusal,
+                };
+                listeners::refuse(connection, &refusal).await;
+            };
+            glommio::spawn_local(async move { pending.hear(answer).await }).detach();
+        }
     }
 
     /// Answers the other nodes.

@@ -28,6 +28,7 @@ use thiserror::Error;
 
 mod forward;
 
+use super::meter::Meter;
 use super::{Driver, Mesh, NodeState};
 use crate::access::Guard;
 use crate::config::Config;
@@ -143,6 +144,11 @@ impl Gateway {
     /// Returns the users of the node.
     pub fn guard(&self) -> &Arc<Guard> {
         &self.driver.clients.guard
+    }
+
+    /// Returns this core's counters of latency and errors.
+    pub fn meter(&self) -> &Meter {
+        &self.driver.clients.meter
     }
 
     /// Returns the number of this core.
@@ -278,7 +284,9 @@ impl Gateway {
 
     /// Returns the status of the node, as in the binary protocol.
     pub fn status_json(&self) -> Bytes {
-        self.driver.core.borrow().status_json()
+        let mut core = self.driver.core.borrow_mut();
+        core.set_load(self.node_state().loads.shards());
+        core.status_json()
     }
 
     /// Starts a request for a shard; the future only waits for the answer. Writes have no session of their

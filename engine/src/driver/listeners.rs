@@ -25,7 +25,7 @@ use crate::config::Config;
 /// Size limit of the first frame: a connection without a hello is not identified, and must not use much
 /// memory.
 pub(super) const PEER_HELLO_BYTES_MAX: u32 = 256 << 10;
-const CLIENT_HELLO_BYTES_MAX: u32 = 16 << 10;
+pub(super) const CLIENT_HELLO_BYTES_MAX: u32 = 16 << 10;
 /// Number of connections at the peer port that may wait for their hello.
 pub(super) const PENDING_MAX: usize = 256;
 /// Number of characters from an unknown sender that are logged.

@@ -6,6 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use super::anonymous::Anonymous;
 use super::client_memory::ClientMemory;
+use super::load::Loads;
+use super::meter::{Meter, PerCore};
 use crate::host::descriptors::Share;
 
 /// State shared by all threads of a node.
@@ -21,6 +23,10 @@ pub struct NodeState {
     pub(crate) anonymous: Anonymous,
     /// The memory of all client connections.
     pub(crate) client_memory: Arc<ClientMemory>,
+    /// Latency and errors of client requests.
+    pub(crate) meters: PerCore<Meter>,
+    /// The load of the shards, and the busiest keys.
+    pub(crate) loads: Loads,
 }
 
 impl NodeState {

@@ -1,15 +1,56 @@
 //! Statistics of the storage engines, for metrics: each core reads those of its own engines and sends them to the others.
 
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::time::Duration;
 
 use super::{Driver, MeshMessage};
 use crate::cluster::placement;
 use crate::core::Engine;
-use crate::store::StoreStats;
+use crate::machine::command::DATA_RANGE;
+use crate::store::{StorageEngine, StoreStats};
+use crate::width::u64_of;
 
 /// Interval at which the statistics of the storage engines are read.
 const LOOK: Duration = Duration::from_secs(5);
+/// Number of keys that a core may count at each look, shared evenly by its shards. The estimate of an engine includes
+/// sessions and overwritten values, which is most misleading in a small shard.
+const COUNTED_KEYS_MAX: u64 = 20_000;
+/// Bytes that a shard may have for each key of its share. Counting also reads short values and removed keys.
+const COUNTED_BYTES_PER_KEY: u64 = 256;
+
+/// The data of a replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Size {
+    pub keys: u64,
+    pub bytes: u64,
+    /// The applied index at which the keys were counted; `None` if their number is an estimate.
+    counted_at: Option<u64>,
+}
+
+impl Size {
+    /// Returns the size of an engine. Counts its keys if there are at most `keys_max`, and they may have changed since
+    /// `earlier`. May block.
+    fn of(engine: &dyn StorageEngine, stats: &StoreStats, keys_max: u64, earlier: Option<&Size>) -> Size {
+        let with_keys = stats.memtable_bytes + stats.table_bytes;
+        let bytes = with_keys + stats.blob_bytes.saturating_sub(stats.blob_garbage_bytes);
+        let estimate = Size { keys: stats.keys_estimate, bytes, counted_at: None };
+        if stats.keys_estimate > keys_max || with_keys > keys_max * COUNTED_BYTES_PER_KEY {
+            return estimate;
+        }
+        let counted_at = engine.applied().ok().map(|applied| applied.index);
+        if let Some(earlier) = earlier.filter(|it| it.counted_at.is_some() && it.counted_at == counted_at) {
+            return Size { bytes, ..*earlier };
+        }
+        let mut keys = 0;
+        let counted = engine.visit_keys(&DATA_RANGE.0, &DATA_RANGE.1, &mut |_, _| {
+            keys += 1;
+            ControlFlow::Continue(())
+        });
+        counted.map_or(estimate, |()| Size { keys, bytes, counted_at })
+    }
+}
 
 impl Driver {
     /// Reads the statistics of this core's storage engines at intervals, and sends them to the other cores:
@@ -17,12 +58,20 @@ impl Driver {
     pub(super) async fn keep_store_stats(self: Rc<Self>) {
         loop {
             let engines: Vec<(u32, Engine)> = self.core.borrow().engines();
+            let earlier = self.load.borrow().sizes.clone();
             // This may wait for the engine's lock, so it must not run on the executor.
             let figures = glommio::executor().spawn_blocking(move || {
-                let figure = |(shard, engine): (u32, Engine)| Some((shard, engine.0.stats().ok()?));
-                engines.into_iter().filter_map(figure).collect::<Vec<_>>()
+                let keys_max = COUNTED_KEYS_MAX / u64_of(engines.len().max(1));
+                let (mut figures, mut sizes) = (Vec::new(), BTreeMap::new());
+                for (shard, engine) in engines {
+                    let Ok(stats) = engine.0.stats() else { continue };
+                    figures.push((shard, stats));
+                    sizes.insert(shard, Size::of(&*engine.0, &stats, keys_max, earlier.get(&shard)));
+                }
+                (figures, sizes)
             });
-            let figures = figures.await;
+            let (figures, sizes) = figures.await;
+            self.load.borrow_mut().sizes = sizes;
             self.mesh.broadcast(|| MeshMessage::Stores(self.mesh.core, figures.clone()));
             self.on_store_stats(self.mesh.core, figures);
             glommio::timer::sleep(LOOK).await;

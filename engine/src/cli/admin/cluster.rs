@@ -4,6 +4,7 @@
 //! A change is in the cluster map when the response arrives. The shards then move without this command.
 
 mod account;
+mod load;
 mod watch;
 
 use std::path::Path;
@@ -35,9 +36,14 @@ pub async fn show(epoch: Option<u64>, Access { cluster, output }: Access) -> Res
     let client = cluster.connect().await?;
     match client.cluster(ClusterOp::Map { epoch }).await {
         Ok(account) => {
+            let loads = if epoch.is_none() { load::ask(&client, &account).await } else { load::Loads::new() };
             match output {
-                Output::Text => print!("{}", account::text(&account, epoch.is_none())),
-                Output::Json => println!("{}", account::json(&account)),
+                Output::Text => print!("{}", account::text(&account, epoch.is_none(), &loads)),
+                Output::Json => {
+                    let mut json = account::json(&account);
+                    json["load"] = serde_json::to_value(loads.values().collect::<Vec<_>>())?;
+                    println!("{json}");
+                }
             }
             Ok(ExitCode::SUCCESS)
         }
@@ -73,6 +79,9 @@ pub async fn run(op: ClusterOp, change: Change) -> Result<ExitCode> {
         Ok(account) => account,
         Err(error) => return refused(META_SHARD, &error, CHECK),
     };
+    if let ClusterOp::Leave { node, stay: false, dry_run: false } = op {
+        crate::cli::profiles::forget(&change.access.cluster, &client.cluster_map(), node);
+    }
     if patience.is_none() || output == Output::Text {
         report(&op, &account, change.dry_run, output);
     }

@@ -1,11 +1,12 @@
-//! The statistics of a node as Prometheus text, format 0.0.4.
+//! The statistics of a node as Prometheus text, format 0.0.4. A test generates the list in `docs/metrics.md` from it.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::time::Duration;
 
 use super::requests::Requests;
-use crate::core::{CoreStatus, Durations, ShardStatus, Stages};
+use crate::core::{CoreStatus, Durations, ShardLoad, ShardStatus, Stages};
+use crate::driver::meter::Totals;
 use crate::store::StoreStats;
 use crate::width::u64_of;
 
@@ -154,6 +155,11 @@ const STORE_GAUGES: &[Metric<StoreStats>] = &[
     }),
 ];
 
+const LOAD_GAUGES: &[Metric<ShardLoad>] = &[
+    ("shard_keys", "Keys of this replica: counted in a small shard, otherwise estimated.", |load| load.keys),
+    ("shard_bytes", "Approximate bytes of this replica in the storage engine.", |load| load.bytes),
+];
+
 fn render_access(text: &mut Text, facts: &NodeFacts) {
     text.family("logins_failed_total", "counter", "Failed logins and TLS handshakes, on all ports.");
     text.sample("logins_failed_total", "", facts.refusals.0);
@@ -230,6 +236,40 @@ pub fn render(
     text.0
 }
 
+/// Returns the rest of the document: the requests of clients, and the load of the shards.
+pub(super) fn render_clients(totals: &[Totals], loads: &[ShardLoad]) -> String {
+    let mut text = Text::default();
+    let labels_of = |it: &Totals| format!("protocol=\"{}\",operation=\"{}\"", it.protocol, it.operation);
+    text.family("request_seconds", "histogram", "Time from the arrival of a client request to its reply.");
+    for it in totals {
+        histogram(&mut text, "request_seconds", &labels_of(it), &it.durations);
+    }
+    text.family("request_errors_total", "counter", "Client requests that were answered with an error.");
+    for it in totals {
+        let labels = labels_of(it);
+        for (reason, count) in it.errors {
+            text.sample("request_errors_total", format_args!("{labels},reason=\"{reason}\""), count);
+        }
+    }
+    text.family("shard_requests_total", "counter", "Reads and writes of clients that reached this replica.");
+    for load in loads {
+        for (kind, count) in [("read", load.reads), ("write", load.writes)] {
+            text.sample(
+                "shard_requests_total",
+                format_args!("shard=\"{}\",kind=\"{kind}\"", load.shard),
+                count,
+            );
+        }
+    }
+    for (name, help, value) in LOAD_GAUGES {
+        text.family(name, "gauge", help);
+        for load in loads {
+            text.sample(name, format_args!("shard=\"{}\"", load.shard), value(load));
+        }
+    }
+    text.0
+}
+
 fn clock_skew(text: &mut Text, cores: &[CoreStatus]) {
     let help = "Absolute difference between the node's wall clock and the median of all nodes.";
     text.family("clock_skew_seconds", "gauge", help);
@@ -297,3 +337,6 @@ impl Text {
         written.expect("writing to a string");
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -2,7 +2,9 @@
 // from another node can never run as a script.
 "use strict";
 const SLOTS = 16384, SAMPLES = 120, PAUSE_MS = 1000, PATIENCE_MS = 2500;
-const LAG_ENTRIES = 500, LAG_LOOKS = 3, SLOW_SECONDS = 0.1, CHANGES_MAX = 4096;
+const LAG_ENTRIES = 500, LAG_LOOKS = 3, SLOW_SECONDS = 0.1, CHANGES_MAX = 4096, HOT_KEYS = 10;
+const READS = ["get", "read"], WRITES = ["set", "delete", "write"];
+const FAULTS = ["busy", "unavailable", "timeout", "disk_full", "internal"]; // the errors that no client has caused
 const $ = id => document.getElementById(id);
 const escape = text => String(text).replace(/[&<>"']/g, c => `&#${c.charCodeAt(0)};`);
 const color = node => `var(--n${(node - 1) % 9 + 1})`;
@@ -23,6 +25,7 @@ function bytes(value) {
 }
 function time(seconds) {
   if (seconds == null) return "–";
+  if (seconds > 0 && seconds <= 1e-6) return "≤ 1 µs"; // the first bucket
   if (seconds >= 1) return seconds.toFixed(2) + " s";
   return seconds >= 0.001 ? (seconds * 1e3).toFixed(seconds >= 0.01 ? 0 : 1) + " ms" : Math.round(seconds * 1e6) + " µs";
 }
@@ -67,7 +70,13 @@ async function look(info) {
   if (!own && !info.http) { known.error = "it has no HTTP port"; known.closed = true; return; }
   const base = own ? "" : `${location.protocol}//${info.http}`;
   try {
-    const [status, metrics] = await Promise.all([ask(base, "/status").then(a => a.text()).then(parse), ask(base, "/metrics").then(a => a.text())]);
+    const [status, metrics, hot] = await Promise.all([
+      ask(base, "/status").then(a => a.text()).then(parse),
+      ask(base, "/metrics").then(a => a.text()),
+      // Keys keep all their characters, and are escaped when they are drawn. Earlier releases lack this route.
+      ask(base, "/v1/hot-keys").then(a => a.json()).catch(() => null),
+    ]);
+    known.hot = hot;
     known.status = status;
     known.metrics = samples(metrics);
     known.error = null;
@@ -75,10 +84,13 @@ async function look(info) {
     known.error = error.message || "no answer";
     known.status = null;
     known.metrics = null;
+    known.hot = null;
   }
 }
 
 const total = (node, name) => (node.metrics || []).filter(s => s.name === name).reduce((sum, s) => sum + s.value, 0);
+const number = value => Number(value) || 0;
+const items = value => Array.isArray(value) ? value.filter(Boolean) : [];
 const replicas = node => node.status ? node.status.cores.flatMap(core => core.shards) : [];
 
 // Returns shard -> {leader, replicas: [{node, replica}]}. If several nodes claim to lead, the newest term wins.
@@ -111,7 +123,7 @@ const isLagging = (shard, node) => (lagging.get(`${shard}/${node}`) || 0) >= LAG
 
 function list(ids) { return ids.length > 8 ? ids.slice(0, 8).join(", ") + " …" : ids.join(", "); }
 
-function alerts(view) {
+function alerts(view, sample) {
   const found = [];
   for (const node of nodes.values()) {
     if (node.closed) { found.push(["warn", `Node ${node.id} cannot be monitored: ${node.error}`]); continue; }
@@ -127,6 +139,8 @@ function alerts(view) {
     const late = [...view.values()].filter(entry => isLagging(entry.shard.id, node.id)).map(entry => entry.shard.id);
     if (late.length) found.push(["warn", `Replicas on node ${node.id} lag: shard ${list(late)}`]);
   }
+  const faults = [...sample.errors.values()].filter(error => error.rateOnKeys > 0 && FAULTS.includes(error.reason));
+  if (faults.length) found.push(["warn", `Requests fail: ${faults.map(error => `${short(error.rateOnKeys)}/s ${error.reason} (${error.protocol})`).join(", ")}`]);
   const headless = [...view.values()].filter(entry => entry.leader == null).map(entry => entry.shard.id);
   if (headless.length) found.push(["bad", `No leader for shard ${list(headless)}`]);
   return found;
@@ -176,16 +190,69 @@ function drawRing(view) {
 }
 
 function drawNodes(view) {
-  const head = `<tr><th>node</th><th>state</th><th>HTTP</th><th class="r">leads</th><th class="r">requests/s</th><th class="r">connections</th><th class="r">memory</th><th class="r">log</th><th class="r">tables</th><th class="r">in flight</th></tr>`;
+  const head = `<tr><th>node</th><th>state</th><th>HTTP</th><th class="r">leads</th><th class="r">requests/s</th><th class="r">connections</th><th class="r">memory</th><th class="r">log</th><th class="r">tables</th><th class="r">in flight</th><th class="r">free disk</th></tr>`;
   $("nodes").innerHTML = head + [...nodes.values()].sort((a, b) => a.id - b.id).map(node => {
-    const led = [...view.values()].filter(entry => entry.leader === node.id).length;
+    const led = [...view.values()].filter(entry => entry.shard.slots && entry.leader === node.id).length;
     const up = !node.error;
-    const cells = up ? [led, short(node.rate || 0), total(node, "connections"), bytes(total(node, "resident_bytes")), bytes(total(node, "wal_disk_bytes")), bytes(total(node, "store_table_bytes") + total(node, "store_blob_bytes")), bytes(total(node, "inflight_bytes"))] : Array(7).fill("–");
+    const cells = up ? [led, short(node.rate || 0), total(node, "connections"), bytes(total(node, "resident_bytes")), bytes(total(node, "wal_disk_bytes")), bytes(total(node, "store_table_bytes") + total(node, "store_blob_bytes")), bytes(total(node, "inflight_bytes")), freeDisk(node)] : Array(8).fill("–");
     return `<tr><td><span class="key" style="background:${color(node.id)}"></span>${node.id}</td><td class="${up ? "good" : "bad"}">${up ? "up" : node.closed ? "unknown" : "down"}</td><td>${escape(node.info.http || "–")}</td>${cells.map(cell => `<td class="r">${cell}</td>`).join("")}</tr>`;
   }).join("");
 }
 
+// The data and the log may be on two file systems; the fuller one counts.
+function freeDisk(node) {
+  const free = (node.metrics || []).filter(s => s.name === "disk_free_bytes").map(s => s.value);
+  return free.length ? bytes(Math.min(...free)) : "–";
+}
+
+// Returns shard -> {keys, bytes, rate, hasLeader}: the size on the leader or else on any replica, and the requests of all
+// replicas. Without those of the leader, a busy shard would look idle.
+function shardLoads(view) {
+  const loads = new Map();
+  for (const node of nodes.values()) for (const replica of items(node.status?.load)) {
+    const known = loads.get(replica.shard);
+    const leads = view.get(replica.shard)?.leader === node.id, size = known && !leads ? known : replica;
+    loads.set(replica.shard, { hasLeader: leads || known?.hasLeader, keys: number(size.keys), bytes: number(size.bytes), rate: (known?.rate || 0) + number(replica.reads_per_s) + number(replica.writes_per_s) });
+  }
+  return loads;
+}
+
+// Draws a table of texts. The columns from `numbers` on are aligned to the right.
+function drawTable(id, head, numbers, rows, otherwise) {
+  const line = (tag, cells) => `<tr>${cells.map((cell, place) => `<${tag} class="${place >= numbers ? "r" : "text"}">${escape(cell)}</${tag}>`).join("")}</tr>`;
+  $(id).innerHTML = rows.length ? line("th", head) + rows.map(cells => line("td", cells)).join("") : `<tr><td class="soft">${escape(otherwise)}</td></tr>`;
+}
+
+function drawClients(sample) {
+  const failed = [...sample.errors.values()].filter(error => error.reason !== "redirected").reduce((sum, error) => sum + error.rate, 0);
+  $("clientnow").innerHTML = [[time(sample.clients.reads.p99), "reads, p99"], [time(sample.clients.writes.p99), "writes, p99"], [short(failed), "errors/s"]]
+    .map(([value, name]) => `<div><b>${value}</b><span>${name}</span></div>`).join("");
+  plot("clientlats", "clientkeys", ["reads", "writes"].flatMap((kind, place) => [
+    { name: `${kind} p99`, color: `var(--n${place + 1})`, of: s => s.clients[kind].p99 },
+    { name: `${kind} p50`, color: `var(--n${place + 1})`, dash: true, of: s => s.clients[kind].p50 },
+  ]), time);
+  const sorted = map => [...map.keys()].sort().map(key => map.get(key));
+  drawTable("clients", ["protocol", "operation", "requests/s", "p50", "p99", "errors/s"], 2,
+    sorted(sample.operations).map(it => [it.protocol, it.operation, short(it.rate), time(quantile(it.buckets, .5)), time(quantile(it.buckets, .99)), short(it.failed)]), "no requests yet");
+  drawTable("errors", ["protocol", "reason", "per second", "since start"], 2,
+    sorted(sample.errors).filter(it => it.count > 0).map(it => [it.protocol, it.reason, short(it.rate), short(it.count)]), "no errors");
+}
+
+function drawHotKeys() {
+  const found = new Map(); // followers answer reads too, so several nodes may report a key
+  for (const node of nodes.values()) for (const hot of items(node.hot?.keys)) {
+    const name = `${hot.key ?? `base64: ${hot.key_base64}`}${hot.truncated ? " …" : ""}`, id = `${hot.namespace}/${hot.shard}/${name}`;
+    found.set(id, { name, hot, rate: (found.get(id)?.rate || 0) + number(hot.requests_per_s) });
+  }
+  const busiest = [...found.values()].sort((a, b) => b.rate - a.rate).slice(0, HOT_KEYS)
+    .filter((key, _, all) => key.rate >= all[0].rate / 100); // the rest is noise of the sample
+  const hidden = [...nodes.values()].some(node => node.hot?.hidden > 0);
+  drawTable("hotkeys", ["key", "namespace", "shard", "requests/s"], 1, busiest.map(({ name, hot, rate }) => [name, hot.namespace, hot.shard, short(rate)]),
+    hidden ? "this user may not see the busiest keys: that needs +scan and a pattern that matches them" : "no key stands out");
+}
+
 function drawShards(view) {
+  const loads = shardLoads(view);
   const ids = [...nodes.keys()].sort((a, b) => a - b);
   const rows = [...view.values()].map(({ shard, leader, term, committed, replicas: held }) => {
     const cells = ids.map(id => {
@@ -194,9 +261,11 @@ function drawShards(view) {
       const behind = leader == null ? 0 : Math.max(0, committed - replica.applied);
       return `<td class="${isLagging(shard.id, id) ? "bad" : ""}">${escape(replica.role)}${replica.asleep ? ", hibernating" : ""}${behind ? `, ${short(behind)} behind` : ""}</td>`;
     });
-    return `<tr><td>${shard.id || "0 (meta)"}</td><td>${shard.slots ? shard.slots.join("–") : "–"}</td><td>${leader ?? "none"}</td><td class="r">${term < 0 ? "–" : term}</td><td class="r">${committed ?? "–"}</td>${cells.join("")}</tr>`;
+    const load = loads.get(shard.id);
+    const figures = (load ? [short(load.keys), bytes(load.bytes), load.hasLeader ? short(load.rate) : "–"] : Array(3).fill("–")).map(cell => `<td class="r">${cell}</td>`);
+    return `<tr><td>${shard.id || "0 (meta)"}</td><td>${shard.slots ? shard.slots.join("–") : "–"}</td><td>${leader ?? "none"}</td>${figures.join("")}<td class="r">${term < 0 ? "–" : term}</td><td class="r">${committed ?? "–"}</td>${cells.join("")}</tr>`;
   });
-  $("shards").innerHTML = `<tr><th>shard</th><th>slots</th><th>leader</th><th class="r">term</th><th class="r">committed</th>${ids.map(id => `<th>node ${id}</th>`).join("")}</tr>` + rows.join("");
+  $("shards").innerHTML = `<tr><th>shard</th><th>slots</th><th>leader</th><th class="r">keys</th><th class="r">size</th><th class="r">requests/s</th><th class="r">term</th><th class="r">committed</th>${ids.map(id => `<th>node ${id}</th>`).join("")}</tr>` + rows.join("");
 }
 
 // Draws lines for the last two minutes; series: [{name, color, of: sample => number or null}].
@@ -266,8 +335,44 @@ function quantile(buckets, share) {
   return floor;
 }
 
+// Returns the requests of clients since the previous refresh, on all nodes: by protocol and operation, the errors by protocol
+// and reason, and the latency of reads and of writes.
+function clientSample(seconds) {
+  const operations = new Map(), errors = new Map(), kinds = { reads: new Map(), writes: new Map() };
+  const add = (buckets, bound, count) => buckets.set(bound, (buckets.get(bound) || 0) + count);
+  const entry = (map, key, first) => map.get(key) || map.set(key, first).get(key);
+  for (const node of nodes.values()) {
+    const restarted = total(node, "uptime_seconds") < node.uptime;
+    const before = restarted ? null : node.counts;
+    node.uptime = total(node, "uptime_seconds");
+    node.counts = node.metrics && new Map();
+    for (const { name, labels: { protocol, operation, reason, le }, value } of node.metrics || []) {
+      if (name !== "request_seconds_bucket" && name !== "request_errors_total") continue;
+      const series = `${protocol}|${operation}|${reason ?? le}`;
+      const added = before ? value - (before.get(series) || 0) : 0;
+      node.counts.set(series, value);
+      const own = entry(operations, `${protocol}|${operation}`, { protocol, operation, rate: 0, failed: 0, buckets: new Map() });
+      if (name === "request_errors_total") {
+        const error = entry(errors, `${protocol}|${reason}`, { protocol, reason, rate: 0, rateOnKeys: 0, count: 0 });
+        error.rate += added / seconds;
+        if (operation !== "other") error.rateOnKeys += added / seconds; // an operator's change that must wait is routine
+        error.count += value;
+        if (reason !== "redirected") own.failed += added / seconds;
+        continue;
+      }
+      const bound = le === "+Inf" ? Infinity : Number(le);
+      add(own.buckets, bound, added);
+      if (bound === Infinity) own.rate += added / seconds;
+      if (READS.includes(operation)) add(kinds.reads, bound, added);
+      if (WRITES.includes(operation)) add(kinds.writes, bound, added);
+    }
+  }
+  const latency = buckets => ({ p50: quantile(buckets, .5), p99: quantile(buckets, .99) });
+  return { operations, errors, clients: { reads: latency(kinds.reads), writes: latency(kinds.writes) } };
+}
+
 function takeSample(seconds) {
-  const sample = { requests: 0, writes: 0, stages: {} };
+  const sample = { requests: 0, writes: 0, stages: {}, ...clientSample(seconds) };
   const merged = {};
   for (const node of nodes.values()) {
     if (!node.metrics) { node.before = null; continue; }
@@ -321,7 +426,8 @@ let lookedAt = null;
 let loginPrompt = "log in to see the cluster";
 async function round() {
   try {
-    cluster = await ask("", "/v1/cluster").then(answer => answer.text()).then(parse);
+    const text = await ask("", "/v1/cluster").then(answer => answer.text());
+    cluster = { ...parse(text), cluster: JSON.parse(text).cluster }; // the name is shown only as text
   } catch (error) {
     if (error.cause === 401 && headers.authorization) {
       delete headers.authorization; // every attempt is a line in the audit log
@@ -340,7 +446,7 @@ async function round() {
   lookedAt = now;
   const view = shardView();
   watchLag(view);
-  const found = alerts(view);
+  const found = alerts(view, sample);
   $("name").textContent = `cluster ${cluster.cluster}, seen from node ${cluster.node} · ${[...nodes.values()].find(n => n.status)?.status.version || ""}`;
   const worst = found.some(([kind]) => kind === "bad") ? "bad" : found.length ? "warn" : "good";
   $("state").textContent = worst === "good" ? "✓ no alerts" : `${worst === "bad" ? "✗" : "!"} ${found.length} alert${found.length > 1 ? "s" : ""}`;
@@ -349,6 +455,8 @@ async function round() {
   drawRing(view);
   drawNodes(view);
   drawPlots(sample);
+  drawClients(sample);
+  drawHotKeys();
   if (view.size <= CHANGES_MAX) drawShards(view);
 }
 (async () => { for (;;) { await round(); await new Promise(done => setTimeout(done, PAUSE_MS)); } })();

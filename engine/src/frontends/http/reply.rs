@@ -146,6 +146,11 @@ impl Problem {
         self
     }
 
+    /// Returns the status, and the code for programs.
+    pub fn kind(&self) -> (u16, &'static str) {
+        (self.status, self.code)
+    }
+
     /// Converts the error to a reply.
     pub fn into_reply(self) -> Reply {
         let reply = Reply::json(self.status, &json!({ "error": self.code, "message": self.message }));

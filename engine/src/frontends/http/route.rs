@@ -35,7 +35,7 @@ struct Entry {
     path: &'static str,
     /// The allowed methods. `OPTIONS` is always allowed, and `HEAD` wherever `GET` is.
     methods: &'static [&'static str],
-    /// True if the status pages of other nodes may read the reply. Never true for user data.
+    /// True if the status pages of other nodes may read the reply. Never true for values, or for a list of all keys.
     shared: bool,
 }
 
@@ -49,6 +49,7 @@ const ENTRIES: &[Entry] = &[
     Entry { path: "/status", methods: &["GET"], shared: true },
     Entry { path: "/metrics", methods: &["GET"], shared: true },
     Entry { path: "/v1/cluster", methods: &["GET"], shared: true },
+    Entry { path: HOT_KEYS, methods: &["GET"], shared: true },
     Entry { path: "/get", methods: &["GET"], shared: false },
     Entry { path: "/set", methods: &["POST"], shared: false },
     Entry { path: "/delete", methods: &["DELETE"], shared: false },
@@ -58,6 +59,7 @@ const ENTRIES: &[Entry] = &[
     Entry { path: KV, methods: &["GET", "PUT", "DELETE"], shared: false },
 ];
 
+const HOT_KEYS: &str = "/v1/hot-keys";
 /// Prefix of paths that end with a key.
 const KV: &str = "/v1/kv/";
 /// Default and maximum number of keys in a page of a scan.
@@ -170,7 +172,7 @@ pub enum Route {
     Ready,
     /// `/can-stop`
     CanStop,
-    /// `/status`
+    /// `/status` and `/v1/hot-keys`: reports about this node. [`is_hot_keys`] tells them apart.
     Status,
     /// `/metrics`
     Metrics,
@@ -313,6 +315,7 @@ fn routed(path: &'static str, method: &str, head: &Head<'_>) -> Result<Route, Pr
         "/metrics" => Ok(Route::Metrics),
         "/openapi.json" => Ok(Route::OpenApi),
         "/status" => Ok(Route::Status),
+        HOT_KEYS => nothing(Route::Status),
         "/v1/cluster" => Ok(Route::Cluster),
         "/set" => nothing(Route::SetJson(condition_of(head)?)),
         "/raft/write" => nothing(Route::SetForm(condition_of(head)?)),
@@ -456,6 +459,11 @@ fn scan_of(query: &str) -> Result<Scan, Problem> {
         values,
         consistency: read_consistency(&query)?,
     })
+}
+
+/// True if a request's path is that of the busiest keys.
+pub fn is_hot_keys(path: &str) -> bool {
+    plain(path) == HOT_KEYS
 }
 
 /// Returns the paths of all routes, which have separate metrics.

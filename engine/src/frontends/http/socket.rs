@@ -6,6 +6,8 @@
 //!   memory    the share of a connection in the memory limit of the node
 //!   authorize the login and the permissions of a request
 //!   handle    a route → calls of the gateway → an answer
+//!   hot_keys  the busiest keys, as far as the user may see them
+//!   record    the operation of a request and the reason of its error, for the metrics
 //!   redirect  redirects clients that ask for it to the leader of their key
 //! ```
 //!
@@ -29,23 +31,26 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, Response};
+use hyper::{HeaderMap, Request, Response};
 
 mod authorize;
 mod handle;
+mod hot_keys;
 mod memory;
 mod payload;
+mod record;
 mod redirect;
 mod stream;
 
 use super::hosts::Hosts;
 use super::reply::{Problem, Reply};
 use super::requests::Requests;
-use super::route::{Head, route};
+use super::route::{Head, Route, is_hot_keys, route};
 use crate::config::Config;
 use crate::driver::gateway::Gateway;
+use crate::driver::meter::{Operation, Reason, micros};
 use crate::driver::pending_connections::PendingConnections;
-use crate::driver::{ConnectionSlot, State};
+use crate::driver::{ConnectionSlot, Protocol, State};
 use payload::{Held, ReplyBody};
 use redirect::RedirectRequest;
 use stream::{Line, Stream};
@@ -165,6 +170,7 @@ async fn answer(
     let mut is_whole = true;
     let routed =
         route(&head).and_then(|routed| server.hosts.check(head.host, &routed.route).map(|()| routed));
+    let operation = routed.as_ref().map_or(Operation::Other, |routed| record::operation_of(&routed.route));
     let (result, shared) = match routed {
         Ok(routed) if for_probes && !routed.route.is_probe() => (Err(Problem::too_many_connections()), false),
         Ok(routed) => {
@@ -172,6 +178,9 @@ async fn answer(
             let admitted = authorize::authorize(gateway, line, &parts.headers, &routed.route)
                 .and_then(|caller| redirect_request.redirect_early(gateway, &routed.route).map(|()| caller));
             let result = match admitted {
+                Ok(caller) if matches!(routed.route, Route::Status) && is_hot_keys(head.path) => {
+                    Ok(hot_keys::answer(gateway, caller))
+                }
                 Ok(caller) => {
                     handle::handle(gateway, server, caller, routed.route, body, redirect_request).await
                 }
@@ -185,32 +194,38 @@ async fn answer(
         }
         Err(problem) => (Err(problem), false),
     };
+    let failed = result.as_ref().err().and_then(record::reason_of);
     let reply = result.unwrap_or_else(Problem::into_reply);
     // If the body was not read to its end, no further request can be read behind it. A node that is shutting
     // down closes the connections, so that its clients go elsewhere.
     let is_stopping = gateway.node_state().get() == State::Stopping;
     let is_over = !is_whole || is_stopping || for_probes || matches!(reply.status, 408 | 413);
     let held = Held::all(&server.held_bytes, reply.body.len(), handle::held_max(gateway));
-    let (reply, held) = match held {
-        Some(held) => (reply, held),
-        None => (Problem::busy().into_reply(), Held::nothing(&server.held_bytes)),
+    let (reply, held, failed) = match held {
+        Some(held) => (reply, held, failed),
+        None => (Problem::busy().into_reply(), Held::nothing(&server.held_bytes), Some(Reason::Busy)),
     };
-    server.requests.record(head.path, reply.status, begun.elapsed());
+    let took = begun.elapsed();
+    server.requests.record(head.path, reply.status, took);
+    gateway.meter().record(Protocol::Http, operation, micros(took), failed);
     let mut response = response_of(reply, held, line);
     if shared
         && let Some(origin) = parts.headers.get(ORIGIN)
         && head.origin.is_some_and(|origin| server.hosts.is_status_page(origin, &gateway.map().nodes))
     {
-        response.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
-        response
-            .headers_mut()
-            .insert(ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static("authorization"));
-        response.headers_mut().insert(VARY, HeaderValue::from_static("origin"));
+        share_with(origin, response.headers_mut());
     }
     if is_over {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     response
+}
+
+/// Lets the pages of an origin read a response.
+fn share_with(origin: &HeaderValue, headers: &mut HeaderMap) {
+    headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+    headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static("authorization"));
+    headers.insert(VARY, HeaderValue::from_static("origin"));
 }
 
 fn head_of(parts: &Parts) -> Head<'_> {

@@ -1,16 +1,17 @@
-//! `CONFIG`: the Redis parameters that have an equivalent here. They cannot change at runtime, so
-//! `CONFIG SET` accepts only the current value.
+//! `CONFIG`: the Redis parameters that have an equivalent here. Only those of the slow log can change at
+//! runtime; for the others, `CONFIG SET` accepts only the current value.
 
 use bytes::Bytes;
 use net::resp::Value;
 
 use super::session::Node;
+use super::slow_log::{self, SlowLog};
 use crate::machine::redis::{NAMESPACES, glob};
 
 pub(super) fn config(args: &[Bytes], on_cluster_port: bool, node: &dyn Node) -> Value {
     match args[1].to_ascii_lowercase().as_slice() {
         b"get" => get(&args[2..], &parameters(on_cluster_port, node)),
-        b"set" => set(&args[2..], &parameters(on_cluster_port, node)),
+        b"set" => set(&args[2..], &parameters(on_cluster_port, node), &node.registry().slow_log),
         b"resetstat" => {
             node.registry().reset();
             Value::OK
@@ -37,6 +38,7 @@ type Parameter = (&'static str, String);
 fn parameters(on_cluster_port: bool, node: &dyn Node) -> Vec<Parameter> {
     let facts = node.facts(on_cluster_port);
     let yes_no = |yes: bool| if yes { "yes" } else { "no" }.to_owned();
+    let [threshold, length_max] = node.registry().slow_log.parameters();
     vec![
         ("aclfile", String::new()),
         ("activedefrag", "no".to_owned()),
@@ -66,8 +68,8 @@ fn parameters(on_cluster_port: bool, node: &dyn Node) -> Vec<Parameter> {
         ("save", String::new()),
         ("slave-read-only", "yes".to_owned()),
         ("slaveof", String::new()),
-        ("slowlog-log-slower-than", "-1".to_owned()),
-        ("slowlog-max-len", "0".to_owned()),
+        threshold,
+        length_max,
         ("stop-writes-on-bgsave-error", "no".to_owned()),
         ("tcp-keepalive", "60".to_owned()),
         ("timeout", "0".to_owned()),
@@ -93,23 +95,34 @@ fn get(args: &[Bytes], parameters: &[Parameter]) -> Value {
     Value::Map(found.map(pair).collect())
 }
 
-fn set(pairs: &[Bytes], parameters: &[Parameter]) -> Value {
+/// Sets all parameters, or none.
+fn set(pairs: &[Bytes], parameters: &[Parameter], slow_log: &SlowLog) -> Value {
     if !pairs.len().is_multiple_of(2) {
         return Value::error("ERR wrong number of arguments for 'config|set' command");
     }
+    let mut changes: Vec<(&str, u64)> = Vec::new();
     for pair in pairs.chunks(2) {
         let shown = String::from_utf8_lossy(&pair[0]);
         let known = parameters.iter().find(|(name, _)| pair[0].eq_ignore_ascii_case(name.as_bytes()));
-        let Some((_, value)) = known else {
+        let Some((name, value)) = known else {
             let why = format!("ERR Unknown option or number of arguments for CONFIG SET - '{shown}'");
             return Value::error(why);
         };
-        if !pair[1].eq_ignore_ascii_case(value.as_bytes()) {
-            let why = "can't set immutable config";
-            return Value::error(format!(
-                "ERR CONFIG SET failed (possibly related to argument '{shown}') - {why}"
-            ));
+        let change = match *name {
+            _ if changes.iter().any(|(changed, _)| changed == name) => Err("duplicate parameter".to_owned()),
+            slow_log::THRESHOLD | slow_log::LENGTH_MAX => slow_log::parse(name, &pair[1]),
+            _ if pair[1].eq_ignore_ascii_case(value.as_bytes()) => continue,
+            _ => Err("can't set immutable config".to_owned()),
+        };
+        match change {
+            Ok(value) => changes.push((*name, value)),
+            Err(why) => {
+                return Value::error(format!(
+                    "ERR CONFIG SET failed (possibly related to argument '{shown}') - {why}"
+                ));
+            }
         }
     }
+    changes.into_iter().for_each(|(name, value)| slow_log.set(name, value));
     Value::OK
 }

@@ -8,6 +8,7 @@ use net::credentials::random_bytes;
 use net::resp::Value;
 
 use super::action::Task;
+use super::registry::Registry;
 use super::server_commands::{REDIS_VERSION, text};
 use super::session::Node;
 use super::vitals::Vitals;
@@ -67,7 +68,7 @@ pub struct Facts {
 
 /// Returns `INFO` without its last section.
 pub(super) fn info(args: &[Bytes], on_cluster_port: bool, node: &dyn Node) -> Value {
-    text(render(&args[1..], &node.facts(on_cluster_port), &node.registry().vitals))
+    text(render(&args[1..], &node.facts(on_cluster_port), node.registry()))
 }
 
 /// Returns the task for an `INFO` that includes the section about keys, because the shards must count them.
@@ -75,7 +76,7 @@ pub(super) fn keyspace_task(args: &[Bytes], on_cluster_port: bool, node: &dyn No
     let sections = &args[1..];
     let wanted = sections.iter().any(|section| section.eq_ignore_ascii_case(b"keyspace"));
     (wanted || is_whole(sections)).then(|| {
-        let mut text = render(sections, &node.facts(on_cluster_port), &node.registry().vitals);
+        let mut text = render(sections, &node.facts(on_cluster_port), node.registry());
         if !text.is_empty() {
             text.push_str("\r\n");
         }
@@ -103,8 +104,9 @@ fn is_whole(sections: &[Bytes]) -> bool {
     sections.is_empty() || sections.iter().any(|it| whole.iter().any(|name| it.eq_ignore_ascii_case(name)))
 }
 
-fn render(sections: &[Bytes], facts: &Facts, vitals: &Vitals) -> String {
-    let all: [(&str, &dyn Fn() -> String); 10] = [
+fn render(sections: &[Bytes], facts: &Facts, registry: &Registry) -> String {
+    let vitals = &registry.vitals;
+    let all: [(&str, &dyn Fn() -> String); 11] = [
         ("Server", &|| server(facts)),
         ("Clients", &|| clients(facts)),
         ("Memory", &|| memory(facts, vitals)),
@@ -113,13 +115,15 @@ fn render(sections: &[Bytes], facts: &Facts, vitals: &Vitals) -> String {
         ("Replication", &|| replication(facts, vitals)),
         ("CPU", &|| cpu(facts)),
         ("Modules", &String::new),
+        ("Commandstats", &|| registry.command_stats.lines()),
         ("Errorstats", &|| errors(facts)),
         ("Cluster", &|| format!("cluster_enabled:{}\r\n", u8::from(facts.on_cluster_port))),
     ];
-    let whole = is_whole(sections);
+    let is_named = |name: &str| sections.iter().any(|wanted| wanted.eq_ignore_ascii_case(name.as_bytes()));
+    let (whole, with_commands) = (is_whole(sections), is_named("all") || is_named("everything"));
     let mut text = String::new();
     for (name, section) in all {
-        if whole || sections.iter().any(|wanted| wanted.eq_ignore_ascii_case(name.as_bytes())) {
+        if is_named(name) || (whole && (with_commands || name != "Commandstats")) {
             if !text.is_empty() {
                 text.push_str("\r\n");
             }

@@ -1,15 +1,17 @@
-//! The Redis connections of all cores of a node, for `CLIENT LIST` and `INFO`. Not on the hot path: a
+//! The Redis connections of all cores of a node, for `CLIENT` and `INFO`. Not on the hot path: a
 //! connection updates its row once per wake-up.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use net::version::Level;
 
+use super::command_stats::CommandStats;
 use super::key_counts::KeyCounts;
 use super::session::Node;
+use super::slow_log::SlowLog;
 use super::vitals::Vitals;
 
 /// All Redis connections, and their total statistics.
@@ -31,6 +33,8 @@ pub struct Registry {
     pub led_keys: KeyCounts,
     /// The health and the load of the node.
     pub vitals: Vitals,
+    pub(super) command_stats: CommandStats,
+    pub(super) slow_log: SlowLog,
     /// The highest feature level that the cluster map was seen at. Levels never fall.
     level: AtomicU16,
     /// Number of error replies since then, by the first word of the error.
@@ -54,6 +58,8 @@ pub struct Row {
     /// Start of the connection, in milliseconds since the Unix epoch.
     pub since_ms: u64,
     detail: Mutex<Detail>,
+    /// True after `CLIENT KILL` from another connection.
+    is_killed: AtomicBool,
 }
 
 /// The variable state of a connection.
@@ -103,7 +109,8 @@ impl Registry {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed) + 1;
         self.received.fetch_add(1, Ordering::Relaxed);
         let detail = Detail { version: 2, command: "NULL", active_ms: now_ms, ..Detail::default() };
-        let row = Arc::new(Row { id, peer, local, fd, since_ms: now_ms, detail: Mutex::new(detail) });
+        let (detail, is_killed) = (Mutex::new(detail), AtomicBool::new(false));
+        let row = Arc::new(Row { id, peer, local, fd, since_ms: now_ms, detail, is_killed });
         locked(&self.rows).insert(id, row.clone());
         row
     }
@@ -122,6 +129,22 @@ impl Registry {
         let Some(row) = silent.and_then(|id| rows.remove(&id)) else { return false };
         close(row.fd);
         true
+    }
+
+    /// Removes the connections that `wanted` selects, closes them, and returns their number. The lock is held meanwhile: a
+    /// connection needs it to leave, so its descriptor cannot be that of another one by now.
+    pub(super) fn kill(&self, wanted: impl Fn(&Row) -> bool, close: impl Fn(i32)) -> usize {
+        let mut rows = locked(&self.rows);
+        let before = rows.len();
+        rows.retain(|_, row| {
+            let is_wanted = wanted(row);
+            if is_wanted {
+                row.is_killed.store(true, Ordering::SeqCst);
+                close(row.fd);
+            }
+            !is_wanted
+        });
+        before - rows.len()
     }
 
     /// Number of connections.
@@ -160,10 +183,16 @@ impl Registry {
             counter.store(0, Ordering::Relaxed);
         }
         locked(&self.errors).clear();
+        self.command_stats.reset();
     }
 }
 
 impl Row {
+    /// True if the connection must start no further command.
+    pub(super) fn is_killed(&self) -> bool {
+        self.is_killed.load(Ordering::SeqCst)
+    }
+
     /// Locks the variable state.
     pub fn detail(&self) -> MutexGuard<'_, Detail> {
         locked(&self.detail)

@@ -47,6 +47,7 @@ impl Session {
             "config" => self.config(args, node),
             "info" => info::info(args, self.cluster, node),
             "cluster" => cluster::cluster(subcommand, args, self.cluster, node),
+            "slowlog" => node.registry().slow_log.answer(subcommand, args, self.caller.user()),
             "function" => function(args),
             "debug" => debug(args),
             "unwatch" => Value::OK,
@@ -89,7 +90,9 @@ impl Session {
     }
 
     fn authenticate(&mut self, user: &[u8], password: &[u8], node: &dyn Node) -> bool {
-        self.caller.log_in(user, password, node.password())
+        let is_accepted = self.caller.log_in(user, password, node.password());
+        self.publish_user();
+        is_accepted
     }
 
     fn hello(&mut self, args: &[Bytes], node: &dyn Node) -> Value {
@@ -164,6 +167,7 @@ impl Session {
                 self.publish(now_ms, 0, 0);
                 client_list(&args[2..], node)
             }
+            "kill" => self.kill(&args[2..], node),
             "no-evict" | "no-touch" => match switch(&args[2]) {
                 Some(on) => {
                     self.no_evict = on;
@@ -215,6 +219,22 @@ const CLIENT_HELP: &[&str] = &[
     "    Return the ID of the current connection.",
     "INFO",
     "    Return information about the current client connection.",
+    "KILL <ip:port>",
+    "    Kill connection made from <ip:port>.",
+    "KILL <option> <value> [<option> <value> [...]]",
+    "    Kill connections. Options are:",
+    "    * ID <client-id>",
+    "      Kill the connection with the specified ID.",
+    "    * ADDR <ip:port>",
+    "      Kill connections made from the specified address",
+    "    * LADDR <ip:port>",
+    "      Kill connections made to specified local address",
+    "    * TYPE (NORMAL|MASTER|REPLICA|PUBSUB)",
+    "      Kill connections by type.",
+    "    * USER <username>",
+    "      Kill connections authenticated by <username>.",
+    "    * SKIPME (YES|NO)",
+    "      Skip killing current connection (default: yes).",
     "LIST [options ...]",
     "    Return information about client connections. Options:",
     "    * TYPE (NORMAL|MASTER|REPLICA|PUBSUB)",

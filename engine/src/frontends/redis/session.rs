@@ -9,10 +9,11 @@ use net::protocol::ReadConsistency;
 use net::resp::{Value, Version};
 
 use super::action::Action;
-use super::config;
+use super::command_stats::{Command, Stage, Trace};
 use super::info::Facts;
 use super::registry::{Registry, Row};
 use super::transaction::Transaction;
+use super::{config, slow_log};
 use crate::access::{Caller, Denial, Guard, User, audit};
 use crate::machine::redis::in_known_version;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
@@ -49,6 +50,8 @@ pub trait Node {
     fn registry(&self) -> &Registry;
     /// Statistics of the node, for a client on the Redis Cluster port or on the plain port.
     fn facts(&self, on_cluster_port: bool) -> Facts;
+    /// Ends both directions of the socket of a killed connection. Without this, it ends when its client next sends data.
+    fn shut_down(&self, _fd: i32) {}
 }
 
 /// The replies that the client wants to receive.
@@ -84,6 +87,10 @@ pub struct Session {
     /// Namespace, key and version of the watched keys.
     pub(super) watched: Vec<(u8, Bytes, u64)>,
     last_command: &'static str,
+    /// The last command, until the connection takes it.
+    pub(super) trace: Trace,
+    /// True if the connection must be closed after the reply to the last command.
+    pub(super) is_ending: bool,
 }
 
 impl Session {
@@ -109,6 +116,8 @@ impl Session {
             transaction: None,
             watched: Vec::new(),
             last_command: "NULL",
+            trace: Trace::default(),
+            is_ending: false,
         }
     }
 
@@ -133,6 +142,12 @@ impl Session {
             self.caller.identify(subject.as_ref());
         }
         self.subject = subject;
+        self.publish_user();
+    }
+
+    /// Publishes the user before the client can know of its login, so that `CLIENT KILL USER` finds the connection.
+    pub(super) fn publish_user(&self) {
+        self.caller.name().unwrap_or_default().clone_into(&mut self.row.detail().user);
     }
 
     /// Writes a failed TLS handshake to the audit log.
@@ -161,6 +176,7 @@ impl Session {
             && self.transaction.is_none()
             && let Some(action) = self.simple(&args, node)
         {
+            self.trace = self.trace_of(Command::named(self.last_command), args.len(), args);
             return action;
         }
         if is_of_a_browser(&args[0]) {
@@ -171,7 +187,11 @@ impl Session {
             );
             return Action::Cut;
         }
-        let spec = match table::resolve(&args) {
+        let resolved = table::resolve(&args);
+        let known = resolved.as_ref().ok().copied().or_else(|| table::lookup(&args[0])?.leaf(&args).ok());
+        let command = known.and_then(|spec| Command::named(&spec.name));
+        self.trace = Trace { command, stage: Stage::Rejected, ..Trace::default() };
+        let spec = match resolved {
             Ok(spec) => spec,
             Err(error) if args[0].eq_ignore_ascii_case(b"exec") => {
                 (self.transaction, self.watched) = (None, Vec::new());
@@ -197,7 +217,31 @@ impl Session {
                 _ => return self.queue(spec, args, node),
             }
         }
-        self.simple(&args, node).unwrap_or_else(|| self.run(spec, args, node))
+        self.run_traced(command, spec, args, node)
+    }
+
+    fn run_traced(
+        &mut self,
+        command: Option<&'static Command>,
+        spec: &'static CommandSpec,
+        args: Vec<Bytes>,
+        node: &dyn Node,
+    ) -> Action {
+        if let Some(action) = self.simple(&args, node) {
+            self.trace = self.trace_of(command, args.len(), args);
+            return action;
+        }
+        let shown = args.iter().take(slow_log::ARGS_MAX).cloned().collect();
+        let trace = self.trace_of(command, args.len(), shown);
+        // `RESET` replaces the whole session.
+        let action = self.run(spec, args, node);
+        self.trace = trace;
+        action
+    }
+
+    /// Returns the trace of a command that is run now.
+    fn trace_of(&self, command: Option<&'static Command>, arg_count: usize, args: Vec<Bytes>) -> Trace {
+        Trace { command, stage: Stage::Run, namespace: self.namespace, args, arg_count }
     }
 
     /// Checks the user's permissions for a command, and writes it to the audit log if it is administrative.

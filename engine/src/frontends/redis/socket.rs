@@ -6,6 +6,7 @@
 mod answers;
 mod connection;
 mod lanes;
+mod record;
 mod tasks;
 mod wait;
 mod work;
@@ -45,12 +46,14 @@ const SILENT_FOR_MS: u64 = 3_000;
 /// true if there was one. Redis allows clients to be silent forever; so does this node, as long as it has
 /// room.
 pub(crate) fn close_silent(registry: &Registry) -> bool {
-    let shut = |fd| {
-        // SAFETY: shutdown(2) accesses no memory. The registry lists a connection only as long as its
-        // descriptor is open.
-        unsafe { libc::shutdown(fd, libc::SHUT_RDWR) };
-    };
-    registry.disconnect_silent((wall_us() / 1000).saturating_sub(SILENT_FOR_MS), shut)
+    registry.disconnect_silent((wall_us() / 1000).saturating_sub(SILENT_FOR_MS), shut_down)
+}
+
+/// Ends both directions of a connection in the registry, which wakes its task on any core.
+fn shut_down(fd: i32) {
+    // SAFETY: shutdown(2) accesses no memory. The registry lists a connection only as long as its
+    // descriptor is open.
+    unsafe { libc::shutdown(fd, libc::SHUT_RDWR) };
 }
 
 /// The state that all Redis connections of a core share.
@@ -65,6 +68,7 @@ pub(crate) struct RedisServer {
     pool: RefCell<BytesMut>,
     budget: Budget,
     random: Cell<u64>,
+    recorder: record::Recorder,
 }
 
 impl RedisServer {
@@ -89,6 +93,7 @@ impl RedisServer {
             pool: RefCell::default(),
             budget: Budget::new(gateway.node_state(), gateway.config()),
             random: Cell::new(seed | 1),
+            recorder: record::Recorder::new(&registry),
             registry,
             gateway,
         }
@@ -177,6 +182,10 @@ impl Node for RedisServer {
 
     fn registry(&self) -> &Registry {
         &self.registry
+    }
+
+    fn shut_down(&self, fd: i32) {
+        shut_down(fd);
     }
 
     fn facts(&self, on_cluster_port: bool) -> Facts {

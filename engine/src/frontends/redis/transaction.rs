@@ -8,6 +8,7 @@ use net::resp::Value;
 use net::slot::slot_of;
 
 use super::action::{Action, Merge, Part, SlotSet, Slots};
+use super::command_stats::Stage;
 use super::data::{ARGUMENT_BYTES, CROSS_SLOT, is_write, pieces, slots_of, splittable};
 use super::session::{Node, Session, integer};
 use crate::access::User;
@@ -156,6 +157,7 @@ impl Session {
         if !transaction.is_aborted {
             transaction.commands.push((spec, args.iter().map(|arg| detached(arg)).collect()));
         }
+        self.trace.stage = Stage::Queued;
         Action::Reply(Value::Simple("QUEUED".into()))
     }
 
@@ -293,8 +295,8 @@ impl OwnReplies {
     /// commands are, because later ones may depend on them.
     fn build(&mut self, spec: &CommandSpec, execute: impl FnOnce() -> Value) -> Value {
         let command = spec.name.split('|').next().unwrap_or_default();
-        let is_report = matches!(command, "acl" | "cluster" | "command" | "config" | "info")
-            || spec.name == "client|list";
+        let is_report = matches!(command, "acl" | "cluster" | "command" | "config" | "info" | "slowlog")
+            || matches!(&spec.name[..], "client|list" | "client|kill");
         let bytes_min = if is_report { REPORT_BYTES_MIN } else { 0 };
         if self.bytes_left >= bytes_min {
             let reply = execute();

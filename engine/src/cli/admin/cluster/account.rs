@@ -8,12 +8,14 @@ use net::map::{ClusterMap, NodeInfo, ShardInfo};
 use net::protocol::{ClusterAccount, ClusterOp, PlannedMove, StuckShard};
 use serde_json::{Value, json};
 
-/// Formats the map as two tables. For the current epoch, includes the moves in progress.
-pub fn text(account: &ClusterAccount, present: bool) -> String {
+use super::load::{Load, Loads};
+
+/// Formats the map as two tables. For the current epoch, includes the load and the moves in progress.
+pub fn text(account: &ClusterAccount, present: bool, loads: &Loads) -> String {
     let mut out = String::new();
     let Some(map) = &account.map else { return format!("epoch {}\n", account.epoch) };
     write_nodes(&mut out, account, map, present)
-        .and_then(|()| write_shards(&mut out, account, map, present))
+        .and_then(|()| write_shards(&mut out, account, map, present, loads))
         .expect("a string takes everything");
     out
 }
@@ -63,23 +65,34 @@ fn write_shards(
     account: &ClusterAccount,
     map: &ClusterMap,
     present: bool,
+    loads: &Loads,
 ) -> std::fmt::Result {
-    writeln!(
-        out,
-        "{:>5}  {:<13} {:>6}  {:<14} {:<14}",
-        "shard", "slots", "leader", "replicas on", "placed on"
-    )?;
+    let columns = |[keys, size, rate]: [String; 3]| match present {
+        true => format!("{keys:>10} {size:>11} {rate:>11} "),
+        false => String::new(),
+    };
+    let head = format!(
+        "{:>5}  {:<13} {:>6}  {:<14} {:<14}{}",
+        "shard",
+        "slots",
+        "leader",
+        "replicas on",
+        "placed on",
+        columns(["keys", "size", "requests/s"].map(str::to_owned))
+    );
+    writeln!(out, "{}", head.trim_end())?;
     for shard in &map.shards {
         let slots = match shard.slots {
             Some(range) => format!("{}-{}", range.first, range.last),
             None => "meta".to_owned(),
         };
         let line = format!(
-            "{:>5}  {slots:<13} {:>6}  {:<14} {:<14} {}",
+            "{:>5}  {slots:<13} {:>6}  {:<14} {:<14}{} {}",
             shard.id,
             shard.leader.map_or("-".to_owned(), |node| node.to_string()),
             nodes(shard.replicas.iter().map(|replica| replica.node).collect()),
             nodes(shard.plan.placed.clone()),
+            columns(loads.get(&shard.id).map_or_else(|| ["-"; 3].map(str::to_owned), Load::cells)),
             notes(account, shard, present).join("; ")
         );
         writeln!(out, "{}", line.trim_end())?;
@@ -315,14 +328,16 @@ epoch 12: 4 nodes, 2 shards
     2  127.0.0.1:7052              1         2       1  -         leaving
     3  127.0.0.1:7053              1         2       1  -
     4  127.0.0.1:7054              0         0       1  b         no contact for 3 s
-shard  slots         leader  replicas on    placed on     
-    0  meta               1  1,2,3          -
-    1  0-8191             2  2,3,1          4,3,1          moving to 4,3,1; pinned
-    2  8192-16383         3  3,1,2          -              waiting to move to 3,1,4
+shard  slots         leader  replicas on    placed on           keys        size  requests/s
+    0  meta               1  1,2,3          -                      -           -           -
+    1  0-8191             2  2,3,1          4,3,1               1200    5.00 MiB         340  moving to 4,3,1; pinned
+    2  8192-16383         3  3,1,2          -                      -           -           -  waiting to move to 3,1,4
 1 moving, 1 waiting
 ";
-        assert_eq!(text(&account(), true), expected);
-        let old = text(&account(), false);
+        let load =
+            Load { shard: 1, keys: 1200, bytes: 5 << 20, reads_per_s: Some(300.2), writes_per_s: Some(40.0) };
+        assert_eq!(text(&account(), true, &[(1, load)].into()), expected);
+        let old = text(&account(), false, &Loads::new());
         assert!(!old.contains("moving to") && !old.contains("no contact"), "{old}");
         assert!(old.contains("pinned") && old.contains("leaving"), "{old}");
     }
@@ -333,11 +348,11 @@ shard  slots         leader  replicas on    placed on
         let why = "waiting for node 4 (no contact)".to_owned();
         told.stuck = vec![StuckShard { shard: 1, for_ms: 130_000, why }];
         told.unheard = vec![2];
-        let now = text(&told, true);
+        let now = text(&told, true, &Loads::new());
         let stuck = "moving to 4,3,1; stuck for 2 min: waiting for node 4 (no contact); pinned";
         assert!(now.contains(stuck), "{now}");
         assert!(now.contains("waiting to move to 3,1,4; no known leader"), "{now}");
-        let then = text(&told, false);
+        let then = text(&told, false, &Loads::new());
         assert!(!then.contains("stuck") && !then.contains("no known"), "{then}");
     }
 

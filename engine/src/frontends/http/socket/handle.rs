@@ -123,7 +123,9 @@ fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
         refusals: gateway.guard().audit.totals(),
         expiry_s: tls.and_then(|tls| Some((tls.chain_validity_s()?.end, tls.authority_not_after_s()))),
     };
+    let node = gateway.node_state();
     metrics::render(&facts, &gateway.statuses(), &gateway.store_stats(), &server.requests)
+        + &metrics::render_clients(&node.meters.totals(), &node.loads.shards())
 }
 
 async fn call(gateway: &Gateway, namespace: u8, shard: u32, op: Op) -> Result<Answer, Problem> {

@@ -43,14 +43,18 @@ impl Answered {
         }
     }
 
+    /// Returns the text of an error; `None` if this is no error.
+    pub fn error(&self) -> Option<&[u8]> {
+        match self {
+            Answered::Value(Value::Error(text)) => Some(text.as_bytes()),
+            Answered::Written(bytes) => bytes.strip_prefix(b"-"),
+            Answered::Value(_) => None,
+        }
+    }
+
     /// Returns the first word of an error; `None` if this is no error.
     pub fn error_word(&self) -> Option<&str> {
-        let text = match self {
-            Answered::Value(Value::Error(text)) => text.as_bytes(),
-            Answered::Written(bytes) => bytes.strip_prefix(b"-")?,
-            Answered::Value(_) => return None,
-        };
-        let word = text.split(|byte| matches!(byte, b' ' | b'\r')).next()?;
+        let word = self.error()?.split(|byte| matches!(byte, b' ' | b'\r')).next()?;
         std::str::from_utf8(word).ok()
     }
 

@@ -30,6 +30,7 @@ use super::wait::{self, Written};
 use super::work::Work;
 use super::{RedisServer, tasks, wall_us};
 use crate::driver::client_memory::{Account, SCARCE_BYTES_MAX};
+use crate::frontends::redis::command_stats::Trace;
 use crate::frontends::redis::{Action, Call, Node, Row, Session, Task};
 use crate::width::u64_of;
 use queue::Queue;
@@ -59,6 +60,8 @@ struct Connection {
     memory: Rc<Account>,
     /// True if the node was short of memory at the start of this wake-up.
     is_scarce: bool,
+    /// The time of this wake-up, once a command has needed it. All commands of a wake-up share it.
+    woken_us: Option<u64>,
     /// Received data that are not decoded yet, and the size of the buffer that contains them.
     input: BytesMut,
     input_bytes: usize,
@@ -78,6 +81,12 @@ struct Connection {
     written: Written,
     /// The next command, which waits for earlier ones.
     waiting: Option<Decided>,
+    /// The time at which the last command was parsed.
+    parsed_us: u64,
+    /// True while commands wait until the client reads, and the time at which it last did so again. That wait is not counted
+    /// as their time: a slow client must not look like a slow node.
+    waits_for_client: bool,
+    resumed_us: u64,
     /// True if the last command in progress must be answered before the next one is read.
     alone: bool,
     phase: Phase,
@@ -109,6 +118,8 @@ struct Entry {
     silent: bool,
     version: Version,
     bytes: usize,
+    trace: Trace,
+    begun_us: u64,
 }
 
 impl Connection {
@@ -121,6 +132,7 @@ impl Connection {
             decoder,
             memory: Rc::new(server.budget.open("redis", stream.peer_address())),
             is_scarce: false,
+            woken_us: None,
             lanes: Lanes::new(server.clone(), RedisServer::mode(cluster)),
             server,
             stream,
@@ -135,6 +147,9 @@ impl Connection {
             built_bytes: Rc::default(),
             written: Written::default(),
             waiting: None,
+            parsed_us: 0,
+            waits_for_client: false,
+            resumed_us: 0,
             alone: false,
             phase: Phase::Open,
         }
@@ -145,7 +160,11 @@ impl Connection {
         if self.phase == Phase::Open && self.server.gateway.is_draining() {
             self.phase = Phase::Ended;
         }
+        if self.session.row.is_killed() {
+            self.phase = Phase::Broken;
+        }
         self.is_scarce = self.memory.is_scarce();
+        self.woken_us = None;
         self.lanes.receive(cx);
         self.collect(cx);
         // All commands that have arrived are queued first, so that they share their requests.
@@ -263,6 +282,7 @@ impl Connection {
             self.drained = true;
             return None;
         }
+        self.parsed_us = *self.woken_us.get_or_insert_with(|| self.server.now_us());
         if self.stream.lacks_tls() {
             let action = Action::Close(Value::error(
                 "ERR this port requires TLS; for redis-cli, use --tls --cacert FILE",
@@ -333,7 +353,12 @@ impl Connection {
         };
         let bytes = COMMAND_BYTES + bytes + work.bytes();
         self.held_bytes += bytes;
-        self.under_way.push_back(Entry { work, calls, silent, version, bytes });
+        if self.session.is_ending {
+            self.phase = Phase::Closing;
+        }
+        // No command is parsed while another one waits, so the session still has the trace of this one.
+        let (trace, begun_us) = (std::mem::take(&mut self.session.trace), self.parsed_us);
+        self.under_way.push_back(Entry { work, calls, silent, version, bytes, trace, begun_us });
     }
 
     /// Queues the calls of a command, and returns their number.
@@ -370,7 +395,10 @@ impl Connection {
     /// Appends the available replies to the output, up to the first command without one. Returns true if there
     /// were any.
     fn collect(&mut self, cx: &mut Context<'_>) -> bool {
-        let before = self.under_way.len();
+        let (before, mut now_us) = (self.under_way.len(), None);
+        if self.waits_for_client {
+            self.resumed_us = self.server.now_us();
+        }
         while self.output_room() > 0
             && let Some(entry) = self.under_way.front_mut()
         {
@@ -383,10 +411,14 @@ impl Connection {
             if let Some(word) = reply.error_word() {
                 self.server.registry().note_error(word);
             }
+            let now_us = *now_us.get_or_insert_with(|| self.server.now_us());
+            let begun_us = entry.begun_us.max(self.resumed_us);
+            self.server.record(&entry.trace, begun_us, now_us, &reply, &self.session);
             if !entry.silent {
                 self.output.append(reply.bytes(), |output| reply.append(entry.version, output));
             }
         }
+        self.waits_for_client = !self.under_way.is_empty() && self.output_room() == 0;
         self.under_way.len() < before
     }
 

@@ -1,0 +1,209 @@
+//! The load of each shard: its requests, keys and bytes, and the busiest keys.
+//!
+//! A core counts the requests for its own shards, whichever core has the connection. Once per second it publishes the result
+//! to the [`Loads`] of the node.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use net::map::META_SHARD;
+use net::protocol::{Access, Op, ProgramCommand};
+
+use super::Driver;
+use super::hot_keys::{HotKey, Sampler, busiest, per_second};
+use super::store_stats::Size;
+use crate::core::ShardLoad;
+use crate::machine::redis::table;
+use crate::width::{u64_of, usize_of};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Number of intervals that a rate covers.
+const RATE_INTERVALS: usize = 5;
+
+/// The latest figures of all cores, by core.
+#[derive(Debug, Default)]
+pub(crate) struct Loads(Mutex<BTreeMap<u32, Published>>);
+
+#[derive(Debug)]
+struct Published {
+    shards: Vec<ShardLoad>,
+    hot_keys: Vec<HotKey>,
+}
+
+impl Loads {
+    /// Returns the load of each replica of this node that has keys, in the order of the shards.
+    pub fn shards(&self) -> Vec<ShardLoad> {
+        let mut shards: Vec<ShardLoad> = self.cores().values().flat_map(|it| it.shards.clone()).collect();
+        shards.sort_unstable_by_key(|it| it.shard);
+        shards
+    }
+
+    /// Returns the busiest keys of this node, the busiest first.
+    pub fn hot_keys(&self) -> Vec<HotKey> {
+        busiest(self.cores().values().flat_map(|it| it.hot_keys.clone()).collect())
+    }
+
+    fn cores(&self) -> MutexGuard<'_, BTreeMap<u32, Published>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The load of the shards of one core.
+pub(super) struct Load {
+    /// By shard, since the start of the process.
+    counts: Vec<Counts>,
+    /// The counts at the latest intervals, oldest first, each with the time since the start of the process.
+    earlier: VecDeque<(Duration, Vec<Counts>)>,
+    sampler: Sampler,
+    /// By shard; they are read with the statistics of the storage engines.
+    pub sizes: BTreeMap<u32, Size>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Counts {
+    reads: u64,
+    writes: u64,
+}
+
+impl Load {
+    /// Creates the counters; `now` is the time since the start of the process.
+    pub fn new(now: Duration) -> Load {
+        let earlier = VecDeque::from([(now, Vec::new())]);
+        Load { counts: Vec::new(), earlier, sampler: Sampler::new(now), sizes: BTreeMap::new() }
+    }
+
+    /// Counts a request for a shard that exists. Each command of a batch counts as a request.
+    pub fn count(&mut self, shard: u32, namespace: u8, op: &Op) {
+        let Load { counts, sampler, .. } = self;
+        if counts.len() <= usize_of(shard) {
+            counts.resize(usize_of(shard) + 1, Counts::default());
+        }
+        let counts = &mut counts[usize_of(shard)];
+        let mut offer = |key: &[u8]| {
+            if sampler.is_due() {
+                sampler.take(shard, namespace, std::iter::once(key));
+            }
+        };
+        match op {
+            Op::Get { key, .. } | Op::Exists { key, .. } => {
+                counts.reads += 1;
+                offer(key);
+            }
+            Op::Write { mutations, .. } => {
+                counts.writes += u64_of(mutations.len());
+                mutations.iter().for_each(|mutation| offer(mutation.key()));
+            }
+            Op::Execute { program, consistency } => {
+                for command in &program.commands {
+                    count_command(command, matches!(consistency, Access::Write(_)), shard, counts, sampler);
+                }
+            }
+            Op::Scan { .. } | Op::Count { .. } => counts.reads += 1,
+            Op::ClusterMap | Op::Status | Op::Admin(_) | Op::Cluster(_) => {}
+        }
+    }
+
+    /// Ends an interval, and returns the figures of these shards.
+    fn tick(&mut self, now: Duration, shards: impl Iterator<Item = u32>) -> Published {
+        let (then, before) = &self.earlier[0];
+        let time = now.saturating_sub(*then);
+        let load_of = |shard: u32| {
+            let counts_in = |all: &[Counts]| all.get(usize_of(shard)).copied().unwrap_or_default();
+            let (counts, before) = (counts_in(&self.counts), counts_in(before));
+            let size = self.sizes.get(&shard).copied().unwrap_or_default();
+            ShardLoad {
+                shard,
+                keys: size.keys,
+                bytes: size.bytes,
+                reads: counts.reads,
+                writes: counts.writes,
+                reads_per_s: per_second(counts.reads - before.reads, time),
+                writes_per_s: per_second(counts.writes - before.writes, time),
+            }
+        };
+        let shards = shards.map(load_of).collect();
+        self.earlier.push_back((now, self.counts.clone()));
+        if self.earlier.len() > RATE_INTERVALS {
+            self.earlier.pop_front();
+        }
+        Published { shards, hot_keys: self.sampler.tick(now) }
+    }
+}
+
+/// Counts a command of a program. Only a sample is looked up in the table of commands, which would take too long for all. So
+/// in a program that writes, every command but `GET` counts as a write.
+fn count_command(
+    command: &ProgramCommand,
+    writes: bool,
+    shard: u32,
+    counts: &mut Counts,
+    sampler: &mut Sampler,
+) {
+    // The internal commands are not requests of clients.
+    let Some(name) = command.args.first().filter(|name| !name.starts_with(b"RINGKV.")) else { return };
+    match writes && !name.eq_ignore_ascii_case(b"get") {
+        true => counts.writes += 1,
+        false => counts.reads += 1,
+    }
+    if sampler.is_due()
+        && let Some(spec) = table::lookup(name)
+        && let Ok(positions) = spec.key_positions(&command.args)
+    {
+        let keys: Vec<&[u8]> = positions.filter_map(|at| Some(&command.args.get(at)?[..])).collect();
+        sampler.take(shard, command.namespace, keys.into_iter());
+    }
+}
+
+impl Driver {
+    /// Publishes the load of this core's shards at intervals.
+    pub(super) async fn publish_load(self: Rc<Self>) {
+        loop {
+            glommio::timer::sleep(INTERVAL).await;
+            let shards = self.core.borrow().engines().into_iter().map(|(shard, _)| shard);
+            let shards = shards.filter(|shard| *shard != META_SHARD);
+            let published = self.load.borrow_mut().tick(self.started.elapsed(), shards);
+            self.mesh.node.loads.cores().insert(self.mesh.core, published);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use net::protocol::{Program, ReadConsistency, WriteConsistency};
+
+    use super::*;
+
+    #[test]
+    fn rates_cover_the_last_five_seconds() {
+        let mut load = Load::new(Duration::ZERO);
+        let get = Op::Get { key: "k".into(), consistency: ReadConsistency::Linearizable };
+        (0..10).for_each(|_| load.count(2, 0, &get));
+        let mut rates = Vec::new();
+        for second in 1..=6 {
+            let shards = load.tick(Duration::from_secs(second), [2, 4].into_iter()).shards;
+            assert_eq!((shards[0].reads, shards[1].reads), (10, 0));
+            rates.push(shards[0].reads_per_s);
+        }
+        assert_eq!(rates, [10.0, 5.0, 3.3, 2.5, 2.0, 0.0]);
+    }
+
+    #[test]
+    fn commands_of_a_batch_count_one_by_one() {
+        let command = |line: &'static str| ProgramCommand {
+            namespace: 3,
+            args: line.split(' ').map(Bytes::from).collect(),
+        };
+        let lines = ["RINGKV.BATCH a", "GET a", "INCR a", "OBJECT ENCODING a", "NOPE b", "NOPE b", "INCR"];
+        let program = Program { slot: 0, watched: Vec::new(), commands: lines.map(command).to_vec() };
+        let mut load = Load::new(Duration::ZERO);
+        load.count(1, 0, &Op::Execute { program, consistency: Access::Write(WriteConsistency::Strong) });
+        let Published { shards, hot_keys } = load.tick(INTERVAL, [1].into_iter());
+        assert_eq!((shards[0].reads, shards[0].writes), (1, 5));
+        let found: Vec<_> =
+            hot_keys.iter().map(|it| (it.namespace, &it.key[..], it.requests_per_s)).collect();
+        assert_eq!(found, [(3, &b"a"[..], 3.0)]);
+    }
+}

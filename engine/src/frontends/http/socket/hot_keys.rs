@@ -1,0 +1,32 @@
+//! `/v1/hot-keys`: the busiest keys of this node, as far as the user may know their names.
+
+use bytes::Bytes;
+use serde_json::{Map, Value, json};
+
+use crate::access::Caller;
+use crate::access::rules::KeyUse;
+use crate::driver::gateway::Gateway;
+use crate::frontends::http::reply::Reply;
+use crate::frontends::http::scan::put_bytes;
+
+/// Lists the keys that the user could find with a scan, and that match one of its patterns. The others are only counted. That
+/// is no denial, because the status page asks every second.
+pub(super) fn answer(gateway: &Gateway, mut caller: Caller) -> Reply {
+    let user = caller.user();
+    let (mut keys, mut hidden) = (Vec::new(), 0_u32);
+    for hot in gateway.node_state().loads.hot_keys() {
+        let key = Bytes::from(hot.key);
+        if user.is_none_or(|user| user.check_key("scan", hot.namespace, &key, KeyUse::NONE).is_err()) {
+            hidden += 1;
+            continue;
+        }
+        let mut fields = Map::new();
+        put_bytes(&mut fields, "key", &key);
+        fields.insert("truncated".to_owned(), hot.is_truncated.into());
+        fields.insert("namespace".to_owned(), hot.namespace.into());
+        fields.insert("shard".to_owned(), hot.shard.into());
+        fields.insert("requests_per_s".to_owned(), hot.requests_per_s.into());
+        keys.push(Value::Object(fields));
+    }
+    Reply::json(200, &json!({ "node": gateway.config().node.id, "keys": keys, "hidden": hidden }))
+}

@@ -1,0 +1,229 @@
+//! `SLOWLOG`: the latest slow commands of a node, in the format of Redis.
+//!
+//! The log never contains a password. Keys and values are shown only to users who may read all keys of their database.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard};
+
+use bytes::Bytes;
+use net::resp::Value;
+
+use super::command_stats::Trace;
+use super::session::{Session, integer};
+use crate::access::User;
+use crate::width::{u64_of, usize_of};
+
+/// Limits on the arguments of an entry and on the length of each, as in Redis.
+pub(super) const ARGS_MAX: usize = 32;
+const ARG_BYTES_MAX: usize = 128;
+/// Limit on the memory of all entries, whatever `slowlog-max-len` says. The oldest ones are dropped.
+const BYTES_MAX: usize = 4 << 20;
+/// Memory of an entry, and of each argument, in addition to their text.
+const OVERHEAD_BYTES: usize = 128;
+const REDACTED: Bytes = Bytes::from_static(b"(redacted)");
+
+/// The names of the two parameters of `CONFIG`.
+pub(super) const THRESHOLD: &str = "slowlog-log-slower-than";
+pub(super) const LENGTH_MAX: &str = "slowlog-max-len";
+
+const HELP: &[&str] = &[
+    "SLOWLOG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+    "GET [<count>]",
+    "    Return top <count> entries from the slowlog (default: 10, -1 mean all).",
+    "    Entries are made of:",
+    "    id, timestamp, time in microseconds, arguments array, client IP and port,",
+    "    client name",
+    "LEN",
+    "    Return the length of the slowlog.",
+    "RESET",
+    "    Reset the slowlog.",
+    "HELP",
+    "    Prints this help.",
+];
+
+/// The slow log of a node. All cores share it.
+#[derive(Debug)]
+pub(super) struct SlowLog {
+    /// `u64::MAX` turns the log off.
+    threshold_us: AtomicU64,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The newest first.
+    entries: VecDeque<Entry>,
+    bytes: usize,
+    length_max: usize,
+    next_id: u64,
+}
+
+#[derive(Debug)]
+struct Entry {
+    id: u64,
+    wall_s: u64,
+    us: u64,
+    namespace: u8,
+    /// The words of the command's name, and its arguments.
+    name: Vec<Bytes>,
+    args: Vec<Bytes>,
+    peer: Bytes,
+    client_name: Bytes,
+}
+
+impl Default for SlowLog {
+    /// Creates a log with the defaults of Redis.
+    fn default() -> SlowLog {
+        let state = State { length_max: 128, ..State::default() };
+        SlowLog { threshold_us: AtomicU64::new(10_000), state: Mutex::new(state) }
+    }
+}
+
+impl SlowLog {
+    /// True if a command of this duration belongs into the log.
+    pub fn is_slow(&self, us: u64) -> bool {
+        us >= self.threshold_us.load(Ordering::Relaxed)
+    }
+
+    /// Adds a command of a session that was run. `wall_s` is the time of its end.
+    pub fn add(&self, trace: &Trace, us: u64, wall_s: u64, session: &Session) {
+        let Some(command) = trace.command else { return };
+        let mut name = shown(command.name, trace);
+        let args = name.split_off(command.name.split('|').count().min(name.len()));
+        let (peer, client_name) = (session.row.peer.clone().into(), session.name.clone().into());
+        let mut state = self.state();
+        let entry = Entry {
+            id: state.next_id,
+            wall_s,
+            us,
+            namespace: trace.namespace,
+            name,
+            args,
+            peer,
+            client_name,
+        };
+        state.next_id += 1;
+        state.bytes += entry.bytes();
+        state.entries.push_front(entry);
+        state.trim();
+    }
+
+    /// Returns the parameters for `CONFIG GET`.
+    pub fn parameters(&self) -> [(&'static str, String); 2] {
+        let threshold = i64::try_from(self.threshold_us.load(Ordering::Relaxed)).unwrap_or(-1);
+        [(THRESHOLD, threshold.to_string()), (LENGTH_MAX, self.state().length_max.to_string())]
+    }
+
+    /// Sets one of the parameters to a value that [`parse`] has returned.
+    pub fn set(&self, name: &str, value: u64) {
+        if name == THRESHOLD {
+            return self.threshold_us.store(value, Ordering::Relaxed);
+        }
+        let mut state = self.state();
+        state.length_max = usize_of(value);
+        state.trim();
+    }
+
+    /// Answers `SLOWLOG` for a user. The number of arguments was checked.
+    pub fn answer(&self, subcommand: &str, args: &[Bytes], user: Option<&User>) -> Value {
+        match (subcommand, &args[2..]) {
+            ("get", []) => self.latest(10, user),
+            ("get", [count]) => match integer(count) {
+                Some(count @ -1..) => self.latest(usize::try_from(count).unwrap_or(usize::MAX), user),
+                _ => Value::error("ERR count should be greater than or equal to -1"),
+            },
+            ("get", _) => Value::error(format!(
+                "ERR unknown subcommand or wrong number of arguments for '{}'. Try SLOWLOG HELP.",
+                String::from_utf8_lossy(&args[1])
+            )),
+            ("len", _) => number(u64_of(self.state().entries.len())),
+            ("reset", _) => {
+                let mut state = self.state();
+                (state.entries, state.bytes) = (VecDeque::new(), 0);
+                Value::OK
+            }
+            _ => Value::Array(HELP.iter().map(|line| Value::Simple((*line).into())).collect()),
+        }
+    }
+
+    fn latest(&self, count: usize, user: Option<&User>) -> Value {
+        let reply = |entry: &Entry| {
+            let may_read = user.is_some_and(|user| user.check_scan(entry.namespace, b"", true).is_ok());
+            let args = entry.args.iter().map(|arg| if may_read { arg.clone() } else { REDACTED });
+            Value::Array(vec![
+                number(entry.id),
+                number(entry.wall_s),
+                number(entry.us),
+                Value::Array(entry.name.iter().cloned().chain(args).map(Value::Bulk).collect()),
+                Value::Bulk(entry.peer.clone()),
+                Value::Bulk(entry.client_name.clone()),
+            ])
+        };
+        Value::Array(self.state().entries.iter().take(count).map(reply).collect())
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("the process ends when a thread panics")
+    }
+}
+
+impl State {
+    fn trim(&mut self) {
+        while (self.entries.len() > self.length_max || self.bytes > BYTES_MAX)
+            && let Some(oldest) = self.entries.pop_back()
+        {
+            self.bytes -= oldest.bytes();
+        }
+    }
+}
+
+impl Entry {
+    fn bytes(&self) -> usize {
+        let texts = self.name.iter().chain(&self.args).chain([&self.peer, &self.client_name]);
+        OVERHEAD_BYTES + texts.map(|text| OVERHEAD_BYTES + text.len()).sum::<usize>()
+    }
+}
+
+/// Parses the value of a parameter. The error is the reason, in the words of Redis.
+pub(super) fn parse(name: &str, value: &[u8]) -> Result<u64, String> {
+    let least = if name == THRESHOLD { -1 } else { 0 };
+    match integer(value) {
+        None => Err("argument couldn't be parsed into an integer".to_owned()),
+        Some(value) if value < least => {
+            Err(format!("argument must be between {least} and {} inclusive", i64::MAX))
+        }
+        Some(value) => Ok(u64::try_from(value).unwrap_or(u64::MAX)),
+    }
+}
+
+/// Returns short copies of the words of a command. The originals would keep their receive buffer in memory.
+fn shown(command: &str, trace: &Trace) -> Vec<Bytes> {
+    let count = if trace.arg_count > ARGS_MAX { ARGS_MAX - 1 } else { trace.arg_count };
+    let copy = |(at, arg): (usize, &Bytes)| match arg.len().saturating_sub(ARG_BYTES_MAX) {
+        _ if may_be_secret(command, &trace.args, at) => REDACTED,
+        0 => Bytes::copy_from_slice(arg),
+        more => Bytes::from([&arg[..ARG_BYTES_MAX], format!("... ({more} more bytes)").as_bytes()].concat()),
+    };
+    let mut words: Vec<Bytes> = trace.args.iter().take(count).enumerate().map(copy).collect();
+    if count < trace.arg_count {
+        words.push(format!("... ({} more arguments)", trace.arg_count - count).into());
+    }
+    words
+}
+
+/// True if an argument may be a password. The client may have put it in the wrong place.
+fn may_be_secret(command: &str, args: &[Bytes], at: usize) -> bool {
+    let is = |at: usize, word: &str| args[at].eq_ignore_ascii_case(word.as_bytes());
+    match command {
+        "auth" => at > 0,
+        "hello" => at > 2 || (at == 2 && !is(at, "auth")) || (at == 1 && args[at].len() > 1),
+        "acl|setuser" | "acl|dryrun" => at > 1,
+        "config|set" => at > 1 && ![THRESHOLD, LENGTH_MAX].into_iter().any(|name| is(at - at % 2, name)),
+        _ => false,
+    }
+}
+
+fn number(value: u64) -> Value {
+    Value::Integer(i64::try_from(value).unwrap_or(i64::MAX))
+}

@@ -1,0 +1,123 @@
+//! Counts each answered command of a core: in the metrics, in `INFO commandstats`, and in the slow log.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use net::resp::Value;
+
+use super::answers::Answered;
+use super::{RedisServer, wall_us};
+use crate::driver::Protocol;
+use crate::driver::meter::{Operation, Reason, micros};
+use crate::frontends::redis::command_stats::{Counts, Stage, Trace};
+use crate::frontends::redis::{Registry, Session};
+
+/// Number of commands per second that a core adds to the slow log. Under overload every command is slow, and logging all
+/// of them would make it worse.
+const LOGGED_PER_S_MAX: u32 = 1000;
+/// Errors that say that a command was not executed.
+const REJECTIONS: [&str; 5] = ["MOVED", "CROSSSLOT", "CLUSTERDOWN", "TRYAGAIN", "OOM"];
+/// The reasons of errors, by the beginning of their text. All other errors are those of invalid commands.
+const REASONS: [(&str, Reason); 10] = [
+    ("MOVED", Reason::Redirected),
+    ("TRYAGAIN", Reason::Busy),
+    ("CLUSTERDOWN no answer in time", Reason::Timeout),
+    ("CLUSTERDOWN", Reason::Unavailable),
+    ("INDETERMINATE", Reason::Timeout),
+    ("OOM", Reason::DiskFull),
+    ("NOAUTH", Reason::Denied),
+    ("NOPERM", Reason::Denied),
+    ("WRONGPASS", Reason::Denied),
+    ("ERR internal error", Reason::Internal),
+];
+
+/// The state of one core.
+pub(super) struct Recorder {
+    counts: Arc<Counts>,
+    /// A second since the start of the process, and the number of commands that were logged in it.
+    logged: Cell<(u64, u32)>,
+}
+
+impl Recorder {
+    pub fn new(registry: &Registry) -> Recorder {
+        Recorder { counts: registry.command_stats.add_core(), logged: Cell::new((0, 0)) }
+    }
+
+    fn may_log(&self, now_us: u64) -> bool {
+        let (second, (last, count)) = (now_us / 1_000_000, self.logged.get());
+        let count = if second == last { count.saturating_add(1) } else { 1 };
+        self.logged.set((second, count));
+        count <= LOGGED_PER_S_MAX
+    }
+}
+
+impl RedisServer {
+    /// Returns the microseconds since the start of the process.
+    pub(super) fn now_us(&self) -> u64 {
+        micros(self.gateway.uptime())
+    }
+
+    /// Counts a command that was parsed at `begun_us` and answered at `now_us`.
+    pub(super) fn record(
+        &self,
+        trace: &Trace,
+        begun_us: u64,
+        now_us: u64,
+        reply: &Answered,
+        session: &Session,
+    ) {
+        let (us, error) = (now_us.saturating_sub(begun_us), reply.error());
+        // The work of a queued command is done by `EXEC`.
+        let operation = trace.command.filter(|_| trace.stage != Stage::Queued).map(|it| it.operation);
+        let failed = match error {
+            Some(error) => Some(reason_of(error).unwrap_or(Reason::Invalid)),
+            None if operation == Some(Operation::Write) => failed_part(reply),
+            None => None,
+        };
+        self.gateway.meter().record(Protocol::Redis, operation.unwrap_or(Operation::Other), us, failed);
+        let Some(command) = trace.command else { return };
+        let is_rejected = error.is_some_and(|error| REJECTIONS.into_iter().any(|start| begins(error, start)));
+        match is_rejected || trace.stage == Stage::Rejected {
+            true => self.recorder.counts.rejected(command),
+            false => self.recorder.counts.called(command, us, error.is_some()),
+        }
+        let slow_log = &self.registry.slow_log;
+        // The client has asked `WAIT` to take its time.
+        if slow_log.is_slow(us)
+            && trace.stage == Stage::Run
+            && command.name != "wait"
+            && self.recorder.may_log(now_us)
+        {
+            slow_log.add(trace, us, wall_us() / 1_000_000, session);
+        }
+    }
+}
+
+fn begins(error: &[u8], start: &str) -> bool {
+    error.starts_with(start.as_bytes())
+}
+
+fn reason_of(error: &[u8]) -> Option<Reason> {
+    REASONS.into_iter().find(|(start, _)| begins(error, start)).map(|(_, reason)| reason)
+}
+
+/// Returns why a shard did not execute its part of a transaction over several shards.
+fn failed_part(reply: &Answered) -> Option<Reason> {
+    let Answered::Value(Value::Array(replies)) = reply else { return None };
+    replies
+        .iter()
+        .find_map(|reply| if let Value::Error(text) = reply { reason_of(text.as_bytes()) } else { None })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn split_transaction_fails_only_with_its_shard() {
+        let reply = |error: &str| Answered::Value(Value::Array(vec![Value::OK, Value::error(error)]));
+        assert_eq!(failed_part(&reply("ERR value is not an integer or out of range")), None);
+        assert_eq!(failed_part(&reply("CLUSTERDOWN Hash slot not served")), Some(Reason::Unavailable));
+        assert_eq!(failed_part(&reply("CLUSTERDOWN no answer in time: x")), Some(Reason::Timeout));
+    }
+}
