@@ -113,6 +113,9 @@ fn pauses_start_short_again_in_the_new_shard_of_a_split() {
         shard.leader = Some(1);
     }
     script.event(Event::Connected { connection: one, hello: hello(1, map.clone()) });
+    // The client has closed its connection to the removed node, and so asks for the map.
+    let (to, query) = script.take_sent();
+    script.reply(to, &query, Ok(Answer::ClusterMap(map.clone())));
     script.submit(put("bar"), 1);
     let refuse = |script: &mut Script, pause| {
         let (to, request) = script.take_sent();
