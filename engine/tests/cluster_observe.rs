@@ -163,7 +163,12 @@ fn describe_tells_hibernating_from_dead() {
     let leader = cluster.wait_for_preferred_leaders()[&1];
     let describe_asleep = |cluster: &Cluster| {
         let is_asleep = metric(cluster, leader, "shard_asleep", "shard=\"1\"") == 1.0;
-        if is_asleep { Ok(ringkv(cluster, "admin describe 1")) } else { Err("the shard is awake".to_owned()) }
+        if !is_asleep {
+            return Err("the shard is awake".to_owned());
+        }
+        // For an election timeout the followers still count as heard, and the shard is described like an active one.
+        std::thread::sleep(Duration::from_secs(2));
+        Ok(ringkv(cluster, "admin describe 1"))
     };
     let has = |table: String, hibernating, silent| {
         let found = (table.matches("  hibernating").count(), table.matches("no recent contact").count());
