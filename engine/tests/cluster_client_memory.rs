@@ -294,22 +294,30 @@ fn cpu_ns(node: &Node) -> u64 {
     threads.flatten().filter_map(of_thread).sum()
 }
 
-/// Sends the same `MSET` twice to a new node, and returns the microseconds of CPU time that each took.
+/// Stores 40 MiB twice on a new node, in requests of `mib` MiB. Returns the microseconds of CPU time per request, for each time.
+/// The total is the same for all sizes, because it decides how many segments the log must create.
 fn cost_of_mset(mib: usize) -> [u64; 2] {
-    let cluster =
-        Cluster::start(Settings { cores: 1, engine: "memory", inflight_bytes_max: 64 * MIB, ..single() });
-    let (node, keys) = (cluster.node(1), mib << 10);
-    let pairs = (0..keys).flat_map(|key| [bulk(format!("{key:05}").as_bytes()), bulk(&[b'v'; 1 << 10])]);
-    let request = encoded(&Value::Array(std::iter::once(bulk(b"MSET")).chain(pairs).collect()));
+    const KEYS: usize = 40 << 10;
+    let settings = Settings { cores: 1, engine: "memory", inflight_bytes_max: 64 * MIB, ..single() };
+    let cluster = Cluster::start(settings);
+    let node = cluster.node(1);
+    let request = |first: usize| {
+        let pair = |key: usize| [bulk(format!("{key:05}").as_bytes()), bulk(&[b'v'; 1 << 10])];
+        let pairs = (first..first + (mib << 10)).flat_map(pair);
+        encoded(&Value::Array(std::iter::once(bulk(b"MSET")).chain(pairs).collect()))
+    };
+    let requests: Vec<_> = (0..KEYS).step_by(mib << 10).map(request).collect();
     let mut stream = connect(node.resp);
     let costs = [(); 2].map(|()| {
         let before = cpu_ns(node);
-        stream.write_all(&request).expect("the node reads");
-        expect(&mut stream, b"+OK\r\n");
-        cpu_ns(node).saturating_sub(before) / 1_000
+        for request in &requests {
+            stream.write_all(request).expect("the node reads");
+            expect(&mut stream, b"+OK\r\n");
+        }
+        cpu_ns(node).saturating_sub(before) / 1_000 / requests.len() as u64
     });
-    let replies = Redis::connect(node.resp).ask_all(&["DBSIZE", &format!("STRLEN {:05}", keys - 1)]);
-    assert_eq!(replies, [Value::Integer(keys as i64), Value::Integer(1 << 10)]);
+    let replies = Redis::connect(node.resp).ask_all(&["DBSIZE", "STRLEN 40959"]);
+    assert_eq!(replies, [Value::Integer(KEYS as i64), Value::Integer(1 << 10)]);
     costs
 }
 
