@@ -203,6 +203,17 @@ fn serve_needs_a_file_or_a_directory() {
     for wrong in ["serve", "serve --config a --data b", "serve --config a --open", "serve --cores 2"] {
         assert_eq!(bash(folder.path(), &format!("ringkv {wrong}")).0, Some(2), "{wrong}");
     }
+    let (_, usage) = bash(folder.path(), "ringkv serve");
+    assert!(usage.contains("ringkv serve --data") && usage.contains("ringkv serve --config"), "{usage}");
+}
+
+#[test]
+fn set_says_that_it_reads_from_the_terminal() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    // `script` gives the command a terminal, at which nobody types.
+    let set = format!("timeout --foreground 3 {RINGKV:?} set key --endpoints 127.0.0.1:1");
+    let (_, shown) = bash(folder.path(), &format!("sleep 3 | script -qc '{set}' /dev/null >&2"));
+    assert!(shown.contains("end it with Ctrl-D"), "{shown}");
 }
 
 #[test]

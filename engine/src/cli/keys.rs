@@ -1,7 +1,7 @@
 //! Commands about single keys.
 
 use std::ffi::OsString;
-use std::io::{BufWriter, Read, Write};
+use std::io::{BufWriter, IsTerminal, Read, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -98,6 +98,9 @@ impl Set {
 }
 
 fn from_stdin() -> Result<Bytes> {
+    if std::io::stdin().is_terminal() {
+        eprintln!("ringkv: reading the value from standard input; end it with Ctrl-D, or cancel with Ctrl-C");
+    }
     let mut value = Vec::new();
     std::io::stdin()
         .lock()

@@ -20,6 +20,9 @@ use super::{FAILURE, init};
 const CHOSEN_CORES_MAX: u32 = 4;
 
 #[derive(Debug, Args)]
+#[command(
+    override_usage = "ringkv serve --data <DIR> [OPTIONS]\n       ringkv serve --config <CONFIG> [--join <ADDR>]"
+)]
 pub struct Serve {
     /// The configuration file; `ringkv init` writes one with comments.
     #[arg(long, required_unless_present = "data", conflicts_with_all = ["data", "Settings"])]

@@ -97,6 +97,9 @@ fn write_shards(
         );
         writeln!(out, "{}", line.trim_end())?;
     }
+    if present && !loads.is_empty() {
+        writeln!(out, "keys and sizes may be 5 s old; the keys of large shards are estimated")?;
+    }
     if present {
         match account.moving.len() + account.waiting.len() {
             0 => writeln!(out, "no shard is moving")?,
@@ -332,6 +335,7 @@ shard  slots         leader  replicas on    placed on           keys        size
     0  meta               1  1,2,3          -                      -           -           -
     1  0-8191             2  2,3,1          4,3,1               1200    5.00 MiB         340  moving to 4,3,1; pinned
     2  8192-16383         3  3,1,2          -                      -           -           -  waiting to move to 3,1,4
+keys and sizes may be 5 s old; the keys of large shards are estimated
 1 moving, 1 waiting
 ";
         let load =
