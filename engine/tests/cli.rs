@@ -209,11 +209,20 @@ fn serve_needs_a_file_or_a_directory() {
 
 #[test]
 fn set_says_that_it_reads_from_the_terminal() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
-    // `script` gives the command a terminal, at which nobody types.
-    let set = format!("timeout --foreground 3 {RINGKV:?} set key --endpoints 127.0.0.1:1");
-    let (_, shown) = bash(folder.path(), &format!("sleep 3 | script -qc '{set}' /dev/null >&2"));
-    assert!(shown.contains("end it with Ctrl-D"), "{shown}");
+    use std::io::{BufRead, BufReader, Write};
+    use std::process::Stdio;
+
+    // `script` gives the command a terminal. Without the hint, `timeout` ends the wait for it.
+    let set = format!("timeout --foreground 30 {RINGKV:?} set key --endpoints 127.0.0.1:1");
+    let mut command = Command::new("script");
+    command.args(["-qc", &set, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut script = command.spawn().expect("script starts");
+    let mut terminal = BufReader::new(script.stdout.take().expect("a pipe"));
+    let mut shown = String::new();
+    terminal.read_line(&mut shown).expect("a text");
+    let cancelled = script.stdin.as_mut().expect("a pipe").write_all(b"\x03");
+    script.wait().expect("script ends");
+    assert!(shown.contains("end it with Ctrl-D") && cancelled.is_ok(), "{shown}");
 }
 
 #[test]

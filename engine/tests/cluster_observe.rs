@@ -1,7 +1,7 @@
 //! What an operator sees of requests: latency, errors, the load of shards, the busiest keys, and Redis's own tools.
 
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use net::protocol::{Op, ReadConsistency};
 use net::resp::Value;
@@ -161,13 +161,15 @@ fn load_of_shards_is_in_metrics_and_admin_map() {
 fn describe_tells_hibernating_from_dead() {
     let mut cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
     let leader = cluster.wait_for_preferred_leaders()[&1];
-    let describe_asleep = |cluster: &Cluster| {
-        let is_asleep = metric(cluster, leader, "shard_asleep", "shard=\"1\"") == 1.0;
-        if !is_asleep {
-            return Err("the shard is awake".to_owned());
+    let mut awake_at = Instant::now();
+    let mut describe_asleep = |cluster: &Cluster| {
+        if metric(cluster, leader, "shard_asleep", "shard=\"1\"") != 1.0 {
+            awake_at = Instant::now();
         }
         // For an election timeout the followers still count as heard, and the shard is described like an active one.
-        std::thread::sleep(Duration::from_secs(2));
+        if awake_at.elapsed() < Duration::from_secs(2) {
+            return Err("the shard has not hibernated for long enough".to_owned());
+        }
         Ok(ringkv(cluster, "admin describe 1"))
     };
     let has = |table: String, hibernating, silent| {

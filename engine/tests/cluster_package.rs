@@ -147,7 +147,7 @@ fn seccomp_profile_suffices_for_nodes_and_clients() {
     client(&ringkv, "admin split 2 --wait");
     cluster.node(1).signal(Signal::HangUp);
 
-    // A node with a new disk receives snapshots, and one that was killed replays its log.
+    // A node with a new disk receives snapshots, and a killed node replays its log.
     cluster.node_mut(3).kill();
     cluster.node_mut(3).wipe();
     cluster.node_mut(3).start();

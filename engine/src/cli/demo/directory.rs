@@ -1,4 +1,4 @@
-//! The directory of a demo: the user's, or a temporary one that is removed at the end.
+//! The directory of a demo: either the directory of `--data`, or a temporary directory that the demo removes when it ends.
 //!
 //! A demo locks its directory while it runs. A demo that is killed cannot clean up, so the next one removes the temporary
 //! directories that are not locked.
