@@ -14,13 +14,14 @@
 //! - Reads see every `apply` that returned before they began.
 //!
 //! Threads: one thread at a time calls `apply` and `install_checkpoint`, and `destroy` after the last of
-//! them. Any thread may call the other methods. `get` and `read_consistently` with [`ReadTier::Memory`] never
-//! wait for a disk, so an executor may call them; all other methods may block.
+//! them. Any thread may call the other methods. `locate`, `locate_all`, and `get` and `read_consistently` with
+//! [`ReadTier::Memory`] never wait for a disk, so an executor may call them; all other methods may block.
 
 #[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
 pub mod mem;
 pub mod rocks;
+pub mod values;
 pub(crate) mod young;
 
 use std::ops::ControlFlow;
@@ -33,7 +34,8 @@ use thiserror::Error;
 use crate::host::space;
 
 pub use mem::MemEngine;
-pub use rocks::{RocksConfig, RocksEngine, RocksShared};
+pub use rocks::{RocksConfig, RocksEngine, RocksShared, ValueFileStats, ValuesConfig};
+use values::{Located, Logged};
 
 /// First byte of the keys of the records that belong to the engine or the state machine. They sort before all user keys.
 pub const META_TAG: u8 = 0x00;
@@ -301,6 +303,13 @@ pub trait StorageEngine: Send + Sync {
     /// If the position does not grow: the caller applied an entry twice.
     fn apply(&self, writes: &WriteSet<'_>) -> Result<(), StoreError>;
 
+    /// Like [`Self::apply`], and allows the engine to use [value files](values) from now on. `logged` are the values that
+    /// are durable in the log, in the order of the writes. The log keeps them until this write set is durable.
+    fn apply_logged(&self, writes: &WriteSet<'_>, logged: &[Logged]) -> Result<(), StoreError> {
+        let _ = logged;
+        self.apply(writes)
+    }
+
     /// True if [`Self::apply`] never waits for a disk unless it removes a range. Then an executor may call it.
     fn applies_in_memory(&self) -> bool {
         false
@@ -315,6 +324,17 @@ pub trait StorageEngine: Send + Sync {
 
     /// Looks `key` up.
     fn get(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError>;
+
+    /// Like [`Self::get`] in memory, but may return where the value is, so that the caller can read it without a thread.
+    fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
+        self.get(key, ReadTier::Memory).map(Located::Known)
+    }
+
+    /// Like [`Self::locate`] for each of the keys, in one consistent view. Returns `None` if the engine has no value files.
+    fn locate_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
+        let _ = keys;
+        Ok(None)
+    }
 
     /// Calls `read` once, with lookups in one consistent view: they see each `apply` completely or not at
     /// all. The view keeps old data from being freed, so `read` should be short.

@@ -97,6 +97,20 @@ pub enum Mutation {
     ReadWithOldClock,
     /// A read between turns does not wait until the commit index is applied.
     ReadBeforeApply,
+    /// Overwrites a file as a new log segment although a replica or a snapshot has a name for it.
+    RecycleLinkedFile,
+    /// Copies the pointers of a replica, but gives the copy no names for their value files.
+    SnapshotWithoutLinks,
+    /// Drops an emptied value file although a read in flight or a view needs it.
+    DropFileDuringRead,
+    /// Drops a value file in which a count found nothing, although a flush has pointed into it meanwhile.
+    DropFileOfNewPointer,
+    /// Drops an emptied value file before the new pointers are durable.
+    DropFileBeforeFlush,
+    /// Points a key to the copy of its old value, although the key was overwritten meanwhile.
+    MoveOverwrittenValue,
+    /// Stores a pointer into a value file that a crash can still lose.
+    PointBeforeFileIsDurable,
 }
 
 /// Every mutation with its name on command lines.
@@ -144,6 +158,13 @@ pub const ALL: &[(&str, Mutation)] = &[
     ("store-latest-position", Mutation::StoreLatestPosition),
     ("read-with-old-clock", Mutation::ReadWithOldClock),
     ("read-before-apply", Mutation::ReadBeforeApply),
+    ("recycle-linked-file", Mutation::RecycleLinkedFile),
+    ("snapshot-without-links", Mutation::SnapshotWithoutLinks),
+    ("drop-file-during-read", Mutation::DropFileDuringRead),
+    ("drop-file-of-new-pointer", Mutation::DropFileOfNewPointer),
+    ("drop-file-before-flush", Mutation::DropFileBeforeFlush),
+    ("move-overwritten-value", Mutation::MoveOverwrittenValue),
+    ("point-before-file-is-durable", Mutation::PointBeforeFileIsDurable),
 ];
 
 #[cfg(feature = "mutations")]

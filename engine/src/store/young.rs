@@ -20,21 +20,32 @@ use imbl::OrdMap;
 use raft::mutation::{self, Mutation};
 use smallvec::SmallVec;
 
+use super::values::{Extent, Logged};
 use super::{Applied, KeyVisitor, Lookup, META_TAG, ScanPage, Write, WriteSet};
 
 /// Memory that a write takes in addition to its key and value, here and in the index of the log.
 const WRITE_OVERHEAD_BYTES: usize = 192;
 
 /// Short keys are stored in the nodes of the tree, so that a search reads no other memory.
-type Key = SmallVec<[u8; 31]>;
+pub(crate) type Key = SmallVec<[u8; 31]>;
+
+/// A young value.
+#[derive(Clone, Debug)]
+pub(crate) struct Value {
+    pub bytes: Bytes,
+    /// The place of its last bytes in the log, if the engine may point there.
+    pub extent: Option<Extent>,
+}
 
 /// The writes of some consecutive calls of `apply`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Table {
-    items: OrdMap<Key, Option<Bytes>>,
+    items: OrdMap<Key, Option<Value>>,
     /// The position after the last write set; `None` if there was none.
     applied: Option<Applied>,
     bytes: usize,
+    /// The part of `bytes` that stays in the log.
+    logged_bytes: usize,
     removals: usize,
 }
 
@@ -42,15 +53,24 @@ impl Table {
     /// Returns the last write of each key, in key order.
     pub fn writes(&self) -> impl Iterator<Item = Write<'_>> {
         self.items.iter().map(|(key, value)| match value {
-            Some(value) => Write::Put { key, value },
+            Some(value) => Write::Put { key, value: &value.bytes },
             None => Write::Delete { key },
         })
     }
 
-    fn set(&mut self, key: &[u8], value: Option<Bytes>) {
-        let bytes =
-            |value: &Option<Bytes>| WRITE_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
+    /// Like [`Self::writes`]; a removed key has no value.
+    pub fn values(&self) -> impl Iterator<Item = (&[u8], Option<&Value>)> {
+        self.items.iter().map(|(key, value)| (&key[..], value.as_ref()))
+    }
+
+    fn set(&mut self, key: &[u8], value: Option<Value>) {
+        let bytes = |value: &Option<Value>| {
+            WRITE_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, |value| value.bytes.len())
+        };
         self.bytes += bytes(&value);
+        if value.as_ref().is_some_and(|value| value.extent.is_some()) {
+            self.logged_bytes += bytes(&value);
+        }
         self.removals += usize::from(value.is_none());
         let Some(old) = self.items.insert(Key::from_slice(key), value) else { return };
         self.removals -= usize::from(old.is_none());
@@ -72,7 +92,7 @@ impl Table {
         let mut merge = |older_key: &[u8], older_value: Option<&[u8]>| {
             while let Some((key, value)) = own.next_if(|(key, _)| key[..] <= *older_key) {
                 if let Some(value) = value {
-                    visit(key, Some(value))?;
+                    visit(key, Some(&value.bytes))?;
                 }
                 if key[..] == *older_key {
                     return ControlFlow::Continue(());
@@ -105,14 +125,15 @@ impl Young {
     ///
     /// # Panics
     /// If it removes a range: the engine must do that itself, after it has stored all young values.
-    pub fn apply(&mut self, set: &WriteSet<'_>) {
-        let mut shared = set.shared.iter().peekable();
-        for write in set.writes {
+    pub fn apply(&mut self, set: &WriteSet<'_>, logged: &[Logged]) {
+        let (mut shared, mut logged) = (set.shared.iter().peekable(), logged.iter().peekable());
+        for (position, write) in set.writes.iter().enumerate() {
             match *write {
                 Write::Put { key, value } => {
                     let same = shared.next_if(|shared| std::ptr::eq(&shared[..], value));
-                    self.active
-                        .set(key, Some(same.map_or_else(|| Bytes::copy_from_slice(value), Bytes::clone)));
+                    let bytes = same.map_or_else(|| Bytes::copy_from_slice(value), Bytes::clone);
+                    let extent = logged.next_if(|logged| logged.write == position).map(|logged| logged.extent);
+                    self.active.set(key, Some(Value { bytes, extent }));
                 }
                 Write::Delete { key } if mutation::active(Mutation::ForgetYoungRemoval) => {
                     self.active.items.remove(key);
@@ -128,7 +149,7 @@ impl Young {
     pub fn get(&self, key: &[u8]) -> Option<Lookup> {
         let frozen = || self.frozen.items.get(key).filter(|_| !mutation::active(Mutation::SkipFrozenTable));
         let value = self.active.items.get(key).or_else(frozen)?;
-        Some(value.clone().map_or(Lookup::Missing, Lookup::Found))
+        Some(value.as_ref().map_or(Lookup::Missing, |value| Lookup::Found(value.bytes.clone())))
     }
 
     /// Calls `visit` with the keys of `[start, end)` in order until it breaks. `stored` does the same for the stored
@@ -196,6 +217,11 @@ impl Young {
     /// replay them.
     pub fn bytes(&self) -> usize {
         self.active.bytes + self.frozen.bytes
+    }
+
+    /// Returns the part of [`Self::bytes`] that stays in the log when it is stored.
+    pub fn logged_bytes(&self) -> usize {
+        self.active.logged_bytes + self.frozen.logged_bytes
     }
 
     /// Returns the number of removed keys.

@@ -52,7 +52,7 @@ proptest! {
         for (index, (number, is_put, action, range)) in (1_u64..).zip(steps) {
             let (key, value, mut model) = (key(number), index.to_le_bytes(), states[states.len() - 1].clone());
             let write = if is_put { Write::Put { key: &key, value: &value } } else { Write::Delete { key: &key } };
-            young.apply(&WriteSet { applied: Applied { index, term: 1 }, writes: &[write], shared: &[] });
+            young.apply(&WriteSet { applied: Applied { index, term: 1 }, writes: &[write], shared: &[] }, &[]);
             store(&mut model, write);
             states.push(model.clone());
             // A flush fails (0), has stored the table (1), or is complete (2).
@@ -74,7 +74,7 @@ proptest! {
 fn shared_values_are_not_copied_and_overwritten_ones_are_not_stored() {
     let (mut young, shared) = (Young::default(), [Bytes::from(vec![7; 4096])]);
     let writes = [&[1; 4096], &shared[0][..]].map(|value| Write::Put { key: b"key", value });
-    young.apply(&WriteSet { applied: Applied { index: 1, term: 1 }, writes: &writes, shared: &shared });
+    young.apply(&WriteSet { applied: Applied { index: 1, term: 1 }, writes: &writes, shared: &shared }, &[]);
     assert!(matches!(young.get(b"key"), Some(Lookup::Found(value)) if value.as_ptr() == shared[0].as_ptr()));
     assert!(young.freeze().unwrap().0.writes().eq([writes[1]]));
     assert!(young.bytes() > 2 * 4096);

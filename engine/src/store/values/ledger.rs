@@ -1,0 +1,191 @@
+//! The value files of one replica: how many bytes of each it needs, and when it may drop its name of one.
+//!
+//! ```text
+//! in use ──a count finds no pointer──▶ emptied ──older leases have ended──▶ released: the name is dropped
+//!    ▲                                    │
+//!    └─────── a flush points into it ─────┘
+//! ```
+//!
+//! Invariant: every file into which the replica points is in use. Its `counted + added` is at least what the pointers
+//! need, once the replica has been counted.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use raft::mutation::{self, Mutation};
+
+use super::FileId;
+
+/// Keeps the files into which the replica pointed at any time since the lease was taken.
+pub(crate) type Lease = Arc<()>;
+
+/// Hands out leases. A reader takes one before it looks up a pointer. Never locked during I/O.
+#[derive(Debug, Default)]
+pub(crate) struct Leases(Mutex<Lease>);
+
+impl Leases {
+    pub fn take(&self) -> Lease {
+        Arc::clone(&self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns what shows whether the leases since the last call have ended.
+    fn renew(&self) -> Weak<()> {
+        Arc::downgrade(&std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner)))
+    }
+}
+
+/// The bytes of one file that pointers need.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Need {
+    /// As of the last count.
+    pub counted: u64,
+    /// The pointers that were stored since that count began.
+    pub added: u64,
+}
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    files: BTreeMap<FileId, Need>,
+    /// The files that each count has emptied, with the leases from before its end; oldest first.
+    emptied: VecDeque<(Weak<()>, BTreeSet<FileId>)>,
+    /// True until the files that were found at the start are counted.
+    is_unknown: bool,
+    /// True if the stored state has changed since the last count began.
+    has_changed: bool,
+}
+
+impl Ledger {
+    /// Returns the ledger of a replica that has names for these files. A crash may have left some without pointers.
+    pub fn open(names: impl Iterator<Item = FileId>) -> Ledger {
+        let files: BTreeMap<_, _> = names.map(|file| (file, Need::default())).collect();
+        Ledger { is_unknown: !files.is_empty(), files, ..Ledger::default() }
+    }
+
+    /// Returns the files in use.
+    pub fn files(&self) -> impl ExactSizeIterator<Item = (FileId, Need)> + '_ {
+        self.files.iter().map(|(file, need)| (*file, *need))
+    }
+
+    /// Returns all files for which the replica has a name.
+    pub fn names(&self) -> impl Iterator<Item = FileId> + '_ {
+        self.files.keys().chain(self.emptied.iter().flat_map(|(_, files)| files)).copied()
+    }
+
+    /// Returns the bytes that pointers need. Values that were replaced since the last count are included.
+    pub fn live_bytes(&self) -> u64 {
+        self.files.values().map(|need| need.counted + need.added).sum()
+    }
+
+    /// True if the bytes of the files say nothing yet.
+    pub fn is_unknown(&self) -> bool {
+        self.is_unknown
+    }
+
+    /// True if a count may have another result than the last one.
+    pub fn is_outdated(&self) -> bool {
+        self.is_unknown || (self.has_changed && !self.files.is_empty())
+    }
+
+    /// Notes a change of the stored state, which may have replaced pointers.
+    pub fn note_change(&mut self) {
+        self.has_changed = true;
+    }
+
+    /// True if the replica has a name for the file. An emptied file is then in use again.
+    pub(super) fn claim(&mut self, file: FileId) -> bool {
+        if self.files.contains_key(&file) {
+            return true;
+        }
+        let was_emptied = self.emptied.iter_mut().any(|(_, files)| files.remove(&file));
+        if was_emptied {
+            self.add(file, 0);
+        }
+        was_emptied
+    }
+
+    /// Notes a name, and that a new pointer needs `bytes` of its file.
+    pub(super) fn add(&mut self, file: FileId, bytes: u64) {
+        self.files.entry(file).or_default().added += bytes;
+    }
+
+    /// Begins a count. It may miss the pointers that are stored from now on.
+    pub(super) fn begin_count(&mut self) {
+        for need in self.files.values_mut() {
+            need.counted += std::mem::take(&mut need.added);
+        }
+        self.has_changed = false;
+    }
+
+    /// Ends a count with the bytes that it has found in each file. The state that it saw must be durable.
+    pub(super) fn end_count(&mut self, counts: &BTreeMap<FileId, u64>, leases: &Leases) {
+        let mut emptied = BTreeSet::new();
+        self.files.retain(|file, need| {
+            need.counted = counts.get(file).copied().unwrap_or(0);
+            let is_new = need.added > 0 && !mutation::active(Mutation::DropFileOfNewPointer);
+            need.counted > 0 || is_new || !emptied.insert(*file)
+        });
+        self.is_unknown = false;
+        if !emptied.is_empty() {
+            self.emptied.push_back((leases.renew(), emptied));
+        }
+    }
+
+    /// Returns a file whose name may be dropped now, and forgets it.
+    pub(super) fn pop_released(&mut self) -> Option<FileId> {
+        loop {
+            let (leases, files) = self.emptied.front_mut()?;
+            if leases.strong_count() > 0 && !mutation::active(Mutation::DropFileDuringRead) {
+                return None;
+            }
+            match files.pop_first() {
+                Some(file) => return Some(file),
+                None => drop(self.emptied.pop_front()),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn file(number: u64) -> FileId {
+        FileId::from_random(number)
+    }
+
+    fn count(ledger: &mut Ledger, leases: &Leases, counts: &[(u64, u64)]) {
+        ledger.end_count(&counts.iter().map(|(number, bytes)| (file(*number), *bytes)).collect(), leases);
+    }
+
+    #[test]
+    fn a_pointer_that_a_count_has_missed_keeps_its_file() {
+        let (mut ledger, leases) = (Ledger::open([1, 2, 3].into_iter().map(file)), Leases::default());
+        assert!(ledger.is_outdated());
+        ledger.begin_count();
+        ledger.add(file(2), 7);
+        count(&mut ledger, &leases, &[(1, 5)]);
+        assert_eq!((ledger.pop_released(), ledger.pop_released()), (Some(file(3)), None));
+        assert_eq!((ledger.live_bytes(), ledger.is_outdated()), (12, false));
+    }
+
+    #[test]
+    fn a_lease_keeps_the_files_of_all_later_counts() {
+        let (mut ledger, leases) = (Ledger::open([1, 2].into_iter().map(file)), Leases::default());
+        let old = leases.take();
+        count(&mut ledger, &leases, &[(2, 5)]);
+        count(&mut ledger, &leases, &[]);
+        let _new = leases.take();
+        assert_eq!((ledger.pop_released(), ledger.names().count()), (None, 2));
+        drop(old);
+        assert_eq!((ledger.pop_released(), ledger.pop_released()), (Some(file(1)), Some(file(2))));
+    }
+
+    #[test]
+    fn an_emptied_file_can_be_claimed_again() {
+        let (mut ledger, leases) = (Ledger::open([file(1)].into_iter()), Leases::default());
+        count(&mut ledger, &leases, &[]);
+        assert!(ledger.claim(file(1)) && !ledger.claim(file(2)));
+        assert_eq!((ledger.pop_released(), ledger.files().len()), (None, 1));
+    }
+}

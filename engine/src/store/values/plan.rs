@@ -1,0 +1,246 @@
+//! The decisions of the collector: which files it empties, when, and how fast.
+//!
+//! The replicas of a core share its segments, so a *round* empties the same files in all replicas of the node, one
+//! [pass](super::pass) after the other. The files are freed at its end, and writes continue meanwhile:
+//!
+//! ```text
+//! live data ├────────────── garbage ───────────────┼── headroom ──┼─ copies ─┤ limit
+//!                                         a round begins here
+//! ```
+//!
+//! A round frees as much as the headroom, and is spread over the time in which the writes use the headroom up. So
+//! under constant writes the collector works at a constant rate.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::FileId;
+
+/// The headroom is this part of the garbage that the limit allows. A smaller one needs more rounds, and each round
+/// reads all keys. A larger one empties files earlier, when they have more survivors.
+const HEADROOM_PART: u64 = 6;
+/// A file is emptied only if that frees this much, or half of a smaller segment.
+const GAIN_BYTES_MIN: u64 = 64 << 10;
+/// Garbage that is allowed under load however little data there are, in segments; at most this part of the disk.
+const SLACK_SEGMENTS: u64 = 16;
+const SLACK_DISK_PART: u64 = 20;
+/// The limits if less than a quarter of the disk is free, and if it is full.
+const TIGHT_PERCENT: u64 = 150;
+const FULL_PERCENT: u64 = 110;
+/// A file is small if it has less than this part of a segment. A replica merges its small files when it has this many.
+const SMALL_PART: u64 = 64;
+const SMALL_FILES_MAX: usize = 32;
+/// A round copies at least this many bytes per second, however slow the writes are.
+const BYTES_PER_S_MIN: u64 = 4 << 20;
+/// The least pause between two counts, and that pause as a multiple of the time that the last one took.
+const IDLE_REST: (Duration, u32) = (Duration::from_secs(1), 10);
+const BUSY_REST: (Duration, u32) = (Duration::from_secs(20), 100);
+
+/// A value file, as all replicas of a node use it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FileUse {
+    pub id: FileId,
+    pub bytes: u64,
+    /// The bytes that the last counts have found, and those of later pointers.
+    pub counted_bytes: u64,
+    pub added_bytes: u64,
+    /// True if emptying it would free nothing, because the log, a snapshot or a damaged replica needs it too.
+    pub is_held: bool,
+}
+
+impl FileUse {
+    fn live_bytes(&self) -> u64 {
+        (self.counted_bytes + self.added_bytes).min(self.bytes)
+    }
+}
+
+/// The settings and the state of a node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Situation {
+    /// Limit on the size of the value files, in percent of the live data.
+    pub space_percent: u64,
+    pub segment_bytes: u64,
+    /// True if no values were stored for a while.
+    pub is_idle: bool,
+    /// True if writes are refused for lack of disk space.
+    pub is_full: bool,
+    pub disk_free_bytes: u64,
+    pub disk_bytes: u64,
+}
+
+impl Situation {
+    fn is_tight(&self) -> bool {
+        self.is_full || self.disk_free_bytes < self.disk_bytes / 4
+    }
+
+    fn percent(&self) -> u64 {
+        match (self.is_full, self.is_tight()) {
+            (true, _) => self.space_percent.min(FULL_PERCENT),
+            (false, true) => self.space_percent.min(TIGHT_PERCENT),
+            (false, false) => self.space_percent,
+        }
+    }
+
+    /// Returns the garbage that the limit allows beside this much live data.
+    fn garbage_bytes_max(&self, live_bytes: u64) -> u64 {
+        let slack = match self.is_idle || self.is_tight() {
+            true => 0,
+            false => (SLACK_SEGMENTS * self.segment_bytes).min(self.disk_bytes / SLACK_DISK_PART),
+        };
+        (live_bytes / 100).saturating_mul(self.percent().saturating_sub(100)).max(slack)
+    }
+
+    /// True if the node may take up more disk space with spare segments.
+    pub fn wants_spares(&self) -> bool {
+        !self.is_idle && !self.is_tight()
+    }
+}
+
+/// The plan for one round.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Plan {
+    /// The files to empty.
+    pub victims: BTreeSet<FileId>,
+    /// Their survivors, at most.
+    pub move_bytes: u64,
+    /// The bytes that may be written until the round has ended.
+    pub headroom_bytes: u64,
+    /// True if the files have reached the size at which a round begins.
+    pub is_over: bool,
+}
+
+impl Plan {
+    /// Chooses the sparsest files, until the limit is kept.
+    pub fn of(files: &[FileUse], situation: &Situation) -> Plan {
+        let mut own: Vec<&FileUse> = files.iter().filter(|file| !file.is_held).collect();
+        // Pointers since the last count may have replaced others, so they do not raise the limit.
+        let live_bytes: u64 = own.iter().map(|file| file.counted_bytes).sum();
+        let garbage_max = situation.garbage_bytes_max(live_bytes);
+        let headroom_bytes = if situation.is_idle { 0 } else { garbage_max / HEADROOM_PART };
+        let begin_at = live_bytes.saturating_add(garbage_max) - headroom_bytes - headroom_bytes / 4;
+        let bytes: u64 = own.iter().map(|file| file.bytes).sum();
+        let mut plan = Plan { headroom_bytes, is_over: bytes > begin_at, ..Plan::default() };
+        if !plan.is_over {
+            return plan;
+        }
+        // A file that is as dense as the limit demands of all files is not the cause.
+        let gain_min = GAIN_BYTES_MIN.min(situation.segment_bytes / 2);
+        own.retain(|file| {
+            file.live_bytes().saturating_mul(situation.percent()) < file.bytes * 100
+                && file.bytes - file.live_bytes() >= gain_min
+        });
+        own.sort_by_key(|file| (file.live_bytes() * 1024 / file.bytes, file.id));
+        let mut wanted = bytes - begin_at + headroom_bytes;
+        for file in own {
+            // The other half of the free space is for flushes and the log.
+            if wanted == 0 || plan.move_bytes + file.live_bytes() > situation.disk_free_bytes / 2 {
+                break;
+            }
+            plan.victims.insert(file.id);
+            plan.move_bytes += file.live_bytes();
+            wanted = wanted.saturating_sub(file.bytes - file.live_bytes());
+        }
+        plan
+    }
+
+    /// True if a round that has run for `elapsed`, while `written_bytes` were stored, should pause after it has copied
+    /// `copied_bytes`. It aims to end when three quarters of the headroom are used.
+    pub fn is_ahead(&self, copied_bytes: u64, written_bytes: u64, elapsed: Duration) -> bool {
+        let by_writes = u128::from(self.move_bytes) * u128::from(written_bytes) * 4
+            / (3 * u128::from(self.headroom_bytes)).max(1);
+        let by_time = u128::from(BYTES_PER_S_MIN) * elapsed.as_millis() / 1000;
+        self.headroom_bytes > 0 && u128::from(copied_bytes) > by_writes + by_time
+    }
+
+    /// True if replicas that have changed should be counted, although there is nothing to move. The last round ended
+    /// `since` ago, and worked for `took`; `written_bytes` were stored since it began.
+    pub fn is_count_due(&self, is_idle: bool, written_bytes: u64, since: Duration, took: Duration) -> bool {
+        let (least, factor) = if is_idle { IDLE_REST } else { BUSY_REST };
+        (self.is_over && !is_idle && written_bytes > self.headroom_bytes) || since >= least.max(took * factor)
+    }
+}
+
+/// Returns the files that one replica should merge, given the sizes of its files. Each flush may write a small file,
+/// and one without garbage is never emptied otherwise.
+pub(crate) fn small_files(files: impl Iterator<Item = (FileId, u64)>, segment_bytes: u64) -> Vec<FileId> {
+    let small: Vec<_> = files.filter(|(_, bytes)| *bytes < segment_bytes / SMALL_PART).map(|(id, _)| id).collect();
+    if small.len() >= SMALL_FILES_MAX { small } else { Vec::new() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+    const BUSY: Situation = Situation {
+        space_percent: 200,
+        segment_bytes: MIB,
+        is_idle: false,
+        is_full: false,
+        disk_free_bytes: 1 << 40,
+        disk_bytes: 1 << 40,
+    };
+    const IDLE: Situation = Situation { is_idle: true, ..BUSY };
+
+    /// Returns files of 100 MiB with these amounts of live data. Their ids count from 1.
+    fn files(live_mib: &[u64]) -> Vec<FileUse> {
+        let file = |(id, mib): (u64, &u64)| FileUse {
+            id: FileId::from_random(id),
+            bytes: 100 * MIB,
+            counted_bytes: mib * MIB,
+            added_bytes: 0,
+            is_held: false,
+        };
+        (1..).zip(live_mib).map(file).collect()
+    }
+
+    fn victims(files: &[FileUse], situation: Situation) -> Vec<u64> {
+        Plan::of(files, &situation).victims.iter().map(|file| file.segment()).collect()
+    }
+
+    #[test]
+    fn the_sparsest_files_are_emptied_until_the_limit_is_kept() {
+        assert_eq!(victims(&files(&[100, 1, 100, 100]), BUSY), [0; 0], "within the limit");
+        assert_eq!(victims(&files(&[100, 30, 5, 40, 10]), IDLE), [3, 5]);
+        assert_eq!(victims(&files(&[100, 30, 5, 40, 10]), BUSY), [2, 3, 5], "writes need headroom");
+    }
+
+    #[test]
+    fn dense_and_held_files_stay() {
+        let mut all = files(&[0, 0, 5, 5]);
+        (all[0].added_bytes, all[1].added_bytes, all[2].is_held) = (95 * MIB, 95 * MIB, true);
+        assert_eq!(victims(&all, BUSY), [4]);
+        let padded = FileUse { bytes: 4096, counted_bytes: 1024, ..all[3] };
+        assert_eq!(victims(&[padded], IDLE), [0; 0], "its copy would be as large");
+    }
+
+    #[test]
+    fn little_data_may_have_more_garbage_under_load() {
+        let large = Situation { segment_bytes: 64 * MIB, ..BUSY };
+        assert_eq!(victims(&files(&[10, 10, 10]), large), [0; 0]);
+        assert_eq!(victims(&files(&[10, 10, 10]), Situation { is_idle: true, ..large }), [1, 2, 3]);
+    }
+
+    #[test]
+    fn a_full_disk_allows_less_garbage_and_limits_a_round() {
+        let all = files(&[70, 75, 80]);
+        let full = |free_mib| Situation { is_full: true, disk_free_bytes: free_mib * MIB, ..IDLE };
+        assert_eq!((victims(&all, IDLE), victims(&all, full(1000))), (vec![], vec![1, 2]));
+        assert_eq!((victims(&all, full(200)), victims(&all, full(100))), (vec![1], vec![]));
+    }
+
+    #[test]
+    fn a_round_keeps_step_with_the_writes() {
+        let plan = Plan { move_bytes: 100 * MIB, headroom_bytes: 400 * MIB, ..Plan::default() };
+        assert!(plan.is_ahead(51 * MIB, 150 * MIB, Duration::ZERO));
+        assert!(!plan.is_ahead(49 * MIB, 150 * MIB, Duration::ZERO));
+        assert!(!plan.is_ahead(39 * MIB, 0, Duration::from_secs(10)), "it ends without writes too");
+    }
+
+    #[test]
+    fn many_small_files_are_merged() {
+        let small = |count: u64| (1..=count).map(|id| (FileId::from_random(id), 4096));
+        assert_eq!(small_files(small(31), 64 * MIB).len(), 0);
+        assert_eq!(small_files(small(40).chain([(FileId::from_random(99), MIB)]), 64 * MIB).len(), 40);
+    }
+}
