@@ -57,8 +57,10 @@ pub mod views;
 
 pub use effect::{Effect, Engine, MapNews, SnapshotOffer, SplitMessage, Transfer};
 pub use event::{Event, OpenedChild};
+#[cfg(test)]
+pub(crate) use replica::End;
 pub use replica::{
-    Applied, ApplyBatch, ConnectionId, Digest, DigestTask, Installed, Origin, ReadDone, ReadTask,
+    Applied, ApplyBatch, ConnectionId, Digest, DigestTask, Installed, Origin, ReadDone, ReadStart, ReadTask,
     ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, TakenSnapshot,
 };
 pub(crate) use replica::{is_known, machine_entry};
@@ -149,6 +151,8 @@ pub struct Core {
     log: Log,
     peers: peers::Peers,
     lane: apply::Lane,
+    /// See [`Core::set_replay_bytes`].
+    replay_bytes: u64,
     shard_reports: shard_reports::ShardReports,
     map_sync: map_sync::MapSync,
     suspicion: suspicion::Suspicion,
@@ -188,6 +192,7 @@ impl Core {
         let mut core = Core {
             peers: peers::Peers::new(&map, config.node, config.core, config.cores),
             lane: apply::Lane::default(),
+            replay_bytes: u64::MAX,
             shard_reports: shard_reports::ShardReports::default(),
             map_sync: map_sync::MapSync::of(&map),
             suspicion: suspicion::Suspicion::default(),

@@ -26,6 +26,7 @@ mod expiry;
 mod hash_order;
 mod in_memory;
 mod known;
+mod logged;
 pub(crate) mod membership;
 mod mutations;
 mod outcome;
@@ -49,6 +50,7 @@ use raft::{ConfState, EntryKind};
 
 use crate::cluster::level;
 use crate::cluster::topology::{Change, Topology};
+use crate::store::values::Logged;
 use crate::store::{Applied, StorageEngine, StoreError, Write, WriteSet};
 use command::{ClockOffset, SplitEntry, StoredKey, decode, removal_time};
 
@@ -59,6 +61,7 @@ pub(crate) use clock::clock_in;
 pub use error::{ApplyError, MachineOpenError};
 pub use hash_order::{HashPage, HashPosition, scan_by_hash};
 pub(crate) use known::is_known;
+pub use logged::Place;
 pub use membership::ConfStateCorrupt;
 pub use outcome::{MutationOutcome, Outcome};
 pub(crate) use program::{Budgeted, Halt, LastValue, ReadBudget, Replies, WORK_BYTES_MAX, run_command};
@@ -246,6 +249,24 @@ impl Machine {
     /// # Panics
     /// If the index of an entry does not grow: the caller mixed up its log.
     pub fn apply(&mut self, entries: &[MachineEntry]) -> Result<AppliedBatch, ApplyError> {
+        self.apply_all(entries, None)
+    }
+
+    /// Like [`Machine::apply`], and lets the engine keep large values in the log. `places` are those of the large entries,
+    /// in index order. The state and the outcomes do not depend on them.
+    pub fn apply_logged(
+        &mut self,
+        entries: &[MachineEntry],
+        places: &[Place],
+    ) -> Result<AppliedBatch, ApplyError> {
+        self.apply_all(entries, Some(places))
+    }
+
+    fn apply_all(
+        &mut self,
+        entries: &[MachineEntry],
+        places: Option<&[Place]>,
+    ) -> Result<AppliedBatch, ApplyError> {
         let mut outcomes = BatchOutcomes::default();
         let mut rest = entries;
         while let Some(first) = rest.first() {
@@ -253,7 +274,7 @@ impl Machine {
                 Some(clock_ms) => self.expiries.sweep(self.engine.as_ref(), first.index, clock_ms)?,
                 None => Vec::new(),
             };
-            let applied = self.apply_run(rest, &swept, &mut outcomes)?;
+            let applied = self.apply_run(rest, places, &swept, &mut outcomes)?;
             rest = &rest[applied..];
         }
         let changes = std::mem::take(&mut self.topology_changes);
@@ -279,11 +300,12 @@ impl Machine {
     fn apply_run(
         &mut self,
         entries: &[MachineEntry],
+        places: Option<&[Place]>,
         swept: &[Swept],
         outcomes: &mut BatchOutcomes,
     ) -> Result<usize, ApplyError> {
         let mut arena = std::mem::take(&mut self.arena);
-        let count = self.apply_over(&arena, entries, swept, outcomes)?;
+        let count = self.apply_over(&arena, entries, places, swept, outcomes)?;
         if arena.allocated_bytes() > ARENA_KEPT_BYTES_MAX {
             arena = Bump::new();
         }
@@ -296,6 +318,7 @@ impl Machine {
         &mut self,
         arena: &Bump,
         entries: &[MachineEntry],
+        places: Option<&[Place]>,
         swept: &[Swept],
         outcomes: &mut BatchOutcomes,
     ) -> Result<usize, ApplyError> {
@@ -307,7 +330,7 @@ impl Machine {
             }
             overlay.push(Write::Delete { key });
         }
-        let (mut count, mut shared) = (0, Vec::new());
+        let (mut count, mut shared, mut logged) = (0, Vec::new(), Vec::new());
         for entry in entries {
             assert!(
                 entry.index > self.applied.index,
@@ -321,11 +344,15 @@ impl Machine {
                 break;
             }
             self.sessions.pass(self.applied.index, entry.index);
+            let first_write = overlay.writes().len();
             let outcome = match split {
                 Some(split) => self.split(&mut overlay, arena, split).map(Some)?,
                 None => self.apply_entry(&mut overlay, arena, entry)?,
             };
             shared.extend(overlay.last_value_in(&entry.payload));
+            if let Some(place) = places.and_then(|places| Place::of(places, entry)) {
+                place.find_values(&entry.payload, overlay.writes(), first_write, &mut logged);
+            }
             if entry.want_outcome {
                 outcomes.push(entry.index, outcome.expect("an outcome that is wanted is computed"));
             }
@@ -335,13 +362,18 @@ impl Machine {
                 break;
             }
         }
-        self.write(overlay.into_writes(), &shared)?;
+        self.write(overlay.into_writes(), &shared, places.and(Some(&logged)))?;
         Ok(count)
     }
 
     /// Writes the changes of the commands, and those of the machine's own records that changed since the last
     /// write.
-    fn write(&mut self, commanded: Vec<Write<'_>>, shared: &[Bytes]) -> Result<(), StoreError> {
+    fn write(
+        &mut self,
+        commanded: Vec<Write<'_>>,
+        shared: &[Bytes],
+        logged: Option<&[Logged]>,
+    ) -> Result<(), StoreError> {
         let mut scratch = std::mem::take(&mut self.scratch);
         let clock = self.clock.encode();
         let records = self.sessions.drain_touched(&mut scratch);
@@ -373,7 +405,8 @@ impl Machine {
             domain = split::encode(own);
             writes.push(Write::Put { key: &split::KEY, value: &domain });
         }
-        self.engine.apply(&WriteSet { shared, applied: self.applied, writes: &writes })?;
+        let set = WriteSet { shared, applied: self.applied, writes: &writes };
+        logged.map_or_else(|| self.engine.apply(&set), |logged| self.engine.apply_logged(&set, logged))?;
         drop(writes);
         self.expiries.written();
         self.clock_stored = true;

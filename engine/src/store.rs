@@ -20,6 +20,7 @@
 #[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
 pub mod mem;
+pub mod parts;
 pub mod rocks;
 pub mod values;
 pub(crate) mod young;
@@ -398,11 +399,25 @@ pub trait StorageEngine: Send + Sync {
     fn read_checkpoint(&self, path: &Path, key: &[u8]) -> Result<(Applied, Option<Bytes>), OpenError>;
 
     /// Reads everything in the checkpoint at `path`, and fails if any of it is damaged. Calls `pace` with the number of
-    /// bytes after each read. May block for long. Like the next three methods, it has nothing to do for engines that
+    /// bytes after each read. May block for long. Like the next four methods, it has nothing to do for engines that
     /// read all data when they are opened.
     fn verify_checkpoint(&self, path: &Path, pace: &dyn Fn(usize)) -> Result<(), StoreError> {
         let _ = (path, pace);
         Ok(())
+    }
+
+    /// Prepares the verified checkpoint at `path` for being sent, if its files contain data that is not its own. The engine
+    /// may replace files with lists of their [parts], which it puts into the new directory `parts`; it returns these files.
+    /// The checkpoint is complete again when they were gathered into it. All changes are durable, and need little disk
+    /// space. After an error the checkpoint must be deleted. Calls `pace` like [`Self::verify_checkpoint`].
+    fn pack_checkpoint(
+        &self,
+        path: &Path,
+        parts: &Path,
+        pace: &dyn Fn(usize),
+    ) -> Result<Vec<parts::PackedFile>, StoreError> {
+        let _ = (path, parts, pace);
+        Ok(Vec::new())
     }
 
     /// True if damage of the data was found since the last successful [`Self::verify`], even before a restart. Cheap.

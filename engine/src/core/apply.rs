@@ -6,7 +6,9 @@ use std::collections::VecDeque;
 
 use raft::Nanos;
 
+use super::replica::LargeValues;
 use super::{Applied, ApplyBatch, Core, Effect, Engine, Event};
+use crate::cluster::level;
 
 /// The state of the apply lane.
 #[derive(Debug, Default)]
@@ -46,6 +48,11 @@ impl Core {
         let mut bytes = 0;
         let shards = self.shards.numbers();
         let first = self.lane.next_shard;
+        let large = match self.map.level >= level::VALUE_FILES {
+            false => LargeValues::InEngine,
+            true if self.log.is_confined || self.has_no_room() => LargeValues::Copied,
+            true => LargeValues::InLog,
+        };
         for shard in (first..shards.end).chain(0..first) {
             let Some(replica) = self.shards.get_mut(shard) else { continue };
             if !replica.apply.is_ready() {
@@ -56,7 +63,9 @@ impl Core {
                 break;
             }
             let since = replica.apply.since;
-            if let Some(mut batch) = replica.take_batch(TASK_BYTES_MAX - bytes, self.config.level, self.now) {
+            if let Some(mut batch) =
+                replica.take_batch(TASK_BYTES_MAX - bytes, self.config.level, large, self.now)
+            {
                 batch.digest = batch.digest.filter(|_| self.comparison.begin_digest());
                 self.stages.queue.record(since, self.now);
                 bytes += batch.bytes;

@@ -10,6 +10,8 @@
 //! - If a core's log exceeds `wal_retain_bytes`, its oldest segment is released: the state machine whose
 //!   entries keep it is flushed, and the entries are dropped on this node, without agreement of the group. On
 //!   a full disk, and for nearly idle shards, this begins earlier.
+//! - A restart reads the whole log. So a shard that keeps the oldest segment is flushed when the log has grown to what
+//!   [`Core::set_replay_bytes`] allows.
 //!
 //! While a shard is being split, nothing is dropped, even over the limits (`super::split` explains why).
 //! This ends when the child has a leader, some tenths of a second after the split. It lasts longer only if
@@ -33,6 +35,11 @@ const IDLE_PART: u64 = 1024;
 const SENDING_FACTOR: u64 = 4;
 
 impl Core {
+    /// Sets how many bytes of entries a restart should replay. The log keeps about twice as many.
+    pub(crate) fn set_replay_bytes(&mut self, bytes: u64) {
+        self.replay_bytes = bytes;
+    }
+
     pub(super) fn tick_compaction(&mut self) {
         let is_round = self.clocks.every(ROUND_TICKS);
         if is_round || self.log.is_confined {
@@ -108,7 +115,9 @@ impl Core {
         // Spare segments count only on a full disk: a released segment becomes one, so the sum does not shrink.
         let bytes = if self.has_no_room() { wal.disk_bytes() } else { wal.used_bytes() };
         let wanted = self.log_bytes_wanted();
-        let early = wanted / 3 * 2;
+        // The storage engines flush at twice the bytes by themselves. The first and the last segment are partly unused.
+        let restart_bytes = self.replay_bytes.saturating_add(wal.config().segment_bytes).saturating_mul(2);
+        let early = (wanted / 3 * 2).min(restart_bytes);
         if bytes < early {
             return;
         }
@@ -119,7 +128,7 @@ impl Core {
         // Nothing else flushes a nearly idle shard. If it waited for the limit, every busy log would grow to it.
         let is_idle = replica.log().bytes() < wanted / IDLE_PART;
         let most = if is_idle { early } else { wanted }.saturating_mul(self.sending_factor(replica.id));
-        if replica_id::generation_of(replica.raft.id().0) != generation || bytes < most {
+        if replica_id::generation_of(replica.raft.id().0) != generation || bytes < most.min(restart_bytes) {
             return;
         }
         let pinned = Index(pin.last_index_pinned);
@@ -127,7 +136,7 @@ impl Core {
         if durable < pinned {
             self.query_durable(shard, true);
         }
-        if !self.is_splitting(shard) {
+        if bytes >= most && !self.is_splitting(shard) {
             self.shards.replica_mut(shard).compact_to(pinned.min(durable));
         }
     }

@@ -77,13 +77,25 @@ impl ReplicaDirs {
         generation: u64,
         founders: raft::ConfState,
     ) -> Result<Machine, ReplicaDirError> {
-        self.open_at(&self.replica(shard, generation), founders)
+        // The drafts of a recovery have no log.
+        let log = Some(self.core.join("wal")).filter(|log| log.is_dir());
+        self.open_with(&self.replica(shard, generation), log.as_deref(), founders)
     }
 
+    /// Opens a state machine that does not serve: its value files stay as they are.
     fn open_at(&self, dir: &Path, founders: raft::ConfState) -> Result<Machine, ReplicaDirError> {
+        self.open_with(dir, None, founders)
+    }
+
+    fn open_with(
+        &self,
+        dir: &Path,
+        log: Option<&Path>,
+        founders: raft::ConfState,
+    ) -> Result<Machine, ReplicaDirError> {
         files::ensure_dir(dir)
             .map_err(|error| ReplicaDirError::Refused(format!("{}: {error}", dir.display())))?;
-        self.machine(self.engine(dir)?, founders)
+        self.machine(self.engine(dir, log)?, founders)
     }
 
     /// Creates the founding replica of a child shard on core `core` of this node from the parent's state: see
@@ -98,7 +110,7 @@ impl ReplicaDirs {
         let node = self.core.parent().expect("a core's folder lies in the data directory");
         let (core, name) =
             (node.join(format!("core-{core}")), replica_id::folder(plan.into, replica_id::FOUNDING));
-        let open = |place: &Path| self.open_engine(place);
+        let open = |place: &Path| self.open_engine(place, None);
         split_copy::make(parent, (&core, &name), self.shared.is_some(), &open, |engine| {
             split::found(engine, plan, applied)
         })
@@ -133,17 +145,22 @@ impl ReplicaDirs {
         files::remove(&self.replica(shard, generation))
     }
 
-    fn engine(&self, dir: &Path) -> Result<Arc<dyn StorageEngine>, ReplicaDirError> {
-        self.open_engine(&dir.join("store")).map_err(|error| match error {
+    fn engine(&self, dir: &Path, log: Option<&Path>) -> Result<Arc<dyn StorageEngine>, ReplicaDirError> {
+        self.open_engine(&dir.join("store"), log).map_err(|error| match error {
             store::OpenError::Corrupt { .. } => ReplicaDirError::Damaged(error.to_string()),
             _ => ReplicaDirError::Refused(error.to_string()),
         })
     }
 
-    fn open_engine(&self, place: &Path) -> Result<Arc<dyn StorageEngine>, store::OpenError> {
-        Ok(match &self.shared {
-            Some(shared) => Arc::new(RocksEngine::open(place, shared)?),
-            None => Arc::new(MemEngine::open(place)?),
+    fn open_engine(
+        &self,
+        place: &Path,
+        log: Option<&Path>,
+    ) -> Result<Arc<dyn StorageEngine>, store::OpenError> {
+        Ok(match (&self.shared, log) {
+            (Some(shared), Some(log)) => Arc::new(RocksEngine::open_with_log(place, shared, log)?),
+            (Some(shared), None) => Arc::new(RocksEngine::open(place, shared)?),
+            (None, _) => Arc::new(MemEngine::open(place)?),
         })
     }
 }

@@ -106,6 +106,10 @@ impl<'a> Overlay<'a> {
         (is_most && payload.as_ptr_range().contains(&value.as_ptr())).then(|| payload.slice_ref(value))
     }
 
+    pub(super) fn writes(&self) -> &[Write<'a>] {
+        &self.writes
+    }
+
     pub(super) fn into_writes(self) -> Vec<Write<'a>> {
         self.writes
     }

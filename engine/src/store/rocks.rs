@@ -2,7 +2,8 @@
 //!
 //! RocksDB's own log is disabled, because the Raft log takes its place. Writes stay in memory as
 //! young values (`store::young`). A flush passes them to RocksDB in one write batch, together with the applied
-//! position, so they become durable as a whole.
+//! position, so they become durable as a whole. Large values are not passed: the database points into
+//! [value files](super::values) in its directory. Before the first `apply_logged`, they go into RocksDB's blob files.
 //!
 //! A replica's directory holds one database per *generation*; installing a checkpoint adds the next:
 //!
@@ -22,6 +23,7 @@
 //!   written by RingKV.
 
 mod budget;
+mod collector;
 mod config;
 mod damage;
 mod folder;
@@ -29,10 +31,16 @@ mod garbage;
 mod keys;
 mod library;
 mod live;
+#[cfg(test)]
+pub(crate) mod logging;
+mod members;
+mod pack;
 mod pinned;
 mod salvage;
 mod shared;
 mod tidy;
+mod value_cache;
+mod value_files;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -40,10 +48,11 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
 
-pub use config::{BlobCompression, RocksConfig};
+pub use config::{BlobCompression, RocksConfig, ValueFileStats, ValuesConfig};
 pub use library::RocksLibrary;
 pub use shared::RocksShared;
 
+use super::values::{Located, Logged};
 use super::{
     Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, StateView, StorageEngine, StoreError,
     StoreStats, WriteSet,
@@ -56,6 +65,8 @@ use live::Live;
 /// The storage engine of one replica.
 pub struct RocksEngine {
     root: PathBuf,
+    /// The directory of the replica's log.
+    log: Option<PathBuf>,
     shared: RocksShared,
     /// `None` after the engine was destroyed. Write-locked only to swap the database, so readers never wait
     /// for a disk here.
@@ -72,6 +83,16 @@ impl RocksEngine {
     /// Opens the engine in directory `root`, and creates both if necessary. Returns [`OpenError::Locked`]
     /// while values of a dropped (not destroyed) engine in this directory are still in use.
     pub fn open(root: &Path, shared: &RocksShared) -> Result<Self, OpenError> {
+        Self::open_in(root, shared, None)
+    }
+
+    /// Like [`Self::open`], for a replica that serves: large values stay in the segments in the directory `log`, and the
+    /// garbage in its value files is collected.
+    pub fn open_with_log(root: &Path, shared: &RocksShared, log: &Path) -> Result<Self, OpenError> {
+        Self::open_in(root, shared, Some(log))
+    }
+
+    fn open_in(root: &Path, shared: &RocksShared, log: Option<&Path>) -> Result<Self, OpenError> {
         let folder = Folder::lock(root)?;
         // Computed before destroyed databases are removed: a value in use may keep one of them open under its
         // old path.
@@ -80,11 +101,16 @@ impl RocksEngine {
             Some(generation) => generation,
             None => create(&folder, next, shared)?,
         };
-        let live = Live::open(&folder.database(generation), generation, shared)?;
+        let live = Live::open(&folder.database(generation), generation, log, shared)?;
         let live = Arc::new(live);
         shared.enter(&live);
         let state = State { live, folder };
-        Ok(Self { root: root.to_owned(), shared: shared.clone(), state: RwLock::new(Some(state)) })
+        Ok(Self {
+            root: root.to_owned(),
+            log: log.map(Path::to_owned),
+            shared: shared.clone(),
+            state: RwLock::new(Some(state)),
+        })
     }
 
     /// Returns the path of an engine's first database. A checkpoint created there becomes the engine's
@@ -124,7 +150,7 @@ impl Drop for RocksEngine {
     fn drop(&mut self) {
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(State { live, folder }) = state {
-            self.shared.budget().leave(&live);
+            self.shared.leave(&live);
             tidy::close(live);
             // The directory stays locked until the database is closed.
             drop(folder);
@@ -144,7 +170,11 @@ impl StorageEngine for RocksEngine {
     fn apply(&self, writes: &WriteSet<'_>) -> Result<(), StoreError> {
         // RocksDB rejects the whole batch while it cannot flush, and recovers some seconds after there is
         // space again.
-        space::wait_for_room("applying entries", || self.live()?.apply(writes))
+        space::wait_for_room("applying entries", || self.live()?.apply(writes, None))
+    }
+
+    fn apply_logged(&self, writes: &WriteSet<'_>, logged: &[Logged]) -> Result<(), StoreError> {
+        space::wait_for_room("applying entries", || self.live()?.apply(writes, Some(logged)))
     }
 
     fn applies_in_memory(&self) -> bool {
@@ -161,6 +191,15 @@ impl StorageEngine for RocksEngine {
 
     fn get(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError> {
         Live::get(&self.live()?, key, tier)
+    }
+
+    fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
+        Live::locate(&self.live()?, key)
+    }
+
+    fn locate_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
+        let live = self.live()?;
+        live.has_pointers().then(|| Live::locate_all(&live, keys)).transpose()
     }
 
     fn read_consistently(&self, read: &mut dyn FnMut(&Look<'_>)) -> Result<(), StoreError> {
@@ -200,6 +239,16 @@ impl StorageEngine for RocksEngine {
         self.live()?.verify_checkpoint(path, pace)
     }
 
+    fn pack_checkpoint(
+        &self,
+        path: &Path,
+        parts: &Path,
+        pace: &dyn Fn(usize),
+    ) -> Result<Vec<super::parts::PackedFile>, StoreError> {
+        let live = self.live()?;
+        pack::pack(path, parts, &self.shared, pack::FILE_BYTES, pace).map_err(|detail| live.failure(detail))
+    }
+
     fn is_damaged(&self) -> bool {
         self.live().is_ok_and(|live| live.is_damaged.load(Ordering::Relaxed))
     }
@@ -213,7 +262,7 @@ impl StorageEngine for RocksEngine {
         live.store_young()?;
         match copy {
             Some(copy) => salvage::copy(&live, copy, &self.shared),
-            None => salvage::read(&live, &mut |_, _| Ok(())),
+            None => salvage::read(&live, &self.shared, &mut |_, _| Ok(())),
         }
     }
 
@@ -234,7 +283,7 @@ impl StorageEngine for RocksEngine {
             folder.promote(path, generation)?;
             (folder.database(generation), generation)
         };
-        let fresh = Live::open(&database, generation, &self.shared)
+        let fresh = Live::open(&database, generation, self.log.as_deref(), &self.shared)
             .map_err(|error| self.withdraw(generation, error))?;
         let applied = fresh.applied();
         let fresh = Arc::new(fresh);

@@ -58,6 +58,11 @@ impl Table {
         })
     }
 
+    /// Returns the size of all writes, including the overwritten ones.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Like [`Self::writes`]; a removed key has no value.
     pub fn values(&self) -> impl Iterator<Item = (&[u8], Option<&Value>)> {
         self.items.iter().map(|(key, value)| (&key[..], value.as_ref()))
@@ -132,7 +137,8 @@ impl Young {
                 Write::Put { key, value } => {
                     let same = shared.next_if(|shared| std::ptr::eq(&shared[..], value));
                     let bytes = same.map_or_else(|| Bytes::copy_from_slice(value), Bytes::clone);
-                    let extent = logged.next_if(|logged| logged.write == position).map(|logged| logged.extent);
+                    let extent =
+                        logged.next_if(|logged| logged.write == position).map(|logged| logged.extent);
                     self.active.set(key, Some(Value { bytes, extent }));
                 }
                 Write::Delete { key } if mutation::active(Mutation::ForgetYoungRemoval) => {

@@ -45,6 +45,17 @@ impl Checksum {
         }
         crc32c::crc32c_combine(crc, self.0, data.len())
     }
+
+    /// Returns the CRC32C of `data[start..]`. `data` must be the data of this checksum. Reads only the shorter part.
+    #[must_use]
+    pub fn of_suffix(self, data: &[u8], start: usize) -> u32 {
+        let (prefix, suffix) = data.split_at(start);
+        if !self.is_known() || !can_shift() || prefix.len() >= suffix.len() {
+            return crc32c::crc32c(suffix);
+        }
+        // The checksum of the whole is that of the suffix plus the shifted one of the prefix, and adding is subtracting.
+        self.append_to(crc32c::crc32c(prefix), suffix)
+    }
 }
 
 impl PartialEq for Checksum {
@@ -113,6 +124,12 @@ mod tests {
             for checksum in [Checksum::UNKNOWN, Checksum::of(data), Checksum(crc32c::crc32c(data))] {
                 assert_eq!(checksum.append_to(crc, data), computed, "{length} bytes");
             }
+            let start = length.min(90);
+            assert_eq!(
+                Checksum::of(data).of_suffix(data, start),
+                crc32c::crc32c(&data[start..]),
+                "{length} bytes"
+            );
             crc = computed;
         }
     }

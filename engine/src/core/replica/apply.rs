@@ -14,7 +14,7 @@ use super::{Clock, Outputs, Replica, ReplicaId};
 use crate::cluster::level::{self, Level};
 use crate::cluster::topology::Change;
 use crate::machine::{
-    self, AppliedBatch, ApplyError, Domain, Machine, MachineEntry, Outcome, Recall, SplitPlan, Times,
+    self, AppliedBatch, ApplyError, Domain, Machine, MachineEntry, Outcome, Place, Recall, SplitPlan, Times,
 };
 use crate::store::{Applied as Position, StorageEngine};
 
@@ -89,12 +89,25 @@ pub struct ApplyBatch {
     pub replica: ReplicaId,
     /// The entries, in index order; an empty payload changes only the applied position.
     pub entries: Vec<MachineEntry>,
+    /// The places of the large entries in the log; `None` if the cluster does not use value files yet.
+    places: Option<Vec<Place>>,
     pub(crate) bytes: u64,
     compact_to: Option<Index>,
     /// Set if the batch consists of one entry that splits the shard.
     split: Option<SplitTask>,
     /// Set if the batch ends with a digest entry, and its digest is wanted: the first key of the part to compare.
     pub(crate) digest: Option<Bytes>,
+}
+
+/// Where the large values of a batch are kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LargeValues {
+    /// In the engine's own way, as nodes without value files expect in a snapshot.
+    InEngine,
+    /// In new value files: on a full disk, the log must be able to use its segments again.
+    Copied,
+    /// In the log.
+    InLog,
 }
 
 /// The split that a batch carries out.
@@ -128,7 +141,7 @@ impl ApplyBatch {
         found: impl FnOnce(&dyn StorageEngine, &SplitPlan, Position),
     ) -> Result<Applied, ApplyError> {
         let Some(split) = &self.split else {
-            let result = machine.apply(&self.entries)?;
+            let result = self.apply_entries(machine)?;
             return self.done(machine, result, false);
         };
         let [entry] = self.entries.as_slice() else { panic!("a split entry must be applied alone") };
@@ -138,9 +151,16 @@ impl ApplyBatch {
         if let Some(plan) = &plan {
             found(machine.engine().as_ref(), plan, Position { index: entry.index, term: entry.term });
         }
-        let result = machine.apply(&self.entries)?;
+        let result = self.apply_entries(machine)?;
         machine.engine().flush_for_certain()?;
         self.done(machine, result, plan.is_some())
+    }
+
+    fn apply_entries(&self, machine: &mut Machine) -> Result<AppliedBatch, ApplyError> {
+        match &self.places {
+            Some(places) => machine.apply_logged(&self.entries, places),
+            None => machine.apply(&self.entries),
+        }
     }
 
     /// Returns the completion of this batch.
@@ -216,10 +236,17 @@ impl Replica {
     /// Takes entries for one task of the apply lane: at most about `bytes_max` bytes, and none if the next
     /// entry splits the shard and the stream of the child is not ready yet. `level` is the highest feature level that
     /// this node supports: the replica halts before an entry that needs a higher one.
-    pub fn take_batch(&mut self, bytes_max: u64, level: Level, now: Nanos) -> Option<ApplyBatch> {
+    pub(crate) fn take_batch(
+        &mut self,
+        bytes_max: u64,
+        level: Level,
+        large: LargeValues,
+        now: Nanos,
+    ) -> Option<ApplyBatch> {
         let mut batch = ApplyBatch {
             replica: self.id,
             entries: Vec::with_capacity(self.apply.entries.len().min(256)),
+            places: (large != LargeValues::InEngine).then(Vec::new),
             bytes: 0,
             compact_to: None,
             split: None,
@@ -242,6 +269,9 @@ impl Replica {
                 batch.compact_to = batch.compact_to.max(compaction_index(&entry.data));
             }
             batch.digest = digest_part(&entry).filter(|_| self.wants_digest(entry.index));
+            if let Some(places) = batch.places.as_mut().filter(|_| large == LargeValues::InLog) {
+                places.extend(self.log().place(&entry));
+            }
             let wanted = self.writes.want_outcome(entry.index);
             let entry = machine_entry(entry, wanted);
             self.digests.is_due |= !entry.payload.is_empty();

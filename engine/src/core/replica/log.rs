@@ -8,6 +8,8 @@ use wal::{ReadPlan, StreamId, Wal};
 
 use super::Replica;
 use crate::convert;
+use crate::machine::Place;
+use crate::store::values::{FileId, LOGGED_BYTES_MIN};
 
 /// One stream of the core's log. All appended entries are visible here at once, flushed or not.
 pub struct WalLog {
@@ -53,6 +55,16 @@ impl WalLog {
     /// Drops all entries, and continues after the last one of an installed snapshot.
     pub fn reset(&self, index: Index, term: Term) {
         self.wal.borrow_mut().reset(self.stream, index.0, term.0);
+    }
+
+    /// Returns where a committed entry lies on disk; `None` if it is too short to have a large value.
+    pub(crate) fn place(&self, entry: &Entry) -> Option<Place> {
+        if entry.data.len() < LOGGED_BYTES_MIN {
+            return None;
+        }
+        let place = self.wal.borrow().payload_place(self.stream, entry.index.0)?;
+        let file = FileId::of_segment(place.segment.0, place.seed)?;
+        Some(Place { index: entry.index.0, file, offset: place.offset, checksum: entry.checksum })
     }
 
     /// Returns the location of entries on disk; `None` if they were dropped.

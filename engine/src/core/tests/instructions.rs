@@ -75,7 +75,10 @@ fn young_values() {
         for index in 1..=REQUESTS {
             let key = index.to_le_bytes();
             let writes = [Write::Put { key: &key, value: &shared[0] }];
-            young.apply(&WriteSet { applied: Applied { index, term: 1 }, writes: &writes, shared: &shared });
+            young.apply(
+                &WriteSet { applied: Applied { index, term: 1 }, writes: &writes, shared: &shared },
+                &[],
+            );
             black_box(young.get(&key).unwrap());
         }
     });

@@ -1,75 +1,74 @@
 //! One budget for the young values of all databases of a node. When it is nearly used up, a thread flushes the database
-//! that has the most.
+//! that has the most. Values that stay in the log have a lower limit of their own: their flush is cheap, and lets the
+//! log shrink.
 //!
 //! Under an even load, the databases are flushed in turn, each at twice its share of the budget. So the log must keep
 //! about twice the budget, and a restart replays about the budget.
+//!
+//! The same thread gives the unused part of the budget to the cache of values.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use super::config::RocksConfig;
 use super::live::Live;
-use super::tidy::lock;
+use super::members::{Member, Members};
+use super::value_cache::ValueCache;
 use crate::store::StoreError;
+use crate::store::young::Young;
+use crate::width::usize_of;
 
 /// Share of the budget for young values. The rest is for the memtables that are being flushed.
 const YOUNG_SHARE: (usize, usize) = (7, 8);
 /// Growth of the young values between two checks, as a fraction of the budget.
 const LOOK: usize = 64;
+/// Time between two divisions of the memory for large values.
+const DIVIDE_PAUSE: Duration = Duration::from_secs(1);
+/// In the order of flushes, each database counts as up to this many percent larger, by its phase.
+const PHASE_PERCENT: u64 = 20;
 
-/// A database, and whether the thread may use it. That flag is locked while it does.
-struct Member(Weak<Live>, Mutex<bool>);
-
-impl Member {
-    fn with<T>(&self, work: impl FnOnce(&Live) -> T) -> Option<T> {
-        let is_member = lock(&self.1);
-        is_member.then(|| self.0.upgrade()).flatten().map(|live| work(&live))
-    }
-}
-
-type Databases = Mutex<Vec<Arc<Member>>>;
-
-/// The budget and the databases that share it.
+/// The budget of the databases.
 pub(super) struct Budget {
     /// Size of all young values.
-    bytes: AtomicUsize,
+    bytes: Arc<AtomicUsize>,
     look_bytes: usize,
-    databases: Arc<Databases>,
     wake: SyncSender<()>,
+}
+
+/// The thread that flushes.
+struct Flusher {
+    members: Members,
+    cache: Arc<ValueCache>,
+    bytes: Arc<AtomicUsize>,
+    /// Limits on all young values, on those of one database, and on all that stay in the log.
+    all_max: usize,
+    one_max: usize,
+    logged_max: usize,
 }
 
 impl Budget {
     /// Starts the thread. It ends when this is dropped.
-    pub(super) fn start(config: &RocksConfig) -> io::Result<Budget> {
+    pub(super) fn start(
+        config: &RocksConfig,
+        logged_max: usize,
+        members: Members,
+        cache: Arc<ValueCache>,
+    ) -> io::Result<Budget> {
         let (wake, woken) = sync_channel(1);
-        let databases = Arc::<Databases>::default();
-        let (all_max, one_max) =
-            (config.memtables_bytes / YOUNG_SHARE.1 * YOUNG_SHARE.0, config.memtable_bytes);
-        let watched = Arc::clone(&databases);
-        thread::Builder::new().name("store-flush".to_owned()).spawn(move || {
-            for () in woken {
-                let members = lock(&watched).clone();
-                flush_largest(&members, all_max, one_max);
-            }
-        })?;
-        let look_bytes = (config.memtables_bytes / LOOK).max(1);
-        Ok(Budget { bytes: AtomicUsize::new(0), look_bytes, databases, wake })
+        let bytes = Arc::<AtomicUsize>::default();
+        let (all_max, one_max) = (Budget::young_bytes_max(config), config.memtable_bytes);
+        let flusher = Flusher { members, cache, bytes: Arc::clone(&bytes), all_max, one_max, logged_max };
+        thread::Builder::new().name("store-flush".to_owned()).spawn(move || flusher.work(&woken))?;
+        let look_bytes = (config.memtables_bytes.min(logged_max.saturating_mul(2)) / LOOK).max(1);
+        Ok(Budget { bytes, look_bytes, wake })
     }
 
-    /// Adds a database.
-    pub(super) fn enter(&self, live: &Arc<Live>) {
-        let mut databases = lock(&self.databases);
-        databases.retain(|known| known.0.strong_count() > 0);
-        databases.push(Arc::new(Member(Arc::downgrade(live), Mutex::new(true))));
-    }
-
-    /// Removes a database. Afterwards the thread has no reference that would keep it open.
-    pub(super) fn leave(&self, live: &Arc<Live>) {
-        let member =
-            lock(&self.databases).iter().find(|known| known.0.as_ptr() == Arc::as_ptr(live)).cloned();
-        *lock(&member.expect("an open database has entered").1) = false;
+    /// Returns the size of the young values from which they are flushed.
+    pub(super) fn young_bytes_max(config: &RocksConfig) -> usize {
+        config.memtables_bytes / YOUNG_SHARE.1 * YOUNG_SHARE.0
     }
 
     /// Returns the size of all young values.
@@ -87,11 +86,31 @@ impl Budget {
     }
 }
 
-/// Starts flushes of the databases with the most young values, until the others are within the limits.
-fn flush_largest(members: &[Arc<Member>], all_max: usize, one_max: usize) {
-    let mut sizes: Vec<_> =
-        members.iter().filter_map(|member| Some((member.with(Live::young_bytes)?, member))).collect();
-    sizes.sort_unstable_by_key(|(bytes, _)| *bytes);
+impl Flusher {
+    fn work(&self, woken: &Receiver<()>) {
+        let mut divided = Instant::now();
+        while woken.recv_timeout(DIVIDE_PAUSE) != Err(RecvTimeoutError::Disconnected) {
+            let members = self.members.all();
+            if divided.elapsed() >= DIVIDE_PAUSE {
+                let sum =
+                    |bytes: fn(&Live) -> u64| members.iter().filter_map(|member| member.with(bytes)).sum();
+                self.cache.divide(sum(Live::blob_bytes), sum(Live::value_bytes));
+                divided = Instant::now();
+            }
+            self.cache.resize(self.all_max.saturating_sub(self.bytes.load(Ordering::Relaxed)));
+            flush_largest(&members, Young::bytes, self.all_max, self.one_max);
+            flush_largest(&members, Young::logged_bytes, self.logged_max, usize::MAX);
+        }
+    }
+}
+
+/// Starts flushes of the databases with the most young values by `measure`, until the others are within the limits.
+fn flush_largest(members: &[Arc<Member>], measure: fn(&Young) -> usize, all_max: usize, one_max: usize) {
+    let size = |member: &Member| member.with(|live| live.young_bytes(measure));
+    let mut sizes: Vec<_> = members.iter().filter_map(|member| Some((size(member)?, member))).collect();
+    sizes.sort_unstable_by_key(|(bytes, member)| {
+        (*bytes > one_max, bytes * usize_of(100 + member.phase % PHASE_PERCENT))
+    });
     let mut all: usize = sizes.iter().map(|(bytes, _)| bytes).sum();
     while let Some((bytes, member)) = sizes.pop().filter(|(bytes, _)| *bytes > one_max || all > all_max) {
         all -= bytes;

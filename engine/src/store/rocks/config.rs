@@ -19,16 +19,15 @@ pub struct RocksConfig {
     /// Size of the cache of table blocks for the whole node, in bytes. It holds keys, small values, indexes
     /// and filters.
     pub block_cache_bytes: usize,
-    /// Size of the cache of values in blob files for the whole node, in bytes. A value that is neither in
-    /// this cache nor in a memtable costs a disk read on a reader thread.
+    /// Size of the caches of large values, in value files and in blob files, for the whole node, in bytes.
     pub blob_cache_bytes: usize,
     /// Limit on the writes of the whole node that are not flushed, in bytes. Shortly before it is reached, the database
     /// with the most of them is flushed. Writes never wait for that.
     pub memtables_bytes: usize,
     /// The same limit for one database. A flush briefly needs twice as much memory in addition.
     pub memtable_bytes: usize,
-    /// Values of at least this many bytes, including their header, are stored in blob files instead of
-    /// tables.
+    /// Values of at least this many bytes, including their header, are stored in value files or blob files
+    /// instead of tables.
     pub blob_min_bytes: u64,
     /// Compression of values in blob files.
     pub blob_compression: BlobCompression,
@@ -68,4 +67,44 @@ impl Default for RocksConfig {
             open_tables_max: None,
         }
     }
+}
+
+/// Options of the [value files](crate::store::values) of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ValuesConfig {
+    /// Limit on the size of the value files, in percent of the live values in them. A lower one makes the collector move
+    /// more values.
+    pub space_percent: u64,
+    /// Size of the log's segments.
+    pub segment_bytes: u64,
+    /// Limit on the young values of the node that stay in the log. The log keeps about twice as much, and a restart reads it.
+    pub logged_bytes: usize,
+    /// Maximum number of value files that are kept open.
+    pub open_files_max: usize,
+}
+
+impl Default for ValuesConfig {
+    fn default() -> Self {
+        Self { space_percent: 225, segment_bytes: 64 << 20, logged_bytes: 128 << 20, open_files_max: 256 }
+    }
+}
+
+/// The value files of a node, as the collector last saw them. A file that several replicas use counts once.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ValueFileStats {
+    /// Number of files.
+    pub files: u64,
+    /// Their size.
+    pub file_bytes: u64,
+    /// The part of `file_bytes` that keys need. It includes the values that were replaced since the last count.
+    pub live_bytes: u64,
+    /// Size of the files that the log, a snapshot or a damaged replica needs too. They are not collected.
+    pub held_bytes: u64,
+    /// Bytes that the collector has moved since the start.
+    pub moved_bytes: u64,
+    /// Rounds of the collector since the start.
+    pub rounds: u64,
+    /// Memory of the cache of values.
+    pub cache_bytes: u64,
 }

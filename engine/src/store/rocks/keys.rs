@@ -4,6 +4,7 @@
 //! file. The option `allow_unprepared_value` prevents that. The crate `rocksdb` does not support it, so this
 //! module uses the C interface.
 
+use std::cell::RefCell;
 use std::ffi::{CStr, c_char, c_uchar, c_void};
 use std::ops::ControlFlow;
 use std::ptr;
@@ -14,9 +15,12 @@ use librocksdb_sys as ffi;
 use rocksdb::{AsRawPtr, DB};
 
 use super::live::Live;
+use crate::store::values::ledger::Lease;
+use crate::store::values::pointer::Pointer;
+use crate::store::values::{Extent, ValueStore};
 use crate::store::young::Young;
 use crate::store::{KeyVisitor, ScanPage, StateView, StoreError};
-use crate::width::u64_of;
+use crate::width::{u64_of, usize_of};
 
 /// Calls `visit` with the keys of `[start, end)` in order, from one view of the database, and with those
 /// values that are stored next to their keys. Leaves out the tables with the numbers `left_out`. Returns RocksDB's
@@ -35,6 +39,7 @@ pub(super) fn visit(
 pub(super) struct View {
     snapshot: *const ffi::rocksdb_snapshot_t,
     young: Young,
+    _lease: Lease,
     live: Arc<Live>,
 }
 
@@ -47,8 +52,8 @@ impl View {
     pub(super) fn new(live: &Arc<Live>) -> View {
         // SAFETY: the database is open, and the view keeps it so.
         let take = |database: &DB| unsafe { ffi::rocksdb_create_snapshot(database.as_raw_ptr()) };
-        let (young, snapshot) = live.snapshot(take);
-        View { snapshot, young, live: Arc::clone(live) }
+        let (young, snapshot, lease) = live.snapshot(take);
+        View { snapshot, young, _lease: lease, live: Arc::clone(live) }
     }
 }
 
@@ -61,11 +66,39 @@ impl StateView for View {
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
         let (database, left_out) = (self.live.database(), &[][..]);
         let walk = Walk::new(database, &left_out, end, self.snapshot);
-        let (stored, load) =
-            (|visit: &mut KeyVisitor<'_>| walk.visit(start, visit), |key: &[u8]| walk.get(database, key));
-        self.young
-            .scan(start..end, limit, bytes_max, stored, load)
-            .map_err(|detail| self.live.failure(detail))
+        let (live, last, pointers) = (&self.live, RefCell::new(Vec::new()), RefCell::new(Vec::new()));
+        let stored = |visit: &mut KeyVisitor<'_>| {
+            walk.visit(start, &mut |key, stored| {
+                last.borrow_mut().clear();
+                let inline = live.inline(key, stored);
+                last.borrow_mut().extend(stored.filter(|_| inline.is_none()).unwrap_or_default());
+                visit(key, inline)
+            })
+        };
+        // The values behind pointers are read together afterwards. Until then, the page has zeros of their length.
+        let load = |key: &[u8]| {
+            let last = last.borrow();
+            let Some(Pointer { head, extent }) = live.pointer(key, &last) else {
+                return walk.get(database, key);
+            };
+            pointers.borrow_mut().push((key.to_vec(), head.to_vec(), extent));
+            Ok(vec![0; head.len() + usize_of(extent.bytes)].into())
+        };
+        let page = self.young.scan(start..end, limit, bytes_max, stored, load);
+        let mut page = page.map_err(|detail| live.failure(detail))?;
+        // The last pointer may be that of the first key of the next page.
+        let in_page = |(key, head, extent): (Vec<u8>, _, _)| {
+            Some(((page.items.binary_search_by(|item| item.0[..].cmp(&key)).ok()?, head), extent))
+        };
+        let (heads, extents): (Vec<(usize, Vec<u8>)>, Vec<Extent>) =
+            pointers.into_inner().into_iter().filter_map(in_page).unzip();
+        live.read(&extents, &mut |position, data| {
+            let ((item, head), extent) = (&heads[position], extents[position]);
+            page.items[*item].1 =
+                Pointer { head, extent }.value(data.ok_or_else(|| live.damaged(extent.file))?);
+            Ok(())
+        })?;
+        Ok(page)
     }
 }
 

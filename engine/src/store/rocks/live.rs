@@ -1,6 +1,9 @@
 //! One open database.
 
+mod checkpoint;
 mod compact;
+mod read;
+mod values;
 mod write;
 
 use std::path::{Path, PathBuf};
@@ -9,17 +12,18 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
-use rocksdb::checkpoint::Checkpoint;
-use rocksdb::{DB, DBPinnableSlice, ErrorKind, LiveFile, ReadOptions, ReadTier as RocksTier, WriteOptions};
+use rocksdb::{DB, ErrorKind, LiveFile, ReadOptions, ReadTier as RocksTier, WriteOptions};
 
-use super::pinned::Pinned;
 use super::shared::{RetiredDatabase, RocksShared};
 use super::tidy::Turn;
+use super::value_files::Reader;
 use super::{damage, keys};
+use crate::host::files;
+use crate::store::values::FileId;
+use crate::store::values::ledger::{Leases, Ledger};
+use crate::store::values::pointer::Pointer;
 use crate::store::young::Young;
-use crate::store::{
-    Applied, KeyVisitor, Look, Lookup, META_TAG, OpenError, ReadTier, StoreError, StoreStats,
-};
+use crate::store::{Applied, KeyVisitor, META_TAG, OpenError, StoreError, StoreStats};
 use crate::width::u64_of;
 
 /// Key of the applied position: index u64, term u64, little-endian.
@@ -27,12 +31,11 @@ const APPLIED_KEY: [u8; 2] = [META_TAG, b'a'];
 /// Key of the identity record: the magic, then the format u32, little-endian.
 const IDENTITY_KEY: [u8; 2] = [META_TAG, b'i'];
 const MAGIC: &[u8; 6] = b"RingKV";
+/// The format of a database without pointers, and that from its first pointer on.
 const FORMAT: u32 = 1;
+const FORMAT_POINTERS: u32 = 2;
 /// A file that every database has.
 const CURRENT: &str = "CURRENT";
-/// Values up to this size are copied instead of pinned. That costs the same, and does not keep the database
-/// open.
-const COPY_BYTES_MAX: usize = 1024;
 const APPLIED_BYTES: usize = 16;
 
 /// An open database. It closes when the last `Arc` is dropped, and deletes its files if it was retired.
@@ -45,8 +48,22 @@ pub(super) struct Live {
     applied: Mutex<Applied>,
     /// The writes that the database does not have yet. Never locked during disk I/O, because executors use it.
     young: RwLock<Young>,
-    /// Held while young values are written to the database, so that the tables arrive in order.
-    storing: Mutex<()>,
+    /// Held while the database is written, so that the tables of young values arrive in order.
+    ledger: Mutex<Ledger>,
+    leases: Leases,
+    files: Reader,
+    /// The directory of the log whose segments the database may link.
+    log: Option<PathBuf>,
+    /// True if large values go into value files, and if some have.
+    separates: AtomicBool,
+    has_pointers: AtomicBool,
+    /// The live bytes in value files.
+    value_bytes: AtomicU64,
+    /// The database's name in the cache of values, and the number of tables that were frozen.
+    cache_name: AtomicU64,
+    freezes: AtomicU64,
+    /// True if the levels are dimensioned for small flushes.
+    has_small_levels: AtomicBool,
     write_options: WriteOptions,
     read_memory: ReadOptions,
     read_all: ReadOptions,
@@ -73,24 +90,40 @@ impl Live {
         options.create_if_missing(true);
         options.set_error_if_exists(true);
         let database = DB::open(&options, folder).map_err(failed)?;
-        let mut identity = MAGIC.to_vec();
-        identity.extend_from_slice(&FORMAT.to_le_bytes());
-        database.put_opt(IDENTITY_KEY, identity, &write_options()).map_err(failed)?;
+        database.put_opt(IDENTITY_KEY, identity(FORMAT), &write_options()).map_err(failed)?;
         database.flush().map_err(failed)
     }
 
-    /// Opens the database at `folder`.
-    pub(super) fn open(folder: &Path, generation: u64, shared: &RocksShared) -> Result<Self, OpenError> {
+    /// Opens the database at `folder`. `log` is the directory of its log.
+    pub(super) fn open(
+        folder: &Path,
+        generation: u64,
+        log: Option<&Path>,
+        shared: &RocksShared,
+    ) -> Result<Self, OpenError> {
         let options = shared.options().map_err(|error| open_error(folder, &error))?;
         let database = DB::open(&options, folder).map_err(|error| open_error(folder, &error))?;
-        let applied = identify(&database, folder)?;
+        let (applied, has_pointers) = identify(&database, folder)?;
+        let names = files::names(folder).map_err(|error| super::folder::open_io(folder, &error))?;
+        let ledger = Ledger::open(names.iter().filter_map(|name| FileId::of_name(name)));
+        // A crash may have left files before the first pointer was durable. The collector must see them too.
+        let has_pointers = has_pointers || ledger.is_unknown();
         Ok(Self {
             database: Some(database),
             folder: folder.to_owned(),
             generation,
             applied: Mutex::new(applied),
             young: RwLock::default(),
-            storing: Mutex::default(),
+            ledger: Mutex::new(ledger),
+            leases: Leases::default(),
+            files: Reader::sharing(folder, shared, shared.open_files()),
+            log: log.map(Path::to_owned),
+            separates: AtomicBool::new(has_pointers),
+            has_pointers: AtomicBool::new(has_pointers),
+            value_bytes: AtomicU64::new(0),
+            cache_name: AtomicU64::new(shared.value_cache().new_name()),
+            freezes: AtomicU64::new(0),
+            has_small_levels: AtomicBool::new(false),
             write_options: write_options(),
             read_memory: read_options(RocksTier::BlockCache),
             read_all: read_options(RocksTier::All),
@@ -128,8 +161,20 @@ impl Live {
         let peek = || {
             let options = shared.options().map_err(failed)?;
             let database = DB::open_for_read_only(&options, folder, false).map_err(failed)?;
-            let applied = identify(&database, folder)?;
-            Ok((applied, database.get(key).map_err(failed)?.map(Bytes::from)))
+            let (applied, has_pointers) = identify(&database, folder)?;
+            let Some(stored) = database.get(key).map_err(failed)? else { return Ok((applied, None)) };
+            let Some(pointer) = Pointer::parse(key, &stored).filter(|_| has_pointers) else {
+                return Ok((applied, Some(stored.into())));
+            };
+            let (path, read) = (folder.to_owned(), Reader::new(folder, shared).read_one(pointer.extent));
+            match read {
+                Ok(Some(data)) => Ok((applied, Some(pointer.value(data.as_ref())))),
+                Ok(None) => Err(OpenError::Corrupt {
+                    path,
+                    detail: format!("{} is damaged", pointer.extent.file.name()),
+                }),
+                Err(error) => Err(OpenError::Io { path, detail: error.to_string() }),
+            }
         };
         let peeked = peek();
         // The info log is not part of the database, and reading a snapshot must not change it.
@@ -139,14 +184,16 @@ impl Live {
 
     /// Reads everything in the database at `path`, which has the same files as this one.
     pub(super) fn verify_checkpoint(&self, path: &Path, pace: &dyn Fn(usize)) -> Result<(), StoreError> {
-        let verified = damage::verify(path, &self.shared, pace).map_err(|error| self.error(&error));
+        let verified = damage::verify(path, &self.shared, pace).map_err(|detail| self.failure(detail));
         super::folder::remove_info_logs(path).map_err(|error| self.failure(error.to_string()))?;
         verified
     }
 
     /// Reads everything, and notes whether anything is damaged.
     pub(super) fn verify(&self) -> Result<(), StoreError> {
-        damage::read_all(self.database(), &|_| ()).map_err(|error| self.error(&error))?;
+        let _lease = self.leases.take();
+        damage::read_all(self.database(), &self.folder, &self.shared, &|_| ())
+            .map_err(|detail| self.failure(detail))?;
         self.is_damaged.store(false, Ordering::Relaxed);
         damage::forget(&self.folder);
         Ok(())
@@ -169,38 +216,6 @@ impl Live {
         }
     }
 
-    pub(super) fn get(this: &Arc<Self>, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError> {
-        if let Some(found) = this.young().get(key) {
-            return Ok(found);
-        }
-        Self::lookup(this, this.database().get_pinned_opt(key, this.tier(tier)))
-    }
-
-    /// Returns the young values, and a snapshot of the database as of the same moment.
-    pub(super) fn snapshot<'a, S>(&'a self, take: impl FnOnce(&'a DB) -> S) -> (Young, S) {
-        let young = self.young();
-        (young.clone(), take(self.database()))
-    }
-
-    pub(super) fn read_consistently(this: &Arc<Self>, read: &mut dyn FnMut(&Look<'_>)) {
-        let (young, snapshot) = this.snapshot(DB::snapshot);
-        let options = |tier| {
-            let mut options = read_options(tier);
-            options.set_snapshot(&snapshot);
-            options
-        };
-        let (memory, all) = (options(RocksTier::BlockCache), options(RocksTier::All));
-        read(&|key, tier| {
-            let options = match tier {
-                ReadTier::Memory => &memory,
-                ReadTier::All => &all,
-            };
-            young
-                .get(key)
-                .map_or_else(|| Self::lookup(this, this.database().get_pinned_opt(key, options)), Ok)
-        });
-    }
-
     pub(super) fn visit_keys(
         &self,
         start: &[u8],
@@ -208,19 +223,17 @@ impl Live {
         visit: &mut KeyVisitor<'_>,
     ) -> Result<(), StoreError> {
         let young = self.young().clone();
-        let visited =
-            young.visit(start, end, visit, |visit| keys::visit(self.database(), &[], start, end, visit));
-        visited.map_err(|detail| self.failure(detail))
+        let stored = |visit: &mut KeyVisitor<'_>| {
+            keys::visit(self.database(), &[], start, end, &mut |key, stored| {
+                visit(key, self.inline(key, stored))
+            })
+        };
+        young.visit(start, end, visit, stored).map_err(|detail| self.failure(detail))
     }
 
-    pub(super) fn create_checkpoint(&self, path: &Path) -> Result<(), StoreError> {
-        self.store_young()?;
-        let checkpoint = Checkpoint::new(self.database()).map_err(|error| self.error(&error))?;
-        checkpoint.create_checkpoint(path).map_err(|error| self.error(&error))?;
-        let parent = path.parent().unwrap_or(Path::new("."));
-        std::fs::File::open(parent)
-            .and_then(|parent| parent.sync_all())
-            .map_err(|error| StoreError::Io { path: parent.to_owned(), detail: error.to_string() })
+    /// Returns what is stored under a key, unless it is a pointer.
+    pub(super) fn inline<'a>(&self, key: &[u8], stored: Option<&'a [u8]>) -> Option<&'a [u8]> {
+        stored.filter(|stored| self.pointer(key, stored).is_none())
     }
 
     /// Number of writes since the database was opened.
@@ -257,6 +270,10 @@ impl Live {
         self.retired.store(true, Ordering::Release);
     }
 
+    fn is_retired(&self) -> bool {
+        self.retired.load(Ordering::Acquire)
+    }
+
     /// Releases the database, which must be marked as retired. After the last reader has dropped it, the
     /// reaper thread closes it and deletes `remains`. That may take long, and the apply thread has other
     /// replicas to serve.
@@ -272,7 +289,7 @@ impl Live {
             memtable_bytes: u64_of(young.bytes()) + read("rocksdb.cur-size-all-mem-tables")?,
             immutable_memtables: read("rocksdb.num-immutable-mem-table")?,
             table_bytes: read("rocksdb.total-sst-files-size")?,
-            blob_bytes: read("rocksdb.total-blob-file-size")?,
+            blob_bytes: read("rocksdb.total-blob-file-size")? + self.value_bytes(),
             blob_garbage_bytes: read("rocksdb.live-blob-file-garbage-size")?,
             keys_estimate: u64_of(young.values()) + read("rocksdb.estimate-num-keys")?,
             compaction_pending_bytes: read("rocksdb.estimate-pending-compaction-bytes")?,
@@ -282,6 +299,16 @@ impl Live {
             background_errors: read("rocksdb.background-errors")?,
             write_stopped: read("rocksdb.is-write-stopped")? != 0,
         })
+    }
+
+    /// Returns the size of the blob files; 0 if it is unknown.
+    pub(super) fn blob_bytes(&self) -> u64 {
+        self.figure("rocksdb.live-blob-file-size").unwrap_or(0)
+    }
+
+    /// Returns the size of the database's file system.
+    pub(super) fn space(&self) -> std::io::Result<files::Space> {
+        files::space(&self.folder)
     }
 
     fn figure(&self, name: &str) -> Result<u64, StoreError> {
@@ -300,28 +327,6 @@ impl Live {
         self.database.as_ref().expect("a database is open until it is dropped")
     }
 
-    fn tier(&self, tier: ReadTier) -> &ReadOptions {
-        match tier {
-            ReadTier::Memory => &self.read_memory,
-            ReadTier::All => &self.read_all,
-        }
-    }
-
-    fn lookup(
-        this: &Arc<Self>,
-        found: Result<Option<DBPinnableSlice<'_>>, rocksdb::Error>,
-    ) -> Result<Lookup, StoreError> {
-        match found {
-            Ok(None) => Ok(Lookup::Missing),
-            Ok(Some(slice)) if slice.len() <= COPY_BYTES_MAX => {
-                Ok(Lookup::Found(Bytes::copy_from_slice(&slice)))
-            }
-            Ok(Some(slice)) => Ok(Lookup::Found(Bytes::from_owner(Pinned::new(this, slice)))),
-            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(Lookup::NotInMemory),
-            Err(error) => Err(this.error(&error)),
-        }
-    }
-
     fn error(&self, error: &rocksdb::Error) -> StoreError {
         self.failure(error.to_string())
     }
@@ -331,7 +336,7 @@ impl Live {
         let path = self.folder.clone();
         // The files of a retired database are being deleted, so an error of a late reader says nothing about
         // the disk.
-        if self.retired.load(Ordering::Acquire) {
+        if self.is_retired() {
             return StoreError::Destroyed { path };
         }
         if damage::is_reported(&detail) && !self.is_damaged.swap(true, Ordering::Relaxed) {
@@ -352,7 +357,7 @@ impl Live {
 
     /// Returns what the reaper must close and delete, if the database was retired.
     fn take_retired(&mut self) -> Option<RetiredDatabase> {
-        if !self.retired.load(Ordering::Acquire) {
+        if !self.is_retired() {
             return None;
         }
         let folder = std::mem::take(&mut *self.remains.lock().unwrap_or_else(PoisonError::into_inner));
@@ -366,6 +371,7 @@ impl Drop for Live {
         // The last owner may be an executor, which closing and deleting would block.
         let retired = self.take_retired();
         self.change_young(std::mem::take);
+        super::tidy::lock(&self.ledger).names().for_each(|file| self.files.close(file));
         if let Some(retired) = retired
             && let Err(unsent) = self.reaper.send(retired)
         {
@@ -374,8 +380,13 @@ impl Drop for Live {
     }
 }
 
-/// Checks that RingKV created the database, and returns its position.
-fn identify(database: &DB, folder: &Path) -> Result<Applied, OpenError> {
+/// Returns the identity record for a format.
+fn identity(format: u32) -> Vec<u8> {
+    [&MAGIC[..], &format.to_le_bytes()].concat()
+}
+
+/// Checks that RingKV created the database. Returns its position, and whether it has pointers.
+pub(super) fn identify(database: &DB, folder: &Path) -> Result<(Applied, bool), OpenError> {
     let path = || folder.to_owned();
     let read = |key| database.get_pinned(key).map_err(|error| open_error(folder, &error));
     let Some(identity) = read(IDENTITY_KEY)? else {
@@ -390,13 +401,11 @@ fn identify(database: &DB, folder: &Path) -> Result<Applied, OpenError> {
         return Err(OpenError::Corrupt { path: path(), detail });
     };
     let found = u32::from_le_bytes(format);
-    if found != FORMAT {
-        return Err(OpenError::Newer { path: path(), found, known: FORMAT });
+    if !(FORMAT..=FORMAT_POINTERS).contains(&found) {
+        return Err(OpenError::Newer { path: path(), found, known: FORMAT_POINTERS });
     }
-    match read(APPLIED_KEY)? {
-        None => Ok(Applied::default()),
-        Some(record) => decode_applied(&record).map_err(|detail| OpenError::Corrupt { path: path(), detail }),
-    }
+    let applied = read(APPLIED_KEY)?.map_or(Ok(Applied::default()), |record| decode_applied(&record));
+    Ok((applied.map_err(|detail| OpenError::Corrupt { path: path(), detail })?, found == FORMAT_POINTERS))
 }
 
 /// Parts of RocksDB's messages about valid files that this build cannot read.

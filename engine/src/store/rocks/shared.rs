@@ -3,8 +3,8 @@
 
 use std::ffi::c_int;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, OnceLock};
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, ChecksumType, DB,
@@ -12,10 +12,14 @@ use rocksdb::{
 };
 
 use super::budget::Budget;
-use super::config::{BlobCompression, RocksConfig};
+use super::collector::Collector;
+use super::config::{BlobCompression, RocksConfig, ValueFileStats, ValuesConfig};
 use super::folder;
 use super::live::Live;
+use super::members::Members;
 use super::tidy::Tidier;
+use super::value_cache::ValueCache;
+use super::value_files::OpenFiles;
 use crate::host::background;
 use crate::store::OpenError;
 use crate::store::young::Young;
@@ -38,6 +42,8 @@ const LEVEL0_MERGE: c_int = 4;
 /// Size and number of RocksDB's info logs per database.
 const INFO_LOG_BYTES: usize = 4 << 20;
 const INFO_LOGS_KEPT: usize = 2;
+/// Pointers are shorter than this. They must stay next to their keys, where a scan of the keys finds them.
+const BLOB_BYTES_MIN: u64 = 64;
 /// Size of each read when garbage collection reads a blob file.
 const BLOB_READAHEAD_BYTES: u64 = 1 << 20;
 /// With buffered writes, the kernel is asked to start writing after this many bytes, so that the sync at the
@@ -76,9 +82,13 @@ pub struct RocksShared {
 struct Parts {
     config: RocksConfig,
     block_cache: Cache,
-    blob_cache: Cache,
+    value_cache: Arc<ValueCache>,
+    open_files: Arc<OpenFiles>,
     memtables: WriteBufferManager,
+    members: Members,
     budget: Budget,
+    collector: Arc<Collector>,
+    link_guard: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     tidier: Tidier,
     env: Env,
     reaper: Sender<RetiredDatabase>,
@@ -87,6 +97,11 @@ struct Parts {
 impl RocksShared {
     /// Creates caches and threads. A process normally has one instance; several work too.
     pub fn new(config: RocksConfig) -> Result<Self, OpenError> {
+        Self::with_values(config, ValuesConfig::default())
+    }
+
+    /// Like [`Self::new`], with options for the value files.
+    pub fn with_values(config: RocksConfig, values: ValuesConfig) -> Result<Self, OpenError> {
         let failed = |detail: String| OpenError::Io { path: PathBuf::from("(RocksDB)"), detail };
         let mut env = Env::new().map_err(|error| failed(error.into_string()))?;
         start_threads(&mut env, &config).map_err(|error| failed(error.to_string()))?;
@@ -96,11 +111,20 @@ impl RocksShared {
             retired.into_iter().for_each(RetiredDatabase::remove)
         })
         .map_err(|error| failed(error.to_string()))?;
+        let members = Members::default();
+        let value_cache =
+            Arc::new(ValueCache::new(config.blob_cache_bytes, Budget::young_bytes_max(&config)));
+        let budget = Budget::start(&config, values.logged_bytes, members.clone(), Arc::clone(&value_cache));
         let parts = Parts {
             block_cache: Cache::new_lru_cache(config.block_cache_bytes),
-            blob_cache: Cache::new_lru_cache(config.blob_cache_bytes),
+            value_cache,
+            open_files: Arc::new(OpenFiles::new(values.open_files_max.max(1))),
             memtables: WriteBufferManager::new_write_buffer_manager(2 * config.memtables_bytes, false),
-            budget: Budget::start(&config).map_err(|error| failed(error.to_string()))?,
+            budget: budget.map_err(|error| failed(error.to_string()))?,
+            collector: Collector::start(values, members.clone())
+                .map_err(|error| failed(error.to_string()))?,
+            members,
+            link_guard: OnceLock::new(),
             tidier: Tidier::start().map_err(|error| failed(error.to_string()))?,
             config,
             env,
@@ -121,10 +145,46 @@ impl RocksShared {
             > config.memtables_bytes + config.memtables_bytes.min(2 * config.memtable_bytes)
     }
 
-    /// Registers an opened database with the memtable budget and the background thread of `tidy`.
+    /// Returns statistics of the node's value files. Cheap.
+    pub fn value_stats(&self) -> ValueFileStats {
+        ValueFileStats { cache_bytes: self.parts.value_cache.used_bytes(), ..self.parts.collector.stats() }
+    }
+
+    /// Makes the databases call `guard` before they link a log segment. If it returns false, they copy the values instead.
+    /// Only the first call has an effect.
+    pub fn guard_links(&self, guard: impl Fn() -> bool + Send + Sync + 'static) {
+        self.parts.link_guard.get_or_init(|| Box::new(guard));
+    }
+
+    pub(super) fn may_link(&self) -> bool {
+        self.parts.link_guard.get().is_none_or(|guard| guard())
+    }
+
+    /// Registers an opened database with the background threads.
     pub(super) fn enter(&self, live: &Arc<Live>) {
-        self.parts.budget.enter(live);
+        self.parts.members.enter(live);
         self.parts.tidier.enter(live);
+    }
+
+    /// Ends the flushes and the collection of a database.
+    pub(super) fn leave(&self, live: &Arc<Live>) {
+        self.parts.members.leave(live);
+    }
+
+    pub(super) fn config(&self) -> &RocksConfig {
+        &self.parts.config
+    }
+
+    pub(super) fn collector(&self) -> &Collector {
+        &self.parts.collector
+    }
+
+    pub(super) fn value_cache(&self) -> &ValueCache {
+        &self.parts.value_cache
+    }
+
+    pub(super) fn open_files(&self) -> Arc<OpenFiles> {
+        Arc::clone(&self.parts.open_files)
     }
 
     pub(super) fn budget(&self) -> &Budget {
@@ -160,7 +220,7 @@ impl RocksShared {
         ));
         set_write_path(&mut options, config);
         set_no_stalls(&mut options);
-        set_blobs(&mut options, config, &parts.blob_cache);
+        set_blobs(&mut options, config, parts.value_cache.blobs());
         set_tables(&mut options, &parts.block_cache);
         self.limit_open_files(&mut options);
         set_housekeeping(&mut options);
@@ -214,7 +274,7 @@ fn set_no_stalls(options: &mut Options) {
 
 fn set_blobs(options: &mut Options, config: &RocksConfig, cache: &Cache) {
     options.set_enable_blob_files(true);
-    options.set_min_blob_size(config.blob_min_bytes);
+    options.set_min_blob_size(config.blob_min_bytes.max(BLOB_BYTES_MIN));
     options.set_blob_file_size(config.blob_file_bytes);
     options.set_blob_compression_type(match config.blob_compression {
         BlobCompression::None => DBCompressionType::None,

@@ -1,6 +1,7 @@
 //! The RocksDB engine with the conformance suite, with crashes, and with unexpected files in its directory.
 
 mod costs;
+mod values;
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -93,7 +94,7 @@ fn a_database_without_identity_is_foreign_and_a_newer_one_is_named() {
         database.put(b"\x00i", b"RingKV\x09\x00\x00\x00").expect("put");
     }
     let error = open_error(folder.path());
-    assert!(matches!(error, OpenError::Newer { found: 9, known: 1, .. }), "{error}");
+    assert!(matches!(error, OpenError::Newer { found: 9, known: 2, .. }), "{error}");
 }
 
 #[test]

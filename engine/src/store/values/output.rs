@@ -15,7 +15,12 @@ pub(super) struct Output<S: ValueStore> {
 
 impl<S: ValueStore> Output<S> {
     /// Appends `data`, whose checksum is `crc32c`, to `output`. Begins a file if there is none.
-    pub fn append(output: &mut Option<Self>, store: &S, data: &[u8], crc32c: u32) -> Result<Extent, StoreError> {
+    pub fn append(
+        output: &mut Option<Self>,
+        store: &S,
+        data: &[u8],
+        crc32c: u32,
+    ) -> Result<Extent, StoreError> {
         let output = match output {
             Some(output) => output,
             None => {

@@ -76,7 +76,8 @@ impl<S: ValueStore> Pass<S> {
 
     /// Takes the next step. Must not be called again after an error, or when the pass is done.
     pub fn step(&mut self, store: &S, stride: Stride) -> Result<Progress, StoreError> {
-        let is_complete = self.next_key.is_none() || self.copied_memory_bytes >= store.file_bytes() / COPIED_PART;
+        let is_complete =
+            self.next_key.is_none() || self.copied_memory_bytes >= store.file_bytes() / COPIED_PART;
         if let Some(output) = self.output.take_if(|output| is_complete || output.is_full(store)) {
             let file = output.seal(store)?;
             store.ledger().add(file, 0);
@@ -122,7 +123,8 @@ impl<S: ValueStore> Pass<S> {
         let mut copies = vec![None; survivors.len()];
         store.read(&extents, &mut |position, data| {
             if let Some(data) = data {
-                copies[position] = Some(Output::append(&mut self.output, store, data, extents[position].crc32c)?);
+                copies[position] =
+                    Some(Output::append(&mut self.output, store, data, extents[position].crc32c)?);
             }
             Ok(())
         })?;
@@ -130,7 +132,8 @@ impl<S: ValueStore> Pass<S> {
         for (survivor, copy) in survivors.into_iter().zip(copies) {
             let Some(copy) = copy else { continue };
             bytes += u64::from(copy.bytes);
-            self.copied_memory_bytes += u64_of(size_of::<(Survivor, Extent)>() + survivor.key.len() + survivor.stored.len());
+            self.copied_memory_bytes +=
+                u64_of(size_of::<(Survivor, Extent)>() + survivor.key.len() + survivor.stored.len());
             self.copied.push((survivor, copy));
         }
         Ok(bytes)
@@ -144,7 +147,9 @@ impl<S: ValueStore> Pass<S> {
         for (survivor, copy) in &some {
             let Pointer { head, extent } = survivor.pointer();
             *self.counts.entry(extent.file).or_default() -= u64::from(extent.bytes);
-            if store.has_stored(&survivor.key, &survivor.stored)? || mutation::active(Mutation::MoveOverwrittenValue) {
+            if store.has_stored(&survivor.key, &survivor.stored)?
+                || mutation::active(Mutation::MoveOverwrittenValue)
+            {
                 *self.counts.entry(copy.file).or_default() += u64::from(copy.bytes);
                 let mut encoded = Vec::with_capacity(survivor.stored.len());
                 Pointer { head, extent: *copy }.encode(&mut encoded);

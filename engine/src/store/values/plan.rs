@@ -49,7 +49,8 @@ pub(crate) struct FileUse {
 }
 
 impl FileUse {
-    fn live_bytes(&self) -> u64 {
+    /// Returns the bytes that pointers need, at most.
+    pub fn live_bytes(&self) -> u64 {
         (self.counted_bytes + self.added_bytes).min(self.bytes)
     }
 }
@@ -163,7 +164,8 @@ impl Plan {
 /// Returns the files that one replica should merge, given the sizes of its files. Each flush may write a small file,
 /// and one without garbage is never emptied otherwise.
 pub(crate) fn small_files(files: impl Iterator<Item = (FileId, u64)>, segment_bytes: u64) -> Vec<FileId> {
-    let small: Vec<_> = files.filter(|(_, bytes)| *bytes < segment_bytes / SMALL_PART).map(|(id, _)| id).collect();
+    let small: Vec<_> =
+        files.filter(|(_, bytes)| *bytes < segment_bytes / SMALL_PART).map(|(id, _)| id).collect();
     if small.len() >= SMALL_FILES_MAX { small } else { Vec::new() }
 }
 

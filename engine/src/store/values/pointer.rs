@@ -82,10 +82,14 @@ pub(crate) struct Pointer<'a> {
 impl<'a> Pointer<'a> {
     /// Returns the pointer that is stored under a key; `None` if `stored` is the value itself.
     pub fn parse(key: &[u8], stored: &'a [u8]) -> Option<Pointer<'a>> {
-        let (fixed, head) = stored.split_first_chunk::<FIXED_BYTES>().filter(|_| is_ambiguous(key, stored))?;
+        let (fixed, head) =
+            stored.split_first_chunk::<FIXED_BYTES>().filter(|_| is_ambiguous(key, stored))?;
         let number = |at: usize| u32::from_le_bytes([fixed[at], fixed[at + 1], fixed[at + 2], fixed[at + 3]]);
         let file = FileId(NonZeroU64::new(u64::from(number(5)) << 32 | u64::from(number(1)))?);
-        Some(Pointer { head, extent: Extent { file, offset: number(9), bytes: number(13), crc32c: number(17) } })
+        Some(Pointer {
+            head,
+            extent: Extent { file, offset: number(9), bytes: number(13), crc32c: number(17) },
+        })
     }
 
     /// Appends the stored form to `out`.

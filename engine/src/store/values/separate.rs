@@ -85,3 +85,17 @@ impl<'a> Separated<'a> {
         })
     }
 }
+
+/// Writes one value into a durable file of its own, and returns its pointer.
+pub(crate) fn copy<S: ValueStore>(
+    store: &S,
+    ledger: &mut Ledger,
+    value: &[u8],
+) -> Result<Vec<u8>, StoreError> {
+    let (mut output, mut pointer) = (None::<Output<S>>, Vec::new());
+    let extent = Output::append(&mut output, store, value, crc32c::crc32c(value))?;
+    output.map_or(Ok(()), |output| output.seal_into(store, ledger))?;
+    ledger.add(extent.file, u64::from(extent.bytes));
+    Pointer { head: &[], extent }.encode(&mut pointer);
+    output::sync_names(store).map(|()| pointer)
+}

@@ -7,8 +7,8 @@ use librocksdb_sys as ffi;
 use rocksdb::{AsRawPtr, BottommostLevelCompaction};
 
 use super::Live;
-use crate::host::files;
 use crate::store::StoreError;
+use crate::store::rocks::collector::Occasion;
 use crate::store::rocks::garbage::{BlobFile, Gain};
 
 /// Limit on the compactions of one garbage collection. It needs several only if there is little disk space.
@@ -27,15 +27,23 @@ impl Live {
     /// age, because a blob file is deleted only when no key refers to it.
     pub fn reclaim(&self) -> Result<(), StoreError> {
         self.flush()?;
-        self.compact(None, 1.0)
+        self.compact(None, 1.0)?;
+        self.collect_values(Occasion::Reclaim)
     }
 
     /// Merges the tables, which removes deleted keys and all unused blob files. Then rewrites blob files with garbage, as
     /// far as the free space allows.
     pub fn reclaim_removed(&self) -> Result<(), StoreError> {
         self.flush()?;
+        // Value files come first: freeing one may take no space at all.
+        let collected = self.collect_values(Occasion::FullDisk);
         self.compact(None, 0.0)?;
-        self.collect_garbage(Gain::FULL_DISK)
+        self.collect_garbage(Gain::FULL_DISK).and(collected)
+    }
+
+    /// Collects the value files of the whole node, because the database shares them with others.
+    fn collect_values(&self, occasion: Occasion) -> Result<(), StoreError> {
+        if self.has_pointers() { self.shared.collector().collect(occasion) } else { Ok(()) }
     }
 
     /// Rewrites the oldest blob files while that has the wanted gain.
@@ -43,7 +51,7 @@ impl Live {
         for _ in 0..STEPS_MAX {
             let blobs = self.blob_files()?;
             // The other half is for flushes, and for the rewrites of other cores.
-            let Ok(space) = files::space(&self.folder) else { break };
+            let Ok(space) = self.space() else { break };
             let (gain, room_bytes) = (gain.given(space.free, space.total), space.free / 2);
             let count =
                 gain.files_to_rewrite(&blobs, self.figure("rocksdb.live-sst-files-size")?, room_bytes);

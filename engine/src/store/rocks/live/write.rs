@@ -1,28 +1,55 @@
 //! The path of writes into a database: they stay among the [young values](crate::store::young) until a flush.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{PoisonError, RwLockReadGuard};
 
 use rocksdb::{FlushOptions, WriteBatch};
 
-use super::{APPLIED_BYTES, APPLIED_KEY, Live, encode_applied};
-use crate::store::young::Young;
+use super::{APPLIED_BYTES, APPLIED_KEY, FORMAT_POINTERS, IDENTITY_KEY, Live, encode_applied, identity};
+use crate::store::values::ledger::Ledger;
+use crate::store::values::separate::{self, Separated};
+use crate::store::values::{Logged, ValueStore, pointer};
+use crate::store::young::{Table, Young};
 use crate::store::{Applied, StoreError, Write, WriteSet};
+use crate::width::usize_of;
 
 /// Maximum overhead of a write in a write batch, in addition to key and value.
 const BATCH_WRITE_BYTES: usize = 11;
-/// Size of a write batch that contains only the applied position.
-const BATCH_BYTES_MIN: usize = 12 + BATCH_WRITE_BYTES + APPLIED_KEY.len() + APPLIED_BYTES;
+/// Size of a write batch that contains only the applied position and the identity, which is shorter.
+const BATCH_BYTES_MIN: usize = 12 + 2 * (BATCH_WRITE_BYTES + APPLIED_KEY.len() + APPLIED_BYTES);
+
+/// A flush of pointers is far smaller than RocksDB's first level, and each compaction would rewrite all of that level. So
+/// the levels follow the size of the flushes: they are small below the first of these sizes, and large above the second.
+const FLUSH_BYTES: (usize, usize) = (1 << 20, 8 << 20);
+/// The options that differ, with their values for small and for large levels. Small levels keep new blocks in the cache,
+/// because a read needs a thread if its pointer is not there.
+const LEVELS: [(&str, &str, &str); 6] = [
+    ("level0_file_num_compaction_trigger", "8", "4"),
+    ("max_bytes_for_level_base", "8388608", "268435456"),
+    ("max_bytes_for_level_multiplier", "6", "10"),
+    ("target_file_size_base", "2097152", "67108864"),
+    ("target_file_size_multiplier", "2", "1"),
+    (
+        "block_based_table_factory",
+        "{prepopulate_block_cache=kFlushAndCompaction}",
+        "{prepopulate_block_cache=kDisable}",
+    ),
+];
 
 impl Live {
-    pub fn apply(&self, set: &WriteSet<'_>) -> Result<(), StoreError> {
+    /// Applies a write set. With `logged`, large values go into value files from now on.
+    pub fn apply(&self, set: &WriteSet<'_>, logged: Option<&[Logged]>) -> Result<(), StoreError> {
+        if logged.is_some() {
+            self.separates.store(true, Ordering::Relaxed);
+        }
         assert!(set.applied.index > self.applied().index, "the applied position must grow");
         if set.writes.iter().any(|write| matches!(write, Write::DeleteRange { .. })) {
             // Only one thread applies, so no young values are left that could hide these writes.
             self.store_young()?;
-            self.write(|| set.writes.iter().copied(), set.applied)?;
+            self.remove_ranges(set)?;
         } else {
-            self.change_young(|young| young.apply(set));
+            self.change_young(|young| young.apply(set, logged.unwrap_or_default()));
         }
         *self.applied.lock().unwrap_or_else(PoisonError::into_inner) = set.applied;
         self.writes.fetch_add(1, Ordering::Relaxed);
@@ -44,22 +71,88 @@ impl Live {
 
     /// Writes everything that was applied before the call to the database's memtable.
     pub fn store_young(&self) -> Result<(), StoreError> {
-        let _storing = self.storing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ledger = self.ledger();
         self.check_writable()?;
         // A call that failed may have left a frozen table.
         let tables = 1 + usize::from(self.young().has_frozen());
         for _ in 0..tables {
-            let Some((table, applied)) = self.change_young(Young::freeze) else { break };
-            self.write(|| table.writes(), applied)?;
+            let freeze = |young: &mut Young| {
+                young.freeze().inspect(|_| _ = self.freezes.fetch_add(1, Ordering::SeqCst))
+            };
+            let Some((table, applied)) = self.change_young(freeze) else { break };
+            self.store(&table, applied, &mut ledger)?;
             // `table` outlives the lock, so the values are not freed while readers wait.
             self.change_young(Young::release);
         }
         Ok(())
     }
 
+    /// Writes a table to the memtable, with pointers in place of its large values, and moves these into the cache.
+    fn store(&self, table: &Table, applied: Applied, ledger: &mut Ledger) -> Result<(), StoreError> {
+        let separated = match self.separates.load(Ordering::Relaxed) {
+            true => Separated::of(table, self, ledger, usize_of(self.shared.config().blob_min_bytes))?,
+            false => Separated::unchanged(table),
+        };
+        self.has_pointers.fetch_or(separated.has_pointers(), Ordering::SeqCst);
+        let bytes = self.write(|| separated.writes(), applied)?;
+        if ledger.files().len() == 0 {
+            return Ok(());
+        }
+        ledger.note_change();
+        self.publish(ledger);
+        self.shared.collector().note_stored(table.bytes());
+        let (cache, name) = (self.shared.value_cache(), self.cache_name.load(Ordering::SeqCst));
+        for (position, (key, value)) in table.values().enumerate() {
+            match value.filter(|_| separated.is_pointer(position)) {
+                Some(value) => cache.insert(name, key, value.bytes.clone()),
+                None => cache.remove(name, key),
+            }
+        }
+        if bytes > FLUSH_BYTES.1 || (bytes < FLUSH_BYTES.0 && separated.has_pointers()) {
+            self.set_levels(bytes < FLUSH_BYTES.0);
+        }
+        Ok(())
+    }
+
+    fn set_levels(&self, are_small: bool) {
+        if self.has_small_levels.swap(are_small, Ordering::Relaxed) == are_small {
+            return;
+        }
+        let options = LEVELS.map(|(name, small, large)| (name, if are_small { small } else { large }));
+        if let Err(error) = self.database().set_options(&options) {
+            tracing::warn!(path = %self.folder.display(), %error, "cannot adapt the levels of a database; compactions cost more");
+        }
+    }
+
+    /// Writes a set that removes ranges. The cache cannot remove a range, so the database takes a new name in it.
+    fn remove_ranges(&self, set: &WriteSet<'_>) -> Result<(), StoreError> {
+        let mut ledger = self.ledger();
+        let mut escaped = BTreeMap::new();
+        for (position, write) in
+            set.writes.iter().enumerate().filter(|_| self.separates.load(Ordering::Relaxed))
+        {
+            if let Write::Put { key, value } = *write
+                && pointer::is_ambiguous(key, value)
+            {
+                escaped.insert(position, separate::copy(self, &mut ledger, value)?);
+                self.has_pointers.store(true, Ordering::SeqCst);
+            }
+        }
+        let stored = |(position, write)| match (write, escaped.get(&position)) {
+            (Write::Put { key, .. }, Some(pointer)) => Write::Put { key, value: pointer },
+            _ => write,
+        };
+        let rename = |name| self.change_young(|_| self.cache_name.store(name, Ordering::SeqCst));
+        rename(0);
+        let written = self.write(|| set.writes.iter().copied().enumerate().map(stored), set.applied);
+        rename(self.shared.value_cache().new_name());
+        ledger.note_change();
+        written.map(drop)
+    }
+
     /// Returns the size of the young values that a flush could store.
-    pub fn young_bytes(&self) -> usize {
-        if self.retired.load(Ordering::Acquire) { 0 } else { self.young().bytes() }
+    pub fn young_bytes(&self, measure: fn(&Young) -> usize) -> usize {
+        if self.is_retired() { 0 } else { measure(&self.young()) }
     }
 
     pub(super) fn young(&self) -> RwLockReadGuard<'_, Young> {
@@ -84,8 +177,8 @@ impl Live {
             .map_err(|error| self.error(&error))
     }
 
-    /// Writes one batch. It lies in one memtable, so a crash keeps all of it or nothing.
-    fn write<'a, I>(&self, writes: impl Fn() -> I, applied: Applied) -> Result<(), StoreError>
+    /// Writes one batch. It lies in one memtable, so a crash keeps all of it or nothing. Returns its size.
+    fn write<'a, I>(&self, writes: impl Fn() -> I, applied: Applied) -> Result<usize, StoreError>
     where
         I: Iterator<Item = Write<'a>>,
     {
@@ -105,6 +198,13 @@ impl Live {
             }
         }
         batch.put(APPLIED_KEY, encode_applied(applied));
-        self.database().write_opt(batch, &self.write_options).map_err(|error| self.error(&error))
+        if self.has_pointers() {
+            batch.put(IDENTITY_KEY, identity(FORMAT_POINTERS));
+        }
+        let bytes = batch.size_in_bytes();
+        self.database()
+            .write_opt(batch, &self.write_options)
+            .map(|()| bytes)
+            .map_err(|error| self.error(&error))
     }
 }

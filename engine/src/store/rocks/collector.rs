@@ -1,0 +1,337 @@
+//! The thread that collects the garbage in a node's [value files](crate::store::values). It surveys the files, and
+//! carries out the [`Plan`] of each round.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use super::config::{ValueFileStats, ValuesConfig};
+use super::live::Live;
+use super::members::{Member, Members};
+use super::tidy::lock;
+use crate::host::{background, files};
+use crate::store::StoreError;
+use crate::store::values::pass::{Pass, Stride};
+use crate::store::values::plan::{self, FileUse, Plan, Situation};
+use crate::store::values::{self, FileId, ValueStore};
+use crate::width::u64_of;
+
+/// The least time between two surveys, and that time as a multiple of what a survey takes.
+const LOOK_PAUSE: Duration = Duration::from_millis(250);
+const LOOK_PAUSE_FACTOR: u32 = 100;
+/// The node is idle after this time without a write.
+const IDLE_AFTER: Duration = Duration::from_secs(2);
+/// The first count waits this long, because the node may still replay its log.
+const START_PAUSE: Duration = Duration::from_secs(4);
+/// Pause of a round that is ahead of the writes, and after one that has failed.
+const PACE_PAUSE: Duration = Duration::from_millis(20);
+const FAILURE_PAUSE: Duration = Duration::from_secs(5);
+/// A step takes some milliseconds.
+const STRIDE: Stride = Stride { keys: 16 << 10, bytes: 1 << 20, pointers: 512 };
+
+/// The collector of a node.
+pub(super) struct Collector {
+    config: ValuesConfig,
+    members: Members,
+    /// Locked during a round.
+    history: Mutex<History>,
+    /// Number of threads that wait for a round: it does not pause then.
+    waiting: AtomicUsize,
+    /// Size of all writes that flushes have stored.
+    stored_bytes: AtomicU64,
+    wants_spares: AtomicBool,
+    stats: Mutex<ValueFileStats>,
+}
+
+/// What the next round must know of the time before.
+struct History {
+    started: Instant,
+    /// The end of the last round, the time that it worked, and the stored bytes at its start.
+    round: (Instant, Duration, u64),
+    /// The number of writes of all databases, and when it last changed.
+    writes: (u64, Instant),
+}
+
+/// The reasons for a round.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    /// Time has passed.
+    Routine,
+    /// A caller wants the space of removed keys now.
+    Reclaim,
+    /// The same, because writes are refused for lack of space.
+    FullDisk,
+}
+
+/// A database in a survey.
+struct Surveyed {
+    member: Arc<Member>,
+    files: Vec<FileId>,
+    is_unknown: bool,
+    is_outdated: bool,
+}
+
+/// The value files of the node.
+#[derive(Default)]
+struct Survey {
+    databases: Vec<Surveyed>,
+    /// Each file, with the number of its names that the databases do not have.
+    files: BTreeMap<FileId, (FileUse, u64)>,
+    logs: BTreeSet<PathBuf>,
+    space: Option<files::Space>,
+    writes: u64,
+}
+
+/// The progress of a round.
+struct Round<'a> {
+    plan: &'a Plan,
+    begun: Instant,
+    /// The stored bytes at its start; and the latest number, with the time at which it changed.
+    stored_bytes: u64,
+    last_stored: (u64, Instant),
+    copied_bytes: u64,
+    worked: Duration,
+}
+
+impl Collector {
+    /// Starts the thread. It ends soon after the result is dropped.
+    pub(super) fn start(config: ValuesConfig, members: Members) -> io::Result<Arc<Collector>> {
+        let now = Instant::now();
+        let collector = Arc::new(Collector {
+            config,
+            members,
+            history: Mutex::new(History { started: now, round: (now, Duration::ZERO, 0), writes: (0, now) }),
+            waiting: AtomicUsize::new(0),
+            stored_bytes: AtomicU64::new(0),
+            wants_spares: AtomicBool::new(true),
+            stats: Mutex::default(),
+        });
+        let weak = Arc::downgrade(&collector);
+        thread::Builder::new().name("store-collect".to_owned()).spawn(move || {
+            background::give_way(background::COMPACTION_NICER);
+            while let Some(pause) = weak.upgrade().map(|collector| collector.look(Occasion::Routine)) {
+                thread::sleep(pause.unwrap_or_else(|error| {
+                    // A full disk is reported elsewhere.
+                    if !matches!(error, StoreError::NoSpace { .. }) {
+                        tracing::warn!(%error, "cannot reclaim the disk space of replaced values; check the disk");
+                    }
+                    FAILURE_PAUSE
+                }));
+            }
+        })?;
+        Ok(collector)
+    }
+
+    pub(super) fn segment_bytes(&self) -> u64 {
+        self.config.segment_bytes
+    }
+
+    /// True if emptied files should go to the logs.
+    pub(super) fn wants_spares(&self) -> bool {
+        self.wants_spares.load(Ordering::Relaxed)
+    }
+
+    /// Notes the size of the writes that a flush has stored.
+    pub(super) fn note_stored(&self, bytes: usize) {
+        self.stored_bytes.fetch_add(u64_of(bytes), Ordering::Relaxed);
+    }
+
+    pub(super) fn stats(&self) -> ValueFileStats {
+        *lock(&self.stats)
+    }
+
+    /// Counts and collects on the calling thread, without pauses.
+    pub(super) fn collect(&self, occasion: Occasion) -> Result<(), StoreError> {
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        // The first round counts, and the second one moves what that has shown.
+        let collected = self.look(occasion).and_then(|_| self.look(occasion));
+        self.waiting.fetch_sub(1, Ordering::Relaxed);
+        collected.map(drop)
+    }
+
+    /// Surveys the files, and runs a round if one is due. Returns the time until the next look.
+    fn look(&self, occasion: Occasion) -> Result<Duration, StoreError> {
+        let mut history = lock(&self.history);
+        let begun = Instant::now();
+        let survey = Survey::of(self.members.all());
+        let pause = LOOK_PAUSE.max(begun.elapsed().saturating_mul(LOOK_PAUSE_FACTOR).min(FAILURE_PAUSE));
+        if history.writes.0 != survey.writes {
+            history.writes = (survey.writes, begun);
+        }
+        let (is_routine, space) = (occasion == Occasion::Routine, survey.space);
+        let situation = Situation {
+            space_percent: self.config.space_percent,
+            segment_bytes: self.config.segment_bytes,
+            is_idle: !is_routine || history.writes.1.elapsed() >= IDLE_AFTER,
+            is_full: occasion == Occasion::FullDisk,
+            disk_free_bytes: space.map_or(u64::MAX, |space| space.free),
+            disk_bytes: space.map_or(u64::MAX, |space| space.total),
+        };
+        self.keep_spares(&survey, situation.wants_spares());
+        let uses = survey.uses();
+        self.publish(&uses);
+        let plan = Plan::of(&uses, &situation);
+        let ((ended, worked, stored_before), stored_bytes) =
+            (history.round, self.stored_bytes.load(Ordering::Relaxed));
+        let counts = !is_routine
+            || !plan.victims.is_empty()
+            || plan.is_count_due(situation.is_idle, stored_bytes - stored_before, ended.elapsed(), worked);
+        let has_started = !is_routine || history.started.elapsed() >= START_PAUSE;
+        let mut round = Round {
+            plan: &plan,
+            begun,
+            stored_bytes,
+            last_stored: (stored_bytes, begun),
+            copied_bytes: 0,
+            worked: Duration::ZERO,
+        };
+        let mut result = Ok(pause);
+        for database in &survey.databases {
+            let victims = if counts { self.victims(database, &survey, &plan) } else { BTreeSet::new() };
+            let is_due = if database.is_unknown { has_started } else { counts && database.is_outdated };
+            if is_due || !victims.is_empty() {
+                match self.pass(&database.member, victims, &mut round) {
+                    Ok(()) | Err(StoreError::Destroyed { .. }) => {}
+                    // The other databases may still free files.
+                    Err(error) => result = Err(error),
+                }
+            }
+        }
+        if !round.worked.is_zero() {
+            history.round = (Instant::now(), round.worked, stored_bytes);
+            lock(&self.stats).rounds += 1;
+        }
+        result
+    }
+
+    /// Returns the files that a database must empty.
+    fn victims(&self, database: &Surveyed, survey: &Survey, plan: &Plan) -> BTreeSet<FileId> {
+        let own = || database.files.iter().filter_map(|file| survey.files.get(file));
+        let free = own().filter(|(file, others)| !file.is_held && *others == 0);
+        let small = plan::small_files(free.map(|(file, _)| (file.id, file.bytes)), self.config.segment_bytes);
+        own().map(|(file, _)| file.id).filter(|file| plan.victims.contains(file)).chain(small).collect()
+    }
+
+    fn pass(
+        &self,
+        member: &Member,
+        victims: BTreeSet<FileId>,
+        round: &mut Round<'_>,
+    ) -> Result<(), StoreError> {
+        let Some(mut pass) = member.with(|live| Pass::begin(live, victims)) else { return Ok(()) };
+        loop {
+            let begun = Instant::now();
+            let step = |live: &Live| live.log().is_some().then(|| pass.step(live, STRIDE));
+            let Some(progress) = member.with(step).flatten() else { return Ok(()) };
+            let took = begun.elapsed();
+            round.worked += took;
+            let progress = progress.inspect_err(|_| _ = member.with(|live| live.ledger().note_change()))?;
+            if progress.is_done {
+                member.with(release);
+                return Ok(());
+            }
+            round.copied_bytes += progress.copied_bytes;
+            lock(&self.stats).moved_bytes += progress.copied_bytes;
+            if progress.copied_bytes > 0 {
+                self.pace(round, took);
+            }
+        }
+    }
+
+    /// Pauses while the round is ahead of the writes. Without writes, it leaves half of the time to reads.
+    fn pace(&self, round: &mut Round<'_>, step: Duration) {
+        while self.waiting.load(Ordering::Relaxed) == 0 {
+            let stored_bytes = self.stored_bytes.load(Ordering::Relaxed);
+            if round.last_stored.0 != stored_bytes {
+                round.last_stored = (stored_bytes, Instant::now());
+            }
+            if round.plan.headroom_bytes == 0 || round.last_stored.1.elapsed() >= IDLE_AFTER {
+                return thread::sleep(step);
+            }
+            if !round.plan.is_ahead(
+                round.copied_bytes,
+                stored_bytes - round.stored_bytes,
+                round.begun.elapsed(),
+            ) {
+                return;
+            }
+            thread::sleep(PACE_PAUSE);
+        }
+    }
+
+    /// Deletes the spares of the logs when they are no longer wanted.
+    fn keep_spares(&self, survey: &Survey, wanted: bool) {
+        if survey.logs.is_empty() || !self.wants_spares.swap(wanted, Ordering::Relaxed) || wanted {
+            return;
+        }
+        for log in &survey.logs {
+            if let Err(error) = wal::disk::spares::clear(log) {
+                tracing::warn!(path = %log.display(), %error, "cannot delete the spare files of a log");
+            }
+        }
+    }
+
+    fn publish(&self, uses: &[FileUse]) {
+        let mut stats = lock(&self.stats);
+        stats.files = u64_of(uses.len());
+        stats.file_bytes = uses.iter().map(|file| file.bytes).sum();
+        stats.live_bytes = uses.iter().map(FileUse::live_bytes).sum();
+        stats.held_bytes = uses.iter().filter(|file| file.is_held).map(|file| file.bytes).sum();
+    }
+}
+
+/// Drops the names of the files that a database has emptied.
+fn release(live: &Live) {
+    values::release_files(live);
+    live.publish(&live.ledger());
+}
+
+impl Survey {
+    fn of(mut members: Vec<Arc<Member>>) -> Survey {
+        members.sort_unstable_by_key(|member| member.phase);
+        let mut survey = Survey::default();
+        for member in members {
+            member.with(|live| live.log().map(|log| survey.add(&member, live, log)));
+        }
+        survey
+    }
+
+    fn add(&mut self, member: &Arc<Member>, live: &Live, log: &Path) {
+        self.writes += live.writes();
+        if !live.has_pointers() {
+            return;
+        }
+        // Reads may have kept files at the end of the last pass.
+        release(live);
+        self.logs.insert(log.to_owned());
+        self.space = self.space.or_else(|| live.space().ok());
+        let ledger = live.ledger();
+        let (needs, is_unknown, is_outdated) =
+            (Vec::from_iter(ledger.files()), ledger.is_unknown(), ledger.is_outdated());
+        drop(ledger);
+        // The files of a damaged database could not be emptied, and each round would try again.
+        let is_held = is_unknown || live.is_damaged.load(Ordering::Relaxed);
+        for &(id, need) in &needs {
+            let (file, other_names) = self.files.entry(id).or_insert_with(|| {
+                let (bytes, names) = live.examine(id).unwrap_or_default();
+                (FileUse { id, bytes, counted_bytes: 0, added_bytes: 0, is_held: false }, names)
+            });
+            file.counted_bytes += need.counted;
+            file.added_bytes += need.added;
+            file.is_held |= is_held;
+            *other_names = other_names.saturating_sub(1);
+        }
+        let files = needs.into_iter().map(|(id, _)| id).collect();
+        self.databases.push(Surveyed { member: Arc::clone(member), files, is_unknown, is_outdated });
+    }
+
+    fn uses(&self) -> Vec<FileUse> {
+        self.files
+            .values()
+            .map(|(file, others)| FileUse { is_held: file.is_held || *others > 0, ..*file })
+            .collect()
+    }
+}

@@ -1,0 +1,240 @@
+//! Lookups in a database: the young values, the cache of values, RocksDB, and the value file, in this order.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use rocksdb::{DB, ErrorKind, ReadOptions, ReadTier as RocksTier};
+
+use super::{Live, read_options};
+use crate::host::ring::OpenFile;
+use crate::store::rocks::pinned::Pinned;
+use crate::store::values::ledger::Lease;
+use crate::store::values::pointer::Pointer;
+use crate::store::values::{Extent, Located, ValueRead};
+use crate::store::young::{Key, Young};
+use crate::store::{Look, Lookup, ReadTier, StoreError};
+
+/// Values up to this size are copied instead of pinned. That costs the same, and does not keep the database
+/// open.
+const COPY_BYTES_MAX: usize = 1024;
+
+/// The state of the cache of values at the time of a lookup. The stored value of a key that was not young then stays the
+/// same as long as this does.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct CacheState {
+    /// The database's name in the cache; 0 while it must not be used.
+    name: u64,
+    freezes: u64,
+}
+
+/// What is stored under a key.
+enum Stored {
+    Known(Lookup),
+    /// The parts of a pointer.
+    Pointer(Key, Extent),
+}
+
+/// A state of the database, for several lookups.
+struct Frame<'a> {
+    young: Young,
+    cache: CacheState,
+    lease: Lease,
+    snapshot: rocksdb::Snapshot<'a>,
+}
+
+impl Frame<'_> {
+    fn options(&self, tier: RocksTier) -> ReadOptions {
+        let mut options = read_options(tier);
+        options.set_snapshot(&self.snapshot);
+        options
+    }
+}
+
+impl Live {
+    pub fn get(this: &Arc<Self>, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError> {
+        let cache = match this.in_memory(key) {
+            Ok(found) => return Ok(found),
+            Err(cache) => cache,
+        };
+        let _lease = this.leases.take();
+        let options = if tier == ReadTier::Memory { &this.read_memory } else { &this.read_all };
+        this.resolve(key, Self::stored(this, key, options)?, cache, tier)
+    }
+
+    pub fn locate(this: &Arc<Self>, key: &[u8]) -> Result<Located, StoreError> {
+        let cache = match this.in_memory(key) {
+            Ok(found) => return Ok(Located::Known(found)),
+            Err(cache) => cache,
+        };
+        let lease = this.leases.take();
+        Ok(Self::located(this, key, Self::stored(this, key, &this.read_memory)?, cache, lease))
+    }
+
+    pub fn locate_all(this: &Arc<Self>, keys: &[&[u8]]) -> Result<Vec<Located>, StoreError> {
+        let frame = this.frame();
+        let options = frame.options(RocksTier::BlockCache);
+        let locate = |key: &&[u8]| {
+            let stored = Self::stored_in(this, &frame, key, &options)?;
+            Ok(Self::located(this, key, stored, frame.cache, frame.lease.clone()))
+        };
+        keys.iter().map(locate).collect()
+    }
+
+    pub fn read_consistently(this: &Arc<Self>, read: &mut dyn FnMut(&Look<'_>)) {
+        let frame = this.frame();
+        let (memory, all) = (frame.options(RocksTier::BlockCache), frame.options(RocksTier::All));
+        read(&|key, tier| {
+            let options = if tier == ReadTier::Memory { &memory } else { &all };
+            this.resolve(key, Self::stored_in(this, &frame, key, options)?, frame.cache, tier)
+        });
+    }
+
+    /// Returns the young values, and a snapshot of the database as of the same moment, with a lease for its pointers.
+    pub fn snapshot<'a, S>(&'a self, take: impl FnOnce(&'a DB) -> S) -> (Young, S, Lease) {
+        let (lease, young) = (self.leases.take(), self.young());
+        (young.clone(), take(self.database()), lease)
+    }
+
+    /// Returns the value behind a pointer. The caller must have had a lease since before it found the pointer.
+    pub fn read_value(&self, pointer: Pointer<'_>) -> Result<Bytes, StoreError> {
+        let data = self.files.read_one(pointer.extent)?.ok_or_else(|| self.damaged(pointer.extent.file))?;
+        Ok(pointer.value(data.as_ref()))
+    }
+
+    /// Returns the pointer in what is stored under a key; `None` if that is the value itself.
+    pub fn pointer<'a>(&self, key: &[u8], stored: &'a [u8]) -> Option<Pointer<'a>> {
+        Pointer::parse(key, stored).filter(|_| self.has_pointers())
+    }
+
+    fn frame(&self) -> Frame<'_> {
+        let (young, (snapshot, cache), lease) =
+            self.snapshot(|database| (database.snapshot(), self.cache_state()));
+        Frame { young, cache, lease, snapshot }
+    }
+
+    /// The state changes only while the young values are locked for writing.
+    fn cache_state(&self) -> CacheState {
+        CacheState {
+            name: self.cache_name.load(Ordering::SeqCst),
+            freezes: self.freezes.load(Ordering::SeqCst),
+        }
+    }
+
+    /// Looks among the young values and in the cache. Returns the state of the cache if RocksDB has the answer.
+    fn in_memory(&self, key: &[u8]) -> Result<Lookup, CacheState> {
+        let young = self.young();
+        if let Some(found) = young.get(key) {
+            return Ok(found);
+        }
+        let cache = self.cache_state();
+        drop(young);
+        self.cached(key, cache).ok_or(cache)
+    }
+
+    fn cached(&self, key: &[u8], cache: CacheState) -> Option<Lookup> {
+        if !self.has_pointers() {
+            return None;
+        }
+        self.shared
+            .value_cache()
+            .get(cache.name, key)
+            .filter(|_| self.cache_state() == cache)
+            .map(Lookup::Found)
+    }
+
+    /// Caches a value that was read from its file, unless a flush may have replaced it meanwhile.
+    fn remember(&self, key: &[u8], value: &Bytes, cache: CacheState) {
+        let _young = self.young();
+        if cache.name != 0 && self.cache_state() == cache {
+            self.shared.value_cache().insert(cache.name, key, value.clone());
+        }
+    }
+
+    fn stored_in(
+        this: &Arc<Self>,
+        frame: &Frame<'_>,
+        key: &[u8],
+        options: &ReadOptions,
+    ) -> Result<Stored, StoreError> {
+        match frame.young.get(key).or_else(|| this.cached(key, frame.cache)) {
+            Some(found) => Ok(Stored::Known(found)),
+            None => Self::stored(this, key, options),
+        }
+    }
+
+    fn stored(this: &Arc<Self>, key: &[u8], options: &ReadOptions) -> Result<Stored, StoreError> {
+        let slice = match this.database().get_pinned_opt(key, options) {
+            Ok(Some(slice)) => slice,
+            Ok(None) => return Ok(Stored::Known(Lookup::Missing)),
+            Err(error) if error.kind() == ErrorKind::Incomplete => {
+                return Ok(Stored::Known(Lookup::NotInMemory));
+            }
+            Err(error) => return Err(this.error(&error)),
+        };
+        if let Some(Pointer { head, extent }) = this.pointer(key, &slice) {
+            return Ok(Stored::Pointer(Key::from_slice(head), extent));
+        }
+        Ok(Stored::Known(Lookup::Found(match slice.len() <= COPY_BYTES_MAX {
+            true => Bytes::copy_from_slice(&slice),
+            false => Bytes::from_owner(Pinned::new(this, slice)),
+        })))
+    }
+
+    fn resolve(
+        &self,
+        key: &[u8],
+        stored: Stored,
+        cache: CacheState,
+        tier: ReadTier,
+    ) -> Result<Lookup, StoreError> {
+        match stored {
+            Stored::Known(found) => Ok(found),
+            Stored::Pointer(..) if tier == ReadTier::Memory => Ok(Lookup::NotInMemory),
+            Stored::Pointer(head, extent) => {
+                let value = self.read_value(Pointer { head: &head, extent })?;
+                self.remember(key, &value, cache);
+                Ok(Lookup::Found(value))
+            }
+        }
+    }
+
+    fn located(this: &Arc<Self>, key: &[u8], stored: Stored, cache: CacheState, lease: Lease) -> Located {
+        let (head, extent) = match stored {
+            Stored::Known(found) => return Located::Known(found),
+            Stored::Pointer(head, extent) => (head, extent),
+        };
+        // Opening a file may wait for the disk.
+        let Some(file) = this.files.if_open(extent.file) else { return Located::Known(Lookup::NotInMemory) };
+        let (live, key) = (Arc::clone(this), Key::from_slice(key));
+        Located::InFile(Box::new(Pending { live, key, head, extent, file, cache, _lease: lease }))
+    }
+}
+
+/// A value that the caller reads itself.
+struct Pending {
+    live: Arc<Live>,
+    key: Key,
+    head: Key,
+    extent: Extent,
+    file: Arc<OpenFile>,
+    cache: CacheState,
+    _lease: Lease,
+}
+
+impl ValueRead for Pending {
+    fn extent(&self) -> Extent {
+        self.extent
+    }
+
+    fn file(&self) -> Option<&OpenFile> {
+        Some(&self.file)
+    }
+
+    fn finish(&self, data: &[u8]) -> Option<Bytes> {
+        let pointer = Pointer { head: &self.head, extent: self.extent };
+        let value = self.extent.is_intact(data).then(|| pointer.value(data))?;
+        self.live.remember(&self.key, &value, self.cache);
+        Some(value)
+    }
+}

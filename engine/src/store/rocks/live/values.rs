@@ -1,0 +1,155 @@
+//! A database and its directory as a [`ValueStore`].
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::MutexGuard;
+use std::sync::atomic::Ordering;
+use std::{fs, io};
+
+use rocksdb::WriteBatch;
+
+use super::Live;
+use crate::host::files;
+use crate::store::rocks::keys;
+use crate::store::rocks::tidy::lock;
+use crate::store::rocks::value_files::{self, Draft};
+use crate::store::values::ledger::{Leases, Ledger};
+use crate::store::values::{self, Arrival, Extent, FileId, ValueStore};
+use crate::store::{KeyVisitor, StoreError};
+
+/// A key that is greater than all others: no key begins with this byte.
+const AFTER_ALL_KEYS: [u8; 1] = [u8::MAX];
+/// Limit on the files that wait in the directory of a log to become segments.
+const SPARES_MAX: usize = 20;
+/// Limit on the size of a new value file, well below that of the offsets in pointers.
+const FILE_BYTES_MAX: u64 = 256 << 20;
+
+impl Live {
+    /// True if the database may have pointers.
+    pub fn has_pointers(&self) -> bool {
+        self.has_pointers.load(Ordering::SeqCst)
+    }
+
+    /// Returns the directory of the log; `None` if the collector must leave the database alone.
+    pub fn log(&self) -> Option<&Path> {
+        self.log.as_deref().filter(|_| !self.is_retired())
+    }
+
+    /// Returns the size of a value file, and the number of its names.
+    pub fn examine(&self, file: FileId) -> Option<(u64, u64)> {
+        fs::metadata(self.files.path(file)).ok().map(|found| (found.len(), found.nlink()))
+    }
+
+    /// Returns the live bytes in value files, at most. Does not block.
+    pub fn value_bytes(&self) -> u64 {
+        self.value_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Updates [`Self::value_bytes`].
+    pub fn publish(&self, ledger: &Ledger) {
+        self.value_bytes.store(ledger.live_bytes(), Ordering::Relaxed);
+    }
+
+    /// Notes that a value cannot be read, and returns the error.
+    pub fn damaged(&self, file: FileId) -> StoreError {
+        self.failure(format!(
+            "Corruption: a value in {} is missing, or does not match its checksum",
+            file.name()
+        ))
+    }
+
+    fn io_error(&self, error: &io::Error) -> StoreError {
+        self.failure(format!("cannot write a value file: {error}"))
+    }
+
+    /// Gives a file to the log, if it can become a segment. Returns true if it did.
+    fn offer(&self, file: FileId) -> bool {
+        let collector = self.shared.collector();
+        let fits = |(bytes, names)| bytes == collector.segment_bytes() && values::may_recycle(names);
+        let log = self.log().filter(|_| collector.wants_spares() && self.examine(file).is_some_and(fits));
+        log.is_some_and(|log| {
+            matches!(wal::disk::spares::offer(log, &self.files.path(file), SPARES_MAX), Ok(true))
+        })
+    }
+}
+
+impl ValueStore for Live {
+    type Draft = Draft;
+
+    fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        lock(&self.ledger)
+    }
+
+    fn leases(&self) -> &Leases {
+        &self.leases
+    }
+
+    fn file_bytes(&self) -> u64 {
+        self.shared.collector().segment_bytes().min(FILE_BYTES_MAX)
+    }
+
+    fn visit_stored(&self, start: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), StoreError> {
+        keys::visit(self.database(), &[], start, &AFTER_ALL_KEYS, visit)
+            .map_err(|detail| self.failure(detail))
+    }
+
+    fn has_stored(&self, key: &[u8], pointer: &[u8]) -> Result<bool, StoreError> {
+        let stored =
+            self.database().get_pinned_opt(key, &self.read_all).map_err(|error| self.error(&error))?;
+        Ok(stored.is_some_and(|stored| *stored == *pointer))
+    }
+
+    fn repoint(&self, pointers: &[(&[u8], &[u8])]) -> Result<(), StoreError> {
+        let mut batch = WriteBatch::default();
+        pointers.iter().for_each(|(key, pointer)| batch.put(key, pointer));
+        self.database().write_opt(batch, &self.write_options).map_err(|error| self.error(&error))
+    }
+
+    fn sync_stored(&self) -> Result<(), StoreError> {
+        self.check_writable()?;
+        self.database().flush().map_err(|error| self.error(&error))
+    }
+
+    fn link(&self, file: FileId) -> bool {
+        let Some(log) = self.log().filter(|_| self.shared.may_link()) else { return false };
+        let segment = log.join(wal::file_name(wal::SegmentId(file.segment())));
+        files::hard_link(&segment, &self.files.path(file)).is_ok()
+    }
+
+    fn create(&self) -> Result<(FileId, Draft), StoreError> {
+        let file = FileId::from_random(value_files::random());
+        let draft = Draft::create(self.files.path(file), self.shared.config().direct_writes);
+        Ok((file, draft.map_err(|error| self.io_error(&error))?))
+    }
+
+    fn append(&self, draft: &mut Draft, data: &[u8]) -> Result<(), StoreError> {
+        draft.append(data).map_err(|error| self.io_error(&error))
+    }
+
+    fn seal(&self, draft: Draft) -> Result<(), StoreError> {
+        draft.seal().map_err(|error| self.io_error(&error))
+    }
+
+    fn sync_names(&self) -> Result<(), StoreError> {
+        files::sync(&self.folder).map_err(|error| self.io_error(&error))
+    }
+
+    fn read(&self, extents: &[Extent], arrival: &mut Arrival<'_>) -> Result<(), StoreError> {
+        self.files.read(extents, &mut |position, data| {
+            if data.is_none() {
+                drop(self.damaged(extents[position].file));
+            }
+            arrival(position, data)
+        })
+    }
+
+    fn unlink(&self, file: FileId) {
+        self.files.close(file);
+        if !self.offer(file)
+            && let Err(error) = files::remove_file(&self.files.path(file))
+        {
+            let path = self.files.path(file);
+            tracing::warn!(path = %path.display(), %error, "cannot delete an empty value file; the next start tries again");
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! The node's cache of the values in value files, by key. A hit needs no lookup in RocksDB.
+//!
+//! The cache mirrors the *stored* state: young values hide it, and a flush updates it before it releases them. It has the
+//! memory for large values, less the share of RocksDB's blob cache, and the part of the write buffer that is unused.
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use quick_cache::sync::{Cache, DefaultLifecycle};
+use quick_cache::{DefaultHashBuilder, Equivalent, OptionsBuilder, Weighter};
+
+use crate::store::young::Key;
+use crate::width::u64_of;
+
+/// Memory of an item in addition to its key and value.
+const ITEM_BYTES: usize = 192;
+/// Each part has a lock of its own. It must be large enough for the longest values.
+const PART_BYTES: usize = 64 << 20;
+/// The size of the values for which the cache's history of evicted keys is dimensioned.
+const USUAL_VALUE_BYTES: usize = 4096;
+/// Share of the cache for values that were read again. The rest has the newest ones.
+const HOT_SHARE: f64 = 0.85;
+
+/// A database's name in the cache, and a key.
+#[derive(PartialEq, Eq, Hash)]
+struct Owned(u64, Key);
+
+#[derive(Hash)]
+struct Borrowed<'a>(u64, &'a [u8]);
+
+impl Equivalent<Owned> for Borrowed<'_> {
+    fn equivalent(&self, owned: &Owned) -> bool {
+        self.0 == owned.0 && *self.1 == owned.1[..]
+    }
+}
+
+#[derive(Clone)]
+struct Memory;
+
+impl Weighter<Owned, Bytes> for Memory {
+    fn weight(&self, key: &Owned, value: &Bytes) -> u64 {
+        // The allocator rounds sizes up by as much as a quarter.
+        u64_of(ITEM_BYTES + key.1.len() + value.len() + value.len() / 4)
+    }
+}
+
+/// See the module's documentation.
+pub(super) struct ValueCache {
+    items: Cache<Owned, Bytes, Memory>,
+    next_name: AtomicU64,
+    /// The memory for large values, and the blob cache with its part of it.
+    bytes: usize,
+    blobs: rocksdb::Cache,
+    blob_bytes: AtomicUsize,
+}
+
+impl ValueCache {
+    /// `spare_bytes` is the size of the write buffer.
+    pub fn new(bytes: usize, spare_bytes: usize) -> ValueCache {
+        let most = bytes + spare_bytes;
+        let options = OptionsBuilder::new()
+            .weight_capacity(u64_of(most.max(1)))
+            .estimated_items_capacity(most / USUAL_VALUE_BYTES + 1)
+            .shards((most / PART_BYTES).clamp(1, 256))
+            .hot_allocation(HOT_SHARE)
+            .build()
+            .expect("all options are set, and in their ranges");
+        let cache = ValueCache {
+            items: Cache::with_options(
+                options,
+                Memory,
+                DefaultHashBuilder::default(),
+                DefaultLifecycle::default(),
+            ),
+            next_name: AtomicU64::new(1),
+            bytes,
+            blobs: rocksdb::Cache::new_lru_cache(bytes),
+            blob_bytes: AtomicUsize::new(bytes),
+        };
+        cache.resize(spare_bytes);
+        cache
+    }
+
+    /// Returns RocksDB's cache of the values in blob files.
+    pub fn blobs(&self) -> &rocksdb::Cache {
+        &self.blobs
+    }
+
+    /// Divides the memory in the ratio of the data in blob files and in value files. Call [`Self::resize`] next.
+    pub fn divide(&self, in_blob_files: u64, in_value_files: u64) {
+        let all = u128::from(in_blob_files) + u128::from(in_value_files);
+        let share = (u128::from(u64_of(self.bytes)) * u128::from(in_blob_files)).checked_div(all);
+        let share = share.and_then(|share| usize::try_from(share).ok()).unwrap_or(self.bytes);
+        if self.blob_bytes.swap(share, Ordering::Relaxed) != share {
+            self.blobs.clone().set_capacity(share);
+        }
+    }
+
+    /// Adapts the size to the unused bytes of the write buffer.
+    pub fn resize(&self, spare_bytes: usize) {
+        // At a size of zero the cache would forget its proportions.
+        let bytes = (self.bytes - self.blob_bytes.load(Ordering::Relaxed) + spare_bytes).max(1 << 20);
+        self.items.set_capacity(u64_of(bytes));
+    }
+
+    /// Returns a name under which nothing is cached; never 0. The values of former names are evicted in time.
+    pub fn new_name(&self) -> u64 {
+        self.next_name.fetch_add(1, Ordering::Relaxed)
+    }
+
+    pub fn get(&self, name: u64, key: &[u8]) -> Option<Bytes> {
+        self.items.get(&Borrowed(name, key))
+    }
+
+    /// Replaces what is cached for a key. A value that is too large for the cache only removes the old one.
+    pub fn insert(&self, name: u64, key: &[u8], value: Bytes) {
+        self.items.insert(Owned(name, Key::from_slice(key)), value);
+    }
+
+    pub fn remove(&self, name: u64, key: &[u8]) {
+        self.items.remove(&Borrowed(name, key));
+    }
+
+    /// Returns the memory in use.
+    pub fn used_bytes(&self) -> u64 {
+        self.items.weight()
+    }
+}
