@@ -12,7 +12,7 @@ use thiserror::Error;
 
 use crate::runtime::Runtime;
 use crate::schedule::Rate;
-use crate::values;
+use crate::{random, values};
 
 /// Largest value the command line accepts, in bytes: the largest a cluster takes by default.
 const VALUE_BYTES_MAX: u32 = 8 * 1024 * 1024;
@@ -129,9 +129,10 @@ pub struct Options {
     /// Write the key into each value, and check every value that is read. This costs CPU time.
     #[arg(long)]
     verify: bool,
-    /// The seed of the key sequence. The same seed gives the same keys.
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    seed: u64,
+    /// The seed of the key sequence. The same seed gives the same keys. Default: another one in each run; the report
+    /// shows it.
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
     /// The number of threads. The clients are spread over them.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     threads: u32,
@@ -158,7 +159,7 @@ enum DistributionName {
     Uniform,
     /// A few keys get most requests.
     Zipf,
-    /// One key after the other, repeatedly.
+    /// One key after the other, from the first, repeatedly. The seed has no effect on the order.
     Sequential,
 }
 
@@ -400,7 +401,7 @@ impl Measure {
             preload,
             allow_missing,
             verify: options.verify,
-            seed: options.seed,
+            seed: options.seed.unwrap_or_else(random::fresh_seed),
             threads: options.threads,
             runtime: options.runtime,
             request_timeout: Duration::from_millis(options.timeout_ms),

@@ -2,8 +2,16 @@
 //!
 //! The sequence is part of the product: the same `--seed` gives the same keys in every version.
 
+use std::hash::{BuildHasher, RandomState};
+
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use rand_xoshiro::{SplitMix64, Xoshiro256PlusPlus};
+
+/// Returns a seed from the operating system's randomness. It has 53 bits, so that programs which read the
+/// numbers of JSON as doubles get it exactly.
+pub fn fresh_seed() -> u64 {
+    RandomState::new().hash_one(()) >> 11
+}
 
 /// A random number generator; equal seeds give equal sequences.
 #[derive(Debug, Clone)]

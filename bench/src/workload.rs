@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn the_read_ratio_is_kept() {
         for (ratio, low, high) in [("0", 0, 0), ("0.25", 2_300, 2_700), ("1", 10_000, 10_000)] {
-            let line = format!("mixed --endpoints a:1 --read-ratio {ratio}");
+            let line = format!("mixed --endpoints a:1 --seed 1 --read-ratio {ratio}");
             let actions = sequence(&line, 0, 10_000);
             let reads = actions.iter().filter(|action| action.kind == Kind::Read).count();
             assert!((low..=high).contains(&reads), "{reads} reads at a ratio of {ratio}");

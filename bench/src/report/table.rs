@@ -16,7 +16,7 @@ pub fn render(report: &Report) -> String {
     // Writing to a String cannot fail.
     let _ = writeln!(
         text,
-        "{}: {} clients x {} in flight, {}, {} B values, {} keys {}, {:.3} s",
+        "{}: {} clients x {} in flight, {}, {} B values, {} keys {}, {:.3} s, seed {}",
         plan.load.name(),
         plan.clients,
         plan.pipeline,
@@ -24,7 +24,8 @@ pub fn render(report: &Report) -> String {
         plan.value_bytes,
         plan.keys,
         plan.distribution.name(),
-        report.window.as_secs_f64()
+        report.window.as_secs_f64(),
+        plan.seed
     );
     let _ = writeln!(
         text,

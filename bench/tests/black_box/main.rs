@@ -76,6 +76,25 @@ fn a_read_loads_every_key_and_checks_the_values() {
 }
 
 #[test]
+fn runs_use_other_keys_unless_a_seed_is_given() {
+    let node = Node::start(Faults::default());
+    // Among so many keys, two runs have one in common only if their sequences are the same.
+    let write = |options: &str| {
+        let before = node.keys() as u64;
+        let line = format!("write --seconds 0.2 --keys 1000000000000 --value-size 8 --pipeline 1 {options}");
+        let (code, report, table) = measure(&node, &line);
+        let seed = number(&report["workload"], "seed");
+        assert!(code == 0 && table.contains(&format!("seed {seed}\n")), "{table}");
+        (seed, number(&report, "requests"), node.keys() as u64 - before)
+    };
+    let (seed, first_requests, _) = write("");
+    let (_, requests, new_keys) = write("");
+    assert!(new_keys > requests.saturating_sub(first_requests), "the second run repeats the first");
+    let (_, requests, new_keys) = write(&format!("--seed {seed}"));
+    assert!(new_keys <= requests.saturating_sub(first_requests), "the seed does not repeat the first run");
+}
+
+#[test]
 fn damaged_values_are_errors_under_verify() {
     let node = Node::start(Faults { damages: true, ..Faults::default() });
     let (code, report, table) = measure(&node, "read --seconds 0.2 --keys 50 --value-size 64 --verify");
