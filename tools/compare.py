@@ -6,6 +6,7 @@ must be idle; the report contains a warning if it was not.
 """
 
 import argparse
+import dataclasses
 import json
 import os
 import signal
@@ -24,6 +25,10 @@ EXTRA_SECONDS = 1.5
 SECONDS_MIN = 0.5
 # Lengths of the attempts to measure a load, relative to the first.
 LONGER = (1, 2, 4)
+# The limit for writing the large data set.
+LOAD_SECONDS_MAX = 1800
+# The disk needs none of the long measurements of the large data set.
+DISK_SECONDS_MAX = 5
 
 
 def say(text):
@@ -77,7 +82,8 @@ def observe(system, disk, load, seconds):
     server_cpu_us = sum(counters["user_ns"] + counters["system_ns"] for counters in servers) / 1e3 / requests
     return measured, {
         "system": system.name, "workload": load.operation, "value_size": load.value_bytes, "clients": load.clients,
-        "pipeline": load.pipeline, "qps": measured.qps, "p50_us": measured.p50_us, "p99_us": measured.p99_us,
+        "pipeline": load.pipeline, "large_keys": load.large_keys,
+        "qps": measured.qps, "p50_us": measured.p50_us, "p99_us": measured.p99_us,
         "disk_bytes": written / requests, "cpu_us": server_cpu_us + measured.cpu_us, "client_cpu_us": measured.cpu_us,
         "syncs": None if flushes is None else flushes / requests,
     }
@@ -85,8 +91,11 @@ def observe(system, disk, load, seconds):
 
 def measure(system, disk, load, seconds):
     """Returns the row of a load, after a warm-up."""
+    if load.operation == "load":
+        return observe(system, disk, load, LOAD_SECONDS_MAX)[1]
     system.generator.prepare(load)
-    system.generator.measure(load, min(WARMUP_SECONDS, seconds))
+    # With the large data set, the caches must fill, and the background work of the load before must end.
+    system.generator.measure(load, seconds / 4 if load.large_keys else min(WARMUP_SECONDS, seconds))
     # If a run answers few requests besides the first of each client, its figures are wrong. Large values then need more
     # time. After a change of leader, the run must be repeated.
     for factor in LONGER:
@@ -122,8 +131,11 @@ def loads_for(name, options):
     if name == DISK:
         blocks = dict.fromkeys(-(-size // BLOCK_BYTES) * BLOCK_BYTES for size in options.sizes)
         return [*(Load("write", block, 1, 1) for block in blocks), Load("write", LIMIT_BLOCK_BYTES, 1, LIMIT_DEPTH)]
-    return [Load(operation, size, clients, pipeline) for size in options.sizes for operation in options.operations
-            for clients, pipeline in options.loads]
+    loads = [Load(operation, size, clients, pipeline, options.keys) for size in options.sizes
+             for operation in options.operations for clients, pipeline in options.loads]
+    if options.keys:
+        loads.insert(0, dataclasses.replace(max(loads, key=lambda load: load.in_flight), operation="load"))
+    return loads
 
 
 def measure_system(name, options, disk, pace, rows):
@@ -132,11 +144,13 @@ def measure_system(name, options, disk, pace, rows):
     try:
         with SYSTEMS[name](options) as system:
             for load in loads_for(name, options):
-                seconds = pace.next()
+                seconds = min(pace.next(), DISK_SECONDS_MAX) if name == DISK and options.keys else pace.next()
                 try:
                     rows.append(measure(system, disk, load, seconds))
                     say(f"{name}: {load}: {rows[-1]['qps']:,.0f}/s")
                 except SystemExit as error:
+                    if load.operation == "load":
+                        raise
                     # The other loads may still succeed.
                     system.show_logs()
                     failures.append(f"{name}: {load}: {error}")
@@ -168,13 +182,14 @@ def parse_arguments():
     parser.add_argument("--operations", type=lambda text: text.split(","), required=True)
     pairs = lambda text: [tuple(map(int, word.split("x"))) for word in text.split(",")]
     parser.add_argument("--loads", type=pairs, required=True)
+    parser.add_argument("--keys", type=int, help="the number of keys of the large data set, if that is to be measured")
     parser.add_argument("--seconds", type=float, required=True)
     parser.add_argument("--limit", type=float, help="the maximum total time in seconds")
     parser.add_argument("--rounds", type=int, required=True)
     parser.add_argument("--data", required=True, help="the directory for the data of the systems")
     parser.add_argument("--json")
     parser.add_argument("--html", required=True)
-    for program in ("cluster", "ringkv", "bench", "etcd", "valkey"):
+    for program in ("cluster", "ringkv", "bench", "etcd", "valkey", "baseline"):
         parser.add_argument(f"--{program}", default="")
     return parser.parse_args()
 

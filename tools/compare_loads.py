@@ -15,6 +15,8 @@ import subprocess
 import sys
 import urllib.request
 
+from etcd_load import protobuf_field
+from large_data_cluster import PROGRESS
 from redis_reference import until
 
 # Time for a generator to connect, and to wait for its last answers.
@@ -25,12 +27,17 @@ ETCD_KEY = b"key:000000000000"
 
 @dataclasses.dataclass(frozen=True)
 class Load:
-    """One load: the operation ("write" or "read"), the size of the values, and the number of requests in flight."""
+    """One load: the operation, the size of the values, and the number of requests in flight.
+
+    The operation is "write" or "read". On the large data set it is "load", which writes each key once, "read" or "mixed".
+    """
 
     operation: str
     value_bytes: int
     clients: int
     pipeline: int
+    # The number of keys of the large data set; None for the small one.
+    large_keys: int | None = None
 
     @property
     def in_flight(self):
@@ -38,12 +45,19 @@ class Load:
 
     @property
     def keys(self):
-        """Returns the number of keys. Reads use few keys, so that all systems have the values in memory."""
+        """Returns the number of keys. Reads of the small data set use few, so that all systems have the values in memory."""
+        if self.large_keys:
+            return self.large_keys
         most, bytes_max = (100_000, 400_000_000) if self.operation == "write" else (5_000, 32_000_000)
         return min(most, max(1, bytes_max // self.value_bytes))
 
     def __str__(self):
-        return f"{self.operation}s of {self.value_bytes} bytes, {self.clients} x {self.pipeline} in flight"
+        return f"{title(self.operation, self.value_bytes, self.large_keys)}, {self.clients} x {self.pipeline} in flight"
+
+
+def title(operation, value_bytes, large_keys):
+    what = {"load": "writes of new keys", "mixed": "half reads, half writes"}.get(operation, f"{operation}s")
+    return f"{what}, {large_keys:,} keys of {value_bytes:,} bytes" if large_keys else f"{what} of {value_bytes:,} bytes"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -76,6 +90,14 @@ def run(words, seconds):
     return done.stdout
 
 
+def run_script(name, port, operation, load, seconds, *more):
+    """Runs a load generator of this directory, and returns its output."""
+    program = os.path.join(os.path.dirname(os.path.abspath(__file__)), name)
+    return run([sys.executable, program, str(port), operation, "--clients", str(load.clients),
+                "--pipeline", str(load.pipeline), "--value-size", str(load.value_bytes), "--keys", str(load.keys),
+                "--seconds", str(seconds), *more], seconds)
+
+
 class Generator:
     """The base class of the load generators."""
 
@@ -84,7 +106,9 @@ class Generator:
     filled = None
 
     def prepare(self, load):
-        """Writes the keys that a load reads."""
+        """Writes the keys that a load reads. The large data set is written by its first load."""
+        if load.large_keys:
+            return
         if load.operation == "read" and self.filled != load.value_bytes:
             self.fill(load)
         self.filled = load.value_bytes if load.operation == "read" else None
@@ -107,20 +131,40 @@ class RingkvBench(Generator):
         self.program, self.endpoints, self.report = program, endpoints, os.path.join(directory, "bench.json")
 
     def fill(self, load):
-        self.run(load, 0.1)
+        run(self.words(load.operation, load, 0.1), 0.1)
 
     def measure(self, load, seconds):
-        self.run(load, seconds, *["--no-load"] * (load.operation == "read"))
+        if load.operation == "load":
+            self.write_all(load, seconds)
+        else:
+            run(self.words(load.operation, load, seconds, *["--no-load"] * (load.operation != "write")), seconds)
         with open(self.report, encoding="utf-8") as file:
             report = json.load(file)
         latency = report["latency_us"]
         return Measured(report["requests"], report["qps"], latency["p50"], latency["p99"],
                         report["generator"]["cpu_us_per_request"])
 
-    def run(self, load, seconds, *more):
-        run([self.program, load.operation, "--endpoints", self.endpoints, "--value-size", str(load.value_bytes),
-             "--clients", str(load.clients), "--pipeline", str(load.pipeline), "--keys", str(load.keys),
-             "--distribution", "uniform", "--seconds", str(seconds), "--warmup", "0", "--json", self.report, *more], seconds)
+    def write_all(self, load, seconds):
+        """Writes the keys in order, and stops after the second in which the last one was written."""
+        words = self.words("write", load, seconds, "--distribution", "sequential", "--progress")
+        written, line = 0, ""
+        with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+            try:
+                for line in process.stdout:
+                    if written < load.keys and (second := PROGRESS.match(line)):
+                        written += int(second[1])
+                        if written >= load.keys:
+                            process.terminate()
+                process.wait()
+            finally:
+                process.kill()
+        if process.returncode or written < load.keys:
+            raise SystemExit(f"the load generator failed after {written:,} keys: {' '.join(words)}\n{line.strip()}")
+
+    def words(self, operation, load, seconds, *more):
+        return [self.program, operation, "--endpoints", self.endpoints, "--value-size", str(load.value_bytes),
+                "--clients", str(load.clients), "--pipeline", str(load.pipeline), "--keys", str(load.keys),
+                "--seconds", str(seconds), "--warmup", "0", "--json", self.report, *more]
 
 
 class RedisLoad(Generator):
@@ -133,18 +177,11 @@ class RedisLoad(Generator):
         self.fill_port = fill_port or port
 
     def fill(self, load):
-        self.run(self.fill_port, "fill", dataclasses.replace(load, clients=8, pipeline=16), GRACE_SECONDS)
+        run_script("redis_load.py", self.fill_port, "fill", dataclasses.replace(load, clients=8, pipeline=16), GRACE_SECONDS)
 
     def measure(self, load, seconds):
         more = ["--cluster"] * self.cluster + ["--synced"] * (self.synced and load.operation == "write")
-        return Measured(**json.loads(self.run(self.port, load.operation, load, seconds, *more)))
-
-    @staticmethod
-    def run(port, operation, load, seconds, *more):
-        program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "redis_load.py")
-        return run([sys.executable, program, str(port), operation, "--clients", str(load.clients),
-                    "--pipeline", str(load.pipeline), "--value-size", str(load.value_bytes), "--keys", str(load.keys),
-                    "--seconds", str(seconds), *more], seconds)
+        return Measured(**json.loads(run_script("redis_load.py", self.port, load.operation, load, seconds, *more)))
 
 
 class H2load(Generator):
@@ -197,12 +234,35 @@ class H2load(Generator):
         return {code: float(count) for code, count in counters if code not in ("OK", "Canceled") and float(count)}
 
 
-def protobuf_field(number, value):
-    """Encodes a length-delimited field of a protocol buffer."""
-    length, encoded = len(value), b""
-    while length > 127:
-        encoded, length = encoded + bytes([length & 127 | 128]), length >> 7
-    return bytes([number << 3 | 2]) + encoded + bytes([length]) + value
+class EtcdLoad(Generator):
+    """tools/etcd_load.py, for the large data set."""
+
+    name = "tools/etcd_load.py"
+
+    def __init__(self, port):
+        self.port = port
+
+    def measure(self, load, seconds):
+        return Measured(**json.loads(run_script("etcd_load.py", self.port, load.operation, load, seconds)))
+
+
+class Baseline(Generator):
+    """The threads of the example rocksdb_baseline. Their CPU time counts as that of the server."""
+
+    name = "a thread per request"
+
+    def __init__(self, process):
+        self.process = process
+
+    def fill(self, load):
+        self.measure(dataclasses.replace(load, operation="load", large_keys=load.keys, clients=8, pipeline=16), GRACE_SECONDS)
+
+    def measure(self, load, seconds):
+        self.process.stdin.write(f"{load.operation} {load.keys} {load.value_bytes} {load.in_flight} {seconds}\n".encode())
+        answer = self.process.stdout.readline()
+        if not answer:
+            raise SystemExit("rocksdb_baseline has ended; check its log")
+        return Measured(**json.loads(answer), cpu_us=0)
 
 
 class Fio(Generator):

@@ -8,9 +8,10 @@ import platform
 import textwrap
 import time
 
+from compare_loads import title as title_of
 from report import cpu_model, print_table
 
-WORKLOAD = ("system", "workload", "value_size", "clients", "pipeline")
+WORKLOAD = ("system", "workload", "value_size", "clients", "pipeline", "large_keys")
 DISK = "fio"
 # The fio measurement that gives the limit of the disk: large synced writes, a few in flight.
 LIMIT_BLOCK_BYTES, LIMIT_DEPTH = 131_072, 4
@@ -32,7 +33,7 @@ NOTES = {
     "of CPUs": "share of the machine's CPU time that the servers and the client used.",
 }
 
-COLOURS = ("#0072b2", "#56b4e9", "#d55e00", "#009e73", "#cc79a7", "#7f7f7f")
+COLOURS = ("#0072b2", "#56b4e9", "#d55e00", "#009e73", "#cc79a7", "#7f7f7f", "#e69f00")
 WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 460, 300, 52, 12, 28, 40
 STYLE = """body{font:15px/1.45 system-ui,sans-serif;color:#222;background:#fff;max-width:1060px;margin:2em auto;padding:0 1em}
 table{border-collapse:collapse;margin:.5em 0 1.5em}th,td{padding:.15em .6em;text-align:right;border-bottom:1px solid #ddd}
@@ -71,7 +72,10 @@ class Report:
             text += f" The disk takes {limit['qps'] * LIMIT_BLOCK_BYTES / 1e6:,.0f} MB/s of synced writes"
             single = row_of(self.rows, system=DISK, value_size=BLOCK_BYTES)
             text += f", and {single['qps']:,.0f} single ones of 4 KiB a second." if single else "."
-        return text + " The systems ran one after the other. All servers and the client share the machine."
+        text += " The systems ran one after the other. All servers and the client share the machine."
+        if any(row["large_keys"] and row["system"] == "etcd" for row in self.rows):
+            text += " etcd has no storage quota here, and reads through the page cache, so it may use all memory."
+        return text
 
     def disk_share(self, row):
         """Returns the throughput relative to what the disk allows, as explained in NOTES."""
@@ -79,7 +83,7 @@ class Report:
         single = row_of(self.rows, system=DISK, value_size=block)
         limit = row_of(self.rows, system=DISK, value_size=LIMIT_BLOCK_BYTES)
         copies = self.systems[row["system"]].copies
-        if row["workload"] != "write" or not (copies and single and limit):
+        if row["workload"] not in ("write", "load") or not (copies and single and limit):
             return None
         allowed = min(limit["qps"] * LIMIT_BLOCK_BYTES / copies / (row["value_size"] + ENTRY_BYTES),
                       single["qps"] * row["clients"] * row["pipeline"])
@@ -88,7 +92,7 @@ class Report:
     def cells(self, row):
         ringkv = row_of(self.rows, **{**{key: row[key] for key in WORKLOAD}, "system": "ringkv"})
         ratio = ringkv["qps"] / row["qps"] if ringkv and row["qps"] else None
-        writes = row["workload"] == "write"
+        writes = row["workload"] != "read"
         return [str(row["clients"]), str(row["pipeline"]), row["system"], number(row["qps"]), number(ratio, 2),
                 number(row["p50_us"] / 1000, 2), number(row["p99_us"] / 1000, 2), number(row["disk_bytes"] if writes else None),
                 number(row["syncs"] if writes else None, 3), number(row["cpu_us"], 1), number(row["client_cpu_us"], 1),
@@ -100,7 +104,8 @@ class Report:
             rows = [row for row in self.rows
                     if row["system"] != DISK and (row["workload"], row["value_size"]) == (operation, size)]
             loads = list(dict.fromkeys((row["clients"], row["pipeline"]) for row in rows))
-            yield f"{operation}s of {size:,} bytes", sorted(rows, key=lambda row: loads.index((row["clients"], row["pipeline"])))
+            rows.sort(key=lambda row: loads.index((row["clients"], row["pipeline"])))
+            yield title_of(operation, size, rows[0]["large_keys"]), rows
 
     def promises(self):
         head = ["system", "version", "acknowledged writes are", "load generator"]

@@ -15,7 +15,7 @@ import sys
 import time
 import urllib.request
 
-from compare_loads import Fio, H2load, RedisLoad, RingkvBench
+from compare_loads import Baseline, EtcdLoad, Fio, H2load, RedisLoad, RingkvBench
 from redis_reference import START_SECONDS, Raw, Redis, end_with_parent, free_ports, until
 
 ON_MAJORITY = "synced on 2 of 3 servers"
@@ -147,7 +147,10 @@ class RingkvRedis(Ringkv):
 class Etcd(System):
     name = "etcd"
     promise = ON_MAJORITY
-    driver = H2load.name
+
+    @property
+    def driver(self):
+        return EtcdLoad.name if self.options.keys else H2load.name
 
     def start(self):
         urls = [f"http://127.0.0.1:{port}" for port in free_ports(9)]
@@ -169,7 +172,8 @@ class Etcd(System):
             self.processes[f"n{number}"] = process.pid
         # The other members would forward the requests to the leader.
         leader = until("etcd's election", START_SECONDS, lambda: self.leader(admins))
-        self.generator = H2load(clients[admins.index(leader)], leader, self.directory)
+        url = clients[admins.index(leader)]
+        self.generator = EtcdLoad(url.rpartition(":")[2]) if self.options.keys else H2load(url, leader, self.directory)
 
     def program(self):
         return self.options.etcd
@@ -184,6 +188,29 @@ class Etcd(System):
             if status.get("leader") == status["header"]["member_id"]:
                 return admin
         return None
+
+
+class Rocksdb(System):
+    """One RocksDB, in the process of its load."""
+
+    name = "rocksdb"
+    promise = "synced on the only server"
+    copies = 1
+    driver = Baseline.name
+
+    def start(self):
+        with open(f"{self.directory}/baseline.log", "wb") as log:
+            process = subprocess.Popen([self.options.baseline, f"{self.directory}/db"], stdin=subprocess.PIPE,
+                                       stdout=subprocess.PIPE, stderr=log, bufsize=0, preexec_fn=end_with_parent)
+        self.undo.enter_context(process)
+        self.undo.callback(process.kill)
+        self.processes["baseline"] = process.pid
+        self.generator = Baseline(process)
+
+    def version(self):
+        """Returns the version that the repository builds with."""
+        with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "Cargo.lock"), encoding="utf-8") as lock:
+            return re.search(r'name = "librocksdb-sys"\nversion = ".*\+(.*)"', lock.read())[1]
 
 
 class RedisAlways(System):
@@ -251,4 +278,4 @@ class Disk(System):
         self.generator = Fio(self.directory)
 
 
-SYSTEMS = {system.name: system for system in (Disk, Ringkv, RingkvRedis, Etcd, Valkey, RedisAlways, RedisMemory)}
+SYSTEMS = {system.name: system for system in (Disk, Ringkv, RingkvRedis, Rocksdb, Etcd, Valkey, RedisAlways, RedisMemory)}
