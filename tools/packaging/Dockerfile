@@ -2,7 +2,7 @@
 #   docker build -f tools/packaging/Dockerfile -t ringkv .
 
 FROM rust:1-bookworm AS build
-RUN apt-get update && apt-get install -y --no-install-recommends clang libclang-dev
+RUN apt-get update && apt-get install -y --no-install-recommends clang libclang-dev python3
 WORKDIR /src
 # This includes .git, from which `--version` gets the commit.
 COPY . .

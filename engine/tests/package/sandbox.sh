@@ -29,6 +29,22 @@ prints() {
     [[ $said == "$1" ]] || fail "${*:2} printed '$said', not '$1'"
 }
 
+# has_licenses DIR: the directory must have the texts of the C and C++ libraries, and of crates with and without a file.
+has_licenses() {
+    local file=$1/THIRD-PARTY-LICENSES path holder
+    for path in rocksdb/LICENSE.{Apache,leveldb} jemalloc/COPYING {aws-lc,zstd,liblz4/lib,liburing}/LICENSE; do
+        grep -q ": $path\$" "$file" || fail "$file lacks $path"
+    done
+    for holder in 'The LevelDB Authors' 'Jason Evans' 'Yann Collet' 'Meta Platforms' 'Jens Axboe' 'Carl Lerche'; do
+        grep -q "Copyright.*$holder" "$file" || fail "$file lacks the copyright of $holder"
+    done
+    # Each crate is named in the list, and again before a text.
+    # shellcheck disable=SC2016 # these are awk's fields
+    prints '' awk '/^===/ { texts = 1 } /^[a-z0-9_-]+ [0-9][^ ]*: / { if (texts) delete bare[$1 $2]; else bare[$1 $2] }
+        END { for (crate in bare) print crate }' "$file"
+    grep -q 'Rust Standard Library' "$1/RUST-LICENSES.html"
+}
+
 mount -t tmpfs -o mode=755 tmpfs /run
 # These whiteouts hide the files of a node that runs on the host.
 mkdir -p /run/upper/{etc,var/lib}
