@@ -2,11 +2,11 @@
 //! [`Effect`]s.
 //!
 //! For each core, one executor runs the core's main task, a reader and a writer task per connection, a task
-//! per log write in flight, and one task each for the clock, the storage threads and the other cores. The
-//! main task runs once per wake-up and handles everything that has arrived. All batching results from this.
+//! per log write in flight, and one task each for the clock, the storage threads, the reads of values and the
+//! other cores. The main task runs once per wake-up and handles everything that has arrived. All batching results from this.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 
 use gateway::Gateway;
 use net::map::ClusterMap;
-use net::protocol::{Answer, Op, Reply, Request};
+use net::protocol::{Op, Reply, Request};
 use net::transport::ConnectionConfig;
-use net::types::Limits;
+use net::types::{Limits, RequestId};
 use raft::Nanos;
 
 pub(crate) mod anonymous;
@@ -42,6 +42,7 @@ mod node_state;
 mod peers;
 pub(crate) mod pending_connections;
 mod presence;
+mod reader_threads;
 mod snapshot_stores;
 mod snapshot_thread;
 mod snapshots;
@@ -50,6 +51,7 @@ mod storage_threads;
 mod store_stats;
 mod transfers;
 mod users;
+mod value_reads;
 
 pub use mesh::{ConnectionSlot, Cores, Mesh, MeshMessage, PortKind, Protocol};
 pub use node_state::{NodeState, Progress, State};
@@ -62,7 +64,7 @@ use crate::access::Guard;
 use crate::cluster::placement::core_of;
 use crate::config::Config;
 use crate::convert;
-use crate::core::{ApplyBatch, Core, Effect, Event, ReadTask, Tuning};
+use crate::core::{ApplyBatch, Core, Effect, Event, Origin, ReadStart, Tuning};
 use crate::data_dir::identity::{DataDir, StoreId};
 use crate::host::space::Space;
 use crate::store::StoreStats;
@@ -75,6 +77,7 @@ use disk::Disk;
 use inbox::Inbox;
 use load::Load;
 use peers::Peers;
+use value_reads::ValueReads;
 
 /// All opened parts on which a core runs.
 pub struct CoreParts {
@@ -126,8 +129,6 @@ const PEER_SILENCE_MAX: Duration = Duration::from_secs(4);
 /// A turn ends after this time, even if more has arrived, so that ticks, heartbeats and other clients never
 /// wait long.
 const TURN_MAX: Duration = Duration::from_millis(10);
-/// Number of reads on the reader threads at the same time: enough to keep a disk busy.
-const READS_IN_FLIGHT_MAX: usize = 64;
 /// Pause between two attempts to reclaim disk space while the disk is nearly full.
 const MAKE_ROOM_PAUSE: Duration = Duration::from_secs(2);
 /// Number of events after which a turn checks the time.
@@ -158,10 +159,8 @@ struct Driver {
     store_stats: RefCell<BTreeMap<u32, StoreStats>>,
     load: RefCell<Load>,
     peers: Rc<Peers>,
-    /// Reads of data that are not in memory: those that wait for the reader threads, and the number of those
-    /// in progress.
-    reads: RefCell<VecDeque<ReadTask>>,
-    reads_in_flight: Cell<usize>,
+    /// Reads of data that are not in memory.
+    reads: RefCell<ValueReads>,
     transfers: Transfers,
     space: Space,
     /// True while the last steps of the shutdown run, and when they are complete.
@@ -186,6 +185,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
     };
     let wal_dir = config.node.data_dir.join(format!("core-{}", mesh.core)).join("wal");
     let map = CurrentMap::new(map);
+    let reads = ValueReads::new(store.readers.clone(), usize_of(config.limits.inflight_bytes_max));
     let driver = Rc::new(Driver {
         limits,
         core: RefCell::new(core),
@@ -216,8 +216,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
         inbox,
         config,
         applied: RefCell::default(),
-        reads: RefCell::default(),
-        reads_in_flight: Cell::new(0),
+        reads: RefCell::new(reads),
         transfers,
         space,
         finishing: Cell::new(false),
@@ -277,6 +276,8 @@ impl Driver {
         glommio::spawn_local(self.clone().keep_time()).detach();
         glommio::spawn_local(self.clone().make_room()).detach();
         glommio::spawn_local(self.clone().receive_from_store()).detach();
+        glommio::spawn_local(self.clone().receive_from_readers()).detach();
+        glommio::spawn_local(self.clone().watch_ring()).detach();
         glommio::spawn_local(self.clone().keep_store_stats()).detach();
         glommio::spawn_local(self.clone().publish_load()).detach();
         if self.mesh.core == 0 {
@@ -309,6 +310,7 @@ impl Driver {
         let (now, wall_ms) = self.clock.read();
         core.handle(Event::Tick { now, wall_ms });
         let begun = Instant::now();
+        self.reads.borrow_mut().reap(|done| core.handle(Event::Read(done)));
         let mut handled = 0u32;
         let has_current_users = self.has_current_users();
         while let Some(event) = self.inbox.pop() {
@@ -340,7 +342,7 @@ impl Driver {
         if core.wants_turn() {
             self.inbox.tick();
         }
-        self.feed_readers();
+        self.reads.borrow_mut().submit();
         self.clients.renew_time();
     }
 
@@ -370,28 +372,19 @@ impl Driver {
         }
     }
 
-    /// Answers a read without a turn, if possible.
-    fn read_now(&self, shard: u32, namespace: u8, op: &Op) -> Option<Answer> {
+    /// Answers a read without a turn, or looks its value up for the disk, if possible.
+    fn start_read(&self, asker: (Origin, RequestId), shard: u32, namespace: u8, op: &Op) -> ReadStart {
         if !matches!(op, Op::Get { .. }) || !self.has_current_users() {
-            return None;
+            return ReadStart::NeedsTurn;
         }
-        let answer = self.core.borrow_mut().read_now(|| self.clock.read(), shard, namespace, op);
-        if answer.is_some() {
-            self.load.borrow_mut().count(shard, namespace, op);
+        let start = self.core.borrow_mut().start_read(|| self.clock.read(), asker, shard, namespace, op);
+        match start {
+            ReadStart::Answered(_) => {}
+            ReadStart::Pending => self.inbox.tick(),
+            ReadStart::NeedsTurn => return start,
         }
-        answer
-    }
-
-    /// Passes reads to the reader threads in batches. Their number is limited, because the answers are held
-    /// in memory.
-    fn feed_readers(&self) {
-        let mut waiting = self.reads.borrow_mut();
-        let room = READS_IN_FLIGHT_MAX - self.reads_in_flight.get();
-        let count = room.min(waiting.len());
-        if count > 0 {
-            self.reads_in_flight.set(self.reads_in_flight.get() + count);
-            self.store.read(waiting.drain(..count));
-        }
+        self.load.borrow_mut().count(shard, namespace, op);
+        start
     }
 
     fn perform(self: &Rc<Self>, effect: Effect) {
@@ -406,7 +399,7 @@ impl Driver {
                 self.mesh.send(origin.core, MeshMessage::Reply(origin.connection, reply));
             }
             Effect::Forward { core, connection, request } => {
-                let origin = crate::core::Origin { core: self.mesh.core, connection };
+                let origin = Origin { core: self.mesh.core, connection };
                 self.mesh.send(core, MeshMessage::Request(origin, request));
             }
             Effect::Send { node, core, messages } => self.peers.send(node, core, messages),
@@ -415,7 +408,10 @@ impl Driver {
             Effect::ReadWal { replica, fetch, plan } => self.disk.read(replica, fetch, plan),
             Effect::Apply(batches) => self.apply(batches),
             Effect::Digest { replica, task } => self.store.digest(replica, task),
-            Effect::Read(task) => self.reads.borrow_mut().push_back(task),
+            Effect::Read(task) => {
+                let refusal = self.reads.borrow_mut().push(task);
+                refusal.into_iter().for_each(|refusal| self.perform(refusal));
+            }
             Effect::QueryDurable { replica, engine, flush } => {
                 self.store.maintain(Maintenance::Durable { replica, engine, flush });
             }
@@ -508,12 +504,7 @@ impl Driver {
     async fn receive_from_store(self: Rc<Self>) {
         let events = self.store.events();
         while let Ok(batch) = events.recv_async().await {
-            for event in batch {
-                if matches!(event, Event::Read(_)) {
-                    self.reads_in_flight.set(self.reads_in_flight.get() - 1);
-                }
-                self.inbox.push(event);
-            }
+            batch.into_iter().for_each(|event| self.inbox.push(event));
         }
         crate::host::fatal::abort(crate::host::fatal::Reason::ThreadGone { thread: "apply" });
     }

@@ -10,6 +10,7 @@
 //!   descriptors  divides the open files between the engine and clients
 //!   space        free disk space, and how much of it must stay free
 //!   files        durable operations on files; tests can stop at each of them
+//!   ring         reads of files through io_uring, many at a time
 //!   background   threads that may take long
 //!   logging      the log lines of the process
 //!   signals      blocks signals, and waits for them
@@ -29,6 +30,7 @@ pub mod files;
 pub mod logging;
 pub mod notify;
 pub mod ports;
+pub mod ring;
 pub mod signals;
 pub mod space;
 

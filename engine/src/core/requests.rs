@@ -8,10 +8,11 @@ use net::protocol::{
     Reply, Request, SESSION_WINDOW, SessionStamp, Watched,
 };
 use net::slot::slot_of;
+use net::types::RequestId;
 use raft::Nanos;
 use raft::mutation::{self, Mutation as Fault};
 
-use super::replica::{Admit, Change, Clock, End, Query, ReadDone, ReadRequest, program_bytes};
+use super::replica::{Admit, Change, Clock, End, Query, ReadDone, ReadRequest, ReadStart, program_bytes};
 use super::{Core, Effect, Origin, usize_of, views};
 use crate::cluster::placement::core_of;
 use crate::convert::{SEVERAL_SHARDS, SPLITTING};
@@ -64,6 +65,33 @@ impl Core {
         namespace: u8,
         op: &Op,
     ) -> Option<Answer> {
+        match self.read_between_turns(time, None, shard, namespace, op)? {
+            ReadStart::Answered(answer) => Some(answer),
+            ReadStart::Pending | ReadStart::NeedsTurn => None,
+        }
+    }
+
+    /// Like [`Self::read_now`], but also takes a `get` whose value is not in memory, so that its key is looked up only once.
+    /// The reply to such a read goes to the `asker`.
+    pub fn start_read(
+        &mut self,
+        time: impl FnOnce() -> (Nanos, u64),
+        asker: (Origin, RequestId),
+        shard: u32,
+        namespace: u8,
+        op: &Op,
+    ) -> ReadStart {
+        self.read_between_turns(time, Some(asker), shard, namespace, op).unwrap_or(ReadStart::NeedsTurn)
+    }
+
+    fn read_between_turns(
+        &mut self,
+        time: impl FnOnce() -> (Nanos, u64),
+        asker: Option<(Origin, RequestId)>,
+        shard: u32,
+        namespace: u8,
+        op: &Op,
+    ) -> Option<ReadStart> {
         let Op::Get { key, consistency: ReadConsistency::Linearizable | ReadConsistency::Follower } = op
         else {
             return None;
@@ -81,11 +109,19 @@ impl Core {
             }
             self.on_time(now, wall_ms);
         }
-        let clock = self.clock();
-        let answer = self.shards.replica_mut(shard).read_now(namespace, slot, key, clock)?;
+        let (clock, asker) = (self.clock(), asker.map(|(origin, id)| (origin, id, self.deadline())));
+        let replica = self.shards.replica_mut(shard);
+        let start = replica.read_now((namespace, slot, key), clock, asker, &mut self.outputs);
+        match &start {
+            ReadStart::Answered(answer) => self.outputs.count_read(Some(answer)),
+            ReadStart::Pending => {
+                self.outputs.count_read(None);
+                self.pass_outputs();
+            }
+            ReadStart::NeedsTurn => return None,
+        }
         self.counters.requests += 1;
-        self.outputs.count_read(Some(&answer));
-        Some(answer)
+        Some(start)
     }
 
     /// Returns the shard if it takes such requests: the meta shard has no keys.
@@ -213,7 +249,7 @@ impl Core {
         Ok(())
     }
 
-    /// Handles the result of a reader thread.
+    /// Handles the result of a read that has needed the disk.
     pub(super) fn on_read(&mut self, done: ReadDone) {
         match done.0 {
             End::Answered { origin, reply } => self.effects.push(Effect::Reply { origin, reply }),

@@ -15,6 +15,7 @@ mod programs;
 mod quiet;
 mod snapshots;
 mod split;
+mod value_reads;
 mod views;
 
 use bytes::Bytes;

@@ -27,7 +27,7 @@ use super::client_memory::{Account, Budget, SCARCE_BYTES_MAX};
 use super::inbox::Inbox;
 use super::meter::{Meter, Operation, Reason, micros};
 use crate::access::{Caller, Guard};
-use crate::core::{ConnectionId, Event, Origin};
+use crate::core::{ConnectionId, Event, Origin, ReadStart};
 
 /// Number of unanswered requests at which the node pauses reading from a connection.
 const UNANSWERED_MAX: usize = 4096;
@@ -47,8 +47,8 @@ const SHRUNK_REQUESTS: usize = 16;
 /// little time that two more readings of the clock would show.
 const TIMED_READS: u32 = 16;
 
-/// Answers a request without a turn of the core, if possible.
-type ReadNow<'a> = &'a dyn Fn(&Request) -> Option<Answer>;
+/// Answers or starts a read without a turn of the core, if possible.
+type StartRead<'a> = &'a dyn Fn(Origin, &Request) -> ReadStart;
 
 /// This core's client connections.
 pub(super) struct Clients {
@@ -209,7 +209,7 @@ impl Clients {
         handoff: Handoff,
         caller: Caller,
         hello: (HelloReply, Option<ClusterIdentity>),
-        read_now: ReadNow<'_>,
+        start_read: StartRead<'_>,
     ) {
         let Ok(connection) = Connection::from_handoff(handoff, self.connection) else { return };
         if connection.socket().tune_for_client().is_err() {
@@ -240,7 +240,7 @@ impl Clients {
         if !self.is_shrinking.replace(true) {
             glommio::spawn_local(self.clone().shrink_buffers()).detach();
         }
-        match client.memory.run(pin!(self.serve_to_end(id, &client, reader, read_now))).await {
+        match client.memory.run(pin!(self.serve_to_end(id, &client, reader, start_read))).await {
             Some(()) => client.sender.abort(),
             None => client.sender.reset(),
         }
@@ -252,9 +252,9 @@ impl Clients {
         id: ConnectionId,
         client: &Client,
         reader: FrameReader,
-        read_now: ReadNow<'_>,
+        start_read: StartRead<'_>,
     ) {
-        if let Err(report) = self.read_requests(id, client, reader, read_now).await {
+        if let Err(report) = self.read_requests(id, client, reader, start_read).await {
             tracing::debug!(connection = id.0, error = %report, "closing a client connection");
             let _ = client.sender.append(|buffer| self.encoder.borrow_mut().error(&report, buffer));
         }
@@ -282,7 +282,7 @@ impl Clients {
         id: ConnectionId,
         client: &Client,
         mut reader: FrameReader,
-        read_now: ReadNow<'_>,
+        start_read: StartRead<'_>,
     ) -> Result<(), ErrorReport> {
         let origin = Origin { core: self.core, connection: id };
         let mut share = Share::default();
@@ -309,7 +309,7 @@ impl Clients {
             match reader.read_frame().await {
                 Ok(Some(frame)) => {
                     share.take(self.inbox.turns(), frame.meta.len() + frame.payload.len());
-                    self.on_frame(origin, client, &frame, read_now)?;
+                    self.on_frame(origin, client, &frame, start_read)?;
                 }
                 Ok(None) => return self.drain(client).await,
                 // The frame was complete, so its sender may wait for an answer.
@@ -335,14 +335,14 @@ impl Clients {
         origin: Origin,
         client: &Client,
         frame: &Frame,
-        read_now: ReadNow<'_>,
+        start_read: StartRead<'_>,
     ) -> Result<(), ErrorReport> {
         if frame.kind != FrameKind::Request {
             let why = format!("expected a request, got a {:?} frame", frame.kind);
             return Err(report(ErrorCode::BadMessage, why));
         }
         match decode_request(frame, &self.limits) {
-            Ok(request) => self.on_request(origin, client, request, read_now),
+            Ok(request) => self.on_request(origin, client, request, start_read),
             // The frame was complete and its checksum correct, so the stream is intact. Only this request is
             // refused, by its id.
             Err(error) => self.refuse(client, frame.id, Operation::Other, error.refusal()),
@@ -350,7 +350,7 @@ impl Clients {
         Ok(())
     }
 
-    fn on_request(&self, origin: Origin, client: &Client, request: Request, read_now: ReadNow<'_>) {
+    fn on_request(&self, origin: Origin, client: &Client, request: Request, start_read: StartRead<'_>) {
         let operation = Operation::of(&request.op);
         let checked = client.caller.borrow_mut().check_op(&request.op, request.shard, request.namespace);
         if let Err(denial) = checked {
@@ -358,7 +358,8 @@ impl Clients {
         }
         let (last_us, untimed) = self.timed_read.get();
         let begun = (untimed == 0 && operation == Operation::Get).then(Instant::now);
-        if let Some(answer) = read_now(&request) {
+        let start = start_read(origin, &request);
+        if let ReadStart::Answered(answer) = start {
             self.send(client, &Reply { id: request.id, result: Ok(answer) });
             let (us, count) =
                 begun.map_or((last_us, untimed), |begun| (micros(begun.elapsed()), TIMED_READS));
@@ -367,7 +368,9 @@ impl Clients {
         }
         client.unanswered.set(client.unanswered.get() + 1);
         client.arrivals.borrow_mut().insert(request.id, (operation, self.now()));
-        self.inbox.push(Event::Request { origin, request });
+        if matches!(start, ReadStart::NeedsTurn) {
+            self.inbox.push(Event::Request { origin, request });
+        }
     }
 }
 

@@ -32,7 +32,7 @@ use super::meter::Meter;
 use super::{Driver, Mesh, NodeState};
 use crate::access::Guard;
 use crate::config::Config;
-use crate::core::{ConnectionId, CoreStatus, Event, Origin};
+use crate::core::{ConnectionId, CoreStatus, Event, Origin, ReadStart};
 use crate::store::StoreStats;
 use forward::Dialing;
 pub(super) use forward::client_config;
@@ -111,6 +111,13 @@ impl Calls {
         if let Some(waker) = waker {
             waker.wake();
         }
+    }
+
+    /// Makes a slot for the answer to the call with `next_id`, and returns that id.
+    fn open_slot(&self) -> u64 {
+        let id = self.next_id.replace(self.next_id.get() + 1);
+        self.waiting.borrow_mut().insert(id, Slot::default());
+        id
     }
 
     /// Returns the answer if there is one; otherwise stores the waker.
@@ -306,19 +313,28 @@ impl Gateway {
         calls.bytes.set(calls.bytes.get() + bytes);
         if u64::try_from(calls.bytes.get()).is_ok_and(|held| held > self.config().limits.inflight_bytes_max) {
             call.state = State::Ended(Err(GatewayError::Refused(Refusal::Busy { retry_after_ms: 10 })));
-        } else if let Some(answer) = self.driver.read_now(shard, namespace, &op) {
-            call.state = State::Ended(Ok(answer));
-        } else if self.answers(shard, &op) {
-            call.again = Some((namespace, op.clone()));
-            call.state = State::Here(self.ask_machine(namespace, shard, op));
-        } else {
-            call.state = match self.leader_of(shard) {
+            return call;
+        }
+        let asker = (Origin { core: self.core(), connection: CONNECTION }, RequestId(calls.next_id.get()));
+        call.state = match self.driver.start_read(asker, shard, namespace, &op) {
+            ReadStart::Answered(answer) => State::Ended(Ok(answer)),
+            ReadStart::Pending => {
+                call.again = Some((namespace, op));
+                State::Here(calls.open_slot())
+            }
+            ReadStart::NeedsTurn if self.answers(shard, &op) => {
+                call.again = Some((namespace, op.clone()));
+                let request = Request { id: asker.1, shard, epoch: self.epoch(), namespace, op };
+                self.driver.inbox.push(Event::Request { origin: asker.0, request });
+                State::Here(calls.open_slot())
+            }
+            ReadStart::NeedsTurn => match self.leader_of(shard) {
                 Some(leader) if mode == Mode::LocalOnly => {
                     State::Ended(Err(GatewayError::NotHere { shard, leader: Some(leader) }))
                 }
                 _ => self.send_on(namespace, shard, op),
-            };
-        }
+            },
+        };
         call
     }
 
@@ -344,16 +360,6 @@ impl Gateway {
             ReadConsistency::Linearizable => self.is_local(shard),
             ReadConsistency::Follower | ReadConsistency::Stale => self.hosts(shard),
         }
-    }
-
-    fn ask_machine(&self, namespace: u8, shard: u32, op: Op) -> u64 {
-        let calls = &self.driver.calls;
-        let id = calls.next_id.replace(calls.next_id.get() + 1);
-        calls.waiting.borrow_mut().insert(id, Slot::default());
-        let origin = Origin { core: self.core(), connection: CONNECTION };
-        let request = Request { id: RequestId(id), shard, epoch: self.driver.map.epoch(), namespace, op };
-        self.driver.inbox.push(Event::Request { origin, request });
-        id
     }
 }
 

@@ -103,8 +103,10 @@ pub(super) fn serve_client(driver: &Rc<Driver>, handoff: Handoff, caller: Caller
         (greeting(driver.config.node.id, driver.mesh.core, &driver.limits, map), driver.cluster_identity());
     let driver = driver.clone();
     glommio::spawn_local(async move {
-        let read_now = |request: &Request| driver.read_now(request.shard, request.namespace, &request.op);
-        driver.clients.serve(handoff, caller, hello, &read_now).await;
+        let start_read = |origin, request: &Request| {
+            driver.start_read((origin, request.id), request.shard, request.namespace, &request.op)
+        };
+        driver.clients.serve(handoff, caller, hello, &start_read).await;
         drop(slot);
     })
     .detach();

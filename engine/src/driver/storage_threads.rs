@@ -1,5 +1,5 @@
 //! The storage threads of a core, which may block: one applies committed entries, some read data that are not
-//! in memory, one flushes state machines and creates and removes replicas, one keeps snapshots
+//! in memory (`reader_threads`), one flushes state machines and creates and removes replicas, one keeps snapshots
 //! (`snapshot_thread`), and one computes digests. Jobs and answers are batches, so one wake-up serves many entries.
 //!
 //! Invariant: the changes of a state machine happen in the order that the core determined. The executor applies
@@ -14,20 +14,20 @@ use std::time::Duration;
 use raft::{ConfState, Index, Term};
 
 use super::Transfers;
+use super::reader_threads::ReaderThreads;
 use super::snapshot_stores::SnapshotStores;
 use super::snapshot_thread::{SnapshotJob, SnapshotThread};
 use crate::cluster::placement;
 use crate::cluster::replica_id::FOUNDING;
 use crate::core::{
-    Applied, ApplyBatch, DigestTask, Engine, Event, Installed, OpenedChild, ReadTask, ReceivedSnapshot,
-    ReplicaId,
+    Applied, ApplyBatch, DigestTask, Engine, Event, Installed, OpenedChild, ReceivedSnapshot, ReplicaId,
 };
 use crate::data_dir::replica_dirs::ReplicaDirs;
 use crate::data_dir::snapshot::{InstallError, SnapshotStore};
 use crate::host::fatal::{self, Reason};
 use crate::host::{background, space};
 use crate::machine::{ApplyError, Machine, SplitPlan};
-use crate::store::{ReadTier, RocksShared, StorageEngine, StoreError};
+use crate::store::{RocksShared, StorageEngine, StoreError};
 use crate::width::usize_of;
 
 /// Pause before a replica that could not be created or removed is tried again: there may be free disk space
@@ -40,8 +40,7 @@ const AT_ONCE_ENTRIES_MAX: usize = 1024;
 pub struct Store {
     apply: ApplySender,
     applier: Arc<Mutex<Applier>>,
-    read: flume::Sender<Vec<ReadTask>>,
-    reader_threads: usize,
+    pub(super) readers: ReaderThreads,
     maintain: flume::Sender<Maintenance>,
     keep: flume::Sender<SnapshotJob>,
     digest: flume::Sender<(ReplicaId, DigestTask)>,
@@ -135,10 +134,9 @@ impl Store {
     pub fn start(params: StoreParams) -> std::io::Result<Store> {
         let (to_executor, events) = flume::unbounded();
         // The core limits the jobs in these channels: two apply tasks, one installation or removal for each
-        // replica, a few digests, and reads by the number of requests in flight.
+        // replica, and a few digests.
         let (jobs, apply_jobs) = flume::unbounded();
         let apply = ApplySender { jobs, waiting: Arc::default() };
-        let (read, read_jobs) = flume::unbounded();
         let (maintain, maintain_jobs) = flume::unbounded();
         let StoreParams { core, cores, cpu, replica_dirs, hosted, memtables, reader_threads, .. } = params;
         let StoreParams { snapshots_kept, transfers, .. } = params;
@@ -158,10 +156,7 @@ impl Store {
         }));
         let (shared, waiting, done) = (applier.clone(), apply.waiting.clone(), to_executor.clone());
         spawn(format!("apply-{core}"), cpu, move || apply_loop(&shared, &waiting, &apply_jobs, &done))?;
-        for reader in 0..reader_threads {
-            let (jobs, done) = (read_jobs.clone(), to_executor.clone());
-            spawn(format!("read-{core}-{reader}"), cpu, move || read_loop(&jobs, &done))?;
-        }
+        let readers = ReaderThreads::start(core, cpu, usize_of(reader_threads))?;
         let maintainer = Maintainer {
             replica_dirs,
             snapshot_stores: snapshot_stores.clone(),
@@ -177,8 +172,7 @@ impl Store {
         let done = to_executor.clone();
         background::spawn(format!("digest-{core}"), move || digest_loop(&digest_jobs, &done))?;
         spawn(format!("store-{core}"), cpu, move || maintainer.work(&maintain_jobs, &to_executor))?;
-        let reader_threads = usize_of(reader_threads);
-        Ok(Store { apply, applier, read, reader_threads, maintain, keep, digest, events, snapshot_stores })
+        Ok(Store { apply, applier, readers, maintain, keep, digest, events, snapshot_stores })
     }
 
     /// Applies entries on this thread and returns the result, if that cannot block. This saves two thread switches.
@@ -215,16 +209,6 @@ impl Store {
         wait
     }
 
-    /// Distributes reads evenly over the reader threads.
-    pub(super) fn read(&self, tasks: impl ExactSizeIterator<Item = ReadTask>) {
-        let share = tasks.len().div_ceil(self.reader_threads);
-        let mut tasks = tasks.peekable();
-        while tasks.peek().is_some() {
-            let part = tasks.by_ref().take(share).collect();
-            must_be_there(self.read.send(part).is_ok(), "reader");
-        }
-    }
-
     /// Computes a digest at a low priority.
     pub(super) fn digest(&self, replica: ReplicaId, task: DigestTask) {
         must_be_there(self.digest.send((replica, task)).is_ok(), "digest");
@@ -243,19 +227,23 @@ impl Store {
         &self.snapshot_stores
     }
 
-    /// Returns the channel with the completions of all threads.
+    /// Returns the channel with the completions of all threads but the readers.
     pub(super) fn events(&self) -> flume::Receiver<Vec<Event>> {
         self.events.clone()
     }
 }
 
-fn must_be_there(sent: bool, thread: &'static str) {
+pub(super) fn must_be_there(sent: bool, thread: &'static str) {
     if !sent {
         fatal::abort(Reason::ThreadGone { thread });
     }
 }
 
-fn spawn(name: String, cpu: Option<usize>, run: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
+pub(super) fn spawn(
+    name: String,
+    cpu: Option<usize>,
+    run: impl FnOnce() + Send + 'static,
+) -> std::io::Result<()> {
     let body = move || {
         if let Some(id) = cpu {
             // A thread without pinning is slower, but correct.
@@ -452,18 +440,6 @@ fn digest_loop(jobs: &flume::Receiver<(ReplicaId, DigestTask)>, done: &flume::Se
             tracing::warn!(shard = replica.shard, %error, "cannot read data to compare them with other replicas");
         });
         if done.send(vec![Event::Digested { replica, digest: digest.ok() }]).is_err() {
-            return;
-        }
-    }
-}
-
-fn read_loop(jobs: &flume::Receiver<Vec<ReadTask>>, done: &flume::Sender<Vec<Event>>) {
-    while let Ok(tasks) = jobs.recv() {
-        let answers = tasks
-            .iter()
-            .map(|task| Event::Read(task.run(ReadTier::All).expect("reading everything always answers")))
-            .collect();
-        if done.send(answers).is_err() {
             return;
         }
     }

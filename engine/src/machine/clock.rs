@@ -29,6 +29,9 @@ pub struct Times {
 }
 
 impl Times {
+    /// Key of the record that [`clock_in`] reads.
+    pub(crate) const KEY: &[u8] = &KEY;
+
     /// Reads the times from the records of `engine`. May block.
     pub fn on_record(engine: &dyn StorageEngine) -> Result<Self, MachineOpenError> {
         let clock = Clock::load(engine)?;

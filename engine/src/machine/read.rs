@@ -97,10 +97,17 @@ pub fn read_value(
     tier: ReadTier,
 ) -> Result<ReadValue, ReadError> {
     let key = StoredKeyBuf::new(namespace, slot, key);
-    match engine.get(key.as_bytes(), tier)? {
-        Lookup::Found(record) => Ok(visible(record, now_ms)?.map_or(ReadValue::Missing, ReadValue::Found)),
-        Lookup::Missing => Ok(ReadValue::Missing),
-        Lookup::NotInMemory => Ok(ReadValue::NotInMemory),
+    Ok(ReadValue::of(engine.get(key.as_bytes(), tier)?, now_ms)?)
+}
+
+impl ReadValue {
+    /// Returns what is visible at `now_ms` in the result of a lookup.
+    pub(crate) fn of(lookup: Lookup, now_ms: u64) -> Result<ReadValue, RecordError> {
+        Ok(match lookup {
+            Lookup::Found(record) => visible(record, now_ms)?.map_or(ReadValue::Missing, ReadValue::Found),
+            Lookup::Missing => ReadValue::Missing,
+            Lookup::NotInMemory => ReadValue::NotInMemory,
+        })
     }
 }
 

@@ -32,6 +32,8 @@ pub(super) enum ReadHalt {
 pub(super) struct ProgramTask<'e> {
     pub engine: &'e dyn StorageEngine,
     pub tier: ReadTier,
+    /// Lookups in one consistent view, to be used instead of those of the engine.
+    pub located: Option<&'e Look<'e>>,
     /// The shard's time, and its lead over the wall clocks.
     pub now_ms: u64,
     pub ahead_ms: i64,
@@ -47,6 +49,9 @@ pub(super) fn run(task: &ProgramTask<'_>, program: &Program) -> Result<Option<By
         && name.eq_ignore_ascii_case(b"ringkv.keyspace")
     {
         return keyspace(task, SlotRange { first: slot_of(first), last: slot_of(last) }, keys_max).map(Some);
+    }
+    if let Some(look) = task.located {
+        return run_over(task, program, look);
     }
     if is_of_one_read(program) {
         return run_over(task, program, &|key, tier| task.engine.get(key, tier));

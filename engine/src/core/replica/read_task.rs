@@ -1,4 +1,5 @@
-//! Reading the state of a replica: in memory on the core's own thread, or on a reader thread.
+//! Reading the state of a replica: on the core's own thread, in memory or in value files (`located`), or on a
+//! reader thread.
 //!
 //! Trim or snapshot may overtake a read on its way to a reader thread. So the thread checks the recorded
 //! slots once more after it has read.
@@ -12,13 +13,15 @@ use net::slot::slot_of;
 use net::types::{RequestId, Value};
 use raft::Nanos;
 
+use super::located::Values;
 use super::program::{self, ProgramTask, ReadHalt};
 use super::view::position::opened_slot;
 use super::{Origin, Position, ReplicaId, ShardView};
 use crate::convert::SPLITTING;
+use crate::machine::command::StoredKeyBuf;
 use crate::machine::redis::table;
 use crate::machine::{self, ReadValue, StoredValue, split};
-use crate::store::{ReadTier, StorageEngine, StoreError};
+use crate::store::{Look, Lookup, ReadTier, StorageEngine, StoreError};
 use crate::width::u64_of;
 
 /// Operation of a read. Its keys are copies: a request may wait long, and must not keep its receive buffer
@@ -64,20 +67,34 @@ impl Query {
         match self {
             Query::Get { slot, .. } | Query::Exists { slot, .. } => has(*slot),
             // The keys of a program may be in several slots of the shard, so each one is checked.
-            Query::Program { program, .. } => program_keys(program).all(|key| has(slot_of(key))),
+            Query::Program { program, .. } => program_keys(program).all(|(_, key)| has(slot_of(key))),
             Query::Scan { slots, .. } | Query::Count { slots, .. } => has(slots.first) && has(slots.last),
             // A view keeps the keys that it had.
             Query::Page(_) => true,
         }
     }
+
+    /// Returns the size of a read while it waits: its keys and an overhead.
+    pub(super) fn bytes(&self) -> u64 {
+        const OVERHEAD: u64 = 256;
+        let keys = match self {
+            Query::Get { key, .. } | Query::Exists { key, .. } => key.len(),
+            Query::Scan { start, end, .. } => start.len() + end.as_ref().map_or(0, Bytes::len),
+            Query::Program { program, .. } => {
+                program.pieces().map(|piece| piece.len() + std::mem::size_of::<Bytes>()).sum()
+            }
+            Query::Count { .. } | Query::Page(_) => 0,
+        };
+        u64_of(keys) + OVERHEAD
+    }
 }
 
-/// Returns the keys of a program that was checked when it arrived.
-fn program_keys(program: &Program) -> impl Iterator<Item = &[u8]> {
-    let watched = program.watched.iter().map(|watched| &watched.key[..]);
+/// Returns the keys of a program that was checked when it arrived, with their namespaces.
+pub(super) fn program_keys(program: &Program) -> impl Iterator<Item = (u8, &[u8])> {
+    let watched = program.watched.iter().map(|watched| (watched.namespace, &watched.key[..]));
     let keys = program.commands.iter().flat_map(|command| {
         let spec = table::lookup(&command.args[0]).expect("a command that was checked");
-        table::keys(spec, &command.args).into_iter().flatten().map(|key| &key[..])
+        table::keys(spec, &command.args).into_iter().flatten().map(|key| (command.namespace, &key[..]))
     });
     watched.chain(keys)
 }
@@ -99,18 +116,9 @@ pub(crate) struct ReadRequest {
 }
 
 impl ReadRequest {
-    /// Returns the size of the read while it waits: its keys and an overhead.
+    /// Returns the size of the read while it waits.
     pub(super) fn bytes(&self) -> u64 {
-        const OVERHEAD: u64 = 256;
-        let keys = match &self.query {
-            Query::Get { key, .. } | Query::Exists { key, .. } => key.len(),
-            Query::Scan { start, end, .. } => start.len() + end.as_ref().map_or(0, Bytes::len),
-            Query::Program { program, .. } => {
-                program.pieces().map(|piece| piece.len() + std::mem::size_of::<Bytes>()).sum()
-            }
-            Query::Count { .. } | Query::Page(_) => 0,
-        };
-        u64_of(keys) + OVERHEAD
+        self.query.bytes()
     }
 }
 
@@ -139,6 +147,7 @@ pub struct ReadTask {
     /// The shard's slots when the task was created.
     pub(super) slots: Option<SlotRange>,
     pub(super) query: Query,
+    pub(super) values: Values,
 }
 
 impl std::fmt::Debug for ReadTask {
@@ -183,17 +192,23 @@ impl ReadTask {
     /// thread calls this with [`ReadTier::All`], which always returns an answer.
     pub fn run(&self, tier: ReadTier) -> Option<ReadDone> {
         let result = match self.read(tier)? {
-            Ok(answer) if tier == ReadTier::All => self.still_own().map(|()| answer),
+            Ok(answer) if tier == ReadTier::All => self.still_own().map(|()| answer).map_err(Unread::Refused),
+            result => result,
+        };
+        Some(self.end(result))
+    }
+
+    pub(super) fn end(&self, result: Result<Answer, Unread>) -> ReadDone {
+        let (origin, request) = (self.origin, self.request);
+        let result = match result {
             Ok(answer) => Ok(answer),
-            Err(Unread::Due) => return Some(self.due()),
+            Err(Unread::Due) => return self.due(),
             Err(Unread::Viewed(view, namespace)) => {
-                let (origin, request) = (self.origin, self.request);
-                return Some(ReadDone(End::Viewed { origin, request, namespace, view }));
+                return ReadDone(End::Viewed { origin, request, namespace, view });
             }
             Err(Unread::Refused(refusal)) => Err(refusal),
         };
-        let reply = Reply { id: self.request, result };
-        Some(ReadDone(End::Answered { origin: self.origin, reply }))
+        ReadDone(End::Answered { origin, reply: Reply { id: request, result } })
     }
 
     /// Returns the same read, to be repeated when the log has recorded the expiry.
@@ -231,35 +246,14 @@ impl ReadTask {
 
     fn read(&self, tier: ReadTier) -> Option<Result<Answer, Unread>> {
         Some(match &self.query {
-            Query::Get { namespace, slot, key } => self.value(*namespace, *slot, key, tier)?.map(|value| {
-                let value = value.map(|value| Value { data: value.data, version: value.version });
-                Answer::Value { value, freshness: self.freshness }
-            }),
-            Query::Exists { namespace, slot, key } => self
-                .value(*namespace, *slot, key, tier)?
-                .map(|value| Answer::Exists { exists: value.is_some(), freshness: self.freshness }),
-            Query::Program { is_light: false, .. } if tier == ReadTier::Memory => return None,
-            Query::Program { program, value_bytes_max, .. } => {
-                let task = ProgramTask {
-                    engine: self.engine.as_ref(),
-                    tier,
-                    now_ms: self.now_ms,
-                    seen_ms: self.seen_ms,
-                    ahead_ms: self.ahead_ms,
-                    value_bytes_max: *value_bytes_max,
-                };
-                let executed = match program::run(&task, program) {
-                    Ok(replies) => Ok(replies),
-                    Err(ReadHalt::NotInMemory) => return None,
-                    Err(ReadHalt::Due) => Err(Unread::Due),
-                    Err(ReadHalt::Failed(error)) => Err(failed(&error).into()),
-                    Err(ReadHalt::Writes) => {
-                        Err(Refusal::Internal { why: "a read-only command wrote data".to_owned() }.into())
-                    }
-                };
-                let (index, freshness) = (self.applied_index, self.freshness);
-                executed.map(|replies| Answer::Executed { index, replies, freshness })
+            Query::Get { namespace, slot, key } | Query::Exists { namespace, slot, key } => {
+                match self.engine.get(StoredKeyBuf::new(*namespace, *slot, key).as_bytes(), tier) {
+                    Ok(lookup) => self.answer_of(lookup)?,
+                    Err(error) => Err(failed(&error.into()).into()),
+                }
             }
+            Query::Program { is_light: false, .. } if tier == ReadTier::Memory => return None,
+            Query::Program { .. } => self.execute(tier, None)?,
             Query::Scan { .. } | Query::Count { .. } | Query::Page(_) if tier == ReadTier::Memory => {
                 return None;
             }
@@ -284,20 +278,49 @@ impl ReadTask {
         })
     }
 
-    fn value(
+    /// Returns the answer to a query of one key; `None` if the key is not in memory.
+    pub(super) fn answer_of(&self, lookup: Lookup) -> Option<Result<Answer, Unread>> {
+        let value = match ReadValue::of(lookup, self.seen_ms) {
+            Ok(ReadValue::Found(value)) if self.is_due(&value) => return Some(Err(Unread::Due)),
+            Ok(ReadValue::Found(value)) => Some(Value { data: value.data, version: value.version }),
+            Ok(ReadValue::Missing) => None,
+            Ok(ReadValue::NotInMemory) => return None,
+            Err(error) => return Some(Err(failed(&error.into()).into())),
+        };
+        Some(Ok(match self.query {
+            Query::Exists { .. } => Answer::Exists { exists: value.is_some(), freshness: self.freshness },
+            _ => Answer::Value { value, freshness: self.freshness },
+        }))
+    }
+
+    /// Runs the query, which is a program, over `located` or else over the engine. Returns `None` if it needs a record
+    /// that is not in memory.
+    pub(super) fn execute(
         &self,
-        namespace: u8,
-        slot: u16,
-        key: &[u8],
         tier: ReadTier,
-    ) -> Option<Result<Option<StoredValue>, Unread>> {
-        match machine::read_value(self.engine.as_ref(), namespace, slot, key, self.seen_ms, tier) {
-            Ok(ReadValue::Found(value)) if self.is_due(&value) => Some(Err(Unread::Due)),
-            Ok(ReadValue::Found(value)) => Some(Ok(Some(value))),
-            Ok(ReadValue::Missing) => Some(Ok(None)),
-            Ok(ReadValue::NotInMemory) => None,
-            Err(error) => Some(Err(failed(&error).into())),
-        }
+        located: Option<&Look<'_>>,
+    ) -> Option<Result<Answer, Unread>> {
+        let Query::Program { program, value_bytes_max, .. } = &self.query else { unreachable!("a program") };
+        let task = ProgramTask {
+            engine: self.engine.as_ref(),
+            tier,
+            located,
+            now_ms: self.now_ms,
+            seen_ms: self.seen_ms,
+            ahead_ms: self.ahead_ms,
+            value_bytes_max: *value_bytes_max,
+        };
+        Some(match program::run(&task, program) {
+            Ok(replies) => {
+                Ok(Answer::Executed { index: self.applied_index, replies, freshness: self.freshness })
+            }
+            Err(ReadHalt::NotInMemory) => return None,
+            Err(ReadHalt::Due) => Err(Unread::Due),
+            Err(ReadHalt::Failed(error)) => Err(failed(&error).into()),
+            Err(ReadHalt::Writes) => {
+                Err(Refusal::Internal { why: "a read-only command wrote data".to_owned() }.into())
+            }
+        })
     }
 }
 

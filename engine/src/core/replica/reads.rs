@@ -14,16 +14,31 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use bytes::Bytes;
 use net::protocol::{self, Answer, ReadConsistency, Refusal};
-use net::types::Value;
+use net::types::{RequestId, Value};
 use raft::mutation::{self, Mutation as Fault};
-use raft::{Index, Nanos, ReadError, ReadStart, ReadState};
+use raft::{Index, Nanos, ReadError, ReadState};
 
-use super::read_task::{End, ReadDone, ReadRequest, ReadTask};
-use super::{Clock, Output, Outputs, Replica};
+use super::located::Values;
+use super::read_task::{End, Query, ReadDone, ReadRequest, ReadTask};
+use super::{Clock, Origin, Output, Outputs, Replica};
 use crate::convert::SPLITTING;
-use crate::machine::{self, ReadValue};
-use crate::store::ReadTier;
+use crate::machine::ReadValue;
+use crate::machine::command::StoredKeyBuf;
+use crate::store::Lookup;
+use crate::store::values::Located;
+
+/// The result of [`Core::start_read`](crate::core::Core::start_read).
+#[derive(Debug)]
+pub enum ReadStart {
+    /// The value was in memory.
+    Answered(Answer),
+    /// The read needs the disk. Its task is among the effects of the next turn.
+    Pending,
+    /// The request must be passed in as an event.
+    NeedsTurn,
+}
 
 /// The waiting reads.
 #[derive(Default)]
@@ -65,8 +80,8 @@ impl Replica {
         }
         let context = self.reads.next_context;
         match self.raft.read_index(context, now) {
-            Ok(ReadStart::At(index)) => self.serve_or_queue(index, read, clock, outputs),
-            Ok(ReadStart::Pending) => {
+            Ok(raft::ReadStart::At(index)) => self.serve_or_queue(index, read, clock, outputs),
+            Ok(raft::ReadStart::Pending) => {
                 self.reads.next_context += 1;
                 self.reads.open_context = Some(context);
                 self.reads.bytes += read.bytes();
@@ -78,30 +93,43 @@ impl Replica {
         Ok(())
     }
 
-    /// Reads a key of this shard linearizably. Returns `None` if the read would have to wait, or fails.
-    pub fn read_now(&mut self, namespace: u8, slot: u16, key: &[u8], clock: Clock) -> Option<Answer> {
-        let index = self.raft.lease_index(clock.now)?;
+    /// Reads a key of this shard linearizably, if that needs no other node and no entry. If the value is not in memory
+    /// and the `asker` is known with its deadline, puts out a task.
+    pub fn read_now(
+        &mut self,
+        (namespace, slot, key): (u8, u16, &[u8]),
+        clock: Clock,
+        asker: Option<(Origin, RequestId, Nanos)>,
+        outputs: &mut Outputs,
+    ) -> ReadStart {
+        let Some(index) = self.raft.lease_index(clock.now) else { return ReadStart::NeedsTurn };
         let is_applied = index <= self.raft.applied() || mutation::active(Fault::ReadBeforeApply);
         if !is_applied || self.snapshots.is_installing() {
-            return None;
+            return ReadStart::NeedsTurn;
         }
         self.active_at = clock.now;
         let (now_ms, seen_ms) = (self.clock.read(clock), self.clock.applied_ms);
-        let value = match machine::read_value(
-            self.engine.as_ref(),
-            namespace,
-            slot,
-            key,
-            seen_ms,
-            ReadTier::Memory,
-        ) {
-            // The log must record an expiry before a read reports it.
-            Ok(ReadValue::Found(value)) if (1..=now_ms).contains(&value.expiry_ms) => return None,
-            Ok(ReadValue::Found(value)) => Some(Value { data: value.data, version: value.version }),
-            Ok(ReadValue::Missing) => None,
-            Ok(ReadValue::NotInMemory) | Err(_) => return None,
+        let values = match self.engine.locate(StoredKeyBuf::new(namespace, slot, key).as_bytes()) {
+            Ok(Located::InFile(read)) => Values::One(read),
+            Ok(Located::Known(Lookup::NotInMemory)) => Values::Unknown,
+            Ok(Located::Known(lookup)) => {
+                let value = match ReadValue::of(lookup, seen_ms) {
+                    // The log must record an expiry before a read reports it.
+                    Ok(ReadValue::Found(value)) if !(1..=now_ms).contains(&value.expiry_ms) => {
+                        Some(Value { data: value.data, version: value.version })
+                    }
+                    Ok(ReadValue::Missing) => None,
+                    _ => return ReadStart::NeedsTurn,
+                };
+                return ReadStart::Answered(Answer::Value { value, freshness: None });
+            }
+            Err(_) => return ReadStart::NeedsTurn,
         };
-        Some(Answer::Value { value, freshness: None })
+        let Some((origin, request, deadline)) = asker else { return ReadStart::NeedsTurn };
+        let (query, slots) = (Query::Get { namespace, slot, key: Bytes::copy_from_slice(key) }, self.slots);
+        let read = ReadRequest { origin, request, query, slots, stale: false, deadline, as_of_ms: None };
+        outputs.push(Output::Read(ReadTask { values, ..self.task(read, clock) }));
+        ReadStart::Pending
     }
 
     /// Returns the size of the reads that wait for a quorum, for apply or for the next turn.
@@ -177,11 +205,24 @@ impl Replica {
         if self.slots != read.slots && self.slots.is_some_and(|slots| !read.query.lies_in(slots)) {
             return outputs.push(refuse(&read, Refusal::Unavailable { why: SPLITTING.to_owned() }));
         }
+        let mut task = self.task(read, clock);
+        match task.start() {
+            Some(ReadDone(End::Answered { origin, reply })) => {
+                outputs.push_read(origin, reply);
+            }
+            Some(ReadDone(End::Due { read, .. })) => self.await_expiry(*read, clock, outputs),
+            Some(ReadDone(End::Viewed { .. })) => unreachable!("only reader threads open views"),
+            None => outputs.push(Output::Read(task)),
+        }
+    }
+
+    /// Returns the task that reads the present state.
+    fn task(&self, read: ReadRequest, clock: Clock) -> ReadTask {
         let lag_ms = read.stale.then(|| self.freshness.at(clock.now));
         let applied_index = self.raft.applied().0;
         let now_ms = read.as_of_ms.unwrap_or_else(|| self.clock.read(clock));
         let is_unlogged = read.stale || mutation::active(Fault::ExpireUnlogged);
-        let task = ReadTask {
+        ReadTask {
             replica: self.id,
             engine: self.engine.clone(),
             origin: read.origin,
@@ -194,14 +235,7 @@ impl Replica {
             freshness: lag_ms.map(|lag_ms| protocol::Freshness { applied_index, lag_ms }),
             slots: self.slots,
             query: read.query,
-        };
-        match task.run(ReadTier::Memory) {
-            Some(ReadDone(End::Answered { origin, reply })) => {
-                outputs.push_read(origin, reply);
-            }
-            Some(ReadDone(End::Due { read, .. })) => self.await_expiry(*read, clock, outputs),
-            Some(ReadDone(End::Viewed { .. })) => unreachable!("only reader threads open views"),
-            None => outputs.push(Output::Read(task)),
+            values: Values::Unknown,
         }
     }
 }

@@ -10,6 +10,7 @@ use net::protocol::{self, Answer, Refusal};
 use net::types::{RequestId, Value};
 use raft::Nanos;
 
+use super::located::Values;
 use super::read_task::{Query, ReadTask, failed};
 use super::scan::{SCAN_BYTES_MAX, SCAN_ITEMS_MAX};
 use super::{Origin, Position, ReplicaId};
@@ -88,6 +89,7 @@ impl ShardView {
             freshness: None,
             slots: Some(self.slots),
             query: Query::Page(Box::new((self.clone(), at, limit))),
+            values: Values::Unknown,
         }
     }
 

@@ -1,0 +1,248 @@
+//! Tests of reads whose values lie in files: what the core looks up, and what a task makes of the files' contents.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use net::protocol::{Access, Request, Watched};
+use net::resp::Value;
+
+use super::programs::{execute, replies};
+use super::*;
+use crate::core::{ConnectionId, Effect, End, Origin, ReadDone, ReadStart, ReadTask};
+use crate::host::ring::OpenFile;
+use crate::store::values::{Extent, FileId, Located, ValueRead};
+use crate::store::{
+    Applied, Look, Lookup, META_TAG, OpenError, ReadTier, ScanPage, StorageEngine, StoreError, StoreStats,
+    WriteSet,
+};
+
+const ORIGIN: Origin = Origin { core: 0, connection: ConnectionId(1) };
+const ID: RequestId = RequestId(1 << 40);
+const READ: Access = Access::Read(ReadConsistency::Linearizable);
+
+/// An engine with the value of each user key in a file, except for keys that end in "hot" (in memory) or "cold" (not even
+/// the pointer is in memory). Only reads work.
+struct InFiles {
+    inner: Arc<dyn StorageEngine>,
+    lookups: AtomicUsize,
+}
+
+struct Stored(Bytes);
+
+impl ValueRead for Stored {
+    fn extent(&self) -> Extent {
+        Extent { file: FileId::from_random(1), offset: 0, bytes: self.0.len().try_into().unwrap(), crc32c: 0 }
+    }
+
+    fn file(&self) -> Option<&OpenFile> {
+        None
+    }
+
+    fn finish(&self, _: &[u8]) -> Option<Bytes> {
+        Some(self.0.clone())
+    }
+}
+
+impl StorageEngine for InFiles {
+    fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
+        self.lookups.fetch_add(1, Ordering::Relaxed);
+        Ok(match self.inner.get(key, ReadTier::All)? {
+            _ if key.ends_with(b"cold") => Located::Known(Lookup::NotInMemory),
+            Lookup::Found(record) if key[0] != META_TAG && !key.ends_with(b"hot") => {
+                Located::InFile(Box::new(Stored(record)))
+            }
+            lookup => Located::Known(lookup),
+        })
+    }
+
+    fn locate_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
+        keys.iter().map(|key| self.locate(key).map(Some)).collect()
+    }
+
+    fn get(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError> {
+        match self.locate(key)? {
+            _ if tier == ReadTier::All => self.inner.get(key, tier),
+            Located::Known(lookup) => Ok(lookup),
+            Located::InFile(_) => Ok(Lookup::NotInMemory),
+        }
+    }
+
+    fn read_consistently(&self, read: &mut dyn FnMut(&Look<'_>)) -> Result<(), StoreError> {
+        read(&|key, tier| self.get(key, tier));
+        Ok(())
+    }
+
+    fn apply(&self, _: &WriteSet<'_>) -> Result<(), StoreError> {
+        unreachable!()
+    }
+
+    fn applied(&self) -> Result<Applied, StoreError> {
+        self.inner.applied()
+    }
+
+    fn applied_durable(&self) -> Result<Applied, StoreError> {
+        self.inner.applied_durable()
+    }
+
+    fn scan(&self, _: &[u8], _: &[u8], _: usize, _: usize) -> Result<ScanPage, StoreError> {
+        unreachable!()
+    }
+
+    fn create_checkpoint(&self, _: &Path) -> Result<Applied, StoreError> {
+        unreachable!()
+    }
+
+    fn read_checkpoint(&self, _: &Path, _: &[u8]) -> Result<(Applied, Option<Bytes>), OpenError> {
+        unreachable!()
+    }
+
+    fn install_checkpoint(&self, _: &Path) -> Result<Applied, OpenError> {
+        unreachable!()
+    }
+
+    fn flush(&self) -> Result<(), StoreError> {
+        self.inner.flush()
+    }
+
+    fn destroy(&self) -> Result<(), StoreError> {
+        unreachable!()
+    }
+
+    fn stats(&self) -> Result<StoreStats, StoreError> {
+        self.inner.stats()
+    }
+}
+
+/// A cluster in which the leader of the keys `{k}…` reads from files.
+struct Fixture {
+    cluster: Cluster,
+    leader: u64,
+    engine: Arc<InFiles>,
+}
+
+impl Fixture {
+    fn new() -> Fixture {
+        let mut cluster = Cluster::new();
+        cluster.pass(20_000);
+        for key in ["{k}a", "{k}b", "{k}hot", "{k}cold"] {
+            cluster.do_at_leader("k", put(key, &key[3..])).unwrap();
+        }
+        let leader = cluster.leader_of("k");
+        let replica = cluster.node(leader).core.shards.replica_mut(shard_of("k"));
+        let engine = Arc::new(InFiles { inner: replica.engine.clone(), lookups: AtomicUsize::new(0) });
+        replica.engine = engine.clone();
+        Fixture { cluster, leader, engine }
+    }
+
+    fn put_for(&mut self, key: &str, ttl_ms: u64) {
+        let put = Mutation::Put { key: bytes(key), value: bytes("brief"), ttl_ms: Some(ttl_ms) };
+        self.cluster.do_at_leader("k", write(vec![put])).unwrap();
+    }
+
+    /// Starts a `get` between two turns, some time after the last one.
+    fn start(&mut self, key: &str, later_ms: u64) -> ReadStart {
+        let core = &mut self.cluster.node(self.leader).core;
+        let time = (core.now.saturating_add(Nanos::from_millis(later_ms)), core.clock().wall_ms + later_ms);
+        core.start_read(|| time, (ORIGIN, ID), shard_of("k"), 0, &get(key, ReadConsistency::Linearizable))
+    }
+
+    /// Passes a read in as an event, and returns its task.
+    fn ask(&mut self, op: Op) -> ReadTask {
+        let request = Request { id: ID, shard: shard_of("k"), epoch: 1, namespace: 0, op };
+        self.cluster.node(self.leader).core.handle(Event::Request { origin: ORIGIN, request });
+        self.task()
+    }
+
+    /// Ends the turn, whose only effect must be a task.
+    fn task(&mut self) -> ReadTask {
+        match <[Effect; 1]>::try_from(self.cluster.node(self.leader).core.settle().collect::<Vec<_>>()) {
+            Ok([Effect::Read(task)]) => task,
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+fn complete(task: &mut ReadTask) -> Option<ReadDone> {
+    let values: Vec<_> = task.reads().map(|read| read.finish(&[])).collect();
+    task.complete(values)
+}
+
+fn answer(done: Option<ReadDone>) -> Result<Answer, Refusal> {
+    match done {
+        Some(ReadDone(End::Answered { origin: ORIGIN, reply })) if reply.id == ID => reply.result,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_get_looks_its_key_up_once_and_returns_that_state() {
+    let mut it = Fixture::new();
+    assert!(matches!(it.start("{k}a", 0), ReadStart::Pending));
+    let mut first = it.task();
+    let mut second = it.ask(get("{k}a", ReadConsistency::Stale));
+    let mut exists = it.ask(Op::Exists { key: bytes("{k}a"), consistency: ReadConsistency::Linearizable });
+    it.cluster.do_at_leader("k", write(vec![Mutation::Delete { key: bytes("{k}a") }])).unwrap();
+    assert_eq!(value(answer(complete(&mut first))).unwrap(), "a");
+    assert!(matches!(
+        answer(complete(&mut second)),
+        Ok(Answer::Value { value: Some(_), freshness: Some(_) })
+    ));
+    assert!(matches!(answer(complete(&mut exists)), Ok(Answer::Exists { exists: true, freshness: None })));
+    assert_eq!(it.engine.lookups.load(Ordering::Relaxed), 3);
+    assert!(matches!(it.start("{k}hot", 0), ReadStart::Answered(Answer::Value { value: Some(_), .. })));
+}
+
+#[test]
+fn a_thread_repeats_a_get_without_a_pointer_or_an_intact_value() {
+    let mut it = Fixture::new();
+    for (key, reads) in [("{k}cold", 0), ("{k}a", 1)] {
+        assert!(matches!(it.start(key, 0), ReadStart::Pending));
+        let mut task = it.task();
+        assert_eq!(task.reads().count(), reads);
+        assert!(task.complete([None]).is_none() && task.reads().count() == 0);
+        assert_eq!(value(answer(task.run(ReadTier::All))).unwrap(), &key[3..]);
+    }
+}
+
+#[test]
+fn an_expired_value_in_a_file_waits_for_the_log() {
+    let mut it = Fixture::new();
+    it.put_for("{k}a", 10);
+    assert!(matches!(it.start("{k}a", 20), ReadStart::Pending));
+    let done = complete(&mut it.task()).unwrap();
+    assert!(matches!(done.0, End::Due { .. }), "{done:?}");
+    it.cluster.node(it.leader).events.push_back(Event::Read(done));
+    it.cluster.pass(200);
+    assert_eq!(value(it.cluster.answer(it.leader, ID).unwrap()), None);
+}
+
+#[test]
+fn a_program_runs_over_one_state_in_files_and_memory() {
+    let mut it = Fixture::new();
+    // A value with an expiry makes the program read the clock.
+    it.put_for("{k}b", 60_000);
+    let mut task = it.ask(execute("k", READ, &[&["MGET", "{k}hot", "{k}b", "{k}none"], &["GET", "{k}a"]]));
+    assert_eq!(task.reads().count(), 2);
+    it.cluster.do_at_leader("k", put("{k}hot", "newer")).unwrap();
+    let all = Value::Array(vec![Value::bulk("hot"), Value::bulk("brief"), Value::Null]);
+    assert_eq!(replies(answer(complete(&mut task))), [all, Value::bulk("a")]);
+}
+
+#[test]
+fn a_thread_runs_a_program_that_needs_more_than_its_values() {
+    let mut it = Fixture::new();
+    for command in [&["MGET", "{k}a", "{k}cold"][..], &["GETRANGE", "{k}a", "0", "-1"]] {
+        assert_eq!(it.ask(execute("k", READ, &[command])).reads().count(), 0, "{command:?}");
+    }
+    let mut damaged = it.ask(execute("k", READ, &[&["MGET", "{k}a", "{k}b"]]));
+    let first = damaged.reads().next().unwrap().finish(&[]);
+    assert!(damaged.complete([first, None]).is_none());
+    // The history of an absent key is in a record of its own.
+    let mut op = execute("k", READ, &[&["GET", "{k}a"]]);
+    let Op::Execute { program, .. } = &mut op else { unreachable!() };
+    program.watched.push(Watched { namespace: 0, key: bytes("{k}none"), version: u64::MAX });
+    let mut watching = it.ask(op);
+    assert!(watching.reads().count() == 1 && complete(&mut watching).is_none());
+    assert_eq!(replies(answer(watching.run(ReadTier::All))), [Value::bulk("a")]);
+}

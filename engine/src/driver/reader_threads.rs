@@ -1,0 +1,57 @@
+//! The reader threads of a core, for reads that may block: scans, long programs, keys whose place is not in memory, and
+//! very large values. Jobs and answers are batches, so one wake-up serves many reads.
+
+use std::io;
+
+use super::storage_threads::{must_be_there, spawn};
+use crate::core::{ReadDone, ReadTask};
+use crate::store::ReadTier;
+
+/// A task or its result, with the expected size of its answer; 0 if that is unknown.
+pub(super) type Weighed<T> = (T, usize);
+
+/// The executor's access to the threads.
+#[derive(Clone)]
+pub(super) struct ReaderThreads {
+    jobs: flume::Sender<Vec<Weighed<ReadTask>>>,
+    results: flume::Receiver<Vec<Weighed<ReadDone>>>,
+    count: usize,
+}
+
+impl ReaderThreads {
+    pub fn start(core: u32, cpu: Option<usize>, count: usize) -> io::Result<ReaderThreads> {
+        // `value_reads` limits the tasks in these channels.
+        let ((jobs, queue), (done, results)) = (flume::unbounded(), flume::unbounded());
+        for reader in 0..count {
+            let (queue, done) = (queue.clone(), done.clone());
+            spawn(format!("read-{core}-{reader}"), cpu, move || read_loop(&queue, &done))?;
+        }
+        Ok(ReaderThreads { jobs, results, count })
+    }
+
+    /// Distributes tasks evenly over the threads.
+    pub fn read(&self, mut tasks: impl ExactSizeIterator<Item = Weighed<ReadTask>>) {
+        let share = tasks.len().div_ceil(self.count);
+        while tasks.len() > 0 {
+            must_be_there(self.jobs.send(tasks.by_ref().take(share).collect()).is_ok(), "reader");
+        }
+    }
+
+    /// Waits for the next results.
+    pub async fn results(&self) -> Vec<Weighed<ReadDone>> {
+        let results = self.results.recv_async().await;
+        must_be_there(results.is_ok(), "reader");
+        results.unwrap_or_default()
+    }
+}
+
+fn read_loop(jobs: &flume::Receiver<Vec<Weighed<ReadTask>>>, done: &flume::Sender<Vec<Weighed<ReadDone>>>) {
+    let run = |(task, bytes): &Weighed<ReadTask>| {
+        (task.run(ReadTier::All).expect("reading everything always answers"), *bytes)
+    };
+    while let Ok(tasks) = jobs.recv() {
+        if done.send(tasks.iter().map(run).collect()).is_err() {
+            return;
+        }
+    }
+}
