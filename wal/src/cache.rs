@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::record::RECORD_HEADER_BYTES;
 use crate::stream::{CachedEntry, StreamLog};
 use crate::types::{Lsn, StreamId};
 use crate::width::to_u64;
@@ -66,7 +65,7 @@ impl Cache {
             let Some(token) = self.tokens.front().copied() else { break };
             if let Some(log) = streams.get_mut(&token.stream).filter(|log| is_live(token, log)) {
                 let oldest = log.cached.front().expect("a live token names the front");
-                if end_lsn(oldest) > flushed {
+                if oldest.end_lsn() > flushed {
                     break;
                 }
                 let gone = log.cached.pop_front().expect("looked at above");
@@ -109,8 +108,4 @@ fn is_live(token: Token, log: &StreamLog) -> bool {
 
 fn cost(cached: &CachedEntry) -> u64 {
     to_u64(cached.entry.payload.len()) + ENTRY_OVERHEAD_BYTES
-}
-
-fn end_lsn(cached: &CachedEntry) -> Lsn {
-    Lsn(cached.lsn.0 + to_u64(RECORD_HEADER_BYTES + cached.entry.payload.len()))
 }

@@ -32,7 +32,7 @@ pub struct WalConfig {
     pub batch_bytes_max: usize,
     /// Limit on batches in flight. At the limit records wait, and the next batch grows.
     pub inflight_max: usize,
-    /// Number of spare zero-filled segments to keep ready; below it new ones are made.
+    /// Number of spare segments to keep ready; below it new ones are made.
     pub pool_min: usize,
     /// Limit on spares kept for reuse; segments freed beyond it are deleted.
     pub pool_max: usize,

@@ -4,6 +4,9 @@
 //! One task runs at a time, so filling a new segment with zeros never takes more than one write's share of
 //! the disk. Ids are assigned in the order in which segments become ready, which is the order in which they
 //! are used.
+//!
+//! Only the disk knows whether a free file has another name. If it has, its `Recycle` ends as a `Delete`: the id that was
+//! meant for it stays unused, and the pool creates a file if it is short of spares.
 
 use std::collections::VecDeque;
 
@@ -15,12 +18,13 @@ use crate::width::to_u64;
 /// [`Wal::on_segment_task_done`](crate::Wal::on_segment_task_done), and may be repeated after a failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SegmentTask {
-    /// Create a file of `header.segment_bytes` zeros, really written, with this header.
+    /// Create a file of `header.segment_bytes` with this header. The rest may be zeros or stale bytes.
     Create {
         /// Name and first block of the new file.
         header: SegmentHeader,
     },
-    /// Reuse the file of `old` with a new name and a new header; the rest of its bytes may stay.
+    /// Reuse the file of `old` with a new name and a new header; the rest of its bytes may stay. If the file has
+    /// another name, the driver must not overwrite it: it deletes `old`, and reports that `Delete` or creates a file.
     Recycle {
         /// The segment to reuse.
         old: SegmentId,
@@ -32,6 +36,18 @@ pub enum SegmentTask {
         /// The segment to remove.
         id: SegmentId,
     },
+}
+
+impl SegmentTask {
+    /// Returns the `Create` that completes this task, if it is a `Recycle` and only a `Delete` was `done`.
+    pub(crate) fn remainder(&self, done: &SegmentTask) -> Option<SegmentTask> {
+        match (self, done) {
+            (Self::Recycle { old, header }, Self::Delete { id }) if old == id => {
+                Some(Self::Create { header: *header })
+            }
+            _ => None,
+        }
+    }
 }
 
 /// A file that no stream needs any more.
@@ -128,16 +144,20 @@ impl Pool {
     fn failed_task(&mut self) -> Option<(SegmentTask, FreeSegment)> {
         let (task, segment) = self.failed.take()?;
         let SegmentTask::Create { header } = &task else { return Some((task, segment)) };
-        let Some(at) = self.free.iter().position(|free| free.bytes == header.segment_bytes) else {
-            // Files of another size cannot be recycled, but deleting them gives back their space.
-            let Some(other) = self.surplus.pop().or_else(|| self.free.pop_front()) else {
-                return Some((task, segment));
-            };
-            self.failed = Some((task, segment));
-            return Some((SegmentTask::Delete { id: other.id }, other));
+        // Files of another size cannot be recycled, but deleting them gives back their space. They go first, so that a
+        // `Recycle` that keeps failing does not hold them up.
+        let other_size = self.free.iter().position(|free| free.bytes != header.segment_bytes);
+        if other_size.is_none()
+            && let Some(free) = self.free.pop_front()
+        {
+            return Some((SegmentTask::Recycle { old: free.id, header: *header }, free));
+        }
+        let Some(other) = other_size.and_then(|at| self.free.remove(at)).or_else(|| self.surplus.pop())
+        else {
+            return Some((task, segment));
         };
-        let free = self.free.remove(at).expect("just found");
-        Some((SegmentTask::Recycle { old: free.id, header: *header }, free))
+        self.failed = Some((task, segment));
+        Some((SegmentTask::Delete { id: other.id }, other))
     }
 
     fn next_task(&mut self, wants_more: bool) -> Option<(SegmentTask, FreeSegment)> {
@@ -174,8 +194,8 @@ impl Pool {
 
     pub(crate) fn on_done(&mut self, task: &SegmentTask) {
         let (running, _) = self.running.take().expect("a task was handed out");
-        assert_eq!(running, *task, "the task that was handed out");
-        match running {
+        assert!(running == *task || running.remainder(task).is_some(), "{task:?} was not handed out");
+        match *task {
             SegmentTask::Create { header } | SegmentTask::Recycle { header, .. } => {
                 self.ready.push_back(header)
             }
@@ -186,6 +206,13 @@ impl Pool {
     pub(crate) fn on_failed(&mut self, task: &SegmentTask) {
         let (running, segment) = self.running.take().expect("a task was handed out");
         assert_eq!(running, *task, "the task that was handed out");
-        self.failed = Some((running, segment));
+        self.failed = Some(match running {
+            // The old file may be gone, so the other free files get their turn first.
+            SegmentTask::Recycle { header, .. } => {
+                self.free.push_back(segment);
+                (SegmentTask::Create { header }, FreeSegment { id: header.id, bytes: 0 })
+            }
+            SegmentTask::Create { .. } | SegmentTask::Delete { .. } => (running, segment),
+        });
     }
 }

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use crate::error::{CorruptRecord, ReadError};
 use crate::record::{Change, RECORD_HEADER_BYTES, RecordView};
 use crate::segment::{SegmentSeed, file_name};
-use crate::stream::{CachedEntry, Location};
+use crate::stream::Location;
 use crate::types::{BLOCK, Entry, SegmentId, StreamId, StreamState};
 use crate::wal::Wal;
-use crate::width::{len_of, to_u64, to_usize};
+use crate::width::{len_of, to_u32, to_u64, to_usize};
 
 /// Two records of one plan with a smaller gap than this are fetched by one read, because reading the gap is
 /// cheaper than another access to the disk.
@@ -30,6 +30,17 @@ pub struct ReadExtent {
     pub offset_bytes: u64,
     /// Length of the read.
     pub len_bytes: usize,
+}
+
+/// The position of an entry's payload on disk: see [`Wal::payload_place`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PayloadPlace {
+    /// The file.
+    pub segment: SegmentId,
+    /// The random seed of the segment's checksums. It distinguishes segments of different logs that have the same id.
+    pub seed: u32,
+    /// Offset in the file of the payload's first byte.
+    pub offset: u32,
 }
 
 #[derive(Debug, Clone)]
@@ -121,11 +132,26 @@ impl Wal {
     /// none.
     pub fn flushed_index(&self, stream: StreamId) -> u64 {
         let Some(log) = self.streams.get(&stream) else { return 0 };
-        let flushed_lsn = self.flushed_lsn();
-        let end_lsn =
-            |cached: &CachedEntry| cached.lsn.0 + to_u64(RECORD_HEADER_BYTES + cached.entry.payload.len());
-        let unflushed = log.cached.iter().rev().take_while(|cached| end_lsn(cached) > flushed_lsn.0).count();
-        log.last_index() - to_u64(unflushed)
+        let unflushed = log.cached.iter().rev().take_while(|cached| cached.end_lsn() > self.flushed_lsn());
+        log.last_index() - to_u64(unflushed.count())
+    }
+
+    /// Returns the position of an entry's payload. Returns `None` if there is no such entry, or if it is not flushed:
+    /// a crash could still tear its write.
+    ///
+    /// The segment keeps its name until the entry is dropped. A hard link that is made before then keeps the payload
+    /// at this position, because the log never overwrites a file that has another name.
+    pub fn payload_place(&self, stream: StreamId, index: u64) -> Option<PayloadPlace> {
+        let log = self.streams.get(&stream)?;
+        let location = log.location(index)?;
+        // Only flushed entries leave the cache.
+        let cached = index.checked_sub(log.first_cached_index()).map(|at| &log.cached[len_of(at)]);
+        if cached.is_some_and(|cached| cached.end_lsn() > self.flushed_lsn()) {
+            return None;
+        }
+        let segment = location.segment().expect("a flushed entry has a place");
+        let seed = self.ledger.get(segment).expect("a location names a segment in use").seed.0;
+        Some(PayloadPlace { segment, seed, offset: location.offset() + to_u32(RECORD_HEADER_BYTES) })
     }
 
     /// Returns the term of an entry, or of the compaction point (0 at index 0).

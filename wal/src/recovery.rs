@@ -9,7 +9,8 @@
 //!    batch, wherever it lies, says that more was flushed, then acknowledged records are lost.
 //!    Segments are used in order, so after a segment without any batch, only the first batch of the following ones is read.
 //! 3. *The front.* The log begins at the highest `oldest_lsn` in any batch. Earlier segments were purged;
-//!    later ones must exist.
+//!    later ones must exist. If the first batches point to a segment that is gone, recovery assumes that a later batch
+//!    records its purge, and begins with the oldest segment there is. It reads the log again only if none does.
 //! 4. *Damage.* If acknowledged records are lost, the log is *surveyed*: recovery reads past every hole, to
 //!    find the affected streams. Losses that were dealt with according to the log itself (`resolved`) are not
 //!    reported again.
@@ -94,6 +95,8 @@ pub struct Recovery {
     chain: Chain,
     scan: Scan,
     phase: Phase,
+    /// True while the scan has yet to confirm that the segments before the chain were purged.
+    assumes_purge: bool,
     /// The damage that made a survey necessary.
     damage: Option<Hole>,
     /// The losses that were dealt with according to the log, once a survey has found them.
@@ -114,6 +117,7 @@ impl Recovery {
             chain: Chain::default(),
             scan: Scan::new(Replay::new(config.cache_bytes_max, false, false), Lsn(0), None),
             phase,
+            assumes_purge: false,
             damage: None,
             resolved: Vec::new(),
             requested: None,
@@ -148,7 +152,9 @@ impl Recovery {
                 let head = Head::read(&self.config, self.files[self.heads.len()], bytes)?;
                 self.heads.push(head);
                 if self.heads.len() == self.files.len() {
-                    self.start(Pass::Strict, Lsn(0));
+                    let present_from = Chain::build(&self.heads, Lsn(0)).present_from;
+                    self.assumes_purge = present_from.is_some();
+                    self.start(Pass::Strict, present_from.unwrap_or_default());
                 }
             }
             Phase::Body { pass, at, offset } => {
@@ -198,6 +204,10 @@ impl Recovery {
 
     fn end_pass(&mut self, pass: Pass) {
         self.phase = Phase::Done;
+        if std::mem::take(&mut self.assumes_purge) && self.scan.oldest_lsn() < self.chain.oldest_lsn {
+            // The missing segments were lost, not purged.
+            return self.start(Pass::Strict, self.scan.oldest_lsn());
+        }
         // Only the whole log shows how much of its front was purged.
         let oldest_lsn = self.scan.oldest_lsn().max(self.chain.oldest_lsn);
         let complete = oldest_lsn == self.chain.oldest_lsn;

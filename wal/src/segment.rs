@@ -7,7 +7,8 @@
 //!
 //! Invariants: a file called `<id>.wal` has a durable, valid header with the same id (it gets this name only
 //! afterwards; until then it is `<id>.tmp`). Ids grow and are never reused, so bytes that a recycled file
-//! still holds from an earlier id fail every checksum of the present one.
+//! still holds from an earlier id fail every checksum of the present one. A block that holds a batch is not written
+//! again while the file has a second name (a hard link).
 
 use crate::types::{BLOCK, BLOCK_BYTES, SegmentId};
 use crate::width::{get_u16, get_u32, get_u64, put_u16, put_u32, put_u64};
@@ -105,7 +106,7 @@ impl SegmentHeader {
 
 /// Seeds the checksums of one segment's batches and records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SegmentSeed(u32);
+pub(crate) struct SegmentSeed(pub(crate) u32);
 
 impl SegmentSeed {
     /// Returns the checksum of `bytes` at `offset` of the segment. The same bytes have a different checksum

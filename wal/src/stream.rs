@@ -20,6 +20,7 @@ use std::collections::VecDeque;
 use std::ops::RangeBounds;
 
 use crate::ledger::Ledger;
+use crate::record::RECORD_HEADER_BYTES;
 use crate::types::{Entry, Lsn, SegmentId, StreamState};
 
 /// The position of an entry's record: 16 bytes per entry.
@@ -101,6 +102,13 @@ impl Pin {
 pub(crate) struct CachedEntry {
     pub(crate) lsn: Lsn,
     pub(crate) entry: Entry,
+}
+
+impl CachedEntry {
+    /// Returns the position after the entry's record.
+    pub(crate) fn end_lsn(&self) -> Lsn {
+        Lsn(self.lsn.0 + crate::width::to_u64(RECORD_HEADER_BYTES + self.entry.payload.len()))
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -436,13 +436,13 @@ impl Wal {
         self.flushed_lsn
     }
 
-    /// Reports that a segment task is durably done.
+    /// Reports that a segment task is durably done. For a `Recycle`, `task` may also be the `Delete` of its old segment.
     pub fn on_segment_task_done(&mut self, task: SegmentTask) {
         self.pool.on_done(&task);
     }
 
     /// Reports that a segment task failed (disk full). [`poll_segment_task`](Self::poll_segment_task) returns
-    /// it again, so the caller must pace the retries.
+    /// it again, or another way to the same segment, so the caller must pace the retries.
     pub fn on_segment_task_failed(&mut self, task: SegmentTask) {
         self.pool.on_failed(&task);
     }

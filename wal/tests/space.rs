@@ -11,7 +11,10 @@ use checksum::Checksum;
 use model::{Command, payload};
 use node::{Node, tiny};
 use wal::disk::sim::{SimConfig, SimDisk};
-use wal::{BLOCK, Entry, ReadError, SegmentTask, StreamId, StreamState, Wal, WalConfig};
+use wal::{
+    BLOCK, Entry, ReadError, Recovery, SegmentFile, SegmentId, SegmentTask, StreamId, StreamState, Wal,
+    WalConfig,
+};
 
 fn append(stream: u64, index: u64, len: usize) -> Command {
     Command::Append(Entry {
@@ -340,4 +343,89 @@ fn recovered_entries_stay_in_memory_until_the_replay_ends() {
     node.wal.release_replay_memory(u64::MAX);
     assert!(node.wal.cache_bytes() <= 10_000);
     node.assert_holds_model();
+}
+
+#[test]
+fn a_payload_has_a_place_once_it_is_flushed() {
+    let mut node = Node::new(tiny(8 * BLOCK), 11);
+    let place = |node: &Node, index| node.wal.payload_place(StreamId(1), index);
+    node.settle();
+    for index in 1..=20 {
+        node.give(1, append(1, index, 1500));
+        assert_eq!(place(&node, index), None, "queued");
+        node.start();
+        assert_eq!(place(&node, index), None, "being written");
+        assert!(index == 1 || place(&node, index - 1).is_some());
+        node.settle();
+    }
+    node.give(1, Command::Compact { index: 1, term: 1 });
+    node.settle();
+    let places = |node: &Node| (1..=21).map(|index| place(node, index)).collect::<Vec<_>>();
+    let before = places(&node);
+    assert_eq!((before[0], before[20], node.wal.payload_place(StreamId(2), 2)), (None, None, None));
+    for index in 2..=20 {
+        let place = place(&node, index).expect("flushed, whether it is cached or not");
+        let (_, file) = node.disk.files().find(|(id, _)| *id == place.segment).expect("its segment");
+        assert_eq!(file[place.offset as usize..][..1500], payload(StreamId(1), index, 1, 1500));
+    }
+    assert_ne!(before[1].unwrap().seed, before[19].unwrap().seed);
+    node.restart();
+    assert_eq!(places(&node), before);
+}
+
+#[test]
+fn a_payload_that_landed_before_an_earlier_batch_has_no_place() {
+    let mut node = Node::new(tiny(8 * BLOCK), 12);
+    node.settle();
+    let [first, second] = [1, 2].map(|stream| {
+        node.give(stream, append(stream, 1, 1500));
+        node.wal.poll_write().expect("a batch").id
+    });
+    node.wal.on_written(second);
+    assert_eq!(node.wal.payload_place(StreamId(2), 1), None, "recovery would cut it");
+    node.wal.on_written(first);
+    assert!(node.wal.payload_place(StreamId(2), 1).is_some());
+}
+
+#[test]
+fn a_failing_recycle_does_not_block_other_free_segments() {
+    let mut node = Node::new(WalConfig { pool_min: 2, ..tiny(8 * BLOCK) }, 13);
+    node.settle();
+    // A start recycles both spares.
+    node.restart();
+    let wal = &mut node.wal;
+    let next_recycle = |wal: &mut Wal| match wal.poll_segment_task() {
+        Some(task @ SegmentTask::Recycle { old, .. }) => (task, old),
+        other => panic!("{other:?}"),
+    };
+    let (task, failing) = next_recycle(wal);
+    wal.on_segment_task_failed(task);
+    let (task, other) = next_recycle(wal);
+    assert_ne!(other, failing);
+    wal.on_segment_task_done(task);
+    assert_eq!(next_recycle(wal).1, failing);
+    wal.on_segment_task_done(SegmentTask::Delete { id: failing });
+    assert_eq!((wal.spare_segments(), wal.disk_bytes()), (1, 8 * BLOCK));
+    assert!(matches!(wal.poll_segment_task(), Some(SegmentTask::Create { .. })));
+}
+
+#[test]
+fn recovery_reads_each_segment_once_wherever_the_last_purge_was() {
+    let mut node = Node::new(tiny(8 * BLOCK), 14);
+    for index in 1..60 {
+        node.give(1, append(1, index, 3000));
+        if index > 15 {
+            node.give(1, Command::Compact { index: index - 15, term: 1 });
+        }
+        node.settle();
+        let files = node.disk.files().map(|(id, bytes)| SegmentFile { id, bytes: bytes.len() as u64 });
+        let mut recovery = Recovery::new(&node.config, files.collect()).expect("a valid configuration");
+        let mut read = BTreeSet::<(SegmentId, u64)>::new();
+        while let Some(request) = recovery.poll_read() {
+            assert!(read.insert((request.segment, request.offset_bytes)), "after entry {index}: {request:?}");
+            let (_, file) = node.disk.files().find(|(id, _)| *id == request.segment).expect("a listed file");
+            recovery.on_read(&file[request.offset_bytes as usize..]).expect("sound files");
+        }
+        assert_eq!(recovery.finish(0).expect("sound files").end_lsn(), node.wal.end_lsn());
+    }
 }

@@ -24,6 +24,9 @@ const SEGMENT_PAUSE: Nanos = Nanos::from_millis(500);
 /// Period for which the log's writes are counted, and the bytes up to which the log counts as idle.
 const IDLE_PERIOD: Nanos = Nanos::from_millis(250);
 const IDLE_BYTES_MAX: u64 = 16 << 10;
+/// Time after a restart in which the log does not count as idle. It writes nothing until there are leaders, but replays
+/// and elections need the disk, and the load is about to return.
+const RESTART_PAUSE: Nanos = Nanos::from_millis(10_000);
 
 /// The log of one core.
 pub(super) struct Log {
@@ -48,6 +51,8 @@ pub(super) struct Log {
     pub has_ample_space: bool,
     /// Start of the current [`IDLE_PERIOD`], and the end of the log at that time.
     period: (Nanos, Lsn),
+    /// Time from which spares may be prepared; set at the first tick.
+    prepare_from: Option<Nanos>,
 }
 
 /// A `Ready` whose log records are not flushed yet.
@@ -74,6 +79,7 @@ impl Log {
             accepted_bytes: 0,
             has_ample_space: false,
             period: (Nanos::ZERO, Lsn::default()),
+            prepare_from: None,
         }
     }
 
@@ -165,7 +171,12 @@ impl Log {
     /// under load would double the bytes that the log writes.
     pub fn prepare_if_idle(&mut self, now: Nanos, bytes: u64) {
         let mut wal = self.wal.borrow_mut();
-        let is_idle = wal.end_lsn().0 - self.period.1.0 <= IDLE_BYTES_MAX;
+        let prepare_from = *self.prepare_from.get_or_insert_with(|| {
+            // A new log has one segment at most.
+            let is_restart = wal.used_bytes() > wal.config().segment_bytes;
+            if is_restart { now.saturating_add(RESTART_PAUSE) } else { now }
+        });
+        let is_idle = now >= prepare_from && wal.end_lsn().0 - self.period.1.0 <= IDLE_BYTES_MAX;
         if !is_idle || now.since(self.period.0) >= IDLE_PERIOD {
             self.period = (now, wal.end_lsn());
             // A full log still needs its spares, and one segment while the oldest is released.
@@ -207,7 +218,8 @@ impl Log {
 
     // ---- Full disks ----------------------------------------------------------------------------------------------
 
-    /// Handles a segment that was created or recycled.
+    /// Handles a segment that was created, recycled or deleted. A `Recycle` ends as a `Delete` if replicas keep the
+    /// file; that frees no space and gives no spare, so a confined log stays confined.
     pub fn on_segment_done(&mut self, task: SegmentTask) {
         let is_new = matches!(task, SegmentTask::Create { .. });
         let mut wal = self.wal.borrow_mut();

@@ -1,19 +1,23 @@
 //! The core's log on real files. Each batch, segment task or read is a task of its own, so that several are
 //! in flight.
+//!
+//! A new segment is filled with zeros at low load, because that makes each later write faster. Under heavy load it is only
+//! allocated, because the zeros would double the bytes that the log writes.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use raft::{Entry, FetchId, LogReadError};
-use wal::disk::RealDisk;
+use wal::disk::{Fill, RealDisk};
 use wal::{ReadPlan, SegmentTask, WriteBatch};
 
 use super::inbox::Inbox;
 use crate::convert;
 use crate::core::{Event, ReplicaId};
 use crate::host::fatal::{self, Reason};
+use crate::width::u64_of;
 
 /// The files of the log, and the inbox for completions.
 #[derive(Clone)]
@@ -22,16 +26,24 @@ pub(super) struct Disk {
     dir: PathBuf,
     inbox: Rc<Inbox>,
     writing: Rc<Cell<usize>>,
+    load: Rc<RefCell<Load>>,
     /// Time at which the last failure of a segment task was logged.
     logged_at: Rc<Cell<Option<Instant>>>,
 }
 
 /// Time between two log messages about failed segment tasks.
 const LOG_PAUSE: Duration = Duration::from_secs(30);
+/// Period for which the log's writes are counted, and the bytes from which that is heavy load.
+const LOAD_PERIOD: Duration = Duration::from_secs(1);
+const HEAVY_BYTES_MIN: u64 = 8 << 20;
+/// Batches up to this size are not counted. A single client can reach the rate of heavy load with them, and they lose the
+/// most on a segment without zeros.
+const SMALL_BATCH_BYTES_MAX: u64 = 8 << 10;
 
 impl Disk {
     pub fn new(disk: RealDisk, dir: PathBuf, inbox: Rc<Inbox>) -> Disk {
-        Disk { disk, dir, inbox, writing: Rc::default(), logged_at: Rc::default() }
+        let load = Rc::new(RefCell::new(Load::new(Instant::now())));
+        Disk { disk, dir, inbox, writing: Rc::default(), load, logged_at: Rc::default() }
     }
 
     /// True if log writes are in flight.
@@ -44,6 +56,7 @@ impl Disk {
     pub fn write(&self, batch: WriteBatch) {
         let this = self.clone();
         self.writing.set(self.writing.get() + 1);
+        self.load.borrow_mut().count(u64_of(batch.len_bytes), Instant::now());
         glommio::spawn_local(async move {
             let id = batch.id;
             let written = this.disk.write(batch).await;
@@ -60,9 +73,11 @@ impl Disk {
     /// acknowledged write depends on it, and the core decides what to try next.
     pub fn segment(&self, task: SegmentTask) {
         let this = self.clone();
+        let fill = self.load.borrow_mut().fill(Instant::now());
         glommio::spawn_local(async move {
-            let Err(error) = this.disk.run_segment_task(&task).await else {
-                return this.inbox.push(Event::SegmentDone { task });
+            let error = match this.disk.run_segment_task_as(&task, fill).await {
+                Ok(done) => return this.inbox.push(Event::SegmentDone { task: done }),
+                Err(error) => error,
             };
             if this.logged_at.get().is_none_or(|at| at.elapsed() >= LOG_PAUSE) {
                 this.logged_at.set(Some(Instant::now()));
@@ -96,5 +111,60 @@ impl Disk {
             Ok(entries) => Ok(entries.into_iter().map(convert::raft_entry).collect()),
             Err(corrupt) => fatal::abort(Reason::WalCorrupt { detail: corrupt.to_string() }),
         }
+    }
+}
+
+/// The bytes that the log wrote in the current [`LOAD_PERIOD`] and in the one before it.
+struct Load {
+    period_start: Instant,
+    bytes: u64,
+    bytes_before: u64,
+}
+
+impl Load {
+    fn new(now: Instant) -> Load {
+        Load { period_start: now, bytes: 0, bytes_before: 0 }
+    }
+
+    fn count(&mut self, bytes: u64, now: Instant) {
+        let elapsed = now.duration_since(self.period_start);
+        if elapsed >= 2 * LOAD_PERIOD {
+            *self = Load::new(now);
+        } else if elapsed >= LOAD_PERIOD {
+            *self = Load { bytes_before: self.bytes, ..Load::new(self.period_start + LOAD_PERIOD) };
+        }
+        if bytes > SMALL_BATCH_BYTES_MAX {
+            self.bytes += bytes;
+        }
+    }
+
+    /// Chooses how to prepare a new segment. A burst counts at once, without waiting for the end of its period.
+    fn fill(&mut self, now: Instant) -> Fill {
+        self.count(0, now);
+        if self.bytes.max(self.bytes_before) >= HEAVY_BYTES_MIN { Fill::Allocate } else { Fill::Zeros }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn segments_get_zeros_except_under_heavy_load() {
+        let start = Instant::now();
+        let at = |millis| start + Duration::from_millis(millis);
+        let mut load = Load::new(start);
+        for millis in (0..10_000).step_by(100) {
+            load.count(HEAVY_BYTES_MIN / 12, at(millis));
+            assert_eq!(load.fill(at(millis)), Fill::Zeros, "steady low load, at {millis} ms");
+        }
+        load.count(HEAVY_BYTES_MIN, at(10_100));
+        assert_eq!(load.fill(at(10_100)), Fill::Allocate, "a burst");
+        assert_eq!(load.fill(at(11_900)), Fill::Allocate, "a pause");
+        assert_eq!(load.fill(at(12_000)), Fill::Zeros, "idle");
+        load.count(HEAVY_BYTES_MIN, at(12_100));
+        assert_eq!(load.fill(at(60_000)), Fill::Zeros, "long after a burst");
+        (0..4000).for_each(|_| load.count(SMALL_BATCH_BYTES_MAX, at(60_500)));
+        assert_eq!(load.fill(at(60_500)), Fill::Zeros, "many small batches");
     }
 }

@@ -12,14 +12,14 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use super::folder::{self, OpenError};
+use super::unfinished::{self, Fill};
 use crate::batch::WriteBatch;
 use crate::config::WalConfig;
 use crate::pool::SegmentTask;
@@ -98,6 +98,8 @@ struct WriteJob {
 #[derive(Debug)]
 struct TaskJob {
     task: SegmentTask,
+    fill: Fill,
+    /// Receives the file of the new segment, if there is one.
     done: flume::Sender<io::Result<Option<Arc<File>>>>,
 }
 
@@ -141,18 +143,28 @@ impl BlockingDisk {
 
     /// Runs a segment task; returns when it is durable. After an error it may be run again.
     pub async fn run_segment_task(&self, task: &SegmentTask) -> io::Result<()> {
+        let done = self.run_segment_task_as(task, Fill::Zeros).await?;
+        if let Some(create) = task.remainder(&done) {
+            self.run_segment_task_as(&create, Fill::Zeros).await?;
+        }
+        Ok(())
+    }
+
+    /// See [`RealDisk::run_segment_task_as`](super::RealDisk::run_segment_task_as).
+    pub async fn run_segment_task_as(&self, task: &SegmentTask, fill: Fill) -> io::Result<SegmentTask> {
         if let SegmentTask::Recycle { old: gone, .. } | SegmentTask::Delete { id: gone } = task {
             self.inner.files.borrow_mut().remove(gone);
         }
         let (done, answer) = flume::bounded(1);
-        self.inner.file_worker.send(TaskJob { task: task.clone(), done })?;
-        let file = answer.recv_async().await.map_err(|_| thread_gone())??;
-        if let (Some(file), SegmentTask::Create { header } | SegmentTask::Recycle { header, .. }) =
-            (file, task)
-        {
-            self.inner.files.borrow_mut().insert(header.id, file);
+        self.inner.file_worker.send(TaskJob { task: task.clone(), fill, done })?;
+        match (answer.recv_async().await.map_err(|_| thread_gone())??, task) {
+            (Some(file), SegmentTask::Create { header } | SegmentTask::Recycle { header, .. }) => {
+                self.inner.files.borrow_mut().insert(header.id, file);
+            }
+            (None, SegmentTask::Recycle { old, .. }) => return Ok(SegmentTask::Delete { id: *old }),
+            _ => {}
         }
-        Ok(())
+        Ok(task.clone())
     }
 
     /// Reads the extents of a plan: one buffer per extent, for [`ReadPlan::decode`].
@@ -244,60 +256,48 @@ fn describe(err: &io::Error, place: &str) -> io::Error {
 
 /// The thread that creates, recycles and deletes segments, one at a time.
 fn task_jobs(folder: &Folder, jobs: &flume::Receiver<TaskJob>) {
-    for TaskJob { task, done } in jobs {
-        let _ = done.send(folder.run(&task));
+    for TaskJob { task, fill, done } in jobs {
+        let _ = done.send(folder.run(&task, fill));
     }
 }
 
 impl Folder {
-    fn run(&self, task: &SegmentTask) -> io::Result<Option<Arc<File>>> {
+    fn run(&self, task: &SegmentTask, fill: Fill) -> io::Result<Option<Arc<File>>> {
         match task {
-            SegmentTask::Create { header } => self.create(header).map(Some),
-            SegmentTask::Recycle { old, header } => self.recycle(*old, header).map(Some),
-            SegmentTask::Delete { id } => match std::fs::remove_file(self.path(&file_name(*id))) {
-                Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),
-                _ => self.sync().map(|()| None),
-            },
+            SegmentTask::Create { header } => {
+                self.create(header, fill).and_then(|()| self.name(header)).map(Some)
+            }
+            SegmentTask::Recycle { old, header } => {
+                unfinished::recycle(&self.dir, *old, header.id)?.then(|| self.name(header)).transpose()
+            }
+            SegmentTask::Delete { id } => unfinished::delete(&self.dir, *id).map(|()| None),
         }
     }
 
-    fn create(&self, header: &SegmentHeader) -> io::Result<Arc<File>> {
-        let unfinished = self.path(&unfinished_name(header.id));
-        if let Err(err) = fill(&unfinished, header.segment_bytes) {
+    /// Makes the file of a new segment, under its unfinished name.
+    fn create(&self, header: &SegmentHeader, fill: Fill) -> io::Result<()> {
+        let path = self.path(&unfinished_name(header.id));
+        let result = match unfinished::create(&self.dir, header, fill) {
+            Ok(true) => write_zeros(&path, header.segment_bytes),
+            ready => ready.map(drop),
+        };
+        if result.is_err() {
             // Give the space back: on a full disk, other files may need it more.
-            return match std::fs::remove_file(&unfinished) {
-                Err(remove) if remove.kind() != io::ErrorKind::NotFound => Err(remove),
-                _ => Err(err),
-            };
+            folder::remove(&path)?;
         }
-        self.name(&unfinished, header)
+        result
     }
 
-    /// Renames the file to an unfinished name, writes the new header, and gives it the new name. Each step is
-    /// durable before the next, so that a file called `.wal` always has its own valid header.
-    fn recycle(&self, old: SegmentId, header: &SegmentHeader) -> io::Result<Arc<File>> {
+    /// Writes the header of an unfinished file, and gives it its final name. Each step is durable before the next, so
+    /// that a file called `.wal` always has its own valid header.
+    fn name(&self, header: &SegmentHeader) -> io::Result<Arc<File>> {
         let unfinished = self.path(&unfinished_name(header.id));
-        match std::fs::rename(self.path(&file_name(old)), &unfinished) {
-            // This is a repeated task whose first attempt got this far.
-            Err(err) if err.kind() == io::ErrorKind::NotFound && unfinished.exists() => {}
-            result => result?,
-        }
-        self.sync()?;
-        self.name(&unfinished, header)
-    }
-
-    /// Writes the header and renames the file to its final name.
-    fn name(&self, unfinished: &Path, header: &SegmentHeader) -> io::Result<Arc<File>> {
-        let file = open(unfinished)?;
+        let file = open(&unfinished)?;
         file.write_all_at(&header.encode(), 0)?;
         file.sync_data()?;
         std::fs::rename(unfinished, self.path(&file_name(header.id)))?;
-        self.sync()?;
+        folder::sync(&self.dir)?;
         Ok(Arc::new(file))
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        File::open(&self.dir)?.sync_all()
     }
 
     /// Opens every segment and removes the unfinished files that a crash left.
@@ -335,11 +335,9 @@ fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).open(path)
 }
 
-/// Creates a file of zeros that are really written.
-fn fill(path: &Path, bytes: u64) -> io::Result<()> {
-    let mut options = OpenOptions::new();
-    let file = options.read(true).write(true).create(true).truncate(true).mode(0o600).open(path)?;
-    allocate(&file, bytes)?;
+/// Fills a file with zeros that are really written.
+fn write_zeros(path: &Path, bytes: u64) -> io::Result<()> {
+    let file = open(path)?;
     let zeros = vec![0; FILL_BYTES.min(len_of(bytes))];
     let mut at = 0;
     while at < bytes {
@@ -348,19 +346,6 @@ fn fill(path: &Path, bytes: u64) -> io::Result<()> {
         at += to_u64(len);
     }
     file.sync_data()
-}
-
-/// Allocates contiguous space, and detects a full disk at once, if the file system supports that.
-fn allocate(file: &File, bytes: u64) -> io::Result<()> {
-    let bytes = libc::off_t::try_from(bytes).map_err(io::Error::other)?;
-    // SAFETY: the descriptor is open for the whole call, which takes no pointer.
-    if unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, bytes) } == 0 {
-        return Ok(());
-    }
-    match io::Error::last_os_error() {
-        err if err.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(()),
-        err => Err(err),
-    }
 }
 
 /// Reads up to `len` bytes at `offset`; fewer where the file ends.

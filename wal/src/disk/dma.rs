@@ -1,7 +1,7 @@
-//! Real files through glommio: O_DIRECT | O_DSYNC over zero-filled extents.
+//! Real files through glommio: O_DIRECT | O_DSYNC over preallocated extents.
 //!
-//! Linux turns such a write into a single FUA write. Over new or merely allocated extents, each write would
-//! also cost a journal commit, so a segment is filled with zeros before it gets its name. One batch is one
+//! Over extents that were written before, Linux turns such a write into a single FUA write. Over merely allocated
+//! ones, it also costs a journal commit; [`Fill`] chooses between the two for a new file. One batch is one
 //! io_uring write from one buffer of the executor's registered arena. Give the executor
 //! (`LocalExecutorBuilder::io_memory`) at least `inflight_max` times `batch_bytes_max`, or batches use
 //! unregistered memory.
@@ -25,6 +25,7 @@ use glommio::GlommioError;
 use glommio::io::{DmaFile, OpenOptions, ReadResult};
 
 use super::folder::{self, OpenError};
+use super::unfinished::{self, Fill};
 use crate::batch::WriteBatch;
 use crate::config::WalConfig;
 use crate::pool::SegmentTask;
@@ -96,10 +97,7 @@ impl DmaDisk {
         let recovered = recovery.finish(folder::random().map_err(|source| disk.folder_failed(source))?)?;
         // A write that was in progress when a process was killed may have been read from the drive's cache.
         // It counts as flushed from now on, so it must be synced.
-        for segment in recovered.segments() {
-            let sync = async { disk.file(segment)?.fdatasync().await.map_err(plain) };
-            sync.await.map_err(|source| disk.failed(segment, 0, source))?;
-        }
+        disk.sync_segments(recovered.segments()).await?;
         Ok((disk, recovered))
     }
 
@@ -120,18 +118,33 @@ impl DmaDisk {
     /// Runs a segment task; returns when it is durable. After an error the task may be run again, for example
     /// until a full disk has room.
     pub async fn run_segment_task(&self, task: &SegmentTask) -> io::Result<()> {
-        match task {
-            SegmentTask::Create { header } => self.create(header).await,
-            SegmentTask::Recycle { old, header } => self.recycle(*old, header).await,
-            SegmentTask::Delete { id } => {
-                self.inner.files.borrow_mut().remove(id);
-                let path = self.path(&file_name(*id));
-                match glommio::io::remove(&path).await.map_err(plain) {
-                    Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),
-                    _ => self.sync_folder().await,
-                }
-            }
+        let done = self.run_segment_task_as(task, Fill::Zeros).await?;
+        if let Some(create) = task.remainder(&done) {
+            self.run_segment_task_as(&create, Fill::Zeros).await?;
         }
+        Ok(())
+    }
+
+    /// See [`RealDisk::run_segment_task_as`](super::RealDisk::run_segment_task_as).
+    pub async fn run_segment_task_as(&self, task: &SegmentTask, fill: Fill) -> io::Result<SegmentTask> {
+        let header = match *task {
+            SegmentTask::Create { header } => {
+                self.create(header, fill).await?;
+                header
+            }
+            SegmentTask::Recycle { old, header } => {
+                self.close(old).await;
+                if !self.in_folder(move |dir| unfinished::recycle(dir, old, header.id)).await? {
+                    return Ok(SegmentTask::Delete { id: old });
+                }
+                header
+            }
+            SegmentTask::Delete { id } => {
+                self.close(id).await;
+                return self.in_folder(move |dir| unfinished::delete(dir, id)).await.map(|()| task.clone());
+            }
+        };
+        self.name(&header).await.map(|()| task.clone())
     }
 
     /// Reads the extents of a plan: one buffer per extent, for [`ReadPlan::decode`].
@@ -168,32 +181,36 @@ impl DmaDisk {
         ahead.pop_front().expect("at least one read was started").1.await
     }
 
-    async fn create(&self, header: &SegmentHeader) -> io::Result<()> {
-        let unfinished = self.path(&unfinished_name(header.id));
-        let result = self.fill(&unfinished, header.segment_bytes).await;
-        if let Err(err) = result {
-            // Give the space back: on a full disk, other files may need it more.
-            return match glommio::io::remove(&unfinished).await.map_err(plain) {
-                Err(remove) if remove.kind() != io::ErrorKind::NotFound => Err(remove),
-                _ => Err(err),
-            };
+    /// Syncs segments at the same time, so that they share the flushes of the drive's cache.
+    async fn sync_segments(&self, segments: impl Iterator<Item = SegmentId>) -> Result<(), OpenError> {
+        let start = |segment| {
+            let file = self.file(segment);
+            (segment, glommio::spawn_local(async move { file?.fdatasync().await.map_err(plain) }))
+        };
+        let mut result = Ok(());
+        for (segment, sync) in segments.map(start).collect::<Vec<_>>() {
+            result = result.and(sync.await.map_err(|source| self.failed(segment, 0, source)));
         }
-        self.name(&unfinished, header).await
+        result
     }
 
-    /// Creates a file of zeros that are really written.
+    /// Makes the file of a new segment, under its unfinished name.
+    async fn create(&self, header: SegmentHeader, fill: Fill) -> io::Result<()> {
+        let path = self.path(&unfinished_name(header.id));
+        let result = match self.in_folder(move |dir| unfinished::create(dir, &header, fill)).await {
+            Ok(true) => self.fill(&path, header.segment_bytes).await,
+            ready => ready.map(drop),
+        };
+        if result.is_err() {
+            // Give the space back: on a full disk, other files may need it more.
+            self.in_folder(move |_| folder::remove(&path)).await?;
+        }
+        result
+    }
+
+    /// Fills a file with zeros that are really written.
     async fn fill(&self, path: &Path, bytes: u64) -> io::Result<()> {
-        let mut options = OpenOptions::new();
-        let file = options.read(true).write(true).create(true).truncate(true).mode(0o600);
-        let file = file.dma_open(path).await.map_err(plain)?;
-        if let Some(result) = write_zeroes(path, bytes).await {
-            return result.and(file.close().await.map_err(plain));
-        }
-        // This allocates contiguous space, and detects a full disk at once, if the file system supports that.
-        match file.pre_allocate(bytes, false).await.map_err(plain) {
-            Err(err) if err.raw_os_error() == Some(libc::EOPNOTSUPP) => {}
-            allocated => allocated?,
-        }
+        let file = OpenOptions::new().read(true).write(true).dma_open(path).await.map_err(plain)?;
         let chunk = FILL_BYTES.min(len_of(bytes));
         let mut zeros = file.alloc_dma_buffer(chunk);
         zeros.as_bytes_mut().fill(0);
@@ -214,37 +231,33 @@ impl DmaDisk {
         file.close().await.map_err(plain)
     }
 
-    /// Renames the file to an unfinished name, writes the new header, and gives it the new name. Each step is
-    /// durable before the next, so that a file called `.wal` always has its own valid header.
-    async fn recycle(&self, old: SegmentId, header: &SegmentHeader) -> io::Result<()> {
-        self.inner.files.borrow_mut().remove(&old);
-        let unfinished = self.path(&unfinished_name(header.id));
-        match glommio::io::rename(self.path(&file_name(old)), &unfinished).await.map_err(plain) {
-            // This is a repeated task whose first attempt got this far.
-            Err(err) if err.kind() == io::ErrorKind::NotFound && unfinished.exists() => {}
-            Err(err) => return Err(err),
-            Ok(()) => {}
-        }
-        self.sync_folder().await?;
-        self.name(&unfinished, header).await
-    }
-
-    /// Writes the header and renames the file to its final name.
-    async fn name(&self, unfinished: &Path, header: &SegmentHeader) -> io::Result<()> {
-        let file = open_durable(unfinished).await?;
+    /// Writes the header of an unfinished file, and gives it its final name. Each step is durable before the next, so
+    /// that a file called `.wal` always has its own valid header.
+    async fn name(&self, header: &SegmentHeader) -> io::Result<()> {
+        let file = open_durable(&self.path(&unfinished_name(header.id))).await?;
         lock(&file, libc::LOCK_SH)?;
         let mut block = file.alloc_dma_buffer(BLOCK_BYTES);
         block.as_bytes_mut().copy_from_slice(&header.encode());
         write_all(&file, Rc::new(block), 0).await?;
         file.rename(self.path(&file_name(header.id))).await.map_err(plain)?;
-        self.sync_folder().await?;
+        self.in_folder(folder::sync).await?;
         self.inner.files.borrow_mut().insert(header.id, Rc::new(file));
         Ok(())
     }
 
-    async fn sync_folder(&self) -> io::Result<()> {
+    /// Closes a segment before its name is removed. In the other order, closing would free its blocks on the executor.
+    async fn close(&self, segment: SegmentId) {
+        let file = self.inner.files.borrow_mut().remove(&segment);
+        if let Some(file) = file.and_then(Rc::into_inner) {
+            // All writes were durable when they completed, so an error loses nothing.
+            let _ = file.close().await;
+        }
+    }
+
+    /// Runs blocking work on the folder, on another thread.
+    async fn in_folder<T: Send + 'static>(&self, work: impl FnOnce(&Path) -> T + Send + 'static) -> T {
         let dir = self.inner.dir.clone();
-        glommio::executor().spawn_blocking(move || File::open(dir)?.sync_all()).await
+        glommio::executor().spawn_blocking(move || work(&dir)).await
     }
 
     /// Opens every segment and removes the unfinished files that a crash left.
@@ -295,21 +308,6 @@ async fn finish_reads(ahead: &mut ReadAhead) {
     for (_, read) in ahead.drain(..) {
         let _ = read.await;
     }
-}
-
-/// Lets the device fill an empty file with zeros, without a transfer of data. Returns `None` if it cannot; that needs
-/// Linux 6.17, and support in the file system and the device.
-async fn write_zeroes(path: &Path, bytes: u64) -> Option<io::Result<()>> {
-    const FALLOC_FL_WRITE_ZEROES: libc::c_int = 0x80;
-    let path = path.to_owned();
-    let fill = move || {
-        let file = File::options().write(true).open(path).ok()?;
-        // SAFETY: the descriptor is open for the whole call, which takes no pointer.
-        let result =
-            unsafe { libc::fallocate(file.as_raw_fd(), FALLOC_FL_WRITE_ZEROES, 0, bytes.cast_signed()) };
-        (result == 0).then(|| file.sync_data())
-    };
-    glommio::executor().spawn_blocking(fill).await
 }
 
 async fn open_durable(path: &Path) -> io::Result<DmaFile> {

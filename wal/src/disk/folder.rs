@@ -97,8 +97,7 @@ pub(super) fn claim(dir: &Path) -> Result<(PathBuf, File), OpenError> {
     filled.map_err(|source| OpenError::of(&path, source))?;
     // The folder itself must survive a crash, and so must its name.
     for folder in [Some(dir.as_path()), dir.parent()].into_iter().flatten() {
-        let synced = File::open(folder).and_then(|folder| folder.sync_all());
-        synced.map_err(|source| OpenError::of(folder, source))?;
+        sync(folder).map_err(|source| OpenError::of(folder, source))?;
     }
     Ok((dir, lock))
 }
@@ -138,6 +137,24 @@ pub(super) fn names(dir: &Path) -> io::Result<Vec<String>> {
     let mut names: Vec<String> = names.collect::<io::Result<Vec<_>>>()?.into_iter().flatten().collect();
     names.sort();
     Ok(names)
+}
+
+/// Makes the names in a folder durable.
+pub(super) fn sync(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
+/// Turns the error for a missing file into `None`.
+pub(super) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Removes a name of a file, if it exists.
+pub(super) fn remove(path: &Path) -> io::Result<()> {
+    if_found(fs::remove_file(path)).map(drop)
 }
 
 /// Returns 64 bits that no client can guess.

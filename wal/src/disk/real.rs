@@ -7,6 +7,7 @@ use super::blocking::BlockingDisk;
 use super::device;
 use super::dma::{DmaDisk, DmaRead};
 use super::folder::OpenError;
+use super::unfinished::Fill;
 use crate::batch::WriteBatch;
 use crate::config::WalConfig;
 use crate::pool::SegmentTask;
@@ -76,11 +77,21 @@ impl RealDisk {
     }
 
     /// Runs a segment task; returns when it is durable. After an error the task may be run again, for example
-    /// until a full disk has room.
+    /// until a full disk has room. If the old file of a `Recycle` has another name, a new file is created instead.
     pub async fn run_segment_task(&self, task: &SegmentTask) -> io::Result<()> {
         match self {
             Self::Direct(disk) => disk.run_segment_task(task).await,
             Self::Buffered(disk) => disk.run_segment_task(task).await,
+        }
+    }
+
+    /// Like [`run_segment_task`](Self::run_segment_task), but prepares a new file as `fill` says, and returns what was
+    /// done, for [`Wal::on_segment_task_done`](crate::Wal::on_segment_task_done). That is `task` itself, or a `Delete`
+    /// if the old file of a `Recycle` has another name. So a `Recycle` never needs disk space.
+    pub async fn run_segment_task_as(&self, task: &SegmentTask, fill: Fill) -> io::Result<SegmentTask> {
+        match self {
+            Self::Direct(disk) => disk.run_segment_task_as(task, fill).await,
+            Self::Buffered(disk) => disk.run_segment_task_as(task, fill).await,
         }
     }
 

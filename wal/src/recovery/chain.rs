@@ -94,6 +94,8 @@ pub(super) struct Chain {
     /// The highest flushed and oldest positions in any first batch.
     pub(super) flushed_lsn: Lsn,
     pub(super) oldest_lsn: Lsn,
+    /// The position at which the oldest segment begins, if the segment with `oldest_lsn` is missing.
+    pub(super) present_from: Option<Lsn>,
     defect: Option<Hole>,
     /// The last file, if it is damaged as a whole.
     pub(super) gap_at_end: Option<Defect>,
@@ -118,6 +120,8 @@ impl Chain {
         // Start with the last segment that begins at or before the oldest LSN. If that segment is missing,
         // use all.
         let start = valid().rfind(begins).map(|head| head.file.id);
+        let present_from =
+            valid().find_map(|head| head.first).filter(|_| start.is_none()).map(|first| first.first_lsn);
         let within = |head: &&Head| start.is_none_or(|start| head.file.id >= start);
         let links: Vec<Link> = (heads.iter().filter(within))
             .filter(|head| !head.first.is_some_and(is_void))
@@ -141,7 +145,7 @@ impl Chain {
             let lsn = head.first.map_or(oldest_lsn, |first| first.first_lsn);
             Some(Hole { segment: head.file.id, offset: 0, lsn, why })
         });
-        let mut chain = Self { links, flushed_lsn, oldest_lsn, defect, gap_at_end: None };
+        let mut chain = Self { links, flushed_lsn, oldest_lsn, present_from, defect, gap_at_end: None };
         for head in heads.iter().filter(within) {
             let Some(why) = head.defect() else { continue };
             // A segment that was never written does not show where the log continued.

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::path::Path;
 use std::rc::Rc;
 
-use wal::disk::{Io, OpenError, RealDisk};
+use wal::disk::{Fill, Io, OpenError, RealDisk};
 use wal::{SegmentId, Wal, WalConfig};
 
 use crate::model::{Streams, assert_holds};
@@ -40,12 +40,14 @@ pub struct Written {
 pub struct Rig {
     pub wal: Rc<RefCell<Wal>>,
     pub disk: RealDisk,
+    /// If set, tasks go to `run_segment_task_as` instead of `run_segment_task`.
+    pub fill: Option<Fill>,
 }
 
 impl Rig {
     pub async fn open(dir: &Path, config: &WalConfig, io: Io) -> Result<Self, OpenError> {
         let (disk, recovered) = RealDisk::open(dir, config, io).await?;
-        Ok(Self { wal: Rc::new(RefCell::new(Wal::new(config.clone(), recovered))), disk })
+        Ok(Self { wal: Rc::new(RefCell::new(Wal::new(config.clone(), recovered))), disk, fill: None })
     }
 
     /// Writes until nothing is queued, several batches at once. Returns the place of the last batch.
@@ -74,8 +76,11 @@ impl Rig {
             }
             let task = self.wal.borrow_mut().poll_segment_task();
             if let Some(task) = task {
-                self.disk.run_segment_task(&task).await.expect("room on the disk");
-                self.wal.borrow_mut().on_segment_task_done(task);
+                let done = match self.fill {
+                    Some(fill) => self.disk.run_segment_task_as(&task, fill).await,
+                    None => self.disk.run_segment_task(&task).await.map(|()| task),
+                };
+                self.wal.borrow_mut().on_segment_task_done(done.expect("room on the disk"));
             } else if idle {
                 assert_eq!(self.wal.borrow().queued_bytes(), 0);
                 return last;
