@@ -1,13 +1,15 @@
 //! All kinds of ordinary events at once, on real processes, repeatedly, and under load by every protocol:
 //! disks that fill up, blocked log output, wrong clocks, nodes that stall, signals, too many connections,
-//! garbage, and restarts. Each node has two cores. No process ends by itself, no acknowledged write is lost, no
-//! read is stale, pipelines keep their order, and no shard with a healthy majority is without writes for long.
+//! garbage, restarts, moves and splits. Each node has two cores, and files so small that the collector always runs.
+//! No process ends by itself, no acknowledged write is lost, no read is stale, pipelines keep their order, and no
+//! shard with a healthy majority is without writes for long.
 //!
 //! ```text
 //!   storm/plan      schedule of the faults, drawn from the seed
 //!     fault         effect of each fault on a node, and its end
 //!     abuse         too many connections, garbage, and peers that do not belong to the cluster
 //!     restart       SIGTERM or kill -9, and the next start
+//!     reshape       moves and splits
 //!     site          the cluster: small disks, test clocks, pipes for logs
 //!   storm/load      clients that write and read, each with one access pattern
 //!     access        the client library, the two Redis ports, HTTP
@@ -19,8 +21,9 @@
 //! ```
 //!
 //! `tools/storm` runs a longer form of this test. Environment variables: `RINGKV_STORM_SECONDS`,
-//! `RINGKV_STORM_SEED`, `RINGKV_STORM_ONLY` (names of faults, separated by commas), and `RINGKV_STORM_JSON`
-//! (path of the results).
+//! `RINGKV_STORM_SEED`, `RINGKV_STORM_ONLY` (names of faults, separated by commas), `RINGKV_STORM_SLOWDOWN`
+//! (factor for the pauses of most clients), `RINGKV_STORM_JSON` (path of the results), and `RINGKV_STORM_BIN` (a copy
+//! of `ringkv`, which no build replaces during a long run).
 
 #[path = "storm/storm.rs"]
 mod storm;
@@ -35,7 +38,7 @@ use std::{fs, thread};
 use engine::sim::history::Nanos;
 use net::blocking::Client;
 use serde_json::{Value, json};
-use storm::{Active, Fault, Journal, Load, Plan, Shared, Site, Who};
+use storm::{Active, Fault, Journal, Load, Plan, Shared, Site, Who, check_replicas, settled_map, shown};
 
 use crate::harness::{Settings, Signal, read_back, within};
 
@@ -43,8 +46,6 @@ use crate::harness::{Settings, Signal, read_back, within};
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// Time within which the cluster has recovered after a round of faults.
 const RECOVERY_MAX: Duration = Duration::from_secs(20);
-/// Limit on the entries by which a healthy follower may lag under load.
-const LAG_MAX: u64 = 200;
 /// Pause between two rounds of faults.
 const QUIET: Duration = Duration::from_secs(1);
 /// A sleep that takes this long means that the host was too busy or stalled.
@@ -54,8 +55,11 @@ const DEATHS_MAX: u32 = 10;
 /// Duration of a run in the test suite.
 const SECONDS: u64 = 60;
 
-/// Faults that are active in the test suite.
-const IN_SUITE: &str = "restart,kill,hangup,log,garbage,foreign,crowd,freeze,suspend,clock,disk,disks";
+/// Counter of the bytes that the collector has moved out of sparse files.
+const MOVED_BYTES: &str = "ringkv_value_moved_bytes_total";
+
+/// Faults that are active in the test suite. Moves are left out, because they need a fourth node.
+const IN_SUITE: &str = "split,restart,kill,hangup,log,garbage,foreign,crowd,freeze,suspend,clock,disk,disks";
 
 /// Set by Ctrl-C: the run ends early and prints its results.
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
@@ -83,6 +87,8 @@ struct Storm {
     ended_nodes: Vec<(u64, usize)>,
     deaths: u32,
     checked: usize,
+    /// For each node, the bytes that its collector has moved over all starts, and the last value of its counter.
+    moved: BTreeMap<u64, (u64, u64)>,
 }
 
 impl Storm {
@@ -173,7 +179,7 @@ impl Storm {
         }
     }
 
-    /// Waits until every shard has a leader and every node has all committed entries.
+    /// Waits until moves and splits have ended, every shard has a leader, and every replica has all committed entries.
     fn recover(&mut self) {
         let from = self.journal.now();
         let healed = within(RECOVERY_MAX, || {
@@ -183,27 +189,46 @@ impl Storm {
             if self.shared.is_running() && !silent.is_empty() {
                 return Err(format!("no answers from {silent:?}"));
             }
-            let leaders = self.site.cluster.leaders()?;
-            let statuses = self.site.cluster.statuses();
-            for (shard, leader) in leaders {
-                let replica = |node| statuses.get(&node).and_then(|status| status.shard(shard));
-                let committed = replica(leader).map_or(0, |replica| replica.committed);
-                for node in 1..=self.site.cluster.settings.nodes {
-                    let applied = replica(node).map_or(0, |replica| replica.applied);
-                    if applied + LAG_MAX < committed {
-                        return Err(format!(
-                            "node {node} has applied {applied} of {committed} in shard {shard}"
-                        ));
-                    }
-                }
-            }
-            Ok(())
+            let map = settled_map(self.site.operator())?;
+            self.site.cluster.settings.shards = u32::try_from(map.shards.len() - 1).expect("few shards");
+            check_replicas(&self.site.cluster, &map)
         });
         if let Err(complaint) = healed {
             let what = format!("all is not well {RECOVERY_MAX:?} after the last fault: {complaint}");
             self.journal.wrong((from, self.journal.now()), what, Vec::new());
         }
         thread::sleep(QUIET);
+        for node in self.site.cluster.nodes() {
+            let Ok(now) = node.metric(MOVED_BYTES) else { continue };
+            let (sum, last) = self.moved.entry(node.id).or_default();
+            // The counter begins at 0 after each start.
+            *sum += now.checked_sub(*last).unwrap_or(now);
+            *last = now;
+        }
+    }
+
+    /// Checks that a run of some length has tested what it claims to.
+    fn check_coverage(&self, faults: &[Fault]) {
+        let now = self.journal.now();
+        let wrong = |what: &str| self.journal.wrong((now, now), what.to_owned(), Vec::new());
+        let says = |what| self.site.cluster.nodes().iter().map(|node| node.says(what)).sum::<usize>();
+        let (splits, moves) = (says("split the shard"), says("removing this node's replica"));
+        let moved: Vec<u64> = self.moved.values().map(|(sum, _)| *sum).collect();
+        self.journal.note(&format!(
+            "{splits} replicas were split, {moves} moved, {} snapshots installed; the collectors moved {moved:?} bytes",
+            says("installed a snapshot")
+        ));
+        if Duration::from_nanos(now).as_secs() < SECONDS {
+            return;
+        }
+        if moved.iter().sum::<u64>() == 0 {
+            wrong("the collectors have moved no value");
+        }
+        for (fault, count) in [(Fault::Split, splits), (Fault::Move, moves)] {
+            if faults.contains(&fault) && count == 0 {
+                wrong(&format!("no {} was completed", fault.name()));
+            }
+        }
     }
 
     /// Checks that all acknowledged values are there and that the counters are correct.
@@ -224,6 +249,15 @@ impl Storm {
         self.journal.note(&format!("{when}: {} keys read back", kept.len()));
         let client = Client::connect(net::ClientConfig::new(self.site.cluster.endpoints()))
             .expect("an endpoint answers");
+        for (key, expected) in self.shared.owned.lock().expect("the clients have ended").iter() {
+            match client.get(key.clone()).map(|found| found.map(|value| value.data)) {
+                Ok(found) if found == *expected => {}
+                found => {
+                    let found = found.map_or_else(|error| error.to_string(), |found| shown(found.as_ref()));
+                    wrong(format!("{when} {key} reads as {found}, and must be {}", shown(expected.as_ref())));
+                }
+            }
+        }
         for (number, counter) in self.shared.counters.iter().enumerate() {
             let found = client.get(format!("counter-{number}"));
             let value = found.as_ref().ok().and_then(|value| value.as_ref());
@@ -280,9 +314,7 @@ fn watch_host(shared: &Shared) {
 }
 
 /// Returns the requested faults that this host supports, and the reasons why others are left out.
-fn choose(site: &Site, journal: &Journal) -> (Vec<Fault>, Vec<String>) {
-    let asked = std::env::var("RINGKV_STORM_ONLY").unwrap_or_else(|_| IN_SUITE.to_owned());
-    let asked = Fault::parse_all(&asked);
+fn choose(asked: Vec<Fault>, site: &Site, journal: &Journal) -> (Vec<Fault>, Vec<String>) {
     let mut left_out = Vec::new();
     let possible = asked.into_iter().filter(|fault| {
         let missing = fault.missing(site);
@@ -310,6 +342,7 @@ fn write_findings(storm: &Storm, seed: u64, left_out: &[String]) {
         "left_out": left_out,
         "answered": answered,
         "registers_checked": storm.checked,
+        "collector_moved_bytes": storm.moved.values().map(|(sum, _)| sum).sum::<u64>(),
         "longest_silences": storm.longest_silences(),
         "findings": findings,
         "errors": errors,
@@ -335,10 +368,13 @@ fn nodes_survive_all_faults_at_the_same_time() {
     // SAFETY: the handler only stores to an atomic.
     unsafe { libc::signal(libc::SIGINT, interrupt as *const () as libc::sighandler_t) };
     storm::allow_many_descriptors();
-    let site = Site::start(Settings { cores: 2, value_bytes_max: 1 << 20, ..Settings::default() });
+    let slowdown = u32::try_from(from_environment("RINGKV_STORM_SLOWDOWN", 1)).expect("a small factor");
+    let asked = Fault::parse_all(&std::env::var("RINGKV_STORM_ONLY").unwrap_or_else(|_| IN_SUITE.to_owned()));
+    let nodes = if asked.contains(&Fault::Move) { 4 } else { 3 };
+    let site = Site::start(Settings { nodes, replicas: 3, cores: 2, ..Settings::small_files() });
     let journal = Arc::new(Journal::start(site.cluster.settings.nodes));
-    let (faults, left_out) = choose(&site, &journal);
-    let shared = Arc::new(Shared::new(Arc::clone(&journal), site.cluster.map(), 8));
+    let (faults, left_out) = choose(asked, &site, &journal);
+    let shared = Arc::new(Shared::new(Arc::clone(&journal), site.cluster.map(), 8, slowdown));
     let mut load = Load::start(&site.cluster, &shared, seed);
     let watcher = Arc::clone(&shared);
     load.also("host", move || watch_host(&watcher));
@@ -351,9 +387,10 @@ fn nodes_survive_all_faults_at_the_same_time() {
         ended_nodes: Vec::new(),
         deaths: 0,
         checked: 0,
+        moved: BTreeMap::new(),
     };
     storm.recover();
-    let mut plan = Plan::new(faults, storm.site.cluster.settings.nodes, seed);
+    let mut plan = Plan::new(faults.clone(), storm.site.cluster.settings.nodes, seed);
     let end = Instant::now() + Duration::from_secs(seconds);
     while Instant::now() < end && storm.is_running() {
         storm.round(&mut plan);
@@ -366,6 +403,7 @@ fn nodes_survive_all_faults_at_the_same_time() {
         storm.journal.wrong((now, now), format!("the client `{client}` panicked: see above"), Vec::new());
     }
     storm.checked += storm.shared.check_registers(true);
+    storm.check_coverage(&faults);
     storm.verify("at the end");
     storm.restart();
     storm.verify("after a restart of all nodes");
@@ -377,7 +415,7 @@ fn nodes_survive_all_faults_at_the_same_time() {
         let names = Fault::ALL.map(Fault::name);
         let names: Vec<&str> = names.into_iter().filter(|name| faults.contains(name)).collect();
         let only = if names.is_empty() { String::new() } else { format!(" --only {}", names.join(",")) };
-        format!("tools/storm --seconds {seconds} --seed {seed}{only}")
+        format!("tools/storm --seconds {seconds} --seed {seed} --slowdown {slowdown}{only}")
     };
     let summary = storm.journal.summary(repeat);
     // Stop everything before the result is printed, so that no output follows it.

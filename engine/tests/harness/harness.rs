@@ -17,6 +17,7 @@
 //!   host_names host names that only one test knows
 //!   redis      the Redis protocol on a plain blocking socket
 //!   strace     system calls of nodes, and injected errors
+//!   files      the files of a node, and their sizes
 //!   walread    the log of a node that is down
 //!   library    the client library on a separate executor
 //!   groups     members of groups, and changes to them
@@ -33,6 +34,7 @@ mod clock;
 mod cluster;
 mod deadline;
 mod fake_peer;
+mod files;
 mod forge;
 mod groups;
 mod host_names;
@@ -58,6 +60,7 @@ pub use clock::{HostClock, TestClock, clocks_missing};
 pub use cluster::Cluster;
 pub use deadline::{until, within};
 pub use fake_peer::FakePeer;
+pub use files::{bytes_below, files_below};
 pub use forge::{Forge, refuse_io_uring};
 pub use groups::{Groups, voters};
 pub use host_names::HostNames;
@@ -66,7 +69,7 @@ pub use load::{Load, LoadConfig, Outage, read_back};
 pub use node::{Node, Signal};
 pub use quiet_disk::wait_for_quiet_disk;
 pub use redis::{Redis, keys_of};
-pub use register::{token_of, value_of};
+pub use register::{noise, token_of, value_of};
 pub use relay::Relay;
 pub use secured::{Secured, exchange, frames_of, replies_of};
 pub use settings::{MIB, Settings};

@@ -1,8 +1,8 @@
 //! Controls one `ringkv` process: its files, its start and end, and its resource usage.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom};
-use std::net::SocketAddr;
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -256,6 +256,19 @@ impl Node {
     /// Returns its status.
     pub fn status(&self) -> io::Result<NodeStatus> {
         wire::status(self.binary, Duration::from_secs(2))
+    }
+
+    /// Returns the sum of all series of a metric.
+    pub fn metric(&self, name: &str) -> io::Result<u64> {
+        let mut stream = TcpStream::connect(self.http)?;
+        stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+        stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")?;
+        let text = io::read_to_string(stream)?;
+        let series = text.lines().filter_map(|line| line.strip_prefix(name));
+        let values = series.filter(|rest| rest.starts_with([' ', '{']));
+        let sum =
+            values.filter_map(|rest| rest.rsplit(' ').next()?.parse().ok()).reduce(|sum: u64, it| sum + it);
+        sum.ok_or_else(|| io::Error::other(format!("node {} has no metric {name}", self.id)))
     }
 
     /// Prints the end of its log.

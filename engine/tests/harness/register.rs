@@ -2,6 +2,8 @@
 //! storing. Damaged values are detected.
 
 use bytes::Bytes;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 /// Maximum number of bytes after the number.
 const PADDING_BYTES_MAX: u64 = 2048;
@@ -13,6 +15,13 @@ pub fn value_of(token: u64) -> Bytes {
         usize::try_from(token.wrapping_mul(0x9E37_79B9_7F4A_7C15) % PADDING_BYTES_MAX).expect("small");
     let [filler, ..] = token.to_le_bytes();
     value.resize(value.len() + padding, filler);
+    value.into()
+}
+
+/// Returns bytes that depend on a number, cannot be compressed, and differ from those at any other position.
+pub fn noise(token: u64, bytes: usize) -> Bytes {
+    let mut value = vec![0; bytes];
+    SplitMix64::seed_from_u64(token).fill_bytes(&mut value);
     value.into()
 }
 

@@ -26,6 +26,14 @@ pub struct Settings {
     pub value_bytes_max: u64,
     /// Size of a log segment; a batch may take half of it.
     pub segment_bytes: u64,
+    /// Size of a log, in segments, at which the storage engine is flushed.
+    pub retained_segments: u64,
+    /// Size of the storage engine's cache.
+    pub cache_bytes: u64,
+    /// Size of its write buffer.
+    pub write_buffer_bytes: u64,
+    /// Additional keys of `[storage]`, one per line.
+    pub storage: &'static str,
     /// Limit on the bytes of writes in flight per core.
     pub inflight_bytes_max: u64,
     /// Limit on the bytes of answers queued per connection.
@@ -64,6 +72,10 @@ impl Default for Settings {
             engine: "rocksdb",
             value_bytes_max: MIB,
             segment_bytes: 8 * MIB,
+            retained_segments: 8,
+            cache_bytes: 32 * MIB,
+            write_buffer_bytes: 16 * MIB,
+            storage: "",
             inflight_bytes_max: 16 * MIB,
             connection_bytes_max: 8 * MIB,
             peer_bytes_max: 16 * MIB,
@@ -128,9 +140,21 @@ fn key(name: &str, value: Option<impl Display>) -> String {
 }
 
 impl Settings {
+    /// Returns settings with which a few MiB of large values fill many value files, and exceed the caches.
+    pub fn small_files() -> Settings {
+        Settings {
+            value_bytes_max: 3 * MIB / 8,
+            segment_bytes: MIB,
+            cache_bytes: 2 * MIB,
+            write_buffer_bytes: 8 * MIB,
+            storage: "replay_bytes = 1048576\nspace_percent = 150",
+            ..Settings::default()
+        }
+    }
+
     /// Returns the largest write to a log: room for two values.
     pub fn batch_bytes_max(&self) -> u64 {
-        self.segment_bytes / 2 + MIB
+        (self.segment_bytes / 2 + MIB).min(self.segment_bytes - MIB / 16)
     }
 
     /// Returns the configuration of node `id`, which lists the given nodes, including itself.
@@ -153,16 +177,17 @@ impl Settings {
             "[resp]\ndebug_commands = true\n{resp}\n\n[raft]\n{raft}\n\n[snapshot]\n{snapshot}\n\n\
              [wal]\nio = \"{wal_io}\"\nsegment_bytes = {}\nbatch_bytes_max = {}\npool_min = 2\npool_max = 4\ncache_bytes = {}\n\
              retain_bytes = {}\n\n\
-             [storage]\nengine = \"{engine}\"\ncache_bytes = {}\nwrite_buffer_bytes = {}\n{}\n\
+             [storage]\nengine = \"{engine}\"\ncache_bytes = {}\nwrite_buffer_bytes = {}\n{}\n{}\n\
              [limits]\nvalue_bytes_max = {}\ninflight_bytes_max = {}\nconnection_bytes_max = {}\n\
              peer_bytes_max = {}\nconnections_max = {}\nrequest_timeout_ms = {}\n\n\
              [log]\nlevel = \"{log_level}\"\n",
             self.segment_bytes,
             self.batch_bytes_max(),
             16 * MIB,
-            8 * self.segment_bytes,
-            32 * MIB,
-            16 * MIB,
+            self.retained_segments * self.segment_bytes,
+            self.cache_bytes,
+            self.write_buffer_bytes,
+            self.storage,
             key("compare_interval_s", self.compare_interval_s),
             self.value_bytes_max,
             self.inflight_bytes_max,

@@ -50,6 +50,11 @@ pub trait Access: Send {
     fn swap(&mut self, _key: &str, _expected: Option<Bytes>, _new: Option<Bytes>) -> Option<Outcome<bool>> {
         None
     }
+
+    /// Appends to a value. Returns `None` if the protocol has no such command.
+    fn append(&mut self, _key: &str, _tail: &Bytes) -> Option<Outcome<()>> {
+        None
+    }
 }
 
 /// The client library.
@@ -270,6 +275,10 @@ impl Access for Redis {
             Reply::Integer(count) => Ok(count == 1),
             other => Err(absurd("DEL", &other)),
         }
+    }
+
+    fn append(&mut self, key: &str, tail: &Bytes) -> Option<Outcome<()>> {
+        Some(self.command(key, &[b"APPEND", key.as_bytes(), tail]).map(drop))
     }
 }
 

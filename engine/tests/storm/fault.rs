@@ -10,6 +10,7 @@ use super::abuse;
 use super::journal::Journal;
 use super::links;
 use super::plan::Planned;
+use super::reshape;
 use super::restart::Restart;
 use super::site::Site;
 use crate::harness::{HostClock, Signal, clocks_missing};
@@ -50,11 +51,17 @@ pub enum Fault {
     Restart,
     /// A node is killed, and is started again.
     Kill,
+    /// A replica moves to the node that has none of its shard.
+    Move,
+    /// The widest shard is split.
+    Split,
 }
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Fault; 12] = [
+    pub const ALL: [Fault; 14] = [
+        Fault::Split,
+        Fault::Move,
         Fault::Restart,
         Fault::Kill,
         Fault::HangUp,
@@ -84,6 +91,8 @@ impl Fault {
             Fault::Foreign => "foreign",
             Fault::Restart => "restart",
             Fault::Kill => "kill",
+            Fault::Move => "move",
+            Fault::Split => "split",
         }
     }
 
@@ -143,6 +152,8 @@ impl Fault {
             Fault::Foreign => format!("a foreign process sends peer messages to node {node}"),
             Fault::Restart => format!("node {node} is sent SIGTERM and started again"),
             Fault::Kill => format!("node {node} is killed and started again"),
+            Fault::Move => format!("a replica moves from or to node {node}"),
+            Fault::Split => "the widest shard is split".to_owned(),
         }
     }
 }
@@ -191,12 +202,20 @@ impl Active {
             Fault::Crowd => abuse = Some(abuse::crowd(target, &stop)),
             Fault::Garbage => abuse = Some(abuse::garbage(target, &stop)),
             Fault::Foreign => abuse = Some(abuse::foreign(target, &stop)),
+            Fault::Move => abuse = Some(reshape::start_move(site.operator(), node, lasts, &stop)),
+            Fault::Split => abuse = Some(reshape::start_split(site.operator(), &stop)),
         }
         Active { planned, event, since: Instant::now(), last_done: None, stop, abuse, restart }
     }
 
     /// True if its time is over.
     pub fn is_over(&self) -> bool {
+        // A move or a split goes on by itself once it is accepted.
+        if matches!(self.planned.fault, Fault::Move | Fault::Split)
+            && self.abuse.as_ref().is_some_and(JoinHandle::is_finished)
+        {
+            return true;
+        }
         self.restart.as_ref().map_or(self.since.elapsed() >= self.planned.lasts, Restart::is_done)
     }
 
@@ -245,6 +264,7 @@ impl Active {
             }
             Fault::HangUp | Fault::Crowd | Fault::Garbage | Fault::Foreign | Fault::Restart | Fault::Kill => {
             }
+            Fault::Move | Fault::Split => {}
         }
         journal.end(self.event);
     }

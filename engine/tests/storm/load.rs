@@ -15,7 +15,7 @@ use super::access::{Access, Failure, Json, Library, Outcome, Redis, Reply};
 use super::random::Random;
 use super::shared::{Kept, Shared};
 use super::{lock, pipeline, probe, visitor};
-use crate::harness::{Cluster, Node, token_of, value_of};
+use crate::harness::{Cluster, Node, noise, token_of, value_of};
 
 /// Number of registers in use.
 const REGISTERS: u64 = 6;
@@ -25,6 +25,9 @@ const HOURS: Duration = Duration::from_secs(6 * 3600);
 const CHURNED: u64 = 100;
 /// Maximum length of their values.
 const CHURNED_BYTES_MAX: u64 = 256 << 10;
+/// The same for a client whose keys change rarely.
+const HOARDED: u64 = 1000;
+const HOARDED_BYTES_MAX: u64 = 20 << 10;
 
 /// The running clients.
 pub struct Load {
@@ -61,7 +64,7 @@ impl Load {
                 _ => Box::new(Json::new(addresses(|node| node.http), number)),
             }
         };
-        let habits: [(&'static str, Habit); 13] = [
+        let habits: [(&'static str, Habit); 16] = [
             ("library", share_registers),
             ("library", share_registers),
             ("library without sessions", share_registers),
@@ -75,6 +78,9 @@ impl Load {
             ("library", churn),
             ("redis", churn),
             ("http", churn),
+            ("library", hoard),
+            ("redis", hoard),
+            ("redis cluster", hoard),
         ];
         let mut load = Load { threads: Vec::new() };
         for (number, (by, habit)) in habits.into_iter().enumerate() {
@@ -245,51 +251,81 @@ fn look_after_kept(client: &mut Client) {
     }
 }
 
-fn shown(value: Option<&Bytes>) -> String {
+/// Describes a value in a few words.
+pub fn shown(value: Option<&Bytes>) -> String {
     match value {
         None => "absent".to_owned(),
         Some(value) => format!("{} bytes that begin {:?}", value.len(), value.slice(..value.len().min(16))),
     }
 }
 
-/// Overwrites and deletes its own keys, with values of all sizes, and checks their contents.
+/// Changes a few keys often, with values of all sizes.
 fn churn(mut client: Client) {
     let mut own: Vec<Owned> = (0..CHURNED).map(|_| Owned::default()).collect();
     while client.shared.is_running() {
-        let number = usize::try_from(client.random.below(CHURNED)).expect("few keys");
-        let owned = &mut own[number];
-        let key = format!("churned-{}-{number}-{}", client.number, owned.life);
-        let from = client.shared.journal.now();
-        match client.random.below(4) {
-            0 => {
-                let found = client.access.get(&key);
-                client.note(&key, from, false, &found);
-                if let Ok(found) = found
-                    && found != owned.value
-                {
-                    let (found, expected) = (shown(found.as_ref()), shown(owned.value.as_ref()));
-                    let what = format!("{key} reads by {} as {found}, and must be {expected}", client.by);
-                    client.wrong(from, what);
-                    owned.abandon();
-                }
-            }
-            1 => {
-                let deleted = client.access.delete(&key);
-                client.note(&key, from, false, &deleted);
-                owned.learn(None, &deleted);
-            }
-            _ => {
-                let length = client.random.below(CHURNED_BYTES_MAX) >> client.random.below(12);
-                let mut value = client.token().to_string().into_bytes();
-                value.resize(value.len() + usize::try_from(length).expect("small"), b'.');
-                let value = Bytes::from(value);
-                let stored = client.access.put(&key, &value, None);
-                client.note(&key, from, true, &stored);
-                owned.learn(Some(value), &stored);
-            }
-        }
+        let bytes = client.random.below(CHURNED_BYTES_MAX) >> client.random.below(12);
+        use_own_key(&mut client, &mut own, bytes);
         client.shared.pause(Duration::from_millis(20));
     }
+    hand_over(&client, own);
+}
+
+/// Changes many keys with large values. They exceed the caches, and live long enough to be moved by the collector.
+fn hoard(mut client: Client) {
+    let mut own: Vec<Owned> = (0..HOARDED).map(|_| Owned::default()).collect();
+    while client.shared.is_running() {
+        let bytes = client.random.below(HOARDED_BYTES_MAX);
+        use_own_key(&mut client, &mut own, bytes);
+        // The collector needs garbage however slow the other clients are.
+        thread::sleep(Duration::from_millis(12));
+    }
+    hand_over(&client, own);
+}
+
+/// Checks, deletes, extends or overwrites one of the client's own keys.
+fn use_own_key(client: &mut Client, own: &mut [Owned], bytes: u64) {
+    let number = usize::try_from(client.random.below(own.len() as u64)).expect("few keys");
+    let owned = &mut own[number];
+    let key = owned.key(client.number, number);
+    let from = client.shared.journal.now();
+    match client.random.below(8) {
+        0 | 1 => {
+            let found = client.access.get(&key);
+            client.note(&key, from, false, &found);
+            if let Ok(found) = found
+                && found != owned.value
+            {
+                let (found, expected) = (shown(found.as_ref()), shown(owned.value.as_ref()));
+                client
+                    .wrong(from, format!("{key} reads by {} as {found}, and must be {expected}", client.by));
+                owned.abandon();
+            }
+        }
+        2 => {
+            let deleted = client.access.delete(&key);
+            client.note(&key, from, false, &deleted);
+            owned.learn(None, &deleted);
+        }
+        3 => {
+            let tail = noise(client.token(), 100);
+            let Some(appended) = client.access.append(&key, &tail) else { return };
+            client.note(&key, from, true, &appended);
+            let value = [owned.value.clone().unwrap_or_default(), tail].concat();
+            owned.learn(Some(value.into()), &appended);
+        }
+        _ => {
+            let value = noise(client.token(), 8 + usize::try_from(bytes).expect("small"));
+            let stored = client.access.put(&key, &value, None);
+            client.note(&key, from, true, &stored);
+            owned.learn(Some(value), &stored);
+        }
+    }
+}
+
+/// Leaves the client's keys to the checks at the end.
+fn hand_over(client: &Client, own: Vec<Owned>) {
+    let keys = own.into_iter().enumerate().map(|(number, it)| (it.key(client.number, number), it.value));
+    client.shared.owned.lock().expect("not poisoned").extend(keys);
 }
 
 /// A key that only one client writes.
@@ -301,6 +337,10 @@ struct Owned {
 }
 
 impl Owned {
+    fn key(&self, client: u32, number: usize) -> String {
+        format!("owned-{client}-{number}-{}", self.life)
+    }
+
     fn learn<T>(&mut self, value: Option<Bytes>, outcome: &Outcome<T>) {
         match outcome {
             Ok(_) => self.value = value,

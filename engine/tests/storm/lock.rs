@@ -2,7 +2,7 @@
 //! time, and an abandoned lock must be free soon after its time to live.
 
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use engine::sim::history::Nanos;
@@ -77,7 +77,7 @@ fn want(shared: &Shared, locks: &[Mutex<Lock>], mut redis: Redis, owner: usize) 
                 shared.journal.wrong((from, now), what, Vec::new());
             }
         }
-        shared.pause(Duration::from_millis(60));
+        thread::sleep(Duration::from_millis(60));
     }
 }
 

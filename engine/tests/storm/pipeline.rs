@@ -13,7 +13,7 @@ use super::access::{Redis, Reply, encode, redis_failure};
 use super::load::spawn;
 use super::random::Random;
 use super::shared::Shared;
-use crate::harness::{Cluster, key_in};
+use crate::harness::Cluster;
 
 /// Number of keys and of commands in a pipeline.
 const KEYS: usize = 4;
@@ -62,14 +62,14 @@ fn run(shared: &Shared, client: &Client, by: &'static str, address: SocketAddr, 
         shared.pause(PACE);
         // Each pipeline has new keys, because a write with an unknown outcome may take effect at any time.
         let shard = shards[below(shards.len())];
-        let key = |number| key_in(&shared.map, shard, &format!("piped-{}-{round}-{number}-", address.port()));
+        let key = |number| shared.key_in(shard, &format!("piped-{}-{round}-{number}-", address.port()));
         let keys: Vec<_> = (0..KEYS).map(key).collect();
         let kinds = [Kind::Set, Kind::Set, Kind::Append, Kind::Del, Kind::Get, Kind::Get, Kind::Strlen];
         let commands: Vec<Command> =
             (0..COMMANDS).map(|_| (kinds[below(kinds.len())], below(KEYS))).collect();
         let encoded = commands.iter().enumerate().map(|(at, (kind, key))| request(*kind, &keys[*key], at));
         // The client remembers a leader for each slot of this key, so all pipelines of a shard share it.
-        let route = key_in(&shared.map, shard, "route-");
+        let route = shared.key_in(shard, "route-");
         let from = shared.journal.now();
         let sent =
             redis.pipeline(&String::from_utf8_lossy(&route), &encoded.collect::<Vec<_>>().concat(), COMMANDS);

@@ -9,6 +9,8 @@ use super::random::Random;
 const TOGETHER_MAX: u64 = 3;
 /// Limit on the duration of a fault; the minimum is one second.
 const BOUT_MAX: Duration = Duration::from_secs(8);
+/// Least number of rounds between two splits, so that a long run has splits until its end.
+const SPLIT_ROUNDS: u32 = 15;
 
 /// A scheduled fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,13 +30,14 @@ pub struct Plan {
     random: Random,
     /// Faults that have not occurred alone yet.
     alone: Vec<Fault>,
+    rounds_since_split: u32,
 }
 
 impl Plan {
     /// Creates a schedule with these faults. The same seed gives the same schedule.
     pub fn new(faults: Vec<Fault>, nodes: u64, seed: u64) -> Plan {
         let alone = faults.iter().rev().copied().collect();
-        Plan { faults, nodes, random: Random::new(seed), alone }
+        Plan { faults, nodes, random: Random::new(seed), alone, rounds_since_split: 0 }
     }
 
     /// Returns the faults of the next round, which start together. At most one node is impaired at a time, so
@@ -50,10 +53,15 @@ impl Plan {
         } else {
             for _ in 0..=self.random.below(TOGETHER_MAX) {
                 let fault = self.pick();
-                if !faults.iter().any(|other: &Fault| *other == fault || other.excludes(fault)) {
+                let is_early = fault == Fault::Split && self.rounds_since_split < SPLIT_ROUNDS;
+                if !is_early && !faults.iter().any(|other: &Fault| *other == fault || other.excludes(fault)) {
                     faults.push(fault);
                 }
             }
+        }
+        self.rounds_since_split += 1;
+        if faults.contains(&Fault::Split) {
+            self.rounds_since_split = 0;
         }
         let planned = faults.into_iter().map(|fault| {
             let other = self.random.below(self.nodes) + 1;

@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread::JoinHandle;
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use net::types::RequestId;
 use super::journal::Who;
 use super::load::spawn;
 use super::shared::Shared;
-use crate::harness::{Cluster, Incoming, Wire, key_in};
+use crate::harness::{Cluster, Incoming, Wire};
 
 /// Time between two requests.
 const PACE: Duration = Duration::from_millis(100);
@@ -53,7 +53,7 @@ pub fn start(cluster: &Cluster, shared: &Arc<Shared>) -> Vec<JoinHandle<()>> {
                 node: node.id,
                 address: node.binary,
                 shard: shard.id,
-                key: key_in(&shared.map, shard.id, "probe-"),
+                key: shared.key_in(shard.id, "probe-"),
                 newest: Arc::clone(&newest),
             };
             threads.push(spawn(&format!("probe {}/{}", shard.id, node.id), move || probe.run()));
@@ -69,7 +69,7 @@ impl Probe {
                 // If the connection breaks, the next round creates a new one.
                 let _ = self.ask(wire);
             }
-            self.shared.pause(PACE);
+            thread::sleep(PACE);
         }
     }
 

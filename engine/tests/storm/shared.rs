@@ -7,13 +7,15 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
+use bytes::Bytes;
 use engine::sim::history::{History, Nanos, Record};
 use net::map::ClusterMap;
+use net::slot::slot_of;
 use serde_json::{Value, json};
 
 use super::access::Failure;
 use super::journal::{Journal, Who, nanos, without_numbers};
-use crate::harness::shard_of;
+use super::reshape::SLOTS_MIN;
 
 /// Time after which registers get new names, so that each history is short enough to be checked during the
 /// load.
@@ -80,8 +82,12 @@ pub struct Shared {
     pub map: ClusterMap,
     /// Keys that must exist.
     pub kept: Mutex<Vec<Kept>>,
+    /// Keys of clients that have ended, with their last values.
+    pub owned: Mutex<Vec<(String, Option<Bytes>)>>,
     /// Counters that clients increment.
     pub counters: Vec<Counter>,
+    /// Factor for the pauses of the clients.
+    slowdown: u32,
     stop: AtomicBool,
     done: Mutex<BTreeMap<&'static str, u64>>,
     problems: Mutex<BTreeMap<(&'static str, String), Trouble>>,
@@ -91,7 +97,7 @@ pub struct Shared {
 
 impl Shared {
     /// Creates the state before the clients start.
-    pub fn new(journal: Arc<Journal>, map: ClusterMap, counters: usize) -> Shared {
+    pub fn new(journal: Arc<Journal>, map: ClusterMap, counters: usize, slowdown: u32) -> Shared {
         let flow = || Mutex::new(Flow { last: journal.now(), gaps: Vec::new() });
         let shards = map.shards.iter().filter(|shard| shard.slots.is_some());
         let shards = shards.map(|shard| Who::Shard(shard.id));
@@ -101,6 +107,8 @@ impl Shared {
             journal,
             map,
             kept: Mutex::default(),
+            owned: Mutex::default(),
+            slowdown,
             counters: (0..counters).map(|_| Counter::default()).collect(),
             stop: AtomicBool::new(false),
             done: Mutex::default(),
@@ -122,12 +130,31 @@ impl Shared {
 
     /// Waits, as clients do between two operations.
     pub fn pause(&self, time: Duration) {
-        thread::sleep(time);
+        thread::sleep(time * self.slowdown);
+    }
+
+    /// Returns the initial shard of a key, unless a split may move the key to another one.
+    fn lasting_shard(&self, key: &str) -> Option<u32> {
+        let slot = slot_of(key.as_bytes());
+        let keeps = |first: u16| (first..first + SLOTS_MIN).contains(&slot);
+        self.map
+            .shards
+            .iter()
+            .find(|shard| shard.slots.is_some_and(|it| keeps(it.first)))
+            .map(|shard| shard.id)
+    }
+
+    /// Returns a key that starts with `prefix`, and stays in this shard through all splits.
+    pub fn key_in(&self, shard: u32, prefix: &str) -> Bytes {
+        let mut keys = (0..).map(|number| format!("{prefix}{number}"));
+        keys.find(|key| self.lasting_shard(key) == Some(shard)).expect("every slot has keys").into()
     }
 
     /// Records that a write to a key was acknowledged.
     pub fn written(&self, key: &str) {
-        self.answered(Who::Shard(shard_of(&self.map, key.as_bytes())));
+        if let Some(shard) = self.lasting_shard(key) {
+            self.answered(Who::Shard(shard));
+        }
     }
 
     /// Records that a shard has acknowledged a write, or that a node has answered any request.

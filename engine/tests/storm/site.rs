@@ -14,6 +14,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
 
+use net::ClientConfig;
+use net::blocking::Client;
+
 use super::load::spawn;
 use crate::harness::{Cluster, Node, Settings, Signal, SmallDisk, TestClock, clocks_missing};
 
@@ -21,6 +24,8 @@ use crate::harness::{Cluster, Node, Settings, Signal, SmallDisk, TestClock, cloc
 const DISK_BYTES: u64 = 1 << 30;
 /// Limit on the open files of a node: about the default of most hosts.
 pub const DESCRIPTORS: u64 = 2048;
+/// Limit on the wait for the answer to an operator.
+const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// Number of log lines to show for a process that has ended.
 const LAST_LINES: usize = 12;
 const LINE_CHARS_MAX: usize = 300;
@@ -34,6 +39,7 @@ pub struct Site {
     equipment: Vec<Equipment>,
     /// Nodes whose process has ended, or is being stopped.
     pub down: BTreeSet<u64>,
+    operator: Option<Client>,
 }
 
 /// Equipment of one node.
@@ -58,10 +64,18 @@ impl Site {
             }
         };
         let equipment = cluster.nodes().iter().map(equip).collect();
-        let mut site = Site { cluster, equipment, down: BTreeSet::new() };
+        let mut site = Site { cluster, equipment, down: BTreeSet::new(), operator: None };
         (1..=site.cluster.settings.nodes).for_each(|node| site.start_node(node));
         site.cluster.wait_until_all_shards_have_leaders();
+        let config =
+            ClientConfig { request_timeout: ANSWER_MAX, ..ClientConfig::new(site.cluster.endpoints()) };
+        site.operator = Some(Client::connect(config).expect("an endpoint answers"));
         site
+    }
+
+    /// Returns the client that reads and changes the cluster map.
+    pub fn operator(&self) -> &Client {
+        self.operator.as_ref().expect("connected at the start")
     }
 
     /// Starts or restarts a node.
@@ -69,6 +83,9 @@ impl Site {
         let equipment = &mut self.equipment[usize::try_from(id - 1).expect("few nodes")];
         self.down.remove(&id);
         let node = self.cluster.node_mut(id);
+        if let Some(program) = std::env::var_os("RINGKV_STORM_BIN") {
+            node.program = program.into();
+        }
         let log = node.config_path().with_file_name("log");
         node.start_with(|command| {
             if equipment.clock.is_some() {

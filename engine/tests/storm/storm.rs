@@ -11,6 +11,7 @@ mod pipeline;
 mod plan;
 mod probe;
 mod random;
+mod reshape;
 mod restart;
 mod shared;
 mod site;
@@ -18,7 +19,8 @@ mod visitor;
 
 pub use fault::{Active, Fault};
 pub use journal::{Journal, Who};
-pub use load::Load;
+pub use load::{Load, shown};
 pub use plan::Plan;
+pub use reshape::{check_replicas, settled_map};
 pub use shared::Shared;
 pub use site::{Site, allow_many_descriptors};

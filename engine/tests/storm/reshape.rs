@@ -1,0 +1,96 @@
+//! Moves and splits of shards, as an operator requests them, and the checks that they have ended.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use net::blocking::Client;
+use net::map::ClusterMap;
+use net::protocol::ClusterOp;
+
+use super::load::spawn;
+use crate::harness::Cluster;
+
+/// Every shard keeps this many of its first slots, so a storm ends with at most 32 shards.
+pub const SLOTS_MIN: u16 = 512;
+/// Limit on the entries by which a healthy follower may lag under load.
+const LAG_MAX: u64 = 200;
+/// Time between two attempts.
+const RETRY: Duration = Duration::from_millis(100);
+
+/// Moves a replica away from a node, or to it if it has none of the shard. The duration of the fault, which is drawn
+/// from the seed, selects the shard.
+pub fn start_move(operator: &Client, node: u64, lasts: Duration, stop: &Arc<AtomicBool>) -> JoinHandle<()> {
+    request(operator, stop, move |map| {
+        let shard = &map.shards[usize::try_from(lasts.as_millis()).expect("seconds") % map.shards.len()];
+        let mut nodes = shard.plan.placed.clone();
+        let target = map.nodes.iter().map(|node| node.id).find(|id| !nodes.contains(id))?;
+        let source = nodes.iter().position(|id| *id == node).unwrap_or(0);
+        nodes[source] = target;
+        Some(ClusterOp::Move { shard: shard.id, nodes, dry_run: false })
+    })
+}
+
+/// Splits the widest shard in the middle.
+pub fn start_split(operator: &Client, stop: &Arc<AtomicBool>) -> JoinHandle<()> {
+    request(operator, stop, |map| {
+        let shards = map.shards.iter().filter_map(|shard| Some((shard.id, shard.slots?)));
+        let (shard, slots) = shards.max_by_key(|(_, slots)| slots.last - slots.first)?;
+        let half = (slots.last - slots.first).div_ceil(2);
+        (half >= SLOTS_MIN).then_some(ClusterOp::Split {
+            shard,
+            at: Some(slots.first + half),
+            dry_run: false,
+        })
+    })
+}
+
+/// Repeats a request until it is accepted or the fault ends: other faults may cause refusals.
+fn request(
+    operator: &Client,
+    stop: &Arc<AtomicBool>,
+    choose: impl FnOnce(&ClusterMap) -> Option<ClusterOp> + Send + 'static,
+) -> JoinHandle<()> {
+    let (operator, stop) = (operator.clone(), Arc::clone(stop));
+    spawn("operator", move || {
+        let map = settled_map(&operator).unwrap_or_else(|_| operator.cluster_map());
+        let Some(op) = choose(&map) else { return };
+        while operator.cluster(op.clone()).is_err() && !stop.load(Ordering::Relaxed) {
+            thread::sleep(RETRY);
+        }
+    })
+}
+
+/// Returns the cluster map if no move or split is pending.
+pub fn settled_map(operator: &Client) -> Result<ClusterMap, String> {
+    let account = operator.cluster(ClusterOp::Map { epoch: None }).map_err(|error| error.to_string())?;
+    let map = account.map.ok_or("no map was returned")?;
+    if let Some(pending) = account.moving.iter().chain(&account.waiting).next() {
+        return Err(format!("a move has not ended: {pending:?}"));
+    }
+    match map.shards.iter().find(|shard| shard.plan.split.is_some()) {
+        Some(shard) => Err(format!("the split of shard {} has not ended", shard.id)),
+        None => Ok(map),
+    }
+}
+
+/// Checks that every shard has a leader, and that its replicas are where the map places them and keep up.
+pub fn check_replicas(cluster: &Cluster, map: &ClusterMap) -> Result<(), String> {
+    let leaders = cluster.leaders()?;
+    let statuses = cluster.statuses();
+    for shard in &map.shards {
+        let replica = |node| statuses.get(&node).and_then(|status| status.shard(shard.id));
+        let committed = replica(leaders[&shard.id]).map_or(0, |replica| replica.committed);
+        for node in &shard.plan.placed {
+            let applied = replica(*node).map_or(0, |replica| replica.applied);
+            if applied + LAG_MAX < committed {
+                return Err(format!(
+                    "node {node} has applied {applied} of {committed} in shard {}",
+                    shard.id
+                ));
+            }
+        }
+    }
+    Ok(())
+}
