@@ -36,7 +36,7 @@ use crate::frontends::Frontends;
 use crate::host::descriptors::{self, Share};
 use crate::host::space::{self, Space};
 use crate::host::{self, HostError, fatal, files, logging, notify};
-use crate::store::{RocksConfig, RocksShared};
+use crate::store::{RocksConfig, RocksShared, ValuesConfig};
 use crate::width::{u64_of, usize_of};
 use open::Opened;
 use reload::Reload;
@@ -230,7 +230,11 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
     listeners.progress.set("reading the log and opening the shards");
     let files = share_files(&config, &map);
     state.afford(&files);
-    let shared = open_shared(&config, files.tables)?;
+    let shared = open_shared(&config, Some(&files))?;
+    if let Some(shared) = &shared {
+        guard_links(shared, data.clone());
+        state.set_stores(shared.clone());
+    }
     let transfers = Transfers::new(&config.snapshot, disk_reserve(&config));
     let (news, all_news) = flume::unbounded();
     let mut listeners = Some(listeners);
@@ -354,12 +358,23 @@ fn share_files(config: &Config, map: &ClusterMap) -> Share {
     files
 }
 
-fn open_shared(config: &Config, open_tables_max: Option<u32>) -> Result<Option<RocksShared>, ServeError> {
+/// Keeps earlier releases out of the data directory before the first log segment becomes a value file.
+fn guard_links(shared: &RocksShared, data: Arc<DataDir>) {
+    shared.guard_links(move || {
+        let noted = data.note_links();
+        noted
+            .inspect_err(|error| tracing::warn!(%error, "large values are written twice; check the disk"))
+            .is_ok()
+    });
+}
+
+/// Creates the state that the databases share. Without `files`, they keep any number of tables open.
+fn open_shared(config: &Config, files: Option<&Share>) -> Result<Option<RocksShared>, ServeError> {
     if config.storage.engine != EngineKind::Rocksdb {
         return Ok(None);
     }
     let memtables_bytes = usize_of(space::write_buffer_bytes(config, disk_bytes(config)));
-    let shared = RocksShared::new(RocksConfig {
+    let rocks = RocksConfig {
         // If the file system does not support O_DIRECT for the log, tables cannot use it either.
         direct_writes: config.wal.io == WalIo::Direct,
         block_cache_bytes: usize_of(config.storage.cache_bytes / 4),
@@ -368,9 +383,16 @@ fn open_shared(config: &Config, open_tables_max: Option<u32>) -> Result<Option<R
         // With a fixed limit per shard, a node with few shards could not use a larger buffer.
         memtable_bytes: RocksConfig::default().memtable_bytes.max(memtables_bytes / 8),
         background_jobs: u16::try_from(config.storage.background_threads).expect("validated: at most 256"),
-        open_tables_max,
+        open_tables_max: files.and_then(|files| files.tables),
         ..RocksConfig::default()
-    });
+    };
+    let values = ValuesConfig {
+        space_percent: config.storage.space_percent,
+        segment_bytes: config.wal.segment_bytes,
+        logged_bytes: usize_of(config.storage.replay_bytes.saturating_mul(u64::from(config.cores()))),
+        open_files_max: files.map_or(ValuesConfig::default().open_files_max, |files| files.value_files),
+    };
+    let shared = RocksShared::with_values(rocks, values);
     shared.map(Some).map_err(|error| ServeError::Store { shard: META_SHARD, detail: error.to_string() })
 }
 
@@ -430,6 +452,9 @@ impl CoreSetup {
         let mut machine = Core::new(self.core_config(), (*self.map).clone(), wal, seeds, random_seed())
             .map_err(|source| ServeError::Replica { core, source })?;
         machine.keep_lost(lost);
+        if self.shared.is_some() {
+            machine.set_replay_bytes(self.config.storage.replay_bytes);
+        }
         let store = Store::start(StoreParams {
             core,
             cores: self.config.cores(),

@@ -11,6 +11,7 @@
 //! | 1 | replicas compare digests of their state |
 //! | 2 | the cluster map contains users |
 //! | 3 | replicas record the versions of removed values, for `WATCH`; mutations carry their level; batches of a pipeline may end early |
+//! | 4 | large values stay in log segments, so replicas and snapshots contain value files |
 //!
 //! To change the meaning of anything that replicas execute, raise [`NEWEST`], add a constant and a line to the table,
 //! and execute entries of lower levels as before: the log still contains them, and leaders still write them until all
@@ -27,7 +28,7 @@ pub use net::version::Level;
 use crate::config::Config;
 
 /// The highest level of this version.
-pub const NEWEST: Level = Level(3);
+pub const NEWEST: Level = Level(4);
 
 /// Replicas compare digests of their state.
 pub const DIGESTS: Level = Level(1);
@@ -40,6 +41,10 @@ pub const REMOVALS: Level = Level(3);
 
 /// A program for a pipeline may end before a command whose reply may not fit.
 pub const BATCHES: Level = REMOVALS;
+
+/// Large values stay in log segments, as value files. A snapshot contains these files, so every node must be able to
+/// read them before any replica uses them.
+pub const VALUE_FILES: Level = Level(4);
 
 /// The level of a future version: it exists only in tests, for which `INCR` adds 2 since then. Nodes support it if
 /// `cluster.level_max` names it, and the feature `mutations` is compiled in.

@@ -16,12 +16,17 @@ pub struct Storage {
     pub cache_bytes: u64,
     /// Limit on the node's writes that are only in memory and in the log, shared by its shards.
     pub write_buffer_bytes: u64,
+    /// Limit on the large values of a core that are not flushed. A core keeps about twice as much log, and a
+    /// restart reads that.
+    pub replay_bytes: u64,
+    /// Limit on the size of the value files, in percent of the live large values.
+    pub space_percent: u64,
     /// Free disk space below which writes that add data are refused; 0 for a size that depends on the file
     /// system.
     pub free_bytes_min: u64,
     /// Number of background threads for flushes and compactions.
     pub background_threads: u32,
-    /// Number of threads per core for reads that need the disk.
+    /// Number of threads per core for reads that need the disk, except those that the core does itself.
     pub reader_threads: u32,
     /// Time between two comparisons of the data of a shard's replicas, in seconds; 0 for never.
     pub compare_interval_s: u64,
@@ -31,7 +36,7 @@ pub struct Storage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EngineKind {
-    /// RocksDB with key-value separation.
+    /// RocksDB, with large values in value files.
     Rocksdb,
     /// An ordered map in memory, restored at every start from its last image and the log.
     Memory,
@@ -52,6 +57,8 @@ impl Default for Storage {
             engine: EngineKind::Rocksdb,
             cache_bytes: 640 * MIB,
             write_buffer_bytes: 512 * MIB,
+            replay_bytes: 128 * MIB,
+            space_percent: 225,
             free_bytes_min: 0,
             background_threads: 2,
             reader_threads: 4,
@@ -64,6 +71,12 @@ impl Storage {
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
         if self.write_buffer_bytes < 8 * MIB {
             return invalid("storage.write_buffer_bytes", "must be at least 8 MiB");
+        }
+        if self.replay_bytes < MIB {
+            return invalid("storage.replay_bytes", "must be at least 1 MiB");
+        }
+        if !(110..=1000).contains(&self.space_percent) {
+            return invalid("storage.space_percent", "give 110 to 1000");
         }
         if self.background_threads == 0 || self.background_threads > 256 {
             return invalid("storage.background_threads", "give 1 to 256");

@@ -110,6 +110,9 @@ fn limits_that_cannot_work_together_are_refused() {
         ("[wal]\ninflight_max = 0\n", "wal.inflight_max"),
         ("[limits]\nvalue_bytes_max = 67108864\n", "limits"),
         ("[storage]\nengine = \"leveldb\"\n", "leveldb"),
+        ("[storage]\nreplay_bytes = 1048575\n", "storage.replay_bytes"),
+        ("[storage]\nspace_percent = 109\n", "storage.space_percent"),
+        ("[storage]\nspace_percent = 1001\n", "storage.space_percent"),
         ("[snapshot]\nthreshold_bytes = 5\n", "snapshot.threshold_bytes"),
         ("[security]\nhttp_hosts = [\"http://a.example\"]\n", "security.http_hosts"),
     ];

@@ -82,7 +82,9 @@ impl Core {
         }
         self.settle_change();
         self.confirm_answers();
-        let due = self.control.due || self.clocks.every(LOOK_TICKS);
+        // A new cluster begins at level 0, and its first writes should have all features.
+        let is_new = self.map.level.is_lowest() && self.next_level().is_some();
+        let due = self.control.due || is_new || self.clocks.every(LOOK_TICKS);
         if !due || self.control.under_way.is_some() || self.shutdown.is_some() {
             return;
         }

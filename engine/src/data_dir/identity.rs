@@ -23,6 +23,8 @@ use crate::host::files;
 
 /// Version of the data directory's layout that this release writes.
 const FORMAT: u32 = 3;
+/// The same layout, but log segments may also be value files. Releases of format 3 would overwrite these.
+const FORMAT_LINKED: u32 = 4;
 /// The same layout, but with logs and state machines of releases that would treat those of this release as
 /// damaged.
 const FORMAT_BEFORE: u32 = 2;
@@ -259,7 +261,7 @@ impl DataDir {
         // A directory without an id has founded its cluster if it was ever used.
         let used = found.is_some() && path.join("core-0").join("wal").exists();
         identity.stage.get_or_insert(if used { Stage::Founding } else { Stage::New });
-        identity.format = FORMAT;
+        identity.format = identity.format.max(FORMAT);
         let is_known = found.as_ref() == Some(&identity);
         Ok((DataDir { path, store, identity: Mutex::new(identity), _lock: lock }, is_known))
     }
@@ -380,6 +382,13 @@ impl DataDir {
             return Ok(());
         }
         self.change(|identity| identity.logs.iter_mut().for_each(|logs| logs.extend([core])))
+    }
+
+    /// Records durably that log segments are about to become value files. From now on, earlier releases refuse the
+    /// directory. The saved map would not ensure that: it may be damaged, or behind the map that the first core uses.
+    pub fn note_links(&self) -> Result<(), DataDirError> {
+        let is_noted = self.identity().format == FORMAT_LINKED;
+        if is_noted { Ok(()) } else { self.change(|identity| identity.format = FORMAT_LINKED) }
     }
 
     /// True if ports without authentication need a permission in the configuration. A node that had such ports before
@@ -535,7 +544,7 @@ fn compare(dir: &Path, file: &Path, text: &str, wanted: &Identity) -> Result<Ide
         Err(DataDirError::Foreign { path: dir.to_owned(), key, found, wanted, remedy })
     };
     if found.format != FORMAT_UNNAMED {
-        if found.format != FORMAT_BEFORE {
+        if !matches!(found.format, FORMAT_BEFORE | FORMAT_LINKED) {
             let remedy = "a newer version of RingKV has written it; start that version";
             differs("format", found.format.to_string(), wanted.format.to_string(), remedy)?;
         }

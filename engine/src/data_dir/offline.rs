@@ -4,7 +4,9 @@
 //! No operation can make a replica forget a promise. A restored replica is complete, with its log and its
 //! vote. A lost replica is replaced by one with a new Raft id.
 
+use std::collections::HashSet;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
@@ -99,7 +101,7 @@ pub fn list(config: &Config) -> Result<Vec<Aside>, OfflineError> {
         let folder = config.node.data_dir.join(format!("core-{core}"));
         let asides = ReplicaDirs::new(folder.clone(), None).asides().map_err(io_error(&folder))?;
         for (name, (shard, _)) in asides {
-            match size(&folder.join(&name)) {
+            match size(&folder.join(&name), &mut HashSet::new()) {
                 // The running node has just deleted it.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 bytes => all.push(Aside { name, core, shard, bytes: bytes.map_err(io_error(&folder))? }),
@@ -214,15 +216,16 @@ fn wal_config(config: &Config, core: u32) -> WalConfig {
     WalConfig { recovery_mode: RecoveryMode::Quarantine, ..WalConfig::new(config.node.id, core) }
 }
 
-/// Returns the total size of the files in a directory.
-fn size(path: &Path) -> io::Result<u64> {
+/// Returns the total size of the files in a directory. A file with several names counts once: `seen` are the devices and
+/// inodes so far.
+fn size(path: &Path, seen: &mut HashSet<(u64, u64)>) -> io::Result<u64> {
     let about = std::fs::symlink_metadata(path)?;
     if !about.is_dir() {
-        return Ok(about.len());
+        return Ok(if seen.insert((about.dev(), about.ino())) { about.len() } else { 0 });
     }
     let mut bytes = 0;
     for entry in std::fs::read_dir(path)? {
-        match size(&entry?.path()) {
+        match size(&entry?.path(), seen) {
             Ok(more) => bytes += more,
             // The file is being removed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -237,6 +240,18 @@ mod tests {
     use std::os::unix::fs::chown;
 
     use super::*;
+
+    #[test]
+    fn a_file_with_two_names_counts_once() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = |name| dir.path().join(name);
+        std::fs::create_dir(path("snapshot")).expect("created");
+        std::fs::write(path("a"), [0; 100])
+            .and_then(|()| std::fs::write(path("b"), [0; 10]))
+            .expect("written");
+        std::fs::hard_link(path("a"), path("snapshot/a")).expect("linked");
+        assert_eq!(size(dir.path(), &mut HashSet::new()).expect("readable"), 110);
+    }
 
     #[test]
     fn the_data_of_another_user_is_not_changed() {

@@ -1,17 +1,18 @@
-//! State shared by all threads of a node: whether it is starting, serving or stopping, and its connection
-//! limits.
+//! State shared by all threads of a node: whether it is starting, serving or stopping, its connection
+//! limits, and its statistics.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use super::anonymous::Anonymous;
 use super::client_memory::ClientMemory;
 use super::load::Loads;
 use super::meter::{Meter, PerCore};
 use crate::host::descriptors::Share;
+use crate::store::{RocksShared, ValueFileStats};
 
 /// State shared by all threads of a node.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct NodeState {
     is_serving: AtomicBool,
     is_stopping: AtomicBool,
@@ -27,6 +28,8 @@ pub struct NodeState {
     pub(crate) meters: PerCore<Meter>,
     /// The load of the shards, and the busiest keys.
     pub(crate) loads: Loads,
+    /// Unset with an engine other than RocksDB.
+    stores: OnceLock<RocksShared>,
 }
 
 impl NodeState {
@@ -70,6 +73,16 @@ impl NodeState {
     pub fn afford(&self, share: &Share) {
         self.connections_affordable.store(share.connections_affordable, Ordering::Relaxed);
         self.refused_max.store(share.refused, Ordering::Relaxed);
+    }
+
+    /// Sets the source of [`Self::value_stats`], once.
+    pub fn set_stores(&self, shared: RocksShared) {
+        assert!(self.stores.set(shared).is_ok(), "a node opens its storage engine once");
+    }
+
+    /// Returns the statistics of the node's value files.
+    pub fn value_stats(&self) -> ValueFileStats {
+        self.stores.get().map(RocksShared::value_stats).unwrap_or_default()
     }
 }
 

@@ -12,12 +12,19 @@ use crate::width::{u64_of, usize_of};
 const PROCESS: u64 = 64;
 /// Rings, event descriptors and directories of an executor and its threads.
 const PER_CORE: u64 = 24;
+/// For a core's reads of value files: the executor's ring and event descriptor, a ring for each of four storage threads,
+/// and files that the cache has evicted during a read. Each reader thread has one more ring.
+const VALUE_READS_PER_CORE: u64 = 6 + 16;
+/// The rings of the collector and of the flushes.
+const VALUE_READS_PER_NODE: u64 = 2;
 /// Between two nodes: one connection for each pair of cores, a second one while it reconnects, and the
 /// connections for forwarded requests.
 const PER_PAIR_OF_CORES: u64 = 3;
 /// A snapshot transfer: socket, manifest, directory and data file, and the same again while the next one is
 /// prepared.
 const PER_SNAPSHOT: u64 = 8;
+/// The value files and the ring of a snapshot that is being sent.
+const VALUE_READS_PER_SNAPSHOT: u64 = 33;
 /// Files that a database has open besides its tables.
 const PER_DATABASE: u64 = 10;
 /// Files that one compaction reads and writes.
@@ -29,6 +36,13 @@ const TABLES_ENOUGH: u64 = 2048;
 /// With this many open tables, a database of any size works well: the tables that are read often stay open, and
 /// opening another one takes much less than a millisecond.
 const TABLES_GOOD: u64 = 256;
+/// Value files that a node keeps open: at least, if clients compete for them, and at most. Each has the size of a
+/// segment, so these are 1 GiB, 32 GiB and 4 TiB by default. A read of another one needs a reader thread.
+const VALUE_FILES_MIN: u64 = 16;
+const VALUE_FILES_GOOD: u64 = 512;
+const VALUE_FILES_ENOUGH: u64 = 65_536;
+/// Value files get this part of the descriptors before tables and clients get theirs.
+const VALUE_FILES_PART: u64 = 8;
 /// Minimum number of client connections for a useful node.
 const CONNECTIONS_MIN: u64 = 16;
 /// Connections above the limit that may be open while they are rejected.
@@ -52,6 +66,8 @@ pub struct Share {
     pub refused: usize,
     /// Limit on the open tables of each database; `None` for no limit.
     pub tables: Option<u32>,
+    /// Limit on the open value files of the node; 0 for an engine that has none.
+    pub value_files: usize,
     /// True if the limit is too low even for the minimum.
     pub is_short: bool,
 }
@@ -69,21 +85,26 @@ impl Share {
             + cores * (PER_CORE + segments)
             + cores * cores * nodes.saturating_sub(1) * PER_PAIR_OF_CORES
             + u64::from(config.snapshot.concurrent_max) * 2 * PER_SNAPSHOT;
-        let (databases, tables_min, tables_enough) = match config.storage.engine {
-            EngineKind::Memory => (0, 0, 0),
-            EngineKind::Rocksdb => {
-                let jobs = u64::from(config.storage.background_threads) * PER_BACKGROUND_JOB;
-                (shards * PER_DATABASE + jobs, shards * TABLES_MIN, shards * (TABLES_ENOUGH - TABLES_MIN))
-            }
-        };
-        let left = limit.saturating_sub(fixed + databases + tables_min);
+        let of_rocksdb = |files: u64| if config.storage.engine == EngineKind::Rocksdb { files } else { 0 };
+        let threads = u64::from(config.storage.background_threads);
+        let reads = cores * (VALUE_READS_PER_CORE + u64::from(config.storage.reader_threads))
+            + u64::from(config.snapshot.concurrent_max) * VALUE_READS_PER_SNAPSHOT
+            + VALUE_READS_PER_NODE;
+        let databases = shards * (PER_DATABASE + TABLES_MIN) + threads * PER_BACKGROUND_JOB + reads;
+        let left = limit.saturating_sub(fixed + of_rocksdb(databases + VALUE_FILES_MIN));
         let wanted = u64_of(config.limits.connections_max);
-        // If there is not enough for both, each database gets TABLES_GOOD, but all together at most half. Extra
-        // tables get what the clients leave.
+        let spare = left.saturating_sub(wanted.saturating_add(REFUSED_MAX));
+        // If there is not enough for all, each database gets TABLES_GOOD, but all together at most half. Extra
+        // tables and value files get what the clients leave.
+        let values_enough = of_rocksdb(VALUE_FILES_ENOUGH - VALUE_FILES_MIN);
+        let values_good = (VALUE_FILES_GOOD - VALUE_FILES_MIN).min(left / VALUE_FILES_PART);
+        let values_first = values_good.max(spare / VALUE_FILES_PART).min(values_enough);
+        let tables_enough = of_rocksdb(shards * (TABLES_ENOUGH - TABLES_MIN));
         let tables_good = (shards * (TABLES_GOOD - TABLES_MIN)).min(left / 2);
-        let for_tables =
-            left.saturating_sub(wanted.saturating_add(REFUSED_MAX)).max(tables_good).min(tables_enough);
-        let for_clients = left - for_tables;
+        let for_tables = spare.saturating_sub(values_first).max(tables_good).min(tables_enough);
+        // Half of the rest stays free, for a configuration that asks for more connections later.
+        let for_values = (spare.saturating_sub(for_tables) / 2).max(values_first).min(values_enough);
+        let for_clients = left - for_tables - for_values;
         let refused = (for_clients / 5).min(REFUSED_MAX);
         let connections = (for_clients - refused).min(wanted);
         let tables = TABLES_MIN + for_tables / shards;
@@ -95,6 +116,7 @@ impl Share {
             connections_affordable: usize_of((for_clients - refused).max(CONNECTIONS_MIN)),
             refused: usize_of(refused),
             tables: (for_tables < tables_enough).then(|| u32::try_from(tables).expect("a few thousand")),
+            value_files: usize_of(of_rocksdb(VALUE_FILES_MIN) + for_values),
             is_short: connections < CONNECTIONS_MIN.min(wanted),
         }
     }
@@ -131,7 +153,11 @@ impl fmt::Display for Share {
             write!(f, " (limits.connections_max is {connections_wanted})")?;
         }
         if let Some(tables) = tables {
-            write!(f, "; each shard keeps at most {tables} tables open")?;
+            write!(
+                f,
+                "; each shard keeps at most {tables} tables open, and the node {} value files",
+                self.value_files
+            )?;
         }
         Ok(())
     }
@@ -161,7 +187,7 @@ mod tests {
     fn a_high_limit_limits_nothing() {
         let share = Share::of_config(&config(), 1 << 20);
         assert!(!share.is_limited() && !share.is_short, "{share:?}");
-        assert_eq!((share.connections, share.tables), (20_000, None));
+        assert_eq!((share.connections, share.tables, share.value_files), (20_000, None, 65_536));
         assert!(
             share.connections_affordable > 100_000,
             "the configuration may ask for more later: {share:?}"
@@ -180,7 +206,8 @@ mod tests {
                 let clients = u64_of(share.connections + share.refused);
                 assert!(share.engine + clients <= limit, "{share:?}");
                 let tables = share.tables.map_or(TABLES_ENOUGH, u64::from);
-                assert!(share.engine >= 18 * (tables + PER_DATABASE) + PROCESS, "{share:?}");
+                let stored = 18 * (tables + PER_DATABASE) + u64_of(share.value_files);
+                assert!(share.engine >= stored + PROCESS && share.value_files >= 16, "{share:?}");
             }
         }
         let small = Share::of_config(&config, 1024);
@@ -193,7 +220,13 @@ mod tests {
     fn where_files_are_scarce_tables_leave_most_of_them_to_clients() {
         let share = Share::of_config(&config(), 20_000);
         assert!(share.connections > 14_000, "{share:?}");
-        assert_eq!(share.tables, Some(256));
+        assert_eq!((share.tables, share.value_files), (Some(256), 512));
+    }
+
+    #[test]
+    fn a_usual_limit_keeps_thousands_of_value_files_open() {
+        let share = Share::of_config(&config(), 65_536);
+        assert!(!share.is_limited() && share.value_files > 4096, "{share:?}");
     }
 
     #[test]

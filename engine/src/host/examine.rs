@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use std::net::TcpListener;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use super::certificates::{Expiry, expiries};
@@ -19,7 +19,7 @@ use super::space::reserve_bytes;
 use super::{
     HostError, IO_MEMORY_BYTES, LOCKED_KIB_PER_CORE, check_io_uring, locked_limit_kib, may_lock_memory,
 };
-use crate::config::{Config, WalIo};
+use crate::config::{Config, EngineKind, WalIo};
 use crate::width::u64_of;
 
 mod kernel;
@@ -133,7 +133,8 @@ fn resources(config: &Config) -> [Finding; 3] {
 
 /// Logs a warning for each limit of the host that lets a node start, but slows it down or may end it later.
 pub(crate) fn warn_of_limits(config: &Config) {
-    for Finding { subject, found, remedy, .. } in resources(config).into_iter().chain(log_device(config)) {
+    let logs = log_device(config).into_iter().chain(log_place(config));
+    for Finding { subject, found, remedy, .. } in resources(config).into_iter().chain(logs) {
         if let Some(remedy) = remedy {
             tracing::warn!("{subject}: {found}; {remedy}");
         }
@@ -253,6 +254,7 @@ fn disk(config: &Config) -> Vec<Finding> {
     [file_system(&folder), free_space(&folder, config), direct]
         .into_iter()
         .chain(log_device(config))
+        .chain(log_place(config))
         .collect()
 }
 
@@ -267,6 +269,20 @@ fn log_device(config: &Config) -> Option<Finding> {
     let remedy = "this happens if that device is a partition; put node.data_dir on a device with another major number, \
                   such as an LVM volume, or set wal.io = \"buffered\"";
     Some(Finding::advice("log device", found, remedy))
+}
+
+/// Reports a log whose segments cannot become value files, because a hard link cannot leave its file system.
+fn log_place(config: &Config) -> Option<Finding> {
+    let device = |dir: &Path| dir.metadata().ok().map(|about| about.dev());
+    let is_apart = |core: &PathBuf| device(&core.join("wal")).is_some_and(|log| Some(log) != device(core));
+    let mut cores = (0..config.cores()).map(|core| config.node.data_dir.join(format!("core-{core}")));
+    let core = cores.find(is_apart).filter(|_| config.storage.engine == EngineKind::Rocksdb)?;
+    let found = format!(
+        "{} is on another file system than the data, so large values are written twice",
+        core.join("wal").display()
+    );
+    let remedy = "stop the node, and move the log to the file system of the data; see docs/operations.md";
+    Some(Finding::advice("log place", found, remedy))
 }
 
 /// Returns the directory, or its nearest existing parent: a node creates its own.

@@ -80,7 +80,7 @@ fn an_unreadable_identity_is_an_error() {
         let claimed = DataDir::claim(&config(dir.path()));
         assert!(matches!(claimed, Err(DataDirError::Damaged { .. })), "{damaged:?}: {claimed:?}");
     }
-    fs::write(&path, whole.replace("format = 3", "format = 4")).unwrap();
+    fs::write(&path, whole.replace("format = 3", "format = 5")).unwrap();
     assert!(matches!(DataDir::claim(&config(dir.path())), Err(DataDirError::Foreign { key: "format", .. })));
 }
 
@@ -93,6 +93,22 @@ fn a_directory_that_was_opened_is_none_for_earlier_releases() {
     fs::write(&path, whole.replace("format = 3", "format = 2")).unwrap();
     drop(DataDir::claim(&config(dir.path())).unwrap());
     assert_eq!(fs::read_to_string(&path).unwrap(), whole);
+}
+
+#[test]
+fn the_format_rises_with_the_first_link_and_stays() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path());
+    let format =
+        || fs::read_to_string(dir.path().join("IDENTITY")).unwrap().lines().next().unwrap().to_owned();
+    let first = DataDir::claim(&config).unwrap();
+    first.settle(Stage::Founding, &BTreeMap::new()).unwrap();
+    assert_eq!(format(), "format = 3", "the earlier release may still return");
+    first.note_links().unwrap();
+    assert_eq!(format(), "format = 4");
+    drop(first);
+    DataDir::claim(&config).unwrap().begun().unwrap();
+    assert_eq!(format(), "format = 4");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::requests::Requests;
 use crate::core::{CoreStatus, Durations, ShardLoad, ShardStatus, Stages};
 use crate::driver::meter::Totals;
-use crate::store::StoreStats;
+use crate::store::{StoreStats, ValueFileStats};
 use crate::width::u64_of;
 
 /// Content type of the document.
@@ -35,6 +35,8 @@ pub struct NodeFacts {
     /// Free bytes on the disk of the data directory, free bytes on the disk of the logs, and the number of
     /// bytes that must stay free.
     pub disk: (u64, u64, u64),
+    /// The value files, and the cache of their values.
+    pub values: ValueFileStats,
     /// Seconds since the process started.
     pub uptime_seconds: f64,
     /// Number of failed logins, and of requests without the necessary permission.
@@ -136,7 +138,11 @@ const STORE_GAUGES: &[Metric<StoreStats>] = &[
     }),
     ("store_immutable_memtables", "Full memtables waiting to be flushed.", |store| store.immutable_memtables),
     ("store_table_bytes", "Bytes of sorted tables on disk.", |store| store.table_bytes),
-    ("store_blob_bytes", "Bytes of blob files (large values) on disk.", |store| store.blob_bytes),
+    (
+        "store_blob_bytes",
+        "Bytes of large values on disk: blob files, and the live part of value files.",
+        |store| store.blob_bytes,
+    ),
     ("store_blob_garbage_bytes", "Bytes of blob files that no key refers to.", |store| {
         store.blob_garbage_bytes
     }),
@@ -155,6 +161,31 @@ const STORE_GAUGES: &[Metric<StoreStats>] = &[
     }),
 ];
 
+const VALUE_GAUGES: &[Metric<ValueFileStats>] = &[
+    ("value_files", "Value files of the node.", |values| values.files),
+    ("value_file_bytes", "Bytes of value files. A file that several replicas share counts once.", |values| {
+        values.file_bytes
+    }),
+    (
+        "value_live_bytes",
+        "Bytes of value files that keys refer to, as last counted, plus those stored since.",
+        |values| values.live_bytes,
+    ),
+    (
+        "value_held_bytes",
+        "Bytes of value files that cannot be freed, because the log, a snapshot or a damaged replica needs them.",
+        |values| values.held_bytes,
+    ),
+    ("value_cache_bytes", "Bytes of large values in the cache.", |values| values.cache_bytes),
+];
+
+const VALUE_COUNTERS: &[Metric<ValueFileStats>] = &[
+    ("value_moved_bytes_total", "Bytes that the collector has copied out of sparse value files.", |values| {
+        values.moved_bytes
+    }),
+    ("value_rounds_total", "Rounds of the collector.", |values| values.rounds),
+];
+
 const LOAD_GAUGES: &[Metric<ShardLoad>] = &[
     ("shard_keys", "Keys of this replica: counted in a small shard, otherwise estimated.", |load| load.keys),
     ("shard_bytes", "Approximate bytes of this replica in the storage engine.", |load| load.bytes),
@@ -170,6 +201,15 @@ fn render_access(text: &mut Text, facts: &NodeFacts) {
         text.family(name, "gauge", "Time at which a certificate expires, in seconds since 1970.");
         text.sample(name, "of=\"node\"", node_s);
         text.sample(name, "of=\"authority\"", authority_s);
+    }
+}
+
+fn render_values(text: &mut Text, values: &ValueFileStats) {
+    for (metrics, kind) in [(VALUE_GAUGES, "gauge"), (VALUE_COUNTERS, "counter")] {
+        for (name, help, value) in metrics {
+            text.family(name, kind, help);
+            text.sample(name, "", value(values));
+        }
     }
 }
 
@@ -210,6 +250,7 @@ pub fn render(
     text.family("uptime_seconds", "gauge", "Seconds since the process started.");
     text.sample("uptime_seconds", "", facts.uptime_seconds);
     render_access(&mut text, facts);
+    render_values(&mut text, &facts.values);
     for (metrics, kind) in [(CORE_COUNTERS, "counter"), (CORE_GAUGES, "gauge")] {
         for (name, help, value) in metrics {
             text.family(name, kind, help);

@@ -4,11 +4,13 @@ use std::fs;
 
 use super::{Finding, MIB};
 use crate::config::{Config, EngineKind};
-use crate::host::IO_MEMORY_BYTES;
+use crate::host::{IO_MEMORY_BYTES, ring};
 use crate::width::u64_of;
 
 /// Code, libraries, stacks, the queue of log lines, and the buffers of flushes and compactions.
 const PROCESS_BYTES: u64 = 96 * MIB;
+/// Buffers and pointers of the collector of value files.
+const COLLECTOR_BYTES: u64 = 32 * MIB;
 /// The allocator rounds sizes up, and keeps freed pages for some seconds: all other memory divided by this.
 const ALLOCATOR_PART: u64 = 8;
 
@@ -25,12 +27,14 @@ struct Needs {
 impl Needs {
     fn of(config: &Config) -> Needs {
         let (cores, storage, limits) = (u64::from(config.cores()), &config.storage, &config.limits);
-        let (stored, flushing) = match storage.engine {
-            // The cache includes indexes and filters. Writes wait only when the flushes of two databases are overdue,
-            // and a flush copies its values once more.
+        let (stored, working) = match storage.engine {
+            // The cache includes indexes and filters, and large values may use the free part of the write buffer. Writes
+            // wait only when the flushes of two databases are overdue, and a flush copies its values once more.
             EngineKind::Rocksdb => {
                 let buffer = storage.write_buffer_bytes;
-                (storage.cache_bytes.saturating_add(buffer), buffer.min((buffer / 8).max(64 * MIB)) * 3)
+                let flushing = buffer.min((buffer / 8).max(64 * MIB)) * 3;
+                let reading = cores * u64_of(ring::CORE_MEMORY_BYTES);
+                (storage.cache_bytes.saturating_add(buffer), flushing + reading + COLLECTOR_BYTES)
             }
             EngineKind::Memory => (0, 0),
         };
@@ -41,7 +45,7 @@ impl Needs {
         let of_a_core = peers.saturating_add(limits.inflight_bytes_max.saturating_mul(2));
         let queues =
             cores.saturating_mul(of_a_core).saturating_add(limits.client_memory_bytes(config.cores()));
-        let fixed = PROCESS_BYTES + cores * u64_of(IO_MEMORY_BYTES) + flushing;
+        let fixed = PROCESS_BYTES + cores * u64_of(IO_MEMORY_BYTES) + working;
         Needs {
             caches,
             queues,

@@ -61,6 +61,22 @@ fn missing_features_of_the_host_are_reported() {
 }
 
 #[test]
+fn a_log_on_another_file_system_is_reported() {
+    let folder = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a folder on a disk");
+    let other = tempfile::tempdir_in("/dev/shm").expect("a folder in memory");
+    let mut config = config(folder.path());
+    config.node.cores = 2;
+    assert_eq!(log_place(&config), None, "a new node");
+    fs::create_dir_all(config.node.data_dir.join("core-0/wal")).unwrap();
+    fs::create_dir_all(config.node.data_dir.join("core-1")).unwrap();
+    assert_eq!(log_place(&config), None);
+    std::os::unix::fs::symlink(other.path(), config.node.data_dir.join("core-1/wal")).unwrap();
+    assert!(log_place(&config).is_some_and(|finding| finding.found.contains("core-1/wal")));
+    config.storage.engine = EngineKind::Memory;
+    assert_eq!(log_place(&config), None, "it has no value files");
+}
+
+#[test]
 fn a_build_without_the_shipped_settings_is_reported() {
     assert_eq!(judge_build(true, true).verdict, Verdict::Good);
     assert!(judge_build(false, true).found.contains("pclmulqdq"));

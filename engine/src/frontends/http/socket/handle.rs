@@ -119,6 +119,7 @@ fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
         log_lines_dropped: crate::host::logging::dropped_lines(),
         resident_bytes: host::resident_bytes(),
         disk: gateway.disk_bytes(),
+        values: gateway.node_state().value_stats(),
         uptime_seconds: gateway.uptime().as_secs_f64(),
         refusals: gateway.guard().audit.totals(),
         expiry_s: tls.and_then(|tls| Some((tls.chain_validity_s()?.end, tls.authority_not_after_s()))),
