@@ -1,12 +1,13 @@
 //! Measures the cost of a snapshot of a replica of [`BYTES`], in wall-clock time: taking the first one (a
-//! checkpoint with hard links, and every file is read once for its checksum), taking the next one (only new
-//! files are read), receiving, and installing.
+//! checkpoint with hard links; every value is verified and gets a new pointer), taking the next one (which knows the
+//! checksums of old tables), sending and receiving, and installing.
 //!
 //! `cargo bench -p ringkv-engine --bench snapshot`. Files are read from the disk unless they are in the page
 //! cache: flushes bypass the cache, and computing checksums removes what it has read.
 
 #![allow(missing_docs, reason = "criterion's macros write functions without any")]
 
+use std::io::Read;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -43,9 +44,8 @@ impl Replica {
         for index in first..first + count {
             let key = [&[1], &index.wrapping_mul(0x9E37_79B9_7F4A_7C15).to_be_bytes()[..]].concat();
             let writes = [Write::Put { key: &key, value: &self.value }];
-            self.engine
-                .apply(&WriteSet { shared: &[], applied: Applied { index, term: 1 }, writes: &writes })
-                .expect("apply");
+            let writes = WriteSet { shared: &[], applied: Applied { index, term: 1 }, writes: &writes };
+            self.engine.apply_logged(&writes, &[]).expect("apply");
         }
     }
 
@@ -60,7 +60,8 @@ impl Replica {
 fn receive(snapshot: &PinnedSnapshot, snapshot_store: &SnapshotStore) -> std::path::PathBuf {
     let mut incoming = snapshot_store.receive(snapshot.manifest().clone(), 0).expect("receive");
     for file in 0..snapshot.manifest().files.len() {
-        let bytes = std::fs::read(snapshot.path(file)).expect("a file");
+        let mut bytes = Vec::new();
+        snapshot.read(file, 0).and_then(|mut reader| reader.read_to_end(&mut bytes)).expect("a file");
         for (piece, offset) in bytes.chunks(256 << 10).zip((0..).step_by(256 << 10)) {
             incoming.write(file, offset, piece).expect("a piece");
         }

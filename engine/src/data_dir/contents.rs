@@ -151,6 +151,12 @@ pub fn remove(dir: &Path, set: &str) -> io::Result<()> {
     files::remove(&dir.join(DRAFT))
 }
 
+/// Deletes the files that the logs keep for new segments. They contain no data, and would only take space in a set.
+pub fn remove_spares(dir: &Path) -> io::Result<()> {
+    let mut logs = places(dir)?.into_iter().filter(|place| !place.is_root && place.dir.ends_with(WAL));
+    logs.try_for_each(|log| wal::disk::spares::clear(&log.dir))
+}
+
 fn write_journal(dir: &Path, journal: &Journal) -> io::Result<()> {
     files::replace(&dir.join(JOURNAL), toml::to_string(journal).map_err(io::Error::other)?.as_bytes())
 }
@@ -278,6 +284,15 @@ mod tests {
                 break;
             }
         }
+    }
+
+    #[test]
+    fn only_the_spares_of_a_log_are_removed() {
+        let dir = filled();
+        let old = files_of(dir.path(), "");
+        fs::write(dir.path().join("core-0/wal/0000000000000007.free"), "spare").expect("written");
+        remove_spares(dir.path()).expect("removed");
+        assert_eq!(files_of(dir.path(), ""), old);
     }
 
     #[test]

@@ -5,11 +5,13 @@
 //! <replica>/snapshots/<index>-<term>/             a snapshot: complete, verified, never changed
 //!                       MANIFEST                  metadata, and the length and checksum of each file
 //!                       data/                     a checkpoint of the engine
+//!                       parts/                    what is needed to read the checkpoint's value files, which are
+//!                                                 gathered while they are sent: see `store::parts`
 //!                       TO-SEND                   exists if the snapshot was taken only to be sent; it is
 //!                                                 removed when no replica needs it
 //! <replica>/snapshots/draft                       a snapshot being taken       removed at the next open
-//! <replica>/incoming/<index>-<term>-<checksum>/   a snapshot being received, in the same format; the checksum
-//!                                                 of the manifest keeps files of different snapshots apart
+//! <replica>/incoming/<index>-<term>-<checksum>/   a snapshot being received, with all files in data/; the
+//!                                                 checksum of the manifest keeps different snapshots apart
 //!                       VERIFIED                  the files that are verified and durable
 //! ```
 //!
@@ -26,6 +28,7 @@
 
 mod incoming;
 mod manifest;
+mod reader;
 mod store;
 
 use std::io;
@@ -37,10 +40,13 @@ use crate::store::{OpenError, StoreError};
 
 pub use incoming::{Incoming, ReceiveError};
 pub use manifest::{Manifest, ManifestError, SnapshotFile};
+pub use reader::FileReader;
 pub use store::{PinnedSnapshot, SnapshotStore, TakenTo};
 
 /// Subdirectory of the checkpoint.
 const DATA: &str = "data";
+/// Subdirectory of the parts of the checkpoint's value files.
+const PARTS: &str = "parts";
 /// File with the manifest.
 const MANIFEST: &str = "MANIFEST";
 

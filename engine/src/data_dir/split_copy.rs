@@ -15,6 +15,7 @@ use std::sync::Arc;
 use thiserror::Error;
 
 use crate::host::files;
+use crate::store::values::FileId;
 use crate::store::{OpenError, RocksEngine, StorageEngine, StoreError};
 
 const DRAFT: &str = "draft-";
@@ -65,7 +66,8 @@ pub fn make(
     let engine = open(&store)?;
     found(engine.as_ref())?;
     drop(engine);
-    files::sync_all(&draft).map_err(failed)?;
+    // The copy has a link to nearly every value file of the core, and each sync would wait for the disk.
+    files::sync_all_but(&draft, |name| FileId::of_name(name).is_some()).map_err(failed)?;
     files::rename(&draft, &core.join(name)).and_then(|()| files::sync(core)).map_err(failed)
 }
 
@@ -94,11 +96,14 @@ mod tests {
     }
 
     fn put(engine: &dyn StorageEngine, index: u64, key: &[u8]) -> Result<(), StoreError> {
-        engine.apply(&WriteSet {
-            shared: &[],
-            applied: at(index),
-            writes: &[Write::Put { key, value: &[7; 3000] }],
-        })
+        let writes =
+            WriteSet { shared: &[], applied: at(index), writes: &[Write::Put { key, value: &[7; 3000] }] };
+        // Some values are in blob files, the later ones in value files.
+        match index {
+            ..10 => engine.apply(&writes),
+            10 => engine.apply(&writes).and_then(|()| engine.flush()),
+            _ => engine.apply_logged(&writes, &[]),
+        }
     }
 
     /// After a crash at any point, the child's directory is missing or complete, the next attempt succeeds,

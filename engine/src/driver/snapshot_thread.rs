@@ -17,10 +17,13 @@ use crate::host::background;
 use crate::store::StorageEngine;
 
 /// Time between two searches for unneeded snapshots.
-const SWEEP_PAUSE: Duration = Duration::from_secs(60);
+const SWEEP_PAUSE: Duration = Duration::from_secs(5);
 /// Time for which a snapshot that was taken to be sent is kept after its last use: a follower that needs one
 /// asks again every minute.
 const SENT_STAYS: Duration = Duration::from_secs(600);
+/// The same, once all followers that asked for it have received it. Another one that waits for its turn, or a follower
+/// that restarts before it has installed the snapshot, can still use it.
+const DELIVERED_STAYS: Duration = Duration::from_secs(10);
 /// Time for which a partly received snapshot is kept after its last chunk.
 const PART_STAYS: Duration = Duration::from_secs(1800);
 
@@ -140,7 +143,8 @@ impl SnapshotThread {
 }
 
 fn tidy(snapshot_store: &SnapshotStore, sent_stays: Duration, part_stays: Duration) {
-    if let Err(error) = snapshot_store.drop_unused(sent_stays, part_stays) {
+    let dropped = snapshot_store.drop_unused(sent_stays, part_stays);
+    if let Err(error) = dropped.and_then(|()| snapshot_store.drop_delivered(DELIVERED_STAYS)) {
         tracing::warn!(%error, "cannot delete an unused snapshot");
     }
 }

@@ -12,9 +12,7 @@
 //! received data stay on disk, and the next transfer continues from there. Only the snapshot store knows of a
 //! snapshot that is not complete and verified.
 
-use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -34,7 +32,6 @@ use crate::convert;
 use crate::core::{Engine, Event, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer};
 use crate::data_dir::snapshot::{Manifest, PinnedSnapshot, SnapshotStore, TakenTo};
 use crate::host::background;
-use crate::host::files::forget_pages;
 use crate::width::{u64_of, usize_of};
 
 /// Size of a chunk: large enough for a low cost, small enough not to delay others.
@@ -57,6 +54,13 @@ struct Piece {
     file: u32,
     offset: u64,
     data: Vec<u8>,
+}
+
+/// The end of a transfer, for the thread that has read the files. It gets none if the connection broke.
+enum Verdict {
+    Delivered,
+    /// The receiver has rejected the data, or they could not be read.
+    MayBeDamaged,
 }
 
 /// Statistics of a transfer, for the log.
@@ -124,7 +128,7 @@ impl Driver {
         let (manifests, manifest) = flume::bounded(1);
         let (have, haves) = flume::bounded::<Vec<u64>>(1);
         let (pieces, chunks) = flume::bounded(CHUNKS_QUEUED_MAX);
-        let (doubt, doubts) = flume::bounded::<()>(1);
+        let (verdict, verdicts) = flume::bounded(1);
         let keep = usize_of(self.config.snapshot.keep);
         let transfers = self.transfers.clone();
         spawn(format!("send-{}", offer.shard), move || {
@@ -133,12 +137,18 @@ impl Driver {
             drop(engine);
             match result {
                 Ok(snapshot) => {
+                    snapshot.note_offered(offer.to);
                     if manifests.send(Ok(snapshot.manifest().clone())).is_ok()
                         && let Ok(held) = haves.recv()
                     {
-                        read_files(&snapshot, &held, pieces);
-                        if doubts.recv().is_ok() {
-                            discard_if_damaged(&snapshot_store, &snapshot);
+                        if let Err(error) = read_files(&snapshot, &held, &pieces) {
+                            drop(pieces.send(Err(error)));
+                        }
+                        drop(pieces);
+                        match verdicts.recv() {
+                            Ok(Verdict::Delivered) => snapshot.note_delivered(offer.to),
+                            Ok(Verdict::MayBeDamaged) => discard_if_damaged(&snapshot_store, &snapshot),
+                            Err(_) => {}
                         }
                     }
                 }
@@ -157,15 +167,19 @@ impl Driver {
         let held = propose(&manifest, offer, &mut reader, &sender).await?;
         let resumed_bytes = held.iter().sum();
         let _ = have.send(held);
-        let streamed = self.stream(&chunks, &sender).await;
+        let streamed = self.stream(&chunks, &sender).await.map_err(|error| {
+            let _ = verdict.send(Verdict::MayBeDamaged);
+            format!("cannot read the snapshot: {error}")
+        })?;
         // A receiver that gives up sends the reason before it closes.
         let end = read(&mut reader, if streamed.is_ok() { VERIFY_MAX } else { STALL_MAX }).await;
         match end.and_then(|frame| decode_snapshot_end(&frame).map_err(|error| error.to_string())) {
             Ok(SnapshotEnd { result: Ok(()) }) => {
+                let _ = verdict.send(Verdict::Delivered);
                 Ok(Transferred { index: manifest.meta.index.0, bytes: manifest.bytes(), resumed_bytes })
             }
             Ok(SnapshotEnd { result: Err(why) }) => {
-                let _ = doubt.send(());
+                let _ = verdict.send(Verdict::MayBeDamaged);
                 Err(format!("the receiving node: {why}").into())
             }
             Err(why) => Err(NotSent { why: streamed.err().unwrap_or(why), outcome: Transfer::Broken }),
@@ -176,28 +190,40 @@ impl Driver {
         ConnectionConfig { write_queue_bytes_max: SEND_QUEUE_BYTES_MAX, ..self.peers.connection }
     }
 
-    /// Sends the chunks from the thread, as fast as the node's limit and the receiver allow.
+    /// Sends the chunks from the thread, as fast as the node's limit and the receiver allow. The outer error is one of
+    /// reading, the inner one of sending.
     async fn stream(
         &self,
         chunks: &flume::Receiver<io::Result<Piece>>,
         sender: &FrameSender,
-    ) -> Result<(), String> {
+    ) -> io::Result<Result<(), String>> {
         let mut encoder = PeerEncoder::new(0, FRAME_BYTES_MAX);
         while let Ok(piece) = chunks.recv_async().await {
-            let Piece { file, offset, data } = piece.map_err(|error| error.to_string())?;
-            let pause = self.transfers.pause_sending(data.len());
-            if !pause.is_zero() {
-                glommio::timer::sleep(pause).await;
+            if let Err(why) = self.send_piece(piece?, &mut encoder, sender).await {
+                return Ok(Err(why));
             }
-            within(STALL_MAX, sender.room()).await?.map_err(|error| error.to_string())?;
-            sender
-                .append(|buffer| encoder.snapshot_chunk(file, offset, &data, buffer))
-                .map_err(|error| error.to_string())?
-                .map_err(|error| error.to_string())?;
             // Chunks may arrive without a pause, so let requests run in between.
             glommio::yield_if_needed().await;
         }
-        Ok(())
+        Ok(Ok(()))
+    }
+
+    async fn send_piece(
+        &self,
+        piece: Piece,
+        encoder: &mut PeerEncoder,
+        sender: &FrameSender,
+    ) -> Result<(), String> {
+        let Piece { file, offset, data } = piece;
+        let pause = self.transfers.pause_sending(data.len());
+        if !pause.is_zero() {
+            glommio::timer::sleep(pause).await;
+        }
+        within(STALL_MAX, sender.room()).await?.map_err(|error| error.to_string())?;
+        sender
+            .append(|buffer| encoder.snapshot_chunk(file, offset, &data, buffer))
+            .map_err(|error| error.to_string())?
+            .map_err(|error| error.to_string())
     }
 }
 
@@ -225,56 +251,39 @@ fn pick(
 
 /// Reads the data that the receiver lacks, in the order of the files, until it is done or the transfer has
 /// ended. Blocks.
-fn read_files(snapshot: &PinnedSnapshot, held: &[u64], pieces: flume::Sender<io::Result<Piece>>) {
+fn read_files(
+    snapshot: &PinnedSnapshot,
+    held: &[u64],
+    pieces: &flume::Sender<io::Result<Piece>>,
+) -> io::Result<()> {
     for (number, file) in snapshot.manifest().files.iter().enumerate() {
         let mut offset = held.get(number).copied().unwrap_or(0);
         if offset >= file.bytes {
             continue;
         }
-        let open = match File::open(snapshot.path(number)) {
-            Ok(open) => open,
-            Err(error) => return drop(pieces.send(Err(error))),
-        };
+        let mut reader = snapshot.read(number, offset)?;
         while offset < file.bytes {
             let left = usize_of(file.bytes - offset);
             let mut data = vec![0; left.min(CHUNK_BYTES)];
-            if let Err(error) = open.read_exact_at(&mut data, offset) {
-                return drop(pieces.send(Err(error)));
-            }
+            reader.read_exact(&mut data)?;
             let length = u64_of(data.len());
-            forget_pages(&open, offset, length);
             let piece = Piece { file: u32::try_from(number).expect("few files"), offset, data };
             if pieces.send(Ok(piece)).is_err() {
-                return;
+                return Ok(());
             }
             offset += length;
         }
     }
+    Ok(())
 }
 
-/// Checks a snapshot that the receiver rejected. If this disk has damaged it, it is deleted, so that no other
-/// follower gets it. Blocks.
+/// Checks a snapshot that the receiver rejected, or that could not be read. If this disk has damaged it, it is deleted,
+/// so that no other follower gets it. Blocks.
 fn discard_if_damaged(snapshot_store: &SnapshotStore, snapshot: &PinnedSnapshot) {
-    let sum = |number: usize| -> io::Result<u32> {
-        let (mut open, mut sum) = (File::open(snapshot.path(number))?, 0);
-        let mut buffer = vec![0; CHUNK_BYTES];
-        loop {
-            match open.read(&mut buffer)? {
-                0 => return Ok(sum),
-                length => sum = crc32c::crc32c_append(sum, &buffer[..length]),
-            }
-        }
-    };
-    let files = snapshot.manifest().files.iter().enumerate();
-    for (number, file) in files {
-        if sum(number).is_ok_and(|sum| sum == file.crc32c) {
-            continue;
-        }
-        tracing::error!(path = %snapshot.path(number).display(), "deleting a damaged snapshot; check the disk");
-        if let Err(error) = snapshot_store.discard(snapshot) {
-            tracing::warn!(%error, "cannot delete a damaged snapshot");
-        }
-        return;
+    let Some(why) = snapshot.find_damage() else { return };
+    tracing::error!(why, "deleting a damaged snapshot; check the disk");
+    if let Err(error) = snapshot_store.discard(snapshot) {
+        tracing::warn!(%error, "cannot delete a damaged snapshot");
     }
 }
 

@@ -93,11 +93,16 @@ pub(crate) fn sync(path: &Path) -> io::Result<()> {
 
 /// Makes everything in a directory durable.
 pub(crate) fn sync_all(folder: &Path) -> io::Result<()> {
+    sync_all_but(folder, |_| false)
+}
+
+/// Like [`sync_all`], but skips the contents of the files that are durable already.
+pub(crate) fn sync_all_but(folder: &Path, is_durable: fn(&str) -> bool) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            sync_all(&entry.path())?;
-        } else {
+            sync_all_but(&entry.path(), is_durable)?;
+        } else if !entry.file_name().to_str().is_some_and(is_durable) {
             sync(&entry.path())?;
         }
     }

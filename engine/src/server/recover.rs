@@ -12,7 +12,8 @@
 //!
 //! Each recovered shard starts from the state machine of one replica, with its whole log applied. The new contents
 //! are made next to the old ones, mostly of hard links, and then replace them ([`crate::data_dir::contents`]). The old
-//! contents stay until an operator deletes them, and can be put back.
+//! contents stay until an operator deletes them, and can be put back. They keep their names of the value files, so the
+//! recovered node overwrites none of these.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -220,6 +221,7 @@ pub fn undo(config: &Config) -> Result<(), RecoverError> {
         return Err(RecoverError::NothingKept(dir.clone()));
     }
     let timeline = data.dir_status().timeline;
+    contents::remove_spares(dir).map_err(io_error(dir))?;
     space::wait_for_room("undoing the recovery", || undone::add(dir, timeline)).map_err(io_error(dir))?;
     let undone = contents::free_name(dir, &format!("{timeline}-undone"));
     contents::replace(dir, &former, &undone).map_err(io_error(dir))
@@ -375,7 +377,7 @@ impl Recovery {
     /// Makes the new contents of the data directory, durably.
     fn make(&self, plan: &Plan) -> Result<(), RecoverError> {
         let dir = &self.config.node.data_dir;
-        contents::remove(dir, DRAFT).map_err(io_error(dir))?;
+        contents::remove(dir, DRAFT).and_then(|()| contents::remove_spares(dir)).map_err(io_error(dir))?;
         for shard in plan.shards.iter().filter(|shard| shard.node == self.report.node) {
             space::wait_for_room("recovering a shard", || self.make_shard(plan, shard))
                 .map_err(|why| RecoverError::Shard { shard: shard.shard, why })?;

@@ -103,6 +103,17 @@ impl ReplicaDirs {
         self.open_at(&self.core.join(name(shard, generation)), founders)
     }
 
+    /// Opens the state machine of a replica that does not serve, such as a copy for a recovery. It has no log, and its
+    /// value files are not collected.
+    pub fn open_without_log(
+        &self,
+        shard: u32,
+        generation: u64,
+        founders: raft::ConfState,
+    ) -> Result<Machine, ReplicaDirError> {
+        self.open_at(&self.replica(shard, generation), founders)
+    }
+
     /// True if the directory of a sealed replica is empty.
     pub fn is_bare(&self, shard: u32, generation: u64) -> bool {
         files::names(&self.core.join(name(shard, generation))).is_ok_and(|names| names.is_empty())
@@ -117,7 +128,7 @@ impl ReplicaDirs {
 
     /// True if a replica never applied anything: it was not started yet, or its removal was interrupted.
     pub fn is_vacant(&self, shard: u32, generation: u64) -> bool {
-        let machine = self.open(shard, generation, raft::ConfState::default());
+        let machine = self.open_without_log(shard, generation, raft::ConfState::default());
         machine.is_ok_and(|machine| machine.applied().index == 0)
     }
 

@@ -1,6 +1,7 @@
 //! The snapshot store of one replica: takes, keeps, pins and removes snapshots.
 
 use std::collections::{BTreeMap, HashMap};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -8,10 +9,11 @@ use std::time::{Duration, Instant};
 use raft::{ConfState, Index, SnapshotMeta, Term};
 
 use super::incoming::Receiving;
-use super::{DATA, MANIFEST, Manifest, SnapshotFile, TakeError, take_io};
+use super::{DATA, FileReader, MANIFEST, Manifest, PARTS, SnapshotFile, TakeError, take_io};
 use crate::host::files::{self, FileId};
 use crate::machine::membership;
 use crate::store::StorageEngine;
+use crate::store::parts::{self, PackedFile};
 
 const SNAPSHOTS: &str = "snapshots";
 const INCOMING: &str = "incoming";
@@ -24,9 +26,12 @@ const GONE: &str = "gone-";
 /// The snapshot store of one replica; a handle that is cheap to clone. The module's documentation describes
 /// the layout.
 ///
-/// Call order for a sender: [`SnapshotStore::pin`], or [`SnapshotStore::take`] if that returns `None`; read the files;
-/// drop the pin; then [`SnapshotStore::prune`], which skips pinned snapshots. Call [`SnapshotStore::drop_unused`]
-/// regularly. Call order for a receiver: [`SnapshotStore::receive`], [`Incoming::write`](super::Incoming::write)
+/// Call order for a sender: [`SnapshotStore::pin`], or [`SnapshotStore::take`] if that returns `None`;
+/// [`PinnedSnapshot::note_offered`]; [`PinnedSnapshot::read`] for each file; [`PinnedSnapshot::note_delivered`]; drop the
+/// pin; then [`SnapshotStore::prune`], which skips pinned snapshots. Call [`SnapshotStore::drop_delivered`] and
+/// [`SnapshotStore::drop_unused`] regularly.
+///
+/// Call order for a receiver: [`SnapshotStore::receive`], [`Incoming::write`](super::Incoming::write)
 /// and [`Incoming::finish`](super::Incoming::finish), then exactly one of [`SnapshotStore::install`] and
 /// [`SnapshotStore::drop_received`].
 #[derive(Clone)]
@@ -58,6 +63,25 @@ struct Snapshot {
     purpose: TakenTo,
     /// Time of the last pin or unpin, or of opening the snapshot store.
     used: Instant,
+    /// The replicas to which it was offered, by Raft id; true for those that have received all of it.
+    receivers: BTreeMap<u64, bool>,
+}
+
+impl Snapshot {
+    fn new(manifest: Manifest, folder: PathBuf, purpose: TakenTo) -> Snapshot {
+        let (manifest, receivers) = (Arc::new(manifest), BTreeMap::new());
+        Snapshot { manifest, folder, pins: 0, purpose, used: Instant::now(), receivers }
+    }
+
+    /// True if it was taken only to be sent, and was not used for this time.
+    fn is_unused(&self, time: Duration) -> bool {
+        self.purpose == TakenTo::Send && self.pins == 0 && self.used.elapsed() >= time
+    }
+
+    /// True if it was sent, and no transfer of it is left to resume.
+    fn is_delivered(&self) -> bool {
+        !self.receivers.is_empty() && self.receivers.values().all(|has_all| *has_all)
+    }
 }
 
 /// Purpose of a snapshot.
@@ -80,10 +104,8 @@ impl SnapshotStore {
             let path = folder.join(&name);
             match validate(&path, &name, shard) {
                 Ok(manifest) => {
-                    let (at, manifest) = (position(&manifest.meta), Arc::new(manifest));
                     let purpose = if path.join(TO_SEND).exists() { TakenTo::Send } else { TakenTo::Keep };
-                    let used = Instant::now();
-                    kept.insert(at, Snapshot { manifest, folder: path, pins: 0, purpose, used });
+                    kept.insert(position(&manifest.meta), Snapshot::new(manifest, path, purpose));
                 }
                 Err(reason) => {
                     if name != DRAFT && !name.starts_with(GONE) {
@@ -141,9 +163,7 @@ impl SnapshotStore {
         files::rename(&draft, &folder).map_err(take_io(&folder))?;
         files::sync(&self.inner.folder).map_err(take_io(&folder))?;
         let at = position(&manifest.meta);
-        let used = Instant::now();
-        let snapshot = Snapshot { manifest: Arc::new(manifest), folder, pins: 0, purpose, used };
-        self.inner.kept().insert(at, snapshot);
+        self.inner.kept().insert(at, Snapshot::new(manifest, folder, purpose));
         Ok(self.lend(at).expect("it was just put there, and only `taking` puts or prunes it"))
     }
 
@@ -164,7 +184,10 @@ impl SnapshotStore {
         engine.verify_checkpoint(&data, pace)?;
         let conf_state = stored?.unwrap_or_else(|| founders.clone());
         let meta = SnapshotMeta { index: Index(applied.index), term: Term(applied.term), conf_state };
-        let files = self.sum_files(&data, pace).map_err(take_io(&data))?;
+        let packed = engine.pack_checkpoint(&data, &draft.join(PARTS), pace)?;
+        let mut files = self.sum_files(&data, pace).map_err(take_io(&data))?;
+        let listed = |PackedFile { name, bytes, crc32c }| SnapshotFile { name, bytes, crc32c };
+        files.extend(packed.into_iter().map(listed));
         let manifest = Manifest { shard: self.inner.shard, meta, files };
         let path = draft.join(MANIFEST);
         files::write(&path, &manifest.encode()).map_err(take_io(&path))?;
@@ -179,7 +202,7 @@ impl SnapshotStore {
     /// Computes the checksums of a checkpoint's files. Files that an older snapshot shares are not read
     /// again: checkpoints consist of hard links to files that never change, and an inode is not reused while
     /// a name refers to it.
-    fn sum_files(&self, data: &Path, pace: &dyn Fn(usize)) -> std::io::Result<Vec<SnapshotFile>> {
+    fn sum_files(&self, data: &Path, pace: &dyn Fn(usize)) -> io::Result<Vec<SnapshotFile>> {
         let known = self.known_sums();
         let mut listed = Vec::new();
         for name in files::names(data)? {
@@ -256,24 +279,34 @@ impl SnapshotStore {
     /// that got no data for `part_stays`.
     pub fn drop_unused(&self, sent_stays: Duration, part_stays: Duration) -> Result<(), TakeError> {
         self.drop_stale_part(part_stays);
+        self.drop_if(|snapshot| snapshot.is_unused(sent_stays))
+    }
+
+    /// Removes snapshots taken to be sent that were not used for `stays`, if all replicas to which they were offered have
+    /// received them. A snapshot keeps the value files of all shards of its core from being freed.
+    pub fn drop_delivered(&self, stays: Duration) -> Result<(), TakeError> {
+        self.drop_if(|snapshot| snapshot.is_unused(stays) && snapshot.is_delivered())
+    }
+
+    fn drop_if(&self, is_needless: impl Fn(&Snapshot) -> bool) -> Result<(), TakeError> {
+        let next = || self.inner.kept().iter().find(|(_, snapshot)| is_needless(snapshot)).map(|(at, _)| *at);
+        // Taking a snapshot may hold the lock for minutes.
+        if next().is_none() {
+            return Ok(());
+        }
         let _turn = self.inner.taking.lock().unwrap_or_else(PoisonError::into_inner);
-        let unused: Vec<_> = {
-            let kept = self.inner.kept();
-            let unused = kept.iter().filter(|(_, snapshot)| {
-                snapshot.purpose == TakenTo::Send
-                    && snapshot.pins == 0
-                    && snapshot.used.elapsed() >= sent_stays
-            });
-            unused.map(|(at, _)| *at).collect()
-        };
-        unused.into_iter().try_for_each(|at| self.inner.remove(at))
+        std::iter::from_fn(next).try_for_each(|at| self.inner.remove(at))
     }
 
     /// Removes a snapshot whose files do not match its manifest, because the disk has corrupted them. Other
     /// transfers of this snapshot will fail.
     pub fn discard(&self, snapshot: &PinnedSnapshot) -> Result<(), TakeError> {
         let _turn = self.inner.taking.lock().unwrap_or_else(PoisonError::into_inner);
-        self.inner.remove(position(&snapshot.manifest.meta))
+        // Another transfer may have discarded it, and taken an intact one at the same position.
+        match snapshot.change(|_| ()) {
+            Some(()) => self.inner.remove(position(&snapshot.manifest.meta)),
+            None => Ok(()),
+        }
     }
 }
 
@@ -321,23 +354,54 @@ impl PinnedSnapshot {
         &self.manifest
     }
 
-    /// Returns the path of a file of the manifest.
+    /// Returns the path of a file of the manifest. A value file has none that exists: use [`Self::read`].
     ///
     /// # Panics
     /// If the manifest has no such file.
     pub fn path(&self, file: usize) -> PathBuf {
         self.folder.join(DATA).join(&self.manifest.files[file].name)
     }
+
+    /// Opens a file of the manifest, to read it from `offset` on.
+    ///
+    /// # Panics
+    /// If the manifest has no such file.
+    pub fn read(&self, file: usize, offset: u64) -> io::Result<FileReader> {
+        FileReader::open(&self.folder, &self.manifest.files[file].name, offset)
+    }
+
+    /// Reads all files, and returns the first one that does not match the manifest, with the reason.
+    pub fn find_damage(&self) -> Option<String> {
+        self.manifest.files.iter().enumerate().find_map(|(number, file)| {
+            match self.read(number, 0).and_then(FileReader::sum) {
+                Ok(found) if found == (file.bytes, file.crc32c) => None,
+                Ok(_) => Some(format!("{} has changed", self.path(number).display())),
+                Err(error) => Some(format!("{}: {error}", self.path(number).display())),
+            }
+        })
+    }
+
+    /// Notes that a replica, given by its Raft id, needs the snapshot.
+    pub fn note_offered(&self, to: u64) {
+        self.change(|snapshot| snapshot.receivers.insert(to, false));
+    }
+
+    /// Notes that a replica has received all of the snapshot.
+    pub fn note_delivered(&self, to: u64) {
+        self.change(|snapshot| snapshot.receivers.insert(to, true));
+    }
+
+    /// Changes the store's record of the snapshot. Returns `None` if it was discarded, even if it was taken again.
+    fn change<T>(&self, change: impl FnOnce(&mut Snapshot) -> T) -> Option<T> {
+        let mut kept = self.inner.kept();
+        let snapshot = kept.get_mut(&position(&self.manifest.meta));
+        snapshot.filter(|snapshot| Arc::ptr_eq(&snapshot.manifest, &self.manifest)).map(change)
+    }
 }
 
 impl Drop for PinnedSnapshot {
     fn drop(&mut self) {
-        // The snapshot may have been discarded and taken again; then the pin count belongs to the new one.
-        if let Some(snapshot) = self.inner.kept().get_mut(&position(&self.manifest.meta))
-            && Arc::ptr_eq(&snapshot.manifest, &self.manifest)
-        {
-            (snapshot.pins, snapshot.used) = (snapshot.pins - 1, Instant::now());
-        }
+        self.change(|snapshot| (snapshot.pins, snapshot.used) = (snapshot.pins - 1, Instant::now()));
     }
 }
 
@@ -354,9 +418,13 @@ fn validate(path: &Path, name: &str, shard: u32) -> Result<Manifest, String> {
         return Err(format!("it is snapshot {} of shard {}", manifest.name(), manifest.shard));
     }
     for file in &manifest.files {
-        match files::identify(&path.join(DATA).join(&file.name)) {
-            Ok((_, bytes)) if bytes == file.bytes => {}
-            Ok((_, bytes)) => {
+        let length = match parts::is_listed(&path.join(PARTS), &file.name) {
+            true => parts::length(&path.join(PARTS), &file.name),
+            false => files::identify(&path.join(DATA).join(&file.name)).map(|(_, bytes)| bytes),
+        };
+        match length {
+            Ok(bytes) if bytes == file.bytes => {}
+            Ok(bytes) => {
                 return Err(format!("{} has {bytes} bytes instead of {}", file.name, file.bytes));
             }
             Err(error) => return Err(format!("{}: {error}", file.name)),

@@ -3,8 +3,10 @@
 
 mod crash;
 mod space;
+mod values;
 
 use std::cell::Cell;
+use std::io::Read;
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
@@ -15,7 +17,7 @@ use crate::host::files;
 use crate::machine::command::{Expected, KeyPlace, Mutation, NewValue, Session, encode};
 use crate::machine::{Machine, MachineEntry};
 use crate::store::{MemEngine, RocksConfig, RocksEngine, RocksShared, StorageEngine};
-use crate::width::{u64_of, usize_of};
+use crate::width::usize_of;
 
 const SHARD: u32 = 7;
 const PLACE: KeyPlace = KeyPlace { namespace: 0, slot: 42 };
@@ -159,16 +161,14 @@ fn log_entry(index: u64) -> MachineEntry {
 fn send(snapshot: &PinnedSnapshot, incoming: &mut Incoming, pieces: usize) -> Result<(), ReceiveError> {
     let mut left = pieces;
     for (file, held) in incoming.held().into_iter().enumerate() {
-        let bytes = std::fs::read(snapshot.path(file)).expect("a file of the snapshot");
-        let mut offset = usize_of(held);
-        while offset < bytes.len() {
+        let mut bytes = Vec::new();
+        snapshot.read(file, held).and_then(|mut reader| reader.read_to_end(&mut bytes)).expect("a file");
+        for (piece, offset) in bytes.chunks(1500).zip((held..).step_by(1500)) {
             if left == 0 {
                 return Ok(());
             }
             left -= 1;
-            let end = bytes.len().min(offset + 1500);
-            incoming.write(file, u64_of(offset), &bytes[offset..end])?;
-            offset = end;
+            incoming.write(file, offset, piece)?;
         }
     }
     Ok(())

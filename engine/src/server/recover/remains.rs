@@ -2,6 +2,9 @@
 //!
 //! Opening a state machine writes to its directory. So a copy is opened, which consists of hard links to the
 //! files that never change.
+//!
+//! A copy has no log: it writes the large values of replayed entries to value files of its own, and nothing collects its
+//! files. So it depends on no file of the original for which it has no name.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -24,6 +27,7 @@ use crate::data_dir::replica_dirs::{ReplicaDirError, ReplicaDirs};
 use crate::host::{files, space};
 use crate::machine::command::{ClockOffset, SplitEntry, time_of};
 use crate::machine::{Domain, Machine, MachineEntry, SplitPlan};
+use crate::store::values::FileId;
 use crate::store::{RocksShared, StoreError};
 
 /// What is left of a replica.
@@ -76,15 +80,16 @@ fn copy_once(
     let copy = || {
         files::remove(&folder)?;
         files::ensure_dir(&folder)?;
-        // Tables and blob files never change once they are written.
-        let is_final = |name: &str| name.ends_with(".sst") || name.ends_with(".blob");
+        // Tables and blob files never change once they are written. Nor do the values in a value file that has two names.
+        let is_final =
+            |name: &str| name.ends_with(".sst") || name.ends_with(".blob") || FileId::of_name(name).is_some();
         store.map_or(Ok(()), |store| files::copy_all(store, &folder.join("store"), is_final))
     };
     copy().map_err(|error| {
         let why = format!("cannot copy it to {}: {error}", folder.display());
         if files::is_damage(&error) { ReplicaDirError::Damaged(why) } else { ReplicaDirError::Refused(why) }
     })?;
-    drafts.open(shard, generation, founders)
+    drafts.open_without_log(shard, generation, founders)
 }
 
 /// Applies the entries of a replica's log that its state machine lacks, up to `last`. Entries about its group

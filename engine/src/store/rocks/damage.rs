@@ -1,4 +1,4 @@
-//! Damage of a database, found when its data is read or merged.
+//! Damage of a database or its value files, found when its data is read or merged.
 //!
 //! A damaged database continues to serve what it can read. The file `DAMAGED` in its directory notes the damage, so that
 //! the next start reads everything, and replaces the replica if the damage is still there. A database that a snapshot has
@@ -9,15 +9,21 @@ use std::path::Path;
 
 use rocksdb::{BlockBasedOptions, DB, Options, ReadOptions};
 
+use super::live::identify;
 use super::shared::RocksShared;
+use super::value_files::Reader;
 use crate::host::files;
+use crate::store::values::Extent;
+use crate::store::values::pointer::Pointer;
+use crate::store::{OpenError, StoreError};
+use crate::width::usize_of;
 
 const NOTE: &str = "DAMAGED";
 /// Parts of RocksDB's messages about data that the disk has lost or changed.
 const SIGNS: [&str; 3] = ["Corruption:", "Input/output error", "Structure needs cleaning"];
 /// Size of each read. Data is read in the order of its keys, which is mostly that of the files.
 const READ_AHEAD_BYTES: usize = 2 << 20;
-/// Number of bytes between two calls of `pace`.
+/// Number of bytes between two calls of `pace`. The values among them are read at the same time.
 const PACE_BYTES: usize = 1 << 20;
 
 /// True if an error of RocksDB is a sign of damage.
@@ -52,27 +58,109 @@ pub(super) fn forget(database: &Path) {
 
 /// Reads everything in the database at `path`. The caches of this process are not used: they may hold what the disk has
 /// lost.
-pub(super) fn verify(path: &Path, shared: &RocksShared, pace: &dyn Fn(usize)) -> Result<(), rocksdb::Error> {
+pub(super) fn verify(path: &Path, shared: &RocksShared, pace: &dyn Fn(usize)) -> Result<(), String> {
     let (mut options, mut tables) = (Options::default(), BlockBasedOptions::default());
     tables.disable_cache();
     options.set_block_based_table_factory(&tables);
     shared.limit_open_files(&mut options);
-    read_all(&DB::open_for_read_only(&options, path, false)?, pace)
+    read_all(&DB::open_for_read_only(&options, path, false)?, path, shared, pace)
 }
 
-/// Reads all keys and values of a database. Calls `pace` with the number of bytes from time to time.
-pub(super) fn read_all(database: &DB, pace: &dyn Fn(usize)) -> Result<(), rocksdb::Error> {
+/// Reads all keys and values of the database in `folder`, including those in value files. The caller must keep these
+/// files from being collected. Calls `pace` with the number of bytes from time to time. Returns an error as a message in
+/// the form of RocksDB's.
+pub(super) fn read_all(
+    database: &DB,
+    folder: &Path,
+    shared: &RocksShared,
+    pace: &dyn Fn(usize),
+) -> Result<(), String> {
+    let (_, has_pointers) = identify(database, folder).map_err(|error| match error {
+        OpenError::Corrupt { detail, .. } => {
+            format!("Corruption: {}", detail.trim_start_matches("Corruption: "))
+        }
+        error => error.to_string(),
+    })?;
+    let reader = Reader::new(folder, shared);
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     options.set_readahead_size(READ_AHEAD_BYTES);
-    let (mut cursor, mut bytes) = (database.raw_iterator_opt(options), 0);
+    let (mut cursor, mut extents, mut bytes) = (database.raw_iterator_opt(options), Vec::new(), 0);
     cursor.seek_to_first();
-    while let Some((key, value)) = cursor.item() {
-        bytes += key.len() + value.len();
+    while let Some((key, stored)) = cursor.item() {
+        bytes += key.len() + stored.len();
+        if let Some(Pointer { extent, .. }) = Pointer::parse(key, stored).filter(|_| has_pointers) {
+            bytes += usize_of(extent.bytes);
+            extents.push(extent);
+        }
         if bytes >= PACE_BYTES {
+            read_values(&reader, &std::mem::take(&mut extents))?;
             pace(std::mem::take(&mut bytes));
         }
         cursor.next();
     }
-    cursor.status()
+    cursor.status()?;
+    read_values(&reader, &extents)
+}
+
+/// Fails if one of these values is damaged.
+fn read_values(reader: &Reader, extents: &[Extent]) -> Result<(), String> {
+    let damaged = damaged_values(reader, extents).map_err(|error| error.to_string())?;
+    match damaged.first().map(|position| extents[*position]) {
+        None => Ok(()),
+        Some(Extent { file, offset, .. }) => Err(format!(
+            "Corruption: the value at offset {offset} of {} is damaged or missing",
+            reader.path(file).display()
+        )),
+    }
+}
+
+/// Reads values, and returns the positions of those that are damaged or missing, in order.
+pub(super) fn damaged_values(reader: &Reader, extents: &[Extent]) -> Result<Vec<usize>, StoreError> {
+    let mut damaged = Vec::new();
+    if !extents.is_empty() {
+        reader.read(extents, &mut |position, data| {
+            damaged.extend(data.is_none().then_some(position));
+            Ok(())
+        })?;
+    }
+    damaged.sort_unstable();
+    Ok(damaged)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::StorageEngine;
+    use crate::store::rocks::logging::Logging;
+
+    #[test]
+    fn only_damage_of_a_live_value_is_noted() {
+        // In the first of several batches, and in the last.
+        for number in [1, 499] {
+            let replica = Logging::new();
+            let places = replica.put(0..500, 1);
+            replica.put(0..1, 2);
+            replica.damage(places[0]);
+            replica.engine.verify().expect("the value was overwritten");
+            replica.damage(places[number]);
+            let error = replica.engine.verify().expect_err("a damaged value");
+            assert!(matches!(error, StoreError::Corrupt { .. }), "{error}");
+            assert!(error.to_string().contains(&places[0].file.name()), "{error}");
+            assert!(replica.engine.is_damaged() && is_noted(&replica.database()));
+        }
+    }
+
+    #[test]
+    fn a_checkpoint_is_paced_and_needs_its_own_value_files() {
+        let replica = Logging::new();
+        let (places, copy) = (replica.put(0..800, 1), replica.folder.path().join("copy"));
+        replica.engine.create_checkpoint(&copy).expect("a checkpoint");
+        let paced = std::cell::Cell::new(0);
+        replica.engine.verify_checkpoint(&copy, &|bytes| paced.set(paced.get() + bytes)).expect("all values");
+        assert!(paced.get() >= 2 * PACE_BYTES, "{paced:?}");
+        fs::remove_file(copy.join(places[0].file.name())).expect("a link");
+        let error = replica.engine.verify_checkpoint(&copy, &|_| ()).expect_err("a missing file");
+        assert!(matches!(error, StoreError::Corrupt { .. }), "{error}");
+    }
 }

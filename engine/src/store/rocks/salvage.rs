@@ -11,7 +11,11 @@
 //! Other tables may have keys within the damaged part. An iteration that leaves out the damaged table finds them, and a
 //! lookup of each decides: it fails if the damaged part may contain a newer value or the deletion of the key. So an old
 //! value never replaces one that cannot be read.
+//!
+//! A value in a value file is a part of its own. It is read only for the newest pointer of a key, and the key is left out
+//! if it is damaged.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::Path;
 
@@ -19,21 +23,62 @@ use rocksdb::{DB, ReadOptions, WriteBatch};
 
 use super::live::{Live, write_options};
 use super::shared::RocksShared;
+use super::value_files::Reader;
 use super::{damage, keys};
+use crate::host::files;
 use crate::store::StoreError;
+use crate::store::values::pointer::Pointer;
+use crate::store::values::{Extent, FileId, ValueStore};
+use crate::width::u64_of;
 
 /// A key that is greater than all others: no key begins with this byte.
 const AFTER_ALL_KEYS: [u8; 1] = [u8::MAX];
 /// A copy is flushed after this many bytes, so that it needs little memory.
 const COPY_BYTES: usize = 16 << 20;
+/// Limit on the memory of the records that wait until their values were read.
+const WAITING_BYTES_MAX: usize = 256 << 10;
 /// Limit on the length of a common prefix of two keys between which a damaged part can end.
 const PREFIX_BYTES_MAX: usize = 256;
 
+/// A key, and what is stored under it.
+type Record = (Vec<u8>, Vec<u8>);
 /// Receives a record that can be read.
 type Keep<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), StoreError> + 'a;
 
-/// Passes all records that can be read to `keep`, in key order. Returns the number of damaged parts.
-pub(super) fn read(live: &Live, keep: &mut Keep<'_>) -> Result<u64, StoreError> {
+/// Passes all records that can be read to `keep`, in key order, and pointers as they are stored. Returns the number of
+/// damaged parts.
+pub(super) fn read(live: &Live, shared: &RocksShared, keep: &mut Keep<'_>) -> Result<u64, StoreError> {
+    if !live.has_pointers() {
+        return read_stored(live, keep);
+    }
+    let (_lease, reader) = (live.leases().take(), Reader::new(live.database().path(), shared));
+    let (mut waiting, mut bytes, mut damaged) = (Vec::new(), 0, 0);
+    let damaged_parts = read_stored(live, &mut |key, stored| {
+        waiting.push((key.to_vec(), stored.to_vec()));
+        bytes += size_of::<Record>() + key.len() + stored.len();
+        if bytes >= WAITING_BYTES_MAX {
+            damaged += keep_intact(&reader, &std::mem::take(&mut waiting), keep)?;
+            bytes = 0;
+        }
+        Ok(())
+    })?;
+    Ok(damaged_parts + damaged + keep_intact(&reader, &waiting, keep)?)
+}
+
+/// Passes records to `keep`, except those that point to a damaged value. Returns the number of these.
+fn keep_intact(reader: &Reader, records: &[Record], keep: &mut Keep<'_>) -> Result<u64, StoreError> {
+    let pointers = records.iter().enumerate();
+    let pointers = pointers.filter_map(|(at, (key, stored))| Some((at, Pointer::parse(key, stored)?.extent)));
+    let (positions, extents): (Vec<usize>, Vec<Extent>) = pointers.unzip();
+    let damaged = damage::damaged_values(reader, &extents)?;
+    let damaged: BTreeSet<usize> = damaged.into_iter().map(|pointer| positions[pointer]).collect();
+    let mut intact = records.iter().enumerate().filter(|(at, _)| !damaged.contains(at));
+    intact.try_for_each(|(_, (key, stored))| keep(key, stored))?;
+    Ok(u64_of(damaged.len()))
+}
+
+/// Like [`read`], but does not read value files.
+fn read_stored(live: &Live, keep: &mut Keep<'_>) -> Result<u64, StoreError> {
     let (mut damaged, mut start) = (0, vec![0]);
     loop {
         let mut options = ReadOptions::default();
@@ -54,7 +99,8 @@ pub(super) fn read(live: &Live, keep: &mut Keep<'_>) -> Result<u64, StoreError> 
     }
 }
 
-/// Writes all records that can be read to a new database at `folder`. Returns the number of damaged parts.
+/// Writes all records that can be read to a new database at `folder`, which gets its own names for their value files.
+/// Returns the number of damaged parts.
 pub(super) fn copy(live: &Live, folder: &Path, shared: &RocksShared) -> Result<u64, StoreError> {
     let failed =
         |error: rocksdb::Error| StoreError::Io { path: folder.to_owned(), detail: error.into_string() };
@@ -67,13 +113,26 @@ pub(super) fn copy(live: &Live, folder: &Path, shared: &RocksShared) -> Result<u
             .and_then(|()| database.flush())
             .map_err(failed)
     };
-    let mut batch = WriteBatch::default();
-    let damaged = read(live, &mut |key, value| {
+    let io = |error: std::io::Error| StoreError::Io { path: folder.to_owned(), detail: error.to_string() };
+    let (mut batch, mut linked) = (WriteBatch::default(), BTreeSet::<FileId>::new());
+    let damaged = read(live, shared, &mut |key, value| {
+        if let Some(Pointer { extent, .. }) = Pointer::parse(key, value).filter(|_| live.has_pointers())
+            && linked.insert(extent.file)
+        {
+            link_or_copy(&live.database().path().join(extent.file.name()), &folder.join(extent.file.name()))
+                .map_err(io)?;
+        }
         batch.put(key, value);
         if batch.size_in_bytes() < COPY_BYTES { Ok(()) } else { write(&mut batch) }
     })?;
     write(&mut batch)?;
+    files::sync(folder).map_err(io)?;
     Ok(damaged)
+}
+
+/// Gives a file a second name, or copies it durably if the name is on another file system.
+fn link_or_copy(from: &Path, to: &Path) -> std::io::Result<()> {
+    files::hard_link(from, to).or_else(|_| std::fs::copy(from, to).and_then(|_| files::sync(to)))
 }
 
 /// Passes the records of the damaged part at `start` to `keep` that can be read nevertheless. Returns the end of the

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 
 use super::*;
+use crate::store::conformance::contents;
+use crate::store::rocks::logging::Logging;
 use crate::store::rocks::{RocksConfig, RocksEngine};
 use crate::store::{Applied, StorageEngine, Write, WriteSet};
 
@@ -55,7 +57,7 @@ fn invert(path: &Path, percent: u64) {
 fn readable(engine: &RocksEngine) -> (Records, u64) {
     let mut found = Records::new();
     let live = engine.live().expect("open");
-    let damaged = read(&live, &mut |key, value| {
+    let damaged = read(&live, &engine.shared, &mut |key, value| {
         assert!(found.last_key_value().is_none_or(|(last, _)| last[..] < *key), "in order, once");
         found.insert(key.to_vec(), value.to_vec());
         Ok(())
@@ -124,6 +126,28 @@ fn a_damaged_separate_value_costs_one_key() {
     invert(&newest(folder.path(), "blob"), 50);
     let (left, damaged) = readable(&RocksEngine::open(folder.path(), &shared).expect("open"));
     assert_eq!((left.len(), damaged), (499, 1));
+}
+
+#[test]
+fn a_copy_links_the_value_files_and_lacks_only_the_damaged_values() {
+    let (replica, root) = (Logging::new(), tempfile::tempdir().expect("a temporary folder"));
+    replica.put_unlogged(0..4000, 1);
+    let (places, lost) = (replica.put(0..4000, 2), replica.put(20..23, 3));
+    let mut expected = contents(&replica.engine);
+    assert_eq!(replica.engine.salvage(None).expect("a result"), 0);
+    // Key 21 has a newer value than the damaged one.
+    [7, 21, 3999].into_iter().for_each(|number| replica.damage(places[number]));
+    let lost = File::options().write(true).open(replica.database().join(lost[0].file.name()));
+    lost.and_then(|file| file.set_len(0)).expect("truncated");
+
+    let copy = RocksEngine::first_database(root.path());
+    assert_eq!(replica.engine.salvage(Some(&copy)).expect("a copy"), 5);
+    let inode = |folder: &Path| fs::metadata(folder.join(places[0].file.name())).expect("a file").ino();
+    assert_eq!(inode(&copy), inode(&replica.database()));
+    replica.engine.destroy().expect("destroy");
+    let copied = RocksEngine::open(root.path(), &replica.shared).expect("open");
+    expected.retain(|key, _| ![7, 20, 21, 22, 3999].map(Logging::key).contains(key));
+    assert!(contents(&copied) == expected && copied.salvage(None).expect("a result") == 0);
 }
 
 #[test]
