@@ -71,6 +71,7 @@ use crate::store::StoreStats;
 use crate::width::usize_of;
 use client_memory::Budget;
 use clients::Clients;
+pub(crate) use clock::BatchTime;
 use clock::Clock;
 use current_map::CurrentMap;
 use disk::Disk;
@@ -373,11 +374,18 @@ impl Driver {
     }
 
     /// Answers a read without a turn, or looks its value up for the disk, if possible.
-    fn start_read(&self, asker: (Origin, RequestId), shard: u32, namespace: u8, op: &Op) -> ReadStart {
+    fn start_read(
+        &self,
+        time: &BatchTime,
+        asker: (Origin, RequestId),
+        shard: u32,
+        namespace: u8,
+        op: &Op,
+    ) -> ReadStart {
         if !matches!(op, Op::Get { .. }) || !self.has_current_users() {
             return ReadStart::NeedsTurn;
         }
-        let start = self.core.borrow_mut().start_read(|| self.clock.read(), asker, shard, namespace, op);
+        let start = self.core.borrow_mut().start_read(|| time.read(&self.clock), asker, shard, namespace, op);
         match start {
             ReadStart::Answered(_) => {}
             ReadStart::Pending => self.inbox.tick(),

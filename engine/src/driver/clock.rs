@@ -4,6 +4,7 @@
 //! `CLOCK_BOOTTIME`. [`std::time::Instant`] is `CLOCK_MONOTONIC`, which stands still during that time. It is
 //! used only for pauses and time limits.
 
+use std::cell::OnceCell;
 use std::time::Duration;
 
 use raft::Nanos;
@@ -38,6 +39,19 @@ impl Clock {
                 return (Nanos(u64::try_from(nanos).unwrap_or(u64::MAX)), wall_ms);
             }
         }
+    }
+}
+
+/// One reading of the clocks for several reads, taken when the first of them needs it.
+///
+/// A lease must be valid after a read arrived. So all of these reads must have arrived before this value is created, and it
+/// must not be kept while other tasks run.
+#[derive(Default)]
+pub(crate) struct BatchTime(OnceCell<(Nanos, u64)>);
+
+impl BatchTime {
+    pub(super) fn read(&self, clock: &Clock) -> (Nanos, u64) {
+        *self.0.get_or_init(|| clock.read())
     }
 }
 

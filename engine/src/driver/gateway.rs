@@ -29,7 +29,7 @@ use thiserror::Error;
 mod forward;
 
 use super::meter::Meter;
-use super::{Driver, Mesh, NodeState};
+use super::{BatchTime, Driver, Mesh, NodeState};
 use crate::access::Guard;
 use crate::config::Config;
 use crate::core::{ConnectionId, CoreStatus, Event, Origin, ReadStart};
@@ -299,6 +299,11 @@ impl Gateway {
     /// Starts a request for a shard; the future only waits for the answer. Writes have no session of their
     /// own.
     pub fn call(&self, mode: Mode, namespace: u8, shard: u32, op: Op) -> Call {
+        self.call_in_batch(&BatchTime::default(), mode, namespace, shard, op)
+    }
+
+    /// Like [`Self::call`], for one of several requests that have all arrived.
+    pub fn call_in_batch(&self, time: &BatchTime, mode: Mode, namespace: u8, shard: u32, op: Op) -> Call {
         let calls = &self.driver.calls;
         let bytes = CALL_BYTES + bytes_of(&op);
         let mut call = Call {
@@ -316,7 +321,7 @@ impl Gateway {
             return call;
         }
         let asker = (Origin { core: self.core(), connection: CONNECTION }, RequestId(calls.next_id.get()));
-        call.state = match self.driver.start_read(asker, shard, namespace, &op) {
+        call.state = match self.driver.start_read(time, asker, shard, namespace, &op) {
             ReadStart::Answered(answer) => State::Ended(Ok(answer)),
             ReadStart::Pending => {
                 call.again = Some((namespace, op));

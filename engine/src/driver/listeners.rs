@@ -104,7 +104,8 @@ pub(super) fn serve_client(driver: &Rc<Driver>, handoff: Handoff, caller: Caller
     let driver = driver.clone();
     glommio::spawn_local(async move {
         let start_read = |origin, request: &Request| {
-            driver.start_read((origin, request.id), request.shard, request.namespace, &request.op)
+            let (time, asker) = (super::BatchTime::default(), (origin, request.id));
+            driver.start_read(&time, asker, request.shard, request.namespace, &request.op)
         };
         driver.clients.serve(handoff, caller, hello, &start_read).await;
         drop(slot);

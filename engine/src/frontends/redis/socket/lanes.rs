@@ -18,6 +18,7 @@ use net::protocol::{Answer, Op, Refusal};
 use super::RedisServer;
 use super::answers::{Answered, answered, each, failed, unexpected};
 use crate::cluster::level;
+use crate::driver::BatchTime;
 use crate::driver::gateway::{self, GatewayError, Mode};
 use crate::frontends::redis::{Call, Node, batch};
 use crate::width::u64_of;
@@ -122,6 +123,8 @@ impl Lanes {
         let Lanes { server, mode, busy, epoch, replies } = self;
         let expected_of = |lane: &Lane| lane.sent.as_ref().map_or(0, |sent| sent.expected_bytes);
         let mut expected: usize = busy.iter().map(expected_of).sum();
+        // No call is pushed meanwhile, so all reads can check their lease against the same time.
+        let time = BatchTime::default();
         busy.retain_mut(|lane| {
             if lane.sent.is_none() && *epoch != server.gateway.epoch() {
                 for (_, call) in &mut lane.queue {
@@ -140,7 +143,7 @@ impl Lanes {
                 let reads_max = left.min(BATCH_REPLY_BYTES_MAX) / reply_bytes;
                 let (count, is_marked) =
                     if is_tried_alone { (1, false) } else { lane.count(server, reads_max) };
-                lane.send(server, *mode, count, is_marked, reply_bytes);
+                lane.send(server, &time, *mode, count, is_marked, reply_bytes);
                 lane.receive(cx, server, replies);
                 lane.has_missed = is_tried_alone && lane.sent.is_some();
                 expected += expected_of(lane);
@@ -209,7 +212,15 @@ impl Lane {
     }
 
     /// Sends the first `count` calls as one request. Each read is expected to return `reply_bytes`.
-    fn send(&mut self, server: &RedisServer, mode: Mode, count: usize, is_marked: bool, reply_bytes: usize) {
+    fn send(
+        &mut self,
+        server: &RedisServer,
+        time: &BatchTime,
+        mode: Mode,
+        count: usize,
+        is_marked: bool,
+        reply_bytes: usize,
+    ) {
         let mut op = match count {
             // Only the calls of a batch are ever sent again.
             1 => std::mem::replace(&mut self.queue[0].1.op, Op::Status),
@@ -220,7 +231,7 @@ impl Lane {
         }
         let reads = self.queue.range(..count).filter(|(_, call)| !call.touches.write).count();
         let (_, first) = &self.queue[0];
-        let call = server.gateway.call(mode, first.namespace, first.shard, op);
+        let call = server.gateway.call_in_batch(time, mode, first.namespace, first.shard, op);
         self.sent = Some(Sent {
             call,
             count,
