@@ -60,3 +60,4 @@ mod cluster_supervised;
 mod cluster_tls;
 mod cluster_upgrade;
 mod cluster_users;
+mod cluster_values;

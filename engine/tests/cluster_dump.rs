@@ -30,13 +30,13 @@ fn run(cluster: &Cluster, arguments: &[&str]) -> Output {
 }
 
 #[track_caller]
-fn succeeded(output: Output) -> Vec<u8> {
+pub fn succeeded(output: Output) -> Vec<u8> {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     output.stdout
 }
 
 /// Reads a dump without the product's reader.
-fn parse(dump: &[u8]) -> Dumped {
+pub fn parse(dump: &[u8]) -> Dumped {
     let (mut rest, mut dumped) = (&dump[24..], Dumped::new());
     loop {
         let (kind, length, _crc) = (rest.get_u8(), rest.get_u32_le(), rest.get_u32_le());
@@ -124,7 +124,7 @@ fn a_dump_under_writes_has_one_state_of_each_shard() {
 }
 
 /// Starts a command that prints more than a pipe holds, and returns when it is under way, with its first byte.
-fn blocked(cluster: &Cluster, arguments: &[&str]) -> (Child, u8) {
+pub fn blocked(cluster: &Cluster, arguments: &[&str]) -> (Child, u8) {
     let (mut child, mut first) = (start(cluster, arguments), [0]);
     child.stdout.as_mut().expect("it is piped").read_exact(&mut first).expect("it prints");
     (child, first[0])

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -16,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::harness;
 use crate::harness::{
-    Cluster, Load, LoadConfig, Settings, Topology, read_back, until, value_of, with_client,
+    Cluster, Load, LoadConfig, Settings, Topology, bytes_below, read_back, until, value_of, with_client,
 };
 
 const SHARDS: u32 = 16;
@@ -58,19 +57,9 @@ fn fill(cluster: &Cluster, count: u64) -> Vec<(Bytes, u64)> {
     (0..count).map(|number| (key(number), number)).collect()
 }
 
-fn bytes_below(path: &Path) -> u64 {
-    let entries = fs::read_dir(path).into_iter().flatten().flatten();
-    let sizes = entries.map(|entry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => bytes_below(&entry.path()),
-        // Files may appear and disappear during the count.
-        metadata => metadata.map_or(0, |metadata| metadata.len()),
-    });
-    sizes.sum()
-}
-
 /// Returns the size of a node's replicas, without logs and spare segments.
 fn replica_bytes(cluster: &Cluster, node: u64) -> u64 {
-    cluster.node(node).replica_folders(0).iter().map(|folder| bytes_below(folder)).sum()
+    bytes_below(&cluster.node(node).replica_folders(0))
 }
 
 /// Returns the number and total size of the snapshots a node has received, according to its log.

@@ -192,7 +192,8 @@ fn flushall_gives_a_full_disk_its_space_back() {
     assert_eq!(Redis::connect(cluster.node(1).resp).ask("FLUSHALL"), Value::OK);
     until("the shards to be empty on the disk", Duration::from_secs(25), || {
         let mut du = std::process::Command::new("du");
-        let sizes = du.arg("-sm").args(cluster.node(1).replica_folders(0)).output().expect("du starts");
+        // A value file counts for each shard that has a name of it.
+        let sizes = du.arg("-sml").args(cluster.node(1).replica_folders(0)).output().expect("du starts");
         let sizes = String::from_utf8_lossy(&sizes.stdout).into_owned();
         let mib = sizes.lines().filter_map(|line| line.split('\t').next()?.parse::<u64>().ok());
         // RocksDB allocates some MiB in advance for each database.

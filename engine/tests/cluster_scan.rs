@@ -1,14 +1,13 @@
 //! `SCAN` on real nodes: a cursor works on every node, whatever happens between two pages, and the scan ends.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use net::resp::Value;
 use net::slot::slot_of;
 
-use crate::harness::{Cluster, MIB, Node, Redis, Settings, cut_at, keys_of, until};
+use crate::harness::{Cluster, MIB, Redis, Settings, bytes_below, cut_at, keys_of, until};
 
 /// Hash tag of many keys. Its slot is in the upper half of its shard, so a split moves it to the child.
 const TAG: &[u8] = b"many";
@@ -142,23 +141,9 @@ fn a_scan_ends_while_keys_are_added() {
     });
 }
 
-/// Returns the total size of the files below a directory.
-fn disk_bytes(folder: &Path) -> u64 {
-    // Files may appear and disappear in the meantime.
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    let bytes = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(found) if found.is_dir() => disk_bytes(&entry.path()),
-        Ok(found) => found.len(),
-        Err(_) => 0,
-    };
-    entries.map(bytes).sum()
-}
-
 /// Returns the size of each node's state machines. The log has its own limit, `wal.retain_bytes`.
 fn state_bytes(cluster: &Cluster) -> Vec<u64> {
-    let of_node =
-        |node: &Node| -> u64 { node.replica_folders(0).iter().map(|folder| disk_bytes(folder)).sum() };
-    cluster.nodes().iter().map(of_node).collect()
+    cluster.nodes().iter().map(|node| bytes_below(&node.replica_folders(0))).collect()
 }
 
 #[test]

@@ -9,7 +9,8 @@ use bytes::Bytes;
 
 use crate::harness;
 use crate::harness::{
-    Cluster, Groups, Load, LoadConfig, MIB, Settings, Signal, read_back, until, value_of, voters, with_client,
+    Cluster, Groups, Load, LoadConfig, MIB, Settings, Signal, bytes_below, files_below, read_back, until,
+    value_of, voters, with_client,
 };
 
 /// Log lines of a node.
@@ -104,16 +105,6 @@ fn incoming(data: &Path) -> Vec<PathBuf> {
     replicas.flat_map(|replica| folders(replica.join("incoming")).collect::<Vec<_>>()).collect()
 }
 
-fn bytes_below(path: &Path) -> u64 {
-    let entries = fs::read_dir(path).into_iter().flatten().flatten();
-    let sizes = entries.map(|entry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => bytes_below(&entry.path()),
-        // Files may appear and disappear during the count.
-        metadata => metadata.map_or(0, |metadata| metadata.len()),
-    });
-    sizes.sum()
-}
-
 fn a_wiped_node_recovers_under_load(engine: &'static str) {
     let mut cluster =
         Cluster::start(Settings { engine, shards: 3, snapshot: "keep = 1", ..Settings::default() });
@@ -161,16 +152,18 @@ fn a_wiped_node_recovers_under_load_in_memory() {
     a_wiped_node_recovers_under_load("memory");
 }
 
-/// Inverts some bytes in the largest file of the databases of a shard.
+/// Inverts some bytes of a value from [`fill`] in the largest file of the databases of a shard.
 fn damage(cluster: &Cluster, node: u64, shard: u32) {
     let store = cluster.node(node).data_dir().join(format!("core-0/shard-{shard}/store/db-00000001"));
-    let files = fs::read_dir(store).expect("a database").map(|entry| entry.expect("an entry").path());
-    let largest =
-        files.max_by_key(|path| fs::metadata(path).map_or(0, |file| file.len())).expect("it has files");
+    let (largest, _) =
+        files_below(&store).into_iter().max_by_key(|(_, about)| about.len()).expect("it has files");
     let mut bytes = fs::read(&largest).expect("a file");
-    let middle = bytes.len() / 2;
-    bytes[middle..middle + 64].iter_mut().for_each(|byte| *byte = !*byte);
-    fs::write(&largest, bytes).expect("written");
+    // A value file also contains headers of the log, and zeros.
+    let is_value = |block: &&mut [u8]| block[0] != 0 && block.iter().all(|byte| *byte == block[0]);
+    let block = bytes.chunks_mut(4096).find(is_value).expect("the file has values");
+    block[..64].iter_mut().for_each(|byte| *byte = !*byte);
+    // The file may be a segment of the log too, whose damage the next start would find.
+    fs::remove_file(&largest).and_then(|()| fs::write(&largest, bytes)).expect("written");
 }
 
 #[test]
@@ -278,7 +271,7 @@ fn slow_transfer() -> (Cluster, u64) {
 fn wait_for_part(cluster: &Cluster, node: u64) {
     let data = cluster.node(node).data_dir();
     until("a part of the snapshot to arrive", RECOVERY_MAX, || {
-        let bytes: u64 = incoming(&data).iter().map(|path| bytes_below(path)).sum();
+        let bytes = bytes_below(&incoming(&data));
         if bytes >= 3 * MIB { Ok(()) } else { Err(format!("{bytes} bytes")) }
     });
 }

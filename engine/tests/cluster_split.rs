@@ -1,6 +1,5 @@
 //! Shards are split while clients work.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -12,7 +11,7 @@ use net::protocol::ClusterOp;
 use net::slot::slot_of;
 
 use crate::harness::{
-    Cluster, Load, LoadConfig, Settings, read_back, until, wait_for_quiet_disk, with_client,
+    Cluster, Load, LoadConfig, Settings, bytes_below, read_back, until, wait_for_quiet_disk, with_client,
 };
 
 /// Time within which a split is complete.
@@ -138,22 +137,12 @@ fn both_halves_serve_within_a_second_and_nothing_is_lost() {
     check(&cluster, load);
 }
 
-/// Returns the size of all files in a directory.
-fn bytes_in(folder: &Path) -> u64 {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    entries
-        .map(|entry| match entry.metadata() {
-            Ok(about) if about.is_dir() => bytes_in(&entry.path()),
-            Ok(about) => about.len(),
-            Err(_) => 0,
-        })
-        .sum()
-}
-
+/// The same for value files, which the halves share, is in `values/copies.rs`.
 #[test]
-fn each_half_is_finally_on_disk_once() {
+fn each_half_is_finally_in_blob_files_once() {
     const KEYS: u32 = 6_000;
-    let settings = Settings { shards: 1, request_timeout_ms: 1_000, ..Settings::default() };
+    let settings =
+        Settings { shards: 1, request_timeout_ms: 1_000, level_max: Some(3), ..Settings::default() };
     let cluster = Cluster::start(settings);
     let fill = |endpoints| {
         with_client(endpoints, async move |client| {
@@ -177,9 +166,11 @@ fn each_half_is_finally_on_disk_once() {
     for node in cluster.nodes() {
         for shard in [1, into] {
             let folder = node.data_dir().join("core-0").join(format!("shard-{shard}")).join("store");
-            until("a half to give the other's space back", SOON, || match bytes_in(&folder) {
-                bytes if bytes < all * 6 / 10 && bytes > all * 4 / 10 => Ok(()),
-                bytes => Err(format!("{} holds {bytes} of {all} bytes", folder.display())),
+            until("a half to give the other's space back", SOON, || {
+                match bytes_below(std::slice::from_ref(&folder)) {
+                    bytes if bytes < all * 6 / 10 && bytes > all * 4 / 10 => Ok(()),
+                    bytes => Err(format!("{} holds {bytes} of {all} bytes", folder.display())),
+                }
             });
         }
     }

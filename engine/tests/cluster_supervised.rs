@@ -284,13 +284,13 @@ fn clients_cannot_use_up_the_open_files_of_the_engine() {
         }
     }
     assert!(held.len() > 1024, "{}", held.len());
-    // Every database can still write its files; otherwise the node would exit.
+    // Every database can still write its tables and link value files; otherwise the node would exit.
     let keys: Vec<String> = (0..64).map(|number| format!("key{number}")).collect();
     drop(held.drain(..30));
     for key in &keys {
         until("a write", SOON, || match Http::try_connect(node.http, SOON) {
             Ok(mut http) => {
-                let stored = http.request("PUT", &format!("/v1/kv/{key}"), &[], b"value");
+                let stored = http.request("PUT", &format!("/v1/kv/{key}"), &[], &[b'v'; 2000]);
                 if stored.status == 200 { Ok(()) } else { Err(body(&stored)) }
             }
             Err(error) => Err(error.to_string()),

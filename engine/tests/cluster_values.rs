@@ -1,0 +1,17 @@
+//! Large values stay in the log's segments. These tests run real nodes with files of 1 MiB and small caches.
+//!
+//! ```text
+//!   values/data      values that a test writes and checks; the files of a node
+//!   values/space     values are written once, and their space returns
+//!   values/reads     what reads and restarts cost
+//!   values/copies    snapshots, splits, dumps, digests, damage, recovery and upgrades
+//! ```
+
+#[path = "values/copies.rs"]
+mod copies;
+#[path = "values/data.rs"]
+mod data;
+#[path = "values/reads.rs"]
+mod reads;
+#[path = "values/space.rs"]
+mod space;

@@ -1,0 +1,261 @@
+//! Everything that copies, compares or repairs a replica resolves its pointers.
+
+use std::fs;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use net::protocol::{Answer, Op, ReadConsistency};
+
+use super::data::{
+    Data, MOVED_BYTES, SOON, alone, crash, files, key, resume, start, stop, value_file_bytes, wait_for,
+    wait_for_value_files,
+};
+use crate::cluster_dump;
+use crate::harness::{
+    Cluster, Groups, Load, LoadConfig, MIB, Settings, Topology, Wire, cut_at, read_back, shard_of, until,
+    voters,
+};
+
+const INSTALLED: &str = "installed a snapshot";
+
+fn three_nodes() -> Settings {
+    Settings { shards: 1, raft: "slow_write_ms = 0\nlog_bytes_max = 2097152", ..Settings::small_files() }
+}
+
+/// Returns the size of the values of a shard.
+fn shard_bytes(cluster: &Cluster, data: &Data, shard: u32) -> u64 {
+    let map = cluster.map();
+    let own = data.expected.iter().filter(|(key, _)| shard_of(&map, key.as_bytes()) == shard);
+    own.filter_map(|(_, value)| value.as_ref()).map(|value| value.len() as u64).sum()
+}
+
+#[test]
+fn a_snapshot_contains_only_the_values_of_its_shard() {
+    let (mut cluster, mut data) = start(Settings { nodes: 2, replicas: 1, shards: 8, ..alone() });
+    // Each file has the values of four shards, and garbage.
+    data.put(0..1000);
+    data.put(0..500);
+    let source = cluster.map().shard(1).expect("a user shard").plan.placed[0];
+    let target = 3 - source;
+    until("the log to be compacted", SOON, || {
+        let shard = data.client.compact(1).and_then(|_| data.client.describe_shard(1));
+        if shard.as_ref().is_ok_and(|shard| shard.first_index > 1) {
+            Ok(())
+        } else {
+            Err(format!("{shard:?}"))
+        }
+    });
+    Topology::at(cluster.endpoints()).place(1, &[target].into(), SOON);
+    let log = cluster.node(target).log();
+    let line = log.lines().find(|line| line.contains("received a snapshot") && line.contains(" shard=1 "));
+    let sent = line.and_then(|line| line.split_once(" bytes=")?.1.split(' ').next()?.parse::<u64>().ok());
+    let (sent, own) =
+        (sent.unwrap_or_else(|| panic!("no snapshot in:\n{log}")), shard_bytes(&cluster, &data, 1));
+    assert!((own / 2..own * 5 / 4).contains(&sent), "{sent} bytes were sent for {own} bytes of values");
+    crash(&mut cluster);
+    data.check();
+}
+
+#[test]
+fn the_halves_of_a_split_share_their_files_across_cores() {
+    // With the short timeout, the halves delete each other's keys early.
+    let (mut cluster, mut data) =
+        start(Settings { shards: 1, cores: 2, request_timeout_ms: 1000, ..alone() });
+    data.put(0..1500);
+    cut_at(&cluster, 16_000);
+    cluster.settings.shards = 2;
+    cluster.wait_until_all_shards_have_leaders();
+    let node = cluster.node(1);
+    for (core, shard) in [(1, 1), (0, 2)] {
+        assert!(node.data_dir().join(format!("core-{core}/shard-{shard}")).exists());
+        let (own, metric) =
+            (shard_bytes(&cluster, &data, shard), format!("ringkv_store_blob_bytes{{shard=\"{shard}\"}}"));
+        wait_for("a half to need only its own values", own..own * 11 / 10, || {
+            node.metric(&metric).unwrap_or(0)
+        });
+    }
+    wait_for("each value to be on disk once", ..data.bytes() * 13 / 10, || value_file_bytes(node));
+    data.check();
+
+    // The child's values survive in files that the log of the other core has written.
+    let map = cluster.map();
+    data.delete((0..1500).map(key).filter(|key| shard_of(&map, key.as_bytes()) == 1));
+    wait_for("the parent's space to return", ..data.bytes() * 3 / 2 + 2 * MIB, || value_file_bytes(node));
+    data.put(0..300);
+    crash(&mut cluster);
+    data.check();
+}
+
+#[test]
+fn a_dump_keeps_its_values_while_the_collector_moves_them() {
+    const KEYS: u64 = 1000;
+    let (cluster, mut data) = start(Settings { shards: 1, ..alone() });
+    data.put(0..KEYS);
+    let expected = data.expected.clone();
+    let (dump, first) = cluster_dump::blocked(&cluster, &["dump"]);
+    (0..2).for_each(|_| data.overwrite_until_moved(KEYS, cluster.node(1)));
+    let rest = cluster_dump::succeeded(dump.wait_with_output().expect("it ends"));
+    let dumped = cluster_dump::parse(&[vec![first], rest].concat());
+    let dumped = dumped.into_iter().map(|((_, key), (value, _))| (key, Some(value.into())));
+    assert!(dumped.eq(expected), "the dump is not the state at its start");
+    data.check();
+}
+
+#[test]
+fn digests_agree_while_the_collectors_move_values() {
+    const KEYS: u64 = 100;
+    let (cluster, mut data) = start(Settings { compare_interval_s: Some(1), ..three_nodes() });
+    // The other keys make sure that there are survivors.
+    data.put(0..KEYS);
+    let mut next = KEYS;
+    let mut overwrite = || {
+        data.put((0..KEYS / 2).chain([next]));
+        next += 1;
+    };
+    wait_for("the collector to move values", 1.., || {
+        overwrite();
+        cluster.node(1).metric(MOVED_BYTES).expect("the node runs")
+    });
+    let compared = || {
+        let cores: Vec<_> = cluster.statuses().into_values().flat_map(|status| status.cores).collect();
+        assert!(cores.iter().all(|core| core.counters.digest_differences == 0), "{cores:?}");
+        cores.iter().map(|core| core.counters.digests_compared).sum::<u64>()
+    };
+    // The meta shard is compared too.
+    wait_for("the replicas to be compared", compared() + 6.., || {
+        overwrite();
+        compared()
+    });
+    data.check();
+}
+
+#[test]
+fn a_damaged_value_is_reported_and_its_replica_rebuilt() {
+    // The comparison of replicas would find the damage first.
+    let (mut cluster, mut data) = start(Settings { compare_interval_s: Some(0), ..three_nodes() });
+    data.put(0..1);
+    data.put(1..700);
+    let damaged = cluster.wait_for_preferred_leaders()[&1];
+    stop(&mut cluster, damaged);
+    let value = data.expected[&key(0)].clone().expect("it was written");
+    let found = files(cluster.node(damaged), "val").into_iter().find_map(|(path, about)| {
+        let at = fs::read(&path).expect("a file").windows(64).position(|bytes| bytes == &value[..64])?;
+        Some((path, about, at as u64))
+    });
+    let (path, about, at) = found.expect("the value is in a value file");
+    assert_eq!(about.nlink(), 1, "the log has dropped the file");
+    let file = fs::File::options().write(true).open(path).expect("a file");
+    file.write_all_at(&[!value[100]], at + 100).and_then(|()| file.sync_all()).expect("it is on a disk");
+    resume(&mut cluster, damaged);
+
+    let node = cluster.node(damaged);
+    let (mut wire, _) = Wire::connect(node.binary, None).expect("the node runs");
+    until("the damage to be reported", SOON, || {
+        let answer = wire.call(1, Op::Get { key: key(0).into(), consistency: ReadConsistency::Follower });
+        assert!(!matches!(answer, Ok(Answer::Value { .. })), "the damaged key has an answer");
+        if node.says("data on this disk is damaged") > 0 { Ok(()) } else { Err(format!("{answer:?}")) }
+    });
+    wait_for("the metric to show the damage", 1..=1, || {
+        node.metric("ringkv_shard_damaged").expect("it runs")
+    });
+
+    stop(&mut cluster, damaged);
+    cluster.node_mut(damaged).start();
+    Groups::at(cluster.endpoints()).wait("the damaged replica to be replaced", 1, SOON, |shard| {
+        let is_settled = !shard.joint && shard.members.len() == 3;
+        voters(shard).get(&damaged).filter(|raft_id| is_settled && **raft_id != damaged).map(drop)
+    });
+    cluster.wait_until_all_caught_up(SOON);
+    assert_eq!(cluster.wait_for_preferred_leaders()[&1], damaged);
+    data.check();
+}
+
+#[test]
+fn recover_keeps_the_values_of_the_last_disk() {
+    const KEYS: u64 = 400;
+    let (mut cluster, mut data) = start(Settings { shards: 2, cores: 2, ..three_nodes() });
+    data.put(0..KEYS);
+    data.put(0..KEYS / 2);
+    cluster.wait_until_all_caught_up(SOON);
+    cluster.kill_all();
+    [2, 3].into_iter().for_each(|node| cluster.node_mut(node).wipe());
+    let config = cluster.node(1).config_path();
+    let recover = |arguments: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
+        command.args(["recover", "--yes", "--config"]).arg(&config).args(arguments).stdin(Stdio::null());
+        let output = command.output().expect("the command runs");
+        assert!(output.status.success(), "{output:?}");
+    };
+    recover(&[]);
+    resume(&mut cluster, 1);
+    data.reconnect(&cluster);
+    data.check();
+
+    // The recovered replicas need nothing of the former ones, and the new logs number their segments from the start.
+    recover(&["--delete-former"]);
+    data.put(KEYS / 4..KEYS * 3 / 4);
+    stop(&mut cluster, 1);
+    resume(&mut cluster, 1);
+    data.check();
+}
+
+/// Writes the configuration of a node, with which it is of the level before value files, or of the newest one.
+fn configure(cluster: &mut Cluster, node: u64, is_old: bool) {
+    let old_binary = std::env::var_os("RINGKV_OLD_BIN").filter(|_| is_old).map(PathBuf::from);
+    cluster.settings.level_max = (is_old && old_binary.is_none()).then_some(3);
+    cluster.settings.storage = if is_old { "" } else { Settings::small_files().storage };
+    cluster.configure(node, &[1, 2, 3]);
+    cluster.node_mut(node).program = old_binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_ringkv").into());
+}
+
+/// Restarts a node after so many writes that it needs a snapshot.
+fn miss_writes(cluster: &mut Cluster, data: &mut Data, node: u64, keys: std::ops::Range<u64>) {
+    let installed = cluster.node(node).says(INSTALLED);
+    let last = data.client.describe_shard(1).expect("the shard is led").last_index;
+    data.put(keys.clone());
+    until("the leader to drop the entries that the node needs", SOON, || {
+        data.overwrite_some(keys.end);
+        let first = data.client.describe_shard(1).map_err(|error| error.to_string())?.first_index;
+        if first > last + 1 { Ok(()) } else { Err(format!("its log begins at {first}")) }
+    });
+    resume(cluster, node);
+    assert!(cluster.node(node).says(INSTALLED) > installed, "node {node} got no snapshot");
+}
+
+/// `RINGKV_OLD_BIN` names the binary of an earlier version, as in `cluster_upgrade.rs`.
+#[test]
+fn a_cluster_with_blob_files_is_upgraded_node_by_node() {
+    let mut cluster = Cluster::prepare(three_nodes());
+    (1..=3).for_each(|node| configure(&mut cluster, node, true));
+    cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
+    let (mut data, load) = (Data::of(&cluster), Load::start(cluster.endpoints(), LoadConfig::default()));
+    data.put(0..500);
+    for node in [1, 2] {
+        stop(&mut cluster, node);
+        configure(&mut cluster, node, false);
+        data.overwrite_some(500);
+        resume(&mut cluster, node);
+    }
+    stop(&mut cluster, 3);
+    miss_writes(&mut cluster, &mut data, 3, 0..200);
+    for node in cluster.nodes() {
+        assert!(files(node, "val").is_empty() && !files(node, "blob").is_empty(), "node 3 is old");
+    }
+
+    stop(&mut cluster, 3);
+    configure(&mut cluster, 3, false);
+    resume(&mut cluster, 3);
+    wait_for_value_files(&cluster);
+    // This snapshot has values of both kinds. The node that gets it leads the shard again, and serves the last check.
+    stop(&mut cluster, 2);
+    miss_writes(&mut cluster, &mut data, 2, 0..200);
+    cluster.nodes().iter().for_each(|node| wait_for("value files", 1.., || value_file_bytes(node)));
+    let result = load.finish();
+    crash(&mut cluster);
+    assert_eq!(cluster.wait_for_preferred_leaders()[&1], 2);
+    data.check();
+    assert_eq!(read_back(cluster.endpoints(), result.written), [""; 0]);
+    result.history.check().unwrap_or_else(|violation| panic!("{violation}"));
+}

@@ -1,0 +1,193 @@
+//! Large values that a test writes and checks, and the files in which a node keeps them.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::fs::Metadata;
+use std::io::Write;
+use std::ops::RangeBounds;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::thread;
+use std::time::Duration;
+
+use bytes::Bytes;
+use engine::cluster::level::VALUE_FILES;
+use net::ClientConfig;
+use net::blocking::Client;
+use net::resp::Value;
+
+use crate::harness::{Cluster, Node, Redis, Settings, Signal, Wire, files_below, noise, until};
+
+/// Size of each value.
+pub const VALUE_BYTES: u64 = 16 << 10;
+pub const SOON: Duration = Duration::from_secs(60);
+pub const MOVED_BYTES: &str = "ringkv_value_moved_bytes_total";
+/// Number of requests in flight.
+const THREADS: usize = 16;
+
+/// Returns the settings of a single node with small files.
+pub fn alone() -> Settings {
+    Settings { nodes: 1, shards: 2, ..Settings::small_files() }
+}
+
+/// Starts a cluster, and waits until it uses value files.
+pub fn start(settings: Settings) -> (Cluster, Data) {
+    let cluster = Cluster::start(settings);
+    wait_for_value_files(&cluster);
+    let data = Data::of(&cluster);
+    (cluster, data)
+}
+
+/// Waits until all nodes know the feature level of value files.
+pub fn wait_for_value_files(cluster: &Cluster) {
+    for node in cluster.nodes() {
+        until("the feature level to rise", SOON, || {
+            let (_, hello) = Wire::connect(node.binary, None).map_err(|error| error.to_string())?;
+            if hello.map.level >= VALUE_FILES { Ok(()) } else { Err(hello.map.level.to_string()) }
+        });
+    }
+}
+
+/// Stops a node in an orderly way, which flushes all values.
+pub fn stop(cluster: &mut Cluster, node: u64) {
+    cluster.node(node).signal(Signal::Terminate);
+    assert!(cluster.node_mut(node).wait_exit(SOON).success());
+}
+
+/// Starts a node again, with empty caches.
+pub fn resume(cluster: &mut Cluster, node: u64) {
+    cluster.node_mut(node).start();
+    cluster.wait_until_caught_up(node, SOON);
+}
+
+/// Kills all nodes and starts them again.
+pub fn crash(cluster: &mut Cluster) {
+    cluster.kill_all();
+    cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
+}
+
+/// Returns the files of a node that have this extension, once for each name.
+pub fn files(node: &Node, extension: &str) -> Vec<(PathBuf, Metadata)> {
+    let mut all = files_below(&node.data_dir());
+    all.retain(|(path, _)| path.extension().is_some_and(|found| found == extension));
+    all
+}
+
+/// Returns the sizes of these files by inode.
+pub fn inodes(node: &Node, extension: &str) -> BTreeMap<u64, u64> {
+    files(node, extension).into_iter().map(|(_, about)| (about.ino(), about.len())).collect()
+}
+
+/// Returns the size of a node's value files.
+pub fn value_file_bytes(node: &Node) -> u64 {
+    inodes(node, "val").values().sum()
+}
+
+/// Waits until `measure` returns a number in the range.
+#[track_caller]
+pub fn wait_for(what: &str, range: impl RangeBounds<u64> + Debug, mut measure: impl FnMut() -> u64) {
+    until(what, SOON, || match measure() {
+        found if range.contains(&found) => Ok(()),
+        found => Err(format!("{found} is not in {range:?}")),
+    });
+}
+
+/// Sends a pipeline of Redis commands with any bytes as arguments, and returns the replies.
+pub fn pipeline(redis: &mut Redis, commands: &[Vec<&[u8]>]) -> Vec<Value> {
+    let mut request = Vec::new();
+    for words in commands {
+        request.extend_from_slice(format!("*{}\r\n", words.len()).as_bytes());
+        for word in words {
+            request.extend_from_slice(&[format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"].concat());
+        }
+    }
+    redis.stream.write_all(&request).expect("the node reads");
+    commands.iter().map(|_| redis.read().expect("the connection stays open")).collect()
+}
+
+pub fn key(number: u64) -> String {
+    format!("key-{number}")
+}
+
+/// The keys of a test, and the values that they must have.
+pub struct Data {
+    pub client: Client,
+    /// `None` for a key that was deleted.
+    pub expected: BTreeMap<String, Option<Bytes>>,
+    last_token: u64,
+}
+
+impl Data {
+    pub fn of(cluster: &Cluster) -> Data {
+        let config = ClientConfig { request_timeout: SOON, ..ClientConfig::new(cluster.endpoints()) };
+        let client = Client::connect(config).expect("an endpoint answers");
+        Data { client, expected: BTreeMap::new(), last_token: 0 }
+    }
+
+    /// Replaces the client, which would not follow a cluster through a recovery.
+    pub fn reconnect(&mut self, cluster: &Cluster) {
+        self.client = Data::of(cluster).client;
+    }
+
+    /// Returns new values for these keys, which the caller must write.
+    pub fn draw(&mut self, numbers: impl IntoIterator<Item = u64>) -> Vec<(String, Bytes)> {
+        let draw = |number| {
+            self.last_token += 1;
+            let value = noise(self.last_token, usize::try_from(VALUE_BYTES).expect("small"));
+            self.expected.insert(key(number), Some(value.clone()));
+            (key(number), value)
+        };
+        numbers.into_iter().map(draw).collect()
+    }
+
+    /// Writes new values. The keys must differ from each other.
+    pub fn put(&mut self, numbers: impl IntoIterator<Item = u64>) {
+        let pairs = self.draw(numbers);
+        in_parallel(&pairs, |(key, value)| {
+            self.client.put(key.clone(), value.clone()).expect("the cluster takes writes");
+        });
+    }
+
+    /// Overwrites about a tenth of the first `keys` keys, at random, so that every file keeps some survivors.
+    pub fn overwrite_some(&mut self, keys: u64) {
+        let dice = noise(!self.last_token, usize::try_from(keys).expect("few keys"));
+        self.put((0..keys).zip(dice).filter(|(_, die)| *die < 26).map(|(number, _)| number));
+    }
+
+    /// Overwrites keys until the node's collector has moved more values.
+    pub fn overwrite_until_moved(&mut self, keys: u64, node: &Node) {
+        let moved = || node.metric(MOVED_BYTES).expect("the node runs");
+        wait_for("the collector to move values", moved() + 1.., || {
+            self.overwrite_some(keys);
+            moved()
+        });
+    }
+
+    pub fn delete(&mut self, keys: impl IntoIterator<Item = String>) {
+        let keys: Vec<String> = keys.into_iter().collect();
+        in_parallel(&keys, |key| assert!(self.client.delete(key.clone()).expect("the cluster deletes")));
+        self.expected.extend(keys.into_iter().map(|key| (key, None)));
+    }
+
+    /// Returns the size of all values.
+    pub fn bytes(&self) -> u64 {
+        self.expected.values().flatten().map(|value| value.len() as u64).sum()
+    }
+
+    /// Reads and compares every key.
+    pub fn check(&self) {
+        in_parallel(&self.expected.iter().collect::<Vec<_>>(), |(key, expected)| {
+            let found = self.client.get((*key).clone()).expect("the cluster answers").map(|value| value.data);
+            assert!(found == **expected, "{key} has a wrong value of {:?} bytes", found.map(|it| it.len()));
+        });
+    }
+}
+
+fn in_parallel<T: Sync>(items: &[T], work: impl Fn(&T) + Sync) {
+    thread::scope(|scope| {
+        for part in items.chunks(items.len().div_ceil(THREADS).max(1)) {
+            scope.spawn(|| part.iter().for_each(&work));
+        }
+    });
+}

@@ -1,0 +1,82 @@
+//! Reads of values need no other thread, and a restart reads only the end of the log.
+
+use std::fs;
+
+use net::resp::Value;
+
+use super::data::{alone, crash, inodes, pipeline, resume, start, stop, wait_for};
+use crate::harness::{MIB, Node, Redis, Settings};
+
+/// Returns the number that follows `field` in a file of /proc.
+fn number_in(path: &str, field: &str) -> u64 {
+    let text = fs::read_to_string(path).expect("the node runs");
+    let number = text.lines().find_map(|line| line.strip_prefix(field)?.trim().parse().ok());
+    number.unwrap_or_else(|| panic!("{path} has no {field}"))
+}
+
+/// Returns the bytes that a node has read from the disk since its start.
+fn read_bytes(node: &Node) -> u64 {
+    number_in(&format!("/proc/{}/io", node.pid()), "read_bytes:")
+}
+
+/// Returns how often the reader threads of a node have gone to sleep.
+fn reader_wakeups(node: &Node) -> u64 {
+    let threads = fs::read_dir(format!("/proc/{}/task", node.pid())).expect("the node runs").flatten();
+    let readers = threads.map(|thread| thread.path().display().to_string()).filter(|thread| {
+        fs::read_to_string(format!("{thread}/comm")).is_ok_and(|name| name.starts_with("read-"))
+    });
+    let counts = readers.map(|thread| number_in(&format!("{thread}/status"), "voluntary_ctxt_switches:"));
+    counts.reduce(|sum, count| sum + count).expect("the node has reader threads")
+}
+
+#[test]
+fn reads_that_miss_the_cache_wake_no_thread() {
+    const KEYS: u64 = 2000;
+    let (mut cluster, mut data) = start(alone());
+    data.put(0..KEYS);
+    stop(&mut cluster, 1);
+    resume(&mut cluster, 1);
+    // The pointers are in the block cache afterwards.
+    data.check();
+    let node = cluster.node(1);
+    let reads_alone = |name: &str, read: &mut dyn FnMut()| {
+        let before = (reader_wakeups(node), read_bytes(node));
+        read();
+        let (wakeups, bytes) = (reader_wakeups(node) - before.0, read_bytes(node) - before.1);
+        assert!(bytes > data.bytes() / 2, "{name} read only {bytes} bytes from the disk");
+        // Even one wakeup for each pipeline would be twice as many.
+        assert!(wakeups < KEYS / 16, "{name} woke the reader threads {wakeups} times");
+    };
+    reads_alone("get", &mut || data.check());
+    let mut redis = Redis::connect(node.resp);
+    let keys: Vec<&[u8]> = data.expected.keys().map(String::as_bytes).collect();
+    let values: Vec<Value> = data.expected.values().flatten().cloned().map(Value::Bulk).collect();
+    reads_alone("a pipeline of GET", &mut || {
+        for (keys, values) in keys.chunks(8).zip(values.chunks(8)) {
+            let gets: Vec<_> = keys.iter().map(|key| vec![&b"GET"[..], key]).collect();
+            assert!(pipeline(&mut redis, &gets) == values, "a value is wrong");
+        }
+    });
+    reads_alone("MGET", &mut || {
+        for (keys, values) in keys.chunks(8).zip(values.chunks(8)) {
+            let replies = pipeline(&mut redis, &[[&[&b"MGET"[..]], keys].concat()]);
+            assert!(replies == [Value::Array(values.to_vec())], "a value is wrong");
+        }
+    });
+}
+
+#[test]
+fn a_restart_reads_only_the_end_of_the_log() {
+    // Neither the write buffer nor the limit on the log would cause a flush.
+    let (mut cluster, mut data) =
+        start(Settings { write_buffer_bytes: 128 * MIB, retained_segments: 256, shards: 4, ..alone() });
+    data.put(0..3000);
+    wait_for("the log to be short under load", ..=12 * MIB, || {
+        data.overwrite_some(300);
+        inodes(cluster.node(1), "wal").values().sum()
+    });
+    crash(&mut cluster);
+    let read = read_bytes(cluster.node(1));
+    assert!(read < data.bytes() / 3, "the start read {read} bytes");
+    data.check();
+}
