@@ -6,6 +6,7 @@
 //! ```text
 //!   plan       parameters drawn from the seed: shape of the cluster, faults and their strength
 //!   world      the event queue; node, perform, network and chaos replace the production drivers
+//!   store      the engine of a replica; files and collector are its value files and their collection
 //!   workload   clients with sessions, retries and a history
 //!   oracle     one checker per property, called with the changes of each turn
 //!   history    linearizability of the clients' history, also used by tests of real clusters
@@ -17,9 +18,11 @@
 mod chaos;
 mod client;
 mod clock;
+mod collector;
 mod confusion;
 mod convergence;
 mod expiring;
+mod files;
 mod folders;
 mod full_disks;
 mod harm;
@@ -30,7 +33,9 @@ mod operators;
 mod oracle;
 mod perform;
 mod plan;
+mod reads;
 mod rng;
+mod snapshots;
 mod store;
 #[doc(hidden)]
 pub mod trace;
@@ -130,6 +135,12 @@ pub struct Counts {
     pub map_changes: u64,
     /// Messages that no correct node sends.
     pub absurd: u64,
+    /// Values that were applied with their place in the log.
+    pub values_logged: u64,
+    /// Reads from value files that were in flight while other events happened.
+    pub values_read: u64,
+    /// Bytes of values that collectors have copied.
+    pub moved_bytes: u64,
 }
 
 impl Counts {
@@ -149,6 +160,9 @@ impl Counts {
         self.maps += other.maps;
         self.map_changes += other.map_changes;
         self.absurd += other.absurd;
+        self.values_logged += other.values_logged;
+        self.values_read += other.values_read;
+        self.moved_bytes += other.moved_bytes;
     }
 }
 
@@ -158,6 +172,8 @@ pub fn run(options: &Options) -> Report {
     let plan = Plan::new(options.seed, options.seconds.saturating_mul(SECOND));
     let mut world = world::World::new(options.seed, plan);
     let verdict = world.run();
+    // What an engine has reported is the cause of anything that followed in the same event.
+    let verdict = oracle::value_files::verdict().and(verdict);
     let failure = verdict.err().map(|violation| {
         let text = trace::report(&violation.to_string()).unwrap_or_default();
         Failure { violation, text }

@@ -87,6 +87,10 @@ fn faults_do_happen() {
         total.maps > 10 && total.map_changes > 10,
         "the map travels whole, and by its changes: {total:?}"
     );
+    assert!(
+        total.values_logged > 1_000 && total.values_read > 100 && total.moved_bytes > 100_000,
+        "large values stay in the log, are read from files, and are moved: {total:?}"
+    );
 }
 
 /// Tests a few of the deliberate bugs; `tools/sim --mutations` runs all of them.

@@ -1,13 +1,14 @@
 //! The end of every run: all faults are repaired, and then the cluster must recover within a limit of
 //! simulated time. Every shard must accept writes, all replicas must reach the same state, and every key is
-//! read once more.
+//! read once more. Then the collectors must free the garbage in value files.
 
-use super::oracle::{Verdict, violated};
+use super::oracle::{Verdict, value_files, violated};
 use super::plan::{MS, SECOND};
 use super::trace::note;
 use super::world::World;
 use crate::cluster::level;
 use crate::cluster::placement::core_of;
+use crate::store::StorageEngine;
 
 /// Time that a cluster has for its recovery after the last fault.
 const BOUND: u64 = 60 * SECOND;
@@ -32,7 +33,28 @@ impl World {
                 Some(_) => {}
             }
         }
-        self.workload.check_history()
+        self.workload.check_history()?;
+        self.await_collection()
+    }
+
+    /// Waits until no node has more value files than an idle one may have.
+    fn await_collection(&mut self) -> Verdict {
+        let deadline = self.now + BOUND;
+        loop {
+            let garbage = self.nodes.iter().fold(None, |found, node| {
+                let engines = node.open_engines();
+                engines.iter().for_each(|engine| engine.flush().expect("a simulated engine always can"));
+                let garbage = value_files::garbage(&engines, &self.setup.plan.values);
+                found.or(garbage.map(|garbage| format!("node {}: {garbage}", node.id)))
+            });
+            match garbage {
+                None => break,
+                Some(detail) if self.now >= deadline => return violated(value_files::COLLECTED, detail),
+                Some(_) => self.run_until(self.now + 500 * MS)?,
+            }
+        }
+        self.nodes.iter().flat_map(|node| node.open_engines()).for_each(|engine| engine.check());
+        Ok(())
     }
 
     pub(super) fn heal(&mut self) -> Verdict {

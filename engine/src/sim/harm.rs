@@ -8,6 +8,7 @@ use raft::{ConfState, NodeId};
 use wal::disk::sim::SimDisk;
 use wal::{StreamId, Wal, WalConfig};
 
+use super::files::lock;
 use super::trace::note;
 use super::world::World;
 use crate::cluster::replica_id;
@@ -155,6 +156,7 @@ impl World {
             note!(self.now, id, u32::try_from(core).expect("few"), "damage", segment = segment.0);
             self.counts.damaged += 1;
             self.nodes[node].cores[core].disk = disk;
+            lock(&self.nodes[node].cores[core].segments).note_damage(segment);
             self.lose_core(node, core);
         }
     }

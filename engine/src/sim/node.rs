@@ -1,14 +1,16 @@
 //! A simulated node: its disks and engines, which survive a crash, and its process while it runs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use raft::mutation::{self, Mutation};
 use raft::{ConfState, Index, Nanos, Term};
 use wal::disk::sim::{SimDisk, SimDone};
-use wal::{Recovered, RecoveryMode, StreamId, StreamState, Wal, WalConfig};
+use wal::{Recovered, RecoveryMode, SegmentTask, StreamId, StreamState, Wal, WalConfig};
 
 use super::clock::Clock;
+use super::collector::Collector;
+use super::files::{Segments, lock};
 use super::folders::Away;
 use super::open_machine;
 use super::perform::Job;
@@ -40,6 +42,8 @@ pub struct Hosted {
 pub struct CoreSlot {
     /// The log's disk.
     pub disk: SimDisk,
+    /// The segments of the log that replicas may link.
+    pub segments: Arc<Mutex<Segments>>,
     /// Engines by shard and generation, like the directories on disk.
     pub engines: BTreeMap<(u32, u64), Arc<SimEngine>>,
     /// Latest snapshot of each replica.
@@ -119,6 +123,8 @@ pub struct Node {
     pub map: Option<Arc<ClusterMap>>,
     /// Snapshots received, by path.
     pub received: BTreeMap<String, Arc<Image>>,
+    /// The collector of value files.
+    pub collector: Collector,
 }
 
 /// Inputs for the start of a core.
@@ -149,6 +155,11 @@ impl Setup {
         self.founders.get(usize::try_from(shard).expect("few shards")).unwrap_or(&NO_MEMBERS)
     }
 
+    /// Creates the empty engine of a replica.
+    pub fn new_engine(&self, rng: Rng) -> SimEngine {
+        SimEngine::new(self.plan.store.cold, self.plan.values, rng)
+    }
+
     /// Returns the settings of a core.
     pub fn core_config(&self, node: u64, core: u32, level: Level) -> CoreConfig {
         let plan = &self.plan;
@@ -159,7 +170,7 @@ impl Setup {
             cores: plan.cores,
             raft: plan.raft_of(node),
             key_bytes_max: 256,
-            value_bytes_max: 4 << 10,
+            value_bytes_max: 8 << 10,
             inflight_bytes_max: 256 << 10,
             reads_bytes_max: 64 << 10,
             tuning: Tuning {
@@ -192,6 +203,7 @@ impl CoreSlot {
     fn new(plan: &Plan, rng: &mut Rng) -> CoreSlot {
         CoreSlot {
             disk: SimDisk::new(plan.disk.speed, rng.next()),
+            segments: Arc::default(),
             engines: BTreeMap::new(),
             snapshots: BTreeMap::new(),
             sealed: BTreeMap::new(),
@@ -213,6 +225,7 @@ impl CoreSlot {
     fn start(&mut self, setup: &Setup, starting: &Starting<'_>, rng: &mut Rng) -> Result<(), &'static str> {
         let Starting { map, node, core, misread, .. } = *starting;
         let config = setup.wal_config(node, core);
+        lock(&self.segments).follow(&self.disk);
         let recovered = if self.disk.files().next().is_none() {
             Recovered::empty(rng.next())
         } else {
@@ -267,6 +280,9 @@ impl CoreSlot {
         let machine =
             Core::new(setup.core_config(node, core, starting.level), map.clone(), wal, seeds, rng.next());
         let mut machine = machine.expect("the configuration is valid");
+        if setup.plan.values.replay_bytes > 0 {
+            machine.set_replay_bytes(setup.plan.values.replay_bytes);
+        }
         machine.keep_lost(self.sealed.keys().map(|held| held.0).collect());
         self.running = Some(machine);
         Ok(())
@@ -312,12 +328,12 @@ impl CoreSlot {
         self.disk.set_full(false);
         while wal.flushed_lsn() < wal.end_lsn() || wal.disk_bytes() == 0 {
             while let Some(task) = wal.poll_segment_task() {
-                self.disk.run_segment_task(task, 0);
+                self.run_segment_task(task, 0);
             }
             while let Some(batch) = wal.poll_write() {
                 self.disk.write(batch, 0);
             }
-            while let Some(done) = self.disk.poll_done(u64::MAX) {
+            while let Some(done) = self.poll_disk(u64::MAX) {
                 match done {
                     SimDone::Written(batch) => drop(wal.on_written(batch)),
                     SimDone::Segment(task) => wal.on_segment_task_done(task),
@@ -325,6 +341,21 @@ impl CoreSlot {
                 }
             }
         }
+    }
+
+    /// Starts an operation on a segment.
+    pub fn run_segment_task(&mut self, task: SegmentTask, now: u64) {
+        let task = lock(&self.segments).begin(&self.disk, task);
+        self.disk.run_segment_task(task, now);
+    }
+
+    /// Takes an operation that the disk has completed.
+    pub fn poll_disk(&mut self, now: u64) -> Option<SimDone> {
+        let done = self.disk.poll_done(now)?;
+        if let SimDone::Segment(_) = done {
+            lock(&self.segments).follow(&self.disk);
+        }
+        Some(done)
     }
 
     fn open(
@@ -352,9 +383,9 @@ impl CoreSlot {
 
     /// Opens the engine and the state machine of a replica.
     pub fn host(&mut self, setup: &Setup, replica: ReplicaId, generation: u64, rng: &mut Rng) -> &Hosted {
-        let cold = setup.plan.store.cold;
         let engine = self.engines.entry((replica.shard, generation));
-        let engine = engine.or_insert_with(|| Arc::new(SimEngine::new(cold, rng.fork()))).clone();
+        let engine = engine.or_insert_with(|| Arc::new(setup.new_engine(rng.fork()))).clone();
+        engine.open(self.segments.clone());
         let shared: Arc<dyn StorageEngine> = engine.clone();
         let machine = open_machine(shared, setup.founders(replica.shard), setup.plan.sessions.limits);
         self.hosted.entry(replica).or_insert(Hosted { engine, machine, generation })
@@ -399,6 +430,7 @@ impl Node {
             level: Level::default(),
             map: None,
             received: BTreeMap::new(),
+            collector: Collector::default(),
         }
     }
 
@@ -452,5 +484,13 @@ impl Node {
         for slot in &mut self.cores {
             slot.stop(rng);
         }
+        // After the engines, so that the file that a pass was writing is left behind.
+        self.collector = Collector::default();
+    }
+
+    /// Returns the engines of the replicas that the process has open.
+    pub fn open_engines(&self) -> Vec<Arc<SimEngine>> {
+        let all = self.cores.iter().flat_map(|slot| slot.engines.values());
+        all.filter(|engine| engine.is_open()).cloned().collect()
     }
 }

@@ -14,6 +14,7 @@ mod reference;
 mod same_map;
 mod stale_reads;
 mod state_equality;
+pub mod value_files;
 
 use raft::confchange::changed;
 use raft::testing::checker::{ElectionSafety, LeaderCompleteness, LogMatching, Violation};

@@ -1,6 +1,5 @@
 //! Performs the effects of a core on simulated disks, threads and networks, in place of the driver.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::BytesMut;
@@ -10,11 +9,12 @@ use raft::{FetchId, Index, LogReadError, Term};
 use wal::disk::sim::SimDone;
 use wal::{ReadPlan, SegmentTask, WriteBatch};
 
+use super::files::{Folder, lock};
 use super::network::Fate;
 use super::node::Node;
 use super::oracle::{Verdict, violated};
 use super::plan::MS;
-use super::store::{Image, SimEngine};
+use super::store::Image;
 use super::trace::note;
 use super::world::{Happening, Place, World};
 use crate::cluster::level::Level;
@@ -22,8 +22,8 @@ use crate::cluster::placement;
 use crate::cluster::replica_id::FOUNDING;
 use crate::convert;
 use crate::core::{
-    ApplyBatch, DigestTask, Effect, Event, Installed, MapNews, OpenedChild, Origin, ReadTask,
-    ReceivedSnapshot, ReplicaId, SnapshotOffer, TakenSnapshot, Transfer,
+    ApplyBatch, DigestTask, Effect, Event, MapNews, OpenedChild, Origin, ReadTask, ReceivedSnapshot,
+    ReplicaId, SnapshotOffer, TakenSnapshot,
 };
 use crate::machine::{SplitPlan, split};
 use crate::store::{ReadTier, StorageEngine};
@@ -52,6 +52,8 @@ pub enum Task {
     Digest { replica: ReplicaId, task: DigestTask },
     /// Read values that are not in memory.
     Read(ReadTask),
+    /// Read values from the files of a directory.
+    ReadValues { task: ReadTask, folder: Arc<Folder> },
     /// Report up to which entry a state machine is durable.
     Durable { replica: ReplicaId, flush: bool },
     /// Take and store a snapshot.
@@ -82,7 +84,7 @@ impl World {
             Effect::Digest { replica, task } => {
                 self.task(place, 20_000, 500 * MS, Task::Digest { replica, task });
             }
-            Effect::Read(task) => self.task(place, 20_000, 2 * MS, Task::Read(task)),
+            Effect::Read(task) => self.begin_read(place, task),
             Effect::QueryDurable { replica, flush, .. } => {
                 self.task(place, 10_000, 20 * MS, Task::Durable { replica, flush });
             }
@@ -267,7 +269,7 @@ impl World {
     /// Starts an operation on a segment.
     pub(super) fn run_segment_task(&mut self, place: Place, task: SegmentTask) {
         let now = self.now;
-        self.nodes[place.node].cores[place.core].disk.run_segment_task(task, now);
+        self.nodes[place.node].cores[place.core].run_segment_task(task, now);
         self.watch_disk(place);
     }
 
@@ -285,7 +287,7 @@ impl World {
     pub(super) fn on_disk(&mut self, place: Place) {
         let now = self.now;
         self.nodes[place.node].cores[place.core].disk_due = None;
-        while let Some(done) = self.nodes[place.node].cores[place.core].disk.poll_done(now) {
+        while let Some(done) = self.nodes[place.node].cores[place.core].poll_disk(now) {
             match done {
                 SimDone::Written(batch) => self.push(place, Event::WalWritten { batch }),
                 SimDone::Segment(task) => self.push(place, Event::SegmentDone { task }),
@@ -295,7 +297,7 @@ impl World {
         self.watch_disk(place);
     }
 
-    fn task(&mut self, place: Place, fastest: u64, slowest: u64, task: Task) {
+    pub(super) fn task(&mut self, place: Place, fastest: u64, slowest: u64, task: Task) {
         let delay = self.streams.store.between(fastest, slowest);
         self.after(delay, Happening::Task(place, Box::new(task)));
     }
@@ -362,10 +364,10 @@ impl World {
         for batch in batches {
             let hosted =
                 slot.hosted.get_mut(&batch.replica).expect("a machine for every replica of the core");
-            let (cold, rng) = (self.setup.plan.store.cold, self.streams.store.fork());
+            let rng = self.streams.store.fork();
             let (parent, mut made) = (hosted.engine.clone(), None);
             let found = |_: &dyn StorageEngine, cut: &SplitPlan, applied| {
-                let child = SimEngine::new(cold, rng);
+                let child = self.setup.new_engine(rng);
                 child.install(&parent.image());
                 split::found(&child, cut, applied).expect("a simulated engine always can");
                 made = Some((cut.into, child));
@@ -373,6 +375,10 @@ impl World {
             let applied = batch.apply(&mut hosted.machine, found).unwrap_or_else(|error| {
                 panic!("node {node} cannot apply to shard {}: {error}", batch.replica.shard)
             });
+            for extent in hosted.engine.take_logged() {
+                self.counts.values_logged += 1;
+                lock(&slot.segments).copy(&slot.disk, extent);
+            }
             let index = hosted.machine.applied().index;
             self.oracle.observe_state(node, batch.replica.shard, index, hosted.engine.hash())?;
             if let Some(topology) = hosted.machine.topology() {
@@ -387,42 +393,6 @@ impl World {
             self.nodes[place.node].cores[core].engines.insert((shard, FOUNDING), Arc::new(engine));
         }
         Ok(Event::Applied(done))
-    }
-
-    fn install(
-        &mut self,
-        place: Place,
-        replica: ReplicaId,
-        snapshot: &ReceivedSnapshot,
-    ) -> Result<Event, raft::testing::checker::Violation> {
-        let node = &mut self.nodes[place.node];
-        let key = snapshot.place.to_string_lossy().into_owned();
-        let image = node.received.remove(&key);
-        let fails = !self.healed && self.streams.store.chance(self.setup.plan.store.install_fails);
-        let slot = &mut node.cores[place.core];
-        let hosted = slot.hosted.get_mut(&replica);
-        let (Some(image), Some(hosted), false) = (image, hosted, fails) else {
-            return Ok(Event::SnapshotInstalled { replica, result: Err(()) });
-        };
-        note!(
-            self.now,
-            node.id,
-            u32::try_from(place.core).expect("few"),
-            "install snapshot",
-            shard = replica.shard,
-            index = image.applied.index,
-            term = image.applied.term
-        );
-        hosted.engine.install(&image);
-        let shared: Arc<dyn StorageEngine> = hosted.engine.clone();
-        hosted.machine =
-            super::open_machine(shared, &snapshot.meta.conf_state, self.setup.plan.sessions.limits);
-        self.counts.snapshots_installed += 1;
-        self.oracle.observe_snapshot(node.id, replica.shard, image.applied.index, hosted.engine.hash())?;
-        let (times, domain) = (hosted.machine.times(), hosted.machine.domain());
-        let topology = hosted.machine.topology().cloned().map(Box::new);
-        let installed = Installed { applied: Index(image.applied.index), times, topology, domain };
-        Ok(Event::SnapshotInstalled { replica, result: Ok(installed) })
     }
 
     /// Completes the task of another thread.
@@ -450,6 +420,10 @@ impl World {
             Task::Read(task) => {
                 Event::Read(task.run(ReadTier::All).expect("reading everything always answers"))
             }
+            Task::ReadValues { task, folder } => {
+                self.end_read(place, task, &folder);
+                return Ok(());
+            }
             Task::Durable { replica, flush } => {
                 let Some(hosted) = slot.hosted.get(&replica) else { return Ok(()) };
                 if flush && !is_full {
@@ -460,12 +434,8 @@ impl World {
             }
             Task::Take { replica } => match self.take_snapshot(place, replica)? {
                 Some(image) => {
-                    let bytes = image.map.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
-                    let snapshot = TakenSnapshot {
-                        index: Index(image.applied.index),
-                        term: raft::Term(image.applied.term),
-                        bytes: u64_of(bytes),
-                    };
+                    let (index, term) = (Index(image.applied().index), Term(image.applied().term));
+                    let snapshot = TakenSnapshot { index, term, bytes: image.bytes() };
                     Event::SnapshotTaken { replica, snapshot: Some(snapshot) }
                 }
                 None => Event::SnapshotTaken { replica, snapshot: None },
@@ -475,69 +445,6 @@ impl World {
         };
         self.push(place, event);
         Ok(())
-    }
-
-    fn take_snapshot(
-        &mut self,
-        place: Place,
-        replica: ReplicaId,
-    ) -> Result<Option<Arc<Image>>, raft::testing::checker::Violation> {
-        let node = &mut self.nodes[place.node];
-        if node.is_full {
-            return Ok(None);
-        }
-        let slot = &mut node.cores[place.core];
-        let Some(hosted) = slot.hosted.get(&replica) else { return Ok(None) };
-        let image = Arc::new(hosted.engine.image());
-        self.oracle.observe_snapshot(node.id, replica.shard, image.applied.index, image.hash)?;
-        slot.snapshots.insert((replica.shard, hosted.generation), image.clone());
-        Ok(Some(image))
-    }
-
-    fn begin_transfer(&mut self, place: Place, replica: ReplicaId, offer: SnapshotOffer) -> Verdict {
-        let slot = &self.nodes[place.node].cores[place.core];
-        let kept = slot
-            .hosted
-            .get(&replica)
-            .and_then(|hosted| slot.snapshots.get(&(replica.shard, hosted.generation)).cloned());
-        let image = match kept.filter(|image| image.applied.index >= offer.index_min) {
-            Some(image) => Some(image),
-            None => self.take_snapshot(place, replica)?,
-        };
-        match image.filter(|image| image.applied.index >= offer.index_min) {
-            Some(image) => {
-                let (fastest, slowest) = self.setup.plan.store.transfer;
-                self.task(place, fastest, slowest, Task::Arrive { replica, offer, image });
-            }
-            None => {
-                self.push(place, Event::SnapshotSent { replica, to: offer.to, outcome: Transfer::Refused })
-            }
-        }
-        Ok(())
-    }
-
-    fn on_arrival(&mut self, place: Place, replica: ReplicaId, offer: SnapshotOffer, image: &Arc<Image>) {
-        let to = usize::try_from(offer.node - 1).expect("few nodes");
-        let fails = !self.healed && self.streams.store.chance(self.setup.plan.store.transfer_fails);
-        let arrives = self.nodes[to].up && !self.network.is_cut(place.node, to) && !fails;
-        if arrives {
-            let receiver = self.place(to, usize::try_from(offer.core).expect("few cores"));
-            let name = format!("{}-{}-{}-{}", offer.to, image.applied.index, image.applied.term, self.now);
-            let meta = super::store::snapshot_meta(image, self.setup.founders(offer.shard));
-            let snapshot = ReceivedSnapshot { shard: offer.shard, meta, place: PathBuf::from(&name) };
-            self.nodes[to].received.insert(name, image.clone());
-            let event =
-                Event::SnapshotReceived { from: offer.from, to: offer.to, term: offer.term, snapshot };
-            self.push(receiver, event);
-        }
-        if self.is_current(place) {
-            let outcome = match arrives {
-                true => Transfer::Complete,
-                false if fails => Transfer::Broken,
-                false => Transfer::Refused,
-            };
-            self.push(place, Event::SnapshotSent { replica, to: offer.to, outcome });
-        }
     }
 
     /// Checks an answer against the facts.

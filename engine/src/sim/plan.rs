@@ -8,6 +8,8 @@ use wal::disk::sim::SimConfig;
 
 use super::rng::Rng;
 use crate::machine::SessionLimits;
+use crate::store::values::LOGGED_BYTES_MIN;
+use crate::width::u64_of;
 
 /// A millisecond of true time.
 pub const MS: u64 = 1_000_000;
@@ -40,6 +42,8 @@ pub struct Plan {
     pub time: Time,
     /// State machines and snapshots.
     pub store: Store,
+    /// Value files and their collection.
+    pub values: Values,
     /// Membership changes and other operator requests.
     pub members: Members,
     /// Client sessions.
@@ -203,6 +207,49 @@ pub struct Store {
     pub snapshot_bytes: u64,
 }
 
+/// Value files and their collection.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Values {
+    /// Interval at which engines store their young values, mostly without making them durable.
+    pub store: u64,
+    /// Chance that a segment cannot be linked.
+    pub link_fails: u64,
+    /// Chance that an operation of such a store or of the collector finds the disk full.
+    pub disk_fails: u64,
+    /// Size at which a new value file is complete.
+    pub file_bytes: u64,
+    /// Limit on the size of the value files, in percent of the live data.
+    pub space_percent: u64,
+    /// Interval between the steps of a pass.
+    pub step: u64,
+    /// Number of keys that a step scans, and of pointers that it replaces.
+    pub step_keys: usize,
+    /// Chance that a round empties a file that the plan has not chosen. The plan seldom chooses files whose keys are
+    /// in use, but a pass must be correct for any file.
+    pub eager: u64,
+    /// Share of the reads from files that are slow.
+    pub slow_reads: u64,
+    /// Bytes of entries that a restart should replay; 0 for no limit.
+    pub replay_bytes: u64,
+}
+
+impl Values {
+    fn draw(rng: &mut Rng, workload: &Workload) -> Values {
+        Values {
+            store: if workload.has_large_values() { *rng.pick(&[30 * MS, 100 * MS, 500 * MS]) } else { 0 },
+            link_fails: *rng.pick(&[0, 0, 0, 200_000, 1_000_000]),
+            disk_fails: on(rng, 300_000, 2_000, 50_000),
+            file_bytes: *rng.pick(&[4 << 10, 16 << 10]),
+            space_percent: *rng.pick(&[120, 200]),
+            step: *rng.pick(&[2 * MS, 10 * MS, 40 * MS]),
+            step_keys: *rng.pick(&[2, 8, 32]),
+            eager: on(rng, 700_000, 50_000, 500_000),
+            slow_reads: on(rng, 600_000, 50_000, 400_000),
+            replay_bytes: on(rng, 300_000, 4 << 10, 128 << 10),
+        }
+    }
+}
+
 /// Directories that a start cannot find or read; chances per start.
 #[derive(Clone, Debug)]
 pub struct Folders {
@@ -272,16 +319,18 @@ impl Plan {
         let cluster = &mut Rng::new(seed, "cluster");
         let nodes = *rng.pick(&[3, 3, 3, 4, 5]);
         let raft = raft_config(rng);
+        let cores = if rng.chance(250_000) { 2 } else { 1 };
+        let shards = u32::try_from(rng.between(1, 3)).expect("small");
+        let replicas = if rng.coin() { 3 } else { 0 };
+        let workload = Workload::draw(seed, rng);
         Plan {
             nodes,
-            cores: if rng.chance(250_000) { 2 } else { 1 },
-            shards: u32::try_from(rng.between(1, 3)).expect("small"),
-            replicas: if rng.coin() { 3 } else { 0 },
+            cores,
+            shards,
+            replicas,
             length,
-            workload: Workload {
-                expiring: on(&mut Rng::new(seed, "expiry"), 600_000, 50_000, 400_000),
-                ..Workload::draw(rng)
-            },
+            values: Values::draw(&mut Rng::new(seed, "values"), &workload),
+            workload,
             network: Network {
                 confused: on(&mut Rng::new(seed, "confused"), 300_000, 1_000, 50_000),
                 ..Network::draw(rng)
@@ -369,20 +418,26 @@ fn wal_config(rng: &mut Rng) -> WalConfig {
 }
 
 impl Workload {
-    fn draw(rng: &mut Rng) -> Workload {
+    fn draw(seed: u64, rng: &mut Rng) -> Workload {
+        let at_least = if Rng::new(seed, "large values").chance(150_000) { 3_000 } else { 0 };
         Workload {
             clients: rng.between(2, 6),
             depth: usize::try_from(rng.between(1, 4)).expect("small"),
             think: *rng.pick(&[20 * MS, 60 * MS, 200 * MS]),
             keys: usize::try_from(rng.between(1, 4)).expect("small"),
             key_operations: *rng.pick(&[20, 60]),
-            value_bytes: *rng.pick(&[16, 200, 2_000]),
+            value_bytes: (*rng.pick(&[16, 200, 2_000])).max(at_least),
             patience: rng.between(300 * MS, 3 * SECOND),
             no_session: on(rng, 400_000, 50_000, 400_000),
             weak: on(rng, 300_000, 20_000, 200_000),
             lull: on(rng, 400_000, 5 * SECOND, 15 * SECOND),
-            expiring: 0,
+            expiring: on(&mut Rng::new(seed, "expiry"), 600_000, 50_000, 400_000),
         }
+    }
+
+    /// True if some values are large enough for value files.
+    pub fn has_large_values(&self) -> bool {
+        self.value_bytes > u64_of(LOGGED_BYTES_MIN)
     }
 }
 

@@ -1,58 +1,177 @@
 //! Storage engine for a simulated replica: an ordered map in memory, with a method that simulates a crash.
 //!
-//! The map is the durable state. Later writes are young values, as in the RocksDB engine. The engine also maintains a
-//! hash of its content: equal states have equal hashes, so comparing two replicas is cheap.
+//! ```text
+//! apply ─▶ young values ──store──▶ stored state ──sync──▶ durable state
+//! ```
+//!
+//! The stages are those of the RocksDB engine, and large values go into [value files](values) with the same code. The
+//! engine also maintains a hash of its content: equal states have equal hashes, so comparing two replicas is cheap.
 //!
 //! Invariants: `durable ≤ applied`; `hash` is the sum of the hashes of all items.
 
-use std::collections::BTreeMap;
+mod image;
+mod values;
+
 use std::convert::Infallible;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use imbl::OrdMap;
 use raft::mutation::{self, Mutation};
-use raft::{ConfState, Index, SnapshotMeta, Term};
 
+use super::files::{Folder, Names, Segments, lock};
+use super::oracle::value_files::{self, LOGGED};
+use super::plan::Values;
 use super::rng::{Rng, hash_bytes};
-use crate::machine::SessionLimits;
+use crate::store::values::ledger::{Lease, Leases, Ledger};
+use crate::store::values::pointer::Pointer;
+use crate::store::values::separate::Separated;
+use crate::store::values::{Extent, LOGGED_BYTES_MIN, Located, Logged, ValueStore};
 use crate::store::young::Young;
 use crate::store::{
-    Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, StorageEngine, StoreError, StoreStats,
-    Write, WriteSet,
+    Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, StateView, StorageEngine, StoreError,
+    StoreStats, Write, WriteSet,
 };
+use crate::width::{u64_of, usize_of};
 
-/// Complete content of a state machine at one position.
+pub use image::Image;
+
+/// What is stored under a key.
+#[derive(Clone, Debug)]
+pub struct Item {
+    /// The value. If the item has a pointer, the file is checked against this.
+    pub value: Bytes,
+    pointer: Option<Bytes>,
+}
+
+impl Item {
+    /// Returns the pointer, if the value is in a file.
+    pub(super) fn pointer(&self, key: &[u8]) -> Option<Pointer<'_>> {
+        self.pointer.as_ref().map(|stored| Pointer::parse(key, stored).expect("a pointer can be parsed"))
+    }
+
+    /// Returns the bytes that a real engine would store.
+    fn stored(&self) -> &[u8] {
+        self.pointer.as_ref().unwrap_or(&self.value)
+    }
+}
+
+/// A version of the stored state. A clone takes constant time.
 #[derive(Clone, Debug, Default)]
-pub struct Image {
-    /// The items.
-    pub map: BTreeMap<Bytes, Bytes>,
-    /// The position.
-    pub applied: Applied,
-    /// Hash of all items.
-    pub hash: u64,
+struct Stored {
+    items: OrdMap<Bytes, Item>,
+    applied: Applied,
+    hash: u64,
+}
+
+impl Stored {
+    fn set(&mut self, key: &[u8], item: Option<Item>) {
+        let hash = |item: &Option<Item>| item.as_ref().map_or(0, |item| item_hash(key, &item.value));
+        self.hash = self.hash.wrapping_add(hash(&item));
+        let old = match item {
+            Some(item) => self.items.insert(Bytes::copy_from_slice(key), item),
+            None => self.items.remove(key),
+        };
+        self.hash = self.hash.wrapping_sub(hash(&old));
+    }
+
+    fn extents(&self) -> impl Iterator<Item = Extent> {
+        self.items.iter().filter_map(|(key, item)| Some(item.pointer(key)?.extent))
+    }
+
+    /// Checks all pointers.
+    fn check(&self, names: &Names, user: &str) {
+        self.items.iter().for_each(|(key, item)| value_files::check(names, key, item, user));
+    }
+}
+
+/// Everything that reads see. A clone takes constant time.
+#[derive(Clone, Debug)]
+struct Content {
+    young: Young,
+    stored: Stored,
+    folder: Arc<Folder>,
+}
+
+impl Content {
+    /// Looks a key up, without reading a file.
+    fn peek(&self, key: &[u8]) -> Lookup {
+        let stored = || self.stored.items.get(key).map(|item| Lookup::Found(item.value.clone()));
+        self.young.get(key).or_else(stored).unwrap_or(Lookup::Missing)
+    }
+
+    /// Returns the item of a key whose value is in a file.
+    fn in_file(&self, key: &[u8]) -> Option<&Item> {
+        self.stored.items.get(key).filter(|item| item.pointer.is_some() && self.young.get(key).is_none())
+    }
+
+    fn load(&self, key: &[u8], item: &Item) -> Bytes {
+        if item.pointer.is_some() {
+            self.folder.look(|names| value_files::check(names, key, item, "a read"));
+        }
+        item.value.clone()
+    }
+
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> ScanPage {
+        let items = &self.stored.items;
+        let keys = |visit: &mut KeyVisitor<'_>| {
+            let mut stored = items.range::<_, [u8]>((Bound::Included(start), Bound::Excluded(end)));
+            let _ = stored.try_for_each(|(key, _)| visit(key, None));
+            Ok::<(), Infallible>(())
+        };
+        let load = |key: &[u8]| Ok(self.load(key, &items[key]));
+        let Ok(page) = self.young.scan(start..end, limit, bytes_max, keys, load);
+        page
+    }
+}
+
+/// The content at one point in time.
+struct View {
+    content: Content,
+    _lease: Lease,
+}
+
+impl StateView for View {
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
+        Ok(self.content.scan(start, end, limit, bytes_max))
+    }
 }
 
 #[derive(Debug)]
 struct State {
-    map: BTreeMap<Bytes, Bytes>,
+    content: Content,
     applied: Applied,
-    durable: Applied,
-    /// The writes since `durable`.
-    young: Young,
-    /// Hash of `map` alone.
-    durable_hash: u64,
     hash: u64,
+    durable: Stored,
+    /// The versions of the stored state after `durable`, oldest first. A crash returns to any of them.
+    unsynced: Vec<Stored>,
     destroyed: bool,
+    /// True once the engine may use value files.
+    separates: bool,
+    /// The log, while a process has the replica open.
+    log: Option<Arc<Mutex<Segments>>>,
+    /// The logged values since the last [`SimEngine::take_logged`].
+    logged: Vec<Extent>,
+    /// The bytes of all values that got a pointer.
+    separated_bytes: u64,
+    settings: Values,
     /// Chance, in parts per million, that a value is not in memory.
     cold: u64,
+    /// Chance that an operation on the disk fails: see [`SimEngine::failing`].
+    fails: u64,
     rng: Rng,
 }
 
 /// The simulated engine.
 #[derive(Debug)]
-pub struct SimEngine(Mutex<State>);
+pub struct SimEngine {
+    /// Locked before `state`.
+    ledger: Mutex<Ledger>,
+    leases: Leases,
+    state: Mutex<State>,
+}
 
 fn item_hash(key: &[u8], value: &[u8]) -> u64 {
     hash_bytes(hash_bytes(1, key), value)
@@ -60,71 +179,101 @@ fn item_hash(key: &[u8], value: &[u8]) -> u64 {
 
 /// Chance, in parts per million, that an `apply` freezes the young values, like a flush that has not stored them yet.
 const FREEZE: u64 = 50_000;
+/// Chance that the cache has a value that is in a file.
+const CACHED: u64 = 250_000;
 
 impl State {
-    fn get(&self, key: &[u8]) -> Lookup {
-        self.young
-            .get(key)
-            .unwrap_or_else(|| self.map.get(key).cloned().map_or(Lookup::Missing, Lookup::Found))
-    }
-
-    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> ScanPage {
-        let keys = |visit: &mut KeyVisitor<'_>| {
-            let mut stored = self.map.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end)));
-            let _ = stored.try_for_each(|(key, _)| visit(key, None));
-            Ok::<(), Infallible>(())
-        };
-        let Ok(page) = self.young.scan(start..end, limit, bytes_max, keys, |key| Ok(self.map[key].clone()));
-        page
-    }
-
-    fn change(&mut self, key: &[u8], value: Option<&[u8]>) {
-        if let Lookup::Found(old) = self.get(key) {
+    fn change(&mut self, key: &[u8], value: Option<&[u8]>, extent: Option<Extent>) {
+        if let Lookup::Found(old) = self.content.peek(key) {
             self.hash = self.hash.wrapping_sub(item_hash(key, &old));
         }
         self.hash = self.hash.wrapping_add(value.map_or(0, |value| item_hash(key, value)));
         let write = value.map_or(Write::Delete { key }, |value| Write::Put { key, value });
-        self.young.apply(&WriteSet { applied: self.applied, writes: &[write], shared: &[] });
+        let logged = extent.map(|extent| Logged { write: 0, extent });
+        let set = WriteSet { applied: self.applied, writes: &[write], shared: &[] };
+        self.content.young.apply(&set, logged.as_slice());
     }
 
-    /// Makes one table of young values durable. Returns false if there is none.
-    fn store(&mut self) -> bool {
-        let Some((table, applied)) = self.young.freeze() else { return false };
-        for write in table.writes() {
-            let (key, old) = match write {
+    fn apply(&mut self, set: &WriteSet<'_>, logged: &[Logged]) {
+        assert!(set.applied.index > self.applied.index, "the applied position must grow");
+        self.applied = set.applied;
+        self.content.young.apply(&WriteSet { writes: &[], ..*set }, &[]);
+        let mut logged = logged.iter().peekable();
+        for (position, write) in set.writes.iter().enumerate() {
+            match write {
                 Write::Put { key, value } => {
-                    self.durable_hash = self.durable_hash.wrapping_add(item_hash(key, value));
-                    (key, self.map.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))
+                    let extent = logged.next_if(|logged| logged.write == position).map(|it| it.extent);
+                    let tail = |extent: &Extent| &value[value.len().saturating_sub(usize_of(extent.bytes))..];
+                    if let Some(wrong) = extent.filter(|extent| !extent.is_intact(tail(extent))) {
+                        value_files::report(LOGGED, format!("{wrong:?} is not the end of its value"));
+                    }
+                    self.logged.extend(extent);
+                    self.change(key, Some(value), extent);
                 }
-                Write::Delete { key } => (key, self.map.remove(key)),
-                Write::DeleteRange { .. } => unreachable!("a table has no ranges"),
-            };
-            self.durable_hash = self.durable_hash.wrapping_sub(old.map_or(0, |old| item_hash(key, &old)));
+                Write::Delete { key } => self.change(key, None, None),
+                Write::DeleteRange { start, end } => {
+                    let page = self.content.scan(start, end, usize::MAX, usize::MAX);
+                    page.items.iter().for_each(|(key, _)| self.change(key, None, None));
+                }
+            }
         }
-        self.young.release();
-        self.durable = applied;
-        true
+        assert_eq!(logged.next(), None, "logged values belong to puts, in their order");
+        if self.rng.chance(FREEZE) {
+            self.content.young.freeze();
+        }
+    }
+
+    /// Notes that the stored state has a new version, which is not durable yet.
+    fn note_version(&mut self) {
+        self.unsynced.push(self.content.stored.clone());
+    }
+
+    fn sync(&mut self) {
+        self.durable = self.content.stored.clone();
+        self.unsynced.clear();
+    }
+
+    fn locate(&mut self, key: &[u8], leases: &Leases) -> Located {
+        if self.rng.chance(self.cold) {
+            return Located::Known(Lookup::NotInMemory);
+        }
+        match self.content.in_file(key).filter(|_| !self.rng.chance(CACHED)) {
+            Some(item) => Located::InFile(Box::new(values::Read::new(key, item, leases.take()))),
+            None => Located::Known(self.content.peek(key)),
+        }
     }
 }
 
 impl SimEngine {
     /// Creates an empty engine.
-    pub fn new(cold: u64, rng: Rng) -> SimEngine {
-        SimEngine(Mutex::new(State {
-            map: BTreeMap::new(),
+    pub fn new(cold: u64, settings: Values, rng: Rng) -> SimEngine {
+        let folder = Folder::open(Names::new());
+        let state = State {
+            content: Content { young: Young::default(), stored: Stored::default(), folder },
             applied: Applied::default(),
-            durable: Applied::default(),
-            young: Young::default(),
-            durable_hash: 0,
             hash: 0,
+            durable: Stored::default(),
+            unsynced: Vec::new(),
             destroyed: false,
+            separates: false,
+            log: None,
+            logged: Vec::new(),
+            separated_bytes: 0,
+            settings,
             cold,
+            fails: 0,
             rng,
-        }))
+        };
+        SimEngine { ledger: Mutex::default(), leases: Leases::default(), state: Mutex::new(state) }
+    }
+
+    /// Creates an empty engine for a checker: all values are in memory.
+    pub fn plain() -> SimEngine {
+        SimEngine::new(0, Values::default(), Rng::new(0, "plain"))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn live(&self) -> Result<MutexGuard<'_, State>, StoreError> {
@@ -132,68 +281,78 @@ impl SimEngine {
         if state.destroyed { Err(StoreError::Destroyed { path: PathBuf::new() }) } else { Ok(state) }
     }
 
-    /// Simulates a crash: young values are lost, except perhaps those that were being stored.
-    pub fn crash(&self) {
+    /// Stores one table of young values, but does not make it durable. Returns false if there is none.
+    pub fn store(&self) -> Result<bool, StoreError> {
+        let mut ledger = self.ledger();
+        let mut state = self.live()?;
+        let Some((table, applied)) = state.content.young.freeze() else { return Ok(false) };
+        let separates = state.separates;
+        drop(state);
+        let separated = match separates {
+            true => Separated::of(&table, self, &mut ledger, LOGGED_BYTES_MIN)?,
+            false => Separated::unchanged(&table),
+        };
         let mut state = self.state();
-        if state.young.has_frozen() && state.rng.coin() {
-            state.store();
+        for (position, ((key, value), write)) in table.values().zip(separated.writes()).enumerate() {
+            let mut item = value.map(|value| Item { value: value.bytes.clone(), pointer: None });
+            if let (Some(item), Write::Put { value, .. }, true) =
+                (&mut item, write, separated.is_pointer(position))
+            {
+                item.pointer = Some(Bytes::copy_from_slice(value));
+                state.separated_bytes += u64_of(item.value.len());
+            }
+            state.content.stored.set(key, item);
         }
-        (state.young, state.applied, state.hash) = (Young::default(), state.durable, state.durable_hash);
+        state.content.stored.applied = applied;
+        state.content.young.release();
+        state.note_version();
+        ledger.note_change();
+        Ok(true)
+    }
+
+    /// Simulates a crash: young values are lost, and any number of the last changes that were not synced. One of those
+    /// may be the table that was being stored.
+    pub fn crash(&self) {
+        if self.state().content.young.has_frozen() {
+            self.store().expect("a simulated engine always can");
+        }
+        let mut guard = self.state();
+        let state = &mut *guard;
+        let kept = state.rng.index(state.unsynced.len() + 1);
+        let stored = state.unsynced[..kept].last().unwrap_or(&state.durable).clone();
+        let names = state.content.folder.crash(&mut state.rng);
+        state.log = None;
+        drop(guard);
+        stored.check(&names, "a restart");
+        self.reopen(stored, names);
+    }
+
+    /// Replaces the content by a durable state.
+    fn reopen(&self, stored: Stored, names: Names) {
+        *self.ledger() = Ledger::open(names.keys().copied());
+        let mut state = self.state();
+        state.content.folder.close();
+        (state.applied, state.hash, state.separates) = (stored.applied, stored.hash, !names.is_empty());
+        state.content = Content { young: Young::default(), stored, folder: Folder::open(names) };
+        state.sync();
     }
 
     /// Returns the hash of the content.
     pub fn hash(&self) -> u64 {
         self.state().hash
     }
-
-    /// Returns a copy of the content.
-    pub fn image(&self) -> Image {
-        let state = self.state();
-        let map = state.scan(&[], &[u8::MAX], usize::MAX, usize::MAX).items.into_iter().collect();
-        Image { map, applied: state.applied, hash: state.hash }
-    }
-
-    /// Replaces the content, durably.
-    pub fn install(&self, image: &Image) {
-        let mut state = self.state();
-        let hash = image.map.iter().fold(0, |sum, (key, value)| item_hash(key, value).wrapping_add(sum));
-        (state.young, state.map) = (Young::default(), image.map.clone());
-        (state.hash, state.durable_hash) = (hash, hash);
-        (state.applied, state.durable) = (image.applied, image.applied);
-    }
-}
-
-/// Returns the metadata of a snapshot: its position, and the members at that position.
-pub fn snapshot_meta(image: &Image, founders: &ConfState) -> SnapshotMeta {
-    let engine = SimEngine::new(0, Rng::new(0, "reader"));
-    engine.install(image);
-    let machine = super::open_machine(Arc::new(engine), founders, SessionLimits::STANDARD);
-    SnapshotMeta {
-        index: Index(image.applied.index),
-        term: Term(image.applied.term),
-        conf_state: machine.conf_state().clone(),
-    }
 }
 
 impl StorageEngine for SimEngine {
     fn apply(&self, writes: &WriteSet<'_>) -> Result<(), StoreError> {
+        self.live()?.apply(writes, &[]);
+        Ok(())
+    }
+
+    fn apply_logged(&self, writes: &WriteSet<'_>, logged: &[Logged]) -> Result<(), StoreError> {
         let mut state = self.live()?;
-        assert!(writes.applied.index > state.applied.index, "the applied position must grow");
-        state.applied = writes.applied;
-        state.young.apply(&WriteSet { writes: &[], ..*writes });
-        for write in writes.writes {
-            match write {
-                Write::Put { key, value } => state.change(key, Some(value)),
-                Write::Delete { key } => state.change(key, None),
-                Write::DeleteRange { start, end } => {
-                    let page = state.scan(start, end, usize::MAX, usize::MAX);
-                    page.items.iter().for_each(|(key, _)| state.change(key, None));
-                }
-            }
-        }
-        if state.rng.chance(FREEZE) {
-            state.young.freeze();
-        }
+        state.separates = true;
+        state.apply(writes, logged);
         Ok(())
     }
 
@@ -202,16 +361,29 @@ impl StorageEngine for SimEngine {
     }
 
     fn applied_durable(&self) -> Result<Applied, StoreError> {
-        Ok(self.live()?.durable)
+        Ok(self.live()?.durable.applied)
     }
 
     fn get(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError> {
-        let mut state = self.live()?;
-        let cold = state.cold;
-        if tier == ReadTier::Memory && state.rng.chance(cold) {
-            return Ok(Lookup::NotInMemory);
+        if tier == ReadTier::Memory {
+            return Ok(match self.locate(key)? {
+                Located::Known(lookup) => lookup,
+                Located::InFile(_) => Lookup::NotInMemory,
+            });
         }
-        Ok(state.get(key))
+        let content = &self.live()?.content;
+        Ok(content
+            .in_file(key)
+            .map_or_else(|| content.peek(key), |item| Lookup::Found(content.load(key, item))))
+    }
+
+    fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
+        Ok(self.live()?.locate(key, &self.leases))
+    }
+
+    fn locate_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
+        let mut state = self.live()?;
+        Ok(state.separates.then(|| keys.iter().map(|key| state.locate(key, &self.leases)).collect()))
     }
 
     /// Nothing is applied in the meantime, because there is only one thread.
@@ -222,7 +394,11 @@ impl StorageEngine for SimEngine {
     }
 
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
-        Ok(self.live()?.scan(start, end, limit, bytes_max))
+        Ok(self.live()?.content.scan(start, end, limit, bytes_max))
+    }
+
+    fn view(&self) -> Result<Option<Arc<dyn StateView>>, StoreError> {
+        Ok(Some(Arc::new(View { _lease: self.leases.take(), content: self.live()?.content.clone() })))
     }
 
     fn create_checkpoint(&self, path: &Path) -> Result<Applied, StoreError> {
@@ -238,20 +414,20 @@ impl StorageEngine for SimEngine {
     }
 
     fn flush(&self) -> Result<(), StoreError> {
-        let mut state = self.live()?;
-        while state.store() {}
+        while self.store()? {}
+        let mut state = self.state();
         // The hash does not show it: only a digest of the whole content does.
         if mutation::active(Mutation::ExtraKey) && state.rng.coin() {
-            state.map.insert(Bytes::from_static(b"\x01\xff\0\0extra"), Bytes::new());
+            let item = Item { value: Bytes::new(), pointer: None };
+            state.content.stored.items.insert(Bytes::from_static(b"\x01\xff\0\0extra"), item);
         }
+        state.sync();
         Ok(())
     }
 
     fn destroy(&self) -> Result<(), StoreError> {
-        let mut state = self.live()?;
-        state.destroyed = true;
-        state.map.clear();
-        state.young = Young::default();
+        self.live()?.destroyed = true;
+        self.reopen(Stored::default(), Names::new());
         Ok(())
     }
 
@@ -277,7 +453,7 @@ mod tests {
 
     #[test]
     fn a_crash_restores_the_durable_state() {
-        let engine = SimEngine::new(0, Rng::new(1, "store"));
+        let engine = SimEngine::plain();
         put(&engine, 1, "a", Some("1"));
         put(&engine, 2, "b", Some("2"));
         engine.flush().unwrap();
@@ -292,8 +468,23 @@ mod tests {
     }
 
     #[test]
+    fn a_crash_keeps_any_prefix_of_the_unsynced_changes() {
+        let after_crash = |seed| {
+            let engine = SimEngine::new(0, Values::default(), Rng::new(seed, "store"));
+            for index in 1..=2 {
+                put(&engine, index, "a", Some("1"));
+                engine.store().unwrap();
+            }
+            assert_eq!(engine.applied_durable().unwrap().index, 0);
+            engine.crash();
+            engine.applied().unwrap().index
+        };
+        assert_eq!((0..30).map(after_crash).collect::<std::collections::BTreeSet<_>>(), [0, 1, 2].into());
+    }
+
+    #[test]
     fn the_hash_is_a_function_of_the_state() {
-        let (one, two) = (SimEngine::new(0, Rng::new(1, "x")), SimEngine::new(0, Rng::new(2, "y")));
+        let (one, two) = (SimEngine::plain(), SimEngine::plain());
         put(&one, 1, "a", Some("1"));
         put(&one, 2, "b", Some("2"));
         put(&one, 3, "a", None);

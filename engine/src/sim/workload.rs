@@ -59,6 +59,9 @@ pub struct Operation {
     pub has_session: bool,
 }
 
+/// Share of the operations, in parts per million, that are programs with large values, in runs that have such values.
+const LARGE_PROGRAMS: u64 = 100_000;
+
 struct Key {
     name: Bytes,
     operations: u32,
@@ -192,6 +195,9 @@ impl Workload {
             return operation;
         }
         let shard = 1 + u32::try_from(self.rng.below(u64::from(self.shards))).expect("few shards");
+        if self.settings.has_large_values() && self.rng.chance(LARGE_PROGRAMS) {
+            return self.large_program(shard);
+        }
         let key = self.some_key(shard);
         match self.rng.below(100) {
             0..=34 => self.put(shard, key),
@@ -229,12 +235,7 @@ impl Workload {
 
     pub(super) fn new_value(&mut self) -> (u64, Bytes) {
         self.next_value += 1;
-        let number = self.next_value;
-        let spread = self.settings.value_bytes;
-        let padding = hash_bytes(number, b"padding") % spread;
-        let mut value = number.to_le_bytes().to_vec();
-        value.resize(8 + usize::try_from(padding).expect("small"), 0x5a);
-        (number, Bytes::from(value))
+        (self.next_value, self.value_of(self.next_value))
     }
 
     /// Returns a put of a new value.
@@ -291,8 +292,6 @@ impl Workload {
     /// Returns a random program. The history does not include its keys. Instead, its answer must equal the
     /// outcome of the state machine for its entry, and all replicas must agree on the changes.
     fn program(&mut self, shard: u32) -> Operation {
-        let key = self.keys_of(shard)[0].name.clone();
-        let related = |name: &str| Bytes::from([b"{", &key[..], b"}", name.as_bytes()].concat());
         let number = self.rng.between(1, 2_000);
         let names: &[&[&str]] = match self.rng.below(6) {
             0 => &[&["INCR", "n"]],
@@ -302,13 +301,37 @@ impl Workload {
             4 => &[&["RENAME", "a", "n"], &["INCR", "n"], &["INCR", "e"]],
             _ => &[&["GET", "n"], &["MGET", "a", "e"]],
         };
-        let arg = |arg: &&str| match *arg {
+        self.execute(shard, names, number)
+    }
+
+    /// Like [`Self::program`], with large values: some are in the log as they are stored, and others are computed.
+    fn large_program(&mut self, shard: u32) -> Operation {
+        let number = self.rng.between(1, 2_000);
+        let names: &[&[&str]] = match self.rng.below(8) {
+            0 => &[&["SET", "b", "*"]],
+            1 => &[&["MSET", "b", "*", "c", "*"]],
+            2 => &[&["SET", "c", "*"], &["SET", "b", "*", "PX", "#"], &["APPEND", "c", "#"]],
+            3 => &[&["APPEND", "b", "#"], &["PEXPIRE", "c", "#"]],
+            4 => &[&["SET", "b", "*"], &["RENAME", "b", "d"], &["GETDEL", "c"]],
+            5 => &[&["GET", "b"]],
+            _ => &[&["GET", "d"], &["MGET", "b", "c"]],
+        };
+        self.execute(shard, names, number)
+    }
+
+    /// Returns the program with these commands. A letter stands for a key, `#` for `number`, and `*` for a new value.
+    fn execute(&mut self, shard: u32, names: &[&[&str]], number: u64) -> Operation {
+        let key = self.keys_of(shard)[0].name.clone();
+        let related = |name: &str| Bytes::from([b"{", &key[..], b"}", name.as_bytes()].concat());
+        let mut arg = |arg: &&str| match *arg {
+            "*" => self.new_value().1,
             "#" => Bytes::from(number.to_string()),
             name if name.len() == 1 => related(name),
             word => Bytes::copy_from_slice(word.as_bytes()),
         };
-        let commands =
-            names.iter().map(|args| ProgramCommand { namespace: 0, args: args.iter().map(arg).collect() });
+        let command =
+            |args: &&[&str]| ProgramCommand { namespace: 0, args: args.iter().map(&mut arg).collect() };
+        let commands = names.iter().map(command);
         let watched = number.is_multiple_of(4).then(|| Watched {
             namespace: 0,
             key: related("n"),

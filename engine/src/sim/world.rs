@@ -12,7 +12,7 @@ use super::client::Timer;
 use super::full_disks::NearlyFull;
 use super::network::Network;
 use super::node::{Node, Setup};
-use super::oracle::{Oracle, Verdict, violated};
+use super::oracle::{Oracle, Verdict, value_files, violated};
 use super::perform::Task;
 use super::plan::{MS, Plan};
 use super::rng::Rng;
@@ -20,7 +20,7 @@ use super::trace::note;
 use super::workload::Workload;
 use crate::cluster::placement;
 use crate::config;
-use crate::core::{ConnectionId, Effect, Event, Origin};
+use crate::core::{ConnectionId, Effect, Event, Origin, ReadStart};
 use crate::data_dir::founding::{self, Decision};
 use crate::data_dir::identity::Stage;
 
@@ -38,6 +38,10 @@ pub enum Happening {
     Lane(Place),
     /// Another thread completes a task.
     Task(Place, Box<Task>),
+    /// Some engines of a node store their young values.
+    Store(Place),
+    /// The collector of a node takes its next step.
+    Collect(Place),
     /// A frame arrives at a node.
     Deliver { to: (usize, usize), from: (usize, usize), wall_ms: u64, messages: Vec<GroupMessage> },
     /// A request arrives at a node.
@@ -67,6 +71,8 @@ pub struct Streams {
     pub executor: Rng,
     /// Engines and transfers.
     pub store: Rng,
+    /// Value files: flushes, collectors and reads.
+    pub values: Rng,
     /// Clocks.
     pub clock: Rng,
     /// Disks.
@@ -127,6 +133,7 @@ impl World {
         let mut streams = Streams {
             executor: stream("executor"),
             store: stream("store"),
+            values: stream("value files"),
             clock: stream("clock"),
             disk: stream("disk"),
             crash: stream("crash"),
@@ -219,6 +226,7 @@ impl World {
             }
             let happening = self.happenings[slot].take().expect("queued once");
             self.happen(happening)?;
+            value_files::verdict()?;
         }
         self.now = end;
         Ok(())
@@ -238,7 +246,14 @@ impl World {
             Happening::Disk(place) if self.is_current(place) => self.on_disk(place),
             Happening::Lane(place) if self.is_current(place) => return self.on_lane(place),
             Happening::Task(place, task) => return self.on_task(place, *task),
-            Happening::Turn(_) | Happening::Local(..) | Happening::Disk(_) | Happening::Lane(_) => {}
+            Happening::Store(place) if self.is_current(place) => self.on_store(place),
+            Happening::Collect(place) if self.is_current(place) => self.on_collect(place),
+            Happening::Turn(_)
+            | Happening::Local(..)
+            | Happening::Disk(_)
+            | Happening::Lane(_)
+            | Happening::Store(_)
+            | Happening::Collect(_) => {}
             Happening::Deliver { to, from, wall_ms, messages } => {
                 self.on_deliver(to, from, wall_ms, messages);
             }
@@ -291,6 +306,8 @@ impl World {
             let delay = self.streams.executor.below(CLOCK);
             self.after(delay, Happening::Clock(place));
         }
+        self.on_store(self.place(node, 0));
+        self.on_collect(self.place(node, 0));
         Ok(())
     }
 
@@ -382,12 +399,17 @@ impl World {
         // Connections try their reads before the turn. Some reads skip that, like those from another core.
         slot.inbox.retain(|event| {
             let Event::Request { origin, request } = event else { return true };
-            let mut read = || core.read_now(|| time, request.shard, request.namespace, &request.op);
-            let Some(answer) = (!handled_max.is_multiple_of(4)).then(&mut read).flatten() else {
+            if handled_max.is_multiple_of(4) {
                 return true;
-            };
-            effects
-                .push(Effect::Reply { origin: *origin, reply: Reply { id: request.id, result: Ok(answer) } });
+            }
+            let (origin, id) = (*origin, request.id);
+            match core.start_read(|| time, (origin, id), request.shard, request.namespace, &request.op) {
+                ReadStart::Answered(answer) => {
+                    effects.push(Effect::Reply { origin, reply: Reply { id, result: Ok(answer) } });
+                }
+                ReadStart::Pending => {}
+                ReadStart::NeedsTurn => return true,
+            }
             false
         });
         core.handle(Event::Tick { now: time.0, wall_ms: time.1 });

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use raft::testing::checker::Violation;
 use raft::{ConfState, Entry};
 
-use super::super::rng::Rng;
 use super::super::store::SimEngine;
 use super::exactly_once::ExactlyOnce;
 use crate::core::machine_entry;
@@ -34,7 +33,7 @@ pub struct Reference {
 impl Reference {
     /// Starts with an empty log.
     pub fn new(founders: &ConfState, limits: SessionLimits) -> Reference {
-        let engine = Arc::new(SimEngine::new(0, Rng::new(0, "reference")));
+        let engine = Arc::new(SimEngine::plain());
         let shared: Arc<dyn StorageEngine> = engine.clone();
         let machine = super::super::open_machine(shared, founders, limits);
         Reference {
@@ -53,7 +52,7 @@ impl Reference {
     pub fn split_by(&self, entry: &Entry) -> Option<(u32, Reference)> {
         let entry = machine_entry(entry.clone(), false);
         let cut = self.machine.split_by(&entry)?;
-        let engine = Arc::new(SimEngine::new(0, Rng::new(0, "reference")));
+        let engine = Arc::new(SimEngine::plain());
         engine.install(&self.engine.image());
         let at = Applied { index: entry.index, term: entry.term };
         split::found(engine.as_ref(), &cut, at).expect("a simulated engine always can");

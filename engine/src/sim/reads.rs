@@ -1,0 +1,47 @@
+//! Reads that miss the memory, in place of the driver: reads of value files that are in flight for some time, and
+//! reader threads.
+
+use std::sync::Arc;
+
+use super::files::Folder;
+use super::oracle::value_files;
+use super::perform::Task;
+use super::plan::MS;
+use super::world::{Happening, Place, World};
+use crate::core::{Event, ReadTask};
+use crate::store::values::ValueRead;
+
+/// Chance, in parts per million, that the driver cannot read a file itself.
+const NO_RING: u64 = 50_000;
+/// Greatest duration of a read, and of a slow one. A slow read outlasts a pass of the collector.
+const READ: u64 = 2 * MS;
+const SLOW_READ: u64 = 500 * MS;
+
+impl World {
+    /// Starts a read.
+    pub(super) fn begin_read(&mut self, place: Place, mut task: ReadTask) {
+        let rng = &mut self.streams.values;
+        let hosted = self.nodes[place.node].cores[place.core].hosted.get(&task.replica);
+        let Some(hosted) = hosted.filter(|_| task.reads().next().is_some() && !rng.chance(NO_RING)) else {
+            task.forget_values();
+            return self.task(place, 20_000, READ, Task::Read(task));
+        };
+        let is_slow = !self.healed && rng.chance(self.setup.plan.values.slow_reads);
+        let delay = rng.between(20_000, if is_slow { SLOW_READ } else { READ });
+        let task = Task::ReadValues { task, folder: hosted.engine.folder() };
+        self.after(delay, Happening::Task(place, Box::new(task)));
+    }
+
+    /// Completes the reads of files in `folder`. They fail if a snapshot has replaced it, and a thread reads again.
+    pub(super) fn end_read(&mut self, place: Place, mut task: ReadTask, folder: &Arc<Folder>) {
+        let value = |read: &dyn ValueRead| {
+            read.finish(&folder.look(|names| value_files::read(names, read.extent(), "a read in flight"))??)
+        };
+        let values: Vec<_> = task.reads().map(value).collect();
+        self.counts.values_read += 1;
+        match task.complete(values) {
+            Some(done) => self.push(place, Event::Read(done)),
+            None => self.task(place, 20_000, READ, Task::Read(task)),
+        }
+    }
+}

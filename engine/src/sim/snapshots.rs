@@ -1,0 +1,130 @@
+//! Takes, transfers and installs snapshots, in place of the driver. A snapshot holds pointers and names of value files.
+//! Its values are read at the end of a transfer, which is as late as a real sender may read them.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use raft::Index;
+use raft::testing::checker::Violation;
+
+use super::oracle::Verdict;
+use super::perform::Task;
+use super::store::Image;
+use super::trace::note;
+use super::world::{Place, World};
+use crate::core::{Event, Installed, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer};
+use crate::store::StorageEngine;
+
+impl World {
+    pub(super) fn install(
+        &mut self,
+        place: Place,
+        replica: ReplicaId,
+        snapshot: &ReceivedSnapshot,
+    ) -> Result<Event, Violation> {
+        let node = &mut self.nodes[place.node];
+        let key = snapshot.place.to_string_lossy().into_owned();
+        let image = node.received.remove(&key);
+        let fails = !self.healed && self.streams.store.chance(self.setup.plan.store.install_fails);
+        let slot = &mut node.cores[place.core];
+        let hosted = slot.hosted.get_mut(&replica);
+        let (Some(image), Some(hosted), false) = (image, hosted, fails) else {
+            return Ok(Event::SnapshotInstalled { replica, result: Err(()) });
+        };
+        note!(
+            self.now,
+            node.id,
+            u32::try_from(place.core).expect("few"),
+            "install snapshot",
+            shard = replica.shard,
+            index = image.applied().index,
+            term = image.applied().term
+        );
+        hosted.engine.install(&image);
+        let shared: Arc<dyn StorageEngine> = hosted.engine.clone();
+        hosted.machine =
+            super::open_machine(shared, &snapshot.meta.conf_state, self.setup.plan.sessions.limits);
+        self.counts.snapshots_installed += 1;
+        self.oracle.observe_snapshot(node.id, replica.shard, image.applied().index, hosted.engine.hash())?;
+        let (times, domain) = (hosted.machine.times(), hosted.machine.domain());
+        let topology = hosted.machine.topology().cloned().map(Box::new);
+        let installed = Installed { applied: Index(image.applied().index), times, topology, domain };
+        Ok(Event::SnapshotInstalled { replica, result: Ok(installed) })
+    }
+
+    pub(super) fn take_snapshot(
+        &mut self,
+        place: Place,
+        replica: ReplicaId,
+    ) -> Result<Option<Arc<Image>>, Violation> {
+        let node = &mut self.nodes[place.node];
+        if node.is_full {
+            return Ok(None);
+        }
+        let slot = &mut node.cores[place.core];
+        let Some(hosted) = slot.hosted.get(&replica) else { return Ok(None) };
+        let image = Arc::new(hosted.engine.image());
+        self.oracle.observe_snapshot(node.id, replica.shard, image.applied().index, image.hash())?;
+        slot.snapshots.insert((replica.shard, hosted.generation), image.clone());
+        Ok(Some(image))
+    }
+
+    pub(super) fn begin_transfer(
+        &mut self,
+        place: Place,
+        replica: ReplicaId,
+        offer: SnapshotOffer,
+    ) -> Verdict {
+        let slot = &self.nodes[place.node].cores[place.core];
+        let kept = slot
+            .hosted
+            .get(&replica)
+            .and_then(|hosted| slot.snapshots.get(&(replica.shard, hosted.generation)).cloned());
+        let image = match kept.filter(|image| image.applied().index >= offer.index_min) {
+            Some(image) => Some(image),
+            None => self.take_snapshot(place, replica)?,
+        };
+        match image.filter(|image| image.applied().index >= offer.index_min) {
+            Some(image) => {
+                let (fastest, slowest) = self.setup.plan.store.transfer;
+                self.task(place, fastest, slowest, Task::Arrive { replica, offer, image });
+            }
+            None => {
+                self.push(place, Event::SnapshotSent { replica, to: offer.to, outcome: Transfer::Refused })
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_arrival(
+        &mut self,
+        place: Place,
+        replica: ReplicaId,
+        offer: SnapshotOffer,
+        image: &Arc<Image>,
+    ) {
+        let to = usize::try_from(offer.node - 1).expect("few nodes");
+        let fails = !self.healed && self.streams.store.chance(self.setup.plan.store.transfer_fails);
+        let arrives = self.nodes[to].up && !self.network.is_cut(place.node, to) && !fails;
+        if arrives {
+            let receiver = self.place(to, usize::try_from(offer.core).expect("few cores"));
+            let name =
+                format!("{}-{}-{}-{}", offer.to, image.applied().index, image.applied().term, self.now);
+            let image = Arc::new(image.gather());
+            let meta = image.meta(self.setup.founders(offer.shard));
+            let snapshot = ReceivedSnapshot { shard: offer.shard, meta, place: PathBuf::from(&name) };
+            self.nodes[to].received.insert(name, image);
+            let event =
+                Event::SnapshotReceived { from: offer.from, to: offer.to, term: offer.term, snapshot };
+            self.push(receiver, event);
+        }
+        if self.is_current(place) {
+            let outcome = match arrives {
+                true => Transfer::Complete,
+                false if fails => Transfer::Broken,
+                false => Transfer::Refused,
+            };
+            self.push(place, Event::SnapshotSent { replica, to: offer.to, outcome });
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! The value files of a simulated engine: what the shipped code of flushes and passes calls, and reads in flight.
+
+use std::ops::Bound;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use bytes::Bytes;
+
+use super::{Item, SimEngine};
+use crate::host::ring::OpenFile;
+use crate::sim::files::{Draft, Folder, Segments, lock};
+use crate::sim::oracle::value_files::{self, EXISTS};
+use crate::store::values::ledger::{Lease, Leases, Ledger};
+use crate::store::values::pointer::Pointer;
+use crate::store::values::{Arrival, Extent, FileId, ValueRead, ValueStore};
+use crate::store::{KeyVisitor, StoreError};
+
+/// A read in flight.
+pub struct Read {
+    head: Bytes,
+    extent: Extent,
+    _lease: Lease,
+}
+
+impl Read {
+    pub fn new(key: &[u8], item: &Item, lease: Lease) -> Read {
+        let Pointer { head, extent } = item.pointer(key).expect("its value is in a file");
+        Read { head: Bytes::copy_from_slice(head), extent, _lease: lease }
+    }
+}
+
+impl ValueRead for Read {
+    fn extent(&self) -> Extent {
+        self.extent
+    }
+
+    fn file(&self) -> Option<&OpenFile> {
+        None
+    }
+
+    fn finish(&self, data: &[u8]) -> Option<Bytes> {
+        self.extent.is_intact(data).then(|| Pointer { head: &self.head, extent: self.extent }.value(data))
+    }
+}
+
+impl SimEngine {
+    /// Opens the replica until the next crash: it links the segments of this log, and takes part in collection.
+    pub fn open(&self, log: Arc<Mutex<Segments>>) {
+        self.state().log = Some(log);
+    }
+
+    /// True between [`Self::open`] and the next crash.
+    pub fn is_open(&self) -> bool {
+        self.state().log.is_some()
+    }
+
+    /// Returns the present directory.
+    pub fn folder(&self) -> Arc<Folder> {
+        self.state().content.folder.clone()
+    }
+
+    /// Returns the files in the directory, each with its size and its link count.
+    pub fn files(&self) -> Vec<(FileId, u64, u64)> {
+        let folder = self.folder();
+        let files = folder.look(|names| names.iter().map(|(id, it)| (*id, it.bytes(), it.links())).collect());
+        files.unwrap_or_default()
+    }
+
+    /// Returns the extents of all stored pointers.
+    pub fn extents(&self) -> Vec<Extent> {
+        self.state().content.stored.extents().collect()
+    }
+
+    /// Checks that all stored pointers lead to their values.
+    pub fn check(&self) {
+        let content = &self.state().content;
+        content.folder.look(|names| content.stored.check(names, "the last check"));
+    }
+
+    /// Returns the places in the log of the values that were applied since the last call.
+    pub fn take_logged(&self) -> Vec<Extent> {
+        std::mem::take(&mut self.state().logged)
+    }
+
+    /// Returns the bytes of the values that got a pointer since the last call.
+    pub fn take_separated_bytes(&self) -> u64 {
+        std::mem::take(&mut self.state().separated_bytes)
+    }
+
+    /// Runs `work`, in which each operation that needs disk space fails with this chance.
+    pub fn failing<T>(&self, chance: u64, work: impl FnOnce() -> T) -> T {
+        self.state().fails = chance;
+        let result = work();
+        self.state().fails = 0;
+        result
+    }
+
+    fn need_space(&self) -> Result<(), StoreError> {
+        let state = &mut *self.live()?;
+        match state.rng.chance(state.fails) {
+            true => Err(StoreError::NoSpace { path: PathBuf::new(), detail: "simulated".to_owned() }),
+            false => Ok(()),
+        }
+    }
+}
+
+impl ValueStore for SimEngine {
+    type Draft = Draft;
+
+    fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        lock(&self.ledger)
+    }
+
+    fn leases(&self) -> &Leases {
+        &self.leases
+    }
+
+    fn file_bytes(&self) -> u64 {
+        self.state().settings.file_bytes
+    }
+
+    fn visit_stored(&self, start: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), StoreError> {
+        let state = self.live()?;
+        let mut items =
+            state.content.stored.items.range::<_, [u8]>((Bound::Included(start), Bound::Unbounded));
+        let _ = items.try_for_each(|(key, item)| visit(key, Some(item.stored())));
+        Ok(())
+    }
+
+    fn has_stored(&self, key: &[u8], pointer: &[u8]) -> Result<bool, StoreError> {
+        Ok(self.live()?.content.stored.items.get(key).is_some_and(|item| item.stored() == pointer))
+    }
+
+    fn repoint(&self, pointers: &[(&[u8], &[u8])]) -> Result<(), StoreError> {
+        self.need_space()?;
+        let mut state = self.state();
+        let content = &mut state.content;
+        for (key, pointer) in pointers {
+            // A key that was removed has no value, so any pointer is wrong.
+            let value = content.stored.items.get(*key).map(|item| item.value.clone()).unwrap_or_default();
+            let item = Item { value, pointer: Some(Bytes::copy_from_slice(pointer)) };
+            content.folder.look(|names| value_files::check(names, key, &item, "a new pointer"));
+            content.stored.items.insert(Bytes::copy_from_slice(key), item);
+        }
+        state.note_version();
+        Ok(())
+    }
+
+    fn sync_stored(&self) -> Result<(), StoreError> {
+        self.need_space().map(|()| self.state().sync())
+    }
+
+    fn link(&self, file: FileId) -> bool {
+        let state = &mut *self.state();
+        let log = state.log.as_ref().filter(|_| !state.rng.chance(state.settings.link_fails));
+        let name = log.and_then(|log| lock(log).link(file));
+        name.map(|name| state.content.folder.link(file, name)).is_some()
+    }
+
+    fn create(&self) -> Result<(FileId, Draft), StoreError> {
+        self.need_space()?;
+        let file = FileId::from_random(self.state().rng.next());
+        Ok((file, Draft::create(self.folder(), file)))
+    }
+
+    fn append(&self, draft: &mut Draft, data: &[u8]) -> Result<(), StoreError> {
+        self.need_space().map(|()| draft.append(data))
+    }
+
+    fn seal(&self, draft: Draft) -> Result<(), StoreError> {
+        self.need_space().map(|()| draft.seal())
+    }
+
+    fn sync_names(&self) -> Result<(), StoreError> {
+        self.need_space().map(|()| self.folder().sync())
+    }
+
+    fn read(&self, extents: &[Extent], arrival: &mut Arrival<'_>) -> Result<(), StoreError> {
+        let folder = self.folder();
+        // The caller must not rely on the order.
+        for (position, extent) in extents.iter().enumerate().rev() {
+            let data = folder.look(|names| value_files::read(names, *extent, "the collector")).flatten();
+            arrival(position, data.as_deref())?;
+        }
+        Ok(())
+    }
+
+    fn unlink(&self, file: FileId) {
+        let state = self.state();
+        for (stored, which) in [(&state.content.stored, "stored"), (&state.durable, "durable")] {
+            if let Some(extent) = stored.extents().find(|extent| extent.file == file) {
+                value_files::report(
+                    EXISTS,
+                    format!("the {which} state points to {extent:?}, which is dropped"),
+                );
+            }
+        }
+        state.content.folder.unlink(file);
+    }
+}
