@@ -1,7 +1,7 @@
 //! Simulated value files: contents that several names share, the directory of a replica, and the names that a log has.
 //!
 //! A crash loses any of the names that were not synced, and the contents of files that were not sealed. The bytes of a
-//! segment come from the simulated disk. Recycling a file overwrites it, whoever else has a name for it.
+//! segment come from the simulated disk. Recycling a file overwrites it, even if it has other names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

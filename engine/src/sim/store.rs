@@ -453,7 +453,7 @@ mod tests {
 
     #[test]
     fn a_crash_restores_the_durable_state() {
-        let engine = SimEngine::plain();
+        let engine = SimEngine::new(0, Values::default(), Rng::new(1, "store"));
         put(&engine, 1, "a", Some("1"));
         put(&engine, 2, "b", Some("2"));
         engine.flush().unwrap();
