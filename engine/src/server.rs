@@ -233,6 +233,7 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
     let shared = open_shared(&config, Some(&files))?;
     if let Some(shared) = &shared {
         guard_links(shared, data.clone());
+        shared.watch_space(&space);
         state.set_stores(shared.clone());
     }
     let transfers = Transfers::new(&config.snapshot, disk_reserve(&config));

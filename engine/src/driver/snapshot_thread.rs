@@ -129,6 +129,9 @@ impl SnapshotThread {
             }
         }
         let run = move || {
+            // The engines share value files, so the deletes of all must be stored before any values are moved. An error
+            // comes again below.
+            engines.iter().for_each(|engine| _ = engine.0.flush());
             for engine in engines {
                 if let Err(error) = engine.0.reclaim_removed() {
                     tracing::warn!(%error, "cannot reclaim the disk space of deleted keys yet");

@@ -30,7 +30,7 @@ pub const CORE_MEMORY_BYTES: usize = 20 << 20;
 /// Alignment of all buffers, and of direct reads if the kernel does not report one.
 const PAGE_BYTES: usize = 4096;
 /// Limits on the reads that [`read_all`] has in flight. A larger read is in flight alone.
-const THREAD_READS_MAX: u32 = 32;
+const THREAD_READS_MAX: u32 = 128;
 const THREAD_BYTES_MAX: usize = 4 << 20;
 /// Bytes of unused buffers that a ring keeps, for each read that it may have in flight.
 const SPARE_BYTES_PER_READ: usize = 2 * PAGE_BYTES;

@@ -13,7 +13,7 @@ use super::trace::note;
 use super::world::{Happening, Place, World};
 use crate::store::values::pass::{Pass, Stride};
 use crate::store::values::plan::{FileUse, Plan, Situation, small_files};
-use crate::store::values::{FileId, ValueStore, release_files};
+use crate::store::values::{FileId, ValueStore, release_file};
 use crate::width::u64_of;
 
 /// Interval at which a collector without a round looks for work.
@@ -182,7 +182,7 @@ impl World {
                 note!(now, node.id, 0, "round of the collector", victims = victims, replicas = replicas);
             }
         }
-        engines.iter().for_each(|engine| release_files(engine.as_ref()));
+        engines.iter().for_each(|engine| while release_file(engine.as_ref()) {});
         let delay = rng.around(if collector.is_busy() { settings.step } else { REST });
         self.after(delay, Happening::Collect(place));
     }

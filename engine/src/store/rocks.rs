@@ -29,6 +29,7 @@ mod damage;
 mod folder;
 mod garbage;
 mod keys;
+mod levels;
 mod library;
 mod live;
 #[cfg(test)]

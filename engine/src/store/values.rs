@@ -142,12 +142,9 @@ pub(crate) fn checkpoint<T>(
     Ok(copied)
 }
 
-/// Drops the names of the files that were emptied, as far as no read needs them any more.
-pub(crate) fn release_files(store: &impl ValueStore) {
-    // A flush must not find a name that is about to be dropped, so the lock is held for each one.
-    loop {
-        let mut ledger = store.ledger();
-        let Some(file) = ledger.pop_released() else { return };
-        store.unlink(file);
-    }
+/// Drops the name of one file that was emptied and that no read needs any more. Returns false if there is none.
+pub(crate) fn release_file(store: &impl ValueStore) -> bool {
+    // A flush must not find a name that is about to be dropped, so the ledger stays locked.
+    let mut ledger = store.ledger();
+    ledger.pop_released().map(|file| store.unlink(file)).is_some()
 }

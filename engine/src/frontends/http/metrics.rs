@@ -173,7 +173,7 @@ const VALUE_GAUGES: &[Metric<ValueFileStats>] = &[
     ),
     (
         "value_held_bytes",
-        "Bytes of value files that cannot be freed, because the log, a snapshot or a damaged replica needs them.",
+        "Bytes of value files that cannot be freed, because the log or a damaged replica needs them.",
         |values| values.held_bytes,
     ),
     ("value_cache_bytes", "Bytes of large values in the cache.", |values| values.cache_bytes),

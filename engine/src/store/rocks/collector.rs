@@ -2,25 +2,27 @@
 //! carries out the [`Plan`] of each round.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
-use std::{io, thread};
+use std::{fs, io, thread};
 
 use super::config::{ValueFileStats, ValuesConfig};
 use super::live::Live;
 use super::members::{Member, Members};
 use super::tidy::lock;
+use crate::host::space::Space;
 use crate::host::{background, files};
 use crate::store::StoreError;
 use crate::store::values::pass::{Pass, Stride};
 use crate::store::values::plan::{self, FileUse, Plan, Situation};
 use crate::store::values::{self, FileId, ValueStore};
-use crate::width::u64_of;
+use crate::width::{u64_of, usize_of};
 
-/// The least time between two surveys, and that time as a multiple of what a survey takes.
-const LOOK_PAUSE: Duration = Duration::from_millis(250);
+/// The least and the longest time between two surveys, and that time as a multiple of what a survey takes.
+const LOOK_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(60));
 const LOOK_PAUSE_FACTOR: u32 = 100;
 /// The node is idle after this time without a write.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
@@ -29,8 +31,11 @@ const START_PAUSE: Duration = Duration::from_secs(4);
 /// Pause of a round that is ahead of the writes, and after one that has failed.
 const PACE_PAUSE: Duration = Duration::from_millis(20);
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
-/// A step takes some milliseconds.
-const STRIDE: Stride = Stride { keys: 16 << 10, bytes: 1 << 20, pointers: 512 };
+/// A step takes some tens of milliseconds. Smaller ones would read too few values of each file to fill the disk's queue.
+const STRIDE: Stride = Stride { keys: 32 << 10, bytes: 4 << 20, pointers: 512 };
+/// Bytes of a deleted file that are freed at once, and the pause after that as a multiple of the time it took.
+const FREED_BYTES: u64 = 4 << 20;
+const FREEING_PAUSE_FACTOR: u32 = 2;
 
 /// The collector of a node.
 pub(super) struct Collector {
@@ -42,7 +47,9 @@ pub(super) struct Collector {
     waiting: AtomicUsize,
     /// Size of all writes that flushes have stored.
     stored_bytes: AtomicU64,
-    wants_spares: AtomicBool,
+    spares_max: AtomicUsize,
+    /// The state of the node's disks, if it is watched.
+    pub(super) space: OnceLock<Space>,
     stats: Mutex<ValueFileStats>,
 }
 
@@ -78,11 +85,14 @@ struct Surveyed {
 #[derive(Default)]
 struct Survey {
     databases: Vec<Surveyed>,
-    /// Each file, with the number of its names that the databases do not have.
-    files: BTreeMap<FileId, (FileUse, u64)>,
+    files: BTreeMap<FileId, FileUse>,
+    /// The inodes of the files in the logs.
+    in_logs: BTreeSet<u64>,
     logs: BTreeSet<PathBuf>,
     space: Option<files::Space>,
     writes: u64,
+    /// The time that grows with the number of files, without waits for flushes and deletions.
+    took: Duration,
 }
 
 /// The progress of a round.
@@ -106,12 +116,14 @@ impl Collector {
             history: Mutex::new(History { started: now, round: (now, Duration::ZERO, 0), writes: (0, now) }),
             waiting: AtomicUsize::new(0),
             stored_bytes: AtomicU64::new(0),
-            wants_spares: AtomicBool::new(true),
+            spares_max: AtomicUsize::new(1),
+            space: OnceLock::new(),
             stats: Mutex::default(),
         });
         let weak = Arc::downgrade(&collector);
         thread::Builder::new().name("store-collect".to_owned()).spawn(move || {
-            background::give_way(background::COMPACTION_NICER);
+            // Rounds pace themselves. At a lower priority they would fall behind the writes when the CPUs are busy.
+            background::give_way(0);
             while let Some(pause) = weak.upgrade().map(|collector| collector.look(Occasion::Routine)) {
                 thread::sleep(pause.unwrap_or_else(|error| {
                     // A full disk is reported elsewhere.
@@ -129,9 +141,9 @@ impl Collector {
         self.config.segment_bytes
     }
 
-    /// True if emptied files should go to the logs.
-    pub(super) fn wants_spares(&self) -> bool {
-        self.wants_spares.load(Ordering::Relaxed)
+    /// Returns how many emptied files may wait for each log.
+    pub(super) fn spares_max(&self) -> usize {
+        self.spares_max.load(Ordering::Relaxed)
     }
 
     /// Notes the size of the writes that a flush has stored.
@@ -155,25 +167,29 @@ impl Collector {
     /// Surveys the files, and runs a round if one is due. Returns the time until the next look.
     fn look(&self, occasion: Occasion) -> Result<Duration, StoreError> {
         let mut history = lock(&self.history);
-        let begun = Instant::now();
-        let survey = Survey::of(self.members.all());
-        let pause = LOOK_PAUSE.max(begun.elapsed().saturating_mul(LOOK_PAUSE_FACTOR).min(FAILURE_PAUSE));
+        let members = self.members.all();
+        // Reads may have kept files at the end of the last pass.
+        members.iter().for_each(|member| self.release(member));
+        let (begun, survey) = (Instant::now(), Survey::of(members));
+        let pause = survey.took.saturating_mul(LOOK_PAUSE_FACTOR).clamp(LOOK_PAUSE.0, LOOK_PAUSE.1);
         if history.writes.0 != survey.writes {
             history.writes = (survey.writes, begun);
         }
         let (is_routine, space) = (occasion == Occasion::Routine, survey.space);
+        let is_full = occasion == Occasion::FullDisk || self.space.get().is_some_and(Space::is_full);
         let situation = Situation {
             space_percent: self.config.space_percent,
             segment_bytes: self.config.segment_bytes,
-            is_idle: !is_routine || history.writes.1.elapsed() >= IDLE_AFTER,
-            is_full: occasion == Occasion::FullDisk,
+            is_idle: !is_routine || is_full || history.writes.1.elapsed() >= IDLE_AFTER,
+            is_full,
+            reserve_bytes: self.space.get().map_or(0, Space::reserve_bytes),
             disk_free_bytes: space.map_or(u64::MAX, |space| space.free),
             disk_bytes: space.map_or(u64::MAX, |space| space.total),
         };
-        self.keep_spares(&survey, situation.wants_spares());
-        let uses = survey.uses();
+        let uses: Vec<FileUse> = survey.files.values().copied().collect();
         self.publish(&uses);
         let plan = Plan::of(&uses, &situation);
+        self.limit_spares(&survey, usize_of(situation.spares_max(&plan)));
         let ((ended, worked, stored_before), stored_bytes) =
             (history.round, self.stored_bytes.load(Ordering::Relaxed));
         let counts = !is_routine
@@ -210,9 +226,9 @@ impl Collector {
     /// Returns the files that a database must empty.
     fn victims(&self, database: &Surveyed, survey: &Survey, plan: &Plan) -> BTreeSet<FileId> {
         let own = || database.files.iter().filter_map(|file| survey.files.get(file));
-        let free = own().filter(|(file, others)| !file.is_held && *others == 0);
-        let small = plan::small_files(free.map(|(file, _)| (file.id, file.bytes)), self.config.segment_bytes);
-        own().map(|(file, _)| file.id).filter(|file| plan.victims.contains(file)).chain(small).collect()
+        let free = own().filter(|file| !file.is_held);
+        let small = plan::small_files(free.map(|file| (file.id, file.bytes)), self.config.segment_bytes);
+        own().map(|file| file.id).filter(|file| plan.victims.contains(file)).chain(small).collect()
     }
 
     fn pass(
@@ -230,7 +246,8 @@ impl Collector {
             round.worked += took;
             let progress = progress.inspect_err(|_| _ = member.with(|live| live.ledger().note_change()))?;
             if progress.is_done {
-                member.with(release);
+                member.with(|live| live.publish(&live.ledger()));
+                self.release(member);
                 return Ok(());
             }
             round.copied_bytes += progress.copied_bytes;
@@ -262,9 +279,37 @@ impl Collector {
         }
     }
 
+    /// Drops the names of the files that a database has emptied.
+    fn release(&self, member: &Member) {
+        let next = |live: &Live| {
+            let is_released = live.has_pointers() && live.log().is_some() && values::release_file(live);
+            is_released.then(|| live.take_unlinked())
+        };
+        while let Some(unlinked) = member.with(next).flatten() {
+            // If this fails, closing the file frees the rest at once.
+            let _ = unlinked.map(|file| self.free(&file));
+        }
+    }
+
+    /// Frees the space of a file that has no name left, in steps. If the file system discards blocks at once, freeing a
+    /// whole segment stops the disk for 50 ms, and a round frees many.
+    fn free(&self, file: &fs::File) -> io::Result<()> {
+        let about = file.metadata()?;
+        let mut bytes = if about.nlink() == 0 { about.len() } else { 0 };
+        while bytes > 0 {
+            let begun = Instant::now();
+            bytes = bytes.saturating_sub(FREED_BYTES);
+            file.set_len(bytes)?;
+            if self.waiting.load(Ordering::Relaxed) == 0 && self.spares_max() > 0 {
+                thread::sleep(begun.elapsed().saturating_mul(FREEING_PAUSE_FACTOR).min(PACE_PAUSE));
+            }
+        }
+        Ok(())
+    }
+
     /// Deletes the spares of the logs when they are no longer wanted.
-    fn keep_spares(&self, survey: &Survey, wanted: bool) {
-        if survey.logs.is_empty() || !self.wants_spares.swap(wanted, Ordering::Relaxed) || wanted {
+    fn limit_spares(&self, survey: &Survey, count: usize) {
+        if survey.logs.is_empty() || self.spares_max.swap(count, Ordering::Relaxed) == 0 || count > 0 {
             return;
         }
         for log in &survey.logs {
@@ -283,55 +328,57 @@ impl Collector {
     }
 }
 
-/// Drops the names of the files that a database has emptied.
-fn release(live: &Live) {
-    values::release_files(live);
-    live.publish(&live.ledger());
-}
-
 impl Survey {
     fn of(mut members: Vec<Arc<Member>>) -> Survey {
         members.sort_unstable_by_key(|member| member.phase);
         let mut survey = Survey::default();
-        for member in members {
-            member.with(|live| live.log().map(|log| survey.add(&member, live, log)));
+        for member in &members {
+            member.with(|live| live.log().map(|log| survey.add_log(log)));
+        }
+        for member in &members {
+            member.with(|live| live.log().map(|_| survey.add(member, live)));
         }
         survey
     }
 
-    fn add(&mut self, member: &Arc<Member>, live: &Live, log: &Path) {
+    fn add_log(&mut self, log: &Path) {
+        if !self.logs.contains(log) {
+            self.logs.insert(log.to_owned());
+            self.in_logs.extend(fs::read_dir(log).into_iter().flatten().flatten().map(|entry| entry.ino()));
+        }
+    }
+
+    fn add(&mut self, member: &Arc<Member>, live: &Live) {
         self.writes += live.writes();
         if !live.has_pointers() {
             return;
         }
-        // Reads may have kept files at the end of the last pass.
-        release(live);
-        self.logs.insert(log.to_owned());
         self.space = self.space.or_else(|| live.space().ok());
         let ledger = live.ledger();
         let (needs, is_unknown, is_outdated) =
             (Vec::from_iter(ledger.files()), ledger.is_unknown(), ledger.is_outdated());
         drop(ledger);
-        // The files of a damaged database could not be emptied, and each round would try again.
-        let is_held = is_unknown || live.is_damaged.load(Ordering::Relaxed);
+        let begun = Instant::now();
         for &(id, need) in &needs {
-            let (file, other_names) = self.files.entry(id).or_insert_with(|| {
-                let (bytes, names) = live.examine(id).unwrap_or_default();
-                (FileUse { id, bytes, counted_bytes: 0, added_bytes: 0, is_held: false }, names)
+            let file = self.files.entry(id).or_insert_with(|| {
+                let found = live.examine(id);
+                let is_held = found
+                    .as_ref()
+                    .is_some_and(|found| found.nlink() > 1 && self.in_logs.contains(&found.ino()));
+                FileUse {
+                    id,
+                    bytes: found.map_or(0, |found| found.len()),
+                    counted_bytes: 0,
+                    added_bytes: 0,
+                    is_held,
+                }
             });
             file.counted_bytes += need.counted;
             file.added_bytes += need.added;
-            file.is_held |= is_held;
-            *other_names = other_names.saturating_sub(1);
+            file.is_held |= is_unknown || live.cannot_empty(id);
         }
+        self.took += begun.elapsed();
         let files = needs.into_iter().map(|(id, _)| id).collect();
         self.databases.push(Surveyed { member: Arc::clone(member), files, is_unknown, is_outdated });
-    }
-
-    fn uses(&self) -> Vec<FileUse> {
-        self.files
-            .values()
-            .map(|(file, others)| FileUse { is_held: file.is_held || *others > 0, ..*file })
-            .collect()
     }
 }

@@ -99,7 +99,7 @@ pub struct ValueFileStats {
     pub file_bytes: u64,
     /// The part of `file_bytes` that keys need. It includes the values that were replaced since the last count.
     pub live_bytes: u64,
-    /// Size of the files that the log, a snapshot or a damaged replica needs too. They are not collected.
+    /// Size of the files that the log or a damaged replica needs too. They are not collected.
     pub held_bytes: u64,
     /// Bytes that the collector has moved since the start.
     pub moved_bytes: u64,

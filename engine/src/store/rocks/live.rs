@@ -14,11 +14,13 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use bytes::Bytes;
 use rocksdb::{DB, ErrorKind, LiveFile, ReadOptions, ReadTier as RocksTier, WriteOptions};
 
+use super::levels::Levels;
 use super::shared::{RetiredDatabase, RocksShared};
 use super::tidy::Turn;
 use super::value_files::Reader;
 use super::{damage, keys};
 use crate::host::files;
+use crate::host::ring::OpenFile;
 use crate::store::values::FileId;
 use crate::store::values::ledger::{Leases, Ledger};
 use crate::store::values::pointer::Pointer;
@@ -51,6 +53,7 @@ pub(super) struct Live {
     /// Held while the database is written, so that the tables of young values arrive in order.
     ledger: Mutex<Ledger>,
     leases: Leases,
+    unlinked: Mutex<Option<std::fs::File>>,
     files: Reader,
     /// The directory of the log whose segments the database may link.
     log: Option<PathBuf>,
@@ -62,8 +65,8 @@ pub(super) struct Live {
     /// The database's name in the cache of values, and the number of tables that were frozen.
     cache_name: AtomicU64,
     freezes: AtomicU64,
-    /// True if the levels are dimensioned for small flushes.
-    has_small_levels: AtomicBool,
+    /// The shape that flushes have chosen since the database was opened.
+    levels: Mutex<Option<Levels>>,
     write_options: WriteOptions,
     read_memory: ReadOptions,
     read_all: ReadOptions,
@@ -74,6 +77,7 @@ pub(super) struct Live {
     turn: Turn,
     /// True if damage was found: see [`super::damage`].
     pub(super) is_damaged: AtomicBool,
+    damage: Mutex<values::Damage>,
     /// True after the database was replaced or destroyed.
     retired: AtomicBool,
     /// Path of the files to delete, after the database was retired.
@@ -101,11 +105,13 @@ impl Live {
         log: Option<&Path>,
         shared: &RocksShared,
     ) -> Result<Self, OpenError> {
-        let options = shared.options().map_err(|error| open_error(folder, &error))?;
-        let database = DB::open(&options, folder).map_err(|error| open_error(folder, &error))?;
-        let (applied, has_pointers) = identify(&database, folder)?;
         let names = files::names(folder).map_err(|error| super::folder::open_io(folder, &error))?;
         let ledger = Ledger::open(names.iter().filter_map(|name| FileId::of_name(name)));
+        // With large levels, a database of pointers would begin with a compaction, while the node replays its log.
+        let levels = if ledger.is_unknown() { Levels::Small } else { Levels::Large };
+        let options = shared.options_for(levels).map_err(|error| open_error(folder, &error))?;
+        let database = DB::open(&options, folder).map_err(|error| open_error(folder, &error))?;
+        let (applied, has_pointers) = identify(&database, folder)?;
         // A crash may have left files before the first pointer was durable. The collector must see them too.
         let has_pointers = has_pointers || ledger.is_unknown();
         Ok(Self {
@@ -116,6 +122,7 @@ impl Live {
             young: RwLock::default(),
             ledger: Mutex::new(ledger),
             leases: Leases::default(),
+            unlinked: Mutex::default(),
             files: Reader::sharing(folder, shared, shared.open_files()),
             log: log.map(Path::to_owned),
             separates: AtomicBool::new(has_pointers),
@@ -123,7 +130,7 @@ impl Live {
             value_bytes: AtomicU64::new(0),
             cache_name: AtomicU64::new(shared.value_cache().new_name()),
             freezes: AtomicU64::new(0),
-            has_small_levels: AtomicBool::new(false),
+            levels: Mutex::default(),
             write_options: write_options(),
             read_memory: read_options(RocksTier::BlockCache),
             read_all: read_options(RocksTier::All),
@@ -131,6 +138,7 @@ impl Live {
             writes: AtomicU64::new(0),
             turn: Turn::default(),
             is_damaged: AtomicBool::new(damage::is_noted(folder)),
+            damage: Mutex::default(),
             retired: AtomicBool::new(false),
             remains: Mutex::new(PathBuf::new()),
             reaper: shared.reaper(),
@@ -356,22 +364,23 @@ impl Live {
     }
 
     /// Returns what the reaper must close and delete, if the database was retired.
-    fn take_retired(&mut self) -> Option<RetiredDatabase> {
+    fn take_retired(&mut self, value_files: Vec<Arc<OpenFile>>) -> Option<RetiredDatabase> {
         if !self.is_retired() {
             return None;
         }
         let folder = std::mem::take(&mut *self.remains.lock().unwrap_or_else(PoisonError::into_inner));
         let young = self.young().clone();
-        self.database.take().map(|database| RetiredDatabase { database, young, folder })
+        self.database.take().map(|database| RetiredDatabase { database, young, value_files, folder })
     }
 }
 
 impl Drop for Live {
     fn drop(&mut self) {
         // The last owner may be an executor, which closing and deleting would block.
-        let retired = self.take_retired();
+        let open =
+            super::tidy::lock(&self.ledger).names().filter_map(|file| self.files.close(file)).collect();
+        let retired = self.take_retired(open);
         self.change_young(std::mem::take);
-        super::tidy::lock(&self.ledger).names().for_each(|file| self.files.close(file));
         if let Some(retired) = retired
             && let Err(unsent) = self.reaper.send(retired)
         {

@@ -15,12 +15,15 @@ use super::budget::Budget;
 use super::collector::Collector;
 use super::config::{BlobCompression, RocksConfig, ValueFileStats, ValuesConfig};
 use super::folder;
+use super::levels::Levels;
 use super::live::Live;
 use super::members::Members;
 use super::tidy::Tidier;
 use super::value_cache::ValueCache;
 use super::value_files::OpenFiles;
 use crate::host::background;
+use crate::host::ring::OpenFile;
+use crate::host::space::Space;
 use crate::store::OpenError;
 use crate::store::young::Young;
 
@@ -37,8 +40,6 @@ const WRITE_BUFFER_BYTES_MAX: usize = 16 << 20;
 const BACKGROUND_JOBS_MAX: u16 = 64;
 /// Number of unmerged files at which RocksDB slows down or blocks writes: never reached.
 const LEVEL0_NEVER: c_int = 1 << 20;
-/// Number of unmerged files that triggers a merge.
-const LEVEL0_MERGE: c_int = 4;
 /// Size and number of RocksDB's info logs per database.
 const INFO_LOG_BYTES: usize = 4 << 20;
 const INFO_LOGS_KEPT: usize = 2;
@@ -59,13 +60,14 @@ const OTHER_FILES: u32 = 10;
 pub(super) struct RetiredDatabase {
     pub(super) database: DB,
     pub(super) young: Young,
+    pub(super) value_files: Vec<Arc<OpenFile>>,
     pub(super) folder: PathBuf,
 }
 
 impl RetiredDatabase {
     /// Closes the database and deletes its files. Blocks.
     pub(super) fn remove(self) {
-        drop((self.database, self.young));
+        drop((self.database, self.young, self.value_files));
         if let Err(error) = folder::remove(&self.folder) {
             // Not fatal: the next open of the replica's directory tries again.
             tracing::warn!(%error, "cannot delete a database that is no longer used");
@@ -156,6 +158,11 @@ impl RocksShared {
         self.parts.link_guard.get_or_init(|| Box::new(guard));
     }
 
+    /// Lets the collector know when the disks of the node are nearly full. Only the first call has an effect.
+    pub fn watch_space(&self, space: &Space) {
+        self.parts.collector.space.get_or_init(|| space.clone());
+    }
+
     pub(super) fn may_link(&self) -> bool {
         self.parts.link_guard.get().is_none_or(|guard| guard())
     }
@@ -207,12 +214,18 @@ impl RocksShared {
 
     /// Returns the options of one database.
     pub(super) fn options(&self) -> Result<Options, rocksdb::Error> {
+        self.options_for(Levels::Large)
+    }
+
+    pub(super) fn options_for(&self, levels: Levels) -> Result<Options, rocksdb::Error> {
         let parts = &self.parts;
         let config = &parts.config;
         // Otherwise closing a database would flush its memtables, which slows down dropping a replica, and
         // hides in tests what a crash would lose. The crate has no setter for this option. Parsing a string
         // creates new options, so it must come first.
-        let mut options = Options::default().get_options_from_string("avoid_flush_during_shutdown=true")?;
+        let sizes = levels.sizes().map(|(name, value)| format!(";{name}={value}")).concat();
+        let mut options =
+            Options::default().get_options_from_string(format!("avoid_flush_during_shutdown=true{sizes}"))?;
         options.set_env(&parts.env);
         options.set_write_buffer_manager(&parts.memtables);
         options.set_max_background_jobs(c_int::from(
@@ -221,7 +234,7 @@ impl RocksShared {
         set_write_path(&mut options, config);
         set_no_stalls(&mut options);
         set_blobs(&mut options, config, parts.value_cache.blobs());
-        set_tables(&mut options, &parts.block_cache);
+        set_tables(&mut options, &parts.block_cache, levels);
         self.limit_open_files(&mut options);
         set_housekeeping(&mut options);
         Ok(options)
@@ -264,7 +277,6 @@ fn set_write_path(options: &mut Options, config: &RocksConfig) {
 /// Admission control applies backpressure, so RocksDB must neither slow down nor block writes.
 fn set_no_stalls(options: &mut Options) {
     options.set_max_write_buffer_number(MEMTABLES_MAX);
-    options.set_level_zero_file_num_compaction_trigger(LEVEL0_MERGE);
     options.set_level_zero_slowdown_writes_trigger(LEVEL0_NEVER);
     options.set_level_zero_stop_writes_trigger(LEVEL0_NEVER);
     // Zero means no limit.
@@ -290,7 +302,7 @@ fn set_blobs(options: &mut Options, config: &RocksConfig, cache: &Cache) {
     options.set_blob_cache(cache);
 }
 
-fn set_tables(options: &mut Options, cache: &Cache) {
+fn set_tables(options: &mut Options, cache: &Cache, levels: Levels) {
     let mut tables = BlockBasedOptions::default();
     tables.set_block_cache(cache);
     tables.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
@@ -305,6 +317,9 @@ fn set_tables(options: &mut Options, cache: &Cache) {
     tables.set_pin_top_level_index_and_filter(true);
     // Tables of older versions are not divided. Their indexes and filters stay in the cache until they are rewritten.
     tables.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
+    if levels != Levels::Large {
+        tables.set_partition_pinning_tier(BlockBasedTablePinningTier::FlushAndSimilar);
+    }
     options.set_block_based_table_factory(&tables);
     options.set_compression_type(DBCompressionType::Lz4);
     // The first two levels are rewritten so often that compression does not pay off.

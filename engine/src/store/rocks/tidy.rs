@@ -164,7 +164,10 @@ impl Pace {
 
 fn tidy(live: &Live, flushed_from: u64) -> Result<(), StoreError> {
     let (removals, stats) = (live.removals_in_memory()?, live.stats()?);
-    let records: u64 = counted(live.tables()?).iter().map(|table| table.num_entries).sum();
+    // Each tombstone in a table hides a record.
+    let tables = counted(live.tables()?);
+    let hidden: u64 = tables.iter().map(|table| 2 * table.num_deletions).sum();
+    let records = tables.iter().map(|table| table.num_entries).sum::<u64>().saturating_sub(hidden);
     let is_large_share = removals * REMOVALS_FLUSHED_SHARE > records
         && stats.table_bytes + stats.blob_bytes >= STORED_BYTES_MIN;
     if removals >= flushed_from || is_large_share {
@@ -179,7 +182,11 @@ fn tidy(live: &Live, flushed_from: u64) -> Result<(), StoreError> {
         left = removals;
         live.compact_range(start, end)?;
     }
-    live.collect_garbage(if flushed_from == REMOVALS_FLUSHED_BUSY { Gain::BUSY } else { Gain::IDLE })
+    if flushed_from == REMOVALS_FLUSHED_BUSY {
+        return live.collect_garbage(Gain::BUSY);
+    }
+    live.rest()?;
+    live.collect_garbage(Gain::IDLE)
 }
 
 /// Estimates the records of tables without a count from their size. With a limit on open files, RocksDB reads the counts

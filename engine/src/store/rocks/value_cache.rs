@@ -10,7 +10,7 @@ use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, Equivalent, OptionsBuilder, Weighter};
 
 use crate::store::young::Key;
-use crate::width::u64_of;
+use crate::width::{u64_of, usize_of};
 
 /// Memory of an item in addition to its key and value.
 const ITEM_BYTES: usize = 192;
@@ -18,6 +18,10 @@ const ITEM_BYTES: usize = 192;
 const PART_BYTES: usize = 64 << 20;
 /// The size of the values for which the cache's history of evicted keys is dimensioned.
 const USUAL_VALUE_BYTES: usize = 4096;
+/// The cache is at most this part smaller than it could be. It has a least size, because at zero it would forget its
+/// proportions.
+const MARGIN_PART: usize = 8;
+const BYTES_MIN: usize = 1 << 20;
 /// Share of the cache for values that were read again. The rest has the newest ones.
 const HOT_SHARE: f64 = 0.85;
 
@@ -98,9 +102,11 @@ impl ValueCache {
 
     /// Adapts the size to the unused bytes of the write buffer.
     pub fn resize(&self, spare_bytes: usize) {
-        // At a size of zero the cache would forget its proportions.
-        let bytes = (self.bytes - self.blob_bytes.load(Ordering::Relaxed) + spare_bytes).max(1 << 20);
-        self.items.set_capacity(u64_of(bytes));
+        let bytes = self.bytes - self.blob_bytes.load(Ordering::Relaxed) + spare_bytes;
+        // Each change rounds the proportions of the cache down, so the size leaves a margin in both directions.
+        if !(bytes - bytes / MARGIN_PART..=bytes).contains(&usize_of(self.items.capacity())) {
+            self.items.set_capacity(u64_of((bytes - bytes / MARGIN_PART / 2).max(BYTES_MIN)));
+        }
     }
 
     /// Returns a name under which nothing is cached; never 0. The values of former names are evicted in time.
@@ -115,6 +121,18 @@ impl ValueCache {
     /// Replaces what is cached for a key. A value that is too large for the cache only removes the old one.
     pub fn insert(&self, name: u64, key: &[u8], value: Bytes) {
         self.items.insert(Owned(name, Key::from_slice(key)), value);
+    }
+
+    /// Like [`Self::insert`], but only if the key is cached.
+    pub fn replace(&self, name: u64, key: &[u8], value: &Bytes) {
+        if self.items.contains_key(&Borrowed(name, key)) {
+            self.insert(name, key, value.clone());
+        }
+    }
+
+    /// Returns the memory that is not in use.
+    pub fn room_bytes(&self) -> usize {
+        usize_of(self.items.capacity().saturating_sub(self.items.weight()))
     }
 
     pub fn remove(&self, name: u64, key: &[u8]) {

@@ -24,7 +24,7 @@ pub(super) type OpenFiles = Cache<FileId, Arc<OpenFile>>;
 const COPY_FILES_MAX: usize = 16;
 const BATCH_FILES_MAX: usize = 16;
 /// Size of each write to a new file.
-const WRITE_BYTES: usize = 512 << 10;
+const WRITE_BYTES: usize = 1 << 20;
 
 /// Returns a number that no other process or call returns.
 pub(super) fn random() -> u64 {
@@ -58,9 +58,9 @@ impl Reader {
         self.open.get(&file)
     }
 
-    /// Closes a file as soon as no read uses it. An open file would keep its disk space.
-    pub(super) fn close(&self, file: FileId) {
-        self.open.remove(&file);
+    /// Closes a file as soon as the result is dropped, and no read uses it. An open file would keep its disk space.
+    pub(super) fn close(&self, file: FileId) -> Option<Arc<OpenFile>> {
+        self.open.remove(&file).map(|(_, open)| open)
     }
 
     /// Returns an open file; `None` if the disk has lost it.

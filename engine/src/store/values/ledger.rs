@@ -51,8 +51,9 @@ pub(crate) struct Ledger {
     emptied: VecDeque<(Weak<()>, BTreeSet<FileId>)>,
     /// True until the files that were found at the start are counted.
     is_unknown: bool,
-    /// True if the stored state has changed since the last count began.
-    has_changed: bool,
+    /// The number of changes of the stored state, and that number when the last count began.
+    changes: u64,
+    counted_changes: u64,
 }
 
 impl Ledger {
@@ -84,12 +85,17 @@ impl Ledger {
 
     /// True if a count may have another result than the last one.
     pub fn is_outdated(&self) -> bool {
-        self.is_unknown || (self.has_changed && !self.files.is_empty())
+        self.is_unknown || (self.changes > self.counted_changes && !self.files.is_empty())
     }
 
     /// Notes a change of the stored state, which may have replaced pointers.
     pub fn note_change(&mut self) {
-        self.has_changed = true;
+        self.changes += 1;
+    }
+
+    /// Returns the number of changes. While it stays the same, only the collector replaces pointers.
+    pub(super) fn changes(&self) -> u64 {
+        self.changes
     }
 
     /// True if the replica has a name for the file. An emptied file is then in use again.
@@ -114,7 +120,7 @@ impl Ledger {
         for need in self.files.values_mut() {
             need.counted += std::mem::take(&mut need.added);
         }
-        self.has_changed = false;
+        self.counted_changes = self.changes;
     }
 
     /// Ends a count with the bytes that it has found in each file. The state that it saw must be durable.

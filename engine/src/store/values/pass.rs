@@ -44,8 +44,9 @@ const COPIED_PART: u64 = 4;
 /// A value that is moved.
 struct Survivor {
     key: Vec<u8>,
-    /// Its pointer, as it was stored.
+    /// Its pointer, as it was stored; and the replica's number of changes before that was read.
     stored: Vec<u8>,
+    changes: u64,
 }
 
 impl Survivor {
@@ -98,6 +99,7 @@ impl<S: ValueStore> Pass<S> {
     /// Counts the pointers of some keys. Returns those into the victims.
     fn scan(&mut self, store: &S, start: &[u8], stride: Stride) -> Result<Vec<Survivor>, StoreError> {
         let (mut survivors, mut keys, mut bytes) = (Vec::new(), 0, 0);
+        let changes = store.ledger().changes();
         store.visit_stored(start, &mut |key, stored| {
             if keys >= stride.keys || bytes >= stride.bytes {
                 self.next_key = Some(key.to_vec());
@@ -109,7 +111,7 @@ impl<S: ValueStore> Pass<S> {
                 *self.counts.entry(extent.file).or_default() += u64::from(extent.bytes);
                 if self.victims.contains(&extent.file) {
                     bytes += u64::from(extent.bytes) + u64_of(key.len());
-                    survivors.push(Survivor { key: key.to_vec(), stored: stored.to_vec() });
+                    survivors.push(Survivor { key: key.to_vec(), stored: stored.to_vec(), changes });
                 }
             }
             ControlFlow::Continue(())
@@ -142,12 +144,13 @@ impl<S: ValueStore> Pass<S> {
     /// Points some keys to their copies, unless they were overwritten or removed since the scan.
     fn point(&mut self, store: &S, count: usize) -> Result<(), StoreError> {
         let some = self.copied.split_off(self.copied.len().saturating_sub(count));
-        let _ledger = store.ledger();
+        let ledger = store.ledger();
         let mut pointers = Vec::with_capacity(some.len());
         for (survivor, copy) in &some {
             let Pointer { head, extent } = survivor.pointer();
             *self.counts.entry(extent.file).or_default() -= u64::from(extent.bytes);
-            if store.has_stored(&survivor.key, &survivor.stored)?
+            if survivor.changes == ledger.changes()
+                || store.has_stored(&survivor.key, &survivor.stored)?
                 || mutation::active(Mutation::MoveOverwrittenValue)
             {
                 *self.counts.entry(copy.file).or_default() += u64::from(copy.bytes);

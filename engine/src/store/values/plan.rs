@@ -27,6 +27,8 @@ const SLACK_DISK_PART: u64 = 20;
 /// The limits if less than a quarter of the disk is free, and if it is full.
 const TIGHT_PERCENT: u64 = 150;
 const FULL_PERCENT: u64 = 110;
+/// The least and the greatest limit on spare files.
+const SPARES: (u64, u64) = (4, 256);
 /// A file is small if it has less than this part of a segment. A replica merges its small files when it has this many.
 const SMALL_PART: u64 = 64;
 const SMALL_FILES_MAX: usize = 32;
@@ -44,7 +46,8 @@ pub(crate) struct FileUse {
     /// The bytes that the last counts have found, and those of later pointers.
     pub counted_bytes: u64,
     pub added_bytes: u64,
-    /// True if emptying it would free nothing, because the log, a snapshot or a damaged replica needs it too.
+    /// True if emptying it would free nothing, because the log or a damaged replica needs it too. A snapshot does not
+    /// count: the next one would link the file again, for ever.
     pub is_held: bool,
 }
 
@@ -67,6 +70,8 @@ pub(crate) struct Situation {
     pub is_full: bool,
     pub disk_free_bytes: u64,
     pub disk_bytes: u64,
+    /// The free space below which writes are refused.
+    pub reserve_bytes: u64,
 }
 
 impl Situation {
@@ -74,26 +79,29 @@ impl Situation {
         self.is_full || self.disk_free_bytes < self.disk_bytes / 4
     }
 
-    fn percent(&self) -> u64 {
-        match (self.is_full, self.is_tight()) {
-            (true, _) => self.space_percent.min(FULL_PERCENT),
-            (false, true) => self.space_percent.min(TIGHT_PERCENT),
-            (false, false) => self.space_percent,
-        }
-    }
-
-    /// Returns the garbage that the limit allows beside this much live data.
-    fn garbage_bytes_max(&self, live_bytes: u64) -> u64 {
+    /// Returns the limit in percent of the live data, and the garbage that it allows.
+    fn limit(&self, live_bytes: u64, garbage_bytes: u64) -> (u64, u64) {
+        // Garbage may take half of the space that live data leave; otherwise writes would be refused because of it.
+        let room = garbage_bytes.saturating_add(self.disk_free_bytes).saturating_sub(self.reserve_bytes) / 2;
+        let by_room = 100_u64.saturating_add(room / (live_bytes / 100).max(1)).max(FULL_PERCENT);
+        let percent = self.space_percent.min(match (self.is_full, self.is_tight()) {
+            (true, _) => FULL_PERCENT,
+            (false, true) => by_room.min(TIGHT_PERCENT),
+            (false, false) => by_room,
+        });
         let slack = match self.is_idle || self.is_tight() {
             true => 0,
             false => (SLACK_SEGMENTS * self.segment_bytes).min(self.disk_bytes / SLACK_DISK_PART),
         };
-        (live_bytes / 100).saturating_mul(self.percent().saturating_sub(100)).max(slack)
+        (percent, (live_bytes / 100).saturating_mul(percent.saturating_sub(100)).max(slack))
     }
 
-    /// True if the node may take up more disk space with spare segments.
-    pub fn wants_spares(&self) -> bool {
-        !self.is_idle && !self.is_tight()
+    /// Returns how many emptied files may wait for each log to use them: those of two rounds like `plan`.
+    pub fn spares_max(&self, plan: &Plan) -> u64 {
+        match self.is_idle || self.is_tight() {
+            true => 0,
+            false => (2 * plan.headroom_bytes / self.segment_bytes).clamp(SPARES.0, SPARES.1),
+        }
     }
 }
 
@@ -116,10 +124,10 @@ impl Plan {
         let mut own: Vec<&FileUse> = files.iter().filter(|file| !file.is_held).collect();
         // Pointers since the last count may have replaced others, so they do not raise the limit.
         let live_bytes: u64 = own.iter().map(|file| file.counted_bytes).sum();
-        let garbage_max = situation.garbage_bytes_max(live_bytes);
+        let bytes: u64 = own.iter().map(|file| file.bytes).sum();
+        let (percent, garbage_max) = situation.limit(live_bytes, bytes.saturating_sub(live_bytes));
         let headroom_bytes = if situation.is_idle { 0 } else { garbage_max / HEADROOM_PART };
         let begin_at = live_bytes.saturating_add(garbage_max) - headroom_bytes - headroom_bytes / 4;
-        let bytes: u64 = own.iter().map(|file| file.bytes).sum();
         let mut plan = Plan { headroom_bytes, is_over: bytes > begin_at, ..Plan::default() };
         if !plan.is_over {
             return plan;
@@ -127,7 +135,7 @@ impl Plan {
         // A file that is as dense as the limit demands of all files is not the cause.
         let gain_min = GAIN_BYTES_MIN.min(situation.segment_bytes / 2);
         own.retain(|file| {
-            file.live_bytes().saturating_mul(situation.percent()) < file.bytes * 100
+            file.live_bytes().saturating_mul(percent) < file.bytes * 100
                 && file.bytes - file.live_bytes() >= gain_min
         });
         own.sort_by_key(|file| (file.live_bytes() * 1024 / file.bytes, file.id));
@@ -181,6 +189,7 @@ mod tests {
         is_full: false,
         disk_free_bytes: 1 << 40,
         disk_bytes: 1 << 40,
+        reserve_bytes: 0,
     };
     const IDLE: Situation = Situation { is_idle: true, ..BUSY };
 
@@ -229,6 +238,14 @@ mod tests {
         let full = |free_mib| Situation { is_full: true, disk_free_bytes: free_mib * MIB, ..IDLE };
         assert_eq!((victims(&all, IDLE), victims(&all, full(1000))), (vec![], vec![1, 2]));
         assert_eq!((victims(&all, full(200)), victims(&all, full(100))), (vec![1], vec![]));
+    }
+
+    #[test]
+    fn a_round_begins_before_garbage_reaches_the_reserve() {
+        let all = files(&[70, 75, 80, 95]);
+        let tight =
+            |reserve_mib| Situation { disk_free_bytes: 400 * MIB, reserve_bytes: reserve_mib * MIB, ..BUSY };
+        assert_eq!((victims(&all, tight(0)), victims(&all, tight(390))), (vec![], vec![1, 2]));
     }
 
     #[test]

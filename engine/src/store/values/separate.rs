@@ -33,6 +33,7 @@ impl<'a> Separated<'a> {
         ledger: &mut Ledger,
         bytes_min: usize,
     ) -> Result<Separated<'a>, StoreError> {
+        ledger.note_change();
         let mut separated = Separated::unchanged(table);
         let (mut output, mut copied, mut linked) = (None::<Output<S>>, Vec::new(), BTreeMap::new());
         for (key, value) in table.values() {

@@ -1,28 +1,35 @@
 //! A database and its directory as a [`ValueStore`].
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::MutexGuard;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, MutexGuard};
 use std::{fs, io};
 
 use rocksdb::WriteBatch;
 
 use super::Live;
 use crate::host::files;
-use crate::store::rocks::keys;
 use crate::store::rocks::tidy::lock;
 use crate::store::rocks::value_files::{self, Draft};
+use crate::store::rocks::{damage, keys};
 use crate::store::values::ledger::{Leases, Ledger};
 use crate::store::values::{self, Arrival, Extent, FileId, ValueStore};
 use crate::store::{KeyVisitor, StoreError};
 
 /// A key that is greater than all others: no key begins with this byte.
 const AFTER_ALL_KEYS: [u8; 1] = [u8::MAX];
-/// Limit on the files that wait in the directory of a log to become segments.
-const SPARES_MAX: usize = 20;
 /// Limit on the size of a new value file, well below that of the offsets in pointers.
 const FILE_BYTES_MAX: u64 = 256 << 20;
+
+/// The damage that is in the collector's way.
+#[derive(Default)]
+pub(super) struct Damage {
+    files: BTreeSet<FileId>,
+    /// True if the pointers cannot all be read.
+    in_tables: bool,
+}
 
 impl Live {
     /// True if the database may have pointers.
@@ -35,9 +42,14 @@ impl Live {
         self.log.as_deref().filter(|_| !self.is_retired())
     }
 
-    /// Returns the size of a value file, and the number of its names.
-    pub fn examine(&self, file: FileId) -> Option<(u64, u64)> {
-        fs::metadata(self.files.path(file)).ok().map(|found| (found.len(), found.nlink()))
+    pub fn examine(&self, file: FileId) -> Option<fs::Metadata> {
+        fs::metadata(self.files.path(file)).ok()
+    }
+
+    /// True if damage keeps the database from emptying a file. Each round would try again, in place of other files.
+    pub fn cannot_empty(&self, file: FileId) -> bool {
+        let is_among = |damage: &Damage| damage.in_tables || damage.files.contains(&file);
+        self.is_damaged.load(Ordering::Relaxed) && is_among(&lock(&self.damage))
     }
 
     /// Returns the live bytes in value files, at most. Does not block.
@@ -52,10 +64,16 @@ impl Live {
 
     /// Notes that a value cannot be read, and returns the error.
     pub fn damaged(&self, file: FileId) -> StoreError {
+        lock(&self.damage).files.insert(file);
         self.failure(format!(
             "Corruption: a value in {} is missing, or does not match its checksum",
             file.name()
         ))
+    }
+
+    /// Returns the file whose name was dropped last. Closing it frees its space, if it has no other name.
+    pub fn take_unlinked(&self) -> Option<fs::File> {
+        lock(&self.unlinked).take()
     }
 
     fn io_error(&self, error: &io::Error) -> StoreError {
@@ -65,10 +83,12 @@ impl Live {
     /// Gives a file to the log, if it can become a segment. Returns true if it did.
     fn offer(&self, file: FileId) -> bool {
         let collector = self.shared.collector();
-        let fits = |(bytes, names)| bytes == collector.segment_bytes() && values::may_recycle(names);
-        let log = self.log().filter(|_| collector.wants_spares() && self.examine(file).is_some_and(fits));
+        let fits = |found: fs::Metadata| {
+            found.len() == collector.segment_bytes() && values::may_recycle(found.nlink())
+        };
+        let log = self.log().filter(|_| collector.spares_max() > 0 && self.examine(file).is_some_and(fits));
         log.is_some_and(|log| {
-            matches!(wal::disk::spares::offer(log, &self.files.path(file), SPARES_MAX), Ok(true))
+            matches!(wal::disk::spares::offer(log, &self.files.path(file), collector.spares_max()), Ok(true))
         })
     }
 }
@@ -89,8 +109,11 @@ impl ValueStore for Live {
     }
 
     fn visit_stored(&self, start: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), StoreError> {
-        keys::visit(self.database(), &[], start, &AFTER_ALL_KEYS, visit)
-            .map_err(|detail| self.failure(detail))
+        let visited = keys::visit(self.database(), &[], start, &AFTER_ALL_KEYS, visit);
+        visited.map_err(|detail| {
+            lock(&self.damage).in_tables |= damage::is_reported(&detail);
+            self.failure(detail)
+        })
     }
 
     fn has_stored(&self, key: &[u8], pointer: &[u8]) -> Result<bool, StoreError> {
@@ -111,7 +134,9 @@ impl ValueStore for Live {
     }
 
     fn link(&self, file: FileId) -> bool {
-        let Some(log) = self.log().filter(|_| self.shared.may_link()) else { return false };
+        // A replica that cannot drop its names must not keep the new segments of the whole core.
+        let is_stuck = lock(&self.damage).in_tables;
+        let Some(log) = self.log().filter(|_| !is_stuck && self.shared.may_link()) else { return false };
         let segment = log.join(wal::file_name(wal::SegmentId(file.segment())));
         files::hard_link(&segment, &self.files.path(file)).is_ok()
     }
@@ -144,12 +169,17 @@ impl ValueStore for Live {
     }
 
     fn unlink(&self, file: FileId) {
-        self.files.close(file);
-        if !self.offer(file)
-            && let Err(error) = files::remove_file(&self.files.path(file))
-        {
-            let path = self.files.path(file);
+        // In a directory that was copied without its links, another replica may be reading this replica's copy.
+        let is_read = self.files.close(file).is_some_and(|open| Arc::strong_count(&open) > 1);
+        if !is_read && self.offer(file) {
+            return;
+        }
+        let path = self.files.path(file);
+        // While the file is open, removing its last name frees nothing yet.
+        let open = fs::OpenOptions::new().write(true).open(&path);
+        if let Err(error) = files::remove_file(&path) {
             tracing::warn!(path = %path.display(), %error, "cannot delete an empty value file; the next start tries again");
         }
+        *lock(&self.unlinked) = open.ok().filter(|_| !is_read);
     }
 }

@@ -7,6 +7,8 @@ use std::sync::{PoisonError, RwLockReadGuard};
 use rocksdb::{FlushOptions, WriteBatch};
 
 use super::{APPLIED_BYTES, APPLIED_KEY, FORMAT_POINTERS, IDENTITY_KEY, Live, encode_applied, identity};
+use crate::store::rocks::levels::Levels;
+use crate::store::rocks::tidy::lock;
 use crate::store::values::ledger::Ledger;
 use crate::store::values::separate::{self, Separated};
 use crate::store::values::{Logged, ValueStore, pointer};
@@ -19,23 +21,8 @@ const BATCH_WRITE_BYTES: usize = 11;
 /// Size of a write batch that contains only the applied position and the identity, which is shorter.
 const BATCH_BYTES_MIN: usize = 12 + 2 * (BATCH_WRITE_BYTES + APPLIED_KEY.len() + APPLIED_BYTES);
 
-/// A flush of pointers is far smaller than RocksDB's first level, and each compaction would rewrite all of that level. So
-/// the levels follow the size of the flushes: they are small below the first of these sizes, and large above the second.
-const FLUSH_BYTES: (usize, usize) = (1 << 20, 8 << 20);
-/// The options that differ, with their values for small and for large levels. Small levels keep new blocks in the cache,
-/// because a read needs a thread if its pointer is not there.
-const LEVELS: [(&str, &str, &str); 6] = [
-    ("level0_file_num_compaction_trigger", "8", "4"),
-    ("max_bytes_for_level_base", "8388608", "268435456"),
-    ("max_bytes_for_level_multiplier", "6", "10"),
-    ("target_file_size_base", "2097152", "67108864"),
-    ("target_file_size_multiplier", "2", "1"),
-    (
-        "block_based_table_factory",
-        "{prepopulate_block_cache=kFlushAndCompaction}",
-        "{prepopulate_block_cache=kDisable}",
-    ),
-];
+/// A database without writes merges its flushes if it has this many.
+const RESTING_FLUSHES_MIN: u64 = 4;
 
 impl Live {
     /// Applies a write set. With `logged`, large values go into value files from now on.
@@ -98,28 +85,39 @@ impl Live {
         if ledger.files().len() == 0 {
             return Ok(());
         }
-        ledger.note_change();
         self.publish(ledger);
         self.shared.collector().note_stored(table.bytes());
         let (cache, name) = (self.shared.value_cache(), self.cache_name.load(Ordering::SeqCst));
+        // Values that were only written must not evict those that were read: most replicas serve no reads.
+        let has_room = cache.room_bytes() >= table.bytes();
         for (position, (key, value)) in table.values().enumerate() {
             match value.filter(|_| separated.is_pointer(position)) {
-                Some(value) => cache.insert(name, key, value.bytes.clone()),
+                Some(value) if has_room => cache.insert(name, key, value.bytes.clone()),
+                Some(value) => cache.replace(name, key, &value.bytes),
                 None => cache.remove(name, key),
             }
         }
-        if bytes > FLUSH_BYTES.1 || (bytes < FLUSH_BYTES.0 && separated.has_pointers()) {
-            self.set_levels(bytes < FLUSH_BYTES.0);
+        if let Some(levels) = Levels::for_flush(bytes, separated.has_pointers()) {
+            self.change_levels(|_| Some(levels));
         }
         Ok(())
     }
 
-    fn set_levels(&self, are_small: bool) {
-        if self.has_small_levels.swap(are_small, Ordering::Relaxed) == are_small {
-            return;
+    /// Lets small levels merge their flushes, because there are no writes.
+    pub fn rest(&self) -> Result<(), StoreError> {
+        if self.level0_files()? >= RESTING_FLUSHES_MIN {
+            self.change_levels(|now| (now == Some(Levels::Small)).then_some(Levels::Resting));
         }
-        let options = LEVELS.map(|(name, small, large)| (name, if are_small { small } else { large }));
-        if let Err(error) = self.database().set_options(&options) {
+        Ok(())
+    }
+
+    /// Changes the levels to what `change` makes of the present ones.
+    fn change_levels(&self, change: impl FnOnce(Option<Levels>) -> Option<Levels>) {
+        let mut present = lock(&self.levels);
+        let Some(levels) = change(*present).filter(|levels| Some(*levels) != *present) else { return };
+        *present = Some(levels);
+        if let Err(error) = self.database().set_options(&[&levels.sizes()[..], &[levels.caching()]].concat())
+        {
             tracing::warn!(path = %self.folder.display(), %error, "cannot adapt the levels of a database; compactions cost more");
         }
     }

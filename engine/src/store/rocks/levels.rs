@@ -1,0 +1,54 @@
+//! The sizes of a database's levels follow those of its flushes.
+//!
+//! A flush of pointers is far smaller than RocksDB's usual first level, and each compaction would rewrite all of that level.
+
+/// A flush of pointers below the first of these sizes makes the levels small; any flush above the second makes them large.
+const FLUSH_BYTES: (usize, usize) = (1 << 20, 8 << 20);
+
+/// The shape of a database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Levels {
+    /// RocksDB's defaults, for values that are stored next to their keys.
+    Large,
+    /// For pointers. Many flushes are merged at once, so that each pointer is rewritten only a few times.
+    Small,
+    /// The same without writes. The flushes are merged now, because each one costs every read a lookup in its filter.
+    Resting,
+}
+
+impl Levels {
+    /// Returns the shape that a flush of this size calls for, if any.
+    pub fn for_flush(bytes: usize, has_pointers: bool) -> Option<Levels> {
+        match bytes > FLUSH_BYTES.1 {
+            true => Some(Levels::Large),
+            false => (bytes < FLUSH_BYTES.0 && has_pointers).then_some(Levels::Small),
+        }
+    }
+
+    /// Returns RocksDB's options for the sizes.
+    pub fn sizes(self) -> [(&'static str, &'static str); 5] {
+        let or_small = |large, small| if self == Levels::Large { large } else { small };
+        let merged = if self == Levels::Resting { "2" } else { or_small("4", "12") };
+        [
+            ("level0_file_num_compaction_trigger", merged),
+            ("max_bytes_for_level_base", or_small("268435456", "16777216")),
+            ("max_bytes_for_level_multiplier", or_small("10", "6")),
+            ("target_file_size_base", or_small("67108864", "4194304")),
+            ("target_file_size_multiplier", or_small("1", "2")),
+        ]
+    }
+
+    /// Returns RocksDB's option for the cache. Small levels keep new blocks there, because a read needs a thread if its
+    /// pointer is not; and they pin the filters of their many flushes.
+    pub fn caching(self) -> (&'static str, &'static str) {
+        let tables = match self {
+            Levels::Large => {
+                "{prepopulate_block_cache=kDisable;metadata_cache_options={partition_pinning=kFallback}}"
+            }
+            Levels::Small | Levels::Resting => {
+                "{prepopulate_block_cache=kFlushAndCompaction;metadata_cache_options={partition_pinning=kFlushedAndSimilar}}"
+            }
+        };
+        ("block_based_table_factory", tables)
+    }
+}
