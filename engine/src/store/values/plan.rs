@@ -24,8 +24,9 @@ const GAIN_BYTES_MIN: u64 = 64 << 10;
 /// Garbage that is allowed under load however little data there are, in segments; at most this part of the disk.
 const SLACK_SEGMENTS: u64 = 16;
 const SLACK_DISK_PART: u64 = 20;
-/// The limits if less than a quarter of the disk is free, and if it is full.
-const TIGHT_PERCENT: u64 = 150;
+/// Space is tight if less than this many times that garbage fits above the reserve.
+const TIGHT_FACTOR: u64 = 2;
+/// The limit if the disk is full.
 const FULL_PERCENT: u64 = 110;
 /// The least and the greatest limit on spare files.
 const SPARES: (u64, u64) = (4, 256);
@@ -75,8 +76,13 @@ pub(crate) struct Situation {
 }
 
 impl Situation {
+    fn slack_bytes(&self) -> u64 {
+        (SLACK_SEGMENTS * self.segment_bytes).min(self.disk_bytes / SLACK_DISK_PART)
+    }
+
     fn is_tight(&self) -> bool {
-        self.is_full || self.disk_free_bytes < self.disk_bytes / 4
+        self.is_full
+            || self.disk_free_bytes.saturating_sub(self.reserve_bytes) < TIGHT_FACTOR * self.slack_bytes()
     }
 
     /// Returns the limit in percent of the live data, and the garbage that it allows.
@@ -84,15 +90,8 @@ impl Situation {
         // Garbage may take half of the space that live data leave; otherwise writes would be refused because of it.
         let room = garbage_bytes.saturating_add(self.disk_free_bytes).saturating_sub(self.reserve_bytes) / 2;
         let by_room = 100_u64.saturating_add(room / (live_bytes / 100).max(1)).max(FULL_PERCENT);
-        let percent = self.space_percent.min(match (self.is_full, self.is_tight()) {
-            (true, _) => FULL_PERCENT,
-            (false, true) => by_room.min(TIGHT_PERCENT),
-            (false, false) => by_room,
-        });
-        let slack = match self.is_idle || self.is_tight() {
-            true => 0,
-            false => (SLACK_SEGMENTS * self.segment_bytes).min(self.disk_bytes / SLACK_DISK_PART),
-        };
+        let percent = self.space_percent.min(if self.is_full { FULL_PERCENT } else { by_room });
+        let slack = if self.is_idle || self.is_tight() { 0 } else { self.slack_bytes() };
         (percent, (live_bytes / 100).saturating_mul(percent.saturating_sub(100)).max(slack))
     }
 
