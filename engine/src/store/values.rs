@@ -10,15 +10,15 @@
 //! and the file system counts the users of a file: the log, replicas, snapshots, replicas that were set aside. A large
 //! value that is in no segment, such as the result of `APPEND`, is written to a new value file by its flush.
 //!
-//! Nothing counts garbage while keys are written. A [pass](pass::Pass) reads a replica's pointers from time to time,
-//! counts the live bytes of each file, and moves the survivors out of the files that the [plan](plan::Plan) has chosen.
+//! Nothing counts garbage while keys are written. A *pass* (`pass`) reads a replica's pointers from time to time,
+//! counts the live bytes of each file, and moves the survivors out of the files that the plan (`plan`) has chosen.
 //!
-//! This module does no I/O of its own: RocksDB's engine and the simulator's implement [`ValueStore`].
+//! This module does no I/O of its own: RocksDB's engine and the simulator's implement `ValueStore`.
 //!
 //! Invariants:
 //! - A pointer is written only when its value and the name of its file are durable.
 //! - A replica drops its name of a file only when no durable pointer, view or read in flight needs the file.
-//! - A file is overwritten only when it has a single name left ([`may_recycle`]).
+//! - A file is overwritten only when it has a single name left (`may_recycle`).
 //! - A survivor gets its new pointer only if its key still has the old one.
 
 pub(crate) mod ledger;
