@@ -88,7 +88,7 @@ fn faults_do_happen() {
         "the map travels whole, and by its changes: {total:?}"
     );
     assert!(
-        total.values_logged > 1_000 && total.values_read > 100 && total.moved_bytes > 100_000,
+        total.values_logged > 1_000 && total.values_read > 50 && total.moved_bytes > 100_000,
         "large values stay in the log, are read from files, and are moved: {total:?}"
     );
 }

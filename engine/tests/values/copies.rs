@@ -137,13 +137,23 @@ fn a_damaged_value_is_reported_and_its_replica_rebuilt() {
     data.put(0..1);
     data.put(1..700);
     let damaged = cluster.wait_for_preferred_leaders()[&1];
-    stop(&mut cluster, damaged);
     let value = data.expected[&key(0)].clone().expect("it was written");
-    let found = files(cluster.node(damaged), "val").into_iter().find_map(|(path, about)| {
-        let at = fs::read(&path).expect("a file").windows(64).position(|bytes| bytes == &value[..64])?;
-        Some((path, about, at as u64))
+    let find = |node: &_| {
+        files(node, "val").into_iter().find_map(|(path, about)| {
+            let at = fs::read(&path).ok()?.windows(64).position(|bytes| bytes == &value[..64])?;
+            Some((path, about, at as u64))
+        })
+    };
+    // Damage in the log would be found at the start. The log drops a segment only as it grows.
+    let mut next = 700;
+    until("the log to drop the file", SOON, || {
+        data.put(next..next + 20);
+        next += 20;
+        let names = find(cluster.node(damaged)).map(|(_, about, _)| about.nlink());
+        if names == Some(1) { Ok(()) } else { Err(format!("it has {names:?} names")) }
     });
-    let (path, about, at) = found.expect("the value is in a value file");
+    stop(&mut cluster, damaged);
+    let (path, about, at) = find(cluster.node(damaged)).expect("the value is in a value file");
     assert_eq!(about.nlink(), 1, "the log has dropped the file");
     let file = fs::File::options().write(true).open(path).expect("a file");
     file.write_all_at(&[!value[100]], at + 100).and_then(|()| file.sync_all()).expect("it is on a disk");
