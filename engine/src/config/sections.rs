@@ -213,7 +213,7 @@ pub struct WalSection {
     pub batch_bytes_max: u64,
     /// Maximum number of concurrent batch writes.
     pub inflight_max: usize,
-    /// Number of zero-filled segments kept ready.
+    /// Number of spare segments kept ready.
     pub pool_min: usize,
     /// Number of unused segments that are kept for reuse instead of being deleted.
     pub pool_max: usize,

@@ -28,8 +28,9 @@ const LOOK_PAUSE_FACTOR: u32 = 100;
 const IDLE_AFTER: Duration = Duration::from_secs(2);
 /// The first count waits this long, because the node may still replay its log.
 const START_PAUSE: Duration = Duration::from_secs(4);
-/// Pause of a round that is ahead of the writes, and after one that has failed.
+/// Pause of a round that is ahead of the writes.
 const PACE_PAUSE: Duration = Duration::from_millis(20);
+/// Pause after a failed round.
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 /// A step takes some tens of milliseconds. Smaller ones would read too few values of each file to fill the disk's queue.
 const STRIDE: Stride = Stride { keys: 32 << 10, bytes: 4 << 20, pointers: 512 };
