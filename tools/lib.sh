@@ -59,7 +59,7 @@ raise_limits() {
 # twice; its panic hook ends the process in any case. Leaving out the line tables saves more time.
 # shellcheck disable=SC2034 # read by the scripts that source this file
 test_build=(--workspace --release --locked --all-features
-    --config 'profile.release.panic="unwind"' --config profile.release.debug=false)
+    --config 'profile.release.panic="unwind"' --config profile.release.debug=false --config profile.release.lto=false)
 
 # Builds the two binaries with optimizations.
 build_release() {

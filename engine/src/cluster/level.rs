@@ -12,6 +12,7 @@
 //! | 2 | the cluster map contains users |
 //! | 3 | replicas record the versions of removed values, for `WATCH`; mutations carry their level; batches of a pipeline may end early |
 //! | 4 | large values stay in log segments, so replicas and snapshots contain value files |
+//! | 5 | the puts of one turn share a log entry; values may be compressed |
 //!
 //! To change the meaning of anything that replicas execute, raise [`NEWEST`], add a constant and a line to the table,
 //! and execute entries of lower levels as before: the log still contains them, and leaders still write them until all
@@ -28,7 +29,7 @@ pub use net::version::Level;
 use crate::config::Config;
 
 /// The highest level of this version.
-pub const NEWEST: Level = Level(4);
+pub const NEWEST: Level = Level(5);
 
 /// Replicas compare digests of their state.
 pub const DIGESTS: Level = Level(1);
@@ -45,6 +46,12 @@ pub const BATCHES: Level = REMOVALS;
 /// Large values stay in log segments, as value files. A snapshot contains these files, so every node must be able to
 /// read them before any replica uses them.
 pub const VALUE_FILES: Level = Level(4);
+
+/// The puts that a shard gets in one turn share a log entry.
+pub const BUNDLES: Level = Level(5);
+
+/// Leaders compress values, which stay compressed in entries and records.
+pub const COMPRESSION: Level = BUNDLES;
 
 /// The level of a future version: it exists only in tests, for which `INCR` adds 2 since then. Nodes support it if
 /// `cluster.level_max` names it, and the feature `mutations` is compiled in.
