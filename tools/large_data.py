@@ -1,20 +1,17 @@
-"""The rows of tools/large-data, and their table."""
+"""The rows of tools/large-data."""
 
 import argparse
 import json
 import os
 import re
 import shutil
-import signal
-import statistics
 import subprocess
-import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
-from large_data_cluster import ENDLESS_S, VALUE_BYTES, Cluster, Failure, Figures, Load, counters_at, delete, say
+from large_data_cluster import ENDLESS_S, VALUE_BYTES, Cluster, Failure, Figures, Load, counters_at, delete
 from machine import Machine
-from report import cpu_model, print_table
+from side_by_side import DISK, Report, Rows, need_programs, parse_builds, parse_rows, run_all, served
 
 ROWS = ("fio", "new", "growth", "load", "read", "overwrite", "mixed", "restart", "small")
 SECONDS = {"fio": 5, "new": 120, "read": 20, "overwrite": 60, "steady": 600, "mixed": 600, "restart": 10, "small": 20}
@@ -22,24 +19,17 @@ SECONDS = {"fio": 5, "new": 120, "read": 20, "overwrite": 60, "steady": 600, "mi
 KEY_SPACE = 10**12
 # The centres of the two windows of `growth`, and half of their width, as multiples of --keys.
 EARLY, LATE, HALF_WIDTH = 0.2, 2.0, 0.15
-# The name that takes the place of a build for the rows of fio.
-DISK = "disk"
 # The JSON file has these figures, but the table does not.
 DETAILS = ("stolen_percent", "generator_cpu_us")
 
-Rows = Iterator[tuple[str, Figures]]
-# Row, build, and the figures of each run.
-Results = dict[str, dict[str, list[Figures]]]
 
-
-def disk_rows(machine: Machine, options: argparse.Namespace) -> Rows:
+def disk_rows(machine: Machine, seconds: float, size_mib: int) -> Rows:
     folder = os.path.join(machine.directory, "fio")
     delete(machine, folder)
     os.makedirs(folder)
-    size_mib = max(16, min(1024, options.keys // 1000))
     common = ["fio", "--name=disk", "--filename=file", f"--size={size_mib}M", "--direct=1", "--ioengine=io_uring"]
     synced = ["--rw=write", "--bs=128k", "--iodepth=12", "--sync=dsync"]
-    timed = ["--time_based", f"--runtime={round(options.seconds['fio'] * 1000)}ms"]
+    timed = ["--time_based", f"--runtime={round(seconds * 1000)}ms"]
     jobs = {
         "fio, allocated file": ("write", [*synced, "--fallocate=native"]),
         "fio, written file": ("write", [*synced, *timed]),
@@ -161,85 +151,13 @@ STAGES: dict[str, tuple[Callable[[Cluster, argparse.Namespace], Rows], set[str]]
 }
 
 
-def shown(value: float) -> str:
-    return f"{value:,.0f}" if value >= 100 or value == int(value) else f"{value:.{1 if value >= 10 else 2}f}"
-
-
-def medians(runs: list[Figures]) -> Figures:
-    """Errors are added up, because a median would hide those of one run."""
-    values = {name: [run[name] for run in runs if name in run] for run in runs for name in run}
-    return {name: sum(each) if name == "errors" else statistics.median(each) for name, each in values.items()}
-
-
-class Report:
-    def __init__(self, options: argparse.Namespace) -> None:
-        self.options = options
-        self.path = os.path.join(options.out, "large-data.json")
-        self.results: Results = {}
-        self.failures: list[str] = []
-
-    def medians(self) -> dict[str, dict[str, Figures]]:
-        return {row: {build: medians(runs) for build, runs in builds.items()} for row, builds in self.results.items()}
-
-    def add(self, run: int, build: str, rows: Rows) -> None:
-        for row, figures in rows:
-            self.results.setdefault(row, {}).setdefault(build, []).append(figures)
-            print(f"run {run}, {build}, {row}:", *(f"{name}={shown(value)}" for name, value in figures.items()), flush=True)
-            self.save()
-
-    def fail(self, text: str) -> None:
-        say(text)
-        self.failures.append(text)
-        self.save()
-
-    def save(self) -> None:
-        machine = {"cpus": os.cpu_count(), "cpu": cpu_model(), "kernel": os.uname().release}
-        document = {"machine": machine, "options": vars(self.options), "medians": self.medians(), "runs": self.results,
-                    "failures": self.failures}
-        with open(self.path, "w", encoding="utf-8") as file:
-            json.dump(document, file, indent=2)
-            file.write("\n")
-
-    def print(self) -> None:
-        first, *others = builds = list(self.options.builds)
-        lines = []
-        for row, by_build in self.medians().items():
-            columns = [by_build.get(build, by_build.get(DISK, {})) for build in builds]
-            names = dict.fromkeys(name for column in columns for name in column if name not in DETAILS)
-            for index, name in enumerate(names):
-                base, *rest = values = [column.get(name) for column in columns]
-                cells = ["-" if value is None else shown(value) for value in values]
-                ratios = [f"{value / base:.2f}" if base and value is not None else "-" for value in rest]
-                lines.append([row if index == 0 else "", name, *cells, *ratios])
-        print(f"\n{self.options.keys:,} keys of 4 KiB, medians of {self.options.runs}, {os.cpu_count()} CPUs ({cpu_model()})")
-        print_table(["", "", *builds, *(f"{build}/{first}" for build in others)], lines)
-        print(f"cpu_us, written_kb and read_kb are per request, for the whole machine\n{self.path}")
-
-
 def measure(machine: Machine, options: argparse.Namespace, report: Report, run: int) -> None:
     if "fio" in options.rows:
-        try:
-            report.add(run, DISK, disk_rows(machine, options))
-        except Failure as failure:
-            report.fail(f"run {run}: {failure}")
+        report.add(run, DISK, disk_rows(machine, options.seconds["fio"], max(16, min(1024, options.keys // 1000))))
     for stage, (rows, selectors) in STAGES.items():
         for build, ringkv in options.builds.items() if selectors.intersection(options.rows) else ():
-            logs = os.path.join(options.out, "logs", f"{run}-{build}-{stage}")
-            shutil.rmtree(logs, ignore_errors=True)
-            cluster = Cluster(machine, ringkv, options.bench, logs)
-            try:
-                with cluster.running():
-                    report.add(run, build, rows(cluster, options))
-                if cluster.errors:
-                    raise Failure(f"{cluster.errors} requests have failed; see {logs}")
-            except Failure as failure:
-                report.fail(f"run {run}, {build}: {failure}")
-
-
-def parse_rows(text: str) -> list[str]:
-    if not set(text.split(",")) <= set(ROWS):
-        raise argparse.ArgumentTypeError(f"the rows are {','.join(ROWS)}")
-    return text.split(",")
+            cluster = Cluster(machine, ringkv, options.bench, report.logs(run, build, stage))
+            report.add(run, build, served(cluster, rows(cluster, options)))
 
 
 def parse_seconds(text: str) -> dict[str, float]:
@@ -256,22 +174,16 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="tools/large-data", usage="%(prog)s [OPTION...] [NAME=PATH...] (see --help)")
     for name in ("ringkv", "bench", "out"):
         parser.add_argument(f"--{name}", required=True, type=os.path.abspath)
-    parser.add_argument("--rows", type=parse_rows, default=list(ROWS))
+    parser.add_argument("--rows", type=lambda text: parse_rows(text, ROWS), default=list(ROWS))
     parser.add_argument("--seconds", type=parse_seconds, default=SECONDS)
     parser.add_argument("--runs", type=int, default=1)
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("builds", nargs="*")
     options = parser.parse_intermixed_args()
-    words = options.builds or [f"ringkv={options.ringkv}"]
-    builds = [re.fullmatch(r"([\w.-]+)=(.+)", word) for word in words]
-    options.builds = {build.group(1): os.path.abspath(build.group(2)) for build in builds if build}
-    if len(options.builds) < len(words) or DISK in options.builds:
-        parser.error(f"give each build as NAME=PATH, with a name of its own other than '{DISK}'")
+    options.builds = parse_builds(parser, options.builds or [f"ringkv={options.ringkv}"])
     if options.runs < 1 or options.keys < 10:
         parser.error("--runs must be at least 1, and --keys at least 10")
-    for path in (options.bench, *options.builds.values()):
-        if not (os.path.isfile(path) and os.access(path, os.X_OK)):
-            parser.error(f"{path} is not a program; build it with cargo build --release")
+    need_programs(parser, options.bench, *options.builds.values())
     if "fio" in options.rows and not shutil.which("fio"):
         parser.error("fio is missing; install it with tools/setup")
     return options
@@ -279,22 +191,9 @@ def parse_options() -> argparse.Namespace:
 
 def main() -> None:
     options = parse_options()
-    os.makedirs(options.out, exist_ok=True)
-    try:
-        machine = Machine(options.out)
-    except LookupError as error:
-        sys.exit(f"large-data: {error}")
-    # Both signals unwind the stack, which ends the nodes and deletes their data.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    report = Report(options)
-    try:
-        for run in range(1, options.runs + 1):
-            measure(machine, options, report, run)
-    except KeyboardInterrupt:
-        report.fail("interrupted")
-    report.print()
-    if report.failures:
-        sys.exit("large-data: FAILED: " + "; ".join(report.failures))
+    report = run_all(options, measure)
+    report.print(f"{options.keys:,} keys of 4 KiB", DETAILS)
+    report.exit()
 
 
 if __name__ == "__main__":

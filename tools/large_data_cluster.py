@@ -1,10 +1,11 @@
-"""The cluster and the load of tools/large-data."""
+"""The cluster and the load of tools/large-data and tools/request-cost."""
 
 import contextlib
 import http.client
 import itertools
 import json
 import os
+import pathlib
 import random
 import re
 import shutil
@@ -19,7 +20,6 @@ from typing import Any
 import proc
 from machine import Counters, Machine, bytes_below
 
-NODES = (1, 2, 3)
 VALUE_BYTES = 4096
 # The length of a load that ends on a condition.
 ENDLESS_S = 86_400
@@ -37,8 +37,13 @@ class Failure(Exception):
     """A measurement cannot continue."""
 
 
+def tool_name() -> str:
+    """Returns the name of the script that has started this program, such as `large-data`."""
+    return os.path.basename(sys.argv[0]).removesuffix(".py").replace("_", "-")
+
+
 def say(text: str) -> None:
-    print(f"large-data: {text}", file=sys.stderr, flush=True)
+    print(f"{tool_name()}: {text}", file=sys.stderr, flush=True)
 
 
 def delete(machine: Machine, path: str) -> None:
@@ -91,11 +96,38 @@ def counters_at(loads: list[Load], requests: float) -> Counters:
     raise Failure("the load ended too early")
 
 
-class Cluster:
-    """Three nodes as tools/cluster configures them. They are children of this process, so that it can time their start."""
+@dataclass(frozen=True)
+class Setup:
+    """The differences from the default cluster."""
 
-    def __init__(self, machine: Machine, ringkv: str, bench: str, logs: str) -> None:
+    nodes: int = 3
+    cores: int = 1
+    shards: int = 16
+    # The weight of node 1; the others have 1.
+    first_weight: int = 1
+    # Values of the configuration in TOML, by `section.key`.
+    settings: dict[str, str] = field(default_factory=dict)
+    environment: dict[str, str] = field(default_factory=dict)
+
+
+def with_settings(config: str, settings: dict[str, str]) -> str:
+    """Returns the text of a configuration with these keys added or replaced."""
+    for name, value in settings.items():
+        section, key = name.split(".")
+        before, head, rest = config.partition(f"[{section}]\n")
+        body, bracket, after = rest.partition("\n[")
+        kept = "".join(line for line in body.splitlines(keepends=True) if not line.startswith(f"{key} = "))
+        config = before + (head or f"\n[{section}]\n") + f"{key} = {value}\n" + kept + bracket + after
+    return config
+
+
+class Cluster:
+    """Nodes as tools/cluster configures them. They are children of this process, so that it can time their start."""
+
+    def __init__(self, machine: Machine, ringkv: str, bench: str, logs: str, setup: Setup | None = None) -> None:
         self.machine, self.ringkv, self.bench, self.logs = machine, ringkv, bench, logs
+        self.setup = setup or Setup()
+        self.ids = range(1, self.setup.nodes + 1)
         self.dir = os.path.join(machine.directory, "cluster")
         self.nodes: list[subprocess.Popen[bytes]] = []
         # Failed requests of all loads, also of those that only prepare a measurement.
@@ -115,24 +147,34 @@ class Cluster:
         return found[0][0], int(found[0][1])
 
     @contextlib.contextmanager
-    def running(self) -> Iterator[None]:
+    def running(self, settled: bool = True) -> Iterator[None]:
         """Starts new nodes; kills them and deletes their data at the end."""
         delete(self.machine, self.dir)
         os.makedirs(self.logs, exist_ok=True)
         try:
-            self.tool("configure")
+            self.configure()
             self.endpoints = self.tool("endpoints")
             self.check_ports()
             self.start()
-            self.tool("settle")
+            if settled:
+                self.tool("settle")
             yield
         finally:
             self.kill()
             delete(self.machine, self.dir)
 
+    def configure(self) -> None:
+        setup = self.setup
+        self.tool("configure", "--nodes", str(setup.nodes), "--cores", str(setup.cores), "--shards", str(setup.shards))
+        for node in self.ids:
+            path = pathlib.Path(self.path(node, "ringkv.toml"))
+            first = "[[cluster.nodes]]\nid = 1\n"
+            config = path.read_text(encoding="utf-8").replace(first, f"{first}weight = {setup.first_weight}\n")
+            path.write_text(with_settings(config, setup.settings), encoding="utf-8")
+
     def check_ports(self) -> None:
         """Makes sure that the load cannot reach another cluster."""
-        for node, port in itertools.product(NODES, ("binary", "http")):
+        for node, port in itertools.product(self.ids, ("binary", "http")):
             try:
                 socket.create_server(self.address(node, port)).close()
             except OSError as error:
@@ -140,12 +182,13 @@ class Cluster:
 
     def start(self) -> None:
         """Starts the nodes, and waits until each of them is ready and knows the leaders of all shards."""
-        for node in NODES:
+        for node in self.ids:
             with open(os.path.join(self.logs, f"node-{node}.log"), "ab") as log:
                 words = [self.ringkv, "serve", "--config", self.path(node, "ringkv.toml")]
-                self.nodes.append(subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
+                self.nodes.append(subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                                                   env=os.environ | self.setup.environment))
         deadline = time.monotonic() + START_S_MAX
-        addresses = [self.address(node, "http") for node in NODES]
+        addresses = [self.address(node, "http") for node in self.ids]
         while not all(map(is_ready, addresses)):
             self.check_nodes()
             if time.monotonic() > deadline:
@@ -153,7 +196,7 @@ class Cluster:
             time.sleep(0.025)
 
     def check_nodes(self) -> None:
-        for node, process in zip(NODES, self.nodes, strict=False):
+        for node, process in zip(self.ids, self.nodes, strict=False):
             if process.poll() is not None:
                 raise Failure(f"node {node} has ended with status {process.returncode}; see {self.logs}")
 
@@ -165,17 +208,19 @@ class Cluster:
         self.nodes = []
 
     def load(self, name: str, op: str, keys: int, seconds: float, *more: str, clients: int = 16, pipeline: int = 32,
+             value_bytes: int = VALUE_BYTES, warmup: float = 0, write_first: bool = False,
              until: Callable[[Load], bool] = lambda _: False) -> Load:
         """Runs the load generator for that time, or until the condition holds, which is checked every second."""
         path = os.path.join(self.logs, f"{name}.json")
-        words = [self.bench, op, "--endpoints", self.endpoints, "--value-size", str(VALUE_BYTES), "--keys", str(keys)]
-        words += ["--clients", str(clients), "--pipeline", str(pipeline), "--seconds", str(seconds), "--warmup", "0"]
+        words = [self.bench, op, "--endpoints", self.endpoints, "--value-size", str(value_bytes), "--keys", str(keys)]
+        words += ["--clients", str(clients), "--pipeline", str(pipeline), "--seconds", str(seconds), "--warmup", str(warmup)]
         # Earlier releases of the load generator repeat their keys unless the seed differs.
         words += ["--seed", str(random.getrandbits(53)), "--progress", "--json", path, *more]
-        words += [] if op == "write" else ["--no-load"]
+        words += [] if op == "write" or write_first else ["--no-load"]
         load = Load([(0, self.machine.counters())])
         with (open(os.path.join(self.logs, f"{name}.txt"), "w", encoding="utf-8", buffering=1) as log,
-              subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process):
+              subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+                               env=os.environ | self.setup.environment) as process):
             try:
                 ending = False
                 for line in process.stdout or ():
@@ -205,18 +250,23 @@ class Cluster:
         if len(load.samples) > STALL_S_MAX and load.samples[-STALL_S_MAX][0] == load.completed:
             raise Failure(f"no request has succeeded for {STALL_S_MAX} s; see {self.logs}")
         # One node per second, because the cost of the sample counts as the cluster's.
-        index = len(load.samples) % len(NODES)
-        load.peak_disk_bytes = max(load.peak_disk_bytes, bytes_below(self.path(NODES[index], "data")))
+        index = len(load.samples) % len(self.ids)
+        load.peak_disk_bytes = max(load.peak_disk_bytes, bytes_below(self.path(self.ids[index], "data")))
         resident_kib = proc.keyed_lines(f"/proc/{self.nodes[index].pid}/status").get("VmRSS", 0)
         load.peak_resident_bytes = max(load.peak_resident_bytes, resident_kib * 1024)
 
 
-def is_ready(address: tuple[str, int]) -> bool:
+def page(address: tuple[str, int], path: str) -> str:
+    """Returns a page of a node's HTTP port, or nothing unless the node answers with status 200."""
     try:
         with contextlib.closing(http.client.HTTPConnection(*address, timeout=5)) as connection:
-            connection.request("GET", "/ready")
-            # A node that is still reading its log also lists no shard without a leader, but with status 503.
+            connection.request("GET", path)
             reply = connection.getresponse()
-            return reply.status == 200 and b'"shards_without_leader":[]' in reply.read()
+            return reply.read().decode() if reply.status == 200 else ""
     except (OSError, http.client.HTTPException):
-        return False
+        return ""
+
+
+def is_ready(address: tuple[str, int]) -> bool:
+    # A node that is still reading its log also lists no shard without a leader, but with status 503.
+    return '"shards_without_leader":[]' in page(address, "/ready")

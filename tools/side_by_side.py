@@ -1,0 +1,140 @@
+"""Measures several builds in turns, and reports medians and ratios: the frame of tools/large-data and tools/request-cost."""
+
+import argparse
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import statistics
+import sys
+from collections.abc import Callable, Collection, Generator
+
+from large_data_cluster import Cluster, Failure, Figures, say, tool_name
+from machine import Machine
+from report import cpu_model, print_table
+
+# The names that take the place of a build for the rows of fio and of Redis.
+DISK, REDIS = "disk", "redis"
+
+Rows = Generator[tuple[str, Figures], None, None]
+# Row, build, and the figures of each run.
+Results = dict[str, dict[str, list[Figures]]]
+
+
+def served(cluster: Cluster, rows: Rows, settled: bool = True) -> Rows:
+    """Measures the rows on a new cluster."""
+    with cluster.running(settled):
+        yield from rows
+    if cluster.errors:
+        raise Failure(f"{cluster.errors} requests have failed; see {cluster.logs}")
+
+
+def shown(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 or value == int(value) else f"{value:.{1 if value >= 10 else 2}f}"
+
+
+def medians(runs: list[Figures]) -> Figures:
+    """Errors are added up, because a median would hide those of one run."""
+    values = {name: [run[name] for run in runs if name in run] for run in runs for name in run}
+    return {name: sum(each) if name == "errors" else statistics.median(each) for name, each in values.items()}
+
+
+class Report:
+    def __init__(self, options: argparse.Namespace) -> None:
+        self.options = options
+        self.path = os.path.join(options.out, f"{tool_name()}.json")
+        self.results: Results = {}
+        self.failures: list[str] = []
+
+    def medians(self) -> dict[str, dict[str, Figures]]:
+        return {row: {build: medians(runs) for build, runs in builds.items()} for row, builds in self.results.items()}
+
+    def add(self, run: int, build: str, rows: Rows) -> None:
+        """Measures the rows, and prints each result at once. A failure ends only these rows."""
+        with contextlib.closing(rows):
+            try:
+                for row, figures in rows:
+                    self.results.setdefault(row, {}).setdefault(build, []).append(figures)
+                    words = (f"{name}={shown(value)}" for name, value in figures.items())
+                    print(f"run {run}, {build}, {row}:", *words, flush=True)
+                    self.save()
+            except Failure as failure:
+                self.fail(f"run {run}, {build}: {failure}")
+
+    def logs(self, run: int, build: str, stage: str) -> str:
+        """Returns the directory for the logs of one cluster, without those of an earlier start of the tool."""
+        path = os.path.join(self.options.out, "logs", f"{run}-{build}-{stage}")
+        shutil.rmtree(path, ignore_errors=True)
+        return path
+
+    def fail(self, text: str) -> None:
+        say(text)
+        self.failures.append(text)
+        self.save()
+
+    def save(self) -> None:
+        machine = {"cpus": os.cpu_count(), "cpu": cpu_model(), "kernel": os.uname().release}
+        document = {"machine": machine, "options": vars(self.options), "medians": self.medians(), "runs": self.results,
+                    "failures": self.failures}
+        with open(self.path, "w", encoding="utf-8") as file:
+            json.dump(document, file, indent=2)
+            file.write("\n")
+
+    def print(self, title: str, details: Collection[str]) -> None:
+        """Prints the medians, except for the figures that `details` names."""
+        first, *others = builds = list(self.options.builds)
+        lines = []
+        for row, by_build in self.medians().items():
+            columns = [by_build.get(build, by_build.get(DISK, by_build.get(REDIS, {}))) for build in builds]
+            names = dict.fromkeys(name for column in columns for name in column if name not in details)
+            for index, name in enumerate(names):
+                base, *rest = values = [column.get(name) for column in columns]
+                cells = ["-" if value is None else shown(value) for value in values]
+                ratios = [f"{value / base:.2f}" if base and value is not None else "-" for value in rest]
+                lines.append([row if index == 0 else "", name, *cells, *ratios])
+        print(f"\n{title}, medians of {self.options.runs}, {os.cpu_count()} CPUs ({cpu_model()})")
+        print_table(["", "", *builds, *(f"{build}/{first}" for build in others)], lines)
+        print(f"cpu_us, written_kb and read_kb are per request, for the whole machine\n{self.path}")
+
+    def exit(self) -> None:
+        if self.failures:
+            sys.exit(f"{tool_name()}: FAILED: " + "; ".join(self.failures))
+
+
+def run_all(options: argparse.Namespace, measure: Callable[[Machine, argparse.Namespace, Report, int], None]) -> Report:
+    os.makedirs(options.out, exist_ok=True)
+    try:
+        machine = Machine(options.out)
+    except LookupError as error:
+        sys.exit(f"{tool_name()}: {error}")
+    # Both signals unwind the stack, which ends the nodes and deletes their data.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    report = Report(options)
+    try:
+        for run in range(1, options.runs + 1):
+            measure(machine, options, report, run)
+    except KeyboardInterrupt:
+        report.fail("interrupted")
+    return report
+
+
+def parse_rows(text: str, rows: Collection[str]) -> list[str]:
+    if not set(text.split(",")) <= set(rows):
+        raise argparse.ArgumentTypeError(f"the rows are {','.join(rows)}")
+    return text.split(",")
+
+
+def parse_builds(parser: argparse.ArgumentParser, words: list[str]) -> dict[str, str]:
+    found = [re.fullmatch(r"([\w.-]+)=(.+)", word) for word in words]
+    builds = {build.group(1): os.path.abspath(build.group(2)) for build in found if build}
+    if len(builds) < len(words) or DISK in builds or REDIS in builds:
+        parser.error(f"give each build as NAME=PATH, with a name of its own other than '{DISK}' and '{REDIS}'")
+    return builds
+
+
+def need_programs(parser: argparse.ArgumentParser, *paths: str) -> None:
+    for path in paths:
+        if not (os.path.isfile(path) and os.access(path, os.X_OK)):
+            parser.error(f"{path} is not a program; build it with cargo build --release")
