@@ -44,6 +44,18 @@ as_root() {
     else return 126; fi
 }
 
+# conda_install PREFIX PACKAGE: installs a package from conda-forge there.
+conda_install() {
+    local conda
+    for conda in micromamba mamba conda; do
+        have "$conda" || continue
+        say "installing $2 from conda-forge into $1"
+        rm -rf -- "$1"
+        timeout 600 "$conda" create --yes --quiet --prefix "$1" --override-channels --channel conda-forge "$2" >&2 && return
+    done
+    return 1
+}
+
 # io_uring's buffers are locked memory, and each connection is an open file, so raise both limits as far as possible.
 raise_limits() {
     ulimit -l unlimited 2>/dev/null || ulimit -S -l "$(ulimit -H -l)" 2>/dev/null || true
@@ -56,7 +68,8 @@ raise_limits() {
 }
 
 # Cargo's options for all tests and checks. Tests must unwind, and a `ringkv` that aborts would make cargo compile every crate
-# twice; its panic hook ends the process in any case. Leaving out the line tables saves more time.
+# twice; its panic hook ends the process in any case. Leaving out the line tables saves more time, and link-time
+# optimization would be repeated for each test binary.
 # shellcheck disable=SC2034 # read by the scripts that source this file
 test_build=(--workspace --release --locked --all-features
     --config 'profile.release.panic="unwind"' --config profile.release.debug=false --config profile.release.lto=false)
