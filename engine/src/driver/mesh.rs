@@ -1,8 +1,13 @@
 //! Messages between the cores of one node.
+//!
+//! They travel in batches, because each use of a channel takes a lock that all cores share, and may wake the receiver.
+//!
+//! Invariant: a core receives the messages of another core in the order of its calls of `queue` and `send`.
 
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::{mem, vec};
 
 use net::peer::{PeerHello, ShardReport};
 use net::protocol::{Reply, Request};
@@ -12,6 +17,7 @@ use super::node_state::NodeState;
 use crate::access::Caller;
 use crate::config::Config;
 use crate::core::{ConnectionId, CoreStatus, MapNews, Origin, SplitMessage};
+use crate::host::fatal::{self, Reason};
 use crate::store::StoreStats;
 use crate::width::usize_of;
 
@@ -43,6 +49,9 @@ pub enum MeshMessage {
     Stop,
 }
 
+/// Messages for one core, in order.
+type Batch = Vec<MeshMessage>;
+
 /// The ports for other protocols.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortKind {
@@ -57,7 +66,7 @@ pub enum PortKind {
 /// The senders to all cores of the node, for other threads.
 #[derive(Clone)]
 pub struct Cores {
-    to: Vec<flume::Sender<MeshMessage>>,
+    to: Vec<flume::Sender<Batch>>,
 }
 
 impl Cores {
@@ -74,7 +83,7 @@ impl Cores {
     fn send_all(&self, message: impl Fn() -> MeshMessage) {
         for core in &self.to {
             // The core may have ended already.
-            let _ = core.send(message());
+            let _ = core.send(vec![message()]);
         }
     }
 }
@@ -141,11 +150,16 @@ fn most_of_one(limit: usize) -> usize {
 pub struct Mesh {
     /// The number of this core.
     pub core: u32,
-    to: Vec<flume::Sender<MeshMessage>>,
+    to: Vec<flume::Sender<Batch>>,
     connections: Arc<Counts>,
     /// The state of the node.
     pub node: Arc<NodeState>,
-    from: flume::Receiver<MeshMessage>,
+    from: flume::Receiver<Batch>,
+    /// The messages that wait for [`Mesh::flush`], by receiver. Only this core takes the locks, so they never block.
+    queued: Mutex<Vec<Batch>>,
+    has_queued: AtomicBool,
+    /// The rest of the last batch that has arrived.
+    received: Mutex<vec::IntoIter<MeshMessage>>,
 }
 
 impl Mesh {
@@ -162,6 +176,9 @@ impl Mesh {
                 connections: connections.clone(),
                 node: node.clone(),
                 from,
+                queued: Mutex::new((0..cores).map(|_| Batch::new()).collect()),
+                has_queued: AtomicBool::new(false),
+                received: Mutex::default(),
             })
             .collect()
     }
@@ -198,10 +215,35 @@ impl Mesh {
         self.connections.iter().map(|count| count.load(Ordering::Relaxed)).sum()
     }
 
-    /// Sends a message to a core.
+    /// Queues a message for a core. It leaves with the next [`Mesh::flush`], or the next [`Mesh::send`] to that core.
+    pub fn queue(&self, core: u32, message: MeshMessage) {
+        lock(&self.queued)[usize_of(core)].push(message);
+        self.has_queued.store(true, Ordering::Relaxed);
+    }
+
+    /// Sends the queued messages, in one batch per core.
+    pub fn flush(&self) {
+        if !self.has_queued.load(Ordering::Relaxed) {
+            return;
+        }
+        self.has_queued.store(false, Ordering::Relaxed);
+        for core in 0..self.cores() {
+            self.flush_to(core);
+        }
+    }
+
+    /// Sends a message to a core at once, after those that are queued for it.
     pub fn send(&self, core: u32, message: MeshMessage) {
-        // A core ends only if it cannot start. Its error then ends the process; an abort here would hide that error.
-        let _ = self.to[usize_of(core)].send(message);
+        lock(&self.queued)[usize_of(core)].push(message);
+        self.flush_to(core);
+    }
+
+    fn flush_to(&self, core: u32) {
+        let batch = mem::take(&mut lock(&self.queued)[usize_of(core)]);
+        if !batch.is_empty() {
+            // A core ends only if it cannot start. Its error then ends the process; an abort here would hide that error.
+            let _ = self.to[usize_of(core)].send(batch);
+        }
     }
 
     /// Sends a message to every other core.
@@ -213,16 +255,66 @@ impl Mesh {
 
     /// Waits for the next message.
     pub async fn receive(&self) -> MeshMessage {
-        match self.from.recv_async().await {
-            Ok(message) => message,
-            Err(_) => crate::host::fatal::abort(crate::host::fatal::Reason::ThreadGone { thread: "core" }),
+        loop {
+            if let Some(message) = lock(&self.received).next() {
+                return message;
+            }
+            let Ok(batch) = self.from.recv_async().await else {
+                fatal::abort(Reason::ThreadGone { thread: "core" })
+            };
+            *lock(&self.received) = batch.into_iter();
         }
     }
 }
 
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("a panic ends the process")
+}
+
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Poll, Waker};
+
     use super::*;
+
+    fn numbered(number: u32) -> MeshMessage {
+        MeshMessage::Stores(number, Vec::new())
+    }
+
+    /// Returns the numbers of the messages that have arrived.
+    fn arrived(mesh: &Mesh) -> Vec<u32> {
+        let next = || match pin!(mesh.receive()).poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(MeshMessage::Stores(number, _)) => Some(number),
+            Poll::Ready(_) => panic!("another message"),
+            Poll::Pending => None,
+        };
+        std::iter::from_fn(next).collect()
+    }
+
+    #[test]
+    fn flush_sends_one_batch_per_core() {
+        let meshes = Mesh::all(4);
+        (0..6).for_each(|number| meshes[0].queue(1 + number % 2, numbered(number)));
+        let batches = || meshes.iter().map(|mesh| mesh.from.len()).collect::<Vec<_>>();
+        assert_eq!(batches(), [0; 4]);
+        meshes[0].flush();
+        meshes[0].flush();
+        assert_eq!(batches(), [0, 1, 1, 0]);
+        assert_eq!([arrived(&meshes[1]), arrived(&meshes[2])], [[0, 2, 4], [1, 3, 5]]);
+    }
+
+    #[test]
+    fn send_does_not_overtake_queued_messages() {
+        let meshes = Mesh::all(3);
+        meshes[0].queue(1, numbered(1));
+        meshes[0].queue(2, numbered(9));
+        meshes[0].send(1, numbered(2));
+        meshes[0].queue(1, numbered(3));
+        assert_eq!(arrived(&meshes[1]), [1, 2]);
+        meshes[0].flush();
+        assert_eq!([arrived(&meshes[1]), arrived(&meshes[2])], [[3], [9]]);
+    }
 
     #[test]
     fn a_protocol_leaves_room_for_the_others() {

@@ -33,8 +33,8 @@ use crate::width::usize_of;
 /// Pause before a replica that could not be created or removed is tried again: there may be free disk space
 /// later.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// Limit on the entries that an executor applies at once: about a millisecond of work.
-const AT_ONCE_ENTRIES_MAX: usize = 1024;
+/// Limit on the writes that an executor applies at once: about a millisecond of work.
+const AT_ONCE_WRITES_MAX: usize = 2048;
 
 /// The executor's access to a core's storage threads.
 pub struct Store {
@@ -314,7 +314,7 @@ impl Applier {
     }
 
     fn applies_at_once(&self, batches: &[ApplyBatch]) -> bool {
-        batches.iter().map(|batch| batch.entries.len()).sum::<usize>() <= AT_ONCE_ENTRIES_MAX
+        batches.iter().map(ApplyBatch::writes).sum::<usize>() <= AT_ONCE_WRITES_MAX
             && !self.is_too_full()
             && batches.iter().all(|batch| batch.applies_in_memory(&self.machines[&batch.replica.shard]))
     }
