@@ -10,6 +10,8 @@ use net::credentials::{existing_path, read_text};
 use serde::Deserialize;
 use thiserror::Error;
 
+use crate::width::usize_of;
+
 mod address;
 mod changes;
 mod cluster;
@@ -29,6 +31,9 @@ pub use storage::{EngineKind, Storage};
 
 /// The highest node id: the Raft id of a replica has 20 bits for it.
 pub const NODE_ID_MAX: u64 = (1 << 20) - 1;
+
+/// Number of cores that one thread for flushes, and one for the collector, serve.
+const CORES_PER_STORE_THREAD: u32 = 4;
 
 /// The whole configuration of one node.
 #[derive(Clone, Debug, Deserialize)]
@@ -150,6 +155,12 @@ impl Config {
         self.cluster.node(self.node.id).expect("validated: node.id is listed in cluster.nodes")
     }
 
+    /// Returns how many nodes of `cluster.nodes` are on the host of this node, including itself.
+    pub fn nodes_on_host(&self) -> u32 {
+        let all = self.cluster.nodes.iter().map(|node| &node.binary);
+        self.this_node().binary.parse().map_or(1, |own: Address| own.count_on_host(all))
+    }
+
     /// True if a port authenticates its clients, so that it may be exposed to other machines.
     pub fn authenticates(&self, is_redis: bool) -> bool {
         self.security.credentials.tls.is_some() || (is_redis && self.resp.password.reveal().is_some())
@@ -162,6 +173,11 @@ impl Config {
         } else {
             u32::try_from(self.node.cpus.len()).expect("validated: few cpus")
         }
+    }
+
+    /// Number of replicas that the node flushes at the same time, and in which it collects garbage at the same time.
+    pub(crate) fn store_threads(&self) -> usize {
+        usize_of(self.cores().div_ceil(CORES_PER_STORE_THREAD))
     }
 
     /// Returns the size of the largest possible log entry: a compare-and-swap with a key and two values of

@@ -12,12 +12,14 @@
 //!   files        durable operations on files; tests can stop at each of them
 //!   ring         reads of files through io_uring, many at a time
 //!   background   threads that may take long
+//!   allocator    arenas for the cores
 //!   logging      the log lines of the process
 //!   signals      blocks signals, and waits for them
 //!   notify       reports the state of the service to systemd
 //!   fatal        everything that ends the process on purpose
 //! ```
 
+pub mod allocator;
 pub mod background;
 pub mod certificates;
 mod cgroup;
@@ -148,6 +150,12 @@ fn check_locked_memory(cores: u32) -> Result<(), HostError> {
         return Err(HostError::LockedMemory { limit_kib, needed_kib, cores });
     }
     Ok(())
+}
+
+/// Returns the number of cores that the limit on locked memory allows.
+#[must_use]
+pub fn lockable_cores() -> u32 {
+    u32::try_from(locked_limit_kib() / LOCKED_KIB_PER_CORE).unwrap_or(u32::MAX)
 }
 
 fn locked_limit_kib() -> u64 {

@@ -1,8 +1,10 @@
 //! The `ringkv` binary: the server, and a client for people and scripts.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
+use std::ffi::{c_char, c_int, c_uint, c_void};
 use std::panic::PanicHookInfo;
 use std::process::ExitCode;
+use std::ptr::null_mut;
 
 use clap::Parser;
 use engine::host::{fatal, logging};
@@ -22,7 +24,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// than they save in address translation. An entry with a value of 4 KiB takes 5 KiB. The default slab has only four of
 /// those, so that nearly every allocation would have to find another slab.
 #[unsafe(export_name = "malloc_conf")]
-static MALLOC_CONF: Option<&'static std::ffi::c_char> =
+static MALLOC_CONF: Option<&'static c_char> =
     // SAFETY: the literal ends with a zero byte and lives as long as the program.
     Some(unsafe {
         &*c"thp:never,background_thread:true,dirty_decay_ms:30000,muzzy_decay_ms:0,narenas:4,slab_sizes:4097-5120:20"
@@ -45,6 +47,7 @@ fn main() -> ExitCode {
     // `panic = "abort"`.
     std::panic::set_hook(Box::new(|info| fatal::abort_with(&describe(info))));
     engine::driver::client_memory::set_purge(purge);
+    engine::host::allocator::set_take_arena(take_arena);
     match cli::run(cli::Arguments::parse()) {
         Ok(code) => code,
         Err(error) => {
@@ -66,19 +69,30 @@ fn describe(info: &PanicHookInfo<'_>) -> String {
     format!("\nthread '{}' {info}\n{backtrace}\n", thread.name().unwrap_or("<unnamed>"))
 }
 
+unsafe extern "C" {
+    fn mallctl(
+        name: *const c_char,
+        old: *mut c_void,
+        old_len: *mut usize,
+        new: *mut c_void,
+        len: usize,
+    ) -> c_int;
+}
+
+/// Gives the calling thread a new arena, besides the four that the other threads share. If that fails, it keeps its arena.
+fn take_arena() {
+    let (mut arena, mut len): (c_uint, usize) = (0, size_of::<c_uint>());
+    let arena = (&raw mut arena).cast();
+    // SAFETY: the first control writes one `unsigned`, and the second one reads it. `len` is its size.
+    unsafe {
+        if mallctl(c"arenas.create".as_ptr(), arena, &raw mut len, null_mut(), 0) == 0 {
+            mallctl(c"thread.arena".as_ptr(), null_mut(), null_mut(), arena, len);
+        }
+    }
+}
+
 /// Makes jemalloc return the free memory of all its arenas to the system now.
 fn purge() {
-    use std::ffi::{c_char, c_int, c_void};
-    use std::ptr::null_mut;
-    unsafe extern "C" {
-        fn mallctl(
-            name: *const c_char,
-            old: *mut c_void,
-            old_len: *mut usize,
-            new: *mut c_void,
-            len: usize,
-        ) -> c_int;
-    }
     // SAFETY: this control reads and writes no value. 4096 is `MALLCTL_ARENAS_ALL`.
     unsafe { mallctl(c"arena.4096.purge".as_ptr(), null_mut(), null_mut(), null_mut(), 0) };
 }

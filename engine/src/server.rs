@@ -393,7 +393,7 @@ fn open_shared(config: &Config, files: Option<&Share>) -> Result<Option<RocksSha
         logged_bytes: usize_of(config.storage.replay_bytes.saturating_mul(u64::from(config.cores()))),
         open_files_max: files.map_or(ValuesConfig::default().open_files_max, |files| files.value_files),
     };
-    let shared = RocksShared::with_values(rocks, values);
+    let shared = RocksShared::with_threads(rocks, values, config.store_threads());
     shared.map(Some).map_err(|error| ServeError::Store { shard: META_SHARD, detail: error.to_string() })
 }
 
@@ -434,6 +434,10 @@ impl CoreSetup {
     }
 
     async fn run_and_report(self, news: NewsSender) {
+        if self.config.cores() > 1 {
+            // Otherwise the executors would wait for each other in the allocator.
+            host::allocator::take_arena();
+        }
         if let Err(error) = self.run(&news).await {
             // Sending fails only if the node is already stopping.
             let _ = news.send(Err(error));
@@ -453,6 +457,7 @@ impl CoreSetup {
         let mut machine = Core::new(self.core_config(), (*self.map).clone(), wal, seeds, random_seed())
             .map_err(|source| ServeError::Replica { core, source })?;
         machine.keep_lost(lost);
+        machine.set_compression(self.config.storage.compression);
         if self.shared.is_some() {
             machine.set_replay_bytes(self.config.storage.replay_bytes);
         }

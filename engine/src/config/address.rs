@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::{SocketAddr, SocketAddrV6, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, SocketAddrV6, ToSocketAddrs};
 use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, de};
@@ -20,6 +20,20 @@ impl Address {
     /// Returns the port.
     pub fn port(&self) -> u16 {
         self.parts().1.parse().expect("checked when it was created")
+    }
+
+    /// True if the host is `localhost` or a loopback address.
+    pub fn is_loopback(&self) -> bool {
+        self.host() == "localhost" || self.host().parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    }
+
+    /// Returns how many of `addresses` are on the same host, as far as their text shows.
+    pub fn count_on_host<'a>(&self, addresses: impl IntoIterator<Item = &'a String>) -> u32 {
+        let is_on_host = |other: &Address| {
+            self.host().eq_ignore_ascii_case(other.host()) || (self.is_loopback() && other.is_loopback())
+        };
+        let on_host = addresses.into_iter().filter_map(|other| other.parse().ok()).filter(is_on_host);
+        u32::try_from(on_host.count()).unwrap_or(u32::MAX)
     }
 
     fn parts(&self) -> (&str, &str) {

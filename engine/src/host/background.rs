@@ -3,6 +3,7 @@
 
 use std::io;
 use std::mem::size_of;
+use std::sync::Mutex;
 use std::thread;
 
 /// Increase of the nice value for background threads: they get about a tenth of the CPU time of a normal
@@ -18,6 +19,22 @@ pub fn spawn(name: String, run: impl FnOnce() + Send + 'static) -> io::Result<()
         run();
     };
     thread::Builder::new().name(name).spawn(body).map(drop)
+}
+
+/// Works on all `items`, beginning them in their order, on the calling thread and up to `threads - 1` temporary ones. These
+/// inherit its name, CPUs and priority.
+pub(crate) fn for_each<T: Send>(threads: usize, items: Vec<T>, work: impl Fn(T) + Sync) {
+    let more = threads.min(items.len()).saturating_sub(1);
+    let items = Mutex::new(items.into_iter());
+    let next = || items.lock().expect("taking an item does not panic").next();
+    let drain = || std::iter::from_fn(next).for_each(&work);
+    thread::scope(|scope| {
+        for _ in 0..more {
+            // If a thread cannot start, the others do its work.
+            let _ = thread::Builder::new().spawn_scoped(scope, drain);
+        }
+        drain();
+    });
 }
 
 /// Lets the calling thread, and the threads it starts later, run on every CPU of the process and raises their
@@ -38,9 +55,26 @@ pub fn give_way(nicer: libc::c_int) {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashSet;
+    use std::sync::Barrier;
     use std::sync::mpsc::channel;
 
     use super::*;
+
+    #[test]
+    fn for_each_uses_the_given_threads() {
+        for threads in [1, 3] {
+            let (together, seen) = (Barrier::new(threads), Mutex::new(Vec::new()));
+            for_each(threads, (0..6).collect(), |item| {
+                together.wait();
+                seen.lock().unwrap().push((item, thread::current().id()));
+            });
+            let (mut items, ids): (Vec<_>, HashSet<_>) = seen.into_inner().unwrap().into_iter().unzip();
+            items.sort_unstable();
+            assert_eq!((items, ids.len()), (vec![0, 1, 2, 3, 4, 5], threads));
+            assert!(ids.contains(&thread::current().id()));
+        }
+    }
 
     #[test]
     fn background_threads_have_a_lower_priority_and_are_not_pinned() {

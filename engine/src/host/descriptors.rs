@@ -15,8 +15,8 @@ const PER_CORE: u64 = 24;
 /// For a core's reads of value files: the executor's ring and event descriptor, a ring for each of four storage threads,
 /// and files that the cache has evicted during a read. Each reader thread has one more ring.
 const VALUE_READS_PER_CORE: u64 = 6 + 16;
-/// The rings of the collector and of the flushes.
-const VALUE_READS_PER_NODE: u64 = 2;
+/// The rings of a thread of the collector and of one for flushes.
+const VALUE_READS_PER_STORE_THREAD: u64 = 2;
 /// Between two nodes: one connection for each pair of cores, a second one while it reconnects, and the
 /// connections for forwarded requests.
 const PER_PAIR_OF_CORES: u64 = 3;
@@ -89,7 +89,7 @@ impl Share {
         let threads = u64::from(config.storage.background_threads);
         let reads = cores * (VALUE_READS_PER_CORE + u64::from(config.storage.reader_threads))
             + u64::from(config.snapshot.concurrent_max) * VALUE_READS_PER_SNAPSHOT
-            + VALUE_READS_PER_NODE;
+            + u64_of(config.store_threads()) * VALUE_READS_PER_STORE_THREAD;
         let databases = shards * (PER_DATABASE + TABLES_MIN) + threads * PER_BACKGROUND_JOB + reads;
         let left = limit.saturating_sub(fixed + of_rocksdb(databases + VALUE_FILES_MIN));
         let wanted = u64_of(config.limits.connections_max);

@@ -25,6 +25,8 @@ use crate::width::u64_of;
 mod kernel;
 mod memory;
 
+pub use memory::{needed_memory_bytes, usable_memory_bytes};
+
 /// Result of one check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -103,11 +105,19 @@ pub fn usable_cpus() -> u32 {
     std::thread::available_parallelism().map_or(1, |count| count.get().try_into().unwrap_or(u32::MAX))
 }
 
+/// Returns the number of cores for a node that has `cpus` CPUs to itself. A quarter is left to flushes, compactions, the
+/// collector and the kernel's network stack.
+#[must_use]
+pub fn cores_for(cpus: u32) -> u32 {
+    (cpus - cpus.div_ceil(4)).max(1)
+}
+
 /// Points out too few cores, and the default of one while it can still be changed.
 fn cores(config: &Config, cpus: u32, has_data: bool) -> Finding {
     let cores = config.cores();
     let found = format!("{cores} core(s) on {cpus} CPUs; this cannot be changed once the node has data");
-    let is_few = cores <= cpus / 4 || (cores == 1 && cpus > 1 && !has_data);
+    let own = cpus / config.nodes_on_host();
+    let is_few = cores <= own / 4 || (cores == 1 && cores_for(own) > 1 && !has_data);
     // An operator who pins the cores has chosen their number.
     if !is_few || !config.node.cpus.is_empty() {
         return Finding::good("cores", found);

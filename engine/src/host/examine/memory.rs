@@ -2,14 +2,14 @@
 
 use std::fs;
 
-use super::{Finding, MIB};
+use super::{Finding, Limits, MIB};
 use crate::config::{Config, EngineKind};
 use crate::host::{IO_MEMORY_BYTES, ring};
 use crate::width::u64_of;
 
 /// Code, libraries, stacks, the queue of log lines, and the buffers of flushes and compactions.
 const PROCESS_BYTES: u64 = 96 * MIB;
-/// Buffers and pointers of the collector of value files.
+/// Buffers and pointers of each thread of the collector of value files.
 const COLLECTOR_BYTES: u64 = 32 * MIB;
 /// The allocator rounds sizes up, and keeps freed pages for some seconds: all other memory divided by this.
 const ALLOCATOR_PART: u64 = 8;
@@ -29,12 +29,12 @@ impl Needs {
         let (cores, storage, limits) = (u64::from(config.cores()), &config.storage, &config.limits);
         let (stored, working) = match storage.engine {
             // The cache includes indexes and filters, and large values may use the free part of the write buffer. Writes
-            // wait only when the flushes of two databases are overdue, and a flush copies its values once more.
+            // wait only when the flushes of two databases are overdue, and each flush copies its values once more.
             EngineKind::Rocksdb => {
-                let buffer = storage.write_buffer_bytes;
-                let flushing = buffer.min((buffer / 8).max(64 * MIB)) * 3;
+                let (buffer, threads) = (storage.write_buffer_bytes, u64_of(config.store_threads()));
+                let flushing = buffer.min((buffer / 8).max(64 * MIB)).saturating_mul(2 + threads);
                 let reading = cores * u64_of(ring::CORE_MEMORY_BYTES);
-                (storage.cache_bytes.saturating_add(buffer), flushing + reading + COLLECTOR_BYTES)
+                (storage.cache_bytes.saturating_add(buffer), flushing + reading + threads * COLLECTOR_BYTES)
             }
             EngineKind::Memory => (0, 0),
         };
@@ -58,9 +58,30 @@ impl Needs {
     }
 }
 
+/// Returns the most memory that a configuration lets a node use, without the data of the engine `memory`.
+#[must_use]
+pub fn needed_memory_bytes(config: &Config) -> u64 {
+    Needs::of(config).total()
+}
+
+/// Returns the memory that nodes can use on this host, or in the container or service of this process.
+#[must_use]
+pub fn usable_memory_bytes() -> Option<u64> {
+    Some(usable(host_bytes()?, Limits::read().memory_bytes))
+}
+
+fn usable(host: u64, limit: Option<u64>) -> u64 {
+    // The system needs a part of the host's memory.
+    limit.filter(|limit| *limit < host).unwrap_or(host / 10 * 9)
+}
+
+fn host_bytes() -> Option<u64> {
+    total_bytes(&fs::read_to_string("/proc/meminfo").ok()?)
+}
+
 /// Compares the needs of a node with the memory of the host, or with the limit of its control group if that is lower.
 pub(super) fn check(config: &Config, limit: Option<u64>) -> Finding {
-    match fs::read_to_string("/proc/meminfo").ok().and_then(|text| total_bytes(&text)) {
+    match host_bytes() {
         Some(host) => judge(config, host, limit),
         None => Finding::unknown("memory", "/proc/meminfo cannot be read"),
     }
@@ -81,8 +102,7 @@ fn judge(config: &Config, host: u64, limit: Option<u64>) -> Finding {
                   limits.client_bytes_max or limits.connections_max; the kernel ends a process that exceeds its memory";
     match limit {
         Some(limit) if needs.caches > limit => Finding::fault("memory", found, remedy),
-        // The system needs a part of the host's memory.
-        _ if needs.total() > limit.unwrap_or(host / 10 * 9) => Finding::advice("memory", found, remedy),
+        _ if needs.total() > usable(host, limit) => Finding::advice("memory", found, remedy),
         _ => Finding::good("memory", found),
     }
 }

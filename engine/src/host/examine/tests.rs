@@ -87,10 +87,12 @@ fn a_build_without_the_shipped_settings_is_reported() {
 #[test]
 fn cores_get_advice_if_they_are_few() {
     let mut config = config(Path::new("/"));
+    assert_eq!(cores(&config, 8, false).verdict, Verdict::Good, "three nodes share the CPUs");
+    config.cluster.nodes.truncate(1);
     let cases = [
-        (1, 1, false, Verdict::Good),
-        (1, 2, false, Verdict::Advice),
-        (1, 2, true, Verdict::Good),
+        (1, 2, false, Verdict::Good),
+        (1, 3, false, Verdict::Advice),
+        (1, 3, true, Verdict::Good),
         (2, 8, true, Verdict::Advice),
         (4, 8, false, Verdict::Good),
     ];

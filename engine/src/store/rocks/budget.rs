@@ -5,6 +5,8 @@
 //! Under an even load, the databases are flushed in turn, each at twice its share of the budget. So the log must keep
 //! about twice the budget, and a restart replays about the budget.
 //!
+//! If several databases are due, a node with many cores flushes them in parallel.
+//!
 //! The same thread gives the unused part of the budget to the cache of values.
 
 use std::sync::Arc;
@@ -17,6 +19,7 @@ use super::config::RocksConfig;
 use super::live::Live;
 use super::members::{Member, Members};
 use super::value_cache::ValueCache;
+use crate::host::background;
 use crate::store::StoreError;
 use crate::store::young::Young;
 use crate::width::usize_of;
@@ -47,6 +50,8 @@ struct Flusher {
     all_max: usize,
     one_max: usize,
     logged_max: usize,
+    /// Limit on the concurrent flushes.
+    threads: usize,
 }
 
 impl Budget {
@@ -54,13 +59,15 @@ impl Budget {
     pub(super) fn start(
         config: &RocksConfig,
         logged_max: usize,
+        threads: usize,
         members: Members,
         cache: Arc<ValueCache>,
     ) -> io::Result<Budget> {
         let (wake, woken) = sync_channel(1);
         let bytes = Arc::<AtomicUsize>::default();
         let (all_max, one_max) = (Budget::young_bytes_max(config), config.memtable_bytes);
-        let flusher = Flusher { members, cache, bytes: Arc::clone(&bytes), all_max, one_max, logged_max };
+        let flusher =
+            Flusher { members, cache, bytes: Arc::clone(&bytes), all_max, one_max, logged_max, threads };
         thread::Builder::new().name("store-flush".to_owned()).spawn(move || flusher.work(&woken))?;
         let look_bytes = (config.memtables_bytes.min(logged_max.saturating_mul(2)) / LOOK).max(1);
         Ok(Budget { bytes, look_bytes, wake })
@@ -98,28 +105,39 @@ impl Flusher {
                 divided = Instant::now();
             }
             self.cache.resize(self.all_max.saturating_sub(self.bytes.load(Ordering::Relaxed)));
-            flush_largest(&members, Young::bytes, self.all_max, self.one_max);
-            flush_largest(&members, Young::logged_bytes, self.logged_max, usize::MAX);
+            self.flush(largest(&members, Young::bytes, self.all_max, self.one_max));
+            self.flush(largest(&members, Young::logged_bytes, self.logged_max, usize::MAX));
         }
+    }
+
+    fn flush(&self, members: Vec<&Member>) {
+        background::for_each(self.threads, members, |member| match member.with(Live::begin_flush) {
+            None | Some(Ok(()) | Err(StoreError::Destroyed { .. } | StoreError::NoSpace { .. })) => {}
+            // The log keeps the values. When it or the memory reaches its limit, another flush gets the same error.
+            Some(Err(error)) => {
+                tracing::warn!(%error, "cannot start flushing a state machine; check the disk")
+            }
+        });
     }
 }
 
-/// Starts flushes of the databases with the most young values by `measure`, until the others are within the limits.
-fn flush_largest(members: &[Arc<Member>], measure: fn(&Young) -> usize, all_max: usize, one_max: usize) {
+/// Returns the databases with the most young values by `measure`, so many that the others are within the limits.
+fn largest(
+    members: &[Arc<Member>],
+    measure: fn(&Young) -> usize,
+    all_max: usize,
+    one_max: usize,
+) -> Vec<&Member> {
     let size = |member: &Member| member.with(|live| live.young_bytes(measure));
     let mut sizes: Vec<_> = members.iter().filter_map(|member| Some((size(member)?, member))).collect();
     sizes.sort_unstable_by_key(|(bytes, member)| {
         (*bytes > one_max, bytes * usize_of(100 + member.phase % PHASE_PERCENT))
     });
     let mut all: usize = sizes.iter().map(|(bytes, _)| bytes).sum();
+    let mut due = Vec::new();
     while let Some((bytes, member)) = sizes.pop().filter(|(bytes, _)| *bytes > one_max || all > all_max) {
         all -= bytes;
-        match member.with(Live::begin_flush) {
-            None | Some(Ok(()) | Err(StoreError::Destroyed { .. } | StoreError::NoSpace { .. })) => {}
-            // The log keeps the values. When it or the memory reaches its limit, another flush gets the same error.
-            Some(Err(error)) => {
-                tracing::warn!(%error, "cannot start flushing a state machine; check the disk")
-            }
-        }
+        due.push(member.as_ref());
     }
+    due
 }

@@ -1,11 +1,11 @@
 //! The thread that collects the garbage in a node's [value files](crate::store::values). It surveys the files, and
-//! carries out the [`Plan`] of each round.
+//! carries out the [`Plan`] of each round. On a node with many cores, the passes of several replicas run in parallel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
@@ -42,8 +42,13 @@ const FREEING_PAUSE_FACTOR: u32 = 2;
 pub(super) struct Collector {
     config: ValuesConfig,
     members: Members,
+    /// Limit on the concurrent passes.
+    threads: usize,
     /// Locked during a round.
     history: Mutex<History>,
+    /// Locked while files are released. A replica decides from a file's number of names whether to truncate or reuse it,
+    /// so no other pass may drop a name meanwhile.
+    releasing: Mutex<()>,
     /// Number of threads that wait for a round: it does not pause then.
     waiting: AtomicUsize,
     /// Size of all writes that flushes have stored.
@@ -96,7 +101,7 @@ struct Survey {
     took: Duration,
 }
 
-/// The progress of a round.
+/// The progress of a round, shared by its passes.
 struct Round<'a> {
     plan: &'a Plan,
     begun: Instant,
@@ -109,11 +114,17 @@ struct Round<'a> {
 
 impl Collector {
     /// Starts the thread. It ends soon after the result is dropped.
-    pub(super) fn start(config: ValuesConfig, members: Members) -> io::Result<Arc<Collector>> {
+    pub(super) fn start(
+        config: ValuesConfig,
+        threads: usize,
+        members: Members,
+    ) -> io::Result<Arc<Collector>> {
         let now = Instant::now();
         let collector = Arc::new(Collector {
             config,
             members,
+            threads,
+            releasing: Mutex::default(),
             history: Mutex::new(History { started: now, round: (now, Duration::ZERO, 0), writes: (0, now) }),
             waiting: AtomicUsize::new(0),
             stored_bytes: AtomicU64::new(0),
@@ -190,38 +201,42 @@ impl Collector {
         let uses: Vec<FileUse> = survey.files.values().copied().collect();
         self.publish(&uses);
         let plan = Plan::of(&uses, &situation);
-        self.limit_spares(&survey, usize_of(situation.spares_max(&plan)));
+        self.limit_spares(&survey, usize_of(situation.spares_max(&plan)).div_ceil(survey.logs.len().max(1)));
         let ((ended, worked, stored_before), stored_bytes) =
             (history.round, self.stored_bytes.load(Ordering::Relaxed));
         let counts = !is_routine
             || !plan.victims.is_empty()
             || plan.is_count_due(situation.is_idle, stored_bytes - stored_before, ended.elapsed(), worked);
         let has_started = !is_routine || history.started.elapsed() >= START_PAUSE;
-        let mut round = Round {
+        let round = Mutex::new(Round {
             plan: &plan,
             begun,
             stored_bytes,
             last_stored: (stored_bytes, begun),
             copied_bytes: 0,
             worked: Duration::ZERO,
-        };
-        let mut result = Ok(pause);
-        for database in &survey.databases {
+        });
+        let due = survey.databases.iter().filter_map(|database| {
             let victims = if counts { self.victims(database, &survey, &plan) } else { BTreeSet::new() };
             let is_due = if database.is_unknown { has_started } else { counts && database.is_outdated };
-            if is_due || !victims.is_empty() {
-                match self.pass(&database.member, victims, &mut round) {
-                    Ok(()) | Err(StoreError::Destroyed { .. }) => {}
-                    // The other databases may still free files.
-                    Err(error) => result = Err(error),
-                }
+            (is_due || !victims.is_empty()).then_some((&database.member, victims))
+        });
+        let result = Mutex::new(Ok(pause));
+        // Each pass needs room for a new file before it frees any.
+        let threads = if is_full { 1 } else { self.threads };
+        background::for_each(threads, due.collect(), |(member, victims)| {
+            match self.pass(member, victims, &round) {
+                Ok(()) | Err(StoreError::Destroyed { .. }) => {}
+                // The other databases may still free files.
+                Err(error) => *lock(&result) = Err(error),
             }
-        }
-        if !round.worked.is_zero() {
-            history.round = (Instant::now(), round.worked, stored_bytes);
+        });
+        let worked = lock(&round).worked;
+        if !worked.is_zero() {
+            history.round = (Instant::now(), worked, stored_bytes);
             lock(&self.stats).rounds += 1;
         }
-        result
+        result.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the files that a database must empty.
@@ -236,7 +251,7 @@ impl Collector {
         &self,
         member: &Member,
         victims: BTreeSet<FileId>,
-        round: &mut Round<'_>,
+        round: &Mutex<Round<'_>>,
     ) -> Result<(), StoreError> {
         let Some(mut pass) = member.with(|live| Pass::begin(live, victims)) else { return Ok(()) };
         loop {
@@ -244,14 +259,14 @@ impl Collector {
             let step = |live: &Live| live.log().is_some().then(|| pass.step(live, STRIDE));
             let Some(progress) = member.with(step).flatten() else { return Ok(()) };
             let took = begun.elapsed();
-            round.worked += took;
+            lock(round).worked += took;
             let progress = progress.inspect_err(|_| _ = member.with(|live| live.ledger().note_change()))?;
             if progress.is_done {
                 member.with(|live| live.publish(&live.ledger()));
                 self.release(member);
                 return Ok(());
             }
-            round.copied_bytes += progress.copied_bytes;
+            lock(round).copied_bytes += progress.copied_bytes;
             lock(&self.stats).moved_bytes += progress.copied_bytes;
             if progress.copied_bytes > 0 {
                 self.pace(round, took);
@@ -260,13 +275,15 @@ impl Collector {
     }
 
     /// Pauses while the round is ahead of the writes. Without writes, it leaves half of the time to reads.
-    fn pace(&self, round: &mut Round<'_>, step: Duration) {
+    fn pace(&self, round: &Mutex<Round<'_>>, step: Duration) {
         while self.waiting.load(Ordering::Relaxed) == 0 {
+            let mut round = lock(round);
             let stored_bytes = self.stored_bytes.load(Ordering::Relaxed);
             if round.last_stored.0 != stored_bytes {
                 round.last_stored = (stored_bytes, Instant::now());
             }
             if round.plan.headroom_bytes == 0 || round.last_stored.1.elapsed() >= IDLE_AFTER {
+                drop(round);
                 return thread::sleep(step);
             }
             if !round.plan.is_ahead(
@@ -276,12 +293,14 @@ impl Collector {
             ) {
                 return;
             }
+            drop(round);
             thread::sleep(PACE_PAUSE);
         }
     }
 
     /// Drops the names of the files that a database has emptied.
     fn release(&self, member: &Member) {
+        let _releasing = lock(&self.releasing);
         let next = |live: &Live| {
             let is_released = live.has_pointers() && live.log().is_some() && values::release_file(live);
             is_released.then(|| live.take_unlinked())

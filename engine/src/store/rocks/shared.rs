@@ -104,9 +104,18 @@ impl RocksShared {
 
     /// Like [`Self::new`], with options for the value files.
     pub fn with_values(config: RocksConfig, values: ValuesConfig) -> Result<Self, OpenError> {
+        Self::with_threads(config, values, 1)
+    }
+
+    /// Like [`Self::with_values`]. Up to `threads` databases are flushed at the same time, and as many are collected.
+    pub(crate) fn with_threads(
+        config: RocksConfig,
+        values: ValuesConfig,
+        threads: usize,
+    ) -> Result<Self, OpenError> {
         let failed = |detail: String| OpenError::Io { path: PathBuf::from("(RocksDB)"), detail };
         let mut env = Env::new().map_err(|error| failed(error.into_string()))?;
-        start_threads(&mut env, &config).map_err(|error| failed(error.to_string()))?;
+        start_threads(&mut env, &config, threads).map_err(|error| failed(error.to_string()))?;
         let (reaper, retired) = channel::<RetiredDatabase>();
         // The thread ends after the last engine was dropped, with the last sender.
         background::spawn("store-reaper".to_owned(), move || {
@@ -116,14 +125,15 @@ impl RocksShared {
         let members = Members::default();
         let value_cache =
             Arc::new(ValueCache::new(config.blob_cache_bytes, Budget::young_bytes_max(&config)));
-        let budget = Budget::start(&config, values.logged_bytes, members.clone(), Arc::clone(&value_cache));
+        let budget =
+            Budget::start(&config, values.logged_bytes, threads, members.clone(), Arc::clone(&value_cache));
         let parts = Parts {
             block_cache: Cache::new_lru_cache(config.block_cache_bytes),
             value_cache,
             open_files: Arc::new(OpenFiles::new(values.open_files_max.max(1))),
             memtables: WriteBufferManager::new_write_buffer_manager(2 * config.memtables_bytes, false),
             budget: budget.map_err(|error| failed(error.to_string()))?,
-            collector: Collector::start(values, members.clone())
+            collector: Collector::start(values, threads, members.clone())
                 .map_err(|error| failed(error.to_string()))?,
             members,
             link_guard: OnceLock::new(),
@@ -244,9 +254,10 @@ impl RocksShared {
 /// Starts RocksDB's threads. Otherwise they would inherit the settings of the thread that opens the first
 /// database, which is pinned to a core that serves clients. Flushes have normal priority, because they free
 /// memory that writes need; compactions have lower priority.
-fn start_threads(env: &mut Env, config: &RocksConfig) -> std::io::Result<()> {
+fn start_threads(env: &mut Env, config: &RocksConfig, flushes_min: usize) -> std::io::Result<()> {
     let jobs = c_int::from(config.background_jobs.clamp(1, BACKGROUND_JOBS_MAX).cast_signed());
     let flushes = (jobs / 4).max(1);
+    let flushes_min = c_int::try_from(flushes_min).expect("a few threads");
     let mut compacting = env.clone();
     let start = |nicer, start: &mut (dyn FnMut() + Send)| {
         std::thread::scope(|scope| {
@@ -257,7 +268,7 @@ fn start_threads(env: &mut Env, config: &RocksConfig) -> std::io::Result<()> {
             std::thread::Builder::new().name("rocksdb".to_owned()).spawn_scoped(scope, body).map(drop)
         })
     };
-    start(0, &mut || env.set_high_priority_background_threads(flushes))?;
+    start(0, &mut || env.set_high_priority_background_threads(flushes.max(flushes_min)))?;
     start(background::COMPACTION_NICER, &mut || {
         compacting.set_low_priority_background_threads((jobs - flushes).max(1));
     })

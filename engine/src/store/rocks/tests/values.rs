@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use super::*;
-use crate::store::values::{Extent, FileId, LOGGED_BYTES_MIN, ValueRead};
+use crate::store::values::{Extent, FileId, LOGGED_BYTES_MIN, ValueRead, ValueStore};
 use crate::width::{u64_of, usize_of};
 
 const SEGMENT_BYTES: u32 = 256 << 10;
@@ -229,6 +229,50 @@ fn a_flush_links_segments_and_copies_nothing() {
 }
 
 #[test]
+fn the_cache_keeps_no_bundle_alive() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = RocksEngine::open(folder.path(), &shared(4 << 20)).expect("open");
+    let (key, bundle) = (key(0), Bytes::from(value(0, 1).repeat(8)));
+    let shared = [bundle.slice(..VALUE_BYTES)];
+    let writes = [Write::Put { key: &key, value: &shared[0] }];
+    let set = WriteSet { shared: &shared, applied: Applied { index: 1, term: 1 }, writes: &writes };
+    engine.apply_logged(&set, &[]).expect("apply");
+    drop(shared);
+    assert!(!bundle.is_unique(), "a young value is not copied");
+    engine.flush().expect("flush");
+    assert_eq!(engine.get(&key, ReadTier::Memory).expect("get"), Lookup::Found(value(0, 1).into()));
+    assert!(bundle.is_unique());
+}
+
+#[test]
+fn only_replaced_pointers_and_rest_make_a_count_due() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    // Without a log and without its turn, no background thread changes the ledger.
+    let engine = RocksEngine::open(folder.path(), &shared(0)).expect("open");
+    let live = engine.live().expect("open");
+    let turn = live.turn();
+    let _turn = tidy::lock(&turn);
+    let is_due_after = |numbers: std::ops::Range<u64>, value: Option<&[u8]>| {
+        let keys = Vec::from_iter(numbers.map(key));
+        let write = |key| value.map_or(Write::Delete { key }, |value| Write::Put { key, value });
+        let writes = Vec::from_iter(keys.iter().map(|key| write(&key[..])));
+        let applied = Applied { index: live.applied().index + 1, term: 1 };
+        engine.apply_logged(&WriteSet { shared: &[], applied, writes: &writes }, &[]).expect("apply");
+        engine.flush().expect("flush");
+        live.ledger().is_outdated()
+    };
+    let large = Some(&[7; 2000][..]);
+    assert!(!is_due_after(0..100, large) && !is_due_after(100..200, large));
+    live.rest().expect("rest");
+    assert!(live.ledger().is_outdated());
+    for (numbers, value) in [(190..290, large), (0..1, Some(&b"small"[..])), (1..2, None)] {
+        live.ledger().note_growth();
+        assert!(is_due_after(numbers, value));
+        assert!(is_due_after(1000..1001, Some(b"small")), "growth does not hide earlier garbage");
+    }
+}
+
+#[test]
 fn values_that_look_like_pointers_are_returned_as_they_are() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let store = Logging::open(folder.path(), &shared(0));
@@ -268,6 +312,29 @@ fn reclaiming_frees_sparse_files_and_a_full_disk_also_denser_ones() {
     store.write(&[Write::DeleteRange { start: &key(0), end: &key(960) }]);
     store.reclaim_removed().expect("reclaim");
     assert_eq!(store.file_bytes(), 0);
+}
+
+#[test]
+fn parallel_flushes_and_passes_keep_all_values() {
+    let config = RocksConfig { blob_cache_bytes: 0, memtables_bytes: 1 << 20, ..RocksConfig::default() };
+    let values = ValuesConfig { segment_bytes: SEGMENT_BYTES.into(), ..ValuesConfig::default() };
+    let shared = RocksShared::with_threads(config, values, 3).expect("the shared parts");
+    let folders = [(); 5].map(|()| tempfile::tempdir().expect("a temporary folder"));
+    let stores = folders.each_ref().map(|folder| Logging::open(folder.path(), &shared));
+    for number in 0..320 {
+        (0..).zip(&stores).for_each(|(version, store)| store.put(number..number + 1, version));
+    }
+    for store in &stores {
+        store.delete((0..320).filter(|number| number % 4 != 0));
+        store.empty_log();
+    }
+    // One round serves all databases of the node.
+    stores[0].reclaim().expect("reclaim");
+    let bytes: usize = stores.iter().map(Logging::file_bytes).sum();
+    assert!(bytes <= 5 * 80 * VALUE_BYTES * 205 / 100, "{bytes} bytes");
+    for (version, store) in (0..).zip(&stores) {
+        assert!(contents(store) == model((0..320).step_by(4), version));
+    }
 }
 
 #[test]
