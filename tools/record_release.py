@@ -322,7 +322,9 @@ def main() -> None:
         work = Path(name)
         draft = work / "draft"
         draft.mkdir()
-        (draft / "ringkv.toml").write_text(output_of(binaries / "ringkv", "init", "-"))
+        # Sizes of this machine must not be recorded. Earlier releases have no such option, and choose none.
+        plain = ["--no-sizing"] if "--no-sizing" in output_of(binaries / "ringkv", "init", "--help") else []
+        (draft / "ringkv.toml").write_text(output_of(binaries / "ringkv", "init", "-", *plain))
         for engine in ("rocksdb", "memory"):
             record(binaries, work, draft, engine)
         shutil.copytree(draft, out)

@@ -41,6 +41,7 @@ mod scan;
 mod serve;
 mod settings;
 mod setup_dir;
+mod sizing;
 mod status;
 mod text;
 mod user;

@@ -28,7 +28,7 @@ fn init_writes_a_valid_configuration_once() {
     assert_eq!(ringkv(folder.path(), &init).status.code(), Some(3), "it is not written over");
     assert_eq!(fs::read_to_string(folder.path().join("one.toml")).expect("it is there"), text);
     assert_eq!(ringkv(folder.path(), &["init", "-", "--node", "nonsense"]).status.code(), Some(2));
-    let printed = ringkv(folder.path(), &["init", "-"]);
+    let printed = ringkv(folder.path(), &["init", "-", "--no-sizing"]);
     assert_eq!(String::from_utf8_lossy(&printed.stdout), include_str!("../../ringkv.toml"));
 
     let doctor = ringkv(folder.path(), &["doctor", "--config", "one.toml", "--output", "json"]);
@@ -180,13 +180,32 @@ fn init_names_what_the_node_waits_for() {
     for words in ["one of 3 nodes", "(2, 3)", "ringkv serve --data", "ringkv demo"] {
         assert!(of_three.contains(words), "{of_three}");
     }
-    let has_more_cpus = std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() > 1);
-    assert_eq!(of_three.contains("cannot be changed"), has_more_cpus, "{of_three}");
+    assert!(
+        of_three.contains("divided among 3 nodes") && of_three.contains("cannot be changed"),
+        "{of_three}"
+    );
     let alone = said(&["init", "one.toml", "--node", "1=127.0.0.1", "--cores", "1"]);
     assert!(
-        alone.contains("one replica") && !alone.contains("others") && !alone.contains("cores"),
+        alone.contains("one replica") && !alone.contains("others") && !alone.contains("cannot be changed"),
         "{alone}"
     );
+}
+
+#[test]
+fn init_sizes_a_node_for_another_machine() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let written = |more: &[&str]| {
+        let nodes = ["init", "-", "--node=1=a.invalid", "--node=2=b.invalid", "--node=3=c.invalid"];
+        let text = String::from_utf8(ringkv(folder.path(), &[&nodes, more].concat()).stdout).expect("text");
+        let config = engine::config::Config::parse(&text, Path::new("-")).expect("a valid configuration");
+        ((config.cores(), config.cluster.shards), config.storage.cache_bytes >> 20, text)
+    };
+    let (shape, cache_mib, text) = written(&[]);
+    assert!(shape == (1, 16) && cache_mib == 640 && text.contains("not the node's machine"), "{text}");
+    let (shape, cache_mib, text) = written(&["--cores=12", "--memory=32GiB"]);
+    assert!(shape == (12, 36) && (16_000..32_000).contains(&cache_mib), "{text}");
+    assert_eq!(written(&["--cores=12", "--no-sizing"]).0, (12, 16));
+    assert_eq!(ringkv(folder.path(), &["init", "-", "--memory", "32"]).status.code(), Some(2));
 }
 
 #[test]

@@ -148,7 +148,7 @@ fn certificates_and_their_authority_are_replaced_under_load() {
 #[test]
 fn a_node_does_not_start_with_the_wrong_files() {
     let cluster = Secured::prepare();
-    cluster.run("ringkv init --out shop --tls; ringkv init --out other --tls");
+    cluster.run("ringkv init --out shop --tls --no-sizing; ringkv init --out other --tls");
     for (mistake, expected) in [
         ("cp shop/node-2/*.pem node", "belongs to `node 2`"),
         ("cp shop/node-2/key.pem node", "is not the key of"),
@@ -310,7 +310,7 @@ fn a_program_without_the_cluster_secret_cannot_take_part() {
     assert!(matches!(Client::connect(config), Err(ConnectError::Rejected { .. })));
 
     cluster
-        .run("ringkv init --out shop --node 4=10.0.0.4; sed -i 's/^secret_file/#&/' shop/node-4/ringkv.toml");
+        .run("ringkv init --out shop --no-sizing --node 4=10.0.0.4; sed -i 's/^secret_file/#&/' shop/node-4/ringkv.toml");
     let join = ["--join", &cluster.nodes[0].binary.to_string()];
     cluster.start_node(4, &join);
     assert!(!cluster.nodes[3].wait_exit(SOON).success() && cluster.nodes[3].says("cluster secret") > 0);

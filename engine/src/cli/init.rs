@@ -1,4 +1,4 @@
-//! `ringkv init`: writes the shipped configuration with its comments, and fills in the given values.
+//! `ringkv init`: writes the shipped configuration with its comments, and fills in the given values and the sizes.
 
 mod cluster;
 
@@ -9,11 +9,12 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use engine::config::Config;
-use engine::host::examine::usable_cpus;
+use engine::config::{Address, Config};
+use engine::width::usize_of;
 
 use super::files::Place;
 use super::settings::{self, Settings, set};
+use super::sizing::{self, Machine, Request, Sizing};
 
 #[derive(Debug, Args)]
 pub struct Init {
@@ -34,6 +35,12 @@ pub struct Init {
     data_dir: Option<String>,
     #[command(flatten)]
     settings: Settings,
+    /// The memory that each node may use, such as 16GiB. Default: from the node's share of this machine, if it runs here.
+    #[arg(long, value_name = "SIZE", value_parser = sizing::memory_bytes)]
+    memory: Option<u64>,
+    /// Choose no sizes: 1 core, 16 shards and about 3 GiB of memory on every machine, unless --cores or --shards is given.
+    #[arg(long, conflicts_with = "memory")]
+    no_sizing: bool,
     /// The password of Redis clients, as earlier releases took it.
     #[arg(long, hide = true, conflicts_with = "out")]
     password: Option<String>,
@@ -51,10 +58,15 @@ impl Init {
                  with `ringkv user add`"
             );
         }
-        let text = self.text(self.settings.id.unwrap_or(1))?;
+        let id = self.settings.id.unwrap_or(1);
+        let base = Config::parse(&self.text(id, None)?, &self.file)?;
+        let sizing = self.size(&base, &[]);
+        let text = self.text(id, sizing.as_ref())?;
+        let report = sizing.map(|sizing| sizing.report).unwrap_or_default();
         let place = Place::of_output(&self.file);
         if place == Place::Standard {
-            print!("{text}");
+            let comments: String = report.lines().flat_map(|line| ["# ", line, "\n"]).collect();
+            print!("{comments}{text}");
             return Ok(ExitCode::SUCCESS);
         }
         let path = self.file.display();
@@ -66,26 +78,46 @@ impl Init {
             other => other.with_context(|| format!("cannot write {path}"))?,
         };
         file.write_all(text.as_bytes()).with_context(|| format!("cannot write {path}"))?;
-        let config = Config::parse(&text, &self.file)?;
         print!(
-            "wrote {path}; check its settings, run `ringkv doctor --config {path}`, then `ringkv serve --config {path}`\n{}{}",
-            self.other_nodes(&config),
-            fixed_choices(&config, self.settings.cores.is_some(), usable_cpus())
+            "wrote {path}; check its settings, run `ringkv doctor --config {path}`, then `ringkv serve --config {path}`\n{report}{}{}",
+            self.other_nodes(&base),
+            replica_advice(&base)
         );
         Ok(ExitCode::SUCCESS)
     }
 
+    /// Sizes the nodes whose files this command writes. `running` are the addresses of the cluster that they join.
+    fn size(&self, base: &Config, running: &[String]) -> Option<Sizing> {
+        let listed = || base.cluster.nodes.iter();
+        let written = listed().filter(|node| self.out.is_some() || node.id == base.node.id);
+        let written: Vec<Address> = written.filter_map(|node| node.binary.parse().ok()).collect();
+        let on_host = |own: &Address| own.count_on_host(listed().map(|node| &node.binary).chain(running));
+        let request = Request {
+            cores: self.settings.cores,
+            shards: self.settings.shards,
+            memory_bytes: self.memory,
+            // The files are often written on an operator's own machine, which says nothing about the servers.
+            machine: written.iter().any(sizing::is_here).then(Machine::this),
+            sharers: written.iter().map(on_host).max().unwrap_or(1),
+            decides_for_all: self.out.is_some() || usize_of(base.nodes_on_host()) == listed().len(),
+        };
+        (!self.no_sizing).then(|| sizing::size(base, &request))
+    }
+
     /// Returns the configuration of a node, or an error if the given values are invalid.
-    fn text(&self, id: u64) -> Result<String> {
+    fn text(&self, id: u64, sizing: Option<&Sizing>) -> Result<String> {
         let mut document = settings::shipped();
         Settings { id: Some(id), ..self.settings.clone() }.fill(&mut document)?;
+        if let Some(sizing) = sizing {
+            sizing.fill(&mut document);
+        }
         let data_dir = self.data_dir.clone().unwrap_or_else(|| format!("data/node-{id}"));
         set(&mut document, "node", "data_dir", data_dir);
         if let Some(password) = &self.password {
             set(&mut document, "resp", "password", password.as_str());
         }
         let text = document.to_string();
-        Config::parse(&text, &self.file).context("the given values do not form a valid configuration")?;
+        Config::parse(&text, &self.file).context(settings::INVALID)?;
         Ok(text)
     }
 
@@ -111,20 +143,14 @@ impl Init {
     }
 }
 
-/// Points out the defaults of a new cluster that are hard to change once it has data.
-pub(super) fn fixed_choices(config: &Config, has_chosen_cores: bool, cpus: u32) -> String {
-    let mut text = String::new();
-    if !has_chosen_cores && cpus > 1 {
-        text += &format!(
-            "The node has 1 core, and this machine has {cpus} CPUs. The number of cores cannot be changed once the node has \
-             data, so choose it now, such as with --cores {}; see docs/sizing.md.\n",
-            (cpus / 2).max(2)
-        );
+/// Points out that a new cluster of one node never gets more replicas.
+pub(super) fn replica_advice(config: &Config) -> &'static str {
+    match config.cluster.nodes.len() {
+        1 => {
+            "A cluster that one node creates keeps one replica of each shard, also after more nodes have joined.\n"
+        }
+        _ => "",
     }
-    if config.cluster.nodes.len() == 1 {
-        text += "A cluster that one node creates keeps one replica of each shard, also after more nodes have joined.\n";
-    }
-    text
 }
 
 #[cfg(test)]
@@ -138,7 +164,7 @@ mod tests {
     fn text(arguments: &[&str]) -> Result<String> {
         let line = ["ringkv", "init"].iter().chain(arguments);
         let Command::Init(init) = Arguments::try_parse_from(line).unwrap().command else { panic!("init") };
-        init.text(init.settings.id.unwrap_or(1))
+        init.text(init.settings.id.unwrap_or(1), None)
     }
 
     fn config(arguments: &[&str]) -> Config {
@@ -201,8 +227,7 @@ mod tests {
         let (command, made) = (Arguments::command(), config(&[]));
         let defaults = [
             ("cluster", made.cluster.id.clone()),
-            ("cores", made.cores().to_string()),
-            ("shards", made.cluster.shards.to_string()),
+            ("shards", format!("{}, or with several cores at least 3 for each", made.cluster.shards)),
             ("replicas", made.cluster.replicas.to_string()),
             ("engine", made.storage.engine.to_string()),
         ];
@@ -216,9 +241,7 @@ mod tests {
 
     #[test]
     fn advice_names_what_cannot_be_changed() {
-        assert!(fixed_choices(&config(&[]), false, 8).contains("--cores 4"));
-        assert_eq!(fixed_choices(&config(&[]), false, 1), "");
-        assert_eq!(fixed_choices(&config(&["--cores", "1"]), true, 8), "");
-        assert!(fixed_choices(&config(&["--node", "1=127.0.0.1"]), true, 8).contains("one replica"));
+        assert_eq!(replica_advice(&config(&[])), "");
+        assert!(replica_advice(&config(&["--node", "1=127.0.0.1"])).contains("one replica"));
     }
 }

@@ -1,23 +1,19 @@
 //! `ringkv serve`: runs a node, from a configuration file or from options alone.
 
-use std::fs;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use engine::config::Config;
 use engine::data_dir::identity::DataDirError;
-use engine::host::examine::usable_cpus;
 use engine::host::fatal;
 use engine::server::ServeError;
 
 use super::node_dir::{Earlier, NodeDir};
 use super::settings::{self, Node, PORT, Settings};
+use super::sizing::{self, Machine, Request};
 use super::{FAILURE, init};
-
-/// Limit on the cores that a node chooses by itself: each has its own log files and caches.
-const CHOSEN_CORES_MAX: u32 = 4;
 
 #[derive(Debug, Args)]
 #[command(
@@ -67,8 +63,7 @@ impl Serve {
     fn configure(&self, dir: &NodeDir, earlier: Option<&Earlier>) -> Result<()> {
         let mut settings = self.settings.clone();
         if settings.id.is_none() && !settings.nodes.is_empty() {
-            let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-            settings.id = Some(own_id(&settings.nodes, name.trim())?);
+            settings.id = Some(own_id(&settings.nodes, &sizing::host_name())?);
         }
         if let Some(earlier) = earlier {
             return dir.write(&dir.next(earlier, &settings)?).map(drop);
@@ -80,17 +75,22 @@ impl Serve {
             );
             settings.nodes.push(Node::local(settings.id.unwrap_or(1), PORT));
         }
-        // All founders must list the same number of cores for each other, whatever their machines are.
-        if settings.nodes.len() == 1 {
-            settings.cores.get_or_insert((usable_cpus() / 2).clamp(1, CHOSEN_CORES_MAX));
-        }
-        let config = dir.write(&dir.first(settings::shipped(), &settings)?)?;
-        let advice = match self.join.is_empty() {
-            true => init::fixed_choices(&config, settings.cores.is_some(), usable_cpus()),
-            false => String::new(),
+        let mut document = dir.first(settings::shipped(), &settings)?;
+        let base = Config::parse(&document.to_string(), &dir.config()).context(settings::INVALID)?;
+        let request = Request {
+            cores: settings.cores,
+            shards: settings.shards,
+            memory_bytes: None,
+            machine: Some(Machine::this()),
+            sharers: base.nodes_on_host(),
+            // Even on one host, each node may run within limits of its own.
+            decides_for_all: settings.nodes.len() == 1,
         };
-        let text =
-            format!("wrote {} for a node with {} core(s)\n{advice}", dir.config().display(), config.cores());
+        let sizing = sizing::size(&base, &request);
+        sizing.fill(&mut document);
+        let config = dir.write(&document)?;
+        let advice = if self.join.is_empty() { init::replica_advice(&config) } else { "" };
+        let text = format!("wrote {}\n{}{advice}", dir.config().display(), sizing.report);
         eprintln!("ringkv: {}", text.trim_end());
         Ok(())
     }
@@ -106,10 +106,7 @@ fn end(result: Result<(), ServeError>) -> ExitCode {
 
 /// Finds this machine among the nodes, so that all pods of a StatefulSet can have the same arguments.
 fn own_id(nodes: &[Node], host_name: &str) -> Result<u64> {
-    // Either name may have a domain that the other one lacks.
-    let extends = |long: &str, short: &str| format!("{long}.").starts_with(&format!("{short}."));
-    let is_own =
-        |node: &&Node| extends(node.address.host(), host_name) || extends(host_name, node.address.host());
+    let is_own = |node: &&Node| sizing::names_match(node.address.host(), host_name);
     match (nodes, &nodes.iter().filter(is_own).collect::<Vec<_>>()[..]) {
         ([only], _) => Ok(only.id),
         (_, [own]) => Ok(own.id),

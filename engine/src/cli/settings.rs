@@ -11,6 +11,9 @@ use toml_edit::{DocumentMut, Item, Table, Value, value};
 /// The shipped configuration, for three nodes on one machine.
 pub const SHIPPED: &str = include_str!("../../../ringkv.toml");
 
+/// The context of an error in a configuration that options have made.
+pub const INVALID: &str = "the given values do not form a valid configuration";
+
 #[derive(Clone, Debug, Default, Args)]
 pub struct Settings {
     /// A node of the cluster; repeat this option for every node. PORT is the port of the binary protocol (default
@@ -30,11 +33,11 @@ pub struct Settings {
     /// The name of the cluster. Default: local.
     #[arg(long)]
     pub cluster: Option<String>,
-    /// The number of executor threads of each node. It cannot be changed once the node has data. Default: 1. With at
-    /// most one --node, `serve` takes half of the CPUs, up to 4.
+    /// The number of executor threads of each node. It cannot be changed once the node has data. Default: three quarters
+    /// of the node's share of this machine's CPUs; 1 if the nodes could come to different results.
     #[arg(long)]
     pub cores: Option<u32>,
-    /// The number of shards when the cluster is created. Default: 16.
+    /// The number of shards when the cluster is created. Default: 16, or with several cores at least 3 for each.
     #[arg(long)]
     pub shards: Option<u32>,
     /// The number of replicas of each shard when the cluster is created; 0: one on every node. Default: 0.
@@ -135,7 +138,7 @@ impl Settings {
             }
         }
         if let Some(cores) = self.cores {
-            set(document, "node", "cores", i64::from(cores));
+            set_cores(document, cores);
         }
         if let Some(engine) = self.engine {
             let name = match engine {
@@ -179,9 +182,6 @@ impl Settings {
                 }
             }
         }
-        if let Some(cores) = self.cores {
-            tables.iter_mut().for_each(|table| put(table, "cores", i64::from(cores)));
-        }
         Ok(())
     }
 }
@@ -204,6 +204,14 @@ fn at(host: &str, port: u16) -> String {
 
 fn whole(number: u64) -> Result<i64> {
     i64::try_from(number).with_context(|| format!("the number {number} is too large"))
+}
+
+/// Sets the number of cores of all nodes.
+pub fn set_cores(document: &mut DocumentMut, cores: u32) {
+    set(document, "node", "cores", i64::from(cores));
+    if let Some(tables) = document["cluster"]["nodes"].as_array_of_tables_mut() {
+        tables.iter_mut().for_each(|table| put(table, "cores", i64::from(cores)));
+    }
 }
 
 /// Sets a key of a section.

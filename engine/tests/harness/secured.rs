@@ -47,7 +47,7 @@ impl Secured {
     pub fn start(options: &str) -> Secured {
         let mut cluster = Secured::prepare();
         cluster.run(&format!(
-            "ringkv init --out shop --cluster shop --shards 3 {options} --node 1=10.0.0.1 --node 2=10.0.0.2 --node 3=10.0.0.3"
+            "ringkv init --out shop --cluster shop --shards 3 --no-sizing {options} --node 1=10.0.0.1 --node 2=10.0.0.2 --node 3=10.0.0.3"
         ));
         cluster.start_all();
         cluster

@@ -26,7 +26,7 @@ fn prepare() -> Secured {
     let cluster = Secured::prepare();
     cluster.run(&format!(
         r#"{OPENSSL}
-        ringkv init --out shop --tls --shards 1 --node 1=10.0.0.1
+        ringkv init --out shop --tls --no-sizing --shards 1 --node 1=10.0.0.1
         new root -x509 -subj /CN=Root -days 3650 -out root.pem
         issue middle root 3 Middle $authority
         issue node middle 365 'node 1' $host$usage

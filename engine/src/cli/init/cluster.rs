@@ -1,17 +1,15 @@
 //! `ringkv init --out`: the files of all nodes of a cluster, or of nodes that join it.
 
 use std::fs;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use engine::access::authority::CERTIFICATE_DAYS;
 use engine::access::users;
 use engine::config::{Address, Config};
-use engine::host::examine::usable_cpus;
 use net::credentials::Subject;
 
-use super::{Init, fixed_choices};
+use super::{Init, replica_advice};
 use crate::cli::profiles;
 use crate::cli::setup_dir::{self, ADMIN, SetupDir};
 
@@ -27,7 +25,7 @@ impl Init {
             self.settings.cluster = Some(cluster_name(&setup.0)?);
         }
         let first = self.settings.nodes.first().map_or(1, |node| node.id);
-        let config = Config::parse(&self.text(first)?, Path::new(CONFIG))?;
+        let config = Config::parse(&self.text(first, None)?, Path::new(CONFIG))?;
         let cluster = &config.cluster;
         let mut nodes = Vec::new();
         for node in &cluster.nodes {
@@ -38,11 +36,11 @@ impl Init {
                 setup.0.join(&name).display()
             );
             let address: Address = node.binary.parse().map_err(anyhow::Error::msg)?;
-            nodes.push((node.id, name, address.host().to_owned()));
+            nodes.push((node.id, name, address));
         }
         let tls = self.tls
             || self.settings.bind.is_some_and(|ip| !ip.is_loopback())
-            || nodes.iter().any(|(.., host)| !is_loopback(host));
+            || nodes.iter().any(|(.., address)| !address.is_loopback());
         let endpoints = if joins {
             ensure!(
                 !tls || setup.has_tls(),
@@ -54,15 +52,14 @@ impl Init {
             cluster.nodes.iter().map(|node| node.binary.clone()).collect()
         };
         let join = if joins { format!(" --join {}", endpoints.join(",")) } else { String::new() };
+        let sizing = self.size(&config, if joins { &endpoints } else { &[] });
         let mut commands = Vec::new();
-        for (id, name, host) in nodes {
-            let hosts = LOOPBACK
-                .map(str::to_owned)
-                .into_iter()
-                .chain([host.clone()])
-                .chain(self.settings.hosts.clone());
+        for (id, name, address) in nodes {
+            let host = address.host();
+            let hosts =
+                LOOPBACK.into_iter().chain([host]).map(str::to_owned).chain(self.settings.hosts.clone());
             let dir = setup.add(&name, &Subject::Node(id), hosts.collect(), &endpoints, CERTIFICATE_DAYS)?;
-            let mut text = self.text(id)?;
+            let mut text = self.text(id, sizing.as_ref())?;
             for (key, file) in setup.credential_files() {
                 text = text.replacen(&format!("# {key} = {file:?}"), &format!("{key} = {file:?}  "), 1);
             }
@@ -78,11 +75,11 @@ impl Init {
             }
             String::new()
         } else {
-            write_admin(&setup, &cluster.id, &endpoints)?
-                + &fixed_choices(&config, self.settings.cores.is_some(), usable_cpus())
+            write_admin(&setup, &cluster.id, &endpoints)? + replica_advice(&config)
         };
+        let report = sizing.map(|sizing| sizing.report).unwrap_or_default();
         print!(
-            "Copy the directory of each node to its machine, and start the node there:\n{}\n{advice}",
+            "{report}Copy the directory of each node to its machine, and start the node there:\n{}\n{advice}",
             commands.join("\n")
         );
         Ok(())
@@ -118,8 +115,4 @@ fn write_admin(setup: &SetupDir, cluster: &str, endpoints: &[String]) -> Result<
 fn cluster_name(dir: &Path) -> Result<String> {
     let found = fs::read_dir(dir)?.flatten().find_map(|entry| Config::load(&entry.path().join(CONFIG)).ok());
     Ok(found.context("cannot find the name of the cluster; give it with --cluster")?.cluster.id)
-}
-
-fn is_loopback(host: &str) -> bool {
-    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }

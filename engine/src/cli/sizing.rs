@@ -1,0 +1,276 @@
+//! Chooses the cores, shards and memory of a new node. [`size`] is a pure function, and its result is written into the
+//! configuration: a node never sizes itself when it starts.
+//!
+//! Invariant: all founders of a cluster must list the same shards, and the same cores for each other. So the shards follow
+//! from the options and the cores alone, and the cores follow from a machine only if it decides for all founders.
+
+use std::fs;
+use std::net::{IpAddr, UdpSocket};
+
+use engine::config::{Address, Config, EngineKind};
+use engine::host::descriptors::{self, Share};
+use engine::host::{self, examine};
+use engine::width::{u64_of, usize_of};
+use toml_edit::DocumentMut;
+
+use super::settings::{set, set_cores};
+
+const MIB: u64 = 1 << 20;
+/// Two nodes have a connection for each pair of their cores, so more cores need a decision of the operator.
+const CORES_MAX: u32 = 32;
+/// A node gets no more cores than it has of these.
+const CORE_BYTES: u64 = 1024 * MIB;
+const SHARDS_PER_CORE: u32 = 3;
+const SHARDS_MAX: u32 = 4096;
+/// Has room for the core's `storage.replay_bytes`, and for small values.
+const WRITE_BUFFER_BYTES_PER_CORE: u64 = 192 * MIB;
+/// With little memory, the limits shrink in steps of one such part.
+const PARTS: u64 = 16;
+/// The queues of a core keep room for four values of the largest size.
+const QUEUE_BYTES_MIN: u64 = 32 * MIB;
+const CACHE_STEP_BYTES: u64 = 64 * MIB;
+
+/// What a machine or container gives to all its nodes together.
+#[derive(Clone, Copy, Debug)]
+pub struct Machine {
+    pub cpus: u32,
+    pub memory_bytes: Option<u64>,
+    /// The cores that the limit on locked memory allows.
+    pub lockable_cores: u32,
+    /// The limit on the open files of each process.
+    pub open_files: u64,
+}
+
+/// The inputs of [`size`], besides the configuration.
+#[derive(Clone, Copy, Debug)]
+pub struct Request {
+    /// The options. They are always obeyed.
+    pub cores: Option<u32>,
+    pub shards: Option<u32>,
+    pub memory_bytes: Option<u64>,
+    /// `None` if the node will run on another machine.
+    pub machine: Option<Machine>,
+    /// Number of nodes that share the machine.
+    pub sharers: u32,
+    /// False if other founders get their configurations from other machines.
+    pub decides_for_all: bool,
+}
+
+/// The chosen sizes.
+pub struct Sizing {
+    config: Config,
+    /// Tells the user what was chosen, and why.
+    pub report: String,
+}
+
+impl Machine {
+    /// Examines this machine, within the limits of this process.
+    pub fn this() -> Machine {
+        // A node does the same when it starts.
+        host::raise_limits();
+        Machine {
+            cpus: examine::usable_cpus(),
+            memory_bytes: examine::usable_memory_bytes(),
+            lockable_cores: host::lockable_cores(),
+            open_files: descriptors::limit(),
+        }
+    }
+}
+
+/// True if an address is known to belong to this machine. Sends nothing, and asks no name server.
+pub fn is_here(address: &Address) -> bool {
+    match address.host().parse::<IpAddr>() {
+        Ok(ip) => ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok(),
+        Err(_) => address.is_loopback() || names_match(address.host(), &host_name()),
+    }
+}
+
+pub fn host_name() -> String {
+    fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+}
+
+/// True if two host names are equal, except that one may have a domain that the other one lacks.
+pub fn names_match(one: &str, other: &str) -> bool {
+    let extends = |long: &str, short: &str| format!("{long}.").starts_with(&format!("{short}."));
+    extends(one, other) || extends(other, one)
+}
+
+/// Sizes a node. `base` is the shipped configuration with the options.
+pub fn size(base: &Config, request: &Request) -> Sizing {
+    let (cores, why_cores) = choose_cores(base, request);
+    let (config, why_memory) = fit_memory(with_cores(base, request, cores), request);
+    let why_shards = match (request.shards, cores) {
+        (Some(_), _) => "as given",
+        (None, 1) => "the default for a new cluster",
+        (None, _) => "for a new cluster: at least 3 per core, and the same number of leaders on each",
+    };
+    let report = format!(
+        "Sizes of a node (see docs/sizing.md):\n  cores   {cores}: {why_cores}\n  shards  {}: {why_shards}\n  \
+         memory  up to {} MiB{}: {why_memory}\n",
+        config.cluster.shards,
+        examine::needed_memory_bytes(&config).div_ceil(MIB),
+        match config.storage.engine {
+            EngineKind::Rocksdb => format!(", with a cache of {} MiB", config.storage.cache_bytes / MIB),
+            EngineKind::Memory => " besides the data".to_owned(),
+        }
+    );
+    Sizing { config, report }
+}
+
+impl Request {
+    /// Returns the memory that one node may use.
+    fn memory_bytes(&self) -> Option<u64> {
+        self.memory_bytes.or_else(|| Some(self.machine?.memory_bytes? / u64::from(self.sharers)))
+    }
+
+    /// Describes how a resource of the machine is divided.
+    fn shared(&self) -> String {
+        if self.sharers > 1 { format!(", divided among {} nodes", self.sharers) } else { String::new() }
+    }
+}
+
+/// Returns the number of cores, and the reason for it.
+fn choose_cores(base: &Config, request: &Request) -> (u32, String) {
+    const FIXED: &str = "cannot be changed once the node has data";
+    let machine = match (request.cores, request.machine) {
+        (Some(cores), _) => return (cores, "as given".to_owned()),
+        (None, None) => {
+            return (
+                1,
+                format!(
+                    "the default, because this is not the node's machine; choose --cores now: it {FIXED}"
+                ),
+            );
+        }
+        (None, Some(machine)) => machine,
+    };
+    let by_memory = request.memory_bytes().map_or(u64::MAX, |bytes| bytes / CORE_BYTES);
+    let has_files =
+        |cores: &u32| !Share::of_config(&with_cores(base, request, *cores), machine.open_files).is_short;
+    let limits = [
+        (examine::cores_for(machine.cpus / request.sharers), "a quarter is left to background threads"),
+        (CORES_MAX, "no more are chosen without --cores"),
+        (u32::try_from(by_memory).unwrap_or(u32::MAX), "there is memory for no more"),
+        (machine.lockable_cores / request.sharers, "the limit on locked memory allows no more"),
+        ((1..=CORES_MAX).rev().find(has_files).unwrap_or(1), "the limit on open files allows no more"),
+    ];
+    let (cores, why) = limits.into_iter().min_by_key(|(cores, _)| (*cores).max(1)).expect("there are limits");
+    if cores > 1 && !request.decides_for_all {
+        let why = format!(
+            "the default, because all nodes must agree on it; this machine could run {cores}, so consider --cores {cores} \
+             on every node: it {FIXED}"
+        );
+        return (1, why);
+    }
+    (cores.max(1), format!("of {} CPUs{}; {why}; this {FIXED}", machine.cpus, request.shared()))
+}
+
+/// Returns the configuration with everything that follows from the number of cores.
+fn with_cores(base: &Config, request: &Request, cores: u32) -> Config {
+    let mut config = base.clone();
+    config.node.cores = cores;
+    if request.shards.is_none() && cores > 1 {
+        let all_cores = cores.saturating_mul(u32::try_from(base.cluster.nodes.len()).unwrap_or(u32::MAX));
+        let least = base.cluster.shards.max(SHARDS_PER_CORE * cores);
+        config.cluster.shards = least.next_multiple_of(all_cores).min(SHARDS_MAX);
+    }
+    let storage = &mut config.storage;
+    storage.write_buffer_bytes =
+        storage.write_buffer_bytes.max(u64::from(cores) * WRITE_BUFFER_BYTES_PER_CORE);
+    storage.background_threads = storage.background_threads.max(cores / 2);
+    config
+}
+
+/// Enlarges the cache, or lowers all limits until the node fits into its memory. Also returns the reason.
+fn fit_memory(mut config: Config, request: &Request) -> (Config, String) {
+    let Some(bytes) = request.memory_bytes() else {
+        return (
+            config,
+            "the default, because the memory of its machine is unknown; give it with --memory".to_owned(),
+        );
+    };
+    let (there, wanted) = match request.memory_bytes {
+        Some(_) => (format!("the given {} MiB", bytes / MIB), bytes),
+        // Other programs may run on the machine too.
+        None => {
+            let all = bytes * u64::from(request.sharers);
+            (format!("the usable {} MiB{}", all / MIB, request.shared()), bytes / 3 * 2)
+        }
+    };
+    let needed = examine::needed_memory_bytes(&config);
+    if needed > bytes {
+        let fits = |config: &Config| examine::needed_memory_bytes(config) <= bytes;
+        return match (1..PARTS).rev().map(|parts| shrunk(&config, parts)).find(fits) {
+            Some(config) => (config, format!("caches, queues and connections are reduced to fit {there}")),
+            None => {
+                (shrunk(&config, 1), format!("the least, but more than {there}; give the node more memory"))
+            }
+        };
+    }
+    // The allocator needs an eighth on top of the cache.
+    let more = wanted.saturating_sub(needed) / 9 * 8 / CACHE_STEP_BYTES * CACHE_STEP_BYTES;
+    if more == 0 || config.storage.engine == EngineKind::Memory {
+        return (config, format!("the default, which fits {there}"));
+    }
+    config.storage.cache_bytes += more;
+    let part = if wanted < bytes { "two thirds of " } else { "" };
+    (config, format!("the cache is enlarged to use {part}{there}"))
+}
+
+/// Returns the configuration with `parts` of the [`PARTS`] of its memory limits.
+fn shrunk(config: &Config, parts: u64) -> Config {
+    let mut config = config.clone();
+    let Config { storage, wal, limits, .. } = &mut config;
+    for bytes in [
+        &mut storage.cache_bytes,
+        &mut storage.write_buffer_bytes,
+        &mut storage.replay_bytes,
+        &mut wal.cache_bytes,
+        &mut limits.client_bytes_max,
+    ] {
+        *bytes = *bytes / PARTS * parts;
+    }
+    for bytes in [&mut limits.inflight_bytes_max, &mut limits.peer_bytes_max] {
+        *bytes = (*bytes / PARTS * parts).max(QUEUE_BYTES_MIN);
+    }
+    limits.connections_max = usize_of(u64_of(limits.connections_max) / PARTS * parts);
+    config
+}
+
+impl Sizing {
+    /// Writes the sizes into a configuration.
+    pub fn fill(&self, document: &mut DocumentMut) {
+        let Config { node, cluster, storage, wal, limits, .. } = &self.config;
+        set_cores(document, node.cores);
+        for (section, key, number) in [
+            ("cluster", "shards", u64::from(cluster.shards)),
+            ("wal", "cache_bytes", wal.cache_bytes),
+            ("storage", "cache_bytes", storage.cache_bytes),
+            ("storage", "write_buffer_bytes", storage.write_buffer_bytes),
+            ("storage", "replay_bytes", storage.replay_bytes),
+            ("storage", "background_threads", u64::from(storage.background_threads)),
+            ("limits", "inflight_bytes_max", limits.inflight_bytes_max),
+            ("limits", "client_bytes_max", limits.client_bytes_max),
+            ("limits", "peer_bytes_max", limits.peer_bytes_max),
+            ("limits", "connections_max", u64_of(limits.connections_max)),
+        ] {
+            set(document, section, key, i64::try_from(number).unwrap_or(i64::MAX));
+        }
+    }
+}
+
+/// Parses the argument of `--memory`.
+pub fn memory_bytes(argument: &str) -> Result<u64, String> {
+    let digits = argument.trim_end_matches(char::is_alphabetic);
+    let unit = match &argument[digits.len()..] {
+        "M" | "Mi" | "MiB" => Some(MIB),
+        "G" | "Gi" | "GiB" => Some(1024 * MIB),
+        _ => None,
+    };
+    let number = digits.parse::<u32>().ok().filter(|number| *number > 0);
+    let bytes = number.zip(unit).map(|(number, unit)| u64::from(number) * unit);
+    bytes.ok_or_else(|| "write a whole number with MiB or GiB, such as 16GiB".to_owned())
+}
+
+#[cfg(test)]
+mod tests;

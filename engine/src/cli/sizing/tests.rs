@@ -1,0 +1,119 @@
+//! The sizes for machines of all kinds.
+
+use std::path::Path;
+
+use super::*;
+use crate::cli::settings::{self, Node, SHIPPED, Settings};
+
+const GIB: u64 = 1024 * MIB;
+
+fn machine(cpus: u32, memory_bytes: u64) -> Option<Machine> {
+    Some(Machine { cpus, memory_bytes: Some(memory_bytes), lockable_cores: u32::MAX, open_files: 1 << 20 })
+}
+
+fn on(cpus: u32, memory_bytes: u64) -> Request {
+    let machine = machine(cpus, memory_bytes);
+    Request { cores: None, shards: None, memory_bytes: None, machine, sharers: 1, decides_for_all: true }
+}
+
+/// Returns the configuration as a node reads it from the written text, and the report.
+fn sized(nodes: u16, request: Request) -> (Config, String) {
+    let nodes = (1..=nodes).map(|id| Node::local(id.into(), 7050 + id)).collect();
+    let settings = Settings { nodes, cores: request.cores, shards: request.shards, ..Settings::default() };
+    let mut document = settings::shipped();
+    settings.fill(&mut document).unwrap();
+    let parse = |document: &DocumentMut| Config::parse(&document.to_string(), Path::new("test")).unwrap();
+    let sizing = size(&parse(&document), &request);
+    sizing.fill(&mut document);
+    (parse(&document), sizing.report)
+}
+
+fn shape(nodes: u16, request: Request) -> (u32, u32) {
+    let (config, _) = sized(nodes, request);
+    (config.cores(), config.cluster.shards)
+}
+
+#[test]
+fn cores_and_shards_follow_the_cpus() {
+    let shapes = [1, 2, 3, 4, 8, 16, 32, 256].map(|cpus| shape(3, on(cpus, 64 * GIB)));
+    assert_eq!(shapes, [(1, 16), (1, 16), (2, 18), (3, 18), (6, 18), (12, 36), (24, 72), (32, 96)]);
+    assert_eq!([1, 2, 5].map(|nodes| shape(nodes, on(16, 64 * GIB)).1), [36, 48, 60]);
+}
+
+#[test]
+fn nodes_on_one_host_divide_it() {
+    let (shared, report) = sized(3, Request { sharers: 3, ..on(24, 48 * GIB) });
+    let (alone, _) = sized(3, on(8, 16 * GIB));
+    assert_eq!((shared.cores(), shared.storage.cache_bytes), (6, alone.storage.cache_bytes));
+    assert!(report.contains("of 24 CPUs, divided among 3 nodes"), "{report}");
+}
+
+#[test]
+fn small_and_unknown_machines_get_the_shipped_file() {
+    let base = Config::parse(SHIPPED, Path::new("test")).unwrap();
+    for request in [Request { sharers: 3, ..on(2, 12 * GIB) }, Request { machine: None, ..on(1, 1) }] {
+        let mut document = settings::shipped();
+        size(&base, &request).fill(&mut document);
+        assert_eq!(document.to_string(), SHIPPED);
+    }
+}
+
+#[test]
+fn founders_on_different_machines_agree() {
+    for (cpus, memory_bytes) in [(1, GIB), (16, 4 * GIB), (64, 512 * GIB)] {
+        let request = Request { decides_for_all: false, ..on(cpus, memory_bytes) };
+        assert_eq!(shape(3, request), (1, 16));
+        assert_eq!(shape(3, Request { cores: Some(8), ..request }), (8, 24));
+    }
+    let (_, report) = sized(3, Request { decides_for_all: false, ..on(16, 64 * GIB) });
+    assert!(report.contains("--cores 12 on every node"), "{report}");
+}
+
+#[test]
+fn options_are_obeyed() {
+    let request = Request { cores: Some(5), shards: Some(7), memory_bytes: Some(20 * GIB), ..on(2, GIB) };
+    let (config, _) = sized(3, request);
+    assert_eq!((config.cores(), config.cluster.shards), (5, 7));
+    assert!((19 * GIB..=20 * GIB).contains(&examine::needed_memory_bytes(&config)));
+    assert_eq!(shape(9, Request { cores: Some(512), ..on(2, GIB) }), (512, SHARDS_MAX));
+}
+
+#[test]
+fn the_scarcest_resource_limits_the_cores() {
+    let large = machine(64, 512 * GIB).unwrap();
+    for (machine, why) in [
+        (Machine { memory_bytes: Some(4 * GIB), ..large }, "memory for no more"),
+        (Machine { lockable_cores: 16, ..large }, "locked memory"),
+        (Machine { open_files: 4096, ..large }, "open files"),
+    ] {
+        let (config, report) = sized(3, Request { machine: Some(machine), ..on(1, 1) });
+        assert!((2..=16).contains(&config.cores()) && report.contains(why), "{report}");
+        assert!(!Share::of_config(&config, machine.open_files).is_short);
+    }
+}
+
+#[test]
+fn every_node_fits_its_memory() {
+    for (nodes, cpus) in [(1, 1), (1, 16), (3, 2), (3, 4), (3, 16), (5, 64)] {
+        for memory_bytes in [1, 2, 3, 4, 8, 16, 64, 1024].map(|gib| gib * GIB) {
+            let (config, report) = sized(nodes, on(cpus, memory_bytes));
+            let needed = examine::needed_memory_bytes(&config);
+            assert!((memory_bytes / 8 * 5..=memory_bytes).contains(&needed), "{memory_bytes}: {report}");
+            let storage = &config.storage;
+            assert!(
+                storage.write_buffer_bytes > u64::from(config.cores()) * storage.replay_bytes,
+                "{report}"
+            );
+        }
+    }
+    let (_, report) = sized(1, on(1, 128 * MIB));
+    assert!(report.contains("give the node more memory"), "{report}");
+}
+
+#[test]
+fn memory_needs_a_unit() {
+    assert_eq!(["512MiB", "2G", "2Gi"].map(memory_bytes), [Ok(512 * MIB), Ok(2 * GIB), Ok(2 * GIB)]);
+    for wrong in ["", "16", "GiB", "0G", "-1G", "1.5G", "2GB", "99999999999G", "2é"] {
+        assert!(memory_bytes(wrong).is_err(), "{wrong}");
+    }
+}
