@@ -82,7 +82,7 @@ pub struct WriteSet<'a> {
     /// The writes, in order.
     pub writes: &'a [Write<'a>],
     /// Some of the values in `writes`, in the same order and at the same addresses. An engine may keep these instead of
-    /// copies: each fills most of its allocation.
+    /// copies, but not one by one for long: values below 32 KiB may be slices of one allocation, which they fill together.
     pub shared: &'a [Bytes],
 }
 

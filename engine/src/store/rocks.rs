@@ -139,11 +139,14 @@ impl RocksEngine {
 
     /// Returns the current database.
     fn live(&self) -> Result<Arc<Live>, StoreError> {
+        self.with_live(|live| Ok(Arc::clone(live)))
+    }
+
+    /// Calls `work` with the current database, which cannot be replaced meanwhile. So `work` must not wait for a disk,
+    /// except on the thread that applies, which is the only one that replaces it.
+    fn with_live<T>(&self, work: impl FnOnce(&Arc<Live>) -> Result<T, StoreError>) -> Result<T, StoreError> {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        match state.as_ref() {
-            Some(state) => Ok(Arc::clone(&state.live)),
-            None => Err(StoreError::Destroyed { path: self.root.clone() }),
-        }
+        work(&state.as_ref().ok_or_else(|| StoreError::Destroyed { path: self.root.clone() })?.live)
     }
 }
 
@@ -171,11 +174,11 @@ impl StorageEngine for RocksEngine {
     fn apply(&self, writes: &WriteSet<'_>) -> Result<(), StoreError> {
         // RocksDB rejects the whole batch while it cannot flush, and recovers some seconds after there is
         // space again.
-        space::wait_for_room("applying entries", || self.live()?.apply(writes, None))
+        space::wait_for_room("applying entries", || self.with_live(|live| live.apply(writes, None)))
     }
 
     fn apply_logged(&self, writes: &WriteSet<'_>, logged: &[Logged]) -> Result<(), StoreError> {
-        space::wait_for_room("applying entries", || self.live()?.apply(writes, Some(logged)))
+        space::wait_for_room("applying entries", || self.with_live(|live| live.apply(writes, Some(logged))))
     }
 
     fn applies_in_memory(&self) -> bool {
@@ -183,7 +186,7 @@ impl StorageEngine for RocksEngine {
     }
 
     fn applied(&self) -> Result<Applied, StoreError> {
-        Ok(self.live()?.applied())
+        self.with_live(|live| Ok(live.applied()))
     }
 
     fn applied_durable(&self) -> Result<Applied, StoreError> {
@@ -191,11 +194,14 @@ impl StorageEngine for RocksEngine {
     }
 
     fn get(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError> {
-        Live::get(&self.live()?, key, tier)
+        match tier {
+            ReadTier::Memory => self.with_live(|live| Live::get(live, key, tier)),
+            ReadTier::All => Live::get(&self.live()?, key, tier),
+        }
     }
 
     fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
-        Live::locate(&self.live()?, key)
+        self.with_live(|live| Live::locate(live, key))
     }
 
     fn locate_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {

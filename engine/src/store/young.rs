@@ -5,7 +5,8 @@
 //! ```
 //!
 //! A table keeps only the last write of each key, so a value that is overwritten early is never stored. A large value
-//! is not copied: the table refers to the bytes of its log entry. Reads look from left to right.
+//! is not copied: the table refers to the bytes of its log entry. Reads look from left to right. A table is a hash
+//! map; the thread that flushes or scans it sorts its keys, in a clone and without the engine's lock.
 //!
 //! Invariants:
 //! - A table contains whole write sets, and the position of the last one. So the stored state is always the state after
@@ -13,23 +14,30 @@
 //! - The frozen table stays until it is stored. Reads give the same result whether it is stored yet or not.
 //! - A removed key stays in its table, without a value, and hides older values.
 
-use std::ops::{Bound, ControlFlow, Range};
+mod map;
+
+use std::ops::{ControlFlow, Range};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use imbl::OrdMap;
 use raft::mutation::{self, Mutation};
 use smallvec::SmallVec;
 
 use super::values::{Extent, Logged};
 use super::{Applied, KeyVisitor, Lookup, META_TAG, ScanPage, Write, WriteSet};
+use map::{Hash, Map, PREPARED_KEYS};
 
 /// Memory that a write takes in addition to its key and value, here and in the index of the log.
 const WRITE_OVERHEAD_BYTES: usize = 192;
 
-/// Short keys are stored in the nodes of the tree, so that a search reads no other memory.
+/// Values up to this size need no allocation. They take the room of a reference and its extent.
+const INLINE_BYTES: usize = 62;
+const _: () = assert!(size_of::<(Key, Item)>() <= 112, "the overhead must cover an entry and its index");
+
+/// Short keys are stored inline, so that a search reads no other memory.
 pub(crate) type Key = SmallVec<[u8; 31]>;
 
-/// A young value.
+/// A young value that has an allocation, or shares one.
 #[derive(Clone, Debug)]
 pub(crate) struct Value {
     pub bytes: Bytes,
@@ -37,10 +45,64 @@ pub(crate) struct Value {
     pub extent: Option<Extent>,
 }
 
+/// The last write of a key.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum Item {
+    #[default]
+    Removed,
+    Inline(u8, [u8; INLINE_BYTES]),
+    Allocated(Value),
+}
+
+impl Item {
+    fn new(value: &[u8], shared: Option<&Bytes>, extent: Option<Extent>) -> Item {
+        match u8::try_from(value.len()) {
+            Ok(length) if value.len() <= INLINE_BYTES && extent.is_none() => {
+                let mut inline = [0; INLINE_BYTES];
+                inline[..value.len()].copy_from_slice(value);
+                Item::Inline(length, inline)
+            }
+            _ => {
+                let bytes = shared.map_or_else(|| Bytes::copy_from_slice(value), Bytes::clone);
+                Item::Allocated(Value { bytes, extent })
+            }
+        }
+    }
+
+    /// Returns the value; `None` if the key was removed.
+    pub fn data(&self) -> Option<&[u8]> {
+        match self {
+            Item::Removed => None,
+            Item::Inline(length, inline) => Some(&inline[..usize::from(*length)]),
+            Item::Allocated(value) => Some(&value.bytes),
+        }
+    }
+
+    /// Like [`Self::data`]. The result may keep a whole log entry alive.
+    pub fn to_bytes(&self) -> Option<Bytes> {
+        match self {
+            Item::Allocated(value) => Some(value.bytes.clone()),
+            _ => self.data().map(Bytes::copy_from_slice),
+        }
+    }
+
+    /// See [`Value::extent`].
+    pub fn extent(&self) -> Option<Extent> {
+        if let Item::Allocated(value) = self { value.extent } else { None }
+    }
+
+    /// Returns the memory that the budget counts for this write.
+    pub fn counted_bytes(&self, key: &[u8]) -> usize {
+        WRITE_OVERHEAD_BYTES + key.len() + self.data().map_or(0, <[u8]>::len)
+    }
+}
+
 /// The writes of some consecutive calls of `apply`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Table {
-    items: OrdMap<Key, Option<Value>>,
+    items: Arc<Map<Item>>,
+    /// The ids of the items in key order. Only the clone that [`Young::freeze`] returns is ever sorted.
+    sorted: OnceLock<Vec<u32>>,
     /// The position after the last write set; `None` if there was none.
     applied: Option<Applied>,
     bytes: usize,
@@ -50,12 +112,23 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Returns the last write of each key, in key order.
+    /// Returns the last write of each key, in key order. The first call sorts the keys.
+    pub fn items(&self) -> impl Iterator<Item = (&[u8], &Item)> {
+        let ids = self.sorted.get_or_init(|| self.items.sorted_ids());
+        ids.iter().map(|id| self.items.entry(*id)).map(|(key, item)| (&key[..], item))
+    }
+
+    /// Like [`Self::items`].
     pub fn writes(&self) -> impl Iterator<Item = Write<'_>> {
-        self.items.iter().map(|(key, value)| match value {
-            Some(value) => Write::Put { key, value: &value.bytes },
-            None => Write::Delete { key },
-        })
+        self.items()
+            .map(|(key, item)| item.data().map_or(Write::Delete { key }, |value| Write::Put { key, value }))
+    }
+
+    /// Like [`Self::items`]; a removed key has no value.
+    #[cfg(feature = "sim")]
+    pub fn values(&self) -> impl Iterator<Item = (&[u8], Option<Value>)> {
+        self.items()
+            .map(|(key, item)| (key, item.to_bytes().map(|bytes| Value { bytes, extent: item.extent() })))
     }
 
     /// Returns the size of all writes, including the overwritten ones.
@@ -63,26 +136,38 @@ impl Table {
         self.bytes
     }
 
-    /// Like [`Self::writes`]; a removed key has no value.
-    pub fn values(&self) -> impl Iterator<Item = (&[u8], Option<&Value>)> {
-        self.items.iter().map(|(key, value)| (&key[..], value.as_ref()))
-    }
-
-    fn set(&mut self, key: &[u8], value: Option<Value>) {
-        let bytes = |value: &Option<Value>| {
-            WRITE_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, |value| value.bytes.len())
-        };
-        self.bytes += bytes(&value);
-        if value.as_ref().is_some_and(|value| value.extent.is_some()) {
-            self.logged_bytes += bytes(&value);
+    fn apply(&mut self, set: &WriteSet<'_>, logged: &[Logged]) {
+        let items = Arc::make_mut(&mut self.items);
+        let (mut shared, mut logged) = (set.shared.iter().peekable(), logged.iter().peekable());
+        let mut hashes = [Hash::default(); PREPARED_KEYS];
+        for (position, write) in set.writes.iter().enumerate() {
+            if position % PREPARED_KEYS == 0 {
+                hashes = items.prepare(set.writes[position..].iter().take(PREPARED_KEYS).map(key_of));
+            }
+            let key = key_of(write);
+            let item = match *write {
+                Write::Put { value, .. } => {
+                    let same = shared.next_if(|shared| std::ptr::eq(&shared[..], value));
+                    let logged = logged.next_if(|logged| logged.write == position);
+                    Item::new(value, same, logged.map(|logged| logged.extent))
+                }
+                _ if mutation::active(Mutation::ForgetYoungRemoval) && items.get(key).is_none() => continue,
+                _ => Item::Removed,
+            };
+            self.bytes += item.counted_bytes(key);
+            self.logged_bytes += item.extent().map_or(0, |_| item.counted_bytes(key));
+            self.removals += usize::from(item.data().is_none());
+            let (old, is_new) = items.get_or_insert(key, hashes[position % PREPARED_KEYS]);
+            if !is_new {
+                self.removals -= usize::from(old.data().is_none());
+                // Sessions and the clock change with every write, but add nothing to the log.
+                if key.first() == Some(&META_TAG) {
+                    self.bytes -= old.counted_bytes(key);
+                }
+            }
+            *old = item;
         }
-        self.removals += usize::from(value.is_none());
-        let Some(old) = self.items.insert(Key::from_slice(key), value) else { return };
-        self.removals -= usize::from(old.is_none());
-        // Sessions and the clock change with every write, but add nothing to the log.
-        if key.first() == Some(&META_TAG) {
-            self.bytes -= bytes(&old);
-        }
+        self.applied = Some(set.applied);
     }
 
     /// See [`Young::visit`].
@@ -93,32 +178,41 @@ impl Table {
         visit: &mut KeyVisitor<'_>,
         older: impl FnOnce(&mut KeyVisitor<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut own = self.items.range::<_, [u8]>((Bound::Included(start), Bound::Excluded(end))).peekable();
-        let mut merge = |older_key: &[u8], older_value: Option<&[u8]>| {
-            while let Some((key, value)) = own.next_if(|(key, _)| key[..] <= *older_key) {
-                if let Some(value) = value {
-                    visit(key, Some(&value.bytes))?;
+        self.items.with_range(start, end, |own| {
+            let mut own = own.peekable();
+            let mut merge = |older_key: &[u8], older_value: Option<&[u8]>| {
+                while let Some((key, item)) = own.next_if(|(key, _)| key[..] <= *older_key) {
+                    if let Some(value) = item.data() {
+                        visit(key, Some(value))?;
+                    }
+                    if key[..] == *older_key {
+                        return ControlFlow::Continue(());
+                    }
                 }
-                if key[..] == *older_key {
-                    return ControlFlow::Continue(());
-                }
+                if older_key < end { visit(older_key, older_value) } else { ControlFlow::Break(()) }
+            };
+            let mut flow = ControlFlow::Continue(());
+            older(&mut |key, value| {
+                flow = merge(key, value);
+                flow
+            })?;
+            if flow.is_continue() {
+                // The keys after the last older one.
+                let _ = merge(end, None);
             }
-            if older_key < end { visit(older_key, older_value) } else { ControlFlow::Break(()) }
-        };
-        let mut flow = ControlFlow::Continue(());
-        older(&mut |key, value| {
-            flow = merge(key, value);
-            flow
-        })?;
-        if flow.is_continue() {
-            // The keys after the last older one.
-            let _ = merge(end, None);
-        }
-        Ok(())
+            Ok(())
+        })
     }
 }
 
-/// The young values of one engine. A clone takes constant time, and does not see later changes.
+fn key_of<'a>(write: &Write<'a>) -> &'a [u8] {
+    match *write {
+        Write::Put { key, .. } | Write::Delete { key } => key,
+        Write::DeleteRange { .. } => panic!("a table of young values cannot remove a range"),
+    }
+}
+
+/// The young values of one engine. A clone takes constant time, does not see later changes, and must get no writes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Young {
     active: Table,
@@ -131,35 +225,18 @@ impl Young {
     /// # Panics
     /// If it removes a range: the engine must do that itself, after it has stored all young values.
     pub fn apply(&mut self, set: &WriteSet<'_>, logged: &[Logged]) {
-        let (mut shared, mut logged) = (set.shared.iter().peekable(), logged.iter().peekable());
-        for (position, write) in set.writes.iter().enumerate() {
-            match *write {
-                Write::Put { key, value } => {
-                    let same = shared.next_if(|shared| std::ptr::eq(&shared[..], value));
-                    let bytes = same.map_or_else(|| Bytes::copy_from_slice(value), Bytes::clone);
-                    let extent =
-                        logged.next_if(|logged| logged.write == position).map(|logged| logged.extent);
-                    self.active.set(key, Some(Value { bytes, extent }));
-                }
-                Write::Delete { key } if mutation::active(Mutation::ForgetYoungRemoval) => {
-                    self.active.items.remove(key);
-                }
-                Write::Delete { key } => self.active.set(key, None),
-                Write::DeleteRange { .. } => panic!("a table of young values cannot remove a range"),
-            }
-        }
-        self.active.applied = Some(set.applied);
+        self.active.apply(set, logged);
     }
 
     /// Looks a key up. Returns `None` if the stored state has the answer.
     pub fn get(&self, key: &[u8]) -> Option<Lookup> {
         let frozen = || self.frozen.items.get(key).filter(|_| !mutation::active(Mutation::SkipFrozenTable));
-        let value = self.active.items.get(key).or_else(frozen)?;
-        Some(value.as_ref().map_or(Lookup::Missing, |value| Lookup::Found(value.bytes.clone())))
+        let item = self.active.items.get(key).or_else(frozen)?;
+        Some(item.to_bytes().map_or(Lookup::Missing, Lookup::Found))
     }
 
     /// Calls `visit` with the keys of `[start, end)` in order until it breaks. `stored` does the same for the stored
-    /// state alone.
+    /// state alone. May sort many keys, so an executor must not call it.
     pub fn visit<E>(
         &self,
         start: &[u8],

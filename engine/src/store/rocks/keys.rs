@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use librocksdb_sys as ffi;
+use rocksdb::perf::{PerfStatsLevel, set_perf_stats};
 use rocksdb::{AsRawPtr, DB};
 
 use super::live::Live;
@@ -33,6 +34,12 @@ pub(super) fn visit(
     visit: &mut KeyVisitor<'_>,
 ) -> Result<(), String> {
     Walk::new(database, &left_out, end, ptr::null()).visit(start, visit)
+}
+
+/// Stops RocksDB from counting the work of this thread. By default it counts each comparison of two keys, in a
+/// thread-local variable that nothing reads.
+pub(super) fn skip_perf_counts() {
+    set_perf_stats(PerfStatsLevel::Disable);
 }
 
 /// A view of a database and its young values at one point in time, which can be read later.
@@ -155,6 +162,7 @@ impl Walk {
     }
 
     fn visit(&self, start: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), String> {
+        skip_perf_counts();
         // SAFETY: the iterator is valid, and so is `start` for the duration of the call.
         unsafe { ffi::rocksdb_iter_seek(self.iterator, start.as_ptr().cast::<c_char>(), start.len()) };
         while let Some((key, value)) = self.item() {

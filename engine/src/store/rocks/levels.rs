@@ -28,7 +28,7 @@ impl Levels {
     /// Returns RocksDB's options for the sizes.
     pub fn sizes(self) -> [(&'static str, &'static str); 5] {
         let or_small = |large, small| if self == Levels::Large { large } else { small };
-        let merged = if self == Levels::Resting { "2" } else { or_small("4", "12") };
+        let merged = if self == Levels::Resting { "2" } else { or_small("4", "20") };
         [
             ("level0_file_num_compaction_trigger", merged),
             ("max_bytes_for_level_base", or_small("268435456", "16777216")),

@@ -292,14 +292,16 @@ impl Live {
 
     pub(super) fn stats(&self) -> Result<StoreStats, StoreError> {
         let read = |name: &str| self.figure(name);
-        let young = self.young().clone();
+        let young = self.young();
+        let (young_bytes, young_values) = (young.bytes(), young.values());
+        drop(young);
         Ok(StoreStats {
-            memtable_bytes: u64_of(young.bytes()) + read("rocksdb.cur-size-all-mem-tables")?,
+            memtable_bytes: u64_of(young_bytes) + read("rocksdb.cur-size-all-mem-tables")?,
             immutable_memtables: read("rocksdb.num-immutable-mem-table")?,
             table_bytes: read("rocksdb.total-sst-files-size")?,
             blob_bytes: read("rocksdb.total-blob-file-size")? + self.value_bytes(),
             blob_garbage_bytes: read("rocksdb.live-blob-file-garbage-size")?,
-            keys_estimate: u64_of(young.values()) + read("rocksdb.estimate-num-keys")?,
+            keys_estimate: u64_of(young_values) + read("rocksdb.estimate-num-keys")?,
             compaction_pending_bytes: read("rocksdb.estimate-pending-compaction-bytes")?,
             level0_files: self.level0_files()?,
             flushes_running: read("rocksdb.num-running-flushes")?,

@@ -123,11 +123,8 @@ impl ValueCache {
         self.items.insert(Owned(name, Key::from_slice(key)), value);
     }
 
-    /// Like [`Self::insert`], but only if the key is cached.
-    pub fn replace(&self, name: u64, key: &[u8], value: &Bytes) {
-        if self.items.contains_key(&Borrowed(name, key)) {
-            self.insert(name, key, value.clone());
-        }
+    pub fn contains(&self, name: u64, key: &[u8]) -> bool {
+        self.items.contains_key(&Borrowed(name, key))
     }
 
     /// Returns the memory that is not in use.

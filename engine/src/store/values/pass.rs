@@ -9,9 +9,10 @@
 //! Each step is short, and flushes continue between the steps. After a crash at any point, a key has its old pointer or
 //! its new one, and both files exist. The next count finds the file that is left over.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use foldhash::{HashMap, HashSet};
 use raft::mutation::{self, Mutation};
 
 use super::output::{self, Output};
@@ -57,10 +58,10 @@ impl Survivor {
 
 /// See the module's documentation. A pass that is dropped, or that has failed, leaves everything usable.
 pub(crate) struct Pass<S: ValueStore> {
-    victims: BTreeSet<FileId>,
+    victims: HashSet<FileId>,
     /// The next key to scan; `None` after the last one.
     next_key: Option<Vec<u8>>,
-    counts: BTreeMap<FileId, u64>,
+    counts: HashMap<FileId, u64>,
     output: Option<Output<S>>,
     /// The survivors that were copied and have no new pointer yet, with their copies; and their size in memory.
     copied: Vec<(Survivor, Extent)>,
@@ -71,7 +72,8 @@ impl<S: ValueStore> Pass<S> {
     /// Begins a pass that empties the files `victims`. A replica has one pass at a time.
     pub fn begin(store: &S, victims: BTreeSet<FileId>) -> Self {
         store.ledger().begin_count();
-        let (next_key, counts) = (Some(vec![META_TAG + 1]), BTreeMap::new());
+        let (next_key, counts) = (Some(vec![META_TAG + 1]), HashMap::default());
+        let victims = victims.into_iter().collect();
         Pass { victims, next_key, counts, output: None, copied: Vec::new(), copied_memory_bytes: 0 }
     }
 
@@ -169,7 +171,8 @@ impl<S: ValueStore> Pass<S> {
         if empties_any && !mutation::active(Mutation::DropFileBeforeFlush) {
             store.sync_stored()?;
         }
-        store.ledger().end_count(&self.counts, store.leases());
+        let counts = self.counts.drain().collect();
+        store.ledger().end_count(&counts, store.leases());
         Ok(())
     }
 }

@@ -36,13 +36,12 @@ impl<'a> Separated<'a> {
         ledger.note_change();
         let mut separated = Separated::unchanged(table);
         let (mut output, mut copied, mut linked) = (None::<Output<S>>, Vec::new(), BTreeMap::new());
-        for (key, value) in table.values() {
+        for (key, item) in table.items() {
             let start = separated.encoded.len();
-            if let Some(value) = value.filter(|_| pointer::may_point(key)) {
-                let logged = value.extent.filter(|Extent { file, .. }| {
+            if let Some(data) = item.data().filter(|_| pointer::may_point(key)) {
+                let logged = item.extent().filter(|Extent { file, .. }| {
                     *linked.entry(*file).or_insert_with(|| ledger.claim(*file) || store.link(*file))
                 });
-                let data = &value.bytes[..];
                 if let Some(extent) = logged {
                     ledger.add(extent.file, u64::from(extent.bytes));
                     let head = &data[..data.len() - usize_of(extent.bytes)];

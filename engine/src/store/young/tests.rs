@@ -10,7 +10,7 @@ use super::*;
 
 type Map = BTreeMap<Bytes, Bytes>;
 
-/// Returns keys that fit into the tree's nodes, and longer ones.
+/// Returns keys that are stored inline, and longer ones; some belong to the state machine.
 fn key(number: u16) -> Bytes {
     number.to_be_bytes().repeat(usize::from(1 + number % 20)).into()
 }
@@ -50,7 +50,7 @@ proptest! {
         let (mut young, mut stored, mut states) = (Young::default(), Map::new(), vec![Map::new()]);
         let mut earlier = (young.clone(), stored.clone(), Map::new());
         for (index, (number, is_put, action, range)) in (1_u64..).zip(steps) {
-            let (key, value, mut model) = (key(number), index.to_le_bytes(), states[states.len() - 1].clone());
+            let (key, value, mut model) = (key(number), index.to_le_bytes().repeat(range.2 % 12), states[states.len() - 1].clone());
             let write = if is_put { Write::Put { key: &key, value: &value } } else { Write::Delete { key: &key } };
             young.apply(&WriteSet { applied: Applied { index, term: 1 }, writes: &[write], shared: &[] }, &[]);
             store(&mut model, write);
@@ -80,4 +80,37 @@ fn shared_values_are_not_copied_and_overwritten_ones_are_not_stored() {
     assert!(young.bytes() > 2 * 4096);
     young.release();
     assert!(young.bytes() == 0 && young.freeze().is_none());
+}
+
+/// Sets the keys with these numbers to the index of the write set. They differ only after the bytes that sorting
+/// compares first.
+fn put_all(young: &mut Young, index: u8, numbers: impl Iterator<Item = u16>) {
+    let (keys, value) = (Vec::from_iter(numbers.map(long_key)), [index]);
+    let writes = Vec::from_iter(keys.iter().map(|key| Write::Put { key, value: &value }));
+    let applied = Applied { index: index.into(), term: 1 };
+    young.apply(&WriteSet { applied, writes: &writes, shared: &[] }, &[]);
+}
+
+fn long_key(number: u16) -> Bytes {
+    [&[1; 16][..], &number.to_be_bytes()].concat().into()
+}
+
+#[test]
+fn clones_of_a_large_table_keep_their_state() {
+    let mut young = Young::default();
+    put_all(&mut young, 1, (0..5000).rev().map(|number| 2 * number));
+    let earlier = young.clone();
+    put_all(&mut young, 2, (0..10_000).rev());
+    // The later state is scanned first, so the earlier one finds keys in the shared order that it does not have.
+    for (young, step, value) in [(&young, 1, [2]), (&earlier, 2, [1])] {
+        let value = Bytes::copy_from_slice(&value);
+        let items = Vec::from_iter((0..10_000).step_by(step).map(|number| (long_key(number), value.clone())));
+        let none = |_: &mut KeyVisitor<'_>| Ok::<(), Infallible>(());
+        let Ok(page) = young.scan(&[1][..]..&[2][..], usize::MAX, usize::MAX, none, |_| unreachable!());
+        assert!(page.items == items && young.values() == items.len());
+        assert!(items.iter().all(|(key, _)| young.get(key) == Some(Lookup::Found(value.clone()))));
+        let (table, _) = young.clone().freeze().unwrap();
+        assert!(table.writes().eq(items.iter().map(|(key, value)| Write::Put { key, value })));
+    }
+    assert_eq!(earlier.get(&long_key(1)), None);
 }

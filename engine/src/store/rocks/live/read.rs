@@ -8,6 +8,7 @@ use rocksdb::{DB, ErrorKind, ReadOptions, ReadTier as RocksTier};
 
 use super::{Live, read_options};
 use crate::host::ring::OpenFile;
+use crate::store::rocks::keys::skip_perf_counts;
 use crate::store::rocks::pinned::Pinned;
 use crate::store::values::ledger::Lease;
 use crate::store::values::pointer::Pointer;
@@ -164,6 +165,7 @@ impl Live {
     }
 
     fn stored(this: &Arc<Self>, key: &[u8], options: &ReadOptions) -> Result<Stored, StoreError> {
+        skip_perf_counts();
         let slice = match this.database().get_pinned_opt(key, options) {
             Ok(Some(slice)) => slice,
             Ok(None) => return Ok(Stored::Known(Lookup::Missing)),

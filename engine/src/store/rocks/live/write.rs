@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{PoisonError, RwLockReadGuard};
 
+use bytes::Bytes;
 use rocksdb::{FlushOptions, WriteBatch};
 
 use super::{APPLIED_BYTES, APPLIED_KEY, FORMAT_POINTERS, IDENTITY_KEY, Live, encode_applied, identity};
+use crate::store::rocks::keys::skip_perf_counts;
 use crate::store::rocks::levels::Levels;
 use crate::store::rocks::tidy::lock;
 use crate::store::values::ledger::Ledger;
@@ -23,6 +25,10 @@ const BATCH_BYTES_MIN: usize = 12 + 2 * (BATCH_WRITE_BYTES + APPLIED_KEY.len() +
 
 /// A database without writes merges its flushes if it has this many.
 const RESTING_FLUSHES_MIN: u64 = 4;
+/// A smaller value may share its log entry with others, which the cache must not keep alive: it gets a copy.
+const OWN_ENTRY_BYTES_MIN: usize = 32 << 10;
+/// Number of keys that a flush looks up, at most, to see whether it replaces pointers.
+const SAMPLED_KEYS: usize = 32;
 
 impl Live {
     /// Applies a write set. With `logged`, large values go into value files from now on.
@@ -76,12 +82,18 @@ impl Live {
 
     /// Writes a table to the memtable, with pointers in place of its large values, and moves these into the cache.
     fn store(&self, table: &Table, applied: Applied, ledger: &mut Ledger) -> Result<(), StoreError> {
-        let separated = match self.separates.load(Ordering::Relaxed) {
+        skip_perf_counts();
+        let separates = self.separates.load(Ordering::Relaxed);
+        let is_growth = separates && ledger.has_only_grown() && !self.seems_to_replace_pointers(table);
+        let separated = match separates {
             true => Separated::of(table, self, ledger, usize_of(self.shared.config().blob_min_bytes))?,
             false => Separated::unchanged(table),
         };
         self.has_pointers.fetch_or(separated.has_pointers(), Ordering::SeqCst);
         let bytes = self.write(|| separated.writes(), applied)?;
+        if is_growth {
+            ledger.note_growth();
+        }
         if ledger.files().len() == 0 {
             return Ok(());
         }
@@ -90,11 +102,15 @@ impl Live {
         let (cache, name) = (self.shared.value_cache(), self.cache_name.load(Ordering::SeqCst));
         // Values that were only written must not evict those that were read: most replicas serve no reads.
         let has_room = cache.room_bytes() >= table.bytes();
-        for (position, (key, value)) in table.values().enumerate() {
-            match value.filter(|_| separated.is_pointer(position)) {
-                Some(value) if has_room => cache.insert(name, key, value.bytes.clone()),
-                Some(value) => cache.replace(name, key, &value.bytes),
-                None => cache.remove(name, key),
+        for (position, (key, item)) in table.items().enumerate() {
+            if !separated.is_pointer(position) {
+                cache.remove(name, key);
+            } else if has_room || cache.contains(name, key) {
+                let value = match item.data() {
+                    Some(data) if data.len() < OWN_ENTRY_BYTES_MIN => Bytes::copy_from_slice(data),
+                    _ => item.to_bytes().expect("a pointer has a value"),
+                };
+                cache.insert(name, key, value);
             }
         }
         if let Some(levels) = Levels::for_flush(bytes, separated.has_pointers()) {
@@ -103,8 +119,24 @@ impl Live {
         Ok(())
     }
 
-    /// Lets small levels merge their flushes, because there are no writes.
+    /// True if the table removes a key, or if one in a sample of its keys has a pointer already. A key's chance to be in
+    /// the sample grows with its value.
+    fn seems_to_replace_pointers(&self, table: &Table) -> bool {
+        let (step, mut bytes) = (table.bytes() / SAMPLED_KEYS + 1, 0);
+        let has_pointer = |key| match self.database().get_pinned_opt(key, &self.read_all) {
+            Ok(stored) => stored.is_some_and(|stored| self.pointer(key, &stored).is_some()),
+            Err(_) => true,
+        };
+        self.has_pointers()
+            && table.items().filter(|(key, _)| pointer::may_point(key)).any(|(key, item)| {
+                bytes = bytes % step + item.counted_bytes(key);
+                item.data().is_none() || (bytes >= step && has_pointer(key))
+            })
+    }
+
+    /// Lets the collector count, and small levels merge their flushes, because there are no writes.
     pub fn rest(&self) -> Result<(), StoreError> {
+        self.ledger().doubt_growth();
         if self.level0_files()? >= RESTING_FLUSHES_MIN {
             self.change_levels(|now| (now == Some(Levels::Small)).then_some(Levels::Resting));
         }

@@ -1,0 +1,226 @@
+//! A hash map of byte strings whose clones share their memory, and which can be read in key order.
+//!
+//! ```text
+//! hash ─▶ one of 256 parts of the index ─▶ id ─▶ group ─▶ chunk ─▶ entry: key and value
+//! ```
+//!
+//! The id of a key is the number of keys before it, and never changes. A write changes its entry in place; if a clone
+//! shares the chunk or the part, it copies these few kilobytes first. Each part grows by itself, so no write waits for
+//! the whole index to be rebuilt. Writes keep no order: the readers that need one make it.
+//!
+//! Invariants:
+//! - No result depends on the hashes, which have a random seed.
+//! - Of a map and its clones, only the one with the most keys gets new ones. So they agree on all ids.
+
+use std::hash::BuildHasher;
+use std::hint::{black_box, select_unpredictable};
+use std::ops::Bound;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::{array, iter};
+
+use foldhash::quality::RandomState;
+use imbl::OrdMap;
+
+use super::Key;
+use crate::store::META_TAG;
+use crate::width::usize_of;
+
+const CHUNK_ENTRIES: usize = 32;
+const GROUP_CHUNKS: usize = 64;
+const GROUP_ENTRIES: usize = CHUNK_ENTRIES * GROUP_CHUNKS;
+const PARTS: usize = 1 << u8::BITS;
+const SLOTS_MIN: usize = 8;
+/// About as many cache misses as a CPU can wait for at once.
+pub(super) const PREPARED_KEYS: usize = 16;
+/// The least key that does not belong to the engine or the state machine.
+const DATA_START: &[u8] = &[META_TAG + 1];
+
+type Chunk<V> = Arc<[(Key, V); CHUNK_ENTRIES]>;
+
+/// See the module's documentation.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Map<V> {
+    hasher: RandomState,
+    /// Empty until the first write.
+    parts: Arc<Vec<Part>>,
+    groups: Vec<Arc<[Chunk<V>; GROUP_CHUNKS]>>,
+    len: u32,
+    /// For the keys before [`DATA_START`], and for the others. The state machine scans its own records often, and must
+    /// not wait until the data are sorted.
+    orders: Arc<[Mutex<Order>; 2]>,
+}
+
+/// A hash table of ids, with linear probing. The number of slots is a power of two, and a quarter of them is free.
+#[derive(Clone, Debug)]
+struct Part {
+    slots: Arc<[Slot]>,
+    used: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Slot {
+    hash: u32,
+    id: u32,
+}
+
+/// The part of a key, and its hash there.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Hash(u8, u32);
+
+const FREE: Slot = Slot { hash: 0, id: u32::MAX };
+
+/// The keys that scans have needed so far. A map and its clones share it, so each key is sorted once.
+#[derive(Debug, Default)]
+struct Order {
+    ids: OrdMap<Key, u32>,
+    /// The first id that `ids` does not cover.
+    end: u32,
+}
+
+impl<V: Clone + Default> Map<V> {
+    pub fn len(&self) -> usize {
+        usize_of(self.len)
+    }
+
+    pub fn get(&self, key: &[u8]) -> Option<&V> {
+        if self.len == 0 {
+            return None;
+        }
+        self.find(key, self.hash(key)).map(|id| &self.entry(id).1)
+    }
+
+    /// Returns the hashes of up to [`PREPARED_KEYS`] keys, and brings their slots and entries into the CPU's cache. The
+    /// loads of each loop do not depend on each other, so their misses overlap; those of whole writes do not.
+    pub fn prepare<'a>(&mut self, keys: impl ExactSizeIterator<Item = &'a [u8]>) -> [Hash; PREPARED_KEYS] {
+        if self.parts.is_empty() {
+            self.parts = Arc::new(vec![Part { slots: Arc::new([FREE; SLOTS_MIN]), used: 0 }; PARTS]);
+        }
+        let (count, mut hashes, mut ids) = (keys.len(), [Hash::default(); PREPARED_KEYS], [0; PREPARED_KEYS]);
+        hashes.iter_mut().zip(keys).for_each(|(hash, key)| *hash = self.hash(key));
+        let Some(last) = self.len.checked_sub(1) else { return hashes };
+        for (id, Hash(part, hash)) in ids.iter_mut().zip(&hashes[..count]) {
+            let slots = &self.parts[usize::from(*part)].slots[..];
+            // A mispredicted branch would wait for the load. Few keys are further from their first slot.
+            let near = probes(*hash, slots.len()).take(3).map(|at| slots[at]);
+            *id = near.fold(last, |id, slot| select_unpredictable(slot.hash == *hash, slot.id, id).min(last));
+        }
+        for id in &ids[..count] {
+            // An entry spans several cache lines; the last one is often that of the next key.
+            let (chunk, at) = self.chunk(*id);
+            black_box((
+                Arc::strong_count(chunk),
+                chunk[at].0.spilled(),
+                chunk[(at + 1) % CHUNK_ENTRIES].0.spilled(),
+            ));
+        }
+        hashes
+    }
+
+    /// Returns the value of a key, and whether the key is new. A new key has the default value. `hash` comes from
+    /// [`Self::prepare`].
+    pub fn get_or_insert(&mut self, key: &[u8], hash: Hash) -> (&mut V, bool) {
+        if let Some(id) = self.find(key, hash) {
+            return (&mut self.entry_mut(id).1, false);
+        }
+        let id = self.len;
+        self.len = id.checked_add(1).expect("a table is flushed long before it has 2^32 keys");
+        Arc::make_mut(&mut self.parts)[usize::from(hash.0)].insert(Slot { hash: hash.1, id });
+        if usize_of(id) == self.groups.len() * GROUP_ENTRIES {
+            let empty = Arc::new(array::from_fn(|_| Default::default()));
+            self.groups.push(Arc::new(array::from_fn(|_| Arc::clone(&empty))));
+        }
+        let entry = self.entry_mut(id);
+        entry.0 = Key::from_slice(key);
+        (&mut entry.1, true)
+    }
+
+    /// Returns the key and the value with an id.
+    pub fn entry(&self, id: u32) -> &(Key, V) {
+        let (chunk, at) = self.chunk(id);
+        &chunk[at]
+    }
+
+    /// Returns all ids in key order. Takes long.
+    pub fn sorted_ids(&self) -> Vec<u32> {
+        self.sorted(0..self.len)
+    }
+
+    /// Calls `read` with the entries of `[start, end)` in key order. Sorts the keys that no earlier call has needed.
+    pub fn with_range<T>(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        read: impl FnOnce(&mut dyn Iterator<Item = &(Key, V)>) -> T,
+    ) -> T {
+        let orders =
+            [(start < DATA_START).then(|| self.order(false)), (end > DATA_START).then(|| self.order(true))];
+        let bounds = (Bound::Included(start), Bound::Excluded(end));
+        let ids = orders.iter().flatten().flat_map(|order| order.range::<_, [u8]>(bounds)).map(|(_, id)| *id);
+        // A later clone may have added keys that this one does not have.
+        read(&mut ids.filter(|id| *id < self.len).map(|id| self.entry(id)))
+    }
+
+    /// Returns the ids of all data keys, or of all others.
+    fn order(&self, is_data: bool) -> OrdMap<Key, u32> {
+        let mut order = self.orders[usize::from(is_data)].lock().unwrap_or_else(PoisonError::into_inner);
+        let new = (order.end..self.len).filter(|id| (self.entry(*id).0[..] >= *DATA_START) == is_data);
+        // The tree takes sorted keys faster.
+        order.ids.extend(self.sorted(new).into_iter().map(|id| (self.entry(id).0.clone(), id)));
+        order.end = order.end.max(self.len);
+        order.ids.clone()
+    }
+
+    fn sorted(&self, ids: impl Iterator<Item = u32>) -> Vec<u32> {
+        // Most comparisons are decided by the first bytes, and then read no entry.
+        let head = |key: &[u8]| u128::from_be_bytes(array::from_fn(|at| key.get(at).copied().unwrap_or(0)));
+        let key = |id| &self.entry(id).0[..];
+        let mut heads: Vec<_> = ids.map(|id| (head(key(id)), id)).collect();
+        heads.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| key(a.1).cmp(key(b.1))));
+        heads.iter().map(|(_, id)| *id).collect()
+    }
+
+    fn hash(&self, key: &[u8]) -> Hash {
+        let [a, b, c, d, .., part] = self.hasher.hash_one(key).to_le_bytes();
+        Hash(part, u32::from_le_bytes([a, b, c, d]))
+    }
+
+    fn find(&self, key: &[u8], Hash(part, hash): Hash) -> Option<u32> {
+        let slots = &self.parts[usize::from(part)].slots[..];
+        let mut used = probes(hash, slots.len()).map(|at| slots[at]).take_while(|slot| *slot != FREE);
+        used.find(|slot| slot.hash == hash && self.entry(slot.id).0[..] == *key).map(|slot| slot.id)
+    }
+
+    /// Returns the chunk of an entry, and its position there.
+    fn chunk(&self, id: u32) -> (&Chunk<V>, usize) {
+        let id = usize_of(id);
+        (&self.groups[id / GROUP_ENTRIES][id / CHUNK_ENTRIES % GROUP_CHUNKS], id % CHUNK_ENTRIES)
+    }
+
+    fn entry_mut(&mut self, id: u32) -> &mut (Key, V) {
+        let id = usize_of(id);
+        let group = Arc::make_mut(&mut self.groups[id / GROUP_ENTRIES]);
+        &mut Arc::make_mut(&mut group[id / CHUNK_ENTRIES % GROUP_CHUNKS])[id % CHUNK_ENTRIES]
+    }
+}
+
+impl Part {
+    fn insert(&mut self, slot: Slot) {
+        let place = |slots: &mut [Slot], slot: Slot| {
+            let free = probes(slot.hash, slots.len()).find(|at| slots[*at] == FREE);
+            slots[free.expect("the probes do not end")] = slot;
+        };
+        self.used += 1;
+        if self.used > self.slots.len() / 4 * 3 {
+            let larger = iter::repeat_n(FREE, 2 * self.slots.len()).collect();
+            let old = std::mem::replace(&mut self.slots, larger);
+            let slots = Arc::make_mut(&mut self.slots);
+            old.iter().filter(|slot| **slot != FREE).for_each(|slot| place(slots, *slot));
+        }
+        place(Arc::make_mut(&mut self.slots), slot);
+    }
+}
+
+/// Returns the positions at which a hash may be, among this many slots.
+fn probes(hash: u32, slots: usize) -> impl Iterator<Item = usize> {
+    (usize_of(hash)..).map(move |at| at & (slots - 1))
+}
