@@ -21,6 +21,8 @@ pub struct Storage {
     pub replay_bytes: u64,
     /// Limit on the size of the value files, in percent of the live large values.
     pub space_percent: u64,
+    /// True if leaders compress values. Every node reads compressed values, whatever its setting.
+    pub compression: bool,
     /// Free disk space below which writes that add data are refused; 0 for a size that depends on the file
     /// system.
     pub free_bytes_min: u64,
@@ -58,7 +60,8 @@ impl Default for Storage {
             cache_bytes: 640 * MIB,
             write_buffer_bytes: 512 * MIB,
             replay_bytes: 128 * MIB,
-            space_percent: 225,
+            space_percent: 205,
+            compression: true,
             free_bytes_min: 0,
             background_threads: 2,
             reader_threads: 4,

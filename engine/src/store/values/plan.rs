@@ -95,11 +95,12 @@ impl Situation {
         (percent, (live_bytes / 100).saturating_mul(percent.saturating_sub(100)).max(slack))
     }
 
-    /// Returns how many emptied files may wait for each log to use them: those of two rounds like `plan`.
+    /// Returns how many emptied files may wait for each log to use them. Between two rounds like `plan`, the writes
+    /// take as many as fill its headroom; a quarter more covers rounds that are late.
     pub fn spares_max(&self, plan: &Plan) -> u64 {
         match self.is_idle || self.is_tight() {
             true => 0,
-            false => (2 * plan.headroom_bytes / self.segment_bytes).clamp(SPARES.0, SPARES.1),
+            false => (plan.headroom_bytes / 4 * 5 / self.segment_bytes).clamp(SPARES.0, SPARES.1),
         }
     }
 }
@@ -253,6 +254,12 @@ mod tests {
         assert!(plan.is_ahead(51 * MIB, 150 * MIB, Duration::ZERO));
         assert!(!plan.is_ahead(49 * MIB, 150 * MIB, Duration::ZERO));
         assert!(!plan.is_ahead(39 * MIB, 0, Duration::from_secs(10)), "it ends without writes too");
+    }
+
+    #[test]
+    fn spares_last_until_the_next_round() {
+        let plan = Plan { headroom_bytes: 40 * MIB, ..Plan::default() };
+        assert_eq!((BUSY.spares_max(&plan), IDLE.spares_max(&plan)), (50, 0));
     }
 
     #[test]
