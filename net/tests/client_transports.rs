@@ -103,6 +103,38 @@ fn tasks_share_one_connection_and_their_sends() {
 }
 
 #[test]
+fn values_beyond_one_system_call_arrive_whole() {
+    run(async {
+        let running = Server::start_on_thread();
+        let client = on_tokio(&running).await;
+        // More pieces than writev(2) takes, and more bytes than a socket does.
+        let value = |at: u32| at.to_le_bytes().repeat(1024);
+        let tasks: Vec<_> = (0..1500)
+            .map(|at| {
+                let client = client.clone();
+                tokio::spawn(async move { client.put(format!("key-{at}"), value(at)).await })
+            })
+            .collect();
+        for (task, at) in tasks.into_iter().zip(0..) {
+            task.await.unwrap().unwrap();
+            assert_eq!(client.get(format!("key-{at}")).await.unwrap().unwrap().data, value(at));
+        }
+        assert_eq!(running.server.connections(), 1, "a damaged frame ends the connection");
+    });
+}
+
+#[test]
+fn a_request_is_not_submitted_before_its_future_is_polled() {
+    run(async {
+        let running = Server::start_on_thread();
+        let client = on_tokio(&running).await;
+        let later = client.put("a", "second");
+        assert_eq!(client.put("a", "first").await, Ok(1));
+        assert_eq!(later.await, Ok(2));
+    });
+}
+
+#[test]
 fn threads_share_one_connection() {
     let running = Server::start_on_thread();
     let client = blocking(&running);

@@ -18,6 +18,7 @@
 mod connections;
 mod health;
 mod identity;
+mod leaders;
 mod operations;
 mod outcome;
 mod positions;
@@ -34,6 +35,7 @@ use crate::slot::slot_of;
 use crate::types::{Nanos, RequestId};
 use connections::Connections;
 use health::Health;
+use leaders::Leaders;
 use operations::{Operation, Operations, Route, State};
 use positions::Positions;
 use rand_xoshiro::SplitMix64;
@@ -41,6 +43,7 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use session::Session;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 pub use operations::OpId;
 
@@ -168,6 +171,7 @@ pub struct ClientCore {
     follows_recoveries: bool,
     operations: Operations,
     connections: Connections,
+    leaders: Leaders,
     health: Health,
     session: Session,
     positions: Positions,
@@ -178,6 +182,8 @@ pub struct ClientCore {
     frame_bytes_max: u32,
     /// The pending request for a newer map.
     map_fetch: Option<OpId>,
+    /// The shortest of the time limits that start with a request or a connection.
+    limit_min: Duration,
     /// Earliest time of the next check for stalled connections.
     stall_check_at: Nanos,
     /// Deadlines of all operations, including ended ones. They are in order, because every operation gets the
@@ -213,6 +219,7 @@ impl ClientCore {
             follows_recoveries: true,
             operations: Operations::default(),
             connections: Connections::default(),
+            leaders: Leaders::default(),
             health: Health::new(config.retry_backoff_min, config.retry_backoff_max),
             session: Session::new(random.next_u64()),
             positions: Positions::new(config.request_timeout),
@@ -220,6 +227,7 @@ impl ClientCore {
             lengths_max: None,
             frame_bytes_max: config.frame_bytes_max,
             map_fetch: None,
+            limit_min: config.request_timeout.min(config.connect_timeout).min(stalls::stall_after(&config)),
             stall_check_at: Nanos(0),
             deadlines: VecDeque::new(),
             parked: BTreeSet::new(),
@@ -256,6 +264,16 @@ impl ClientCore {
         let parked = self.parked.first().map(|&(at, _)| at);
         let connection = self.connections.next_deadline(self.config.silence_timeout);
         [operation, parked, connection, self.next_stall_check()].into_iter().flatten().min()
+    }
+
+    /// Returns [`ClientCore::next_deadline`] if it is before `armed`, the time of the driver's timer. This is much
+    /// cheaper, but only sees the deadlines that inputs at `now` or later have set: call it after every input.
+    #[must_use]
+    pub fn deadline_before(&self, armed: Nanos, now: Nanos) -> Option<Nanos> {
+        if self.parked.is_empty() && armed <= now.after(self.limit_min) {
+            return None;
+        }
+        self.next_deadline().filter(|next| *next < armed)
     }
 
     /// Returns the number of operations submitted and not ended, including the client's own.
@@ -297,10 +315,15 @@ impl ClientCore {
             }
             *session = self.config.sessions.then(|| self.session.stamp());
         }
-        let operation = Operation { token, size_bytes, ..Operation::new(route, namespace, op) };
+        let mut operation = Operation::new(route, namespace, op);
+        (operation.token, operation.size_bytes) = (token, size_bytes);
+        let leader = self.address_to_leader(&mut operation);
         let op = self.operations.insert(operation);
         self.deadlines.push_back((now.after(self.config.request_timeout), op));
-        self.dispatch(op, now);
+        match leader {
+            Some(connection) => self.enqueue(op, connection, now),
+            None => self.dispatch(op, now),
+        }
         Ok(op)
     }
 
@@ -316,6 +339,11 @@ impl ClientCore {
 
     /// Handles an event.
     pub fn handle(&mut self, event: Event, now: Nanos) {
+        let is_plain_answer = matches!(&event, Event::Reply { reply: Reply { result: Ok(answer), .. }, .. }
+            if !matches!(answer, Answer::ClusterMap(_)));
+        if !is_plain_answer {
+            self.leaders.clear();
+        }
         match event {
             Event::Connected { connection, hello } => self.on_connected(connection, hello, now),
             Event::Closed { connection, why } => self.on_closed(connection, &why, now),
@@ -344,6 +372,7 @@ impl ClientCore {
             self.connections.remove(connection);
             self.effects.push_back(Effect::Close { connection });
         }
+        self.leaders.clear();
         self.deadlines.clear();
     }
 
@@ -351,6 +380,10 @@ impl ClientCore {
 
     /// Returns the next effect, in order; `None` if there is none for now.
     pub fn poll_effect(&mut self) -> Option<Effect> {
+        if self.effects.is_empty() {
+            // Rewinds the ring, so that the next effects use the memory that is in the processor's cache.
+            self.effects.clear();
+        }
         self.effects.pop_front()
     }
 

@@ -273,11 +273,6 @@ macro_rules! typed_methods {
         pub fn namespace(&self) -> u8 {
             self.namespace
         }
-
-        $($async)* fn run<T>(&self, call: calls::Call<impl calls::Read<T>>) -> Result<T, ClientError> {
-            let calls::Call { target, op, read } = call;
-            read(self.call(target, op)$($await)*?)
-        }
     };
 }
 pub(crate) use typed_methods;

@@ -69,6 +69,10 @@ impl Client {
     pub fn call(&self, target: Target, op: Op) -> Result<Answer, ClientError> {
         block_on(self.inner.call_in(self.namespace, target, op))
     }
+
+    fn run<T>(&self, call: calls::Call<impl calls::Read<T>>) -> Result<T, ClientError> {
+        (call.read)(self.call(call.target, call.op)?)
+    }
 }
 
 /// The thread that owns the sockets.

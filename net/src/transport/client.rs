@@ -82,11 +82,19 @@ impl Client {
         self.driver.cluster_identity()
     }
 
-    /// Sends any request. All other methods use this one. The session of a write is stamped on the way.
+    /// Sends any request. The session of a write is stamped on the way.
     ///
     /// # Errors
     /// [`ClientError`]
     pub async fn call(&self, target: Target, op: Op) -> Result<Answer, ClientError> {
         self.driver.call(target, self.namespace, op).await
+    }
+
+    /// Submits the request at once, so that the future does not have to hold it. The public methods are lazy
+    /// all the same, because they call this when they are polled.
+    fn run<T>(&self, call: calls::Call<impl calls::Read<T>>) -> impl Future<Output = Result<T, ClientError>> {
+        let calls::Call { target, op, read } = call;
+        let waiting = self.driver.call(target, self.namespace, op);
+        async move { read(waiting.await?) }
     }
 }

@@ -13,7 +13,7 @@ struct Slot {
     result: Option<Ending>,
 }
 
-/// A slot belongs to one future from `occupy` to `release`.
+/// A slot belongs to one future from `occupy` until `take` returns its result, or until `release`.
 #[derive(Debug, Default)]
 pub(super) struct Slots {
     slots: Vec<Slot>,
@@ -27,6 +27,12 @@ impl Slots {
             self.slots.len() - 1
         });
         u64::try_from(place).expect("memory is smaller than 2^64")
+    }
+
+    /// Returns the number of futures that have not taken their result yet.
+    #[cfg(feature = "tokio")]
+    pub(super) fn occupied(&self) -> usize {
+        self.slots.len() - self.free.len()
     }
 
     /// Frees a slot. Returns the waker left in it, if any. The caller must drop the waker while it holds no
@@ -45,13 +51,18 @@ impl Slots {
         entry.waker.take()
     }
 
-    /// Takes the result, or stores the waker to call later.
+    /// Takes the result and frees the slot, or stores the waker to call later.
     pub(super) fn take(&mut self, slot: u64, waker: &Waker) -> Option<Ending> {
-        let (_, entry) = self.entry(slot)?;
-        if entry.result.is_none() && !entry.waker.as_ref().is_some_and(|known| known.will_wake(waker)) {
+        let (place, entry) = self.entry(slot)?;
+        if entry.result.is_some() {
+            let result = entry.result.take();
+            self.free.push(place);
+            return result;
+        }
+        if !entry.waker.as_ref().is_some_and(|known| known.will_wake(waker)) {
             entry.waker = Some(waker.clone());
         }
-        entry.result.take()
+        None
     }
 
     fn entry(&mut self, slot: u64) -> Option<(usize, &mut Slot)> {

@@ -88,7 +88,7 @@ impl Client {
         self.driver.cluster_identity()
     }
 
-    /// Sends any request. All other methods use this one. The session of a write is stamped on the way.
+    /// Sends any request. The session of a write is stamped on the way.
     ///
     /// # Errors
     /// [`ClientError`]
@@ -99,5 +99,13 @@ impl Client {
     /// Sends a request in the given namespace, for the blocking client, which has its own.
     pub(super) async fn call_in(&self, namespace: u8, target: Target, op: Op) -> Result<Answer, ClientError> {
         self.driver.call(target, namespace, op).await
+    }
+
+    /// Submits the request at once, so that the future does not have to hold it. The public methods are lazy
+    /// all the same, because they call this when they are polled.
+    fn run<T>(&self, call: calls::Call<impl calls::Read<T>>) -> impl Future<Output = Result<T, ClientError>> {
+        let calls::Call { target, op, read } = call;
+        let waiting = self.driver.call(target, self.namespace, op);
+        async move { read(waiting.await?) }
     }
 }

@@ -158,6 +158,10 @@ impl ClientCore {
             (self.operations.get_mut(op), self.connections.live.get_mut(&id))
         {
             operation.state = State::Queued(id);
+            if connection.queue.is_empty() {
+                // Rewinds the ring: it may have grown large while the connection was opened.
+                connection.queue.clear();
+            }
             connection.queue.push_back(op);
             self.pump(id, now);
         }

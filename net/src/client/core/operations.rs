@@ -142,16 +142,13 @@ impl Operation {
     }
 }
 
-#[derive(Debug, Default)]
-struct Entry {
-    generation: u32,
-    operation: Option<Operation>,
-}
-
 /// The slab.
 #[derive(Debug, Default)]
 pub(super) struct Operations {
-    entries: Vec<Entry>,
+    entries: Vec<Option<Operation>>,
+    /// For each entry, the number of operations that have left it. They are stored apart, so that asking
+    /// whether an operation has ended does not load the operation.
+    generations: Vec<u32>,
     free: Vec<u32>,
     queued_bytes: usize,
     attempts: u32,
@@ -167,8 +164,8 @@ impl Operations {
     }
 
     pub(super) fn ids(&self) -> Vec<OpId> {
-        let live = self.entries.iter().zip(0u32..).filter(|(entry, _)| entry.operation.is_some());
-        live.map(|(entry, place)| OpId { place, generation: entry.generation }).collect()
+        let live = self.entries.iter().zip(0u32..).filter(|(entry, _)| entry.is_some());
+        live.map(|(_, place)| self.id_at(place)).collect()
     }
 
     pub(super) fn insert(&mut self, operation: Operation) -> OpId {
@@ -176,31 +173,32 @@ impl Operations {
         let place = self.free.pop().unwrap_or_else(|| {
             // Each entry is larger than a byte, so 2^32 of them exceed the limit on queued bytes.
             let place = u32::try_from(self.entries.len()).expect("fewer than 2^32 unfinished requests");
-            self.entries.push(Entry::default());
+            self.entries.push(None);
+            self.generations.push(0);
             place
         });
-        let entry = &mut self.entries[wide(place)];
-        entry.operation = Some(operation);
-        OpId { place, generation: entry.generation }
+        self.entries[wide(place)] = Some(operation);
+        self.id_at(place)
+    }
+
+    fn id_at(&self, place: u32) -> OpId {
+        OpId { place, generation: self.generations[wide(place)] }
     }
 
     pub(super) fn get_mut(&mut self, op: OpId) -> Option<&mut Operation> {
-        let entry = self.entries.get_mut(wide(op.place))?;
-        if entry.generation == op.generation { entry.operation.as_mut() } else { None }
+        if self.contains(op) { self.entries[wide(op.place)].as_mut() } else { None }
     }
 
     pub(super) fn contains(&self, op: OpId) -> bool {
-        let entry = self.entries.get(wide(op.place));
-        entry.is_some_and(|entry| entry.generation == op.generation && entry.operation.is_some())
+        self.generations.get(wide(op.place)) == Some(&op.generation)
     }
 
     pub(super) fn remove(&mut self, op: OpId) -> Option<Operation> {
-        let entry = self.entries.get_mut(wide(op.place))?;
-        if entry.generation != op.generation {
+        if !self.contains(op) {
             return None;
         }
-        let operation = entry.operation.take()?;
-        entry.generation = entry.generation.wrapping_add(1);
+        let operation = self.entries[wide(op.place)].take()?;
+        self.generations[wide(op.place)] = op.generation.wrapping_add(1);
         self.free.push(op.place);
         self.queued_bytes -= operation.size_bytes;
         Some(operation)
@@ -220,7 +218,7 @@ impl Operations {
     pub(super) fn by_request(&self, id: RequestId) -> Option<(OpId, &Operation)> {
         let place = u32::try_from(id.0 & u64::from(u32::MAX)).ok()?;
         let entry = self.entries.get(wide(place))?;
-        let operation = entry.operation.as_ref().filter(|operation| operation.request.id == id)?;
-        Some((OpId { place, generation: entry.generation }, operation))
+        let operation = entry.as_ref().filter(|operation| operation.request.id == id)?;
+        Some((self.id_at(place), operation))
     }
 }

@@ -6,20 +6,21 @@
 //! none.
 
 use crate::types::Nanos;
-use std::collections::BTreeMap;
+use foldhash::fast::FixedState;
+use std::collections::HashMap;
 use std::time::Duration;
 
 /// One position for each shard that was written to.
 #[derive(Debug)]
 pub(super) struct Positions {
     /// By shard: a committed position, and the time until which it is used.
-    known: BTreeMap<u32, (u64, Nanos)>,
+    known: HashMap<u32, (u64, Nanos), FixedState>,
     lifetime: Duration,
 }
 
 impl Positions {
     pub(super) fn new(lifetime: Duration) -> Positions {
-        Positions { known: BTreeMap::new(), lifetime }
+        Positions { known: HashMap::default(), lifetime }
     }
 
     /// Returns a committed position of the shard's log; 0 if none is known, or it is too old.

@@ -6,6 +6,7 @@
 
 use super::operations::{OpId, Route, State};
 use super::{ClientCore, ConnectionId};
+use crate::client::ClientConfig;
 use crate::map::{ClusterMap, ReplicaInfo};
 use crate::types::Nanos;
 use std::sync::Arc;
@@ -16,20 +17,21 @@ const STALL_DIVISOR: u32 = 4;
 /// Number of checks in the same time, once it is stalled.
 const CHECKS: u32 = 3;
 
-impl ClientCore {
-    fn stall_after(&self) -> Duration {
-        self.config.silence_timeout / STALL_DIVISOR
-    }
+/// Returns the silence after which a connection is stalled.
+pub(super) fn stall_after(config: &ClientConfig) -> Duration {
+    config.silence_timeout / STALL_DIVISOR
+}
 
+impl ClientCore {
     /// Returns the time of the next call of [`ClientCore::check_stalls`].
     pub(super) fn next_stall_check(&self) -> Option<Nanos> {
         let since = self.connections.iter().filter_map(|(_, it)| it.silent_since).min()?;
-        Some(since.after(self.stall_after()).max(self.stall_check_at))
+        Some(since.after(stall_after(&self.config)).max(self.stall_check_at))
     }
 
     /// Returns the stalled connections, with their addresses.
     fn stalled(&self, now: Nanos) -> Vec<(ConnectionId, Arc<str>)> {
-        let is_long = |since: Nanos| now.since(since) >= self.stall_after();
+        let is_long = |since: Nanos| now.since(since) >= stall_after(&self.config);
         let stalled = self.connections.iter().filter(|(_, it)| it.silent_since.is_some_and(is_long));
         stalled.map(|(id, it)| (id, Arc::clone(&it.address))).collect()
     }
@@ -39,7 +41,7 @@ impl ClientCore {
         if self.next_stall_check().is_none_or(|at| now < at) {
             return;
         }
-        self.stall_check_at = now.after((self.stall_after() / CHECKS).max(Duration::from_millis(1)));
+        self.stall_check_at = now.after((stall_after(&self.config) / CHECKS).max(Duration::from_millis(1)));
         let stalled = self.stalled(now);
         self.move_requests(&stalled, now);
         // A request for the map that is in flight stays where it is: over a slow link, no answer would ever count.

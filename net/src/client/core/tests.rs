@@ -6,6 +6,7 @@ mod admin;
 mod changes;
 mod endings;
 mod identity;
+mod leaders;
 mod positions;
 mod programs;
 mod random_cluster;

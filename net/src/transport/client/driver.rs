@@ -16,7 +16,7 @@ use crate::transport::names::resolve;
 use crate::transport::signal::Signal;
 use crate::transport::slots::Slots;
 use crate::transport::{Connection, ConnectionConfig, FrameReader, FrameSender};
-use crate::types::Nanos;
+use crate::types::{Nanos, RequestId};
 use futures_lite::future::{self, poll_fn};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -77,7 +77,8 @@ impl Drop for Shutdown {
     fn drop(&mut self) {
         self.driver.core.borrow_mut().shut_down();
         self.driver.closed.set(true);
-        self.driver.run_effects();
+        self.driver.run_effects(self.driver.now());
+        self.driver.wake_timer();
     }
 }
 
@@ -106,9 +107,8 @@ impl Driver {
         if let Some(identity) = only {
             driver.core.borrow_mut().restrict_to(identity);
         }
-        driver.core.borrow_mut().start(driver.now());
+        driver.act(ClientCore::start);
         glommio::spawn_local(run_timer(Rc::clone(&driver))).detach();
-        driver.run_effects();
         Ok(driver)
     }
 
@@ -136,35 +136,32 @@ impl Driver {
         self.core.borrow().cluster_map().map_or(0, |map| map.epoch)
     }
 
-    pub(super) async fn call(
-        self: &Rc<Self>,
-        target: Target,
-        namespace: u8,
-        op: Op,
-    ) -> Result<Answer, ClientError> {
+    /// Submits a request, and returns the future of its result.
+    pub(super) fn call(self: &Rc<Self>, target: Target, namespace: u8, op: Op) -> Waiting<'_> {
         let slot = self.slots.borrow_mut().occupy();
-        let submitted = self.core.borrow_mut().submit(target, namespace, op, slot, self.now());
-        let op = match submitted {
-            Ok(op) => op,
-            Err(error) => {
-                self.slots.borrow_mut().release(slot);
-                return Err(error);
-            }
-        };
-        self.run_effects();
-        Waiting { driver: self, slot, op, over: false }.await
+        let submitted = self.act(|core, now| core.submit(target, namespace, op, slot, now));
+        let op = submitted.map_err(|error| self.slots.borrow_mut().fill(slot, Err(error))).ok();
+        Waiting { driver: self, slot: Some(slot), op }
     }
 
     fn now(&self) -> Nanos {
         Nanos(0).after(self.started.elapsed())
     }
 
-    fn handle(&self, event: Event) {
-        self.core.borrow_mut().handle(event, self.now());
+    /// Gives the core an input, and performs the effects.
+    fn act<T>(self: &Rc<Self>, input: impl FnOnce(&mut ClientCore, Nanos) -> T) -> T {
+        let now = self.now();
+        let result = input(&mut self.core.borrow_mut(), now);
+        self.run_effects(now);
+        result
     }
 
-    /// Performs the effects of the core, until there are no more.
-    fn run_effects(self: &Rc<Self>) {
+    fn handle(self: &Rc<Self>, event: Event) {
+        self.act(|core, now| core.handle(event, now));
+    }
+
+    /// Performs the effects of the core, until there are no more. `now` is the time of the last input.
+    fn run_effects(self: &Rc<Self>, now: Nanos) {
         loop {
             let Some(effect) = self.core.borrow_mut().poll_effect() else { break };
             match effect {
@@ -173,7 +170,7 @@ impl Driver {
                     let task = run_link(Rc::clone(self), connection, address, wants_core);
                     glommio::spawn_local(task).detach();
                 }
-                Effect::Send { connection, id } => self.send(connection, id),
+                Effect::Send { connection, id } => self.send(connection, id, now),
                 Effect::Close { connection } => self.unlink(connection),
                 Effect::Complete { token, result, .. } => {
                     let waker = self.slots.borrow_mut().fill(token, result);
@@ -185,14 +182,19 @@ impl Driver {
                 Effect::Unreachable { error } => self.end_bootstrap(Err(error)),
             }
         }
-        let next = self.core.borrow().next_deadline();
-        if next.is_some_and(|next| next < self.armed.get()) || self.closed.get() {
-            self.rearm.set(true);
-            self.rearmed.notify();
+        let earlier = self.core.borrow().deadline_before(self.armed.get(), now);
+        if let Some(earlier) = earlier {
+            self.armed.set(earlier);
+            self.wake_timer();
         }
     }
 
-    fn send(&self, connection: ConnectionId, id: crate::types::RequestId) {
+    fn wake_timer(&self) {
+        self.rearm.set(true);
+        self.rearmed.notify();
+    }
+
+    fn send(&self, connection: ConnectionId, id: RequestId, now: Nanos) {
         let links = self.links.borrow();
         let Some(Some(Link { sender, frame_bytes_max })) = links.get(&connection) else { return };
         let core = self.core.borrow();
@@ -200,10 +202,10 @@ impl Driver {
         let mut encoder = self.encoder.borrow_mut();
         encoder.set_frame_bytes_max(*frame_bytes_max);
         // A closed sender belongs to a connection whose reader is about to report its end.
-        let encoded = sender.append(|out| encoder.request(request, out));
+        let encoded = sender.append_shared(|out| encoder.request_shared(request, out));
         drop((links, core, encoder));
         if let Ok(Err(FrameTooLong { length, limit })) = encoded {
-            self.handle(Event::Unsendable { id, length, limit });
+            self.core.borrow_mut().handle(Event::Unsendable { id, length, limit }, now);
         }
     }
 
@@ -249,17 +251,20 @@ impl Driver {
             }
         }
         self.handle(Event::Connected { connection: id, hello });
-        self.run_effects();
         self.receive(id, &mut reader).await
     }
 
     async fn receive(self: &Rc<Self>, id: ConnectionId, reader: &mut FrameReader) -> Result<(), LinkError> {
         loop {
+            let now = self.now();
             loop {
                 match reader.next_frame() {
                     Ok(Some(frame)) => {
                         if let Some(event) = link::event_of(id, &frame)? {
-                            self.handle(event);
+                            self.core.borrow_mut().handle(event, now);
+                            // The woken callers run after this task, and the writers after them. So all
+                            // requests that follow from these replies are sent together.
+                            self.run_effects(now);
                         }
                     }
                     Ok(None) => break,
@@ -268,9 +273,6 @@ impl Driver {
                     Err(error) => return Err(error.into()),
                 }
             }
-            // This runs once per batch of replies, so that everything that follows from them is sent
-            // together.
-            self.run_effects();
             if reader.fill().await? == 0 {
                 return Err(LinkError::Closed);
             }
@@ -284,7 +286,6 @@ async fn run_link(driver: Rc<Driver>, id: ConnectionId, address: Arc<str>, wants
     if let Err(error) = result {
         tracing::debug!(%address, %error, "a connection ended");
         driver.handle(error.into_event(id));
-        driver.run_effects();
     }
 }
 
@@ -312,40 +313,39 @@ async fn run_timer(driver: Rc<Driver>) {
         }
         if driver.now() >= next && !driver.closed.get() {
             driver.handle(Event::Deadline);
-            driver.run_effects();
         }
     }
 }
 
 /// The future of a request. Dropping it early cancels the request.
-struct Waiting<'a> {
+pub(super) struct Waiting<'a> {
     driver: &'a Rc<Driver>,
-    slot: u64,
-    op: OpId,
-    over: bool,
+    /// `None` once the result was taken.
+    slot: Option<u64>,
+    /// `None` if the request was not accepted.
+    op: Option<OpId>,
 }
 
 impl Future for Waiting<'_> {
     type Output = Result<Answer, ClientError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let taken = self.driver.slots.borrow_mut().take(self.slot, cx.waker());
-        match taken {
-            Some(result) => {
-                self.over = true;
-                Poll::Ready(result)
-            }
-            None => Poll::Pending,
-        }
+        let slot = self.slot.expect("a future is not polled after its end");
+        let Some(result) = self.driver.slots.borrow_mut().take(slot, cx.waker()) else {
+            return Poll::Pending;
+        };
+        self.slot = None;
+        Poll::Ready(result)
     }
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        if !self.over {
-            self.driver.core.borrow_mut().cancel(self.op, self.driver.now());
-            self.driver.run_effects();
+        let Some(slot) = self.slot else { return };
+        if let Some(op) = self.op {
+            self.driver.act(|core, now| core.cancel(op, now));
         }
-        self.driver.slots.borrow_mut().release(self.slot);
+        let waker = self.driver.slots.borrow_mut().release(slot);
+        drop(waker);
     }
 }

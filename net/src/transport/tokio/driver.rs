@@ -7,7 +7,7 @@
 use crate::client::core::{ClientCore, ConnectionId, Effect, Event, OpId, Target};
 use crate::client::{ClientConfig, ClientError, ConnectError};
 use crate::credentials::{Credentials, Secret, tls};
-use crate::frame::FrameDecoder;
+use crate::frame::{FrameDecoder, SendBuffer};
 use crate::map::{ClusterMap, SlotRange};
 use crate::protocol::{Answer, ClusterIdentity, Encoder, FrameTooLong, Op, decode_cluster_identity};
 use crate::transport::attempts::first_connected;
@@ -21,18 +21,16 @@ use ::tokio::sync::{Notify, oneshot};
 use ::tokio::task::AbortHandle;
 use ::tokio::time::{sleep, timeout};
 use bytes::BytesMut;
-use futures_lite::future::or;
+use futures_lite::future::{or, yield_now};
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 use tokio_rustls::TlsConnector;
 
-/// Size beyond which a write buffer gives its memory back after a burst.
-const KEPT_BUFFER_BYTES: usize = 1024 * 1024;
 /// Length of read buffers; a longer frame gets a buffer of its own.
 const READ_BUFFER_BYTES: usize = 128 * 1024;
 /// Time for which the other host may leave sent data unacknowledged.
@@ -41,7 +39,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// A connection, from the moment it is dialled.
 struct Link {
     /// Encoded data that the writing task has not taken yet.
-    pending: BytesMut,
+    pending: SendBuffer,
     work: Arc<Notify>,
     /// Longest frame that the server accepts, once its hello has named it.
     frame_bytes_max: u32,
@@ -152,26 +150,19 @@ impl Driver {
         self.lock().core.cluster_identity().cloned()
     }
 
-    pub(super) async fn call(
-        self: &Arc<Self>,
-        target: Target,
-        namespace: u8,
-        op: Op,
-    ) -> Result<Answer, ClientError> {
+    /// Submits a request, and returns the future of its result.
+    pub(super) fn call(self: &Arc<Self>, target: Target, namespace: u8, op: Op) -> Waiting<'_> {
         let (slot, op) = self.act(|state, now| {
-            if state.closed {
-                return Err(ClientError::Closed);
-            }
             let slot = state.slots.occupy();
-            match state.core.submit(target, namespace, op, slot, now) {
-                Ok(op) => Ok((slot, op)),
-                Err(error) => {
-                    state.slots.release(slot);
-                    Err(error)
-                }
-            }
-        })?;
-        Waiting { driver: self, slot, op, over: false }.await
+            let submitted = if state.closed {
+                Err(ClientError::Closed)
+            } else {
+                state.core.submit(target, namespace, op, slot, now)
+            };
+            let op = submitted.map_err(|error| state.slots.fill(slot, Err(error))).ok();
+            (slot, op)
+        });
+        Waiting { driver: self, slot: Some(slot), op }
     }
 
     // Ignores poisoning: a panic while the lock is held is a bug, after which the state may be half changed.
@@ -192,10 +183,10 @@ impl Driver {
         while let Some(effect) = state.core.poll_effect() {
             woken.extend(self.perform(&mut state, effect, now));
         }
-        let next = state.core.next_deadline();
-        let rearm = next.is_some_and(|next| next < state.armed);
+        let earlier = state.core.deadline_before(state.armed, now);
+        state.armed = earlier.unwrap_or(state.armed);
         drop(state);
-        if rearm {
+        if earlier.is_some() {
             self.rearmed.notify_one();
         }
         woken.into_iter().for_each(Waker::wake);
@@ -210,7 +201,7 @@ impl Driver {
                 let dial = run_link(Arc::clone(self), connection, address, wants_core, Arc::clone(&work));
                 let task = self.runtime.spawn(dial).abort_handle();
                 let frame_bytes_max = self.frame_bytes_max;
-                let link = Link { pending: BytesMut::new(), work, frame_bytes_max, task };
+                let link = Link { pending: SendBuffer::default(), work, frame_bytes_max, task };
                 state.links.insert(connection, link);
             }
             Effect::Send { connection, id } => state.send(connection, id, now),
@@ -352,21 +343,22 @@ impl Driver {
         mut writer: impl AsyncWrite + Unpin,
         work: &Notify,
     ) -> Result<std::convert::Infallible, LinkError> {
-        let mut sending = BytesMut::new();
+        let mut sending = SendBuffer::default();
         loop {
+            work.notified().await;
+            // tokio runs a woken task before those that are already in its queue. Without this yield, callers
+            // whose replies came together would each cause a system call of their own.
+            let has_other_callers = self.lock().slots.occupied() > 1;
+            if has_other_callers {
+                yield_now().await;
+            }
             match self.lock().links.get_mut(&id) {
                 Some(link) => std::mem::swap(&mut link.pending, &mut sending),
                 None => return Err(LinkError::Closed),
             }
-            if sending.is_empty() {
-                work.notified().await;
-                continue;
-            }
-            send(&mut writer, &sending).await?;
+            let mut pieces: Vec<_> = sending.pieces().map(IoSlice::new).collect();
+            send_pieces(&mut writer, &mut pieces).await?;
             sending.clear();
-            if sending.capacity() > KEPT_BUFFER_BYTES {
-                sending = BytesMut::new();
-            }
         }
     }
 }
@@ -377,7 +369,7 @@ impl State {
         let Some(request) = self.core.request(id) else { return };
         self.encoder.set_frame_bytes_max(link.frame_bytes_max);
         let was_empty = link.pending.is_empty();
-        match self.encoder.request(request, &mut link.pending) {
+        match self.encoder.request_shared(request, &mut link.pending) {
             // This wakes the writing task of this driver, which runs elsewhere.
             Ok(()) if was_empty => link.work.notify_one(),
             Ok(()) => {}
@@ -395,9 +387,23 @@ impl State {
     }
 }
 
-/// Sends data. TLS may hold the last records back until a flush.
 async fn send(writer: &mut (impl AsyncWrite + Unpin), data: &[u8]) -> io::Result<()> {
-    writer.write_all(data).await?;
+    send_pieces(writer, &mut [IoSlice::new(data)]).await
+}
+
+/// Sends pieces, of which none is empty. TLS may hold the last records back until a flush.
+async fn send_pieces(writer: &mut (impl AsyncWrite + Unpin), mut rest: &mut [IoSlice<'_>]) -> io::Result<()> {
+    while !rest.is_empty() {
+        let count = match &*rest {
+            // send(2) costs less than writev(2), which goes through the file layer.
+            [only] => writer.write(only).await?,
+            pieces => writer.write_vectored(pieces).await?,
+        };
+        if count == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        IoSlice::advance_slices(&mut rest, count);
+    }
     writer.flush().await
 }
 
@@ -473,38 +479,32 @@ async fn run_timer(guard: EndOfRuntime) {
 }
 
 /// The future of a request. Dropping it early cancels the request.
-struct Waiting<'a> {
+pub(super) struct Waiting<'a> {
     driver: &'a Arc<Driver>,
-    slot: u64,
-    op: OpId,
-    over: bool,
+    /// `None` once the result was taken.
+    slot: Option<u64>,
+    /// `None` if the request was not accepted.
+    op: Option<OpId>,
 }
 
 impl Future for Waiting<'_> {
     type Output = Result<Answer, ClientError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let taken = self.driver.lock().slots.take(self.slot, cx.waker());
-        match taken {
-            Some(result) => {
-                self.over = true;
-                Poll::Ready(result)
-            }
-            None => Poll::Pending,
-        }
+        let slot = self.slot.expect("a future is not polled after its end");
+        let Some(result) = self.driver.lock().slots.take(slot, cx.waker()) else { return Poll::Pending };
+        self.slot = None;
+        Poll::Ready(result)
     }
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        let (slot, op, over) = (self.slot, self.op, self.over);
-        if over {
-            let waker = self.driver.lock().slots.release(slot);
-            drop(waker);
-            return;
-        }
+        let Some(slot) = self.slot else { return };
         let waker = self.driver.act(|state, now| {
-            state.core.cancel(op, now);
+            if let Some(op) = self.op {
+                state.core.cancel(op, now);
+            }
             state.slots.release(slot)
         });
         drop(waker);

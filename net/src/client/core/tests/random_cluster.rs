@@ -137,9 +137,13 @@ impl Servers {
     }
 }
 
+const NEVER: Nanos = Nanos(u64::MAX);
+
 struct World {
     core: ClientCore,
     now: Nanos,
+    /// The time of a driver's timer.
+    armed: Nanos,
     chance: SplitMix64,
     servers: Servers,
     changes: bool,
@@ -153,7 +157,8 @@ impl World {
         let core = ClientCore::new(config, seed).unwrap();
         let (dialling, outcomes) = (Vec::new(), BTreeMap::new());
         let (chance, servers) = (SplitMix64::seed_from_u64(!seed), Servers::new());
-        let mut world = World { core, now: Nanos(0), chance, servers, changes, dialling, outcomes };
+        let mut world =
+            World { core, now: Nanos(0), armed: NEVER, chance, servers, changes, dialling, outcomes };
         world.core.start(world.now);
         world.look();
         world
@@ -182,6 +187,10 @@ impl World {
                 Effect::Ready | Effect::Unreachable { .. } => {}
             }
         }
+        let next = self.core.next_deadline().unwrap_or(NEVER);
+        let rearmed = self.core.deadline_before(self.armed, self.now).unwrap_or(self.armed);
+        assert_eq!(rearmed, next.min(self.armed), "the timer misses a deadline");
+        self.armed = rearmed;
     }
 
     fn event(&mut self, event: Event) {
@@ -228,8 +237,9 @@ impl World {
 
     fn advance(&mut self, millis: u64) {
         self.now = self.now.after(Duration::from_millis(millis));
-        if self.core.next_deadline().is_some_and(|at| at <= self.now) {
+        if self.armed <= self.now {
             self.event(Event::Deadline);
+            self.armed = self.core.next_deadline().unwrap_or(NEVER);
         }
     }
 
