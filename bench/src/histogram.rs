@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
+use crate::clock::nanos_of;
+
 const MICROS_MAX: u64 = 3_600_000_000;
 const SIGNIFICANT_DIGITS: u8 = 3;
 
@@ -39,8 +41,7 @@ impl LatencyHistogram {
 
     /// Counts one latency, to the nearest microsecond. More than an hour counts as an hour.
     pub fn record(&mut self, latency: Duration) {
-        let micros = (latency.as_nanos() + 500) / 1_000;
-        self.micros.saturating_record(u64::try_from(micros).unwrap_or(u64::MAX));
+        self.micros.saturating_record(nanos_of(latency).saturating_add(500) / 1_000);
     }
 
     /// Adds the latencies of `other`.

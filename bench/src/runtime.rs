@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use glommio::{LocalExecutorBuilder, Placement};
+use tokio::runtime::LocalOptions;
 
 /// The executor does no disk I/O, so this is the least memory that glommio accepts.
 const EXECUTOR_IO_BYTES: usize = 64 * 1024;
@@ -68,8 +69,10 @@ impl Runtime {
                 Ok(builder.make().map_err(|error| io::Error::other(error.to_string()))?.run(work))
             }
             Self::Tokio => {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-                Ok(tokio::task::LocalSet::new().block_on(&runtime, work))
+                // A `LocalSet` would have a queue of its own, and let the connections send before all places
+                // with an answer have made their next request.
+                let mut builder = tokio::runtime::Builder::new_current_thread();
+                Ok(builder.enable_all().build_local(LocalOptions::default())?.block_on(work))
             }
         }
     }
