@@ -7,7 +7,7 @@
 //!   plan       parameters drawn from the seed: shape of the cluster, faults and their strength
 //!   world      the event queue; node, perform, network and chaos replace the production drivers
 //!   store      the engine of a replica; files and collector are its value files and their collection
-//!   workload   clients with sessions, retries and a history
+//!   workload   clients with sessions, retries and a history; bursts make their puts share entries
 //!   oracle     one checker per property, called with the changes of each turn
 //!   history    linearizability of the clients' history, also used by tests of real clusters
 //! ```
@@ -15,11 +15,13 @@
 //! Invariant: a run depends only on its seed and options. Nothing here reads a clock, and nothing iterates
 //! over a hash table in an order that could matter.
 
+mod bursts;
 mod chaos;
 mod client;
 mod clock;
 mod collector;
 mod confusion;
+mod contents;
 mod convergence;
 mod expiring;
 mod files;
@@ -141,6 +143,12 @@ pub struct Counts {
     pub values_read: u64,
     /// Bytes of values that collectors have copied.
     pub moved_bytes: u64,
+    /// Bundles that were committed.
+    pub bundles: u64,
+    /// Puts in these bundles.
+    pub bundled_puts: u64,
+    /// Compressed values in committed entries.
+    pub compressed: u64,
 }
 
 impl Counts {
@@ -163,6 +171,9 @@ impl Counts {
         self.values_logged += other.values_logged;
         self.values_read += other.values_read;
         self.moved_bytes += other.moved_bytes;
+        self.bundles += other.bundles;
+        self.bundled_puts += other.bundled_puts;
+        self.compressed += other.compressed;
     }
 }
 

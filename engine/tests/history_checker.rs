@@ -277,6 +277,8 @@ fn versions_that_contradict_each_other_are_found() {
     assert!(matches!(two_versions, Err(Violation::Version(_))), "{two_versions:?}");
     let going_back = check(&[first.clone(), versioned(put((2, 3), 2), 9)]);
     assert!(matches!(going_back, Err(Violation::Version(_))), "{going_back:?}");
+    let two_values = check(&[first.clone(), versioned(put((0, 1), 2), 10)]);
+    assert!(matches!(two_values, Err(Violation::Version(_))), "{two_values:?}");
     let overlapping = [first, versioned(put((1, 3), 2), 9), versioned(get((4, 5), Some(1)), 10)];
     check(&overlapping).expect("what overlaps may have either order");
 }

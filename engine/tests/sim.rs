@@ -91,6 +91,10 @@ fn faults_do_happen() {
         total.values_logged > 1_000 && total.values_read > 50 && total.moved_bytes > 100_000,
         "large values stay in the log, are read from files, and are moved: {total:?}"
     );
+    assert!(
+        total.bundles > 500 && total.bundled_puts > 2 * total.bundles && total.compressed > 200,
+        "puts share entries, and values are compressed: {total:?}"
+    );
 }
 
 /// Tests a few of the deliberate bugs; `tools/sim --mutations` runs all of them.

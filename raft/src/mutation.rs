@@ -111,6 +111,20 @@ pub enum Mutation {
     MoveOverwrittenValue,
     /// Stores a pointer into a value file that a crash can still lose.
     PointBeforeFileIsDurable,
+    /// Bundles: a key is written twice in one bundle.
+    BundleSameKey,
+    /// Bundles: the slot of a waiting put is not checked again when its bundle is proposed.
+    BundlePastSplit,
+    /// Bundles: only the first put of a bundle is remembered in its session.
+    BundleSkipsSession,
+    /// Bundles: a retry is bundled and answered like a first attempt.
+    BundleRetry,
+    /// Bundles: the pointer to a value gets the checksum of its neighbour.
+    BundleWrongChecksum,
+    /// Compression: a compare-and-swap by value, or a program, sees the stored instead of the original bytes.
+    CompareCompressed,
+    /// Compression: a leader compresses values although the feature level of the cluster is too low.
+    CompressBelowLevel,
 }
 
 /// Every mutation with its name on command lines.
@@ -165,6 +179,13 @@ pub const ALL: &[(&str, Mutation)] = &[
     ("drop-file-before-flush", Mutation::DropFileBeforeFlush),
     ("move-overwritten-value", Mutation::MoveOverwrittenValue),
     ("point-before-file-is-durable", Mutation::PointBeforeFileIsDurable),
+    ("bundle-same-key", Mutation::BundleSameKey),
+    ("bundle-past-split", Mutation::BundlePastSplit),
+    ("bundle-skips-session", Mutation::BundleSkipsSession),
+    ("bundle-retry", Mutation::BundleRetry),
+    ("bundle-wrong-checksum", Mutation::BundleWrongChecksum),
+    ("compare-compressed", Mutation::CompareCompressed),
+    ("compress-below-level", Mutation::CompressBelowLevel),
 ];
 
 #[cfg(feature = "mutations")]

@@ -9,12 +9,13 @@ use net::protocol::{Answer, Op, ReadConsistency, Refusal, Reply, Request, Sessio
 use net::slot::slot_of;
 use net::types::RequestId;
 
+use super::contents::number_of;
 use super::history::End;
 use super::oracle::{Verdict, violated};
 use super::plan::MS;
 use super::rng::Rng;
 use super::trace::note;
-use super::workload::{Asked, Kind, Operation, ends, number_of};
+use super::workload::{Asked, Kind, Operation, check_bytes, ends};
 use super::world::{Happening, World};
 use crate::cluster::placement::core_of;
 use crate::core::ConnectionId;
@@ -43,7 +44,7 @@ pub struct Client {
     /// A committed position of each shard's log; 0 if unknown. Old positions are used as well.
     positions: Vec<u64>,
     slots: Vec<Option<Pending>>,
-    /// True for slots with a timer for their next operation.
+    /// True for slots with a timer for their next operation. The slots after these are for bursts.
     thinking: Vec<bool>,
     /// Assumed leader of each shard.
     leaders: Vec<Option<usize>>,
@@ -91,7 +92,7 @@ impl Client {
             next_sequence: 1,
             session_writes_max,
             positions: vec![0; usize::try_from(shards).expect("few shards")],
-            slots: (0..depth).map(|_| None).collect(),
+            slots: (0..depth + super::bursts::SLOTS).map(|_| None).collect(),
             thinking: vec![false; depth],
             leaders: vec![None; usize::try_from(shards).expect("few shards")],
             memory: HashMap::new(),
@@ -132,7 +133,7 @@ impl World {
 
     fn think(&mut self, client: usize, slot: usize) {
         let of = &mut self.workload.clients[client];
-        if of.slots[slot].is_none() && !of.thinking[slot] {
+        if of.slots[slot].is_none() && of.thinking.get(slot) == Some(&false) {
             of.thinking[slot] = true;
             let pause = self.workload.rng.around(self.workload.settings.think);
             self.after(pause, Happening::Client(Timer::Think { client, slot }));
@@ -162,7 +163,7 @@ impl World {
             Timer::Retry { client, slot, invoked } => {
                 let pending = self.workload.clients[client].slots[slot].as_ref();
                 if pending.is_some_and(|pending| pending.invoked == invoked && pending.request.is_none()) {
-                    self.attempt(client, slot);
+                    self.attempt(client, slot, None);
                 }
             }
         }
@@ -179,6 +180,34 @@ impl World {
                 operation
             }
         };
+        self.begin(client, slot, operation, None);
+    }
+
+    /// Starts up to `count` operations of a burst, which arrive after `delay`.
+    pub(super) fn send_burst(&mut self, client: usize, shard: u32, count: usize, delay: u64) {
+        let of = &self.workload.clients[client];
+        let free = (of.thinking.len()..of.slots.len()).filter(|slot| of.slots[*slot].is_none());
+        for slot in free.take(count).collect::<Vec<_>>() {
+            let memory = std::mem::take(&mut self.workload.clients[client].memory);
+            let operation = self.workload.make_up_for_burst(shard, &memory);
+            self.workload.clients[client].memory = memory;
+            self.begin(client, slot, operation, Some(delay));
+        }
+    }
+
+    /// Repeats all unanswered writes with a session, as after a broken connection. They arrive after `delay`.
+    pub(super) fn send_again(&mut self, client: usize, delay: u64) {
+        for slot in 0..self.workload.clients[client].slots.len() {
+            let Some(pending) = &mut self.workload.clients[client].slots[slot] else { continue };
+            let may_repeat = pending.sequence.is_some() && pending.attempts < ATTEMPTS_MAX;
+            let Some(request) = pending.request.take_if(|_| may_repeat) else { continue };
+            pending.doubt();
+            self.workload.unregister(request);
+            self.attempt(client, slot, Some(delay));
+        }
+    }
+
+    fn begin(&mut self, client: usize, slot: usize, operation: Operation, delay: Option<u64>) {
         let of = &mut self.workload.clients[client];
         let sequence =
             (matches!(operation.kind, Kind::Write(_)) && operation.has_session).then(|| of.next_stamp());
@@ -186,11 +215,11 @@ impl World {
         let pending =
             Pending { operation, sequence, since, invoked, attempts: 0, request: None, doubtful: false };
         of.slots[slot] = Some(pending);
-        self.attempt(client, slot);
+        self.attempt(client, slot, delay);
     }
 
-    /// Sends an operation for the first time or again.
-    fn attempt(&mut self, client: usize, slot: usize) {
+    /// Sends an operation for the first time or again. The requests of a burst have the same `delay`.
+    fn attempt(&mut self, client: usize, slot: usize, delay: Option<u64>) {
         let of = &mut self.workload.clients[client];
         let acked_below = of.acked_below();
         let pending = of.slots[slot].as_mut().expect("under way");
@@ -250,10 +279,10 @@ impl World {
             node = self.nodes[node].id,
             sequence = acked_below
         );
-        if let Some(delay) = self.network.client_delay() {
+        if let Some(own_delay) = self.network.client_delay() {
             let connection = ConnectionId(u64::try_from(client).expect("few clients"));
             let request = Box::new(Request { id: request, shard, epoch, namespace: 0, op });
-            self.after(delay, Happening::Request { node, core, connection, request });
+            self.after(delay.unwrap_or(own_delay), Happening::Request { node, core, connection, request });
         }
         let patience = self.workload.settings.patience;
         self.after(patience, Happening::Client(Timer::Patience { client, slot, request }));
@@ -297,6 +326,7 @@ impl World {
         note!(self.now, 0, u32::try_from(client).expect("few"), outcome_name(&reply), request = reply.id.0);
         match reply.result {
             Ok(answer) => {
+                check_bytes(&pending.operation, &answer, &self.workload.settings)?;
                 let ends = ends(&pending.operation, &answer, self.now);
                 self.remember(client, slot, &asked, &answer);
                 self.finish(client, slot, &ends);

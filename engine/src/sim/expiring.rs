@@ -192,7 +192,7 @@ impl Workload {
         let ttl_ms =
             if of.rng.coin() { of.rng.between(1_000, 3_000) } else { of.rng.between(1, 20) * 3_600_000 };
         of.add(name.clone(), shard, ttl_ms * MS);
-        let number = super::workload::number_of(&value);
+        let number = super::contents::number_of(&value);
         let put = Mutation::Put { key: name.clone(), value, ttl_ms: Some(ttl_ms) };
         self.write(shard, vec![put], vec![(name, Action::Put(number))])
     }

@@ -14,7 +14,9 @@ mod reference;
 mod same_map;
 mod stale_reads;
 mod state_equality;
+mod unique_versions;
 pub mod value_files;
+mod writes;
 
 use raft::confchange::changed;
 use raft::testing::checker::{ElectionSafety, LeaderCompleteness, LogMatching, Violation};
@@ -22,6 +24,7 @@ use raft::{ConfState, EntryKind, Index, NodeId, Role, Term};
 use wal::Lsn;
 use wal::disk::sim::SimDisk;
 
+use crate::cluster::level::{self, Level};
 use crate::cluster::topology::Topology;
 use crate::core::Core;
 use crate::core::replica::Replica;
@@ -38,6 +41,17 @@ pub type Verdict = Result<(), Violation>;
 /// Returns a violation: the name of the property and the contradiction.
 pub fn violated(property: &'static str, detail: String) -> Verdict {
     Err(Violation { property, detail })
+}
+
+/// What the committed entries contain.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Tally {
+    /// Bundles.
+    pub bundles: u64,
+    /// Puts in these bundles.
+    pub bundled_puts: u64,
+    /// Compressed values.
+    pub compressed: u64,
 }
 
 /// Checkers of one shard.
@@ -82,6 +96,8 @@ pub struct Oracle {
     /// Number of membership changes committed since the last query.
     conf_changes: usize,
     maps: same_map::SameMap,
+    /// The highest feature level that a replica of the meta shard has applied.
+    level: Level,
 }
 
 impl Oracle {
@@ -98,6 +114,7 @@ impl Oracle {
             elected: Vec::new(),
             conf_changes: 0,
             maps: same_map::SameMap::default(),
+            level: Level(0),
         }
     }
 
@@ -151,7 +168,28 @@ impl Oracle {
             *self.seen_mut(node, replica.id.shard) = Some(seen);
             verdict?;
         }
+        self.check_level()
+    }
+
+    /// Checks that the logs contain nothing that a node of the cluster's feature level could not read.
+    fn check_level(&self) -> Verdict {
+        let (tally, level) = (self.tally(), self.level);
+        if (tally.bundles > 0 && level < level::BUNDLES)
+            || (tally.compressed > 0 && level < level::COMPRESSION)
+        {
+            let detail = format!("the cluster has level {level}, and its logs have {tally:?}");
+            return violated("entries belong to the feature level of the cluster", detail);
+        }
         Ok(())
+    }
+
+    /// Returns what the committed entries of all shards contain.
+    pub fn tally(&self) -> Tally {
+        self.shards.iter().map(|shard| shard.reference.tally).fold(Tally::default(), |sum, it| Tally {
+            bundles: sum.bundles + it.bundles,
+            bundled_puts: sum.bundled_puts + it.bundled_puts,
+            compressed: sum.compressed + it.compressed,
+        })
     }
 
     /// Returns the nodes that became leader of some shard since the last call.
@@ -198,6 +236,7 @@ impl Oracle {
 
     /// Checks the cluster map and its history in a node's replica of the meta shard.
     pub fn observe_topology(&mut self, node: u64, topology: &Topology) -> Verdict {
+        self.level = self.level.max(topology.map().level);
         self.maps.observe_log(node, topology)
     }
 

@@ -125,6 +125,7 @@ impl World {
 
     fn on_map_changed(&mut self, place: Place, news: MapNews) -> Verdict {
         self.check_level(place)?;
+        self.meet_splits(place);
         let node = &mut self.nodes[place.node];
         let core = node.cores[place.core].running.as_ref().expect("it has just had a turn");
         self.oracle.observe_map(node.id, core)?;

@@ -92,6 +92,12 @@ pub struct Workload {
     pub lull: u64,
     /// Share of operations on keys with a time to live, in the checked history.
     pub expiring: u64,
+    /// Interval between trains of bursts.
+    pub bursts: u64,
+    /// Chance that a client sends its unanswered writes again with a burst.
+    pub reconnects: u64,
+    /// Share of the values that compress.
+    pub compressible: u64,
 }
 
 /// Network faults.
@@ -420,6 +426,7 @@ fn wal_config(rng: &mut Rng) -> WalConfig {
 impl Workload {
     fn draw(seed: u64, rng: &mut Rng) -> Workload {
         let at_least = if Rng::new(seed, "large values").chance(150_000) { 3_000 } else { 0 };
+        let bursts = &mut Rng::new(seed, "plan of bursts");
         Workload {
             clients: rng.between(2, 6),
             depth: usize::try_from(rng.between(1, 4)).expect("small"),
@@ -432,6 +439,9 @@ impl Workload {
             weak: on(rng, 300_000, 20_000, 200_000),
             lull: on(rng, 400_000, 5 * SECOND, 15 * SECOND),
             expiring: on(&mut Rng::new(seed, "expiry"), 600_000, 50_000, 400_000),
+            bursts: on(bursts, 700_000, 150 * MS, SECOND),
+            reconnects: on(bursts, 700_000, 50_000, 400_000),
+            compressible: on(&mut Rng::new(seed, "compressible"), 750_000, 200_000, 600_000),
         }
     }
 

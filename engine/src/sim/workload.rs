@@ -8,14 +8,17 @@ use net::protocol::{
     Access, Answer, Expected, Mutation, MutationOutcome, Op, Program, ProgramCommand, ReadConsistency, Reply,
     Watched, WriteConsistency,
 };
+use net::resp::{Value, decode_value};
 use net::slot::slot_of;
 use net::types::RequestId;
 
+use super::bursts;
+use super::contents::{number_of, value_of};
 use super::expiring::Expiring;
 use super::history::{self, Action, End, History, Record};
 use super::oracle::{Claim, Oracle, StaleRead, Verdict, violated};
 use super::plan::{Plan, Workload as Settings};
-use super::rng::{Rng, hash_bytes};
+use super::rng::Rng;
 use crate::machine::command::StoredKeyBuf;
 
 /// The parts of a request that are needed to check its answer.
@@ -78,7 +81,7 @@ pub struct Workload {
     pub(super) assigned: Vec<Operation>,
     pub(super) expiring: Expiring,
     pub(super) shards: u32,
-    /// Keys in use, by user shard from 1.
+    /// Keys in use, by user shard from 1. Those after `settings.keys` are for bursts.
     keys: Vec<Vec<Key>>,
     next_key: u64,
     next_value: u64,
@@ -118,8 +121,9 @@ impl Workload {
             history: History::default(),
             answered: 0,
         };
+        let count = plan.workload.keys + if plan.workload.bursts > 0 { bursts::KEYS } else { 0 };
         for shard in 1..=plan.shards {
-            let keys = (0..workload.settings.keys).map(|_| workload.new_key(shard)).collect();
+            let keys = (0..count).map(|_| workload.new_key(shard)).collect();
             workload.keys.push(keys);
         }
         workload
@@ -129,10 +133,15 @@ impl Workload {
         loop {
             let name = format!("k{}", self.next_key);
             self.next_key += 1;
-            if 1 + u32::from(slot_of(name.as_bytes())) * self.shards / 16384 == shard {
+            if self.initial_shard(slot_of(name.as_bytes())) == shard {
                 return Key { name: Bytes::from(name), operations: 0 };
             }
         }
+    }
+
+    /// Returns the shard that has a slot before any split.
+    pub(super) fn initial_shard(&self, slot: u16) -> u32 {
+        1 + u32::from(slot) * self.shards / 16384
     }
 
     fn keys_of(&mut self, shard: u32) -> &mut Vec<Key> {
@@ -199,6 +208,22 @@ impl Workload {
             return self.large_program(shard);
         }
         let key = self.some_key(shard);
+        self.any_operation(shard, key, memory)
+    }
+
+    /// Returns an operation of a burst: mostly a put. Most use keys of their own, because the time to check a history
+    /// doubles with each concurrent write of a key.
+    pub fn make_up_for_burst(&mut self, shard: u32, memory: &HashMap<Bytes, (u64, u64)>) -> Operation {
+        let own = self.settings.keys + self.rng.index(bursts::KEYS);
+        let key = if self.rng.chance(125_000) { self.some_key(shard) } else { self.use_key(shard, own) };
+        match self.rng.below(100) {
+            0..=74 => self.put(shard, key),
+            75..=79 => self.put_expiring(shard),
+            _ => self.any_operation(shard, key, memory),
+        }
+    }
+
+    fn any_operation(&mut self, shard: u32, key: Bytes, memory: &HashMap<Bytes, (u64, u64)>) -> Operation {
         match self.rng.below(100) {
             0..=34 => self.put(shard, key),
             35..=39 => self.put_two(shard, key),
@@ -209,6 +234,7 @@ impl Workload {
             63..=64 => self.put_expiring(shard),
             65 => self.scan(shard),
             66 => self.program(shard),
+            67..=69 if self.settings.has_large_values() => self.read_by_program(shard, key),
             67..=82 => read(shard, key, ReadConsistency::Linearizable),
             83..=93 => read(shard, key, ReadConsistency::Follower),
             _ => read(shard, key, ReadConsistency::Stale),
@@ -217,6 +243,10 @@ impl Workload {
 
     fn some_key(&mut self, shard: u32) -> Bytes {
         let position = self.rng.index(self.settings.keys);
+        self.use_key(shard, position)
+    }
+
+    fn use_key(&mut self, shard: u32, position: usize) -> Bytes {
         let operations_max = self.settings.key_operations;
         let key = &mut self.keys_of(shard)[position];
         key.operations += 1;
@@ -235,7 +265,7 @@ impl Workload {
 
     pub(super) fn new_value(&mut self) -> (u64, Bytes) {
         self.next_value += 1;
-        (self.next_value, self.value_of(self.next_value))
+        (self.next_value, value_of(self.next_value, &self.settings))
     }
 
     /// Returns a put of a new value.
@@ -262,7 +292,7 @@ impl Workload {
         let seen = memory.get(&key).copied();
         let (expected, before) = match seen {
             Some((value, version)) if self.rng.coin() => (Expected::Version(version), Some(value)),
-            Some((value, _)) => (Expected::Value(self.value_of(value)), Some(value)),
+            Some((value, _)) => (Expected::Value(value_of(value, &self.settings)), Some(value)),
             None => (Expected::Absent, None),
         };
         let (number, value) = self.new_value();
@@ -272,11 +302,17 @@ impl Workload {
         self.write(shard, vec![swap], vec![(key, action)])
     }
 
-    fn value_of(&self, number: u64) -> Bytes {
-        let padding = hash_bytes(number, b"padding") % self.settings.value_bytes;
-        let mut value = number.to_le_bytes().to_vec();
-        value.resize(8 + usize::try_from(padding).expect("small"), 0x5a);
-        Bytes::from(value)
+    /// Returns a program that reads a key of the history, in the log or outside of it. Programs must see the original
+    /// bytes of compressed values.
+    fn read_by_program(&mut self, shard: u32, key: Bytes) -> Operation {
+        let get = ProgramCommand { namespace: 0, args: vec![Bytes::from_static(b"GET"), key.clone()] };
+        let program = Program { slot: slot_of(&key), watched: Vec::new(), commands: vec![get] };
+        let (kind, consistency) = match self.rng.coin() {
+            true => (Kind::Program, Access::Write(WriteConsistency::Strong)),
+            false => (Kind::Read(ReadConsistency::Linearizable), Access::Read(ReadConsistency::Linearizable)),
+        };
+        let op = Op::Execute { program, consistency };
+        Operation { shard, op, actions: vec![(key, Action::Get)], kind, has_session: false }
     }
 
     /// Returns a put, with a time to live, to a key that is written repeatedly. Only the agreement of all
@@ -412,19 +448,39 @@ pub(super) fn read(shard: u32, key: Bytes, consistency: ReadConsistency) -> Oper
     Operation { shard, op, actions, kind: Kind::Read(consistency), has_session: false }
 }
 
-/// Returns the number in a value.
-pub fn number_of(value: &[u8]) -> u64 {
-    value.first_chunk::<8>().map_or(0, |number| u64::from_le_bytes(*number))
+/// Returns the value that a read of one key has found.
+fn found(operation: &Operation, answer: &Answer) -> Option<Bytes> {
+    match answer {
+        Answer::Value { value, .. } => value.as_ref().map(|value| value.data.clone()),
+        Answer::Executed { replies: Some(replies), .. } if !operation.actions.is_empty() => {
+            match decode_value(&mut replies.clone()) {
+                Ok(Some(Value::Bulk(data))) => Some(data),
+                Ok(Some(Value::Null)) => None,
+                other => panic!("GET has replied {other:?}"),
+            }
+        }
+        _ => None,
+    }
+}
+
+/// Checks all bytes of a value that was read; the history has only its number.
+pub fn check_bytes(operation: &Operation, answer: &Answer, settings: &Settings) -> Verdict {
+    match found(operation, answer) {
+        Some(data) if data != value_of(number_of(&data), settings) => {
+            let detail = format!("{:?} has found {} bytes that no client wrote", operation.op, data.len());
+            violated("a read returns the bytes that were written", detail)
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Returns the end of each key's action, for an operation that was answered.
 pub fn ends(operation: &Operation, answer: &Answer, at: u64) -> Vec<End> {
     let ok = |answer, version| End::Ok { at, answer, version };
+    let found = history::Answer::Found(found(operation, answer).map(|data| number_of(&data)));
     match answer {
-        Answer::Value { value, .. } => {
-            let found = history::Answer::Found(value.as_ref().map(|value| number_of(&value.data)));
-            vec![ok(found, value.as_ref().map(|value| value.version))]
-        }
+        Answer::Value { value, .. } => vec![ok(found, value.as_ref().map(|value| value.version))],
+        Answer::Executed { .. } => vec![ok(found, None)],
         Answer::Written { outcomes, .. } => {
             let weak = operation.kind != Kind::Write(WriteConsistency::Strong);
             let end = |outcome: &MutationOutcome| match *outcome {
@@ -446,15 +502,21 @@ pub fn ends(operation: &Operation, answer: &Answer, at: u64) -> Vec<End> {
 impl Asked {
     /// Checks a node's answer against the current facts.
     pub fn check(&self, oracle: &Oracle, node: u64, reply: &Reply) -> Verdict {
+        let check_claim = |consistency, index: &u64, answer: &Answer| {
+            let stored =
+                |key: &Bytes| Bytes::copy_from_slice(StoredKeyBuf::new(0, slot_of(key), key).as_bytes());
+            let (stored_keys, answer) = (self.keys.iter().map(stored).collect(), answer.clone());
+            oracle.observe_claim(
+                node,
+                &Claim { shard: self.shard, consistency, index: *index, stored_keys, answer },
+            )
+        };
         match (&reply.result, self.kind) {
             (Ok(answer @ Answer::Written { index, .. }), Kind::Write(consistency)) => {
-                let claim = Claim { shard: self.shard, consistency, index: *index, answer: answer.clone() };
-                oracle.observe_claim(node, &claim)
+                check_claim(consistency, index, answer)
             }
             (Ok(answer @ Answer::Executed { index, .. }), Kind::Program) => {
-                let consistency = WriteConsistency::Strong;
-                let claim = Claim { shard: self.shard, consistency, index: *index, answer: answer.clone() };
-                oracle.observe_claim(node, &claim)
+                check_claim(WriteConsistency::Strong, index, answer)
             }
             (Ok(Answer::Value { value, freshness: Some(freshness) }), Kind::Read(ReadConsistency::Stale)) => {
                 let key = &self.keys[0];

@@ -7,12 +7,13 @@ use net::peer::GroupMessage;
 use net::protocol::{Reply, Request};
 
 use super::Counts;
+use super::bursts::Burst;
 use super::chaos::Chaos;
 use super::client::Timer;
 use super::full_disks::NearlyFull;
 use super::network::Network;
 use super::node::{Node, Setup};
-use super::oracle::{Oracle, Verdict, value_files, violated};
+use super::oracle::{Oracle, Tally, Verdict, value_files, violated};
 use super::perform::Task;
 use super::plan::{MS, Plan};
 use super::rng::Rng;
@@ -50,6 +51,8 @@ pub enum Happening {
     Answer { client: usize, reply: Box<Reply> },
     /// A timer of a client fires.
     Client(Timer),
+    /// Clients send a burst.
+    Burst(Burst),
     /// A fault begins or ends.
     Chaos(Chaos),
 }
@@ -91,6 +94,8 @@ pub struct Streams {
     pub freezes: Rng,
     /// Errors of wall clocks.
     pub missets: Rng,
+    /// Bursts of puts.
+    pub bursts: Rng,
 }
 
 /// A simulated cluster and its clients.
@@ -112,6 +117,8 @@ pub struct World {
     pub(super) wanted: BTreeMap<u32, Vec<u64>>,
     /// Pairs of processes that have exchanged a frame: node, core and process number of both.
     pub(super) links: BTreeSet<(usize, usize, u64, usize, usize, u64)>,
+    /// The splits that a train of bursts has met, by child shard.
+    pub(super) met_splits: BTreeSet<u32>,
     /// True once wall clocks have been wrong by hours.
     pub(super) clocks_were_wrong: bool,
     queue: BinaryHeap<Reverse<(u64, u64, usize)>>,
@@ -143,6 +150,7 @@ impl World {
             folders: stream("folders that move"),
             freezes: stream("freeze"),
             missets: stream("misset"),
+            bursts: stream("bursts"),
         };
         let nodes: Vec<Node> = (1..=plan.nodes + plan.members.joiners)
             .map(|id| Node::new(id, &plan, &mut streams.clock, &mut streams.disk))
@@ -161,6 +169,7 @@ impl World {
             lost: BTreeSet::new(),
             wanted: BTreeMap::new(),
             links: BTreeSet::new(),
+            met_splits: BTreeSet::new(),
             clocks_were_wrong: false,
             queue: BinaryHeap::new(),
             happenings: Vec::new(),
@@ -178,6 +187,7 @@ impl World {
         }
         self.begin_chaos();
         self.begin_workload();
+        self.plan_train();
         self.run_until(self.setup.plan.length)?;
         self.fill_disks()?;
         self.converge()
@@ -187,7 +197,8 @@ impl World {
     pub fn account(&mut self) -> (u64, u64, Counts) {
         self.counts.cut = u64::from(self.oracle.shards() - 1 - self.setup.plan.shards);
         self.counts.committed = (0..self.oracle.shards()).map(|shard| self.oracle.committed(shard)).sum();
-        (self.now, self.workload.answered(), self.counts)
+        let Tally { bundles, bundled_puts, compressed } = self.oracle.tally();
+        (self.now, self.workload.answered(), Counts { bundles, bundled_puts, compressed, ..self.counts })
     }
 
     /// Schedules an event at a time.
@@ -266,6 +277,7 @@ impl World {
             }
             Happening::Answer { client, reply } => return self.on_answer(client, *reply),
             Happening::Client(timer) => self.on_timer(timer),
+            Happening::Burst(burst) => self.on_burst(burst),
             Happening::Chaos(chaos) => return self.on_chaos(chaos),
         }
         Ok(())

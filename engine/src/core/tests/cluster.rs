@@ -367,6 +367,30 @@ impl Cluster {
         cluster
     }
 
+    /// Starts a cluster with a feature level. Other clusters have level 0, so they make no bundles and compress nothing.
+    pub fn at_level(level: Level) -> Cluster {
+        let mut cluster = Cluster::new();
+        cluster.raise_level(level);
+        cluster
+    }
+
+    /// Lets all nodes support a feature level, and waits until they use it.
+    pub fn raise_level(&mut self, level: Level) {
+        (1..=self.nodes[0].settings.nodes).for_each(|node| self.support(node, level));
+        self.pass_until("the level rises", 5_000, |cluster| {
+            cluster.nodes.iter().all(|node| node.core.known_map().level == level)
+        });
+    }
+
+    /// Restarts a node with a version that supports a feature level, as far as the other nodes can see.
+    pub fn support(&mut self, node: u64, level: Level) {
+        self.node(node).core.config.level = level;
+        let (vote_hold, store) = (Nanos::from_millis(5_000), store_of(node));
+        for other in self.nodes.iter_mut().filter(|other| other.id != node) {
+            other.events.push_back(Event::PeerLinked { node, vote_hold, store, level });
+        }
+    }
+
     pub fn idle(settings: Settings) -> Cluster {
         let nodes = (1..=settings.nodes).map(|id| Node::new(id, settings, replica_id::FOUNDING)).collect();
         Cluster {

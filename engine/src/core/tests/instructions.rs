@@ -11,8 +11,12 @@ use bytes::BytesMut;
 use net::frame::FrameDecoder;
 use net::protocol::{Encoder, Request, decode_request};
 use net::types::Limits;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use super::*;
+use crate::cluster::level;
+use crate::machine::command::compress::{self, compressed};
 use crate::store::young::Young;
 use crate::store::{Applied, Write, WriteSet};
 
@@ -22,14 +26,39 @@ const REQUESTS: u64 = 1024;
 /// Set for the process that runs under callgrind.
 const COUNTING: &str = "RINGKV_TEST_COUNTING";
 
-const PATHS: [(&str, fn()); 6] = [
-    ("write-4KiB-alone", || requests(1, |key| put(key, &"v".repeat(4096)))),
-    ("write-4KiB-32-per-turn", || requests(32, |key| put(key, &"v".repeat(4096)))),
+const PATHS: [(&str, fn()); 8] = [
+    ("write-16B-32-per-turn", || requests(32, |key| put_bytes(key, noise(key, 16)))),
+    ("write-4KiB-alone", || requests(1, |key| put_bytes(key, noise(key, 4096)))),
+    ("write-4KiB-32-per-turn", || requests(32, |key| put_bytes(key, noise(key, 4096)))),
+    ("write-4KiB-json-32-per-turn", || requests(32, |key| put_bytes(key, json(key, 4096)))),
     ("incr-32-per-turn", || requests(32, |key| programs::execute(key, programs::WRITE, &[&["INCR", key]]))),
     ("read-32-per-turn", || requests(32, |key| get(key, ReadConsistency::Linearizable))),
     ("encode-and-decode-4KiB", frames),
     ("young-put-and-get", young_values),
 ];
+
+fn put_bytes(key: &str, value: Vec<u8>) -> Op {
+    write(vec![Mutation::Put { key: bytes(key), value: value.into(), ttl_ms: None }])
+}
+
+fn seed_of(key: &str) -> u64 {
+    u64::from(crc32c::crc32c(key.as_bytes()))
+}
+
+/// Returns bytes that do not compress.
+fn noise(key: &str, length: usize) -> Vec<u8> {
+    let mut noise = vec![0; length];
+    SplitMix64::seed_from_u64(seed_of(key)).fill_bytes(&mut noise);
+    assert!(compressed(&noise).is_none());
+    noise
+}
+
+/// Returns text that compresses to about half.
+fn json(key: &str, length: usize) -> Vec<u8> {
+    let text = compress::tests::json(seed_of(key), length).into_bytes();
+    assert!(compressed(&text).is_some());
+    text
+}
 
 /// Callgrind counts each call of this function separately.
 #[unsafe(no_mangle)]
@@ -42,7 +71,7 @@ fn counted_by_callgrind(work: &mut dyn FnMut()) {
 
 /// Executes requests on three cores, with Raft, the index of the log, and the state machines.
 fn requests(per_turn: usize, op: fn(&str) -> Op) {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::at_level(level::NEWEST);
     let leader = cluster.leader_of("k");
     let ops: Vec<Op> = (0..REQUESTS).map(|number| op(&format!("{{k}}{number}"))).collect();
     counted_by_callgrind(&mut || {
@@ -55,8 +84,13 @@ fn requests(per_turn: usize, op: fn(&str) -> Op) {
 }
 
 fn frames() {
-    let request =
-        Request { id: RequestId(1), shard: 1, epoch: 1, namespace: 0, op: put("key", &"v".repeat(4096)) };
+    let request = Request {
+        id: RequestId(1),
+        shard: 1,
+        epoch: 1,
+        namespace: 0,
+        op: put_bytes("key", noise("key", 4096)),
+    };
     let (mut encoder, mut decoder, mut sent) =
         (Encoder::new(1 << 20), FrameDecoder::new(0, 1 << 20), BytesMut::new());
     counted_by_callgrind(&mut || {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use net::map::META_SHARD;
 use net::resp::Value;
 
-use super::cluster::store_of;
 use super::programs::{WRITE, execute, replies};
 use super::*;
 use crate::cluster::level::FUTURE;
@@ -13,27 +12,8 @@ use crate::core::usize_of;
 use crate::machine::Machine;
 use crate::store::{Applied, MemEngine, StorageEngine, Write, WriteSet};
 
-/// Restarts a node with a version that supports a feature level, as far as the other nodes can see.
-fn support(cluster: &mut Cluster, node: u64, level: u16) {
-    let level = Level(level);
-    cluster.node(node).core.config.level = level;
-    for other in (1..=3).filter(|other| *other != node) {
-        let vote_hold = Nanos::from_millis(5_000);
-        let linked = Event::PeerLinked { node, vote_hold, store: store_of(node), level };
-        cluster.node(other).events.push_back(linked);
-    }
-}
-
 fn levels(cluster: &Cluster) -> Vec<u16> {
     cluster.nodes.iter().map(|node| node.core.known_map().level.0).collect()
-}
-
-/// Starts a cluster of which all nodes support a level.
-fn at_level(level: u16) -> Cluster {
-    let mut cluster = Cluster::new();
-    (1..=3).for_each(|node| support(&mut cluster, node, level));
-    cluster.pass_until("the level rises", 5_000, |cluster| levels(cluster) == [level; 3]);
-    cluster
 }
 
 fn increase(cluster: &mut Cluster) -> i64 {
@@ -46,12 +26,12 @@ fn increase(cluster: &mut Cluster) -> i64 {
 #[test]
 fn the_level_rises_when_all_nodes_support_a_higher_one() {
     let mut cluster = Cluster::new();
-    support(&mut cluster, 1, FUTURE.0);
-    support(&mut cluster, 2, FUTURE.0);
+    cluster.support(1, FUTURE);
+    cluster.support(2, FUTURE);
     cluster.pass(3_000);
     assert_eq!(levels(&cluster), [0; 3], "node 3 has an earlier version");
     assert_eq!(increase(&mut cluster), 1);
-    support(&mut cluster, 3, 1);
+    cluster.support(3, Level(1));
     cluster.pass(3_000);
     assert_eq!(levels(&cluster), [1; 3]);
     assert_eq!(increase(&mut cluster), 2);
@@ -62,25 +42,25 @@ fn the_level_rises_when_all_nodes_support_a_higher_one() {
     cluster.settle();
     assert_eq!(cluster.node(meta).core.levels().len(), 3);
     cluster.cut.push(down);
-    support(&mut cluster, 3, FUTURE.0);
+    cluster.support(3, FUTURE);
     cluster.node(meta).events.push_back(Event::PeerLost { node: down, is_connected: false });
     cluster.pass(5_000);
     assert!(!levels(&cluster).contains(&FUTURE.0), "node {down} may come back with an earlier version");
     cluster.cut.clear();
-    support(&mut cluster, down, FUTURE.0);
+    cluster.support(down, FUTURE);
     cluster.pass_until("the level rises", 5_000, |cluster| levels(cluster) == [FUTURE.0; 3]);
     assert_eq!(increase(&mut cluster), 4, "a future version changes the meaning of INCR");
 }
 
 #[test]
 fn a_replica_stops_before_an_entry_that_its_version_does_not_know() {
-    let mut cluster = at_level(1);
+    let mut cluster = Cluster::at_level(Level(1));
     // From now on no leadership moves.
     cluster.pass(20_000);
     assert_eq!(increase(&mut cluster), 1);
     let leaders = [cluster.leader(META_SHARD).unwrap(), cluster.leader_of("n")];
     let old = (1..=3).find(|node| !leaders.contains(node)).unwrap();
-    (1..=3).for_each(|node| support(&mut cluster, node, FUTURE.0));
+    (1..=3).for_each(|node| cluster.support(node, FUTURE));
     // The node has returned to an earlier version, and the others have not noticed yet.
     cluster.node(old).core.config.level = Level(1);
     cluster.pass(2_000);
@@ -118,7 +98,7 @@ fn damage(cluster: &mut Cluster, node: u64, shard: u32) {
 
 #[test]
 fn replicas_are_compared_after_changes_and_a_difference_is_reported() {
-    let mut cluster = at_level(1);
+    let mut cluster = Cluster::at_level(Level(1));
     compare_every(&mut cluster, 5_000);
     for number in 0..50 {
         let key = format!("key{number}");
@@ -148,7 +128,7 @@ fn compare_every(cluster: &mut Cluster, ms: u64) {
 
 #[test]
 fn comparisons_do_not_wait_for_a_node_that_is_down_and_it_skips_old_ones_later() {
-    let mut cluster = at_level(1);
+    let mut cluster = Cluster::at_level(Level(1));
     compare_every(&mut cluster, 1_000);
     let down = cluster.leader_of("k") % 3 + 1;
     cluster.cut.push(down);
@@ -169,7 +149,7 @@ fn comparisons_do_not_wait_for_a_node_that_is_down_and_it_skips_old_ones_later()
 
 #[test]
 fn a_core_computes_few_digests_at_the_same_time() {
-    let mut cluster = at_level(1);
+    let mut cluster = Cluster::at_level(Level(1));
     compare_every(&mut cluster, 1_000);
     cluster.node(2).holds_digests = true;
     cluster.pass(60_000);

@@ -1,4 +1,4 @@
-//! Checks the versions of each key: a value has one version, and later writes have higher ones.
+//! Checks the versions of each key: a value has one version, a version has one value, and later writes have higher ones.
 //!
 //! Linearizability alone does not cover versions, but a store that reports wrong versions would break every
 //! compare-and-swap by version.
@@ -34,6 +34,7 @@ struct Sighting {
 /// Checks all keys.
 pub fn check(records: &[Record]) -> Result<(), VersionConflict> {
     let mut version_of: HashMap<(&str, u64), u64> = HashMap::new();
+    let mut value_of: HashMap<(&str, u64), u64> = HashMap::new();
     let mut by_key: HashMap<&str, Vec<Sighting>> = HashMap::new();
     for record in records {
         let End::Ok { at, answer, version: Some(version) } = record.end else { continue };
@@ -47,6 +48,11 @@ pub fn check(records: &[Record]) -> Result<(), VersionConflict> {
         if known != version {
             let detail =
                 format!("value {value} was returned with version {known} and with version {version}");
+            return Err(VersionConflict { key: record.key.clone(), detail });
+        }
+        let known = *value_of.entry((&record.key, version)).or_insert(value);
+        if known != value {
+            let detail = format!("values {known} and {value} were both returned with version {version}");
             return Err(VersionConflict { key: record.key.clone(), detail });
         }
         let sighting = Sighting { invoked: record.invoked, returned: at, version, is_write };

@@ -1,7 +1,8 @@
 //! Checks that acknowledgements are true when they are sent: a `strong` write is committed (and so flushed on
 //! a majority), a `leader` write is on the leader's disk, and the answer is the state machine's outcome for
-//! that entry.
+//! that write of that entry.
 
+use bytes::Bytes;
 use net::protocol::{Answer, WriteConsistency};
 
 use super::commitment::Commitment;
@@ -18,6 +19,8 @@ pub struct Claim {
     pub consistency: WriteConsistency,
     /// Index of the entry that holds the write, according to the node.
     pub index: u64,
+    /// The keys of its mutations, as the state machine stores them. They identify the write in a bundle.
+    pub stored_keys: Vec<Bytes>,
     /// The answer.
     pub answer: Answer,
 }
@@ -41,8 +44,10 @@ pub fn check(
                 );
                 return violated(PROPERTY, detail);
             }
-            let returned =
-                reference.outcome(claim.index).cloned().map(|outcome| convert::outcome(claim.index, outcome));
+            let returned = reference
+                .outcome(claim.index, &claim.stored_keys)
+                .cloned()
+                .map(|outcome| convert::outcome(claim.index, outcome));
             if !matches!(&returned, Some(Ok(answer)) if *answer == claim.answer) {
                 let detail =
                     format!("node {node} answered {claim:?}, but the state machine returned {returned:?}");

@@ -1,5 +1,5 @@
 //! A reference state machine per shard. It applies each entry individually when the entry is first committed,
-//! and all replicas must agree with it. It records the outcome of every entry and all former values of every
+//! and all replicas must agree with it. It records the outcome of every write and all former values of every
 //! key.
 
 use std::collections::HashMap;
@@ -11,11 +11,14 @@ use raft::{ConfState, Entry};
 
 use super::super::store::SimEngine;
 use super::exactly_once::ExactlyOnce;
+use super::unique_versions::{UniqueVersions, Writer};
+use super::writes::{Write, Writes, record_of};
+use super::{Tally, Verdict, violated};
 use crate::core::machine_entry;
-use crate::machine::command::{self, Op, Record};
-use crate::machine::{Machine, Outcome, SessionLimits, split};
+use crate::machine::command::Record;
+use crate::machine::{Machine, MutationOutcome, Outcome, SessionLimits, split};
 use crate::store::{Applied, Lookup, ReadTier, StorageEngine};
-use crate::width::usize_of;
+use crate::width::{u64_of, usize_of};
 
 /// The state machine and its history. A child shard inherits its parent's history up to the split.
 pub struct Reference {
@@ -23,10 +26,14 @@ pub struct Reference {
     machine: Machine,
     /// Hash of the state after each entry, from index 1.
     hashes: Vec<u64>,
-    outcomes: HashMap<u64, Outcome>,
+    /// By entry and the stored keys of the write.
+    outcomes: HashMap<(u64, Vec<Bytes>), Outcome>,
     /// For each key, its stored value after each entry that touched it.
     values: HashMap<Bytes, Vec<(u64, Option<Bytes>)>>,
     exactly_once: ExactlyOnce,
+    versions: UniqueVersions,
+    /// Counts the entries of this shard only, not those of its parent.
+    pub tally: Tally,
     limits: SessionLimits,
 }
 
@@ -43,6 +50,8 @@ impl Reference {
             outcomes: HashMap::new(),
             values: HashMap::new(),
             exactly_once: ExactlyOnce::default(),
+            versions: UniqueVersions::default(),
+            tally: Tally::default(),
             limits,
         }
     }
@@ -60,46 +69,97 @@ impl Reference {
         let machine = super::super::open_machine(shared, &cut.founders, self.limits);
         let mut hashes = self.hashes.clone();
         hashes.push(engine.hash());
-        let (outcomes, values) = (self.outcomes.clone(), self.values.clone());
-        let exactly_once = self.exactly_once.clone();
-        let limits = self.limits;
-        Some((cut.into, Reference { engine, machine, hashes, outcomes, values, exactly_once, limits }))
+        let child = Reference {
+            engine,
+            machine,
+            hashes,
+            outcomes: self.outcomes.clone(),
+            values: self.values.clone(),
+            exactly_once: self.exactly_once.clone(),
+            versions: self.versions.clone(),
+            tally: Tally::default(),
+            limits: self.limits,
+        };
+        Some((cut.into, child))
     }
 
     /// Applies the next committed entry.
-    pub fn apply(&mut self, entry: &Entry) -> Result<(), Violation> {
+    pub fn apply(&mut self, entry: &Entry) -> Verdict {
         let index = entry.index.0;
         let entry = machine_entry(entry.clone(), true);
         let payload = entry.payload.clone();
+        let writes = Writes::of(&payload);
         // Commands treat expired and absent values alike, and expired ones may be deleted at any time.
-        let command = command::decode(&payload);
-        let clock_ms = command.as_ref().map_or(0, |command| command.time_ms).max(self.machine.clock_ms());
-        let ops = || command.iter().flat_map(|command| command.ops());
-        let visible = |engine: &SimEngine| -> Vec<Option<Bytes>> {
-            ops().map(|op| stored(engine, key_of(op)).filter(|it| is_visible(it, clock_ms))).collect()
+        let clock_ms = writes.time_ms.max(self.machine.clock_ms());
+        let visible = |engine: &SimEngine| -> Vec<Vec<Option<Bytes>>> {
+            let value = |key: &Bytes| stored(engine, key).filter(|it| is_visible(it, clock_ms));
+            writes.all.iter().map(|write| write.keys().iter().map(value).collect()).collect()
         };
         let before = visible(&self.engine);
-        let mut applied = self.machine.apply(&[entry]).map_err(|error| Violation {
+        let applied = self.machine.apply(&[entry]).map_err(|error| Violation {
             property: "what is committed can be applied",
             detail: error.to_string(),
         })?;
         self.hashes.push(self.engine.hash());
-        let changed = visible(&self.engine) != before;
-        let Ok(command) = &command else { return Ok(()) };
-        let Some((_, outcome)) = applied.outcomes.pop() else { return Ok(()) };
-        // The command had no effect, as if it had never been in the log.
-        if outcome == Outcome::WrongShard && !changed {
+        if writes.all.is_empty() {
             return Ok(());
         }
-        if let Some(session) = command.session {
-            self.exactly_once.observe(index, &session, &outcome, changed, self.machine.forgotten())?;
+        let after = visible(&self.engine);
+        if applied.outcomes.len() != writes.all.len() {
+            let detail = format!("entry {index} has {} writes and returns {applied:?}", writes.all.len());
+            return violated("every write has an outcome", detail);
         }
-        for op in command.ops() {
-            let key = key_of(op);
-            let past = self.values.entry(Bytes::copy_from_slice(key)).or_default();
-            past.push((index, stored(&self.engine, key)));
+        self.tally.compressed += u64_of(writes.compressed());
+        if writes.is_bundle {
+            self.tally.bundles += 1;
+            self.tally.bundled_puts += u64_of(writes.all.len());
         }
-        self.outcomes.insert(index, outcome);
+        let answered =
+            || writes.all.iter().zip(applied.outcomes.iter().map(|(_, outcome)| outcome)).enumerate();
+        for (position, (write, outcome)) in answered() {
+            self.check_versions((index, position), write, outcome)?;
+        }
+        for (position, (write, outcome)) in answered() {
+            self.record(index, write, outcome, before[position] != after[position])?;
+        }
+        Ok(())
+    }
+
+    /// Checks the versions of the values that a write has stored.
+    fn check_versions(
+        &mut self,
+        (index, position): (u64, usize),
+        write: &Write<'_>,
+        outcome: &Outcome,
+    ) -> Verdict {
+        let writer = match write.session {
+            Some(session) => Writer::Stamped { client: session.client, sequence: session.sequence },
+            None => Writer::Logged { index, position },
+        };
+        for (op, outcome) in write.ops.iter().zip(outcome.mutations()) {
+            if let MutationOutcome::Put { version } | MutationOutcome::Swapped { version } = *outcome
+                && record_of(*op).is_some()
+            {
+                self.versions.observe(op.key().as_bytes(), version, writer)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks and records one write of the entry `index`. `changed` is true if the value of one of its keys changed.
+    fn record(&mut self, index: u64, write: &Write<'_>, outcome: &Outcome, changed: bool) -> Verdict {
+        // The write had no effect, as if it had never been in the log.
+        if *outcome == Outcome::WrongShard && !changed {
+            return Ok(());
+        }
+        if let Some(session) = &write.session {
+            self.exactly_once.observe(index, session, outcome, changed, self.machine.forgotten())?;
+        }
+        let keys = write.keys();
+        for key in &keys {
+            self.values.entry(key.clone()).or_default().push((index, stored(&self.engine, key)));
+        }
+        self.outcomes.insert((index, keys), outcome.clone());
         Ok(())
     }
 
@@ -111,20 +171,15 @@ impl Reference {
         }
     }
 
-    /// Returns the outcome of the command in an entry.
-    pub fn outcome(&self, index: u64) -> Option<&Outcome> {
-        self.outcomes.get(&index)
+    /// Returns the outcome of the write with these keys in an entry. A program has no keys here.
+    pub fn outcome(&self, index: u64, stored_keys: &[Bytes]) -> Option<&Outcome> {
+        self.outcomes.get(&(index, stored_keys.to_vec()))
     }
 
     /// Returns all values of a key, each with the index from which on it was valid.
     pub fn values(&self, stored_key: &[u8]) -> &[(u64, Option<Bytes>)] {
         self.values.get(stored_key).map_or(&[], Vec::as_slice)
     }
-}
-
-fn key_of(op: Op<'_>) -> &[u8] {
-    let (Op::Put { key, .. } | Op::Delete { key } | Op::CompareAndSwap { key, .. }) = op;
-    key.as_bytes()
 }
 
 fn stored(engine: &SimEngine, key: &[u8]) -> Option<Bytes> {

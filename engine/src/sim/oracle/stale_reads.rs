@@ -40,7 +40,9 @@ fn matches(stored: Option<&Bytes>, answered: Option<(u64, &Bytes)>) -> bool {
     let record = stored.and_then(|stored| Record::parse(stored).ok());
     match (record, answered) {
         (None, None) => true,
-        (Some(record), Some((version, data))) => record.version() == version && record.value() == &data[..],
+        (Some(record), Some((version, data))) => {
+            record.version() == version && record.original().is_ok_and(|original| *original == data[..])
+        }
         _ => false,
     }
 }

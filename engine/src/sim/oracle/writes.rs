@@ -1,0 +1,75 @@
+//! The writes of clients in an entry: one in a command, and several in a bundle.
+
+use bytes::Bytes;
+
+use crate::machine::command::{self, Op, Record, Session};
+
+/// One request of a client.
+pub struct Write<'a> {
+    /// Its session stamp.
+    pub session: Option<Session>,
+    /// Its mutations; none for a program.
+    pub ops: Vec<Op<'a>>,
+}
+
+/// The writes of an entry.
+pub struct Writes<'a> {
+    /// The leader's time.
+    pub time_ms: u64,
+    /// True if the entry is a bundle.
+    pub is_bundle: bool,
+    /// The writes, in the order of their outcomes.
+    pub all: Vec<Write<'a>>,
+    /// Number of compressed values among the arguments of a program.
+    compressed_args: usize,
+}
+
+impl<'a> Writes<'a> {
+    /// Decodes a payload. Entries that are neither commands nor bundles have no writes.
+    pub fn of(payload: &'a [u8]) -> Writes<'a> {
+        if let Some(Ok(bundle)) = command::decode_bundle(payload) {
+            let all = bundle.puts().map(|put| Write {
+                session: put.session,
+                ops: vec![Op::Put { key: put.key, record: put.record }],
+            });
+            return Writes {
+                time_ms: bundle.time_ms,
+                is_bundle: true,
+                all: all.collect(),
+                compressed_args: 0,
+            };
+        }
+        let command = command::decode(payload).ok();
+        let all = command.iter().map(|it| Write { session: it.session, ops: it.ops().collect() }).collect();
+        let program = command.as_ref().and_then(|command| command.program.as_ref());
+        let compressed_args = program.map_or(0, |program| program.compressed_args().len());
+        Writes {
+            time_ms: command.map_or(0, |command| command.time_ms),
+            is_bundle: false,
+            all,
+            compressed_args,
+        }
+    }
+
+    /// Returns the number of compressed values.
+    pub fn compressed(&self) -> usize {
+        let records = self.all.iter().flat_map(|write| &write.ops).filter_map(|op| record_of(*op));
+        records.filter(|record| record.is_compressed()).count() + self.compressed_args
+    }
+}
+
+impl Write<'_> {
+    /// Returns the stored keys of the mutations.
+    pub fn keys(&self) -> Vec<Bytes> {
+        self.ops.iter().map(|op| Bytes::copy_from_slice(op.key().as_bytes())).collect()
+    }
+}
+
+/// Returns the record that a mutation stores if it is executed.
+pub fn record_of(op: Op<'_>) -> Option<Record<'_>> {
+    match op {
+        Op::Put { record, .. } => Some(record),
+        Op::CompareAndSwap { new, .. } => new,
+        Op::Delete { .. } => None,
+    }
+}
