@@ -14,7 +14,9 @@
 //! **Invariants**: a returned frame is complete and its checksums are valid; its `meta` and `payload` are
 //! slices of the read buffer; after a fatal [`FrameError`] the decoder returns no more frames.
 
+mod crc;
 mod decoder;
+mod receive_buffer;
 mod send_buffer;
 
 pub use decoder::FrameDecoder;
@@ -24,6 +26,7 @@ use crate::generated::frame as wire;
 use crate::types::{RequestId, wide};
 use bytes::{BufMut, Bytes, BytesMut};
 use checksum::Checksum;
+use crc::crc;
 
 /// Length of a frame header.
 pub const HEADER_BYTES: usize = 32;
@@ -215,6 +218,7 @@ impl<'a> FrameWriter<'a> {
     ///
     /// # Errors
     /// [`FrameTooLong`] when metadata and payload exceed `limit`.
+    #[inline]
     pub fn begin(
         out: &'a mut BytesMut,
         kind: FrameKind,
@@ -227,12 +231,13 @@ impl<'a> FrameWriter<'a> {
         let start = out.len();
         let total = HEADER_BYTES + meta.len() + payload_bytes;
         out.reserve(total);
-        out.put_bytes(0, HEADER_BYTES);
+        out.put_slice(&header.0);
         out.put_slice(meta);
         Ok(FrameWriter { out, start, end: start + total, header, finished: false })
     }
 
     /// Appends a piece of the payload. An outgoing value is copied only here.
+    #[inline]
     pub fn put(&mut self, piece: &[u8]) {
         self.out.put_slice(piece);
     }
@@ -242,10 +247,11 @@ impl<'a> FrameWriter<'a> {
     /// # Panics
     /// If the pieces do not have the total length given to `begin`: a bug of the caller that would break the
     /// stream for every later frame.
+    #[inline]
     pub fn finish(mut self) {
         assert_eq!(self.out.len(), self.end, "payload is not as long as announced");
         let (header, body) = self.out[self.start..].split_at_mut(HEADER_BYTES);
-        header.copy_from_slice(&self.header.close(crc32c::crc32c(body)));
+        header.copy_from_slice(&self.header.close(crc(body)));
         self.finished = true;
     }
 }
@@ -258,20 +264,21 @@ impl Drop for FrameWriter<'_> {
     }
 }
 
-/// Writes a frame without an id. It does not read pieces whose checksum is known, and `out` need not copy them.
+/// Writes a frame. It does not read pieces whose checksum is known, and `out` need not copy them.
 pub(crate) fn write_shared<'a>(
     out: &mut impl FrameSink,
     kind: FrameKind,
+    id: RequestId,
     meta: &[u8],
     payload: impl Iterator<Item = (&'a Bytes, Checksum)> + Clone,
     limit: u32,
 ) -> Result<(), FrameTooLong> {
-    let (mut payload_bytes, mut crc) = (0, crc32c::crc32c(meta));
+    let (mut payload_bytes, mut crc) = (0, crc(meta));
     for (piece, checksum) in payload.clone() {
         payload_bytes += piece.len();
-        crc = checksum.append_to(crc, piece);
+        crc = if checksum.is_known() { checksum.append_to(crc, piece) } else { crc::append(crc, piece) };
     }
-    let header = OpenHeader::new(kind, RequestId(0), meta.len(), payload_bytes, limit)?;
+    let header = OpenHeader::new(kind, id, meta.len(), payload_bytes, limit)?;
     out.tail().put_slice(&header.close(crc));
     out.tail().put_slice(meta);
     payload.for_each(|(piece, _)| out.share(piece));
@@ -309,7 +316,7 @@ impl OpenHeader {
     fn close(self, body_checksum: u32) -> [u8; HEADER_BYTES] {
         let OpenHeader(mut header) = self;
         header[24..28].copy_from_slice(&body_checksum.to_le_bytes());
-        let checksum = crc32c::crc32c(&header[..HEADER_CHECKED_BYTES]);
+        let checksum = crc(&header[..HEADER_CHECKED_BYTES]);
         header[HEADER_CHECKED_BYTES..].copy_from_slice(&checksum.to_le_bytes());
         header
     }
@@ -336,7 +343,7 @@ impl Header {
             return Err(FrameError::BadVersion { found: bytes[2] });
         }
         let stored = u32_at(bytes, HEADER_CHECKED_BYTES);
-        let computed = crc32c::crc32c(&bytes[..HEADER_CHECKED_BYTES]);
+        let computed = crc(&bytes[..HEADER_CHECKED_BYTES]);
         if stored != computed {
             return Err(FrameError::BadHeaderChecksum { stored, computed });
         }

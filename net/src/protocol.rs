@@ -12,6 +12,7 @@ mod checks;
 mod cluster;
 mod decode;
 mod encode;
+mod fixed;
 mod identity;
 pub mod position;
 mod program;

@@ -25,21 +25,26 @@ pub fn hash_tag(key: &[u8]) -> &[u8] {
 /// Computes CRC16-XMODEM: polynomial 0x1021, initial value 0, no reflection.
 #[must_use]
 pub fn crc16(bytes: &[u8]) -> u16 {
-    bytes.iter().fold(0, |crc, &byte| {
-        let [high, _] = crc.to_be_bytes();
-        (crc << 8) ^ TABLE[usize::from(high ^ byte)]
-    })
+    // Four bytes per step: their lookups do not wait for each other.
+    let (words, rest) = bytes.as_chunks::<4>();
+    let of = |zeros: usize, byte: u8| TABLES[zeros][usize::from(byte)];
+    let crc = words.iter().fold(0u16, |crc, word| {
+        let [high, low] = crc.to_be_bytes();
+        of(3, word[0] ^ high) ^ of(2, word[1] ^ low) ^ of(1, word[2]) ^ of(0, word[3])
+    });
+    rest.iter().fold(crc, |crc, &byte| (crc << 8) ^ of(0, crc.to_be_bytes()[0] ^ byte))
 }
 
-const TABLE: [u16; 256] = table();
+/// Table `n` has the CRC of each byte that is followed by `n` zeros.
+static TABLES: [[u16; 256]; 4] = [table(8), table(16), table(24), table(32)];
 
-const fn table() -> [u16; 256] {
+const fn table(bits: u32) -> [u16; 256] {
     let mut table = [0u16; 256];
     let mut byte = 0u16;
     while byte < 256 {
         let mut crc = byte << 8;
         let mut bit = 0;
-        while bit < 8 {
+        while bit < bits {
             crc = if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 };
             bit += 1;
         }

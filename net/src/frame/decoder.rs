@@ -1,29 +1,25 @@
 //! Turns received bytes into frames, without copying them.
 //!
-//! The buffer is zero-initialised up to its length, and its first `filled` bytes are received: so a socket
-//! can read directly into [`FrameDecoder::unfilled`] with no unsafe code. Frames are split off the front. A
-//! new buffer is allocated only when the rest is too short to be worth a read. Buffers start short and double
-//! whenever a read fills one, so that a thousand idle connections do not cost as much as a thousand busy
-//! ones.
+//! A socket reads directly into [`FrameDecoder::unfilled`], and frames are split off the front. Buffers start short
+//! and double whenever a read fills one, so that a thousand idle connections do not cost as much as a thousand busy
+//! ones. Only the start of a frame that does not fit into the rest of its buffer is copied.
 
+use super::crc::crc;
+use super::receive_buffer::ReceiveBuffer;
 use super::{Frame, FrameError, HEADER_BYTES, Header};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 /// Lower limit on the room in a new buffer.
 const BUFFER_BYTES_MIN: usize = 16 * 1024;
-/// Lower limit on the room for a read: a value of 4 KiB fits. It is much less than a new buffer, so that one buffer
-/// serves many short frames before another one must be filled with zeros.
+/// Lower limit on the room for a read of unknown length: a value of 4 KiB fits.
 const READ_BYTES_MIN: usize = 5 * 1024;
 
 /// Turns a stream of bytes into frames. Fill it (`unfilled` + `advance`, or `feed`), then call `next_frame`
 /// until it returns `None`.
 #[derive(Debug)]
 pub struct FrameDecoder {
-    /// `buffer[..filled]` is received and not returned yet; the rest is zeroed room.
-    buffer: BytesMut,
-    filled: usize,
-    /// Size of the allocation that `buffer` is a part of.
-    memory_bytes: usize,
+    /// The bytes that are received and not returned yet.
+    buffer: ReceiveBuffer,
     /// Header of the frame at the front, once it is complete and checked.
     header: Option<Header>,
     /// Length of the next buffer, up to `buffer_bytes_max`.
@@ -39,9 +35,7 @@ impl FrameDecoder {
     #[must_use]
     pub fn new(buffer_bytes_max: usize, frame_bytes_max: u32) -> FrameDecoder {
         FrameDecoder {
-            buffer: BytesMut::new(),
-            filled: 0,
-            memory_bytes: 0,
+            buffer: ReceiveBuffer::default(),
             header: None,
             buffer_bytes: BUFFER_BYTES_MIN,
             buffer_bytes_max: buffer_bytes_max.max(BUFFER_BYTES_MIN),
@@ -58,30 +52,37 @@ impl FrameDecoder {
     /// Returns the number of received bytes that were not returned in a frame yet.
     #[must_use]
     pub fn buffered_bytes(&self) -> usize {
-        self.filled
+        self.buffer.received().len()
     }
 
     /// Returns the memory that the decoder keeps in use. An incomplete frame counts with its announced length.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        self.memory_bytes
+        self.buffer.memory_bytes()
     }
 
     /// Frees a long buffer that contains no data, and starts again with a short one.
     pub fn shrink(&mut self) {
-        if self.filled == 0 && self.memory_bytes > BUFFER_BYTES_MIN {
-            (self.buffer, self.memory_bytes, self.buffer_bytes) = (BytesMut::new(), 0, BUFFER_BYTES_MIN);
+        if self.buffered_bytes() == 0 && self.memory_bytes() > BUFFER_BYTES_MIN {
+            (self.buffer, self.buffer_bytes) = (ReceiveBuffer::default(), BUFFER_BYTES_MIN);
         }
     }
 
-    /// Returns room to read into; never empty. Call [`FrameDecoder::advance`] afterwards.
+    /// Returns room to read into; never empty. It may hold old data. Call [`FrameDecoder::advance`] afterwards.
     pub fn unfilled(&mut self) -> &mut [u8] {
-        let missing = self.header.map_or(0, |header| header.frame_bytes().saturating_sub(self.filled));
-        let room = self.buffer.len() - self.filled;
-        if room < READ_BYTES_MIN.max(missing) {
-            self.make_room(missing);
+        let filled = self.buffered_bytes();
+        let missing = self.header.map_or(0, |header| header.frame_bytes().saturating_sub(filled));
+        let mut wanted = if missing > 0 { missing } else { READ_BYTES_MIN };
+        // Between two frames, starting again copies nothing. It keeps the memory in the CPU's cache, and the next
+        // frames in one piece.
+        if filled == 0 {
+            self.buffer.rewind();
+            wanted = self.buffer_bytes / 2;
         }
-        &mut self.buffer[self.filled..]
+        if self.buffer.room_bytes() < wanted {
+            self.buffer.renew(self.buffer_bytes.max(filled + missing.max(READ_BYTES_MIN)));
+        }
+        self.buffer.room()
     }
 
     /// Notes that the first `count` bytes of [`FrameDecoder::unfilled`] now hold received bytes.
@@ -89,12 +90,10 @@ impl FrameDecoder {
     /// # Panics
     /// If `count` is more than the room there was.
     pub fn advance(&mut self, count: usize) {
-        let room = self.buffer.len() - self.filled;
-        assert!(count <= room, "more bytes received than room given");
-        if count == room {
+        if count == self.buffer.room_bytes() {
             self.buffer_bytes = (self.buffer_bytes * 2).min(self.buffer_bytes_max);
         }
-        self.filled += count;
+        self.buffer.advance(count);
     }
 
     /// Copies bytes in, for input that does not come from a socket.
@@ -129,28 +128,26 @@ impl FrameDecoder {
     /// Returns the received bytes that were not returned in a frame, to continue with them elsewhere.
     #[must_use]
     pub fn into_unread(mut self) -> Bytes {
-        self.buffer.truncate(self.filled);
-        self.buffer.freeze()
+        self.buffer.take(self.buffered_bytes())
     }
 
     fn parse(&mut self) -> Result<Option<Frame>, FrameError> {
         let header = match self.header {
             Some(header) => header,
             None => {
-                let Some(bytes) = self.buffer[..self.filled].first_chunk::<HEADER_BYTES>() else {
+                let Some(bytes) = self.buffer.received().first_chunk::<HEADER_BYTES>() else {
                     return Ok(None);
                 };
                 *self.header.insert(Header::parse(bytes, self.frame_bytes_max)?)
             }
         };
-        let total = header.frame_bytes();
-        if self.filled < total {
+        let Some(body) = self.buffer.received().get(HEADER_BYTES..header.frame_bytes()) else {
             return Ok(None);
-        }
-        let frame = self.buffer.split_to(total).freeze();
-        self.filled -= total;
+        };
+        let computed = crc(body);
         self.header = None;
-        let computed = crc32c::crc32c(&frame[HEADER_BYTES..]);
+        self.buffer.skip(HEADER_BYTES);
+        let (meta, payload) = (self.buffer.take(header.meta_bytes), self.buffer.take(header.payload_bytes));
         if computed != header.body_checksum {
             return Err(FrameError::BadBodyChecksum {
                 id: header.id,
@@ -159,27 +156,6 @@ impl FrameDecoder {
             });
         }
         let kind = header.kind.map_err(|found| FrameError::UnknownKind { id: header.id, found })?;
-        let payload_at = HEADER_BYTES + header.meta_bytes;
-        Ok(Some(Frame {
-            kind,
-            id: header.id,
-            meta: frame.slice(HEADER_BYTES..payload_at),
-            payload: frame.slice(payload_at..),
-        }))
-    }
-
-    /// Makes the buffer long enough for `missing` more bytes and a worthwhile read. This happens in place if
-    /// every frame from the buffer has been dropped.
-    fn make_room(&mut self, missing: usize) {
-        let length = self.buffer_bytes.max(self.filled + missing).max(self.filled + BUFFER_BYTES_MIN);
-        self.buffer.truncate(self.filled);
-        if self.buffer.try_reclaim(length - self.filled) {
-            self.buffer.resize(length, 0);
-        } else {
-            let mut fresh = BytesMut::zeroed(length);
-            fresh[..self.filled].copy_from_slice(&self.buffer);
-            self.buffer = fresh;
-            self.memory_bytes = length;
-        }
+        Ok(Some(Frame { kind, id: header.id, meta, payload }))
     }
 }

@@ -38,6 +38,18 @@ fn a_frame_is_a_slice_of_the_read_buffer() {
 }
 
 #[test]
+fn a_long_frame_is_not_moved_for_its_last_bytes() {
+    let bytes = frame_bytes(FrameKind::PeerMessages, 0, b"meta", &vec![7; 256 << 10]);
+    let mut decoder = decoder();
+    decoder.feed(&bytes[..100]);
+    assert_eq!(decoder.next_frame(), Ok(None));
+    let second_read = decoder.unfilled().as_ptr();
+    bytes[100..].chunks(1000).for_each(|piece| decoder.feed(piece));
+    let frame = decoder.next_frame().unwrap().unwrap();
+    assert_eq!(frame.payload[100 - HEADER_BYTES - 4..].as_ptr(), second_read);
+}
+
+#[test]
 fn every_flipped_bit_is_noticed() {
     let good = frame_bytes(FrameKind::Request, 7, b"metadata", b"some payload");
     for at in 0..good.len() {

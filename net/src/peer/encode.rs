@@ -165,7 +165,7 @@ impl PeerEncoder {
         );
         self.builder.finish(root, None);
         let (meta, payload) = (self.builder.finished_data(), messages.iter().flat_map(pieces));
-        write_shared(out, FrameKind::PeerMessages, meta, payload, self.frame_bytes_max)
+        write_shared(out, FrameKind::PeerMessages, RequestId(0), meta, payload, self.frame_bytes_max)
     }
 
     fn seal_bare<T>(

@@ -5,7 +5,7 @@ use super::checks::{DecodeError, Payload, expect_kind, length64, verified, withi
 use super::{
     Answer, ClientHello, ClusterAccount, ClusterOp, ErrorCode, ErrorReport, Expected, Freshness, HelloReply,
     Mutation, MutationOutcome, Op, Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem,
-    SessionStamp, WriteConsistency, admin, program,
+    SessionStamp, WriteConsistency, admin, fixed, program,
 };
 use crate::credentials::Login;
 use crate::frame::{Frame, FrameKind};
@@ -64,6 +64,11 @@ pub fn decode_error(frame: &Frame) -> Result<ErrorReport, DecodeError> {
 /// [`DecodeError`]; answer `frame.id` with [`DecodeError::refusal`], the connection continues.
 pub fn decode_request(frame: &Frame, limits: &Limits) -> Result<Request, DecodeError> {
     expect_kind(frame, FrameKind::Request)?;
+    fixed::decode_request(frame, limits).map_or_else(|| verify_request(frame, limits), Ok)
+}
+
+/// Reads a request of any layout.
+pub(super) fn verify_request(frame: &Frame, limits: &Limits) -> Result<Request, DecodeError> {
     let request = verified::<wire::Request<'_>>(&frame.meta)?;
     let mut payload = Payload::new(frame.payload.clone());
     let op = op(&request, &mut payload, limits)?;
@@ -83,6 +88,14 @@ pub fn decode_request(frame: &Frame, limits: &Limits) -> Result<Request, DecodeE
 /// [`DecodeError`]; the request `frame.id` has no usable answer, but the connection could continue.
 pub fn decode_reply(frame: &Frame) -> Result<Reply, DecodeError> {
     expect_kind(frame, FrameKind::Reply)?;
+    match fixed::decode_answer(frame) {
+        Some(answer) => Ok(Reply { id: frame.id, result: Ok(answer) }),
+        None => verify_reply(frame),
+    }
+}
+
+/// Reads a reply of any layout.
+pub(super) fn verify_reply(frame: &Frame) -> Result<Reply, DecodeError> {
     let reply = verified::<wire::Reply<'_>>(&frame.meta)?;
     let mut payload = Payload::new(frame.payload.clone());
     let result = match reply.answer_as_refused() {

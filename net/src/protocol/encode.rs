@@ -6,13 +6,14 @@
 use super::{
     Answer, ClientHello, ErrorCode, ErrorReport, Expected, Freshness, Mutation, MutationOutcome, Op,
     Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem, SessionStamp, WriteConsistency, admin,
-    program,
+    fixed, program,
 };
-use crate::frame::{FrameKind, FrameTooLong, FrameWriter};
+use crate::frame::{FrameKind, FrameSink, FrameTooLong, FrameWriter, SendBuffer, write_shared};
 use crate::generated::{client as wire, frame as wire_frame};
 use crate::map::{ClusterMap, NodeInfo, ShardInfo, ShardPlan, UserInfo};
 use crate::types::RequestId;
 use bytes::{Bytes, BytesMut};
+use checksum::Checksum;
 use flatbuffers::{FlatBufferBuilder, UnionWIPOffset, WIPOffset};
 
 /// A builder that is kept between messages, so that encoding allocates nothing in steady state.
@@ -58,6 +59,31 @@ impl Encoder {
     /// # Errors
     /// [`FrameTooLong`]; nothing was appended.
     pub fn request(&mut self, request: &Request, out: &mut BytesMut) -> Result<(), FrameTooLong> {
+        self.request_to(request, out)
+    }
+
+    /// Like [`Encoder::request`], but `out` may refer to the value of a single put instead of copying it.
+    ///
+    /// # Errors
+    /// [`FrameTooLong`]; nothing was appended.
+    pub fn request_shared(&mut self, request: &Request, out: &mut SendBuffer) -> Result<(), FrameTooLong> {
+        self.request_to(request, out)
+    }
+
+    fn request_to(&mut self, request: &Request, out: &mut impl FrameSink) -> Result<(), FrameTooLong> {
+        let written = fixed::encode_request(request, |meta, key, value| {
+            let payload = [(key, Checksum::UNKNOWN), (value, Checksum::UNKNOWN)].into_iter();
+            write_shared(out, FrameKind::Request, request.id, meta, payload, self.frame_bytes_max)
+        });
+        written.unwrap_or_else(|| self.build_request(request, out.tail()))
+    }
+
+    /// Appends a request of any kind.
+    pub(super) fn build_request(
+        &mut self,
+        request: &Request,
+        out: &mut BytesMut,
+    ) -> Result<(), FrameTooLong> {
         self.builder.reset();
         let (op_type, op, payload_bytes) = op(&mut self.builder, &request.op);
         let args = wire::RequestArgs {
@@ -92,6 +118,18 @@ impl Encoder {
     /// # Errors
     /// [`FrameTooLong`]; nothing was appended: refuse with [`Refusal::TooLarge`] instead.
     pub fn reply(&mut self, reply: &Reply, out: &mut BytesMut) -> Result<(), FrameTooLong> {
+        let written = fixed::encode_reply(reply, |meta, value| {
+            let limit = self.frame_bytes_max;
+            let mut frame = FrameWriter::begin(out, FrameKind::Reply, reply.id, meta, value.len(), limit)?;
+            frame.put(value);
+            frame.finish();
+            Ok(())
+        });
+        written.unwrap_or_else(|| self.build_reply(reply, out))
+    }
+
+    /// Appends a reply of any kind.
+    pub(super) fn build_reply(&mut self, reply: &Reply, out: &mut BytesMut) -> Result<(), FrameTooLong> {
         self.builder.reset();
         let (answer_type, answer, payload_bytes) = match &reply.result {
             Ok(answer) => answer_body(&mut self.builder, answer),

@@ -9,6 +9,7 @@ use proptest::option;
 use proptest::prelude::*;
 
 mod cluster;
+mod fixed;
 mod specification;
 mod vectors;
 
