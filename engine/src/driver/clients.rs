@@ -6,12 +6,12 @@
 //! of all connections count against the limit of the node (`client_memory`).
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use net::frame::{Frame, FrameError, FrameKind};
 use net::map::ClusterMap;
 use net::protocol::{
@@ -22,10 +22,10 @@ use net::transport::connection::ReadError;
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff};
 use net::types::{Limits, RequestId};
 
-use super::Protocol;
 use super::client_memory::{Account, Budget, SCARCE_BYTES_MAX};
 use super::inbox::Inbox;
 use super::meter::{Meter, Operation, Reason, micros};
+use super::{BatchTime, Protocol};
 use crate::access::{Caller, Guard};
 use crate::core::{ConnectionId, Event, Origin, ReadStart};
 
@@ -48,7 +48,7 @@ const SHRUNK_REQUESTS: usize = 16;
 const TIMED_READS: u32 = 16;
 
 /// Answers or starts a read without a turn of the core, if possible.
-type StartRead<'a> = &'a dyn Fn(Origin, &Request) -> ReadStart;
+type StartRead<'a> = &'a dyn Fn(&BatchTime, Origin, &Request) -> ReadStart;
 
 /// This core's client connections.
 pub(super) struct Clients {
@@ -87,6 +87,14 @@ impl Client {
     /// True if the client must read its answers first, because the node is short of memory.
     fn must_catch_up(&self) -> bool {
         self.sender.queued_bytes() >= SCARCE_BYTES_MAX && self.memory.is_scarce()
+    }
+
+    /// True if nothing about this client keeps the node from reading its next request.
+    fn takes_requests(&self) -> bool {
+        self.unanswered.get() < UNANSWERED_MAX
+            && !self.sender.is_full()
+            && !self.must_catch_up()
+            && self.caller.borrow().name().is_some()
     }
 
     /// Removes the users from a cluster map, unless the client may list them.
@@ -193,6 +201,8 @@ impl Clients {
         self.send(client, &Reply { id, result: Err(refusal) });
     }
 
+    /// Copies a reply to the connection. A value may be a slice of a long log entry, which a slow client must not keep
+    /// in memory.
     fn send(&self, client: &Client, reply: &Reply) {
         let sent = client.sender.append(|buffer| self.encoder.borrow_mut().reply(reply, buffer));
         if let Ok(Err(error)) = sent {
@@ -306,18 +316,35 @@ impl Clients {
             if self.is_draining.get() || client.caller.borrow().name().is_none() {
                 return self.drain(client).await;
             }
-            match reader.read_frame().await {
-                Ok(Some(frame)) => {
-                    share.take(self.inbox.turns(), frame.meta.len() + frame.payload.len());
-                    self.on_frame(origin, client, &frame, start_read)?;
+            let mut next = reader.read_frame().await;
+            // The following frames have arrived too, and no other task runs while they are handled.
+            let time = BatchTime::default();
+            loop {
+                match next {
+                    Ok(Some(frame)) => {
+                        share.take(self.inbox.turns(), frame.meta.len() + frame.payload.len());
+                        self.on_frame(origin, client, &frame, &time, start_read)?;
+                    }
+                    Ok(None) => return self.drain(client).await,
+                    // The frame was complete, so its sender may wait for an answer.
+                    Err(ReadError::Frame(error @ FrameError::UnknownKind { id, .. })) => {
+                        self.refuse(
+                            client,
+                            id,
+                            Operation::Other,
+                            Refusal::Invalid { why: error.to_string() },
+                        );
+                    }
+                    Err(ReadError::Io(_)) => return Ok(()),
+                    Err(error) => return Err(report(ErrorCode::BadFrame, error.to_string())),
                 }
-                Ok(None) => return self.drain(client).await,
-                // The frame was complete, so its sender may wait for an answer.
-                Err(ReadError::Frame(error @ FrameError::UnknownKind { id, .. })) => {
-                    self.refuse(client, id, Operation::Other, Refusal::Invalid { why: error.to_string() });
+                if share.is_used_up(self.inbox.turns()) || !client.takes_requests() {
+                    break;
                 }
-                Err(ReadError::Io(_)) => return Ok(()),
-                Err(error) => return Err(report(ErrorCode::BadFrame, error.to_string())),
+                next = match reader.next_frame() {
+                    Ok(None) => break,
+                    received => received.map_err(ReadError::Frame),
+                };
             }
         }
     }
@@ -335,6 +362,7 @@ impl Clients {
         origin: Origin,
         client: &Client,
         frame: &Frame,
+        time: &BatchTime,
         start_read: StartRead<'_>,
     ) -> Result<(), ErrorReport> {
         if frame.kind != FrameKind::Request {
@@ -342,7 +370,7 @@ impl Clients {
             return Err(report(ErrorCode::BadMessage, why));
         }
         match decode_request(frame, &self.limits) {
-            Ok(request) => self.on_request(origin, client, request, start_read),
+            Ok(request) => self.on_request(origin, client, request, time, start_read),
             // The frame was complete and its checksum correct, so the stream is intact. Only this request is
             // refused, by its id.
             Err(error) => self.refuse(client, frame.id, Operation::Other, error.refusal()),
@@ -350,7 +378,14 @@ impl Clients {
         Ok(())
     }
 
-    fn on_request(&self, origin: Origin, client: &Client, request: Request, start_read: StartRead<'_>) {
+    fn on_request(
+        &self,
+        origin: Origin,
+        client: &Client,
+        request: Request,
+        time: &BatchTime,
+        start_read: StartRead<'_>,
+    ) {
         let operation = Operation::of(&request.op);
         let checked = client.caller.borrow_mut().check_op(&request.op, request.shard, request.namespace);
         if let Err(denial) = checked {
@@ -358,7 +393,7 @@ impl Clients {
         }
         let (last_us, untimed) = self.timed_read.get();
         let begun = (untimed == 0 && operation == Operation::Get).then(Instant::now);
-        let start = start_read(origin, &request);
+        let start = start_read(time, origin, &request);
         if let ReadStart::Answered(answer) = start {
             self.send(client, &Reply { id: request.id, result: Ok(answer) });
             let (us, count) =

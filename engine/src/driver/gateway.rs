@@ -10,7 +10,7 @@
 //! that is forwarded or repeated. To order two calls, wait for the first one.
 
 use std::cell::{Cell, Ref, RefCell};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -19,6 +19,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use foldhash::HashMap;
 use net::map::{ClusterMap, META_SHARD, NodeInfo, SlotRange};
 use net::protocol::position::{behind, slot_end, slot_of_position};
 use net::protocol::{Access, Answer, Expected, Mutation, Op, ReadConsistency, Refusal, Reply, Request};
@@ -34,6 +35,7 @@ use crate::access::Guard;
 use crate::config::Config;
 use crate::core::{ConnectionId, CoreStatus, Event, Origin, ReadStart};
 use crate::store::StoreStats;
+use crate::width::u64_of;
 use forward::Dialing;
 pub(super) use forward::client_config;
 
@@ -41,6 +43,10 @@ pub(super) use forward::client_config;
 pub(super) const CONNECTION: ConnectionId = ConnectionId(1 << 63);
 /// Size of a call in addition to its keys and values.
 const CALL_BYTES: usize = 256;
+
+/// A shorter value in an answer may be a slice of a much longer buffer, such as a log entry with many puts. A reply
+/// that waits for its client must hold a copy instead.
+pub(crate) const SLICED_BYTES_MAX: usize = 32 << 10;
 
 /// Handling of requests that this node cannot answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -304,23 +310,12 @@ impl Gateway {
 
     /// Like [`Self::call`], for one of several requests that have all arrived.
     pub fn call_in_batch(&self, time: &BatchTime, mode: Mode, namespace: u8, shard: u32, op: Op) -> Call {
-        let calls = &self.driver.calls;
-        let bytes = CALL_BYTES + bytes_of(&op);
-        let mut call = Call {
-            gateway: self.clone(),
-            bytes,
-            shard,
-            is_write: op.is_write(),
-            again: None,
-            mode,
-            state: State::Over,
-        };
-        calls.bytes.set(calls.bytes.get() + bytes);
-        if u64::try_from(calls.bytes.get()).is_ok_and(|held| held > self.config().limits.inflight_bytes_max) {
+        let mut call = self.open_call(mode, shard, &op);
+        if self.exceeds_limit(0) {
             call.state = State::Ended(Err(GatewayError::Refused(Refusal::Busy { retry_after_ms: 10 })));
             return call;
         }
-        let asker = (Origin { core: self.core(), connection: CONNECTION }, RequestId(calls.next_id.get()));
+        let (calls, asker) = (&self.driver.calls, self.asker());
         call.state = match self.driver.start_read(time, asker, shard, namespace, &op) {
             ReadStart::Answered(answer) => State::Ended(Ok(answer)),
             ReadStart::Pending => {
@@ -341,6 +336,40 @@ impl Gateway {
             },
         };
         call
+    }
+
+    /// Answers a `get` from this core's memory, without the cost of a call. After [`ReadStart::Pending`], the next use
+    /// of the gateway must be [`Self::pending_read`]. After [`ReadStart::NeedsTurn`], nothing has happened.
+    pub fn start_read(&self, time: &BatchTime, namespace: u8, shard: u32, op: &Op) -> ReadStart {
+        if self.exceeds_limit(CALL_BYTES + bytes_of(op)) {
+            return ReadStart::NeedsTurn;
+        }
+        self.driver.start_read(time, self.asker(), shard, namespace, op)
+    }
+
+    /// Returns the call for a read that [`Self::start_read`] has just passed to the disk.
+    pub fn pending_read(&self, mode: Mode, namespace: u8, shard: u32, op: Op) -> Call {
+        let mut call = self.open_call(mode, shard, &op);
+        call.again = Some((namespace, op));
+        call.state = State::Here(self.driver.calls.open_slot());
+        call
+    }
+
+    /// Returns a call that counts against the limit, but has not started.
+    fn open_call(&self, mode: Mode, shard: u32, op: &Op) -> Call {
+        let (bytes, is_write) = (CALL_BYTES + bytes_of(op), op.is_write());
+        self.driver.calls.bytes.update(|held| held + bytes);
+        Call { gateway: self.clone(), bytes, shard, is_write, again: None, mode, state: State::Over }
+    }
+
+    /// True if the calls in progress and `more_bytes` are too many.
+    fn exceeds_limit(&self, more_bytes: usize) -> bool {
+        u64_of(self.driver.calls.bytes.get() + more_bytes) > self.config().limits.inflight_bytes_max
+    }
+
+    /// Returns the address for the answer to the next call.
+    fn asker(&self) -> (Origin, RequestId) {
+        (Origin { core: self.core(), connection: CONNECTION }, RequestId(self.driver.calls.next_id.get()))
     }
 
     /// True if this node should try to answer the request.

@@ -103,9 +103,8 @@ pub(super) fn serve_client(driver: &Rc<Driver>, handoff: Handoff, caller: Caller
         (greeting(driver.config.node.id, driver.mesh.core, &driver.limits, map), driver.cluster_identity());
     let driver = driver.clone();
     glommio::spawn_local(async move {
-        let start_read = |origin, request: &Request| {
-            let (time, asker) = (super::BatchTime::default(), (origin, request.id));
-            driver.start_read(&time, asker, request.shard, request.namespace, &request.op)
+        let start_read = |time: &super::BatchTime, origin, request: &Request| {
+            driver.start_read(time, (origin, request.id), request.shard, request.namespace, &request.op)
         };
         driver.clients.serve(handoff, caller, hello, &start_read).await;
         drop(slot);

@@ -6,7 +6,7 @@
 //! If all nodes get new addresses at the same time, the map alone would not help.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use glommio::timer::Timer;
 use net::frame::{Frame, FrameKind};
 use net::peer::{
@@ -44,6 +45,9 @@ const CLOCK_PAUSE: Duration = Duration::from_millis(100);
 /// Approximate size up to which frames grow: large enough for a low cost per message, small enough to be
 /// checked and handled without a long pause.
 const FRAME_BYTES_TARGET: usize = 1 << 20;
+/// Size up to which the read buffer of a busy connection grows. The entries of a turn then usually fit behind each
+/// other, and are copied only once, for the log.
+const READ_BUFFER_BYTES: usize = 512 << 10;
 /// Time for which a new commit index waits for other messages, so that it costs no system call and no wake-up of its own.
 const COMMIT_DELAY: Duration = Duration::from_millis(2);
 /// Time after a follower read during which commit indexes are sent at once, because such reads wait for them.
@@ -111,7 +115,7 @@ impl Peers {
             map,
             store: RefCell::new(store),
             vote_hold,
-            connection,
+            connection: ConnectionConfig { read_buffer_bytes: READ_BUFFER_BYTES, ..connection },
             inbox,
             encoder: RefCell::new(PeerEncoder::new(FRAME_BYTES_TARGET, connection.frame_bytes_max)),
             links: RefCell::default(),

@@ -18,7 +18,7 @@ use super::authorize::authorize_set;
 use super::payload;
 use super::redirect::RedirectRequest;
 use crate::access::Caller;
-use crate::driver::gateway::{Gateway, GatewayError, Mode};
+use crate::driver::gateway::{Gateway, GatewayError, Mode, SLICED_BYTES_MAX};
 use crate::frontends::http::body::{self, Set};
 use crate::frontends::http::metrics::{self, NodeFacts};
 use crate::frontends::http::reply::{self, Problem, Reply, etag};
@@ -177,6 +177,9 @@ async fn get_raw(gateway: &Gateway, read: Read, known: Known) -> Result<Reply, P
     let value = value.ok_or_else(Problem::no_key)?;
     let reply = match known.includes(value.version) {
         true => Reply::empty(304),
+        false if value.data.len() < SLICED_BYTES_MAX => {
+            Reply::new(200, reply::BINARY, Bytes::copy_from_slice(&value.data))
+        }
         false => Reply::new(200, reply::BINARY, value.data),
     };
     let mut reply = reply.with("etag", etag(value.version)).with("x-content-type-options", "nosniff");

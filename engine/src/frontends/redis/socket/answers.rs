@@ -9,7 +9,7 @@ use net::resp::{Value, Version, decode_value, encode};
 
 use super::RedisServer;
 use crate::convert::SEVERAL_SHARDS;
-use crate::driver::gateway::GatewayError;
+use crate::driver::gateway::{GatewayError, SLICED_BYTES_MAX};
 use crate::frontends::redis::batch::Longest;
 use crate::frontends::redis::{Merge, Shape, moved};
 
@@ -40,6 +40,17 @@ impl Answered {
                 out.extend_from_slice(bytes);
             }
             Answered::Written(bytes) => encode(&read(bytes), version, out),
+        }
+    }
+
+    /// Copies a short value, so that the reply does not keep a longer buffer in memory.
+    pub fn detach(&mut self) {
+        if let Answered::Value(value @ Value::Bulk(_)) = self
+            && value_bytes(value) < size_of::<Value>() + SLICED_BYTES_MAX
+        {
+            let mut written = BytesMut::new();
+            encode(value, Version::Resp3, &mut written);
+            *self = Answered::Written(written.freeze());
         }
     }
 
@@ -227,5 +238,21 @@ fn refused(refusal: &Refusal, longest: &Longest) -> String {
         | Refusal::Timeout
         | Refusal::PositionRequired { .. }
         | Refusal::Internal { .. } => format!("ERR {refusal}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn detached_reply_frees_the_buffer_of_its_value() {
+        let entry = Bytes::from(vec![b'v'; 256 << 10]);
+        let value = || Value::Bulk(entry.slice(1..SLICED_BYTES_MAX));
+        let mut reply = Answered::Value(value());
+        assert!(!entry.is_unique());
+        reply.detach();
+        assert!(entry.is_unique());
+        assert_eq!(reply.into_value(), value());
     }
 }

@@ -3,6 +3,8 @@
 //! **Order.** Replies are sent in the order of the commands. The commands of one shard take effect in their
 //! order (`lanes`). A command with several steps waits for all earlier ones, and all later ones wait for it.
 //!
+//! A `GET` with no earlier command in progress is answered as it is parsed, if its value is in this core's memory.
+//!
 //! **Limits.** The node starts commands only while the connection has few of them in progress and few unread
 //! replies. Everything that the connection holds counts against the limit of the node
 //! (`driver/client_memory`).
@@ -22,13 +24,16 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use net::protocol::Op;
 use net::resp::{RequestDecoder, Value, Version};
 use net::transport::Socket;
 
+use super::answers::Answered;
 use super::lanes::{KEPT_ENTRIES, Lanes};
 use super::wait::{self, Written};
 use super::work::Work;
 use super::{RedisServer, tasks, wall_us};
+use crate::driver::BatchTime;
 use crate::driver::client_memory::{Account, SCARCE_BYTES_MAX};
 use crate::frontends::redis::command_stats::Trace;
 use crate::frontends::redis::{Action, Call, Node, Row, Session, Task};
@@ -201,6 +206,9 @@ impl Connection {
             self.under_way.shrink_to(KEPT_ENTRIES);
             self.lanes.shrink();
         }
+        if self.output_room() == 0 {
+            self.lanes.detach_replies();
+        }
         let received = self.input_bytes + self.ahead.memory_bytes() + self.decoder.memory_bytes();
         let waiting = self.waiting.as_ref().map_or(0, |decided| decided.bytes);
         let started = self.held_bytes + self.session.held_bytes();
@@ -243,7 +251,7 @@ impl Connection {
     fn take_commands(&mut self, cx: &mut Context<'_>) -> (usize, bool) {
         let mut commands = 0;
         for round in 0.. {
-            commands += self.start(STARTED_MAX - commands);
+            commands += self.start(cx, STARTED_MAX - commands);
             if commands >= STARTED_MAX || round >= ROUNDS_MAX {
                 // Let other tasks run first.
                 cx.waker().wake_by_ref();
@@ -262,17 +270,19 @@ impl Connection {
     }
 
     /// Starts commands that have arrived, and returns their number.
-    fn start(&mut self, most: usize) -> usize {
-        let mut started = 0;
+    fn start(&mut self, cx: &mut Context<'_>, most: usize) -> usize {
+        // Nothing is received meanwhile, so all reads can check their lease against the same time.
+        let (mut started, time) = (0, BatchTime::default());
         while started < most && self.has_room() && matches!(self.phase, Phase::Open | Phase::Ended) {
             let Some(decided) = self.waiting.take().or_else(|| self.decide()) else { break };
             if !self.may_start(&decided.action) {
                 self.waiting = Some(decided);
                 break;
             }
-            self.begin(decided);
+            self.begin(cx, decided, &time);
             started += 1;
         }
+        self.server.record_reads(&self.session);
         started
     }
 
@@ -325,7 +335,7 @@ impl Connection {
         }
     }
 
-    fn begin(&mut self, decided: Decided) {
+    fn begin(&mut self, cx: &mut Context<'_>, decided: Decided, time: &BatchTime) {
         let Decided { action, mut silent, version, bytes } = decided;
         let (work, calls) = match action {
             Action::Reply(value) => (Work::Reply(value), 0),
@@ -337,6 +347,12 @@ impl Connection {
                 self.phase = Phase::Closing;
                 silent = true;
                 (Work::Reply(Value::Null), 0)
+            }
+            Action::Call(call) if self.under_way.is_empty() && matches!(call.op, Op::Get { .. }) => {
+                match self.lanes.read_or_push(cx, time, call) {
+                    Some(reply) => return self.answer_read(&reply, silent, version),
+                    None => (Work::Call, 1),
+                }
             }
             Action::Call(call) => (Work::Call, self.push([call])),
             Action::Calls(calls, merge) => (Work::Calls(merge), self.push(calls)),
@@ -359,6 +375,14 @@ impl Connection {
         // No command is parsed while another one waits, so the session still has the trace of this one.
         let (trace, begun_us) = (std::mem::take(&mut self.session.trace), self.parsed_us);
         self.under_way.push_back(Entry { work, calls, silent, version, bytes, trace, begun_us });
+    }
+
+    /// Ends a `GET` that was answered at once.
+    fn answer_read(&mut self, reply: &Answered, silent: bool, version: Version) {
+        if !silent {
+            self.output.append(reply.bytes(), |output| reply.append(version, output));
+        }
+        self.server.note_read(std::mem::take(&mut self.session.trace), self.parsed_us.max(self.resumed_us));
     }
 
     /// Queues the calls of a command, and returns their number.

@@ -18,6 +18,7 @@ use net::protocol::{Answer, Op, Refusal};
 use super::RedisServer;
 use super::answers::{Answered, answered, each, failed, unexpected};
 use crate::cluster::level;
+use crate::core::ReadStart;
 use crate::driver::BatchTime;
 use crate::driver::gateway::{self, GatewayError, Mode};
 use crate::frontends::redis::{Call, Node, batch};
@@ -75,6 +76,17 @@ struct Replies {
     read_bytes: Option<usize>,
 }
 
+impl Replies {
+    fn note_read(&mut self, bytes: usize) {
+        self.read_bytes = Some(self.read_bytes.map_or(bytes, |known| bytes.max(known - known / 16)));
+    }
+
+    /// Returns the expected length of the reply to a read.
+    fn expected_bytes(&self) -> usize {
+        self.read_bytes.unwrap_or(UNKNOWN_REPLY_BYTES).max(1)
+    }
+}
+
 impl Lanes {
     pub fn new(server: Rc<RedisServer>, mode: Mode) -> Lanes {
         Lanes { server, mode, busy: Vec::new(), epoch: 0, replies: Replies::default() }
@@ -109,6 +121,47 @@ impl Lanes {
         self.replies.places.push_back(None);
     }
 
+    /// Takes a `GET` while no other call is in progress. Returns its reply if the value is in this core's memory;
+    /// otherwise the call is queued.
+    pub fn read_or_push(
+        &mut self,
+        cx: &mut Context<'_>,
+        time: &BatchTime,
+        mut call: Call,
+    ) -> Option<Answered> {
+        assert!(self.busy.is_empty(), "a read must not overtake another call");
+        let gateway = &self.server.gateway;
+        match gateway.start_read(time, call.namespace, call.shard, &call.op) {
+            ReadStart::Answered(answer) => {
+                let reply = answered(call.shape, answer);
+                self.replies.note_read(reply.bytes());
+                return Some(reply);
+            }
+            ReadStart::NeedsTurn => self.push(call),
+            ReadStart::Pending => {
+                let op = std::mem::replace(&mut call.op, Op::Status);
+                let read = gateway.pending_read(self.mode, call.namespace, call.shard, op);
+                self.push(call);
+                let (lane, expected_bytes) = (&mut self.busy[0], self.replies.expected_bytes());
+                lane.sent = Some(Sent { call: read, count: 1, is_marked: false, waiting: 1, expected_bytes });
+                lane.has_missed = true;
+                // The answer must wake this task.
+                self.receive(cx);
+            }
+        }
+        None
+    }
+
+    /// Lets the replies that are not taken yet give up the buffers of their values. Call this while they wait for the
+    /// client.
+    pub fn detach_replies(&mut self) {
+        for reply in self.replies.places.iter_mut().flatten() {
+            self.replies.bytes -= reply.bytes();
+            reply.detach();
+            self.replies.bytes += reply.bytes();
+        }
+    }
+
     /// Takes over the answers that have arrived, so that they count as memory of the connection.
     pub fn receive(&mut self, cx: &mut Context<'_>) {
         self.busy.retain_mut(|lane| {
@@ -138,7 +191,7 @@ impl Lanes {
                 if left == 0 && number >= replies.first + u64_of(needed) {
                     break;
                 }
-                let reply_bytes = replies.read_bytes.unwrap_or(UNKNOWN_REPLY_BYTES).max(1);
+                let reply_bytes = replies.expected_bytes();
                 let is_tried_alone = lane.is_likely_in_memory(server);
                 let reads_max = left.min(BATCH_REPLY_BYTES_MAX) / reply_bytes;
                 let (count, is_marked) =
@@ -294,8 +347,7 @@ impl Lane {
         let bytes = reply.bytes();
         replies.bytes += bytes;
         if !call.touches.write {
-            replies.read_bytes =
-                Some(replies.read_bytes.map_or(bytes, |known| bytes.max(known - known / 16)));
+            replies.note_read(bytes);
         }
         let place = usize::try_from(number - replies.first).expect("a place in the queue");
         replies.places[place] = Some(reply);

@@ -1,6 +1,6 @@
 //! Counts each answered command of a core: in the metrics, in `INFO commandstats`, and in the slow log.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use net::resp::Value;
@@ -36,11 +36,18 @@ pub(super) struct Recorder {
     counts: Arc<Counts>,
     /// A second since the start of the process, and the number of commands that were logged in it.
     logged: Cell<(u64, u32)>,
+    /// The successful reads that are not counted yet, each with the time at which it was parsed. They share one reading
+    /// of the clock. The list is empty between two wake-ups.
+    reads: RefCell<Vec<(Trace, u64)>>,
 }
 
 impl Recorder {
     pub fn new(registry: &Registry) -> Recorder {
-        Recorder { counts: registry.command_stats.add_core(), logged: Cell::new((0, 0)) }
+        Recorder {
+            counts: registry.command_stats.add_core(),
+            logged: Cell::new((0, 0)),
+            reads: RefCell::default(),
+        }
     }
 
     fn may_log(&self, now_us: u64) -> bool {
@@ -55,6 +62,23 @@ impl RedisServer {
     /// Returns the microseconds since the start of the process.
     pub(super) fn now_us(&self) -> u64 {
         micros(self.gateway.uptime())
+    }
+
+    /// Notes a successful read. [`Self::record_reads`] must follow before another task runs.
+    pub(super) fn note_read(&self, trace: Trace, begun_us: u64) {
+        self.recorder.reads.borrow_mut().push((trace, begun_us));
+    }
+
+    /// Counts the noted reads, which are those of `session`.
+    pub(super) fn record_reads(&self, session: &Session) {
+        let mut reads = self.recorder.reads.borrow_mut();
+        if reads.is_empty() {
+            return;
+        }
+        let (now_us, success) = (self.now_us(), Answered::Value(Value::Null));
+        for (trace, begun_us) in reads.drain(..) {
+            self.record(&trace, begun_us, now_us, &success, session);
+        }
     }
 
     /// Counts a command that was parsed at `begun_us` and answered at `now_us`.
