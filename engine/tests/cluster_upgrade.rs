@@ -132,6 +132,8 @@ impl Upgrade {
 fn configure(cluster: &mut Cluster, id: u64, version: &Version) {
     cluster.settings.level_max = version.level_max;
     cluster.settings.compare_interval_s = version.binary.is_none().then_some(1);
+    // An older binary does not know the key.
+    cluster.settings.compression = None;
     cluster.configure(id, &[1, 2, 3]);
     let own = PathBuf::from(env!("CARGO_BIN_EXE_ringkv"));
     cluster.node_mut(id).program = version.binary.clone().unwrap_or(own);

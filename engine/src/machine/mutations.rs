@@ -2,6 +2,7 @@
 
 use bumpalo::Bump;
 use bytes::Bytes;
+use raft::mutation::{self, Mutation};
 
 use super::command::{Command, Expected, Op, Record, StoredKey};
 use super::overlay::Overlay;
@@ -91,7 +92,12 @@ impl Machine {
         let holds = match (expected, visible) {
             (Expected::Absent, None) => true,
             (Expected::Version(version), Some(record)) => record.version() == version,
-            (Expected::Value(value), Some(record)) => record.value() == value,
+            (Expected::Value(value), Some(record)) if mutation::active(Mutation::CompareCompressed) => {
+                record.value() == value
+            }
+            (Expected::Value(value), Some(record)) => {
+                *record.original().map_err(|source| ApplyError::StoredRecord { index, source })? == *value
+            }
             (Expected::Absent, Some(_)) | (Expected::Version(_) | Expected::Value(_), None) => false,
         };
         if !holds {

@@ -8,6 +8,9 @@
 //!   most [`READS_MAX`] times that limit, and the replies take at most [`REPLIES_MAX`] times that limit. All
 //!   commands together read and process at most [`WORK_BYTES_MAX`], counted the same on every replica,
 //!   because they delay all other entries on the apply thread, and again when the log is replayed.
+//! - Budgets count the original size of a value, so a program does the same whether its values are compressed or not.
+//! - A value stays compressed if a command stores the very bytes that it got, as an argument (`SET`) or from a key
+//!   (`EXPIRE`, `RENAME`). A value that a command computes (`APPEND`) is stored plain.
 
 use std::collections::BTreeMap;
 
@@ -18,9 +21,10 @@ use net::resp::{self, Value, Version};
 use net::slot::slot_of;
 
 use super::clock::Clock;
-use super::command::{self, Record, StoredKeyBuf};
+use super::command::{self, Body, RecordError, StoredKeyBuf};
 use super::expiry::Expiries;
 use super::overlay::Overlay;
+use super::read::LazyValue;
 use super::redis::{self, Entry, Keyspace};
 use super::removals::{History, Removals};
 use super::{ApplyError, Outcome, read};
@@ -114,7 +118,7 @@ fn worked_too_much() -> Value {
 pub(crate) struct LastValue {
     key: Vec<u8>,
     /// `None` before the first lookup.
-    found: Option<Option<Entry>>,
+    found: Option<Option<LazyValue>>,
 }
 
 impl LastValue {
@@ -122,17 +126,17 @@ impl LastValue {
     pub(crate) fn get_or<E>(
         &mut self,
         key: &[u8],
-        read: impl FnOnce() -> Result<Option<Entry>, E>,
-    ) -> Result<(Option<Entry>, usize), E> {
-        if let Some(found) = self.found.as_ref().filter(|_| self.key == key) {
-            return Ok((found.clone(), 0));
+        read: impl FnOnce() -> Result<Option<LazyValue>, E>,
+    ) -> Result<(Option<&mut LazyValue>, usize), E> {
+        let mut bytes = 0;
+        if self.found.is_none() || self.key != key {
+            let found = read()?;
+            self.key.clear();
+            self.key.extend_from_slice(key);
+            bytes = found.as_ref().map_or(0, |value| value.body.original_bytes());
+            self.found = Some(found);
         }
-        let found = read()?;
-        self.key.clear();
-        self.key.extend_from_slice(key);
-        self.found = Some(found.clone());
-        let bytes = found.as_ref().map_or(0, |entry| entry.data.len());
-        Ok((found, bytes))
+        Ok((self.found.as_mut().and_then(Option::as_mut), bytes))
     }
 }
 
@@ -220,7 +224,11 @@ pub(super) struct ProgramKeys<'k, 'a> {
     writes_left: u64,
     last: LastValue,
     /// Changes of the program so far, by stored key; `None` for a deleted key.
-    changed: BTreeMap<Vec<u8>, Option<Entry>>,
+    changed: BTreeMap<Vec<u8>, Option<LazyValue>>,
+    /// The program's compressed arguments, in the order of their addresses.
+    compressed_args: Vec<&'a [u8]>,
+    /// The last compressed value that a command got.
+    expanded: Option<Body>,
     /// The versions of the values that it has deleted, if removals are recorded.
     removed: Option<BTreeMap<Vec<u8>, u64>>,
 }
@@ -246,6 +254,8 @@ impl<'k, 'a> ProgramKeys<'k, 'a> {
             writes_left: u64_of(value_bytes_max).saturating_mul(WRITES_MAX),
             last: LastValue::default(),
             changed: BTreeMap::new(),
+            compressed_args: Vec::new(),
+            expanded: None,
             removed: None,
         }
     }
@@ -257,21 +267,43 @@ impl<'k, 'a> ProgramKeys<'k, 'a> {
     }
 
     /// Returns the visible value of a stored key, and the number of bytes read to get it.
-    fn find(&mut self, key: &[u8]) -> Result<(Option<Entry>, usize), ApplyError> {
+    fn find(&mut self, key: &[u8]) -> Result<(Option<&mut LazyValue>, usize), ApplyError> {
         self.pass(key);
-        if let Some(changed) = self.changed.get(key) {
-            let is_visible = |entry: &&Entry| entry.expiry_ms == 0 || self.clock.ms < entry.expiry_ms;
-            return Ok((changed.as_ref().filter(is_visible).cloned(), 0));
+        if let Some(changed) = self.changed.get_mut(key) {
+            let clock_ms = self.clock.ms;
+            return Ok((changed.as_mut().filter(|it| it.expiry_ms == 0 || clock_ms < it.expiry_ms), 0));
         }
         let (engine, overlay, at) = (self.engine, &mut *self.overlay, (self.index, self.clock.ms));
         self.last.get_or(key, || stored(engine, overlay, at, key))
+    }
+
+    /// Returns the version of a stored key's visible value, and the number of bytes read to get it.
+    fn find_version(&mut self, key: &[u8]) -> Result<(Option<u64>, usize), ApplyError> {
+        self.find(key).map(|(found, bytes)| (found.map(|value| value.version), bytes))
+    }
+
+    /// Returns the form in which to store bytes. Addresses decide, not contents: a client's plain value may look like a
+    /// compressed one. Both kinds of bytes are alive here, so no others can have their address.
+    fn body_of(&self, data: Bytes) -> Result<Body, RecordError> {
+        let argument = self.compressed_args.binary_search_by_key(&data.as_ptr(), |arg| arg.as_ptr());
+        if argument.is_ok_and(|found| self.compressed_args[found].len() == data.len()) {
+            return Body::compressed(data);
+        }
+        Ok(match &self.expanded {
+            Some(body @ Body::Compressed { original: Some(got), .. })
+                if std::ptr::eq(&got[..], &data[..]) =>
+            {
+                body.clone()
+            }
+            _ => Body::Plain(data),
+        })
     }
 
     /// True if every watched key still has its version. Also true if this check exceeds the work budget: then
     /// every command returns an error.
     fn is_as_watched(&mut self, program: &command::Program<'a>) -> Result<bool, ApplyError> {
         for watched in program.watched() {
-            let (found, bytes) = self.find(watched.key.as_bytes())?;
+            let (found, bytes) = self.find_version(watched.key.as_bytes())?;
             if !self.reads.look_up(bytes) {
                 return Ok(true);
             }
@@ -279,7 +311,7 @@ impl<'k, 'a> ProgramKeys<'k, 'a> {
                 None if self.level >= level::REMOVALS && History::is_mark(watched.version) => {
                     self.history(watched.key.as_bytes())?.is_unchanged_since(watched.version)
                 }
-                found => found.map_or(0, |entry| entry.version) == watched.version,
+                found => found.unwrap_or(0) == watched.version,
             };
             if !is_unchanged {
                 return Ok(false);
@@ -305,11 +337,11 @@ impl<'k, 'a> ProgramKeys<'k, 'a> {
                 None => Write::Delete { key },
                 Some(entry) => {
                     expiries.note(key, entry.expiry_ms, self.clock.ms);
-                    let header = Record::header(entry.flags, entry.expiry_ms, self.index);
-                    let bytes = header.len() + entry.data.len();
+                    let (header, data) = entry.body.record(entry.flags, entry.expiry_ms, self.index);
+                    let bytes = header.len() + data.len();
                     let mut record = bumpalo::collections::Vec::with_capacity_in(bytes, arena);
                     record.extend_from_slice_copy(&header);
-                    record.extend_from_slice_copy(&entry.data);
+                    record.extend_from_slice_copy(data);
                     Write::Put { key, value: record.into_bump_slice() }
                 }
             });
@@ -325,11 +357,14 @@ fn stored(
     overlay: &mut Overlay<'_>,
     at: (u64, u64),
     key: &[u8],
-) -> Result<Option<Entry>, ApplyError> {
+) -> Result<Option<LazyValue>, ApplyError> {
     let Some(stored) = overlay.get(engine, key)? else { return Ok(None) };
     let (index, clock_ms) = at;
-    let visible = read::visible(stored, clock_ms);
-    visible.map(|it| it.map(Entry::from)).map_err(|source| ApplyError::StoredRecord { index, source })
+    read::visible(stored, clock_ms).map_err(|source| ApplyError::StoredRecord { index, source })
+}
+
+fn damaged(index: u64) -> impl Fn(RecordError) -> Halt<ApplyError> {
+    move |source| Halt::Failed(ApplyError::StoredRecord { index, source })
 }
 
 impl Budgeted for ProgramKeys<'_, '_> {
@@ -343,7 +378,10 @@ impl Keyspace for ProgramKeys<'_, '_> {
 
     fn get(&mut self, namespace: u8, key: &[u8]) -> Result<Option<Entry>, Self::Error> {
         let key = StoredKeyBuf::new(namespace, slot_of(key), key);
-        let (found, bytes) = self.find(key.as_bytes()).map_err(Halt::Failed)?;
+        let index = self.index;
+        let (mut value, bytes) = self.find(key.as_bytes()).map_err(Halt::Failed)?;
+        let found = value.as_mut().map(|value| value.entry()).transpose().map_err(damaged(index))?;
+        self.expanded = value.map(|it| &it.body).filter(|body| !matches!(body, Body::Plain(_))).cloned();
         if !self.reads.look_up(bytes) {
             return Err(Halt::WorksTooMuch);
         }
@@ -353,17 +391,19 @@ impl Keyspace for ProgramKeys<'_, '_> {
 
     fn exists(&mut self, namespace: u8, key: &[u8]) -> Result<bool, Self::Error> {
         let key = StoredKeyBuf::new(namespace, slot_of(key), key);
-        let (found, bytes) = self.find(key.as_bytes()).map_err(Halt::Failed)?;
+        let (found, bytes) = self.find_version(key.as_bytes()).map_err(Halt::Failed)?;
         // The result is ignored: the command may have deleted other keys already, so it must continue.
         self.reads.look_up(bytes);
         Ok(found.is_some())
     }
 
     fn put(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Self::Error> {
-        self.writes_left = self.writes_left.saturating_sub(u64_of(key.len() + value.data.len()));
+        let Entry { data, flags, expiry_ms, .. } = value;
+        let body = self.body_of(data).map_err(damaged(self.index))?;
+        self.writes_left = self.writes_left.saturating_sub(u64_of(key.len() + body.original_bytes()));
         let key = StoredKeyBuf::new(namespace, slot_of(key), key).as_bytes().to_vec();
         self.pass(&key);
-        self.changed.insert(key, Some(Entry { version: self.index, ..value }));
+        self.changed.insert(key, Some(LazyValue { body, flags, expiry_ms, version: self.index }));
         Ok(())
     }
 
@@ -373,7 +413,7 @@ impl Keyspace for ProgramKeys<'_, '_> {
         self.pass(&key);
         if self.removed.is_some() {
             // A command deletes a key without a visible value if it writes a value that has already expired.
-            let version = self.find(&key).map_err(Halt::Failed)?.0.map_or(self.index, |entry| entry.version);
+            let version = self.find_version(&key).map_err(Halt::Failed)?.0.unwrap_or(self.index);
             self.removed.get_or_insert_default().insert(key.clone(), version);
         }
         self.changed.insert(key, None);
@@ -433,6 +473,7 @@ pub(super) fn execute<'a>(
     let mut keys = ProgramKeys::new(context.engine, overlay, at, value_bytes_max, work_max);
     keys.slots = context.slots;
     keys.level = program.level;
+    keys.compressed_args = program.compressed_args();
     keys.removed = context.removals.is_recording().then(BTreeMap::new);
     let is_as_watched = keys.is_as_watched(program)?;
     if keys.went_outside {

@@ -7,8 +7,8 @@ use net::map::SlotRange;
 use thiserror::Error;
 
 use super::command::{
-    KeyError, RECORD_HEADER_BYTES, Record, RecordError, STORED_KEY_PREFIX_BYTES, StoredKey, StoredKeyBuf,
-    slot_range_end, slot_range_start,
+    Body, KeyError, RECORD_HEADER_BYTES, Record, RecordError, STORED_KEY_PREFIX_BYTES, StoredKey,
+    StoredKeyBuf, slot_range_end, slot_range_start,
 };
 use super::redis::Entry;
 use crate::store::{Lookup, ReadTier, ScanPage, StorageEngine, StoreError};
@@ -30,6 +30,28 @@ impl From<StoredValue> for Entry {
     fn from(value: StoredValue) -> Self {
         let StoredValue { data, flags, expiry_ms, version } = value;
         Self { data, flags, expiry_ms, version }
+    }
+}
+
+/// A visible value that may still be compressed.
+#[derive(Clone, Debug)]
+pub(crate) struct LazyValue {
+    pub body: Body,
+    pub flags: u8,
+    pub expiry_ms: u64,
+    pub version: u64,
+}
+
+impl LazyValue {
+    pub(crate) fn expand(self) -> Result<StoredValue, RecordError> {
+        let LazyValue { body, flags, expiry_ms, version } = self;
+        Ok(StoredValue { data: body.into_original()?, flags, expiry_ms, version })
+    }
+
+    /// Returns the value for a command, and keeps it expanded for the next one.
+    pub(crate) fn entry(&mut self) -> Result<Entry, RecordError> {
+        let LazyValue { flags, expiry_ms, version, .. } = *self;
+        Ok(Entry { data: self.body.original()?, flags, expiry_ms, version })
     }
 }
 
@@ -104,7 +126,10 @@ impl ReadValue {
     /// Returns what is visible at `now_ms` in the result of a lookup.
     pub(crate) fn of(lookup: Lookup, now_ms: u64) -> Result<ReadValue, RecordError> {
         Ok(match lookup {
-            Lookup::Found(record) => visible(record, now_ms)?.map_or(ReadValue::Missing, ReadValue::Found),
+            Lookup::Found(record) => match visible(record, now_ms)? {
+                Some(value) => ReadValue::Found(value.expand()?),
+                None => ReadValue::Missing,
+            },
             Lookup::Missing => ReadValue::Missing,
             Lookup::NotInMemory => ReadValue::NotInMemory,
         })
@@ -125,22 +150,34 @@ pub fn scan_values(
 ) -> Result<ScanValues, ReadError> {
     let end = slot_range_end(namespace, last_slot);
     let from = StoredKeyBuf::new(namespace, start.slot, &start.key);
-    ScanValues::of(engine.scan(from.as_bytes(), &end, limit, bytes_max)?, start, now_ms)
+    ScanValues::of(engine.scan(from.as_bytes(), &end, limit, bytes_max)?, start, now_ms, bytes_max)
 }
 
 impl ScanValues {
-    /// Returns the items that are visible at `now_ms` in a page of stored items that begins at `start`.
-    pub(crate) fn of(page: ScanPage, start: &ScanPosition, now_ms: u64) -> Result<ScanValues, ReadError> {
-        let next = match (page.more, page.items.last()) {
+    /// Returns the items that are visible at `now_ms` in a page of stored items that begins at `start`. The engine
+    /// has counted values as they are stored, so the result ends earlier if their original size exceeds `bytes_max`.
+    pub(crate) fn of(
+        page: ScanPage,
+        start: &ScanPosition,
+        now_ms: u64,
+        bytes_max: usize,
+    ) -> Result<ScanValues, ReadError> {
+        let mut next = match (page.more, page.items.last()) {
             (true, Some((key, _))) => Some(successor(StoredKey::parse(key)?)),
             (true, None) => Some(start.clone()),
             (false, _) => None,
         };
         let mut items = Vec::with_capacity(page.items.len());
+        let mut bytes = 0;
         for (key, record) in page.items {
-            let slot = StoredKey::parse(&key)?.slot();
+            let (slot, key) = (StoredKey::parse(&key)?.slot(), key.slice(STORED_KEY_PREFIX_BYTES..));
+            if bytes > bytes_max {
+                next = Some(ScanPosition { slot, key });
+                break;
+            }
             if let Some(value) = visible(record, now_ms)? {
-                items.push(ScanItem { slot, key: key.slice(STORED_KEY_PREFIX_BYTES..), value });
+                bytes += value.body.original_bytes();
+                items.push(ScanItem { slot, key, value: value.expand()? });
             }
         }
         Ok(ScanValues { items, next })
@@ -167,12 +204,13 @@ fn successor(key: StoredKey<'_>) -> ScanPosition {
     ScanPosition { slot: key.slot(), key: next.into() }
 }
 
-pub(crate) fn visible(stored: Bytes, now_ms: u64) -> Result<Option<StoredValue>, RecordError> {
+pub(crate) fn visible(stored: Bytes, now_ms: u64) -> Result<Option<LazyValue>, RecordError> {
     let record = Record::parse(&stored)?;
     if !record.is_visible(now_ms) {
         return Ok(None);
     }
     let (flags, expiry_ms, version) = (record.flags(), record.expiry_ms(), record.version());
     let data = stored.slice(RECORD_HEADER_BYTES..);
-    Ok(Some(StoredValue { data, flags, expiry_ms, version }))
+    let body = if record.is_compressed() { Body::compressed(data)? } else { Body::Plain(data) };
+    Ok(Some(LazyValue { body, flags, expiry_ms, version }))
 }

@@ -60,6 +60,9 @@ pub struct Settings {
     pub level_max: Option<u16>,
     /// Seconds between two comparisons of the data of replicas; `None` for the default.
     pub compare_interval_s: Option<u64>,
+    /// True if leaders compress values; `None` for the node's default. It is off unless a test asks for it, because many
+    /// tests fill logs, disks and queues with repeated bytes.
+    pub compression: Option<bool>,
 }
 
 impl Default for Settings {
@@ -89,6 +92,7 @@ impl Default for Settings {
             ip: Ipv4Addr::LOCALHOST.into(),
             level_max: None,
             compare_interval_s: None,
+            compression: Some(false),
         }
     }
 }
@@ -177,7 +181,7 @@ impl Settings {
             "[resp]\ndebug_commands = true\n{resp}\n\n[raft]\n{raft}\n\n[snapshot]\n{snapshot}\n\n\
              [wal]\nio = \"{wal_io}\"\nsegment_bytes = {}\nbatch_bytes_max = {}\npool_min = 2\npool_max = 4\ncache_bytes = {}\n\
              retain_bytes = {}\n\n\
-             [storage]\nengine = \"{engine}\"\ncache_bytes = {}\nwrite_buffer_bytes = {}\n{}\n{}\n\
+             [storage]\nengine = \"{engine}\"\ncache_bytes = {}\nwrite_buffer_bytes = {}\n{}\n{}{}\n\
              [limits]\nvalue_bytes_max = {}\ninflight_bytes_max = {}\nconnection_bytes_max = {}\n\
              peer_bytes_max = {}\nconnections_max = {}\nrequest_timeout_ms = {}\n\n\
              [log]\nlevel = \"{log_level}\"\n",
@@ -189,6 +193,7 @@ impl Settings {
             self.write_buffer_bytes,
             self.storage,
             key("compare_interval_s", self.compare_interval_s),
+            key("compression", self.compression),
             self.value_bytes_max,
             self.inflight_bytes_max,
             self.connection_bytes_max,

@@ -66,6 +66,8 @@ fn the_halves_of_a_split_share_their_files_across_cores() {
     cut_at(&cluster, 16_000);
     cluster.settings.shards = 2;
     cluster.wait_until_all_shards_have_leaders();
+    // The first core, which this map is from, may get it last.
+    wait_for("the map to list both halves", 3..=3, || cluster.map().shards.len() as u64);
     let node = cluster.node(1);
     for (core, shard) in [(1, 1), (0, 2)] {
         assert!(node.data_dir().join(format!("core-{core}/shard-{shard}")).exists());
@@ -214,6 +216,7 @@ fn recover_keeps_the_values_of_the_last_disk() {
 fn configure(cluster: &mut Cluster, node: u64, is_old: bool) {
     let old_binary = std::env::var_os("RINGKV_OLD_BIN").filter(|_| is_old).map(PathBuf::from);
     cluster.settings.level_max = (is_old && old_binary.is_none()).then_some(3);
+    cluster.settings.compression = old_binary.is_none().then_some(false);
     cluster.settings.storage = if is_old { "" } else { Settings::small_files().storage };
     cluster.configure(node, &[1, 2, 3]);
     cluster.node_mut(node).program = old_binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_ringkv").into());

@@ -15,10 +15,14 @@ use crate::machine::{
 };
 use crate::store::{Look, Lookup, ReadTier, StorageEngine};
 
+/// Limit on the values that a program expands on the executor. Its reply may be short (`STRLEN`), so the limit on the
+/// answers of a turn does not cover this work. A reader thread repeats a program that needs more.
+const EXPANDED_BYTES_MAX: usize = 256 << 10;
+
 /// Reasons why a program returned no replies.
 #[derive(Debug)]
 pub(super) enum ReadHalt {
-    /// Some data are not in memory: repeat the read with [`ReadTier::All`].
+    /// Some data are not in memory, or too much is compressed: repeat the read with [`ReadTier::All`].
     NotInMemory,
     /// A value has expired, and the log does not say so yet.
     Due,
@@ -98,9 +102,10 @@ fn run_over(task: &ProgramTask<'_>, program: &Program, look: &Look<'_>) -> Resul
         last: LastValue::default(),
         is_of_one: is_of_one_read(program),
         viewed_ms: Cell::new(None),
+        expandable_bytes: if task.tier == ReadTier::Memory { EXPANDED_BYTES_MAX } else { usize::MAX },
     };
     for watched in &program.watched {
-        let (found, bytes) = keys.find(watched.namespace, &watched.key)?;
+        let (found, bytes) = keys.find(watched.namespace, &watched.key, false)?;
         if !keys.budget.look_up(bytes) {
             // After this, no command is executed.
             break;
@@ -130,6 +135,7 @@ struct ReadKeys<'e> {
     last: LastValue,
     is_of_one: bool,
     viewed_ms: Cell<Option<u64>>,
+    expandable_bytes: usize,
 }
 
 /// Returns the clock of the viewed state, which may be newer than the state for which the read was created.
@@ -145,8 +151,14 @@ fn viewed_ms(look: &Look<'_>, tier: ReadTier, known: &Cell<Option<u64>>) -> Resu
 }
 
 impl ReadKeys<'_> {
-    /// Returns the visible value of a key, and the number of bytes read for it.
-    fn find(&mut self, namespace: u8, key: &[u8]) -> Result<(Option<Entry>, usize), ReadHalt> {
+    /// Returns the visible value of a key, and the number of bytes read for it. Its `data` are empty unless the caller
+    /// `needs_data`.
+    fn find(
+        &mut self,
+        namespace: u8,
+        key: &[u8],
+        needs_data: bool,
+    ) -> Result<(Option<Entry>, usize), ReadHalt> {
         let key = StoredKeyBuf::new(namespace, slot_of(key), key);
         let (look, task, is_of_one, known) = (self.look, self.task, self.is_of_one, &self.viewed_ms);
         let read = || match look(key.as_bytes(), task.tier).map_err(|error| ReadHalt::Failed(error.into()))? {
@@ -155,15 +167,24 @@ impl ReadKeys<'_> {
             Lookup::Found(stored) => {
                 let visible = machine::visible(stored, task.seen_ms);
                 match visible.map_err(|error| ReadHalt::Failed(error.into()))? {
-                    Some(it) if it.expiry_ms == 0 => Ok(Some(it.into())),
+                    Some(it) if it.expiry_ms == 0 => Ok(Some(it)),
                     Some(it) if it.expiry_ms <= task.now_ms => Err(ReadHalt::Due),
                     // For a single key, any moment of the state is consistent.
                     Some(it) if !is_of_one && it.expiry_ms <= viewed_ms(look, task.tier, known)? => Ok(None),
-                    found => Ok(found.map(Entry::from)),
+                    found => Ok(found),
                 }
             }
         };
-        self.last.get_or(key.as_bytes(), read)
+        let (found, bytes) = self.last.get_or(key.as_bytes(), read)?;
+        let Some(value) = found else { return Ok((None, bytes)) };
+        if !needs_data {
+            return Ok((Some(Entry { version: value.version, ..Entry::default() }), bytes));
+        }
+        if value.body.needs_expanding() {
+            let left = self.expandable_bytes.checked_sub(value.body.original_bytes());
+            self.expandable_bytes = left.ok_or(ReadHalt::NotInMemory)?;
+        }
+        Ok((Some(value.entry().map_err(|error| ReadHalt::Failed(error.into()))?), bytes))
     }
 
     fn history(&self, namespace: u8, key: &[u8]) -> Result<History, ReadHalt> {
@@ -187,7 +208,7 @@ impl Keyspace for ReadKeys<'_> {
     type Error = Halt<ReadHalt>;
 
     fn get(&mut self, namespace: u8, key: &[u8]) -> Result<Option<Entry>, Self::Error> {
-        let (found, bytes) = self.find(namespace, key).map_err(Halt::Failed)?;
+        let (found, bytes) = self.find(namespace, key, true).map_err(Halt::Failed)?;
         if !self.budget.look_up(bytes) {
             return Err(Halt::WorksTooMuch);
         }
@@ -196,7 +217,7 @@ impl Keyspace for ReadKeys<'_> {
     }
 
     fn exists(&mut self, namespace: u8, key: &[u8]) -> Result<bool, Self::Error> {
-        let (found, bytes) = self.find(namespace, key).map_err(Halt::Failed)?;
+        let (found, bytes) = self.find(namespace, key, false).map_err(Halt::Failed)?;
         self.budget.look_up(bytes);
         Ok(found.is_some())
     }
@@ -227,5 +248,52 @@ impl Keyspace for ReadKeys<'_> {
 
     fn value_bytes_max(&self) -> usize {
         self.task.value_bytes_max
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use net::protocol::ProgramCommand;
+
+    use super::*;
+    use crate::machine::command::Body;
+    use crate::machine::command::compress::compressed;
+    use crate::store::{Applied, MemEngine, Write, WriteSet};
+
+    #[test]
+    fn executor_leaves_long_expansions_to_a_reader_thread() {
+        let stored = compressed(&vec![0; EXPANDED_BYTES_MAX]).expect("it compresses");
+        let body = Body::compressed(stored.into()).expect("intact");
+        let (header, data) = body.record(0, 0, 1);
+        let (engine, record) = (MemEngine::new(), [&header, data].concat());
+        let keys = [b"a", b"b"].map(|key| StoredKeyBuf::new(0, slot_of(key), key));
+        let writes = keys.each_ref().map(|key| Write::Put { key: key.as_bytes(), value: &record });
+        let applied = Applied { index: 1, term: 1 };
+        engine.apply(&WriteSet { applied, writes: &writes, shared: &[] }).expect("written");
+        let replies = |tier, lines: [&'static str; 2]| {
+            let command = |line: &'static str| ProgramCommand {
+                namespace: 0,
+                args: line.split(' ').map(Bytes::from).collect(),
+            };
+            let program = Program { slot: 0, watched: Vec::new(), commands: lines.map(command).into() };
+            let task = ProgramTask {
+                engine: &engine,
+                tier,
+                located: None,
+                now_ms: 1,
+                ahead_ms: 0,
+                seen_ms: 1,
+                value_bytes_max: 1 << 20,
+            };
+            run(&task, &program).map(|replies| replies.expect("nothing is watched"))
+        };
+        let lengths = format!(":{EXPANDED_BYTES_MAX}\r\n").repeat(2);
+        assert_eq!(
+            replies(ReadTier::Memory, ["EXISTS a", "EXISTS b"]).expect("no expansion"),
+            ":1\r\n:1\r\n"
+        );
+        assert_eq!(replies(ReadTier::Memory, ["STRLEN a", "STRLEN a"]).expect("one expansion"), lengths);
+        assert!(matches!(replies(ReadTier::Memory, ["STRLEN a", "STRLEN b"]), Err(ReadHalt::NotInMemory)));
+        assert_eq!(replies(ReadTier::All, ["STRLEN a", "STRLEN b"]).expect("a thread has no limit"), lengths);
     }
 }

@@ -20,7 +20,7 @@ use super::{Origin, Position, ReplicaId, ShardView};
 use crate::convert::SPLITTING;
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::redis::table;
-use crate::machine::{self, ReadValue, StoredValue, split};
+use crate::machine::{self, split};
 use crate::store::{Look, Lookup, ReadTier, StorageEngine, StoreError};
 use crate::width::u64_of;
 
@@ -225,9 +225,9 @@ impl ReadTask {
         ReadDone(End::Due { replica: self.replica, read: Box::new(read) })
     }
 
-    /// True if a visible value has expired by the shard's time, but the log does not say so yet.
-    pub(super) fn is_due(&self, value: &StoredValue) -> bool {
-        value.expiry_ms != 0 && value.expiry_ms <= self.now_ms
+    /// True if a visible value with this expiry has expired by the shard's time, but the log does not say so yet.
+    pub(super) fn is_due(&self, expiry_ms: u64) -> bool {
+        expiry_ms != 0 && expiry_ms <= self.now_ms
     }
 
     /// Checks that the keys of the query have not moved to a child shard and been trimmed here since the task
@@ -280,17 +280,25 @@ impl ReadTask {
 
     /// Returns the answer to a query of one key; `None` if the key is not in memory.
     pub(super) fn answer_of(&self, lookup: Lookup) -> Option<Result<Answer, Unread>> {
-        let value = match ReadValue::of(lookup, self.seen_ms) {
-            Ok(ReadValue::Found(value)) if self.is_due(&value) => return Some(Err(Unread::Due)),
-            Ok(ReadValue::Found(value)) => Some(Value { data: value.data, version: value.version }),
-            Ok(ReadValue::Missing) => None,
-            Ok(ReadValue::NotInMemory) => return None,
-            Err(error) => return Some(Err(failed(&error.into()).into())),
+        let found = match lookup {
+            Lookup::Found(record) => machine::visible(record, self.seen_ms),
+            Lookup::Missing => Ok(None),
+            Lookup::NotInMemory => return None,
         };
-        Some(Ok(match self.query {
-            Query::Exists { .. } => Answer::Exists { exists: value.is_some(), freshness: self.freshness },
-            _ => Answer::Value { value, freshness: self.freshness },
-        }))
+        let freshness = self.freshness;
+        let answer = match found {
+            Ok(Some(value)) if self.is_due(value.expiry_ms) => return Some(Err(Unread::Due)),
+            Ok(found) if matches!(self.query, Query::Exists { .. }) => {
+                Ok(Answer::Exists { exists: found.is_some(), freshness })
+            }
+            Ok(None) => Ok(Answer::Value { value: None, freshness }),
+            Ok(Some(value)) => value.expand().map(|it| Answer::Value {
+                value: Some(Value { data: it.data, version: it.version }),
+                freshness,
+            }),
+            Err(error) => Err(error),
+        };
+        Some(answer.map_err(|error| failed(&error.into()).into()))
     }
 
     /// Runs the query, which is a program, over `located` or else over the engine. Returns `None` if it needs a record

@@ -41,7 +41,7 @@ impl ReadTask {
             page.items.retain(|item| before(item.slot, &item.key));
             page.next = page.next.filter(|next| before(next.slot, &next.key));
         }
-        if page.items.iter().any(|item| self.is_due(&item.value)) {
+        if page.items.iter().any(|item| self.is_due(item.value.expiry_ms)) {
             return Err(Unread::Due);
         }
         let items = page

@@ -110,7 +110,7 @@ impl ShardView {
         let from = StoredKeyBuf::new(at.namespace, at.start.slot, &at.start.key);
         let end = slot_range_end(at.namespace, self.slots.last);
         let stored = self.state.scan(from.as_bytes(), &end, limit, SCAN_BYTES_MAX)?;
-        let page = machine::ScanValues::of(stored, &at.start, self.now_ms)?;
+        let page = machine::ScanValues::of(stored, &at.start, self.now_ms, SCAN_BYTES_MAX)?;
         let next = match page.next {
             Some(start) => Some(Position { start, ..at.clone() }),
             None => (self.namespace_after(at.namespace)?)

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::requests::Requests;
 use crate::core::{CoreStatus, Durations, ShardLoad, ShardStatus, Stages};
 use crate::driver::meter::Totals;
+use crate::machine::command::compress;
 use crate::store::{StoreStats, ValueFileStats};
 use crate::width::u64_of;
 
@@ -251,6 +252,7 @@ pub fn render(
     text.sample("uptime_seconds", "", facts.uptime_seconds);
     render_access(&mut text, facts);
     render_values(&mut text, &facts.values);
+    render_compression(&mut text);
     for (metrics, kind) in [(CORE_COUNTERS, "counter"), (CORE_GAUGES, "gauge")] {
         for (name, help, value) in metrics {
             text.family(name, kind, help);
@@ -275,6 +277,22 @@ pub fn render(
         }
     }
     text.0
+}
+
+fn render_compression(text: &mut Text) {
+    let (before, after) = compress::totals();
+    text.family(
+        "compression_input_bytes_total",
+        "counter",
+        "Original size of the values that the node has compressed.",
+    );
+    text.sample("compression_input_bytes_total", "", before);
+    text.family(
+        "compression_output_bytes_total",
+        "counter",
+        "Stored size of the values that the node has compressed.",
+    );
+    text.sample("compression_output_bytes_total", "", after);
 }
 
 /// Returns the rest of the document: the requests of clients, and the load of the shards.

@@ -1,9 +1,11 @@
 //! Encodes payloads with one allocation of the exact size and one copy of each value.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use smallvec::SmallVec;
 
+use super::compress::compressed;
 use super::key::{STORED_KEY_PREFIX_BYTES, prefix};
-use super::record::{RECORD_HEADER_BYTES, header};
+use super::record::{RECORD_HEADER_BYTES, compressed_header, header};
 use super::{
     EXPECTED_ABSENT, EXPECTED_NONE, EXPECTED_VALUE, EXPECTED_VERSION, Expected, FLAG_SESSION, FLAG_SINCE,
     FORMAT, HEADER_BYTES, KIND_COMPARE_AND_SWAP, KIND_DELETE, KIND_PUT, KeyPlace, Mutation, NewValue,
@@ -17,7 +19,7 @@ pub fn encode(time_ms: u64, version: u64, session: Option<Session>, mutations: &
 }
 
 /// Encodes a command. `time_ms` is the leader's clock (milliseconds since the Unix epoch), `version` the
-/// index that the entry will get, `level` the feature level of the cluster.
+/// index that the entry will get, `level` the feature level of the cluster. No value is compressed.
 ///
 /// # Panics
 /// If a key, a value or the number of mutations does not fit 32 bits, or a slot does not exist. The servers'
@@ -29,7 +31,23 @@ pub fn encode_at_level(
     session: Option<Session>,
     mutations: &[Mutation<'_>],
 ) -> Bytes {
-    let total = encoded_bytes(session, mutations);
+    encode_mutations(time_ms, version, level, false, session, mutations)
+}
+
+/// Like [`encode_at_level`]. If it `compresses`, the values that gain from that are compressed.
+pub(crate) fn encode_mutations(
+    time_ms: u64,
+    version: u64,
+    level: Level,
+    compresses: bool,
+    session: Option<Session>,
+    mutations: &[Mutation<'_>],
+) -> Bytes {
+    let pack = |mutation| new_value(mutation).filter(|_| compresses).and_then(|value| compressed(value.data));
+    let packed: SmallVec<[Option<Vec<u8>>; 1]> = mutations.iter().map(pack).collect();
+    let ops = || mutations.iter().zip(packed.iter().map(Option::as_deref));
+    let ops_bytes: usize = ops().map(|(mutation, packed)| mutation_bytes(mutation, packed)).sum();
+    let total = HEADER_BYTES + session.map_or(0, session_bytes) + ops_bytes;
     let mut payload = BytesMut::with_capacity(total);
     payload.put_u8(FORMAT);
     payload.put_u8(match session {
@@ -49,8 +67,8 @@ pub fn encode_at_level(
             payload.put_u64_le(since);
         }
     }
-    for mutation in mutations {
-        put_mutation(&mut payload, version, mutation);
+    for (mutation, packed) in ops() {
+        put_mutation(&mut payload, version, mutation, packed);
     }
     assert_eq!(payload.len(), total, "the size of a payload was computed wrong");
     payload.freeze()
@@ -62,29 +80,29 @@ pub fn encode_removal(time_ms: u64, version: u64) -> Bytes {
     encode(time_ms, version, None, &[])
 }
 
-/// Returns the exact size of the payload that [`encode`] produces.
-fn encoded_bytes(session: Option<Session>, mutations: &[Mutation<'_>]) -> usize {
-    let ops: usize = mutations.iter().map(mutation_bytes).sum();
-    HEADER_BYTES + session.map_or(0, session_bytes) + ops
-}
-
 fn session_bytes(session: Session) -> usize {
     SESSION_BYTES + if session.since.is_some() { SINCE_BYTES } else { 0 }
 }
 
-fn mutation_bytes(mutation: &Mutation<'_>) -> usize {
-    let (key, expected, record) = match mutation {
-        Mutation::Put { key, value, .. } => (key, 0, record_bytes(value)),
-        Mutation::Delete { key, .. } => (key, 0, 0),
-        Mutation::CompareAndSwap { key, expected, new, .. } => {
-            (key, expected_bytes(expected), new.as_ref().map_or(0, record_bytes))
-        }
-    };
-    OP_HEADER_BYTES + STORED_KEY_PREFIX_BYTES + key.len() + expected + record
+fn new_value<'m, 'a>(mutation: &'m Mutation<'a>) -> Option<&'m NewValue<'a>> {
+    match mutation {
+        Mutation::Put { value, .. } => Some(value),
+        Mutation::Delete { .. } => None,
+        Mutation::CompareAndSwap { new, .. } => new.as_ref(),
+    }
 }
 
-fn record_bytes(value: &NewValue<'_>) -> usize {
-    RECORD_HEADER_BYTES + value.data.len()
+fn mutation_bytes(mutation: &Mutation<'_>, packed: Option<&[u8]>) -> usize {
+    let (key, expected) = match mutation {
+        Mutation::Put { key, .. } | Mutation::Delete { key, .. } => (key, 0),
+        Mutation::CompareAndSwap { key, expected, .. } => (key, expected_bytes(expected)),
+    };
+    OP_HEADER_BYTES + STORED_KEY_PREFIX_BYTES + key.len() + expected + record_bytes(mutation, packed)
+}
+
+/// Returns the size of the mutation's record; 0 if it has none.
+fn record_bytes(mutation: &Mutation<'_>, packed: Option<&[u8]>) -> usize {
+    new_value(mutation).map_or(0, |value| RECORD_HEADER_BYTES + packed.unwrap_or(value.data).len())
 }
 
 fn expected_bytes(expected: &Expected<'_>) -> usize {
@@ -95,29 +113,26 @@ fn expected_bytes(expected: &Expected<'_>) -> usize {
     }
 }
 
-fn put_mutation(payload: &mut BytesMut, version: u64, mutation: &Mutation<'_>) {
-    match mutation {
-        Mutation::Put { place, key, value } => {
-            put_op_header(payload, KIND_PUT, None, key.len(), Some(value));
-            put_key(payload, *place, key);
-            put_record(payload, version, value);
+/// `packed` is the compressed form of the mutation's new value, if it has one.
+fn put_mutation(payload: &mut BytesMut, version: u64, mutation: &Mutation<'_>, packed: Option<&[u8]>) {
+    let (kind, place, key, expected) = match mutation {
+        Mutation::Put { place, key, .. } => (KIND_PUT, place, key, None),
+        Mutation::Delete { place, key } => (KIND_DELETE, place, key, None),
+        Mutation::CompareAndSwap { place, key, expected, .. } => {
+            (KIND_COMPARE_AND_SWAP, place, key, Some(expected))
         }
-        Mutation::Delete { place, key } => {
-            put_op_header(payload, KIND_DELETE, None, key.len(), None);
-            put_key(payload, *place, key);
-        }
-        Mutation::CompareAndSwap { place, key, expected, new } => {
-            put_op_header(payload, KIND_COMPARE_AND_SWAP, Some(expected), key.len(), new.as_ref());
-            put_key(payload, *place, key);
-            match expected {
-                Expected::Absent => {}
-                Expected::Version(version) => payload.put_u64_le(*version),
-                Expected::Value(value) => payload.put_slice(value),
-            }
-            if let Some(value) = new {
-                put_record(payload, version, value);
-            }
-        }
+    };
+    put_op_header(payload, kind, expected, key.len(), record_bytes(mutation, packed));
+    put_key(payload, *place, key);
+    match expected {
+        None | Some(Expected::Absent) => {}
+        Some(Expected::Version(version)) => payload.put_u64_le(*version),
+        Some(Expected::Value(value)) => payload.put_slice(value),
+    }
+    if let Some(value) = new_value(mutation) {
+        let header = if packed.is_some() { compressed_header } else { header };
+        payload.put_slice(&header(value.flags, value.expiry_ms, version));
+        payload.put_slice(packed.unwrap_or(value.data));
     }
 }
 
@@ -126,7 +141,7 @@ fn put_op_header(
     kind: u8,
     expected: Option<&Expected<'_>>,
     key_bytes: usize,
-    new: Option<&NewValue<'_>>,
+    record_bytes: usize,
 ) {
     payload.put_u8(kind);
     payload.put_u8(match expected {
@@ -135,21 +150,16 @@ fn put_op_header(
         Some(Expected::Version(_)) => EXPECTED_VERSION,
         Some(Expected::Value(_)) => EXPECTED_VALUE,
     });
-    payload.put_u8(u8::from(new.is_some()));
+    payload.put_u8(u8::from(record_bytes != 0));
     payload.put_u8(0);
     payload.put_u32_le(length(STORED_KEY_PREFIX_BYTES + key_bytes));
     payload.put_u32_le(length(expected.map_or(0, expected_bytes)));
-    payload.put_u32_le(length(new.map_or(0, record_bytes)));
+    payload.put_u32_le(length(record_bytes));
 }
 
 fn put_key(payload: &mut BytesMut, place: KeyPlace, key: &[u8]) {
     payload.put_slice(&prefix(place.namespace, place.slot));
     payload.put_slice(key);
-}
-
-fn put_record(payload: &mut BytesMut, version: u64, value: &NewValue<'_>) {
-    payload.put_slice(&header(value.flags, value.expiry_ms, version));
-    payload.put_slice(value.data);
 }
 
 pub(super) fn length(value: usize) -> u32 {

@@ -6,10 +6,14 @@
 //! watched = version u64 | stored key length u32 | reserved u32 | stored key
 //! command = namespace u8 | reserved u8 × 3 | argument count u32 | (length u32 | bytes)*
 //! ```
+//!
+//! The highest bit of an argument's length says that its bytes are a compressed value. Only arguments that a command
+//! stores without looking at them are compressed, so replicas store them as they are.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use net::version::Level;
 
+use super::compress::compressed;
 use super::decode::{Cursor, DecodeError, length, u32_at, u64_at};
 use super::encode::length as length32;
 use super::key::{STORED_KEY_PREFIX_BYTES, StoredKey, prefix};
@@ -19,6 +23,7 @@ const PROGRAM_HEADER_BYTES: usize = 8;
 const WATCHED_HEADER_BYTES: usize = 16;
 const COMMAND_HEADER_BYTES: usize = 8;
 const ARG_HEADER_BYTES: usize = 4;
+const ARG_COMPRESSED: u32 = 1 << 31;
 
 /// A watched key, as input of [`encode_program`]. The program runs only if the key is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +71,7 @@ pub struct Program<'a> {
     /// Byte offset of the commands.
     commands_at: usize,
     commands: u32,
+    has_compressed: bool,
 }
 
 impl<'a> Program<'a> {
@@ -76,11 +82,23 @@ impl<'a> Program<'a> {
             .map(move |_| cursor.take_watched().expect("decode checked every part of this payload"))
     }
 
-    /// The commands, in order: the namespace, and the arguments starting with the name.
+    /// The commands, in order: the namespace, and the arguments starting with the name. Compressed values are not
+    /// expanded.
     pub fn commands(&self) -> impl ExactSizeIterator<Item = (u8, Vec<&'a [u8]>)> + use<'a> {
         let mut cursor = Cursor { payload: self.payload, at: self.commands_at };
         let mut next = move || cursor.take_command().expect("decode checked every part of this payload");
         (0..length(self.commands)).map(move |_| next())
+    }
+
+    /// Returns the arguments that are compressed values, in the order of their addresses.
+    pub(crate) fn compressed_args(&self) -> Vec<&'a [u8]> {
+        let mut found = Vec::new();
+        if self.has_compressed {
+            let mut cursor = Cursor { payload: self.payload, at: self.commands_at };
+            let taken = cursor.take_commands(self.commands, |arg| found.push(arg));
+            taken.expect("decode checked every part of this payload");
+        }
+        found
     }
 }
 
@@ -99,10 +117,10 @@ pub fn program_bytes<'a>(
 
 /// Encodes a program. `time_ms` is the leader's clock (milliseconds since the Unix epoch), `version` the
 /// index that the entry will get, `level` determines the meaning of the commands, `value_bytes_max` is the leader's
-/// limit.
+/// limit. No value is compressed.
 ///
 /// # Panics
-/// If a length or a number of parts does not fit 32 bits, or a slot does not exist. The servers' limits on
+/// If a length does not fit 31 bits or a number of parts 32 bits, or a slot does not exist. The servers' limits on
 /// requests are far lower.
 pub fn encode_program<'a>(
     time_ms: u64,
@@ -112,7 +130,32 @@ pub fn encode_program<'a>(
     watched: impl ExactSizeIterator<Item = NewWatched<'a>> + Clone,
     commands: impl ExactSizeIterator<Item = NewCommand<'a>> + Clone,
 ) -> Bytes {
-    let total = program_bytes(watched.clone(), commands.clone());
+    encode_commands(time_ms, version, level, false, value_bytes_max, watched, commands)
+}
+
+/// Like [`encode_program`]. If it `compresses`, the values that gain from that are compressed.
+pub(crate) fn encode_commands<'a>(
+    time_ms: u64,
+    version: u64,
+    level: Level,
+    compresses: bool,
+    value_bytes_max: u32,
+    watched: impl ExactSizeIterator<Item = NewWatched<'a>> + Clone,
+    commands: impl ExactSizeIterator<Item = NewCommand<'a>> + Clone,
+) -> Bytes {
+    let mut total = program_bytes(watched.clone(), commands.clone());
+    // The compressed values, with the number of their command and their position in it.
+    let mut packed = Vec::new();
+    for (number, NewCommand { args, .. }) in commands.clone().enumerate().filter(|_| compresses) {
+        // A command must still refuse a value that is too long.
+        for position in value_positions(args).filter(|at| args[*at].len() <= length(value_bytes_max)) {
+            if let Some(stored) = compressed(&args[position]) {
+                total -= args[position].len() - stored.len();
+                packed.push(((number, position), stored));
+            }
+        }
+    }
+    let mut packed = packed.into_iter().peekable();
     let mut payload = BytesMut::with_capacity(total);
     payload.put_u8(FORMAT);
     payload.put_u8(FLAG_PROGRAM | FLAG_WORK_BOUND);
@@ -129,17 +172,37 @@ pub fn encode_program<'a>(
         payload.put_slice(&prefix(it.place.namespace, it.place.slot));
         payload.put_slice(it.key);
     }
-    for command in commands {
+    for (number, command) in commands.enumerate() {
         payload.put_u8(command.namespace);
         payload.put_bytes(0, 3);
         payload.put_u32_le(length32(command.args.len()));
-        for arg in command.args {
-            payload.put_u32_le(length32(arg.len()));
+        for (position, arg) in command.args.iter().enumerate() {
+            let stored = packed.next_if(|(at, _)| *at == (number, position));
+            let (mark, arg) = stored.as_ref().map_or((0, &arg[..]), |(_, stored)| (ARG_COMPRESSED, stored));
+            assert!(arg.len() < length(ARG_COMPRESSED), "limits are checked when a request is received");
+            payload.put_u32_le(mark | length32(arg.len()));
             payload.put_slice(arg);
         }
     }
     assert_eq!(payload.len(), total, "the size of a payload was computed wrong");
     payload.freeze()
+}
+
+/// Returns the positions of the arguments that a command passes on to `Keyspace::put` without looking at their bytes.
+fn value_positions(args: &[Bytes]) -> impl Iterator<Item = usize> + use<> {
+    let is = |names: &[&str]| {
+        args.first().is_some_and(|given| names.iter().any(|name| given.eq_ignore_ascii_case(name.as_bytes())))
+    };
+    let (first, end) = if is(&["set", "setnx", "getset"]) {
+        (2, 3)
+    } else if is(&["setex", "psetex"]) {
+        (3, 4)
+    } else if is(&["mset", "msetnx"]) {
+        (2, args.len())
+    } else {
+        (0, 0)
+    };
+    (first..end.min(args.len())).step_by(2)
 }
 
 impl<'a> Cursor<'a> {
@@ -152,20 +215,43 @@ impl<'a> Cursor<'a> {
             self.take_watched()?;
         }
         let commands_at = self.at;
-        for op in 0..length(commands) {
+        let mut has_compressed = false;
+        self.take_commands(commands, |_| has_compressed = true)?;
+        let payload = self.payload;
+        let has_work_bound = payload[1] & FLAG_WORK_BOUND != 0;
+        let level = Level(u16::from_le_bytes([payload[2], payload[3]]));
+        Ok(Program {
+            value_bytes_max,
+            level,
+            has_work_bound,
+            payload,
+            at,
+            watched,
+            commands_at,
+            commands,
+            has_compressed,
+        })
+    }
+
+    /// Checks this number of commands, and passes on their compressed arguments.
+    fn take_commands(
+        &mut self,
+        count: u32,
+        mut on_compressed: impl FnMut(&'a [u8]),
+    ) -> Result<(), DecodeError> {
+        for op in 0..length(count) {
             let at = self.at;
             let (_, args) = self.take_command_header()?;
             if args == 0 {
                 return Err(DecodeError::Op { op, at, what: "a command without a name" });
             }
             for _ in 0..args {
-                self.take_arg()?;
+                if let (arg, true) = self.take_arg()? {
+                    on_compressed(arg);
+                }
             }
         }
-        let payload = self.payload;
-        let has_work_bound = payload[1] & FLAG_WORK_BOUND != 0;
-        let level = Level(u16::from_le_bytes([payload[2], payload[3]]));
-        Ok(Program { value_bytes_max, level, has_work_bound, payload, at, watched, commands_at, commands })
+        Ok(())
     }
 
     fn take_watched(&mut self) -> Result<Watched<'a>, DecodeError> {
@@ -181,7 +267,7 @@ impl<'a> Cursor<'a> {
 
     fn take_command(&mut self) -> Result<(u8, Vec<&'a [u8]>), DecodeError> {
         let (namespace, count) = self.take_command_header()?;
-        let args = (0..count).map(|_| self.take_arg()).collect::<Result<_, _>>()?;
+        let args = (0..count).map(|_| self.take_arg().map(|(arg, _)| arg)).collect::<Result<_, _>>()?;
         Ok((namespace, args))
     }
 
@@ -195,9 +281,10 @@ impl<'a> Cursor<'a> {
         Ok((header[0], u32_at(header, 4)))
     }
 
-    fn take_arg(&mut self) -> Result<&'a [u8], DecodeError> {
+    /// Returns an argument, and whether it is compressed.
+    fn take_arg(&mut self) -> Result<(&'a [u8], bool), DecodeError> {
         let bytes = u32_at(self.take_array::<ARG_HEADER_BYTES>("an argument's length")?, 0);
-        self.take(length(bytes), "an argument")
+        Ok((self.take(length(bytes & !ARG_COMPRESSED), "an argument")?, bytes & ARG_COMPRESSED != 0))
     }
 }
 

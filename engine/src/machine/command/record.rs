@@ -3,12 +3,21 @@
 //! ```text
 //! record = kind u8 | flags u8 | reserved u16 | expiry_ms u64 | version u64 | value     little-endian
 //! ```
+//!
+//! In a record of kind 2 the value is compressed: see `compress`.
 
+use std::borrow::Cow;
+
+use bytes::Bytes;
 use thiserror::Error;
+
+use super::compress;
 
 /// Length of the header before the user's value.
 pub const RECORD_HEADER_BYTES: usize = 20;
 const KIND_STRING: u8 = 1;
+const KIND_COMPRESSED_STRING: u8 = 2;
+const DAMAGED: RecordError = RecordError::Kind { found: KIND_COMPRESSED_STRING };
 
 /// Type of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,8 +35,8 @@ pub enum RecordError {
         /// Number of bytes.
         found: usize,
     },
-    /// This version does not know the type.
-    #[error("unknown value type {found}")]
+    /// This version does not know the type, or the type says that the value is compressed and it cannot be expanded.
+    #[error("value type {found} is unknown, or the value is damaged")]
     Kind {
         /// The type byte.
         found: u8,
@@ -50,7 +59,7 @@ impl<'a> Record<'a> {
         let Some((header, _)) = bytes.split_first_chunk::<RECORD_HEADER_BYTES>() else {
             return Err(RecordError::Short { found: bytes.len() });
         };
-        if header[0] != KIND_STRING {
+        if !matches!(header[0], KIND_STRING | KIND_COMPRESSED_STRING) {
             return Err(RecordError::Kind { found: header[0] });
         }
         let reserved = u16::from_le_bytes([header[2], header[3]]);
@@ -90,7 +99,20 @@ impl<'a> Record<'a> {
         u64_at(self.0, 12)
     }
 
-    /// The user's bytes.
+    /// True if the value is stored compressed.
+    pub fn is_compressed(self) -> bool {
+        self.0[0] == KIND_COMPRESSED_STRING
+    }
+
+    /// Returns the user's bytes, expanded if they are compressed.
+    pub fn original(self) -> Result<Cow<'a, [u8]>, RecordError> {
+        match self.is_compressed() {
+            true => compress::expanded(self.value()).map(Cow::Owned).ok_or(DAMAGED),
+            false => Ok(Cow::Borrowed(self.value())),
+        }
+    }
+
+    /// The bytes after the header. They are the user's unless the value is compressed: see [`Self::original`].
     pub fn value(self) -> &'a [u8] {
         &self.0[RECORD_HEADER_BYTES..]
     }
@@ -102,6 +124,61 @@ impl<'a> Record<'a> {
     }
 }
 
+/// The bytes after the header of a record. Compressed ones are expanded when they are first needed.
+#[derive(Clone, Debug)]
+pub(crate) enum Body {
+    Plain(Bytes),
+    Compressed { stored: Bytes, original_bytes: usize, original: Option<Bytes> },
+}
+
+impl Body {
+    pub(crate) fn compressed(stored: Bytes) -> Result<Body, RecordError> {
+        let original_bytes = compress::original_bytes(&stored).ok_or(DAMAGED)?;
+        Ok(Body::Compressed { stored, original_bytes, original: None })
+    }
+
+    /// Returns the length of the user's value.
+    pub(crate) fn original_bytes(&self) -> usize {
+        match self {
+            Body::Plain(data) => data.len(),
+            Body::Compressed { original_bytes, .. } => *original_bytes,
+        }
+    }
+
+    /// True if [`Self::original`] has to expand the value.
+    pub(crate) fn needs_expanding(&self) -> bool {
+        matches!(self, Body::Compressed { original: None, .. })
+    }
+
+    /// Returns the user's value.
+    pub(crate) fn original(&mut self) -> Result<Bytes, RecordError> {
+        match self {
+            Body::Plain(data) | Body::Compressed { original: Some(data), .. } => Ok(data.clone()),
+            Body::Compressed { stored, original, .. } => {
+                Ok(original.insert(compress::expanded(stored).ok_or(DAMAGED)?.into()).clone())
+            }
+        }
+    }
+
+    /// Returns the user's value. A plain one costs no reference count.
+    pub(crate) fn into_original(mut self) -> Result<Bytes, RecordError> {
+        if let Body::Plain(data) = self { Ok(data) } else { self.original() }
+    }
+
+    /// Returns the two parts of the record to store.
+    pub(crate) fn record(
+        &self,
+        flags: u8,
+        expiry_ms: u64,
+        version: u64,
+    ) -> ([u8; RECORD_HEADER_BYTES], &[u8]) {
+        match self {
+            Body::Plain(data) => (header(flags, expiry_ms, version), data),
+            Body::Compressed { stored, .. } => (compressed_header(flags, expiry_ms, version), stored),
+        }
+    }
+}
+
 /// Returns the header of a plain value.
 pub(super) fn header(flags: u8, expiry_ms: u64, version: u64) -> [u8; RECORD_HEADER_BYTES] {
     let mut header = [0; RECORD_HEADER_BYTES];
@@ -109,6 +186,13 @@ pub(super) fn header(flags: u8, expiry_ms: u64, version: u64) -> [u8; RECORD_HEA
     header[1] = flags;
     header[4..12].copy_from_slice(&expiry_ms.to_le_bytes());
     header[12..].copy_from_slice(&version.to_le_bytes());
+    header
+}
+
+/// Returns the header of a compressed value.
+pub(super) fn compressed_header(flags: u8, expiry_ms: u64, version: u64) -> [u8; RECORD_HEADER_BYTES] {
+    let mut header = header(flags, expiry_ms, version);
+    header[0] = KIND_COMPRESSED_STRING;
     header
 }
 
