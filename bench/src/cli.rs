@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use net::credentials::{Credentials, Profile, ProfileError};
 use thiserror::Error;
@@ -97,6 +98,10 @@ pub struct Options {
     #[arg(long, value_name = "BYTES", default_value_t = 4096,
           value_parser = clap::value_parser!(u32).range(0..=i64::from(VALUE_BYTES_MAX)))]
     value_size: u32,
+    /// Take each value from a random position in this file. Repeat the option for several files; the first 64 MiB are
+    /// used. Default: random bytes, which do not compress.
+    #[arg(long, value_name = "FILE")]
+    values_from: Vec<PathBuf>,
     /// The number of clients. Each has its own connections.
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     clients: u32,
@@ -264,6 +269,10 @@ pub struct Plan {
     pub credentials: Credentials,
     /// The size of each value in bytes.
     pub value_bytes: usize,
+    /// The files from which values are taken; none for random values.
+    pub values_from: Vec<PathBuf>,
+    /// The contents of these files.
+    pub content: Option<Bytes>,
     /// Clients over all threads.
     pub clients: u32,
     /// Requests in flight per client.
@@ -338,6 +347,9 @@ pub enum PlanError {
         /// Bytes a stamp takes.
         min: usize,
     },
+    /// The files for values cannot be used.
+    #[error("--values-from: {0}")]
+    Content(String),
     /// Threads without a client would idle, and the report would show too many threads.
     #[error("--threads {threads} is larger than --clients {clients}; each thread needs at least one client")]
     MoreThreadsThanClients {
@@ -378,6 +390,9 @@ impl Measure {
             DistributionName::Zipf => Distribution::Zipf { exponent: options.zipf_exponent },
             DistributionName::Sequential => Distribution::Sequential,
         };
+        let content = (!options.values_from.is_empty())
+            .then(|| values::read_content(&options.values_from, value_bytes));
+        let content = content.transpose().map_err(PlanError::Content)?;
         let variable = std::env::var("RINGKV_ENDPOINTS").ok();
         let endpoints = or_default(options.endpoints, options.profile.as_deref(), variable.as_deref())?;
         let Profile { endpoints, credentials } = Profile::find(options.profile.as_deref(), endpoints)?;
@@ -389,6 +404,8 @@ impl Measure {
             endpoints,
             credentials,
             value_bytes,
+            values_from: options.values_from,
+            content,
             clients: options.clients,
             pipeline: options.pipeline,
             window: options.seconds,

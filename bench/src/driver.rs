@@ -154,7 +154,10 @@ impl Worker {
         Self {
             workload: RefCell::new(Workload::new(&plan, thread)),
             keys: RefCell::default(),
-            values: RefCell::new(Values::new(plan.value_bytes, first_counter)),
+            values: RefCell::new(match plan.content.clone() {
+                Some(content) => Values::of_content(content, plan.value_bytes, first_counter),
+                None => Values::new(plan.value_bytes, first_counter),
+            }),
             exemplified: Cell::new(0),
             plan,
             control,

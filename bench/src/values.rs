@@ -1,4 +1,4 @@
-//! Values: incompressible bytes, and the stamp with which a reader checks them.
+//! Values: incompressible bytes or parts of given files, and the stamp with which a reader checks them.
 //!
 //! Values are slices of a pool that is filled once, so creating one costs a reference count, not a copy. With
 //! `--verify` a value is built for its key instead:
@@ -8,8 +8,12 @@
 //!  | magic  | key    | counter | pool offset | pool[offset..] ....  |
 //! ```
 //!
-//! Invariant: the pool depends only on the value size, not on `--seed`, so that any later run with the same
-//! `--value-size` can check the values of an earlier one.
+//! Invariant: the pool depends only on `--value-size` and `--values-from`, not on `--seed`, so that any later run
+//! with the same two can check the values of an earlier one.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::PathBuf;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
@@ -22,7 +26,9 @@ pub const STAMP_BYTES: usize = 32;
 /// Bytes of the pool beyond one value. This is larger than compression windows, so that values close to each
 /// other do not look alike, and small enough not to push the servers on the same machine out of its caches.
 const POOL_BYTES: usize = 2 * 1024 * 1024;
-/// Slices begin at a multiple of this, which is a cache line.
+/// Limit on the bytes that are read from files.
+const CONTENT_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// Slices of the random pool begin at a multiple of this, which is a cache line.
 const ALIGN_BYTES: usize = 64;
 const POOL_SEED: u64 = 0x52_69_6e_67_4b_56;
 const MAGIC: u64 = 0x01_76_6b_67_6e_69_72_00;
@@ -31,6 +37,9 @@ const MAGIC: u64 = 0x01_76_6b_67_6e_69_72_00;
 #[derive(Debug)]
 pub struct Values {
     pool: Bytes,
+    /// The number of places at which a value may begin, and their distance.
+    starts: usize,
+    step_bytes: usize,
     value_bytes: usize,
     counter: u64,
 }
@@ -65,19 +74,26 @@ impl Values {
     pub fn new(value_bytes: usize, first_counter: u64) -> Self {
         let mut pool = vec![0; POOL_BYTES + value_bytes];
         Random::new(POOL_SEED, 0).fill(&mut pool);
-        Self { pool: pool.into(), value_bytes, counter: first_counter }
+        let starts = POOL_BYTES / ALIGN_BYTES;
+        Self { pool: pool.into(), starts, step_bytes: ALIGN_BYTES, value_bytes, counter: first_counter }
+    }
+
+    /// Like [`Self::new`], but the values are parts of `content`, which comes from [`read_content`].
+    pub fn of_content(content: Bytes, value_bytes: usize, first_counter: u64) -> Self {
+        let starts = content.len() - value_bytes + 1;
+        Self { pool: content, starts, step_bytes: 1, value_bytes, counter: first_counter }
     }
 
     /// Returns a value without a stamp, and without copying.
     pub fn plain(&self, random: &mut Random) -> Bytes {
-        let offset = random_offset(random);
+        let offset = self.random_offset(random);
         self.pool.slice(offset..offset + self.value_bytes)
     }
 
     /// Returns a value with a stamp for its key. The values must have room for a stamp.
     pub fn stamped(&mut self, key_number: u64, random: &mut Random) -> Bytes {
         let body_bytes = self.value_bytes - STAMP_BYTES;
-        let offset = random_offset(random);
+        let offset = self.random_offset(random);
         let mut value = BytesMut::with_capacity(self.value_bytes);
         value.put_u64_le(MAGIC);
         value.put_u64_le(key_number);
@@ -107,12 +123,28 @@ impl Values {
         let end = offset.checked_add(body.len()).ok_or(Mismatch::Damaged)?;
         if self.pool.get(offset..end) == Some(body) { Ok(()) } else { Err(Mismatch::Damaged) }
     }
+
+    fn random_offset(&self, random: &mut Random) -> usize {
+        // Both conversions are lossless: usize has 64 bits on the only supported platform.
+        random.below(self.starts as u64) as usize * self.step_bytes
+    }
 }
 
-fn random_offset(random: &mut Random) -> usize {
-    let lines = POOL_BYTES / ALIGN_BYTES;
-    // Both conversions are lossless: usize has 64 bits on the only supported platform.
-    random.below(lines as u64) as usize * ALIGN_BYTES
+/// Returns the contents of the files, one after the other, up to a limit.
+///
+/// # Errors
+/// If a file cannot be read, or the files are too short for values that differ.
+pub fn read_content(paths: &[PathBuf], value_bytes: usize) -> Result<Bytes, String> {
+    let mut content = Vec::new();
+    for path in paths {
+        let room = CONTENT_BYTES_MAX - content.len() as u64;
+        let read = File::open(path).and_then(|file| file.take(room).read_to_end(&mut content));
+        read.map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+    }
+    if content.len() < 2 * value_bytes {
+        return Err(format!("the files have {} bytes; give at least twice the --value-size", content.len()));
+    }
+    Ok(content.into())
 }
 
 fn word(stamp: &[u8], index: usize) -> u64 {
@@ -135,6 +167,24 @@ mod tests {
             assert!(pool.contains(&value.as_ptr()), "copied instead of sliced");
         }
         assert_ne!(values.plain(&mut random), values.plain(&mut random));
+    }
+
+    #[test]
+    fn values_from_files_are_parts_of_them() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let paths = ["a", "b"].map(|name| dir.path().join(name));
+        let all: Vec<u8> = (0..=255).collect();
+        std::fs::write(&paths[0], &all[..100]).expect("written");
+        assert!(read_content(&paths, 40).expect_err("a missing file").contains("/b"));
+        std::fs::write(&paths[1], &all[100..]).expect("written");
+        assert!(read_content(&paths, 129).expect_err("short files").contains("256 bytes"));
+        let content = read_content(&paths, 128).expect("enough");
+        let (mut values, mut random) = (Values::of_content(content, 128, 0), Random::new(1, 0));
+        let seen: std::collections::BTreeSet<_> = (0..3_000).map(|_| values.plain(&mut random)).collect();
+        assert!(seen.iter().eq(all.windows(128)), "every part, and nothing else");
+        let stamped = values.stamped(3, &mut random);
+        assert_eq!(values.check(3, &stamped), Ok(()));
+        assert_eq!(Values::new(128, 0).check(3, &stamped), Err(Mismatch::Damaged));
     }
 
     #[test]

@@ -81,6 +81,8 @@ struct Workload<'a> {
     clients: u32,
     pipeline: u32,
     value_size: usize,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    values_from: Vec<String>,
     keys: u64,
     distribution: &'a str,
     write_consistency: String,
@@ -141,6 +143,7 @@ impl<'a> Document<'a> {
                 clients: plan.clients,
                 pipeline: plan.pipeline,
                 value_size: plan.value_bytes,
+                values_from: plan.values_from.iter().map(|path| path.display().to_string()).collect(),
                 keys: plan.keys,
                 distribution: plan.distribution.name(),
                 write_consistency: format!("{:?}", plan.write_level).to_lowercase(),

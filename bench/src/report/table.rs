@@ -16,12 +16,13 @@ pub fn render(report: &Report) -> String {
     // Writing to a String cannot fail.
     let _ = writeln!(
         text,
-        "{}: {} clients x {} in flight, {}, {} B values, {} keys {}, {:.3} s, seed {}",
+        "{}: {} clients x {} in flight, {}, {} B values{}, {} keys {}, {:.3} s, seed {}",
         plan.load.name(),
         plan.clients,
         plan.pipeline,
         pace,
         plan.value_bytes,
+        if plan.content.is_some() { " from files" } else { "" },
         plan.keys,
         plan.distribution.name(),
         report.window.as_secs_f64(),
