@@ -320,7 +320,10 @@ impl Report {
             .nodes
             .iter()
             .map(|(id, (address, status))| match status {
-                Ok(status) => json!({"id": id, "address": address, "up": true, "status": status}),
+                Ok(status) => {
+                    let leads = self.leads_per_core(*id, status);
+                    json!({"id": id, "address": address, "up": true, "leads_per_core": leads, "status": status})
+                }
                 Err(error) => json!({"id": id, "address": address, "up": false, "error": error}),
             })
             .collect();
@@ -335,6 +338,17 @@ impl Report {
         json!({"well": self.is_well(), "faults": self.faults(), "nodes": nodes, "shards": shards})
     }
 
+    /// Returns the number of user shards that each core of a node leads.
+    fn leads_per_core(&self, node: u64, status: &Value) -> Vec<usize> {
+        let leads = |replica: &&Value| {
+            let shard = u32::try_from(field(replica, "shard")).unwrap_or(u32::MAX);
+            shard != META_SHARD && self.leaders.get(&shard).is_some_and(|(leader, _)| *leader == node)
+        };
+        cores(status)
+            .map(|core| core["shards"].as_array().into_iter().flatten().filter(leads).count())
+            .collect()
+    }
+
     /// Returns the nodes with a replica of a shard, as reported by its leader; empty if there is no leader.
     fn members(&self, shard: u32) -> Vec<u64> {
         let leader = self.leaders.get(&shard).and_then(|(node, _)| self.nodes.get(node));
@@ -346,7 +360,7 @@ impl Report {
 
     fn print(&self) {
         println!(
-            "{:>5}  {:<22} {:>6} {:>8} {:>12} {:>10}",
+            "{:>5}  {:<22} {:>6} {:>8} {:>12} {:>10}  leads per core",
             "node", "address", "leads", "replicas", "requests", "log MiB"
         );
         for (id, (address, status)) in &self.nodes {
@@ -360,11 +374,14 @@ impl Report {
                             .map(|core| core.pointer(path).and_then(Value::as_u64).unwrap_or(0))
                             .sum::<u64>()
                     };
+                    let per_core: Vec<String> =
+                        self.leads_per_core(*id, status).iter().map(usize::to_string).collect();
                     println!(
-                        "{id:>5}  {address:<22} {leads:>6} {:>8} {:>12} {:>10}",
+                        "{id:>5}  {address:<22} {leads:>6} {:>8} {:>12} {:>10}  {}",
                         replicas_of(status).filter(|it| field(it, "shard") != u64::from(META_SHARD)).count(),
                         total("/counters/requests"),
-                        total("/wal_disk_bytes") >> 20
+                        total("/wal_disk_bytes") >> 20,
+                        per_core.join(" ")
                     );
                 }
                 Err(error) => println!("{id:>5}  {address:<22} down: {error}"),

@@ -3,9 +3,9 @@
 //! the current situation, so it can continue after any crash and on any node.
 //!
 //! ```text
-//!   nodes, weights, pins ──▶ placement::plan ──▶ goal
-//!   goal ≠ placed        ──▶ Place, a few shards at a time
-//!   placed ≠ members     ──▶ the shard's leader changes its group (`core::membership`), and reports
+//!   nodes, cores, weights, pins ──▶ placement::plan ──▶ goal
+//!   goal ≠ placed               ──▶ Place, a few shards at a time
+//!   placed ≠ members            ──▶ the shard's leader changes its group (`core::membership`), and reports
 //! ```
 //!
 //! A shard that cannot move does not block the others ([`stuck`]).
@@ -27,9 +27,8 @@ use net::peer::ShardReport;
 use net::protocol::{PlannedMove, StuckShard};
 use raft::Nanos;
 
-use super::placement::plan;
+use super::placement::{copies, planned};
 use super::topology::{ChangeKind, Place};
-use crate::width::usize_of;
 
 /// Inputs of the controller.
 #[derive(Clone, Copy, Debug)]
@@ -104,23 +103,19 @@ impl View<'_> {
     }
 }
 
-/// Returns the desired number of nodes of a shard.
-fn copies(plan: &ShardPlan) -> usize {
-    if plan.pinned { plan.placed.len() } else { usize_of(plan.copies) }
-}
-
 /// Inputs of the goal: if they change, a new goal is computed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Basis {
-    /// Id, zone, weight, availability.
-    nodes: Vec<(u64, Option<String>, u32, bool)>,
+    /// Id, zone, weight, cores, availability.
+    nodes: Vec<(u64, Option<String>, u32, u32, bool)>,
     /// Number of copies; and the nodes, if pinned.
     shards: Vec<(usize, Option<Vec<u64>>)>,
 }
 
 impl Basis {
     fn of(view: &View<'_>) -> Basis {
-        let node = |node: &NodeInfo| (node.id, node.zone.clone(), node.weight, view.is_available(node));
+        let node =
+            |node: &NodeInfo| (node.id, node.zone.clone(), node.weight, node.cores, view.is_available(node));
         let shard =
             |ShardInfo { plan, .. }: &ShardInfo| (copies(plan), plan.pinned.then(|| plan.placed.clone()));
         Basis {
@@ -234,33 +229,17 @@ impl Controller {
 
 impl Goal {
     fn new(view: &View<'_>, basis: Basis) -> Goal {
-        let nodes: Vec<plan::PlacedNode> = (view.map.nodes.iter())
-            .map(|node| plan::PlacedNode {
-                id: node.id,
-                zone: node.zone.clone().unwrap_or_default(),
-                weight: node.weight.max(1),
-                available: view.is_available(node),
-            })
-            .collect();
-        let shards: Vec<plan::PlacedShard> = (view.map.shards.iter())
-            .map(|shard| plan::PlacedShard {
-                id: shard.id,
-                replicas: copies(&shard.plan),
-                current: shard.plan.placed.clone(),
-                pinned: shard.plan.pinned,
-            })
-            .collect();
-        let wanted = plan::plan(&nodes, &shards);
+        let wanted = planned(view.map, |node| view.is_available(node));
         let mut goal = Goal { basis, orders: Vec::new(), moves: VecDeque::new() };
         let mut urgent = Vec::new();
-        for ((shard, placed), nodes) in view.map.shards.iter().zip(&shards).zip(wanted) {
-            let nodes = filled(view, nodes, placed);
+        for (shard, nodes) in view.map.shards.iter().zip(wanted) {
+            let nodes = filled(view, nodes, &shard.plan);
             if nodes.is_empty() || nodes == shard.plan.placed {
                 continue;
             }
             let place = Place { shard: shard.id, nodes, pinned: shard.plan.pinned };
             let same: BTreeSet<&u64> = place.nodes.iter().collect();
-            if same == placed.current.iter().collect() {
+            if same == shard.plan.placed.iter().collect() {
                 goal.orders.push(place);
             } else if is_lost(view, shard.id) {
                 urgent.push(place);
@@ -281,10 +260,10 @@ impl Goal {
 }
 
 /// Fills up the nodes of a shard if too few are available: it keeps silent nodes, which may come back.
-fn filled(view: &View<'_>, mut nodes: Vec<u64>, placed: &plan::PlacedShard) -> Vec<u64> {
-    let missing = placed.replicas.min(placed.current.len()).saturating_sub(nodes.len());
+fn filled(view: &View<'_>, mut nodes: Vec<u64>, plan: &ShardPlan) -> Vec<u64> {
+    let missing = copies(plan).min(plan.placed.len()).saturating_sub(nodes.len());
     let stays = |id: &&u64| !nodes.contains(id) && view.map.node(**id).is_some();
-    let kept: Vec<u64> = placed.current.iter().filter(stays).take(missing).copied().collect();
+    let kept: Vec<u64> = plan.placed.iter().filter(stays).take(missing).copied().collect();
     nodes.extend(kept);
     nodes
 }

@@ -3,6 +3,9 @@
 //! Each shard starts with `cluster.replicas` replicas. Their nodes, and the preferred leaders, rotate from shard
 //! to shard, and the replicas on a node are spread over its cores. All nodes derive the same map from the same
 //! configuration. Afterwards the controller ([`crate::cluster::controller`]) decides where shards are placed.
+//!
+//! The first map must stay as it is, because the founders may run different versions. If the numbers of nodes and
+//! cores have a common divisor, it leaves cores without leaders. The controller corrects that at once: see [`planned`].
 
 use net::map::{ClusterMap, META_SHARD, NodeInfo, ReplicaInfo, ShardInfo, ShardPlan, SlotRange};
 use net::slot::SLOT_COUNT;
@@ -93,6 +96,30 @@ pub fn place_founders(map: &mut ClusterMap) {
         placed.sort_by_key(|node| leader_rank(shard.id, *node, founders));
         *copies = u32::try_from(founders.len()).expect("nodes are numbered in 20 bits");
     }
+}
+
+/// Returns the nodes on which each shard of a map should be placed, by rank: see [`plan::plan_on_cores`].
+pub fn planned(map: &ClusterMap, is_available: impl Fn(&NodeInfo) -> bool) -> Vec<Vec<u64>> {
+    let node = |node: &NodeInfo| plan::PlacedNode {
+        id: node.id,
+        zone: node.zone.clone().unwrap_or_default(),
+        weight: node.weight.max(1),
+        available: is_available(node),
+    };
+    let shard = |shard: &ShardInfo| plan::PlacedShard {
+        id: shard.id,
+        replicas: copies(&shard.plan),
+        current: shard.plan.placed.clone(),
+        pinned: shard.plan.pinned,
+    };
+    let nodes: Vec<plan::PlacedNode> = map.nodes.iter().map(node).collect();
+    let shards: Vec<plan::PlacedShard> = map.shards.iter().map(shard).collect();
+    plan::plan_on_cores(&nodes, &map.nodes.iter().map(|node| (node.id, node.cores)).collect(), &shards)
+}
+
+/// Returns the desired number of nodes of a shard.
+pub(super) fn copies(plan: &ShardPlan) -> usize {
+    if plan.pinned { plan.placed.len() } else { usize_of(plan.copies) }
 }
 
 /// Converts a node of the configuration to its entry in the map.

@@ -246,9 +246,10 @@ fn put_node(map: &mut ClusterMap, node: &NodeInfo) -> Result<(), ChangeError> {
     }
     match map.nodes.iter_mut().find(|known| known.id == node.id) {
         // The number of cores determines on which core each replica lives.
-        Some(known) if known.cores != node.cores => {
-            nonsense("the number of cores of a node cannot be changed")
-        }
+        Some(known) if known.cores != node.cores => nonsense(
+            "the number of cores of a node cannot be changed; give the node with the new number a new node.id: see \
+                 \"Change the number of cores\" in docs/operations.md",
+        ),
         Some(known) => {
             // Only operators may change this field.
             let leaving = known.leaving;

@@ -559,14 +559,16 @@ fn compare(dir: &Path, file: &Path, text: &str, wanted: &Identity) -> Result<Ide
     if found.stage == Some(Stage::New) {
         return Ok(found);
     }
-    let layout = "this cannot be changed on existing data; restore the old value";
-    differs("node.cores", found.cores.to_string(), wanted.cores.to_string(), layout)?;
+    let cores = "this cannot be changed under the same node.id, not even with an empty data directory; restore the old \
+         value, then add a node with the new value and remove this one: see \"Change the number of cores\" in docs/operations.md";
+    differs("node.cores", found.cores.to_string(), wanted.cores.to_string(), cores)?;
     let kind = found.engine.or_else(|| replica_dirs::engine_kind(dir)).map(|kind| kind.to_string());
     let wanted_kind = wanted.engine.map(|kind| kind.to_string()).unwrap_or_default();
     let engine = "restore the old value of `engine` under [storage]. To change the engine, give one node after the other an \
          empty data directory: each gets its data from the other nodes";
     differs("storage.engine", kind.unwrap_or_else(|| wanted_kind.clone()), wanted_kind, engine)?;
     if !found.joined {
+        let layout = "this cannot be changed on existing data; restore the old value";
         differs("cluster.shards", found.shards.to_string(), wanted.shards.to_string(), layout)?;
     }
     if !found.mapped {

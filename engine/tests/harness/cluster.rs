@@ -5,6 +5,8 @@ use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use engine::cluster::placement;
+use engine::config::Config;
 use net::map::ClusterMap;
 use tempfile::TempDir;
 
@@ -168,11 +170,18 @@ impl Cluster {
 
     fn preferred_leaders(&self) -> Result<BTreeMap<u32, u64>, String> {
         let leaders = self.leaders()?;
-        match leaders.iter().find(|(shard, leader)| **leader != u64::from(**shard) % self.settings.nodes + 1)
-        {
+        match leaders.iter().zip(self.first_goal()).find(|((_, leader), nodes)| **leader != nodes[0]) {
             None => Ok(leaders),
-            Some((shard, leader)) => Err(format!("shard {shard} is led by node {leader}")),
+            Some(((shard, leader), _)) => Err(format!("shard {shard} is led by node {leader}")),
         }
+    }
+
+    /// Returns the nodes of each shard after the controller has balanced the new cluster.
+    fn first_goal(&self) -> Vec<Vec<u64>> {
+        let listed: Vec<_> = (1..=self.settings.nodes).map(|id| (id, self.node(id).addresses())).collect();
+        let text = self.settings.config(1, &self.node(1).data_dir(), &listed);
+        let config = Config::parse(&text, &self.node(1).config_path()).expect("the settings are valid");
+        placement::planned(&placement::cluster_map(&config), |_| true)
     }
 
     /// Waits until every replica of `node` has applied all entries that were committed at the time of the

@@ -180,6 +180,27 @@ fn the_preferred_leaders_are_spread() {
 }
 
 #[test]
+fn leaders_are_spread_over_the_cores_with_one_change() {
+    let mut world = World::new(3, 18);
+    let mut map = (**world.topology.map()).clone();
+    map.nodes.iter_mut().for_each(|node| node.cores = 3);
+    world.topology = Topology::new(map, VecDeque::new()).unwrap();
+    assert_eq!(decisions(&mut world).len(), 1);
+    let mut led: BTreeMap<(u64, u32), usize> = BTreeMap::new();
+    for shard in &world.topology.map().shards[1..] {
+        *led.entry((shard.plan.placed[0], shard.id % 3)).or_default() += 1;
+    }
+    assert_eq!(led.into_values().collect::<Vec<_>>(), [2; 9]);
+    assert_eq!(world.moving(), [0; 0]);
+    // Controllers that take over in the middle of an exchange complete it.
+    (4..=6).for_each(|id| world.change(ChangeKind::PutNode(NodeInfo { cores: 3, ..node(id) })));
+    world.settle();
+    let shards = &world.topology.map().shards[1..];
+    let leading: BTreeSet<(u64, u32)> = shards.iter().map(|it| (it.plan.placed[0], it.id % 3)).collect();
+    assert_eq!(leading.len(), 18);
+}
+
+#[test]
 fn a_node_that_is_dead_for_long_is_replaced_and_only_where_there_are_others() {
     let mut world = World::new(3, 4);
     world.silent.insert(3, FOR_EVER);

@@ -11,16 +11,21 @@
 //! - the replicas of a shard are spread over as many zones as possible, as evenly as possible, so that the
 //!   loss of a zone costs as few replicas as possible; a node without a zone forms its own zone;
 //! - the load of each node is its share by weight, rounded down or up;
+//! - the cores of a node have equal parts of its replicas and of its leaders;
 //! - as few replicas as possible move.
 //!
 //! **Invariant**: each step strictly improves a measure or does nothing, and [`plan`] repeats the steps until
 //! nothing changes. So its result is a fixed point.
 
 mod balance;
+mod cores;
 mod leaders;
 mod ring;
 mod shares;
 
+use std::collections::BTreeMap;
+
+use cores::{Cores, Role};
 use ring::Ring;
 use shares::{Bounds, Demand, Pattern};
 
@@ -46,22 +51,31 @@ pub struct PlacedShard {
     pub replicas: usize,
     /// Nodes that hold the shard, by rank: first the preferred leader. Empty for a new shard.
     pub current: Vec<u64>,
-    /// True to keep all nodes of `current`. Only nodes that are gone or unavailable are replaced.
+    /// True to keep all nodes of `current`, and their order. Only nodes that are gone or unavailable are replaced.
     pub pinned: bool,
 }
 
-/// Limit on the repetitions of the steps. One is enough, or two if nodes of pinned shards are gone.
+/// Limit on the repetitions of the steps. Most plans need one or two.
 const ROUNDS_MAX: usize = 8;
 
+/// Like [`plan_on_cores`], for nodes with one core each.
+pub fn plan(nodes: &[PlacedNode], shards: &[PlacedShard]) -> Vec<Vec<u64>> {
+    plan_on_cores(nodes, &BTreeMap::new(), shards)
+}
+
 /// Returns the nodes of each shard, in the order of `shards`: first the preferred leader, then the others by
-/// rank.
+/// rank. `cores` has the number of cores of each node; a node that it lacks has one.
 ///
 /// A shard's list is empty only if no node is available. The order of `nodes` does not matter. The same
 /// arguments give the same result on every machine, and planning again from the result changes nothing.
-pub fn plan(nodes: &[PlacedNode], shards: &[PlacedShard]) -> Vec<Vec<u64>> {
+pub fn plan_on_cores(
+    nodes: &[PlacedNode],
+    cores: &BTreeMap<u64, u32>,
+    shards: &[PlacedShard],
+) -> Vec<Vec<u64>> {
     let mut current: Vec<Vec<u64>> = shards.iter().map(|shard| shard.current.clone()).collect();
     for _ in 0..ROUNDS_MAX {
-        let next = plan_once(nodes, shards, &current);
+        let next = plan_once(Layout::new(nodes, cores, shards, &current));
         if next == current {
             break;
         }
@@ -81,15 +95,16 @@ pub fn movement(before: &[Vec<u64>], after: &[Vec<u64>]) -> usize {
     before.iter().zip(after).map(copied).sum()
 }
 
-fn plan_once(nodes: &[PlacedNode], shards: &[PlacedShard], current: &[Vec<u64>]) -> Vec<Vec<u64>> {
-    let mut layout = Layout::new(nodes, shards, current);
+fn plan_once(mut layout: Layout) -> Vec<Vec<u64>> {
     if layout.nodes.is_empty() {
-        return vec![Vec::new(); shards.len()];
+        return vec![Vec::new(); layout.shards.len()];
     }
     layout.trim();
     layout.fill();
     layout.balance();
-    layout.spread_leaders();
+    let users = layout.user_shards();
+    Cores::new(&layout).spread(&mut layout, Role::Replica, &users, None);
+    layout.spread_leaders(&users);
     let ids = |shard: &Shard| shard.nodes.iter().map(|node| layout.nodes[*node].id).collect();
     layout.shards.iter().map(ids).collect()
 }
@@ -99,10 +114,12 @@ struct Node {
     id: u64,
     zone: usize,
     weight: u32,
+    cores: u32,
     bounds: Bounds,
 }
 
 struct Shard {
+    id: u32,
     /// Start of its walk on the ring.
     hash: u64,
     wanted: usize,
@@ -110,6 +127,8 @@ struct Shard {
     kept: usize,
     /// Available nodes that hold the shard, by rank.
     nodes: Vec<usize>,
+    /// The initial value of `nodes`.
+    before: Vec<usize>,
     /// The current preferred leader, unless its replica was removed.
     leader: Option<usize>,
 }
@@ -117,6 +136,12 @@ struct Shard {
 impl Shard {
     fn movable(&self) -> &[usize] {
         &self.nodes[self.kept..]
+    }
+
+    /// Gives a replica a better rank; the others keep their order.
+    fn promote(&mut self, node: usize, rank: usize) {
+        let place = self.nodes.iter().position(|other| *other == node).expect("one of the replicas");
+        self.nodes[rank..=place].rotate_right(1);
     }
 }
 
@@ -134,8 +159,13 @@ struct Layout {
 }
 
 impl Layout {
-    fn new(nodes: &[PlacedNode], shards: &[PlacedShard], current: &[Vec<u64>]) -> Layout {
-        let (mut nodes, zone_sizes) = available_nodes(nodes);
+    fn new(
+        nodes: &[PlacedNode],
+        cores: &BTreeMap<u64, u32>,
+        shards: &[PlacedShard],
+        current: &[Vec<u64>],
+    ) -> Layout {
+        let (mut nodes, zone_sizes) = available_nodes(nodes, cores);
         let place = |id: &u64| nodes.binary_search_by_key(id, |node| node.id).ok();
         let mut loads = vec![0; nodes.len()];
         let mut placed = Vec::with_capacity(shards.len());
@@ -150,7 +180,15 @@ impl Layout {
             let kept = if shard.pinned { held.len() } else { 0 };
             let wanted = shard.replicas.min(nodes.len()).max(kept);
             let (hash, leader) = (ring::shard_hash(shard.id), held.first().copied());
-            placed.push(Shard { hash, wanted, kept, nodes: held, leader });
+            placed.push(Shard {
+                id: shard.id,
+                hash,
+                wanted,
+                kept,
+                before: held.clone(),
+                nodes: held,
+                leader,
+            });
         }
         let wanted_max = placed.iter().map(|shard| shard.wanted).max().unwrap_or(0);
         let patterns: Vec<Pattern> =
@@ -312,7 +350,7 @@ impl Layout {
 }
 
 /// Returns the available nodes, ordered by id, and the sizes of their zones.
-fn available_nodes(nodes: &[PlacedNode]) -> (Vec<Node>, Vec<usize>) {
+fn available_nodes(nodes: &[PlacedNode], cores: &BTreeMap<u64, u32>) -> (Vec<Node>, Vec<usize>) {
     let mut available: Vec<&PlacedNode> = nodes.iter().filter(|node| node.available).collect();
     available.sort_by_key(|node| node.id);
     available.dedup_by_key(|node| node.id);
@@ -329,7 +367,8 @@ fn available_nodes(nodes: &[PlacedNode]) -> (Vec<Node>, Vec<usize>) {
         });
         zone_sizes[zone] += 1;
         let weight = node.weight.max(1);
-        placed.push(Node { id: node.id, zone, weight, bounds: Bounds::default() });
+        let cores = cores.get(&node.id).map_or(1, |cores| (*cores).max(1));
+        placed.push(Node { id: node.id, zone, weight, cores, bounds: Bounds::default() });
     }
     (placed, zone_sizes)
 }

@@ -162,6 +162,9 @@ fn a_node_that_has_joined_uses_the_map_alone() {
     config.node.cores = 2;
     let refused = DataDir::claim(&config);
     assert!(matches!(refused, Err(DataDirError::Foreign { key: "node.cores", .. })), "{refused:?}");
+    assert!(
+        refused.unwrap_err().to_string().contains("\"Change the number of cores\" in docs/operations.md")
+    );
 }
 
 #[test]

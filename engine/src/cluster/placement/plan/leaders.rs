@@ -4,23 +4,26 @@
 //! numbers of leaders on any two nodes differ by at most one, if the placement allows. A leader changes only
 //! if that reduces the sum. The second rank is chosen in the same way among the shards of each leader: if
 //! that node is lost, the nodes that share its shards take over equal parts.
+//!
+//! Pinned shards count, but keep their order. The meta shard has no load: it does not count, and keeps its order.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BinaryHeap, VecDeque};
 
-use super::Layout;
+use super::{Bounds, Cores, Layout, Role};
 
 impl Layout {
-    /// Puts the leader of each shard first and its successor second; the others keep their order.
-    pub(super) fn spread_leaders(&mut self) {
+    /// Puts the leader of each of these shards first and its successor second; the others keep their order.
+    pub(super) fn spread_leaders(&mut self, all: &[usize]) {
         let weights: Vec<u64> = self.nodes.iter().map(|node| u64::from(node.weight)).collect();
-        let all: Vec<usize> =
-            (0..self.shards.len()).filter(|shard| !self.shards[*shard].nodes.is_empty()).collect();
         let present = all.iter().map(|shard| self.shards[*shard].leader).collect();
-        self.rank(0, &all, present, &weights, true);
+        let limits = self.rank(0, all, present, &weights, true);
+        Cores::new(self).spread(self, Role::Rank(0), all, Some(limits));
         let mut led: Vec<Vec<usize>> = vec![Vec::new(); self.nodes.len()];
-        for shard in all {
+        let mut leaders = Cores::new(self);
+        for shard in all.iter().copied() {
             let nodes = &self.shards[shard].nodes;
+            leaders.count(self, shard, nodes[0]);
             if nodes.len() > 2 {
                 led[nodes[0]].push(shard);
             }
@@ -28,10 +31,12 @@ impl Layout {
         for shards in led {
             let present = shards.iter().map(|shard| Some(self.shards[*shard].nodes[1])).collect();
             self.rank(1, &shards, present, &weights, false);
+            // A core leads the shards that it takes over in addition to its own.
+            leaders.clone().spread(self, Role::Rank(1), &shards, None);
         }
     }
 
-    /// For each shard, picks the replica for this rank among those not ranked yet.
+    /// For each shard, picks the replica for this rank among those not ranked yet. Returns [`Spread::limits`].
     fn rank(
         &mut self,
         rank: usize,
@@ -39,18 +44,21 @@ impl Layout {
         present: Vec<Option<usize>>,
         weights: &[u64],
         chains: bool,
-    ) {
-        let choices = shards.iter().map(|shard| &self.shards[*shard].nodes[rank..]).collect();
+    ) -> Vec<Bounds> {
+        let choices = shards.iter().map(|shard| &self.shards[*shard]);
+        let choices = choices
+            .map(|it| if rank < it.kept { &it.nodes[rank..=rank] } else { &it.nodes[rank..] })
+            .collect();
         let mut spread = Spread::new(choices, present, weights);
         spread.improve_directly();
         if chains {
             spread.improve_by_chains();
         }
+        let limits = spread.limits();
         for (shard, node) in shards.iter().zip(spread.chosen) {
-            let nodes = &mut self.shards[*shard].nodes;
-            let place = nodes.iter().position(|other| *other == node).expect("one of the replicas");
-            nodes[rank..=place].rotate_right(1);
+            self.shards[*shard].promote(node, rank);
         }
+        limits
     }
 }
 
@@ -87,6 +95,18 @@ impl<'a> Spread<'a> {
     /// Decrease of the sum if the node loses one shard: `n^2 - (n - 1)^2`, divided by its weight.
     fn gain_to_give(&self, node: usize) -> Ratio {
         Ratio { part: (2 * self.counts[node]).saturating_sub(1), weight: self.weights[node] }
+    }
+
+    /// Returns the range of each node's count within which shards change nodes without changing the sum.
+    fn limits(&self) -> Vec<Bounds> {
+        let nodes = 0..self.counts.len();
+        let top = nodes.clone().map(|node| self.gain_to_give(node)).max();
+        let limits = |node: usize| {
+            let count = usize::try_from(self.counts[node]).expect("a number of shards");
+            let low = count.saturating_sub(usize::from(Some(self.gain_to_give(node)) == top));
+            Bounds { low, high: count + usize::from(Some(self.cost_to_take(node)) == top) }
+        };
+        nodes.map(limits).collect()
     }
 
     fn least_chosen(&self, shard: usize) -> usize {
