@@ -21,6 +21,7 @@ use wal::Wal;
 mod admin;
 mod apply;
 mod balance;
+mod bundles;
 mod clocks;
 mod compaction;
 mod condition;
@@ -150,6 +151,9 @@ pub struct Core {
     shards: Shards,
     log: Log,
     peers: peers::Peers,
+    bundles: bundles::Bundles,
+    /// See [`Core::set_compression`].
+    compresses: bool,
     lane: apply::Lane,
     /// See [`Core::set_replay_bytes`].
     replay_bytes: u64,
@@ -191,6 +195,8 @@ impl Core {
     ) -> Result<Core, raft::ConfigError> {
         let mut core = Core {
             peers: peers::Peers::new(&map, config.node, config.core, config.cores),
+            bundles: bundles::Bundles::default(),
+            compresses: true,
             lane: apply::Lane::default(),
             replay_bytes: u64::MAX,
             shard_reports: shard_reports::ShardReports::default(),
@@ -279,6 +285,11 @@ impl Core {
             Event::AmpleSpace(is_ample) => self.log.has_ample_space = is_ample,
             Event::Shutdown => self.on_shutdown(),
         }
+    }
+
+    /// Sets whether the leaders of this core compress values, if the feature level allows it. By default they do.
+    pub fn set_compression(&mut self, compresses: bool) {
+        self.compresses = compresses;
     }
 
     /// True if there is work left that needs nothing but another turn.

@@ -343,6 +343,7 @@ impl Driver {
         if core.wants_turn() {
             self.inbox.tick();
         }
+        self.mesh.flush();
         self.reads.borrow_mut().submit();
         self.clients.renew_time();
     }
@@ -404,11 +405,11 @@ impl Driver {
                 self.clients.reply(origin.connection, reply);
             }
             Effect::Reply { origin, reply } => {
-                self.mesh.send(origin.core, MeshMessage::Reply(origin.connection, reply));
+                self.mesh.queue(origin.core, MeshMessage::Reply(origin.connection, reply));
             }
             Effect::Forward { core, connection, request } => {
                 let origin = Origin { core: self.mesh.core, connection };
-                self.mesh.send(core, MeshMessage::Request(origin, request));
+                self.mesh.queue(core, MeshMessage::Request(origin, request));
             }
             Effect::Send { node, core, messages } => self.peers.send(node, core, messages),
             Effect::WriteWal(batch) => self.disk.write(batch),

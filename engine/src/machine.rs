@@ -18,6 +18,7 @@
 //! After an error of [`Machine::apply`] the machine must be dropped, because its sessions may be ahead of the
 //! engine. Open a new machine on the engine to continue.
 
+mod bundle;
 mod census;
 mod clock;
 pub mod command;
@@ -48,9 +49,8 @@ use raft::confchange::changed;
 use raft::mutation::{self, Mutation};
 use raft::{ConfState, EntryKind};
 
-use crate::cluster::level;
+use crate::cluster::level::{self, Level};
 use crate::cluster::topology::{Change, Topology};
-use crate::store::values::Logged;
 use crate::store::{Applied, StorageEngine, StoreError, Write, WriteSet};
 use command::{ClockOffset, SplitEntry, StoredKey, decode, removal_time};
 
@@ -77,6 +77,7 @@ pub use topology::TopologyCorrupt;
 
 use clock::Clock;
 use expiry::{Expiries, Swept};
+use logged::Sources;
 use outcome::BatchOutcomes;
 use overlay::Overlay;
 use removals::Removals;
@@ -103,7 +104,7 @@ pub struct MachineEntry {
 pub struct AppliedBatch {
     /// The last applied position.
     pub applied: Applied,
-    /// The requested outcomes with the index of their entries, in log order.
+    /// The requested outcomes with the index of their entries, in log order. A bundle has one for each put.
     pub outcomes: Vec<(u64, Outcome)>,
     /// The accepted changes of the cluster map, in order.
     pub changes: Vec<Change>,
@@ -330,7 +331,7 @@ impl Machine {
             }
             overlay.push(Write::Delete { key });
         }
-        let (mut count, mut shared, mut logged) = (0, Vec::new(), Vec::new());
+        let (mut count, mut sources) = (0, Sources::new(places));
         for entry in entries {
             assert!(
                 entry.index > self.applied.index,
@@ -344,17 +345,18 @@ impl Machine {
                 break;
             }
             self.sessions.pass(self.applied.index, entry.index);
-            let first_write = overlay.writes().len();
-            let outcome = match split {
-                Some(split) => self.split(&mut overlay, arena, split).map(Some)?,
-                None => self.apply_entry(&mut overlay, arena, entry)?,
-            };
-            shared.extend(overlay.last_value_in(&entry.payload));
-            if let Some(place) = places.and_then(|places| Place::of(places, entry)) {
-                place.find_values(&entry.payload, overlay.writes(), first_write, &mut logged);
-            }
-            if entry.want_outcome {
-                outcomes.push(entry.index, outcome.expect("an outcome that is wanted is computed"));
+            if let Some(bundle) = bundle::bundle_in(entry)? {
+                self.apply_bundle(&mut overlay, entry, bundle, &mut sources, outcomes)?;
+            } else {
+                let first_write = overlay.writes().len();
+                let outcome = match split {
+                    Some(split) => self.split(&mut overlay, arena, split).map(Some)?,
+                    None => self.apply_entry(&mut overlay, arena, entry)?,
+                };
+                sources.add_entry(entry, overlay.writes(), first_write);
+                if entry.want_outcome {
+                    outcomes.push(entry.index, outcome.expect("an outcome that is wanted is computed"));
+                }
             }
             self.applied = Applied { index: entry.index, term: entry.term };
             count += 1;
@@ -362,18 +364,13 @@ impl Machine {
                 break;
             }
         }
-        self.write(overlay.into_writes(), &shared, places.and(Some(&logged)))?;
+        self.write(overlay.into_writes(), &sources)?;
         Ok(count)
     }
 
     /// Writes the changes of the commands, and those of the machine's own records that changed since the last
     /// write.
-    fn write(
-        &mut self,
-        commanded: Vec<Write<'_>>,
-        shared: &[Bytes],
-        logged: Option<&[Logged]>,
-    ) -> Result<(), StoreError> {
+    fn write(&mut self, commanded: Vec<Write<'_>>, sources: &Sources<'_>) -> Result<(), StoreError> {
         let mut scratch = std::mem::take(&mut self.scratch);
         let clock = self.clock.encode();
         let records = self.sessions.drain_touched(&mut scratch);
@@ -382,6 +379,7 @@ impl Machine {
         let (members, domain);
         // Rebound, so that the writes may also borrow from the locals above.
         let mut writes: Vec<Write<'_>> = commanded;
+        writes.reserve(records.len() + 2);
         for record in &records {
             writes.push(match &record.value {
                 Some(range) => Write::Put { key: &record.key, value: &scratch[range.clone()] },
@@ -405,7 +403,8 @@ impl Machine {
             domain = split::encode(own);
             writes.push(Write::Put { key: &split::KEY, value: &domain });
         }
-        let set = WriteSet { shared, applied: self.applied, writes: &writes };
+        let (set, logged) =
+            (WriteSet { shared: &sources.shared, applied: self.applied, writes: &writes }, sources.logged());
         logged.map_or_else(|| self.engine.apply(&set), |logged| self.engine.apply_logged(&set, logged))?;
         drop(writes);
         self.expiries.written();
@@ -448,6 +447,26 @@ impl Machine {
         self.slots().is_some_and(|slots| !slots.contains(key.slot()))
     }
 
+    /// Does what the header of a command, a bundle or a program asks for.
+    fn begin_command(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        index: u64,
+        version: u64,
+        time_ms: u64,
+        level: Level,
+    ) -> Result<(), ApplyError> {
+        if version != index {
+            return Err(ApplyError::Version { index, version });
+        }
+        self.clock_stored &= self.clock.ms >= time_ms;
+        self.clock.ms = self.clock.ms.max(time_ms);
+        if level >= level::REMOVALS {
+            self.removals.start(overlay);
+        }
+        Ok(())
+    }
+
     /// Applies one entry to the overlay. Returns `None` if the outcome was not computed because no client
     /// waits for it.
     fn apply_entry<'a>(
@@ -478,14 +497,7 @@ impl Machine {
             return Ok(Some(Outcome::empty()));
         }
         let command = decode(&entry.payload).map_err(|source| ApplyError::Decode { index, source })?;
-        if command.version != index {
-            return Err(ApplyError::Version { index, version: command.version });
-        }
-        self.clock_stored &= self.clock.ms >= command.time_ms;
-        self.clock.ms = self.clock.ms.max(command.time_ms);
-        if command.level >= level::REMOVALS {
-            self.removals.start(overlay);
-        }
+        self.begin_command(overlay, index, command.version, command.time_ms, command.level)?;
         if let Some(program) = &command.program {
             let context = program::Context {
                 engine: self.engine.as_ref(),

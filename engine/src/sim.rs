@@ -74,7 +74,7 @@ impl Options {
             seed,
             seconds: SECONDS,
             trace: false,
-            rerun: format!("cargo run --release --features sim --bin sim -- --seed {seed} --trace"),
+            rerun: format!("tools/sim --seed {seed} --trace"),
         }
     }
 }

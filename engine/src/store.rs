@@ -311,6 +311,12 @@ pub trait StorageEngine: Send + Sync {
         self.apply(writes)
     }
 
+    /// Says whether the replica leads, so that the values that it stores are likely to be read. An engine may cache them
+    /// then. Cheap.
+    fn expect_reads(&self, is_expected: bool) {
+        let _ = is_expected;
+    }
+
     /// True if [`Self::apply`] never waits for a disk unless it removes a range. Then an executor may call it.
     fn applies_in_memory(&self) -> bool {
         false

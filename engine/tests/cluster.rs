@@ -13,6 +13,8 @@ mod cluster_cli;
 mod cluster_client_library;
 mod cluster_client_memory;
 mod cluster_clocks;
+mod cluster_cores;
+mod cluster_compression;
 mod cluster_crash_all;
 mod cluster_demo;
 mod cluster_differential;

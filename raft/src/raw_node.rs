@@ -1,6 +1,7 @@
 //! The public facade: inputs, commands, outputs and getters.
 
 use bytes::Bytes;
+use checksum::Checksum;
 
 use crate::confchange::ConfChange;
 use crate::config::Config;
@@ -120,7 +121,20 @@ impl<S: LogStorage> RawNode<S> {
     /// # Errors
     /// If nothing was appended. The variant says what to do.
     pub fn propose(&mut self, data: Bytes) -> Result<(Term, Index), ProposeError> {
-        let index = self.raft.propose(data)?;
+        let checksum = Checksum::of(&data);
+        self.propose_with_checksum(data, checksum)
+    }
+
+    /// Like [`RawNode::propose`], for a caller that knows the checksum of `data`.
+    ///
+    /// # Errors
+    /// If nothing was appended. The variant says what to do.
+    pub fn propose_with_checksum(
+        &mut self,
+        data: Bytes,
+        checksum: Checksum,
+    ) -> Result<(Term, Index), ProposeError> {
+        let index = self.raft.propose(data, checksum)?;
         Ok((self.raft.term, index))
     }
 

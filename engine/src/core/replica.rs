@@ -17,11 +17,13 @@ use std::sync::Arc;
 
 use net::map::SlotRange;
 use net::peer::{GroupBody, GroupMessage};
+use net::protocol::Refusal;
 use raft::{Message, MessageBody, Nanos, RawNode, StepError};
 
 use crate::store::StorageEngine;
 
 mod apply;
+mod bundle;
 mod clock;
 mod describe;
 mod digest;
@@ -44,6 +46,7 @@ mod writes;
 
 pub use apply::{Applied, ApplyBatch};
 pub(crate) use apply::{LargeValues, is_known, machine_entry};
+pub(crate) use bundle::WaitingPut;
 pub(crate) use clock::Clock;
 pub use describe::ShardStatus;
 pub use digest::{Digest, DigestTask};
@@ -94,6 +97,8 @@ pub(crate) struct Replica {
     /// Time of the group's last activity.
     pub active_at: Nanos,
     pub members: Members,
+    /// Puts that are not proposed yet, in the order of their arrival.
+    pub waiting_puts: Vec<WaitingPut>,
     writes: Writes,
     reads: Reads,
     freshness: Freshness,
@@ -144,6 +149,7 @@ impl Replica {
     /// True if nothing in this replica waits for time to pass or for work to end.
     pub fn is_quiet(&self) -> bool {
         self.writes.is_empty()
+            && self.waiting_puts.is_empty()
             && self.reads.is_empty()
             && self.apply.is_drained()
             && !self.snapshots.is_receiving()
@@ -153,6 +159,8 @@ impl Replica {
     /// longer in flight.
     pub fn abandon(&mut self, epoch: u64, outputs: &mut Outputs) -> u64 {
         self.refuse_reads(epoch, outputs);
+        let refusal = Refusal::NotLeader { leader: None, epoch };
+        self.waiting_puts.drain(..).for_each(|put| outputs.push(put.refuse(refusal.clone())));
         self.writes.abandon(outputs)
     }
 }

@@ -16,6 +16,7 @@ use super::replica::{Admit, Change, Clock, End, Query, ReadDone, ReadRequest, Re
 use super::{Core, Effect, Origin, usize_of, views};
 use crate::cluster::placement::core_of;
 use crate::convert::{SEVERAL_SHARDS, SPLITTING};
+use crate::machine::command::compress;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 use crate::width::u64_of;
 
@@ -48,7 +49,14 @@ impl Core {
         if let Some((at, limit)) = page {
             return self.read_view(origin, &request, at, limit);
         }
-        if let Err(refusal) = self.admit_data(&request).and_then(|()| self.execute(origin, &request)) {
+        let done = match self.admit_data(&request) {
+            Ok(()) if self.may_bundle(&request) => match self.check_write(&request) {
+                Ok(slots) => return self.add_put(origin, request, slots[0]),
+                Err(refusal) => Err(refusal),
+            },
+            admitted => admitted.and_then(|()| self.execute(origin, &request)),
+        };
+        if let Err(refusal) = done {
             self.counters.refused += 1;
             self.answer(origin, &request, Err(refusal));
         }
@@ -141,9 +149,7 @@ impl Core {
         let namespace = request.namespace;
         let (query, consistency) = match &request.op {
             Op::Write { session, consistency, mutations } => {
-                check_session(session.as_ref())?;
-                self.admit_write()?;
-                let slots = self.check_mutations(request.shard, mutations)?;
+                let slots = self.check_write(request)?;
                 let change = Change::Mutations {
                     namespace,
                     session: *session,
@@ -208,15 +214,21 @@ impl Core {
     }
 
     fn write(&mut self, origin: Origin, request: &Request, change: Change<'_>) -> Result<(), Refusal> {
+        self.propose_waiting(request.shard);
         let write =
             Admit { origin, request: request.id, change, clock: self.clock(), deadline: self.deadline() };
         let replica = self.shards.replica_mut(request.shard);
         let bytes = replica.propose(&write, &mut self.outputs)?;
+        self.note_proposal(request.shard, bytes);
+        Ok(())
+    }
+
+    /// Counts a new entry of this size.
+    pub(super) fn note_proposal(&mut self, shard: u32, bytes: u64) {
         self.pass_outputs();
         self.lane.proposed_bytes += bytes;
         self.log.accept(bytes);
-        self.shards.note_activity(request.shard, self.now);
-        Ok(())
+        self.shards.note_activity(shard, self.now);
     }
 
     fn read(
@@ -280,18 +292,23 @@ impl Core {
 
     /// Returns the time and the map epoch of this turn.
     pub(super) fn clock(&self) -> Clock {
-        Clock { now: self.now, wall_ms: self.clocks.wall_ms(), epoch: self.map.epoch, level: self.map.level }
+        let (epoch, level) = (self.map.epoch, self.map.level);
+        let compresses = self.compresses && compress::is_allowed(level);
+        Clock { now: self.now, wall_ms: self.clocks.wall_ms(), epoch, level, compresses }
     }
 
-    fn deadline(&self) -> Nanos {
+    pub(super) fn deadline(&self) -> Nanos {
         self.now.saturating_add(self.config.tuning.request_timeout)
     }
 
     /// Refuses a write as busy while the core has too many bytes in flight (proposed or committed, but not
     /// applied), or while its log has no room.
     fn admit_write(&self) -> Result<(), Refusal> {
-        let limit = self.config.inflight_bytes_max;
-        if self.lane.proposed_bytes >= limit || self.lane.queued_bytes >= limit || !self.log.has_room_for(0) {
+        let (limit, waiting) = (self.config.inflight_bytes_max, self.bundles.bytes);
+        if self.lane.proposed_bytes + waiting >= limit
+            || self.lane.queued_bytes >= limit
+            || !self.log.has_room_for(waiting)
+        {
             return Err(Refusal::Busy { retry_after_ms: 10 });
         }
         Ok(())
@@ -319,8 +336,13 @@ impl Core {
         replica.and_then(|replica| replica.slots).ok_or_else(|| self.not_here(shard))
     }
 
-    /// Checks every mutation, and returns the slots of their keys.
-    fn check_mutations(&self, shard: u32, mutations: &[Mutation]) -> Result<SlotsOf, Refusal> {
+    /// Checks the session and every mutation of a write, and the load. Returns the slots of its keys.
+    fn check_write(&self, request: &Request) -> Result<SlotsOf, Refusal> {
+        let Request { shard, op: Op::Write { session, ref mutations, .. }, .. } = *request else {
+            unreachable!("the request is a write")
+        };
+        check_session(session.as_ref())?;
+        self.admit_write()?;
         if mutations.is_empty() {
             return Err(Refusal::Invalid { why: "a write needs at least one mutation".to_owned() });
         }
@@ -357,6 +379,11 @@ impl Core {
             return Err(Refusal::TooLarge { what: Oversize::Key, limit: self.config.key_bytes_max });
         }
         let slot = slot_of(key);
+        self.check_slot(shard, slot).map(|()| slot)
+    }
+
+    /// Checks that a slot is in the shard, and stays there.
+    pub(super) fn check_slot(&self, shard: u32, slot: u16) -> Result<(), Refusal> {
         let slots = self.slots(shard)?;
         let replica = self.shards.replica(shard);
         let is_given = replica.given_from().is_some_and(|at| slot >= at);
@@ -366,7 +393,7 @@ impl Core {
         if !slots.contains(slot) && !mutation::active(Fault::ServeMovedKeys) {
             return Err(self.not_in_shard(shard, slot));
         }
-        Ok(slot)
+        Ok(())
     }
 
     /// Returns the refusal for a slot that is not in the shard. Until the cluster map lists the shard that

@@ -1,5 +1,5 @@
-//! The payload of a Raft entry: a command of one or more mutations, a program of Redis commands
-//! ([`encode_program`]), or a split of the shard ([`SplitEntry`]). The leader stamps commands and programs with
+//! The payload of a Raft entry: a command of one or more mutations, a bundle of puts (`bundle.rs`), a program of Redis
+//! commands ([`encode_program`]), or a split of the shard ([`SplitEntry`]). The leader stamps commands and programs with
 //! its time.
 //!
 //! The leader encodes a command once ([`encode`]), and every replica reads it in place ([`decode`]). Applying
@@ -29,7 +29,9 @@
 //! - The operations of a decoded [`Command`] can be iterated without further errors.
 //! - Every record of a command carries the command's version.
 
+mod bundle;
 mod clock;
+pub(crate) mod compress;
 mod decode;
 mod encode;
 mod key;
@@ -39,12 +41,18 @@ mod split;
 
 use net::version::Level;
 
+pub(crate) use bundle::{
+    BUNDLED_BYTES_MAX, BUNDLED_OVERHEAD_BYTES, Bundle, BundledPut, NewPut, bundled_puts, decode_bundle, encode_bundle,
+};
 pub use clock::ClockOffset;
 pub use decode::{DecodeError, Ops, decode, level_of, removal_time, time_of};
+pub(crate) use encode::encode_mutations;
 pub use encode::{encode, encode_at_level, encode_removal};
 pub(crate) use key::{DATA_RANGE, SESSION_RANGE, SLOT_LAST, session_client, session_key, slot_range_start};
 pub use key::{KeyError, META_TAG, STORED_KEY_PREFIX_BYTES, StoredKey, StoredKeyBuf, slot_range_end};
+pub(crate) use program::encode_commands;
 pub use program::{NewCommand, NewWatched, Program, Watched, encode_program, program_bytes};
+pub(crate) use record::Body;
 pub use record::{RECORD_HEADER_BYTES, Record, RecordError, ValueKind};
 pub use split::SplitEntry;
 
@@ -202,6 +210,8 @@ const FLAG_PROGRAM: u8 = 2;
 const FLAG_WORK_BOUND: u8 = 8;
 /// The session contains [`Session::since`]. Valid only with [`FLAG_SESSION`].
 const FLAG_SINCE: u8 = 4;
+/// The puts of several requests follow instead of mutations. Valid only alone.
+const FLAG_BUNDLE: u8 = 16;
 const HEADER_BYTES: usize = 24;
 const SESSION_BYTES: usize = 24;
 const SINCE_BYTES: usize = 8;

@@ -2,15 +2,23 @@
 
 use raft::EntryKind;
 
+use super::bundle::bundle_in;
 use super::command::{Op, decode};
 use super::{Machine, MachineEntry};
 
 impl Machine {
-    /// True if [`Machine::apply`] certainly does not wait for a disk: each entry puts at most one value, and no value
+    /// True if [`Machine::apply`] certainly does not wait for a disk: each entry is a bundle or puts at most one value, and no value
     /// expires meanwhile.
     pub fn applies_in_memory(&self, entries: &[MachineEntry]) -> bool {
         let (mut clock_ms, mut due_ms) = (self.clock.ms, self.expiries.next_ms());
         for entry in entries.iter().filter(|entry| !entry.payload.is_empty()) {
+            if let Ok(Some(bundle)) = bundle_in(entry) {
+                clock_ms = clock_ms.max(bundle.time_ms);
+                let expiries =
+                    bundle.puts().map(|put| put.record.expiry_ms()).filter(|expiry_ms| *expiry_ms != 0);
+                due_ms = expiries.fold(due_ms, u64::min);
+                continue;
+            }
             let command = decode(&entry.payload).ok().filter(|_| entry.kind == EntryKind::Normal);
             let Some(command) =
                 command.filter(|command| command.program.is_none() && command.ops().len() <= 1)

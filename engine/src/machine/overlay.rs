@@ -99,11 +99,9 @@ impl<'a> Overlay<'a> {
         self.writes.push(Write::DeleteRange { start, end });
     }
 
-    /// Returns the value of the last write as a part of `payload`, if it is one, and takes up most of it.
-    pub(super) fn last_value_in(&self, payload: &Bytes) -> Option<Bytes> {
-        let Write::Put { value, .. } = self.writes.last()? else { return None };
-        let is_most = value.len() > payload.len() / 8 * 7;
-        (is_most && payload.as_ptr_range().contains(&value.as_ptr())).then(|| payload.slice_ref(value))
+    /// Makes room for this many more writes.
+    pub(super) fn reserve(&mut self, writes: usize) {
+        self.writes.reserve(writes);
     }
 
     pub(super) fn writes(&self) -> &[Write<'a>] {

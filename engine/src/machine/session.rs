@@ -28,7 +28,7 @@
 //! Invariants:
 //! - The table is a function of the admitted entries, not of the batches. It forgets sessions at the entry
 //!   that causes it, in the order of entry indexes.
-//! - `by_use` holds exactly the sessions of `sessions`, keyed by their last use.
+//! - Sessions are forgotten in the order of their last use, then of their clients; never by an entry that has used them.
 //! - Every remembered sequence of a session is at or above its floor.
 //! - If an entry past a session's `complete_since` executed a write of its client, the write is remembered or
 //!   below the floor. All writes of a client without a session were executed at or before
@@ -37,9 +37,10 @@
 
 mod codec;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 
+use foldhash::HashMap;
 use raft::mutation::{self, Mutation};
 use thiserror::Error;
 
@@ -52,14 +53,14 @@ use crate::store::{Lookup, ReadTier, StorageEngine, StoreError};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionLimits {
     /// Number of most recently used sessions that a shard always remembers. There are at most
-    /// `2 * forget_every` more.
+    /// `2 * forget_every` more; beyond that, which only bundles can reach, the oldest is forgotten at once.
     pub sessions_kept: usize,
     /// Writes remembered per session. Beyond this limit, the lowest sequences are forgotten. The server
     /// rejects a write that is this many sequences above what its client has acknowledged, so no write that
     /// may still arrive is forgotten.
     pub session_writes_max: usize,
     /// Mutation outcomes remembered per shard. Beyond this limit, the least recently used sessions are
-    /// forgotten at once, except the one in use. Beyond half of it, they are selected to be forgotten next.
+    /// forgotten at once, except those in use. Beyond half of it, they are selected to be forgotten next.
     pub shard_outcomes_max: usize,
     /// Number of entries between two rounds of forgetting.
     pub forget_every: u64,
@@ -127,7 +128,7 @@ pub struct Recall {
     pub since: u64,
     /// The last entry for which this holds.
     pub until: u64,
-    /// Number of mutation outcomes.
+    /// Number of mutation outcomes. Each may also begin a session.
     pub room: usize,
 }
 
@@ -173,8 +174,9 @@ struct ClientSession {
 pub(super) struct SessionTable {
     limits: SessionLimits,
     sessions: HashMap<u64, ClientSession>,
-    /// Maps the last use to the client. An entry uses only one session, so the keys are unique.
-    by_use: BTreeMap<u64, u64>,
+    /// Last use and client of the oldest sessions, the oldest last. It is made when sessions must be forgotten, so that a
+    /// write need not update it. An item whose session was used since then is skipped.
+    by_use: Vec<(u64, u64)>,
     /// Number of mutation outcomes of all sessions.
     weight: usize,
     /// Clients whose session changed since the last drain; may contain duplicates.
@@ -192,8 +194,8 @@ impl SessionTable {
     pub(super) fn new(limits: SessionLimits) -> Self {
         Self {
             limits,
-            sessions: HashMap::new(),
-            by_use: BTreeMap::new(),
+            sessions: HashMap::default(),
+            by_use: Vec::new(),
             weight: 0,
             touched: Vec::new(),
             horizon: Horizon::default(),
@@ -215,10 +217,6 @@ impl SessionTable {
                 };
                 let session = codec::decode(client, record)?;
                 table.weight += session.weight;
-                if table.by_use.insert(session.last_used, client).is_some() {
-                    let what = "another session was used by the same entry";
-                    return Err(SessionCorrupt { client, at: 0, what }.into());
-                }
                 table.sessions.insert(client, session);
             }
             match page.items.last() {
@@ -244,7 +242,8 @@ impl SessionTable {
         Recall {
             since: self.horizon.next,
             until: (applied / every + 2).saturating_mul(every) - 1,
-            room: self.limits.shard_outcomes_max.saturating_sub(self.weight),
+            room: (self.limits.shard_outcomes_max.saturating_sub(self.weight))
+                .min(self.sessions_max().saturating_sub(self.sessions.len())),
         }
     }
 
@@ -260,23 +259,26 @@ impl SessionTable {
         if before / every == index / every {
             return;
         }
-        while self.by_use.first_key_value().is_some_and(|(last_used, _)| *last_used <= self.horizon.next) {
-            self.forget_oldest();
+        self.list_by_use(index);
+        while self.by_use.last().is_some_and(|(last_used, _)| *last_used <= self.horizon.next) {
+            self.forget_oldest(index);
         }
         let (mut sessions, mut weight) = (self.sessions.len(), self.weight);
-        for (last_used, client) in &self.by_use {
-            if sessions <= self.limits.sessions_kept && weight <= self.limits.shard_outcomes_max / 2 {
+        // The horizon cannot separate the sessions of one entry.
+        for entry in self.by_use.chunk_by(|one, other| one.0 == other.0).rev() {
+            sessions -= entry.len();
+            if sessions < self.limits.sessions_kept && weight <= self.limits.shard_outcomes_max / 2 {
                 break;
             }
-            sessions -= 1;
-            weight -= self.sessions[client].weight;
-            self.horizon.next = *last_used;
+            weight -= entry.iter().map(|(_, client)| self.sessions[client].weight).sum::<usize>();
+            self.horizon.next = entry[0].0;
         }
     }
 
     /// Decides about the write with `stamp` in entry `index`, and marks its session as used.
     pub(super) fn admit(&mut self, index: u64, stamp: Session) -> Admission {
         self.touch(index, stamp.client);
+        while self.sessions.len() > self.sessions_max() && self.forget_oldest(index) {}
         let session = self.sessions.get_mut(&stamp.client).expect("touch creates what is missing");
         self.weight -= session.raise_floor(stamp.acked_below);
         if stamp.sequence < session.floor {
@@ -302,7 +304,8 @@ impl SessionTable {
         session.weight += weight(outcome);
         session.shed(max);
         self.weight = self.weight - before + session.weight;
-        self.evict(stamp.client);
+        let index = session.last_used;
+        while self.weight > self.limits.shard_outcomes_max && self.forget_oldest(index) {}
     }
 
     /// Writes the records of all sessions that changed since the last call to `scratch`, replacing its
@@ -341,44 +344,51 @@ impl SessionTable {
         let new = || ClientSession { complete_since, ..ClientSession::default() };
         let session = self.sessions.entry(client).or_insert_with(new);
         let before = std::mem::replace(&mut session.last_used, index);
-        assert!(before < index, "entry {index} uses a session already used by entry {before}");
-        if before != 0 {
-            self.by_use.remove(&before);
-        }
-        self.by_use.insert(index, client);
-        self.touched.push(client);
-    }
-
-    /// Forgets the least recently used sessions until the shard's limit on outcomes is met, but never that of
-    /// `client`.
-    fn evict(&mut self, client: u64) {
-        while self.weight > self.limits.shard_outcomes_max
-            && self.by_use.first_key_value().is_some_and(|(_, oldest)| *oldest != client)
-        {
-            self.forget_oldest();
+        assert!(before <= index, "entry {index} uses a session already used by entry {before}");
+        // An entry is never divided between batches.
+        if before < index {
+            self.touched.push(client);
         }
     }
 
-    fn forget_oldest(&mut self) {
-        let (last_used, oldest) = self.by_use.pop_first().expect("there is one");
-        let forgotten = self.sessions.remove(&oldest).expect("by_use holds sessions only");
-        self.weight -= forgotten.weight;
-        self.touched.push(oldest);
-        self.horizon.forgotten = last_used;
-        self.horizon.next = self.horizon.next.max(last_used);
+    fn sessions_max(&self) -> usize {
+        let more = usize::try_from(self.limits.forget_every.saturating_mul(2)).unwrap_or(usize::MAX);
+        self.limits.sessions_kept.saturating_add(more)
+    }
+
+    /// Lists the sessions that entry `index` has not used.
+    fn list_by_use(&mut self, index: u64) {
+        let all = self.sessions.iter().map(|(client, session)| (session.last_used, *client));
+        self.by_use = all.filter(|(last_used, _)| *last_used < index).collect();
+        self.by_use.sort_unstable_by(|one, other| other.cmp(one));
+    }
+
+    /// Forgets the least recently used session. Returns false if entry `index` has used them all.
+    fn forget_oldest(&mut self, index: u64) -> bool {
+        loop {
+            if self.by_use.is_empty() {
+                self.list_by_use(index);
+            }
+            let Some((last_used, client)) = self.by_use.pop() else { return false };
+            if self.sessions[&client].last_used == last_used {
+                self.weight -= self.sessions.remove(&client).expect("just seen").weight;
+                self.touched.push(client);
+                self.horizon.forgotten = last_used;
+                self.horizon.next = self.horizon.next.max(last_used);
+                return true;
+            }
+        }
     }
 
     /// Checks the invariants; for tests.
     #[cfg(test)]
     pub(super) fn check_invariants(&self) {
-        assert_eq!(self.sessions.len(), self.by_use.len());
-        let more = usize::try_from(2 * self.limits.forget_every).expect("small");
-        assert!(self.sessions.len() <= self.limits.sessions_kept + more);
+        assert!(self.sessions.len() <= self.sessions_max());
         assert!(self.horizon.forgotten <= self.horizon.next);
-        assert!(self.by_use.first_key_value().is_none_or(|(oldest, _)| *oldest > self.horizon.forgotten));
+        assert!(self.by_use.iter().all(|(last_used, client)| self.sessions[client].last_used >= *last_used));
         let mut total = 0;
-        for (client, session) in &self.sessions {
-            assert_eq!(self.by_use.get(&session.last_used), Some(client));
+        for session in self.sessions.values() {
+            assert!(session.last_used >= self.horizon.forgotten);
             assert!(session.complete_since <= self.horizon.forgotten);
             let weights = session.outcomes.iter().map(|(_, outcome)| weight(outcome)).sum::<usize>();
             assert_eq!(weights, session.weight);

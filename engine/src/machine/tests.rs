@@ -1,5 +1,7 @@
 //! Examples for the machine. `reference` compares it with a reference machine on random logs.
 
+mod bundles;
+mod compression;
 mod programs;
 mod reference;
 mod removals;

@@ -181,6 +181,14 @@ impl StorageEngine for RocksEngine {
         space::wait_for_room("applying entries", || self.with_live(|live| live.apply(writes, Some(logged))))
     }
 
+    fn expect_reads(&self, is_expected: bool) {
+        // A database that is gone caches nothing.
+        let _ = self.with_live(|live| {
+            live.expect_reads(is_expected);
+            Ok(())
+        });
+    }
+
     fn applies_in_memory(&self) -> bool {
         true
     }

@@ -149,7 +149,7 @@ impl Uncommitted {
 impl<S: LogStorage> Raft<S> {
     // Commands
 
-    pub(crate) fn propose(&mut self, data: Bytes) -> Result<Index, ProposeError> {
+    pub(crate) fn propose(&mut self, data: Bytes, checksum: Checksum) -> Result<Index, ProposeError> {
         let leader_known = self.leader;
         let retires = self.retires();
         let State::Leader(leader) = &mut self.state else {
@@ -162,8 +162,7 @@ impl<S: LogStorage> Raft<S> {
             return Err(ProposeError::Transferring { to });
         }
         let index = self.log.last_index().next();
-        let entry =
-            Entry { term: self.term, index, kind: EntryKind::Normal, checksum: Checksum::of(&data), data };
+        let entry = Entry { term: self.term, index, kind: EntryKind::Normal, checksum, data };
         let size = entry.size_bytes();
         if !leader.uncommitted.admits(size, self.config.uncommitted_bytes_max) {
             return Err(ProposeError::Busy);

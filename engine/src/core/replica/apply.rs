@@ -91,6 +91,7 @@ pub struct ApplyBatch {
     pub entries: Vec<MachineEntry>,
     /// The places of the large entries in the log; `None` if the cluster does not use value files yet.
     places: Option<Vec<Place>>,
+    is_leader: bool,
     pub(crate) bytes: u64,
     compact_to: Option<Index>,
     /// Set if the batch consists of one entry that splits the shard.
@@ -128,6 +129,11 @@ impl ApplyBatch {
         self.split.is_some()
     }
 
+    /// Returns the number of entries, with each bundle counted as its puts.
+    pub(crate) fn writes(&self) -> usize {
+        self.entries.iter().map(|entry| machine::command::bundled_puts(&entry.payload).unwrap_or(1)).sum()
+    }
+
     /// True if [`Self::apply`] certainly does not wait for a disk.
     pub fn applies_in_memory(&self, machine: &Machine) -> bool {
         self.split.is_none() && self.digest.is_none() && machine.applies_in_memory(&self.entries)
@@ -157,6 +163,7 @@ impl ApplyBatch {
     }
 
     fn apply_entries(&self, machine: &mut Machine) -> Result<AppliedBatch, ApplyError> {
+        machine.engine().expect_reads(self.is_leader);
         match &self.places {
             Some(places) => machine.apply_logged(&self.entries, places),
             None => machine.apply(&self.entries),
@@ -247,6 +254,7 @@ impl Replica {
             replica: self.id,
             entries: Vec::with_capacity(self.apply.entries.len().min(256)),
             places: (large != LargeValues::InEngine).then(Vec::new),
+            is_leader: self.raft.is_leader(),
             bytes: 0,
             compact_to: None,
             split: None,

@@ -45,6 +45,8 @@ pub(crate) struct Clock {
     pub wall_ms: u64,
     pub epoch: u64,
     pub level: Level,
+    /// True if the leader compresses values.
+    pub compresses: bool,
 }
 
 /// The shard's time as one replica knows it.
@@ -292,7 +294,7 @@ mod tests {
     const DAY: u64 = 86_400_000;
 
     fn at(now_ms: u64, wall_ms: u64) -> Clock {
-        Clock { now: Nanos::from_millis(now_ms), wall_ms, epoch: 1, level: Level(0) }
+        Clock { now: Nanos::from_millis(now_ms), wall_ms, epoch: 1, level: Level(0), compresses: false }
     }
 
     fn times(clock_ms: u64, ahead_ms: i64) -> Times {

@@ -68,6 +68,7 @@ impl Replica {
             is_awake: false,
             active_at: Nanos::ZERO,
             members: Members::new(raft.conf_state(), seed.applied, now),
+            waiting_puts: Vec::new(),
             writes: Writes::default(),
             reads: Reads::default(),
             freshness: Freshness::default(),

@@ -6,14 +6,15 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use net::protocol::{Answer, Mutation, MutationOutcome, Program, Refusal, SessionStamp, WriteConsistency};
 use net::slot::slot_of;
 use net::types::RequestId;
 use raft::mutation::{self, Mutation as Fault};
 use raft::{Index, Nanos, ProposeError, Role, Term};
+use wal::Checksum;
 
 use super::{Clock, Origin, Output, Outputs, Replica};
-use crate::cluster::level::Level;
 use crate::cluster::replica_id;
 use crate::convert;
 use crate::machine::command::{self, KeyPlace, NewCommand, NewWatched};
@@ -47,6 +48,13 @@ pub(crate) enum Change<'a> {
 }
 
 impl Change<'_> {
+    fn session(&self) -> Option<SessionStamp> {
+        match self {
+            Change::Mutations { session, .. } => *session,
+            Change::Program { .. } => None,
+        }
+    }
+
     /// Returns the number of outcomes that the write's session may have to remember.
     fn outcomes(&self) -> usize {
         match self {
@@ -58,17 +66,17 @@ impl Change<'_> {
 
 /// A write that waits for its entry.
 #[derive(Debug)]
-struct Waiter {
-    index: Index,
-    origin: Origin,
-    request: RequestId,
-    shape: Shape,
-    deadline: Nanos,
+pub(super) struct Waiter {
+    pub index: Index,
+    pub origin: Origin,
+    pub request: RequestId,
+    pub shape: Shape,
+    pub deadline: Nanos,
 }
 
 /// The mutations of a write, as far as an answer before apply depends on them.
 #[derive(Clone, Copy, Debug)]
-enum Shape {
+pub(super) enum Shape {
     /// Only puts, this many; their outcome is known in advance.
     Puts(usize),
     /// This many mutations, some of which depend on the state.
@@ -129,17 +137,51 @@ impl Replica {
         if !self.raft.is_leader() {
             return Err(self.not_leader(write.clock.epoch));
         }
-        self.check_position(&write.change)?;
+        let (session, outcomes) = (write.change.session(), write.change.outcomes());
+        self.check_position(session)?;
         self.note_leadership();
-        let Some(time_ms) = self.stamp(write.clock) else {
+        // The result of a retry is known only to the state machine, which may have executed an earlier attempt, or may have
+        // forgotten whether it did.
+        let is_certain = !session.is_some_and(|session| session.retry)
+            && self.is_remembered(session, self.raft.next_index(), outcomes);
+        let (index, bytes) = self.propose_stamped(write.clock, outcomes, |time_ms, version| {
+            let payload = encode(&write.change, time_ms, version, write.clock);
+            let checksum = Checksum::of(&payload);
+            (payload, checksum)
+        })?;
+        let shape = Shape::of(&write.change);
+        let waiter =
+            Waiter { index, origin: write.origin, request: write.request, shape, deadline: write.deadline };
+        let is_foreseen = matches!(shape, Shape::Puts(_))
+            && (self.knows_its_log() || mutation::active(Fault::AckPastSplit));
+        match write.change {
+            Change::Mutations { consistency, .. }
+                if is_certain && (is_foreseen || consistency != WriteConsistency::Strong) =>
+            {
+                self.writes.answer_early(consistency, waiter, outputs);
+            }
+            _ => self.writes.on_apply.push_back(waiter),
+        }
+        Ok(bytes)
+    }
+
+    /// Proposes the payload that `encode` makes of the shard's time and the entry's index. Sessions may have to remember
+    /// this many `outcomes` of it. Returns the index and the size of the payload.
+    pub(super) fn propose_stamped(
+        &mut self,
+        clock: Clock,
+        outcomes: usize,
+        encode: impl FnOnce(u64, u64) -> (Bytes, Checksum),
+    ) -> Result<(Index, u64), Refusal> {
+        let Some(time_ms) = self.stamp(clock) else {
             let why = "the shard's leader has just started and does not know the time yet; try again";
             return Err(Refusal::Unavailable { why: why.to_owned() });
         };
         let version = self.raft.next_index().0;
-        let payload = encode(&write.change, time_ms, version, write.clock.level);
+        let (payload, checksum) = encode(time_ms, version);
         let bytes = u64::try_from(payload.len()).expect("a command fits the address space");
-        let (_, index) = self.raft.propose(payload).map_err(|error| match error {
-            ProposeError::NotLeader { .. } => self.not_leader(write.clock.epoch),
+        let (_, index) = self.raft.propose_with_checksum(payload, checksum).map_err(|error| match error {
+            ProposeError::NotLeader { .. } => self.not_leader(clock.epoch),
             ProposeError::Busy => Refusal::Busy { retry_after_ms: 5 },
             ProposeError::Transferring { .. } => Refusal::Unavailable {
                 why: "the shard's leadership is being transferred; try again".to_owned(),
@@ -147,55 +189,18 @@ impl Replica {
         })?;
         assert_eq!(index.0, version, "the leader appends at the index it announced");
         self.note_stamped(index, time_ms);
-        let outcomes = write.change.outcomes();
         self.writes.transferred = None;
-        let is_certain = self.is_remembered(&write.change, index, outcomes);
-        self.writes.proposed.push_back(Proposed { index, bytes, outcomes, at: write.clock.now });
+        self.writes.proposed.push_back(Proposed { index, bytes, outcomes, at: clock.now });
         self.writes.proposed_outcomes += outcomes;
-        let waiter = Waiter {
-            index,
-            origin: write.origin,
-            request: write.request,
-            shape: Shape::of(&write.change),
-            deadline: write.deadline,
-        };
-        let Change::Mutations { session, consistency, .. } = &write.change else {
-            self.writes.on_apply.push_back(waiter);
-            return Ok(bytes);
-        };
-        let puts = matches!(waiter.shape, Shape::Puts(_));
-        let retry = session.is_some_and(|session| session.retry);
-        let queue = match consistency {
-            // The result of a retry is known only to the state machine, which may have executed an earlier
-            // attempt, or may have forgotten whether it did.
-            _ if retry || !is_certain => &mut self.writes.on_apply,
-            WriteConsistency::Strong
-                if puts && (self.knows_its_log() || mutation::active(Fault::AckPastSplit)) =>
-            {
-                &mut self.writes.on_commit
-            }
-            WriteConsistency::Strong => &mut self.writes.on_apply,
-            WriteConsistency::Leader => &mut self.writes.on_flush,
-            WriteConsistency::Eventual => {
-                outputs.push(accepted(waiter));
-                return Ok(bytes);
-            }
-        };
-        queue.push_back(waiter);
-        Ok(bytes)
+        Ok((index, bytes))
     }
 
     /// Refuses a first attempt that cannot prove that it is one, and returns the current log position to the
     /// client. This applies if the write contains no log position; or one that this log has not reached, for
     /// example because the addresses now belong to another cluster; or one so old that the state machine
     /// would refuse the write unless it remembers the client.
-    fn check_position(&self, change: &Change<'_>) -> Result<(), Refusal> {
-        let Change::Mutations {
-            session: Some(SessionStamp { since: Some(since), retry: false, .. }), ..
-        } = change
-        else {
-            return Ok(());
-        };
+    pub(super) fn check_position(&self, session: Option<SessionStamp>) -> Result<(), Refusal> {
+        let Some(SessionStamp { since: Some(since), retry: false, .. }) = &session else { return Ok(()) };
         // The first entry of a group comes from its first leader and contains no write.
         let position = self.raft.committed().0.max(1);
         let is_too_old = self.writes.recall.is_some_and(|recall| *since < recall.since);
@@ -207,10 +212,8 @@ impl Replica {
     }
 
     /// True if the state machine will certainly not refuse this write, in entry `index`, as forgotten.
-    fn is_remembered(&self, change: &Change<'_>, index: Index, outcomes: usize) -> bool {
-        let Change::Mutations { session: Some(SessionStamp { since: Some(since), .. }), .. } = change else {
-            return true;
-        };
+    pub(super) fn is_remembered(&self, session: Option<SessionStamp>, index: Index, outcomes: usize) -> bool {
+        let Some(SessionStamp { since: Some(since), .. }) = &session else { return true };
         // `proposed_outcomes` does not count the proposals of former leaders.
         let counts_all = self.knows_its_log() || mutation::active(Fault::AckPastSplit);
         let outcomes = self.writes.proposed_outcomes + outcomes;
@@ -286,6 +289,15 @@ impl Writes {
         self.on_flush.is_empty() && self.on_commit.is_empty() && self.on_apply.is_empty()
     }
 
+    /// Answers a write as soon as its consistency allows, without its outcome.
+    pub fn answer_early(&mut self, consistency: WriteConsistency, waiter: Waiter, outputs: &mut Outputs) {
+        match consistency {
+            WriteConsistency::Strong => self.on_commit.push_back(waiter),
+            WriteConsistency::Leader => self.on_flush.push_back(waiter),
+            WriteConsistency::Eventual => outputs.push(accepted(waiter)),
+        }
+    }
+
     /// True if the state machine must return the outcome of an entry.
     pub fn want_outcome(&self, index: Index) -> bool {
         self.on_apply.binary_search_by_key(&index, |waiter| waiter.index).is_ok()
@@ -355,28 +367,33 @@ fn answer_up_to(index: Index, queue: &mut VecDeque<Waiter>, outputs: &mut Output
 }
 
 /// Encodes a write for the log. A single mutation costs one allocation and one copy of the value.
-fn encode(change: &Change<'_>, time_ms: u64, version: u64, level: Level) -> bytes::Bytes {
+fn encode(change: &Change<'_>, time_ms: u64, version: u64, clock: Clock) -> Bytes {
+    let Clock { level, compresses, .. } = clock;
     let (namespace, session, mutations, slots) = match change {
         Change::Mutations { namespace, session, mutations, slots, .. } => {
-            let mut session = session.map(convert::session);
-            // A position that this log has not reached proves nothing.
-            if let Some(since) = session.as_mut().and_then(|session| session.since.as_mut()) {
-                *since = if *since < version { *since } else { 0 };
-            }
-            (*namespace, session, *mutations, *slots)
+            (*namespace, session_in(*session, version), *mutations, *slots)
         }
-        Change::Program { program, value_bytes_max } => {
+        Change::Program { program, value_bytes_max: bytes_max } => {
             let (watched, commands) = (watched(program), commands(program));
-            return command::encode_program(time_ms, version, level, *value_bytes_max, watched, commands);
+            return command::encode_commands(time_ms, version, level, compresses, *bytes_max, watched, commands);
         }
     };
     let one = |mutation, slot| convert::mutation(mutation, KeyPlace { namespace, slot }, time_ms);
     if let ([mutation], [slot]) = (mutations, slots) {
-        return command::encode_at_level(time_ms, version, level, session, &[one(mutation, *slot)]);
+        let mutations = [one(mutation, *slot)];
+        return command::encode_mutations(time_ms, version, level, compresses, session, &mutations);
     }
     let mutations: Vec<command::Mutation<'_>> =
         mutations.iter().zip(slots).map(|(mutation, slot)| one(mutation, *slot)).collect();
-    command::encode_at_level(time_ms, version, level, session, &mutations)
+    command::encode_mutations(time_ms, version, level, compresses, session, &mutations)
+}
+
+/// Returns the session of a write as the entry with the index `version` has it.
+pub(super) fn session_in(stamp: Option<SessionStamp>, version: u64) -> Option<command::Session> {
+    let session = convert::session(stamp?);
+    // A position that this log has not reached proves nothing.
+    let since = session.since.map(|since| if since < version { since } else { 0 });
+    Some(command::Session { since, ..session })
 }
 
 /// Returns the size of a program's entry.

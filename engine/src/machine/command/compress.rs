@@ -33,6 +33,7 @@ const WINDOWS: usize = 4;
 const WINDOW_BYTES: usize = 80;
 /// Samples of random hexadecimal digits repeat less than one sequence on average, those of English text about 30.
 const REPEATS_MIN: usize = 6;
+const NOISE_VALUES_MIN: u8 = 50;
 const TABLE_BITS: u32 = 9;
 const _: () = assert!(WINDOWS * WINDOW_BYTES <= VALUE_BYTES_MIN);
 
@@ -46,7 +47,7 @@ pub(crate) fn is_allowed(level: Level) -> bool {
 
 /// Returns the bytes that stand for `value` after the header of a compressed record, if they save an eighth of it.
 pub(crate) fn compressed(value: &[u8]) -> Option<Vec<u8>> {
-    if !(VALUE_BYTES_MIN..=VALUE_BYTES_MAX).contains(&value.len()) || !has_repeats(value) {
+    if !(VALUE_BYTES_MIN..=VALUE_BYTES_MAX).contains(&value.len()) || is_noise(value) || !has_repeats(value) {
         return None;
     }
     let mut stored = vec![0; LENGTHS_BYTES + block::get_maximum_output_size(value.len())];
@@ -79,6 +80,16 @@ pub(super) fn expanded(stored: &[u8]) -> Option<Vec<u8>> {
     let bytes = original_bytes(stored)?;
     let packed = stored[LENGTHS_BYTES..].get(..usize_of(u32_at(stored, 4)))?;
     block::decompress(packed, bytes).ok().filter(|value| value.len() == bytes)
+}
+
+/// True if 64 bytes from two places of the value are as varied as those of encrypted or compressed data. Random bytes have
+/// 57 different values on average, and text about 25. This costs a fifth of [`has_repeats`].
+fn is_noise(value: &[u8]) -> bool {
+    let mut seen = [0_u8; 256];
+    for start in [value.len() / 3, value.len() / 3 * 2] {
+        value[start..][..32].iter().for_each(|byte| seen[usize::from(*byte)] = 1);
+    }
+    seen.into_iter().fold(0, u8::wrapping_add) >= NOISE_VALUES_MIN
 }
 
 /// True if samples of the value repeat sequences of four bytes, the shortest that LZ4 can replace. The samples

@@ -6,13 +6,13 @@ use thiserror::Error;
 use super::key::{KeyError, StoredKey};
 use super::record::{Record, RecordError};
 use super::{
-    Command, EXPECTED_ABSENT, EXPECTED_NONE, EXPECTED_VALUE, EXPECTED_VERSION, Expected, FLAG_PROGRAM,
-    FLAG_SESSION, FLAG_SINCE, FLAG_WORK_BOUND, FORMAT, HEADER_BYTES, KIND_COMPARE_AND_SWAP, KIND_DELETE,
-    KIND_PUT, OP_HEADER_BYTES, Op, SESSION_BYTES, SINCE_BYTES, Session,
+    Command, EXPECTED_ABSENT, EXPECTED_NONE, EXPECTED_VALUE, EXPECTED_VERSION, Expected, FLAG_BUNDLE,
+    FLAG_PROGRAM, FLAG_SESSION, FLAG_SINCE, FLAG_WORK_BOUND, FORMAT, HEADER_BYTES, KIND_COMPARE_AND_SWAP,
+    KIND_DELETE, KIND_PUT, OP_HEADER_BYTES, Op, SESSION_BYTES, SINCE_BYTES, Session,
 };
 use crate::cluster::level::REMOVALS;
 
-/// The flag combinations that this or an earlier version writes.
+/// The flag combinations of commands and programs that this or an earlier version writes.
 const KNOWN_FLAGS: [u8; 5] =
     [0, FLAG_SESSION, FLAG_SESSION | FLAG_SINCE, FLAG_PROGRAM, FLAG_PROGRAM | FLAG_WORK_BOUND];
 
@@ -35,7 +35,7 @@ pub fn time_of(payload: &[u8]) -> Option<u64> {
 pub fn level_of(payload: &[u8]) -> Option<Option<Level>> {
     let header = payload.first_chunk::<HEADER_BYTES>()?;
     match header[..4] {
-        [FORMAT, flags, low, high] if KNOWN_FLAGS.contains(&flags) => {
+        [FORMAT, flags, low, high] if flags == FLAG_BUNDLE || KNOWN_FLAGS.contains(&flags) => {
             Some(Some(Level(u16::from_le_bytes([low, high]))))
         }
         [FORMAT, ..] => Some(None),
@@ -137,21 +137,7 @@ pub fn decode(payload: &[u8]) -> Result<Command<'_>, DecodeError> {
     let count = u32_at(header, 4);
     let time_ms = u64_at(header, 8);
     let version = u64_at(header, 16);
-    let session = if header[1] & FLAG_SESSION == 0 {
-        None
-    } else {
-        let session = *cursor.take_array::<SESSION_BYTES>("the session")?;
-        let since = match header[1] & FLAG_SINCE {
-            0 => None,
-            _ => Some(u64::from_le_bytes(*cursor.take_array::<SINCE_BYTES>("the session")?)),
-        };
-        Some(Session {
-            client: u64_at(&session, 0),
-            sequence: u64_at(&session, 8),
-            acked_below: u64_at(&session, 16),
-            since,
-        })
-    };
+    let session = cursor.take_session(header[1])?;
     let mut ops = Ops { payload, at: cursor.at, remaining: count };
     let mut program = None;
     if !is_program {
@@ -217,6 +203,7 @@ pub(super) struct Cursor<'a> {
 }
 
 impl<'a> Cursor<'a> {
+    #[inline(always)]
     pub(super) fn take(&mut self, bytes: usize, part: &'static str) -> Result<&'a [u8], DecodeError> {
         let rest = &self.payload[self.at..];
         if rest.len() < bytes {
@@ -226,12 +213,28 @@ impl<'a> Cursor<'a> {
         Ok(&rest[..bytes])
     }
 
+    #[inline(always)]
     pub(super) fn take_array<const N: usize>(
         &mut self,
         part: &'static str,
     ) -> Result<&'a [u8; N], DecodeError> {
         let bytes = self.take(N, part)?;
         Ok(bytes.first_chunk().expect("take gives as many bytes as asked for"))
+    }
+
+    /// Takes a session, if `flags` say that one follows.
+    #[inline(always)]
+    pub(super) fn take_session(&mut self, flags: u8) -> Result<Option<Session>, DecodeError> {
+        if flags & FLAG_SESSION == 0 {
+            return Ok(None);
+        }
+        let session = self.take_array::<SESSION_BYTES>("the session")?;
+        let [client, sequence, acked_below] = [0, 8, 16].map(|at| u64_at(session, at));
+        let since = match flags & FLAG_SINCE {
+            0 => None,
+            _ => Some(u64::from_le_bytes(*self.take_array::<SINCE_BYTES>("the session")?)),
+        };
+        Ok(Some(Session { client, sequence, acked_below, since }))
     }
 
     fn take_op(&mut self, op: usize) -> Result<Op<'a>, DecodeError> {

@@ -2,14 +2,14 @@
 
 use super::*;
 
-const SMALL: SessionLimits =
+pub(super) const SMALL: SessionLimits =
     SessionLimits { sessions_kept: 2, session_writes_max: 3, shard_outcomes_max: 8, forget_every: 4 };
 
-fn open(engine: &Arc<dyn StorageEngine>) -> Machine {
+pub(super) fn open(engine: &Arc<dyn StorageEngine>) -> Machine {
     Machine::open_with_limits(Arc::clone(engine), founders(), SMALL).expect("a machine")
 }
 
-fn sent_since(since: u64, client: u64, sequence: u64) -> Option<Session> {
+pub(super) fn sent_since(since: u64, client: u64, sequence: u64) -> Option<Session> {
     Some(Session { client, sequence, acked_below: sequence, since: Some(since) })
 }
 
@@ -81,7 +81,7 @@ fn writes_that_the_leader_may_acknowledge_early_are_never_refused() {
 }
 
 /// Returns an engine with the same content as the machine's.
-fn copy_of(machine: &Machine) -> MemEngine {
+pub(super) fn copy_of(machine: &Machine) -> MemEngine {
     let copy = MemEngine::new();
     let all = machine.engine().scan(&[], &[0xff], usize::MAX, usize::MAX).expect("scan").items;
     let writes: Vec<_> = all.iter().map(|(key, value)| Write::Put { key, value }).collect();

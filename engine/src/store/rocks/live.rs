@@ -59,6 +59,8 @@ pub(super) struct Live {
     log: Option<PathBuf>,
     /// True if large values go into value files, and if some have.
     separates: AtomicBool,
+    /// True if flushes add values to the cache.
+    expects_reads: AtomicBool,
     has_pointers: AtomicBool,
     /// The live bytes in value files.
     value_bytes: AtomicU64,
@@ -126,6 +128,7 @@ impl Live {
             files: Reader::sharing(folder, shared, shared.open_files()),
             log: log.map(Path::to_owned),
             separates: AtomicBool::new(has_pointers),
+            expects_reads: AtomicBool::new(true),
             has_pointers: AtomicBool::new(has_pointers),
             value_bytes: AtomicU64::new(0),
             cache_name: AtomicU64::new(shared.value_cache().new_name()),

@@ -49,6 +49,11 @@ impl Live {
         Ok(())
     }
 
+    /// See [`StorageEngine::expect_reads`](crate::store::StorageEngine::expect_reads).
+    pub fn expect_reads(&self, is_expected: bool) {
+        self.expects_reads.store(is_expected, Ordering::Relaxed);
+    }
+
     pub fn flush(&self) -> Result<(), StoreError> {
         self.store_young()?;
         self.database().flush().map_err(|error| self.error(&error))
@@ -100,8 +105,9 @@ impl Live {
         self.publish(ledger);
         self.shared.collector().note_stored(table.bytes());
         let (cache, name) = (self.shared.value_cache(), self.cache_name.load(Ordering::SeqCst));
-        // Values that were only written must not evict those that were read: most replicas serve no reads.
-        let has_room = cache.room_bytes() >= table.bytes();
+        // Values that were only written must not evict those that were read. Followers seldom serve reads, and their
+        // copies would take two thirds of the cache.
+        let has_room = self.expects_reads.load(Ordering::Relaxed) && cache.room_bytes() >= table.bytes();
         for (position, (key, item)) in table.items().enumerate() {
             if !separated.is_pointer(position) {
                 cache.remove(name, key);

@@ -1,0 +1,123 @@
+//! Tests of puts that share an entry.
+
+use net::protocol::SessionStamp;
+
+use super::*;
+use crate::cluster::level::{BUNDLES, VALUE_FILES};
+
+/// Returns a cluster whose leaders stay, and the leader of the keys `{k}…`.
+fn settled(level: Level) -> (Cluster, u64) {
+    let mut cluster = Cluster::at_level(level);
+    cluster.pass(20_000);
+    assert!(cluster.do_at_leader("k", put("k", "first")).is_ok());
+    let leader = cluster.leader_of("k");
+    (cluster, leader)
+}
+
+fn numbered(number: usize) -> Op {
+    put(&format!("{{k}}{number}"), &number.to_string())
+}
+
+/// Sends writes in one turn, and returns how far the index of each is behind that of the first.
+fn offsets(cluster: &mut Cluster, leader: u64, ops: impl IntoIterator<Item = Op>) -> Vec<u64> {
+    let asked: Vec<_> = ops.into_iter().map(|op| cluster.ask(leader, op, "k")).collect();
+    cluster.settle();
+    offsets_of(cluster, leader, &asked)
+}
+
+fn offsets_of(cluster: &mut Cluster, leader: u64, asked: &[RequestId]) -> Vec<u64> {
+    let index = |id: &RequestId| match cluster.answer(leader, *id) {
+        Some(Ok(Answer::Written { index, .. })) => index,
+        other => panic!("{other:?}"),
+    };
+    let indexes: Vec<u64> = asked.iter().map(index).collect();
+    indexes.iter().map(|index| index - indexes[0]).collect()
+}
+
+fn read(cluster: &mut Cluster, key: &str) -> Option<String> {
+    value(cluster.do_at_leader(key, get(key, ReadConsistency::Linearizable)))
+}
+
+#[test]
+fn the_puts_of_a_turn_share_an_entry_from_their_level_on() {
+    for (level, expected) in [(VALUE_FILES, [0, 1, 2]), (BUNDLES, [0, 0, 0])] {
+        let (mut cluster, leader) = settled(level);
+        assert_eq!(offsets(&mut cluster, leader, (0..3).map(numbered)), expected);
+        assert_eq!(read(&mut cluster, "{k}2").as_deref(), Some("2"));
+    }
+}
+
+#[test]
+fn writes_keep_their_order_and_versions_rise() {
+    let (mut cluster, leader) = settled(BUNDLES);
+    let delete = write(vec![Mutation::Delete { key: bytes("{k}1") }]);
+    let ops = [numbered(0), numbered(1), put("{k}0", "later"), numbered(2), delete, numbered(3)];
+    assert_eq!(offsets(&mut cluster, leader, ops), [0, 0, 1, 1, 2, 3]);
+    assert_eq!((read(&mut cluster, "{k}0").as_deref(), read(&mut cluster, "{k}1")), (Some("later"), None));
+}
+
+#[test]
+fn a_bundle_is_limited_in_puts_and_bytes() {
+    let (mut cluster, leader) = settled(BUNDLES);
+    assert_eq!(offsets(&mut cluster, leader, (0..130).map(numbered))[127..], [0, 1, 1]);
+    let large = (0..20).map(|number| put(&format!("{{k}}{number}"), &"v".repeat(30 << 10)));
+    let found = offsets(&mut cluster, leader, large);
+    assert!(found[1] == 0 && found[19] >= 2, "{found:?}");
+}
+
+#[test]
+fn the_retry_of_a_bundled_put_returns_the_first_version() {
+    let (mut cluster, leader) = settled(BUNDLES);
+    let stamped = |client, retry| {
+        let Op::Write { consistency, mutations, .. } = numbered(client) else { unreachable!() };
+        let client = u64::try_from(client).expect("small");
+        let session = Some(SessionStamp { client, sequence: 1, acked_below: 1, retry, since: Some(1) });
+        Op::Write { session, consistency, mutations }
+    };
+    let ops =
+        [stamped(1, false), stamped(2, false), put("{k}2", "later"), stamped(3, false), stamped(2, true)];
+    assert_eq!(offsets(&mut cluster, leader, ops[..4].to_vec()), [0, 0, 1, 1]);
+    let asked = [numbered(4), ops[4].clone()].map(|op| cluster.ask(leader, op, "k"));
+    cluster.settle();
+    let [fresh, retried] = asked.map(|id| match cluster.answer(leader, id) {
+        Some(Ok(Answer::Written { outcomes, .. })) => outcomes[0],
+        other => panic!("{other:?}"),
+    });
+    let MutationOutcome::Put { version } = fresh else { panic!("{fresh:?}") };
+    assert_eq!(retried, MutationOutcome::Put { version: version - 2 });
+    assert_eq!(read(&mut cluster, "{k}2").as_deref(), Some("later"));
+}
+
+/// Stops all disks, and sends each range of puts in a turn of its own.
+fn in_turns(cluster: &mut Cluster, leader: u64, turns: &[std::ops::Range<usize>]) -> Vec<RequestId> {
+    cluster.nodes.iter_mut().for_each(|node| node.disk_works = false);
+    let mut asked = Vec::new();
+    for turn in turns {
+        asked.extend(turn.clone().map(|number| cluster.ask(leader, numbered(number), "k")));
+        cluster.settle();
+    }
+    asked
+}
+
+fn resume(cluster: &mut Cluster) {
+    cluster.nodes.iter_mut().for_each(|node| node.release_writes());
+    cluster.settle();
+}
+
+#[test]
+fn puts_wait_while_more_are_uncommitted() {
+    let (mut cluster, leader) = settled(BUNDLES);
+    let asked = in_turns(&mut cluster, leader, &[0..1, 1..2, 2..3, 3..4, 4..5, 5..6]);
+    resume(&mut cluster);
+    assert_eq!(offsets_of(&mut cluster, leader, &asked), [0, 1, 2, 2, 3, 3]);
+}
+
+#[test]
+fn a_round_without_a_majority_delays_puts_only_briefly() {
+    let (mut cluster, leader) = settled(BUNDLES);
+    let mut asked = in_turns(&mut cluster, leader, &[0..4, 4..5]);
+    cluster.pass(50);
+    asked.extend(in_turns(&mut cluster, leader, &[5..6, 6..6]));
+    resume(&mut cluster);
+    assert_eq!(offsets_of(&mut cluster, leader, &asked), [0, 0, 0, 0, 1, 2]);
+}

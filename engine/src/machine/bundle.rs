@@ -1,0 +1,76 @@
+//! Applies a bundle: each put as if it had an entry of its own, but all with one index.
+
+use raft::EntryKind;
+use raft::mutation::{self, Mutation};
+use wal::Checksum;
+
+use super::command::{Bundle, BundledPut, decode_bundle};
+use super::logged::Sources;
+use super::outcome::BatchOutcomes;
+use super::overlay::Overlay;
+use super::session::Admission;
+use super::{ApplyError, Machine, MachineEntry, MutationOutcome, Outcome};
+use crate::store::Write;
+
+/// Returns the bundle in an entry; `None` for other entries.
+pub(super) fn bundle_in(entry: &MachineEntry) -> Result<Option<Bundle<'_>>, ApplyError> {
+    let bundle = (entry.kind == EntryKind::Normal).then(|| decode_bundle(&entry.payload)).flatten();
+    bundle.transpose().map_err(|source| ApplyError::Decode { index: entry.index, source })
+}
+
+impl Machine {
+    /// Applies the bundle in `entry`. If the entry's outcome is wanted, adds one for each put.
+    pub(super) fn apply_bundle<'a>(
+        &mut self,
+        overlay: &mut Overlay<'a>,
+        entry: &MachineEntry,
+        bundle: Bundle<'a>,
+        sources: &mut Sources<'_>,
+        outcomes: &mut BatchOutcomes,
+    ) -> Result<(), ApplyError> {
+        let index = entry.index;
+        self.begin_command(overlay, index, bundle.version, bundle.time_ms, bundle.level)?;
+        overlay.begin_command();
+        overlay.reserve(bundle.puts().len());
+        let (place, mut before) = (sources.place_of(entry), Checksum::UNKNOWN);
+        for (position, mut put) in bundle.puts().enumerate() {
+            if mutation::active(Mutation::BundleSkipsSession) && position > 0 {
+                put.session = None;
+            }
+            if mutation::active(Mutation::BundleWrongChecksum) {
+                std::mem::swap(&mut put.checksum, &mut before);
+            }
+            let outcome = self.admit_put(index, &put).unwrap_or_else(|| {
+                let (key, value) = (put.key.as_bytes(), put.record.as_bytes());
+                self.expiries.note(key, put.record.expiry_ms(), self.clock.ms);
+                sources.add_bundled(&entry.payload, place, overlay.writes().len(), value, put.checksum);
+                overlay.push(Write::Put { key, value });
+                written(index)
+            });
+            if entry.want_outcome {
+                outcomes.push(index, outcome);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the outcome of a put that must not be executed. The outcome of any other put is known, and is remembered.
+    fn admit_put(&mut self, index: u64, put: &BundledPut<'_>) -> Option<Outcome> {
+        if self.is_outside(put.key) {
+            return Some(Outcome::WrongShard);
+        }
+        let session = put.session?;
+        match self.sessions.admit(index, session) {
+            Admission::Expired => Some(Outcome::SessionExpired),
+            Admission::Duplicate(remembered) => Some(remembered),
+            Admission::Fresh => {
+                self.sessions.remember(session, &written(index));
+                None
+            }
+        }
+    }
+}
+
+fn written(version: u64) -> Outcome {
+    Outcome::One(MutationOutcome::Put { version })
+}
