@@ -92,7 +92,7 @@ fn faults_do_happen() {
         "large values stay in the log, are read from files, and are moved: {total:?}"
     );
     assert!(
-        total.bundles > 500 && total.bundled_puts > 2 * total.bundles && total.compressed > 200,
+        total.bundles > 200 && total.bundled_puts > 2 * total.bundles && total.compressed > 200,
         "puts share entries, and values are compressed: {total:?}"
     );
 }

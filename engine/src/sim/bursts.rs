@@ -4,9 +4,16 @@
 //! burst and send their unanswered writes again, so retries arrive among first attempts. The leadership is transferred
 //! during some trains, and a long train meets every split.
 
-use super::chaos::Chaos;
+use bytes::Bytes;
+use net::map::{ShardInfo, SlotRange};
+use net::protocol::{Mutation, Op, Request, WriteConsistency};
+use net::slot::slot_of;
+
+use super::chaos::{ADMIN, Chaos};
 use super::plan::MS;
+use super::workload::{Asked, Kind};
 use super::world::{Happening, Place, World};
+use crate::core::{Event, Origin};
 
 /// Number of slots of a client that only bursts use.
 pub const SLOTS: usize = 4;
@@ -67,6 +74,48 @@ impl World {
             let shard = self.workload.initial_shard(split.at);
             self.after(0, Happening::Burst(Burst::Next { shard, left: SPLIT_BURSTS }));
         }
+    }
+
+    /// If a core is about to split a shard, makes a put on a moving key wait, and then stalls the core until its next
+    /// tick. Ticks propose splits, and puts wait only for milliseconds, so the two would seldom meet otherwise.
+    pub(super) fn wait_for_split(&mut self, place: Place) {
+        let slot = &mut self.nodes[place.node].cores[place.core];
+        let is_wanted = !self.healed && self.setup.plan.workload.bursts > 0;
+        let Some(core) = slot.running.as_ref().filter(|_| is_wanted) else { return };
+        let due = |info: &ShardInfo| {
+            let (at, replica) = (info.plan.split?.at, core.replica(info.id)?);
+            let moving = SlotRange { first: at, last: replica.slots?.last };
+            let waits = replica.waiting_puts.iter().any(|put| moving.contains(put.place.slot));
+            replica.may_split(at).then_some((info.id, moving, waits))
+        };
+        let Some((shard, moving, waits)) = core.known_map().shards.iter().find_map(due) else { return };
+        if waits {
+            slot.paused_until = self.now + self.setup.plan.raft.tick.0;
+        } else if self.now >= self.moving_puts_at {
+            self.moving_puts_at = self.now + 4 * GAP;
+            let keys = (0_u32..).map(|number| Bytes::from(format!("m{number}")));
+            // Two puts are proposed at once. The third arrives in a later turn, and waits for their commit.
+            for (delay, key) in
+                [0, 0, 25_000].into_iter().zip(keys.filter(|key| moving.contains(slot_of(key))))
+            {
+                self.put_directly(place, shard, key, delay);
+            }
+        }
+    }
+
+    /// Sends a put to a core without a client. Its answer is checked, but it is not in the history.
+    fn put_directly(&mut self, place: Place, shard: u32, key: Bytes, delay: u64) {
+        let (consistency, (_, value)) = (WriteConsistency::Strong, self.workload.new_value());
+        let asked =
+            Asked { shard, keys: vec![key.clone()], kind: Kind::Write(consistency), whose: (usize::MAX, 0) };
+        let op = Op::Write {
+            session: None,
+            consistency,
+            mutations: vec![Mutation::Put { key, value, ttl_ms: None }],
+        };
+        let request = Request { id: self.workload.register(asked), shard, epoch: 1, namespace: 0, op };
+        let origin = Origin { core: u32::try_from(place.core).expect("few cores"), connection: ADMIN };
+        self.after(delay, Happening::Local(place, Box::new(Event::Request { origin, request })));
     }
 
     fn burst(&mut self, shard: u32, left: u64) {

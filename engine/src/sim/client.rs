@@ -318,7 +318,7 @@ impl World {
         let Some(asked) = self.workload.unregister(reply.id) else { return Ok(()) };
         let (of, slot) = asked.whose;
         assert_eq!(of, client, "an answer goes to the connection that asked");
-        let pending = self.workload.clients[client].slots[slot].as_mut();
+        let pending = self.workload.clients.get_mut(client).and_then(|of| of.slots[slot].as_mut());
         let Some(pending) = pending.filter(|pending| pending.request == Some(reply.id)) else {
             return Ok(());
         };

@@ -85,6 +85,8 @@ pub struct Workload {
     keys: Vec<Vec<Key>>,
     next_key: u64,
     next_value: u64,
+    /// The value of the last put that was generated for each key.
+    last_put: HashMap<Bytes, u64>,
     next_request: u64,
     asked: HashMap<u64, Asked>,
     history: History,
@@ -116,6 +118,7 @@ impl Workload {
             keys: Vec::new(),
             next_key: 0,
             next_value: 0,
+            last_put: HashMap::new(),
             next_request: 0,
             asked: HashMap::new(),
             history: History::default(),
@@ -271,6 +274,7 @@ impl Workload {
     /// Returns a put of a new value.
     pub fn put(&mut self, shard: u32, key: Bytes) -> Operation {
         let (number, value) = self.new_value();
+        self.last_put.insert(key.clone(), number);
         let put = Mutation::Put { key: key.clone(), value, ttl_ms: None };
         self.write(shard, vec![put], vec![(key, Action::Put(number))])
     }
@@ -289,11 +293,14 @@ impl Workload {
     }
 
     fn swap(&mut self, shard: u32, key: Bytes, memory: &HashMap<Bytes, (u64, u64)>) -> Operation {
-        let seen = memory.get(&key).copied();
-        let (expected, before) = match seen {
-            Some((value, version)) if self.rng.coin() => (Expected::Version(version), Some(value)),
-            Some((value, _)) => (Expected::Value(value_of(value, &self.settings)), Some(value)),
-            None => (Expected::Absent, None),
+        // What a client has read is mostly out of date, so compressed values would seldom be equal.
+        let guess = self.last_put.get(&key).filter(|_| self.settings.has_large_values() && self.rng.coin());
+        let (expected, before) = match (guess.copied(), memory.get(&key).copied()) {
+            (None, Some((value, version))) if self.rng.coin() => (Expected::Version(version), Some(value)),
+            (Some(value), _) | (None, Some((value, _))) => {
+                (Expected::Value(value_of(value, &self.settings)), Some(value))
+            }
+            (None, None) => (Expected::Absent, None),
         };
         let (number, value) = self.new_value();
         let new = (!self.rng.chance(150_000)).then_some((number, value));

@@ -119,6 +119,8 @@ pub struct World {
     pub(super) links: BTreeSet<(usize, usize, u64, usize, usize, u64)>,
     /// The splits that a train of bursts has met, by child shard.
     pub(super) met_splits: BTreeSet<u32>,
+    /// Time from which the next puts may be sent to keys that a split is about to move.
+    pub(super) moving_puts_at: u64,
     /// True once wall clocks have been wrong by hours.
     pub(super) clocks_were_wrong: bool,
     queue: BinaryHeap<Reverse<(u64, u64, usize)>>,
@@ -170,6 +172,7 @@ impl World {
             wanted: BTreeMap::new(),
             links: BTreeSet::new(),
             met_splits: BTreeSet::new(),
+            moving_puts_at: 0,
             clocks_were_wrong: false,
             queue: BinaryHeap::new(),
             happenings: Vec::new(),
@@ -435,6 +438,7 @@ impl World {
         effects.extend(core.settle());
         let again = core.wants_turn() || !slot.inbox.is_empty();
         self.look(place)?;
+        self.wait_for_split(place);
         for effect in effects {
             self.perform(place, effect)?;
         }

@@ -15,7 +15,7 @@ use super::unique_versions::{UniqueVersions, Writer};
 use super::writes::{Write, Writes, record_of};
 use super::{Tally, Verdict, violated};
 use crate::core::machine_entry;
-use crate::machine::command::Record;
+use crate::machine::command::{Expected, Op, Record};
 use crate::machine::{Machine, MutationOutcome, Outcome, SessionLimits, split};
 use crate::store::{Applied, Lookup, ReadTier, StorageEngine};
 use crate::width::{u64_of, usize_of};
@@ -120,6 +120,7 @@ impl Reference {
             self.check_versions((index, position), write, outcome)?;
         }
         for (position, (write, outcome)) in answered() {
+            check_swap(index, write, outcome, &before[position])?;
             self.record(index, write, outcome, before[position] != after[position])?;
         }
         Ok(())
@@ -180,6 +181,21 @@ impl Reference {
     pub fn values(&self, stored_key: &[u8]) -> &[(u64, Option<Bytes>)] {
         self.values.get(stored_key).map_or(&[], Vec::as_slice)
     }
+}
+
+/// Checks that a compare-and-swap by value does not fail on an equal value, however that is stored. `before` has the
+/// records of the write's keys.
+fn check_swap(index: u64, write: &Write<'_>, outcome: &Outcome, before: &[Option<Bytes>]) -> Verdict {
+    if let [Op::CompareAndSwap { expected: Expected::Value(expected), .. }] = write.ops[..]
+        && let [MutationOutcome::NotSwapped { current: Some(version) }] = *outcome.mutations()
+        && let Some(Ok(record)) = before[0].as_deref().map(Record::parse)
+        && record.version() == version
+        && record.original().is_ok_and(|original| *original == *expected)
+    {
+        let detail = format!("entry {index} does not swap version {version}, which has the expected bytes");
+        return violated("a swap compares the original bytes", detail);
+    }
+    Ok(())
 }
 
 fn stored(engine: &SimEngine, key: &[u8]) -> Option<Bytes> {
