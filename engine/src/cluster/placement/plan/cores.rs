@@ -8,9 +8,11 @@
 //! Each core should have an equal part of its node's total, rounded down or up. An exchange brings one core
 //! closer to these bounds and takes no core further from them.
 
+use std::ops::Range;
+
 use net::map::META_SHARD;
 
-use super::{Bounds, Layout};
+use super::{Bounds, Layout, Shard};
 use crate::cluster::placement::core_of;
 use crate::width::usize_of;
 
@@ -21,6 +23,16 @@ pub(super) enum Role {
     Replica,
     /// Having this rank among the replicas: 0 for the leader, 1 for its successor.
     Rank(usize),
+}
+
+impl Role {
+    /// Returns the ranks of the shard's replicas that have this role.
+    fn ranks(self, shard: &Shard) -> Range<usize> {
+        match self {
+            Role::Replica => 0..shard.nodes.len(),
+            Role::Rank(rank) => rank..shard.nodes.len().min(rank + 1),
+        }
+    }
 }
 
 /// The exchanges that a search allows.
@@ -58,7 +70,6 @@ struct Move {
 }
 
 /// The load of all cores of the cluster in one role. The cores of a node have consecutive indexes.
-#[derive(Clone)]
 pub(super) struct Cores {
     /// Index of the first core of each node, and finally the number of all cores.
     firsts: Vec<usize>,
@@ -90,35 +101,53 @@ impl Cores {
 
     /// Counts these shards on the nodes that have the role, and exchanges them until no exchange helps.
     /// `limits` has the range of each node's total; without it, the totals stay as they are.
+    /// Leaves the counts as it found them, so that one `Cores` serves many calls.
     pub(super) fn spread(
-        mut self,
+        &mut self,
         layout: &mut Layout,
         role: Role,
         shards: &[usize],
         limits: Option<Vec<Bounds>>,
     ) {
+        // With fixed totals, a node gets a shard only in return for one, so only nodes with a movable shard
+        // take part. With limits, any node may receive one.
+        let mut nodes: Vec<usize> = (0..limits.as_ref().map_or(0, Vec::len)).collect();
         for shard in shards.iter().copied() {
             let held = &layout.shards[shard];
-            let ranks = match role {
-                Role::Replica => 0..held.nodes.len(),
-                Role::Rank(rank) => rank..held.nodes.len().min(rank + 1),
-            };
-            for rank in ranks {
+            for rank in role.ranks(held) {
                 let core = self.count(layout, shard, held.nodes[rank]);
-                self.movable[core].extend((rank >= held.kept).then_some(shard));
+                if rank >= held.kept {
+                    self.movable[core].push(shard);
+                    nodes.push(held.nodes[rank]);
+                }
             }
         }
-        let fixed = |total: &usize| Bounds { low: *total, high: *total };
-        let limits = &limits.unwrap_or_else(|| self.totals.iter().map(fixed).collect());
+        nodes.sort_unstable();
+        nodes.dedup();
+        let limits = limits.as_deref();
         for pass in [Pass::Free, Pass::Exact, Pass::Loose] {
-            for node in 0..layout.nodes.len() {
+            for node in nodes.iter().copied() {
                 for fault in [Fault::Above, Fault::Below] {
                     while let Some(moves) =
-                        (Search { cores: &self, layout, limits, role, pass, node }).run(fault)
+                        (Search { cores: self, layout, limits, role, pass, node }).run(fault)
                     {
                         moves.into_iter().for_each(|step| self.apply(layout, role, step));
                     }
                 }
+            }
+        }
+        self.uncount(layout, role, shards);
+    }
+
+    /// Removes these shards from the nodes that have the role now: their counts followed every move.
+    fn uncount(&mut self, layout: &Layout, role: Role, shards: &[usize]) {
+        for shard in shards.iter().copied() {
+            let held = &layout.shards[shard];
+            for node in role.ranks(held).map(|rank| held.nodes[rank]) {
+                let core = self.core(layout, shard, node);
+                self.totals[node] -= 1;
+                self.counts[core] -= 1;
+                self.movable[core].clear();
             }
         }
     }
@@ -155,7 +184,7 @@ impl Layout {
 struct Search<'a> {
     cores: &'a Cores,
     layout: &'a Layout,
-    limits: &'a [Bounds],
+    limits: Option<&'a [Bounds]>,
     role: Role,
     pass: Pass,
     node: usize,
@@ -227,12 +256,18 @@ impl Search<'_> {
         nodes.flat_map(|node| self.cores_that(CAN_GIVE, node).map(move |core| (node, core))).collect()
     }
 
+    /// Returns the range of the node's total.
+    fn bounds(&self, node: usize) -> Bounds {
+        let total = self.cores.totals[node];
+        self.limits.map_or(Bounds { low: total, high: total }, |limits| limits[node])
+    }
+
     fn may_gain(&self, node: usize) -> bool {
-        self.cores.totals[node] < self.limits[node].high
+        self.cores.totals[node] < self.bounds(node).high
     }
 
     fn may_lose(&self, node: usize) -> bool {
-        self.cores.totals[node] > self.limits[node].low
+        self.cores.totals[node] > self.bounds(node).low
     }
 
     /// Returns the whole cycle if the last giver has a shard for a core that `takes`.
@@ -276,7 +311,7 @@ impl Search<'_> {
     }
 
     fn is(&self, side: Side, node: usize, core: usize) -> bool {
-        let (Bounds { low, high }, cores) = (self.limits[node], usize_of(self.layout.nodes[node].cores));
+        let (Bounds { low, high }, cores) = (self.bounds(node), usize_of(self.layout.nodes[node].cores));
         let (count, rounded) = (self.cores.counts[core], (high + cores / 2) / cores);
         match self.pass {
             Pass::Free | Pass::Exact => side(count, low / cores, high.div_ceil(cores)),

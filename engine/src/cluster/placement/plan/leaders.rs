@@ -28,11 +28,11 @@ impl Layout {
                 led[nodes[0]].push(shard);
             }
         }
-        for shards in led {
+        for shards in led.into_iter().filter(|shards| !shards.is_empty()) {
             let present = shards.iter().map(|shard| Some(self.shards[*shard].nodes[1])).collect();
             self.rank(1, &shards, present, &weights, false);
             // A core leads the shards that it takes over in addition to its own.
-            leaders.clone().spread(self, Role::Rank(1), &shards, None);
+            leaders.spread(self, Role::Rank(1), &shards, None);
         }
     }
 
