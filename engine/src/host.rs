@@ -152,10 +152,16 @@ fn check_locked_memory(cores: u32) -> Result<(), HostError> {
     Ok(())
 }
 
-/// Returns the number of cores that the limit on locked memory allows.
+/// Returns the number of cores that the limit on locked memory allows. Half of it is left to the rings of other threads.
 #[must_use]
 pub fn lockable_cores() -> u32 {
-    u32::try_from(locked_limit_kib() / LOCKED_KIB_PER_CORE).unwrap_or(u32::MAX)
+    u32::try_from(locked_limit_kib() / (2 * LOCKED_KIB_PER_CORE)).unwrap_or(u32::MAX)
+}
+
+/// True if the control group of this process limits it to less memory than the host has.
+#[must_use]
+pub fn has_memory_limit() -> bool {
+    cgroup::Limits::read().memory_bytes.is_some_and(|limit| examine::usable_memory_bytes() == Some(limit))
 }
 
 fn locked_limit_kib() -> u64 {

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use engine::config::Config;
 use engine::data_dir::identity::DataDirError;
-use engine::host::fatal;
+use engine::host::{self, fatal};
 use engine::server::ServeError;
 
 use super::node_dir::{Earlier, NodeDir};
@@ -81,12 +81,17 @@ impl Serve {
             cores: settings.cores,
             shards: settings.shards,
             memory_bytes: None,
-            machine: Some(Machine::this()),
+            // Containers on one host do not see each other.
+            machine: Some(Machine { may_be_shared: !host::has_memory_limit(), ..Machine::this() }),
             sharers: base.nodes_on_host(),
             // Even on one host, each node may run within limits of its own.
             decides_for_all: settings.nodes.len() == 1,
         };
-        let sizing = sizing::size(&base, &request);
+        let sizing = if settings.nodes.len() == 1 && !self.join.is_empty() {
+            sizing::size_joining(&base, &request)
+        } else {
+            sizing::size(&base, &request)
+        };
         sizing.fill(&mut document);
         let config = dir.write(&document)?;
         let advice = if self.join.is_empty() { init::replica_advice(&config) } else { "" };

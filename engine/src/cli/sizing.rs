@@ -1,8 +1,8 @@
 //! Chooses the cores, shards and memory of a new node. [`size`] is a pure function, and its result is written into the
 //! configuration: a node never sizes itself when it starts.
 //!
-//! Invariant: all founders of a cluster must list the same shards, and the same cores for each other. So the shards follow
-//! from the options and the cores alone, and the cores follow from a machine only if it decides for all founders.
+//! Invariant: all founders of a cluster must list the same shards, and the same cores for each other. So both are chosen
+//! only by a command that decides for all founders. Otherwise the same options give the same numbers in every release.
 
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
@@ -18,6 +18,8 @@ use super::settings::{set, set_cores};
 const MIB: u64 = 1 << 20;
 /// Two nodes have a connection for each pair of their cores, so more cores need a decision of the operator.
 const CORES_MAX: u32 = 32;
+/// A joining node that lost its volume must get the cores that the cluster has recorded, so this never changes.
+const JOINING_CORES_MAX: u32 = 4;
 /// A node gets no more cores than it has of these.
 const CORE_BYTES: u64 = 1024 * MIB;
 const SHARDS_PER_CORE: u32 = 3;
@@ -29,12 +31,15 @@ const PARTS: u64 = 16;
 /// The queues of a core keep room for four values of the largest size.
 const QUEUE_BYTES_MIN: u64 = 32 * MIB;
 const CACHE_STEP_BYTES: u64 = 64 * MIB;
+const FIXED: &str = "cannot be changed once the node has data";
 
 /// What a machine or container gives to all its nodes together.
 #[derive(Clone, Copy, Debug)]
 pub struct Machine {
     pub cpus: u32,
     pub memory_bytes: Option<u64>,
+    /// True if unknown other nodes may count on the same memory, so that the cache must not grow into it.
+    pub may_be_shared: bool,
     /// The cores that the limit on locked memory allows.
     pub lockable_cores: u32,
     /// The limit on the open files of each process.
@@ -52,7 +57,7 @@ pub struct Request {
     pub machine: Option<Machine>,
     /// Number of nodes that share the machine.
     pub sharers: u32,
-    /// False if other founders get their configurations from other machines.
+    /// False if the nodes are configured one by one, perhaps on other machines or by other releases.
     pub decides_for_all: bool,
 }
 
@@ -71,6 +76,7 @@ impl Machine {
         Machine {
             cpus: examine::usable_cpus(),
             memory_bytes: examine::usable_memory_bytes(),
+            may_be_shared: false,
             lockable_cores: host::lockable_cores(),
             open_files: descriptors::limit(),
         }
@@ -98,12 +104,39 @@ pub fn names_match(one: &str, other: &str) -> bool {
 /// Sizes a node. `base` is the shipped configuration with the options.
 pub fn size(base: &Config, request: &Request) -> Sizing {
     let (cores, why_cores) = choose_cores(base, request);
-    let (config, why_memory) = fit_memory(with_cores(base, request, cores), request);
-    let why_shards = match (request.shards, cores) {
-        (Some(_), _) => "as given",
-        (None, 1) => "the default for a new cluster",
-        (None, _) => "for a new cluster: at least 3 per core, and the same number of leaders on each",
+    let shards = shards_for(base, cores);
+    let why_shards = if request.shards.is_some() {
+        "as given".to_owned()
+    } else if shards == base.cluster.shards {
+        "the default for a new cluster".to_owned()
+    } else if request.decides_for_all {
+        "for a new cluster: at least 3 per core, and the same number of leaders on each".to_owned()
+    } else {
+        format!(
+            "the default, because all nodes must agree on it; for a new cluster, consider --shards {shards} on every node"
+        )
     };
+    finish(with_cores(base, request, cores), request, &why_cores, &why_shards)
+}
+
+/// Sizes a node that lists only itself, and joins a running cluster.
+pub fn size_joining(base: &Config, request: &Request) -> Sizing {
+    let request = &Request { decides_for_all: false, ..*request };
+    let cpus = request.machine.map_or(1, |machine| machine.cpus);
+    let (cores, why_cores) = match request.cores {
+        Some(cores) => (cores, "as given".to_owned()),
+        None => (
+            (cpus / 2).clamp(1, JOINING_CORES_MAX),
+            format!("of {cpus} CPUs; a node that joins takes half, up to {JOINING_CORES_MAX}; this {FIXED}"),
+        ),
+    };
+    finish(with_cores(base, request, cores), request, &why_cores, "the running cluster keeps its own number")
+}
+
+/// Chooses the memory, and writes the report.
+fn finish(config: Config, request: &Request, why_cores: &str, why_shards: &str) -> Sizing {
+    let cores = config.node.cores;
+    let (config, why_memory) = fit_memory(config, request);
     let report = format!(
         "Sizes of a node (see docs/sizing.md):\n  cores   {cores}: {why_cores}\n  shards  {}: {why_shards}\n  \
          memory  up to {} MiB{}: {why_memory}\n",
@@ -131,7 +164,6 @@ impl Request {
 
 /// Returns the number of cores, and the reason for it.
 fn choose_cores(base: &Config, request: &Request) -> (u32, String) {
-    const FIXED: &str = "cannot be changed once the node has data";
     let machine = match (request.cores, request.machine) {
         (Some(cores), _) => return (cores, "as given".to_owned()),
         (None, None) => {
@@ -165,14 +197,22 @@ fn choose_cores(base: &Config, request: &Request) -> (u32, String) {
     (cores.max(1), format!("of {} CPUs{}; {why}; this {FIXED}", machine.cpus, request.shared()))
 }
 
+/// Returns the number of shards that suits a new cluster.
+fn shards_for(base: &Config, cores: u32) -> u32 {
+    if cores <= 1 {
+        return base.cluster.shards;
+    }
+    let all_cores = cores.saturating_mul(u32::try_from(base.cluster.nodes.len()).unwrap_or(u32::MAX));
+    let least = base.cluster.shards.max(SHARDS_PER_CORE * cores);
+    least.next_multiple_of(all_cores).min(SHARDS_MAX)
+}
+
 /// Returns the configuration with everything that follows from the number of cores.
 fn with_cores(base: &Config, request: &Request, cores: u32) -> Config {
     let mut config = base.clone();
     config.node.cores = cores;
-    if request.shards.is_none() && cores > 1 {
-        let all_cores = cores.saturating_mul(u32::try_from(base.cluster.nodes.len()).unwrap_or(u32::MAX));
-        let least = base.cluster.shards.max(SHARDS_PER_CORE * cores);
-        config.cluster.shards = least.next_multiple_of(all_cores).min(SHARDS_MAX);
+    if request.shards.is_none() && request.decides_for_all {
+        config.cluster.shards = shards_for(base, cores);
     }
     let storage = &mut config.storage;
     storage.write_buffer_bytes =
@@ -211,6 +251,12 @@ fn fit_memory(mut config: Config, request: &Request) -> (Config, String) {
     let more = wanted.saturating_sub(needed) / 9 * 8 / CACHE_STEP_BYTES * CACHE_STEP_BYTES;
     if more == 0 || config.storage.engine == EngineKind::Memory {
         return (config, format!("the default, which fits {there}"));
+    }
+    if request.memory_bytes.is_none() && request.machine.is_some_and(|machine| machine.may_be_shared) {
+        let why = format!(
+            "the default, because other nodes may share {there}; to use more, raise storage.cache_bytes"
+        );
+        return (config, why);
     }
     config.storage.cache_bytes += more;
     let part = if wanted < bytes { "two thirds of " } else { "" };

@@ -8,7 +8,13 @@ use crate::cli::settings::{self, Node, SHIPPED, Settings};
 const GIB: u64 = 1024 * MIB;
 
 fn machine(cpus: u32, memory_bytes: u64) -> Option<Machine> {
-    Some(Machine { cpus, memory_bytes: Some(memory_bytes), lockable_cores: u32::MAX, open_files: 1 << 20 })
+    Some(Machine {
+        cpus,
+        memory_bytes: Some(memory_bytes),
+        may_be_shared: false,
+        lockable_cores: u32::MAX,
+        open_files: 1 << 20,
+    })
 }
 
 fn on(cpus: u32, memory_bytes: u64) -> Request {
@@ -18,7 +24,11 @@ fn on(cpus: u32, memory_bytes: u64) -> Request {
 
 /// Returns the configuration as a node reads it from the written text, and the report.
 fn sized(nodes: u16, request: Request) -> (Config, String) {
-    let nodes = (1..=nodes).map(|id| Node::local(id.into(), 7050 + id)).collect();
+    sized_by(size, nodes, request)
+}
+
+fn sized_by(size: fn(&Config, &Request) -> Sizing, nodes: u16, request: Request) -> (Config, String) {
+    let nodes = (1..=nodes).map(|id| Node::local(id.into(), 7050 + id / 10 * 20 + id % 10)).collect();
     let settings = Settings { nodes, cores: request.cores, shards: request.shards, ..Settings::default() };
     let mut document = settings::shipped();
     settings.fill(&mut document).unwrap();
@@ -63,10 +73,43 @@ fn founders_on_different_machines_agree() {
     for (cpus, memory_bytes) in [(1, GIB), (16, 4 * GIB), (64, 512 * GIB)] {
         let request = Request { decides_for_all: false, ..on(cpus, memory_bytes) };
         assert_eq!(shape(3, request), (1, 16));
-        assert_eq!(shape(3, Request { cores: Some(8), ..request }), (8, 24));
+        assert_eq!(shape(3, Request { cores: Some(8), ..request }), (8, 16));
+        let (_, report) = sized(3, Request { cores: Some(8), ..request });
+        assert!(report.contains("--shards 24 on every node"), "{report}");
     }
     let (_, report) = sized(3, Request { decides_for_all: false, ..on(16, 64 * GIB) });
     assert!(report.contains("--cores 12 on every node"), "{report}");
+}
+
+#[test]
+fn a_joining_node_takes_half_of_the_cpus() {
+    let joining = |request| {
+        let (config, _) = sized_by(size_joining, 1, request);
+        (config.cores(), config.cluster.shards)
+    };
+    assert_eq!(
+        [1, 3, 4, 6, 64].map(|cpus| joining(on(cpus, 2 * GIB))),
+        [1, 1, 2, 3, 4].map(|cores| (cores, 16))
+    );
+    assert_eq!(joining(Request { cores: Some(8), ..on(2, 64 * GIB) }), (8, 16));
+}
+
+#[test]
+fn memory_that_may_be_shared_only_shrinks_the_cache() {
+    let cache = |memory_bytes, may_be_shared| {
+        let machine = machine(2, memory_bytes).map(|machine| Machine { may_be_shared, ..machine });
+        sized(3, Request { machine, ..on(1, 1) }).0.storage.cache_bytes
+    };
+    assert!(cache(64 * GIB, false) > 640 * MIB);
+    assert_eq!(cache(64 * GIB, true), 640 * MIB);
+    assert!(cache(GIB, true) < 640 * MIB);
+}
+
+#[test]
+fn two_to_four_peers_count() {
+    let cache = |nodes| sized(nodes, on(8, 32 * GIB)).0.storage.cache_bytes;
+    assert_eq!((cache(1), cache(100)), (cache(3), cache(5)));
+    assert!(cache(3) > cache(5) && cache(5) > 640 * MIB);
 }
 
 #[test]

@@ -26,6 +26,10 @@ struct Needs {
 
 impl Needs {
     fn of(config: &Config) -> Needs {
+        Needs::with_peers(config, listed_peers(config))
+    }
+
+    fn with_peers(config: &Config, peers: u64) -> Needs {
         let (cores, storage, limits) = (u64::from(config.cores()), &config.storage, &config.limits);
         let (stored, working) = match storage.engine {
             // The cache includes indexes and filters, and large values may use the free part of the write buffer. Writes
@@ -40,8 +44,7 @@ impl Needs {
         };
         let caches = stored.saturating_add(cores.saturating_mul(config.wal.cache_bytes));
         // A core exchanges entries with one core of each other node. Reads and writes have the same limit each.
-        let peers =
-            u64_of(config.cluster.nodes.len().saturating_sub(1)).saturating_mul(limits.peer_bytes_max);
+        let peers = peers.saturating_mul(limits.peer_bytes_max);
         let of_a_core = peers.saturating_add(limits.inflight_bytes_max.saturating_mul(2));
         let queues =
             cores.saturating_mul(of_a_core).saturating_add(limits.client_memory_bytes(config.cores()));
@@ -58,10 +61,15 @@ impl Needs {
     }
 }
 
-/// Returns the most memory that a configuration lets a node use, without the data of the engine `memory`.
+fn listed_peers(config: &Config) -> u64 {
+    u64_of(config.cluster.nodes.len().saturating_sub(1))
+}
+
+/// Returns the memory to plan for a node, without the data of the engine `memory`. It includes the queues of two to four
+/// peers: a node may get peers that it does not list, and the queues of many are rarely full at once.
 #[must_use]
 pub fn needed_memory_bytes(config: &Config) -> u64 {
-    Needs::of(config).total()
+    Needs::with_peers(config, listed_peers(config).clamp(2, 4)).total()
 }
 
 /// Returns the memory that nodes can use on this host, or in the container or service of this process.
