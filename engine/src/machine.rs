@@ -52,6 +52,7 @@ use raft::{ConfState, EntryKind};
 use crate::cluster::level::{self, Level};
 use crate::cluster::topology::{Change, Topology};
 use crate::store::{Applied, StorageEngine, StoreError, Write, WriteSet};
+use crate::width::u64_of;
 use command::{ClockOffset, SplitEntry, StoredKey, decode, removal_time};
 
 pub use census::Census;
@@ -272,7 +273,9 @@ impl Machine {
         let mut rest = entries;
         while let Some(first) = rest.first() {
             let swept = match self.sweep_time_before(first) {
-                Some(clock_ms) => self.expiries.sweep(self.engine.as_ref(), first.index, clock_ms)?,
+                Some(clock_ms) => {
+                    self.expiries.sweep(self.engine.as_ref(), first.index, clock_ms, puts_in(first))?
+                }
                 None => Vec::new(),
             };
             let applied = self.apply_run(rest, places, &swept, &mut outcomes)?;
@@ -283,14 +286,14 @@ impl Machine {
     }
 
     /// Returns the time up to which expired values are removed just before `entry`, or `None` if no removal
-    /// happens there. The result depends only on the log: on the entry's index, on whether it is a removal
+    /// happens there. The result depends only on the log: on the entry's index and puts, on whether it is a removal
     /// entry, and on the values that are due.
     fn sweep_time_before(&self, entry: &MachineEntry) -> Option<u64> {
+        // A bundle counts as its puts, or values would be written faster than they are removed.
+        let every = (self.sweep_every / u64_of(puts_in(entry))).max(1);
         let clock_ms = match removal_time(&entry.payload) {
             Some(time_ms) => Some(self.clock.ms.max(time_ms)),
-            None if self.applied.index / self.sweep_every != entry.index / self.sweep_every => {
-                Some(self.clock.ms)
-            }
+            None if self.applied.index / every != entry.index / every => Some(self.clock.ms),
             None => None,
         };
         clock_ms.filter(|clock_ms| self.expiries.is_due(*clock_ms))
@@ -528,6 +531,11 @@ impl Machine {
             }
         }
     }
+}
+
+/// Returns the number of puts of a bundle, and 1 for any other entry.
+pub(crate) fn puts_in(entry: &MachineEntry) -> usize {
+    command::bundled_puts(&entry.payload).filter(|_| entry.kind == EntryKind::Normal).unwrap_or(1).max(1)
 }
 
 fn split_entry_in(entry: &MachineEntry) -> Option<SplitEntry> {

@@ -31,7 +31,7 @@ use super::ApplyError;
 use super::command::{META_TAG, Record};
 use crate::store::{Lookup, ReadTier, StorageEngine, StoreError};
 
-/// Limit on the due records of one sweep. Each may cost a disk read on the apply thread.
+/// Limit on the due records of one sweep; two per put before a large bundle. Each may cost a disk read on the apply thread.
 const SWEPT_MAX: usize = 128;
 /// Limit on the bytes of due records that one sweep reads.
 const SWEPT_BYTES_MAX: usize = 1 << 20;
@@ -129,17 +129,18 @@ impl Expiries {
     }
 
     /// Returns the keys to remove at entry `index` and time `clock_ms`: due records, and the expired values
-    /// that they refer to. Nothing may be pending. The caller must remove all of these keys in its next
+    /// that they refer to. The entry has this many `puts`. Nothing may be pending. The caller must remove all of these keys in its next
     /// batch.
     pub(super) fn sweep(
         &mut self,
         engine: &dyn StorageEngine,
         index: u64,
         clock_ms: u64,
+        puts: usize,
     ) -> Result<Vec<Swept>, ApplyError> {
         assert!(self.pending.is_empty(), "a sweep sees what is written only");
         let end = prefix(clock_ms.saturating_add(1));
-        let page = engine.scan(&self.lowest, &end, SWEPT_MAX, SWEPT_BYTES_MAX)?;
+        let page = engine.scan(&self.lowest, &end, SWEPT_MAX.max(2 * puts), SWEPT_BYTES_MAX)?;
         let mut keys = Vec::with_capacity(2 * page.items.len());
         for (due, _) in &page.items {
             let key = due.slice(PREFIX_BYTES..);

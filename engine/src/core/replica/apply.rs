@@ -131,7 +131,7 @@ impl ApplyBatch {
 
     /// Returns the number of entries, with each bundle counted as its puts.
     pub(crate) fn writes(&self) -> usize {
-        self.entries.iter().map(|entry| machine::command::bundled_puts(&entry.payload).unwrap_or(1)).sum()
+        self.entries.iter().map(machine::puts_in).sum()
     }
 
     /// True if [`Self::apply`] certainly does not wait for a disk.

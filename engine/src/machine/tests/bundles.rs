@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::sessions::{SMALL, copy_of, open, sent_since};
+use super::sessions::{SMALL, open, sent_since};
 use super::*;
 use crate::machine::command::{NewPut, encode_bundle};
 
@@ -57,6 +57,21 @@ fn a_bundled_value_expires() {
 }
 
 #[test]
+fn expired_values_are_removed_as_fast_as_bundles_write_them() {
+    for size in [3, 16, 128] {
+        let mut machine = machine();
+        for index in 1..=200 {
+            let keys: Vec<_> = (0..size).map(|number| format!("{index}-{number}")).collect();
+            let puts: Vec<_> = keys.iter().map(|key| NewPut { expiry_ms: 1, ..new_put(key, None) }).collect();
+            run_bundle(&mut machine, &puts);
+        }
+        let stored =
+            count_stored(machine.engine().as_ref(), 0, SlotRange { first: 42, last: 42 }).expect("a count");
+        assert!(stored <= 128, "{stored} values are left of bundles of {size}");
+    }
+}
+
+#[test]
 fn bundles_keep_the_limit_on_sessions() {
     let mut machine = Machine::open_with_limits(
         Arc::new(MemEngine::new()),
@@ -90,7 +105,7 @@ proptest! {
                 since: Some(recall.since),
             });
             let puts: Vec<_> = ["a", "b", "c", "d"].into_iter().zip(sessions).map(|(key, it)| new_put(key, Some(it))).collect();
-            restarted = open(&(Arc::new(copy_of(&restarted)) as Arc<dyn StorageEngine>));
+            restarted = open(restarted.engine());
             let outcomes = run_bundle(&mut steady, &puts);
             prop_assert_eq!(&outcomes, &run_bundle(&mut restarted, &puts));
             // The leader answers these before they are applied.

@@ -81,7 +81,7 @@ fn writes_that_the_leader_may_acknowledge_early_are_never_refused() {
 }
 
 /// Returns an engine with the same content as the machine's.
-pub(super) fn copy_of(machine: &Machine) -> MemEngine {
+fn copy_of(machine: &Machine) -> MemEngine {
     let copy = MemEngine::new();
     let all = machine.engine().scan(&[], &[0xff], usize::MAX, usize::MAX).expect("scan").items;
     let writes: Vec<_> = all.iter().map(|(key, value)| Write::Put { key, value }).collect();
