@@ -17,6 +17,8 @@ const INVITE_PAUSE: Nanos = Nanos::from_millis(1_000);
 const SILENT_BEFORE_INVITED: Nanos = Nanos::from_millis(10_000);
 /// Number of entries by which the successor of a leader that is to be removed may lag.
 const SUCCESSOR_BEHIND_MAX: u64 = 1024;
+/// A voter that lacks more than a few entries and this many bytes does not follow closely.
+const BEHIND_BYTES_MAX: u64 = 16 << 20;
 /// Time between two requests to join.
 const JOIN_PAUSE: Nanos = Nanos::from_millis(1_000);
 /// Additional time that a voter waits without a leader before it asks.
@@ -308,7 +310,14 @@ impl Replica {
     pub fn is_healthy(&self, id: NodeId, behind_max: u64) -> bool {
         self.raft.peers().any(|peer| {
             let behind = self.raft.last_index().distance_from(peer.match_index);
-            peer.node == id && peer.active && peer.state == PeerState::Replicate && behind <= behind_max
+            // The entries may be bundles.
+            let is_near =
+                || behind <= behind_max / 16 || peer.match_index >= self.log().index_beyond(BEHIND_BYTES_MAX);
+            peer.node == id
+                && peer.active
+                && peer.state == PeerState::Replicate
+                && behind <= behind_max
+                && is_near()
         })
     }
 
