@@ -125,19 +125,23 @@ impl Live {
         Ok(())
     }
 
-    /// True if the table removes a key, or if one in a sample of its keys has a pointer already. A key's chance to be in
-    /// the sample grows with its value.
+    /// True if the table removes a key, or if one in a sample of its keys has a pointer already. One sample goes by
+    /// the size of the new values, and one by position, because a small value may replace a large one.
     fn seems_to_replace_pointers(&self, table: &Table) -> bool {
         let (step, mut bytes) = (table.bytes() / SAMPLED_KEYS + 1, 0);
+        let keys_step = table.items().count() / SAMPLED_KEYS + 1;
         let has_pointer = |key| match self.database().get_pinned_opt(key, &self.read_all) {
             Ok(stored) => stored.is_some_and(|stored| self.pointer(key, &stored).is_some()),
             Err(_) => true,
         };
         self.has_pointers()
-            && table.items().filter(|(key, _)| pointer::may_point(key)).any(|(key, item)| {
-                bytes = bytes % step + item.counted_bytes(key);
-                item.data().is_none() || (bytes >= step && has_pointer(key))
-            })
+            && table.items().filter(|(key, _)| pointer::may_point(key)).enumerate().any(
+                |(position, (key, item))| {
+                    bytes = bytes % step + item.counted_bytes(key);
+                    item.data().is_none()
+                        || ((bytes >= step || position % keys_step == 0) && has_pointer(key))
+                },
+            )
     }
 
     /// Lets the collector count, and small levels merge their flushes, because there are no writes.
