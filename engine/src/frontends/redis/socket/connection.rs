@@ -206,7 +206,8 @@ impl Connection {
             self.under_way.shrink_to(KEPT_ENTRIES);
             self.lanes.shrink();
         }
-        if self.output_room() == 0 {
+        // Replies wait for a slow client, or behind a command whose shard has no leader.
+        if self.output_room() == 0 || self.lanes.reply_bytes() > SCARCE_BYTES_MAX {
             self.lanes.detach_replies();
         }
         let received = self.input_bytes + self.ahead.memory_bytes() + self.decoder.memory_bytes();
