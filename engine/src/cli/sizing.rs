@@ -165,6 +165,14 @@ impl Request {
 /// Returns the number of cores, and the reason for it.
 fn choose_cores(base: &Config, request: &Request) -> (u32, String) {
     let machine = match (request.cores, request.machine) {
+        (Some(cores), Some(Machine { cpus, .. })) if cores > cpus => {
+            return (
+                cores,
+                format!(
+                    "as given, but the machine has only {cpus} CPUs, which makes them slow; this {FIXED}"
+                ),
+            );
+        }
         (Some(cores), _) => return (cores, "as given".to_owned()),
         (None, None) => {
             return (
@@ -242,9 +250,10 @@ fn fit_memory(mut config: Config, request: &Request) -> (Config, String) {
         let fits = |config: &Config| examine::needed_memory_bytes(config) <= bytes;
         return match (1..PARTS).rev().map(|parts| shrunk(&config, parts)).find(fits) {
             Some(config) => (config, format!("caches, queues and connections are reduced to fit {there}")),
-            None => {
-                (shrunk(&config, 1), format!("the least, but more than {there}; give the node more memory"))
-            }
+            None => (
+                shrunk(&config, 1),
+                format!("the least, but more than the node's {} MiB; give the node more memory", bytes / MIB),
+            ),
         };
     }
     // The allocator needs an eighth on top of the cache.
