@@ -233,7 +233,7 @@ fn configuration_errors_name_the_key() {
     let valid = fs::read_to_string(node.config_path()).expect("the configuration is there");
     let restore = |node: &Node| fs::write(node.config_path(), &valid).expect("the test folder is writable");
     let wrong: [(&str, &str, &[&str]); 6] = [
-        ("[storage]\n", "[storage]\ncompression = \"max\"\n", &["unknown field `compression`", "line"]),
+        ("[storage]\n", "[storage]\ncompaction = \"max\"\n", &["unknown field `compaction`", "line"]),
         ("pool_min = 2", "pool_min = \"two\"", &["pool_min", "invalid type"]),
         ("pool_min = 2", "pool_min = 9", &["wal.pool_min"]),
         ("[node]\nid = 1", "[node]\nid = 7", &["node.id", "[[cluster.nodes]]"]),

@@ -212,7 +212,7 @@ fn acknowledged_writes_are_in_two_logs_after_a_crash_of_all_nodes() {
         let mut holders: BTreeMap<&Bytes, u32> = acknowledged.keys().map(|key| (key, 0)).collect();
         for node in 1..=3 {
             let log = read_log(&cluster, node, 0, 1);
-            let logged: BTreeSet<Bytes> = log.payloads.iter().filter_map(key_within).collect();
+            let logged: BTreeSet<Bytes> = log.payloads.iter().flat_map(keys_within).collect();
             let holds = |key: &Bytes| logged.contains(key) || acknowledged[key] < log.first_index;
             holders.iter_mut().filter(|(key, _)| holds(key)).for_each(|(_, count)| *count += 1);
         }
@@ -230,9 +230,11 @@ fn acknowledged_writes_are_in_two_logs_after_a_crash_of_all_nodes() {
     all_are_there(&cluster, everything);
 }
 
-/// Returns the key of this test in a command: it starts with `round-` and ends with a dot.
-fn key_within(payload: &Bytes) -> Option<Bytes> {
-    let start = payload.windows(6).position(|window| window == b"round-")?;
-    let length = payload[start..].iter().position(|byte| *byte == b'.')? + 1;
-    Some(payload.slice(start..start + length))
+/// Returns the keys of this test in an entry: each starts with `round-` and ends with a dot.
+fn keys_within(payload: &Bytes) -> impl Iterator<Item = Bytes> {
+    let starts = payload.windows(6).enumerate().filter(|(_, window)| window == b"round-");
+    starts.filter_map(|(start, _)| {
+        let length = payload[start..].iter().position(|byte| *byte == b'.')? + 1;
+        Some(payload.slice(start..start + length))
+    })
 }
