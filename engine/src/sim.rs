@@ -70,12 +70,7 @@ pub struct Options {
 impl Options {
     /// Returns the default options for a seed.
     pub fn new(seed: u64) -> Options {
-        Options {
-            seed,
-            seconds: SECONDS,
-            trace: false,
-            rerun: format!("tools/sim --seed {seed} --trace"),
-        }
+        Options { seed, seconds: SECONDS, trace: false, rerun: format!("tools/sim --seed {seed} --trace") }
     }
 }
 

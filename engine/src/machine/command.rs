@@ -42,7 +42,8 @@ mod split;
 use net::version::Level;
 
 pub(crate) use bundle::{
-    BUNDLED_BYTES_MAX, BUNDLED_OVERHEAD_BYTES, Bundle, BundledPut, NewPut, bundled_puts, decode_bundle, encode_bundle,
+    BUNDLED_BYTES_MAX, BUNDLED_OVERHEAD_BYTES, Bundle, BundledPut, NewPut, bundled_puts, decode_bundle,
+    encode_bundle,
 };
 pub use clock::ClockOffset;
 pub use decode::{DecodeError, Ops, decode, level_of, removal_time, time_of};

@@ -375,7 +375,9 @@ fn encode(change: &Change<'_>, time_ms: u64, version: u64, clock: Clock) -> Byte
         }
         Change::Program { program, value_bytes_max: bytes_max } => {
             let (watched, commands) = (watched(program), commands(program));
-            return command::encode_commands(time_ms, version, level, compresses, *bytes_max, watched, commands);
+            return command::encode_commands(
+                time_ms, version, level, compresses, *bytes_max, watched, commands,
+            );
         }
     };
     let one = |mutation, slot| convert::mutation(mutation, KeyPlace { namespace, slot }, time_ms);
