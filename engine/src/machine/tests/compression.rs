@@ -33,7 +33,7 @@ fn stored_key(key: &str) -> StoredKeyBuf {
     StoredKeyBuf::new(0, place().slot, key.as_bytes())
 }
 
-/// Returns a short value, compressible ones, one that is too long, or one that looks like the compressed form of another.
+/// Returns a test value: 0 is short, 1 to 3 compress, 4 is too long, and 5 looks like the compressed form of value 1.
 fn value(number: usize) -> Bytes {
     match number {
         0 => "12".into(),
