@@ -12,14 +12,17 @@ use thiserror::Error;
 
 use crate::width::usize_of;
 
+mod added;
 mod address;
 mod changes;
 mod cluster;
 mod data_dir;
+mod file;
 mod sections;
 mod security;
 mod storage;
 
+pub use added::AddedKeys;
 pub use address::Address;
 pub use changes::{Changes, Origin};
 pub use cluster::{Cluster, ClusterNode};
@@ -37,7 +40,7 @@ const CORES_PER_STORE_THREAD: u32 = 4;
 
 /// The whole configuration of one node.
 #[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(from = "file::Config")]
 pub struct Config {
     /// Identity, data directory and cores of this node.
     pub node: Node,
@@ -46,31 +49,22 @@ pub struct Config {
     /// The cluster of this node.
     pub cluster: Cluster,
     /// Access to the ports.
-    #[serde(default)]
     pub security: Security,
     /// The Redis protocol.
-    #[serde(default)]
     pub resp: Resp,
     /// Raft timing and flow control.
-    #[serde(default)]
     pub raft: RaftSection,
     /// The write-ahead log of each core.
-    #[serde(default)]
     pub wal: WalSection,
     /// The storage engine of the state machine.
-    #[serde(default)]
     pub storage: Storage,
     /// Snapshots of the state machine, and their transfer.
-    #[serde(default)]
     pub snapshot: Snapshot,
     /// Limits on sizes and queues.
-    #[serde(default)]
     pub limits: Limits,
     /// Logging.
-    #[serde(default)]
     pub log: Log,
-    /// The file of the configuration.
-    #[serde(skip)]
+    /// The file of the configuration, and the keys of [`Config::added`].
     pub origin: Origin,
 }
 
@@ -140,8 +134,8 @@ impl Config {
             message: error.to_string(),
         };
         let mut config: Config = toml::from_str(text).map_err(syntax)?;
-        config.origin =
-            Origin { path: path.to_owned(), table: text.parse().map_err(syntax)?, remarks: Vec::new() };
+        config.origin.path = path.to_owned();
+        config.origin.table = text.parse().map_err(syntax)?;
         // All nodes must have the same order, because it determines the preferred leaders.
         config.cluster.nodes.sort_by_key(|node| node.id);
         config.validate()?;
@@ -200,6 +194,7 @@ impl Config {
         self.wal.validate()?;
         self.storage.validate()?;
         self.limits.validate()?;
+        self.added().validate(&self.limits)?;
         self.snapshot.validate()?;
         let Some(this) = self.cluster.node(self.node.id) else {
             return invalid(

@@ -33,7 +33,7 @@ use crate::driver::{
     self, CoreParts, Cores, Listeners, Mesh, NodeState, State, Store, StoreParams, Transfers, executor,
 };
 use crate::frontends::Frontends;
-use crate::host::descriptors::{self, Share};
+use crate::host::descriptors::{self, Division};
 use crate::host::space::{self, Space};
 use crate::host::{self, HostError, fatal, files, logging, notify};
 use crate::store::{RocksConfig, RocksShared, ValuesConfig};
@@ -229,7 +229,7 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
     }
     listeners.progress.set("reading the log and opening the shards");
     let files = share_files(&config, &map);
-    state.afford(&files);
+    state.afford(&files.share);
     let shared = open_shared(&config, Some(&files))?;
     if let Some(shared) = &shared {
         guard_links(shared, data.clone());
@@ -342,15 +342,15 @@ enum News {
 type NewsSender = flume::Sender<Result<News, ServeError>>;
 
 /// Divides the open files that the host allows between the engine and clients.
-fn share_files(config: &Config, map: &ClusterMap) -> Share {
+fn share_files(config: &Config, map: &ClusterMap) -> Division {
     let (shards, nodes) = (map.shards.len().saturating_sub(1), map.nodes.len());
     let files =
-        Share::new(config, descriptors::shards_of(config, shards, nodes), nodes, descriptors::limit());
-    if files.is_short {
+        Division::new(config, descriptors::shards_of(config, shards, nodes), nodes, descriptors::limit());
+    if files.share.is_short {
         tracing::error!(
             "the limit on open files is too low ({files}); raise nofile (LimitNOFILE in the systemd unit)"
         );
-    } else if files.is_limited() {
+    } else if files.share.is_limited() {
         tracing::warn!(
             "the limit on open files reduces the number of client connections or open tables ({files}); to allow more, \
              raise nofile (LimitNOFILE in the systemd unit)"
@@ -370,7 +370,7 @@ fn guard_links(shared: &RocksShared, data: Arc<DataDir>) {
 }
 
 /// Creates the state that the databases share. Without `files`, they keep any number of tables open.
-fn open_shared(config: &Config, files: Option<&Share>) -> Result<Option<RocksShared>, ServeError> {
+fn open_shared(config: &Config, files: Option<&Division>) -> Result<Option<RocksShared>, ServeError> {
     if config.storage.engine != EngineKind::Rocksdb {
         return Ok(None);
     }
@@ -384,13 +384,13 @@ fn open_shared(config: &Config, files: Option<&Share>) -> Result<Option<RocksSha
         // With a fixed limit per shard, a node with few shards could not use a larger buffer.
         memtable_bytes: RocksConfig::default().memtable_bytes.max(memtables_bytes / 8),
         background_jobs: u16::try_from(config.storage.background_threads).expect("validated: at most 256"),
-        open_tables_max: files.and_then(|files| files.tables),
+        open_tables_max: files.and_then(|files| files.share.tables),
         ..RocksConfig::default()
     };
     let values = ValuesConfig {
-        space_percent: config.storage.space_percent,
+        space_percent: config.added().space_percent,
         segment_bytes: config.wal.segment_bytes,
-        logged_bytes: usize_of(config.storage.replay_bytes.saturating_mul(u64::from(config.cores()))),
+        logged_bytes: usize_of(config.added().replay_bytes.saturating_mul(u64::from(config.cores()))),
         open_files_max: files.map_or(ValuesConfig::default().open_files_max, |files| files.value_files),
     };
     let shared = RocksShared::with_threads(rocks, values, config.store_threads());
@@ -457,9 +457,9 @@ impl CoreSetup {
         let mut machine = Core::new(self.core_config(), (*self.map).clone(), wal, seeds, random_seed())
             .map_err(|source| ServeError::Replica { core, source })?;
         machine.keep_lost(lost);
-        machine.set_compression(self.config.storage.compression);
+        machine.set_compression(self.config.added().compression);
         if self.shared.is_some() {
-            machine.set_replay_bytes(self.config.storage.replay_bytes);
+            machine.set_replay_bytes(self.config.added().replay_bytes);
         }
         let store = Store::start(StoreParams {
             core,

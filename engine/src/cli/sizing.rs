@@ -275,16 +275,13 @@ fn fit_memory(mut config: Config, request: &Request) -> (Config, String) {
 /// Returns the configuration with `parts` of the [`PARTS`] of its memory limits.
 fn shrunk(config: &Config, parts: u64) -> Config {
     let mut config = config.clone();
-    let Config { storage, wal, limits, .. } = &mut config;
-    for bytes in [
-        &mut storage.cache_bytes,
-        &mut storage.write_buffer_bytes,
-        &mut storage.replay_bytes,
-        &mut wal.cache_bytes,
-        &mut limits.client_bytes_max,
-    ] {
-        *bytes = *bytes / PARTS * parts;
-    }
+    let shrink = |bytes: &mut u64| *bytes = *bytes / PARTS * parts;
+    shrink(&mut config.storage.cache_bytes);
+    shrink(&mut config.storage.write_buffer_bytes);
+    shrink(&mut config.wal.cache_bytes);
+    shrink(&mut config.added_mut().replay_bytes);
+    shrink(&mut config.added_mut().client_bytes_max);
+    let limits = &mut config.limits;
     for bytes in [&mut limits.inflight_bytes_max, &mut limits.peer_bytes_max] {
         *bytes = (*bytes / PARTS * parts).max(QUEUE_BYTES_MIN);
     }
@@ -296,16 +293,17 @@ impl Sizing {
     /// Writes the sizes into a configuration.
     pub fn fill(&self, document: &mut DocumentMut) {
         let Config { node, cluster, storage, wal, limits, .. } = &self.config;
+        let added = self.config.added();
         set_cores(document, node.cores);
         for (section, key, number) in [
             ("cluster", "shards", u64::from(cluster.shards)),
             ("wal", "cache_bytes", wal.cache_bytes),
             ("storage", "cache_bytes", storage.cache_bytes),
             ("storage", "write_buffer_bytes", storage.write_buffer_bytes),
-            ("storage", "replay_bytes", storage.replay_bytes),
+            ("storage", "replay_bytes", added.replay_bytes),
             ("storage", "background_threads", u64::from(storage.background_threads)),
             ("limits", "inflight_bytes_max", limits.inflight_bytes_max),
-            ("limits", "client_bytes_max", limits.client_bytes_max),
+            ("limits", "client_bytes_max", added.client_bytes_max),
             ("limits", "peer_bytes_max", limits.peer_bytes_max),
             ("limits", "connections_max", u64_of(limits.connections_max)),
         ] {

@@ -325,7 +325,7 @@ impl Snapshot {
 }
 
 /// `[limits]`: limits on sizes and queues. A request that exceeds a size limit is refused as too large; one
-/// that exceeds a queue limit, as busy.
+/// that exceeds a queue limit, as busy. Further keys are in [`AddedKeys`](super::AddedKeys).
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
@@ -337,9 +337,6 @@ pub struct Limits {
     pub inflight_bytes_max: u64,
     /// Maximum bytes of replies queued for a connection. At this limit, its further requests wait.
     pub connection_bytes_max: u64,
-    /// Maximum bytes of unread replies and unfinished requests, over all client connections of the node. Beyond
-    /// this limit, the connections that hold most are closed.
-    pub client_bytes_max: u64,
     /// Maximum bytes of messages queued for a peer. Further messages are dropped, and Raft sends them again.
     pub peer_bytes_max: u64,
     /// Maximum number of client connections.
@@ -355,7 +352,6 @@ impl Default for Limits {
             value_bytes_max: 8 * MIB,
             inflight_bytes_max: 64 * MIB,
             connection_bytes_max: 16 * MIB,
-            client_bytes_max: 512 * MIB,
             peer_bytes_max: 64 * MIB,
             connections_max: 20_000,
             request_timeout_ms: 5_000,
@@ -364,19 +360,6 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Returns the memory that the clients of a node with `cores` cores may use in total.
-    pub fn client_memory_bytes(&self, cores: u32) -> u64 {
-        /// The state of a connection, and the part of its buffers that is too small to be counted.
-        const CONNECTION_BYTES: u64 = 16 * KIB;
-        let connections = u64::try_from(self.connections_max).unwrap_or(u64::MAX);
-        // An answer is counted when it reaches its connection. Until then it exists in up to two copies, and
-        // that of a program may contain two values.
-        let in_transit = u64::from(cores) * (4 * self.value_bytes_max + 8 * MIB);
-        // The allocator rounds sizes up by as much as a quarter.
-        let buffers = self.client_bytes_max.saturating_add(self.client_bytes_max / 4);
-        buffers.saturating_add(connections.saturating_mul(CONNECTION_BYTES)).saturating_add(in_transit)
-    }
-
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
         if self.key_bytes_max == 0 || self.key_bytes_max > MIB {
             return invalid("limits.key_bytes_max", "give 1 to 1 MiB");
@@ -392,12 +375,6 @@ impl Limits {
             return invalid(
                 "limits.connection_bytes_max",
                 "connection_bytes_max must be at least one maximum-size value, peer_bytes_max at least two",
-            );
-        }
-        if self.client_bytes_max < (4 * self.value_bytes_max).max(16 * MIB) {
-            return invalid(
-                "limits.client_bytes_max",
-                "must be at least 16 MiB, and four times limits.value_bytes_max",
             );
         }
         if self.connections_max == 0 || self.request_timeout_ms == 0 {

@@ -6,7 +6,7 @@ use super::{ConfigError, invalid};
 
 const MIB: u64 = 1 << 20;
 
-/// `[storage]`: the storage engine of the state machine.
+/// `[storage]`: the storage engine of the state machine. Further keys are in [`AddedKeys`](super::AddedKeys).
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Storage {
@@ -16,13 +16,6 @@ pub struct Storage {
     pub cache_bytes: u64,
     /// Limit on the node's writes that are only in memory and in the log, shared by its shards.
     pub write_buffer_bytes: u64,
-    /// Limit on the large values of a core that are not flushed. A core keeps about twice as much log, and a
-    /// restart reads that.
-    pub replay_bytes: u64,
-    /// Limit on the size of the value files, in percent of the live large values.
-    pub space_percent: u64,
-    /// True if leaders compress values. Every node reads compressed values, whatever its setting.
-    pub compression: bool,
     /// Free disk space below which writes that add data are refused; 0 for a size that depends on the file
     /// system.
     pub free_bytes_min: u64,
@@ -59,9 +52,6 @@ impl Default for Storage {
             engine: EngineKind::Rocksdb,
             cache_bytes: 640 * MIB,
             write_buffer_bytes: 512 * MIB,
-            replay_bytes: 128 * MIB,
-            space_percent: 205,
-            compression: true,
             free_bytes_min: 0,
             background_threads: 2,
             reader_threads: 4,
@@ -74,12 +64,6 @@ impl Storage {
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
         if self.write_buffer_bytes < 8 * MIB {
             return invalid("storage.write_buffer_bytes", "must be at least 8 MiB");
-        }
-        if self.replay_bytes < MIB {
-            return invalid("storage.replay_bytes", "must be at least 1 MiB");
-        }
-        if !(110..=1000).contains(&self.space_percent) {
-            return invalid("storage.space_percent", "give 110 to 1000");
         }
         if self.background_threads == 0 || self.background_threads > 256 {
             return invalid("storage.background_threads", "give 1 to 256");

@@ -41,6 +41,7 @@ fn the_example_shows_the_defaults() {
     assert_eq!(format!("{:?}", example.log), format!("{:?}", smallest.log));
     assert_eq!(format!("{:?}", example.resp), format!("{:?}", smallest.resp));
     assert_eq!(format!("{:?}", example.security), format!("{:?}", smallest.security));
+    assert_eq!(format!("{:?}", example.added()), format!("{:?}", smallest.added()));
     assert_eq!(example.cluster.shards, smallest.cluster.shards);
     let elastic = |config: &Config| (config.cluster.replace_after_s, config.cluster.moves_max);
     assert_eq!(elastic(&example), elastic(&smallest));
@@ -61,6 +62,7 @@ fn the_example_names_every_key() {
         format!("{:?}", smallest.log),
         format!("{:?}", smallest.resp),
         format!("{:?}", smallest.security),
+        format!("{:?}", smallest.added()),
     ];
     for section in &sections {
         // The credentials are not a key, but the contents of the files.
@@ -82,6 +84,34 @@ fn an_unknown_key_is_named_with_its_place() {
     let error = refusal(&text);
     assert!(error.contains("test.toml") && error.contains("segment_byte"), "{error}");
     assert!(error.contains("segment_bytes"), "the known keys are listed: {error}");
+}
+
+#[test]
+fn added_keys_are_read_from_their_sections() {
+    let text = format!(
+        "{SMALLEST}[storage]\nreplay_bytes = 2000000\nspace_percent = 150\ncompression = false\ncache_bytes = 7\n\
+         [limits]\nclient_bytes_max = 40000000\n"
+    );
+    for config in [parse(&text).unwrap(), toml::from_str(&text).unwrap()] {
+        let added = config.added();
+        assert_eq!((added.replay_bytes, added.space_percent, added.compression), (2_000_000, 150, false));
+        assert_eq!((added.client_bytes_max, config.storage.cache_bytes), (40_000_000, 7));
+    }
+    let changes = parse(SMALLEST).unwrap().changes(&parse(&text).unwrap());
+    assert!(changes.restart.iter().any(|key| key == "storage.compression"), "{changes:?}");
+}
+
+#[test]
+fn errors_in_a_section_with_added_keys_have_their_place_and_all_keys() {
+    let cases = [
+        ("[storage]\nclient_bytes_max = 1", ["line 15, column 1\n", "`cache_bytes`", "`replay_bytes`"]),
+        ("[limits]\ncompression = true", ["line 15, column 1\n", "`key_bytes_max`", "`client_bytes_max`"]),
+        ("[storage]\ncompression = 1", ["line 15, column 15\n", "invalid type", "boolean"]),
+    ];
+    for (section, expected) in cases {
+        let error = refusal(&format!("{SMALLEST}{section}\n"));
+        assert!(expected.iter().all(|part| error.contains(part)), "{error}");
+    }
 }
 
 #[test]
@@ -113,6 +143,7 @@ fn limits_that_cannot_work_together_are_refused() {
         ("[storage]\nreplay_bytes = 1048575\n", "storage.replay_bytes"),
         ("[storage]\nspace_percent = 109\n", "storage.space_percent"),
         ("[storage]\nspace_percent = 1001\n", "storage.space_percent"),
+        ("[limits]\nclient_bytes_max = 33554431\n", "limits.client_bytes_max"),
         ("[snapshot]\nthreshold_bytes = 5\n", "snapshot.threshold_bytes"),
         ("[security]\nhttp_hosts = [\"http://a.example\"]\n", "security.http_hosts"),
     ];

@@ -144,7 +144,7 @@ pub(crate) struct Budget {
 
 impl Budget {
     pub fn new(node: &NodeState, config: &Config) -> Budget {
-        Budget { memory: node.client_memory.clone(), bytes_max: usize_of(config.limits.client_bytes_max) }
+        Budget { memory: node.client_memory.clone(), bytes_max: usize_of(config.added().client_bytes_max) }
     }
 
     /// Opens the account of a connection. `protocol` and `address` identify it in the log.

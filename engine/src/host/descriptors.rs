@@ -66,15 +66,21 @@ pub struct Share {
     pub refused: usize,
     /// Limit on the open tables of each database; `None` for no limit.
     pub tables: Option<u32>,
-    /// Limit on the open value files of the node; 0 for an engine that has none.
-    pub value_files: usize,
     /// True if the limit is too low even for the minimum.
     pub is_short: bool,
 }
 
-impl Share {
+/// A [`Share`], and the part of the engine's files that is for value files.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Division {
+    pub share: Share,
+    /// Limit on the open value files of the node; 0 for an engine that has none.
+    pub value_files: usize,
+}
+
+impl Division {
     /// Divides `limit` open files for a node that holds `shards` replicas in a cluster of `nodes` nodes.
-    pub fn new(config: &Config, shards: usize, nodes: usize, limit: u64) -> Share {
+    pub fn new(config: &Config, shards: usize, nodes: usize, limit: u64) -> Division {
         // The snapshot that is being verified is one more database.
         let (shards, nodes) = (u64_of(shards).max(1) + 1, u64_of(nodes));
         let cores = u64::from(config.cores());
@@ -108,7 +114,7 @@ impl Share {
         let refused = (for_clients / 5).min(REFUSED_MAX);
         let connections = (for_clients - refused).min(wanted);
         let tables = TABLES_MIN + for_tables / shards;
-        Share {
+        let share = Share {
             limit,
             engine: limit - connections - refused,
             connections: usize_of(connections.max(CONNECTIONS_MIN.min(wanted))),
@@ -116,16 +122,28 @@ impl Share {
             connections_affordable: usize_of((for_clients - refused).max(CONNECTIONS_MIN)),
             refused: usize_of(refused),
             tables: (for_tables < tables_enough).then(|| u32::try_from(tables).expect("a few thousand")),
-            value_files: usize_of(of_rocksdb(VALUE_FILES_MIN) + for_values),
             is_short: connections < CONNECTIONS_MIN.min(wanted),
-        }
+        };
+        Division { share, value_files: usize_of(of_rocksdb(VALUE_FILES_MIN) + for_values) }
+    }
+
+    /// Like [`Division::new`], with the number of shards that the configuration gives the node.
+    pub fn of_config(config: &Config, limit: u64) -> Division {
+        let nodes = config.cluster.nodes.len();
+        let shards = usize::try_from(config.cluster.shards).expect("validated: at most 4096");
+        Division::new(config, shards_of(config, shards, nodes), nodes, limit)
+    }
+}
+
+impl Share {
+    /// Divides `limit` open files for a node that holds `shards` replicas in a cluster of `nodes` nodes.
+    pub fn new(config: &Config, shards: usize, nodes: usize, limit: u64) -> Share {
+        Division::new(config, shards, nodes, limit).share
     }
 
     /// Like [`Share::new`], with the number of shards that the configuration gives the node.
     pub fn of_config(config: &Config, limit: u64) -> Share {
-        let nodes = config.cluster.nodes.len();
-        let shards = usize::try_from(config.cluster.shards).expect("validated: at most 4096");
-        Share::new(config, shards_of(config, shards, nodes), nodes, limit)
+        Division::of_config(config, limit).share
     }
 
     /// True if the node gets less than the configuration asks for.
@@ -153,11 +171,17 @@ impl fmt::Display for Share {
             write!(f, " (limits.connections_max is {connections_wanted})")?;
         }
         if let Some(tables) = tables {
-            write!(
-                f,
-                "; each shard keeps at most {tables} tables open, and the node {} value files",
-                self.value_files
-            )?;
+            write!(f, "; each shard keeps at most {tables} tables open")?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Division {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.share)?;
+        if self.share.tables.is_some() {
+            write!(f, ", and the node {} value files", self.value_files)?;
         }
         Ok(())
     }
@@ -185,9 +209,9 @@ mod tests {
 
     #[test]
     fn a_high_limit_limits_nothing() {
-        let share = Share::of_config(&config(), 1 << 20);
+        let Division { share, value_files } = Division::of_config(&config(), 1 << 20);
         assert!(!share.is_limited() && !share.is_short, "{share:?}");
-        assert_eq!((share.connections, share.tables, share.value_files), (20_000, None, 65_536));
+        assert_eq!((share.connections, share.tables, value_files), (20_000, None, 65_536));
         assert!(
             share.connections_affordable > 100_000,
             "the configuration may ask for more later: {share:?}"
@@ -199,15 +223,15 @@ mod tests {
         let config = config();
         let mut before = 0;
         for limit in [0, 100, 1024, 4096, 20_000, 65_536, 1 << 20, u64::MAX] {
-            let share = Share::of_config(&config, limit);
+            let Division { share, value_files } = Division::of_config(&config, limit);
             assert!(share.connections >= before && share.connections <= 20_000, "{share:?}");
             before = share.connections;
             if !share.is_short {
                 let clients = u64_of(share.connections + share.refused);
                 assert!(share.engine + clients <= limit, "{share:?}");
                 let tables = share.tables.map_or(TABLES_ENOUGH, u64::from);
-                let stored = 18 * (tables + PER_DATABASE) + u64_of(share.value_files);
-                assert!(share.engine >= stored + PROCESS && share.value_files >= 16, "{share:?}");
+                let stored = 18 * (tables + PER_DATABASE) + u64_of(value_files);
+                assert!(share.engine >= stored + PROCESS && value_files >= 16, "{share:?}");
             }
         }
         let small = Share::of_config(&config, 1024);
@@ -218,15 +242,15 @@ mod tests {
 
     #[test]
     fn where_files_are_scarce_tables_leave_most_of_them_to_clients() {
-        let share = Share::of_config(&config(), 20_000);
+        let Division { share, value_files } = Division::of_config(&config(), 20_000);
         assert!(share.connections > 14_000, "{share:?}");
-        assert_eq!((share.tables, share.value_files), (Some(256), 512));
+        assert_eq!((share.tables, value_files), (Some(256), 512));
     }
 
     #[test]
     fn a_usual_limit_keeps_thousands_of_value_files_open() {
-        let share = Share::of_config(&config(), 65_536);
-        assert!(!share.is_limited() && share.value_files > 4096, "{share:?}");
+        let Division { share, value_files } = Division::of_config(&config(), 65_536);
+        assert!(!share.is_limited() && value_files > 4096, "{share:?}");
     }
 
     #[test]

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use super::certificates::{Expiry, expiries};
 use super::cgroup::Limits;
-use super::descriptors::{self, Share};
+use super::descriptors::{self, Division};
 use super::ports::{bind_each, is_exposed};
 use super::space::reserve_bytes;
 use super::{
@@ -222,12 +222,12 @@ fn locked_memory(cores: u32, limit_kib: u64, is_exempt: bool) -> Finding {
 
 /// Divides the open files in the same way as a start of the node.
 fn open_files(config: &Config, limit: u64) -> Finding {
-    let share = Share::of_config(config, limit);
+    let files = Division::of_config(config, limit);
     let remedy = "raise nofile: LimitNOFILE=1048576 in the systemd unit or linux-tuning/limits.conf";
-    match (share.is_short, share.is_limited()) {
-        (true, _) => Finding::fault("open files", share.to_string(), remedy),
-        (false, true) => Finding::advice("open files", share.to_string(), remedy),
-        (false, false) => Finding::good("open files", share.to_string()),
+    match (files.share.is_short, files.share.is_limited()) {
+        (true, _) => Finding::fault("open files", files.to_string(), remedy),
+        (false, true) => Finding::advice("open files", files.to_string(), remedy),
+        (false, false) => Finding::good("open files", files.to_string()),
     }
 }
 

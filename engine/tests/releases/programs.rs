@@ -5,8 +5,12 @@
 
 #[path = "programs/blocking_example.rs"]
 mod blocking_example;
+#[path = "programs/config_of_7c12e20.rs"]
+mod config_of_7c12e20;
 #[path = "programs/glommio_example.rs"]
 mod glommio_example;
+#[path = "programs/http_of_7c12e20.rs"]
+mod http_of_7c12e20;
 #[path = "programs/of_186ca53.rs"]
 #[expect(deprecated, reason = "it uses the names of its release")]
 mod of_186ca53;
@@ -42,4 +46,14 @@ fn a_program_of_186ca53_runs() {
 fn a_program_of_7c12e20_runs() {
     let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
     of_7c12e20::main(cluster.endpoints()).expect("the program succeeds");
+}
+
+#[test]
+fn a_program_of_7c12e20_reads_its_configuration() {
+    config_of_7c12e20::main().expect("the program succeeds");
+}
+
+#[test]
+fn a_program_of_7c12e20_uses_the_http_types() {
+    http_of_7c12e20::main();
 }

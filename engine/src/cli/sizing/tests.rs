@@ -144,7 +144,7 @@ fn every_node_fits_its_memory() {
             assert!((memory_bytes / 8 * 5..=memory_bytes).contains(&needed), "{memory_bytes}: {report}");
             let storage = &config.storage;
             assert!(
-                storage.write_buffer_bytes > u64::from(config.cores()) * storage.replay_bytes,
+                storage.write_buffer_bytes > u64::from(config.cores()) * config.added().replay_bytes,
                 "{report}"
             );
         }

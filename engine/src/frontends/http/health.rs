@@ -12,12 +12,12 @@ use crate::driver::gateway::{Gateway, Mode};
 /// Returns the reason why requests to this node will fail, if there is one. Unlike `/ready`, this does not wait for the
 /// node's own replicas: the node forwards requests in the meantime.
 pub(crate) fn obstacle(gateway: &Gateway) -> Option<String> {
-    with_outlook(gateway, None, |outlook| outlook.obstacle())
+    with_outlook(gateway, |outlook| outlook.obstacle())
 }
 
 /// Returns the reply to `/ready`.
 pub(super) fn ready(gateway: &Gateway) -> Reply {
-    with_outlook(gateway, catching_up(gateway).as_deref(), |outlook| outlook.reply())
+    with_outlook(gateway, |outlook| outlook.reply_while(catching_up(gateway)))
 }
 
 /// Returns what the node has been waiting for since its start.
@@ -25,7 +25,7 @@ pub(super) fn catching_up(gateway: &Gateway) -> Option<String> {
     gateway.statuses().into_iter().find_map(|core| core.catching_up)
 }
 
-fn with_outlook<T>(gateway: &Gateway, catching_up: Option<&str>, judge: impl FnOnce(&Outlook<'_>) -> T) -> T {
+fn with_outlook<T>(gateway: &Gateway, judge: impl FnOnce(&Outlook<'_>) -> T) -> T {
     let map = gateway.map();
     let leaderless = cluster::leaderless(&map);
     judge(&Outlook {
@@ -34,7 +34,6 @@ fn with_outlook<T>(gateway: &Gateway, catching_up: Option<&str>, judge: impl FnO
         linked: gateway.linked_nodes(),
         shards: map.shards.iter().filter(|shard| shard.slots.is_some()).count(),
         leaderless: &leaderless,
-        catching_up,
     })
 }
 

@@ -23,10 +23,6 @@ pub struct NodeFacts {
     pub connections: usize,
     /// Limit on the client connections.
     pub connections_max: usize,
-    /// Memory of the client connections.
-    pub client_bytes: usize,
-    /// Number of client connections that were closed because of the limit on that memory.
-    pub client_memory_closed: u64,
     /// True if `/ready` returns 200.
     pub is_ready: bool,
     /// Number of log lines that could not be written.
@@ -36,8 +32,6 @@ pub struct NodeFacts {
     /// Free bytes on the disk of the data directory, free bytes on the disk of the logs, and the number of
     /// bytes that must stay free.
     pub disk: (u64, u64, u64),
-    /// The value files, and the cache of their values.
-    pub values: ValueFileStats,
     /// Seconds since the process started.
     pub uptime_seconds: f64,
     /// Number of failed logins, and of requests without the necessary permission.
@@ -177,7 +171,9 @@ const VALUE_GAUGES: &[Metric<ValueFileStats>] = &[
         "Bytes of value files that cannot be freed, because the log or a damaged replica needs them.",
         |values| values.held_bytes,
     ),
-    ("value_cache_bytes", "Bytes of large values in the cache.", |values| values.cache_bytes),
+    ("value_cache_bytes", "Bytes of large values and their pointers in the cache.", |values| {
+        values.cache_bytes
+    }),
 ];
 
 const VALUE_COUNTERS: &[Metric<ValueFileStats>] = &[
@@ -205,13 +201,26 @@ fn render_access(text: &mut Text, facts: &NodeFacts) {
     }
 }
 
-fn render_values(text: &mut Text, values: &ValueFileStats) {
+/// Returns the families of the clients' memory. `closed` counts the connections that were closed at its limit.
+pub fn render_client_memory(bytes: usize, closed: u64) -> String {
+    let mut text = Text::default();
+    text.family("client_bytes", "gauge", "Memory of unread replies and unfinished requests of all clients.");
+    text.sample("client_bytes", "", bytes);
+    text.family("client_memory_closed_total", "counter", "Connections closed at limits.client_bytes_max.");
+    text.sample("client_memory_closed_total", "", closed);
+    text.0
+}
+
+/// Returns the families of the value files, and of the cache of their values.
+pub fn render_values(values: &ValueFileStats) -> String {
+    let mut text = Text::default();
     for (metrics, kind) in [(VALUE_GAUGES, "gauge"), (VALUE_COUNTERS, "counter")] {
         for (name, help, value) in metrics {
             text.family(name, kind, help);
             text.sample(name, "", value(values));
         }
     }
+    text.0
 }
 
 /// Returns the document. `stores` are the latest statistics of the storage engines, by shard.
@@ -229,10 +238,6 @@ pub fn render(
     text.sample("connections", "", facts.connections);
     text.family("connections_max", "gauge", "Maximum number of client connections.");
     text.sample("connections_max", "", facts.connections_max);
-    text.family("client_bytes", "gauge", "Memory of unread replies and unfinished requests of all clients.");
-    text.sample("client_bytes", "", facts.client_bytes);
-    text.family("client_memory_closed_total", "counter", "Connections closed at limits.client_bytes_max.");
-    text.sample("client_memory_closed_total", "", facts.client_memory_closed);
     text.family("ready", "gauge", "1 while /ready answers 200.");
     text.sample("ready", "", u64::from(facts.is_ready));
     text.family(
@@ -251,7 +256,6 @@ pub fn render(
     text.family("uptime_seconds", "gauge", "Seconds since the process started.");
     text.sample("uptime_seconds", "", facts.uptime_seconds);
     render_access(&mut text, facts);
-    render_values(&mut text, &facts.values);
     render_compression(&mut text);
     for (metrics, kind) in [(CORE_COUNTERS, "counter"), (CORE_GAUGES, "gauge")] {
         for (name, help, value) in metrics {

@@ -22,8 +22,6 @@ pub struct Outlook<'a> {
     pub shards: usize,
     /// The shards among them without a known leader.
     pub leaderless: &'a [u32],
-    /// What the node has been waiting for since its start.
-    pub catching_up: Option<&'a str>,
 }
 
 impl Outlook<'_> {
@@ -32,7 +30,7 @@ impl Outlook<'_> {
     /// A single shard without a leader is no reason: it has no leader on the other nodes either, and requests
     /// for all other shards would have nowhere to go.
     pub fn obstacle(&self) -> Option<String> {
-        let Outlook { state, nodes, linked, shards, leaderless, catching_up } = *self;
+        let Outlook { state, nodes, linked, shards, leaderless } = *self;
         if state != State::Serving {
             return Some(format!("the node is {}", state.word()));
         }
@@ -44,12 +42,17 @@ impl Outlook<'_> {
         if shards > 0 && 2 * leaderless.len() >= shards {
             return Some(format!("{} of {shards} shards have no known leader", leaderless.len()));
         }
-        catching_up.map(str::to_owned)
+        None
     }
 
     /// Returns the reply to `/ready`.
     pub fn reply(&self) -> Reply {
-        match self.obstacle() {
+        self.reply_while(None)
+    }
+
+    /// Like [`Outlook::reply`]. `catching_up` is what the node has been waiting for since its start.
+    pub(super) fn reply_while(&self, catching_up: Option<String>) -> Reply {
+        match self.obstacle().or(catching_up) {
             None => Reply::json(200, &json!({ "ready": true, "shards_without_leader": self.leaderless })),
             Some(why) => not_ready(&why, self.leaderless),
         }
@@ -122,14 +125,7 @@ mod tests {
 
     #[test]
     fn one_shard_without_a_leader_does_not_make_a_node_unready() {
-        let well = Outlook {
-            state: State::Serving,
-            nodes: 3,
-            linked: 3,
-            shards: 16,
-            leaderless: &[],
-            catching_up: None,
-        };
+        let well = Outlook { state: State::Serving, nodes: 3, linked: 3, shards: 16, leaderless: &[] };
         assert_eq!(well.obstacle(), None);
         assert_eq!(Outlook { leaderless: &[5], ..well }.obstacle(), None);
         assert_eq!(Outlook { linked: 2, ..well }.obstacle(), None);
@@ -137,13 +133,14 @@ mod tests {
         let unready = [
             Outlook { state: State::Starting, ..well },
             Outlook { state: State::Stopping, ..well },
-            Outlook { catching_up: Some("the node is still applying the log of shard 1"), ..well },
             Outlook { linked: 1, ..well },
             Outlook { nodes: 4, linked: 2, ..well },
             Outlook { shards: 1, leaderless: &[1], ..well },
             Outlook { shards: 4, leaderless: &[1, 2], ..well },
         ];
         assert!(unready.iter().all(|outlook| outlook.obstacle().is_some()), "{unready:?}");
+        let reply = well.reply_while(Some("the node is still applying the log of shard 1".to_owned()));
+        assert!(reply.status == 503 && String::from_utf8_lossy(&reply.body).contains("shard 1"), "{reply:?}");
         let reply = Outlook { leaderless: &[5], ..well }.reply();
         assert!(reply.status == 200 && String::from_utf8_lossy(&reply.body).contains("[5]"), "{reply:?}");
     }

@@ -45,7 +45,7 @@ const ENTRIES: &[Entry] = &[
     Entry { path: "/openapi.json", methods: &["GET"], shared: true },
     Entry { path: "/health", methods: &["GET"], shared: true },
     Entry { path: "/ready", methods: &["GET"], shared: true },
-    Entry { path: "/can-stop", methods: &["GET"], shared: false },
+    Entry { path: CAN_STOP, methods: &["GET"], shared: false },
     Entry { path: "/status", methods: &["GET"], shared: true },
     Entry { path: "/metrics", methods: &["GET"], shared: true },
     Entry { path: "/v1/cluster", methods: &["GET"], shared: true },
@@ -59,6 +59,7 @@ const ENTRIES: &[Entry] = &[
     Entry { path: KV, methods: &["GET", "PUT", "DELETE"], shared: false },
 ];
 
+const CAN_STOP: &str = "/can-stop";
 const HOT_KEYS: &str = "/v1/hot-keys";
 /// Prefix of paths that end with a key.
 const KV: &str = "/v1/kv/";
@@ -170,9 +171,8 @@ pub enum Route {
     Health,
     /// `/ready`
     Ready,
-    /// `/can-stop`
-    CanStop,
-    /// `/status` and `/v1/hot-keys`: reports about this node. [`is_hot_keys`] tells them apart.
+    /// `/status`, `/can-stop` and `/v1/hot-keys`: reports about this node. [`is_can_stop`] and [`is_hot_keys`] tell
+    /// them apart.
     Status,
     /// `/metrics`
     Metrics,
@@ -183,9 +183,9 @@ pub enum Route {
     /// `/v1/kv/…`: returns the bytes of a value, unless the client already has this version.
     GetRaw(Read, Known),
     /// `/set`: writes the key and value in the JSON body.
-    SetJson(Condition),
+    SetJson,
     /// `/raft/write`: writes the key and value in the form body.
-    SetForm(Condition),
+    SetForm,
     /// `/v1/kv/…`: writes the body as the value.
     PutRaw(Bytes, WriteOptions),
     /// `/delete`
@@ -311,14 +311,14 @@ fn routed(path: &'static str, method: &str, head: &Head<'_>) -> Result<Route, Pr
         "/page.js" => Ok(Route::PageScript),
         "/health" => Ok(Route::Health),
         "/ready" => Ok(Route::Ready),
-        "/can-stop" => nothing(Route::CanStop),
         "/metrics" => Ok(Route::Metrics),
         "/openapi.json" => Ok(Route::OpenApi),
         "/status" => Ok(Route::Status),
-        HOT_KEYS => nothing(Route::Status),
+        CAN_STOP | HOT_KEYS => nothing(Route::Status),
         "/v1/cluster" => Ok(Route::Cluster),
-        "/set" => nothing(Route::SetJson(condition_of(head)?)),
-        "/raft/write" => nothing(Route::SetForm(condition_of(head)?)),
+        // An invalid condition is refused before the body is read.
+        "/set" => condition_of(head).and_then(|_| nothing(Route::SetJson)),
+        "/raft/write" => condition_of(head).and_then(|_| nothing(Route::SetForm)),
         "/get" => {
             let query = Query::parse(head.query.as_bytes(), &["key", "consistency", "namespace"])?;
             read_of(query.need("key")?.clone(), &query).map(Route::GetJson)
@@ -356,7 +356,8 @@ fn kv_of(method: &str, head: &Head<'_>) -> Result<Route, Problem> {
     Ok(Route::PutRaw(key, write_of(&query, condition)?))
 }
 
-fn condition_of(head: &Head<'_>) -> Result<Condition, Problem> {
+/// Returns the condition of a write.
+pub(super) fn condition_of(head: &Head<'_>) -> Result<Condition, Problem> {
     match (head.if_match, head.if_none_match) {
         (None, None) => Ok(Condition::None),
         (Some("*"), None) => Ok(Condition::Present),
@@ -459,6 +460,11 @@ fn scan_of(query: &str) -> Result<Scan, Problem> {
         values,
         consistency: read_consistency(&query)?,
     })
+}
+
+/// True if a request's path is `/can-stop`.
+pub fn is_can_stop(path: &str) -> bool {
+    plain(path) == CAN_STOP
 }
 
 /// True if a request's path is that of the busiest keys.

@@ -182,7 +182,7 @@ async fn answer(
                     Ok(hot_keys::answer(gateway, caller))
                 }
                 Ok(caller) => {
-                    handle::handle(gateway, server, caller, routed.route, body, redirect_request).await
+                    handle::handle(gateway, server, caller, &head, routed.route, body, redirect_request).await
                 }
                 Err(problem) => {
                     let waits = parts.headers.contains_key(EXPECT);

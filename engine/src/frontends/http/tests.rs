@@ -253,7 +253,9 @@ fn metrics_are_one_family_after_the_other() {
         requests.record(path, status, Duration::from_millis(ms));
     }
     let stores = [(5, crate::store::StoreStats::default())].into();
-    let text = metrics::render(&facts, &[core], &stores, &requests);
+    let text = metrics::render(&facts, &[core], &stores, &requests)
+        + &metrics::render_client_memory(0, 0)
+        + &metrics::render_values(&crate::store::ValueFileStats::default());
     for line in [
         "ringkv_clock_skew_seconds{core=\"1\"} 1.5",
         "ringkv_clock_skew_ms{core=\"1\"} 1500",

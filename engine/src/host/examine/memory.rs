@@ -11,6 +11,8 @@ use crate::width::u64_of;
 const PROCESS_BYTES: u64 = 96 * MIB;
 /// Buffers and pointers of each thread of the collector of value files.
 const COLLECTOR_BYTES: u64 = 32 * MIB;
+/// The state of a connection, and the part of its buffers that is too small to be counted.
+const CONNECTION_BYTES: u64 = 16 << 10;
 /// The allocator rounds sizes up, and keeps freed pages for some seconds: all other memory divided by this.
 const ALLOCATOR_PART: u64 = 8;
 
@@ -46,8 +48,7 @@ impl Needs {
         // A core exchanges entries with one core of each other node. Reads and writes have the same limit each.
         let peers = peers.saturating_mul(limits.peer_bytes_max);
         let of_a_core = peers.saturating_add(limits.inflight_bytes_max.saturating_mul(2));
-        let queues =
-            cores.saturating_mul(of_a_core).saturating_add(limits.client_memory_bytes(config.cores()));
+        let queues = cores.saturating_mul(of_a_core).saturating_add(client_bytes(config));
         let fixed = PROCESS_BYTES + cores * u64_of(IO_MEMORY_BYTES) + working;
         Needs {
             caches,
@@ -59,6 +60,17 @@ impl Needs {
     fn total(&self) -> u64 {
         self.caches.saturating_add(self.queues).saturating_add(self.process)
     }
+}
+
+/// Returns the memory that the clients of a node may use in total.
+fn client_bytes(config: &Config) -> u64 {
+    let connections = u64_of(config.limits.connections_max).saturating_mul(CONNECTION_BYTES);
+    // An answer is counted when it reaches its connection. Until then it exists in up to two copies, and
+    // that of a program may contain two values.
+    let in_transit = u64::from(config.cores()) * (4 * config.limits.value_bytes_max + 8 * MIB);
+    // The allocator rounds sizes up by as much as a quarter.
+    let counted = config.added().client_bytes_max;
+    counted.saturating_add(counted / 4).saturating_add(connections).saturating_add(in_transit)
 }
 
 fn listed_peers(config: &Config) -> u64 {

@@ -54,7 +54,7 @@ pub(super) fn authorize(
     caller.check(|user| check_route(user, route)).map_err(denied)?;
     // The part would replace the whole value (RFC 9110, 14.5).
     if headers.contains_key(CONTENT_RANGE)
-        && matches!(route, Route::SetJson(_) | Route::SetForm(_) | Route::PutRaw(..))
+        && matches!(route, Route::SetJson | Route::SetForm | Route::PutRaw(..))
     {
         return Err(Problem::invalid(
             "a value cannot be written in parts; send all of it, without Content-Range",
@@ -76,11 +76,11 @@ fn check_route(user: &User, route: &Route) -> Checked {
         | Route::Health
         | Route::Ready
         | Route::Options(_) => Ok(()),
-        Route::CanStop | Route::Status | Route::Metrics | Route::Cluster => user.check(METRICS),
+        Route::Status | Route::Metrics | Route::Cluster => user.check(METRICS),
         Route::GetJson(read) | Route::GetRaw(read, _) => {
             user.check_key("get", read.namespace, &read.key, KeyUse::READ)
         }
-        Route::SetJson(_) | Route::SetForm(_) => user.check("set"),
+        Route::SetJson | Route::SetForm => user.check("set"),
         Route::PutRaw(key, options) => user.check_key("set", options.namespace, key, KeyUse::WRITE),
         Route::DeleteJson(key, options) | Route::DeleteRaw(key, options) => {
             user.check_key("del", options.namespace, key, KeyUse::WRITE)

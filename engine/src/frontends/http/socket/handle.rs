@@ -22,7 +22,9 @@ use crate::driver::gateway::{Gateway, GatewayError, Mode, SLICED_BYTES_MAX};
 use crate::frontends::http::body::{self, Set};
 use crate::frontends::http::metrics::{self, NodeFacts};
 use crate::frontends::http::reply::{self, Problem, Reply, etag};
-use crate::frontends::http::route::{Condition, Known, Read, Route, Scan, WriteOptions};
+use crate::frontends::http::route::{
+    Condition, Head, Known, Read, Route, Scan, WriteOptions, condition_of, is_can_stop,
+};
 use crate::frontends::http::{OPENAPI, PAGE, PAGE_SCRIPT, cluster, health, obstacle, probes, scan};
 use crate::host;
 use crate::width::usize_of;
@@ -45,6 +47,7 @@ pub(super) async fn handle(
     gateway: &Gateway,
     server: &Rc<HttpServer>,
     caller: Caller,
+    head: &Head<'_>,
     route: Route,
     body: Incoming,
     redirect_request: RedirectRequest<'_>,
@@ -59,7 +62,7 @@ pub(super) async fn handle(
         Route::OpenApi => Ok(Reply::new(200, reply::JSON, OPENAPI)),
         Route::Health => Ok(probes::health(gateway.config().node.id, gateway.node_state().get(), None)),
         Route::Ready => Ok(health::ready(gateway)),
-        Route::CanStop => Ok(health::can_stop(gateway).await),
+        Route::Status if is_can_stop(head.path) => Ok(health::can_stop(gateway).await),
         Route::Status => Ok(Reply::new(200, reply::JSON, gateway.status_json())),
         Route::Metrics => Ok(Reply::new(200, metrics::CONTENT_TYPE, metrics_of(gateway, server))),
         Route::Cluster => {
@@ -71,15 +74,15 @@ pub(super) async fn handle(
         }
         Route::GetJson(read) => get_json(gateway, read).await,
         Route::GetRaw(read, known) => get_raw(gateway, read, known).await,
-        Route::SetJson(condition) => {
+        Route::SetJson => {
             let bytes_max = body::json_bytes_max(limits.key_bytes_max, limits.value_bytes_max);
             let (body, _held) = body_of(bytes_max).await?;
-            set(gateway, caller, body::set_of_json(&body)?, condition, redirect_request).await
+            set(gateway, caller, body::set_of_json(&body)?, condition_of(head)?, redirect_request).await
         }
-        Route::SetForm(condition) => {
+        Route::SetForm => {
             let bytes_max = body::form_bytes_max(limits.key_bytes_max, limits.value_bytes_max);
             let (body, _held) = body_of(bytes_max).await?;
-            set(gateway, caller, body::set_of_form(&body)?, condition, redirect_request).await
+            set(gateway, caller, body::set_of_form(&body)?, condition_of(head)?, redirect_request).await
         }
         Route::PutRaw(key, options) => {
             let (value, _held) = body_of(limits.value_bytes_max).await?;
@@ -113,19 +116,18 @@ fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
         node: gateway.config().node.id,
         connections: gateway.connections(),
         connections_max: gateway.node_state().connections_max(),
-        client_bytes: gateway.node_state().client_memory.bytes(),
-        client_memory_closed: gateway.node_state().client_memory.closed(),
         is_ready: obstacle(gateway).is_none() && health::catching_up(gateway).is_none(),
         log_lines_dropped: crate::host::logging::dropped_lines(),
         resident_bytes: host::resident_bytes(),
         disk: gateway.disk_bytes(),
-        values: gateway.node_state().value_stats(),
         uptime_seconds: gateway.uptime().as_secs_f64(),
         refusals: gateway.guard().audit.totals(),
         expiry_s: tls.and_then(|tls| Some((tls.chain_validity_s()?.end, tls.authority_not_after_s()))),
     };
     let node = gateway.node_state();
     metrics::render(&facts, &gateway.statuses(), &gateway.store_stats(), &server.requests)
+        + &metrics::render_client_memory(node.client_memory.bytes(), node.client_memory.closed())
+        + &metrics::render_values(&node.value_stats())
         + &metrics::render_clients(&node.meters.totals(), &node.loads.shards())
 }
 

@@ -7,7 +7,7 @@ use crate::frontends::http::route::Route;
 pub(super) fn operation_of(route: &Route) -> Operation {
     match route {
         Route::GetJson(_) | Route::GetRaw(..) => Operation::Get,
-        Route::SetJson(_) | Route::SetForm(_) | Route::PutRaw(..) => Operation::Set,
+        Route::SetJson | Route::SetForm | Route::PutRaw(..) => Operation::Set,
         Route::DeleteJson(..) | Route::DeleteRaw(..) => Operation::Delete,
         Route::Scan(_) => Operation::Scan,
         Route::Page
@@ -15,7 +15,6 @@ pub(super) fn operation_of(route: &Route) -> Operation {
         | Route::OpenApi
         | Route::Health
         | Route::Ready
-        | Route::CanStop
         | Route::Status
         | Route::Metrics
         | Route::Cluster

@@ -1,0 +1,62 @@
+//! Keys that were added after the struct of their section was released.
+//!
+//! A new field in such a struct would break programs that name all its fields. So these keys are in their sections
+//! only in the file; a program finds them in [`AddedKeys`].
+
+use super::{Config, ConfigError, Limits, invalid};
+
+const MIB: u64 = 1 << 20;
+
+/// The keys that are not fields of their section's struct. See [`Config::added`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct AddedKeys {
+    /// `storage.replay_bytes`: limit on the large values of a core that are not flushed. A core keeps about twice
+    /// as much log, and a restart reads that.
+    pub replay_bytes: u64,
+    /// `storage.space_percent`: limit on the size of the value files, in percent of the live large values.
+    pub space_percent: u64,
+    /// `storage.compression`: true if leaders compress values. Every node reads compressed values, whatever its
+    /// setting.
+    pub compression: bool,
+    /// `limits.client_bytes_max`: maximum bytes of unread replies and unfinished requests, over all client
+    /// connections of the node. Beyond this limit, the connections that hold most are closed.
+    pub client_bytes_max: u64,
+}
+
+impl Default for AddedKeys {
+    fn default() -> Self {
+        Self { replay_bytes: 128 * MIB, space_percent: 200, compression: true, client_bytes_max: 512 * MIB }
+    }
+}
+
+impl AddedKeys {
+    /// `limits` must be valid.
+    pub(super) fn validate(&self, limits: &Limits) -> Result<(), ConfigError> {
+        if self.replay_bytes < MIB {
+            return invalid("storage.replay_bytes", "must be at least 1 MiB");
+        }
+        if !(110..=1000).contains(&self.space_percent) {
+            return invalid("storage.space_percent", "give 110 to 1000");
+        }
+        if self.client_bytes_max < (4 * limits.value_bytes_max).max(16 * MIB) {
+            return invalid(
+                "limits.client_bytes_max",
+                "must be at least 16 MiB, and four times limits.value_bytes_max",
+            );
+        }
+        Ok(())
+    }
+}
+
+impl Config {
+    /// Returns the keys that are not fields of their section's struct.
+    pub fn added(&self) -> &AddedKeys {
+        &self.origin.added
+    }
+
+    /// Like [`Config::added`], for changing them.
+    pub fn added_mut(&mut self) -> &mut AddedKeys {
+        &mut self.origin.added
+    }
+}

@@ -1,0 +1,104 @@
+//! The layout of the configuration file, where a section also has its [`AddedKeys`].
+//!
+//! The structs have the names of the public ones, because the parser's errors show them. They list every key:
+//! with `#[serde(flatten)]`, an error would lose its line and the list of valid keys.
+
+use serde::Deserialize;
+
+use super::{
+    AddedKeys, Cluster, EngineKind, Listen, Log, Node, Origin, RaftSection, Resp, Security, Snapshot,
+    WalSection,
+};
+
+/// Declares a section with the fields of its public struct, and some of [`AddedKeys`]. The defaults are theirs.
+macro_rules! section {
+    ($name:ident { $($key:ident: $type:ty,)* } added { $($added:ident: $added_type:ty,)* }) => {
+        #[derive(Deserialize)]
+        #[serde(deny_unknown_fields, default)]
+        struct $name {
+            $($key: $type,)*
+            $($added: $added_type,)*
+        }
+
+        impl Default for $name {
+            fn default() -> Self {
+                let (public, added) = (super::$name::default(), AddedKeys::default());
+                Self { $($key: public.$key,)* $($added: added.$added,)* }
+            }
+        }
+
+        impl $name {
+            /// Moves the added keys into `added`, and returns the others.
+            fn split(self, added: &mut AddedKeys) -> super::$name {
+                $(added.$added = self.$added;)*
+                super::$name { $($key: self.$key,)* }
+            }
+        }
+    };
+}
+
+section! {
+    Storage {
+        engine: EngineKind,
+        cache_bytes: u64,
+        write_buffer_bytes: u64,
+        free_bytes_min: u64,
+        background_threads: u32,
+        reader_threads: u32,
+        compare_interval_s: u64,
+    }
+    added {
+        replay_bytes: u64,
+        space_percent: u64,
+        compression: bool,
+    }
+}
+
+section! {
+    Limits {
+        key_bytes_max: u64,
+        value_bytes_max: u64,
+        inflight_bytes_max: u64,
+        connection_bytes_max: u64,
+        peer_bytes_max: u64,
+        connections_max: usize,
+        request_timeout_ms: u64,
+    }
+    added {
+        client_bytes_max: u64,
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Config {
+    node: Node,
+    listen: Listen,
+    cluster: Cluster,
+    #[serde(default)]
+    security: Security,
+    #[serde(default)]
+    resp: Resp,
+    #[serde(default)]
+    raft: RaftSection,
+    #[serde(default)]
+    wal: WalSection,
+    #[serde(default)]
+    storage: Storage,
+    #[serde(default)]
+    snapshot: Snapshot,
+    #[serde(default)]
+    limits: Limits,
+    #[serde(default)]
+    log: Log,
+}
+
+impl From<Config> for super::Config {
+    fn from(file: Config) -> Self {
+        let Config { node, listen, cluster, security, resp, raft, wal, storage, snapshot, limits, log } =
+            file;
+        let mut origin = Origin::default();
+        let (storage, limits) = (storage.split(&mut origin.added), limits.split(&mut origin.added));
+        Self { node, listen, cluster, security, resp, raft, wal, storage, snapshot, limits, log, origin }
+    }
+}
