@@ -6,9 +6,10 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
+use net::protocol::MemberRole;
 use serde_json::Value;
 
-use crate::harness::{Cluster, Groups, Load, LoadConfig, Settings, Signal, read_back, until, voters};
+use crate::harness::{Cluster, Groups, Load, LoadConfig, Settings, Signal, read_back, until};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -91,8 +92,12 @@ fn cores_change_under_load_as_documented() {
         let leave = scope.spawn(|| run("admin leave"));
         while !leave.is_finished() {
             for shard in 0..=SHARDS {
-                let voters = groups.wait("a description", shard, SOON, |it| Some(voters(it)));
-                assert!(voters.len() >= 3, "shard {shard} has its copies on {voters:?}");
+                let members = groups.wait("a description", shard, SOON, |it| Some(it.members.clone()));
+                // During a joint change, the old voters and the new ones must each be three.
+                for changing in [MemberRole::Outgoing, MemberRole::Incoming] {
+                    let voters = members.iter().filter(|it| [MemberRole::Voter, changing].contains(&it.role));
+                    assert!(voters.count() >= 3, "shard {shard} has too few voters: {members:?}");
+                }
             }
         }
         leave.join().expect("no panic").unwrap();
