@@ -4,10 +4,10 @@
 //! data from the other nodes. Problems of the host do stop it (permissions, a full disk, another process, a
 //! disk that is not mounted), and so do files that only another version can read.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use net::map::ShardInfo;
+use net::map::{ClusterMap, ShardInfo};
 use raft::{Index, NodeId, Term};
 use wal::disk::RealDisk;
 use wal::{Recovered, StreamId, StreamState, Wal};
@@ -17,11 +17,14 @@ use crate::cluster::{placement, replica_id};
 use crate::convert;
 use crate::core::ReplicaSeed;
 use crate::data_dir::log_owner::{self, Owner, Verdict};
-use crate::data_dir::replica_dirs::{ReplicaDirError, aside};
+use crate::data_dir::replica_dirs::{ReplicaDirError, ReplicaDirs, aside};
 use crate::data_dir::start_plan::{Found, Held, Plan, Whole};
 use crate::driver::Hosted;
-use crate::host::space;
+use crate::host::{background, space};
 use crate::machine::Machine;
+
+/// Number of state machines that a core opens at the same time.
+const OPENING_THREADS: usize = 8;
 
 /// A core's log and replicas, opened.
 pub(super) struct Opened {
@@ -94,8 +97,9 @@ impl CoreSetup {
     ) -> Result<Vec<(ReplicaSeed, Hosted)>, ServeError> {
         let core = self.mesh.core;
         let mut opened = Vec::new();
-        for (shard, generation) in std::mem::take(&mut plan.held) {
-            let replica = self.open_replica(shard, generation, wal).and_then(|replica| {
+        for ((shard, generation), machine) in self.open_machines(std::mem::take(&mut plan.held)) {
+            let replica = machine.and_then(|machine| {
+                let replica = self.replica_of(machine, shard, generation, wal)?;
                 // A restored replica is checked at the next start.
                 if !restored.contains(&shard) {
                     self.check_data(shard, &replica.1.machine)?;
@@ -142,7 +146,8 @@ impl CoreSetup {
                 "this node has lost its replica of the shard; creating a new replica, which gets its data from the \
                  other nodes"
             );
-            match self.open_replica(shard, generation, wal) {
+            let machine = open_machine(&self.replica_dirs, &self.map, (shard, generation));
+            match machine.and_then(|machine| self.replica_of(machine, shard, generation, wal)) {
                 Ok(replica) => opened.push(replica),
                 Err(ReplicaDirError::Damaged(detail) | ReplicaDirError::Refused(detail)) => {
                     return Err(ServeError::Store { shard, detail });
@@ -302,15 +307,23 @@ impl CoreSetup {
         Ok(())
     }
 
-    fn open_replica(
+    /// Opens state machines side by side, because each one mostly waits for its syncs. Returns them in the given order.
+    fn open_machines(&self, held: BTreeMap<u32, u64>) -> Vec<(Held, Result<Machine, ReplicaDirError>)> {
+        let (dirs, map) = (&self.replica_dirs, &*self.map);
+        let mut results: Vec<_> = held.into_iter().map(|held| (held, None)).collect();
+        background::for_each(OPENING_THREADS, results.iter_mut().collect(), |(held, result)| {
+            *result = Some(open_machine(dirs, map, *held));
+        });
+        results.into_iter().map(|(held, result)| (held, result.expect("all were opened"))).collect()
+    }
+
+    fn replica_of(
         &self,
+        machine: Machine,
         shard: u32,
         generation: u64,
         wal: &Wal,
     ) -> Result<(ReplicaSeed, Hosted), ReplicaDirError> {
-        let machine = space::wait_for_room("opening a state machine", || {
-            self.replica_dirs.open(shard, generation, placement::founders(&self.map, shard))
-        })?;
         let applied = machine.applied();
         follows(wal, shard, generation, applied.index)?;
         let seed = ReplicaSeed {
@@ -329,6 +342,15 @@ impl CoreSetup {
             .map_err(|error| ReplicaDirError::Refused(error.to_string()))?;
         Ok((seed, Hosted { shard, generation, machine, snapshot_store }))
     }
+}
+
+fn open_machine(
+    dirs: &ReplicaDirs,
+    map: &ClusterMap,
+    (shard, generation): Held,
+) -> Result<Machine, ReplicaDirError> {
+    let open = || dirs.open(shard, generation, placement::founders(map, shard));
+    space::wait_for_room("opening a state machine", open)
 }
 
 /// Checks that a replica's log continues where its state machine ends.
