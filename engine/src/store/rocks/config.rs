@@ -85,7 +85,7 @@ pub struct ValuesConfig {
 
 impl Default for ValuesConfig {
     fn default() -> Self {
-        Self { space_percent: 205, segment_bytes: 64 << 20, logged_bytes: 128 << 20, open_files_max: 256 }
+        Self { space_percent: 200, segment_bytes: 64 << 20, logged_bytes: 128 << 20, open_files_max: 256 }
     }
 }
 

@@ -114,8 +114,8 @@ pub(crate) struct Plan {
     pub move_bytes: u64,
     /// The bytes that may be written until the round has ended.
     pub headroom_bytes: u64,
-    /// True if the files have reached the size at which a round begins.
-    pub is_over: bool,
+    /// The bytes by which the files exceed the size at which a round begins.
+    pub excess_bytes: u64,
 }
 
 impl Plan {
@@ -128,8 +128,9 @@ impl Plan {
         let (percent, garbage_max) = situation.limit(live_bytes, bytes.saturating_sub(live_bytes));
         let headroom_bytes = if situation.is_idle { 0 } else { garbage_max / HEADROOM_PART };
         let begin_at = live_bytes.saturating_add(garbage_max) - headroom_bytes - headroom_bytes / 4;
-        let mut plan = Plan { headroom_bytes, is_over: bytes > begin_at, ..Plan::default() };
-        if !plan.is_over {
+        let mut plan =
+            Plan { headroom_bytes, excess_bytes: bytes.saturating_sub(begin_at), ..Plan::default() };
+        if plan.excess_bytes == 0 {
             return plan;
         }
         // A file that is as dense as the limit demands of all files is not the cause.
@@ -139,7 +140,7 @@ impl Plan {
                 && file.bytes - file.live_bytes() >= gain_min
         });
         own.sort_by_key(|file| (file.live_bytes() * 1024 / file.bytes, file.id));
-        let mut wanted = bytes - begin_at + headroom_bytes;
+        let mut wanted = plan.excess_bytes + headroom_bytes;
         for file in own {
             // The other half of the free space is for flushes and the log.
             if wanted == 0 || plan.move_bytes + file.live_bytes() > situation.disk_free_bytes / 2 {
@@ -153,19 +154,21 @@ impl Plan {
     }
 
     /// True if a round that has run for `elapsed`, while `written_bytes` were stored, should pause after it has copied
-    /// `copied_bytes`. It aims to end when three quarters of the headroom are used.
+    /// `copied_bytes`. It aims to end when three quarters of the headroom are used; a round that began late has less.
     pub fn is_ahead(&self, copied_bytes: u64, written_bytes: u64, elapsed: Duration) -> bool {
-        let by_writes = u128::from(self.move_bytes) * u128::from(written_bytes) * 4
-            / (3 * u128::from(self.headroom_bytes)).max(1);
+        let left_bytes = (self.headroom_bytes / 4 * 3).saturating_sub(self.excess_bytes);
+        let by_writes =
+            u128::from(self.move_bytes) * u128::from(written_bytes) / u128::from(left_bytes.max(1));
         let by_time = u128::from(BYTES_PER_S_MIN) * elapsed.as_millis() / 1000;
-        self.headroom_bytes > 0 && u128::from(copied_bytes) > by_writes + by_time
+        left_bytes > 0 && u128::from(copied_bytes) > by_writes + by_time
     }
 
     /// True if replicas that have changed should be counted, although there is nothing to move. The last round ended
     /// `since` ago, and worked for `took`; `written_bytes` were stored since it began.
     pub fn is_count_due(&self, is_idle: bool, written_bytes: u64, since: Duration, took: Duration) -> bool {
         let (least, factor) = if is_idle { IDLE_REST } else { BUSY_REST };
-        (self.is_over && !is_idle && written_bytes > self.headroom_bytes) || since >= least.max(took * factor)
+        (self.excess_bytes > 0 && !is_idle && written_bytes > self.headroom_bytes)
+            || since >= least.max(took * factor)
     }
 }
 
@@ -254,6 +257,9 @@ mod tests {
         assert!(plan.is_ahead(51 * MIB, 150 * MIB, Duration::ZERO));
         assert!(!plan.is_ahead(49 * MIB, 150 * MIB, Duration::ZERO));
         assert!(!plan.is_ahead(39 * MIB, 0, Duration::from_secs(10)), "it ends without writes too");
+        let late = |excess_bytes| Plan { excess_bytes, ..plan.clone() };
+        assert!(!late(150 * MIB).is_ahead(99 * MIB, 150 * MIB, Duration::ZERO));
+        assert!(!late(300 * MIB).is_ahead(99 * MIB, 0, Duration::ZERO));
     }
 
     #[test]
