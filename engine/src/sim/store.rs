@@ -296,7 +296,7 @@ impl SimEngine {
         for (position, ((key, value), write)) in table.values().zip(separated.writes()).enumerate() {
             let mut item = value.map(|value| Item { value: value.bytes.clone(), pointer: None });
             if let (Some(item), Write::Put { value, .. }, true) =
-                (&mut item, write, separated.is_pointer(position))
+                (&mut item, write, separated.pointer(position).is_some())
             {
                 item.pointer = Some(Bytes::copy_from_slice(value));
                 state.separated_bytes += u64_of(item.value.len());

@@ -5,6 +5,12 @@
 /// A flush of pointers below the first of these sizes makes the levels small; any flush above the second makes them large.
 const FLUSH_BYTES: (usize, usize) = (1 << 20, 8 << 20);
 
+/// The least and the greatest number of flushes that small levels merge at once.
+const SMALL_MERGES: (u64, u64) = (12, 28);
+
+/// RocksDB's option for [`Levels::merged_flushes`].
+pub(super) const MERGED_FLUSHES: &str = "level0_file_num_compaction_trigger";
+
 /// The shape of a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Levels {
@@ -25,12 +31,21 @@ impl Levels {
         }
     }
 
+    /// Returns the number of flushes that a compaction merges. Under an even load all databases flush equally often, so
+    /// with the same number they would all compact at once. Without a `phase`, the result is the greatest.
+    pub fn merged_flushes(self, phase: Option<u64>) -> u64 {
+        let (least, most) = SMALL_MERGES;
+        match self {
+            Levels::Large => 4,
+            Levels::Small => phase.map_or(most, |phase| least + phase % (most - least + 1)),
+            Levels::Resting => 2,
+        }
+    }
+
     /// Returns RocksDB's options for the sizes.
-    pub fn sizes(self) -> [(&'static str, &'static str); 5] {
+    pub fn sizes(self) -> [(&'static str, &'static str); 4] {
         let or_small = |large, small| if self == Levels::Large { large } else { small };
-        let merged = if self == Levels::Resting { "2" } else { or_small("4", "20") };
         [
-            ("level0_file_num_compaction_trigger", merged),
             ("max_bytes_for_level_base", or_small("268435456", "16777216")),
             ("max_bytes_for_level_multiplier", or_small("10", "6")),
             ("target_file_size_base", or_small("67108864", "4194304")),

@@ -64,9 +64,11 @@ pub(super) struct Live {
     has_pointers: AtomicBool,
     /// The live bytes in value files.
     value_bytes: AtomicU64,
-    /// The database's name in the cache of values, and the number of tables that were frozen.
+    /// The database's name in the cache of values, and the number of times that a table was frozen or pointers were replaced.
     cache_name: AtomicU64,
-    freezes: AtomicU64,
+    cache_epoch: AtomicU64,
+    /// False while the cache has never had anything of the database.
+    is_cached: AtomicBool,
     /// The shape that flushes have chosen since the database was opened.
     levels: Mutex<Option<Levels>>,
     write_options: WriteOptions,
@@ -132,7 +134,8 @@ impl Live {
             has_pointers: AtomicBool::new(has_pointers),
             value_bytes: AtomicU64::new(0),
             cache_name: AtomicU64::new(shared.value_cache().new_name()),
-            freezes: AtomicU64::new(0),
+            cache_epoch: AtomicU64::new(0),
+            is_cached: AtomicBool::new(false),
             levels: Mutex::default(),
             write_options: write_options(),
             read_memory: read_options(RocksTier::BlockCache),

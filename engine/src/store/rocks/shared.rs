@@ -15,7 +15,7 @@ use super::budget::Budget;
 use super::collector::Collector;
 use super::config::{BlobCompression, RocksConfig, ValueFileStats, ValuesConfig};
 use super::folder;
-use super::levels::Levels;
+use super::levels::{Levels, MERGED_FLUSHES};
 use super::live::Live;
 use super::members::Members;
 use super::tidy::Tidier;
@@ -234,8 +234,10 @@ impl RocksShared {
         // hides in tests what a crash would lose. The crate has no setter for this option. Parsing a string
         // creates new options, so it must come first.
         let sizes = levels.sizes().map(|(name, value)| format!(";{name}={value}")).concat();
-        let mut options =
-            Options::default().get_options_from_string(format!("avoid_flush_during_shutdown=true{sizes}"))?;
+        let merged = levels.merged_flushes(None);
+        let mut options = Options::default().get_options_from_string(format!(
+            "avoid_flush_during_shutdown=true;{MERGED_FLUSHES}={merged}{sizes}"
+        ))?;
         options.set_env(&parts.env);
         options.set_write_buffer_manager(&parts.memtables);
         options.set_max_background_jobs(c_int::from(

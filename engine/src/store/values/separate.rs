@@ -70,18 +70,17 @@ impl<'a> Separated<'a> {
         !self.encoded.is_empty()
     }
 
-    /// True if the write at this position of the table has become a pointer.
-    pub fn is_pointer(&self, position: usize) -> bool {
-        self.pointers.get(position).is_some_and(|pointer| !pointer.is_empty())
+    /// Returns the pointer that the write at this position of the table has become, as it is stored.
+    pub fn pointer(&self, position: usize) -> Option<&[u8]> {
+        let part = self.pointers.get(position).filter(|part| !part.is_empty())?;
+        Some(&self.encoded[part.clone()])
     }
 
     /// Returns the writes to store, in key order.
     pub fn writes(&self) -> impl Iterator<Item = Write<'_>> {
-        self.table.writes().enumerate().map(|(position, write)| match write {
-            Write::Put { key, .. } if self.is_pointer(position) => {
-                Write::Put { key, value: &self.encoded[self.pointers[position].clone()] }
-            }
-            write => write,
+        self.table.writes().enumerate().map(|(position, write)| match (write, self.pointer(position)) {
+            (Write::Put { key, .. }, Some(value)) => Write::Put { key, value },
+            _ => write,
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Lookups in a database: the young values, the cache of values, RocksDB, and the value file, in this order.
+//! Lookups in a database: the young values, the cache of values and pointers, RocksDB, and the value file, in this order.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,6 +10,7 @@ use super::{Live, read_options};
 use crate::host::ring::OpenFile;
 use crate::store::rocks::keys::skip_perf_counts;
 use crate::store::rocks::pinned::Pinned;
+use crate::store::rocks::value_cache::ValueCache;
 use crate::store::values::ledger::Lease;
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{Extent, Located, ValueRead};
@@ -20,13 +21,13 @@ use crate::store::{Look, Lookup, ReadTier, StoreError};
 /// open.
 const COPY_BYTES_MAX: usize = 1024;
 
-/// The state of the cache of values at the time of a lookup. The stored value of a key that was not young then stays the
-/// same as long as this does.
+/// The state of the cache of values at the time of a lookup. The stored value and the pointer of a key that was not young
+/// then stay the same as long as this does.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct CacheState {
     /// The database's name in the cache; 0 while it must not be used.
     name: u64,
-    freezes: u64,
+    epoch: u64,
 }
 
 /// What is stored under a key.
@@ -60,7 +61,7 @@ impl Live {
         };
         let _lease = this.leases.take();
         let options = if tier == ReadTier::Memory { &this.read_memory } else { &this.read_all };
-        this.resolve(key, Self::stored(this, key, options)?, cache, tier)
+        this.resolve(key, Self::stored(this, key, cache, options)?, cache, tier)
     }
 
     pub fn locate(this: &Arc<Self>, key: &[u8]) -> Result<Located, StoreError> {
@@ -69,14 +70,23 @@ impl Live {
             Err(cache) => cache,
         };
         let lease = this.leases.take();
-        Ok(Self::located(this, key, Self::stored(this, key, &this.read_memory)?, cache, lease))
+        Ok(Self::located(
+            this,
+            key,
+            Self::stored_in_memory(this, key, cache, &this.read_memory)?,
+            cache,
+            lease,
+        ))
     }
 
     pub fn locate_all(this: &Arc<Self>, keys: &[&[u8]]) -> Result<Vec<Located>, StoreError> {
         let frame = this.frame();
         let options = frame.options(RocksTier::BlockCache);
         let locate = |key: &&[u8]| {
-            let stored = Self::stored_in(this, &frame, key, &options)?;
+            let stored = match this.in_frame(&frame, key) {
+                Some(found) => Stored::Known(found),
+                None => Self::stored_in_memory(this, key, frame.cache, &options)?,
+            };
             Ok(Self::located(this, key, stored, frame.cache, frame.lease.clone()))
         };
         keys.iter().map(locate).collect()
@@ -87,7 +97,10 @@ impl Live {
         let (memory, all) = (frame.options(RocksTier::BlockCache), frame.options(RocksTier::All));
         read(&|key, tier| {
             let options = if tier == ReadTier::Memory { &memory } else { &all };
-            this.resolve(key, Self::stored_in(this, &frame, key, options)?, frame.cache, tier)
+            match this.in_frame(&frame, key) {
+                Some(found) => Ok(found),
+                None => this.resolve(key, Self::stored(this, key, frame.cache, options)?, frame.cache, tier),
+            }
         });
     }
 
@@ -118,7 +131,7 @@ impl Live {
     fn cache_state(&self) -> CacheState {
         CacheState {
             name: self.cache_name.load(Ordering::SeqCst),
-            freezes: self.freezes.load(Ordering::SeqCst),
+            epoch: self.cache_epoch.load(Ordering::SeqCst),
         }
     }
 
@@ -144,27 +157,42 @@ impl Live {
             .map(Lookup::Found)
     }
 
-    /// Caches a value that was read from its file, unless a flush may have replaced it meanwhile.
-    fn remember(&self, key: &[u8], value: &Bytes, cache: CacheState) {
+    /// Lets `insert` cache what a lookup has found, unless a flush or the collector may have replaced it meanwhile.
+    fn remember(&self, cache: CacheState, insert: impl FnOnce(&ValueCache)) {
         let _young = self.young();
         if cache.name != 0 && self.cache_state() == cache {
-            self.shared.value_cache().insert(cache.name, key, value.clone());
+            self.is_cached.store(true, Ordering::SeqCst);
+            insert(self.shared.value_cache());
         }
     }
 
-    fn stored_in(
+    fn in_frame(&self, frame: &Frame<'_>, key: &[u8]) -> Option<Lookup> {
+        frame.young.get(key).or_else(|| self.cached(key, frame.cache))
+    }
+
+    /// Like [`Self::stored`], but asks the cache for a pointer first. Reads that may block do not, so only a pointer from
+    /// RocksDB can make a file count as damaged.
+    fn stored_in_memory(
         this: &Arc<Self>,
-        frame: &Frame<'_>,
         key: &[u8],
+        cache: CacheState,
         options: &ReadOptions,
     ) -> Result<Stored, StoreError> {
-        match frame.young.get(key).or_else(|| this.cached(key, frame.cache)) {
-            Some(found) => Ok(Stored::Known(found)),
-            None => Self::stored(this, key, options),
+        let cached =
+            this.has_pointers().then(|| this.shared.value_cache().pointer(cache.name, key)).flatten();
+        let cached = cached.filter(|_| this.cache_state() == cache);
+        match cached.as_ref().and_then(|stored| Pointer::parse(key, stored)) {
+            Some(Pointer { head, extent }) => Ok(Stored::Pointer(Key::from_slice(head), extent)),
+            None => Self::stored(this, key, cache, options),
         }
     }
 
-    fn stored(this: &Arc<Self>, key: &[u8], options: &ReadOptions) -> Result<Stored, StoreError> {
+    fn stored(
+        this: &Arc<Self>,
+        key: &[u8],
+        cache: CacheState,
+        options: &ReadOptions,
+    ) -> Result<Stored, StoreError> {
         skip_perf_counts();
         let slice = match this.database().get_pinned_opt(key, options) {
             Ok(Some(slice)) => slice,
@@ -175,6 +203,7 @@ impl Live {
             Err(error) => return Err(this.error(&error)),
         };
         if let Some(Pointer { head, extent }) = this.pointer(key, &slice) {
+            this.remember(cache, |values| values.insert_pointer(cache.name, key, &slice));
             return Ok(Stored::Pointer(Key::from_slice(head), extent));
         }
         Ok(Stored::Known(Lookup::Found(match slice.len() <= COPY_BYTES_MAX {
@@ -195,7 +224,7 @@ impl Live {
             Stored::Pointer(..) if tier == ReadTier::Memory => Ok(Lookup::NotInMemory),
             Stored::Pointer(head, extent) => {
                 let value = self.read_value(Pointer { head: &head, extent })?;
-                self.remember(key, &value, cache);
+                self.remember(cache, |values| values.insert(cache.name, key, value.clone()));
                 Ok(Lookup::Found(value))
             }
         }
@@ -236,7 +265,7 @@ impl ValueRead for Pending {
     fn finish(&self, data: &[u8]) -> Option<Bytes> {
         let pointer = Pointer { head: &self.head, extent: self.extent };
         let value = self.extent.is_intact(data).then(|| pointer.value(data))?;
-        self.live.remember(&self.key, &value, self.cache);
+        self.live.remember(self.cache, |values| values.insert(self.cache.name, &self.key, value.clone()));
         Some(value)
     }
 }

@@ -125,7 +125,14 @@ impl ValueStore for Live {
     fn repoint(&self, pointers: &[(&[u8], &[u8])]) -> Result<(), StoreError> {
         let mut batch = WriteBatch::default();
         pointers.iter().for_each(|(key, pointer)| batch.put(key, pointer));
-        self.database().write_opt(batch, &self.write_options).map_err(|error| self.error(&error))
+        self.database().write_opt(batch, &self.write_options).map_err(|error| self.error(&error))?;
+        // A read that has found an old pointer has cached it by now, or never will.
+        self.change_young(|_| self.cache_epoch.fetch_add(1, Ordering::SeqCst));
+        if self.is_cached.load(Ordering::SeqCst) {
+            let (cache, name) = (self.shared.value_cache(), self.cache_name.load(Ordering::SeqCst));
+            pointers.iter().for_each(|(key, pointer)| cache.update_pointer(name, key, pointer));
+        }
+        Ok(())
     }
 
     fn sync_stored(&self) -> Result<(), StoreError> {

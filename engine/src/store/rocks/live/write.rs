@@ -9,8 +9,9 @@ use rocksdb::{FlushOptions, WriteBatch};
 
 use super::{APPLIED_BYTES, APPLIED_KEY, FORMAT_POINTERS, IDENTITY_KEY, Live, encode_applied, identity};
 use crate::store::rocks::keys::skip_perf_counts;
-use crate::store::rocks::levels::Levels;
+use crate::store::rocks::levels::{Levels, MERGED_FLUSHES};
 use crate::store::rocks::tidy::lock;
+use crate::store::rocks::value_files;
 use crate::store::values::ledger::Ledger;
 use crate::store::values::separate::{self, Separated};
 use crate::store::values::{Logged, ValueStore, pointer};
@@ -75,7 +76,7 @@ impl Live {
         let tables = 1 + usize::from(self.young().has_frozen());
         for _ in 0..tables {
             let freeze = |young: &mut Young| {
-                young.freeze().inspect(|_| _ = self.freezes.fetch_add(1, Ordering::SeqCst))
+                young.freeze().inspect(|_| _ = self.cache_epoch.fetch_add(1, Ordering::SeqCst))
             };
             let Some((table, applied)) = self.change_young(freeze) else { break };
             self.store(&table, applied, &mut ledger)?;
@@ -104,14 +105,34 @@ impl Live {
         }
         self.publish(ledger);
         self.shared.collector().note_stored(table.bytes());
+        self.update_cache(table, &separated);
+        if let Some(levels) = Levels::for_flush(bytes, separated.has_pointers()) {
+            self.change_levels(|_| Some(levels));
+        }
+        Ok(())
+    }
+
+    /// Replaces what the cache has of the keys of a stored table, and adds the others while there is room.
+    fn update_cache(&self, table: &Table, separated: &Separated<'_>) {
         let (cache, name) = (self.shared.value_cache(), self.cache_name.load(Ordering::SeqCst));
         // Values that were only written must not evict those that were read. Followers seldom serve reads, and their
         // copies would take two thirds of the cache.
-        let has_room = self.expects_reads.load(Ordering::Relaxed) && cache.room_bytes() >= table.bytes();
+        let adds = self.expects_reads.load(Ordering::Relaxed);
+        if !self.is_cached.fetch_or(adds, Ordering::SeqCst) && !adds {
+            return;
+        }
+        let adds_values = adds && cache.room_bytes() >= table.bytes();
+        let adds_pointers = adds && cache.has_room_for_pointers(table.items().count());
         for (position, (key, item)) in table.items().enumerate() {
-            if !separated.is_pointer(position) {
+            let Some(pointer) = separated.pointer(position) else {
                 cache.remove(name, key);
-            } else if has_room || cache.contains(name, key) {
+                continue;
+            };
+            match adds_pointers {
+                true => cache.insert_pointer(name, key, pointer),
+                false => cache.update_pointer(name, key, pointer),
+            }
+            if adds_values || cache.contains(name, key) {
                 let value = match item.data() {
                     Some(data) if data.len() < OWN_ENTRY_BYTES_MIN => Bytes::copy_from_slice(data),
                     _ => item.to_bytes().expect("a pointer has a value"),
@@ -119,10 +140,6 @@ impl Live {
                 cache.insert(name, key, value);
             }
         }
-        if let Some(levels) = Levels::for_flush(bytes, separated.has_pointers()) {
-            self.change_levels(|_| Some(levels));
-        }
-        Ok(())
     }
 
     /// True if the table removes a key, or if one in a sample of its keys has a pointer already. One sample goes by
@@ -158,8 +175,9 @@ impl Live {
         let mut present = lock(&self.levels);
         let Some(levels) = change(*present).filter(|levels| Some(*levels) != *present) else { return };
         *present = Some(levels);
-        if let Err(error) = self.database().set_options(&[&levels.sizes()[..], &[levels.caching()]].concat())
-        {
+        let merged = levels.merged_flushes(Some(value_files::random())).to_string();
+        let options = [&levels.sizes()[..], &[(MERGED_FLUSHES, &merged), levels.caching()]].concat();
+        if let Err(error) = self.database().set_options(&options) {
             tracing::warn!(path = %self.folder.display(), %error, "cannot adapt the levels of a database; compactions cost more");
         }
     }

@@ -331,7 +331,7 @@ fn parallel_flushes_and_passes_keep_all_values() {
     // One round serves all databases of the node.
     stores[0].reclaim().expect("reclaim");
     let bytes: usize = stores.iter().map(Logging::file_bytes).sum();
-    assert!(bytes <= 5 * 80 * VALUE_BYTES * 205 / 100, "{bytes} bytes");
+    assert!(bytes <= 5 * 80 * VALUE_BYTES * 2, "{bytes} bytes");
     for (version, store) in (0..).zip(&stores) {
         assert!(contents(store) == model((0..320).step_by(4), version));
     }
@@ -353,6 +353,38 @@ fn a_checkpoint_keeps_the_files_that_its_engine_has_emptied() {
     store.verify_checkpoint(&copy, &|_| ()).expect("it is intact");
     store.install_checkpoint(&copy).expect("install");
     assert!(contents(&store) == model(0..100, 1));
+}
+
+#[test]
+fn cached_pointers_follow_flushes_and_the_collector() {
+    // The cache has room for all pointers, but not for all values.
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(256 << 10));
+    let store = Logging::open(folder.path(), &shared);
+    store.put(0..300, 1);
+    store.empty_log();
+    store.put((0..300).filter(|number| number % 4 == 1), 2);
+    store.delete((0..300).filter(|number| number % 4 > 1));
+    store.empty_log();
+    store.reclaim().expect("reclaim");
+    assert!(shared.value_stats().moved_bytes > 0);
+    // This opens the files, and leaves the cache as it is.
+    contents(&store);
+    let mut in_files = [0; 2];
+    for number in 0..300 {
+        let found = match store.locate(&key(number)).expect("locate") {
+            Located::Known(found) => found,
+            Located::InFile(read) => {
+                in_files[usize_of(number % 4)] += 1;
+                Lookup::Found(finish(&*read))
+            }
+        };
+        let version = [Some(1), Some(2), None, None][usize_of(number % 4)];
+        assert!(
+            found == version.map_or(Lookup::Missing, |it| Lookup::Found(value(number, it).into())),
+            "{number}"
+        );
+    }
+    assert!(in_files[0] > 0 && in_files[1] > 0, "{in_files:?}");
 }
 
 #[test]
@@ -468,8 +500,8 @@ impl Versions {
 
 #[test]
 fn readers_see_no_old_value_beside_flushes_and_the_collector() {
-    // The values are twice as large as the cache.
-    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(0));
+    // The values, and the pointers, are about twice as large as their caches.
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(128 << 10));
     let applied = (0..400).map(|_| AtomicU64::new(0)).collect();
     let keys =
         Versions { store: Logging::open(folder.path(), &shared), applied, is_done: AtomicBool::new(false) };
