@@ -101,6 +101,7 @@ impl Flusher {
             if divided.elapsed() >= DIVIDE_PAUSE {
                 let sum =
                     |bytes: fn(&Live) -> u64| members.iter().filter_map(|member| member.with(bytes)).sum();
+                self.cache.forget_retired();
                 self.cache.divide(sum(Live::blob_bytes), sum(Live::value_bytes));
                 divided = Instant::now();
             }

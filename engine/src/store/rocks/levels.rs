@@ -32,12 +32,12 @@ impl Levels {
     }
 
     /// Returns the number of flushes that a compaction merges. Under an even load all databases flush equally often, so
-    /// with the same number they would all compact at once. Without a `phase`, the result is the greatest.
-    pub fn merged_flushes(self, phase: Option<u64>) -> u64 {
+    /// with the same number they would all compact at once.
+    pub fn merged_flushes(self, phase: u64) -> u64 {
         let (least, most) = SMALL_MERGES;
         match self {
             Levels::Large => 4,
-            Levels::Small => phase.map_or(most, |phase| least + phase % (most - least + 1)),
+            Levels::Small => least + phase % (most - least + 1),
             Levels::Resting => 2,
         }
     }

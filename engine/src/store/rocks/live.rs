@@ -6,6 +6,7 @@ mod read;
 mod values;
 mod write;
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
@@ -71,6 +72,8 @@ pub(super) struct Live {
     is_cached: AtomicBool,
     /// The shape that flushes have chosen since the database was opened.
     levels: Mutex<Option<Levels>>,
+    /// See [`Levels::merged_flushes`].
+    phase: u64,
     write_options: WriteOptions,
     read_memory: ReadOptions,
     read_all: ReadOptions,
@@ -113,7 +116,10 @@ impl Live {
         let ledger = Ledger::open(names.iter().filter_map(|name| FileId::of_name(name)));
         // With large levels, a database of pointers would begin with a compaction, while the node replays its log.
         let levels = if ledger.is_unknown() { Levels::Small } else { Levels::Large };
-        let options = shared.options_for(levels).map_err(|error| open_error(folder, &error))?;
+        // The phase stays the same over restarts, so that no compaction becomes due by one.
+        let inode = std::fs::metadata(folder).map_or(0, |about| about.ino());
+        let phase = u64::from(crc32c::crc32c(&inode.to_le_bytes()));
+        let options = shared.options_for(levels, phase).map_err(|error| open_error(folder, &error))?;
         let database = DB::open(&options, folder).map_err(|error| open_error(folder, &error))?;
         let (applied, has_pointers) = identify(&database, folder)?;
         // A crash may have left files before the first pointer was durable. The collector must see them too.
@@ -137,6 +143,7 @@ impl Live {
             cache_epoch: AtomicU64::new(0),
             is_cached: AtomicBool::new(false),
             levels: Mutex::default(),
+            phase,
             write_options: write_options(),
             read_memory: read_options(RocksTier::BlockCache),
             read_all: read_options(RocksTier::All),
@@ -384,6 +391,7 @@ impl Live {
 
 impl Drop for Live {
     fn drop(&mut self) {
+        self.retire_cache_name();
         // The last owner may be an executor, which closing and deleting would block.
         let open =
             super::tidy::lock(&self.ledger).names().filter_map(|file| self.files.close(file)).collect();

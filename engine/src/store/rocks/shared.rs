@@ -224,17 +224,17 @@ impl RocksShared {
 
     /// Returns the options of one database.
     pub(super) fn options(&self) -> Result<Options, rocksdb::Error> {
-        self.options_for(Levels::Large)
+        self.options_for(Levels::Large, 0)
     }
 
-    pub(super) fn options_for(&self, levels: Levels) -> Result<Options, rocksdb::Error> {
+    pub(super) fn options_for(&self, levels: Levels, phase: u64) -> Result<Options, rocksdb::Error> {
         let parts = &self.parts;
         let config = &parts.config;
         // Otherwise closing a database would flush its memtables, which slows down dropping a replica, and
         // hides in tests what a crash would lose. The crate has no setter for this option. Parsing a string
         // creates new options, so it must come first.
         let sizes = levels.sizes().map(|(name, value)| format!(";{name}={value}")).concat();
-        let merged = levels.merged_flushes(None);
+        let merged = levels.merged_flushes(phase);
         let mut options = Options::default().get_options_from_string(format!(
             "avoid_flush_during_shutdown=true;{MERGED_FLUSHES}={merged}{sizes}"
         ))?;
@@ -342,6 +342,8 @@ fn set_tables(options: &mut Options, cache: &Cache, levels: Levels) {
 /// Readers never have to close a table or delete its file. Statistics, dumps and verbose logs are disabled.
 fn set_housekeeping(options: &mut Options) {
     options.set_avoid_unnecessary_blocking_io(true);
+    // All cores open several databases at once, and RocksDB aborts if it cannot start a thread.
+    options.set_max_file_opening_threads(2);
     options.set_log_level(LogLevel::Warn);
     options.set_max_log_file_size(INFO_LOG_BYTES);
     options.set_keep_log_file_num(INFO_LOGS_KEPT);

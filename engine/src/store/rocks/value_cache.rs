@@ -5,6 +5,8 @@
 //! before it drops a file. It has the memory for large values, less the share of RocksDB's blob cache, and the part of the
 //! write buffer that is unused.
 
+use std::collections::BTreeSet;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
@@ -12,6 +14,7 @@ use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, Equivalent, OptionsBuilder, Weighter};
 use smallvec::SmallVec;
 
+use super::tidy::lock;
 use crate::store::young::Key;
 use crate::width::{u64_of, usize_of};
 
@@ -88,6 +91,8 @@ pub(super) struct ValueCache {
     items: Cache<Owned, Bytes, Memory>,
     pointers: Cache<Owned, StoredPointer, Memory>,
     next_name: AtomicU64,
+    /// Former names that may still have pointers.
+    retired: Mutex<BTreeSet<u64>>,
     /// The memory for large values, and the blob cache with its part of it.
     bytes: usize,
     blobs: rocksdb::Cache,
@@ -101,6 +106,7 @@ impl ValueCache {
             items: cache_of(bytes + spare_bytes, USUAL_VALUE_BYTES),
             pointers: cache_of(bytes / POINTERS_PART, ITEM_BYTES),
             next_name: AtomicU64::new(1),
+            retired: Mutex::default(),
             bytes,
             blobs: rocksdb::Cache::new_lru_cache(bytes),
             blob_bytes: AtomicUsize::new(bytes),
@@ -138,6 +144,19 @@ impl ValueCache {
     /// Returns a name under which nothing is cached; never 0. The values of former names are evicted in time.
     pub fn new_name(&self) -> u64 {
         self.next_name.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Notes that a name is no longer used.
+    pub fn retire(&self, name: u64) {
+        lock(&self.retired).insert(name);
+    }
+
+    /// Removes the pointers of former names. Values cannot evict them, so they might keep their memory for ever.
+    pub fn forget_retired(&self) {
+        let retired = std::mem::take(&mut *lock(&self.retired));
+        if !retired.is_empty() {
+            self.pointers.retain(|key, _| !retired.contains(&key.0));
+        }
     }
 
     pub fn get(&self, name: u64, key: &[u8]) -> Option<Bytes> {

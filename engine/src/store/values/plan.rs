@@ -156,11 +156,12 @@ impl Plan {
     /// True if a round that has run for `elapsed`, while `written_bytes` were stored, should pause after it has copied
     /// `copied_bytes`. It aims to end when three quarters of the headroom are used; a round that began late has less.
     pub fn is_ahead(&self, copied_bytes: u64, written_bytes: u64, elapsed: Duration) -> bool {
-        let left_bytes = (self.headroom_bytes / 4 * 3).saturating_sub(self.excess_bytes);
+        let left_bytes =
+            (self.headroom_bytes / 4 * 3).saturating_sub(self.excess_bytes).max(self.headroom_bytes / 8);
         let by_writes =
             u128::from(self.move_bytes) * u128::from(written_bytes) / u128::from(left_bytes.max(1));
         let by_time = u128::from(BYTES_PER_S_MIN) * elapsed.as_millis() / 1000;
-        left_bytes > 0 && u128::from(copied_bytes) > by_writes + by_time
+        self.headroom_bytes > 0 && u128::from(copied_bytes) > by_writes + by_time
     }
 
     /// True if replicas that have changed should be counted, although there is nothing to move. The last round ended
@@ -259,7 +260,11 @@ mod tests {
         assert!(!plan.is_ahead(39 * MIB, 0, Duration::from_secs(10)), "it ends without writes too");
         let late = |excess_bytes| Plan { excess_bytes, ..plan.clone() };
         assert!(!late(150 * MIB).is_ahead(99 * MIB, 150 * MIB, Duration::ZERO));
-        assert!(!late(300 * MIB).is_ahead(99 * MIB, 0, Duration::ZERO));
+        assert!(!late(900 * MIB).is_ahead(99 * MIB, 50 * MIB, Duration::ZERO));
+        assert!(
+            late(900 * MIB).is_ahead(99 * MIB, MIB, Duration::ZERO),
+            "a mass deletion does not end the pauses"
+        );
     }
 
     #[test]

@@ -11,7 +11,6 @@ use super::{APPLIED_BYTES, APPLIED_KEY, FORMAT_POINTERS, IDENTITY_KEY, Live, enc
 use crate::store::rocks::keys::skip_perf_counts;
 use crate::store::rocks::levels::{Levels, MERGED_FLUSHES};
 use crate::store::rocks::tidy::lock;
-use crate::store::rocks::value_files;
 use crate::store::values::ledger::Ledger;
 use crate::store::values::separate::{self, Separated};
 use crate::store::values::{Logged, ValueStore, pointer};
@@ -175,7 +174,7 @@ impl Live {
         let mut present = lock(&self.levels);
         let Some(levels) = change(*present).filter(|levels| Some(*levels) != *present) else { return };
         *present = Some(levels);
-        let merged = levels.merged_flushes(Some(value_files::random())).to_string();
+        let merged = levels.merged_flushes(self.phase).to_string();
         let options = [&levels.sizes()[..], &[(MERGED_FLUSHES, &merged), levels.caching()]].concat();
         if let Err(error) = self.database().set_options(&options) {
             tracing::warn!(path = %self.folder.display(), %error, "cannot adapt the levels of a database; compactions cost more");
@@ -201,11 +200,19 @@ impl Live {
             _ => write,
         };
         let rename = |name| self.change_young(|_| self.cache_name.store(name, Ordering::SeqCst));
+        self.retire_cache_name();
         rename(0);
         let written = self.write(|| set.writes.iter().copied().enumerate().map(stored), set.applied);
         rename(self.shared.value_cache().new_name());
         ledger.note_change();
         written.map(drop)
+    }
+
+    /// Tells the cache that the database's present name will not be used any more.
+    pub(super) fn retire_cache_name(&self) {
+        if self.is_cached.load(Ordering::SeqCst) {
+            self.shared.value_cache().retire(self.cache_name.load(Ordering::SeqCst));
+        }
     }
 
     /// Returns the size of the young values that a flush could store.
