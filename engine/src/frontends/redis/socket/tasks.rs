@@ -31,6 +31,10 @@ pub(crate) use readiness::follow_readiness;
 
 /// Number of keys per page.
 const PAGE_KEYS: u32 = 1000;
+/// The first page of a flush, and the time that a page should take at most. Deleting a key reads its value, maybe from the
+/// disk, and the shards of a core wait for each other. Full pages of large values would time out.
+const FLUSH_KEYS_FIRST: u32 = 32;
+const FLUSH_PAGE_TIME: Duration = Duration::from_millis(250);
 /// Approximate number of keys that one request counts.
 const COUNTED_KEYS_MAX: u64 = 1_000_000;
 /// Size limit of the reply to `KEYS`.
@@ -355,10 +359,10 @@ impl Tasks {
     }
 
     async fn flush_slots(&self, namespace: u8, slots: SlotRange) -> Result<(), Value> {
-        let mut next = Some(slot_start(slots.first));
+        let (mut next, mut keys) = (Some(slot_start(slots.first)), FLUSH_KEYS_FIRST);
         while let Some(start) = next.filter(|start| slot_of_position(start) <= slots.last) {
-            let consistency = ReadConsistency::Linearizable;
-            let (items, rest) = self.step(namespace, start.clone(), PAGE_KEYS, consistency).await?;
+            let (consistency, begun) = (ReadConsistency::Linearizable, Instant::now());
+            let (items, rest) = self.step(namespace, start.clone(), keys, consistency).await?;
             let shards = self.server.gateway.shards();
             next = match self.remove(namespace, &items, &shards).await {
                 Ok(()) => rest,
@@ -367,6 +371,10 @@ impl Tasks {
                     Some(start)
                 }
                 Err(error) => return Err(error),
+            };
+            keys = match begun.elapsed() < FLUSH_PAGE_TIME {
+                true => (keys * 2).min(PAGE_KEYS),
+                false => (keys / 2).max(FLUSH_KEYS_FIRST),
             };
         }
         Ok(())
