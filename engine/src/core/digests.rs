@@ -10,8 +10,12 @@ use super::replica::Digest;
 use super::{Core, ReplicaId};
 use crate::cluster::{level, replica_id};
 
-/// Ticks between two rounds: a second by default.
+/// Ticks between two rounds: half a second by default.
 const ROUND_TICKS: u32 = 10;
+/// A core with this many requests in a round is busy, and skips up to this many rounds in a row. A part of large values takes
+/// hundreds of disk reads on each replica.
+const BUSY_REQUESTS: u64 = 1500;
+const SKIPPED_ROUNDS_MAX: u32 = 9;
 /// Number of digests that a core computes at the same time. Each keeps old data of its replica from being freed. Further
 /// ones are dropped: their leaders compare without this node, and ask again with the next part.
 const DIGESTS_MAX: u32 = 2;
@@ -23,9 +27,19 @@ pub(super) struct Comparison {
     last: u32,
     /// Number of digests in progress: from the entry's application until [`Event::Digested`](super::Event::Digested).
     digests: u32,
+    /// The core's count of requests at the last round, and the rounds that were skipped since the last part.
+    requests: u64,
+    skipped: u32,
 }
 
 impl Comparison {
+    /// Begins a round, given the number of all requests so far. Returns true if it gives way to them.
+    fn skips_round(&mut self, requests: u64) -> bool {
+        let is_busy = requests - std::mem::replace(&mut self.requests, requests) >= BUSY_REQUESTS;
+        self.skipped = if is_busy && self.skipped < SKIPPED_ROUNDS_MAX { self.skipped + 1 } else { 0 };
+        self.skipped > 0
+    }
+
     /// Counts a new digest, unless too many are in progress. Returns true if the digest may begin.
     pub fn begin_digest(&mut self) -> bool {
         let may_begin = self.digests < DIGESTS_MAX;
@@ -44,6 +58,9 @@ impl Core {
         // The meta shard has no keys.
         let led: Vec<u32> = self.shards.led().into_iter().filter(|shard| *shard != META_SHARD).collect();
         led.iter().for_each(|shard| self.compare_digests(*shard));
+        if self.comparison.skips_round(self.counters.requests) {
+            return;
+        }
         let after = led.iter().filter(|shard| **shard > self.comparison.last);
         let in_turn: Vec<u32> = after.chain(led.iter()).copied().collect();
         for shard in in_turn {
@@ -95,5 +112,19 @@ impl Core {
         let Some(leader) = replica.raft.leader() else { return };
         let body = GroupBody::Digest { index: digest.index.0, hash: digest.hash };
         self.peers.push(replica_id::node_of(leader.0), replica.message(leader.0, body));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_busy_core_compares_in_every_tenth_round() {
+        let mut comparison = Comparison::default();
+        let used: Vec<u64> =
+            (1..=25).filter(|round| !comparison.skips_round(round * BUSY_REQUESTS)).collect();
+        assert_eq!(used, [10, 20]);
+        assert!(!comparison.skips_round(26 * BUSY_REQUESTS - 1));
     }
 }
