@@ -337,6 +337,12 @@ pub trait StorageEngine: Send + Sync {
         self.get(key, ReadTier::Memory).map(Located::Known)
     }
 
+    /// Announces that [`Self::get`] will be called for these keys. An engine may then read their values from the disk side by
+    /// side. It reports no error: the lookups will.
+    fn prefetch(&self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
+        let _ = keys;
+    }
+
     /// Like [`Self::locate`] for each of the keys, in one consistent view. Returns `None` if the engine has no value files.
     fn locate_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
         let _ = keys;

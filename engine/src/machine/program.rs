@@ -397,6 +397,11 @@ impl Keyspace for ProgramKeys<'_, '_> {
         Ok(found.is_some())
     }
 
+    fn prefetch(&mut self, namespace: u8, keys: &[Bytes]) {
+        let stored = |key: &Bytes| StoredKeyBuf::new(namespace, slot_of(key), key).as_bytes().to_vec();
+        self.engine.prefetch(&mut keys.iter().map(stored));
+    }
+
     fn put(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Self::Error> {
         let Entry { data, flags, expiry_ms, .. } = value;
         let body = self.body_of(data).map_err(damaged(self.index))?;

@@ -212,6 +212,12 @@ impl StorageEngine for RocksEngine {
         self.with_live(|live| Live::locate(live, key))
     }
 
+    fn prefetch(&self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
+        if let Some(live) = self.live().ok().filter(|live| live.has_pointers()) {
+            let _ = Live::prefetch(&live, keys);
+        }
+    }
+
     fn locate_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
         let live = self.live()?;
         live.has_pointers().then(|| Live::locate_all(&live, keys)).transpose()

@@ -22,6 +22,9 @@ commands! {
 
 /// DEL and UNLINK.
 fn del<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+    if context.args.len() > 2 {
+        context.keyspace.prefetch(context.namespace, &context.args[1..]);
+    }
     let mut deleted = 0;
     for key in &context.args[1..] {
         if context.exists(key)? {

@@ -44,6 +44,9 @@ pub trait Keyspace {
         Ok(self.get(namespace, key)?.is_some())
     }
 
+    /// Announces that these keys will be looked up. It changes no result.
+    fn prefetch(&mut self, _namespace: u8, _keys: &[Bytes]) {}
+
     /// Stores a value, and replaces an existing one. A value that has expired by [`Keyspace::now_ms`] is
     /// stored too, but is never visible.
     fn put(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Self::Error>;

@@ -20,6 +20,8 @@ use crate::store::{Look, Lookup, ReadTier, StoreError};
 /// Values up to this size are copied instead of pinned. That costs the same, and does not keep the database
 /// open.
 const COPY_BYTES_MAX: usize = 1024;
+/// Limit on one prefetch. More could evict its first values before they are used.
+const PREFETCHED_BYTES_MAX: u64 = 16 << 20;
 
 /// The state of the cache of values at the time of a lookup. The stored value and the pointer of a key that was not young
 /// then stay the same as long as this does.
@@ -90,6 +92,32 @@ impl Live {
             Ok(Self::located(this, key, stored, frame.cache, frame.lease.clone()))
         };
         keys.iter().map(locate).collect()
+    }
+
+    /// Reads the values of keys into the cache, many at a time.
+    pub fn prefetch(this: &Arc<Self>, keys: &mut dyn Iterator<Item = Vec<u8>>) -> Result<(), StoreError> {
+        let _lease = this.leases.take();
+        let (mut wanted, mut extents, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for key in keys {
+            let Err(cache) = this.in_memory(&key) else { continue };
+            let Stored::Pointer(head, extent) = Self::stored(this, &key, cache, &this.read_all)? else {
+                continue;
+            };
+            bytes += u64::from(extent.bytes);
+            if bytes > PREFETCHED_BYTES_MAX {
+                break;
+            }
+            wanted.push((key, head, cache));
+            extents.push(extent);
+        }
+        this.files.read(&extents, &mut |position, data| {
+            let ((key, head, cache), extent) = (&wanted[position], extents[position]);
+            if let Some(data) = data {
+                let value = Pointer { head, extent }.value(data);
+                this.remember(*cache, |values| values.insert(cache.name, key, value));
+            }
+            Ok(())
+        })
     }
 
     pub fn read_consistently(this: &Arc<Self>, read: &mut dyn FnMut(&Look<'_>)) {

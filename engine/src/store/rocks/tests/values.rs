@@ -388,6 +388,20 @@ fn cached_pointers_follow_flushes_and_the_collector() {
 }
 
 #[test]
+fn a_prefetch_brings_values_into_memory() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let store = Logging::open(folder.path(), &shared(4 << 20));
+    store.engine.expect_reads(false);
+    store.put(0..20, 1);
+    store.flush().expect("flush");
+    store.put(0..1, 2);
+    store.engine.prefetch(&mut (0..10).chain([99]).map(key));
+    let get = |number| store.get(&key(number), ReadTier::Memory).expect("get");
+    assert!((1..10).all(|number| get(number) == Lookup::Found(value(number, 1).into())));
+    assert!(get(0) == Lookup::Found(value(0, 2).into()) && get(10) == Lookup::NotInMemory);
+}
+
+#[test]
 fn a_late_read_returns_its_value_and_does_not_cache_it() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let store = Logging::open(folder.path(), &shared(0));
