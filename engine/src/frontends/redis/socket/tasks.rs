@@ -1,5 +1,6 @@
 //! Commands over all keys of a namespace, executed page by page and shard by shard.
 
+mod flush;
 mod keyspace;
 mod readiness;
 
@@ -10,17 +11,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use net::map::{META_SHARD, SlotRange};
 use net::protocol::position::{slot_of_position, slot_start};
-use net::protocol::{
-    Access, Answer, ClusterOp, Op, Program, ProgramCommand, ReadConsistency, Refusal, ScanItem,
-    WriteConsistency,
-};
+use net::protocol::{Answer, ClusterOp, Op, ReadConsistency, Refusal, ScanItem};
 use net::resp::Value;
 use net::slot::{SLOT_COUNT, slot_of};
 
 use super::RedisServer;
 use super::answers::failed;
 use crate::access::users;
-use crate::convert::SEVERAL_SHARDS;
 use crate::driver::gateway::{GatewayError, Mode};
 use crate::frontends::redis::Task;
 use crate::machine::HashPosition;
@@ -31,10 +28,6 @@ pub(crate) use readiness::follow_readiness;
 
 /// Number of keys per page.
 const PAGE_KEYS: u32 = 1000;
-/// The first page of a flush, and the time that a page should take at most. Deleting a key reads its value, maybe from the
-/// disk, and the shards of a core wait for each other. Full pages of large values would time out.
-const FLUSH_KEYS_FIRST: u32 = 32;
-const FLUSH_PAGE_TIME: Duration = Duration::from_millis(250);
 /// Approximate number of keys that one request counts.
 const COUNTED_KEYS_MAX: u64 = 1_000_000;
 /// Size limit of the reply to `KEYS`.
@@ -334,74 +327,6 @@ impl Tasks {
             keys.extend(in_slot.map(Value::Bulk));
         }
         Ok(Value::Array(keys))
-    }
-
-    /// Deletes all keys page by page, with all shards in parallel.
-    async fn flush(&self, namespace: Option<u8>) -> Result<Value, Value> {
-        let mut under_way = Vec::new();
-        for (shard, slots) in self.shards() {
-            let tasks = self.clone();
-            under_way.push(glommio::spawn_local(async move {
-                let namespaces = match namespace {
-                    Some(namespace) => vec![namespace],
-                    None => tasks.used_namespaces(shard, slots).await?,
-                };
-                for namespace in namespaces {
-                    tasks.flush_slots(namespace, slots).await?;
-                }
-                Ok::<(), Value>(())
-            }));
-        }
-        for task in under_way {
-            task.await?;
-        }
-        Ok(Value::OK)
-    }
-
-    async fn flush_slots(&self, namespace: u8, slots: SlotRange) -> Result<(), Value> {
-        let (mut next, mut keys) = (Some(slot_start(slots.first)), FLUSH_KEYS_FIRST);
-        while let Some(start) = next.filter(|start| slot_of_position(start) <= slots.last) {
-            let (consistency, begun) = (ReadConsistency::Linearizable, Instant::now());
-            let (items, rest) = self.step(namespace, start.clone(), keys, consistency).await?;
-            let shards = self.server.gateway.shards();
-            next = match self.remove(namespace, &items, &shards).await {
-                Ok(()) => rest,
-                // A shard was split, and nothing was deleted. Reading the page again also fetches the new map.
-                Err(Value::Error(text)) if text.starts_with("TRYAGAIN") && text.ends_with(SEVERAL_SHARDS) => {
-                    Some(start)
-                }
-                Err(error) => return Err(error),
-            };
-            keys = match begun.elapsed() < FLUSH_PAGE_TIME {
-                true => (keys * 2).min(PAGE_KEYS),
-                false => (keys / 2).max(FLUSH_KEYS_FIRST),
-            };
-        }
-        Ok(())
-    }
-
-    /// Deletes keys, which are in slot order, from the shards that have them.
-    async fn remove(
-        &self,
-        namespace: u8,
-        items: &[ScanItem],
-        shards: &[(u32, SlotRange)],
-    ) -> Result<(), Value> {
-        let owner = |item: &ScanItem| {
-            let slot = slot_of(&item.key);
-            shards.iter().find(|(_, slots)| slots.contains(slot)).map(|(shard, _)| *shard)
-        };
-        for part in items.chunk_by(|one, other| owner(one) == owner(other)) {
-            let slot = slot_of(&part[0].key);
-            let shard = owner(&part[0]).expect("every slot belongs to a shard");
-            let name = Bytes::from_static(b"DEL");
-            let args = std::iter::once(name).chain(part.iter().map(|item| item.key.clone())).collect();
-            let commands = vec![ProgramCommand { namespace, args }];
-            let program = Program { slot, watched: Vec::new(), commands };
-            let consistency = Access::Write(WriteConsistency::Strong);
-            self.ask(namespace, shard, slot, Op::Execute { program, consistency }).await?;
-        }
-        Ok(())
     }
 
     /// Asks the leader of the meta shard to change users. Waits until this node knows the change, so that the client's next
