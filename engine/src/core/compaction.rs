@@ -29,6 +29,10 @@ const ROUND_TICKS: u32 = 5;
 /// For a small `log_bytes_max` the minimum is lower: the number of entries of this size that the log may
 /// contain.
 const ENTRY_BYTES: u64 = 512;
+/// The usual minimum of entries may be 64 MiB of bundles in each shard, which a restart would read. So a shard with this much
+/// log has a lower minimum while the core's log is long. It is above 1, so that compaction entries do not cause each other.
+const LONG_LOG_BYTES: u64 = 1 << 20;
+const LONG_LOG_ENTRIES_MIN: u64 = 8;
 /// A shard is nearly idle if its log is smaller than the limit on the core's log divided by this.
 const IDLE_PART: u64 = 1024;
 /// Factor by which the limits grow while a follower needs a snapshot.
@@ -48,12 +52,14 @@ impl Core {
         if !is_round {
             return;
         }
+        let is_log_long = self.log.wal.borrow().used_bytes() > self.replay_bytes;
         for shard in self.shards.numbers() {
             let Some(replica) = self.shards.get(shard) else { continue };
             let is_splitting = self.is_splitting(shard);
             if replica.is_awake && replica.raft.is_leader() && !is_splitting {
-                let entries_min = COMPACTION_ENTRIES_MIN.min(self.config.log_bytes_max / ENTRY_BYTES);
-                self.propose_compaction(shard, entries_min);
+                let is_long = is_log_long && replica.log().bytes() > LONG_LOG_BYTES;
+                let entries_min = if is_long { LONG_LOG_ENTRIES_MIN } else { COMPACTION_ENTRIES_MIN };
+                self.propose_compaction(shard, entries_min.min(self.config.log_bytes_max / ENTRY_BYTES));
             }
             let replica = self.shards.replica_mut(shard);
             if !is_splitting {
