@@ -29,8 +29,8 @@ const ROUND_TICKS: u32 = 5;
 /// For a small `log_bytes_max` the minimum is lower: the number of entries of this size that the log may
 /// contain.
 const ENTRY_BYTES: u64 = 512;
-/// The usual minimum of entries may be 64 MiB of bundles in each shard, which a restart would read. So a shard with this much
-/// log has a lower minimum while the core's log is long. It is above 1, so that compaction entries do not cause each other.
+/// With bundles, `COMPACTION_ENTRIES_MIN` entries may be 64 MiB, which a restart would read. So while the core's log is long, a
+/// shard with this much log is compacted after fewer entries. With a minimum of 1, each compaction entry would cause another.
 const LONG_LOG_BYTES: u64 = 1 << 20;
 const LONG_LOG_ENTRIES_MIN: u64 = 8;
 /// A shard is nearly idle if its log is smaller than the limit on the core's log divided by this.
