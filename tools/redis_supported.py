@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-TABLE, = Path(__file__).parent.parent.glob("engine/src/**/table/commands.json")
+TABLE, = Path(__file__).parent.parent.glob("engine/redis/src/table/commands.json")
 ROWS = [row for row in json.loads(TABLE.read_text(encoding="utf-8")) if not row.get("internal")]
 # Redis 7.0 has no CLIENT SETINFO.
 SUPPORTED = sorted({spec["name"] for row in ROWS for spec in [row, *row.get("subcommands", [])]} - {"client|setinfo"})

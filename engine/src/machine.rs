@@ -22,6 +22,7 @@ mod bundle;
 mod census;
 mod clock;
 pub mod command;
+pub(crate) mod directive;
 mod error;
 mod expiry;
 mod hash_order;
@@ -34,7 +35,6 @@ mod outcome;
 mod overlay;
 mod program;
 mod read;
-pub mod redis;
 mod removals;
 mod session;
 pub(crate) mod split;
@@ -71,6 +71,8 @@ pub use read::{
     ReadError, ReadValue, ScanItem, ScanPosition, ScanValues, StoredValue, count_stored, read_value,
     scan_values,
 };
+#[doc(inline)]
+pub use redis;
 pub(crate) use removals::History;
 pub use session::{Recall, SessionCorrupt, SessionLimits};
 pub use split::{Domain, SlotsCorrupt, SplitPlan};

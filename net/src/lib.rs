@@ -32,7 +32,8 @@ pub mod credentials;
 pub mod map;
 pub mod peer;
 pub mod protocol;
-pub mod resp;
+#[doc(inline)]
+pub use resp;
 pub mod slot;
 pub mod transport;
 pub mod types;

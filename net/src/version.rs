@@ -1,7 +1,8 @@
 //! Versions of a protocol, and feature levels of a cluster.
 
-use serde::{Deserialize, Serialize};
 use std::fmt;
+
+pub use feature_level::Level;
 
 /// The versions of a protocol that one side of a connection supports. Both sides use the newest common one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,27 +44,6 @@ impl fmt::Display for Versions {
             true => write!(f, "{}", self.oldest),
             false => write!(f, "{} to {}", self.oldest, self.newest),
         }
-    }
-}
-
-/// A feature level: a number for everything that nodes must understand in the same way. The level of a cluster is
-/// at most the lowest level of its nodes. Level 0 is that of all versions before there were levels.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Level(pub u16);
-
-impl Level {
-    /// True for the lowest level, which is not stored: versions before there were levels must find their own
-    /// formats.
-    #[must_use]
-    pub fn is_lowest(&self) -> bool {
-        *self == Level(0)
-    }
-}
-
-impl fmt::Display for Level {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

@@ -11,7 +11,7 @@ use num_bigint::{BigInt, BigUint, Sign};
 
 /// A finite number: `mantissa * 2^exponent`, with a mantissa of at most 64 bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Extended {
+pub(crate) struct Extended {
     negative: bool,
     mantissa: u64,
     exponent: i32,
@@ -19,7 +19,7 @@ pub(super) struct Extended {
 
 /// A parsed number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Parsed {
+pub(crate) enum Parsed {
     Finite(Extended),
     /// The text is a word for infinity. Finite numbers that are too large are rejected instead.
     Infinite,
@@ -40,11 +40,11 @@ const EXPONENT_WRITTEN_MAX: i64 = 100_000;
 const FRACTION_DIGITS: usize = 17;
 
 impl Extended {
-    pub(super) const ZERO: Extended = Extended { negative: false, mantissa: 0, exponent: 0 };
+    pub(crate) const ZERO: Extended = Extended { negative: false, mantissa: 0, exponent: 0 };
 
     /// Parses the same texts as `strtold`, without spaces: decimal or hexadecimal numbers, and infinity.
     /// Returns `None` for invalid text, NaN, and numbers out of range.
-    pub(super) fn parse(text: &[u8]) -> Option<Parsed> {
+    pub(crate) fn parse(text: &[u8]) -> Option<Parsed> {
         if text.len() > TEXT_BYTES_MAX {
             return None;
         }
@@ -64,7 +64,7 @@ impl Extended {
     }
 
     /// Returns the sum, or `None` if it is too large.
-    pub(super) fn plus(self, other: Extended) -> Option<Extended> {
+    pub(crate) fn plus(self, other: Extended) -> Option<Extended> {
         let exponent = self.exponent.min(other.exponent);
         let sum = self.scaled_to(exponent) + other.scaled_to(exponent);
         let (sign, magnitude) = sum.into_parts();
@@ -80,7 +80,7 @@ impl Extended {
 
     /// Formats all digits before the decimal point and up to 17 after it, rounded half to even, without
     /// trailing zeros.
-    pub(super) fn to_decimal(self) -> String {
+    pub(crate) fn to_decimal(self) -> String {
         let scaled = BigUint::from(self.mantissa) * BigUint::from(10u32).pow(FRACTION_DIGITS as u32);
         let scaled = match u64::try_from(self.exponent) {
             Ok(shift) => scaled << shift,

@@ -27,6 +27,7 @@ mod arguments;
 mod bitfield;
 mod bits;
 mod dump;
+mod erased;
 mod execute;
 mod expiry;
 mod extended;
@@ -39,9 +40,13 @@ mod rdb;
 mod strings;
 pub mod table;
 
+pub use arguments::WRONG_TYPE;
 pub use execute::{REPLY_BYTES_MAX, execute};
 pub use keys::{NAMESPACES, object_help};
-pub use keyspace::{ENCODING_RAW, ENCODING_TEXT, ENCODING_UNSHARED, Entry, Keyspace};
+pub use keyspace::{
+    BodyId, Collections, ENCODING_RAW, ENCODING_TEXT, ENCODING_UNSHARED, Entry, KeyPage, Keyspace, Kind,
+    Message,
+};
 pub use rdb::in_known_version;
 
 #[cfg(test)]

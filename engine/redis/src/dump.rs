@@ -1,18 +1,18 @@
 //! DUMP and RESTORE.
 
-use net::resp::Value;
+use resp::Value;
 
-use super::arguments::{Complaint, integer_argument, is_word, syntax};
-use super::execute::{Context, Outcome, commands};
-use super::keyspace::{Entry, Keyspace};
-use super::rdb::{self, RdbError};
+use crate::arguments::{Complaint, integer_argument, is_word, syntax};
+use crate::execute::{Context, Outcome, commands};
+use crate::keyspace::Entry;
+use crate::rdb::{self, RdbError};
 
 commands! {
     "dump" => dump,
     "restore" => restore,
 }
 
-fn dump<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn dump(context: &mut Context<'_>) -> Outcome {
     let entry = context.get_to_work_through(&context.args[1])?;
     Ok(entry.map_or(Value::Null, |entry| Value::Bulk(rdb::encode(&entry.data))))
 }
@@ -55,7 +55,7 @@ impl Options {
     }
 }
 
-fn restore<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn restore(context: &mut Context<'_>) -> Outcome {
     let key = &context.args[1];
     let options = Options::parse(&context.args[4..])?;
     let taken = context.exists(key)?;

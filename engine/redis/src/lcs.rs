@@ -1,11 +1,10 @@
 //! LCS: the longest common subsequence of two values, computed with a table over all pairs of prefixes.
 
 use bytes::Bytes;
-use net::resp::Value;
+use resp::Value;
 
-use super::arguments::{Complaint, count, integer_argument, is_word, syntax};
-use super::execute::{Context, Outcome, commands};
-use super::keyspace::Keyspace;
+use crate::arguments::{Complaint, count, integer_argument, is_word, syntax};
+use crate::execute::{Context, Outcome, commands};
 
 commands! {
     "lcs" => lcs,
@@ -46,7 +45,7 @@ impl Options {
     }
 }
 
-fn lcs<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn lcs(context: &mut Context<'_>) -> Outcome {
     let first = context.get(&context.args[1])?.unwrap_or_default().data;
     let second = context.get(&context.args[2])?.unwrap_or_default().data;
     let options = Options::parse(&context.args[3..])?;

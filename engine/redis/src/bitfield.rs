@@ -1,12 +1,11 @@
 //! BITFIELD: integers of any width from 1 to 64 bits, anywhere in a value.
 
 use bytes::Bytes;
-use net::resp::Value;
+use resp::Value;
 
-use super::arguments::{Complaint, Halt, integer, integer_argument, is_word, syntax, word};
-use super::bits::{bit_offset, put_edited, writable};
-use super::execute::{Context, Outcome, commands};
-use super::keyspace::Keyspace;
+use crate::arguments::{Complaint, Halt, integer, integer_argument, is_word, syntax, word};
+use crate::bits::{bit_offset, put_edited, writable};
+use crate::execute::{Context, Outcome, commands};
 
 commands! {
     "bitfield" | "bitfield_ro" => bitfield,
@@ -35,7 +34,7 @@ enum Operation {
 }
 
 /// BITFIELD and BITFIELD_RO.
-fn bitfield<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn bitfield(context: &mut Context<'_>) -> Outcome {
     let operations = parse(context)?;
     let written = operations.iter().filter_map(|operation| match operation {
         Operation::Get(_) => None,
@@ -64,7 +63,7 @@ fn bitfield<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
     Ok(Value::Array(values))
 }
 
-fn parse<K: Keyspace>(context: &Context<'_, K>) -> Result<Vec<Operation>, Complaint> {
+fn parse(context: &Context<'_>) -> Result<Vec<Operation>, Complaint> {
     let mut operations = Vec::new();
     let mut overflow = Overflow::Wrap;
     let mut rest = &context.args[2..];
@@ -100,7 +99,7 @@ fn overflow_kind(kind: &Bytes) -> Result<Overflow, Complaint> {
 }
 
 impl Field {
-    fn parse<K: Keyspace>(context: &Context<'_, K>, kind: &[u8], offset: &[u8]) -> Result<Field, Complaint> {
+    fn parse(context: &Context<'_>, kind: &[u8], offset: &[u8]) -> Result<Field, Complaint> {
         let invalid = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.";
         let (signed, bits) = match word(kind) {
             [b'i', bits @ ..] => (true, bits),

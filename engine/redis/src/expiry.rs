@@ -1,11 +1,11 @@
 //! Commands for expiry times.
 
-use net::resp::Value;
+use resp::Value;
 
-use super::arguments::{Complaint, integer_argument, is_word, word};
-use super::execute::{Context, Outcome, commands};
-use super::keyspace::{Entry, Keyspace};
-use super::table::printable;
+use crate::arguments::{Complaint, integer_argument, is_word, word};
+use crate::execute::{Context, Outcome, commands};
+use crate::keyspace::Entry;
+use crate::table::printable;
 
 commands! {
     "expire" | "pexpire" | "expireat" | "pexpireat" => expire,
@@ -65,7 +65,7 @@ fn present(entry: &Entry) -> Option<i64> {
 }
 
 /// EXPIRE, PEXPIRE, EXPIREAT and PEXPIREAT. An expiry in the past removes the key.
-fn expire<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn expire(context: &mut Context<'_>) -> Outcome {
     let conditions = Conditions::parse(&context.args[3..])?;
     let name = context.spec.name.as_str();
     let invalid = || Complaint(format!("ERR invalid expire time in '{name}' command").into());
@@ -93,7 +93,7 @@ fn expire<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
 }
 
 /// TTL, PTTL, EXPIRETIME and PEXPIRETIME.
-fn ttl<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn ttl(context: &mut Context<'_>) -> Outcome {
     let Some(entry) = context.get(&context.args[1])? else {
         return Ok(Value::Integer(-2));
     };
@@ -111,7 +111,7 @@ fn ttl<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
     Ok(Value::Integer(if in_milliseconds { milliseconds } else { seconds }))
 }
 
-fn persist<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn persist(context: &mut Context<'_>) -> Outcome {
     let key = &context.args[1];
     match context.get(key)? {
         Some(entry) if entry.expiry_ms != 0 => {

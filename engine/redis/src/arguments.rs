@@ -3,36 +3,49 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use net::resp::Value;
+use resp::Value;
 
 /// Reason why a command ended without a regular reply.
-pub(super) enum Halt<E> {
+#[derive(Debug)]
+pub(crate) enum Halt {
     /// The client made a mistake. The reply is an error with this text.
     Complaint(Cow<'static, str>),
     /// The keyspace returned an error, so there is no reply.
-    Keyspace(E),
+    Keyspace,
+}
+
+/// The keyspace returned an error, which `execute` holds until the command has ended.
+#[derive(Debug)]
+pub(crate) struct Stopped;
+
+impl From<Stopped> for Halt {
+    fn from(_: Stopped) -> Halt {
+        Halt::Keyspace
+    }
 }
 
 /// A client's mistake, with Redis' error text.
-pub(super) struct Complaint(pub(super) Cow<'static, str>);
+pub(crate) struct Complaint(pub(crate) Cow<'static, str>);
 
 impl Complaint {
-    pub(super) fn new(text: &'static str) -> Complaint {
+    pub(crate) fn new(text: &'static str) -> Complaint {
         Complaint(Cow::Borrowed(text))
     }
 }
 
-impl<E> From<Complaint> for Halt<E> {
-    fn from(complaint: Complaint) -> Halt<E> {
+impl From<Complaint> for Halt {
+    fn from(complaint: Complaint) -> Halt {
         Halt::Complaint(complaint.0)
     }
 }
 
-pub(super) const SYNTAX: &str = "ERR syntax error";
-pub(super) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
-pub(super) const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
+/// The error of a command on a key of another type.
+pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
+pub(crate) const SYNTAX: &str = "ERR syntax error";
+pub(crate) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
+pub(crate) const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
 
-pub(super) fn syntax() -> Complaint {
+pub(crate) fn syntax() -> Complaint {
     Complaint::new(SYNTAX)
 }
 
@@ -40,7 +53,7 @@ pub(super) fn syntax() -> Complaint {
 const INTEGER_BYTES_MAX: usize = 20;
 
 /// Parses a 64-bit integer in the only form that Redis writes: no plus sign, leading zeros or spaces.
-pub(super) fn integer(text: &[u8]) -> Option<i64> {
+pub(crate) fn integer(text: &[u8]) -> Option<i64> {
     if text.len() > INTEGER_BYTES_MAX {
         return None;
     }
@@ -52,27 +65,27 @@ pub(super) fn integer(text: &[u8]) -> Option<i64> {
 }
 
 /// Like [`integer`], but returns the client's error for other text.
-pub(super) fn integer_argument(text: &[u8]) -> Result<i64, Complaint> {
+pub(crate) fn integer_argument(text: &[u8]) -> Result<i64, Complaint> {
     integer(text).ok_or(Complaint::new(NOT_AN_INTEGER))
 }
 
 /// Returns an argument up to its first zero byte, where Redis stops comparing words.
-pub(super) fn word(argument: &[u8]) -> &[u8] {
+pub(crate) fn word(argument: &[u8]) -> &[u8] {
     argument.split(|&byte| byte == 0).next().unwrap_or_default()
 }
 
 /// True if the argument is the word `expected`, ignoring case.
-pub(super) fn is_word(argument: &[u8], expected: &[u8]) -> bool {
+pub(crate) fn is_word(argument: &[u8], expected: &[u8]) -> bool {
     word(argument).eq_ignore_ascii_case(expected)
 }
 
 /// Returns a count or a length as a reply.
-pub(super) fn count(count: usize) -> Value {
+pub(crate) fn count(count: usize) -> Value {
     Value::Integer(i64::try_from(count).expect("lengths in memory are below 2^63"))
 }
 
 /// Formats a number.
-pub(super) fn decimal(number: i64) -> Bytes {
+pub(crate) fn decimal(number: i64) -> Bytes {
     Bytes::from(number.to_string())
 }
 

@@ -3,86 +3,106 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use net::resp::Value;
+use resp::Value;
 
-use super::arguments::{Complaint, Halt, TOO_LONG};
-use super::table::{CommandFlags, CommandSpec, lookup, resolve};
-use super::{Entry, Keyspace};
-use super::{bitfield, bits, dump, expiry, keys, lcs, numbers, strings};
+use crate::arguments::{Complaint, Halt, Stopped, TOO_LONG, WRONG_TYPE};
+use crate::erased::Erased;
+use crate::table::{CommandFlags, CommandSpec, lookup, resolve};
+use crate::{Collections, Entry, Keyspace, Kind};
+use crate::{bitfield, bits, dump, expiry, keys, lcs, numbers, strings};
 
 /// Limit on the bytes of values in one reply. An MGET that exceeds it returns an error, instead of a reply
 /// that does not fit any buffer. A single value can always be read.
 pub const REPLY_BYTES_MAX: usize = 64 << 20;
 
 /// A command that is being executed.
-pub(super) struct Context<'a, K> {
-    pub(super) keyspace: &'a mut K,
-    pub(super) namespace: u8,
+pub(crate) struct Context<'a> {
+    pub(crate) keyspace: &'a mut dyn Keyspace<Error = Stopped>,
+    pub(crate) namespace: u8,
     /// The name and the arguments. Their number was checked.
-    pub(super) args: &'a [Bytes],
-    pub(super) spec: &'static CommandSpec,
+    pub(crate) args: &'a [Bytes],
+    pub(crate) spec: &'static CommandSpec,
 }
 
-pub(super) type Outcome<K> = Result<Value, Halt<<K as Keyspace>::Error>>;
+pub(crate) type Outcome = Result<Value, Halt>;
 
-impl<K: Keyspace> Context<'_, K> {
-    pub(super) fn get(&mut self, key: &[u8]) -> Result<Option<Entry>, Halt<K::Error>> {
-        self.keyspace.get(self.namespace, key).map_err(Halt::Keyspace)
+impl Context<'_> {
+    /// Returns a string. A key of another type is the client's mistake.
+    pub(crate) fn get(&mut self, key: &[u8]) -> Result<Option<Entry>, Halt> {
+        self.get_of_kind(key, Kind::String)
+    }
+
+    /// Returns a value of this type. A key of another type is the client's mistake.
+    pub(crate) fn get_of_kind(&mut self, key: &[u8], kind: Kind) -> Result<Option<Entry>, Halt> {
+        match self.get_any(key)? {
+            Some(entry) if entry.kind() != kind => Err(Complaint::new(WRONG_TYPE).into()),
+            found => Ok(found),
+        }
+    }
+
+    /// Returns a value of any type.
+    pub(crate) fn get_any(&mut self, key: &[u8]) -> Result<Option<Entry>, Halt> {
+        Ok(self.keyspace.get(self.namespace, key)?)
     }
 
     /// Returns a value whose bytes will all be processed.
-    pub(super) fn get_to_work_through(&mut self, key: &[u8]) -> Result<Option<Entry>, Halt<K::Error>> {
+    pub(crate) fn get_to_work_through(&mut self, key: &[u8]) -> Result<Option<Entry>, Halt> {
         let found = self.get(key)?;
         self.work(found.as_ref().map_or(0, |entry| entry.data.len()))?;
         Ok(found)
     }
 
-    pub(super) fn work(&mut self, bytes: usize) -> Result<(), Halt<K::Error>> {
-        self.keyspace.work(bytes).map_err(Halt::Keyspace)
+    /// Returns the rows, messages and scans of the keyspace.
+    pub(crate) fn collections(&mut self) -> Result<&mut dyn Collections<Error = Stopped>, Complaint> {
+        self.keyspace.collections().ok_or(Complaint::new("ERR this keyspace holds only strings"))
     }
 
-    pub(super) fn exists(&mut self, key: &[u8]) -> Result<bool, Halt<K::Error>> {
+    pub(crate) fn work(&mut self, bytes: usize) -> Result<(), Halt> {
+        Ok(self.keyspace.work(bytes)?)
+    }
+
+    pub(crate) fn exists(&mut self, key: &[u8]) -> Result<bool, Halt> {
         self.exists_in(self.namespace, key)
     }
 
-    pub(super) fn exists_in(&mut self, namespace: u8, key: &[u8]) -> Result<bool, Halt<K::Error>> {
-        self.keyspace.exists(namespace, key).map_err(Halt::Keyspace)
+    pub(crate) fn exists_in(&mut self, namespace: u8, key: &[u8]) -> Result<bool, Halt> {
+        Ok(self.keyspace.exists(namespace, key)?)
     }
 
     /// Stores a value. If it has already expired, removes the key instead.
-    pub(super) fn put(&mut self, key: &[u8], value: Entry) -> Result<(), Halt<K::Error>> {
+    pub(crate) fn put(&mut self, key: &[u8], value: Entry) -> Result<(), Halt> {
         self.put_in(self.namespace, key, value)
     }
 
-    pub(super) fn put_in(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Halt<K::Error>> {
+    pub(crate) fn put_in(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Halt> {
         if value.expiry_ms != 0 && value.expiry_ms <= self.keyspace.now_ms() {
-            return self.keyspace.delete(namespace, key).map_err(Halt::Keyspace);
+            return Ok(self.keyspace.delete(namespace, key)?);
         }
         self.check_length(value.data.len())?;
-        self.keyspace.put(namespace, key, value).map_err(Halt::Keyspace)
+        Ok(self.keyspace.put(namespace, key, value)?)
     }
 
-    pub(super) fn delete(&mut self, key: &[u8]) -> Result<(), Halt<K::Error>> {
-        self.keyspace.delete(self.namespace, key).map_err(Halt::Keyspace)
+    pub(crate) fn delete(&mut self, key: &[u8]) -> Result<(), Halt> {
+        Ok(self.keyspace.delete(self.namespace, key)?)
     }
 
     /// Returns an error if a value of this length exceeds the limit.
-    pub(super) fn check_length(&self, bytes: usize) -> Result<(), Complaint> {
+    pub(crate) fn check_length(&self, bytes: usize) -> Result<(), Complaint> {
         if bytes > self.keyspace.value_bytes_max() { Err(Complaint::new(TOO_LONG)) } else { Ok(()) }
     }
 
     /// The current time, in milliseconds since the Unix epoch.
-    pub(super) fn now_ms(&self) -> i64 {
+    pub(crate) fn now_ms(&self) -> i64 {
         i64::try_from(self.keyspace.now_ms()).unwrap_or(i64::MAX)
     }
 
     /// Converts a time of day, in milliseconds since the Unix epoch, to the expiry to store.
-    pub(super) fn expiry_at(&self, time_ms: i64) -> i64 {
+    pub(crate) fn expiry_at(&self, time_ms: i64) -> i64 {
         time_ms.saturating_add(self.keyspace.ahead_ms())
     }
 
     /// Converts a stored expiry to a time of day.
-    pub(super) fn time_of(&self, expiry_ms: i64) -> i64 {
+    pub(crate) fn time_of(&self, expiry_ms: i64) -> i64 {
         expiry_ms.saturating_sub(self.keyspace.ahead_ms())
     }
 }
@@ -90,7 +110,7 @@ impl<K: Keyspace> Context<'_, K> {
 /// Defines `run`, which runs the commands that a file implements, and returns `None` for all others.
 macro_rules! commands {
     ($($($name:literal)|+ => $function:ident,)+) => {
-        pub(super) fn run<K: Keyspace>(context: &mut Context<'_, K>) -> Option<Outcome<K>> {
+        pub(crate) fn run(context: &mut Context<'_>) -> Option<Outcome> {
             match context.spec.name.as_str() {
                 $($($name)|+ => Some($function(context)),)+
                 _ => None,
@@ -98,12 +118,20 @@ macro_rules! commands {
         }
     };
 }
-pub(super) use commands;
+pub(crate) use commands;
 
 /// Runs one command on the keys of one shard; `args[0]` is its name, in any case. A client's mistake gives an
-/// error reply and leaves the keys unchanged. An `Err` comes from the keyspace. If [`Keyspace::get`] returned
-/// it, the keys are unchanged too, because no command reads a value after it has changed a key.
+/// error reply and leaves the keys unchanged. An `Err` comes from the keyspace, which must undo what the command
+/// has changed until then.
 pub fn execute<K: Keyspace>(keyspace: &mut K, namespace: u8, args: &[Bytes]) -> Result<Value, K::Error> {
+    Erased::run(keyspace, |keyspace| dispatch(keyspace, namespace, args))
+}
+
+fn dispatch(
+    keyspace: &mut dyn Keyspace<Error = Stopped>,
+    namespace: u8,
+    args: &[Bytes],
+) -> Result<Value, Stopped> {
     let Some(name) = args.first() else {
         return Ok(Value::error("ERR no command"));
     };
@@ -131,6 +159,6 @@ pub fn execute<K: Keyspace>(keyspace: &mut K, namespace: u8, args: &[Bytes]) -> 
     match files.into_iter().find_map(|run| run(context)).unwrap_or_else(unknown) {
         Ok(value) => Ok(value),
         Err(Halt::Complaint(text)) => Ok(Value::Error(Cow::into_owned(text))),
-        Err(Halt::Keyspace(error)) => Err(error),
+        Err(Halt::Keyspace) => Err(Stopped),
     }
 }

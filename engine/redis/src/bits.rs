@@ -1,12 +1,12 @@
 //! Values as arrays of bits. Bit 0 is the highest bit of the first byte.
 
 use bytes::Bytes;
-use net::resp::Value;
+use resp::Value;
 
-use super::arguments::{Complaint, Halt, count, integer, integer_argument, is_word, syntax};
-use super::execute::{Context, Outcome, commands};
-use super::keyspace::{ENCODING_RAW, Entry, Keyspace};
-use super::strings::clamp;
+use crate::arguments::{Complaint, Halt, count, integer, integer_argument, is_word, syntax};
+use crate::execute::{Context, Outcome, commands};
+use crate::keyspace::{ENCODING_RAW, Entry};
+use crate::strings::clamp;
 
 commands! {
     "setbit" => setbit,
@@ -18,8 +18,8 @@ commands! {
 
 /// Parses the position of a bit, which must lie within the size limit for values. With `field_bits`, `#n` is
 /// the position of the n-th field of that width.
-pub(super) fn bit_offset<K: Keyspace>(
-    context: &Context<'_, K>,
+pub(crate) fn bit_offset(
+    context: &Context<'_>,
     text: &[u8],
     field_bits: Option<u32>,
 ) -> Result<usize, Complaint> {
@@ -35,7 +35,7 @@ pub(super) fn bit_offset<K: Keyspace>(
 }
 
 /// Returns a copy of the value, extended with zeros to include the bit at `last_bit`.
-pub(super) fn writable(entry: Option<&Entry>, last_bit: usize) -> Vec<u8> {
+pub(crate) fn writable(entry: Option<&Entry>, last_bit: usize) -> Vec<u8> {
     let data = entry.map_or(&[][..], |entry| &entry.data);
     let length = data.len().max(last_bit / 8 + 1);
     let mut copy = Vec::with_capacity(length);
@@ -44,7 +44,7 @@ pub(super) fn writable(entry: Option<&Entry>, last_bit: usize) -> Vec<u8> {
     copy
 }
 
-fn setbit<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn setbit(context: &mut Context<'_>) -> Outcome {
     let key = &context.args[1];
     let offset = bit_offset(context, &context.args[2], None)?;
     let on = match integer(&context.args[3]) {
@@ -66,12 +66,12 @@ fn setbit<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
 
 /// Stores a value that was edited in place. Does nothing if it did not change, so that WATCH does not detect
 /// a change.
-pub(super) fn put_edited<K: Keyspace>(
-    context: &mut Context<'_, K>,
+pub(crate) fn put_edited(
+    context: &mut Context<'_>,
     key: &[u8],
     former: Option<Entry>,
     data: Vec<u8>,
-) -> Result<(), Halt<K::Error>> {
+) -> Result<(), Halt> {
     context.work(data.len())?;
     if former.as_ref().is_some_and(|entry| entry.flags & ENCODING_RAW != 0 && entry.data == data) {
         return Ok(());
@@ -79,7 +79,7 @@ pub(super) fn put_edited<K: Keyspace>(
     context.put(key, Entry { data: data.into(), flags: ENCODING_RAW, ..former.unwrap_or_default() })
 }
 
-fn getbit<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn getbit(context: &mut Context<'_>) -> Outcome {
     let offset = bit_offset(context, &context.args[2], None)?;
     let data = context.get(&context.args[1])?.unwrap_or_default().data;
     let byte = data.get(offset / 8).copied().unwrap_or(0);
@@ -94,7 +94,7 @@ fn counts_bits(unit: &[u8]) -> Result<bool, Complaint> {
     if is_word(unit, b"byte") { Ok(false) } else { Err(syntax()) }
 }
 
-fn bitcount<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn bitcount(context: &mut Context<'_>) -> Outcome {
     let Some(Entry { data, .. }) = context.get_to_work_through(&context.args[1])? else {
         return Ok(Value::Integer(0));
     };
@@ -134,7 +134,7 @@ fn ones(data: &[u8]) -> usize {
     words.sum::<usize>() + rest as usize
 }
 
-fn bitpos<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn bitpos(context: &mut Context<'_>) -> Outcome {
     let one = match integer_argument(&context.args[2])? {
         bit @ (0 | 1) => bit == 1,
         _ => return Err(Complaint::new("ERR The bit argument must be 1 or 0.").into()),
@@ -189,7 +189,7 @@ fn position(data: &[u8], one: bool, first: usize, last: usize) -> Option<usize> 
     found(at)
 }
 
-fn bitop<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn bitop(context: &mut Context<'_>) -> Outcome {
     let names: [&[u8]; 4] = [b"and", b"or", b"xor", b"not"];
     let name = names.into_iter().find(|name| is_word(&context.args[1], name)).ok_or(syntax())?;
     if name == b"not" && context.args.len() != 4 {

@@ -14,7 +14,7 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use serde_json::Value as Json;
 
-use crate::cluster::level::Level;
+use feature_level::Level;
 
 pub use introspect::{command, key_flags, named};
 
@@ -175,7 +175,7 @@ pub fn keys<'a>(
 }
 
 /// Returns Redis' error text for a wrong number of arguments.
-pub(super) fn wrong_arity(spec: &CommandSpec) -> String {
+pub(crate) fn wrong_arity(spec: &CommandSpec) -> String {
     format!("ERR wrong number of arguments for '{}' command", spec.name)
 }
 
@@ -241,7 +241,7 @@ fn unknown_command(args: &[Bytes]) -> String {
 
 /// Returns at most `bytes_max` bytes of client input, up to the first zero byte, in a form that is safe in an
 /// error. Line breaks would end the error, so they become spaces, as in Redis. Invalid UTF-8 becomes U+FFFD.
-pub(super) fn printable(bytes: &[u8], bytes_max: usize) -> String {
+pub(crate) fn printable(bytes: &[u8], bytes_max: usize) -> String {
     let end = bytes.iter().position(|&byte| byte == 0).unwrap_or(bytes.len()).min(bytes_max);
     String::from_utf8_lossy(&bytes[..end]).replace(['\r', '\n'], " ")
 }

@@ -1,11 +1,11 @@
 //! All forms of GET and SET, and commands that work on parts of a value.
 
 use bytes::Bytes;
-use net::resp::Value;
+use resp::Value;
 
-use super::arguments::{Complaint, count, integer_argument, is_word, syntax};
-use super::execute::{Context, Outcome, REPLY_BYTES_MAX, commands};
-use super::keyspace::{ENCODING_RAW, Entry, Keyspace};
+use crate::arguments::{Complaint, count, integer_argument, is_word, syntax};
+use crate::execute::{Context, Outcome, REPLY_BYTES_MAX, commands};
+use crate::keyspace::{ENCODING_RAW, Entry};
 
 commands! {
     "get" => get,
@@ -90,7 +90,7 @@ fn unit(option: &[u8]) -> Option<Unit> {
 
 /// Returns the expiry time in milliseconds since the Unix epoch. Zero and negative numbers are errors; times
 /// in the past are not.
-fn expiry_ms<K: Keyspace>(context: &Context<'_, K>, unit: Unit, text: &[u8]) -> Result<u64, Complaint> {
+fn expiry_ms(context: &Context<'_>, unit: Unit, text: &[u8]) -> Result<u64, Complaint> {
     let invalid = || Complaint(format!("ERR invalid expire time in '{}' command", context.spec.name).into());
     let given = integer_argument(text)?;
     if given <= 0 {
@@ -114,11 +114,11 @@ fn bulk_or_null(entry: Option<Entry>) -> Value {
     entry.map_or(Value::Null, |entry| Value::Bulk(entry.data))
 }
 
-fn get<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn get(context: &mut Context<'_>) -> Outcome {
     Ok(bulk_or_null(context.get(&context.args[1])?))
 }
 
-fn set<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn set(context: &mut Context<'_>) -> Outcome {
     let (key, value) = (&context.args[1], &context.args[2]);
     let options = Options::parse(&context.args[3..], true)?;
     let expiry = match options.expiry {
@@ -140,7 +140,7 @@ fn set<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
     })
 }
 
-fn setnx<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn setnx(context: &mut Context<'_>) -> Outcome {
     let (key, value) = (&context.args[1], &context.args[2]);
     if context.exists(key)? {
         return Ok(Value::Integer(0));
@@ -150,7 +150,7 @@ fn setnx<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
 }
 
 /// SETEX and PSETEX.
-fn setex<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn setex(context: &mut Context<'_>) -> Outcome {
     let unit = if context.spec.name == "setex" { Unit::Seconds } else { Unit::Milliseconds };
     let expiry_ms = expiry_ms(context, unit, &context.args[2])?;
     let value = context.args[3].clone();
@@ -158,14 +158,14 @@ fn setex<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
     Ok(Value::OK)
 }
 
-fn getset<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn getset(context: &mut Context<'_>) -> Outcome {
     let (key, value) = (&context.args[1], &context.args[2]);
     let former = context.get(key)?;
     context.put(key, Entry { data: value.clone(), ..Entry::default() })?;
     Ok(bulk_or_null(former))
 }
 
-fn getdel<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn getdel(context: &mut Context<'_>) -> Outcome {
     let key = &context.args[1];
     let former = context.get(key)?;
     if former.is_some() {
@@ -174,7 +174,7 @@ fn getdel<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
     Ok(bulk_or_null(former))
 }
 
-fn getex<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn getex(context: &mut Context<'_>) -> Outcome {
     let key = &context.args[1];
     let options = Options::parse(&context.args[2..], false)?;
     let Some(entry) = context.get(key)? else {
@@ -191,7 +191,7 @@ fn getex<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
     Ok(Value::Bulk(entry.data))
 }
 
-fn mget<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn mget(context: &mut Context<'_>) -> Outcome {
     let keys = &context.args[1..];
     let mut values = Vec::with_capacity(keys.len());
     let mut bytes = 0;
@@ -207,7 +207,7 @@ fn mget<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
 }
 
 /// Returns the alternating keys and values of MSET and MSETNX.
-fn pairs<'a, K>(context: &Context<'a, K>) -> Result<&'a [Bytes], Complaint> {
+fn pairs<'a>(context: &Context<'a>) -> Result<&'a [Bytes], Complaint> {
     let pairs = &context.args[1..];
     if !pairs.len().is_multiple_of(2) {
         let name = &context.spec.name;
@@ -216,7 +216,7 @@ fn pairs<'a, K>(context: &Context<'a, K>) -> Result<&'a [Bytes], Complaint> {
     Ok(pairs)
 }
 
-fn put_pairs<K: Keyspace>(context: &mut Context<'_, K>, pairs: &[Bytes], done: Value) -> Outcome<K> {
+fn put_pairs(context: &mut Context<'_>, pairs: &[Bytes], done: Value) -> Outcome {
     for value in pairs.iter().skip(1).step_by(2) {
         context.check_length(value.len())?;
     }
@@ -226,12 +226,12 @@ fn put_pairs<K: Keyspace>(context: &mut Context<'_, K>, pairs: &[Bytes], done: V
     Ok(done)
 }
 
-fn mset<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn mset(context: &mut Context<'_>) -> Outcome {
     let pairs = pairs(context)?;
     put_pairs(context, pairs, Value::OK)
 }
 
-fn msetnx<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn msetnx(context: &mut Context<'_>) -> Outcome {
     let pairs = pairs(context)?;
     for key in pairs.iter().step_by(2) {
         if context.exists(key)? {
@@ -241,7 +241,7 @@ fn msetnx<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
     put_pairs(context, pairs, Value::Integer(1))
 }
 
-fn append<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn append(context: &mut Context<'_>) -> Outcome {
     let (key, addition) = (&context.args[1], &context.args[2]);
     let Some(entry) = context.get(key)? else {
         context.put(key, Entry { data: addition.clone(), ..Entry::default() })?;
@@ -256,12 +256,12 @@ fn append<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
     Ok(count(bytes))
 }
 
-fn strlen<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn strlen(context: &mut Context<'_>) -> Outcome {
     Ok(count(context.get(&context.args[1])?.map_or(0, |entry| entry.data.len())))
 }
 
 /// GETRANGE and SUBSTR.
-fn getrange<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn getrange(context: &mut Context<'_>) -> Outcome {
     let start = integer_argument(&context.args[2])?;
     let end = integer_argument(&context.args[3])?;
     let data = context.get(&context.args[1])?.map_or(Bytes::new(), |entry| entry.data);
@@ -271,7 +271,7 @@ fn getrange<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
 
 /// Converts a range with inclusive ends, in which negative positions count from the end, to positions in a
 /// value of the given length. Returns `None` if the range is empty.
-pub(super) fn clamp(start: i64, end: i64, length: usize) -> Option<(usize, usize)> {
+pub(crate) fn clamp(start: i64, end: i64, length: usize) -> Option<(usize, usize)> {
     let total = i64::try_from(length).expect("lengths are below 2^63");
     let from_end = |position: i64| if position < 0 { total.wrapping_add(position) } else { position };
     let first = from_end(start).max(0);
@@ -282,7 +282,7 @@ pub(super) fn clamp(start: i64, end: i64, length: usize) -> Option<(usize, usize
     Some((usize::try_from(first).ok()?, usize::try_from(last).ok()?))
 }
 
-fn setrange<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn setrange(context: &mut Context<'_>) -> Outcome {
     let (key, patch) = (&context.args[1], &context.args[3]);
     let offset = integer_argument(&context.args[2])?;
     let Ok(offset) = usize::try_from(offset) else {

@@ -4,7 +4,7 @@ use bitflags::Flags;
 use serde_json::Value as Json;
 
 use super::{CommandFlags, CommandSpec};
-use crate::cluster::level::Level;
+use feature_level::Level;
 
 const COMMANDS: &str = include_str!("commands.json");
 

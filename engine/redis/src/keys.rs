@@ -1,12 +1,14 @@
 //! Commands that do not depend on the value of a key.
 
 use bytes::Bytes;
-pub use net::protocol::NAMESPACES;
-use net::resp::Value;
+use resp::Value;
 
-use super::arguments::{Complaint, Halt, NOT_AN_INTEGER, count, integer, is_word, syntax};
-use super::execute::{Context, Outcome, commands};
-use super::keyspace::{ENCODING_RAW, ENCODING_TEXT, ENCODING_UNSHARED, Entry, Keyspace};
+use crate::arguments::{Complaint, Halt, NOT_AN_INTEGER, count, integer, is_word, syntax};
+use crate::execute::{Context, Outcome, commands};
+use crate::keyspace::{ENCODING_RAW, ENCODING_TEXT, ENCODING_UNSHARED, Entry};
+
+/// Number of databases of a port.
+pub const NAMESPACES: u8 = 16;
 
 commands! {
     "del" | "unlink" => del,
@@ -21,7 +23,7 @@ commands! {
 }
 
 /// DEL and UNLINK.
-fn del<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn del(context: &mut Context<'_>) -> Outcome {
     if context.args.len() > 2 {
         context.keyspace.prefetch(context.namespace, &context.args[1..]);
     }
@@ -36,7 +38,7 @@ fn del<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
 }
 
 /// EXISTS and TOUCH, which are equivalent because the last use of a key is not recorded.
-fn exists<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn exists(context: &mut Context<'_>) -> Outcome {
     let mut there = 0;
     for key in &context.args[1..] {
         there += usize::from(context.exists(key)?);
@@ -44,13 +46,13 @@ fn exists<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
     Ok(count(there))
 }
 
-fn type_of<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn type_of(context: &mut Context<'_>) -> Outcome {
     let name = if context.exists(&context.args[1])? { "string" } else { "none" };
     Ok(Value::Simple(name.into()))
 }
 
 /// RENAME and RENAMENX.
-fn rename<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn rename(context: &mut Context<'_>) -> Outcome {
     let (from, to) = (&context.args[1], &context.args[2]);
     let only_new = context.spec.name == "renamenx";
     let (done, refused) =
@@ -66,7 +68,7 @@ fn rename<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
     Ok(done)
 }
 
-fn copy<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn copy(context: &mut Context<'_>) -> Outcome {
     let (from, to) = (&context.args[1], &context.args[2]);
     let (mut replace, mut namespace) = (false, context.namespace);
     let mut rest = &context.args[3..];
@@ -132,7 +134,7 @@ fn reference_count(entry: &Entry) -> i64 {
 
 /// OBJECT ENCODING, REFCOUNT, IDLETIME and FREQ. The last use of a key is not recorded, so the idle time is
 /// always 0.
-fn object<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn object(context: &mut Context<'_>) -> Outcome {
     let Some(entry) = context.get(&context.args[2])? else {
         return Ok(Value::Null);
     };
@@ -147,7 +149,7 @@ fn object<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
     })
 }
 
-fn help<K: Keyspace>(_: &mut Context<'_, K>) -> Outcome<K> {
+fn help(_: &mut Context<'_>) -> Outcome {
     Ok(object_help())
 }
 
@@ -174,18 +176,18 @@ pub fn object_help() -> Value {
 }
 
 /// RINGKV.BATCH: does nothing itself. It marks a program: see `machine::program::execute`.
-fn batch<K: Keyspace>(_: &mut Context<'_, K>) -> Outcome<K> {
+fn batch(_: &mut Context<'_>) -> Outcome {
     Ok(Value::OK)
 }
 
 /// RINGKV.VERSION and RINGKV.WATCH: return the version of a key, which WATCH remembers. For an absent key, the first
 /// returns 0, and the second [`Keyspace::absence`].
-fn version<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn version(context: &mut Context<'_>) -> Outcome {
     let key = &context.args[1];
     let version = match context.get(key)? {
         Some(entry) => entry.version,
         None if context.spec.name == "ringkv.version" => 0,
-        None => context.keyspace.absence(context.namespace, key).map_err(Halt::Keyspace)?,
+        None => context.keyspace.absence(context.namespace, key)?,
     };
     Ok(Value::Integer(i64::try_from(version).expect("versions are log indexes, below 2^63")))
 }

@@ -16,7 +16,7 @@
 use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc, Table};
 
-use super::arguments::integer;
+use crate::arguments::integer;
 
 const CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 const TYPE_STRING: u8 = 0;
@@ -27,7 +27,7 @@ const INTEGER_TEXT_BYTES_MAX: usize = 11;
 
 /// Reason why a payload is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RdbError {
+pub(crate) enum RdbError {
     /// The payload has a newer version or a wrong checksum.
     Checksum,
     /// The payload does not hold a valid string.
@@ -35,7 +35,7 @@ pub(super) enum RdbError {
 }
 
 /// Returns the payload of a value.
-pub(super) fn encode(value: &[u8]) -> Bytes {
+pub(crate) fn encode(value: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(value.len() + FOOTER_BYTES + 10);
     out.push(TYPE_STRING);
     match integer(value).filter(|_| value.len() <= INTEGER_TEXT_BYTES_MAX) {
@@ -95,7 +95,7 @@ fn with_footer(mut out: Vec<u8>) -> Bytes {
 }
 
 /// Returns the value in a payload. It is never longer than the limit, whatever length the payload states.
-pub(super) fn decode(payload: &Bytes, value_bytes_max: usize) -> Result<Bytes, RdbError> {
+pub(crate) fn decode(payload: &Bytes, value_bytes_max: usize) -> Result<Bytes, RdbError> {
     let (body, version, checksum) = parts(payload).ok_or(RdbError::Checksum)?;
     if version > VERSION || CHECKSUM.checksum(&payload[..body.len() + 2]) != checksum {
         return Err(RdbError::Checksum);

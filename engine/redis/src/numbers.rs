@@ -1,12 +1,12 @@
 //! INCR and related commands.
 
-use net::resp::Value;
+use resp::Value;
 
-use super::arguments::{Complaint, Halt, decimal, integer_argument};
-use super::execute::{Context, Outcome, commands};
-use super::extended::{Extended, Parsed};
-use super::keyspace::{ENCODING_TEXT, Entry, Keyspace};
-use crate::cluster::level;
+use crate::arguments::{Complaint, Halt, decimal, integer_argument};
+use crate::execute::{Context, Outcome, commands};
+use crate::extended::{Extended, Parsed};
+use crate::keyspace::{ENCODING_TEXT, Entry};
+use feature_level as level;
 
 commands! {
     "incr" | "decr" | "incrby" | "decrby" => incr,
@@ -14,7 +14,7 @@ commands! {
 }
 
 /// INCR, DECR, INCRBY and DECRBY.
-fn incr<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn incr(context: &mut Context<'_>) -> Outcome {
     let increment = match context.spec.name.as_str() {
         "incr" if context.keyspace.level() >= level::FUTURE => 2,
         "incr" => 1,
@@ -35,7 +35,7 @@ fn incr<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
     Ok(Value::Integer(sum))
 }
 
-fn incrbyfloat<K: Keyspace>(context: &mut Context<'_, K>) -> Outcome<K> {
+fn incrbyfloat(context: &mut Context<'_>) -> Outcome {
     let key = &context.args[1];
     let entry = context.get(key)?;
     let former = entry.as_ref().map_or(Ok(Parsed::Finite(Extended::ZERO)), |entry| float(&entry.data))?;

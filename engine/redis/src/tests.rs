@@ -2,11 +2,11 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 
 use bytes::{Bytes, BytesMut};
-use net::resp::{Value, Version, decode_value, encode};
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
+use resp::{Value, Version, decode_value, encode};
 
-use super::*;
+use crate::*;
 
 /// A shard in memory.
 #[derive(Default)]

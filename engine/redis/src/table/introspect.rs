@@ -1,12 +1,12 @@
 //! The `COMMAND` command: returns the contents of the table in Redis' format.
 
 use bytes::Bytes;
-use net::resp::Value;
+use resp::Value;
 use serde_json::Value as Json;
 
 use super::{CommandFlags, CommandSpec, all, lookup, printable};
-use crate::machine::redis::arguments::is_word;
-use crate::machine::redis::glob;
+use crate::arguments::is_word;
+use crate::glob;
 
 const HELP: &[&str] = &[
     "COMMAND <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",

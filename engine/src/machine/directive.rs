@@ -1,0 +1,114 @@
+//! Directives: the first commands of a program, which say how it runs. They have no keys and no reply, and are not in the
+//! table of commands. They exist from feature level 6 on; as commands they need no new field in the protocol.
+
+use bytes::Bytes;
+use net::protocol::{Program, ProgramCommand, SessionStamp};
+use net::slot::{SLOT_COUNT, slot_of};
+
+use super::redis::NAMESPACES;
+
+/// `RINGKV.SESSION stamp`: the program takes effect once, however often it is sent. The leader moves the stamp into the
+/// header of the log entry.
+pub(crate) const SESSION: &[u8] = b"RINGKV.SESSION";
+/// `RINGKV.ONESHARD`: the namespaces of the program are one-shard databases.
+pub(crate) const ONE_SHARD: &[u8] = b"RINGKV.ONESHARD";
+/// `RINGKV.CALLER ...`: the user and the protocol version for which the program's scripts run. Only nodes may send it.
+pub(crate) const CALLER: &[u8] = b"RINGKV.CALLER";
+/// `RINGKV.SCRIPTED time_ms replies`: the commands are the writes of a script that the leader ran. They are executed at
+/// that time, and `replies` take the place of theirs. Only a leader adds it.
+pub(crate) const SCRIPTED: &[u8] = b"RINGKV.SCRIPTED";
+/// `RINGKV.LIBRARY`: the program works on the stored scripts and functions. Only nodes may send it.
+pub(crate) const LIBRARY: &[u8] = b"RINGKV.LIBRARY";
+
+/// True if a command with this name is a directive. Case matters, because only programs write these names.
+pub(crate) fn is_directive(name: &[u8]) -> bool {
+    [SESSION, ONE_SHARD, CALLER, SCRIPTED, LIBRARY].contains(&name)
+}
+
+/// Returns the directives of a program, and its other commands.
+pub(crate) fn split(program: &Program) -> (&[ProgramCommand], &[ProgramCommand]) {
+    let leads = |command: &&ProgramCommand| command.args.first().is_some_and(|name| is_directive(name));
+    program.commands.split_at(program.commands.iter().take_while(leads).count())
+}
+
+/// Returns the arguments of a program's directive, without its name.
+pub(crate) fn find<'p>(program: &'p Program, name: &[u8]) -> Option<&'p [Bytes]> {
+    split(program).0.iter().find(|command| command.args[0] == name).map(|command| &command.args[1..])
+}
+
+/// Returns a directive.
+pub(crate) fn new(name: &'static [u8], args: impl IntoIterator<Item = Bytes>) -> ProgramCommand {
+    ProgramCommand { namespace: 0, args: std::iter::once(Bytes::from_static(name)).chain(args).collect() }
+}
+
+/// Returns the directive for a session.
+pub(crate) fn of_session(stamp: SessionStamp) -> ProgramCommand {
+    let words = [stamp.client, stamp.sequence, stamp.acked_below, stamp.since.unwrap_or(0), stamp.retry.into()];
+    new(SESSION, [words.iter().flat_map(|word| word.to_le_bytes()).collect()])
+}
+
+/// Returns the session of a program; `None` if it has none, or if the directive is malformed.
+pub(crate) fn session(program: &Program) -> Option<SessionStamp> {
+    let [stamp] = find(program, SESSION)? else { return None };
+    let (&[client, sequence, acked_below, since, retry], []) = stamp.as_chunks::<8>() else { return None };
+    let word = u64::from_le_bytes;
+    Some(SessionStamp {
+        client: word(client),
+        sequence: word(sequence),
+        acked_below: word(acked_below),
+        since: Some(word(since)),
+        retry: word(retry) != 0,
+    })
+}
+
+/// A set of databases. Each has its own tag in stored keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Space {
+    /// Each key belongs to its hash slot.
+    #[default]
+    Sharded,
+    /// All keys of a database belong to one slot.
+    OneShard,
+    /// The stored scripts and functions, which all belong to slot 0.
+    Library,
+}
+
+impl Space {
+    /// Returns the space of a program's keys.
+    pub(crate) fn of(program: &Program) -> Space {
+        split(program).0.iter().find_map(|command| Space::named(&command.args[0])).unwrap_or_default()
+    }
+
+    /// Returns the space that a directive with this name selects.
+    pub(crate) fn named(name: &[u8]) -> Option<Space> {
+        match name {
+            ONE_SHARD => Some(Space::OneShard),
+            LIBRARY => Some(Space::Library),
+            _ => None,
+        }
+    }
+
+    /// Returns the directive that selects this space.
+    pub(crate) fn directive(self) -> Option<ProgramCommand> {
+        match self {
+            Space::Sharded => None,
+            Space::OneShard => Some(new(ONE_SHARD, [])),
+            Space::Library => Some(new(LIBRARY, [])),
+        }
+    }
+
+    /// Returns the slot whose shard holds a key. The stored key has the key's hash slot in any case, so that scan
+    /// positions are the same in all spaces.
+    pub(crate) fn owner_slot(self, namespace: u8, key: &[u8]) -> u16 {
+        self.fixed_slot(namespace).unwrap_or_else(|| slot_of(key))
+    }
+
+    /// Returns the slot that owns all keys of a namespace, if there is one.
+    pub(crate) fn fixed_slot(self, namespace: u8) -> Option<u16> {
+        match self {
+            Space::Sharded => None,
+            Space::OneShard => Some(u16::from(namespace % NAMESPACES) * (SLOT_COUNT / u16::from(NAMESPACES))),
+            Space::Library => Some(0),
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Feature levels: they let nodes of different versions work in one cluster, as during a rolling upgrade.
+//!
+//! Every change that earlier versions would not carry out identically belongs to a level: a new kind of log entry, a
+//! new field in one, a new Redis command, or another meaning of an existing one. Each node supports all levels up to
+//! its own, which it sends when it connects. The cluster map contains the level of the cluster. The controller raises
+//! it when all nodes of the map support a higher one, and nothing lowers it again.
+//!
+//! | level | what is new |
+//! |---|---|
+//! | 0 | the versions before there were levels |
+//! | 1 | replicas compare digests of their state |
+//! | 2 | the cluster map contains users |
+//! | 3 | replicas record the versions of removed values, for `WATCH`; mutations carry their level; batches of a pipeline may end early |
+//! | 4 | large values stay in log segments, so replicas and snapshots contain value files |
+//! | 5 | the puts of one turn share a log entry; values may be compressed |
+//! | 6 | Redis: sessions for programs, collections, databases in one shard, scripts, messages |
+//!
+//! To change the meaning of anything that replicas execute, raise [`NEWEST`], add a constant and a line to the table,
+//! and execute entries of lower levels as before: the log still contains them, and leaders still write them until all
+//! nodes are upgraded.
+//!
+//! Invariants:
+//! - a leader writes nothing into a log that belongs to a higher level than that of its cluster map;
+//! - entries carry the level whose meaning applies to them, so each replica executes them identically, whatever map it
+//!   has and whenever it replays them;
+//! - a node takes no part in a cluster of a level that it does not support.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A feature level: a number for everything that nodes must understand in the same way. The level of a cluster is
+/// at most the lowest level of its nodes. Level 0 is that of all versions before there were levels.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Level(pub u16);
+
+impl Level {
+    /// True for the lowest level, which is not stored: versions before there were levels must find their own
+    /// formats.
+    #[must_use]
+    pub fn is_lowest(&self) -> bool {
+        *self == Level(0)
+    }
+}
+
+impl fmt::Display for Level {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The highest level of this version.
+pub const NEWEST: Level = Level(6);
+
+/// Replicas compare digests of their state.
+pub const DIGESTS: Level = Level(1);
+
+/// The cluster map contains users.
+pub const USERS: Level = Level(2);
+
+/// Replicas record the versions of removed values, so that `WATCH` notices a key that was created and removed.
+pub const REMOVALS: Level = Level(3);
+
+/// A program for a pipeline may end before a command whose reply may not fit.
+pub const BATCHES: Level = REMOVALS;
+
+/// Large values stay in log segments, as value files. A snapshot contains these files, so every node must be able to
+/// read them before any replica uses them.
+pub const VALUE_FILES: Level = Level(4);
+
+/// The puts that a shard gets in one turn share a log entry.
+pub const BUNDLES: Level = Level(5);
+
+/// Leaders compress values, which stay compressed in entries and records.
+pub const COMPRESSION: Level = BUNDLES;
+
+/// Programs have sessions and directives. Shards hold collections and one-shard databases, run scripts, and deliver
+/// messages.
+pub const REDIS_TYPES: Level = Level(6);
+
+/// The level of a future version: it exists only in tests, for which `INCR` adds 2 since then. Nodes support it if
+/// `cluster.level_max` names it, and the feature `mutations` is compiled in.
+pub const FUTURE: Level = Level(NEWEST.0 + 1);
