@@ -47,6 +47,8 @@ pub struct Node {
     pub resp_cluster: SocketAddr,
     /// Address for HTTP.
     pub http: SocketAddr,
+    /// Address for Redis clients of the one-shard databases, if `Settings::one_shard` opens it.
+    pub resp_one_shard: SocketAddr,
     dir: PathBuf,
     /// Binary of its next start.
     pub program: PathBuf,
@@ -56,22 +58,23 @@ pub struct Node {
 impl Node {
     /// Creates a node whose files are in `dir`, without starting it.
     pub fn new(id: u64, addresses: Addresses, dir: PathBuf) -> Node {
-        let Addresses { binary, peer, resp, resp_cluster, http } = addresses;
-        Node { id, binary, peer, resp, resp_cluster, http, dir, program: BINARY.into(), child: None }
+        let Addresses { binary, peer, resp, resp_cluster, http, resp_one_shard } = addresses;
+        let program = BINARY.into();
+        Node { id, binary, peer, resp, resp_cluster, http, resp_one_shard, dir, program, child: None }
     }
 
     /// Returns its addresses.
     pub fn addresses(&self) -> Addresses {
-        let Node { binary, peer, resp, resp_cluster, http, .. } = *self;
-        Addresses { binary, peer, resp, resp_cluster, http }
+        let Node { binary, peer, resp, resp_cluster, http, resp_one_shard, .. } = *self;
+        Addresses { binary, peer, resp, resp_cluster, http, resp_one_shard }
     }
 
     /// Changes its addresses for the next start. The caller must also change its configuration.
     pub fn set_addresses(&mut self, addresses: Addresses) {
         assert!(self.child.is_none(), "node {} runs", self.id);
-        let Addresses { binary, peer, resp, resp_cluster, http } = addresses;
+        let Addresses { binary, peer, resp, resp_cluster, http, resp_one_shard } = addresses;
         (self.binary, self.peer, self.http) = (binary, peer, http);
-        (self.resp, self.resp_cluster) = (resp, resp_cluster);
+        (self.resp, self.resp_cluster, self.resp_one_shard) = (resp, resp_cluster, resp_one_shard);
     }
 
     /// Returns its data directory.

@@ -64,7 +64,7 @@ impl Secured {
     pub fn start_node(&mut self, id: usize, arguments: &[&str]) {
         if self.nodes.len() < id {
             let address = |port| format!("{}{id}:{port}", self.network).parse().expect("an address");
-            let addresses = Addresses::of(&[7051, 7061, 63791, 64791, 8081].map(address));
+            let addresses = Addresses::of(&[7051, 7061, 63791, 64791, 8081, 62791].map(address));
             self.nodes.push(Node::new(id as u64, addresses, self.path(&format!("shop/node-{id}"))));
             self.run(&format!(
                 "sed -i 's/^segment_bytes = [0-9]*/segment_bytes = 20971520/; s/^pool_min = 4/pool_min = 2/; s/^pool_max = [0-9]*/pool_max = 2/' shop/node-{id}/ringkv.toml

@@ -52,6 +52,8 @@ pub struct Settings {
     pub snapshot: &'static str,
     /// Keys of `[resp]`, one per line.
     pub resp: &'static str,
+    /// True if the nodes open the Redis port of the one-shard databases. Released binaries do not know its key.
+    pub one_shard: bool,
     /// Log filter of the nodes.
     pub log_level: &'static str,
     /// Loopback address of the nodes.
@@ -88,6 +90,7 @@ impl Default for Settings {
             wal_io: "direct",
             snapshot: "",
             resp: "",
+            one_shard: false,
             log_level: "info",
             ip: Ipv4Addr::LOCALHOST.into(),
             level_max: None,
@@ -110,28 +113,34 @@ pub struct Addresses {
     pub resp_cluster: SocketAddr,
     /// Address for HTTP.
     pub http: SocketAddr,
+    /// Address for Redis clients of the one-shard databases.
+    pub resp_one_shard: SocketAddr,
 }
 
 impl Addresses {
     /// Number of ports per node.
-    pub const COUNT: usize = 5;
+    pub const COUNT: usize = 6;
 
     /// Assigns these addresses to the ports of a node.
     pub fn of(free: &[SocketAddr]) -> Addresses {
-        let &[binary, peer, resp, resp_cluster, http] = free else { panic!("not {} addresses", Self::COUNT) };
-        Addresses { binary, peer, resp, resp_cluster, http }
+        let &[binary, peer, resp, resp_cluster, http, resp_one_shard] = free else {
+            panic!("not {} addresses", Self::COUNT)
+        };
+        Addresses { binary, peer, resp, resp_cluster, http, resp_one_shard }
     }
 
     /// Returns the same ports at another IP address.
     pub fn at(mut self, ip: IpAddr) -> Addresses {
-        let Addresses { binary, peer, resp, resp_cluster, http } = &mut self;
-        [binary, peer, resp, resp_cluster, http].into_iter().for_each(|address| address.set_ip(ip));
+        let Addresses { binary, peer, resp, resp_cluster, http, resp_one_shard } = &mut self;
+        for address in [binary, peer, resp, resp_cluster, http, resp_one_shard] {
+            address.set_ip(ip);
+        }
         self
     }
 
-    /// Returns the addresses as lines of the configuration.
+    /// Returns the addresses that other nodes know, as lines of the configuration.
     fn lines(&self) -> String {
-        let Addresses { binary, peer, resp, resp_cluster, http } = self;
+        let Addresses { binary, peer, resp, resp_cluster, http, .. } = self;
         format!(
             "binary = \"{binary}\"\npeer = \"{peer}\"\nresp = \"{resp}\"\nresp_cluster = \"{resp_cluster}\"\nhttp = \"{http}\"\n"
         )
@@ -167,9 +176,10 @@ impl Settings {
         let Settings { shards, replicas, cores, engine, raft, wal_io, snapshot, resp, log_level, .. } = self;
         let mut text = format!(
             "[node]\nid = {id}\ndata_dir = {data_dir:?}\ncores = {cores}\n\n\
-             [listen]\n{}\n\
+             [listen]\n{}{}\n\
              [cluster]\nid = \"tested\"\nshards = {shards}\nreplicas = {replicas}\n{}\n",
             own.lines(),
+            key("resp_one_shard", self.one_shard.then(|| format!("\"{}\"", own.resp_one_shard))),
             key("level_max", self.level_max),
         );
         for (id, node) in listed {
