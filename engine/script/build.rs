@@ -1,0 +1,10 @@
+//! Builds Luau so that its errors use `longjmp`.
+//!
+//! By default they are C++ exceptions. Nodes are built with `panic = "abort"`, and there an exception that
+//! reaches a Rust frame ends the process.
+
+fn main() {
+    println!("cargo:rerun-if-changed=build.rs");
+    // The pseudo-indices in `mlua-sys` are derived from this stack size.
+    luau0_src::Build::new().use_longjmp(true).set_max_cstack_size(1_000_000).build().print_cargo_metadata();
+}

@@ -1,0 +1,121 @@
+//! The parts of Lua's standard library that Luau lacks, or that need a guard.
+
+use std::ffi::{CString, c_int};
+use std::hash::{BuildHasher, RandomState};
+
+use crate::compile;
+use crate::vm::{Error, FORWARD, Item, Lua};
+
+/// The largest product of the lengths of a pattern and its subject. Luau cannot be interrupted while it scans
+/// the subject for one item of the pattern, and an item such as `[abc]` can be as long as the pattern.
+const PATTERN_WORK_MAX: usize = 1 << 31;
+
+pub(crate) fn register(lua: Lua<'_>) {
+    lua.register(c"_G", &[(c"collectgarbage", collectgarbage)]);
+    lua.register(c"math", &[(c"random", random), (c"randomseed", randomseed)]);
+    lua.register(
+        c"string",
+        &[(c"find", find), (c"match", pattern), (c"gmatch", pattern), (c"gsub", pattern)],
+    );
+    lua.register(c"internal", &[(c"load", load), (c"locate", locate), (c"null", null)]);
+}
+
+fn null(lua: Lua<'_>) -> Result<c_int, Error> {
+    lua.push_null();
+    Ok(1)
+}
+
+/// Records the line of the script at which an error was raised; see [`crate::sandbox::HANDLER`].
+fn locate(lua: Lua<'_>) -> Result<c_int, Error> {
+    let frame = (1..16).map_while(|level| lua.frame(level)).find(|frame| frame.source.starts_with("@user_"));
+    lua.run().error_position = frame.map(|frame| format!("{}:{}", frame.source, frame.line));
+    Ok(1)
+}
+
+/// Compiles a source with a name and globals, for `loadstring`.
+fn load(lua: Lua<'_>) -> Result<c_int, Error> {
+    let source = lua.string_argument(1)?;
+    let name = lua.string_argument(2)?.iter().copied().take_while(|byte| *byte != 0).take(80);
+    let name = CString::new(name.collect::<Vec<u8>>()).expect("it has no zero byte");
+    let Err(error) = compile::compile(source).and_then(|bytecode| lua.load(&name, &bytecode, 3)) else {
+        return Ok(1);
+    };
+    lua.push_nil();
+    lua.push_string(error.as_bytes())?;
+    Ok(2)
+}
+
+/// Accepts the options that tune the collector without effect, because they would outlast the script.
+fn collectgarbage(lua: Lua<'_>) -> Result<c_int, Error> {
+    match if lua.get(1) == Item::Nil { b"collect" } else { lua.string_argument(1)? } {
+        b"count" => lua.push_number(lua.used_bytes() as f64 / 1024.0),
+        b"collect" => {
+            lua.collect_garbage();
+            lua.push_number(0.0);
+        }
+        b"step" => lua.push_boolean(false),
+        b"stop" | b"restart" | b"setpause" | b"setstepmul" => lua.push_number(0.0),
+        _ => return Err(lua.bad_argument(1, "invalid option")),
+    }
+    Ok(1)
+}
+
+/// Draws from `lrand48`, so that a seed gives the same numbers as in Redis.
+fn random(lua: Lua<'_>) -> Result<c_int, Error> {
+    let state = lua.run().random.unwrap_or_else(|| RandomState::new().hash_one(0));
+    let state = state.wrapping_mul(0x5_deec_e66d).wrapping_add(11) & ((1 << 48) - 1);
+    lua.run().random = Some(state);
+    let fraction = f64::from((state >> 17) as i32 % i32::MAX) / f64::from(i32::MAX);
+    let bound = |index| lua.integer_argument(index).map(|bound| f64::from(bound as i32));
+    let (low, high) = match lua.top() {
+        0 => {
+            lua.push_number(fraction);
+            return Ok(1);
+        }
+        1 => (1.0, bound(1)?),
+        2 => (bound(1)?, bound(2)?),
+        _ => return Err("wrong number of arguments".into()),
+    };
+    if low > high {
+        return Err(lua.bad_argument(lua.top(), "interval is empty"));
+    }
+    lua.push_number((fraction * (high - low + 1.0)).floor() + low);
+    Ok(1)
+}
+
+fn randomseed(lua: Lua<'_>) -> Result<c_int, Error> {
+    lua.run().random = Some(u64::from(lua.integer_argument(1)? as u32) << 16 | 0x330e);
+    Ok(0)
+}
+
+fn pattern(lua: Lua<'_>) -> Result<c_int, Error> {
+    let (subject, pattern) = (lua.string_argument(1)?, lua.string_argument(2)?);
+    if subject.len().saturating_mul(pattern.len()) > PATTERN_WORK_MAX {
+        return Err("pattern is too long for a string of this length".into());
+    }
+    Ok(FORWARD)
+}
+
+/// Searches plain text in linear time. Luau's search is quadratic, and cannot be interrupted.
+fn find(lua: Lua<'_>) -> Result<c_int, Error> {
+    let (subject, needle) = (lua.string_argument(1)?, lua.string_argument(2)?);
+    let start = lua.optional_integer(3, 1)?;
+    let length = subject.len() as i64;
+    let start = (if start < 0 { start + length } else { start - 1 }).clamp(0, length);
+    let is_plain = !matches!(lua.get(4), Item::Nil | Item::Boolean(false));
+    if !is_plain && needle.iter().any(|byte| b"^$*+?.([%-".contains(byte)) {
+        return pattern(lua);
+    }
+    let rest = &subject[start as usize..];
+    // SAFETY: the pointers and lengths are those of two slices.
+    let found =
+        unsafe { libc::memmem(rest.as_ptr().cast(), rest.len(), needle.as_ptr().cast(), needle.len()) };
+    if found.is_null() {
+        lua.push_nil();
+        return Ok(1);
+    }
+    let offset = found.addr() - subject.as_ptr().addr();
+    lua.push_number((offset + 1) as f64);
+    lua.push_number((offset + needle.len()) as f64);
+    Ok(2)
+}

@@ -1,0 +1,119 @@
+-- Builds the globals of scripts from Luau's libraries and the native functions. Scripts see only what is
+-- listed here, and every table that they can reach is read-only.
+
+local freeze, clone, sort, protected = table.freeze, table.clone, table.sort, pcall
+
+local function pick(from, names)
+    local picked = {}
+    for name in names:gmatch("%S+") do
+        picked[name] = assert(from[name], name)
+    end
+    return picked
+end
+
+local strict = freeze({
+    __index = function(_, name)
+        if type(name) ~= "string" and type(name) ~= "number" then
+            error("Second argument to luaProtectedTableError must be a string or number", 2)
+        end
+        error("Script attempted to access nonexistent global variable '" .. name .. "'", 2)
+    end,
+})
+
+local function seal(globals)
+    for _, value in pairs(globals) do
+        if type(value) == "table" and value ~= globals and not table.isfrozen(value) then
+            freeze(value)
+        end
+    end
+    return freeze(setmetatable(globals, strict))
+end
+
+local base = pick(_G, [[assert collectgarbage error gcinfo getmetatable ipairs next pairs rawequal rawget rawset
+    select setmetatable tonumber tostring type unpack xpcall bit cjson cmsgpack struct]])
+base._VERSION = "Lua 5.1"
+base.coroutine = pick(coroutine, "create resume running status wrap yield")
+base.math = pick(math, [[abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log log10 max
+    min modf pi pow rad random randomseed sin sinh sqrt tan tanh]])
+base.math.mod = math.fmod
+base.string = pick(string, "byte char find format gmatch gsub len lower match rep reverse sub upper")
+base.string.gfind = string.gmatch
+base.table = pick(table, "concat getn insert maxn remove")
+getmetatable("").__index = base.string
+freeze(getmetatable(""))
+
+-- Limits are checked only in Lua code, so every loop that calls a function must pass through some.
+function base.table.sort(list, less)
+    sort(list, less and function(a, b) return less(a, b) end or function(a, b) return a < b end)
+end
+
+local function visitor(iterate)
+    return function(list, visit)
+        for key, value in iterate(list) do
+            local result = visit(key, value)
+            if result ~= nil then return result end
+        end
+    end
+end
+base.table.foreach, base.table.foreachi = visitor(pairs), visitor(ipairs)
+
+-- As in Redis, pcall returns the text of an error reply.
+local function unwrap(ok, ...)
+    if ok then return true, ... end
+    local failure = ...
+    if type(failure) == "table" then
+        local text = rawget(failure, "err")
+        if type(text) == "string" or type(text) == "number" then return false, text end
+    end
+    return false, failure
+end
+
+function base.pcall(...)
+    return unwrap(protected(...))
+end
+
+cjson.null, cjson._NAME, cjson._VERSION = internal.null(), "cjson", "2.1.0"
+function cjson.new() return cjson end
+cmsgpack._NAME, cmsgpack._VERSION = "cmsgpack", "lua-cmsgpack 0.4.0"
+
+redis.LOG_DEBUG, redis.LOG_VERBOSE, redis.LOG_NOTICE, redis.LOG_WARNING = 0, 1, 2, 3
+redis.REPL_NONE, redis.REPL_AOF, redis.REPL_SLAVE, redis.REPL_REPLICA, redis.REPL_ALL = 0, 1, 2, 2, 3
+redis.REDIS_VERSION, redis.REDIS_VERSION_NUM = "7.0.15", 0x07000f
+
+local function globals_with(api)
+    local globals = clone(base)
+    globals._G, globals.redis = globals, api
+    function globals.loadstring(source, name)
+        return internal.load(source, name or source, globals)
+    end
+    function globals.load(read, name)
+        local pieces = {}
+        for piece in function() return read() end do
+            if piece == "" then break end
+            pieces[#pieces + 1] = piece
+        end
+        return internal.load(table.concat(pieces), name or "=(load)", globals)
+    end
+    return seal(globals)
+end
+
+local for_scripts = clone(redis)
+function for_scripts.replicate_commands() return true end
+function for_scripts.breakpoint() return false end
+function for_scripts.debug() end
+
+-- Luau's own message for calling nil does not name the field.
+local for_functions = clone(redis)
+function for_functions.register_function()
+    error("attempt to call field 'register_function' (a nil value)", 2)
+end
+
+local for_loading = pick(redis, "log LOG_DEBUG LOG_VERBOSE LOG_NOTICE LOG_WARNING REDIS_VERSION REDIS_VERSION_NUM")
+for_loading.register_function = internal.register_function
+
+-- A library's globals are an empty table. Its metatable leads to those of the current phase.
+local phase = {}
+
+-- The order is that of the constants in sandbox.rs.
+return internal.locate, globals_with(for_scripts), freeze(setmetatable({}, phase)), phase,
+    seal({ redis = seal(for_loading) }), globals_with(for_functions)

@@ -1,0 +1,197 @@
+//! Tests of replies, isolation, libraries of functions and limits.
+
+mod limits;
+
+use bytes::BytesMut;
+use redis::memory::Memory;
+
+use super::*;
+
+/// A host that aborts the script at DEL, and permits everything else.
+struct Server {
+    memory: Memory,
+    log: Vec<(u8, Vec<u8>)>,
+}
+
+impl Host for Server {
+    fn call(&mut self, args: &[Bytes]) -> Result<Value, Abort> {
+        if self.permits(args) { Ok(self.memory.run(0, args)) } else { Err(Abort) }
+    }
+
+    fn permits(&mut self, args: &[Bytes]) -> bool {
+        args[0] != "del"
+    }
+
+    fn log(&mut self, level: u8, message: &[u8]) {
+        self.log.push((level, message.to_vec()));
+    }
+}
+
+struct Client {
+    interpreter: Interpreter,
+    server: Server,
+    read_only: bool,
+    version: Version,
+    kill: AtomicBool,
+}
+
+impl Client {
+    fn new(limits: Limits) -> Client {
+        Client {
+            interpreter: Interpreter::new(limits),
+            server: Server { memory: Memory::new(), log: Vec::new() },
+            read_only: false,
+            version: Version::Resp2,
+            kill: AtomicBool::new(false),
+        }
+    }
+
+    fn run(&mut self, source: &str, function: Option<&str>) -> Result<Value, Stop> {
+        let (keys, args) = (&[Bytes::from("key")], &[Bytes::from("arg")]);
+        let call = Call { keys, args, read_only: self.read_only, version: self.version, kill: &self.kill };
+        let (sha, source) = (Sha::of(source.as_bytes()), source.as_bytes());
+        match function {
+            Some(function) => {
+                self.interpreter.fcall(sha, source, function.as_bytes(), &call, &mut self.server)
+            }
+            None => self.interpreter.eval(sha, source, &call, &mut self.server),
+        }
+    }
+
+    /// Returns the encoded reply on one line.
+    fn reply(&mut self, source: &str, function: Option<&str>) -> String {
+        let mut out = BytesMut::new();
+        resp::encode(&self.run(source, function).unwrap(), self.version, &mut out);
+        out.escape_ascii().to_string().replace("\\r\\n", " ").trim_end().to_owned()
+    }
+
+    fn eval(&mut self, source: &str) -> String {
+        self.reply(source, None)
+    }
+}
+
+fn on_script_thread(test: impl FnOnce() + Send + 'static) {
+    std::thread::Builder::new().stack_size(STACK_BYTES).spawn(test).unwrap().join().unwrap();
+}
+
+#[test]
+fn replies_equal_those_of_redis() {
+    on_script_thread(|| {
+        let mut client = Client::new(Limits::default());
+        let lines: Vec<&str> = include_str!("tests/replies.txt").lines().skip(1).collect();
+        let mut differences = String::new();
+        for case in lines.chunks(2) {
+            let reply = client.eval(case[0]);
+            if reply != case[1] {
+                differences += &format!("{}\n  redis: {}\n  here:  {reply}\n", case[0], case[1]);
+            }
+        }
+        assert!(differences.is_empty(), "{differences}");
+    });
+}
+
+#[test]
+fn resp3_types_pass_in_both_directions() {
+    let mut client = Client::new(Limits::default());
+    client.version = Version::Resp3;
+    client.eval("redis.call('hset', 'h', 'f', 'v') redis.call('zadd', 'z', 1.5, 'm')");
+    let calls = "return {redis.call('hgetall', 'h'), redis.call('zrange', 'z', 0, -1, 'withscores'), false}";
+    assert_eq!(client.eval(&format!("redis.setresp(3) {calls}")), "*3 %1 $1 f $1 v *1 *2 $1 m ,1.5 #f");
+    assert_eq!(client.eval(calls), "*3 *2 $1 f $1 v *2 $1 m $3 1.5 _");
+}
+
+#[test]
+fn scripts_cannot_change_shared_tables() {
+    let mut client = Client::new(Limits::default());
+    let script = "
+        local seen, count = {}, 0
+        local function visit(value)
+            if type(value) ~= 'table' or seen[value] or value == KEYS or value == ARGV then return end
+            seen[value], count = true, count + 1
+            assert(not pcall(rawset, value, 'x', 1))
+            visit(getmetatable(value))
+            for _, inner in pairs(value) do visit(inner) end
+        end
+        visit(_G) visit(getmetatable(''))
+        KEYS[1] = 'changed'
+        return count";
+    assert_eq!(client.eval(script), ":12");
+    assert_eq!(client.eval("return {KEYS[1], ARGV[1]}"), "*2 $3 key $3 arg");
+    for name in ["getfenv", "setfenv", "newproxy", "os", "debug", "print", "require", "internal", "buffer"] {
+        assert!(client.eval(&format!("return {name}")).contains("nonexistent global variable"), "{name}");
+    }
+    client.eval("math.randomseed(1)");
+    assert_ne!(
+        client.eval("return math.random(2^30)"),
+        client.eval("math.randomseed(1) return math.random(2^30)")
+    );
+}
+
+#[test]
+fn read_only_scripts_cannot_write() {
+    let mut client = Client::new(Limits::default());
+    let refused = "-ERR Write commands are not allowed from read-only scripts.";
+    assert_eq!(client.eval("#!lua flags=no-writes\nreturn redis.pcall('set', 'k', 1)"), refused);
+    client.read_only = true;
+    assert_eq!(client.eval("return redis.pcall('publish', 'k', 1)"), refused);
+    assert_eq!(client.eval("return redis.call('get', 'k')"), "$-1");
+    assert!(client.eval("#!lua\nreturn 1").contains("with write flag"));
+}
+
+#[test]
+fn headers_are_checked() {
+    assert_eq!(script_flags(b"return 1"), Ok(None));
+    assert_eq!(script_flags(b"#!lua flags=\n"), Ok(Some(Flags::empty())));
+    assert_eq!(
+        script_flags(b"#!lua flags=no-writes,allow-oom\n"),
+        Ok(Some(Flags::NO_WRITES | Flags::ALLOW_OOM))
+    );
+    assert_eq!(script_flags(b"#!lua flags=x\n").unwrap_err(), "ERR Unexpected flag in script shebang: x");
+    assert_eq!(script_flags(b"#!lua").unwrap_err(), "ERR Invalid script shebang");
+    assert_eq!(library_name(b"#!LUA name=\"a_1\"\n").unwrap(), "a_1");
+    assert_eq!(library_name(b"#! name=a\n").unwrap_err(), "ERR Engine '' not found");
+    assert_eq!(library_name(b"#!lua\n").unwrap_err(), "ERR Library name was not given");
+}
+
+#[test]
+fn functions_start_from_a_fresh_library() {
+    let mut client = Client::new(Limits::default());
+    let source = "#!lua name=lib
+        local calls, api = 0, redis
+        redis.register_function('count', function(keys, args)
+            calls = calls + 1
+            redis.log(redis.LOG_NOTICE, 'call', calls)
+            return {calls, keys[1], args[1]}
+        end)
+        redis.register_function{function_name='late', description='text', flags={'no-writes'},
+            callback=function() api.register_function('x', function() end) end}";
+    let library = client.interpreter.load_library(source.as_bytes()).unwrap();
+    let late =
+        Function { name: "late".to_owned(), description: Some("text".into()), flags: Flags::NO_WRITES };
+    assert_eq!((library.name.as_str(), &library.functions[1..]), ("lib", &[late][..]));
+    for name in ["count", "COUNT"] {
+        assert_eq!(client.reply(source, Some(name)), "*3 :1 $3 key $3 arg");
+    }
+    assert_eq!(client.server.log[1], (2, b"call 1".to_vec()));
+    assert!(client.reply(source, Some("late")).ends_with("LOAD command script: late, on @user_function:9."));
+    assert_eq!(client.reply(source, Some("other")), "-ERR Function not found");
+}
+
+#[test]
+fn bad_libraries_are_refused() {
+    let mut interpreter = Interpreter::new(Limits { time: Duration::from_millis(200), ..Limits::default() });
+    for (body, error) in [
+        ("return 1", "No functions registered"),
+        ("return +", "Error compiling function: user_function:2:"),
+        ("redis.call('ping')", "nonexistent global variable 'call'"),
+        ("math.random()", "nonexistent global variable 'math'"),
+        ("a = 1", "Attempt to modify a readonly table"),
+        ("redis.register_function('a b', function() end)", "can only contain letters"),
+        ("redis.register_function{function_name='f', flags={'x'}}", "unknown flag given"),
+        ("for i = 1, 2 do redis.register_function('f', function() end) end", "already exists in the library"),
+        ("while true do end", "FUNCTION LOAD timeout"),
+    ] {
+        let found = interpreter.load_library(format!("#!lua name=lib\n{body}").as_bytes()).unwrap_err();
+        assert!(found.contains(error), "{body}: {found}");
+    }
+}
