@@ -6,12 +6,14 @@ use bytes::Bytes;
 use resp::Value;
 
 use crate::arguments::{Complaint, Halt, Stopped, TOO_LONG, WRONG_TYPE};
+use crate::database;
 use crate::erased::Erased;
 use crate::table::{CommandFlags, CommandSpec, lookup, resolve};
 use crate::{Collections, Entry, Keyspace, Kind};
-use crate::{bitfield, bits, dump, expiry, keys, lcs, numbers, strings};
+use crate::{bitfield, bits, dump, expiry, hash, keys, lcs, list, numbers, set, strings};
+use crate::{export, sort};
 
-/// Limit on the bytes of values in one reply. An MGET that exceeds it returns an error, instead of a reply
+/// Limit on the bytes of values in one reply. A command that exceeds it returns an error, instead of a reply
 /// that does not fit any buffer. A single value can always be read.
 pub const REPLY_BYTES_MAX: usize = 64 << 20;
 
@@ -78,7 +80,9 @@ impl Context<'_> {
         if value.expiry_ms != 0 && value.expiry_ms <= self.keyspace.now_ms() {
             return Ok(self.keyspace.delete(namespace, key)?);
         }
-        self.check_length(value.data.len())?;
+        if value.kind() == Kind::String {
+            self.check_length(value.data.len())?;
+        }
         Ok(self.keyspace.put(namespace, key, value)?)
     }
 
@@ -150,8 +154,26 @@ fn dispatch(
         )));
     }
     let context = &mut Context { keyspace, namespace, args, spec };
-    let files =
-        [strings::run, numbers::run, bits::run, bitfield::run, lcs::run, keys::run, expiry::run, dump::run];
+    let files = [
+        strings::run,
+        list::run,
+        hash::run,
+        set::run,
+        numbers::run,
+        crate::zset::run,
+        crate::stream::run,
+        bits::run,
+        bitfield::run,
+        lcs::run,
+        keys::run,
+        expiry::run,
+        dump::run,
+        sort::run,
+        export::run,
+        database::run,
+        crate::geo::run,
+        crate::hyperloglog::run,
+    ];
     let unknown = || {
         let text = format!("ERR '{}' is not a command on the keys of one shard", spec.name);
         Err(Halt::Complaint(text.into()))

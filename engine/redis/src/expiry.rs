@@ -77,7 +77,7 @@ fn expire(context: &mut Context<'_>) -> Outcome {
         false => milliseconds.checked_add(context.now_ms()).ok_or_else(invalid)?,
     };
     let key = &context.args[1];
-    let Some(entry) = context.get(key)? else {
+    let Some(entry) = context.get_any(key)? else {
         return Ok(Value::Integer(0));
     };
     if !conditions.allow(when, present(&entry)) {
@@ -94,7 +94,7 @@ fn expire(context: &mut Context<'_>) -> Outcome {
 
 /// TTL, PTTL, EXPIRETIME and PEXPIRETIME.
 fn ttl(context: &mut Context<'_>) -> Outcome {
-    let Some(entry) = context.get(&context.args[1])? else {
+    let Some(entry) = context.get_any(&context.args[1])? else {
         return Ok(Value::Integer(-2));
     };
     let Some(when) = present(&entry) else {
@@ -113,7 +113,7 @@ fn ttl(context: &mut Context<'_>) -> Outcome {
 
 fn persist(context: &mut Context<'_>) -> Outcome {
     let key = &context.args[1];
-    match context.get(key)? {
+    match context.get_any(key)? {
         Some(entry) if entry.expiry_ms != 0 => {
             context.put(key, Entry { expiry_ms: 0, ..entry })?;
             Ok(Value::Integer(1))

@@ -5,7 +5,8 @@ use resp::Value;
 
 use crate::arguments::{Complaint, Halt, NOT_AN_INTEGER, count, integer, is_word, syntax};
 use crate::execute::{Context, Outcome, commands};
-use crate::keyspace::{ENCODING_RAW, ENCODING_TEXT, ENCODING_UNSHARED, Entry};
+use crate::head::{Collection, body_of};
+use crate::keyspace::{ENCODING_RAW, ENCODING_TEXT, ENCODING_UNSHARED, Entry, Kind};
 
 /// Number of databases of a port.
 pub const NAMESPACES: u8 = 16;
@@ -16,6 +17,7 @@ commands! {
     "type" => type_of,
     "rename" | "renamenx" => rename,
     "copy" => copy,
+    "move" => move_key,
     "object|encoding" | "object|refcount" | "object|idletime" | "object|freq" => object,
     "object|help" => help,
     "ringkv.batch" => batch,
@@ -47,7 +49,12 @@ fn exists(context: &mut Context<'_>) -> Outcome {
 }
 
 fn type_of(context: &mut Context<'_>) -> Outcome {
-    let name = if context.exists(&context.args[1])? { "string" } else { "none" };
+    let kind = match context.keyspace.level() < feature_level::REDIS_TYPES {
+        // `exists` costs a program less than `get`, and entries of these levels must keep their cost.
+        true => context.exists(&context.args[1])?.then_some(Kind::String),
+        false => context.get_any(&context.args[1])?.map(|entry| entry.kind()),
+    };
+    let name = kind.map_or("none", Kind::name);
     Ok(Value::Simple(name.into()))
 }
 
@@ -57,15 +64,50 @@ fn rename(context: &mut Context<'_>) -> Outcome {
     let only_new = context.spec.name == "renamenx";
     let (done, refused) =
         if only_new { (Value::Integer(1), Value::Integer(0)) } else { (Value::OK, Value::OK) };
-    let Some(entry) = context.get(from)? else {
+    let Some(entry) = context.get_any(from)? else {
         return Err(Complaint::new("ERR no such key").into());
     };
     if from == to || (only_new && context.exists(to)?) {
         return Ok(refused);
     }
-    context.put(to, entry)?;
-    context.delete(from)?;
+    transfer(context, entry, context.namespace, to)?;
     Ok(done)
+}
+
+/// Moves the value of the first argument to another key. The rows of a collection stay where they are.
+fn transfer(context: &mut Context<'_>, entry: Entry, namespace: u8, to: &[u8]) -> Result<(), Halt> {
+    let body = body_of(&entry);
+    context.put_in(namespace, to, entry)?;
+    if let Some(body) = body {
+        context.collections()?.pass_body(body, namespace, to)?;
+    }
+    context.delete(&context.args[1])
+}
+
+/// Returns an error if another database is in another shard.
+fn check_reachable(context: &mut Context<'_>, namespace: u8) -> Result<(), Complaint> {
+    if namespace != context.namespace && context.keyspace.collections().is_some_and(|it| it.is_one_shard()) {
+        return Err(Complaint::new(
+            "ERR each database of this port has its own shard, so no command can use two",
+        ));
+    }
+    Ok(())
+}
+
+const SAME_OBJECT: &str = "ERR source and destination objects are the same";
+
+fn move_key(context: &mut Context<'_>) -> Outcome {
+    let (key, namespace) = (&context.args[1], database(&context.args[2])?);
+    if namespace == context.namespace {
+        return Err(Complaint::new(SAME_OBJECT).into());
+    }
+    check_reachable(context, namespace)?;
+    match context.get_any(key)? {
+        Some(entry) if !context.exists_in(namespace, key)? => {
+            transfer(context, entry, namespace, key).map(|()| count(1))
+        }
+        _ => Ok(count(0)),
+    }
 }
 
 fn copy(context: &mut Context<'_>) -> Outcome {
@@ -86,13 +128,18 @@ fn copy(context: &mut Context<'_>) -> Outcome {
         };
     }
     if namespace == context.namespace && from == to {
-        return Err(Complaint::new("ERR source and destination objects are the same").into());
+        return Err(Complaint::new(SAME_OBJECT).into());
     }
-    let Some(entry) = context.get(from)? else {
+    check_reachable(context, namespace)?;
+    let Some(entry) = context.get_any(from)? else {
         return Ok(Value::Integer(0));
     };
     if !replace && context.exists_in(namespace, to)? {
         return Ok(Value::Integer(0));
+    }
+    if entry.kind() != Kind::String {
+        Collection::decode(context, &entry)?.copy_to(context, namespace, to)?;
+        return Ok(Value::Integer(1));
     }
     let flags = if is_integer(&entry) { entry.flags | ENCODING_UNSHARED } else { entry.flags };
     context.put_in(namespace, to, Entry { flags, ..entry })?;
@@ -111,13 +158,28 @@ fn database(number: &Bytes) -> Result<u8, Complaint> {
 
 /// True if Redis would store the value as an integer.
 fn is_integer(entry: &Entry) -> bool {
-    entry.flags & (ENCODING_RAW | ENCODING_TEXT) == 0 && integer(&entry.data).is_some()
+    entry.kind() == Kind::String
+        && entry.flags & (ENCODING_RAW | ENCODING_TEXT) == 0
+        && integer(&entry.data).is_some()
 }
 
 /// Maximum length of a text that Redis stores in one allocation with its header.
 const EMBEDDED_BYTES_MAX: usize = 44;
 
-fn encoding(entry: &Entry) -> &'static str {
+/// Returns the encoding that Redis would use with its default settings.
+fn encoding(context: &mut Context<'_>, entry: &Entry) -> Result<&'static str, Halt> {
+    let (small, large) = match entry.kind() {
+        Kind::String => return Ok(string_encoding(entry)),
+        Kind::List => return Ok("quicklist"),
+        Kind::Stream => return Ok("stream"),
+        Kind::Hash => ("listpack", "hashtable"),
+        Kind::Set => ("intset", "hashtable"),
+        Kind::SortedSet => ("listpack", "skiplist"),
+    };
+    Ok(if Collection::decode(context, entry)?.is_large { large } else { small })
+}
+
+fn string_encoding(entry: &Entry) -> &'static str {
     if is_integer(entry) {
         return "int";
     }
@@ -135,11 +197,11 @@ fn reference_count(entry: &Entry) -> i64 {
 /// OBJECT ENCODING, REFCOUNT, IDLETIME and FREQ. The last use of a key is not recorded, so the idle time is
 /// always 0.
 fn object(context: &mut Context<'_>) -> Outcome {
-    let Some(entry) = context.get(&context.args[2])? else {
+    let Some(entry) = context.get_any(&context.args[2])? else {
         return Ok(Value::Null);
     };
     Ok(match context.spec.name.as_str() {
-        "object|encoding" => Value::Bulk(Bytes::from_static(encoding(&entry).as_bytes())),
+        "object|encoding" => Value::Bulk(Bytes::from_static(encoding(context, &entry)?.as_bytes())),
         "object|refcount" => Value::Integer(reference_count(&entry)),
         "object|idletime" => Value::Integer(0),
         _ => Value::error(
@@ -184,7 +246,7 @@ fn batch(_: &mut Context<'_>) -> Outcome {
 /// returns 0, and the second [`Keyspace::absence`].
 fn version(context: &mut Context<'_>) -> Outcome {
     let key = &context.args[1];
-    let version = match context.get(key)? {
+    let version = match context.get_any(key)? {
         Some(entry) => entry.version,
         None if context.spec.name == "ringkv.version" => 0,
         None => context.keyspace.absence(context.namespace, key)?,

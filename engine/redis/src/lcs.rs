@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use resp::Value;
 
-use crate::arguments::{Complaint, count, integer_argument, is_word, syntax};
+use crate::Kind;
+use crate::arguments::{Complaint, Halt, count, integer_argument, is_word, syntax};
 use crate::execute::{Context, Outcome, commands};
 
 commands! {
@@ -45,9 +46,17 @@ impl Options {
     }
 }
 
+/// Returns the string under the key in an argument. An absent key counts as empty.
+fn string(context: &mut Context<'_>, argument: usize) -> Result<Bytes, Halt> {
+    match context.get_any(&context.args[argument])?.unwrap_or_default() {
+        entry if entry.kind() == Kind::String => Ok(entry.data),
+        _ => Err(Complaint::new("ERR The specified keys must contain string values").into()),
+    }
+}
+
 fn lcs(context: &mut Context<'_>) -> Outcome {
-    let first = context.get(&context.args[1])?.unwrap_or_default().data;
-    let second = context.get(&context.args[2])?.unwrap_or_default().data;
+    let first = string(context, 1)?;
+    let second = string(context, 2)?;
     let options = Options::parse(&context.args[3..])?;
     let cells = (first.len() as u64 + 1).checked_mul(second.len() as u64 + 1);
     let bytes = cells.and_then(|cells| cells.checked_mul(size_of::<u32>() as u64)).unwrap_or(u64::MAX);

@@ -1,44 +1,64 @@
 //! The Redis commands on the keys of a shard, as pure functions of the keyspace, the arguments and the given
 //! time.
 //!
-//! The state machine executes writes when their log entry is applied; reads run on a replica's state. Both
-//! use the same implementation of each command. The same program, state and time give the same changes and
-//! the same replies.
+//! The state machine executes writes when their log entry is applied; reads run on a replica's state, and scripts on a
+//! view of it. All use the same implementation of each command. The same program, state and time give the same changes
+//! and the same replies.
 //!
 //! ```text
 //!   table      the existing commands, their arity and keys; COMMAND
 //!   execute    runs one command: checks it against the table and calls its function, which `commands!` names
-//!     strings  numbers  bits  bitfield  lcs  keys  expiry  dump
-//!       arguments  extended (80-bit floats)  rdb (DUMP's format)
-//!   keyspace   the interface of commands to the shard
+//!     strings  numbers  bits  bitfield  lcs  hyperloglog          on strings
+//!     list  hash  set  zset  geo  stream  sort  export            on collections
+//!     keys  expiry  dump  database                                on any keys, or on none
+//!       arguments  elements  extended (80-bit floats)  rdb (the format of DUMP and of snapshots)
+//!   head       the value under the key of a collection
+//!   tree       the counted B+tree that holds the elements of every collection
+//!   keyspace   the interface of commands to the shard; `memory` implements it without a disk
+//!   resp2      commands reply in RESP3; this gives the shape of RESP2
 //! ```
 //!
 //! Replies and errors equal those of Redis 7.0.15 byte for byte; `tools/redis-differential` compares them with
-//! a real server. Intended differences:
+//! a real server. Intended differences (`docs/redis-types.md` lists those of each type):
 //!
-//! - Strings are the only value type. There are no type errors, and RESTORE rejects other types as bad data.
+//! - Blocking commands do not wait, and PUBLISH counts no subscribers. The gateway does both.
 //! - The last use of a key is not recorded, so OBJECT IDLETIME returns 0.
 //! - DUMP does not compress; RESTORE accepts compressed data.
 //! - [`Keyspace::value_bytes_max`] takes the place of `proto-max-bulk-len`. BITFIELD must not exceed it even
-//!   by the width of a field. MGET returns an error for more than [`REPLY_BYTES_MAX`].
+//!   by the width of a field. A reply or a temporary result above [`REPLY_BYTES_MAX`] is an error.
 //! - Client bytes that are quoted in an error and are not UTF-8 become U+FFFD.
 
 mod arguments;
 mod bitfield;
 mod bits;
+mod database;
 mod dump;
+mod elements;
 mod erased;
 mod execute;
 mod expiry;
+mod export;
 mod extended;
+mod geo;
 pub mod glob;
+mod hash;
+pub mod head;
+mod hyperloglog;
 mod keys;
 mod keyspace;
 mod lcs;
+mod list;
+pub mod memory;
 mod numbers;
-mod rdb;
+pub mod rdb;
+pub mod resp2;
+mod set;
+mod sort;
+mod stream;
 mod strings;
 pub mod table;
+mod tree;
+mod zset;
 
 pub use arguments::WRONG_TYPE;
 pub use execute::{REPLY_BYTES_MAX, execute};
@@ -47,7 +67,8 @@ pub use keyspace::{
     BodyId, Collections, ENCODING_RAW, ENCODING_TEXT, ENCODING_UNSHARED, Entry, KeyPage, Keyspace, Kind,
     Message,
 };
-pub use rdb::in_known_version;
+pub use rdb::{decode_libraries, encode_libraries, in_known_version};
+pub use stream::stream_help;
 
 #[cfg(test)]
 mod tests;

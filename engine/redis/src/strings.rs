@@ -5,7 +5,7 @@ use resp::Value;
 
 use crate::arguments::{Complaint, count, integer_argument, is_word, syntax};
 use crate::execute::{Context, Outcome, REPLY_BYTES_MAX, commands};
-use crate::keyspace::{ENCODING_RAW, Entry};
+use crate::keyspace::{ENCODING_RAW, Entry, Kind};
 
 commands! {
     "get" => get,
@@ -126,7 +126,11 @@ fn set(context: &mut Context<'_>) -> Outcome {
         None => 0,
     };
     let looks = options.get || options.only_new || options.only_existing || options.keep_ttl;
-    let former = if looks { context.get(key)? } else { None };
+    let former = match looks {
+        true if options.get => context.get(key)?,
+        true => context.get_any(key)?,
+        false => None,
+    };
     let refused = (options.only_new && former.is_some()) || (options.only_existing && former.is_none());
     if !refused {
         let kept = former.as_ref().map_or(0, |entry| entry.expiry_ms);
@@ -196,7 +200,7 @@ fn mget(context: &mut Context<'_>) -> Outcome {
     let mut values = Vec::with_capacity(keys.len());
     let mut bytes = 0;
     for key in keys {
-        let value = context.get(key)?;
+        let value = context.get_any(key)?.filter(|entry| entry.kind() == Kind::String);
         bytes += value.as_ref().map_or(0, |entry| entry.data.len());
         if bytes > REPLY_BYTES_MAX && keys.len() > 1 {
             return Err(Complaint::new("ERR the values exceed the maximum length of a reply").into());

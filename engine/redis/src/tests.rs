@@ -8,6 +8,8 @@ use resp::{Value, Version, decode_value, encode};
 
 use crate::*;
 
+mod collections;
+
 /// A shard in memory.
 #[derive(Default)]
 struct Memory {

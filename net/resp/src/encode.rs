@@ -92,19 +92,24 @@ fn integer(kind: u8, number: i64, out: &mut BytesMut) {
     out.put_slice(&text[at..]);
 }
 
-fn double(number: f64) -> String {
+/// Formats a number as Redis 7.0 does: like `%.17g` in C.
+pub fn double(number: f64) -> String {
     if number.is_nan() {
         return "nan".to_owned();
     }
-    if number.is_infinite() {
-        return if number > 0.0 { "inf" } else { "-inf" }.to_owned();
+    // Infinities, and the integers that are exact, have the same text in Rust.
+    if number.is_infinite() || (number.fract() == 0.0 && number.abs() < 9e15) {
+        return number.to_string();
     }
-    // Use the shortest text that reads back as the same number, with an exponent if there would be many
-    // digits.
-    let magnitude = number.abs();
-    if magnitude != 0.0 && !(1e-5..1e17).contains(&magnitude) {
-        format!("{number:e}")
-    } else {
-        number.to_string()
+    let trimmed = |digits: &str| match digits.contains('.') {
+        true => digits.trim_end_matches('0').trim_end_matches('.').to_owned(),
+        false => digits.to_owned(),
+    };
+    let scientific = format!("{number:.16e}");
+    let (digits, exponent) = scientific.split_once('e').expect("the format has an exponent");
+    let exponent: i32 = exponent.parse().expect("an exponent is a number");
+    match usize::try_from(16 - exponent) {
+        Ok(decimals) if exponent >= -4 => trimmed(&format!("{number:.decimals$}")),
+        _ => format!("{}e{exponent:+03}", trimmed(digits)),
     }
 }

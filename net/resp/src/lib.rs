@@ -12,7 +12,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
-pub use encode::encode;
+pub use encode::{double, encode};
 pub use reply::decode_value;
 pub use request::{DecoderLimits, RequestDecoder};
 

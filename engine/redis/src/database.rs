@@ -1,0 +1,142 @@
+//! Commands without keys, for scripts and transactions: those on a whole one-shard database, PUBLISH, TIME, PING and ECHO.
+
+use bytes::Bytes;
+use feature_level as level;
+use resp::Value;
+
+use crate::arguments::{Complaint, Halt, is_word, syntax};
+use crate::elements::{Budget, Scan, length, scan_reply};
+use crate::execute::{Context, Outcome};
+use crate::table::wrong_arity;
+use crate::{KeyPage, Message};
+
+/// Limit on the keys that are asked for at once.
+const PAGE_KEYS_MAX: usize = 1024;
+
+/// RANDOMKEY chooses among this many of the first keys.
+const RANDOM_KEYS_MAX: usize = 128;
+
+pub(crate) fn run(context: &mut Context<'_>) -> Option<Outcome> {
+    let command = match context.spec.name.as_str() {
+        "publish" | "spublish" => publish,
+        "keys" => keys,
+        "scan" => scan,
+        "dbsize" => dbsize,
+        "randomkey" => randomkey,
+        "flushdb" => flushdb,
+        "time" => time,
+        "ping" | "echo" => ping,
+        _ => return None,
+    };
+    // The table has most of them at lower levels too, but there only the front end runs them.
+    (context.keyspace.level() >= level::REDIS_TYPES).then(|| command(context))
+}
+
+/// PUBLISH and SPUBLISH. The gateway puts the number of subscribers into the reply.
+fn publish(context: &mut Context<'_>) -> Outcome {
+    let (channel, payload) = (context.args[1].clone(), context.args[2].clone());
+    let is_sharded = context.spec.name == "spublish";
+    context.collections()?.publish(Message { channel, payload, is_sharded })?;
+    Ok(Value::Integer(0))
+}
+
+fn page(context: &mut Context<'_>, cursor: u64, count: usize) -> Result<KeyPage, Halt> {
+    let (namespace, name) = (context.namespace, &context.spec.name);
+    context.collections()?.scan(namespace, cursor, count)?.ok_or_else(|| {
+        let name = name.to_uppercase();
+        Halt::Complaint(format!("ERR {name} in a script or a transaction needs a one-shard database").into())
+    })
+}
+
+/// Passes the keys of the database to `each`, until it returns false.
+fn each_key(
+    context: &mut Context<'_>,
+    count: usize,
+    mut each: impl FnMut(&mut Context<'_>, Bytes) -> Result<bool, Halt>,
+) -> Result<(), Halt> {
+    let mut cursor = 0;
+    loop {
+        let KeyPage { keys, next } = page(context, cursor, count)?;
+        for (key, _) in keys {
+            if !each(context, key)? {
+                return Ok(());
+            }
+        }
+        if next == 0 {
+            return Ok(());
+        }
+        cursor = next;
+    }
+}
+
+fn keys(context: &mut Context<'_>) -> Outcome {
+    let scan = Scan { count: PAGE_KEYS_MAX, pattern: context.args.get(1), kind: None };
+    let (mut found, mut budget) = (Vec::new(), Budget::default());
+    each_key(context, scan.count, |context, key| {
+        if scan.matches(context, &key)? {
+            budget.take(context, key.len())?;
+            found.push(Value::Bulk(key));
+        }
+        Ok(true)
+    })?;
+    Ok(Value::Array(found))
+}
+
+fn scan(context: &mut Context<'_>) -> Outcome {
+    let cursor = Scan::cursor(&context.args[1])?;
+    let scan = Scan::parse_with(&context.args[2..], true)?;
+    let KeyPage { keys, next } = page(context, cursor, scan.count.min(PAGE_KEYS_MAX))?;
+    let mut found = Vec::new();
+    for (key, kind) in keys {
+        if scan.kind.is_none_or(|name| is_word(name, kind.name().as_bytes()))
+            && scan.matches(context, &key)?
+        {
+            found.push(Value::Bulk(key));
+        }
+    }
+    Ok(scan_reply(next, found))
+}
+
+fn dbsize(context: &mut Context<'_>) -> Outcome {
+    let mut keys = 0;
+    each_key(context, PAGE_KEYS_MAX, |_, _| {
+        keys += 1;
+        Ok(true)
+    })?;
+    Ok(length(keys))
+}
+
+fn randomkey(context: &mut Context<'_>) -> Outcome {
+    let mut keys = Vec::new();
+    each_key(context, RANDOM_KEYS_MAX, |_, key| {
+        keys.push(key);
+        Ok(keys.len() < RANDOM_KEYS_MAX)
+    })?;
+    let ranks = crate::elements::random_ranks(context, keys.len() as u64, 1)?;
+    Ok(ranks.first().map_or(Value::Null, |&rank| Value::Bulk(keys.swap_remove(rank as usize))))
+}
+
+fn flushdb(context: &mut Context<'_>) -> Outcome {
+    match &context.args[1..] {
+        [] => {}
+        [mode] if is_word(mode, b"sync") || is_word(mode, b"async") => {}
+        _ => return Err(syntax().into()),
+    }
+    each_key(context, PAGE_KEYS_MAX, |context, key| context.delete(&key).map(|()| true))?;
+    Ok(Value::OK)
+}
+
+fn time(context: &mut Context<'_>) -> Outcome {
+    let now_ms = context.time_of(context.now_ms());
+    let parts = [now_ms / 1000, now_ms % 1000 * 1000];
+    Ok(Value::Array(parts.map(|part| Value::bulk(part.to_string())).into()))
+}
+
+/// PING and ECHO.
+fn ping(context: &mut Context<'_>) -> Outcome {
+    match &context.args[1..] {
+        [] => Ok(Value::Simple("PONG".into())),
+        [text] => Ok(Value::Bulk(text.clone())),
+        _ => Err(Complaint(wrong_arity(context.spec).into()).into()),
+    }
+}

@@ -1,0 +1,355 @@
+//! What the commands of all collections share: limits, ranges, scans, random choices and common arguments.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use bytes::Bytes;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
+use resp::Value;
+
+use crate::Kind;
+use crate::arguments::{Complaint, Halt, integer, integer_argument, is_word, syntax, word};
+use crate::execute::{Context, Outcome, REPLY_BYTES_MAX};
+use crate::extended::{Extended, Parsed};
+use crate::glob::Matching;
+use crate::head::Collection;
+use crate::set;
+use crate::tree::{Body, Cursor, Element, HASH_BYTES, Tree, unhashed};
+
+/// What an element costs in addition to its bytes. It limits the number of short elements.
+const ELEMENT_BYTES: usize = 16;
+
+/// A page of a scan ends after this many bytes, whatever its COUNT.
+const SCAN_BYTES_MAX: usize = 4 << 20;
+
+/// Counts the bytes of a reply or of a temporary result.
+#[derive(Default)]
+pub(crate) struct Budget(usize);
+
+impl Budget {
+    /// Counts one element, and returns an error above [`REPLY_BYTES_MAX`]. The first element always fits.
+    pub(crate) fn take(&mut self, context: &mut Context<'_>, bytes: usize) -> Result<(), Halt> {
+        let is_first = self.0 == 0;
+        self.0 = self.0.saturating_add(bytes).saturating_add(ELEMENT_BYTES);
+        if self.0 > REPLY_BYTES_MAX && !is_first {
+            return Err(too_long().into());
+        }
+        context.work(ELEMENT_BYTES)
+    }
+}
+
+fn too_long() -> Complaint {
+    Complaint::new("ERR the values exceed the maximum length of a reply")
+}
+
+/// Returns a number of elements as a reply.
+pub(crate) fn length(count: u64) -> Value {
+    Value::Integer(i64::try_from(count).unwrap_or(i64::MAX))
+}
+
+/// Returns the length of the collection under the first argument.
+pub(crate) fn length_of(context: &mut Context<'_>, kind: Kind) -> Outcome {
+    Ok(length(Collection::open(context, &context.args[1], kind)?.map_or(0, |collection| collection.len())))
+}
+
+/// Converts inclusive indexes, of which negative ones count from the end, to ranks. An empty range is `0..0`.
+pub(crate) fn ranks(start: i64, stop: i64, len: u64) -> Range<u64> {
+    let from_start =
+        |index: i64| if index < 0 { len.checked_add_signed(index) } else { Some(index.unsigned_abs()) };
+    let ranks = from_start(start).unwrap_or(0)..from_start(stop).map_or(0, |last| len.min(last + 1));
+    if ranks.is_empty() { 0..0 } else { ranks }
+}
+
+/// Reads a list, a set or a hash, with its elements, members or fields as the keys.
+pub(crate) struct Elements<'t> {
+    cursor: Cursor<'t>,
+    kind: Kind,
+    is_large: bool,
+}
+
+impl<'t> Elements<'t> {
+    pub(crate) fn new(tree: &'t Tree, kind: Kind, is_large: bool) -> Elements<'t> {
+        Elements { cursor: tree.iter(0..u64::MAX, false), kind, is_large }
+    }
+
+    pub(crate) fn next(
+        &mut self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+    ) -> Result<Option<Element>, Halt> {
+        Ok(self.cursor.next(context, body)?.map(|element| plain(element, self.kind, self.is_large)))
+    }
+}
+
+/// Turns the key of an element of the first tree into what the client gave.
+pub(crate) fn plain(element: Element, kind: Kind, is_large: bool) -> Element {
+    let key = match kind {
+        Kind::Hash | Kind::Set if is_large => unhashed(&element.key),
+        Kind::Set => set::integer_member(&element.key),
+        Kind::SortedSet => element.key.slice(element.key.len().min(size_of::<f64>())..),
+        _ => return element,
+    };
+    Element { key, ..element }
+}
+
+/// Returns the elements at these ranks, as [`Elements`] does.
+pub(crate) fn some(
+    context: &mut Context<'_>,
+    collection: &mut Collection,
+    ranks: Range<u64>,
+    reverse: bool,
+) -> Result<Vec<Element>, Halt> {
+    let elements = collection.trees[0].range(context, &mut collection.body, ranks, reverse)?;
+    Ok(elements.into_iter().map(|element| plain(element, collection.kind, collection.is_large)).collect())
+}
+
+pub(crate) fn all(context: &mut Context<'_>, collection: &mut Collection) -> Result<Vec<Element>, Halt> {
+    some(context, collection, 0..u64::MAX, false)
+}
+
+/// Returns the keys as parts of a reply.
+pub(crate) fn keys(elements: Vec<Element>) -> Vec<Value> {
+    elements.into_iter().map(|element| Value::Bulk(element.key)).collect()
+}
+
+/// The options of a scan.
+pub(crate) struct Scan<'a> {
+    pub(crate) count: usize,
+    pub(crate) pattern: Option<&'a Bytes>,
+    /// The argument of TYPE.
+    pub(crate) kind: Option<&'a Bytes>,
+}
+
+impl<'a> Scan<'a> {
+    /// Parses a cursor as `strtoul` does.
+    pub(crate) fn cursor(argument: &[u8]) -> Result<u64, Halt> {
+        let parse = |digits: &[u8]| std::str::from_utf8(digits).ok()?.parse::<u64>().ok();
+        let cursor = match word(argument) {
+            [] => Some(0),
+            [b'-', digits @ ..] if !digits.starts_with(b"+") => parse(digits).map(u64::wrapping_neg),
+            digits => parse(digits),
+        };
+        Ok(cursor.ok_or(Complaint::new("ERR invalid cursor"))?)
+    }
+
+    /// Parses the options of a scan of a collection.
+    pub(crate) fn parse(options: &'a [Bytes]) -> Result<Scan<'a>, Halt> {
+        Scan::parse_with(options, false)
+    }
+
+    pub(crate) fn parse_with(options: &'a [Bytes], allows_type: bool) -> Result<Scan<'a>, Halt> {
+        let mut scan = Scan { count: 10, pattern: None, kind: None };
+        for option in options.chunks(2) {
+            match option {
+                [name, count] if is_word(name, b"count") => {
+                    let count = usize::try_from(integer_argument(count)?).ok();
+                    scan.count = count.filter(|&count| count > 0).ok_or(syntax())?;
+                }
+                [name, pattern] if is_word(name, b"match") => scan.pattern = Some(pattern),
+                [name, kind] if allows_type && is_word(name, b"type") => scan.kind = Some(kind),
+                _ => return Err(syntax().into()),
+            }
+        }
+        Ok(scan)
+    }
+
+    /// True if the pattern matches. A match can take quadratic time, so its steps count as work.
+    pub(crate) fn matches(&self, context: &mut Context<'_>, text: &[u8]) -> Result<bool, Halt> {
+        const STEPS: usize = 4096;
+        let Some(pattern) = self.pattern else {
+            return Ok(true);
+        };
+        let mut matching = Matching::new(pattern, text, false);
+        loop {
+            let mut steps = STEPS;
+            let result = matching.advance(&mut steps);
+            context.work(if result.is_some() { STEPS - steps } else { STEPS.max(pattern.len()) })?;
+            if let Some(result) = result {
+                return Ok(result);
+            }
+        }
+    }
+}
+
+/// Returns the next cursor, and about `count` members of a hashed tree. The cursor is the hash of the next member.
+pub(crate) fn scan_page(
+    context: &mut Context<'_>,
+    body: &mut Body,
+    tree: &Tree,
+    cursor: u64,
+    count: usize,
+) -> Result<(u64, Vec<Element>), Halt> {
+    hashed_page(context, body, tree, cursor, (count, SCAN_BYTES_MAX))
+}
+
+/// Like [`scan_page`], with a limit on the bytes too.
+pub(crate) fn hashed_page(
+    context: &mut Context<'_>,
+    body: &mut Body,
+    tree: &Tree,
+    cursor: u64,
+    (count, bytes_max): (usize, usize),
+) -> Result<(u64, Vec<Element>), Halt> {
+    if cursor >> (8 * HASH_BYTES) != 0 {
+        return Ok((0, Vec::new()));
+    }
+    let first = tree.rank(context, body, &cursor.to_be_bytes()[size_of::<u64>() - HASH_BYTES..])?;
+    let mut rest = tree.iter(first..u64::MAX, false);
+    let (mut page, mut budget, mut last) = (Vec::new(), Budget::default(), None);
+    while let Some(Element { key, value }) = rest.next(context, body)? {
+        let hash = key.iter().take(HASH_BYTES).fold(0, |hash, &byte| hash << 8 | u64::from(byte));
+        let bytes = key.len() + value.len();
+        // A cursor cannot point between members with the same hash.
+        if (page.len() >= count || budget.0 + bytes > bytes_max) && last.is_some_and(|last| last != hash) {
+            return Ok((hash, page));
+        }
+        last = Some(hash);
+        budget.take(context, bytes)?;
+        page.push(Element { key: unhashed(&key), value });
+    }
+    Ok((0, page))
+}
+
+pub(crate) fn scan_reply(next: u64, items: Vec<Value>) -> Value {
+    Value::Array(vec![Value::bulk(next.to_string()), Value::Array(items)])
+}
+
+/// HSCAN and SSCAN. As in Redis, a small collection is returned at once, whatever the cursor.
+pub(crate) fn scan(context: &mut Context<'_>, kind: Kind) -> Outcome {
+    let cursor = Scan::cursor(&context.args[2])?;
+    let Some(mut collection) = Collection::open(context, &context.args[1], kind)? else {
+        return Ok(scan_reply(0, Vec::new()));
+    };
+    let scan = Scan::parse(&context.args[3..])?;
+    let (next, page) = match collection.is_large {
+        true => scan_page(context, &mut collection.body, &collection.trees[0], cursor, scan.count)?,
+        false => (0, all(context, &mut collection)?),
+    };
+    let mut items = Vec::new();
+    for Element { key, value } in page {
+        if scan.matches(context, &key)? {
+            items.push(Value::Bulk(key));
+            items.extend((kind == Kind::Hash).then_some(Value::Bulk(value)));
+        }
+    }
+    Ok(scan_reply(next, items))
+}
+
+/// Returns random ranks for a command that only reads: distinct ones for a positive count, otherwise any.
+pub(crate) fn random_ranks(context: &mut Context<'_>, len: u64, count: i64) -> Result<Vec<u64>, Halt> {
+    let seed = context.collections()?.entropy();
+    seeded_ranks(context, seed, len, count)
+}
+
+/// Like [`random_ranks`], with a given seed. Distinct ranks ascend.
+pub(crate) fn seeded_ranks(
+    context: &mut Context<'_>,
+    seed: u64,
+    len: u64,
+    count: i64,
+) -> Result<Vec<u64>, Halt> {
+    let wanted = if count < 0 && len > 0 { count.unsigned_abs() } else { count.unsigned_abs().min(len) };
+    if wanted > (REPLY_BYTES_MAX / ELEMENT_BYTES) as u64 {
+        return Err(too_long().into());
+    }
+    context.work(wanted as usize * ELEMENT_BYTES)?;
+    let mut random = SplitMix64::seed_from_u64(seed);
+    let mut below = |bound: u64| random.next_u64() % bound;
+    if count < 0 {
+        return Ok((0..wanted).map(|_| below(len)).collect());
+    }
+    // Floyd's algorithm: every subset is equally likely.
+    let mut chosen = BTreeSet::new();
+    for highest in len - wanted..len {
+        if !chosen.insert(below(highest + 1)) {
+            chosen.insert(highest);
+        }
+    }
+    Ok(chosen.into_iter().collect())
+}
+
+/// Returns the elements at some ranks, in the order of `ranks`.
+pub(crate) fn pick(
+    context: &mut Context<'_>,
+    collection: &mut Collection,
+    ranks: &[u64],
+) -> Result<Vec<Element>, Halt> {
+    // In ascending order, each leaf is read once.
+    let mut order: Vec<usize> = (0..ranks.len()).collect();
+    order.sort_unstable_by_key(|&index| ranks[index]);
+    let (mut picked, mut budget) = (vec![Element::default(); ranks.len()], Budget::default());
+    for same in order.chunk_by(|&a, &b| ranks[a] == ranks[b]) {
+        let element = collection.trees[0].at(context, &mut collection.body, ranks[same[0]])?;
+        let element = plain(element, collection.kind, collection.is_large);
+        for &index in same {
+            budget.take(context, element.key.len() + element.value.len())?;
+            picked[index] = element.clone();
+        }
+    }
+    Ok(picked)
+}
+
+/// Parses the count of a random choice, and the optional word `with` after it.
+pub(crate) fn random_count(args: &[Bytes], with: &[u8]) -> Result<(i64, bool), Halt> {
+    let count = integer_argument(args.first().ok_or(syntax())?)?;
+    if count == i64::MIN {
+        let text =
+            "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807";
+        return Err(Complaint::new(text).into());
+    }
+    match &args[1..] {
+        [] => Ok((count, false)),
+        [option] if is_word(option, with) && count.abs() <= i64::MAX / 2 => Ok((count, true)),
+        [option] if is_word(option, with) => Err(Complaint::new("ERR value is out of range").into()),
+        _ => Err(syntax().into()),
+    }
+}
+
+/// Checks the timeout of a blocking command, in seconds.
+pub(crate) fn timeout(_: &mut Context<'_>, argument: &[u8]) -> Result<(), Halt> {
+    let parsed =
+        Extended::parse(argument).ok_or(Complaint::new("ERR timeout is not a float or out of range"))?;
+    let seconds = std::str::from_utf8(argument).ok().and_then(|text| text.parse::<f64>().ok());
+    let is_negative = match (parsed, seconds) {
+        // Redis rounds up to milliseconds, and an overflow gives a negative number.
+        (Parsed::Finite(_), Some(seconds)) => !(0.0..i64::MAX as f64).contains(&(seconds * 1000.0).ceil()),
+        (Parsed::Finite(_), None) => argument.starts_with(b"-"),
+        _ => true,
+    };
+    if is_negative { Err(Complaint::new("ERR timeout is negative").into()) } else { Ok(()) }
+}
+
+/// Parses a number that is not negative. `error` takes the place of the usual text.
+pub(crate) fn positive(argument: &[u8], error: Option<&'static str>) -> Result<u64, Halt> {
+    let error = Complaint::new(error.unwrap_or("ERR value is out of range, must be positive"));
+    Ok(integer(argument).and_then(|number| u64::try_from(number).ok()).ok_or(error)?)
+}
+
+/// Parses a number above 0.
+pub(crate) fn above_zero(argument: &[u8], error: &'static str) -> Result<u64, Halt> {
+    match positive(argument, Some(error))? {
+        0 => Err(Complaint::new(error).into()),
+        number => Ok(number),
+    }
+}
+
+/// Parses `numkeys key... end [COUNT count]`. Returns the keys, true for the second of the `ends`, and the count.
+pub(crate) fn multi_pop<'a>(args: &'a [Bytes], ends: [&[u8]; 2]) -> Result<(&'a [Bytes], bool, u64), Halt> {
+    let (number, rest) = args.split_first().ok_or(syntax())?;
+    let number = above_zero(number, "ERR numkeys should be greater than 0")?;
+    let Some((keys, [end, options @ ..])) = rest.split_at_checked(number as usize) else {
+        return Err(syntax().into());
+    };
+    let end = ends.iter().position(|name| is_word(end, name)).ok_or(syntax())?;
+    let mut count = None;
+    for option in options.chunks(2) {
+        match option {
+            [name, number] if count.is_none() && is_word(name, b"count") => {
+                count = Some(above_zero(number, "ERR count should be greater than 0")?);
+            }
+            _ => return Err(syntax().into()),
+        }
+    }
+    Ok((keys, end == 1, count.unwrap_or(1)))
+}

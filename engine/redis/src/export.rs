@@ -1,0 +1,84 @@
+//! `RINGKV.EXPORT key cursor`: returns a piece of a collection as commands that rebuild it, for `ringkv dump`.
+//!
+//! The reply has the next cursor, the version of the key, its expiry as a time of day (0 for none), and the commands. The
+//! first cursor and the one after the last piece are `0`. Pieces of different versions of a list may not fit together.
+
+use bytes::Bytes;
+use resp::Value;
+
+use crate::arguments::{Complaint, Halt, WRONG_TYPE};
+use crate::elements::{self, Scan, hashed_page, length};
+use crate::execute::{Context, Outcome, commands};
+use crate::head::Collection;
+use crate::tree::Element;
+use crate::{Kind, stream, zset};
+
+/// A piece ends when it has reached one of these.
+const PIECE_ELEMENTS: usize = 1024;
+const PIECE_BYTES: usize = 256 << 10;
+
+commands! {
+    "ringkv.export" => export,
+}
+
+fn export(context: &mut Context<'_>) -> Outcome {
+    let (key, cursor) = (&context.args[1], &context.args[2]);
+    let Some(entry) = context.get_any(key)? else {
+        return Ok(Value::Null);
+    };
+    if entry.kind() == Kind::String {
+        return Err(Complaint::new(WRONG_TYPE).into());
+    }
+    let mut collection = Collection::decode(context, &entry)?;
+    let (next, commands) = match collection.kind {
+        Kind::SortedSet => zset::export(context, key, &mut collection, cursor)?,
+        Kind::Stream => stream::export(context, key, &mut collection, cursor)?,
+        kind => {
+            let (next, elements) = piece(context, &mut collection, Scan::cursor(cursor)?)?;
+            (next.to_string().into(), command(kind, key, elements).into_iter().collect())
+        }
+    };
+    let expiry_ms =
+        if entry.expiry_ms == 0 { 0 } else { context.time_of(entry.expiry_ms.cast_signed()).max(1) };
+    let command = |args: Vec<Bytes>| Value::Array(args.into_iter().map(Value::Bulk).collect());
+    let commands = Value::Array(commands.into_iter().map(command).collect());
+    Ok(Value::Array(vec![Value::Bulk(next), length(entry.version), Value::Integer(expiry_ms), commands]))
+}
+
+/// Returns the next cursor, and elements of a list, a hash or a set.
+fn piece(
+    context: &mut Context<'_>,
+    collection: &mut Collection,
+    cursor: u64,
+) -> Result<(u64, Vec<Element>), Halt> {
+    let (tree, body) = (&collection.trees[0], &mut collection.body);
+    if collection.kind != Kind::List {
+        return match collection.is_large {
+            true => hashed_page(context, body, tree, cursor, (PIECE_ELEMENTS, PIECE_BYTES)),
+            false => Ok((0, elements::all(context, collection)?)),
+        };
+    }
+    let (mut rest, mut piece, mut bytes) = (tree.iter(cursor..u64::MAX, false), Vec::new(), 0);
+    while let Some(element) = rest.next(context, body)? {
+        bytes += element.key.len();
+        if piece.len() == PIECE_ELEMENTS || (bytes > PIECE_BYTES && !piece.is_empty()) {
+            return Ok((cursor + piece.len() as u64, piece));
+        }
+        piece.push(element);
+    }
+    Ok((0, piece))
+}
+
+fn command(kind: Kind, key: &Bytes, elements: Vec<Element>) -> Option<Vec<Bytes>> {
+    let name = match kind {
+        Kind::Hash => "HSET",
+        Kind::Set => "SADD",
+        _ => "RPUSH",
+    };
+    let mut args = vec![name.into(), key.clone()];
+    for element in elements {
+        args.push(element.key);
+        args.extend((kind == Kind::Hash).then_some(element.value));
+    }
+    (args.len() > 2).then_some(args)
+}

@@ -1,0 +1,228 @@
+//! Hashes. A small one keeps its fields in the order of insertion, as Redis does, and is searched from the start. A large
+//! one is a hashed tree.
+
+use bytes::Bytes;
+use resp::Value;
+
+use crate::Kind;
+use crate::arguments::{Complaint, Halt, count, decimal, integer, integer_argument};
+use crate::elements::{self, Budget, keys, length_of, pick, random_count, random_ranks};
+use crate::execute::{Context, Outcome, commands};
+use crate::extended::{Extended, Parsed};
+use crate::head::Collection;
+use crate::table::wrong_arity;
+use crate::tree::{Element, Shape, Tree, hashed_key};
+
+/// Redis' default limits for the encoding `listpack`.
+const SMALL_FIELDS_MAX: u64 = 512;
+const SMALL_BYTES_MAX: usize = 64;
+
+commands! {
+    "hset" | "hmset" => hset,
+    "hsetnx" => hsetnx,
+    "hget" => hget,
+    "hmget" => hmget,
+    "hexists" => hexists,
+    "hstrlen" => hstrlen,
+    "hdel" => hdel,
+    "hlen" => hlen,
+    "hgetall" | "hkeys" | "hvals" => hgetall,
+    "hincrby" => hincrby,
+    "hincrbyfloat" => hincrbyfloat,
+    "hrandfield" => hrandfield,
+    "hscan" => hscan,
+}
+
+/// Stores the value of a field, and returns true if the field is new.
+pub(crate) fn insert(
+    context: &mut Context<'_>,
+    hash: &mut Collection,
+    field: &[u8],
+    value: &[u8],
+) -> Result<bool, Halt> {
+    let longer = field.len().max(value.len());
+    context.check_length(longer)?;
+    if !hash.is_large && longer <= SMALL_BYTES_MAX {
+        let len = hash.len();
+        if let Some(rank) = find(context, hash, field)? {
+            return hash.trees[0].replace_at(context, &mut hash.body, rank, field, value).map(|()| false);
+        } else if len < SMALL_FIELDS_MAX {
+            return hash.trees[0].insert_at(context, &mut hash.body, len, field, value).map(|()| true);
+        }
+    }
+    make_large(context, hash)?;
+    hash.trees[0].put(context, &mut hash.body, &hashed_key(field), value)
+}
+
+/// Moves the elements of a small hash or set into a hashed tree.
+pub(crate) fn make_large(context: &mut Context<'_>, collection: &mut Collection) -> Result<(), Halt> {
+    if collection.is_large {
+        return Ok(());
+    }
+    let elements = elements::all(context, collection)?;
+    collection.trees[0].clear(context, &mut collection.body)?;
+    (collection.trees[0], collection.is_large) = (Tree::new(Shape::Hashed), true);
+    for Element { key, value } in elements {
+        collection.trees[0].put(context, &mut collection.body, &hashed_key(&key), &value)?;
+    }
+    Ok(())
+}
+
+/// Returns the rank of a field.
+fn find(context: &mut Context<'_>, hash: &mut Collection, field: &[u8]) -> Result<Option<u64>, Halt> {
+    match hash.is_large {
+        true => Ok(hash.trees[0].search(context, &mut hash.body, &hashed_key(field))?.ok()),
+        false => hash.trees[0].iter(0..u64::MAX, false).find(context, &mut hash.body, field),
+    }
+}
+
+/// Returns the value of a field.
+pub(crate) fn get(
+    context: &mut Context<'_>,
+    hash: &mut Collection,
+    field: &[u8],
+) -> Result<Option<Bytes>, Halt> {
+    if hash.is_large {
+        return hash.trees[0].get(context, &mut hash.body, &hashed_key(field));
+    }
+    let rank = find(context, hash, field)?;
+    rank.map(|rank| Ok(hash.trees[0].at(context, &mut hash.body, rank)?.value)).transpose()
+}
+
+/// Returns the hash under the first argument, or an empty one.
+fn open(context: &mut Context<'_>) -> Result<Collection, Halt> {
+    Collection::open_or_new(context, &context.args[1], Kind::Hash)
+}
+
+/// Returns the hash under the first argument, and the value of the field in the second.
+fn open_field(context: &mut Context<'_>) -> Result<(Collection, Option<Bytes>), Halt> {
+    let mut hash = open(context)?;
+    let value = get(context, &mut hash, &context.args[2])?;
+    Ok((hash, value))
+}
+
+/// Stores the field in the second argument, and saves the hash.
+fn save_field(context: &mut Context<'_>, mut hash: Collection, value: &[u8]) -> Result<(), Halt> {
+    insert(context, &mut hash, &context.args[2], value)?;
+    hash.save(context, &context.args[1])
+}
+
+/// HSET and HMSET.
+fn hset(context: &mut Context<'_>) -> Outcome {
+    let (pairs, []) = context.args[2..].as_chunks() else {
+        return Err(Halt::Complaint(wrong_arity(context.spec).into()));
+    };
+    let (mut hash, mut added) = (open(context)?, 0);
+    for [field, value] in pairs {
+        added += usize::from(insert(context, &mut hash, field, value)?);
+    }
+    hash.save(context, &context.args[1])?;
+    Ok(if context.spec.name == "hset" { count(added) } else { Value::OK })
+}
+
+fn hsetnx(context: &mut Context<'_>) -> Outcome {
+    let (hash, None) = open_field(context)? else {
+        return Ok(count(0));
+    };
+    save_field(context, hash, &context.args[3])?;
+    Ok(count(1))
+}
+
+fn hget(context: &mut Context<'_>) -> Outcome {
+    Ok(open_field(context)?.1.map_or(Value::Null, Value::Bulk))
+}
+
+fn hmget(context: &mut Context<'_>) -> Outcome {
+    let (mut hash, mut budget, mut values) = (open(context)?, Budget::default(), Vec::new());
+    for field in &context.args[2..] {
+        let value = get(context, &mut hash, field)?;
+        budget.take(context, value.as_ref().map_or(0, Bytes::len))?;
+        values.push(value.map_or(Value::Null, Value::Bulk));
+    }
+    Ok(Value::Array(values))
+}
+
+fn hexists(context: &mut Context<'_>) -> Outcome {
+    let mut hash = open(context)?;
+    Ok(count(find(context, &mut hash, &context.args[2])?.is_some().into()))
+}
+
+fn hstrlen(context: &mut Context<'_>) -> Outcome {
+    Ok(count(open_field(context)?.1.map_or(0, |value| value.len())))
+}
+
+fn hdel(context: &mut Context<'_>) -> Outcome {
+    let (mut hash, mut removed) = (open(context)?, 0);
+    for field in &context.args[2..] {
+        if let Some(rank) = find(context, &mut hash, field)? {
+            hash.trees[0].remove_range(context, &mut hash.body, rank..rank + 1)?;
+            removed += 1;
+        }
+    }
+    if removed > 0 {
+        hash.save(context, &context.args[1])?;
+    }
+    Ok(count(removed))
+}
+
+fn hlen(context: &mut Context<'_>) -> Outcome {
+    length_of(context, Kind::Hash)
+}
+
+/// HGETALL, HKEYS and HVALS.
+fn hgetall(context: &mut Context<'_>) -> Outcome {
+    let mut hash = open(context)?;
+    let fields = elements::all(context, &mut hash)?;
+    Ok(match context.spec.name.as_str() {
+        "hkeys" => Value::Array(keys(fields)),
+        "hvals" => Value::Array(fields.into_iter().map(|field| Value::Bulk(field.value)).collect()),
+        _ => Value::Map(fields.into_iter().map(|it| (Value::Bulk(it.key), Value::Bulk(it.value))).collect()),
+    })
+}
+
+fn hincrby(context: &mut Context<'_>) -> Outcome {
+    let increment = integer_argument(&context.args[3])?;
+    let (hash, former) = open_field(context)?;
+    let former = former.map_or(Some(0), |text| integer(&text));
+    let former = former.ok_or(Complaint::new("ERR hash value is not an integer"))?;
+    let sum =
+        former.checked_add(increment).ok_or(Complaint::new("ERR increment or decrement would overflow"))?;
+    save_field(context, hash, &decimal(sum))?;
+    Ok(Value::Integer(sum))
+}
+
+fn hincrbyfloat(context: &mut Context<'_>) -> Outcome {
+    let increment =
+        Extended::parse(&context.args[3]).ok_or(Complaint::new("ERR value is not a valid float"))?;
+    let Parsed::Finite(increment) = increment else {
+        return Err(Complaint::new("ERR value is NaN or Infinity").into());
+    };
+    let (hash, former) = open_field(context)?;
+    let former = former.map_or(Some(Parsed::Finite(Extended::ZERO)), |text| Extended::parse(&text));
+    let sum = match former.ok_or(Complaint::new("ERR hash value is not a float"))? {
+        Parsed::Finite(former) => former.plus(increment),
+        _ => None,
+    };
+    let sum = sum.ok_or(Complaint::new("ERR increment would produce NaN or Infinity"))?.to_decimal();
+    save_field(context, hash, sum.as_bytes())?;
+    Ok(Value::bulk(sum))
+}
+
+fn hrandfield(context: &mut Context<'_>) -> Outcome {
+    let options = &context.args[2..];
+    let (count, with_values) =
+        if options.is_empty() { (1, false) } else { random_count(options, b"withvalues")? };
+    let mut hash = open(context)?;
+    let ranks = random_ranks(context, hash.len(), count)?;
+    let fields = pick(context, &mut hash, &ranks)?;
+    let pair = |field: Element| Value::Array(vec![Value::Bulk(field.key), Value::Bulk(field.value)]);
+    Ok(match with_values {
+        true => Value::Array(fields.into_iter().map(pair).collect()),
+        false if options.is_empty() => keys(fields).pop().unwrap_or(Value::Null),
+        false => Value::Array(keys(fields)),
+    })
+}
+
+fn hscan(context: &mut Context<'_>) -> Outcome {
+    elements::scan(context, Kind::Hash)
+}

@@ -1,0 +1,128 @@
+//! The rows of one collection during one command.
+//!
+//! Changes stay here until [`Body::flush`]. A command that ends with an error reply has therefore changed nothing, and
+//! one with many elements writes each page once.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+
+use super::page::{Page, Part};
+use crate::BodyId;
+use crate::arguments::Halt;
+use crate::execute::Context;
+use crate::head::damaged;
+
+/// Number of unchanged pages that are kept: the paths of a few trees, but not all that a long walk reads.
+const RECENT_MAX: usize = 16;
+
+/// The rows of a collection. Their numbers begin at 1 and are not used again.
+#[derive(Debug, Default)]
+pub(crate) struct Body {
+    /// `None` until the first row is stored.
+    pub(crate) id: Option<BodyId>,
+    /// The highest row number so far.
+    pub(crate) last_row: u64,
+    /// `last_row` before this command.
+    last_stored_row: u64,
+    changes: BTreeMap<u64, Change>,
+    recent: VecDeque<(u64, Page)>,
+}
+
+#[derive(Debug)]
+enum Change {
+    Page(Page),
+    Long(Bytes),
+    Deleted,
+}
+
+impl Body {
+    pub(crate) fn stored(id: BodyId, last_row: u64) -> Body {
+        Body { id: Some(id), last_row, last_stored_row: last_row, ..Body::default() }
+    }
+
+    /// Returns a row as the keyspace has it.
+    pub(crate) fn read(&self, context: &mut Context<'_>, row: u64) -> Result<Bytes, Halt> {
+        let found = match self.id {
+            Some(id) => context.collections()?.row(id, row)?,
+            None => None,
+        };
+        found.ok_or_else(|| damaged(context, "a row of a collection is missing"))
+    }
+
+    /// Returns a page, which has at least one cell.
+    pub(super) fn page(&mut self, context: &mut Context<'_>, row: u64) -> Result<Page, Halt> {
+        if let Some(Change::Page(page)) = self.changes.get(&row) {
+            return Ok(page.clone());
+        }
+        if let Some((_, page)) = self.recent.iter().find(|(other, _)| *other == row) {
+            return Ok(page.clone());
+        }
+        let page = Page::decode(self.read(context, row)?).filter(|page| page.count() > 0);
+        let page = page.ok_or_else(|| damaged(context, "a page of a collection is malformed"))?;
+        self.recent.truncate(RECENT_MAX - 1);
+        self.recent.push_front((row, page.clone()));
+        Ok(page)
+    }
+
+    /// Returns all bytes of a key or a value in this page.
+    pub(super) fn whole(
+        &self,
+        context: &mut Context<'_>,
+        page: &Page,
+        part: Part<'_>,
+    ) -> Result<Bytes, Halt> {
+        let Some(row) = part.row else {
+            return Ok(page.bytes().slice_ref(part.bytes));
+        };
+        match self.changes.get(&row) {
+            Some(Change::Long(bytes)) => Ok(bytes.clone()),
+            _ => self.read(context, row),
+        }
+    }
+
+    pub(super) fn new_row(&mut self) -> u64 {
+        self.last_row += 1;
+        self.last_row
+    }
+
+    pub(super) fn put_page(&mut self, row: u64, page: Page) {
+        self.changes.insert(row, Change::Page(page));
+    }
+
+    /// Stores a long key or value, and returns its row.
+    pub(super) fn put_long(&mut self, bytes: &[u8]) -> u64 {
+        let row = self.new_row();
+        self.changes.insert(row, Change::Long(Bytes::copy_from_slice(bytes)));
+        row
+    }
+
+    pub(super) fn delete(&mut self, row: u64) {
+        if row > self.last_stored_row {
+            self.changes.remove(&row);
+        } else {
+            self.changes.insert(row, Change::Deleted);
+        }
+    }
+
+    /// Writes the changes. `key` owns the body if it is new.
+    pub(crate) fn flush(&mut self, context: &mut Context<'_>, key: &[u8]) -> Result<(), Halt> {
+        if self.changes.is_empty() {
+            return Ok(());
+        }
+        let namespace = context.namespace;
+        let rows = context.collections()?;
+        let id = match self.id {
+            Some(id) => id,
+            None => *self.id.insert(rows.new_body(namespace, key)?),
+        };
+        for (row, change) in std::mem::take(&mut self.changes) {
+            match change {
+                Change::Page(page) => rows.put_row(id, row, page.bytes().clone())?,
+                Change::Long(bytes) => rows.put_row(id, row, bytes)?,
+                Change::Deleted => rows.delete_row(id, row)?,
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,186 @@
+use std::cell::Cell;
+use std::collections::BTreeMap;
+
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
+use resp::Value;
+
+use super::*;
+use crate::arguments::Stopped;
+use crate::erased::Erased;
+use crate::head::{self, Collection};
+use crate::memory::Memory;
+use crate::{Keyspace, Kind, table};
+
+thread_local! {
+    static CURRENT: Cell<Sizes> = const { Cell::new(SIZES) };
+}
+
+pub(super) fn sizes() -> Sizes {
+    CURRENT.get()
+}
+
+/// Makes the pages of this thread so small that a few elements need several levels.
+pub(crate) fn use_tiny_pages() {
+    CURRENT.set(Sizes {
+        leaf: 96,
+        inner: 96,
+        root: [48, 64],
+        end: 40,
+        element: 24,
+        prefix: 10,
+        separator: 4,
+    });
+}
+
+/// Runs `work` as a command, which must succeed.
+fn command<T>(memory: &mut Memory, work: impl FnOnce(&mut Context<'_>) -> Result<T, Halt>) -> T {
+    let spec = table::lookup(b"exists").unwrap();
+    let result = Erased::run(memory, |keyspace| {
+        work(&mut Context { keyspace, namespace: 0, args: &[], spec }).map_err(|_| Stopped)
+    });
+    memory.commit();
+    result.unwrap()
+}
+
+/// Changes the trees of a stream, which may be empty, and checks that they reach exactly the stored rows.
+fn change(
+    memory: &mut Memory,
+    work: impl FnOnce(&mut Context<'_>, &mut [Tree], &mut Body) -> Result<(), Halt>,
+) {
+    command(memory, |context| {
+        let mut stream = Collection::open_or_new(context, b"k", Kind::Stream)?;
+        work(context, &mut stream.trees, &mut stream.body)?;
+        stream.save(context, b"k")
+    });
+    let entry = memory.get(0, b"k").unwrap().unwrap();
+    assert_eq!(head::verify(memory, &entry), Ok(memory.row_count() as u64));
+}
+
+fn below(seed: u64) -> impl FnMut(u64) -> u64 {
+    let mut random = SplitMix64::seed_from_u64(seed);
+    move |bound| random.next_u64() % bound
+}
+
+/// Returns text of varied length, often with a long common prefix.
+fn text(number: u64) -> Bytes {
+    format!("{}{number}", "x".repeat([0, 0, 3, 12, 30][number as usize % 5])).into()
+}
+
+#[test]
+fn tree_by_rank_equals_a_vec() {
+    use_tiny_pages();
+    for seed in 0..8 {
+        let (mut memory, mut model, mut below, mut height) = (Memory::new(), Vec::new(), below(seed), 0);
+        for step in 0..900 {
+            let len = model.len() as u64;
+            let (rank, key) = ([0, len, len.max(1) - 1, below(len + 1)][below(4) as usize], text(below(999)));
+            change(&mut memory, |context, trees, body| {
+                let (tree, at) = (&mut trees[0], rank as usize);
+                if below(10) < if step < 550 { 8 } else { 2 } {
+                    tree.insert_at(context, body, rank, &key, b"")?;
+                    model.insert(at, key);
+                } else if rank < len && below(4) == 0 {
+                    tree.replace_at(context, body, rank, &key, b"")?;
+                    model[at] = key;
+                } else {
+                    let end = len.min(rank + if below(25) == 0 { below(80) } else { 1 });
+                    tree.remove_range(context, body, rank..end)?;
+                    model.drain(at..end as usize);
+                }
+                height = height.max(tree.height);
+                let found = tree.range(context, body, 0..u64::MAX, true)?;
+                assert!(found.iter().rev().map(|it| &it.key).eq(&model), "seed {seed}, step {step}");
+                Ok(())
+            });
+        }
+        assert!(height >= 2, "the tree only reached height {height}");
+        change(&mut memory, |context, trees, body| trees[0].remove_range(context, body, 0..u64::MAX));
+        assert_eq!(memory.row_count(), 0);
+    }
+}
+
+#[test]
+fn tree_by_key_equals_a_map() {
+    use_tiny_pages();
+    for (seed, shape) in (0..6).zip([Shape::Ordered, Shape::Hashed].into_iter().cycle()) {
+        let (mut memory, mut model, mut below) = (Memory::new(), BTreeMap::new(), below(seed));
+        for step in 0..900 {
+            let (key, value) = (text(below(300)), text(below(300)));
+            change(&mut memory, |context, trees, body| {
+                let tree = &mut trees[0];
+                tree.shape = shape;
+                assert_eq!(tree.get(context, body, &key)?.as_ref(), model.get(&key));
+                assert_eq!(tree.rank(context, body, &key)?, model.range(..key.clone()).count() as u64);
+                if below(10) < if step < 500 { 8 } else { 1 } {
+                    assert_eq!(tree.put(context, body, &key, &value)?, model.insert(key, value).is_none());
+                } else {
+                    let key = model.keys().next().filter(|_| below(4) == 0).cloned().unwrap_or(key);
+                    assert_eq!(tree.remove(context, body, &key)?, model.remove(&key).is_some());
+                }
+                let found = tree.range(context, body, 0..u64::MAX, false)?;
+                assert!(found.iter().map(|it| (&it.key, &it.value)).eq(&model), "seed {seed}, step {step}");
+                Ok(())
+            });
+        }
+    }
+}
+
+#[test]
+fn clearing_nested_trees_leaves_no_row() {
+    use_tiny_pages();
+    let mut memory = Memory::new();
+    for group in 0..10 {
+        change(&mut memory, |context, trees, body| {
+            let mut inner = Tree::new(Shape::Ordered);
+            (0..40).try_for_each(|number| inner.put(context, body, &text(number), &text(group)).map(drop))?;
+            let bundle = Bundle { trees: vec![inner], extra: text(group) };
+            trees[1].put(context, body, &text(group), &bundle.encode()).map(drop)
+        });
+    }
+    assert!(memory.row_count() > 100);
+    change(&mut memory, |context, trees, body| trees[1].clear(context, body));
+    assert_eq!(memory.row_count(), 0);
+}
+
+#[test]
+fn most_pushes_and_pops_write_only_the_head() {
+    let mut memory = Memory::new();
+    memory.line(&format!("RPUSH queue{}", " 0123456789".repeat(5000)));
+    let mut writes = 0;
+    for line in ["LPUSH queue 0123456789", "RPOP queue"].repeat(500) {
+        let former = memory.rows.clone();
+        memory.line(line);
+        writes += usize::from(memory.rows != former);
+    }
+    assert!((1..30).contains(&writes), "{writes} of 1,000 commands wrote rows");
+}
+
+#[test]
+fn damaged_bytes_give_errors_and_no_panic() {
+    use_tiny_pages();
+    let mut whole = Memory::new();
+    for number in 0..60 {
+        for name in ["RPUSH", "SADD"] {
+            whole.run(0, &[name.into(), Bytes::from(&name[..1]), text(number)]);
+        }
+    }
+    let lines = "LRANGE R 0 -1,LPOP R,RPOP R,LPUSH R a,LINSERT R AFTER 5 b,LSET R 30 c,LREM R 0 6,LTRIM R 9 -9,\
+                 COPY R T,SADD S a b c,SREM S 0 1 5,SPOP S 9,SSCAN S 77,SMEMBERS S,COPY S U";
+    let (mut below, mut noticed) = (below(3), 0);
+    for _ in 0..1500 {
+        let mut memory = whole.clone();
+        let key = [b"R", b"S"][below(2) as usize];
+        let mut entry = memory.get(0, key).unwrap().unwrap();
+        let row = memory.rows.values_mut().nth(below(2 * whole.row_count() as u64) as usize);
+        let data = row.unwrap_or(&mut entry.data);
+        let (mut bytes, at) = (data.to_vec(), below(data.len() as u64) as usize);
+        bytes[at] ^= 1 << below(8);
+        *data = bytes.into();
+        memory.put(0, key, entry).unwrap();
+        let is_noticed =
+            |line: &&str| matches!(memory.line(line), Value::Error(text) if text.contains("damaged"));
+        noticed += lines.split(',').filter(is_noticed).count();
+    }
+    assert!(noticed > 500, "only {noticed} commands noticed damage");
+}
