@@ -25,8 +25,10 @@ pub mod command;
 pub(crate) mod directive;
 mod error;
 mod expiry;
+mod garbage;
 mod hash_order;
 mod in_memory;
+mod keys;
 mod known;
 mod logged;
 pub(crate) mod membership;
@@ -36,6 +38,7 @@ mod overlay;
 mod program;
 mod read;
 mod removals;
+mod report;
 mod session;
 pub(crate) mod split;
 mod topology;
@@ -56,16 +59,19 @@ use crate::width::u64_of;
 use command::{ClockOffset, SplitEntry, StoredKey, decode, removal_time};
 
 pub use census::Census;
-pub(crate) use census::census;
+pub(crate) use census::{census, census_of};
 pub use clock::Times;
 pub(crate) use clock::clock_in;
 pub use error::{ApplyError, MachineOpenError};
+pub(crate) use garbage::{find_garbage, verify_collections};
+pub(crate) use hash_order::scan_kind_by_hash;
 pub use hash_order::{HashPage, HashPosition, scan_by_hash};
+pub(crate) use keys::{Changes, Halt, Keys, Source, Terms, visit_over};
 pub(crate) use known::is_known;
 pub use logged::Place;
 pub use membership::ConfStateCorrupt;
 pub use outcome::{MutationOutcome, Outcome};
-pub(crate) use program::{Budgeted, Halt, LastValue, ReadBudget, Replies, WORK_BYTES_MAX, run_command};
+pub(crate) use program::{Replies, scripted};
 pub(crate) use read::visible;
 pub use read::{
     ReadError, ReadValue, ScanItem, ScanPosition, ScanValues, StoredValue, count_stored, read_value,
@@ -74,6 +80,7 @@ pub use read::{
 #[doc(inline)]
 pub use redis;
 pub(crate) use removals::History;
+pub(crate) use report::{Report, Written};
 pub use session::{Recall, SessionCorrupt, SessionLimits};
 pub use split::{Domain, SlotsCorrupt, SplitPlan};
 pub use topology::TopologyCorrupt;
@@ -145,6 +152,10 @@ pub struct Machine {
     topology_changes: Vec<Change>,
     /// Keys and records that programs write in the current batch; kept to reuse its capacity.
     arena: Bump,
+    /// True if this machine has written [`REDIS_TYPES_KEY`](crate::store::REDIS_TYPES_KEY).
+    has_redis_types: bool,
+    report: Report,
+    reports_writes: bool,
 }
 
 /// A batch ends after the entry at which the writes of programs exceed this size, because they stay in memory
@@ -203,6 +214,9 @@ impl Machine {
             topology_records: Vec::new(),
             topology_changes: Vec::new(),
             arena: Bump::new(),
+            has_redis_types: false,
+            report: Report::default(),
+            reports_writes: false,
         })
     }
 
@@ -272,6 +286,7 @@ impl Machine {
         places: Option<&[Place]>,
     ) -> Result<AppliedBatch, ApplyError> {
         let mut outcomes = BatchOutcomes::default();
+        self.report = Report::default();
         let mut rest = entries;
         while let Some(first) = rest.first() {
             let swept = match self.sweep_time_before(first) {
@@ -330,7 +345,8 @@ impl Machine {
     ) -> Result<usize, ApplyError> {
         let mut overlay = Overlay::with_capacity(swept.len() + entries.len() + 2);
         overlay.begin_command();
-        for Swept { key, version } in swept {
+        for Swept { key, version, body } in swept {
+            self.report.garbage.extend(*body);
             if let Some(version) = *version {
                 self.removals.note(self.engine.as_ref(), &mut overlay, arena, key, version)?;
             }
@@ -344,7 +360,8 @@ impl Machine {
                 entry.index,
                 self.applied.index
             );
-            let is_full = arena.allocated_bytes() > ARENA_BYTES_MAX;
+            let bytes = arena.allocated_bytes() + overlay.held_bytes() + self.sessions.pending_bytes();
+            let is_full = bytes > ARENA_BYTES_MAX;
             let split = split_entry_in(entry);
             if count > 0 && (is_full || split.is_some() || self.sweep_time_before(entry).is_some()) {
                 break;
@@ -369,21 +386,27 @@ impl Machine {
                 break;
             }
         }
-        self.write(overlay.into_writes(), &sources)?;
+        self.write(overlay, &sources)?;
         Ok(count)
     }
 
     /// Writes the changes of the commands, and those of the machine's own records that changed since the last
     /// write.
-    fn write(&mut self, commanded: Vec<Write<'_>>, sources: &Sources<'_>) -> Result<(), StoreError> {
+    fn write(&mut self, mut overlay: Overlay<'_>, sources: &Sources<'_>) -> Result<(), StoreError> {
         let mut scratch = std::mem::take(&mut self.scratch);
         let clock = self.clock.encode();
         let records = self.sessions.drain_touched(&mut scratch);
         let horizon = self.sessions.drain_horizon();
         let topology = std::mem::take(&mut self.topology_records);
+        let (held, replies) = (overlay.take_held(), self.sessions.drain_replies());
         let (members, domain);
         // Rebound, so that the writes may also borrow from the locals above.
-        let mut writes: Vec<Write<'_>> = commanded;
+        let mut writes: Vec<Write<'_>> = overlay.into_writes();
+        writes.extend(held.iter().map(|(key, record)| write_of(key, record.as_deref())));
+        if self.reports_writes {
+            self.report.written.extend(writes.iter().filter_map(Written::of));
+        }
+        writes.extend(replies.iter().map(|(key, record)| write_of(key, record.as_deref())));
         writes.reserve(records.len() + 2);
         for record in &records {
             writes.push(match &record.value {
@@ -400,10 +423,7 @@ impl Machine {
             members = membership::encode(&self.conf_state);
             writes.push(Write::Put { key: &membership::KEY, value: &members });
         }
-        writes.extend(topology.iter().map(|(key, record)| match record {
-            Some(value) => Write::Put { key, value },
-            None => Write::Delete { key },
-        }));
+        writes.extend(topology.iter().map(|(key, record)| write_of(key, record.as_deref())));
         if let Some(own) = self.domain.filter(|_| !self.domain_stored) {
             domain = split::encode(own);
             writes.push(Write::Put { key: &split::KEY, value: &domain });
@@ -420,36 +440,13 @@ impl Machine {
         Ok(())
     }
 
-    /// Splits the shard, or removes the keys outside of its slots.
-    fn split<'a>(
-        &mut self,
-        overlay: &mut Overlay<'a>,
-        arena: &'a Bump,
-        split: SplitEntry,
-    ) -> Result<Outcome, ApplyError> {
-        let domain = match (split, self.domain) {
-            (SplitEntry::Trim, Some(own)) => {
-                split::trim(self.engine.as_ref(), own.slots, overlay, arena)?;
-                Some(Domain { is_trimmed: true, ..own })
-            }
-            (SplitEntry::Trim, None) => None,
-            (SplitEntry::Split { .. }, _) => SplitPlan::of(split, self.domain, &self.conf_state)
-                .map(|plan| Domain { slots: plan.kept, is_trimmed: false }),
-        };
-        if domain.is_some() {
-            self.domain = domain;
-            self.domain_stored = false;
-        }
-        Ok(Outcome::empty())
-    }
-
     fn slots(&self) -> Option<SlotRange> {
         self.domain.map(|domain| domain.slots)
     }
 
     /// True if `key` lies outside of the shard's slots.
     fn is_outside(&self, key: StoredKey<'_>) -> bool {
-        self.slots().is_some_and(|slots| !slots.contains(key.slot()))
+        self.slots().is_some_and(|slots| !slots.contains(key.owner_slot()))
     }
 
     /// Does what the header of a command, a bundle or a program asks for.
@@ -501,17 +498,15 @@ impl Machine {
             self.clock.ahead_ms = ahead_ms;
             return Ok(Some(Outcome::empty()));
         }
+        if let Some(bodies) = command::decode_collect(&entry.payload) {
+            self.collect(overlay, &bodies).map_err(|error| ApplyError::of_read(index, error))?;
+            return Ok(Some(Outcome::empty()));
+        }
         let command = decode(&entry.payload).map_err(|source| ApplyError::Decode { index, source })?;
         self.begin_command(overlay, index, command.version, command.time_ms, command.level)?;
         if let Some(program) = &command.program {
-            let context = program::Context {
-                engine: self.engine.as_ref(),
-                clock: self.clock,
-                slots: self.slots(),
-                expiries: &mut self.expiries,
-                removals: self.removals,
-            };
-            return program::execute(context, overlay, arena, entry, program).map(Some);
+            let outcome = self.apply_program(overlay, arena, entry, program, command.session);
+            return outcome.map(Some).map_err(|error| ApplyError::of_read(index, error));
         }
         // This check comes before the session check: a shard must not remember writes to keys that it does
         // not own.
@@ -538,6 +533,10 @@ impl Machine {
 /// Returns the number of puts of a bundle, and 1 for any other entry.
 pub(crate) fn puts_in(entry: &MachineEntry) -> usize {
     command::bundled_puts(&entry.payload).filter(|_| entry.kind == EntryKind::Normal).unwrap_or(1).max(1)
+}
+
+fn write_of<'a>(key: &'a [u8], record: Option<&'a [u8]>) -> Write<'a> {
+    record.map_or(Write::Delete { key }, |value| Write::Put { key, value })
 }
 
 fn split_entry_in(entry: &MachineEntry) -> Option<SplitEntry> {

@@ -40,6 +40,13 @@ use values::{Located, Logged};
 
 /// First byte of the keys of the records that belong to the engine or the state machine. They sort before all user keys.
 pub const META_TAG: u8 = 0x00;
+/// First byte of the keys of the rows of collections. They sort after all user keys, and only their owner rows follow.
+pub(crate) const ROW_TAG: u8 = 0x04;
+/// First byte of the records that are heads of collections.
+pub(crate) const HEAD_KIND: u8 = 3;
+/// The state machine writes this key with its first program of feature level 6. Earlier releases would take what
+/// follows for damage, so an engine that has the key must make them refuse its files.
+pub(crate) const REDIS_TYPES_KEY: [u8; 2] = [META_TAG, b'6'];
 
 /// Position of the last Raft entry whose writes are in the engine. Zero means that nothing was applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -188,14 +188,54 @@ pub const ALL: &[(&str, Mutation)] = &[
     ("compress-below-level", Mutation::CompressBelowLevel),
 ];
 
+/// A rule of Redis's types, scripts or blocking commands, broken on purpose.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub enum RedisMutation {
+    /// The state machine: executes the retry of a program again.
+    RetryPopsTwice,
+    /// The state machine: a collect entry deletes a body although its head points to it.
+    CollectUnchecked,
+    /// The core: the entry of a script does not watch the keys that the script used.
+    ScriptWithoutWatch,
+    /// The core: a wait does not notice a write that came before it.
+    LostWakeUp,
+}
+
+/// Every [`RedisMutation`] with its name on command lines.
+pub const ALL_REDIS: &[(&str, RedisMutation)] = &[
+    ("retry-pops-twice", RedisMutation::RetryPopsTwice),
+    ("collect-unchecked", RedisMutation::CollectUnchecked),
+    ("script-without-watch", RedisMutation::ScriptWithoutWatch),
+    ("lost-wake-up", RedisMutation::LostWakeUp),
+];
+
+impl RedisMutation {
+    /// True if this mutation is enabled; never without the feature `mutations`.
+    #[must_use]
+    #[inline]
+    pub fn is_active(self) -> bool {
+        #[cfg(feature = "mutations")]
+        return switch::ACTIVE_REDIS.get() == Some(self);
+        #[cfg(not(feature = "mutations"))]
+        false
+    }
+}
+
 #[cfg(feature = "mutations")]
 mod switch {
     use std::cell::Cell;
 
-    use super::Mutation;
+    use super::{Mutation, RedisMutation};
 
     // One value per thread, because many simulations run in parallel.
     thread_local!(static ACTIVE: Cell<Option<Mutation>> = const { Cell::new(None) });
+    thread_local!(pub(super) static ACTIVE_REDIS: Cell<Option<RedisMutation>> = const { Cell::new(None) });
+
+    /// Like [`set`], for a [`RedisMutation`].
+    pub fn set_redis(mutation: Option<RedisMutation>) {
+        ACTIVE_REDIS.set(mutation);
+    }
 
     /// Enables `mutation` for everything that this thread runs from now on; `None` disables it.
     pub fn set(mutation: Option<Mutation>) {
@@ -210,7 +250,7 @@ mod switch {
 }
 
 #[cfg(feature = "mutations")]
-pub use switch::{active, set};
+pub use switch::{active, set, set_redis};
 
 /// Always false: no mutation is enabled without the feature `mutations`.
 #[cfg(not(feature = "mutations"))]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{Driver, MeshMessage};
 use crate::cluster::placement;
 use crate::core::Engine;
-use crate::machine::command::DATA_RANGE;
+use crate::machine::command::KEYS_RANGE;
 use crate::store::{StorageEngine, StoreStats};
 use crate::width::u64_of;
 
@@ -44,7 +44,7 @@ impl Size {
             return Size { bytes, ..*earlier };
         }
         let mut keys = 0;
-        let counted = engine.visit_keys(&DATA_RANGE.0, &DATA_RANGE.1, &mut |_, _| {
+        let counted = engine.visit_keys(&KEYS_RANGE.0, &KEYS_RANGE.1, &mut |_, _| {
             keys += 1;
             ControlFlow::Continue(())
         });

@@ -5,7 +5,8 @@ use std::ops::ControlFlow;
 use net::map::SlotRange;
 
 use super::ReadError;
-use super::command::{DATA_RANGE, Record, StoredKey, slot_range_end, slot_range_start};
+use super::command::{DATA_RANGE, Record, StoredKey, namespace_range, slot_range_end, slot_range_start};
+use super::directive::Space;
 use crate::store::{Lookup, ReadTier, StorageEngine};
 use crate::width::u64_of;
 
@@ -66,22 +67,32 @@ pub(crate) fn census(
             ControlFlow::Break(())
         })?;
         let Some(namespace) = found.transpose()? else { break };
-        let census = of_namespace(engine, namespace, slots, keys_max, now_ms)?;
+        let keys = (slot_range_start(namespace, slots.first), slot_range_end(namespace, slots.last));
+        let census = of_range(engine, keys, keys_max, now_ms)?;
         all.extend((census.keys > 0).then_some((namespace, census)));
         next = namespace.checked_add(1);
     }
     Ok(all)
 }
 
-fn of_namespace(
+/// Like [`census`], for all keys of one namespace.
+pub(crate) fn census_of(
     engine: &dyn StorageEngine,
+    space: Space,
     namespace: u8,
-    slots: SlotRange,
+    keys_max: u64,
+    now_ms: u64,
+) -> Result<Census, ReadError> {
+    of_range(engine, namespace_range(space, namespace), keys_max, now_ms)
+}
+
+fn of_range(
+    engine: &dyn StorageEngine,
+    (start, end): ([u8; 4], [u8; 4]),
     keys_max: u64,
     now_ms: u64,
 ) -> Result<Census, ReadError> {
     let (mut census, mut apart) = (Census::default(), Sample::default());
-    let (start, end) = (slot_range_start(namespace, slots.first), slot_range_end(namespace, slots.last));
     engine.visit_keys(&start, &end, &mut |key, stored| {
         match stored {
             Some(stored) => census.count(stored, now_ms),

@@ -7,9 +7,9 @@
 //! are slices of the payload.
 //!
 //! ```text
-//! payload  = header session? op*  or  header program               all integers little-endian
+//! payload  = header session? op*  or  header session? route? program     all integers little-endian
 //! header   = format u8 | flags u8 (bit 0: session, bit 1: program, bit 2: since,
-//!            bit 3: work is bounded) | level u16 | op count u32
+//!            bit 3: work is bounded, bit 5: route) | level u16 | op count u32
 //!          | time_ms u64 | version u64                                                 24 bytes
 //! session  = client u64 | sequence u64 | acked_below u64 | since u64, with its flag    24 or 32 bytes
 //! op       = kind u8 | expected u8 | has_new u8 | reserved u8
@@ -29,6 +29,7 @@
 //! - The operations of a decoded [`Command`] can be iterated without further errors.
 //! - Every record of a command carries the command's version.
 
+mod body;
 mod bundle;
 mod clock;
 pub(crate) mod compress;
@@ -41,6 +42,8 @@ mod split;
 
 use net::version::Level;
 
+pub(crate) use body::{COLLECTED_BODIES_MAX, decode_collect, encode_collect};
+pub(super) use body::{OWNER_TAG, Owner, owned_body, owner_key, row_data, row_key, row_of, row_record};
 pub(crate) use bundle::{
     BUNDLED_BYTES_MAX, BUNDLED_OVERHEAD_BYTES, Bundle, BundledPut, NewPut, bundled_puts, decode_bundle,
     encode_bundle,
@@ -49,11 +52,18 @@ pub use clock::ClockOffset;
 pub use decode::{DecodeError, Ops, decode, level_of, removal_time, time_of};
 pub(crate) use encode::encode_mutations;
 pub use encode::{encode, encode_at_level, encode_removal};
-pub(crate) use key::{DATA_RANGE, SESSION_RANGE, SLOT_LAST, session_client, session_key, slot_range_start};
+pub(super) use key::HEADS_RANGE;
+pub(crate) use key::{
+    COMPARED_RANGE, DATA_RANGE, KEYS_RANGE, SESSION_RANGE, SLOT_LAST, namespace_range, session_client,
+    session_key, slot_range_start, slot_start_in,
+};
 pub use key::{KeyError, META_TAG, STORED_KEY_PREFIX_BYTES, StoredKey, StoredKeyBuf, slot_range_end};
+#[cfg(test)]
 pub(crate) use program::encode_commands;
 pub use program::{NewCommand, NewWatched, Program, Watched, encode_program, program_bytes};
+pub(crate) use program::{Stamp, encode_request, request_bytes};
 pub(crate) use record::Body;
+pub(super) use record::DAMAGED_COLLECTION;
 pub use record::{RECORD_HEADER_BYTES, Record, RecordError, ValueKind};
 pub use split::SplitEntry;
 
@@ -89,7 +99,7 @@ pub enum Expected<'a> {
 pub struct NewValue<'a> {
     /// The value.
     pub data: &'a [u8],
-    /// Flags stored with the value, not interpreted.
+    /// Flags stored with the value, not interpreted. Reads return the lower four bits.
     pub flags: u8,
     /// Expiry time in milliseconds since the Unix epoch; 0 for never.
     pub expiry_ms: u64,
@@ -204,7 +214,7 @@ impl<'a> Command<'a> {
 /// The only known layout.
 const FORMAT: u8 = 1;
 const FLAG_SESSION: u8 = 1;
-/// Redis commands follow instead of mutations. A program has no session.
+/// Redis commands follow instead of mutations. A program has a session only with [`FLAG_ROUTE`].
 const FLAG_PROGRAM: u8 = 2;
 /// The program has a work limit. Programs in the log of an older version have none, because replaying must
 /// repeat their first execution. Valid only with [`FLAG_PROGRAM`].
@@ -213,6 +223,8 @@ const FLAG_WORK_BOUND: u8 = 8;
 const FLAG_SINCE: u8 = 4;
 /// The puts of several requests follow instead of mutations. Valid only alone.
 const FLAG_BUNDLE: u8 = 16;
+/// The program says to which slots it was sent. From level 6 on; valid only with [`FLAG_WORK_BOUND`].
+const FLAG_ROUTE: u8 = 32;
 const HEADER_BYTES: usize = 24;
 const SESSION_BYTES: usize = 24;
 const SINCE_BYTES: usize = 8;

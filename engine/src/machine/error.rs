@@ -3,6 +3,7 @@
 use raft::ConfChangeError;
 use thiserror::Error;
 
+use super::ReadError;
 use super::command::{DecodeError, RecordError};
 use super::membership::ConfStateCorrupt;
 use super::session::SessionCorrupt;
@@ -50,6 +51,19 @@ pub enum ApplyError {
     /// The engine failed; its error says how to recover.
     #[error(transparent)]
     Store(#[from] StoreError),
+}
+
+impl ApplyError {
+    /// Returns the error for a read of the entry `index`.
+    pub(super) fn of_read(index: u64, error: ReadError) -> ApplyError {
+        match error {
+            ReadError::Record(source) => ApplyError::StoredRecord { index, source },
+            ReadError::Key(source) => {
+                ApplyError::Decode { index, source: DecodeError::Key { op: 0, source } }
+            }
+            ReadError::Store(error) => ApplyError::Store(error),
+        }
+    }
 }
 
 /// Error of opening a machine on an engine.

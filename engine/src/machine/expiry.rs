@@ -29,6 +29,7 @@ use bytes::Bytes;
 
 use super::ApplyError;
 use super::command::{META_TAG, Record};
+use super::redis::BodyId;
 use crate::store::{Lookup, ReadTier, StorageEngine, StoreError};
 
 /// Limit on the due records of one sweep; two per put before a large bundle. Each may cost a disk read on the apply thread.
@@ -59,6 +60,8 @@ pub(super) struct Swept {
     pub(super) key: Bytes,
     /// The version of an expired value; `None` for a due record.
     pub(super) version: Option<u64>,
+    /// The body of an expired collection.
+    pub(super) body: Option<BodyId>,
 }
 
 /// State between two commands, for [`Expiries::undo`].
@@ -148,10 +151,10 @@ impl Expiries {
                 let record =
                     Record::parse(&value).map_err(|source| ApplyError::StoredRecord { index, source })?;
                 if !record.is_visible(clock_ms) {
-                    keys.push(Swept { key, version: Some(record.version()) });
+                    keys.push(Swept { key, version: Some(record.version()), body: record.body_id() });
                 }
             }
-            keys.push(Swept { key: due.clone(), version: None });
+            keys.push(Swept { key: due.clone(), version: None, body: None });
         }
         self.lowest.clear();
         self.next_ms = match page.items.last() {

@@ -23,8 +23,9 @@ use net::protocol::HASH_ORDER;
 use net::slot::SLOT_COUNT;
 
 use super::command::{Record, STORED_KEY_PREFIX_BYTES, StoredKey, slot_range_end, slot_range_start};
+use super::redis::Kind;
 use super::{ReadError, expiry};
-use crate::store::{Lookup, ReadTier, StorageEngine};
+use crate::store::{KeyVisitor, Lookup, ReadTier, StorageEngine};
 
 const HASH_BITS: u32 = 39;
 /// Approximate maximum number of pages for the keys of one slot.
@@ -109,10 +110,43 @@ pub fn scan_by_hash(
     now_ms: u64,
     limit: usize,
 ) -> Result<HashPage, ReadError> {
+    scan_kind_by_hash(engine, namespace, from, last_slot, now_ms, limit, None)
+}
+
+/// Like [`scan_by_hash`], and leaves out the keys of other types than `kind`.
+pub(crate) fn scan_kind_by_hash(
+    engine: &dyn StorageEngine,
+    namespace: u8,
+    from: HashPosition,
+    last_slot: u16,
+    now_ms: u64,
+    limit: usize,
+    kind: Option<Kind>,
+) -> Result<HashPage, ReadError> {
+    let (start, end) = (slot_range_start(namespace, from.slot), slot_range_end(namespace, last_slot));
+    let walk = |visit: &mut KeyVisitor<'_>| engine.visit_keys(&start, &end, visit).map_err(ReadError::from);
+    let (chosen, next) = choose(from, last_slot, now_ms, limit, walk)?;
+    // An engine without due records has no values that expire, so no value has to be read. This is the usual
+    // case.
+    let unread = chosen.iter().any(|key| key.seen.is_none());
+    if kind.is_none() && (!unread || !expiry::has_any(engine)?) {
+        return Ok(HashPage { keys: chosen.into_iter().map(Chosen::user_key).collect(), next });
+    }
+    visible_of(engine, chosen, next, now_ms, kind)
+}
+
+/// Chooses the keys of a page from a `walk` over the slots from that of `from` to `last_slot`. Returns them with the start
+/// of the next page.
+pub(super) fn choose<E: From<ReadError>>(
+    from: HashPosition,
+    last_slot: u16,
+    now_ms: u64,
+    limit: usize,
+    walk: impl FnOnce(&mut KeyVisitor<'_>) -> Result<(), E>,
+) -> Result<(Vec<Chosen>, Option<HashPosition>), E> {
     let mut page = Selection::new(from, limit);
     let mut damage = None;
-    let (start, end) = (slot_range_start(namespace, from.slot), slot_range_end(namespace, last_slot));
-    engine.visit_keys(&start, &end, &mut |stored, value| match page.add(stored, value, now_ms) {
+    walk(&mut |stored, value| match page.add(stored, value, now_ms) {
         Ok(flow) => flow,
         Err(error) => {
             damage = Some(error);
@@ -120,24 +154,19 @@ pub fn scan_by_hash(
         }
     })?;
     if let Some(error) = damage {
-        return Err(error);
+        return Err(error.into());
     }
     let next = page.finish(last_slot);
-    // An engine without due records has no values that expire, so no value has to be read. This is the usual
-    // case.
-    let unread = page.chosen.iter().any(|key| key.is_unread);
-    if !unread || !expiry::has_any(engine)? {
-        return Ok(HashPage { keys: page.chosen.into_iter().map(Chosen::user_key).collect(), next });
-    }
-    visible_of(engine, page.chosen, next, now_ms)
+    Ok((page.chosen, next))
 }
 
-/// Reads the values that the engine stores apart from their keys, and drops the expired ones.
+/// Reads the values that the engine stores apart from their keys. Drops the expired ones, and those of another type.
 fn visible_of(
     engine: &dyn StorageEngine,
     chosen: Vec<Chosen>,
     next: Option<HashPosition>,
     now_ms: u64,
+    kind: Option<Kind>,
 ) -> Result<HashPage, ReadError> {
     let mut page = HashPage { keys: Vec::new(), next };
     let (mut bytes, mut last) = (0, None);
@@ -147,18 +176,19 @@ fn visible_of(
             break;
         }
         last = Some(key.position);
-        let is_visible = match key.is_unread {
-            false => true,
-            true => match engine.get(&key.stored, ReadTier::All)? {
+        let found = match key.seen {
+            Some((kind, _)) => Some(kind),
+            None => match engine.get(&key.stored, ReadTier::All)? {
                 Lookup::Found(value) => {
                     bytes += value.len();
-                    Record::parse(&value)?.is_visible(now_ms)
+                    let record = Record::parse(&value)?;
+                    record.is_visible(now_ms).then(|| record.redis_kind())
                 }
                 // The key was removed after the walk.
-                _ => false,
+                _ => None,
             },
         };
-        if is_visible {
+        if found.is_some_and(|found| kind.is_none_or(|kind| kind == found)) {
             page.keys.push(key.user_key());
         }
     }
@@ -166,15 +196,15 @@ fn visible_of(
 }
 
 /// A key selected for the page.
-struct Chosen {
+pub(super) struct Chosen {
     position: HashPosition,
-    stored: Bytes,
-    /// True if the walk did not see the value, which may therefore have expired.
-    is_unread: bool,
+    pub stored: Bytes,
+    /// The type and the expiry; `None` if the walk did not see the value, which may therefore have expired.
+    pub seen: Option<(Kind, u64)>,
 }
 
 impl Chosen {
-    fn user_key(self) -> Bytes {
+    pub fn user_key(self) -> Bytes {
         self.stored.slice(STORED_KEY_PREFIX_BYTES..)
     }
 }
@@ -231,13 +261,13 @@ impl Selection {
         if hash < self.from.hash || self.left_out.is_some_and(|left_out| hash >= left_out) {
             return Ok(ControlFlow::Continue(()));
         }
-        if let Some(value) = value
-            && !Record::parse(value)?.is_visible(now_ms)
-        {
+        let record = value.map(Record::parse).transpose()?;
+        if record.is_some_and(|record| !record.is_visible(now_ms)) {
             return Ok(ControlFlow::Continue(()));
         }
         let position = HashPosition { slot: self.from.slot, hash };
-        let chosen = Chosen { position, stored: Bytes::copy_from_slice(stored), is_unread: value.is_none() };
+        let seen = record.map(|record| (record.redis_kind(), record.expiry_ms()));
+        let chosen = Chosen { position, stored: Bytes::copy_from_slice(stored), seen };
         self.lowest.entry(hash).or_default().push(chosen);
         self.lowest_count += 1;
         self.bytes += stored.len();

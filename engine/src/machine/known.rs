@@ -1,7 +1,7 @@
 //! Recognizes entries that this version cannot apply, because a newer one wrote them.
 
 use super::command::{self, ClockOffset, SplitEntry};
-use crate::cluster::level::Level;
+use crate::cluster::level::{self, Level};
 use crate::cluster::topology::Change;
 
 /// True if a node that supports the levels up to `supported` can apply an entry with this payload. Decodes only as much
@@ -13,6 +13,7 @@ pub(crate) fn is_known(payload: &[u8], supported: Level) -> bool {
         None => {
             SplitEntry::decode(payload).is_some()
                 || ClockOffset::decode(payload).is_some()
+                || (supported >= level::REDIS_TYPES && command::decode_collect(payload).is_some())
                 || Change::decode(payload).is_some_and(|change| change.level() <= supported)
         }
     }
@@ -50,6 +51,7 @@ mod tests {
         let unknown = [
             program(Level(2)),
             raise(2),
+            command::encode_collect(&[]),
             [&[tag][..], &br#"{"epoch":2,"what":"merge"}"#[..]].concat().into(),
             [&[tag][..], &newer_field[..]].concat().into(),
             [&[1, 0x40, 0, 0][..], &[0; 20]].concat().into(),

@@ -22,7 +22,7 @@ impl Machine {
         let ops = command.ops();
         let count = ops.len();
         let mut outcomes = outcome::Collector::new(count, wanted);
-        let mark = self.expiries.mark();
+        let (mark, garbage) = (self.expiries.mark(), self.report.garbage.len());
         overlay.begin_command();
         for (at, op) in ops.enumerate() {
             let outcome = match op {
@@ -38,6 +38,7 @@ impl Machine {
             if matches!(outcome, MutationOutcome::NotSwapped { .. }) {
                 overlay.undo_command();
                 self.expiries.undo(mark);
+                self.report.garbage.truncate(garbage);
                 return Ok(wanted.then(|| Outcome::refused(count, at, outcome)));
             }
             outcomes.push(outcome);
@@ -53,7 +54,7 @@ impl Machine {
     /// Removes a key. Finding out whether the key existed costs a read, so that is done only if the outcome
     /// is `wanted` or removals are recorded.
     fn delete<'a>(
-        &self,
+        &mut self,
         overlay: &mut Overlay<'a>,
         arena: &'a Bump,
         index: u64,
@@ -71,6 +72,7 @@ impl Machine {
                 let record = current.record(index)?;
                 self.removals.note(self.engine.as_ref(), overlay, arena, key.as_bytes(), record.version())?;
                 overlay.push(write);
+                self.report.garbage.extend(record.body_id());
                 record.is_visible(self.clock.ms)
             }
         };
@@ -92,6 +94,7 @@ impl Machine {
         let holds = match (expected, visible) {
             (Expected::Absent, None) => true,
             (Expected::Version(version), Some(record)) => record.version() == version,
+            (Expected::Value(_), Some(record)) if record.is_head() => return Ok(MutationOutcome::WRONG_TYPE),
             (Expected::Value(value), Some(record)) if mutation::active(Mutation::CompareCompressed) => {
                 record.value() == value
             }
@@ -103,6 +106,7 @@ impl Machine {
         if !holds {
             return Ok(MutationOutcome::NotSwapped { current: visible.map(|record| record.version()) });
         }
+        self.report.garbage.extend(record.and_then(Record::body_id));
         match new {
             Some(record) => self.put(overlay, key, record),
             None => {
@@ -127,6 +131,9 @@ impl Machine {
         overlay: &mut Overlay<'a>,
         key: StoredKey<'a>,
     ) -> Result<Option<Current<'a>>, StoreError> {
+        if let Some(held) = overlay.find_held(key.as_bytes()) {
+            return Ok(held.map(Current::Stored));
+        }
         match overlay.find(key.as_bytes()) {
             Some(Write::Put { value, .. }) => return Ok(Some(Current::Batch(value))),
             Some(Write::Delete { .. } | Write::DeleteRange { .. }) => return Ok(None),

@@ -29,6 +29,11 @@ pub enum MutationOutcome {
     NotApplied,
 }
 
+impl MutationOutcome {
+    /// Outcome of a comparison by value with a collection. No value has version 0.
+    pub(crate) const WRONG_TYPE: MutationOutcome = MutationOutcome::NotSwapped { current: Some(0) };
+}
+
 /// Outcome of a command or a program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -42,11 +47,11 @@ pub enum Outcome {
     /// A key lies outside of the shard's slots. The command or program was not executed and is not
     /// remembered.
     WrongShard,
-    /// Replies of a program as concatenated RESP3 values; empty if no client waits for them. `None` if a
+    /// Replies of a program as concatenated RESP3 values; may be empty if no client waits for them. `None` if a
     /// watched key had changed and the program was not executed.
     Executed(Option<Bytes>),
     /// The program was executed, but the replies of the batch exceed the memory limit. The client gets the
-    /// error that the outcome is unknown.
+    /// error that the outcome is unknown; a retry with a session gets the replies.
     RepliesDropped,
 }
 

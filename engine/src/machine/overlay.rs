@@ -2,14 +2,21 @@
 //!
 //! The index over the writes is built at the first lookup, so a batch of blind writes never pays for it.
 //!
+//! Heads and rows of collections are *held* apart from the other writes, and only in their last state. So a page that
+//! every entry of a batch changes reaches the engine once.
+//!
 //! Invariant: once built, `index` maps every key of `writes` to its last write, and `undo` holds the index
 //! changes of the current command.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::store::{Lookup, ReadTier, StorageEngine, StoreError, Write};
+use super::garbage::stored;
+use super::keys::visit_over;
+use crate::store::young::Key;
+use crate::store::{KeyVisitor, ROW_TAG, StorageEngine, StoreError, Write};
 
 #[derive(Debug)]
 pub(super) struct Overlay<'a> {
@@ -20,11 +27,22 @@ pub(super) struct Overlay<'a> {
     /// For each write of the current command: its key, and the position of the earlier write that it replaces
     /// in `index`.
     undo: Vec<(&'a [u8], Option<usize>)>,
+    held: BTreeMap<Key, Held>,
+    held_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Held {
+    /// `None` for a deleted key.
+    record: Option<Bytes>,
+    /// The number of writes before it. A later write of the same key replaces it.
+    after: usize,
 }
 
 impl<'a> Overlay<'a> {
     pub(super) fn with_capacity(writes: usize) -> Self {
-        Self { writes: Vec::with_capacity(writes), command_start: 0, index: None, undo: Vec::new() }
+        let (writes, held) = (Vec::with_capacity(writes), BTreeMap::new());
+        Self { writes, command_start: 0, index: None, undo: Vec::new(), held, held_bytes: 0 }
     }
 
     /// Starts a command. [`Self::undo_command`] removes the writes pushed from here on.
@@ -55,8 +73,39 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    /// Returns the last write of `key` in this batch.
+    /// Writes or deletes a head or a row. [`Self::undo_command`] does not undo it.
+    pub(super) fn hold(&mut self, key: Key, record: Option<Bytes>) {
+        let bytes = |held: &Held| size_of::<(Key, Held)>() + held.record.as_ref().map_or(0, Bytes::len);
+        let held = Held { record, after: self.writes.len() };
+        self.held_bytes += bytes(&held);
+        self.held_bytes -= self.held.insert(key, held).as_ref().map_or(0, bytes);
+    }
+
+    /// Returns the memory of the held records.
+    pub(super) fn held_bytes(&self) -> usize {
+        self.held_bytes
+    }
+
+    /// Returns the held record of `key`, if that is the key's last write.
+    pub(super) fn find_held(&mut self, key: &[u8]) -> Option<Option<Bytes>> {
+        let Held { record, after } = self.held.get(key)?;
+        let (record, after) = (record.clone(), *after);
+        (after == self.writes.len() || self.position(key).is_none_or(|at| at < after)).then_some(record)
+    }
+
+    /// Removes the held records, and returns those that are the last write of their key.
+    pub(super) fn take_held(&mut self) -> Vec<(Key, Option<Bytes>)> {
+        let held = std::mem::take(&mut self.held).into_iter();
+        let last = held.filter(|(key, held)| self.position(key).is_none_or(|at| at < held.after));
+        last.map(|(key, held)| (key, held.record)).collect()
+    }
+
+    /// Returns the last write of `key` in this batch that is not held.
     pub(super) fn find(&mut self, key: &[u8]) -> Option<Write<'a>> {
+        self.position(key).map(|at| self.writes[at])
+    }
+
+    fn position(&mut self, key: &[u8]) -> Option<usize> {
         if self.writes.is_empty() {
             return None;
         }
@@ -72,7 +121,7 @@ impl<'a> Overlay<'a> {
             }
             index
         });
-        index.get(key).map(|at| self.writes[*at])
+        index.get(key).copied()
     }
 
     /// Returns the stored value of `key` as of this point in the batch. A value of the batch is copied, so that the caller
@@ -82,15 +131,39 @@ impl<'a> Overlay<'a> {
         engine: &dyn StorageEngine,
         key: &[u8],
     ) -> Result<Option<Bytes>, StoreError> {
+        if let Some(held) = self.find_held(key) {
+            return Ok(held);
+        }
         Ok(match self.find(key) {
             Some(Write::Put { value, .. }) => Some(Bytes::copy_from_slice(value)),
             Some(Write::Delete { .. } | Write::DeleteRange { .. }) => None,
-            None => match engine.get(key, ReadTier::All)? {
-                Lookup::Found(value) => Some(value),
-                Lookup::Missing => None,
-                Lookup::NotInMemory => unreachable!("a read of every tier answers"),
-            },
+            None => stored(engine, key)?,
         })
+    }
+
+    /// Like [`StorageEngine::visit_keys`], as of this point in the batch.
+    pub(super) fn visit(
+        &self,
+        engine: &dyn StorageEngine,
+        start: &[u8],
+        end: &[u8],
+        visit: &mut KeyVisitor<'_>,
+    ) -> Result<(), StoreError> {
+        let older = |visit: &mut KeyVisitor<'_>| engine.visit_keys(start, end, visit);
+        let held = self.held.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end)));
+        let held = held.map(|(key, held)| (&key[..], held.record.as_deref()));
+        // Rows are always held.
+        if start.first() == Some(&ROW_TAG) {
+            return visit_over(held, visit, older);
+        }
+        let mut newer: BTreeMap<&[u8], Option<&[u8]>> = held.collect();
+        for (at, write) in self.writes.iter().enumerate() {
+            let key = key_of(*write);
+            if (start..end).contains(&key) && self.held.get(key).is_none_or(|held| held.after <= at) {
+                newer.insert(key, if let Write::Put { value, .. } = *write { Some(value) } else { None });
+            }
+        }
+        visit_over(newer.into_iter(), visit, older)
     }
 
     /// Removes a range of keys. Nothing may be looked up afterwards.

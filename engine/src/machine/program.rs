@@ -3,147 +3,254 @@
 //! Invariants:
 //! - The changes and replies of a program are a function of the log: of the program's bytes, the state before
 //!   it, the machine's clock, and the limits that the leader stamped.
-//! - A program is never rolled back. If a watched key has changed, the program ends before its first command.
-//! - A program is bounded. It writes at most [`WRITES_MAX`] times the value size limit, one command reads at
-//!   most [`READS_MAX`] times that limit, and the replies take at most [`REPLIES_MAX`] times that limit. All
-//!   commands together read and process at most [`WORK_BYTES_MAX`], counted the same on every replica,
-//!   because they delay all other entries on the apply thread, and again when the log is replayed.
-//! - Budgets count the original size of a value, so a program does the same whether its values are compressed or not.
-//! - A value stays compressed if a command stores the very bytes that it got, as an argument (`SET`) or from a key
-//!   (`EXPIRE`, `RENAME`). A value that a command computes (`APPEND`) is stored plain.
-
-use std::collections::BTreeMap;
+//! - If a watched key has changed, or a split has given a key away, the program has no effect, and its session does not
+//!   remember it.
+//! - A program is bounded: see `keys::budget`. Its replies take at most [`REPLIES_MAX`] times the value size limit. From
+//!   level 6 on, a command whose reply does not fit is undone, so that no popped element is lost.
 
 use bumpalo::Bump;
 use bytes::{Bytes, BytesMut};
-use net::map::SlotRange;
+use net::protocol::ProgramCommand;
 use net::resp::{self, Value, Version};
-use net::slot::slot_of;
+use raft::mutation::RedisMutation;
 
-use super::clock::Clock;
-use super::command::{self, Body, RecordError, StoredKeyBuf};
-use super::expiry::Expiries;
+use super::command::{Program, Session};
+use super::directive::{self, Space};
+use super::keys::{Changes, Halt, Keys, Source, Terms};
 use super::overlay::Overlay;
-use super::read::LazyValue;
-use super::redis::{self, Entry, Keyspace};
-use super::removals::{History, Removals};
-use super::{ApplyError, Outcome, read};
-use crate::cluster::level::{self, Level};
-use crate::store::{StorageEngine, Write};
-use crate::width::{u64_of, usize_of};
+use super::redis::Kind;
+use super::session::Admission;
+use super::{Machine, MachineEntry, Outcome, ReadError};
+use crate::cluster::level;
+use crate::store::{KeyVisitor, REDIS_TYPES_KEY, StorageEngine, StoreError, Write};
+use crate::width::usize_of;
 
-/// Limit on the bytes that a program writes, as a multiple of the value size limit. The writes stay in memory
-/// until the program ends.
-const WRITES_MAX: u64 = 8;
-/// Limit on the bytes of values that one command reads, as a multiple of the value size limit. A command may
-/// hold all of them in memory at once.
-const READS_MAX: u64 = 8;
 /// Limit on the bytes of a program's replies, as a multiple of the value size limit. A frame has room for two
 /// such values.
 const REPLIES_MAX: usize = 2;
 /// Room that the reply of one command of a batch needs in addition to one value.
 const BATCH_MARGIN_BYTES: usize = 512;
 
-/// Limit on the bytes that the commands of a program read and process together; takes some tenths of a
-/// second.
-pub(crate) const WORK_BYTES_MAX: u64 = 1 << 30;
-/// Minimum cost of a lookup, because it may be a disk read.
-const LOOKUP_BYTES: usize = 4 << 10;
-
-/// Reason why a command was aborted.
-#[derive(Debug)]
-pub(crate) enum Halt<E> {
-    /// The command exceeded its read limit. It returns an error; the next command runs.
-    ReadsTooMuch,
-    /// The program exceeded its work limit. This command and all later ones return an error.
-    WorksTooMuch,
-    /// The state cannot be read.
-    Failed(E),
+/// Returns the directive for the writes of a script that ran at `time_ms`, and has produced `replies`.
+pub(crate) fn scripted(time_ms: u64, replies: Bytes) -> ProgramCommand {
+    directive::new(directive::SCRIPTED, [Bytes::copy_from_slice(&time_ms.to_le_bytes()), replies])
 }
 
-/// Read budget of the current command, and work budget of the rest of the program.
-#[derive(Debug)]
-pub(crate) struct ReadBudget {
-    left: u64,
-    max: u64,
-    work_left: u64,
-}
-
-impl ReadBudget {
-    /// `work_max` is [`WORK_BYTES_MAX`], or unlimited for programs in the log of an older version.
-    pub(crate) fn new(value_bytes_max: usize, work_max: u64) -> Self {
-        let max = u64_of(value_bytes_max).saturating_mul(READS_MAX);
-        Self { left: max, max, work_left: work_max }
+impl Machine {
+    /// Executes a program, unless its session has seen it before.
+    pub(super) fn apply_program<'a>(
+        &mut self,
+        overlay: &mut Overlay<'a>,
+        arena: &'a Bump,
+        entry: &MachineEntry,
+        program: &Program<'_>,
+        mut session: Option<Session>,
+    ) -> Result<Outcome, ReadError> {
+        if program.level >= level::REDIS_TYPES && !self.has_redis_types {
+            self.has_redis_types = true;
+            overlay.push(Write::Put { key: &REDIS_TYPES_KEY, value: &[] });
+        }
+        if let Some(stamp) = session {
+            // After a split, only one half may execute a program, even if it has no keys.
+            if self.slots().zip(program.route).is_some_and(|(slots, route)| !slots.contains(route.slot)) {
+                return Ok(Outcome::WrongShard);
+            }
+            match self.sessions.admit(entry.index, stamp) {
+                Admission::Fresh => {}
+                Admission::Expired => return Ok(Outcome::SessionExpired),
+                Admission::Duplicate(_) if RedisMutation::RetryPopsTwice.is_active() => session = None,
+                Admission::Duplicate(Outcome::RepliesDropped) if entry.want_outcome => {
+                    return Ok(self.sessions.recall_replies(self.engine.as_ref(), stamp)?);
+                }
+                Admission::Duplicate(remembered) => return Ok(remembered),
+            }
+        }
+        let (outcome, changes) = self.run_program(overlay, entry, program)?;
+        if let Outcome::Executed(Some(replies)) = &outcome {
+            self.add_changes(overlay, arena, entry.index, changes)?;
+            if let Some(stamp) = session {
+                self.sessions.remember_replies(stamp, replies);
+            }
+        }
+        Ok(outcome)
     }
 
-    /// Resets the read budget for the next command.
-    pub(crate) fn refill(&mut self) {
-        self.left = self.max;
+    /// Runs a program. Its changes count only if the outcome has replies.
+    fn run_program(
+        &self,
+        overlay: &mut Overlay<'_>,
+        entry: &MachineEntry,
+        program: &Program<'_>,
+    ) -> Result<(Outcome, Changes), ReadError> {
+        let mut commands = program.commands_in(&entry.payload).peekable();
+        let (mut space, mut script) = (Space::Sharded, None);
+        let leads = |(_, args): &(u8, Vec<Bytes>)| {
+            program.level >= level::REDIS_TYPES && directive::is_directive(&args[0])
+        };
+        while let Some((_, args)) = commands.next_if(leads) {
+            space = Space::named(&args[0]).unwrap_or(space);
+            if let [name, time_ms, replies] = &args[..]
+                && name == directive::SCRIPTED
+            {
+                script = time_ms.first_chunk().map(|time_ms| (u64::from_le_bytes(*time_ms), replies.clone()));
+            }
+        }
+        let terms = Terms {
+            space,
+            slots: program.route.map(|route| route.slots),
+            index: entry.index,
+            now_ms: self.clock.ms,
+            ahead_ms: self.clock.ahead_ms,
+            level: program.level,
+            value_bytes_max: usize_of(program.value_bytes_max),
+        };
+        let mut keys = Keys::new(Batch { engine: self.engine.as_ref(), overlay }, terms);
+        keys.recorded_slots = self.slots();
+        keys.records_removals = self.removals.is_recording();
+        keys.compressed_args =
+            program.compressed_args().iter().map(|arg| entry.payload.slice_ref(arg)).collect();
+        if script.is_some() {
+            keys.budget.allow_all();
+        } else if !program.has_work_bound {
+            keys.budget.allow_any_work();
+        }
+        let mut is_as_watched = true;
+        for watched in program.watched() {
+            is_as_watched = is_as_watched && keys.is_as_watched(watched.key.as_bytes(), watched.version)?;
+        }
+        let replies = match script {
+            _ if !is_as_watched || keys.went_outside => None,
+            Some((time_ms, replies)) => {
+                keys.terms.now_ms = time_ms;
+                run_script(&mut keys, commands)?;
+                // The session must not keep the whole entry alive.
+                Some(Bytes::copy_from_slice(&replies))
+            }
+            None => Some(run_commands(&mut keys, commands, entry.want_outcome)?),
+        };
+        let outcome = if keys.went_outside { Outcome::WrongShard } else { Outcome::Executed(replies) };
+        Ok((outcome, keys.finish().1))
     }
 
-    pub(crate) fn take<E>(&mut self, bytes: usize) -> Result<(), Halt<E>> {
-        self.left = self.left.checked_sub(u64_of(bytes)).ok_or(Halt::ReadsTooMuch)?;
+    /// Adds a program's changes to the batch.
+    fn add_changes<'a>(
+        &mut self,
+        overlay: &mut Overlay<'a>,
+        arena: &'a Bump,
+        index: u64,
+        changes: Changes,
+    ) -> Result<(), StoreError> {
+        let Changes { keys, rows, messages, mut garbage, .. } = changes;
+        overlay.begin_command();
+        for (key, version) in keys.iter().filter_map(|(key, change)| Some((key, change.removed?))) {
+            self.removals.note(self.engine.as_ref(), overlay, arena, key, version)?;
+        }
+        if !garbage.is_empty() {
+            // RENAME gives a body another head.
+            let mut kept: Vec<_> = keys.values().filter_map(|it| it.value.as_ref()?.body_id()).collect();
+            kept.sort_unstable();
+            garbage.retain(|body| kept.binary_search(body).is_err());
+            self.report.garbage.append(&mut garbage);
+        }
+        for (key, change) in keys {
+            let Some(value) = change.value else {
+                overlay.push(Write::Delete { key: arena.alloc_slice_copy(&key) });
+                continue;
+            };
+            self.expiries.note(&key, value.expiry_ms, self.clock.ms);
+            if value.kind() != Kind::String {
+                overlay.hold(key, Some(value.record()));
+                continue;
+            }
+            let (header, data) = value.body.record(value.flags, value.expiry_ms, index);
+            let mut record = bumpalo::collections::Vec::with_capacity_in(header.len() + data.len(), arena);
+            record.extend_from_slice_copy(&header);
+            record.extend_from_slice_copy(data);
+            overlay.push(Write::Put { key: arena.alloc_slice_copy(&key), value: record.into_bump_slice() });
+        }
+        rows.into_iter().for_each(|(key, record)| overlay.hold(key, record));
+        self.report.messages.extend(messages.into_iter().map(|message| (index, message)));
         Ok(())
     }
-
-    /// Subtracts processed bytes from the work budget. Returns false if the budget is exceeded; later
-    /// commands then have no budget either.
-    pub(crate) fn work(&mut self, bytes: usize) -> bool {
-        let left = self.work_left.checked_sub(u64_of(bytes));
-        self.work_left = left.unwrap_or(0);
-        left.is_some()
-    }
-
-    /// Subtracts a lookup that read `read` bytes from the work budget. Returns false if the budget is
-    /// exceeded.
-    pub(crate) fn look_up(&mut self, read: usize) -> bool {
-        self.work(read.max(LOOKUP_BYTES))
-    }
-
-    fn reply(&self) -> Value {
-        Value::error(format!("ERR one command may read at most {} bytes", self.max))
-    }
 }
 
-fn worked_too_much() -> Value {
-    Value::error(format!(
-        "ERR the commands of a transaction may read and process at most {WORK_BYTES_MAX} bytes in total; split the \
-         transaction"
-    ))
-}
-
-/// The last value that a program looked up. Consecutive commands often use the same key, so the value is read
-/// once.
-#[derive(Debug, Default)]
-pub(crate) struct LastValue {
-    key: Vec<u8>,
-    /// `None` before the first lookup.
-    found: Option<Option<LazyValue>>,
-}
-
-impl LastValue {
-    /// Returns the value of the stored key, and the number of bytes read to get it.
-    pub(crate) fn get_or<E>(
-        &mut self,
-        key: &[u8],
-        read: impl FnOnce() -> Result<Option<LazyValue>, E>,
-    ) -> Result<(Option<&mut LazyValue>, usize), E> {
-        let mut bytes = 0;
-        if self.found.is_none() || self.key != key {
-            let found = read()?;
-            self.key.clear();
-            self.key.extend_from_slice(key);
-            bytes = found.as_ref().map_or(0, |value| value.body.original_bytes());
-            self.found = Some(found);
+/// Runs the commands of a program, and returns their replies. Below level 6 these are empty unless they are `wanted`.
+///
+/// A program that begins with `RINGKV.BATCH` is a part of a pipeline, not a transaction. It ends early if the reply of its next
+/// command may not fit or a budget is used up, and its sender passes the rest again. At least one command after the mark is
+/// executed.
+fn run_commands(
+    keys: &mut Keys<Batch<'_, '_>>,
+    commands: impl Iterator<Item = (u8, Vec<Bytes>)>,
+    wanted: bool,
+) -> Result<Bytes, ReadError> {
+    let Terms { level, value_bytes_max, .. } = keys.terms;
+    let (mut replies, undoes) = (Replies::new(value_bytes_max), level >= level::REDIS_TYPES);
+    let (mut is_batch, mut reply_bytes) = (false, 0_usize);
+    for (position, (namespace, args)) in commands.enumerate() {
+        is_batch |= position == 0 && level >= level::BATCHES && args[0] == "RINGKV.BATCH";
+        let may_end = is_batch && position > 1;
+        if may_end && reply_bytes + BATCH_MARGIN_BYTES > value_bytes_max {
+            break;
         }
-        Ok((self.found.as_mut().and_then(Option::as_mut), bytes))
+        let reply = match keys.try_run(namespace, &args) {
+            Ok(reply) => reply,
+            Err(Halt::WritesTooMuch | Halt::WorksTooMuch) if may_end && undoes => break,
+            Err(halt) => keys.reply_to(halt)?,
+        };
+        if undoes && !replies.has_room_for(&reply) {
+            keys.undo_command();
+            if may_end {
+                break;
+            }
+        }
+        // Replicas that keep no replies must end at the same command.
+        if is_batch {
+            reply_bytes = reply_bytes.saturating_add(payload_bytes(&reply));
+        }
+        if wanted || undoes {
+            replies.push(&reply);
+        }
     }
+    Ok(replies.finish())
 }
 
-/// A keyspace with a read budget.
-pub(crate) trait Budgeted {
-    /// The remaining budget.
-    fn budget(&mut self) -> &mut ReadBudget;
+/// Runs the writes of a script. Its replies are fixed, so it takes effect completely or not at all.
+fn run_script(
+    keys: &mut Keys<Batch<'_, '_>>,
+    commands: impl Iterator<Item = (u8, Vec<Bytes>)>,
+) -> Result<(), ReadError> {
+    for (namespace, args) in commands {
+        match keys.try_run(namespace, &args) {
+            Ok(_) => {}
+            Err(Halt::Failed(error)) => return Err(error),
+            // Without budgets, only a key that has left the shard since the script ran halts a command.
+            Err(_) => keys.went_outside = true,
+        }
+    }
+    Ok(())
+}
+
+/// The state as of one point in the current batch.
+struct Batch<'b, 'a> {
+    engine: &'b dyn StorageEngine,
+    overlay: &'b mut Overlay<'a>,
+}
+
+impl Source for Batch<'_, '_> {
+    type Error = ReadError;
+
+    fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+        Ok(self.overlay.get(self.engine, key)?)
+    }
+
+    fn visit(&mut self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), ReadError> {
+        Ok(self.overlay.visit(self.engine, start, end, visit)?)
+    }
+
+    fn prefetch(&mut self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
+        self.engine.prefetch(keys);
+    }
 }
 
 /// The replies of a program's commands, encoded one after the other.
@@ -158,9 +265,13 @@ impl Replies {
         Self { encoded: BytesMut::new(), bytes_max: value_bytes_max.saturating_mul(REPLIES_MAX) }
     }
 
+    fn has_room_for(&self, reply: &Value) -> bool {
+        self.encoded.len().saturating_add(payload_bytes(reply)) <= self.bytes_max
+    }
+
     /// Appends the reply of one command, or an error if the replies become too long.
     pub(crate) fn push(&mut self, reply: &Value) {
-        if self.encoded.len().saturating_add(payload_bytes(reply)) <= self.bytes_max {
+        if self.has_room_for(reply) {
             resp::encode(reply, Version::Resp3, &mut self.encoded);
         } else {
             let why = format!("ERR the replies are longer than {} bytes in total", self.bytes_max);
@@ -189,331 +300,4 @@ fn payload_bytes(reply: &Value) -> usize {
         Value::Null | Value::NullArray | Value::Integer(_) | Value::Double(_) | Value::Boolean(_) => 0,
     };
     own.saturating_add(OVERHEAD)
-}
-
-/// Runs one command. A command that exceeds a limit returns an error reply.
-pub(crate) fn run_command<K, E>(keyspace: &mut K, namespace: u8, args: &[Bytes]) -> Result<Value, E>
-where
-    K: Keyspace<Error = Halt<E>> + Budgeted,
-{
-    keyspace.budget().refill();
-    if keyspace.budget().work_left == 0 {
-        return Ok(worked_too_much());
-    }
-    match redis::execute(keyspace, namespace, args) {
-        Ok(reply) => Ok(reply),
-        Err(Halt::ReadsTooMuch) => Ok(keyspace.budget().reply()),
-        Err(Halt::WorksTooMuch) => Ok(worked_too_much()),
-        Err(Halt::Failed(error)) => Err(error),
-    }
-}
-
-/// The keys as seen by a program that is being applied.
-pub(super) struct ProgramKeys<'k, 'a> {
-    pub(super) engine: &'k dyn StorageEngine,
-    pub(super) overlay: &'k mut Overlay<'a>,
-    /// The entry's index, which becomes the version of written values.
-    pub(super) index: u64,
-    pub(super) clock: Clock,
-    level: Level,
-    value_bytes_max: usize,
-    /// The shard's slots, if they were recorded, and whether the program used a key outside of them.
-    slots: Option<SlotRange>,
-    went_outside: bool,
-    reads: ReadBudget,
-    writes_left: u64,
-    last: LastValue,
-    /// Changes of the program so far, by stored key; `None` for a deleted key.
-    changed: BTreeMap<Vec<u8>, Option<LazyValue>>,
-    /// The program's compressed arguments, in the order of their addresses.
-    compressed_args: Vec<&'a [u8]>,
-    /// The last compressed value that a command got.
-    expanded: Option<Body>,
-    /// The versions of the values that it has deleted, if removals are recorded.
-    removed: Option<BTreeMap<Vec<u8>, u64>>,
-}
-
-impl<'k, 'a> ProgramKeys<'k, 'a> {
-    fn new(
-        engine: &'k dyn StorageEngine,
-        overlay: &'k mut Overlay<'a>,
-        (index, clock): (u64, Clock),
-        value_bytes_max: usize,
-        work_max: u64,
-    ) -> Self {
-        Self {
-            engine,
-            overlay,
-            index,
-            clock,
-            level: Level::default(),
-            value_bytes_max,
-            slots: None,
-            went_outside: false,
-            reads: ReadBudget::new(value_bytes_max, work_max),
-            writes_left: u64_of(value_bytes_max).saturating_mul(WRITES_MAX),
-            last: LastValue::default(),
-            changed: BTreeMap::new(),
-            compressed_args: Vec::new(),
-            expanded: None,
-            removed: None,
-        }
-    }
-
-    /// Records whether `key` lies outside of the shard's slots.
-    fn pass(&mut self, key: &[u8]) {
-        let slot = u16::from_be_bytes([key[2], key[3]]);
-        self.went_outside |= self.slots.is_some_and(|slots| !slots.contains(slot));
-    }
-
-    /// Returns the visible value of a stored key, and the number of bytes read to get it.
-    fn find(&mut self, key: &[u8]) -> Result<(Option<&mut LazyValue>, usize), ApplyError> {
-        self.pass(key);
-        if let Some(changed) = self.changed.get_mut(key) {
-            let clock_ms = self.clock.ms;
-            return Ok((changed.as_mut().filter(|it| it.expiry_ms == 0 || clock_ms < it.expiry_ms), 0));
-        }
-        let (engine, overlay, at) = (self.engine, &mut *self.overlay, (self.index, self.clock.ms));
-        self.last.get_or(key, || stored(engine, overlay, at, key))
-    }
-
-    /// Returns the version of a stored key's visible value, and the number of bytes read to get it.
-    fn find_version(&mut self, key: &[u8]) -> Result<(Option<u64>, usize), ApplyError> {
-        self.find(key).map(|(found, bytes)| (found.map(|value| value.version), bytes))
-    }
-
-    /// Returns the form in which to store bytes. Addresses decide, not contents: a client's plain value may look like a
-    /// compressed one. Both kinds of bytes are alive here, so no others can have their address.
-    fn body_of(&self, data: Bytes) -> Result<Body, RecordError> {
-        let argument = self.compressed_args.binary_search_by_key(&data.as_ptr(), |arg| arg.as_ptr());
-        if argument.is_ok_and(|found| self.compressed_args[found].len() == data.len()) {
-            return Body::compressed(data);
-        }
-        Ok(match &self.expanded {
-            Some(body @ Body::Compressed { original: Some(got), .. })
-                if std::ptr::eq(&got[..], &data[..]) =>
-            {
-                body.clone()
-            }
-            _ => Body::Plain(data),
-        })
-    }
-
-    /// True if every watched key still has its version. Also true if this check exceeds the work budget: then
-    /// every command returns an error.
-    fn is_as_watched(&mut self, program: &command::Program<'a>) -> Result<bool, ApplyError> {
-        for watched in program.watched() {
-            let (found, bytes) = self.find_version(watched.key.as_bytes())?;
-            if !self.reads.look_up(bytes) {
-                return Ok(true);
-            }
-            let is_unchanged = match found {
-                None if self.level >= level::REMOVALS && History::is_mark(watched.version) => {
-                    self.history(watched.key.as_bytes())?.is_unchanged_since(watched.version)
-                }
-                found => found.unwrap_or(0) == watched.version,
-            };
-            if !is_unchanged {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Returns the history of a stored key before the program.
-    fn history(&mut self, key: &[u8]) -> Result<History, ApplyError> {
-        Ok(History::read(key, |key| self.overlay.get(self.engine, key))?)
-    }
-
-    /// Adds the program's changes to the batch.
-    fn finish(self, arena: &'a Bump, expiries: &mut Expiries, removals: Removals) -> Result<(), ApplyError> {
-        self.overlay.begin_command();
-        for (key, version) in self.removed.iter().flatten() {
-            removals.note(self.engine, self.overlay, arena, key, *version)?;
-        }
-        for (key, change) in self.changed {
-            let key = arena.alloc_slice_copy(&key);
-            self.overlay.push(match change {
-                None => Write::Delete { key },
-                Some(entry) => {
-                    expiries.note(key, entry.expiry_ms, self.clock.ms);
-                    let (header, data) = entry.body.record(entry.flags, entry.expiry_ms, self.index);
-                    let bytes = header.len() + data.len();
-                    let mut record = bumpalo::collections::Vec::with_capacity_in(bytes, arena);
-                    record.extend_from_slice_copy(&header);
-                    record.extend_from_slice_copy(data);
-                    Write::Put { key, value: record.into_bump_slice() }
-                }
-            });
-        }
-        Ok(())
-    }
-}
-
-/// Returns the visible value of a stored key before the program. `at` is the entry's index and the machine's
-/// clock.
-fn stored(
-    engine: &dyn StorageEngine,
-    overlay: &mut Overlay<'_>,
-    at: (u64, u64),
-    key: &[u8],
-) -> Result<Option<LazyValue>, ApplyError> {
-    let Some(stored) = overlay.get(engine, key)? else { return Ok(None) };
-    let (index, clock_ms) = at;
-    read::visible(stored, clock_ms).map_err(|source| ApplyError::StoredRecord { index, source })
-}
-
-fn damaged(index: u64) -> impl Fn(RecordError) -> Halt<ApplyError> {
-    move |source| Halt::Failed(ApplyError::StoredRecord { index, source })
-}
-
-impl Budgeted for ProgramKeys<'_, '_> {
-    fn budget(&mut self) -> &mut ReadBudget {
-        &mut self.reads
-    }
-}
-
-impl Keyspace for ProgramKeys<'_, '_> {
-    type Error = Halt<ApplyError>;
-
-    fn get(&mut self, namespace: u8, key: &[u8]) -> Result<Option<Entry>, Self::Error> {
-        let key = StoredKeyBuf::new(namespace, slot_of(key), key);
-        let index = self.index;
-        let (mut value, bytes) = self.find(key.as_bytes()).map_err(Halt::Failed)?;
-        let found = value.as_mut().map(|value| value.entry()).transpose().map_err(damaged(index))?;
-        self.expanded = value.map(|it| &it.body).filter(|body| !matches!(body, Body::Plain(_))).cloned();
-        if !self.reads.look_up(bytes) {
-            return Err(Halt::WorksTooMuch);
-        }
-        self.reads.take(found.as_ref().map_or(0, |entry| entry.data.len()))?;
-        Ok(found)
-    }
-
-    fn exists(&mut self, namespace: u8, key: &[u8]) -> Result<bool, Self::Error> {
-        let key = StoredKeyBuf::new(namespace, slot_of(key), key);
-        let (found, bytes) = self.find_version(key.as_bytes()).map_err(Halt::Failed)?;
-        // The result is ignored: the command may have deleted other keys already, so it must continue.
-        self.reads.look_up(bytes);
-        Ok(found.is_some())
-    }
-
-    fn prefetch(&mut self, namespace: u8, keys: &[Bytes]) {
-        let stored = |key: &Bytes| StoredKeyBuf::new(namespace, slot_of(key), key).as_bytes().to_vec();
-        self.engine.prefetch(&mut keys.iter().map(stored));
-    }
-
-    fn put(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Self::Error> {
-        let Entry { data, flags, expiry_ms, .. } = value;
-        let body = self.body_of(data).map_err(damaged(self.index))?;
-        self.writes_left = self.writes_left.saturating_sub(u64_of(key.len() + body.original_bytes()));
-        let key = StoredKeyBuf::new(namespace, slot_of(key), key).as_bytes().to_vec();
-        self.pass(&key);
-        self.changed.insert(key, Some(LazyValue { body, flags, expiry_ms, version: self.index }));
-        Ok(())
-    }
-
-    fn delete(&mut self, namespace: u8, key: &[u8]) -> Result<(), Self::Error> {
-        self.writes_left = self.writes_left.saturating_sub(u64_of(key.len()));
-        let key = StoredKeyBuf::new(namespace, slot_of(key), key).as_bytes().to_vec();
-        self.pass(&key);
-        if self.removed.is_some() {
-            // A command deletes a key without a visible value if it writes a value that has already expired.
-            let version = self.find_version(&key).map_err(Halt::Failed)?.0.unwrap_or(self.index);
-            self.removed.get_or_insert_default().insert(key.clone(), version);
-        }
-        self.changed.insert(key, None);
-        Ok(())
-    }
-
-    fn absence(&mut self, namespace: u8, key: &[u8]) -> Result<u64, Self::Error> {
-        let key = StoredKeyBuf::new(namespace, slot_of(key), key);
-        self.history(key.as_bytes()).map(History::mark).map_err(Halt::Failed)
-    }
-
-    fn work(&mut self, bytes: usize) -> Result<(), Self::Error> {
-        if self.reads.work(bytes) { Ok(()) } else { Err(Halt::WorksTooMuch) }
-    }
-
-    fn now_ms(&self) -> u64 {
-        self.clock.ms
-    }
-
-    fn ahead_ms(&self) -> i64 {
-        self.clock.ahead_ms
-    }
-
-    fn level(&self) -> Level {
-        self.level
-    }
-
-    fn value_bytes_max(&self) -> usize {
-        self.value_bytes_max
-    }
-}
-
-/// The parts of the machine that a program uses.
-pub(super) struct Context<'m> {
-    pub(super) engine: &'m dyn StorageEngine,
-    pub(super) clock: Clock,
-    pub(super) slots: Option<SlotRange>,
-    pub(super) expiries: &'m mut Expiries,
-    pub(super) removals: Removals,
-}
-
-/// Executes a whole program. Does nothing if a watched key has changed or a key lies outside of the shard's
-/// slots.
-///
-/// A program that begins with `RINGKV.BATCH` is a part of a pipeline, not a transaction. It ends early if the reply of its next
-/// command may not fit, and its sender passes the rest again. At least one command after the mark is executed.
-pub(super) fn execute<'a>(
-    context: Context<'_>,
-    overlay: &mut Overlay<'a>,
-    arena: &'a Bump,
-    entry: &'a super::MachineEntry,
-    program: &command::Program<'a>,
-) -> Result<Outcome, ApplyError> {
-    let value_bytes_max = usize_of(program.value_bytes_max);
-    let at = (entry.index, context.clock);
-    let work_max = if program.has_work_bound { WORK_BYTES_MAX } else { u64::MAX };
-    let mut keys = ProgramKeys::new(context.engine, overlay, at, value_bytes_max, work_max);
-    keys.slots = context.slots;
-    keys.level = program.level;
-    keys.compressed_args = program.compressed_args();
-    keys.removed = context.removals.is_recording().then(BTreeMap::new);
-    let is_as_watched = keys.is_as_watched(program)?;
-    if keys.went_outside {
-        return Ok(Outcome::WrongShard);
-    }
-    if !is_as_watched {
-        return Ok(Outcome::Executed(None));
-    }
-    let mut replies = Replies::new(value_bytes_max);
-    let (mut is_batch, mut reply_bytes) = (false, 0_usize);
-    for (position, (namespace, args)) in program.commands().enumerate() {
-        let args: Vec<Bytes> = args.into_iter().map(|arg| entry.payload.slice_ref(arg)).collect();
-        if position == 0 {
-            is_batch =
-                program.level >= level::BATCHES && args.first().is_some_and(|name| name == "RINGKV.BATCH");
-        } else if is_batch && position > 1 && reply_bytes + BATCH_MARGIN_BYTES > value_bytes_max {
-            break;
-        }
-        let reply = if keys.writes_left == 0 {
-            let max = u64_of(value_bytes_max).saturating_mul(WRITES_MAX);
-            Value::error(format!("OOM a transaction may write at most {max} bytes"))
-        } else {
-            run_command(&mut keys, namespace, &args)?
-        };
-        // Replicas that keep no replies must end at the same command.
-        if is_batch {
-            reply_bytes = reply_bytes.saturating_add(payload_bytes(&reply));
-        }
-        if entry.want_outcome {
-            replies.push(&reply);
-        }
-    }
-    if keys.went_outside {
-        return Ok(Outcome::WrongShard);
-    }
-    keys.finish(arena, context.expiries, context.removals)?;
-    Ok(Outcome::Executed(Some(replies.finish())))
 }

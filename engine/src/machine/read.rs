@@ -10,7 +10,7 @@ use super::command::{
     Body, KeyError, RECORD_HEADER_BYTES, Record, RecordError, STORED_KEY_PREFIX_BYTES, StoredKey,
     StoredKeyBuf, slot_range_end, slot_range_start,
 };
-use super::redis::Entry;
+use super::redis::{self, BodyId, Entry, Kind};
 use crate::store::{Lookup, ReadTier, ScanPage, StorageEngine, StoreError};
 
 /// A user's value, as returned by a read.
@@ -18,12 +18,19 @@ use crate::store::{Lookup, ReadTier, ScanPage, StorageEngine, StoreError};
 pub struct StoredValue {
     /// The value. It may pin memory of the engine's cache until it is dropped.
     pub data: Bytes,
-    /// The client's flags.
+    /// The lower four bits of the client's flags, and the type: see [`Kind::of_flags`]. The `data` of other types than
+    /// strings are internal.
     pub flags: u8,
     /// Expiry time in milliseconds since the Unix epoch; 0 for never.
     pub expiry_ms: u64,
     /// Index of the entry that wrote the value.
     pub version: u64,
+}
+
+impl StoredValue {
+    pub(crate) fn kind(&self) -> Kind {
+        Kind::of_flags(self.flags)
+    }
 }
 
 impl From<StoredValue> for Entry {
@@ -43,6 +50,31 @@ pub(crate) struct LazyValue {
 }
 
 impl LazyValue {
+    pub(crate) fn kind(&self) -> Kind {
+        Kind::of_flags(self.flags)
+    }
+
+    /// Returns the body of a collection that has one.
+    pub(super) fn body_id(&self) -> Option<BodyId> {
+        match &self.body {
+            Body::Plain(data) if self.kind() != Kind::String => {
+                redis::head::body_of(&Entry { data: data.clone(), flags: self.flags, ..Entry::default() })
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the header of the stored form.
+    pub(super) fn header(&self) -> [u8; RECORD_HEADER_BYTES] {
+        self.body.record(self.flags, self.expiry_ms, self.version).0
+    }
+
+    /// Returns the stored form.
+    pub(super) fn record(&self) -> Bytes {
+        let (header, data) = self.body.record(self.flags, self.expiry_ms, self.version);
+        [&header[..], data].concat().into()
+    }
+
     pub(crate) fn expand(self) -> Result<StoredValue, RecordError> {
         let LazyValue { body, flags, expiry_ms, version } = self;
         Ok(StoredValue { data: body.into_original()?, flags, expiry_ms, version })
@@ -209,7 +241,8 @@ pub(crate) fn visible(stored: Bytes, now_ms: u64) -> Result<Option<LazyValue>, R
     if !record.is_visible(now_ms) {
         return Ok(None);
     }
-    let (flags, expiry_ms, version) = (record.flags(), record.expiry_ms(), record.version());
+    let flags = if record.is_head() { record.flags() } else { record.flags() & 0x0F };
+    let (expiry_ms, version) = (record.expiry_ms(), record.version());
     let data = stored.slice(RECORD_HEADER_BYTES..);
     let body = if record.is_compressed() { Body::compressed(data)? } else { Body::Plain(data) };
     Ok(Some(LazyValue { body, flags, expiry_ms, version }))

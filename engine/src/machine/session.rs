@@ -33,9 +33,11 @@
 //! - If an entry past a session's `complete_since` executed a write of its client, the write is remembered or
 //!   below the floor. All writes of a client without a session were executed at or before
 //!   `horizon.forgotten`.
-//! - The engine holds the table as of the last batch: one record per session, and one for the horizon.
+//! - The engine holds the table as of the last batch: one record per session, one for the horizon, and one for
+//!   each long reply of a program (`replies`).
 
 mod codec;
+mod replies;
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -47,6 +49,7 @@ use thiserror::Error;
 use super::command::{META_TAG, SESSION_RANGE, Session, session_client, session_key};
 use super::outcome::Outcome;
 use crate::store::{Lookup, ReadTier, StorageEngine, StoreError};
+use replies::{ReplyRecords, StoredReply};
 
 /// Limits on what a shard remembers. They are part of the state machine: replicas with different limits would
 /// diverge, so they are not configurable.
@@ -167,6 +170,8 @@ struct ClientSession {
     outcomes: VecDeque<(u64, Outcome)>,
     /// Number of mutation outcomes in `outcomes`.
     weight: usize,
+    /// The replies that `outcomes` has as [`Outcome::RepliesDropped`] and that are still stored, by ascending sequence.
+    stored: VecDeque<StoredReply>,
 }
 
 /// The sessions of one shard.
@@ -184,6 +189,7 @@ pub(super) struct SessionTable {
     horizon: Horizon,
     /// The horizon as stored in the engine.
     horizon_stored: Horizon,
+    replies: ReplyRecords,
 }
 
 /// Sessions are loaded in pages of this size.
@@ -200,6 +206,7 @@ impl SessionTable {
             touched: Vec::new(),
             horizon: Horizon::default(),
             horizon_stored: Horizon::default(),
+            replies: ReplyRecords::default(),
         }
     }
 
@@ -217,6 +224,7 @@ impl SessionTable {
                 };
                 let session = codec::decode(client, record)?;
                 table.weight += session.weight;
+                table.replies.bytes += session.stored.iter().map(|reply| reply.bytes).sum::<u64>();
                 table.sessions.insert(client, session);
             }
             match page.items.last() {
@@ -281,6 +289,7 @@ impl SessionTable {
         while self.sessions.len() > self.sessions_max() && self.forget_oldest(index) {}
         let session = self.sessions.get_mut(&stamp.client).expect("touch creates what is missing");
         self.weight -= session.raise_floor(stamp.acked_below);
+        self.replies.release(stamp.client, &mut session.stored, session.floor);
         if stamp.sequence < session.floor {
             return Admission::Expired;
         }
@@ -303,6 +312,7 @@ impl SessionTable {
         }
         session.weight += weight(outcome);
         session.shed(max);
+        self.replies.release(stamp.client, &mut session.stored, session.floor);
         self.weight = self.weight - before + session.weight;
         let index = session.last_used;
         while self.weight > self.limits.shard_outcomes_max && self.forget_oldest(index) {}
@@ -371,7 +381,9 @@ impl SessionTable {
             }
             let Some((last_used, client)) = self.by_use.pop() else { return false };
             if self.sessions[&client].last_used == last_used {
-                self.weight -= self.sessions.remove(&client).expect("just seen").weight;
+                let session = self.sessions.remove(&client).expect("just seen");
+                self.weight -= session.weight;
+                session.stored.into_iter().for_each(|reply| self.replies.delete(client, reply));
                 self.touched.push(client);
                 self.horizon.forgotten = last_used;
                 self.horizon.next = self.horizon.next.max(last_used);
@@ -398,6 +410,8 @@ impl SessionTable {
             total += session.weight;
         }
         assert_eq!(total, self.weight);
+        let stored = self.sessions.values().flat_map(|session| &session.stored);
+        assert_eq!(stored.map(|reply| reply.bytes).sum::<u64>(), self.replies.bytes);
     }
 }
 
@@ -465,7 +479,7 @@ impl ClientSession {
         while self.outcomes.len() > max {
             let (sequence, outcome) = self.outcomes.pop_front().expect("there are at least two");
             self.weight -= weight(&outcome);
-            self.floor = sequence + 1;
+            self.floor = sequence.saturating_add(1);
         }
     }
 }

@@ -25,11 +25,16 @@ use raft::mutation::{self, Mutation};
 use raft::{ConfState, NodeId};
 use thiserror::Error;
 
-use super::command::{META_TAG, SESSION_RANGE, SLOT_LAST, SplitEntry, slot_range_end, slot_range_start};
-use super::membership;
+use super::command::{
+    META_TAG, OWNER_TAG, SESSION_RANGE, SLOT_LAST, SplitEntry, namespace_range, slot_range_end,
+    slot_range_start,
+};
+use super::directive::Space;
 use super::overlay::Overlay;
+use super::redis::NAMESPACES;
+use super::{ApplyError, Machine, Outcome, membership};
 use crate::cluster::replica_id::{FOUNDING, node_of, raft_id};
-use crate::store::{Applied, Lookup, ReadTier, StorageEngine, StoreError, Write, WriteSet};
+use crate::store::{Applied, Lookup, ROW_TAG, ReadTier, StorageEngine, StoreError, Write, WriteSet};
 
 /// The slot record of a shard that was split or that is the child of a split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,6 +91,31 @@ impl SplitPlan {
     }
 }
 
+impl Machine {
+    /// Splits the shard, or removes the keys outside of its slots.
+    pub(super) fn split<'a>(
+        &mut self,
+        overlay: &mut Overlay<'a>,
+        arena: &'a Bump,
+        split: SplitEntry,
+    ) -> Result<Outcome, ApplyError> {
+        let domain = match (split, self.domain) {
+            (SplitEntry::Trim, Some(own)) => {
+                trim(self.engine.as_ref(), own.slots, overlay, arena)?;
+                Some(Domain { is_trimmed: true, ..own })
+            }
+            (SplitEntry::Trim, None) => None,
+            (SplitEntry::Split { .. }, _) => SplitPlan::of(split, self.domain, &self.conf_state)
+                .map(|plan| Domain { slots: plan.kept, is_trimmed: false }),
+        };
+        if domain.is_some() {
+            self.domain = domain;
+            self.domain_stored = false;
+        }
+        Ok(Outcome::empty())
+    }
+}
+
 /// Reads the slot record of `engine`.
 pub(crate) fn read(engine: &dyn StorageEngine) -> Result<Result<Option<Domain>, SlotsCorrupt>, StoreError> {
     match engine.get(&KEY, ReadTier::All)? {
@@ -124,22 +154,34 @@ pub(crate) fn refound(
     engine.flush()
 }
 
-/// Removes all keys outside of `own`, in each namespace that has any.
-pub(super) fn trim<'a>(
+/// Removes all keys and rows whose owner slot lies outside of `own`.
+fn trim<'a>(
     engine: &dyn StorageEngine,
     own: SlotRange,
     overlay: &mut Overlay<'a>,
     arena: &'a Bump,
 ) -> Result<(), StoreError> {
-    for namespace in 0..=u8::MAX {
-        let below = (slot_range_start(namespace, 0), slot_range_start(namespace, own.first));
-        let above = (slot_range_end(namespace, own.last), slot_range_end(namespace, SLOT_LAST));
-        for (start, end) in [below, above] {
-            if start < end && !engine.scan(&start, &end, 1, 1)?.items.is_empty() {
-                let (start, end) = (arena.alloc(start), arena.alloc(end));
-                overlay.push_range(&start[..], &end[..]);
-            }
+    let mut remove = |start: &[u8], end: &[u8]| -> Result<(), StoreError> {
+        if start < end && !engine.scan(start, end, 1, 1)?.items.is_empty() {
+            overlay.push_range(arena.alloc_slice_copy(start), arena.alloc_slice_copy(end));
         }
+        Ok(())
+    };
+    for namespace in 0..=u8::MAX {
+        remove(&slot_range_start(namespace, 0), &slot_range_start(namespace, own.first))?;
+        remove(&slot_range_end(namespace, own.last), &slot_range_end(namespace, SLOT_LAST))?;
+    }
+    for space in [Space::OneShard, Space::Library] {
+        for namespace in (0..NAMESPACES).filter(|namespace| !own.contains(space.owner_slot(*namespace, &[])))
+        {
+            let (start, end) = namespace_range(space, namespace);
+            remove(&start, &end)?;
+        }
+    }
+    for tag in [ROW_TAG, OWNER_TAG] {
+        let start_of = |slot: u16| [&[tag][..], &slot.to_be_bytes()].concat();
+        remove(&start_of(0), &start_of(own.first))?;
+        remove(&start_of(own.last + 1), &[tag + 1])?;
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Examples for the machine. `reference` compares it with a reference machine on random logs.
 
 mod bundles;
+mod collections;
 mod compression;
 mod programs;
 mod reference;

@@ -24,7 +24,7 @@ use raft::mutation::{self, Mutation};
 use smallvec::SmallVec;
 
 use super::values::{Extent, Logged};
-use super::{Applied, KeyVisitor, Lookup, META_TAG, ScanPage, Write, WriteSet};
+use super::{Applied, HEAD_KIND, KeyVisitor, Lookup, META_TAG, ROW_TAG, ScanPage, Write, WriteSet};
 use map::{Hash, Map, PREPARED_KEYS};
 
 /// Memory that a write takes in addition to its key and value, here and in the index of the log.
@@ -163,6 +163,11 @@ impl Table {
                 // Sessions and the clock change with every write, but add nothing to the log.
                 if key.first() == Some(&META_TAG) {
                     self.bytes -= old.counted_bytes(key);
+                } else if let Some(old) =
+                    old.data().filter(|old| is_of_collection(key, old) && item.extent().is_none())
+                {
+                    // A short entry rewrites a whole page. The log has grown by about as much as the page has.
+                    self.bytes -= old.len().min(item.data().map_or(0, <[u8]>::len));
                 }
             }
             *old = item;
@@ -203,6 +208,11 @@ impl Table {
             Ok(())
         })
     }
+}
+
+/// True for a row or a head.
+fn is_of_collection(key: &[u8], value: &[u8]) -> bool {
+    key.first() == Some(&ROW_TAG) || value.first() == Some(&HEAD_KIND)
 }
 
 fn key_of<'a>(write: &Write<'a>) -> &'a [u8] {

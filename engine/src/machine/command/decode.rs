@@ -7,14 +7,21 @@ use super::key::{KeyError, StoredKey};
 use super::record::{Record, RecordError};
 use super::{
     Command, EXPECTED_ABSENT, EXPECTED_NONE, EXPECTED_VALUE, EXPECTED_VERSION, Expected, FLAG_BUNDLE,
-    FLAG_PROGRAM, FLAG_SESSION, FLAG_SINCE, FLAG_WORK_BOUND, FORMAT, HEADER_BYTES, KIND_COMPARE_AND_SWAP,
-    KIND_DELETE, KIND_PUT, OP_HEADER_BYTES, Op, SESSION_BYTES, SINCE_BYTES, Session,
+    FLAG_PROGRAM, FLAG_ROUTE, FLAG_SESSION, FLAG_SINCE, FLAG_WORK_BOUND, FORMAT, HEADER_BYTES,
+    KIND_COMPARE_AND_SWAP, KIND_DELETE, KIND_PUT, OP_HEADER_BYTES, Op, SESSION_BYTES, SINCE_BYTES, Session,
 };
 use crate::cluster::level::REMOVALS;
 
 /// The flag combinations of commands and programs that this or an earlier version writes.
-const KNOWN_FLAGS: [u8; 5] =
-    [0, FLAG_SESSION, FLAG_SESSION | FLAG_SINCE, FLAG_PROGRAM, FLAG_PROGRAM | FLAG_WORK_BOUND];
+const KNOWN_FLAGS: [u8; 7] = [
+    0,
+    FLAG_SESSION,
+    FLAG_SESSION | FLAG_SINCE,
+    FLAG_PROGRAM,
+    FLAG_PROGRAM | FLAG_WORK_BOUND,
+    FLAG_PROGRAM | FLAG_WORK_BOUND | FLAG_ROUTE,
+    FLAG_PROGRAM | FLAG_WORK_BOUND | FLAG_ROUTE | FLAG_SESSION | FLAG_SINCE,
+];
 
 /// Returns the time of a command that removes expired values, or `None` for other payloads.
 pub fn removal_time(payload: &[u8]) -> Option<u64> {

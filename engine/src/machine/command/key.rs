@@ -1,16 +1,31 @@
 //! Stored keys. User keys and the machine's own records share one ordered key space.
 //!
 //! ```text
-//! data  = 0x01 | namespace u8 | slot u16 big-endian | user key      ordered by (namespace, slot, key)
 //! meta  = 0x00 | ...                                                never part of a scan of data
+//! data  = tag | namespace u8 | slot u16 big-endian | user key       ordered by (namespace, slot, key)
+//! rows  = 0x04 or 0x05 | ...                                        see `body`
 //! ```
+//!
+//! The tag of a data key is 1 in sharded databases, 2 in one-shard databases, and 3 for stored scripts. The slot is the
+//! key's hash slot in all of them; the *owner slot* decides which shard has the key.
 
+use net::slot::slot_of;
 use thiserror::Error;
 
+use super::body::OWNER_TAG;
+use crate::machine::directive::Space;
 pub use crate::store::META_TAG;
 
 const DATA_TAG: u8 = 0x01;
-/// The half-open range `[start, end)` of all data keys.
+const ONE_SHARD_TAG: u8 = 0x02;
+const LIBRARY_TAG: u8 = 0x03;
+/// The keys of all databases.
+pub(crate) const KEYS_RANGE: ([u8; 1], [u8; 1]) = ([DATA_TAG], [LIBRARY_TAG]);
+/// The keys under which a collection can be.
+pub(in crate::machine) const HEADS_RANGE: ([u8; 1], [u8; 1]) = ([DATA_TAG], [LIBRARY_TAG + 1]);
+/// Everything that users have stored, with the rows of collections.
+pub(crate) const COMPARED_RANGE: ([u8; 1], [u8; 1]) = ([DATA_TAG], [OWNER_TAG + 1]);
+/// The half-open range `[start, end)` of the keys of sharded databases.
 pub(crate) const DATA_RANGE: ([u8; 1], [u8; 1]) = ([DATA_TAG], [DATA_TAG + 1]);
 /// Length of the prefix before the user's key.
 pub const STORED_KEY_PREFIX_BYTES: usize = 4;
@@ -32,7 +47,7 @@ pub enum KeyError {
         found: usize,
     },
     /// The key does not start with the tag of data keys.
-    #[error("a data key starts with {DATA_TAG}, found {found}")]
+    #[error("a data key starts with {DATA_TAG} to {LIBRARY_TAG}, found {found}")]
     Tag {
         /// The first byte.
         found: u8,
@@ -55,7 +70,7 @@ impl<'a> StoredKey<'a> {
         let Some((prefix, _)) = bytes.split_first_chunk::<STORED_KEY_PREFIX_BYTES>() else {
             return Err(KeyError::Short { found: bytes.len() });
         };
-        if prefix[0] != DATA_TAG {
+        if !(DATA_TAG..=LIBRARY_TAG).contains(&prefix[0]) {
             return Err(KeyError::Tag { found: prefix[0] });
         }
         let slot = u16::from_be_bytes([prefix[2], prefix[3]]);
@@ -80,6 +95,19 @@ impl<'a> StoredKey<'a> {
         u16::from_be_bytes([self.0[2], self.0[3]])
     }
 
+    pub(crate) fn space(self) -> Space {
+        match self.0[0] {
+            ONE_SHARD_TAG => Space::OneShard,
+            LIBRARY_TAG => Space::Library,
+            _ => Space::Sharded,
+        }
+    }
+
+    /// The slot whose shard has the key.
+    pub(crate) fn owner_slot(self) -> u16 {
+        self.space().fixed_slot(self.namespace()).unwrap_or(self.slot())
+    }
+
     /// The user's key.
     pub fn user_key(self) -> &'a [u8] {
         &self.0[STORED_KEY_PREFIX_BYTES..]
@@ -88,9 +116,25 @@ impl<'a> StoredKey<'a> {
 
 /// Returns the prefix before the user's key.
 pub(super) fn prefix(namespace: u8, slot: u16) -> [u8; STORED_KEY_PREFIX_BYTES] {
+    slot_start_in(Space::Sharded, namespace, slot)
+}
+
+/// Like [`slot_range_start`], in any space.
+pub(crate) fn slot_start_in(space: Space, namespace: u8, slot: u16) -> [u8; STORED_KEY_PREFIX_BYTES] {
     assert!(slot < SLOT_COUNT, "slot {slot} does not exist");
+    let tag = match space {
+        Space::Sharded => DATA_TAG,
+        Space::OneShard => ONE_SHARD_TAG,
+        Space::Library => LIBRARY_TAG,
+    };
     let [high, low] = slot.to_be_bytes();
-    [DATA_TAG, namespace, high, low]
+    [tag, namespace, high, low]
+}
+
+/// Returns the half-open range of all keys of a namespace.
+pub(crate) fn namespace_range(space: Space, namespace: u8) -> ([u8; 4], [u8; 4]) {
+    let (start, [high, low]) = (slot_start_in(space, namespace, 0), SLOT_COUNT.to_be_bytes());
+    (start, [start[0], namespace, high, low])
 }
 
 /// A stored key, built for a lookup. Short keys stay on the stack.
@@ -108,7 +152,21 @@ impl StoredKeyBuf {
     /// # Panics
     /// If `slot` is not below 16384: slots are computed, never received from a client.
     pub fn new(namespace: u8, slot: u16, key: &[u8]) -> Self {
-        let prefix = prefix(namespace, slot);
+        Self::with_prefix(prefix(namespace, slot), key)
+    }
+
+    /// Builds the stored form of `key` in any space.
+    pub(crate) fn in_space(space: Space, namespace: u8, key: &[u8]) -> Self {
+        Self::with_prefix(slot_start_in(space, namespace, slot_of(key)), key)
+    }
+
+    /// See [`StoredKey::owner_slot`].
+    pub(crate) fn owner_slot(&self) -> u16 {
+        StoredKey(self.as_bytes()).owner_slot()
+    }
+
+    #[inline]
+    fn with_prefix(prefix: [u8; STORED_KEY_PREFIX_BYTES], key: &[u8]) -> Self {
         let total = STORED_KEY_PREFIX_BYTES + key.len();
         let mut built = Self { inline: [0; INLINE_BYTES], inline_bytes: 0, heap: Vec::new() };
         if total <= INLINE_BYTES {

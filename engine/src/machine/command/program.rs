@@ -2,6 +2,7 @@
 //! program flag.
 //!
 //! ```text
+//! route   = first slot u16 | last slot u16 | slot u16                          only with its flag
 //! program = value_bytes_max u32 | watched count u32 | watched* | command*      command count: in the header
 //! watched = version u64 | stored key length u32 | reserved u32 | stored key
 //! command = namespace u8 | reserved u8 × 3 | argument count u32 | (length u32 | bytes)*
@@ -11,14 +12,23 @@
 //! stores without looking at them are compressed, so replicas store them as they are.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use net::map::SlotRange;
+use net::slot::slot_of;
 use net::version::Level;
+use smallvec::SmallVec;
 
 use super::compress::compressed;
 use super::decode::{Cursor, DecodeError, length, u32_at, u64_at};
 use super::encode::length as length32;
-use super::key::{STORED_KEY_PREFIX_BYTES, StoredKey, prefix};
-use super::{FLAG_PROGRAM, FLAG_WORK_BOUND, FORMAT, HEADER_BYTES, KeyPlace};
+use super::key::{STORED_KEY_PREFIX_BYTES, StoredKey, slot_start_in};
+use super::{
+    FLAG_PROGRAM, FLAG_ROUTE, FLAG_SESSION, FLAG_SINCE, FLAG_WORK_BOUND, FORMAT, HEADER_BYTES, KeyPlace,
+    SESSION_BYTES, SINCE_BYTES, Session,
+};
+use crate::cluster::level::REDIS_TYPES;
+use crate::machine::directive::{self, Space};
 
+const ROUTE_BYTES: usize = 6;
 const PROGRAM_HEADER_BYTES: usize = 8;
 const WATCHED_HEADER_BYTES: usize = 16;
 const COMMAND_HEADER_BYTES: usize = 8;
@@ -54,6 +64,36 @@ pub struct Watched<'a> {
     pub version: u64,
 }
 
+/// What the leader adds to a program.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stamp {
+    /// The leader's clock, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// The index that the entry will get.
+    pub version: u64,
+    pub level: Level,
+    /// True to compress the values that gain from it.
+    pub compresses: bool,
+    pub value_bytes_max: u32,
+}
+
+/// Where a program was sent.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::machine) struct Route {
+    /// The shard's slots as its leader knew them. The state machine of a shard that was never split does not know them.
+    pub slots: SlotRange,
+    /// The slot by which the client chose the shard.
+    pub slot: u16,
+}
+
+/// The parts of a program that exist from level 6 on.
+#[derive(Clone, Copy, Debug, Default)]
+struct Extras {
+    space: Space,
+    session: Option<Session>,
+    route: Option<Route>,
+}
+
 /// A program in a payload; borrows from it.
 #[derive(Clone, Copy, Debug)]
 pub struct Program<'a> {
@@ -64,6 +104,7 @@ pub struct Program<'a> {
     pub level: Level,
     /// True if the total work of the commands is limited.
     pub has_work_bound: bool,
+    pub(in crate::machine) route: Option<Route>,
     payload: &'a [u8],
     /// Byte offset of the watched keys.
     at: usize,
@@ -88,6 +129,12 @@ impl<'a> Program<'a> {
         let mut cursor = Cursor { payload: self.payload, at: self.commands_at };
         let mut next = move || cursor.take_command().expect("decode checked every part of this payload");
         (0..length(self.commands)).map(move |_| next())
+    }
+
+    /// Like [`Self::commands`], as parts of the `payload` that the program was decoded from.
+    pub(in crate::machine) fn commands_in(&self, payload: &Bytes) -> impl Iterator<Item = (u8, Vec<Bytes>)> {
+        let shared = |args: Vec<&[u8]>| args.into_iter().map(|arg| payload.slice_ref(arg)).collect();
+        self.commands().map(move |(namespace, args)| (namespace, shared(args)))
     }
 
     /// Returns the arguments that are compressed values, in the order of their addresses.
@@ -143,7 +190,58 @@ pub(crate) fn encode_commands<'a>(
     watched: impl ExactSizeIterator<Item = NewWatched<'a>> + Clone,
     commands: impl ExactSizeIterator<Item = NewCommand<'a>> + Clone,
 ) -> Bytes {
-    let mut total = program_bytes(watched.clone(), commands.clone());
+    let stamp = Stamp { time_ms, version, level, compresses, value_bytes_max };
+    encode_with(stamp, Extras::default(), watched, commands)
+}
+
+/// Returns an upper bound on the size of the payload that [`encode_request`] produces.
+pub(crate) fn request_bytes(program: &net::protocol::Program) -> usize {
+    let watched = program.watched.iter().map(|it| NewWatched {
+        place: KeyPlace { namespace: it.namespace, slot: 0 },
+        key: &it.key,
+        version: it.version,
+    });
+    // The directive of a session is longer than the session in a header.
+    let commands = program.commands.iter().map(|it| NewCommand { namespace: it.namespace, args: &it.args });
+    ROUTE_BYTES + program_bytes(watched, commands)
+}
+
+/// Encodes a client's program for a shard with these `slots`. Its `session` and the slots are left out below level 6.
+pub(crate) fn encode_request(
+    stamp: Stamp,
+    session: Option<Session>,
+    slots: SlotRange,
+    program: &net::protocol::Program,
+) -> Bytes {
+    let extras = match stamp.level >= REDIS_TYPES {
+        true => {
+            Extras { space: Space::of(program), session, route: Some(Route { slots, slot: program.slot }) }
+        }
+        false => Extras::default(),
+    };
+    let watched = program.watched.iter().map(|it| NewWatched {
+        place: KeyPlace { namespace: it.namespace, slot: slot_of(&it.key) },
+        key: &it.key,
+        version: it.version,
+    });
+    let (directives, others) = directive::split(program);
+    let is_logged = |name: &[u8]| name != directive::SESSION && name != directive::CALLER;
+    let commands = directives.iter().filter(|it| is_logged(&it.args[0])).chain(others);
+    let commands: SmallVec<[_; 4]> =
+        commands.map(|it| NewCommand { namespace: it.namespace, args: &it.args }).collect();
+    encode_with(stamp, extras, watched, commands.iter().copied())
+}
+
+fn encode_with<'a>(
+    stamp: Stamp,
+    extras: Extras,
+    watched: impl ExactSizeIterator<Item = NewWatched<'a>> + Clone,
+    commands: impl ExactSizeIterator<Item = NewCommand<'a>> + Clone,
+) -> Bytes {
+    let Stamp { compresses, value_bytes_max, .. } = stamp;
+    let mut total = program_bytes(watched.clone(), commands.clone())
+        + extras.session.map_or(0, |_| SESSION_BYTES + SINCE_BYTES)
+        + extras.route.map_or(0, |_| ROUTE_BYTES);
     // The compressed values, with the number of their command and their position in it.
     let mut packed = Vec::new();
     for (number, NewCommand { args, .. }) in commands.clone().enumerate().filter(|_| compresses) {
@@ -157,19 +255,14 @@ pub(crate) fn encode_commands<'a>(
     }
     let mut packed = packed.into_iter().peekable();
     let mut payload = BytesMut::with_capacity(total);
-    payload.put_u8(FORMAT);
-    payload.put_u8(FLAG_PROGRAM | FLAG_WORK_BOUND);
-    payload.put_u16_le(level.0);
-    payload.put_u32_le(length32(commands.len()));
-    payload.put_u64_le(time_ms);
-    payload.put_u64_le(version);
+    put_header(&mut payload, stamp, extras, commands.len());
     payload.put_u32_le(value_bytes_max);
     payload.put_u32_le(length32(watched.len()));
     for it in watched {
         payload.put_u64_le(it.version);
         payload.put_u32_le(length32(STORED_KEY_PREFIX_BYTES + it.key.len()));
         payload.put_u32_le(0);
-        payload.put_slice(&prefix(it.place.namespace, it.place.slot));
+        payload.put_slice(&slot_start_in(extras.space, it.place.namespace, it.place.slot));
         payload.put_slice(it.key);
     }
     for (number, command) in commands.enumerate() {
@@ -186,6 +279,26 @@ pub(crate) fn encode_commands<'a>(
     }
     assert_eq!(payload.len(), total, "the size of a payload was computed wrong");
     payload.freeze()
+}
+
+fn put_header(payload: &mut BytesMut, stamp: Stamp, Extras { session, route, .. }: Extras, commands: usize) {
+    let flags = session.map_or(0, |_| FLAG_SESSION | FLAG_SINCE) | route.map_or(0, |_| FLAG_ROUTE);
+    payload.put_u8(FORMAT);
+    payload.put_u8(FLAG_PROGRAM | FLAG_WORK_BOUND | flags);
+    payload.put_u16_le(stamp.level.0);
+    payload.put_u32_le(length32(commands));
+    payload.put_u64_le(stamp.time_ms);
+    payload.put_u64_le(stamp.version);
+    if let Some(Session { client, sequence, acked_below, since }) = session {
+        for word in [client, sequence, acked_below, since.unwrap_or(0)] {
+            payload.put_u64_le(word);
+        }
+    }
+    if let Some(Route { slots, slot }) = route {
+        for slot in [slots.first, slots.last, slot] {
+            payload.put_u16_le(slot);
+        }
+    }
 }
 
 /// Returns the positions of the arguments that a command passes on to `Keyspace::put` without looking at their bytes.
@@ -208,6 +321,12 @@ fn value_positions(args: &[Bytes]) -> impl Iterator<Item = usize> + use<> {
 impl<'a> Cursor<'a> {
     /// Checks a program with this number of commands, and advances past it.
     pub(super) fn take_program(&mut self, commands: u32) -> Result<Program<'a>, DecodeError> {
+        let mut route = None;
+        if self.payload[1] & FLAG_ROUTE != 0 {
+            let bytes = self.take_array::<ROUTE_BYTES>("a program's route")?;
+            let [first, last, slot] = [0, 2, 4].map(|at| u16::from_le_bytes([bytes[at], bytes[at + 1]]));
+            route = Some(Route { slots: SlotRange { first, last }, slot });
+        }
         let header = self.take_array::<PROGRAM_HEADER_BYTES>("a program's header")?;
         let (value_bytes_max, watched) = (u32_at(header, 0), u32_at(header, 4));
         let at = self.at;
@@ -224,6 +343,7 @@ impl<'a> Cursor<'a> {
             value_bytes_max,
             level,
             has_work_bound,
+            route,
             payload,
             at,
             watched,
@@ -293,7 +413,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::machine::command::{Mutation, Session, decode, encode};
+    use crate::machine::command::{Mutation, decode, encode};
 
     type OwnedWatched = (u8, u16, Vec<u8>, u64);
     type OwnedCommand = (u8, Vec<Bytes>);
@@ -403,9 +523,9 @@ mod tests {
         }
     }
 
-    /// Programs are not deduplicated, so a payload must not have both a session and a program.
+    /// Without its route, both halves of a split could execute a program that has no keys.
     #[test]
-    fn a_program_with_a_session_is_refused() {
+    fn a_program_with_a_session_needs_a_route() {
         let session = Some(Session { client: 1, sequence: 2, acked_below: 3, since: None });
         let place = KeyPlace { namespace: 0, slot: 0 };
         let mut payload = encode(1, 2, session, &[Mutation::Delete { place, key: b"" }]).to_vec();

@@ -4,7 +4,8 @@
 //! record = kind u8 | flags u8 | reserved u16 | expiry_ms u64 | version u64 | value     little-endian
 //! ```
 //!
-//! In a record of kind 2 the value is compressed: see `compress`.
+//! In a record of kind 2 the value is compressed: see `compress`. In one of kind 3 it is the head of a collection, whose
+//! type is in the upper bits of the flags. Those bits mean nothing in the other kinds, so no put can forge a collection.
 
 use std::borrow::Cow;
 
@@ -12,12 +13,16 @@ use bytes::Bytes;
 use thiserror::Error;
 
 use super::compress;
+use crate::machine::redis::{self, BodyId, Entry, Kind};
+use crate::store::HEAD_KIND;
 
 /// Length of the header before the user's value.
 pub const RECORD_HEADER_BYTES: usize = 20;
 const KIND_STRING: u8 = 1;
 const KIND_COMPRESSED_STRING: u8 = 2;
 const DAMAGED: RecordError = RecordError::Kind { found: KIND_COMPRESSED_STRING };
+/// The error for a head or a row that is missing or cannot be decoded.
+pub(in crate::machine) const DAMAGED_COLLECTION: RecordError = RecordError::Kind { found: HEAD_KIND };
 
 /// Type of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +64,7 @@ impl<'a> Record<'a> {
         let Some((header, _)) = bytes.split_first_chunk::<RECORD_HEADER_BYTES>() else {
             return Err(RecordError::Short { found: bytes.len() });
         };
-        if !matches!(header[0], KIND_STRING | KIND_COMPRESSED_STRING) {
+        if !matches!(header[0], KIND_STRING | KIND_COMPRESSED_STRING | HEAD_KIND) {
             return Err(RecordError::Kind { found: header[0] });
         }
         let reserved = u16::from_le_bytes([header[2], header[3]]);
@@ -82,6 +87,27 @@ impl<'a> Record<'a> {
     /// The type of the value.
     pub fn kind(self) -> ValueKind {
         ValueKind::String
+    }
+
+    /// True if the value is the head of a collection.
+    pub(crate) fn is_head(self) -> bool {
+        self.0[0] == HEAD_KIND
+    }
+
+    /// The type of the value for Redis commands.
+    pub(crate) fn redis_kind(self) -> Kind {
+        if self.is_head() { Kind::of_flags(self.flags()) } else { Kind::String }
+    }
+
+    /// Returns a copy of the value, if it is the head of a collection.
+    pub(in crate::machine) fn head(self) -> Option<Entry> {
+        let data = self.is_head().then(|| Bytes::copy_from_slice(self.value()))?;
+        Some(Entry { data, flags: self.flags(), expiry_ms: self.expiry_ms(), version: self.version() })
+    }
+
+    /// Returns the body of a collection that has one.
+    pub(in crate::machine) fn body_id(self) -> Option<BodyId> {
+        redis::head::body_of(&self.head()?)
     }
 
     /// The client's flags.
@@ -173,7 +199,13 @@ impl Body {
         version: u64,
     ) -> ([u8; RECORD_HEADER_BYTES], &[u8]) {
         match self {
-            Body::Plain(data) => (header(flags, expiry_ms, version), data),
+            Body::Plain(data) => {
+                let mut header = header(flags, expiry_ms, version);
+                if Kind::of_flags(flags) != Kind::String {
+                    header[0] = HEAD_KIND;
+                }
+                (header, data)
+            }
             Body::Compressed { stored, .. } => (compressed_header(flags, expiry_ms, version), stored),
         }
     }

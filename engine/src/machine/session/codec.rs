@@ -1,19 +1,22 @@
 //! The stored form of a session. It is compact, because it is written once per session and batch.
 //!
 //! ```text
-//! record   = format u8 | last_used | complete_since, with FORMAT_SINCE | floor | outcome count | outcome*
+//! record   = format u8 | last_used | complete_since, with FORMAT_SINCE | floor | outcome count | outcome* | stored*
 //!                                                                                 numbers are LEB128 varints
 //! outcome  = sequence - floor | mutation count | version | mutation*
 //! mutation = kind u8 | current version (only with KIND_NOT_SWAPPED)
+//! program  = sequence - floor | 1 | 0 | KIND_REPLIES, length and replies, or KIND_STORED_REPLIES      an outcome
+//! stored   = sequence - floor | index | length                                    see `replies`
 //! ```
 //!
 //! All writes of a command share `version`; it is 0 if nothing was written. A single put takes five to eight
 //! bytes.
 
-use std::collections::VecDeque;
+use bytes::Bytes;
 
 use super::super::outcome::{MutationOutcome, Outcome};
-use super::{ClientSession, SessionCorrupt, weight};
+use super::{ClientSession, SessionCorrupt, StoredReply, weight};
+use crate::width::usize_of;
 
 /// Format of a session that remembers all writes of its client. Older versions know only this one.
 const FORMAT: u8 = 1;
@@ -26,6 +29,8 @@ const KIND_SWAPPED: u8 = 4;
 const KIND_NOT_SWAPPED: u8 = 5;
 const KIND_NOT_SWAPPED_ABSENT: u8 = 6;
 const KIND_NOT_APPLIED: u8 = 7;
+const KIND_REPLIES: u8 = 8;
+const KIND_STORED_REPLIES: u8 = 9;
 /// Maximum length of a 64-bit varint.
 const VARINT_BYTES_MAX: usize = 10;
 
@@ -41,10 +46,23 @@ pub(super) fn encode(session: &ClientSession, out: &mut Vec<u8>) {
     for (sequence, outcome) in &session.outcomes {
         let mutations = outcome.mutations();
         put_varint(out, sequence - session.floor);
-        put_varint(out, count(mutations.len()));
-        put_varint(out, written_version(mutations));
-        for mutation in mutations {
-            put_mutation(out, *mutation);
+        match outcome {
+            Outcome::Executed(Some(replies)) => {
+                out.extend_from_slice(&[1, 0, KIND_REPLIES]);
+                put_varint(out, count(replies.len()));
+                out.extend_from_slice(replies);
+            }
+            Outcome::RepliesDropped => out.extend_from_slice(&[1, 0, KIND_STORED_REPLIES]),
+            _ => {
+                put_varint(out, count(mutations.len()));
+                put_varint(out, written_version(mutations));
+                mutations.iter().for_each(|mutation| put_mutation(out, *mutation));
+            }
+        }
+    }
+    for reply in &session.stored {
+        for number in [reply.sequence - session.floor, reply.index, reply.bytes] {
+            put_varint(out, number);
         }
     }
 }
@@ -60,8 +78,7 @@ pub(super) fn decode(client: u64, record: &[u8]) -> Result<ClientSession, Sessio
     let complete_since = if format == FORMAT_SINCE { reader.varint()? } else { 0 };
     let floor = reader.varint()?;
     let outcomes = reader.varint()?;
-    let mut session =
-        ClientSession { last_used, complete_since, floor, outcomes: VecDeque::new(), weight: 0 };
+    let mut session = ClientSession { last_used, complete_since, floor, ..ClientSession::default() };
     let mut lowest = floor;
     for _ in 0..outcomes {
         let sequence = floor.checked_add(reader.varint()?);
@@ -73,8 +90,12 @@ pub(super) fn decode(client: u64, record: &[u8]) -> Result<ClientSession, Sessio
         session.weight += weight(&outcome);
         session.outcomes.push_back((sequence, outcome));
     }
-    if reader.at != record.len() {
-        return Err(reader.corrupt("unexpected bytes after the last outcome"));
+    while reader.at != record.len() {
+        let sequence = floor.saturating_add(reader.varint()?);
+        if !session.find(sequence).is_ok_and(|at| session.outcomes[at].1 == Outcome::RepliesDropped) {
+            return Err(reader.corrupt("unexpected bytes after the last outcome"));
+        }
+        session.stored.push_back(StoredReply { sequence, index: reader.varint()?, bytes: reader.varint()? });
     }
     Ok(session)
 }
@@ -156,6 +177,11 @@ impl Reader<'_> {
     fn outcome(&mut self) -> Result<Outcome, SessionCorrupt> {
         let mutations = self.varint()?;
         let version = self.varint()?;
+        if let (1, 0, Some(&(KIND_REPLIES | KIND_STORED_REPLIES))) =
+            (mutations, version, self.record.get(self.at))
+        {
+            return self.replies();
+        }
         // No capacity is reserved, because a damaged record may have a huge count.
         let mut outcomes = Vec::new();
         for _ in 0..mutations {
@@ -165,6 +191,16 @@ impl Reader<'_> {
             return Err(self.corrupt("a version without a write"));
         }
         Ok(Outcome::from(outcomes))
+    }
+
+    fn replies(&mut self) -> Result<Outcome, SessionCorrupt> {
+        if self.byte()? == KIND_STORED_REPLIES {
+            return Ok(Outcome::RepliesDropped);
+        }
+        let length = usize_of(self.varint()?);
+        let replies = self.record[self.at..].get(..length).ok_or_else(|| self.corrupt("it is truncated"))?;
+        self.at += length;
+        Ok(Outcome::Executed(Some(Bytes::copy_from_slice(replies))))
     }
 
     fn mutation(&mut self, version: u64) -> Result<MutationOutcome, SessionCorrupt> {
@@ -183,6 +219,8 @@ impl Reader<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::VecDeque;
+
     use super::*;
 
     fn sample() -> ClientSession {
@@ -205,8 +243,17 @@ mod tests {
         let mut outcomes = VecDeque::from(outcomes);
         outcomes.insert(2, (7, Outcome::from(more.to_vec())));
         outcomes.insert(3, (8, Outcome::from(Vec::new())));
+        outcomes.insert(4, (9, Outcome::Executed(Some(Bytes::from_static(b":1\r\n")))));
+        outcomes.insert(5, (10, Outcome::RepliesDropped));
         let weight = outcomes.iter().map(|(_, outcome)| weight(outcome)).sum();
-        ClientSession { last_used: u64::MAX, complete_since: 77, floor: 3, outcomes, weight }
+        ClientSession {
+            last_used: u64::MAX,
+            complete_since: 77,
+            floor: 3,
+            outcomes,
+            weight,
+            stored: VecDeque::new(),
+        }
     }
 
     #[test]
@@ -215,7 +262,8 @@ mod tests {
         encode(&sample(), &mut record);
         assert_eq!(decode(1, &record), Ok(sample()));
         let outcomes = VecDeque::from([(1_000_000, Outcome::One(MutationOutcome::Put { version: 1 << 40 }))]);
-        let session = ClientSession { last_used: 1, complete_since: 0, floor: 999_990, outcomes, weight: 1 };
+        let session =
+            ClientSession { last_used: 1, floor: 999_990, outcomes, weight: 1, ..ClientSession::default() };
         record.clear();
         encode(&session, &mut record);
         assert!(record.len() <= 16, "{} bytes", record.len());

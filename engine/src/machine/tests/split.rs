@@ -39,7 +39,7 @@ fn divide(index: u64, division: SplitEntry) -> MachineEntry {
 
 /// Does what the apply thread does at a split entry: it creates the child's machine, then applies the entry
 /// to the parent.
-fn cut(machine: &mut Machine, folder: &std::path::Path) -> Machine {
+pub(super) fn cut(machine: &mut Machine, folder: &std::path::Path) -> Machine {
     let entry = divide(machine.applied().index + 1, SPLIT);
     let cut = machine.split_by(&entry).expect("it can be cut");
     machine.engine().create_checkpoint(&folder.join("child")).expect("a copy");

@@ -37,6 +37,9 @@ const MAGIC: &[u8; 6] = b"RingKV";
 /// The format of a database without pointers, and that from its first pointer on.
 const FORMAT: u32 = 1;
 const FORMAT_POINTERS: u32 = 2;
+/// Added to either format once the database has [`crate::store::REDIS_TYPES_KEY`].
+const FORMAT_STEP_REDIS_TYPES: u32 = 2;
+const FORMAT_NEWEST: u32 = FORMAT_POINTERS + FORMAT_STEP_REDIS_TYPES;
 /// A file that every database has.
 const CURRENT: &str = "CURRENT";
 const APPLIED_BYTES: usize = 16;
@@ -63,6 +66,8 @@ pub(super) struct Live {
     /// True if flushes add values to the cache.
     expects_reads: AtomicBool,
     has_pointers: AtomicBool,
+    /// True if the database has [`crate::store::REDIS_TYPES_KEY`].
+    has_redis_types: AtomicBool,
     /// The live bytes in value files.
     value_bytes: AtomicU64,
     /// The database's name in the cache of values, and the number of times that a table was frozen or pointers were replaced.
@@ -124,6 +129,7 @@ impl Live {
         let (applied, has_pointers) = identify(&database, folder)?;
         // A crash may have left files before the first pointer was durable. The collector must see them too.
         let has_pointers = has_pointers || ledger.is_unknown();
+        let has_redis_types = format_of(&database, folder)? > FORMAT_POINTERS;
         Ok(Self {
             database: Some(database),
             folder: folder.to_owned(),
@@ -138,6 +144,7 @@ impl Live {
             separates: AtomicBool::new(has_pointers),
             expects_reads: AtomicBool::new(true),
             has_pointers: AtomicBool::new(has_pointers),
+            has_redis_types: AtomicBool::new(has_redis_types),
             value_bytes: AtomicU64::new(0),
             cache_name: AtomicU64::new(shared.value_cache().new_name()),
             cache_epoch: AtomicU64::new(0),
@@ -412,9 +419,17 @@ fn identity(format: u32) -> Vec<u8> {
 
 /// Checks that RingKV created the database. Returns its position, and whether it has pointers.
 pub(super) fn identify(database: &DB, folder: &Path) -> Result<(Applied, bool), OpenError> {
+    let has_pointers = matches!(format_of(database, folder)?, FORMAT_POINTERS | FORMAT_NEWEST);
+    let record = database.get_pinned(APPLIED_KEY).map_err(|error| open_error(folder, &error))?;
+    let applied = record.map_or(Ok(Applied::default()), |record| decode_applied(&record));
+    Ok((applied.map_err(|detail| OpenError::Corrupt { path: folder.to_owned(), detail })?, has_pointers))
+}
+
+/// Returns the format in the identity record, if this version knows it.
+fn format_of(database: &DB, folder: &Path) -> Result<u32, OpenError> {
     let path = || folder.to_owned();
-    let read = |key| database.get_pinned(key).map_err(|error| open_error(folder, &error));
-    let Some(identity) = read(IDENTITY_KEY)? else {
+    let Some(identity) = database.get_pinned(IDENTITY_KEY).map_err(|error| open_error(folder, &error))?
+    else {
         return Err(OpenError::Foreign { path: path(), detail: "no identity record".to_owned() });
     };
     let Some(format) = identity.strip_prefix(MAGIC) else {
@@ -426,11 +441,10 @@ pub(super) fn identify(database: &DB, folder: &Path) -> Result<(Applied, bool), 
         return Err(OpenError::Corrupt { path: path(), detail });
     };
     let found = u32::from_le_bytes(format);
-    if !(FORMAT..=FORMAT_POINTERS).contains(&found) {
-        return Err(OpenError::Newer { path: path(), found, known: FORMAT_POINTERS });
+    if !(FORMAT..=FORMAT_NEWEST).contains(&found) {
+        return Err(OpenError::Newer { path: path(), found, known: FORMAT_NEWEST });
     }
-    let applied = read(APPLIED_KEY)?.map_or(Ok(Applied::default()), |record| decode_applied(&record));
-    Ok((applied.map_err(|detail| OpenError::Corrupt { path: path(), detail })?, found == FORMAT_POINTERS))
+    Ok(found)
 }
 
 /// Parts of RocksDB's messages about valid files that this build cannot read.

@@ -94,7 +94,28 @@ fn a_database_without_identity_is_foreign_and_a_newer_one_is_named() {
         database.put(b"\x00i", b"RingKV\x09\x00\x00\x00").expect("put");
     }
     let error = open_error(folder.path());
-    assert!(matches!(error, OpenError::Newer { found: 9, known: 2, .. }), "{error}");
+    assert!(matches!(error, OpenError::Newer { found: 9, known: 4, .. }), "{error}");
+}
+
+#[test]
+fn a_database_with_redis_types_has_a_format_that_earlier_releases_refuse() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let large = [7; 4096];
+    let steps: [(&[u8], &[u8], u8); 4] = [
+        (b"\x01a", b"", 1),
+        (&crate::store::REDIS_TYPES_KEY, b"", 3),
+        (b"\x01b", b"", 3),
+        (b"\x01c", &large, 4),
+    ];
+    for (index, (key, value, format)) in (1..).zip(steps) {
+        let (engine, writes) = (open(folder.path()), [Write::Put { key, value }]);
+        let set = WriteSet { shared: &[], applied: Applied { index, term: 1 }, writes: &writes };
+        engine.apply_logged(&set, &[]).and_then(|()| engine.flush()).expect("stored");
+        let identity = [&b"RingKV"[..], &[format, 0, 0, 0]].concat();
+        assert_eq!(engine.get(b"\x00i", ReadTier::All).expect("read"), Lookup::Found(identity.into()));
+    }
+    let stored = open(folder.path()).get(b"\x01c", ReadTier::All).expect("read");
+    assert_eq!(stored, Lookup::Found(large.to_vec().into()));
 }
 
 #[test]

@@ -22,7 +22,7 @@ use foldhash::quality::RandomState;
 use imbl::OrdMap;
 
 use super::Key;
-use crate::store::META_TAG;
+use crate::store::{META_TAG, ROW_TAG};
 use crate::width::usize_of;
 
 const CHUNK_ENTRIES: usize = 32;
@@ -32,8 +32,8 @@ const PARTS: usize = 1 << u8::BITS;
 const SLOTS_MIN: usize = 8;
 /// About as many cache misses as a CPU can wait for at once.
 pub(super) const PREPARED_KEYS: usize = 16;
-/// The least key that does not belong to the engine or the state machine.
-const DATA_START: &[u8] = &[META_TAG + 1];
+/// The least keys of the classes: the records of the engine and the state machine, users' keys, and rows.
+const CLASS_STARTS: [&[u8]; 3] = [&[], &[META_TAG + 1], &[ROW_TAG]];
 
 type Chunk<V> = Arc<[(Key, V); CHUNK_ENTRIES]>;
 
@@ -45,9 +45,9 @@ pub(super) struct Map<V> {
     parts: Arc<Vec<Part>>,
     groups: Vec<Arc<[Chunk<V>; GROUP_CHUNKS]>>,
     len: u32,
-    /// For the keys before [`DATA_START`], and for the others. The state machine scans its own records often, and must
-    /// not wait until the data are sorted.
-    orders: Arc<[Mutex<Order>; 2]>,
+    /// For each class of keys. The state machine often scans its own records, and rows, and must not wait until the
+    /// users' keys are sorted.
+    orders: Arc<[Mutex<Order>; CLASS_STARTS.len()]>,
 }
 
 /// A hash table of ids, with linear probing. The number of slots is a power of two, and a quarter of them is free.
@@ -152,18 +152,19 @@ impl<V: Clone + Default> Map<V> {
         end: &[u8],
         read: impl FnOnce(&mut dyn Iterator<Item = &(Key, V)>) -> T,
     ) -> T {
-        let orders =
-            [(start < DATA_START).then(|| self.order(false)), (end > DATA_START).then(|| self.order(true))];
+        let is_needed = |class: usize| class >= class_of(start) && CLASS_STARTS[class] < end;
+        let orders: [_; CLASS_STARTS.len()] =
+            array::from_fn(|class| is_needed(class).then(|| self.order(class)));
         let bounds = (Bound::Included(start), Bound::Excluded(end));
         let ids = orders.iter().flatten().flat_map(|order| order.range::<_, [u8]>(bounds)).map(|(_, id)| *id);
         // A later clone may have added keys that this one does not have.
         read(&mut ids.filter(|id| *id < self.len).map(|id| self.entry(id)))
     }
 
-    /// Returns the ids of all data keys, or of all others.
-    fn order(&self, is_data: bool) -> OrdMap<Key, u32> {
-        let mut order = self.orders[usize::from(is_data)].lock().unwrap_or_else(PoisonError::into_inner);
-        let new = (order.end..self.len).filter(|id| (self.entry(*id).0[..] >= *DATA_START) == is_data);
+    /// Returns the ids of all keys of a class.
+    fn order(&self, class: usize) -> OrdMap<Key, u32> {
+        let mut order = self.orders[class].lock().unwrap_or_else(PoisonError::into_inner);
+        let new = (order.end..self.len).filter(|id| class_of(&self.entry(*id).0) == class);
         // The tree takes sorted keys faster.
         order.ids.extend(self.sorted(new).into_iter().map(|id| (self.entry(id).0.clone(), id)));
         order.end = order.end.max(self.len);
@@ -218,6 +219,10 @@ impl Part {
         }
         place(Arc::make_mut(&mut self.slots), slot);
     }
+}
+
+fn class_of(key: &[u8]) -> usize {
+    CLASS_STARTS[1..].iter().filter(|start| **start <= key).count()
 }
 
 /// Returns the positions at which a hash may be, among this many slots.

@@ -10,9 +10,9 @@ use super::*;
 
 type Map = BTreeMap<Bytes, Bytes>;
 
-/// Returns keys that are stored inline, and longer ones; some belong to the state machine.
+/// Returns keys that are stored inline, and longer ones; some belong to the state machine, and some are rows.
 fn key(number: u16) -> Bytes {
-    number.to_be_bytes().repeat(usize::from(1 + number % 20)).into()
+    (number * 3).to_be_bytes().repeat(usize::from(1 + number % 20)).into()
 }
 
 fn store(map: &mut Map, write: Write<'_>) {
@@ -113,4 +113,15 @@ fn clones_of_a_large_table_keep_their_state() {
         assert!(table.writes().eq(items.iter().map(|(key, value)| Write::Put { key, value })));
     }
     assert_eq!(earlier.get(&long_key(1)), None);
+}
+
+#[test]
+fn rewritten_pages_and_heads_count_only_as_far_as_they_grow() {
+    let mut young = Young::default();
+    for index in 1..=100 {
+        let value = vec![HEAD_KIND; 4000 + usize::try_from(index).unwrap()];
+        let writes = [&[ROW_TAG, 1], &[1, 1]].map(|key| Write::Put { key, value: &value });
+        young.apply(&WriteSet { applied: Applied { index, term: 1 }, writes: &writes, shared: &[] }, &[]);
+    }
+    assert_eq!(young.bytes(), 2 * (4100 + 100 * (WRITE_OVERHEAD_BYTES + 2)));
 }

@@ -7,7 +7,10 @@ use std::sync::{PoisonError, RwLockReadGuard};
 use bytes::Bytes;
 use rocksdb::{FlushOptions, WriteBatch};
 
-use super::{APPLIED_BYTES, APPLIED_KEY, FORMAT_POINTERS, IDENTITY_KEY, Live, encode_applied, identity};
+use super::{
+    APPLIED_BYTES, APPLIED_KEY, FORMAT, FORMAT_POINTERS, FORMAT_STEP_REDIS_TYPES, IDENTITY_KEY, Live,
+    encode_applied, identity,
+};
 use crate::store::rocks::keys::skip_perf_counts;
 use crate::store::rocks::levels::{Levels, MERGED_FLUSHES};
 use crate::store::rocks::tidy::lock;
@@ -15,7 +18,7 @@ use crate::store::values::ledger::Ledger;
 use crate::store::values::separate::{self, Separated};
 use crate::store::values::{Logged, ValueStore, pointer};
 use crate::store::young::{Table, Young};
-use crate::store::{Applied, StoreError, Write, WriteSet};
+use crate::store::{Applied, REDIS_TYPES_KEY, StoreError, Write, WriteSet};
 use crate::width::usize_of;
 
 /// Maximum overhead of a write in a write batch, in addition to key and value.
@@ -255,7 +258,12 @@ impl Live {
         let mut batch = WriteBatch::with_capacity_bytes(BATCH_BYTES_MIN + writes().map(bytes).sum::<usize>());
         for write in writes() {
             match write {
-                Write::Put { key, value } => batch.put(key, value),
+                Write::Put { key, value } => {
+                    if key == REDIS_TYPES_KEY {
+                        self.has_redis_types.store(true, Ordering::SeqCst);
+                    }
+                    batch.put(key, value);
+                }
                 Write::Delete { key } => batch.delete(key),
                 // RocksDB would later report a reversed range as corruption.
                 Write::DeleteRange { start, end } if start < end => batch.delete_range(start, end),
@@ -263,8 +271,10 @@ impl Live {
             }
         }
         batch.put(APPLIED_KEY, encode_applied(applied));
-        if self.has_pointers() {
-            batch.put(IDENTITY_KEY, identity(FORMAT_POINTERS));
+        let step = if self.has_redis_types.load(Ordering::SeqCst) { FORMAT_STEP_REDIS_TYPES } else { 0 };
+        let format = step + if self.has_pointers() { FORMAT_POINTERS } else { FORMAT };
+        if format != FORMAT {
+            batch.put(IDENTITY_KEY, identity(format));
         }
         let bytes = batch.size_in_bytes();
         self.database()

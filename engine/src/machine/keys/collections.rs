@@ -1,0 +1,146 @@
+//! The part of the keyspace that goes beyond strings: rows, messages, and scans of one-shard databases.
+
+use std::ops::Bound;
+
+use bytes::Bytes;
+
+use super::{Halt, Keys, Source, damaged, visit_over};
+use crate::machine::command::{
+    DAMAGED_COLLECTION, Owner, Record, SLOT_LAST, namespace_range, owner_key, row_data, row_key, row_record,
+    slot_start_in,
+};
+use crate::machine::directive::Space;
+use crate::machine::hash_order::{self, Chosen, HashPosition};
+use crate::machine::redis::{BodyId, Collections, KeyPage, Kind, Message};
+use crate::store::KeyVisitor;
+
+/// Work for each key that a scan passes, besides its length, and for each row that the program has changed before.
+const IN_MEMORY_BYTES: usize = 64;
+
+impl<S: Source> Keys<S> {
+    fn set_row(&mut self, key: &[u8], record: Option<Bytes>) -> Result<(), Halt<S::Error>> {
+        let bytes = key.len() + record.as_ref().map_or(0, Bytes::len);
+        self.changes.set_row(key, record);
+        self.budget.write_collection(bytes, self.changes.collection_bytes)
+    }
+
+    /// Returns the type of a key that a scan has chosen, if the key is visible. Whether the walk has seen its value differs
+    /// between replicas, so this counts no work and leaves no trace.
+    fn visible_kind(&mut self, key: &Chosen) -> Result<Option<Kind>, Halt<S::Error>> {
+        let (kind, expiry_ms) = match key.seen {
+            Some(seen) => seen,
+            None => {
+                let Some(stored) = self.source.get(&key.stored).map_err(Halt::Failed)? else {
+                    return Ok(None);
+                };
+                let record = Record::parse(&stored).map_err(damaged)?;
+                (record.redis_kind(), record.expiry_ms())
+            }
+        };
+        let now_ms = self.terms.now_ms;
+        let has_expired =
+            expiry_ms != 0 && self.source.has_expired(expiry_ms, now_ms).map_err(Halt::Failed)?;
+        Ok((!has_expired).then_some(kind))
+    }
+}
+
+impl<S: Source> Collections for Keys<S> {
+    type Error = Halt<S::Error>;
+
+    fn new_body(&mut self, namespace: u8, key: &[u8]) -> Result<BodyId, Self::Error> {
+        let slot = self.terms.space.owner_slot(namespace, key);
+        let body = BodyId { slot, index: self.terms.index, ordinal: self.bodies };
+        self.bodies = self.bodies.checked_add(1).ok_or(Halt::WritesTooMuch)?;
+        self.pass_body(body, namespace, key).map(|()| body)
+    }
+
+    fn pass_body(&mut self, body: BodyId, namespace: u8, key: &[u8]) -> Result<(), Self::Error> {
+        let key = self.stored_key(namespace, key)?;
+        // A split would separate the head from its rows.
+        if key.owner_slot() != body.slot {
+            return Err(Halt::Outside);
+        }
+        self.set_row(&owner_key(body), Some(Owner { first_row: 0, key: key.as_bytes() }.encode()))
+    }
+
+    fn row(&mut self, body: BodyId, row: u64) -> Result<Option<Bytes>, Self::Error> {
+        let key = row_key(body, row);
+        let (stored, has_budget) = match self.changes.rows.get(&key[..]) {
+            Some(changed) => (changed.clone(), self.budget.work(IN_MEMORY_BYTES)),
+            None => {
+                let stored = self.source.get(&key).map_err(Halt::Failed)?;
+                let has_budget = self.budget.look_up(stored.as_ref().map_or(0, Bytes::len));
+                (stored, has_budget)
+            }
+        };
+        if !has_budget {
+            return Err(Halt::WorksTooMuch);
+        }
+        let Some(stored) = stored else { return Ok(None) };
+        self.budget.read(true, stored.len())?;
+        row_data(stored).map(Some).ok_or_else(|| self.damaged("a row has an unknown format"))
+    }
+
+    fn put_row(&mut self, body: BodyId, row: u64, data: Bytes) -> Result<(), Self::Error> {
+        self.set_row(&row_key(body, row), Some(row_record(&data)))
+    }
+
+    fn delete_row(&mut self, body: BodyId, row: u64) -> Result<(), Self::Error> {
+        self.set_row(&row_key(body, row), None)
+    }
+
+    fn damaged(&mut self, what: &'static str) -> Self::Error {
+        tracing::error!(what, "a stored collection is damaged");
+        damaged(DAMAGED_COLLECTION)
+    }
+
+    fn publish(&mut self, message: Message) -> Result<(), Self::Error> {
+        self.changes.publish(message);
+        self.budget.write_collection(0, self.changes.collection_bytes)
+    }
+
+    fn scan(&mut self, namespace: u8, cursor: u64, count: usize) -> Result<Option<KeyPage>, Self::Error> {
+        let space = self.terms.space;
+        let Some(slot) = space.fixed_slot(namespace) else { return Ok(None) };
+        self.check_slot(slot)?;
+        let Some(from) = HashPosition::of_cursor(cursor) else { return Ok(Some(KeyPage::default())) };
+        let (start, (_, end)) =
+            (slot_start_in(space, namespace, from.slot), namespace_range(space, namespace));
+        let own =
+            self.changes.keys.range::<[u8], _>((Bound::Included(&start[..]), Bound::Excluded(&end[..])));
+        let own: Vec<_> = own.map(|(key, it)| (key, it.value.as_ref().map(|value| value.header()))).collect();
+        let (source, mut bytes) = (&mut self.source, own.len() * IN_MEMORY_BYTES);
+        let walk = |visit: &mut KeyVisitor<'_>| {
+            let own = own.iter().map(|(key, header)| (&key[..], header.as_ref().map(|header| &header[..])));
+            let mut counted = |key: &[u8], value: Option<&[u8]>| {
+                bytes += IN_MEMORY_BYTES + key.len();
+                visit(key, value)
+            };
+            visit_over(own, &mut counted, |visit| source.visit(&start, &end, visit))
+        };
+        // At time 0 nothing has expired, so the page does not depend on which values the walk sees.
+        let (chosen, next) = hash_order::choose(from, SLOT_LAST, 0, count, walk).map_err(Halt::Failed)?;
+        if !self.budget.look_up(bytes) {
+            return Err(Halt::WorksTooMuch);
+        }
+        let mut page = KeyPage { keys: Vec::new(), next: next.map_or(0, HashPosition::cursor) };
+        for key in chosen {
+            page.keys.extend(self.visible_kind(&key)?.map(|kind| (key.user_key(), kind)));
+        }
+        Ok(Some(page))
+    }
+
+    fn is_one_shard(&self) -> bool {
+        self.terms.space != Space::Sharded
+    }
+
+    fn entropy(&mut self) -> u64 {
+        // SplitMix64.
+        self.draws += 1;
+        let seed = self.terms.index.rotate_left(32) ^ self.terms.now_ms;
+        let mixed = seed.wrapping_add(self.draws.wrapping_mul(0x9E37_79B9_7F4A_7C15));
+        let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        mixed ^ (mixed >> 31)
+    }
+}
