@@ -1,11 +1,20 @@
-//! DUMP and RESTORE.
+//! DUMP and RESTORE. Below the feature level of collections, RESTORE knows only strings.
 
+use std::ops::ControlFlow;
+
+use feature_level as level;
 use resp::Value;
 
-use crate::arguments::{Complaint, integer_argument, is_word, syntax};
+use crate::arguments::{Complaint, Halt, integer_argument, is_word, syntax};
+use crate::elements::{Budget, all};
 use crate::execute::{Context, Outcome, commands};
-use crate::keyspace::Entry;
-use crate::rdb::{self, RdbError};
+use crate::head::Collection;
+use crate::keyspace::{Entry, Kind};
+use crate::list::{self, End};
+use crate::rdb::{self, Piece, RdbError, put_length, put_string};
+use crate::stream::Stream;
+use crate::zset::{SortedSet, score};
+use crate::{hash, set};
 
 commands! {
     "dump" => dump,
@@ -13,8 +22,36 @@ commands! {
 }
 
 fn dump(context: &mut Context<'_>) -> Outcome {
-    let entry = context.get_to_work_through(&context.args[1])?;
-    Ok(entry.map_or(Value::Null, |entry| Value::Bulk(rdb::encode(&entry.data))))
+    let Some(entry) = context.get_any(&context.args[1])? else { return Ok(Value::Null) };
+    context.work(entry.data.len())?;
+    if entry.kind() == Kind::String {
+        return Ok(Value::Bulk(rdb::encode(&entry.data)));
+    }
+    let mut collection = Collection::decode(context, &entry)?;
+    let mut out = vec![rdb::plain_type(collection.kind)];
+    match collection.kind {
+        Kind::Stream => Stream::of(context, collection)?.dump(context, &mut out)?,
+        Kind::SortedSet => {
+            let (mut set, mut budget) = (SortedSet(collection), Budget::default());
+            put_length(&mut out, set.len());
+            set.walk(context, 0..set.len(), |context, scored| {
+                budget.take(context, scored.member.len())?;
+                put_string(&mut out, &scored.member);
+                out.extend(scored.score.to_le_bytes());
+                Ok(true)
+            })?;
+        }
+        kind => {
+            put_length(&mut out, collection.len());
+            for element in all(context, &mut collection)? {
+                put_string(&mut out, &element.key);
+                if kind == Kind::Hash {
+                    put_string(&mut out, &element.value);
+                }
+            }
+        }
+    }
+    Ok(Value::Bulk(rdb::with_footer(out)))
 }
 
 #[derive(Default)]
@@ -66,12 +103,12 @@ fn restore(context: &mut Context<'_>) -> Outcome {
     if ttl < 0 {
         return Err(Complaint::new("ERR Invalid TTL value, must be >= 0").into());
     }
-    let data = rdb::decode(&context.args[3], context.keyspace.value_bytes_max()).map_err(|error| {
-        Complaint::new(match error {
-            RdbError::Checksum => "ERR DUMP payload version or checksum are wrong",
-            RdbError::Format => "ERR Bad data format",
-        })
-    })?;
+    let payload = &context.args[3];
+    let (mut data, mut collection) = (Default::default(), None);
+    match rdb::collection_kind(payload).filter(|_| context.keyspace.level() >= level::REDIS_TYPES) {
+        Some(kind) => collection = Some(build(context, kind, payload)?),
+        None => data = rdb::decode(payload, context.keyspace.value_bytes_max()).map_err(refusal)?,
+    }
     // If the sum overflows, it wraps as in Redis, and the key has already expired.
     let when = match options.absolute {
         _ if ttl == 0 => 0,
@@ -85,6 +122,77 @@ fn restore(context: &mut Context<'_>) -> Outcome {
         return Ok(Value::OK);
     }
     let expiry_ms = u64::try_from(when).expect("it is zero or in the future");
-    context.put(key, Entry { data, expiry_ms, ..Entry::default() })?;
+    match collection {
+        Some(mut collection) => {
+            collection.expiry_ms = expiry_ms;
+            collection.save(context, key)?;
+        }
+        None => context.put(key, Entry { data, expiry_ms, ..Entry::default() })?,
+    }
     Ok(Value::OK)
+}
+
+fn refusal(error: RdbError) -> Complaint {
+    Complaint::new(match error {
+        RdbError::Checksum => "ERR DUMP payload version or checksum are wrong",
+        RdbError::Format => "ERR Bad data format",
+    })
+}
+
+/// Returns the collection in a payload, which is not saved yet.
+fn build(context: &mut Context<'_>, kind: Kind, payload: &[u8]) -> Result<Collection, Halt> {
+    let mut collection =
+        if kind == Kind::Stream { Stream::new().into_collection() } else { Collection::new(kind) };
+    let (mut budget, mut halt) = (Budget::default(), None);
+    let decoded = rdb::decode_collection(payload, context.keyspace.value_bytes_max(), &mut |piece| {
+        let counted = piece.args.iter().try_for_each(|arg| budget.take(context, arg.len()));
+        let taken = std::mem::replace(&mut collection, Collection::new(kind));
+        match counted.and_then(|()| add(context, taken, &piece)) {
+            Ok(grown) => collection = grown,
+            Err(reason) => halt = Some(reason),
+        }
+        if halt.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    });
+    halt.map_or(Ok(()), Err)?;
+    decoded.map_err(refusal)?;
+    if collection.len() == 0 && kind != Kind::Stream {
+        return Err(refusal(RdbError::Format).into());
+    }
+    Ok(collection)
+}
+
+fn add(context: &mut Context<'_>, mut collection: Collection, piece: &Piece) -> Result<Collection, Halt> {
+    let pairs = piece.args.as_chunks::<2>().0;
+    let mut are_distinct = true;
+    match collection.kind {
+        Kind::Stream => {
+            let mut stream = Stream::of(context, collection)?;
+            stream.restore(context, &piece.args)?;
+            collection = stream.into_collection();
+        }
+        Kind::SortedSet => {
+            let mut set = SortedSet(collection);
+            for [score, member] in pairs {
+                let former = set.score(context, member)?;
+                set.set(context, member, score::argument(score)?, former)?;
+                are_distinct &= former.is_none();
+            }
+            collection = set.0;
+        }
+        Kind::Hash => {
+            for [field, value] in pairs {
+                are_distinct &= hash::insert(context, &mut collection, field, value)?;
+            }
+        }
+        Kind::Set => {
+            for member in &piece.args {
+                are_distinct &= set::insert(context, &mut collection, member)?;
+            }
+        }
+        _ => piece
+            .args
+            .iter()
+            .try_for_each(|element| list::push(context, &mut collection, End::Right, element))?,
+    }
+    if are_distinct { Ok(collection) } else { Err(refusal(RdbError::Format).into()) }
 }

@@ -27,7 +27,9 @@ pub fn reshape(args: &[Bytes], reply: Value) -> Value {
             | "zrevrangebyscore" | "zunion" | "zinter" | "zdiff",
             Value::Array(pairs),
         ) => Value::Array(pairs.into_iter().flat_map(items).collect()),
-        ("geopos", Value::Array(positions)) => crate::geo::reshape(Value::Array(positions.into_iter().map(null_array).collect())),
+        ("geopos", Value::Array(positions)) => {
+            crate::geo::reshape(Value::Array(positions.into_iter().map(null_array).collect()))
+        }
         (name, reply) if name.starts_with("geo") => crate::geo::reshape(reply),
         ("xrange" | "xrevrange", Value::Null) => Value::NullArray,
         ("xpending", Value::Array(mut summary)) => {

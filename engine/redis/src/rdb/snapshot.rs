@@ -1,0 +1,219 @@
+//! Decodes a snapshot file: `REDIS` or `VALKEY` and a version, records that begin with a type, and a checksum.
+
+use std::io::{self, BufReader, Read};
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
+use super::input::{Fault, Input};
+use super::value::{self, Piece};
+use crate::Kind;
+
+const MODULE_DRAFT: u8 = 6;
+const MODULE: u8 = 7;
+const SLOT_SIZES: u8 = 244;
+pub(super) const FUNCTION: u8 = 245;
+const MODULE_AUX: u8 = 247;
+const IDLE_TIME: u8 = 248;
+const FREQUENCY: u8 = 249;
+const AUX: u8 = 250;
+const DATABASE_SIZES: u8 = 251;
+const EXPIRY_MS: u8 = 252;
+const EXPIRY_S: u8 = 253;
+const DATABASE: u8 = 254;
+const END: u8 = 255;
+
+/// The first version with a checksum.
+const VERSION_WITH_CHECKSUM: u32 = 5;
+/// Limit on a key, a library of functions or a property of the file.
+const NAME_BYTES_MAX: usize = 16 << 20;
+
+/// A part of a snapshot, in the order of the file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Item {
+    /// A property of the file, such as `redis-ver` or `ctime`.
+    Property {
+        /// The name.
+        name: Bytes,
+        /// The value.
+        value: Bytes,
+    },
+    /// The code of a library, for FUNCTION LOAD.
+    Function(Bytes),
+    /// Data of the module with this name that belong to no key. They cannot be imported.
+    ModuleData(String),
+    /// Begins a key. Its pieces and one [`Item::End`] follow.
+    Key {
+        /// The number of its database.
+        database: u64,
+        /// The key.
+        key: Bytes,
+        /// The type; `None` for the value of a module.
+        kind: Option<Kind>,
+        /// The time of day of its expiry in milliseconds since the Unix epoch, which may have passed.
+        expiry_ms: Option<i64>,
+    },
+    /// The next command that rebuilds the value under an unused key. A string has one, an empty collection none.
+    Piece(Piece),
+    /// Ends a key. With a reason, the key cannot be imported, and its pieces are incomplete.
+    End(Option<Unsupported>),
+}
+
+/// Reason why a valid key cannot be imported.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Unsupported {
+    /// The value has the module type with this name.
+    #[error("the value belongs to the module type {0}")]
+    Module(String),
+    /// A field of the hash expires.
+    #[error("fields of the hash have an expiry time")]
+    FieldExpiry,
+    /// A string or an element exceeds the caller's limit, a listpack or ziplist 64 MiB, an entry of a stream
+    /// 524,288 fields, or a group 4,194,304 pending entries.
+    #[error("the value or a part of it is too large")]
+    TooLong,
+}
+
+/// Reason why a snapshot cannot be read to its end.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum SnapshotError {
+    /// The reader failed.
+    #[error("cannot read the snapshot: {0}")]
+    Io(io::Error),
+    /// The data are damaged, or not of a known version.
+    #[error("cannot decode the snapshot at byte {offset}: {reason}")]
+    Invalid {
+        /// The number of bytes that were read.
+        offset: u64,
+        /// What is wrong.
+        reason: &'static str,
+    },
+}
+
+/// Reads a snapshot of Redis up to 7.4 (RDB versions 1 to 12) or of Valkey (also version 80), and passes its parts
+/// to `visit`, until that breaks. Memory use does not depend on the size of the file or of a collection.
+///
+/// The checksum is at the end, so read a file twice to know that it is whole before anything is written.
+pub fn read_snapshot(
+    reader: impl Read,
+    element_bytes_max: usize,
+    mut visit: impl FnMut(Item) -> ControlFlow<()>,
+) -> Result<(), SnapshotError> {
+    let mut reader = BufReader::with_capacity(64 << 10, reader);
+    let mut file = File { input: Input::of_file(&mut reader), element_bytes_max, visit: &mut visit };
+    match file.read() {
+        Ok(()) | Err(Fault::Stopped) => Ok(()),
+        Err(Fault::Io(error)) => Err(SnapshotError::Io(error)),
+        Err(Fault::Damaged(reason)) => Err(SnapshotError::Invalid { offset: file.input.offset, reason }),
+    }
+}
+
+struct File<'a> {
+    input: Input<'a>,
+    element_bytes_max: usize,
+    visit: &'a mut dyn FnMut(Item) -> ControlFlow<()>,
+}
+
+impl File<'_> {
+    fn read(&mut self) -> Result<(), Fault> {
+        let (version, is_valkey) = self.header()?;
+        let (mut database, mut expiry_ms) = (0, None);
+        loop {
+            match self.input.byte()? {
+                END => break,
+                DATABASE => database = self.input.length()?,
+                EXPIRY_MS => expiry_ms = Some(self.input.time()?),
+                EXPIRY_S => expiry_ms = Some(i64::from(i32::from_le_bytes(self.input.array()?)) * 1000),
+                FREQUENCY => self.input.byte().map(drop)?,
+                IDLE_TIME => self.skip_lengths(1)?,
+                DATABASE_SIZES => self.skip_lengths(2)?,
+                SLOT_SIZES => self.skip_lengths(3)?,
+                AUX => {
+                    let (name, value) = (self.name()?, self.name()?);
+                    self.emit(Item::Property { name, value })?;
+                }
+                FUNCTION => self.name().and_then(|code| self.emit(Item::Function(code)))?,
+                MODULE_AUX => self.skip_module().and_then(|name| self.emit(Item::ModuleData(name)))?,
+                MODULE_DRAFT => {
+                    return Err(Fault::Damaged("the value of a module has a format that cannot be skipped"));
+                }
+                code if code == MODULE
+                    || (value::kind(code).is_some() && (is_valkey || code != value::HASH_TTL_VALKEY)) =>
+                {
+                    self.key(code, database, expiry_ms.take())?;
+                }
+                _ => return Err(Fault::Damaged("a record has an unknown type")),
+            }
+        }
+        let computed = self.input.finish_checksum();
+        // With `rdbchecksum no`, Redis writes zero.
+        if version >= VERSION_WITH_CHECKSUM
+            && ![0, computed].contains(&u64::from_le_bytes(self.input.array()?))
+        {
+            return Err(Fault::Damaged("the checksum is wrong"));
+        }
+        Ok(())
+    }
+
+    /// Returns the version, and whether it is one of Valkey's own.
+    fn header(&mut self) -> Result<(u32, bool), Fault> {
+        let header = self.input.array::<9>()?;
+        let digits = header.strip_prefix(b"REDIS").or(header.strip_prefix(b"VALKEY"));
+        let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
+        match (version, header.starts_with(b"VALKEY")) {
+            (Some(version @ 1..=12), false) => Ok((version, false)),
+            (Some(80), true) => Ok((80, true)),
+            (Some(_), _) => {
+                Err(Fault::Damaged("the RDB version is unknown; versions 1 to 12 and 80 are supported"))
+            }
+            (None, _) => Err(Fault::Damaged("this is not an RDB file")),
+        }
+    }
+
+    fn key(&mut self, code: u8, database: u64, expiry_ms: Option<i64>) -> Result<(), Fault> {
+        let key = self.name()?;
+        self.emit(Item::Key { database, key, kind: value::kind(code), expiry_ms })?;
+        let problem = if code == MODULE {
+            Some(Unsupported::Module(self.skip_module()?))
+        } else {
+            let visit = &mut |piece| (self.visit)(Item::Piece(piece));
+            value::read(&mut self.input, code, self.element_bytes_max, visit)?
+        };
+        self.emit(Item::End(problem))
+    }
+
+    /// Skips the tagged values that a module has written, and returns the name of its type.
+    fn skip_module(&mut self) -> Result<String, Fault> {
+        const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+        let id = self.input.length()?;
+        loop {
+            match self.input.length()? {
+                0 => break,
+                1 | 2 => self.skip_lengths(1)?,
+                3 => self.input.array::<4>().map(drop)?,
+                4 => self.input.array::<8>().map(drop)?,
+                5 => self.input.string(0).map(drop)?,
+                _ => return Err(Fault::Damaged("the data of a module have an unknown tag")),
+            }
+        }
+        Ok((0..9).map(|place| char::from(ALPHABET[(id >> (58 - 6 * place) & 63) as usize])).collect())
+    }
+
+    fn skip_lengths(&mut self, count: usize) -> Result<(), Fault> {
+        (0..count).try_for_each(|_| self.input.length().map(drop))
+    }
+
+    fn name(&mut self) -> Result<Bytes, Fault> {
+        self.input.string(NAME_BYTES_MAX)?.ok_or(Fault::Damaged("a key, library or property exceeds 16 MiB"))
+    }
+
+    fn emit(&mut self, item: Item) -> Result<(), Fault> {
+        if (self.visit)(item).is_break() { Err(Fault::Stopped) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests;

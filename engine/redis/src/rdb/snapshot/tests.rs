@@ -1,0 +1,158 @@
+//! Each fixture was saved by the server in its name, after the lines of `commands.txt`. The servers that can were
+//! also given a library of functions, and in database 1 two hashes with an expiring field.
+
+use proptest::prelude::*;
+use resp::Value;
+
+use super::*;
+use crate::memory::Memory;
+use crate::rdb::{in_known_version, with_footer};
+
+/// With the number of libraries and of hashes with an expiring field.
+const FIXTURES: [(&[u8], usize, usize); 4] = [
+    (include_bytes!("../fixtures/redis-6.2.rdb"), 0, 0),
+    (include_bytes!("../fixtures/redis-7.0.rdb"), 1, 0),
+    (include_bytes!("../fixtures/redis-7.4.rdb"), 1, 2),
+    (include_bytes!("../fixtures/valkey-9.1.rdb"), 1, 2),
+];
+
+fn items(file: &[u8], element_bytes_max: usize) -> Result<Vec<Item>, SnapshotError> {
+    let mut items = Vec::new();
+    read_snapshot(file, element_bytes_max, |item| {
+        items.push(item);
+        ControlFlow::Continue(())
+    })?;
+    Ok(items)
+}
+
+fn load(items: &[Item]) -> Memory {
+    let (mut memory, mut current) = (Memory::new(), Bytes::new());
+    for item in items {
+        match item {
+            Item::Key { key, .. } => current = key.clone(),
+            Item::Piece(piece) => {
+                let reply = memory.run(0, &piece.clone().command(current.clone()));
+                assert!(!matches!(reply, Value::Error(_)), "{piece:?}: {reply:?}");
+            }
+            _ => {}
+        }
+    }
+    memory
+}
+
+fn original() -> Memory {
+    let mut memory = Memory::new();
+    include_str!("../fixtures/commands.txt").lines().for_each(|line| drop(memory.line(line)));
+    memory
+}
+
+fn contents(memory: &mut Memory) -> Vec<Value> {
+    let reads = "GET string,GET number,LRANGE list 0 -1,SMEMBERS integers,SORT set ALPHA,SORT large-set ALPHA,\
+                 HGETALL hash,HGETALL large-hash,ZRANGE zset 0 -1 WITHSCORES,ZRANGE large-zset 0 -1 WITHSCORES,\
+                 XRANGE stream - +,XPENDING stream group,XGROUP CREATECONSUMER stream idle carol,\
+                 XINFO GROUPS empty-stream,RINGKV.LASTID stream,PFCOUNT sketch";
+    let mut contents: Vec<_> = reads.split(',').map(|line| memory.line(line)).collect();
+    // Redis before 7.0 does not store the entries that a group has read.
+    contents[13] = Value::Boolean(matches!(&contents[13], Value::Array(groups) if groups.len() == 1));
+    contents
+}
+
+#[test]
+fn snapshots_of_real_servers_are_rebuilt() {
+    for (file, libraries, expiring) in FIXTURES {
+        let items = items(file, 1 << 20).unwrap();
+        assert_eq!(contents(&mut load(&items)), contents(&mut original()));
+        let count = |wanted: fn(&Item) -> bool| items.iter().filter(|item| wanted(item)).count();
+        assert_eq!(count(|item| matches!(item, Item::Key { expiry_ms: Some(4_102_444_800_000), .. })), 1);
+        assert_eq!(count(|item| matches!(item, Item::Function(_))), libraries);
+        assert_eq!(count(|item| matches!(item, Item::Key { database: 1, .. })), expiring);
+        assert_eq!(count(|item| matches!(item, Item::End(Some(Unsupported::FieldExpiry)))), expiring);
+        assert_eq!(count(|item| matches!(item, Item::End(None))), 13);
+    }
+}
+
+#[test]
+fn long_elements_are_reported_and_skipped() {
+    let items = items(FIXTURES[1].0, 69).unwrap();
+    assert_eq!(items.iter().filter(|&item| *item == Item::End(Some(Unsupported::TooLong))).count(), 6);
+}
+
+#[test]
+fn old_encodings_and_modules_are_read() {
+    let file =
+        b"REDIS0004\xfd\x01\0\0\0\x09\x01h\x08\x01\x01f\x01\x01v?\xff\x03\x01z\x02\x01a\x032.5\x01b\xfe\
+                 \x0a\x01l\x0d\x0d\0\0\0\x0a\0\0\0\x01\0\0\xf3\xff\
+                 \x07\x01m\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03\x02\x07\x05\x01x\0\xff";
+    let items = items(file, 100).unwrap();
+    let args = items
+        .iter()
+        .filter_map(|item| if let Item::Piece(piece) = item { Some(piece.args.join(&b' ')) } else { None });
+    assert_eq!(args.collect::<Vec<_>>(), [&b"f v"[..], b"2.5 a inf b", b"2"]);
+    assert!(matches!(items[0], Item::Key { expiry_ms: Some(1000), .. }));
+    assert_eq!(items.last(), Some(&Item::End(Some(Unsupported::Module("ReJSON-RL".into())))));
+}
+
+#[test]
+fn truncated_and_changed_files_are_refused() {
+    let file = FIXTURES[1].0;
+    for at in 0..file.len() {
+        assert!(items(&file[..at], 1 << 20).is_err());
+        let mut changed = file.to_vec();
+        changed[at] ^= 0x10;
+        assert!(items(&changed, 1 << 20).is_err(), "byte {at}");
+    }
+    let huge = items(b"REDIS0010\0\x01k\x81\x7f\xff\xff\xff\xff\xff\xff\xffv", usize::MAX).unwrap_err();
+    assert!(huge.to_string().ends_with("the data end too early"));
+}
+
+fn dump(memory: &mut Memory, key: &Bytes) -> Bytes {
+    let Value::Bulk(payload) = memory.run(0, &["DUMP".into(), key.clone()]) else {
+        panic!("{key:?} is absent")
+    };
+    payload
+}
+
+fn restore(memory: &mut Memory, key: &Bytes, payload: Bytes) -> Value {
+    memory.run(0, &["RESTORE".into(), key.clone(), "0".into(), in_known_version(payload)])
+}
+
+#[test]
+fn dumps_of_all_types_are_restored() {
+    let (mut source, mut copy) = (original(), Memory::new());
+    for key in source.entries().map(|(_, key, _)| key.clone()).collect::<Vec<_>>() {
+        assert_eq!(restore(&mut copy, &key, dump(&mut source, &key)), Value::OK);
+    }
+    assert_eq!(copy.line("XINFO STREAM stream FULL"), source.line("XINFO STREAM stream FULL"));
+    assert_eq!(contents(&mut copy), contents(&mut source));
+}
+
+fn mutated(bytes: &[u8], changes: &[(prop::sample::Index, u8)]) -> Vec<u8> {
+    let mut bytes = bytes.to_vec();
+    changes.iter().for_each(|(at, byte)| *at.get_mut(&mut bytes) = *byte);
+    bytes
+}
+
+proptest! {
+    #[test]
+    fn pieces_of_a_mutated_file_are_valid(fixture in 0..4_usize, changes in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..4)) {
+        let file = FIXTURES[fixture].0;
+        let unchecked = [mutated(&file[..file.len() - 8], &changes), vec![0; 8]].concat();
+        // Each key gets its own keyspace, because a mutation can make two keys equal.
+        for key in items(&unchecked, 1 << 20).unwrap_or_default().split(|item| matches!(item, Item::End(_))) {
+            load(key);
+        }
+    }
+
+    #[test]
+    fn mutated_payload_is_restored_whole_or_not_at_all(
+        key in prop::sample::select(vec!["stream", "list", "large-zset", "hash", "set"]),
+        changes in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..4),
+    ) {
+        let (key, mut memory) = (Bytes::from(key), Memory::new());
+        let payload = dump(&mut original(), &key);
+        match restore(&mut memory, &key, with_footer(mutated(&payload[..payload.len() - 10], &changes))) {
+            Value::Error(text) => prop_assert_eq!((&text[..], memory.entries().count()), ("ERR Bad data format", 0)),
+            _ => prop_assert_eq!(restore(&mut Memory::new(), &key, dump(&mut memory, &key)), Value::OK),
+        }
+    }
+}

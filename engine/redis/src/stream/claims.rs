@@ -1,0 +1,268 @@
+//! The commands on pending entries: XACK, XPENDING, XCLAIM and XAUTOCLAIM.
+
+use bytes::Bytes;
+use resp::Value;
+
+use super::group::{Group, Pending};
+use super::id::Id;
+use super::{Entry, Stream, parse_ids, quoted};
+use crate::arguments::{Complaint, Halt, integer, integer_argument, is_word, syntax};
+use crate::elements::{Budget, length};
+use crate::execute::{Context, Outcome};
+
+/// XAUTOCLAIM looks at this many pending entries for each one that it may claim.
+const ATTEMPTS_PER_CLAIM: i64 = 10;
+
+/// Opens the key and the group that are the first two arguments.
+fn find(context: &mut Context<'_>) -> Result<Option<(Stream, Group)>, Halt> {
+    let Some(mut stream) = Stream::open(context, &context.args[1])? else { return Ok(None) };
+    Ok(stream.group(context, &context.args[2])?.map(|group| (stream, group)))
+}
+
+fn open(context: &mut Context<'_>) -> Result<(Stream, Group), Halt> {
+    find(context)?.ok_or_else(|| {
+        let (key, group) = (quoted(&context.args[1]), quoted(&context.args[2]));
+        Complaint(format!("NOGROUP No such key '{key}' or consumer group '{group}'").into()).into()
+    })
+}
+
+fn number(text: &[u8], what: &str, command: &str) -> Result<i64, Complaint> {
+    integer(text).ok_or_else(|| Complaint(format!("ERR Invalid {what} argument for {command}").into()))
+}
+
+pub(super) fn acknowledge(context: &mut Context<'_>) -> Outcome {
+    let Some((mut stream, mut group)) = find(context)? else { return Ok(length(0)) };
+    let mut removed = 0;
+    for id in parse_ids(&context.args[3..])? {
+        removed += u64::from(group.remove_pending(context, stream.body(), id)?);
+    }
+    if removed > 0 {
+        stream.put_group(context, group)?;
+        stream.save(context, &context.args[1])?;
+    }
+    Ok(length(removed))
+}
+
+pub(super) fn pending(context: &mut Context<'_>) -> Outcome {
+    let (idle_ms, rest) = match &context.args[3..] {
+        [] => return summary(context),
+        rest if !(3..=6).contains(&rest.len()) => return Err(syntax().into()),
+        [option, ms, rest @ ..] if is_word(option, b"idle") => (integer_argument(ms)?, rest),
+        rest => (0, rest),
+    };
+    let [start, end, count, rest @ ..] = rest else { return Err(syntax().into()) };
+    let count = usize::try_from(integer_argument(count)?).unwrap_or(0);
+    let ids = (Id::parse_start(start)?, Id::parse_end(end)?);
+    let consumer = rest.first().map(|name| &name[..]);
+    let (mut stream, group) = open(context)?;
+    let (mut replies, mut budget) = (Vec::new(), Budget::default());
+    for rank in group.pending_ranks(context, stream.body(), consumer, ids)? {
+        if replies.len() == count {
+            break;
+        }
+        let pending = group.pending_at(context, stream.body(), consumer.is_some(), rank)?;
+        let idle = pending.idle_ms(context);
+        if idle >= idle_ms {
+            budget.take(context, 128 + pending.consumer.len())?;
+            let (id, consumer) = (pending.id.reply(), Value::Bulk(pending.consumer));
+            replies.push(Value::Array(vec![
+                id,
+                consumer,
+                Value::Integer(idle),
+                Value::Integer(pending.deliveries),
+            ]));
+        }
+    }
+    Ok(Value::Array(replies))
+}
+
+fn summary(context: &mut Context<'_>) -> Outcome {
+    let (mut stream, group) = open(context)?;
+    let (body, count) = (stream.body(), group.pending_count());
+    if count == 0 {
+        return Ok(Value::Array(vec![length(0), Value::Null, Value::Null, Value::NullArray]));
+    }
+    let first = group.pending_at(context, body, false, 0)?.id;
+    let last = group.pending_at(context, body, false, count - 1)?.id;
+    let (mut consumers, mut budget) = (Vec::new(), Budget::default());
+    for rank in 0..group.consumer_count() {
+        let name = group.consumer_at(context, body, rank)?.name;
+        let owned = group.owned_ranks(context, body, &name)?;
+        if !owned.is_empty() {
+            budget.take(context, 64 + name.len())?;
+            consumers.push(Value::Array(vec![
+                Value::Bulk(name),
+                Value::bulk((owned.end - owned.start).to_string()),
+            ]));
+        }
+    }
+    Ok(Value::Array(vec![length(count), first.reply(), last.reply(), Value::Array(consumers)]))
+}
+
+/// An XCLAIM or XAUTOCLAIM in progress.
+struct Claim {
+    stream: Stream,
+    group: Group,
+    is_changed: bool,
+    only_ids: bool,
+    time_ms: i64,
+    /// Replaces the number of deliveries, unless it is negative.
+    deliveries: i64,
+    replies: Vec<Value>,
+    budget: Budget,
+}
+
+impl Claim {
+    fn open(context: &mut Context<'_>) -> Result<Claim, Halt> {
+        let (stream, group) = open(context)?;
+        let (time_ms, replies, budget) = (context.now_ms(), Vec::new(), Budget::default());
+        Ok(Claim {
+            stream,
+            group,
+            is_changed: false,
+            only_ids: false,
+            time_ms,
+            deliveries: -1,
+            replies,
+            budget,
+        })
+    }
+
+    /// Returns an entry. If it was deleted, it is no longer pending either.
+    fn entry(&mut self, context: &mut Context<'_>, id: Id) -> Result<Option<Entry>, Halt> {
+        let found = self.stream.get(context, id)?;
+        if found.is_none() {
+            self.is_changed |= self.group.remove_pending(context, self.stream.body(), id)?;
+        }
+        Ok(found)
+    }
+
+    /// Gives an entry that has been delivered this often to the command's consumer.
+    fn take(&mut self, context: &mut Context<'_>, entry: &Entry, deliveries: i64) -> Result<(), Halt> {
+        let deliveries = if self.deliveries >= 0 {
+            self.deliveries
+        } else {
+            deliveries.wrapping_add((!self.only_ids).into())
+        };
+        let pending =
+            Pending { id: entry.id, consumer: context.args[3].clone(), time_ms: self.time_ms, deliveries };
+        self.group.put_pending(context, self.stream.body(), &pending)?;
+        self.is_changed = true;
+        self.budget.take(context, Id::BYTES)?;
+        self.replies.push(if self.only_ids {
+            entry.id.reply()
+        } else {
+            entry.reply(context, &mut self.budget)?
+        });
+        Ok(())
+    }
+
+    fn finish(mut self, context: &mut Context<'_>) -> Outcome {
+        let (args, now_ms) = (context.args, context.now_ms());
+        if !self.replies.is_empty() {
+            self.group.see(context, self.stream.body(), &args[3], now_ms)?;
+        }
+        if self.is_changed {
+            self.stream.put_group(context, self.group)?;
+            self.stream.save(context, &args[1])?;
+        }
+        Ok(Value::Array(self.replies))
+    }
+
+    /// Takes the options of XCLAIM, and returns true for FORCE.
+    fn take_options(&mut self, context: &Context<'_>, mut rest: &[Bytes]) -> Result<bool, Complaint> {
+        let (now_ms, mut forces, mut last) = (context.now_ms(), false, Id::MIN);
+        while let [option, after @ ..] = rest {
+            rest = after;
+            if is_word(option, b"force") {
+                forces = true;
+                continue;
+            } else if is_word(option, b"justid") {
+                self.only_ids = true;
+                continue;
+            }
+            match rest.split_off_first() {
+                Some(ms) if is_word(option, b"idle") => {
+                    self.time_ms = now_ms.wrapping_sub(number(ms, "IDLE option", "XCLAIM")?)
+                }
+                Some(ms) if is_word(option, b"time") => {
+                    self.time_ms = context.expiry_at(number(ms, "TIME option", "XCLAIM")?)
+                }
+                Some(count) if is_word(option, b"retrycount") => {
+                    self.deliveries = number(count, "RETRYCOUNT option", "XCLAIM")?
+                }
+                Some(id) if is_word(option, b"lastid") => last = Id::parse(id)?,
+                _ => {
+                    return Err(Complaint(
+                        format!("ERR Unrecognized XCLAIM option '{}'", quoted(option)).into(),
+                    ));
+                }
+            }
+        }
+        if context.time_of(self.time_ms) < 0 || self.time_ms > now_ms {
+            self.time_ms = now_ms;
+        }
+        if last > self.group.last {
+            (self.group.last, self.is_changed) = (last, true);
+        }
+        Ok(forces)
+    }
+}
+
+pub(super) fn claim(context: &mut Context<'_>) -> Outcome {
+    let args = context.args;
+    let mut claim = Claim::open(context)?;
+    let idle_ms = number(&args[4], "min-idle-time", "XCLAIM")?;
+    let ids: Vec<Id> = args[5..].iter().map_while(|text| Id::parse(text).ok()).collect();
+    let forces = claim.take_options(context, &args[5 + ids.len()..])?;
+    for id in ids {
+        let Some(entry) = claim.entry(context, id)? else { continue };
+        match claim.group.pending(context, claim.stream.body(), id)? {
+            Some(pending) if pending.idle_ms(context) >= idle_ms => {
+                claim.take(context, &entry, pending.deliveries)?
+            }
+            None if forces => claim.take(context, &entry, 1)?,
+            _ => {}
+        }
+    }
+    claim.finish(context)
+}
+
+pub(super) fn auto_claim(context: &mut Context<'_>) -> Outcome {
+    let args = context.args;
+    let idle_ms = number(&args[4], "min-idle-time", "XAUTOCLAIM")?;
+    let start = Id::parse_start(&args[5])?;
+    let (mut count, mut only_ids, mut rest) = (100, false, &args[6..]);
+    while let Some(option) = rest.split_off_first() {
+        if is_word(option, b"justid") {
+            only_ids = true;
+        } else {
+            let text = rest.split_off_first().filter(|_| is_word(option, b"count")).ok_or_else(syntax)?;
+            let valid = integer(text).filter(|count| (1..=i64::MAX / 16).contains(count));
+            count = valid.ok_or(Complaint::new("ERR COUNT must be > 0"))?;
+        }
+    }
+    let mut claim = Claim { only_ids, ..Claim::open(context)? };
+    let mut rank = claim.group.pending_ranks(context, claim.stream.body(), None, (start, Id::MAX))?.start;
+    let (mut attempts, mut deleted, mut next) = (count * ATTEMPTS_PER_CLAIM, Vec::new(), Id::MIN);
+    while rank < claim.group.pending_count() {
+        let pending = claim.group.pending_at(context, claim.stream.body(), false, rank)?;
+        if attempts == 0 || count == 0 {
+            next = pending.id;
+            break;
+        }
+        attempts -= 1;
+        let Some(entry) = claim.entry(context, pending.id)? else {
+            claim.budget.take(context, Id::BYTES)?;
+            deleted.push(pending.id.reply());
+            count -= 1;
+            continue;
+        };
+        rank += 1;
+        if pending.idle_ms(context) >= idle_ms {
+            claim.take(context, &entry, pending.deliveries)?;
+            count -= 1;
+        }
+    }
+    Ok(Value::Array(vec![next.reply(), claim.finish(context)?, Value::Array(deleted)]))
+}

@@ -1,0 +1,277 @@
+//! A consumer group: its position, its consumers, and the entries that they have not acknowledged.
+//!
+//! ```text
+//!   extra    last delivered id | entries read i64
+//!   tree 0   id                               ->  time i64 | deliveries i64 | consumer
+//!   tree 1   length u32 | consumer | id       ->                 the same entries, by consumer
+//!   tree 2   consumer                         ->  time when last seen i64
+//! ```
+//!
+//! Times are those of the shard, so idle times do not jump when a wall clock does.
+
+use std::ops::Range;
+
+use bytes::{Buf, Bytes};
+
+use super::id::Id;
+use super::{GROUP_TREE, Stream};
+use crate::arguments::Halt;
+use crate::execute::Context;
+use crate::head::damaged;
+use crate::tree::{Body, Bundle, Element, Shape, Tree};
+
+const BY_ID: usize = 0;
+const BY_CONSUMER: usize = 1;
+const CONSUMERS: usize = 2;
+/// The number of entries read, if it is not known.
+pub(super) const UNKNOWN: i64 = -1;
+
+/// An entry that was delivered and not acknowledged.
+#[derive(Clone)]
+pub(super) struct Pending {
+    pub(super) id: Id,
+    pub(super) consumer: Bytes,
+    pub(super) time_ms: i64,
+    pub(super) deliveries: i64,
+}
+
+impl Pending {
+    fn decode(context: &mut Context<'_>, id: Id, mut value: Bytes) -> Result<Pending, Halt> {
+        let numbers = value.try_get_i64().ok().zip(value.try_get_i64().ok());
+        let (time_ms, deliveries) = numbers.ok_or_else(|| damaged(context, "a pending entry"))?;
+        Ok(Pending { id, consumer: value, time_ms, deliveries })
+    }
+
+    pub(super) fn idle_ms(&self, context: &Context<'_>) -> i64 {
+        context.now_ms().saturating_sub(self.time_ms).max(0)
+    }
+}
+
+pub(super) struct Consumer {
+    pub(super) name: Bytes,
+    pub(super) seen_ms: i64,
+}
+
+/// An open group. Its rows are in the body of its stream, and changes take effect with [`Stream::put_group`].
+pub(super) struct Group {
+    pub(super) name: Bytes,
+    pub(super) last: Id,
+    /// The entries that were ever added up to `last`, or [`UNKNOWN`].
+    pub(super) read: i64,
+    trees: Vec<Tree>,
+}
+
+impl Group {
+    pub(super) fn new(name: Bytes, last: Id, read: i64) -> Group {
+        Group { name, last, read, trees: vec![Tree::new(Shape::Ordered); 3] }
+    }
+
+    fn decode(context: &mut Context<'_>, name: Bytes, value: &Bytes) -> Result<Group, Halt> {
+        let Bundle { trees, extra } = Bundle::decode(context, value)?;
+        let mut extra = &extra[..];
+        match (Id::take(&mut extra), extra.try_get_i64(), trees.len()) {
+            (Some(last), Ok(read), 3) => Ok(Group { name, last, read, trees }),
+            _ => Err(damaged(context, "a consumer group")),
+        }
+    }
+
+    pub(super) fn pending_count(&self) -> u64 {
+        self.trees[BY_ID].len()
+    }
+
+    pub(super) fn consumer_count(&self) -> u64 {
+        self.trees[CONSUMERS].len()
+    }
+
+    pub(super) fn pending(
+        &self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        id: Id,
+    ) -> Result<Option<Pending>, Halt> {
+        self.trees[BY_ID]
+            .get(context, body, &id.key())?
+            .map(|value| Pending::decode(context, id, value))
+            .transpose()
+    }
+
+    /// Returns the ranks of the pending entries from one id to another: among all, or among those by consumer.
+    pub(super) fn pending_ranks(
+        &self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        consumer: Option<&[u8]>,
+        (first, last): (Id, Id),
+    ) -> Result<Range<u64>, Halt> {
+        let tree = &self.trees[if consumer.is_some() { BY_CONSUMER } else { BY_ID }];
+        let key = |id: Id| consumer.map_or_else(|| id.key().to_vec(), |consumer| owned_key(consumer, id));
+        let start = tree.rank(context, body, &key(first))?;
+        let end = tree.search(context, body, &key(last))?.map_or_else(|rank| rank, |rank| rank + 1);
+        Ok(start..end.max(start))
+    }
+
+    /// Returns the ranks of all pending entries of a consumer.
+    pub(super) fn owned_ranks(
+        &self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        consumer: &[u8],
+    ) -> Result<Range<u64>, Halt> {
+        self.pending_ranks(context, body, Some(consumer), (Id::MIN, Id::MAX))
+    }
+
+    /// Returns the pending entry with a rank of [`Group::pending_ranks`].
+    pub(super) fn pending_at(
+        &self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        is_by_consumer: bool,
+        rank: u64,
+    ) -> Result<Pending, Halt> {
+        let Element { key, value } =
+            self.trees[if is_by_consumer { BY_CONSUMER } else { BY_ID }].at(context, body, rank)?;
+        context.work(64 + key.len() + value.len())?;
+        let found = match Id::of_key(&key) {
+            Some(id) if is_by_consumer => self.pending(context, body, id)?,
+            Some(id) => Some(Pending::decode(context, id, value)?),
+            None => None,
+        };
+        found.ok_or_else(|| damaged(context, "the pending entries of a consumer"))
+    }
+
+    /// Stores a pending entry, which may have belonged to another consumer. Its consumer must exist.
+    pub(super) fn put_pending(
+        &mut self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        new: &Pending,
+    ) -> Result<(), Halt> {
+        context.work(new.consumer.len())?;
+        let former = self.pending(context, body, new.id)?.map(|former| former.consumer);
+        if former.as_ref() != Some(&new.consumer) {
+            if let Some(former) = former {
+                self.trees[BY_CONSUMER].remove(context, body, &owned_key(&former, new.id))?;
+            }
+            self.trees[BY_CONSUMER].put(context, body, &owned_key(&new.consumer, new.id), &[])?;
+        }
+        let value = [&new.time_ms.to_be_bytes()[..], &new.deliveries.to_be_bytes(), &new.consumer].concat();
+        self.trees[BY_ID].put(context, body, &new.id.key(), &value).map(drop)
+    }
+
+    /// Returns true if the entry was pending.
+    pub(super) fn remove_pending(
+        &mut self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        id: Id,
+    ) -> Result<bool, Halt> {
+        let Some(pending) = self.pending(context, body, id)? else { return Ok(false) };
+        self.trees[BY_CONSUMER].remove(context, body, &owned_key(&pending.consumer, id))?;
+        self.trees[BY_ID].remove(context, body, &id.key())
+    }
+
+    /// Returns the number of consumers whose names are below this one, as `Ok` if it exists.
+    pub(super) fn find_consumer(
+        &self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        name: &[u8],
+    ) -> Result<Result<u64, u64>, Halt> {
+        self.trees[CONSUMERS].search(context, body, name)
+    }
+
+    pub(super) fn consumer_at(
+        &self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        rank: u64,
+    ) -> Result<Consumer, Halt> {
+        let Element { key, mut value } = self.trees[CONSUMERS].at(context, body, rank)?;
+        context.work(64 + key.len())?;
+        Ok(Consumer { name: key, seen_ms: value.try_get_i64().map_err(|_| damaged(context, "a consumer"))? })
+    }
+
+    /// Creates a consumer, or records when it was last seen.
+    pub(super) fn see(
+        &mut self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        name: &[u8],
+        time_ms: i64,
+    ) -> Result<(), Halt> {
+        context.check_length(name.len())?;
+        self.trees[CONSUMERS].put(context, body, name, &time_ms.to_be_bytes()).map(drop)
+    }
+
+    /// Removes a consumer, and returns the number of its pending entries, if it existed.
+    pub(super) fn remove_consumer(
+        &mut self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        name: &[u8],
+    ) -> Result<Option<u64>, Halt> {
+        let ranks = self.owned_ranks(context, body, name)?;
+        for rank in ranks.clone() {
+            let id = self.pending_at(context, body, true, rank)?.id;
+            self.trees[BY_ID].remove(context, body, &id.key())?;
+        }
+        self.trees[BY_CONSUMER].remove_range(context, body, ranks.clone())?;
+        Ok(self.trees[CONSUMERS].remove(context, body, name)?.then_some(ranks.end - ranks.start))
+    }
+}
+
+fn owned_key(consumer: &[u8], id: Id) -> Vec<u8> {
+    [&(consumer.len() as u32).to_be_bytes()[..], consumer, &id.key()].concat()
+}
+
+impl Stream {
+    pub(super) fn body(&mut self) -> &mut Body {
+        &mut self.collection.body
+    }
+
+    pub(super) fn group_count(&self) -> u64 {
+        self.collection.trees[GROUP_TREE].len()
+    }
+
+    pub(super) fn group(&mut self, context: &mut Context<'_>, name: &Bytes) -> Result<Option<Group>, Halt> {
+        let found = self.collection.trees[GROUP_TREE].get(context, &mut self.collection.body, name)?;
+        found.map(|value| Group::decode(context, name.clone(), &value)).transpose()
+    }
+
+    pub(super) fn group_at(&mut self, context: &mut Context<'_>, rank: u64) -> Result<Group, Halt> {
+        let element = self.collection.trees[GROUP_TREE].at(context, &mut self.collection.body, rank)?;
+        Group::decode(context, element.key, &element.value)
+    }
+
+    pub(super) fn put_group(&mut self, context: &mut Context<'_>, group: Group) -> Result<(), Halt> {
+        context.check_length(group.name.len())?;
+        let extra = [&group.last.key()[..], &group.read.to_be_bytes()].concat().into();
+        let value = Bundle { trees: group.trees, extra }.encode();
+        self.collection.trees[GROUP_TREE]
+            .put(context, &mut self.collection.body, &group.name, &value)
+            .map(drop)
+    }
+
+    pub(super) fn remove_group(&mut self, context: &mut Context<'_>, mut group: Group) -> Result<(), Halt> {
+        group.trees.iter_mut().try_for_each(|tree| tree.clear(context, &mut self.collection.body))?;
+        self.collection.trees[GROUP_TREE].remove(context, &mut self.collection.body, &group.name).map(drop)
+    }
+
+    /// True if XDEL may have left a gap at or after an id; `first` is the id of the first entry.
+    pub(super) fn has_gap_from(&self, first: Id, id: Id) -> bool {
+        let deleted = self.counters.deleted;
+        self.len() > 0 && deleted != Id::MIN && first.max(id) <= deleted
+    }
+
+    /// Returns the entries that were ever added up to an id, where the counters tell, and otherwise [`UNKNOWN`].
+    pub(super) fn added_up_to(&self, first: Id, id: Id) -> i64 {
+        let (added, last) = (self.counters.added, self.counters.last);
+        if added == 0 || id == last || (self.len() == 0 && id < last) {
+            added.cast_signed()
+        } else if id < last && id <= first && !self.has_gap_from(first, first) {
+            added.wrapping_sub(self.len()).wrapping_add((id == first).into()).cast_signed()
+        } else {
+            UNKNOWN
+        }
+    }
+}

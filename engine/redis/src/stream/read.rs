@@ -1,0 +1,218 @@
+//! XREAD and XREADGROUP. They never wait here: the front end repeats them when a key has changed.
+//!
+//! An XREADGROUP that finds no new entry writes nothing, so it does not wake the other waiting consumers.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use bytes::Bytes;
+use resp::Value;
+
+use super::group::{Group, Pending, UNKNOWN};
+use super::id::Id;
+use super::{Stream, entries_reply, limited, quoted};
+use crate::arguments::{Complaint, Halt, integer, integer_argument, is_word, syntax, word};
+use crate::elements::Budget;
+use crate::execute::{Context, Outcome};
+
+struct Request<'a> {
+    count: u64,
+    /// The group and the consumer.
+    reader: Option<(&'a Bytes, &'a Bytes)>,
+    needs_acknowledgement: bool,
+    keys: &'a [Bytes],
+    ids: &'a [Bytes],
+}
+
+impl<'a> Request<'a> {
+    fn parse(mut rest: &'a [Bytes], has_group: bool) -> Result<Request<'a>, Complaint> {
+        let mut request =
+            Request { count: u64::MAX, reader: None, needs_acknowledgement: true, keys: &[], ids: &[] };
+        let only_with_group = |option: &str| match has_group {
+            true => Ok(()),
+            false => Err(Complaint(
+                format!("ERR The {option} option is only supported by XREADGROUP. You called XREAD instead.")
+                    .into(),
+            )),
+        };
+        loop {
+            rest = match rest {
+                [option, ms, after @ ..] if is_word(option, b"block") => match integer(ms) {
+                    None => return Err(Complaint::new("ERR timeout is not an integer or out of range")),
+                    Some(..0) => return Err(Complaint::new("ERR timeout is negative")),
+                    Some(_) => after,
+                },
+                [option, count, after @ ..] if is_word(option, b"count") => {
+                    let count = integer_argument(count)?;
+                    request.count = if count > 0 { count.cast_unsigned() } else { u64::MAX };
+                    after
+                }
+                [option, group, consumer, after @ ..] if is_word(option, b"group") => {
+                    only_with_group("GROUP")?;
+                    request.reader = Some((group, consumer));
+                    after
+                }
+                [option, after @ ..] if is_word(option, b"noack") => {
+                    only_with_group("NOACK")?;
+                    request.needs_acknowledgement = false;
+                    after
+                }
+                [option, _, ..] if is_word(option, b"streams") => break,
+                _ => return Err(syntax()),
+            };
+        }
+        (request.keys, request.ids) = rest[1..].split_at(rest.len() / 2);
+        if request.keys.len() != request.ids.len() {
+            return Err(Complaint::new(
+                "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.",
+            ));
+        }
+        if has_group && request.reader.is_none() {
+            return Err(Complaint::new("ERR Missing GROUP option for XREADGROUP"));
+        }
+        Ok(request)
+    }
+
+    /// Returns the id after which to read. For a group, the highest id stands for `>`.
+    fn parse_id(&self, text: &[u8], stream: Option<&Stream>) -> Result<Id, Complaint> {
+        match (word(text), self.reader) {
+            (b"$", None) => Ok(stream.map_or(Id::MIN, |stream| stream.counters.last)),
+            (b">", Some(_)) => Ok(Id::MAX),
+            (b"$", Some(_)) => Err(Complaint::new(
+                "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this \
+                 consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return \
+                 an empty result set.",
+            )),
+            (b">", None) => Err(Complaint::new(
+                "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
+            )),
+            _ => Id::parse(text),
+        }
+    }
+}
+
+/// A key of the command. One that is named twice is opened once.
+struct Source {
+    stream: Option<Stream>,
+    group: Option<Group>,
+    is_changed: bool,
+}
+
+impl Source {
+    fn open(context: &mut Context<'_>, request: &Request<'_>, key: &[u8]) -> Result<Source, Halt> {
+        let mut source = Source { stream: Stream::open(context, key)?, group: None, is_changed: false };
+        let Some((name, _)) = request.reader else { return Ok(source) };
+        if let Some(stream) = &mut source.stream {
+            source.group = stream.group(context, name)?;
+        }
+        if source.group.is_none() {
+            let (key, name) = (quoted(key), quoted(name));
+            let text = format!(
+                "NOGROUP No such key '{key}' or consumer group '{name}' in XREADGROUP with GROUP option"
+            );
+            return Err(Complaint(text.into()).into());
+        }
+        Ok(source)
+    }
+
+    fn read(
+        &mut self,
+        context: &mut Context<'_>,
+        request: &Request<'_>,
+        after: Id,
+        budget: &mut Budget,
+    ) -> Result<Option<Value>, Halt> {
+        let Some(stream) = &mut self.stream else { return Ok(None) };
+        let reader = self.group.as_mut().zip(request.reader.map(|(_, consumer)| consumer));
+        let after = match reader {
+            Some((group, consumer)) if after != Id::MAX => {
+                self.is_changed = true;
+                return history(context, stream, (group, consumer), after, request.count, budget).map(Some);
+            }
+            Some((ref group, _)) => group.last,
+            None => after,
+        };
+        let ranks = limited(stream.rank_after(context, after)?..stream.len(), request.count, false);
+        if ranks.is_empty() {
+            return Ok(None);
+        }
+        let entries = stream.entries(context, ranks, false)?;
+        let reply = entries_reply(context, &entries, budget)?;
+        if let Some((group, consumer)) = reader {
+            self.is_changed = true;
+            let (time_ms, first) = (context.now_ms(), stream.first_id(context)?);
+            group.see(context, stream.body(), consumer, time_ms)?;
+            for id in entries.iter().map(|entry| entry.id) {
+                if group.read != UNKNOWN && !stream.has_gap_from(first, id) {
+                    group.read = group.read.wrapping_add(1);
+                } else if stream.counters.added != 0 {
+                    group.read = stream.added_up_to(first, id);
+                }
+                group.last = id;
+                if request.needs_acknowledgement {
+                    let pending = Pending { id, consumer: consumer.clone(), time_ms, deliveries: 1 };
+                    group.put_pending(context, stream.body(), &pending)?;
+                }
+            }
+        }
+        Ok(Some(reply))
+    }
+}
+
+/// Delivers a consumer's pending entries again.
+fn history(
+    context: &mut Context<'_>,
+    stream: &mut Stream,
+    (group, consumer): (&mut Group, &Bytes),
+    after: Id,
+    count: u64,
+    budget: &mut Budget,
+) -> Outcome {
+    let time_ms = context.now_ms();
+    group.see(context, stream.body(), consumer, time_ms)?;
+    let ranks = group.pending_ranks(
+        context,
+        stream.body(),
+        Some(consumer),
+        (after.next().unwrap_or(after), Id::MAX),
+    )?;
+    let mut replies = Vec::new();
+    for rank in limited(ranks, count, false) {
+        let pending = group.pending_at(context, stream.body(), true, rank)?;
+        let Some(entry) = stream.get(context, pending.id)? else {
+            budget.take(context, 2 * Id::BYTES)?;
+            replies.push(Value::Array(vec![pending.id.reply(), Value::NullArray]));
+            continue;
+        };
+        replies.push(entry.reply(context, budget)?);
+        let deliveries = pending.deliveries.wrapping_add(1);
+        group.put_pending(context, stream.body(), &Pending { time_ms, deliveries, ..pending })?;
+    }
+    Ok(Value::Array(replies))
+}
+
+pub(super) fn read(context: &mut Context<'_>) -> Outcome {
+    let request = Request::parse(&context.args[1..], context.spec.name == "xreadgroup")?;
+    let (mut sources, mut ids) = (BTreeMap::new(), Vec::new());
+    for (key, id) in request.keys.iter().zip(request.ids) {
+        let source = match sources.entry(key) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(Source::open(context, &request, key)?),
+        };
+        ids.push(request.parse_id(id, source.stream.as_ref())?);
+    }
+    let (mut replies, mut budget) = (Vec::new(), Budget::default());
+    for (key, after) in request.keys.iter().zip(ids) {
+        let source = sources.get_mut(key).expect("all keys were opened");
+        let entries = source.read(context, &request, after, &mut budget)?;
+        replies.extend(entries.map(|entries| (Value::Bulk(key.clone()), entries)));
+    }
+    // Nothing is saved before all keys were read, because a reply that is too long must change nothing.
+    for (key, source) in sources {
+        if let Source { stream: Some(mut stream), group: Some(group), is_changed: true } = source {
+            stream.put_group(context, group)?;
+            stream.save(context, key)?;
+        }
+    }
+    Ok(if replies.is_empty() { Value::NullArray } else { Value::Map(replies) })
+}
