@@ -13,6 +13,7 @@ use crate::config::WalIo;
 use crate::data_dir::identity::{DirStatus, StoreId};
 use crate::data_dir::snapshot::{Manifest, SnapshotFile};
 use crate::machine::command::{self, KeyPlace, NewValue};
+use crate::machine::redis::WRONG_TYPE;
 use crate::machine::{MutationOutcome, Outcome};
 
 /// Converts the method of writing the log.
@@ -300,6 +301,11 @@ pub const SPLITTING: &str = "the shard is being split; try again";
 /// Refusal for a program with keys in several shards. A split may have separated them after it was sent.
 pub const SEVERAL_SHARDS: &str = "the keys are in different shards, perhaps because of a split";
 
+/// Returns the refusal for a key that holds a collection instead of a string. The Redis port passes its text on.
+pub(crate) fn wrong_type() -> Refusal {
+    Refusal::Conflict { why: WRONG_TYPE.to_owned() }
+}
+
 /// Converts the state machine's outcome to the client's response.
 pub fn outcome(index: u64, outcome: Outcome) -> Result<Answer, Refusal> {
     match outcome {
@@ -307,6 +313,7 @@ pub fn outcome(index: u64, outcome: Outcome) -> Result<Answer, Refusal> {
         Outcome::WrongShard => Err(Refusal::Unavailable { why: SPLITTING.to_owned() }),
         Outcome::RepliesDropped => Err(Refusal::Timeout),
         Outcome::Executed(replies) => Ok(Answer::Executed { index, replies, freshness: None }),
+        done if done.mutations().contains(&MutationOutcome::WRONG_TYPE) => Err(wrong_type()),
         done => {
             let outcomes = done.mutations().iter().map(mutation_outcome).collect();
             Ok(Answer::Written { index, outcomes })

@@ -23,6 +23,7 @@ mod apply;
 mod balance;
 mod bundles;
 mod clocks;
+mod collection;
 mod compaction;
 mod condition;
 mod control;
@@ -42,9 +43,12 @@ mod lost;
 mod map_sync;
 mod membership;
 mod peers;
+mod polls;
+mod programs;
 pub(crate) mod replica;
 mod replicas;
 mod requests;
+mod scripts;
 mod shard_reports;
 mod shards;
 mod snapshots;
@@ -58,6 +62,7 @@ pub mod views;
 
 pub use effect::{Effect, Engine, MapNews, SnapshotOffer, SplitMessage, Transfer};
 pub use event::{Event, OpenedChild};
+pub(crate) use polls::is_long_poll;
 #[cfg(test)]
 pub(crate) use replica::End;
 pub use replica::{
@@ -168,6 +173,10 @@ pub struct Core {
     disks: condition::Disks,
     comparison: digests::Comparison,
     views: views::Views,
+    polls: polls::Polls,
+    scripts: scripts::Scripts,
+    /// The shard at which the next search for garbage begins, so that no replica starves.
+    next_walked: u32,
     shutdown: Option<handover::Shutdown>,
     siblings: status::Siblings,
     startup: startup::Startup,
@@ -209,6 +218,9 @@ impl Core {
             disks: condition::Disks::default(),
             comparison: digests::Comparison::default(),
             views: views::Views::default(),
+            polls: polls::Polls::default(),
+            scripts: scripts::Scripts::default(),
+            next_walked: 0,
             shutdown: None,
             siblings: status::Siblings::default(),
             startup: startup::Startup::default(),

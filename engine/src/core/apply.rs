@@ -102,12 +102,16 @@ impl Core {
             }
             let Some(replica) = self.shards.current_mut(applied.replica) else { continue };
             let changes = std::mem::take(&mut applied.changes);
+            let (id, messages) = (applied.replica, applied.take_messages());
             let (slots, was_untrimmed) = (replica.slots, replica.splits.is_untrimmed);
             self.lane.proposed_bytes -= replica.on_applied(applied, clock, &mut self.outputs);
             self.shard_reports.due |= replica.slots != slots;
             if was_untrimmed && !replica.splits.is_untrimmed {
                 tracing::info!(shard, "deleted the keys that moved to the new shard");
                 self.effects.push(Effect::Reclaim { shard, engine: Engine(replica.engine.clone()) });
+            }
+            if !messages.is_empty() {
+                self.keep_messages(id, messages);
             }
             self.pass_outputs();
             if !changes.is_empty() {

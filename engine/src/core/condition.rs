@@ -19,11 +19,15 @@ use raft::mutation::{self, Mutation as Fault};
 use super::Core;
 use super::replica::Replica;
 use crate::cluster::replica_id;
+use crate::machine::directive;
 use crate::machine::redis::table::{self, CommandFlags};
 
 /// Refusal of a write that would add data.
 pub(crate) const DISK_FULL: &str = "the disks of the shard's replicas are nearly full; delete keys, free disk space on the \
      nodes, or add nodes (reads and deletes still work)";
+
+/// Commands that Redis refuses when it is full, although they only move an element. Workers drain queues with them.
+const MOVES: [&str; 4] = ["blmove", "brpoplpush", "lmove", "rpoplpush"];
 
 /// A log on a nearly full disk keeps about so many segments.
 const SEGMENTS_WHEN_FULL: u64 = 4;
@@ -40,7 +44,7 @@ pub(super) struct Disks {
     /// all keys, or send snapshots.
     are_damaged: bool,
     /// True if those of any node were nearly full at the last check.
-    some_are_full: bool,
+    pub some_are_full: bool,
     /// Number of ticks for which the log could not grow or this node was full.
     pub full_ticks: u32,
 }
@@ -156,12 +160,19 @@ fn adds_data(op: &Op) -> bool {
         Mutation::CompareAndSwap { new, .. } => new.is_some(),
     };
     let lengthens = |command: &ProgramCommand| {
-        let spec = command.args.first().and_then(|name| table::lookup(name));
-        spec.is_some_and(|spec| spec.flags.contains(CommandFlags::DENYOOM))
+        let spec = command.args.first().and_then(|name| table::lookup(name)?.leaf(&command.args).ok());
+        spec.is_some_and(|spec| {
+            spec.flags.contains(CommandFlags::DENYOOM) && !MOVES.contains(&spec.name.as_str())
+        })
     };
     match op {
         Op::Write { mutations, .. } => mutations.iter().any(stores),
-        Op::Execute { program, consistency: Access::Write(_) } => program.commands.iter().any(lengthens),
+        Op::Execute { program, consistency: Access::Write(_) } => {
+            // As in Redis, a script may continue after its first write: it may delete a job, and store its result.
+            let deciding =
+                if directive::find(program, directive::SCRIPTED).is_some() { 1 } else { usize::MAX };
+            directive::split(program).1.iter().take(deciding).any(lengthens)
+        }
         _ => false,
     }
 }

@@ -28,10 +28,13 @@ mod clock;
 mod describe;
 mod digest;
 mod due;
+mod export;
 mod freshness;
+mod garbage;
 mod located;
 mod log;
 mod members;
+mod messages;
 mod output;
 mod program;
 mod read_task;
@@ -42,6 +45,7 @@ mod snapshots;
 mod split;
 mod start;
 mod view;
+mod waiters;
 mod writes;
 
 pub use apply::{Applied, ApplyBatch};
@@ -51,6 +55,7 @@ pub(crate) use clock::Clock;
 pub use describe::ShardStatus;
 pub use digest::{Digest, DigestTask};
 pub use log::WalLog;
+pub(crate) use messages::{Messages, Poll};
 pub use output::{ConnectionId, Origin};
 pub(crate) use output::{Output, Outputs};
 pub(crate) use read_task::{End, Query, ReadRequest};
@@ -60,18 +65,22 @@ pub(crate) use retention::COMPACTION_ENTRIES_MIN;
 pub use snapshots::{Installed, ReceivedSnapshot, TakenSnapshot};
 pub use start::ReplicaSeed;
 pub(crate) use view::ShardView;
-pub use view::position::{Position, opening};
-pub(crate) use writes::{Admit, Change, program_bytes};
+pub(crate) use view::position::PageStart;
+pub use view::position::{Export, Position, opening};
+pub(crate) use waiters::Waiter;
+pub(crate) use writes::{Admit, Change};
 
 use apply::ApplyQueue;
 use clock::ShardClock;
 use digest::Digests;
 use freshness::Freshness;
+use garbage::Garbage;
 use members::Members;
 use reads::Reads;
 use retention::Retention;
 use snapshots::Snapshots;
 use split::Splits;
+use waiters::Waiters;
 use writes::Writes;
 
 /// Id of a replica within this process. The incarnation distinguishes a re-created replica from its
@@ -109,6 +118,9 @@ pub(crate) struct Replica {
     pub snapshots: Snapshots,
     pub splits: Splits,
     pub digests: Digests,
+    pub waiters: Waiters,
+    pub messages: Messages,
+    garbage: Garbage,
 }
 
 impl Replica {
@@ -155,10 +167,28 @@ impl Replica {
             && !self.snapshots.is_receiving()
     }
 
+    /// Returns the memory of the requests that this leader holds: see `core::polls`.
+    pub fn held_bytes(&self) -> u64 {
+        self.waiters.bytes() + self.messages.poll_bytes()
+    }
+
+    /// Answers the requests that it holds, so that their senders turn to the next leader.
+    pub fn release_held(&mut self, epoch: u64, outputs: &mut Outputs) {
+        if self.held_bytes() > 0 {
+            self.waiters.wake_all(self.raft.applied().0, outputs);
+            let refusal = match self.raft.is_leader() {
+                true => Refusal::NotLeader { leader: None, epoch },
+                false => self.not_leader(epoch),
+            };
+            self.messages.refuse_polls(&refusal, outputs);
+        }
+    }
+
     /// Answers all waiting requests, because the replica is being destroyed. Returns the bytes that are no
     /// longer in flight.
     pub fn abandon(&mut self, epoch: u64, outputs: &mut Outputs) -> u64 {
         self.refuse_reads(epoch, outputs);
+        self.release_held(epoch, outputs);
         let refusal = Refusal::NotLeader { leader: None, epoch };
         self.waiting_puts.drain(..).for_each(|put| outputs.push(put.refuse(refusal.clone())));
         self.writes.abandon(outputs)

@@ -1,23 +1,21 @@
 //! Client requests: they are checked against the cluster map, the limits and admission control, and then
 //! passed to their replica, forwarded to the core that hosts it, or refused with a reason.
 
-use bytes::{Bytes, BytesMut};
 use net::map::{META_SHARD, ShardInfo, SlotRange};
 use net::protocol::{
-    Access, Answer, Expected, Mutation, Op, Oversize, Program, ProgramCommand, ReadConsistency, Refusal,
-    Reply, Request, SESSION_WINDOW, SessionStamp, Watched,
+    Answer, Expected, Mutation, Op, Oversize, ReadConsistency, Refusal, Reply, Request, SESSION_WINDOW,
+    SessionStamp,
 };
 use net::slot::slot_of;
 use net::types::RequestId;
 use raft::Nanos;
 use raft::mutation::{self, Mutation as Fault};
 
-use super::replica::{Admit, Change, Clock, End, Query, ReadDone, ReadRequest, ReadStart, program_bytes};
+use super::replica::{Admit, Change, Clock, End, Query, ReadDone, ReadRequest, ReadStart};
 use super::{Core, Effect, Origin, usize_of, views};
 use crate::cluster::placement::core_of;
-use crate::convert::{SEVERAL_SHARDS, SPLITTING};
+use crate::convert::SPLITTING;
 use crate::machine::command::compress;
-use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 use crate::width::u64_of;
 
 impl Core {
@@ -32,7 +30,7 @@ impl Core {
         let is_admin = matches!(request.op, Op::Admin(_) | Op::Cluster(_));
         // A page of a view is sent to a node, and only its position names the shard.
         let page = views::page_of(&request);
-        let shard = page.as_ref().map_or(request.shard, |(at, _)| at.shard);
+        let shard = page.as_ref().map_or(request.shard, |(at, _)| at.position().shard);
         if self.shard_of(shard, is_admin).is_none() {
             return self.answer(origin, &request, Err(Refusal::WrongShard { epoch: self.map.epoch }));
         }
@@ -48,6 +46,9 @@ impl Core {
         }
         if let Some((at, limit)) = page {
             return self.read_view(origin, &request, at, limit);
+        }
+        if self.concerns_scripts(&request) {
+            return self.add_to_scripts(origin, request);
         }
         let done = match self.admit_data(&request) {
             Ok(()) if self.may_bundle(&request) => match self.check_write(&request) {
@@ -179,16 +180,8 @@ impl Core {
                 };
                 (query, *consistency)
             }
-            Op::Execute { program, consistency: Access::Write(_) } => {
-                self.admit_write()?;
-                self.check_program(request.shard, program, true)?;
-                let value_bytes_max = u32::try_from(self.config.value_bytes_max).unwrap_or(u32::MAX);
-                return self.write(origin, request, Change::Program { program, value_bytes_max });
-            }
-            Op::Execute { program, consistency: Access::Read(consistency) } => {
-                let is_light = self.check_program(request.shard, program, false)?;
-                let value_bytes_max = usize_of(self.config.value_bytes_max);
-                (Query::Program { program: compact(program), is_light, value_bytes_max }, *consistency)
+            Op::Execute { program, consistency } => {
+                return self.on_program(origin, request, program, *consistency);
             }
             Op::Count { slots, consistency } => {
                 let own = self.listed_slots(request)?;
@@ -213,7 +206,12 @@ impl Core {
         Ok(Query::Count { namespace, slots })
     }
 
-    fn write(&mut self, origin: Origin, request: &Request, change: Change<'_>) -> Result<(), Refusal> {
+    pub(super) fn write(
+        &mut self,
+        origin: Origin,
+        request: &Request,
+        change: Change<'_>,
+    ) -> Result<(), Refusal> {
         self.propose_waiting(request.shard);
         let write =
             Admit { origin, request: request.id, change, clock: self.clock(), deadline: self.deadline() };
@@ -231,7 +229,7 @@ impl Core {
         self.shards.note_activity(shard, self.now);
     }
 
-    fn read(
+    pub(super) fn read(
         &mut self,
         origin: Origin,
         request: &Request,
@@ -269,6 +267,12 @@ impl Core {
                 let reply = Reply { id: request, result: self.keep_view(*view, namespace) };
                 self.effects.push(Effect::Reply { origin, reply });
             }
+            End::Found { replica, finding } => {
+                if let Some(replica) = self.shards.current_mut(replica) {
+                    replica.on_finding(finding, &mut self.outputs);
+                    self.pass_outputs();
+                }
+            }
             End::Due { replica, read } => {
                 let clock = self.clock();
                 let shard = replica.shard;
@@ -285,7 +289,7 @@ impl Core {
     }
 
     /// Returns the refusal for a shard whose replica on this node is missing or not a member.
-    fn not_here(&self, shard: u32) -> Refusal {
+    pub(super) fn not_here(&self, shard: u32) -> Refusal {
         let leader = self.shards.leader(shard).filter(|leader| *leader != self.config.node);
         Refusal::NotLeader { leader, epoch: self.map.epoch }
     }
@@ -303,7 +307,7 @@ impl Core {
 
     /// Refuses a write as busy while the core has too many bytes in flight (proposed or committed, but not
     /// applied), or while its log has no room.
-    fn admit_write(&self) -> Result<(), Refusal> {
+    pub(super) fn admit_write(&self) -> Result<(), Refusal> {
         let (limit, waiting) = (self.config.inflight_bytes_max, self.bundles.bytes);
         if self.lane.proposed_bytes + waiting >= limit
             || self.lane.queued_bytes >= limit
@@ -331,7 +335,7 @@ impl Core {
 
     /// Returns the slots of a user shard. A replica that was created before the cluster map of its node
     /// listed the shard does not know them yet; it has no data either.
-    fn slots(&self, shard: u32) -> Result<SlotRange, Refusal> {
+    pub(super) fn slots(&self, shard: u32) -> Result<SlotRange, Refusal> {
         let replica = self.shards.get(shard);
         replica.and_then(|replica| replica.slots).ok_or_else(|| self.not_here(shard))
     }
@@ -375,11 +379,16 @@ impl Core {
 
     /// Returns the slot of a key if the key is within the size limit and its slot is in the shard.
     pub(super) fn check_key(&self, shard: u32, key: &[u8]) -> Result<u16, Refusal> {
+        self.check_key_size(key)?;
+        let slot = slot_of(key);
+        self.check_slot(shard, slot).map(|()| slot)
+    }
+
+    pub(super) fn check_key_size(&self, key: &[u8]) -> Result<(), Refusal> {
         if len64(key) > self.config.key_bytes_max {
             return Err(Refusal::TooLarge { what: Oversize::Key, limit: self.config.key_bytes_max });
         }
-        let slot = slot_of(key);
-        self.check_slot(shard, slot).map(|()| slot)
+        Ok(())
     }
 
     /// Checks that a slot is in the shard, and stays there.
@@ -409,7 +418,7 @@ impl Core {
 
 /// Refuses a write beyond its session's window. Otherwise the state machine could forget the session's oldest
 /// unanswered write, and then take its delayed first attempt for a retry.
-fn check_session(stamp: Option<&SessionStamp>) -> Result<(), Refusal> {
+pub(super) fn check_session(stamp: Option<&SessionStamp>) -> Result<(), Refusal> {
     let Some(stamp) = stamp else { return Ok(()) };
     let in_window =
         stamp.acked_below <= stamp.sequence && stamp.sequence - stamp.acked_below < SESSION_WINDOW;
@@ -434,102 +443,4 @@ pub(super) fn len64(bytes: &[u8]) -> u64 {
 /// Copies a key, so that it does not keep the receive buffer of the request alive.
 fn copy(key: &bytes::Bytes) -> bytes::Bytes {
     bytes::Bytes::copy_from_slice(key)
-}
-
-// ---- Programs --------------------------------------------------------------------------------------------------
-
-/// Number of arguments up to which the executor runs a program itself; a longer one runs on a reader thread.
-const LIGHT_ARGS_MAX: usize = 64;
-/// Size reserved in an entry in addition to one key and one value of the largest size.
-const ENTRY_RESERVE_BYTES: u64 = 4096;
-
-impl Core {
-    /// Checks that every key of a program is in the shard, that all its commands match the requested access,
-    /// and that it fits into one entry. Returns true if it takes little time.
-    pub(super) fn check_program(
-        &self,
-        shard: u32,
-        program: &Program,
-        may_write: bool,
-    ) -> Result<bool, Refusal> {
-        let limit = self.config.value_bytes_max + self.config.key_bytes_max;
-        if u64_of(program_bytes(program)) > limit + ENTRY_RESERVE_BYTES {
-            return Err(Refusal::TooLarge { what: Oversize::Request, limit });
-        }
-        // If the program was routed correctly, no other shard would accept it either.
-        let is_routed = self.slots(shard)?.contains(program.slot);
-        let check_key = |key: &[u8]| match self.check_key(shard, key) {
-            Err(Refusal::WrongShard { .. }) if is_routed => {
-                Err(Refusal::Conflict { why: SEVERAL_SHARDS.to_owned() })
-            }
-            checked => checked,
-        };
-        for watched in &program.watched {
-            check_key(&watched.key)?;
-        }
-        let mut is_light = true;
-        let mut args = program.watched.len();
-        for command in &program.commands {
-            let spec = spec_of(&command.args)?;
-            if !may_write && !spec.flags.contains(CommandFlags::READONLY) {
-                let why = format!("'{}' writes, but the program is read-only", spec.name);
-                return Err(Refusal::Invalid { why });
-            }
-            is_light &= spec.flags.contains(CommandFlags::FAST);
-            args += command.args.len();
-            let keys = table::keys(spec, &command.args).map_err(|error| invalid(error.to_string()))?;
-            let mut count = 0;
-            for key in keys {
-                check_key(key)?;
-                count += 1;
-            }
-            if count == 0 {
-                return Err(invalid(format!("'{}' has no keys", spec.name)));
-            }
-            let longest = command.args.iter().map(|arg| len64(arg)).max().unwrap_or(0);
-            if longest > self.config.value_bytes_max.max(self.config.key_bytes_max) {
-                return Err(Refusal::TooLarge { what: Oversize::Value, limit: self.config.value_bytes_max });
-            }
-        }
-        Ok(is_light && args <= LIGHT_ARGS_MAX)
-    }
-}
-
-/// Returns the specification of a command if the command is well-formed and works on keys.
-fn spec_of(args: &[Bytes]) -> Result<&'static CommandSpec, Refusal> {
-    let name = args.first().ok_or_else(|| invalid("a command needs a name".to_owned()))?;
-    let internal = table::lookup(name).filter(|spec| spec.flags.contains(CommandFlags::INTERNAL));
-    let spec = match internal {
-        Some(spec) if spec.check_arity(args.len()) => spec,
-        _ => table::resolve(args).map_err(invalid)?,
-    };
-    if !spec.flags.intersects(CommandFlags::READONLY | CommandFlags::WRITE) {
-        return Err(invalid(format!("'{}' is not a command on keys", spec.name)));
-    }
-    Ok(spec)
-}
-
-/// Copies a program with a single allocation for all its bytes, so that it does not keep the receive buffer
-/// of the request alive.
-pub(super) fn compact(program: &Program) -> Program {
-    let mut all = BytesMut::with_capacity(program.payload_bytes());
-    program.pieces().for_each(|piece| all.extend_from_slice(piece));
-    let mut all = all.freeze();
-    let mut take = |piece: &Bytes| all.split_to(piece.len());
-    Program {
-        slot: program.slot,
-        watched: (program.watched.iter())
-            .map(|it| Watched { namespace: it.namespace, key: take(&it.key), version: it.version })
-            .collect(),
-        commands: (program.commands.iter())
-            .map(|it| ProgramCommand {
-                namespace: it.namespace,
-                args: it.args.iter().map(&mut take).collect(),
-            })
-            .collect(),
-    }
-}
-
-fn invalid(why: String) -> Refusal {
-    Refusal::Invalid { why }
 }

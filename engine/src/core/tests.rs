@@ -4,6 +4,7 @@
 mod bundles;
 mod clocks;
 mod cluster;
+mod collections;
 mod full_disks;
 #[cfg(not(debug_assertions))]
 mod instructions;
@@ -12,6 +13,7 @@ mod levels;
 mod maps;
 mod members;
 mod operators;
+mod polls;
 mod programs;
 mod quiet;
 mod snapshots;

@@ -40,6 +40,8 @@ impl Core {
         self.tick_reports();
         self.tick_control();
         self.tick_expiry();
+        self.tick_collection();
+        self.forget_messages();
         self.tick_splits();
         self.tick_lost();
         self.tick_compaction();
@@ -100,6 +102,7 @@ impl Core {
     /// Returns the effects in the order in which they must be carried out.
     pub fn settle(&mut self) -> std::vec::Drain<'_, Effect> {
         self.counters.turns += 1;
+        self.settle_scripts();
         self.propose_round();
         let mut unserved = Vec::new();
         while let Some(shard) = self.shards.pop_touched() {
@@ -108,6 +111,7 @@ impl Core {
             }
         }
         unserved.into_iter().for_each(|shard| self.shards.touch(shard));
+        self.settle_polls();
         self.outputs.end_turn();
         self.feed_lane();
         self.peers.drain_into(self.now, &mut self.effects);
@@ -128,6 +132,9 @@ impl Core {
         self.advance_snapshot(shard);
         let replica = self.shards.replica_mut(shard);
         self.lane.proposed_bytes -= replica.answer_progress(clock.now, &mut self.outputs);
+        if !replica.raft.is_leader() {
+            replica.release_held(clock.epoch, &mut self.outputs);
+        }
         for proposed_at in replica.newly_committed() {
             self.stages.replicate.record(proposed_at, clock.now);
         }

@@ -4,7 +4,8 @@
 //! |---|---|---|
 //! | `start` = [`opening`] | the shard, with any consistency | no items; `next` is the first [`Position`] |
 //! | `start` = a [`Position`] | the node that it names | a page. `version` of an item is its expiry time by the wall clock, or 0 |
-//! | the same with `limit` = 0 | the same node | none; the view is closed |
+//! | `start` = an [`Export`] | the same node | a page with keys of all kinds and spaces; see `docs/protocol.md` |
+//! | either with `limit` = 0 | the same node | none; the view is closed |
 //!
 //! After the last key of a namespace, `next` is the start of the next namespace that has keys. A view belongs to the core, not
 //! to the replica, so it outlives changes of the leader and splits. It ends with the process, or with the replica's
@@ -17,9 +18,9 @@ use std::collections::BTreeMap;
 use net::protocol::{Answer, Op, Refusal, Request};
 use raft::Nanos;
 
-pub use super::replica::{Position, opening};
+pub use super::replica::{Export, Position, opening};
 
-use super::replica::ShardView;
+use super::replica::{PageStart, ShardView};
 use super::{Core, Effect, Origin};
 
 /// Number of views for which a core always has room. Further ones must stay within the next two limits.
@@ -69,9 +70,9 @@ impl Views {
 }
 
 /// Returns the position and the limit of a request for a page of a view.
-pub(super) fn page_of(request: &Request) -> Option<(Position, u32)> {
+pub(super) fn page_of(request: &Request) -> Option<(PageStart, u32)> {
     let Op::Scan { start, limit, keys_only: false, .. } = &request.op else { return None };
-    Some((Position::of_wire(start)?, *limit))
+    Some((PageStart::of_wire(start)?, *limit))
 }
 
 impl Core {
@@ -84,16 +85,17 @@ impl Core {
     }
 
     /// Lets a reader thread read a page of a view. A limit of 0 closes the view.
-    pub(super) fn read_view(&mut self, origin: Origin, request: &Request, at: Position, limit: u32) {
-        let is_named = |(view, _): &&mut (ShardView, Nanos)| at.node == self.config.node && view.shows(&at);
-        let Some((view, used)) = self.views.open.get_mut(&at.view).filter(is_named) else {
+    pub(super) fn read_view(&mut self, origin: Origin, request: &Request, mut at: PageStart, limit: u32) {
+        let Position { node, view: id, .. } = *at.position();
+        let is_named = |(view, _): &&mut (ShardView, Nanos)| node == self.config.node && view.shows(&at);
+        let Some((view, used)) = self.views.open.get_mut(&id).filter(is_named) else {
             let why = "the view has ended, because it was idle or the node was restarted".to_owned();
             return self.answer(origin, request, Err(Refusal::Conflict { why }));
         };
         *used = self.now;
         // Permissions were checked for the namespace of the request.
-        let at = Position { namespace: request.namespace, ..at };
-        let (id, task) = (at.view, view.page(origin, request.id, at, limit));
+        at.position_mut().namespace = request.namespace;
+        let task = view.page(origin, request.id, at, limit);
         if limit == 0 {
             // The task has the last reference, so the reader thread frees the memory.
             self.views.open.remove(&id);

@@ -149,7 +149,7 @@ fn count_command(
     }
     if sampler.is_due()
         && let Some(spec) = table::lookup(name)
-        && let Ok(positions) = spec.key_positions(&command.args)
+        && let Ok(positions) = spec.keys_at(&command.args)
     {
         let keys: Vec<&[u8]> = positions.filter_map(|at| Some(&command.args.get(at)?[..])).collect();
         sampler.take(shard, command.namespace, keys.into_iter());

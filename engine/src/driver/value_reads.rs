@@ -121,7 +121,8 @@ impl ValueReads {
         self.ring.insert(ring).notifier().inspect_err(|_| self.ring = None)
     }
 
-    /// Queues a task until the next [`Self::submit`]. Returns its refusal if too many wait.
+    /// Queues a task until the next [`Self::submit`]. Returns its refusal if too many wait. The core's own tasks are
+    /// dropped then; it repeats them later.
     pub fn push(&mut self, task: ReadTask) -> Option<Effect> {
         let bytes = task.value_bytes();
         let fits =
@@ -136,7 +137,7 @@ impl ValueReads {
             self.for_ring.push(task, bytes);
         } else if self.for_threads.held_bytes < self.waiting_bytes_max {
             self.for_threads.push_plain(task, bytes);
-        } else {
+        } else if task.has_client() {
             let reply = Reply { id: task.request, result: Err(Refusal::Busy { retry_after_ms: 5 }) };
             return Some(Effect::Reply { origin: task.origin, reply });
         }

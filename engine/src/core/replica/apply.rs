@@ -10,11 +10,13 @@ use raft::{Entry, EntryKind, Index, Nanos, NodeId};
 
 use super::digest::{self, DigestTask};
 use super::retention::compaction_index;
-use super::{Clock, Outputs, Replica, ReplicaId};
+use super::{Clock, Outputs, Replica, ReplicaId, messages};
 use crate::cluster::level::{self, Level};
 use crate::cluster::topology::Change;
+use crate::machine::redis::Message;
 use crate::machine::{
-    self, AppliedBatch, ApplyError, Domain, Machine, MachineEntry, Outcome, Place, Recall, SplitPlan, Times,
+    self, AppliedBatch, ApplyError, Domain, Machine, MachineEntry, Outcome, Place, Recall, Report, SplitPlan,
+    Times,
 };
 use crate::store::{Applied as Position, StorageEngine};
 
@@ -92,6 +94,8 @@ pub struct ApplyBatch {
     /// The places of the large entries in the log; `None` if the cluster does not use value files yet.
     places: Option<Vec<Place>>,
     is_leader: bool,
+    /// True if clients wait for keys of the shard.
+    reports_writes: bool,
     pub(crate) bytes: u64,
     compact_to: Option<Index>,
     /// Set if the batch consists of one entry that splits the shard.
@@ -164,6 +168,7 @@ impl ApplyBatch {
 
     fn apply_entries(&self, machine: &mut Machine) -> Result<AppliedBatch, ApplyError> {
         machine.engine().expect_reads(self.is_leader);
+        machine.report_writes(self.reports_writes);
         match &self.places {
             Some(places) => machine.apply_logged(&self.entries, places),
             None => machine.apply(&self.entries),
@@ -171,10 +176,12 @@ impl ApplyBatch {
     }
 
     /// Returns the completion of this batch.
-    fn done(&self, machine: &Machine, result: AppliedBatch, made: bool) -> Result<Applied, ApplyError> {
+    fn done(&self, machine: &mut Machine, result: AppliedBatch, made: bool) -> Result<Applied, ApplyError> {
         let index = Index(result.applied.index);
         let digest =
             self.digest.as_ref().map(|first| DigestTask::new(machine.engine().as_ref(), index, first));
+        let mut report = machine.take_report();
+        report.messages.iter_mut().for_each(|(_, message)| messages::detach(message));
         Ok(Applied {
             replica: self.replica,
             applied: Index(result.applied.index),
@@ -182,6 +189,8 @@ impl ApplyBatch {
             recall: machine.recall(),
             domain: machine.domain(),
             outcomes: result.outcomes,
+            report,
+            reports_writes: self.reports_writes,
             changes: result.changes,
             bytes: self.bytes,
             compact_to: self.compact_to,
@@ -201,6 +210,8 @@ pub struct Applied {
     /// The shard's slots as the state machine has recorded them.
     domain: Option<Domain>,
     outcomes: Vec<(u64, Outcome)>,
+    report: Report,
+    reports_writes: bool,
     /// Changes of the cluster map.
     pub(crate) changes: Vec<Change>,
     pub(crate) bytes: u64,
@@ -209,6 +220,13 @@ pub struct Applied {
     pub(crate) has_split: Option<(SplitTask, bool)>,
     /// The digest to compute.
     pub(crate) digest: Option<DigestTask>,
+}
+
+impl Applied {
+    /// Takes the messages that the entries have published, each with the index of its entry.
+    pub(crate) fn take_messages(&mut self) -> Vec<(u64, Message)> {
+        std::mem::take(&mut self.report.messages)
+    }
 }
 
 /// Returns the first key of the part in a digest entry; `None` for any other entry.
@@ -255,6 +273,7 @@ impl Replica {
             entries: Vec::with_capacity(self.apply.entries.len().min(256)),
             places: (large != LargeValues::InEngine).then(Vec::new),
             is_leader: self.raft.is_leader(),
+            reports_writes: !self.waiters.is_empty(),
             bytes: 0,
             compact_to: None,
             split: None,
@@ -302,9 +321,18 @@ impl Replica {
         self.clock.applied(done.times);
         // Many values may have expired at once: the removal of the rest does not wait for the next tick.
         self.continue_removal(clock);
+        let slots = self.slots;
         self.follow_domain(done.domain);
+        self.continue_collection(done.report.garbage, clock);
         self.splits.on_applied(done.applied);
         self.retention.agree(done.compact_to);
-        self.writes.on_applied(done.applied, done.recall, done.outcomes, outputs)
+        let freed = self.writes.on_applied(done.applied, done.recall, done.outcomes, outputs);
+        if self.slots != slots {
+            // Their keys may be in the child now.
+            self.waiters.wake_all(done.applied.0, outputs);
+        } else if !self.waiters.is_empty() {
+            self.wake_waiters(done.reports_writes.then_some(&done.report.written), clock, outputs);
+        }
+        freed
     }
 }

@@ -199,7 +199,7 @@ fn micros(now: Nanos) -> i64 {
 impl Replica {
     /// Returns the time for an entry that this leader is about to propose, `None` as long as it must not stamp
     /// entries: see the module's invariants.
-    pub(super) fn stamp(&mut self, clock: Clock) -> Option<u64> {
+    pub fn stamp(&mut self, clock: Clock) -> Option<u64> {
         let knows_stamps = self.raft.applied() >= self.clock.unread_stamps;
         let may_stamp = self.knows_its_log() || (knows_stamps && self.clock.is_known());
         may_stamp.then(|| self.clock.settle(clock))
@@ -252,7 +252,7 @@ impl Replica {
     }
 
     /// Proposes an entry that only advances the state machine's clock and removes expired values.
-    pub(super) fn propose_time(&mut self, clock: Clock) -> Option<Index> {
+    pub fn propose_time(&mut self, clock: Clock) -> Option<Index> {
         if !self.raft.is_leader() {
             return None;
         }

@@ -8,7 +8,7 @@
 //! digest entry = 0xC4 | first stored key of the part          no command begins with this byte
 //! ```
 //!
-//! Only the keys of users are compared. Versions may store the records of the state machine itself in different ways.
+//! Only the keys of users and the rows of their collections are compared. Versions may store the records of the state machine itself in different ways.
 //!
 //! All replicas must use the same size of a part and the same hash: a change of [`PART_BYTES`], [`PART_KEYS`] or
 //! [`hash`] needs a new feature level.
@@ -20,7 +20,7 @@ use raft::{Index, Nanos, Term};
 
 use super::Replica;
 use crate::cluster::replica_id;
-use crate::machine::command::DATA_RANGE;
+use crate::machine::command::COMPARED_RANGE;
 use crate::store::{PendingScan, ScanPage, StorageEngine, StoreError};
 use crate::width::u64_of;
 
@@ -57,7 +57,7 @@ impl std::fmt::Debug for DigestTask {
 impl DigestTask {
     /// Prepares the digest of the part that begins with `first`, in the current state of the engine.
     pub(super) fn new(engine: &dyn StorageEngine, index: Index, first: &[u8]) -> Result<Self, StoreError> {
-        let (start, end) = DATA_RANGE;
+        let (start, end) = COMPARED_RANGE;
         let scan = engine.scan_later(first.max(&start[..]), &end, PART_KEYS, PART_BYTES)?;
         Ok(DigestTask { index, scan })
     }

@@ -6,11 +6,11 @@
 
 use bytes::Bytes;
 use net::protocol::Program;
-use net::slot::slot_of;
 
 use super::read_task::{Query, ReadDone, ReadTask, failed, program_keys};
 use crate::machine::Times;
 use crate::machine::command::StoredKeyBuf;
+use crate::machine::directive::Space;
 use crate::store::values::{Located, ValueRead};
 use crate::store::{Lookup, ReadTier, StorageEngine};
 use crate::width::usize_of;
@@ -146,7 +146,8 @@ impl Values {
 impl ProgramValues {
     /// Looks up the keys of a program. Returns `None` unless reads of files are all that is missing.
     fn locate(engine: &dyn StorageEngine, program: &Program) -> Option<ProgramValues> {
-        let stored = |(namespace, key)| StoredKeyBuf::new(namespace, slot_of(key), key);
+        let space = Space::of(program);
+        let stored = |(namespace, key)| StoredKeyBuf::in_space(space, namespace, key);
         let keys: Vec<_> = program_keys(program).map(stored).collect();
         // The reader thread reports an error.
         let located = engine.locate_all(&with_clock(&keys).collect::<Vec<_>>()).ok()??;

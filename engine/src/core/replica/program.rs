@@ -1,35 +1,44 @@
 //! Execution of read-only programs on one consistent view of a replica's state.
 
-use std::cell::Cell;
-
 use bytes::Bytes;
 use net::map::SlotRange;
-use net::protocol::Program;
+use net::protocol::{Program, ProgramCommand};
 use net::resp::Value;
 use net::slot::slot_of;
 
-use crate::machine::command::StoredKeyBuf;
-use crate::machine::redis::{Entry, Keyspace};
-use crate::machine::{
-    self, Budgeted, Halt, History, LastValue, ReadBudget, Replies, WORK_BYTES_MAX, run_command,
-};
-use crate::store::{Look, Lookup, ReadTier, StorageEngine};
+use super::read_task::program_keys;
+use crate::cluster::level;
+use crate::machine::command::{StoredKey, StoredKeyBuf};
+use crate::machine::directive::{self, Space};
+use crate::machine::{self, Keys, ReadError, Replies, Source, Terms};
+use crate::store::{KeyVisitor, Look, Lookup, ReadTier, StorageEngine};
 
 /// Limit on the values that a program expands on the executor. Its reply may be short (`STRLEN`), so the limit on the
 /// answers of a turn does not cover this work. A reader thread repeats a program that needs more.
 const EXPANDED_BYTES_MAX: usize = 256 << 10;
+/// Limit on the rows that a program reads on the executor, likewise, and what each row counts in addition to its size.
+const ROW_BYTES_MAX: usize = 128 << 10;
+const ROW_OVERHEAD_BYTES: usize = 512;
 
 /// Reasons why a program returned no replies.
 #[derive(Debug)]
 pub(super) enum ReadHalt {
-    /// Some data are not in memory, or too much is compressed: repeat the read with [`ReadTier::All`].
+    /// Some data are not in memory, or they are too much for the executor: repeat the read with [`ReadTier::All`].
     NotInMemory,
+    /// The program was taken for one that reads a single record, but reads more.
+    NeedsView,
     /// A value has expired, and the log does not say so yet.
     Due,
     /// A command wrote, so its entry in the command table is wrong.
     Writes,
     /// The state cannot be read.
-    Failed(machine::ReadError),
+    Failed(ReadError),
+}
+
+impl From<ReadError> for ReadHalt {
+    fn from(error: ReadError) -> ReadHalt {
+        ReadHalt::Failed(error)
+    }
 }
 
 /// The state to read, and the conditions of the read.
@@ -44,37 +53,57 @@ pub(super) struct ProgramTask<'e> {
     /// The time that decides whether a value has expired.
     pub seen_ms: u64,
     pub value_bytes_max: usize,
+    /// A number that differs between requests, for commands that choose at random.
+    pub seed: u64,
 }
 
 /// Executes a program; returns `None` if a watched key has changed.
 pub(super) fn run(task: &ProgramTask<'_>, program: &Program) -> Result<Option<Bytes>, ReadHalt> {
-    if let ([], [command]) = (&program.watched[..], &program.commands[..])
-        && let [name, first, last, keys_max] = &command.args[..]
-        && name.eq_ignore_ascii_case(b"ringkv.keyspace")
+    let commands = directive::split(program).1;
+    if let ([], [command]) = (&program.watched[..], commands)
+        && command.args.len() == 4
+        && command.args[0].eq_ignore_ascii_case(b"ringkv.keyspace")
     {
-        return keyspace(task, SlotRange { first: slot_of(first), last: slot_of(last) }, keys_max).map(Some);
+        return keyspace(task, Space::of(program), command).map(Some);
     }
     if let Some(look) = task.located {
-        return run_over(task, program, look);
+        return run_over(Stored::new(task, look), program);
     }
-    if is_of_one_read(program) {
-        return run_over(task, program, &|key, tier| task.engine.get(key, tier));
+    // Most programs read one string or small collection, and need no consistent view.
+    let has_one_key =
+        |command: &ProgramCommand| command.args.len() == 2 || program_keys(program).count() == 1;
+    if program.watched.is_empty() && matches!(commands, [command] if has_one_key(command)) {
+        let look = |key: &[u8], tier| task.engine.get(key, tier);
+        match run_over(Stored { is_single: true, ..Stored::new(task, &look) }, program) {
+            Err(ReadHalt::NeedsView) => {}
+            done => return done,
+        }
     }
     let mut done = None;
-    let viewed = task.engine.read_consistently(&mut |look| done = Some(run_over(task, program, look)));
+    let viewed =
+        task.engine.read_consistently(&mut |look| done = Some(run_over(Stored::new(task, look), program)));
     viewed.map_err(|error| ReadHalt::Failed(error.into()))?;
     done.expect("an engine calls back once")
 }
 
 /// `RINGKV.KEYSPACE first last limit`: returns namespace, keys, keys with an expiry and their average time to live, for
 /// each namespace with keys in the slots from key `first` to key `last`. It needs the whole engine, which no other command
-/// sees.
-fn keyspace(task: &ProgramTask<'_>, slots: SlotRange, keys_max: &[u8]) -> Result<Bytes, ReadHalt> {
+/// sees. In another space, it counts only the namespace of the command.
+fn keyspace(task: &ProgramTask<'_>, space: Space, command: &ProgramCommand) -> Result<Bytes, ReadHalt> {
+    let ProgramCommand { namespace, args } = command;
+    let (slots, keys_max) = (SlotRange { first: slot_of(&args[1]), last: slot_of(&args[2]) }, &args[3]);
     let keys_max = std::str::from_utf8(keys_max).ok().and_then(|text| text.parse().ok());
-    let reply = match keys_max.filter(|_| slots.first <= slots.last) {
+    let reply = match keys_max.filter(|_| slots.first <= slots.last || space != Space::Sharded) {
         None => Value::error("ERR syntax error"),
         Some(keys_max) => {
-            let all = machine::census(task.engine, slots, keys_max, task.now_ms).map_err(ReadHalt::Failed)?;
+            let mut all = match space {
+                Space::Sharded => machine::census(task.engine, slots, keys_max, task.now_ms)?,
+                _ => vec![(
+                    *namespace,
+                    machine::census_of(task.engine, space, *namespace, keys_max, task.now_ms)?,
+                )],
+            };
+            all.retain(|(_, census)| census.keys > 0);
             let figures = |(namespace, it): (u8, machine::Census)| {
                 [namespace.into(), it.keys, it.expires, it.average_ttl_ms()]
             };
@@ -88,173 +117,114 @@ fn keyspace(task: &ProgramTask<'_>, slots: SlotRange, keys_max: &[u8]) -> Result
     Ok(replies.finish())
 }
 
-/// True if the program certainly reads only one key, once. Then it needs no consistent view.
-fn is_of_one_read(program: &Program) -> bool {
-    let short = |args: &[Bytes]| args.len() == 2 && !args[0].eq_ignore_ascii_case(b"ringkv.watch");
-    program.watched.is_empty() && program.commands.len() == 1 && short(&program.commands[0].args)
-}
-
-fn run_over(task: &ProgramTask<'_>, program: &Program, look: &Look<'_>) -> Result<Option<Bytes>, ReadHalt> {
-    let mut keys = ReadKeys {
-        task,
-        look,
-        budget: ReadBudget::new(task.value_bytes_max, WORK_BYTES_MAX),
-        last: LastValue::default(),
-        is_of_one: is_of_one_read(program),
-        viewed_ms: Cell::new(None),
-        expandable_bytes: if task.tier == ReadTier::Memory { EXPANDED_BYTES_MAX } else { usize::MAX },
-    };
+fn run_over(stored: Stored<'_>, program: &Program) -> Result<Option<Bytes>, ReadHalt> {
+    let (space, mut replies) = (Space::of(program), Replies::new(stored.task.value_bytes_max));
+    let mut keys = stored.into_keys(space);
     for watched in &program.watched {
-        let (found, bytes) = keys.find(watched.namespace, &watched.key, false)?;
-        if !keys.budget.look_up(bytes) {
-            // After this, no command is executed.
-            break;
-        }
-        let is_unchanged = match found {
-            None if History::is_mark(watched.version) => {
-                keys.history(watched.namespace, &watched.key)?.is_unchanged_since(watched.version)
-            }
-            found => found.map_or(0, |entry| entry.version) == watched.version,
-        };
-        if !is_unchanged {
+        let key = StoredKeyBuf::in_space(space, watched.namespace, &watched.key);
+        if !keys.is_as_watched(key.as_bytes(), watched.version)? {
             return Ok(None);
         }
     }
-    let mut replies = Replies::new(task.value_bytes_max);
-    for command in &program.commands {
-        replies.push(&run_command(&mut keys, command.namespace, &command.args)?);
+    for command in directive::split(program).1 {
+        replies.push(&keys.run(command.namespace, &command.args)?);
+        if keys.has_written() {
+            return Err(ReadHalt::Writes);
+        }
     }
     Ok(Some(replies.finish()))
 }
 
-/// The keys as a read sees them.
-struct ReadKeys<'e> {
+/// The stored state as a read sees it.
+pub(super) struct Stored<'e> {
     task: &'e ProgramTask<'e>,
     look: &'e Look<'e>,
-    budget: ReadBudget,
-    last: LastValue,
-    is_of_one: bool,
-    viewed_ms: Cell<Option<u64>>,
+    /// True if `look` is no consistent view, so that only one record may be read; and whether one was.
+    is_single: bool,
+    has_read: bool,
+    viewed_ms: Option<u64>,
     expandable_bytes: usize,
+    row_bytes_left: usize,
 }
 
-/// Returns the clock of the viewed state, which may be newer than the state for which the read was created.
-/// Data written after a key had expired must not be visible together with that key.
-fn viewed_ms(look: &Look<'_>, tier: ReadTier, known: &Cell<Option<u64>>) -> Result<u64, ReadHalt> {
-    if let Some(known) = known.get() {
-        return Ok(known);
+impl<'e> Stored<'e> {
+    /// Returns the state in a consistent view.
+    pub fn new(task: &'e ProgramTask<'e>, look: &'e Look<'e>) -> Stored<'e> {
+        let limit = |bytes| if task.tier == ReadTier::Memory { bytes } else { usize::MAX };
+        Stored {
+            task,
+            look,
+            is_single: false,
+            has_read: false,
+            viewed_ms: None,
+            expandable_bytes: limit(EXPANDED_BYTES_MAX),
+            row_bytes_left: limit(ROW_BYTES_MAX),
+        }
     }
-    let clock = machine::clock_in(look, tier);
-    let clock = clock.map_err(|error| ReadHalt::Failed(error.into()))?.ok_or(ReadHalt::NotInMemory)?;
-    known.set(Some(clock));
-    Ok(clock)
+
+    /// Returns the keyspace of one program. The slots of its keys are checked by [`super::ReadTask`].
+    pub fn into_keys(self, space: Space) -> Keys<Self> {
+        let ProgramTask { now_ms, ahead_ms, value_bytes_max, seed, .. } = *self.task;
+        let level = level::NEWEST;
+        Keys::new(self, Terms { space, slots: None, index: seed, now_ms, ahead_ms, level, value_bytes_max })
+    }
+
+    /// Returns the clock of the viewed state, which may be newer than the state for which the read was created.
+    /// Data written after a key had expired must not be visible together with that key.
+    fn viewed_ms(&mut self) -> Result<u64, ReadHalt> {
+        if self.viewed_ms.is_none() {
+            self.viewed_ms = machine::clock_in(self.look, self.task.tier).map_err(ReadError::from)?;
+        }
+        self.viewed_ms.ok_or(ReadHalt::NotInMemory)
+    }
 }
 
-impl ReadKeys<'_> {
-    /// Returns the visible value of a key, and the number of bytes read for it. Its `data` are empty unless the caller
-    /// `needs_data`.
-    fn find(
-        &mut self,
-        namespace: u8,
-        key: &[u8],
-        needs_data: bool,
-    ) -> Result<(Option<Entry>, usize), ReadHalt> {
-        let key = StoredKeyBuf::new(namespace, slot_of(key), key);
-        let (look, task, is_of_one, known) = (self.look, self.task, self.is_of_one, &self.viewed_ms);
-        let read = || match look(key.as_bytes(), task.tier).map_err(|error| ReadHalt::Failed(error.into()))? {
-            Lookup::NotInMemory => Err(ReadHalt::NotInMemory),
-            Lookup::Missing => Ok(None),
-            Lookup::Found(stored) => {
-                let visible = machine::visible(stored, task.seen_ms);
-                match visible.map_err(|error| ReadHalt::Failed(error.into()))? {
-                    Some(it) if it.expiry_ms == 0 => Ok(Some(it)),
-                    Some(it) if it.expiry_ms <= task.now_ms => Err(ReadHalt::Due),
-                    // For a single key, any moment of the state is consistent.
-                    Some(it) if !is_of_one && it.expiry_ms <= viewed_ms(look, task.tier, known)? => Ok(None),
-                    found => Ok(found),
-                }
-            }
+impl Source for Stored<'_> {
+    type Error = ReadHalt;
+
+    fn get(&mut self, stored_key: &[u8]) -> Result<Option<Bytes>, ReadHalt> {
+        if std::mem::replace(&mut self.has_read, true) && self.is_single {
+            return Err(ReadHalt::NeedsView);
+        }
+        let stored = match (self.look)(stored_key, self.task.tier).map_err(ReadError::from)? {
+            Lookup::Found(stored) => stored,
+            Lookup::Missing => return Ok(None),
+            Lookup::NotInMemory => return Err(ReadHalt::NotInMemory),
         };
-        let (found, bytes) = self.last.get_or(key.as_bytes(), read)?;
-        let Some(value) = found else { return Ok((None, bytes)) };
-        if !needs_data {
-            return Ok((Some(Entry { version: value.version, ..Entry::default() }), bytes));
+        if StoredKey::parse(stored_key).is_err() {
+            let left = self.row_bytes_left.checked_sub(stored.len() + ROW_OVERHEAD_BYTES);
+            self.row_bytes_left = left.ok_or(ReadHalt::NotInMemory)?;
         }
-        if value.body.needs_expanding() {
-            let left = self.expandable_bytes.checked_sub(value.body.original_bytes());
-            self.expandable_bytes = left.ok_or(ReadHalt::NotInMemory)?;
+        Ok(Some(stored))
+    }
+
+    fn visit(&mut self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), ReadHalt> {
+        if self.task.tier == ReadTier::Memory {
+            return Err(ReadHalt::NotInMemory);
         }
-        Ok((Some(value.entry().map_err(|error| ReadHalt::Failed(error.into()))?), bytes))
-    }
-
-    fn history(&self, namespace: u8, key: &[u8]) -> Result<History, ReadHalt> {
-        History::read(StoredKeyBuf::new(namespace, slot_of(key), key).as_bytes(), |key| {
-            match (self.look)(key, self.task.tier).map_err(|error| ReadHalt::Failed(error.into()))? {
-                Lookup::NotInMemory => Err(ReadHalt::NotInMemory),
-                Lookup::Missing => Ok(None),
-                Lookup::Found(stored) => Ok(Some(stored)),
-            }
-        })
-    }
-}
-
-impl Budgeted for ReadKeys<'_> {
-    fn budget(&mut self) -> &mut ReadBudget {
-        &mut self.budget
-    }
-}
-
-impl Keyspace for ReadKeys<'_> {
-    type Error = Halt<ReadHalt>;
-
-    fn get(&mut self, namespace: u8, key: &[u8]) -> Result<Option<Entry>, Self::Error> {
-        let (found, bytes) = self.find(namespace, key, true).map_err(Halt::Failed)?;
-        if !self.budget.look_up(bytes) {
-            return Err(Halt::WorksTooMuch);
+        if self.is_single {
+            return Err(ReadHalt::NeedsView);
         }
-        self.budget.take(found.as_ref().map_or(0, |entry| entry.data.len()))?;
-        Ok(found)
+        Ok(self.task.engine.visit_keys(start, end, visit).map_err(ReadError::from)?)
     }
 
-    fn exists(&mut self, namespace: u8, key: &[u8]) -> Result<bool, Self::Error> {
-        let (found, bytes) = self.find(namespace, key, false).map_err(Halt::Failed)?;
-        self.budget.look_up(bytes);
-        Ok(found.is_some())
+    fn has_expired(&mut self, expiry_ms: u64, now_ms: u64) -> Result<bool, ReadHalt> {
+        match expiry_ms {
+            _ if expiry_ms <= self.task.seen_ms => Ok(true),
+            _ if expiry_ms <= now_ms => Err(ReadHalt::Due),
+            // For a single record, any moment of the state is consistent.
+            _ => Ok(!self.is_single && expiry_ms <= self.viewed_ms()?),
+        }
     }
 
-    fn put(&mut self, _: u8, _: &[u8], _: Entry) -> Result<(), Self::Error> {
-        Err(Halt::Failed(ReadHalt::Writes))
-    }
-
-    fn delete(&mut self, _: u8, _: &[u8]) -> Result<(), Self::Error> {
-        Err(Halt::Failed(ReadHalt::Writes))
-    }
-
-    fn absence(&mut self, namespace: u8, key: &[u8]) -> Result<u64, Self::Error> {
-        self.history(namespace, key).map(History::mark).map_err(Halt::Failed)
-    }
-
-    fn work(&mut self, bytes: usize) -> Result<(), Self::Error> {
-        if self.budget.work(bytes) { Ok(()) } else { Err(Halt::WorksTooMuch) }
-    }
-
-    fn now_ms(&self) -> u64 {
-        self.task.now_ms
-    }
-
-    fn ahead_ms(&self) -> i64 {
-        self.task.ahead_ms
-    }
-
-    fn value_bytes_max(&self) -> usize {
-        self.task.value_bytes_max
+    fn expands(&mut self, bytes: usize) -> Result<(), ReadHalt> {
+        self.expandable_bytes = self.expandable_bytes.checked_sub(bytes).ok_or(ReadHalt::NotInMemory)?;
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use net::protocol::ProgramCommand;
-
     use super::*;
     use crate::machine::command::Body;
     use crate::machine::command::compress::compressed;
@@ -284,6 +254,7 @@ mod tests {
                 ahead_ms: 0,
                 seen_ms: 1,
                 value_bytes_max: 1 << 20,
+                seed: 0,
             };
             run(&task, &program).map(|replies| replies.expect("nothing is watched"))
         };

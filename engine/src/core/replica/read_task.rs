@@ -9,17 +9,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 use net::map::SlotRange;
 use net::protocol::{self, Answer, Program, Refusal, Reply};
-use net::slot::slot_of;
 use net::types::{RequestId, Value};
 use raft::Nanos;
 
 use super::located::Values;
 use super::program::{self, ProgramTask, ReadHalt};
 use super::view::position::opened_slot;
-use super::{Origin, Position, ReplicaId, ShardView};
-use crate::convert::SPLITTING;
+use super::waiters::{self, WaiterId};
+use super::{Origin, PageStart, ReplicaId, ShardView};
+use crate::convert::{SPLITTING, wrong_type};
 use crate::machine::command::StoredKeyBuf;
+use crate::machine::directive::{self, Space};
 use crate::machine::redis::table;
+use crate::machine::redis::{BodyId, Kind};
 use crate::machine::{self, split};
 use crate::store::{Look, Lookup, ReadTier, StorageEngine, StoreError};
 use crate::width::u64_of;
@@ -57,7 +59,14 @@ pub(crate) enum Query {
         keys_only: bool,
     },
     /// A page of a view: its start, and the limit on its items.
-    Page(Box<(ShardView, Position, u32)>),
+    Page(Box<(ShardView, PageStart, u32)>),
+    /// The check of a waiter: stored keys, and the versions that it saw.
+    Versions(WaiterId, Vec<(Bytes, u64)>),
+    /// A step of the search for bodies without a head.
+    Garbage {
+        slots: SlotRange,
+        from: Bytes,
+    },
 }
 
 impl Query {
@@ -67,10 +76,17 @@ impl Query {
         match self {
             Query::Get { slot, .. } | Query::Exists { slot, .. } => has(*slot),
             // The keys of a program may be in several slots of the shard, so each one is checked.
-            Query::Program { program, .. } => program_keys(program).all(|(_, key)| has(slot_of(key))),
+            Query::Program { program, .. } => {
+                let space = Space::of(program);
+                let mut fixed =
+                    directive::split(program).1.iter().filter_map(|it| space.fixed_slot(it.namespace));
+                fixed.all(has)
+                    && program_keys(program).all(|(namespace, key)| has(space.owner_slot(namespace, key)))
+            }
             Query::Scan { slots, .. } | Query::Count { slots, .. } => has(slots.first) && has(slots.last),
             // A view keeps the keys that it had.
             Query::Page(_) => true,
+            Query::Versions(..) | Query::Garbage { .. } => true,
         }
     }
 
@@ -83,7 +99,8 @@ impl Query {
             Query::Program { program, .. } => {
                 program.pieces().map(|piece| piece.len() + std::mem::size_of::<Bytes>()).sum()
             }
-            Query::Count { .. } | Query::Page(_) => 0,
+            Query::Versions(_, keys) => keys.iter().map(|(key, _)| key.len()).sum(),
+            Query::Count { .. } | Query::Page(_) | Query::Garbage { .. } => 0,
         };
         u64_of(keys) + OVERHEAD
     }
@@ -92,7 +109,7 @@ impl Query {
 /// Returns the keys of a program that was checked when it arrived, with their namespaces.
 pub(super) fn program_keys(program: &Program) -> impl Iterator<Item = (u8, &[u8])> {
     let watched = program.watched.iter().map(|watched| (watched.namespace, &watched.key[..]));
-    let keys = program.commands.iter().flat_map(|command| {
+    let keys = directive::split(program).1.iter().flat_map(|command| {
         let spec = table::lookup(&command.args[0]).expect("a command that was checked");
         table::keys(spec, &command.args).into_iter().flatten().map(|key| (command.namespace, &key[..]))
     });
@@ -169,6 +186,17 @@ pub(crate) enum End {
     Due { replica: ReplicaId, read: Box<ReadRequest> },
     /// The read opened a view, which the core must keep.
     Viewed { origin: Origin, request: RequestId, namespace: u8, view: Box<ShardView> },
+    /// A task of the replica itself has ended.
+    Found { replica: ReplicaId, finding: Finding },
+}
+
+/// Results of the tasks of a replica itself.
+#[derive(Debug)]
+pub(crate) enum Finding {
+    /// True if a key of the waiter has changed.
+    Versions(WaiterId, bool),
+    /// Bodies without a head, and where the search continues.
+    Garbage(Vec<BodyId>, Option<Bytes>),
 }
 
 /// Reasons why a read has no answer.
@@ -177,6 +205,8 @@ pub(super) enum Unread {
     Due,
     /// The read opened a view, to be read from this namespace on.
     Viewed(Box<ShardView>, u8),
+    /// No client waits for the result.
+    Found(Finding),
     /// The read is refused.
     Refused(Refusal),
 }
@@ -198,6 +228,11 @@ impl ReadTask {
         Some(self.end(result))
     }
 
+    /// False for the tasks of a replica itself.
+    pub(crate) fn has_client(&self) -> bool {
+        !matches!(self.query, Query::Versions(..) | Query::Garbage { .. })
+    }
+
     pub(super) fn end(&self, result: Result<Answer, Unread>) -> ReadDone {
         let (origin, request) = (self.origin, self.request);
         let result = match result {
@@ -206,6 +241,7 @@ impl ReadTask {
             Err(Unread::Viewed(view, namespace)) => {
                 return ReadDone(End::Viewed { origin, request, namespace, view });
             }
+            Err(Unread::Found(finding)) => return ReadDone(End::Found { replica: self.replica, finding }),
             Err(Unread::Refused(refusal)) => Err(refusal),
         };
         ReadDone(End::Answered { origin, reply: Reply { id: request, result } })
@@ -254,7 +290,9 @@ impl ReadTask {
             }
             Query::Program { is_light: false, .. } if tier == ReadTier::Memory => return None,
             Query::Program { .. } => self.execute(tier, None)?,
-            Query::Scan { .. } | Query::Count { .. } | Query::Page(_) if tier == ReadTier::Memory => {
+            Query::Scan { .. } | Query::Count { .. } | Query::Page(_) | Query::Garbage { .. }
+                if tier == ReadTier::Memory =>
+            {
                 return None;
             }
             Query::Count { namespace, slots } => {
@@ -275,6 +313,12 @@ impl ReadTask {
                 let (view, at, limit) = &**page;
                 view.read(at, *limit).map_err(Unread::Refused)
             }
+            Query::Versions(id, keys) => {
+                let found = waiters::has_changed(self.engine.as_ref(), keys, self.now_ms, tier)?;
+                // After an error, the client's next read reports it.
+                Err(Unread::Found(Finding::Versions(*id, found.unwrap_or(true))))
+            }
+            Query::Garbage { slots, from } => Err(Unread::Found(self.find_garbage(*slots, from))),
         })
     }
 
@@ -292,6 +336,7 @@ impl ReadTask {
                 Ok(Answer::Exists { exists: found.is_some(), freshness })
             }
             Ok(None) => Ok(Answer::Value { value: None, freshness }),
+            Ok(Some(value)) if !is_string(value.flags) => return Some(Err(wrong_type().into())),
             Ok(Some(value)) => value.expand().map(|it| Answer::Value {
                 value: Some(Value { data: it.data, version: it.version }),
                 freshness,
@@ -317,12 +362,13 @@ impl ReadTask {
             seen_ms: self.seen_ms,
             ahead_ms: self.ahead_ms,
             value_bytes_max: *value_bytes_max,
+            seed: self.applied_index ^ (self.request.0 << 16) ^ (self.origin.connection.0 << 40),
         };
         Some(match program::run(&task, program) {
             Ok(replies) => {
                 Ok(Answer::Executed { index: self.applied_index, replies, freshness: self.freshness })
             }
-            Err(ReadHalt::NotInMemory) => return None,
+            Err(ReadHalt::NotInMemory | ReadHalt::NeedsView) => return None,
             Err(ReadHalt::Due) => Err(Unread::Due),
             Err(ReadHalt::Failed(error)) => Err(failed(&error).into()),
             Err(ReadHalt::Writes) => {
@@ -330,6 +376,11 @@ impl ReadTask {
             }
         })
     }
+}
+
+/// True if a value with these flags is no head of a collection.
+pub(super) fn is_string(flags: u8) -> bool {
+    flags < Kind::Hash.flags()
 }
 
 /// Returns the refusal of a read that the state machine could not answer.

@@ -21,8 +21,8 @@ use raft::mutation::{self, Mutation as Fault};
 use raft::{Index, Nanos, ReadError, ReadState};
 
 use super::located::Values;
-use super::read_task::{End, Query, ReadDone, ReadRequest, ReadTask};
-use super::{Clock, Origin, Output, Outputs, Replica};
+use super::read_task::{End, Finding, Query, ReadDone, ReadRequest, ReadTask, is_string};
+use super::{Clock, ConnectionId, Origin, Output, Outputs, Replica};
 use crate::convert::SPLITTING;
 use crate::machine::ReadValue;
 use crate::machine::command::StoredKeyBuf;
@@ -115,7 +115,9 @@ impl Replica {
             Ok(Located::Known(lookup)) => {
                 let value = match ReadValue::of(lookup, seen_ms) {
                     // The log must record an expiry before a read reports it.
-                    Ok(ReadValue::Found(value)) if !(1..=now_ms).contains(&value.expiry_ms) => {
+                    Ok(ReadValue::Found(value))
+                        if !(1..=now_ms).contains(&value.expiry_ms) && is_string(value.flags) =>
+                    {
                         Some(Value { data: value.data, version: value.version })
                     }
                     Ok(ReadValue::Missing) => None,
@@ -211,8 +213,28 @@ impl Replica {
                 outputs.push_read(origin, reply);
             }
             Some(ReadDone(End::Due { read, .. })) => self.await_expiry(*read, clock, outputs),
-            Some(ReadDone(End::Viewed { .. })) => unreachable!("only reader threads open views"),
+            Some(ReadDone(End::Viewed { .. } | End::Found { .. })) => {
+                unreachable!("results of reader threads")
+            }
             None => outputs.push(Output::Read(task)),
+        }
+    }
+
+    /// Returns a task that no client waits for.
+    pub(super) fn own_task(&self, query: Query, clock: Clock) -> ReadTask {
+        let (origin, request) = (Origin { core: 0, connection: ConnectionId(0) }, RequestId(0));
+        let (slots, deadline) = (self.slots, Nanos::ZERO);
+        self.task(
+            ReadRequest { origin, request, query, slots, stale: false, deadline, as_of_ms: None },
+            clock,
+        )
+    }
+
+    /// Handles the result of such a task.
+    pub fn on_finding(&mut self, finding: Finding, outputs: &mut Outputs) {
+        match finding {
+            Finding::Versions(id, has_changed) => self.on_checked(id, has_changed, outputs),
+            Finding::Garbage(bodies, next) => self.garbage.on_walked(bodies, next),
         }
     }
 

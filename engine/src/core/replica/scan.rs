@@ -5,7 +5,8 @@ use net::map::SlotRange;
 use net::protocol::{self, Answer, Refusal};
 use net::types::Value;
 
-use super::read_task::{ReadTask, Unread, failed};
+use super::read_task::{ReadTask, Unread, failed, is_string};
+use crate::machine::redis::Kind;
 use crate::machine::{self, HashPosition, ScanPosition};
 use crate::width::usize_of;
 
@@ -24,7 +25,7 @@ impl ReadTask {
         keys_only: bool,
     ) -> Result<Answer, Unread> {
         if let Some(from) = HashPosition::of_wire(start) {
-            return self.scan_by_hash(namespace, slots, from, limit).map_err(Unread::from);
+            return self.scan_by_hash(namespace, slots, from, end, limit).map_err(Unread::from);
         }
         let start = match start.is_empty() {
             true => ScanPosition { slot: slots.first, key: Bytes::new() },
@@ -44,13 +45,21 @@ impl ReadTask {
         if page.items.iter().any(|item| self.is_due(item.value.expiry_ms)) {
             return Err(Unread::Due);
         }
+        // Otherwise a client that copies all keys would leave the collections out without notice.
+        if let Some(item) = page.items.iter().find(|item| !keys_only && !is_string(item.value.flags)) {
+            return Err(met_collection(&item.key).into());
+        }
         let items = page
             .items
             .into_iter()
             .map(|item| protocol::ScanItem {
                 key: item.key,
                 value: Value {
-                    data: if keys_only { Bytes::new() } else { item.value.data },
+                    data: match item.value.kind() {
+                        Kind::String if keys_only => Bytes::new(),
+                        Kind::String => item.value.data,
+                        kind => kind.name().into(),
+                    },
                     version: item.value.version,
                 },
             })
@@ -59,11 +68,13 @@ impl ReadTask {
         Ok(Answer::Scan { items, next, freshness: self.freshness })
     }
 
+    /// Returns the keys in the order of SCAN; only those of one kind, if its name is given.
     fn scan_by_hash(
         &self,
         namespace: u8,
         slots: SlotRange,
         from: HashPosition,
+        kind_name: Option<&Bytes>,
         limit: u32,
     ) -> Result<Answer, Refusal> {
         if !slots.contains(from.slot) {
@@ -71,8 +82,13 @@ impl ReadTask {
         }
         let limit = usize_of(limit.min(SCAN_ITEMS_MAX));
         let engine = self.engine.as_ref();
-        let page = machine::scan_by_hash(engine, namespace, from, slots.last, self.now_ms, limit)
-            .map_err(|error| failed(&error))?;
+        let kind = kind_name.and_then(|name| Kind::ALL.into_iter().find(|kind| name == kind.name()));
+        let mut page =
+            machine::scan_kind_by_hash(engine, namespace, from, slots.last, self.now_ms, limit, kind)
+                .map_err(|error| failed(&error))?;
+        if kind_name.is_some() && kind.is_none() {
+            page.keys.clear();
+        }
         let item = |key| protocol::ScanItem { key, value: Value { data: Bytes::new(), version: 0 } };
         Ok(Answer::Scan {
             items: page.keys.into_iter().map(item).collect(),
@@ -95,6 +111,16 @@ fn position(wire: &Bytes, slots: SlotRange) -> Result<ScanPosition, Refusal> {
         return Err(outside_of_shard());
     }
     Ok(ScanPosition { slot, key: wire.slice(2..) })
+}
+
+/// Returns the refusal of a scan with values that has come to a collection.
+pub(super) fn met_collection(key: &[u8]) -> Refusal {
+    let key = key[..key.len().min(128)].escape_ascii();
+    let why = format!(
+        "WRONGTYPE the key '{key}' holds a Redis collection, which a scan with values cannot return; scan only the keys, or \
+         use a current 'ringkv dump'"
+    );
+    Refusal::Conflict { why }
 }
 
 fn outside_of_shard() -> Refusal {

@@ -166,6 +166,7 @@ impl Replica {
         }
         self.retention.follow_snapshot(index);
         self.members.follow_snapshot(index);
+        self.messages.forget_through(index.0);
         (self.snapshots.last, self.snapshots.bytes_since) = ((index, now), 0);
         self.clock.applied(installed.times);
         self.clock.forget_stamps_after(index);

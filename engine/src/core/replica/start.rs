@@ -11,8 +11,8 @@ use wal::{StreamId, Wal};
 
 use super::digest::Digests;
 use super::{
-    ApplyQueue, Freshness, Members, Reads, Replica, ReplicaId, Retention, ShardClock, Snapshots, Splits,
-    WalLog, Writes,
+    ApplyQueue, Freshness, Garbage, Members, Messages, Reads, Replica, ReplicaId, Retention, ShardClock,
+    Snapshots, Splits, Waiters, WalLog, Writes,
 };
 use crate::cluster::replica_id;
 use crate::cluster::topology::Topology;
@@ -78,6 +78,9 @@ impl Replica {
             snapshots: Snapshots::default(),
             splits: Splits::default(),
             digests: Digests::default(),
+            waiters: Waiters::default(),
+            messages: Messages::after(seed.applied.0),
+            garbage: Garbage::default(),
             raft,
         };
         replica.follow_domain(seed.domain);

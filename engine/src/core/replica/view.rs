@@ -11,9 +11,9 @@ use net::types::{RequestId, Value};
 use raft::Nanos;
 
 use super::located::Values;
-use super::read_task::{Query, ReadTask, failed};
-use super::scan::{SCAN_BYTES_MAX, SCAN_ITEMS_MAX};
-use super::{Origin, Position, ReplicaId};
+use super::read_task::{Query, ReadTask, failed, is_string};
+use super::scan::{SCAN_BYTES_MAX, SCAN_ITEMS_MAX, met_collection};
+use super::{Origin, PageStart, Position, ReplicaId};
 use crate::machine::command::{DATA_RANGE, StoredKey, StoredKeyBuf, slot_range_end, slot_range_start};
 use crate::machine::{self, ReadError, ScanPosition};
 use crate::store::{StateView, StorageEngine, StoreError};
@@ -22,13 +22,13 @@ use crate::width::usize_of;
 /// One state of some slots of a shard.
 #[derive(Clone)]
 pub(crate) struct ShardView {
-    state: Arc<dyn StateView>,
+    pub(super) state: Arc<dyn StateView>,
     replica: ReplicaId,
-    engine: Arc<dyn StorageEngine>,
-    slots: SlotRange,
+    pub(super) engine: Arc<dyn StorageEngine>,
+    pub(super) slots: SlotRange,
     /// The shard's time when the view was opened, and its lead over the wall clocks.
-    now_ms: u64,
-    ahead_ms: i64,
+    pub(super) now_ms: u64,
+    pub(super) ahead_ms: i64,
 }
 
 impl std::fmt::Debug for ShardView {
@@ -70,12 +70,14 @@ impl ShardView {
     }
 
     /// True if the position lies in this view.
-    pub fn shows(&self, at: &Position) -> bool {
-        at.shard == self.replica.shard && self.slots.contains(at.start.slot)
+    pub fn shows(&self, at: &PageStart) -> bool {
+        // An export skips what lies before the view.
+        let is_inside = matches!(at, PageStart::Export(_)) || self.slots.contains(at.position().start.slot);
+        at.position().shard == self.replica.shard && is_inside
     }
 
     /// Returns the task that reads a page.
-    pub fn page(&self, origin: Origin, request: RequestId, at: Position, limit: u32) -> ReadTask {
+    pub fn page(&self, origin: Origin, request: RequestId, at: PageStart, limit: u32) -> ReadTask {
         ReadTask {
             replica: self.replica,
             engine: self.engine.clone(),
@@ -94,23 +96,29 @@ impl ShardView {
     }
 
     /// Reads a page. May block.
-    pub(super) fn read(&self, at: &Position, limit: u32) -> Result<Answer, Refusal> {
-        self.items(at, usize_of(limit.min(SCAN_ITEMS_MAX))).map_err(|error| match error {
+    pub(super) fn read(&self, at: &PageStart, limit: u32) -> Result<Answer, Refusal> {
+        let limit = usize_of(limit.min(SCAN_ITEMS_MAX));
+        let page = match at {
+            _ if limit == 0 => Ok(Ok(Answer::Scan { items: Vec::new(), next: None, freshness: None })),
+            PageStart::Strings(at) => self.items(at, limit),
+            PageStart::Export(at) => self.export(at, limit),
+        };
+        page.map_err(|error| match error {
             ReadError::Store(StoreError::Destroyed { .. }) => {
                 Refusal::Conflict { why: "the view has ended, because its replica was removed".to_owned() }
             }
             error => failed(&error),
-        })
+        })?
     }
 
-    fn items(&self, at: &Position, limit: usize) -> Result<Answer, ReadError> {
-        if limit == 0 {
-            return Ok(Answer::Scan { items: Vec::new(), next: None, freshness: None });
-        }
+    fn items(&self, at: &Position, limit: usize) -> Result<Result<Answer, Refusal>, ReadError> {
         let from = StoredKeyBuf::new(at.namespace, at.start.slot, &at.start.key);
         let end = slot_range_end(at.namespace, self.slots.last);
         let stored = self.state.scan(from.as_bytes(), &end, limit, SCAN_BYTES_MAX)?;
         let page = machine::ScanValues::of(stored, &at.start, self.now_ms, SCAN_BYTES_MAX)?;
+        if let Some(item) = page.items.iter().find(|item| !is_string(item.value.flags)) {
+            return Ok(Err(met_collection(&item.key)));
+        }
         let next = match page.next {
             Some(start) => Some(Position { start, ..at.clone() }),
             None => (self.namespace_after(at.namespace)?)
@@ -121,7 +129,7 @@ impl ShardView {
             value: Value { data: item.value.data, version: self.wall_ms(item.value.expiry_ms) },
         };
         let items = page.items.into_iter().map(item).collect();
-        Ok(Answer::Scan { items, next: next.as_ref().map(Position::wire), freshness: None })
+        Ok(Ok(Answer::Scan { items, next: next.as_ref().map(Position::wire), freshness: None }))
     }
 
     /// Returns the next namespace with any stored key, so that a client need not ask for each empty one.
@@ -133,7 +141,7 @@ impl ShardView {
     }
 
     /// Converts an expiry time from the shard's time to the wall clock; 0 means never in both.
-    fn wall_ms(&self, expiry_ms: u64) -> u64 {
+    pub(super) fn wall_ms(&self, expiry_ms: u64) -> u64 {
         match expiry_ms {
             0 => 0,
             _ => expiry_ms.saturating_add_signed(self.ahead_ms.saturating_neg()).max(1),

@@ -7,8 +7,8 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use net::map::SlotRange;
 use net::protocol::{Answer, Mutation, MutationOutcome, Program, Refusal, SessionStamp, WriteConsistency};
-use net::slot::slot_of;
 use net::types::RequestId;
 use raft::mutation::{self, Mutation as Fault};
 use raft::{Index, Nanos, ProposeError, Role, Term};
@@ -17,8 +17,8 @@ use wal::Checksum;
 use super::{Clock, Origin, Output, Outputs, Replica};
 use crate::cluster::replica_id;
 use crate::convert;
-use crate::machine::command::{self, KeyPlace, NewCommand, NewWatched};
-use crate::machine::{Outcome, Recall};
+use crate::machine::command::{self, KeyPlace};
+use crate::machine::{Outcome, Recall, directive};
 
 /// Time for which a write waits for this node's disk after a leadership transfer. A slow disk may be the reason for the
 /// transfer; then the client should try the new leader.
@@ -51,7 +51,7 @@ impl Change<'_> {
     fn session(&self) -> Option<SessionStamp> {
         match self {
             Change::Mutations { session, .. } => *session,
-            Change::Program { .. } => None,
+            Change::Program { program, .. } => directive::session(program),
         }
     }
 
@@ -59,7 +59,8 @@ impl Change<'_> {
     fn outcomes(&self) -> usize {
         match self {
             Change::Mutations { session: Some(_), mutations, .. } => mutations.len().max(1),
-            Change::Mutations { .. } | Change::Program { .. } => 0,
+            Change::Mutations { .. } => 0,
+            Change::Program { .. } => usize::from(self.session().is_some()),
         }
     }
 }
@@ -144,8 +145,9 @@ impl Replica {
         // forgotten whether it did.
         let is_certain = !session.is_some_and(|session| session.retry)
             && self.is_remembered(session, self.raft.next_index(), outcomes);
+        let slots = self.slots;
         let (index, bytes) = self.propose_stamped(write.clock, outcomes, |time_ms, version| {
-            let payload = encode(&write.change, time_ms, version, write.clock);
+            let payload = encode(&write.change, slots, time_ms, version, write.clock);
             let checksum = Checksum::of(&payload);
             (payload, checksum)
         })?;
@@ -366,18 +368,17 @@ fn answer_up_to(index: Index, queue: &mut VecDeque<Waiter>, outputs: &mut Output
     }
 }
 
-/// Encodes a write for the log. A single mutation costs one allocation and one copy of the value.
-fn encode(change: &Change<'_>, time_ms: u64, version: u64, clock: Clock) -> Bytes {
+/// Encodes a write for the log of a shard with the slots `own`. A single mutation costs one allocation and one copy of the value.
+fn encode(change: &Change<'_>, own: Option<SlotRange>, time_ms: u64, version: u64, clock: Clock) -> Bytes {
     let Clock { level, compresses, .. } = clock;
     let (namespace, session, mutations, slots) = match change {
         Change::Mutations { namespace, session, mutations, slots, .. } => {
             (*namespace, session_in(*session, version), *mutations, *slots)
         }
         Change::Program { program, value_bytes_max: bytes_max } => {
-            let (watched, commands) = (watched(program), commands(program));
-            return command::encode_commands(
-                time_ms, version, level, compresses, *bytes_max, watched, commands,
-            );
+            let stamp = command::Stamp { time_ms, version, level, compresses, value_bytes_max: *bytes_max };
+            let slots = own.expect("a program was checked against the shard's slots");
+            return command::encode_request(stamp, session_in(change.session(), version), slots, program);
         }
     };
     let one = |mutation, slot| convert::mutation(mutation, KeyPlace { namespace, slot }, time_ms);
@@ -396,23 +397,6 @@ pub(super) fn session_in(stamp: Option<SessionStamp>, version: u64) -> Option<co
     // A position that this log has not reached proves nothing.
     let since = session.since.map(|since| if since < version { since } else { 0 });
     Some(command::Session { since, ..session })
-}
-
-/// Returns the size of a program's entry.
-pub(crate) fn program_bytes(program: &Program) -> usize {
-    command::program_bytes(watched(program), commands(program))
-}
-
-fn watched(program: &Program) -> impl ExactSizeIterator<Item = NewWatched<'_>> + Clone {
-    program.watched.iter().map(|it| NewWatched {
-        place: KeyPlace { namespace: it.namespace, slot: slot_of(&it.key) },
-        key: &it.key,
-        version: it.version,
-    })
-}
-
-fn commands(program: &Program) -> impl ExactSizeIterator<Item = NewCommand<'_>> + Clone {
-    program.commands.iter().map(|it| NewCommand { namespace: it.namespace, args: &it.args })
 }
 
 fn accepted(waiter: Waiter) -> Output {

@@ -252,7 +252,7 @@ impl Node {
     }
 
     /// Does the work of the storage threads at once.
-    fn perform(&mut self, effect: Effect) {
+    pub fn perform(&mut self, effect: Effect) {
         let event = match effect {
             Effect::Apply(batches) => Event::Applied(batches.into_iter().map(|it| self.apply(it)).collect()),
             Effect::Digest { replica, task } => {

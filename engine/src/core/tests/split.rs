@@ -31,13 +31,13 @@ fn change_map(cluster: &mut Cluster, change: impl Fn(&mut ClusterMap)) {
 }
 
 /// Makes the first change of the controller: the map demands the split.
-fn want_split(cluster: &mut Cluster) {
+pub fn want_split(cluster: &mut Cluster) {
     change_map(cluster, |map| map.shards[usize_of(PARENT)].plan.split = Some(Split { at: AT, into: CHILD }));
     cluster.settle();
 }
 
 /// Makes the last change of the controller: the map lists both shards.
-fn list_child(cluster: &mut Cluster) {
+pub fn list_child(cluster: &mut Cluster) {
     change_map(cluster, |map| {
         let parent = &mut map.shards[usize_of(PARENT)];
         parent.plan.split = None;

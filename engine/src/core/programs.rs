@@ -1,0 +1,249 @@
+//! Admission of programs: their directives, commands, keys and size, and the way that each takes from here.
+
+use bytes::{Bytes, BytesMut};
+use net::protocol::{Access, Op, Oversize, Program, ProgramCommand, Refusal, Request, Watched};
+
+use super::polls::is_long_poll;
+use super::replica::{Change, Query};
+use super::requests::{check_session, len64};
+use super::{Core, Origin};
+use crate::cluster::level::{self, Level};
+use crate::convert::SEVERAL_SHARDS;
+use crate::machine::command::request_bytes;
+use crate::machine::directive::{self, Space};
+use crate::machine::redis::NAMESPACES;
+use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
+use crate::width::{u64_of, usize_of};
+
+/// Number of arguments up to which the executor runs a program itself; a longer one runs on a reader thread.
+const LIGHT_ARGS_MAX: usize = 64;
+/// Size reserved in an entry in addition to one key and one value of the largest size.
+const ENTRY_RESERVE_BYTES: u64 = 4096;
+
+/// Slow commands whose work is in proportion to the rows that they read. The executor starts them, and leaves them to a
+/// reader thread if the rows are many.
+const BOUNDED_BY_ROWS: [&str; 14] = [
+    "hgetall",
+    "hkeys",
+    "hvals",
+    "lindex",
+    "lrange",
+    "smembers",
+    "xpending",
+    "xrange",
+    "xread",
+    "xrevrange",
+    "zrange",
+    "zrangebyscore",
+    "zrevrange",
+    "zrevrangebyscore",
+];
+
+impl Core {
+    /// Checks a program, and passes it on to its replica.
+    pub(super) fn on_program(
+        &mut self,
+        origin: Origin,
+        request: &Request,
+        program: &Program,
+        access: Access,
+    ) -> Result<(), Refusal> {
+        let may_write = matches!(access, Access::Write(_));
+        if may_write {
+            self.admit_write()?;
+        }
+        let is_light = self.check_program(request.shard, program, may_write)?;
+        match access {
+            _ if is_long_poll(&request.op) => self.hold(origin, request, program),
+            Access::Write(_) => self.write_program(origin, request, program),
+            Access::Read(consistency) => {
+                let value_bytes_max = usize_of(self.config.value_bytes_max);
+                let query = Query::Program { program: compact(program), is_light, value_bytes_max };
+                self.read(origin, request, query, consistency)
+            }
+        }
+    }
+
+    /// Proposes the program that this leader has made of a script. The caller has checked its slot and size.
+    pub(super) fn propose_scripted(&mut self, origin: Origin, request: &Request) -> Result<(), Refusal> {
+        let Op::Execute { program, .. } = &request.op else { unreachable!("a script becomes a program") };
+        self.admit_write()?;
+        self.write_program(origin, request, program)
+    }
+
+    fn write_program(&mut self, origin: Origin, request: &Request, program: &Program) -> Result<(), Refusal> {
+        let value_bytes_max = u32::try_from(self.config.value_bytes_max).unwrap_or(u32::MAX);
+        self.write(origin, request, Change::Program { program, value_bytes_max })
+    }
+
+    /// Checks that every key of a program is in the shard, that all its commands match the requested access,
+    /// and that it fits into one entry. Returns true if it takes little time.
+    fn check_program(&self, shard: u32, program: &Program, may_write: bool) -> Result<bool, Refusal> {
+        let (directives, commands) = directive::split(program);
+        self.check_directives(program, directives)?;
+        let limit = self.config.value_bytes_max + self.config.key_bytes_max;
+        if u64_of(request_bytes(program)) > limit + ENTRY_RESERVE_BYTES {
+            return Err(Refusal::TooLarge { what: Oversize::Request, limit });
+        }
+        let space = Space::of(program);
+        // If the program was routed correctly, no other shard would accept it either.
+        let is_routed = self.slots(shard)?.contains(program.slot);
+        let check_slot = |slot: u16| match self.check_slot(shard, slot) {
+            Err(Refusal::WrongShard { .. }) if is_routed => {
+                Err(Refusal::Conflict { why: SEVERAL_SHARDS.to_owned() })
+            }
+            checked => checked,
+        };
+        let check_key = |namespace: u8, key: &[u8]| {
+            self.check_key_size(key).and_then(|()| check_slot(space.owner_slot(namespace, key)))
+        };
+        for watched in &program.watched {
+            check_namespace(space, watched.namespace)?;
+            check_key(watched.namespace, &watched.key)?;
+        }
+        let mut is_light = true;
+        let mut args = program.watched.len();
+        for command in commands {
+            let spec = self.check_command(command, space, may_write)?;
+            is_light &=
+                spec.flags.contains(CommandFlags::FAST) || BOUNDED_BY_ROWS.contains(&spec.name.as_str());
+            args += command.args.len();
+            let keys = table::keys(spec, &command.args).map_err(|error| invalid(error.to_string()))?;
+            let mut keys = keys.peekable();
+            if keys.peek().is_none() {
+                self.check_keyless(spec, space)?;
+                check_slot(space.fixed_slot(command.namespace).unwrap_or(program.slot))?;
+            }
+            keys.try_for_each(|key| check_key(command.namespace, key))?;
+        }
+        // The session belongs to the shard of this slot, even if there are no commands.
+        if !directives.is_empty() {
+            check_slot(program.slot)?;
+        }
+        Ok(is_light && args <= LIGHT_ARGS_MAX)
+    }
+
+    fn check_directives(&self, program: &Program, directives: &[ProgramCommand]) -> Result<(), Refusal> {
+        // There are only a few directives, so a repeated one ends this loop early.
+        for (position, ProgramCommand { args, .. }) in directives.iter().enumerate() {
+            let name = &args[0][..];
+            let text = || String::from_utf8_lossy(name);
+            self.check_level(level::REDIS_TYPES, &text())?;
+            let is_space = |name: &[u8]| Space::named(name).is_some();
+            let is_same = |other: &ProgramCommand| {
+                other.args[0] == name || (is_space(name) && is_space(&other.args[0]))
+            };
+            let is_well_formed = match name {
+                directive::SESSION => directive::session(program).is_some(),
+                directive::SCRIPTED => {
+                    return Err(invalid(format!("only a shard's leader may add {}", text())));
+                }
+                _ => args.len() == 1,
+            };
+            if !is_well_formed || directives[..position].iter().any(is_same) {
+                return Err(invalid(format!("the directive {} is malformed or repeated", text())));
+            }
+        }
+        check_session(directive::session(program).as_ref())
+    }
+
+    /// Returns the specification of a command, if a program may have it.
+    fn check_command(
+        &self,
+        command: &ProgramCommand,
+        space: Space,
+        may_write: bool,
+    ) -> Result<&'static CommandSpec, Refusal> {
+        let spec = spec_of(&command.args)?;
+        check_namespace(space, command.namespace)?;
+        // The state machine refuses the commands of lower levels by itself.
+        if spec.level >= level::REDIS_TYPES {
+            self.check_level(spec.level, &spec.name)?;
+        }
+        if !may_write && (spec.flags.contains(CommandFlags::WRITE) || is_publish(spec)) {
+            return Err(invalid(format!("'{}' writes, but the program is read-only", spec.name)));
+        }
+        let longest = command.args.iter().map(|arg| len64(arg)).max().unwrap_or(0);
+        if longest > self.config.value_bytes_max.max(self.config.key_bytes_max) {
+            return Err(Refusal::TooLarge { what: Oversize::Value, limit: self.config.value_bytes_max });
+        }
+        Ok(spec)
+    }
+
+    /// Checks a command without keys. In a sharded database, it must not be about all keys: a shard has only some.
+    fn check_keyless(&self, spec: &CommandSpec, space: Space) -> Result<(), Refusal> {
+        // A command whose list of keys is malformed replies with an error of its own.
+        let is_allowed = space != Space::Sharded
+            || spec.has_keys()
+            || spec.flags.contains(CommandFlags::INTERNAL)
+            || !spec.flags.intersects(CommandFlags::READONLY | CommandFlags::WRITE);
+        if !is_allowed {
+            return Err(invalid(format!("'{}' has no keys", spec.name)));
+        }
+        self.check_level(level::REDIS_TYPES, &spec.name)
+    }
+
+    /// Refuses what needs a higher feature level. The client may have a newer map than this node, so it may try again.
+    fn check_level(&self, needed: Level, what: &str) -> Result<(), Refusal> {
+        let level = self.map.level;
+        if level < needed {
+            let why = format!(
+                "'{what}' needs feature level {needed}, but the cluster has {level}; upgrade all nodes"
+            );
+            return Err(Refusal::Unavailable { why });
+        }
+        Ok(())
+    }
+}
+
+fn check_namespace(space: Space, namespace: u8) -> Result<(), Refusal> {
+    if space == Space::OneShard && namespace >= NAMESPACES {
+        return Err(invalid(format!("there are only {NAMESPACES} one-shard databases")));
+    }
+    Ok(())
+}
+
+/// Returns the specification of a command if the command is well-formed and a shard can execute it.
+fn spec_of(args: &[Bytes]) -> Result<&'static CommandSpec, Refusal> {
+    let name = args.first().ok_or_else(|| invalid("a command needs a name".to_owned()))?;
+    let internal = table::lookup(name).filter(|spec| spec.flags.contains(CommandFlags::INTERNAL));
+    let spec = match internal {
+        Some(spec) if spec.check_arity(args.len()) => spec,
+        _ => table::resolve(args).map_err(invalid)?,
+    };
+    let is_on_keys = spec.flags.intersects(CommandFlags::READONLY | CommandFlags::WRITE);
+    // A program with scripts has the directive `CALLER`, and does not come here.
+    if !(is_on_keys || is_publish(spec) || spec.name == "time") || spec.group == "scripting" {
+        return Err(invalid(format!("'{}' is not a command on keys", spec.name)));
+    }
+    Ok(spec)
+}
+
+fn is_publish(spec: &CommandSpec) -> bool {
+    matches!(spec.name.as_str(), "publish" | "spublish")
+}
+
+/// Copies a program with a single allocation for all its bytes, so that it does not keep the receive buffer
+/// of the request alive.
+pub(super) fn compact(program: &Program) -> Program {
+    let mut all = BytesMut::with_capacity(program.payload_bytes());
+    program.pieces().for_each(|piece| all.extend_from_slice(piece));
+    let mut all = all.freeze();
+    let mut take = |piece: &Bytes| all.split_to(piece.len());
+    Program {
+        slot: program.slot,
+        watched: (program.watched.iter())
+            .map(|it| Watched { namespace: it.namespace, key: take(&it.key), version: it.version })
+            .collect(),
+        commands: (program.commands.iter())
+            .map(|it| ProgramCommand {
+                namespace: it.namespace,
+                args: it.args.iter().map(&mut take).collect(),
+            })
+            .collect(),
+    }
+}
+
+pub(super) fn invalid(why: String) -> Refusal {
+    Refusal::Invalid { why }
+}

@@ -1,0 +1,159 @@
+//! Pages of a view with values of all kinds, in all spaces. A collection comes in the pieces of `RINGKV.EXPORT`.
+//!
+//! ```text
+//! data of an item = kind u8 | Export::FIRST and Export::LAST u8 | a string, or the commands of a piece in RESP3
+//! ```
+
+use bytes::{BufMut, Bytes, BytesMut};
+use net::protocol::{Answer, Refusal, ScanItem};
+use net::resp::{self, Value, Version};
+use net::slot::SLOT_COUNT;
+
+use super::program::{ProgramTask, ReadHalt, Stored};
+use super::scan::SCAN_BYTES_MAX;
+use super::view::position::SPACES;
+use super::{Export, Position, ShardView};
+use crate::machine::command::{StoredKey, namespace_range};
+use crate::machine::directive::Space;
+use crate::machine::redis::Kind;
+use crate::machine::{self, ReadError, ScanPosition};
+use crate::store::{Lookup, ReadTier};
+
+/// The cursor of `RINGKV.EXPORT` before the first piece and after the last one.
+const ENDS: Bytes = Bytes::from_static(b"0");
+/// The highest limit on values that any node may have had, for the budgets of reading a piece.
+const VALUE_BYTES_MAX: usize = 64 << 20;
+
+impl ShardView {
+    /// Reads a page of at most `limit` items, which must not be 0.
+    pub(super) fn export(&self, at: &Export, limit: usize) -> Result<Result<Answer, Refusal>, ReadError> {
+        let (space, namespace) = (SPACES[usize::from(at.space)], at.position.namespace);
+        let (first, end) = self.range_of(space, namespace);
+        let ScanPosition { slot, key } = &at.position.start;
+        let from = [&first[..2], &slot.to_be_bytes(), key].concat().max(first.to_vec());
+        // A long collection takes many pages, which must not each read the keys behind it.
+        let keys_max = if at.cursor.is_empty() { limit } else { 1 };
+        let stored = match from[..] < end[..] {
+            true => self.state.scan(&from, &end, keys_max, SCAN_BYTES_MAX)?,
+            false => Default::default(),
+        };
+        let (mut items, mut bytes, mut cursor) = (Vec::new(), 0, at.cursor.clone());
+        let page = |items, next: Option<Export>| {
+            Ok(Ok(Answer::Scan { items, next: next.as_ref().map(Export::wire), freshness: None }))
+        };
+        for (stored_key, record) in &stored.items {
+            let key = stored_key.slice_ref(StoredKey::parse(stored_key)?.user_key());
+            let Some(mut value) = machine::visible(record.clone(), self.now_ms)? else { continue };
+            let (kind, version) = (Kind::of_flags(value.flags), self.wall_ms(value.expiry_ms));
+            loop {
+                if items.len() >= limit || bytes >= SCAN_BYTES_MAX {
+                    return page(items, Some(Export { cursor, ..at_key(at, stored_key)? }));
+                }
+                let (payload, next) = match kind {
+                    Kind::String => (value.entry()?.data, Bytes::new()),
+                    _ => match self.piece(space, namespace, &key, &cursor)? {
+                        Ok(Some(piece)) => piece,
+                        Ok(None) => break,
+                        Err(refusal) => return Ok(Err(refusal)),
+                    },
+                };
+                let data = item_data(kind, cursor.is_empty(), next.is_empty(), &payload);
+                (bytes, cursor) = (bytes + key.len() + data.len(), next);
+                items.push(ScanItem { key: key.clone(), value: net::types::Value { data, version } });
+                if cursor.is_empty() {
+                    break;
+                }
+            }
+        }
+        match stored.items.last().filter(|_| stored.more) {
+            Some((last, _)) => page(items, Some(at_key(at, &[last, &[0][..]].concat())?)),
+            None => page(items, self.namespace_behind(at)?),
+        }
+    }
+
+    /// Returns the range of the stored keys that this view has of a namespace; it may be empty.
+    fn range_of(&self, space: Space, namespace: u8) -> ([u8; 4], [u8; 4]) {
+        let (first, end) = match space.fixed_slot(namespace) {
+            None => (self.slots.first, self.slots.last + 1),
+            Some(owner) if self.slots.contains(owner) => (0, SLOT_COUNT),
+            // The shard may have given the database away, and not deleted it yet.
+            Some(_) => (0, 0),
+        };
+        let [tag, ..] = namespace_range(space, namespace).0;
+        let at = |[high, low]: [u8; 2]| [tag, namespace, high, low];
+        (at(first.to_be_bytes()), at(end.to_be_bytes()))
+    }
+
+    /// Returns the start of the next namespace with any stored key, in the same space or a later one.
+    fn namespace_behind(&self, at: &Export) -> Result<Option<Export>, ReadError> {
+        let mut from = at.position.namespace.checked_add(1);
+        for (number, space) in (0..).zip(SPACES).skip(at.space.into()) {
+            if let Some(from) = from {
+                let (start, end) = (namespace_range(space, from).0, namespace_range(space, u8::MAX).1);
+                if let Some((key, _)) = self.state.scan(&start, &end, 1, 0)?.items.first() {
+                    return Ok(Some(at.at_start_of(number, StoredKey::parse(key)?.namespace())));
+                }
+            }
+            from = Some(0);
+        }
+        Ok(None)
+    }
+
+    /// Returns the commands of a piece of a collection, and the next cursor. Returns `None` if the key has expired by
+    /// the clock of the viewed state.
+    fn piece(
+        &self,
+        space: Space,
+        namespace: u8,
+        key: &Bytes,
+        cursor: &Bytes,
+    ) -> Result<Result<Option<(Bytes, Bytes)>, Refusal>, ReadError> {
+        let look = |key: &[u8], _| {
+            let found = self.state.scan(key, &[key, &[0]].concat(), 1, 0)?.items.pop();
+            Ok(found.map_or(Lookup::Missing, |(_, stored)| Lookup::Found(stored)))
+        };
+        let task = ProgramTask {
+            engine: self.engine.as_ref(),
+            tier: ReadTier::All,
+            located: None,
+            now_ms: self.now_ms,
+            ahead_ms: self.ahead_ms,
+            seen_ms: self.now_ms,
+            value_bytes_max: VALUE_BYTES_MAX,
+            seed: 0,
+        };
+        let cursor = if cursor.is_empty() { ENDS } else { cursor.clone() };
+        let args = [Bytes::from_static(b"RINGKV.EXPORT"), key.clone(), cursor];
+        let reply = match Stored::new(&task, &look).into_keys(space).run(namespace, &args) {
+            Ok(reply) => reply,
+            Err(ReadHalt::Failed(error)) => return Err(error),
+            Err(halt) => return Ok(Err(Refusal::Internal { why: format!("cannot export a key: {halt:?}") })),
+        };
+        if let Value::Array(parts) = &reply
+            && let [Value::Bulk(next), _, _, commands] = &parts[..]
+        {
+            let mut encoded = BytesMut::new();
+            resp::encode(commands, Version::Resp3, &mut encoded);
+            return Ok(Ok(Some((encoded.freeze(), if *next == ENDS { Bytes::new() } else { next.clone() }))));
+        }
+        Ok(match reply {
+            Value::Null => Ok(None),
+            other => Err(Refusal::Invalid { why: format!("cannot export a key: {other:?}") }),
+        })
+    }
+}
+
+/// Returns the position of a stored key in the namespace of `at`.
+fn at_key(at: &Export, stored_key: &[u8]) -> Result<Export, ReadError> {
+    let key = StoredKey::parse(stored_key)?;
+    let start = ScanPosition { slot: key.slot(), key: Bytes::copy_from_slice(key.user_key()) };
+    Ok(Export { position: Position { start, ..at.position }, space: at.space, cursor: Bytes::new() })
+}
+
+fn item_data(kind: Kind, is_first: bool, is_last: bool, payload: &[u8]) -> Bytes {
+    let mut data = BytesMut::with_capacity(2 + payload.len());
+    data.put_u8(kind.flags() >> 4);
+    data.put_u8((u8::from(is_first) * Export::FIRST) | (u8::from(is_last) * Export::LAST));
+    data.put_slice(payload);
+    data.freeze()
+}

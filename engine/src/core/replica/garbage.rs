@@ -1,0 +1,120 @@
+//! The leader's part in deleting the bodies of collections that have no head any more.
+//!
+//! It learns of most of them from its own applies. A *walk* over the owner rows finds the others: those that a blind
+//! write has replaced, and those that a former leader knew. All are only candidates, because each replica checks them
+//! again when it applies the collect entry.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use net::map::SlotRange;
+use raft::{Index, Nanos, Term};
+
+use super::read_task::{Finding, Query};
+use super::{Clock, ReadTask, Replica};
+use crate::cluster::level;
+use crate::machine::redis::BodyId;
+use crate::machine::{self, command};
+
+/// Limit on the candidates of a shard. Further ones are left to a walk.
+const CANDIDATES_MAX: usize = 4096;
+/// Number of owner rows in a step of a walk.
+const STEP_BODIES: usize = 256;
+/// Time after which a step is repeated, because a busy driver has dropped it.
+const STEP_MAX: Nanos = Nanos::from_millis(10_000);
+
+/// What a leader knows of garbage.
+#[derive(Debug, Default)]
+pub(super) struct Garbage {
+    candidates: BTreeSet<BodyId>,
+    /// The last collect entry that this replica has proposed.
+    asked: (Term, Index),
+    /// The start of the next step of the walk in progress.
+    next: Option<Bytes>,
+    /// Time of the step in flight.
+    stepping: Option<Nanos>,
+    /// Term, applied index and time at the start of the last walk; `None` if the next one is due.
+    walked: Option<(Term, Index, Nanos)>,
+}
+
+impl Garbage {
+    fn add(&mut self, bodies: Vec<BodyId>) {
+        for body in bodies {
+            if self.candidates.len() < CANDIDATES_MAX {
+                self.candidates.insert(body);
+            } else {
+                self.walked = None;
+            }
+        }
+    }
+
+    /// Handles the result of a step.
+    pub fn on_walked(&mut self, bodies: Vec<BodyId>, next: Option<Bytes>) {
+        (self.stepping, self.next) = (None, next);
+        self.add(bodies);
+    }
+}
+
+impl Replica {
+    /// Takes note of the candidates of a batch. The rest of a long body does not wait for the next tick.
+    pub(super) fn continue_collection(&mut self, bodies: Vec<BodyId>, clock: Clock) {
+        if !bodies.is_empty() && self.raft.is_leader() {
+            self.garbage.add(bodies);
+        }
+        let (_, asked) = self.garbage.asked;
+        if asked != Index::ZERO && asked <= self.raft.applied() {
+            self.garbage.asked.1 = Index::ZERO;
+            self.propose_collection(clock);
+        }
+    }
+
+    /// Proposes a collect entry, if there are candidates and none is in flight. Returns true if it did.
+    pub fn propose_collection(&mut self, clock: Clock) -> bool {
+        let Garbage { candidates, asked: (term, asked), .. } = &mut self.garbage;
+        if !self.raft.is_leader() {
+            candidates.clear();
+        }
+        let is_under_way = *term == self.raft.term() && *asked > self.raft.applied();
+        if candidates.is_empty() || is_under_way || clock.level < level::REDIS_TYPES {
+            return false;
+        }
+        let bodies: Vec<BodyId> = candidates.iter().take(command::COLLECTED_BODIES_MAX).copied().collect();
+        // After a refusal, the next tick tries again.
+        let Ok(proposed) = self.raft.propose(command::encode_collect(&bodies)) else { return false };
+        for body in &bodies {
+            candidates.remove(body);
+        }
+        (*term, *asked) = proposed;
+        true
+    }
+
+    /// Returns the next step of a walk, if one is due. A leader walks at the start of its term, and `pause` after the
+    /// start of its last walk if the shard has changed since.
+    pub fn walk_step(&mut self, pause: Nanos, clock: Clock) -> Option<ReadTask> {
+        let slots = self.slots.filter(|_| self.raft.is_leader() && self.knows_its_log())?;
+        let (term, applied, garbage) = (self.raft.term(), self.raft.applied(), &mut self.garbage);
+        let is_stepping = garbage.stepping.is_some_and(|since| clock.now.since(since) < STEP_MAX);
+        if is_stepping || garbage.candidates.len() + STEP_BODIES > CANDIDATES_MAX {
+            return None;
+        }
+        let is_due = |(led, index, at)| led != term || (index != applied && clock.now.since(at) >= pause);
+        if garbage.next.is_none() && garbage.walked.is_none_or(is_due) {
+            (garbage.next, garbage.walked) = (Some(Bytes::new()), Some((term, applied, clock.now)));
+        }
+        let from = garbage.next.clone()?;
+        garbage.stepping = Some(clock.now);
+        Some(self.own_task(Query::Garbage { slots, from }, clock))
+    }
+}
+
+impl ReadTask {
+    /// Carries out a step of a walk. An error ends the walk.
+    pub(super) fn find_garbage(&self, slots: SlotRange, from: &[u8]) -> Finding {
+        let found = machine::find_garbage(self.engine.as_ref(), slots, from, STEP_BODIES);
+        let (bodies, next) = found.unwrap_or_else(|error| {
+            tracing::warn!(shard = self.replica.shard, %error, "cannot search for the rows of deleted collections");
+            (Vec::new(), None)
+        });
+        Finding::Garbage(bodies, next)
+    }
+}

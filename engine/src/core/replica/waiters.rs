@@ -1,0 +1,261 @@
+//! Clients that wait on the leader for a change of keys (`RINGKV.WAIT`). Waiters are not in the log: a woken client
+//! looks again, and pops with an ordinary write.
+//!
+//! Invariant: no wake-up is lost. A waiter is queued first, and its versions are checked afterwards. Each batch that
+//! is taken while there are waiters reports its writes. A batch that was taken before may be applied after the check,
+//! so all waiters are checked again when it ends.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use net::protocol::Answer;
+use net::types::RequestId;
+use raft::Nanos;
+use raft::mutation::RedisMutation;
+
+use super::read_task::Query;
+use super::{Clock, Origin, Output, Outputs, Replica};
+use crate::machine::{self, ReadError, Written};
+use crate::store::{Lookup, ReadTier, StorageEngine};
+use crate::width::u64_of;
+
+/// Time after which further waiters are woken if elements are left: a woken client may be gone.
+const OFFER_PAUSE: Nanos = Nanos::from_millis(50);
+/// Memory of a waiter, and of each of its keys, in addition to the keys themselves.
+const OVERHEAD_BYTES: usize = 512;
+
+/// The time since which a client waits, and a number that makes the id unique. Lower ids are woken first.
+pub(crate) type WaiterId = (u64, u64);
+
+/// A request that waits.
+#[derive(Debug)]
+pub(crate) struct Waiter {
+    pub origin: Origin,
+    pub request: RequestId,
+    /// Stored keys, each with the version that the client saw; 0 for no value.
+    pub keys: Vec<(Bytes, u64)>,
+    /// True if it is woken by any change; otherwise only if there is an element for it.
+    pub wants_all: bool,
+    pub deadline: Nanos,
+}
+
+impl Waiter {
+    /// Returns the memory that the waiter keeps.
+    pub fn bytes(&self) -> u64 {
+        u64_of(self.keys.iter().map(|(key, _)| key.len() + OVERHEAD_BYTES).sum::<usize>() + OVERHEAD_BYTES)
+    }
+}
+
+/// The waiters of one key.
+#[derive(Debug, Default)]
+struct Queue {
+    /// Those that want one element, and those that want any change; each with the version that it saw.
+    for_one: BTreeMap<WaiterId, u64>,
+    for_all: BTreeMap<WaiterId, u64>,
+    /// The key after its last reported write.
+    version: u64,
+    length: u64,
+    /// Number of woken waiters that have not taken their element yet, as far as the lengths show.
+    woken: u64,
+}
+
+/// The waiters of a shard.
+#[derive(Debug, Default)]
+pub(crate) struct Waiters {
+    waiting: BTreeMap<WaiterId, Waiter>,
+    deadlines: BTreeSet<(Nanos, WaiterId)>,
+    queues: BTreeMap<Bytes, Queue>,
+    /// Keys with both elements and waiters: when to wake more of them, and how many.
+    offers: BTreeMap<Bytes, (Nanos, u64)>,
+    last_number: u64,
+    bytes: u64,
+}
+
+impl Waiters {
+    pub fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Returns the memory that the waiters keep.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    fn add(&mut self, since_us: u64, waiter: Waiter) -> WaiterId {
+        self.last_number += 1;
+        let id = (since_us, self.last_number);
+        for (key, seen) in &waiter.keys {
+            let queue = self.queues.entry(key.clone()).or_default();
+            if waiter.wants_all { &mut queue.for_all } else { &mut queue.for_one }.insert(id, *seen);
+        }
+        self.deadlines.insert((waiter.deadline, id));
+        self.bytes += waiter.bytes();
+        self.waiting.insert(id, waiter);
+        id
+    }
+
+    /// Answers a waiter, unless it was answered before.
+    fn end(&mut self, id: WaiterId, answer: Answer, outputs: &mut Outputs) {
+        let Some(waiter) = self.waiting.remove(&id) else { return };
+        self.deadlines.remove(&(waiter.deadline, id));
+        self.bytes -= waiter.bytes();
+        for (key, _) in &waiter.keys {
+            // A waiter may name a key twice.
+            let Some(queue) = self.queues.get_mut(key) else { continue };
+            queue.for_one.remove(&id);
+            queue.for_all.remove(&id);
+            if queue.for_one.is_empty() && queue.for_all.is_empty() {
+                self.queues.remove(key);
+                self.offers.remove(key);
+            }
+        }
+        outputs.push(Output::reply(waiter.origin, waiter.request, Ok(answer)));
+    }
+
+    /// Wakes all waiters.
+    pub fn wake_all(&mut self, index: u64, outputs: &mut Outputs) {
+        while let Some(id) = self.waiting.keys().next() {
+            self.end(*id, changed(index), outputs);
+        }
+    }
+
+    /// Wakes the waiters for whom a batch has written something.
+    fn on_written(&mut self, written: &[Written], index: u64, now: Nanos, outputs: &mut Outputs) {
+        // Elements may have come and gone within the batch, so only its last state wakes anyone.
+        let mut keys = BTreeSet::new();
+        for Written { key, version, length } in written {
+            let Some(queue) = self.queues.get_mut(key) else { continue };
+            // A write that keeps the length may be a pop and a push.
+            if *length <= queue.length {
+                queue.woken = queue.woken.saturating_sub((queue.length - length).max(1)).min(*length);
+            }
+            (queue.version, queue.length) = (*version, *length);
+            keys.insert(key);
+        }
+        for key in keys {
+            let Some(queue) = self.queues.get(key) else { continue };
+            let count = queue.length.saturating_sub(queue.woken);
+            if queue.length == 0 {
+                self.offers.remove(key);
+            } else if count > 0 || !self.offers.contains_key(key) {
+                self.offers.insert(key.clone(), (now.saturating_add(OFFER_PAUSE), 1));
+            }
+            for id in behind(&queue.for_all, queue.version, u64::MAX) {
+                self.end(id, changed(index), outputs);
+            }
+            self.wake_oldest(key, count, index, outputs);
+        }
+    }
+
+    /// Wakes up to `count` waiters that want an element of a key. Returns false if there was none.
+    fn wake_oldest(&mut self, key: &Bytes, count: u64, index: u64, outputs: &mut Outputs) -> bool {
+        let Some(queue) = self.queues.get_mut(key) else { return false };
+        let ids = behind(&queue.for_one, queue.version, count);
+        queue.woken += u64_of(ids.len());
+        ids.iter().for_each(|id| self.end(*id, changed(index), outputs));
+        !ids.is_empty()
+    }
+
+    /// Offers elements that nobody has taken to further waiters, and ends the waits whose time is over.
+    pub fn on_time(&mut self, now: Nanos, index: u64, outputs: &mut Outputs) {
+        let due: Vec<_> = self.offers.extract_if(.., |_, (at, _)| *at <= now).collect();
+        for (key, (_, count)) in due {
+            // The count doubles, so that many clients that are gone delay a live one only a little.
+            let count = count.max(self.queues.get(&key).map_or(0, |queue| queue.length));
+            if self.wake_oldest(&key, count, index, outputs) && self.queues.contains_key(&key) {
+                self.offers.insert(key, (now.saturating_add(OFFER_PAUSE), count.saturating_mul(2)));
+            }
+        }
+        while let Some((_, id)) = self.deadlines.first().filter(|(deadline, _)| *deadline <= now) {
+            self.end(*id, timed_out(index), outputs);
+        }
+    }
+}
+
+/// Returns the first `count` waiters that have not seen this version. The others have no use for it: the key may hold
+/// another type than they want.
+fn behind(waiters: &BTreeMap<WaiterId, u64>, version: u64, count: u64) -> Vec<WaiterId> {
+    let ids = waiters.iter().filter(|(_, seen)| **seen != version).map(|(id, _)| *id);
+    (0..count).zip(ids).map(|(_, id)| id).collect()
+}
+
+fn changed(index: u64) -> Answer {
+    Answer::Executed { index, replies: None, freshness: None }
+}
+
+fn timed_out(index: u64) -> Answer {
+    Answer::Executed { index, replies: Some(Bytes::from_static(b"+TIMEOUT\r\n")), freshness: None }
+}
+
+/// True if a key has another version at `now_ms`; `None` if one is not in memory.
+pub(super) fn has_changed(
+    engine: &dyn StorageEngine,
+    keys: &[(Bytes, u64)],
+    now_ms: u64,
+    tier: ReadTier,
+) -> Option<Result<bool, ReadError>> {
+    for (key, seen) in keys {
+        let found = match engine.get(key, tier) {
+            Ok(Lookup::Found(stored)) => machine::visible(stored, now_ms).map_err(ReadError::from),
+            Ok(Lookup::Missing) => Ok(None),
+            Ok(Lookup::NotInMemory) => return None,
+            Err(error) => Err(error.into()),
+        };
+        match found.map(|found| found.map_or(0, |value| value.version) != *seen) {
+            Ok(false) => {}
+            other => return Some(other),
+        }
+    }
+    Some(Ok(false))
+}
+
+impl Replica {
+    /// Lets a request wait on this leader.
+    pub fn wait(&mut self, since_us: u64, waiter: Waiter, clock: Clock, outputs: &mut Outputs) {
+        let id = self.waiters.add(since_us, waiter);
+        if RedisMutation::LostWakeUp.is_active() {
+            return;
+        }
+        self.check_waiter(id, clock, outputs);
+    }
+
+    /// Ends the waits of a client that has begun to wait at `since_us`, and answers the `request` to do so.
+    pub fn cancel_wait(&mut self, since_us: u64, request: &Waiter, outputs: &mut Outputs) {
+        let (index, waiters) = (self.raft.applied().0, &mut self.waiters);
+        let first_key = |waiter: &Waiter| waiter.keys.first().map(|(key, _)| key.clone());
+        let same = waiters.waiting.range((since_us, 0)..=(since_us, u64::MAX));
+        let same = same.filter(|(_, waiter)| first_key(waiter) == first_key(request));
+        for id in same.map(|(id, _)| *id).collect::<Vec<_>>() {
+            waiters.end(id, timed_out(index), outputs);
+        }
+        outputs.push(Output::reply(request.origin, request.request, Ok(timed_out(index))));
+    }
+
+    fn check_waiter(&mut self, id: WaiterId, clock: Clock, outputs: &mut Outputs) {
+        let keys = &self.waiters.waiting[&id].keys;
+        match has_changed(self.engine.as_ref(), keys, self.clock.read(clock), ReadTier::Memory) {
+            // After an error, the client's next read reports it.
+            Some(found) => self.on_checked(id, found.unwrap_or(true), outputs),
+            None => outputs.push(Output::Read(self.own_task(Query::Versions(id, keys.clone()), clock))),
+        }
+    }
+
+    /// Handles the result of checking the versions of a waiter.
+    pub fn on_checked(&mut self, id: WaiterId, has_changed: bool, outputs: &mut Outputs) {
+        if has_changed {
+            self.waiters.end(id, changed(self.raft.applied().0), outputs);
+        }
+    }
+
+    /// Wakes waiters after a batch. `written` is `None` if the batch was taken before they came.
+    pub(super) fn wake_waiters(&mut self, written: Option<&[Written]>, clock: Clock, outputs: &mut Outputs) {
+        match written {
+            Some(written) => self.waiters.on_written(written, self.raft.applied().0, clock.now, outputs),
+            None => {
+                for id in self.waiters.waiting.keys().copied().collect::<Vec<_>>() {
+                    self.check_waiter(id, clock, outputs);
+                }
+            }
+        }
+    }
+}
