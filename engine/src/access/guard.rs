@@ -11,7 +11,7 @@ use net::map::{ClusterMap, UserInfo};
 use net::protocol::{ClusterOp, Op};
 
 use super::audit::{self, Audit, Source};
-use super::permission::{Checked, Denial};
+use super::permission::{Checked, Denial, check_internal};
 use super::rules::{User, password_rule};
 use super::users::{self, DEFAULT};
 use crate::config::Protection;
@@ -232,6 +232,12 @@ impl Caller {
     /// Checks a request of the binary protocol, and writes it to the audit log if it is administrative.
     pub fn check_op(&mut self, op: &Op, shard: u32, database: u8) -> Checked {
         let mut checked = self.check(|user| user.check_op(op, database));
+        if let (Ok(()), Op::Execute { program, .. }) = (&checked, op) {
+            // Nodes that do not authenticate each other forward requests as `default`, which may do everything.
+            let may_be_node =
+                self.guard.protection == Protection::None && self.user().is_some_and(User::is_unrestricted);
+            checked = check_internal(program, self.is_node() || may_be_node);
+        }
         let joins = matches!(op, Op::Cluster(ClusterOp::Join { .. }));
         // If no login is required, any client could give itself `manage`. So a join needs a node's credentials.
         if joins

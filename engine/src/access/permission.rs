@@ -9,6 +9,7 @@ use bytes::Bytes;
 use net::protocol::{AdminOp, ClusterOp, Mutation, NAMESPACES, Op, Program};
 
 use super::rules::{KeyUse, User};
+use crate::machine::directive;
 use crate::machine::redis::glob;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 
@@ -61,11 +62,17 @@ pub enum Denial {
     Join,
 }
 
+impl Denial {
+    /// For a channel. This enum is public and cannot grow, so it is the denial of a name that no command has.
+    pub(crate) const CHANNEL: Denial = Denial::Command("(channel)");
+}
+
 impl fmt::Display for Denial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let lacks = "this user has no permissions to";
         match self {
             Denial::Login => f.write_str("the user was removed or disabled, or has not logged in"),
+            _ if *self == Denial::CHANNEL => write!(f, "{lacks} access one of the channels used as arguments"),
             Denial::Command(name) => write!(f, "{lacks} run the '{name}' command"),
             Denial::Key(_) => write!(f, "{lacks} access one of the keys used as arguments"),
             Denial::AllKeys => write!(f, "{lacks} access all keys, which this request needs"),
@@ -106,6 +113,27 @@ pub(super) fn exists(name: &str) -> bool {
     is_own || is_of_module || FOREIGN_NAMES.split_whitespace().any(|foreign| foreign == name)
 }
 
+/// Checks the commands of a program that are not for clients, whatever their user may do.
+pub(super) fn check_internal(program: &Program, is_node: bool) -> Checked {
+    let names = program.commands.iter().filter_map(|command| command.args.first());
+    names.filter(|name| name.len() > "ringkv.".len() && name[6] == b'.').try_for_each(|name| {
+        let is = |internal: &&str| name.eq_ignore_ascii_case(internal.as_bytes());
+        // Only a leader adds the first one, when it has run a script.
+        let refused = ["ringkv.scripted", "ringkv.caller", "ringkv.messages", "ringkv.subscribers"];
+        refused
+            .into_iter()
+            .take(if is_node { 1 } else { refused.len() })
+            .find(is)
+            .map_or(Ok(()), |it| Err(Denial::Command(it)))
+    })
+}
+
+/// True if SORT reads keys that a pattern of BY or GET names.
+fn sorts_with_other_keys(args: &[Bytes]) -> bool {
+    let is_option = |word: &Bytes| word.eq_ignore_ascii_case(b"by") || word.eq_ignore_ascii_case(b"get");
+    args[2..].windows(2).any(|pair| is_option(&pair[0]) && pair[1].contains(&b'*'))
+}
+
 impl User {
     /// Checks a Redis command with a valid number of arguments.
     pub fn check_command(&self, spec: &'static CommandSpec, args: &[Bytes], database: u8) -> Checked {
@@ -120,7 +148,17 @@ impl User {
         };
         match spec.name.as_str() {
             "select" => return check_number(&args[1]),
-            "function|flush" => return Ok(()),
+            // Functions belong to no database, and neither do channels.
+            name if name.starts_with("function|") => return Ok(()),
+            name if spec.flags.contains(CommandFlags::PUBSUB) => {
+                return self.denied_channel(name, args).map_or(Ok(()), |_| Err(Denial::CHANNEL));
+            }
+            "move" => check_number(&args[2])?,
+            "swapdb" => {
+                self.check_prefix(b"", KeyUse::BOTH)?;
+                args[1..].iter().try_for_each(check_number)?;
+            }
+            "sort" | "sort_ro" if sorts_with_other_keys(args) => self.check_prefix(b"", KeyUse::READ)?,
             "copy" => args[3..].iter().try_for_each(check_number)?,
             "flushdb" => self.check_prefix(b"", KeyUse::WRITE)?,
             "flushall" => {
@@ -135,7 +173,7 @@ impl User {
         if spec.has_keys() || spec.flags.intersects(CommandFlags::READONLY | CommandFlags::WRITE) {
             self.check_database(database)?;
         }
-        for position in spec.key_positions(args).map_err(|_| Denial::Command(&spec.name))? {
+        for position in spec.keys_at(args).map_err(|_| Denial::Command(&spec.name))? {
             self.check_pattern(&args[position], || {
                 let flags = table::key_flags(spec, position, args);
                 let write = ["insert", "update", "delete"].iter().any(|flag| flags.contains(flag));
@@ -143,6 +181,25 @@ impl User {
             })?;
         }
         Ok(())
+    }
+
+    /// True if the user may use a channel, or subscribe to a pattern. A pattern must equal one of the user's.
+    pub(crate) fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
+        let allows = |own: &String| match is_pattern {
+            true => own.as_bytes() == name,
+            false => glob::matches(own.as_bytes(), name, false),
+        };
+        self.has_all_channels() || self.channels.iter().flatten().any(allows)
+    }
+
+    /// Returns the first channel or pattern of a command that the user may not use.
+    pub(crate) fn denied_channel<'a>(&self, command: &str, args: &'a [Bytes]) -> Option<&'a Bytes> {
+        let names = match command {
+            "publish" | "spublish" => args.get(1..2)?,
+            "subscribe" | "ssubscribe" | "psubscribe" => &args[1..],
+            _ => return None,
+        };
+        names.iter().find(|name| !self.has_channel(name, command == "psubscribe"))
     }
 
     /// Checks a request of the binary protocol.
@@ -205,16 +262,25 @@ impl User {
     }
 
     fn check_program(&self, program: &Program) -> Checked {
-        if program.commands.is_empty() {
+        let commands = directive::split(program).1;
+        if commands.is_empty() {
             return Err(Denial::Command("exec"));
+        }
+        if directive::find(program, directive::LIBRARY).is_some() && !self.is_unrestricted() {
+            return Err(Denial::Command("ringkv.library"));
         }
         for watched in &program.watched {
             self.check_key("watch", watched.namespace, &watched.key, KeyUse::NONE)?;
         }
-        program.commands.iter().try_for_each(|command| {
+        commands.iter().try_for_each(|command| {
             let spec = command.args.first().and_then(|name| table::lookup(name)?.leaf(&command.args).ok());
             let spec = spec.filter(|spec| spec.check_arity(command.args.len()));
-            self.check_command(spec.ok_or(Denial::Command("(invalid)"))?, &command.args, command.namespace)
+            let spec = spec.ok_or(Denial::Command("(invalid)"))?;
+            // Scripts of this port run with all permissions.
+            if spec.acl_categories.iter().any(|it| it == "@scripting") && !self.is_unrestricted() {
+                return Err(Denial::Command(&spec.name));
+            }
+            self.check_command(spec, &command.args, command.namespace)
         })
     }
 

@@ -56,6 +56,9 @@ pub struct User {
     pub(super) commands: Vec<(String, bool)>,
     /// Glob patterns of keys.
     pub(super) keys: Vec<(String, KeyUse)>,
+    /// Glob patterns of channels. `None` if no rule names channels, as with all users of earlier releases: then a user that
+    /// may do everything else has all channels, and any other user has none.
+    pub(super) channels: Option<Vec<String>>,
     /// One bit per database.
     databases: u16,
 }
@@ -69,6 +72,7 @@ impl Default for User {
             all_commands: false,
             commands: Vec::new(),
             keys: Vec::new(),
+            channels: None,
             databases: ALL_DATABASES,
         }
     }
@@ -102,15 +106,12 @@ impl User {
             "alldbs" => self.databases = ALL_DATABASES,
             "resetdbs" => self.databases = 0,
             "reset" => *self = User::default(),
-            // There are no channels, and payloads are always checked.
-            ""
-            | "allchannels"
-            | "resetchannels"
-            | "clearselectors"
-            | "sanitize-payload"
-            | "skip-sanitize-payload" => {}
+            "allchannels" | "&*" => self.channels = Some(vec!["*".to_owned()]),
+            "resetchannels" => self.channels = Some(Vec::new()),
+            // Payloads are always checked.
+            "" | "clearselectors" | "sanitize-payload" | "skip-sanitize-payload" => {}
             _ => match rule.split_at_checked(1).ok_or(SYNTAX)? {
-                ("&", _) => {}
+                ("&", pattern) => self.add_channel(pattern)?,
                 (sign @ ("#" | "!"), hash) => self.change_password(hash, sign == "#")?,
                 (sign @ ("+" | "-"), _) => {
                     self.commands.retain(|(name, _)| *name != lower[1..]);
@@ -147,6 +148,36 @@ impl User {
 
     /// True if the user may do everything.
     pub fn is_unrestricted(&self) -> bool {
+        self.is_unrestricted_apart_from_channels() && self.channels.as_deref().is_none_or(is_everything)
+    }
+
+    /// Returns the rules about channels.
+    pub(crate) fn channel_rules(&self) -> String {
+        if self.has_all_channels() {
+            return "&*".to_owned();
+        }
+        self.channels.iter().flatten().map(|pattern| format!("&{pattern}")).collect::<Vec<_>>().join(" ")
+    }
+
+    pub(super) fn has_all_channels(&self) -> bool {
+        self.channels.as_deref().map_or_else(|| self.is_unrestricted_apart_from_channels(), is_everything)
+    }
+
+    fn add_channel(&mut self, pattern: &str) -> Result<(), &'static str> {
+        let channels = self.channels.get_or_insert_default();
+        if is_everything(channels) {
+            return Err(
+                "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not have any \
+                 effect. Try 'resetchannels' to start with an empty list of channels",
+            );
+        }
+        if !channels.iter().any(|known| known == pattern) {
+            channels.push(pattern.to_owned());
+        }
+        Ok(())
+    }
+
+    fn is_unrestricted_apart_from_channels(&self) -> bool {
         self.all_commands
             && self.commands.is_empty()
             && self.has_all_keys()
@@ -233,6 +264,10 @@ impl fmt::Display for User {
         rules.extend(self.no_password.then(|| "nopass".to_owned()));
         rules.extend(self.password_hashes().map(|hash| format!("#{hash}")));
         rules.extend((!self.keys.is_empty()).then(|| self.key_rules()));
+        rules.extend(self.channels.as_ref().map(|channels| match channels.is_empty() {
+            true => "resetchannels".to_owned(),
+            false => self.channel_rules(),
+        }));
         rules.extend(self.database_rule());
         rules.push(self.command_rules());
         f.write_str(&rules.join(" "))
@@ -261,6 +296,10 @@ pub fn shown(rule: &str) -> &str {
         _ if User::default().apply(rule).is_err() => "(invalid)",
         _ => rule,
     }
+}
+
+fn is_everything(patterns: &[String]) -> bool {
+    matches!(patterns, [pattern] if pattern == "*")
 }
 
 fn hash_of(password: &[u8]) -> Hash {

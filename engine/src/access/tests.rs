@@ -3,7 +3,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use net::credentials::Subject;
 use net::map::ClusterMap;
-use net::protocol::Refusal;
+use net::protocol::{Access, Op, Program, ProgramCommand, Refusal, WriteConsistency};
 
 use super::{Caller, Denial, Guard, User, audit, permission, rules, users};
 use crate::cluster::level;
@@ -164,4 +164,74 @@ fn a_byte_order_mark_is_not_part_of_a_password() {
 fn rules_may_name_the_commands_of_modules() {
     assert!(permission::exists("json.set") && permission::exists("ft.search"));
     assert!(!permission::exists("jsn.set"));
+}
+
+#[test]
+fn new_commands_need_their_keys_and_channels() {
+    let key = |key: &'static str| Err(Denial::Key(key.into()));
+    for (rules, command, expected) in [
+        ("+@all ~a*", "ZUNIONSTORE a 2 a1 b1", key("b1")),
+        ("+@all ~a*", "XREAD COUNT 1 STREAMS a b 0 0", key("b")),
+        ("+@all ~a*", "EVAL script 1 a b", Ok(())),
+        ("+@all %R~a", "BLMPOP 0 1 a LEFT", key("a")),
+        ("+@all ~a %R~b", "SORT a STORE b", key("b")),
+        ("+@all ~a", "SORT a BY nosort GET #", Ok(())),
+        ("+@all ~a*", "SORT_RO a GET a*", Err(Denial::AllKeys)),
+        ("+@all ~* db=0", "MOVE a 1", Err(Denial::Database(1))),
+        ("~* +@all -@blocking", "BLPOP a 0", Err(Denial::Command("blpop"))),
+        ("~* +@all", "PUBLISH a b", Ok(())),
+        ("~* +@all -del", "PUBLISH a b", Err(Denial::CHANNEL)),
+        ("~* +@all resetchannels", "SUBSCRIBE a", Err(Denial::CHANNEL)),
+        ("+@pubsub resetdbs &a*", "SPUBLISH ab c", Ok(())),
+        ("+@pubsub &a*", "SSUBSCRIBE ab b", Err(Denial::CHANNEL)),
+        ("+@pubsub &a*", "PSUBSCRIBE a*", Ok(())),
+        ("+@pubsub &a*", "PSUBSCRIBE ab*", Err(Denial::CHANNEL)),
+        ("+@pubsub", "SUNSUBSCRIBE a", Ok(())),
+    ] {
+        let (args, user) = (args(command), User::parse(rules).unwrap());
+        assert_eq!(
+            user.check_command(table::resolve(&args).unwrap(), &args, 0),
+            expected,
+            "{rules}: {command}"
+        );
+        assert!(User::parse(&user.to_string()) == Ok(user), "{rules}");
+    }
+}
+
+#[test]
+fn unrestricted_user_keeps_its_channels_until_a_rule_names_them() {
+    let mut cluster = Cluster::new(TLS);
+    for (rules, channels) in
+        [("on ~* +@all", "&*"), ("-flushall", "&*"), ("reset on +@pubsub", ""), ("&a &b", "&a &b")]
+    {
+        cluster.set("app", rules).unwrap();
+        assert_eq!(cluster.guard.user(b"app").unwrap().channel_rules(), channels, "{rules}");
+    }
+    assert!(Cluster::new(Protection::None).set("default", "resetchannels").is_err());
+}
+
+#[test]
+fn internal_commands_of_programs_need_a_node_or_all_permissions() {
+    let mut cluster = Cluster::new(TLS);
+    cluster.set("app", "on >password ~a* &* +@all").unwrap();
+    let mut callers = [cluster.caller(), cluster.caller(), cluster.caller()];
+    assert!(callers[0].log_in(b"app", b"password", None));
+    callers[1].identify(Some(&Subject::User("admin".to_owned())));
+    callers[2].identify_as_node("node 1".to_owned());
+    for (lines, expected) in [
+        ("RINGKV.SESSION x;RINGKV.ONESHARD;LPUSH a 1", [true, true, true]),
+        ("RINGKV.ONESHARD;LPUSH b 1", [false, true, true]),
+        ("EVAL script 1 a", [false, true, true]),
+        ("RINGKV.LIBRARY;GET a", [false, true, true]),
+        ("RINGKV.CALLER admin 2;GET a", [false, false, true]),
+        ("ringkv.messages 0 0", [false, false, true]),
+        ("RINGKV.SUBSCRIBERS 1 1 0", [false, false, true]),
+        ("RINGKV.SCRIPTED 0 x;SET a 1", [false, false, false]),
+    ] {
+        let commands =
+            lines.split(';').map(|line| ProgramCommand { namespace: 0, args: args(line) }).collect();
+        let consistency = Access::Write(WriteConsistency::Strong);
+        let op = Op::Execute { program: Program { commands, ..Program::default() }, consistency };
+        assert_eq!(callers.each_mut().map(|caller| caller.check_op(&op, 1, 0).is_ok()), expected, "{lines}");
+    }
 }

@@ -83,9 +83,15 @@ pub fn set(
         return Err(too_long());
     }
     let mut user = former.as_ref().map(|info| parse(info, name, protection)).unwrap_or_default();
+    let keeps_channels =
+        user.has_all_channels() && !rules.iter().any(|rule| rule.eq_ignore_ascii_case("reset"));
     for rule in rules {
         apply(&mut user, rule)
             .map_err(|why| invalid(format!("Error in ACL SETUSER modifier '{rule}': {why}")))?;
+    }
+    // A user that had all channels without a rule must not lose them by another restriction.
+    if keeps_channels && user.channels.is_none() && !user.is_unrestricted() {
+        user.apply("allchannels").expect("a valid rule");
     }
     if name == DEFAULT {
         check_default(&user, protection).map_err(invalid)?;

@@ -94,7 +94,7 @@ fn describe(user: &User) -> Value {
         ("passwords", list(user.password_hashes())),
         ("commands", bulk(user.command_rules())),
         ("keys", bulk(user.key_rules())),
-        ("channels", bulk("")),
+        ("channels", bulk(user.channel_rules())),
         ("selectors", Value::Array(Vec::new())),
     ];
     fields.extend(user.database_rule().map(|rule| ("databases", bulk(rule))));
@@ -146,6 +146,13 @@ fn dry_run(guard: &Guard, name: &[u8], args: &[Bytes]) -> Value {
         Ok(Ok(())) => Value::OK,
         Ok(Err(Denial::Key(key))) => {
             bulk(format!("This user has no permissions to access the '{}' key", text(&key)))
+        }
+        Ok(Err(denial)) if denial == Denial::CHANNEL => {
+            let channel = user.denied_channel(table::resolve(args).map_or("", |spec| &spec.name), args);
+            bulk(format!(
+                "This user has no permissions to access the '{}' channel",
+                text(channel.map_or(&[], |it| it))
+            ))
         }
         Ok(Err(denial)) => bulk(denial.to_string().replacen("this", "This", 1)),
         Err(error) => Value::Error(error),
