@@ -16,6 +16,8 @@ struct Filter<'a> {
     user: Option<&'a [u8]>,
     /// True if the client asked for a type of connection that RingKV does not have.
     is_of_other_type: bool,
+    /// True for `TYPE pubsub`, false for `TYPE normal`.
+    is_subscriber: Option<bool>,
     includes_self: bool,
 }
 
@@ -59,7 +61,8 @@ impl<'a> Filter<'a> {
                 b"user" if node.guard().user(value).is_some() => filter.user = Some(&value[..]),
                 b"user" => return Err(format!("ERR No such user '{}'", shown())),
                 b"type" if ["normal", "master", "replica", "slave", "pubsub"].into_iter().any(is) => {
-                    filter.is_of_other_type = !is("normal");
+                    filter.is_of_other_type = !is("normal") && !is("pubsub");
+                    filter.is_subscriber = Some(is("pubsub"));
                 }
                 b"type" => return Err(format!("ERR Unknown client type '{}'", shown())),
                 b"skipme" if is("yes") || is("no") => filter.includes_self = is("no"),
@@ -76,6 +79,7 @@ impl<'a> Filter<'a> {
             own => user == own,
         };
         !self.is_of_other_type
+            && self.is_subscriber.is_none_or(|wanted| wanted == row.is_subscriber())
             && self.id.is_none_or(|id| id == row.id)
             && self.peer.is_none_or(|peer| peer == row.peer.as_bytes())
             && self.local.is_none_or(|local| local == row.local.as_bytes())

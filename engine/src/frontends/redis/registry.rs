@@ -3,16 +3,19 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use net::version::Level;
 
+use super::blocking::Interruption;
 use super::command_stats::CommandStats;
+use super::config::Settings;
 use super::key_counts::KeyCounts;
 use super::session::Node;
 use super::slow_log::SlowLog;
 use super::vitals::Vitals;
+use crate::driver::messages::Hub;
 
 /// All Redis connections, and their total statistics.
 #[derive(Debug, Default)]
@@ -31,6 +34,10 @@ pub struct Registry {
     pub all_keys: KeyCounts,
     /// Number of keys in the shards that this node leads.
     pub led_keys: KeyCounts,
+    /// Number of keys in the one-shard databases.
+    pub(super) one_shard_keys: KeyCounts,
+    /// The parameters of Redis that clients have set.
+    pub(super) settings: Settings,
     /// The health and the load of the node.
     pub vitals: Vitals,
     pub(super) command_stats: CommandStats,
@@ -39,6 +46,18 @@ pub struct Registry {
     level: AtomicU16,
     /// Number of error replies since then, by the first word of the error.
     errors: Mutex<BTreeMap<String, u64>>,
+    /// Number of connections whose command waits for an element.
+    blocked: AtomicUsize,
+    messages: OnceLock<Arc<Hub>>,
+}
+
+/// The clients of this node that wait, and the names to which they have subscribed.
+pub(crate) struct Waiting {
+    pub blocked_clients: usize,
+    pub pubsub_clients: usize,
+    pub pubsub_channels: usize,
+    pub pubsub_patterns: usize,
+    pub pubsubshard_channels: usize,
 }
 
 /// Limit on the number of different errors that are counted separately.
@@ -60,6 +79,16 @@ pub struct Row {
     detail: Mutex<Detail>,
     /// True after `CLIENT KILL` from another connection.
     is_killed: AtomicBool,
+    waits: Mutex<Waits>,
+}
+
+/// What a connection waits for.
+#[derive(Clone, Debug, Default)]
+struct Waits {
+    /// Ends the blocked command, if there is one.
+    unblock: Option<flume::Sender<Interruption>>,
+    /// Number of channels, patterns and shard channels.
+    subscriptions: [usize; 3],
 }
 
 /// The variable state of a connection.
@@ -110,7 +139,16 @@ impl Registry {
         self.received.fetch_add(1, Ordering::Relaxed);
         let detail = Detail { version: 2, command: "NULL", active_ms: now_ms, ..Detail::default() };
         let (detail, is_killed) = (Mutex::new(detail), AtomicBool::new(false));
-        let row = Arc::new(Row { id, peer, local, fd, since_ms: now_ms, detail, is_killed });
+        let row = Arc::new(Row {
+            id,
+            peer,
+            local,
+            fd,
+            since_ms: now_ms,
+            detail,
+            is_killed,
+            waits: Mutex::default(),
+        });
         locked(&self.rows).insert(id, row.clone());
         row
     }
@@ -154,12 +192,57 @@ impl Registry {
 
     /// Returns one line for each connection that `wanted` selects.
     pub fn list(&self, now_ms: u64, wanted: impl Fn(u64) -> bool) -> String {
-        let rows: Vec<Arc<Row>> = locked(&self.rows).values().filter(|row| wanted(row.id)).cloned().collect();
+        self.lines(now_ms, |row| wanted(row.id))
+    }
+
+    /// Returns one line for each connection with subscriptions, or for each without.
+    pub(super) fn list_subscribers(&self, now_ms: u64, subscribed: bool) -> String {
+        self.lines(now_ms, |row| row.is_subscriber() == subscribed)
+    }
+
+    fn lines(&self, now_ms: u64, wanted: impl Fn(&Row) -> bool) -> String {
+        let rows: Vec<Arc<Row>> = locked(&self.rows).values().filter(|row| wanted(row)).cloned().collect();
         rows.iter().fold(String::new(), |mut text, row| {
             text.push_str(&row.line(now_ms));
             text.push('\n');
             text
         })
+    }
+
+    /// Notes that a connection's command has blocked, with the way to end it; or that it has ended.
+    pub(super) fn set_blocked(&self, row: &Row, unblock: Option<flume::Sender<Interruption>>) {
+        let is_blocked = unblock.is_some();
+        match (std::mem::replace(&mut locked(&row.waits).unblock, unblock), is_blocked) {
+            (None, true) => drop(self.blocked.fetch_add(1, Ordering::Relaxed)),
+            (Some(_), false) => drop(self.blocked.fetch_sub(1, Ordering::Relaxed)),
+            _ => {}
+        }
+    }
+
+    /// Ends the blocked command of a connection. Returns false if it has none.
+    pub(super) fn unblock(&self, id: u64, why: Interruption) -> bool {
+        let Some(row) = locked(&self.rows).get(&id).cloned() else { return false };
+        let Some(unblock) = locked(&row.waits).unblock.take() else { return false };
+        self.blocked.fetch_sub(1, Ordering::Relaxed);
+        unblock.send(why).is_ok()
+    }
+
+    /// Connects the registry with the subscriptions of its node.
+    pub(super) fn use_messages(&self, hub: &Arc<Hub>) {
+        self.messages.get_or_init(|| hub.clone());
+    }
+
+    /// Returns the subscriptions of the cluster.
+    pub(super) fn messages(&self) -> &Hub {
+        self.messages.get_or_init(Arc::default)
+    }
+
+    /// Counts the clients that wait.
+    pub(crate) fn waiting(&self) -> Waiting {
+        let (pubsub_clients, [pubsub_channels, pubsub_patterns, pubsubshard_channels]) =
+            self.messages().local_counts();
+        let blocked_clients = self.blocked.load(Ordering::Relaxed);
+        Waiting { blocked_clients, pubsub_clients, pubsub_channels, pubsub_patterns, pubsubshard_channels }
     }
 
     /// Counts an error reply by the first word of its text.
@@ -193,6 +276,15 @@ impl Row {
         self.is_killed.load(Ordering::SeqCst)
     }
 
+    /// Publishes the number of the connection's channels, patterns and shard channels.
+    pub(super) fn set_subscriptions(&self, counts: [usize; 3]) {
+        locked(&self.waits).subscriptions = counts;
+    }
+
+    pub(super) fn is_subscriber(&self) -> bool {
+        locked(&self.waits).subscriptions != [0; 3]
+    }
+
     /// Locks the variable state.
     pub fn detail(&self) -> MutexGuard<'_, Detail> {
         locked(&self.detail)
@@ -202,8 +294,15 @@ impl Row {
     pub fn line(&self, now_ms: u64) -> String {
         let detail = self.detail().clone();
         let seconds = |since: u64| now_ms.saturating_sub(since) / 1000;
+        let Waits { unblock, subscriptions: [sub, psub, ssub] } = locked(&self.waits).clone();
         let mut flags = String::new();
-        for (set, flag) in [(detail.queued.is_some(), 'x'), (detail.follower, 'r'), (detail.no_evict, 'e')] {
+        for (set, flag) in [
+            (sub + psub + ssub > 0, 'P'),
+            (detail.queued.is_some(), 'x'),
+            (unblock.is_some(), 'b'),
+            (detail.follower, 'r'),
+            (detail.no_evict, 'e'),
+        ] {
             if set {
                 flags.push(flag);
             }
@@ -216,8 +315,8 @@ impl Row {
         let total = detail.unread_bytes + detail.unsent_bytes;
         write!(
             line,
-            "name={} age={} idle={} flags={flags} db={} sub=0 psub=0 ssub=0 multi={multi} qbuf={} qbuf-free=0 argv-mem=0 \
-             multi-mem=0 rbs=0 rbp=0 obl={} oll=0 omem={} tot-mem={total} events=r cmd={} user={} redir=-1 resp={} \
+            "name={} age={} idle={} flags={flags} db={} sub={sub} psub={psub} ssub={ssub} multi={multi} qbuf={} \
+             qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl={} oll=0 omem={} tot-mem={total} events=r cmd={} user={} redir=-1 resp={} \
              lib-name={} lib-ver={}",
             detail.name,
             seconds(self.since_ms),

@@ -4,6 +4,7 @@
 //! commands that have arrived, and sends the replies in the order of the commands.
 
 mod answers;
+mod blocking;
 mod connection;
 mod lanes;
 mod record;
@@ -23,7 +24,7 @@ use net::map::ClusterMap;
 use net::resp::DecoderLimits;
 
 use super::batch::Longest;
-use super::{Facts, Node, Registry};
+use super::{Facts, Node, Port, Registry};
 use crate::access::Guard;
 use crate::config::Address;
 use crate::driver::ConnectionSlot;
@@ -79,6 +80,7 @@ impl RedisServer {
         // A command that writes more than may be in flight would never succeed.
         let request_bytes_max = usize_of(limits.inflight_bytes_max / 4 * 3).min(REQUEST_BYTES_MAX);
         let seed = wall_us() ^ u64::from(gateway.core()) << 20;
+        registry.use_messages(&gateway.node_state().messages);
         RedisServer {
             limits: DecoderLimits {
                 bulk_bytes_max,
@@ -100,8 +102,8 @@ impl RedisServer {
     }
 
     /// Serves a connection until its end.
-    pub async fn serve(self: Rc<Self>, cluster: bool, fd: OwnedFd, slot: ConnectionSlot) {
-        if let Err(error) = connection::lifetime::serve(self, cluster, fd).await {
+    pub async fn serve(self: Rc<Self>, port: Port, fd: OwnedFd, slot: ConnectionSlot) {
+        if let Err(error) = connection::lifetime::serve(self, port, fd).await {
             tracing::debug!(%error, "a Redis connection failed");
         }
         drop(slot);

@@ -9,7 +9,9 @@
 //! replies. Everything that the connection holds counts against the limit of the node
 //! (`driver/client_memory`).
 
+mod blocking;
 pub(super) mod lifetime;
+mod pubsub;
 mod queue;
 mod receive;
 
@@ -35,8 +37,9 @@ use super::work::Work;
 use super::{RedisServer, tasks, wall_us};
 use crate::driver::BatchTime;
 use crate::driver::client_memory::{Account, SCARCE_BYTES_MAX};
+use crate::frontends::redis::blocking::Habit;
 use crate::frontends::redis::command_stats::Trace;
-use crate::frontends::redis::{Action, Call, Node, Row, Session, Task};
+use crate::frontends::redis::{Action, Call, Node, Port, Row, Session, Step, Task};
 use crate::width::u64_of;
 use queue::Queue;
 use receive::Reader;
@@ -94,10 +97,15 @@ struct Connection {
     resumed_us: u64,
     /// True if the last command in progress must be answered before the next one is read.
     alone: bool,
+    /// The blocking command in progress, and what is known from the last one.
+    blocking: Option<blocking::Running>,
+    habit: Habit,
+    subscribed: Option<Box<pubsub::Subscribed>>,
     phase: Phase,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The phases of a connection, in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     Open,
     /// The client sends no more data, but still gets its answers.
@@ -110,7 +118,7 @@ enum Phase {
 
 /// A parsed command and the format of its reply.
 struct Decided {
-    action: Action,
+    step: Step,
     silent: bool,
     version: Version,
     bytes: usize,
@@ -128,8 +136,8 @@ struct Entry {
 }
 
 impl Connection {
-    fn new(server: Rc<RedisServer>, cluster: bool, stream: Socket, row: Arc<Row>) -> Connection {
-        let session = Session::new(cluster, row, &*server);
+    fn new(server: Rc<RedisServer>, port: Port, stream: Socket, row: Arc<Row>) -> Connection {
+        let session = Session::on_port(port, row, &*server);
         let mut decoder = RequestDecoder::new(server.limits);
         decoder.set_authenticated(session.is_authenticated());
         Connection {
@@ -138,7 +146,7 @@ impl Connection {
             memory: Rc::new(server.budget.open("redis", stream.peer_address())),
             is_scarce: false,
             woken_us: None,
-            lanes: Lanes::new(server.clone(), RedisServer::mode(cluster)),
+            lanes: Lanes::new(server.clone(), RedisServer::mode(port == Port::Cluster)),
             server,
             stream,
             input: BytesMut::new(),
@@ -156,6 +164,9 @@ impl Connection {
             waits_for_client: false,
             resumed_us: 0,
             alone: false,
+            blocking: None,
+            habit: Habit::default(),
+            subscribed: None,
             phase: Phase::Open,
         }
     }
@@ -178,7 +189,8 @@ impl Connection {
         let needed = self.under_way.front().filter(|_| room > 0).map_or(0, |entry| entry.calls);
         self.lanes.send(cx, room, needed);
         let has_collected = self.collect(cx);
-        let was_full = self.output_room() == 0;
+        self.watch_client(cx);
+        let was_full = self.poll_messages(cx) || self.output_room() == 0;
         let has_sent = self.flush(cx);
         let waited_for_room = is_blocked || was_full || self.lanes.lacks_room();
         if waited_for_room && (has_collected || has_sent) {
@@ -214,7 +226,8 @@ impl Connection {
         let waiting = self.waiting.as_ref().map_or(0, |decided| decided.bytes);
         let started = self.held_bytes + self.session.held_bytes();
         let replies = self.built_bytes.get() + self.lanes.reply_bytes() + self.output.memory_bytes();
-        self.memory.set(received + waiting + started + replies + self.stream.memory_bytes());
+        let messages = self.subscribed.as_ref().map_or(0, |it| it.bytes() + self.session.subscriber.bytes());
+        self.memory.set(received + waiting + started + replies + messages + self.stream.memory_bytes());
         if commands > 0 {
             self.server.registry().commands.fetch_add(u64_of(commands), Ordering::Relaxed);
         }
@@ -276,7 +289,7 @@ impl Connection {
         let (mut started, time) = (0, BatchTime::default());
         while started < most && self.has_room() && matches!(self.phase, Phase::Open | Phase::Ended) {
             let Some(decided) = self.waiting.take().or_else(|| self.decide()) else { break };
-            if !self.may_start(&decided.action) {
+            if !self.may_start(&decided.step) {
                 self.waiting = Some(decided);
                 break;
             }
@@ -295,21 +308,24 @@ impl Connection {
         }
         self.parsed_us = *self.woken_us.get_or_insert_with(|| self.server.now_us());
         if self.stream.lacks_tls() {
-            let action = Action::Close(Value::error(
-                "ERR this port requires TLS; for redis-cli, use --tls --cacert FILE",
-            ));
-            return Some(Decided { action, silent: false, version: Version::Resp2, bytes: 0 });
+            let error = Value::error("ERR this port requires TLS; for redis-cli, use --tls --cacert FILE");
+            return Some(Decided {
+                step: Action::Close(error).into(),
+                silent: false,
+                version: Version::Resp2,
+                bytes: 0,
+            });
         }
         match self.decoder.decode(&mut self.input) {
             Ok(Some(args)) => {
                 let own: usize = args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
                 let queued = self.session.held_bytes();
-                let action = self.session.command(args, &*self.server);
+                let step = self.session.step(args, &*self.server);
                 // `EXEC` takes over the commands of its transaction.
                 let bytes = own + queued.saturating_sub(self.session.held_bytes());
                 self.decoder.set_authenticated(self.session.is_authenticated());
                 Some(Decided {
-                    action,
+                    step,
                     silent: self.session.is_silent(),
                     version: self.session.version(),
                     bytes,
@@ -320,13 +336,16 @@ impl Connection {
                 None
             }
             Err(error) => {
-                let action = Action::Close(Value::Error(format!("ERR {error}")));
-                Some(Decided { action, silent: false, version: self.session.version(), bytes: 0 })
+                let step = Action::Close(Value::Error(format!("ERR {error}"))).into();
+                Some(Decided { step, silent: false, version: self.session.version(), bytes: 0 })
             }
         }
     }
 
-    fn may_start(&self, action: &Action) -> bool {
+    fn may_start(&self, step: &Step) -> bool {
+        let (Step::Action(action) | Step::Finished(action, _)) = step else {
+            return self.under_way.is_empty();
+        };
         match action {
             Action::Reply(_) | Action::Close(_) | Action::Cut | Action::Execute(None, _) => true,
             Action::Call(_) | Action::Calls(..) | Action::Execute(Some(_), _) | Action::ExecuteEach(..) => {
@@ -337,8 +356,56 @@ impl Connection {
     }
 
     fn begin(&mut self, cx: &mut Context<'_>, decided: Decided, time: &BatchTime) {
-        let Decided { action, mut silent, version, bytes } = decided;
-        let (work, calls) = match action {
+        let Decided { step, mut silent, version, bytes } = decided;
+        let (work, calls) = match step {
+            Step::Action(Action::Call(call))
+                if self.under_way.is_empty() && matches!(call.op, Op::Get { .. }) =>
+            {
+                match self.lanes.read_or_push(cx, time, call) {
+                    Some(reply) => return self.answer_read(&reply, silent, version),
+                    None => (Work::Call, 1),
+                }
+            }
+            Step::Action(action) => {
+                silent |= matches!(action, Action::Cut);
+                self.begin_action(action)
+            }
+            Step::Finished(action, finish) => {
+                let (work, calls) = self.begin_action(action);
+                (work.finished(finish), calls)
+            }
+            Step::Job(job) => {
+                self.alone = true;
+                if job.writes() {
+                    self.written.note_all();
+                }
+                (Work::job(self.server.clone(), self.session.port(), job, self.built_bytes.clone()), 0)
+            }
+            // These two get their replies in `collect`.
+            Step::Block(block) => {
+                self.alone = true;
+                self.begin_blocking(block);
+                (Work::Reply(Value::Null), 0)
+            }
+            Step::PubSub(change) => {
+                self.alone = true;
+                (Work::Reply(self.begin_change(change).unwrap_or(Value::Null)), 0)
+            }
+        };
+        let bytes = COMMAND_BYTES + bytes + work.bytes();
+        self.held_bytes += bytes;
+        if self.session.is_ending {
+            self.phase = Phase::Closing;
+        }
+        // No command is parsed while another one waits, so the session still has the trace of this one.
+        let (trace, begun_us) = (std::mem::take(&mut self.session.trace), self.parsed_us);
+        self.under_way.push_back(Entry { work, calls, silent, version, bytes, trace, begun_us });
+    }
+
+    /// Starts an action. Returns its work, and the number of its calls.
+    #[inline]
+    fn begin_action(&mut self, action: Action) -> (Work, usize) {
+        match action {
             Action::Reply(value) => (Work::Reply(value), 0),
             Action::Close(value) => {
                 self.phase = Phase::Closing;
@@ -346,14 +413,7 @@ impl Connection {
             }
             Action::Cut => {
                 self.phase = Phase::Closing;
-                silent = true;
                 (Work::Reply(Value::Null), 0)
-            }
-            Action::Call(call) if self.under_way.is_empty() && matches!(call.op, Op::Get { .. }) => {
-                match self.lanes.read_or_push(cx, time, call) {
-                    Some(reply) => return self.answer_read(&reply, silent, version),
-                    None => (Work::Call, 1),
-                }
             }
             Action::Call(call) => (Work::Call, self.push([call])),
             Action::Calls(calls, merge) => (Work::Calls(merge), self.push(calls)),
@@ -367,15 +427,7 @@ impl Connection {
                 self.alone = true;
                 (Work::Task(self.task(task)), 0)
             }
-        };
-        let bytes = COMMAND_BYTES + bytes + work.bytes();
-        self.held_bytes += bytes;
-        if self.session.is_ending {
-            self.phase = Phase::Closing;
         }
-        // No command is parsed while another one waits, so the session still has the trace of this one.
-        let (trace, begun_us) = (std::mem::take(&mut self.session.trace), self.parsed_us);
-        self.under_way.push_back(Entry { work, calls, silent, version, bytes, trace, begun_us });
     }
 
     /// Ends a `GET` that was answered at once.
@@ -423,6 +475,9 @@ impl Connection {
         let (before, mut now_us) = (self.under_way.len(), None);
         if self.waits_for_client {
             self.resumed_us = self.server.now_us();
+        }
+        if self.alone && (self.poll_blocking(cx).is_pending() || self.poll_change(cx).is_pending()) {
+            return false;
         }
         while self.output_room() > 0
             && let Some(entry) = self.under_way.front_mut()

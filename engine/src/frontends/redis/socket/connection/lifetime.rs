@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use net::transport::Detached;
 
-use super::{Connection, Node, Phase, READ_BYTES_MIN, RedisServer, wall_us};
+use super::{Connection, Node, Phase, Port, READ_BYTES_MIN, RedisServer, wall_us};
+use crate::frontends::redis::pubsub::Change;
 
 /// A connection is closed after this time without any sign of life from the client's host.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -21,7 +22,7 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a connection until its end.
-pub(crate) async fn serve(server: Rc<RedisServer>, cluster: bool, fd: OwnedFd) -> io::Result<()> {
+pub(crate) async fn serve(server: Rc<RedisServer>, port: Port, fd: OwnedFd) -> io::Result<()> {
     let tls = server.gateway.config().security.credentials.tls.as_ref();
     let stream = Detached::accepted(fd, tls).attach(SILENCE_MAX)?;
     stream.tune_for_client()?;
@@ -31,9 +32,10 @@ pub(crate) async fn serve(server: Rc<RedisServer>, cluster: bool, fd: OwnedFd) -
         stream.as_raw_fd(),
         wall_us() / 1000,
     );
-    let mut connection = Connection::new(server.clone(), cluster, stream, row.clone());
+    let mut connection = Connection::new(server.clone(), port, stream, row.clone());
     let memory = connection.memory.clone();
     let ended = memory.run(pin!(connection.serve())).await;
+    connection.stop_waiting();
     if ended.is_none() {
         connection.stream.reset();
     }
@@ -58,9 +60,18 @@ impl Connection {
             self.memory.set_anonymous(awaited.is_some());
         }
         poll_fn(|cx| self.poll(cx)).await;
+        self.stop_waiting();
         let ended = glommio::timer::timeout(CLOSE_TIMEOUT, async { Ok(self.end().await) }).await;
         drop(awaited);
         ended.unwrap_or(Ok(()))
+    }
+
+    /// Ends the blocking command and the subscriptions.
+    fn stop_waiting(&mut self) {
+        self.blocking = None;
+        if self.subscribed.is_some() {
+            self.begin_change(Change::Reset);
+        }
     }
 
     /// Delivers the remaining replies and closes the connection. After an error message, it waits until the

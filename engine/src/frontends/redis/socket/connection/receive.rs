@@ -78,21 +78,31 @@ impl Connection {
             }
             self.reader = Reader::Stalled;
         }
+        self.fill_ahead(cx);
+    }
+
+    /// Receives into `ahead`. Returns true at the end of the stream.
+    pub(super) fn fill_ahead(&mut self, cx: &mut Context<'_>) -> bool {
         let mut pool = self.server.pool.borrow_mut();
         if pool.len() < READ_BYTES_MIN {
             *pool = BytesMut::zeroed(POOL_BYTES);
         }
         for _ in 0..ROUNDS_MAX {
             match self.stream.poll_read(cx, &mut pool[..]) {
+                Poll::Pending => break,
                 // `receive` finds the end of the stream again, behind these data.
-                Poll::Pending | Poll::Ready(Ok(0)) => return,
+                Poll::Ready(Ok(0)) => return true,
                 // Nothing more is executed, but the client reads its replies only when it has sent everything.
                 Poll::Ready(Ok(_)) if self.phase == Phase::Closing => {}
                 Poll::Ready(Ok(count)) => self.ahead.append(count, |it| it.extend_from_slice(&pool[..count])),
-                Poll::Ready(Err(_)) => return self.phase = Phase::Broken,
+                Poll::Ready(Err(_)) => {
+                    self.phase = Phase::Broken;
+                    return true;
+                }
             }
             cx.waker().wake_by_ref();
         }
+        false
     }
 
     /// Moves a short rest of the input out of its buffer. A few bytes must not keep a whole buffer in memory.

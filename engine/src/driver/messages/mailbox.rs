@@ -1,0 +1,108 @@
+//! The messages that wait for one subscriber. The first core puts them in, and the connection takes them on its own core.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+
+use super::Bell;
+use crate::machine::redis::Message;
+
+/// A mailbox that holds more is closed, as Redis closes a subscriber at this limit.
+pub(super) const UNREAD_BYTES_MAX: usize = 32 << 20;
+/// Memory of a letter in addition to its names and its payload.
+const LETTER_BYTES: usize = 128;
+/// The connection wakes whenever its mailbox has grown by this much, to report its memory.
+const REPORT_BYTES: usize = 64 << 10;
+/// Number of letters for which an empty mailbox keeps its memory.
+const KEPT_LETTERS: usize = 8;
+
+/// A message for one subscription.
+#[derive(Debug)]
+pub(crate) struct Letter {
+    /// The pattern, if the subscription is one.
+    pub pattern: Option<Bytes>,
+    pub message: Arc<Message>,
+}
+
+impl Letter {
+    /// Returns the approximate size, in memory and encoded.
+    pub fn bytes(&self) -> usize {
+        let pattern = self.pattern.as_ref().map_or(0, Bytes::len);
+        LETTER_BYTES + pattern + self.message.channel.len() + self.message.payload.len()
+    }
+}
+
+/// The unread messages of a connection.
+#[derive(Debug)]
+pub(crate) struct Mailbox {
+    /// The id of the connection.
+    pub(super) id: u64,
+    contents: Mutex<Contents>,
+    pub(super) bell: Bell,
+}
+
+#[derive(Debug, Default)]
+struct Contents {
+    letters: VecDeque<Letter>,
+    bytes: usize,
+    is_closed: bool,
+}
+
+impl Mailbox {
+    pub fn new(id: u64) -> Mailbox {
+        Mailbox { id, contents: Mutex::default(), bell: Bell::default() }
+    }
+
+    /// Returns a future that ends when the connection has something to do. Poll it before [`Mailbox::take`].
+    pub fn news(&self) -> flume::r#async::RecvFut<'static, ()> {
+        self.bell.1.clone().into_recv_async()
+    }
+
+    /// Takes the oldest letter.
+    pub fn take(&self) -> Option<Letter> {
+        let mut contents = self.contents();
+        let Some(letter) = contents.letters.pop_front() else {
+            contents.letters.shrink_to(KEPT_LETTERS);
+            return None;
+        };
+        contents.bytes -= letter.bytes();
+        Some(letter)
+    }
+
+    /// Returns the size of the unread letters.
+    pub fn bytes(&self) -> usize {
+        self.contents().bytes
+    }
+
+    /// True if messages were lost. The connection must then be closed, because its client cannot learn it in another way.
+    pub fn is_closed(&self) -> bool {
+        self.contents().is_closed
+    }
+
+    pub(super) fn put(&self, letter: Letter) {
+        let mut contents = self.contents();
+        let before = contents.bytes;
+        if before > UNREAD_BYTES_MAX {
+            drop(contents);
+            tracing::warn!(client = self.id, "closed a subscriber: it has left 32 MiB of messages unread");
+            return self.close();
+        }
+        if !contents.is_closed {
+            contents.bytes += letter.bytes();
+            contents.letters.push_back(letter);
+            if before == 0 || before / REPORT_BYTES != contents.bytes / REPORT_BYTES {
+                self.bell.ring();
+            }
+        }
+    }
+
+    pub(super) fn close(&self) {
+        *self.contents() = Contents { is_closed: true, ..Contents::default() };
+        self.bell.ring();
+    }
+
+    fn contents(&self) -> MutexGuard<'_, Contents> {
+        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

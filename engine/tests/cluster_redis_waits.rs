@@ -1,0 +1,251 @@
+//! Blocking commands and publish/subscribe in a real cluster.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use net::resp::Value;
+use net::slot::slot_of;
+
+use crate::harness::{Cluster, Redis, Settings, Signal, Topology, cut_at, shard_of, until};
+
+const SOON: Duration = Duration::from_secs(60);
+
+fn settings() -> Settings {
+    // On a busy machine, short timeouts would cause elections.
+    let raft = "election_timeout_ms = 1500\nslow_write_ms = 0";
+    Settings { shards: 2, cores: 2, one_shard: true, raft, request_timeout_ms: 15_000, ..Settings::default() }
+}
+
+/// Returns the strings and numbers of a reply, separated by spaces.
+fn text(value: &Value) -> String {
+    match value {
+        Value::Bulk(bytes) | Value::Verbatim { text: bytes, .. } => {
+            String::from_utf8_lossy(bytes).into_owned()
+        }
+        Value::Simple(text) => text.to_string(),
+        Value::Error(text) => text.clone(),
+        Value::Integer(number) => number.to_string(),
+        Value::Array(values) | Value::Push(values) => values.iter().map(text).collect::<Vec<_>>().join(" "),
+        other => format!("{other:?}"),
+    }
+}
+
+fn ask(client: &mut Redis, command: &str) -> String {
+    text(&client.ask(command))
+}
+
+fn read(client: &mut Redis) -> String {
+    client.read().as_ref().map_or_else(|| "closed".to_owned(), text)
+}
+
+#[track_caller]
+fn wait_for(client: &mut Redis, command: &str, part: &str) {
+    until(&format!("{command} to show {part}"), SOON, || match ask(client, command) {
+        reply if reply.contains(part) => Ok(()),
+        reply => Err(reply),
+    });
+}
+
+/// Connects as soon as the node takes the commands of the newest feature level.
+fn connect(address: SocketAddr) -> Redis {
+    let mut client = Redis::connect(address);
+    until("the newest feature level", SOON, || {
+        (client.ask("LLEN absent") == Value::Integer(0)).then_some(()).ok_or_else(String::new)
+    });
+    client
+}
+
+/// Sends a command on a new connection, and waits until it has blocked. Returns the connection and its id.
+fn blocked(address: SocketAddr, command: &str) -> (Redis, String) {
+    let mut client = connect(address);
+    let id = ask(&mut client, "CLIENT ID");
+    client.send(&[command]);
+    wait_for(&mut Redis::connect(address), &format!("CLIENT LIST ID {id}"), "flags=b");
+    (client, id)
+}
+
+fn subscriber(address: SocketAddr, command: &str) -> Redis {
+    let mut client = connect(address);
+    assert_eq!(ask(&mut client, command), format!("{} 1", command.to_lowercase()));
+    client
+}
+
+/// Returns the leader of a key's shard, and then the other nodes.
+fn leader_first(cluster: &Cluster, key: &str) -> Vec<u64> {
+    let leader = cluster.wait_for_preferred_leaders()[&shard_of(&cluster.map(), key.as_bytes())];
+    let others = cluster.nodes().iter().map(|node| node.id).filter(|id| *id != leader);
+    std::iter::once(leader).chain(others).collect()
+}
+
+#[test]
+fn blocked_clients_are_served_in_order_and_can_be_interrupted() {
+    let cluster = Cluster::start(settings());
+    let nodes = leader_first(&cluster, "q");
+    let (home, away) = (cluster.node(nodes[0]), cluster.node(nodes[1]));
+    let (mut producer, mut admin) = (connect(home.resp), connect(away.resp));
+    let shard = shard_of(&cluster.map(), b"q");
+    let committed = || home.status().unwrap().shard(shard).unwrap().committed;
+
+    let before = committed();
+    for _ in 0..20 {
+        assert_eq!(admin.ask("BLPOP q 0.01"), Value::NullArray);
+    }
+    assert!(committed() < before + 10, "an empty queue costs no log entry");
+
+    let ports = [away.resp, home.resp_cluster, away.resp, home.resp];
+    let mut workers: Vec<Redis> = ports.iter().map(|port| blocked(*port, "BLPOP {q}other q 0").0).collect();
+    wait_for(&mut admin, "INFO clients", "blocked_clients:2");
+    drop(workers.remove(0));
+    wait_for(&mut admin, "INFO clients", "blocked_clients:1");
+    for (number, worker) in workers.iter_mut().enumerate() {
+        producer.ask(&format!("RPUSH q {number}"));
+        assert_eq!(read(worker), format!("q {number}"));
+    }
+    assert!(ask(&mut connect(away.resp_cluster), "BLPOP q 0").starts_with("MOVED"));
+
+    for (command, expected) in
+        [("UNBLOCK {}", "NullArray"), ("UNBLOCK {} ERROR", "UNBLOCKED"), ("KILL ID {}", "closed")]
+    {
+        let (mut worker, id) = blocked(away.resp, "BZPOPMIN q 0");
+        assert_eq!(ask(&mut admin, &format!("CLIENT {}", command.replace("{}", &id))), "1");
+        assert!(read(&mut worker).starts_with(expected), "{command}");
+    }
+
+    let mut producer = connect(home.resp_one_shard);
+    producer.ask("XGROUP CREATE s g $ MKSTREAM");
+    let commands = [
+        "XREAD BLOCK 0 STREAMS t s $ $",
+        "XREADGROUP GROUP g c BLOCK 0 STREAMS s >",
+        "BLMOVE a b LEFT LEFT 0",
+    ];
+    let mut workers = commands.map(|command| blocked(away.resp_one_shard, command).0);
+    workers[2].send(&["LRANGE b 0 -1"]);
+    producer.ask_all(&["XADD s 5 f v", "RPUSH a x"]);
+    assert_eq!(workers.each_mut().map(read), ["s 5-0 f v", "s 5-0 f v", "x"]);
+    assert_eq!(read(&mut workers[2]), "x");
+}
+
+#[test]
+fn workers_and_subscribers_outlive_a_leader_and_a_split() {
+    const JOBS: usize = 300;
+    let mut cluster = Cluster::start(settings());
+    let nodes = leader_first(&cluster, "q");
+    let (near, far) = (cluster.node(nodes[1]).resp, cluster.node(nodes[2]).resp);
+    let mut listeners = [subscriber(near, "SUBSCRIBE q"), subscriber(far, "SUBSCRIBE q")];
+    let work = |address| {
+        let (mut client, _) = blocked(address, "BLPOP q 0");
+        std::thread::spawn(move || {
+            let mut jobs = vec![read(&mut client)];
+            while jobs.last().is_some_and(|job| job.starts_with("q ") && job != "q end") {
+                jobs.push(ask(&mut client, "BLPOP q 0"));
+            }
+            jobs
+        })
+    };
+    let workers = [near, near, far].map(work);
+    let mut producer = connect(near);
+    for job in 0..JOBS {
+        producer.send(&["MULTI", &format!("RPUSH q {job}"), &format!("PUBLISH q {job}"), "EXEC"]);
+        match job {
+            100 => cut_at(&cluster, slot_of(b"q")),
+            249 => lead(&cluster, shard_of(&cluster.map(), b"q"), nodes[0]),
+            250 => cluster.node_mut(nodes[0]).kill(),
+            _ => {}
+        }
+        let replies = [(); 4].map(|()| read(&mut producer));
+        assert!(replies[3].split(' ').all(|word| word.parse::<u64>().is_ok()), "{job}: {replies:?}");
+    }
+    producer.ask("RPUSH q end end end");
+    let mut jobs: Vec<String> = workers.into_iter().flat_map(|worker| worker.join().unwrap()).collect();
+    let mut expected: Vec<String> =
+        (0..JOBS).map(|job| format!("q {job}")).chain(["q end"; 3].map(str::to_owned)).collect();
+    jobs.sort();
+    expected.sort();
+    assert_eq!(jobs, expected);
+    producer.ask("PUBLISH q end");
+    for listener in &mut listeners {
+        (0..JOBS).for_each(|job| assert_eq!(read(listener), format!("message q {job}")));
+        assert_eq!(read(listener), "message q end");
+    }
+}
+
+/// Moves the leadership of a shard to a node.
+fn lead(cluster: &Cluster, shard: u32, node: u64) {
+    let topology = Topology::at(cluster.endpoints());
+    until("the leadership to move", SOON, || {
+        let _ = topology.groups().ask(async move |client| client.transfer_leader(shard, Some(node)).await);
+        (cluster.leaders()?[&shard] == node).then_some(()).ok_or_else(String::new)
+    });
+}
+
+#[test]
+fn messages_and_counts_reach_all_nodes() {
+    let mut cluster = Cluster::start(Settings { replicas: 1, ..settings() });
+    let holders = cluster.map().shard(shard_of(&cluster.map(), b"news")).unwrap().plan.placed.clone();
+    let away = cluster.nodes().iter().find(|node| !holders.contains(&node.id)).unwrap();
+    let home = cluster.node(*holders.first().unwrap());
+    let mut publisher = connect(home.resp);
+    assert_eq!(ask(&mut publisher, "PUBLISH news early"), "0");
+    let mut plain =
+        [away.resp, away.resp_one_shard, home.resp].map(|port| subscriber(port, "SUBSCRIBE news"));
+    let mut pattern = subscriber(away.resp, "PSUBSCRIBE n*");
+    let mut sharded = subscriber(away.resp_cluster, "SSUBSCRIBE news");
+    publisher.ask_all(&["PUBLISH news 1", "SPUBLISH news 2"]);
+    assert_eq!(plain.each_mut().map(read), ["message news 1"; 3]);
+    assert_eq!([read(&mut pattern), read(&mut sharded)], ["pmessage n* news 1", "smessage news 2"]);
+    wait_for(&mut publisher, "PUBSUB SHARDNUMSUB news", "news 1");
+    let counts =
+        publisher.ask_all(&["PUBSUB NUMSUB news x", "PUBSUB NUMPAT", "PUBSUB CHANNELS", "PUBLISH news 3"]);
+    assert_eq!(counts.iter().map(text).collect::<Vec<_>>(), ["news 3 x 0", "1", "news", "4"]);
+
+    assert_eq!([read(&mut pattern), ask(&mut pattern, "PING")], ["pmessage n* news 3", "pong "]);
+    assert!(ask(&mut pattern, "GET a").starts_with("ERR Can't execute 'get'"));
+    assert_eq!([ask(&mut pattern, "RESET"), ask(&mut pattern, "PING")], ["RESET", "PONG"]);
+    pattern.ask_all(&["HELLO 3", "SUBSCRIBE own"]);
+    publisher.ask("PUBLISH own 4");
+    assert!(matches!(pattern.read(), Some(Value::Push(_))));
+    assert_eq!(pattern.ask("GET a"), Value::Null);
+    drop(plain);
+    wait_for(&mut publisher, "PUBSUB NUMSUB news", "news 0");
+
+    let (mut worker, _) = blocked(away.resp, "BLPOP q 0");
+    let (away, begun) = (away.id, Instant::now());
+    cluster.node(away).signal(Signal::Terminate);
+    assert_eq!([read(&mut worker), read(&mut sharded)], ["closed"; 2]);
+    assert!(cluster.node_mut(away).wait_exit(SOON).success() && begun.elapsed() < Duration::from_secs(15));
+    wait_for(&mut publisher, "PUBSUB NUMSUB own", "own 0");
+}
+
+#[test]
+fn slow_subscriber_and_user_without_permission_are_cut_off() {
+    let cluster = Cluster::start(Settings { nodes: 1, ..settings() });
+    let address = cluster.node(1).resp;
+    let mut admin = connect(address);
+    let (_slow, mut fast) = (subscriber(address, "SUBSCRIBE big"), subscriber(address, "SUBSCRIBE big"));
+    let publish = format!("PUBLISH big {}", "x".repeat(512 << 10));
+    let mut sent = 0;
+    while ask(&mut admin, &publish) == "2" {
+        assert!(read(&mut fast).len() > 512 << 10);
+        sent += 1;
+        assert!(sent < 128, "64 MiB are unread");
+    }
+    assert!(sent >= 64 && read(&mut fast).starts_with("message"), "closed after {sent} messages");
+
+    assert_eq!(ask(&mut admin, "ACL SETUSER app on >secret ~q &a &b +@all"), "OK");
+    let [mut first, mut second, mut worker] = [(); 3].map(|()| Redis::connect(address));
+    for client in [&mut first, &mut second, &mut worker] {
+        assert_eq!(ask(client, "AUTH app secret"), "OK");
+    }
+    assert!(ask(&mut first, "SUBSCRIBE c").starts_with("NOPERM"));
+    assert_eq!(
+        [ask(&mut first, "SUBSCRIBE a"), ask(&mut second, "SUBSCRIBE b")],
+        ["subscribe a 1", "subscribe b 1"]
+    );
+    worker.send(&["BLPOP q 0"]);
+    wait_for(&mut admin, "INFO clients", "blocked_clients:1");
+    admin.ask_all(&["ACL SETUSER app resetkeys resetchannels &b", "PUBLISH a 1", "PUBLISH b 2", "RPUSH q x"]);
+    assert_eq!([read(&mut first), read(&mut second)], ["closed", "message b 2"]);
+    assert!(read(&mut worker).starts_with("NOPERM"));
+    admin.ask("ACL DELUSER app");
+    assert_eq!([read(&mut second), ask(&mut admin, "LLEN q")], ["closed", "1"]);
+}
