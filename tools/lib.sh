@@ -90,6 +90,13 @@ need_binaries() {
     done
 }
 
+# cluster_addresses KEY: prints this address of [listen] for each node of tools/cluster, with commas, in the order of their ids.
+cluster_addresses() {
+    sed -s -n "/^\[listen\]/,/^\[cluster\]/s/^$1 = \"\(.*\)\"\$/\1/p" \
+        "${RINGKV_CLUSTER_DIR:-$output_dir/cluster}"/node-*/ringkv.toml 2>/dev/null | paste -sd, | grep . ||
+        die "there is no cluster with listen.$1; create one with tools/cluster start --fresh"
+}
+
 # Prints the start time of a process, field 22 of /proc/PID/stat. Pid and start time identify a process, even if the pid is
 # reused. The command name in field 2 may contain spaces and parentheses, so fields are counted after the last ')'.
 start_time_of() {

@@ -1,0 +1,289 @@
+"""Runs the programs of redis_applications/ on the one-shard port; called by tools/redis-libraries.
+
+An application is a producer and its workers. Each is a process that gets the address of its node in REDIS_URL. The producer
+checks the results, and ends with 0 if they are right; the workers are killed afterwards.
+
+With --control-pipe, this program prints `kill I...` and `restart I...`, and waits for the line `done`. Nodes are numbered from 1.
+"""
+
+import argparse
+import contextlib
+import functools
+import itertools
+import os
+import pathlib
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from redis_reference import Raw, Redis, end_with_parent, until
+
+Address = tuple[str, int]
+
+FOLDER = pathlib.Path(__file__).resolve().parent / "redis_applications"
+APPLICATION_SECONDS = 120
+# Limit on the time in which the queue makes no progress.
+PATIENCE_SECONDS = 60
+OUTPUT_BYTES_SHOWN = 4000
+
+
+@dataclass(frozen=True)
+class Application:
+    """The commands of the producer and of the workers; `python` is the interpreter of this program."""
+
+    producer: str
+    workers: str
+
+
+APPLICATIONS = {
+    "redis-py": Application("python with_redis_py.py", "python with_redis_py.py work"),
+    "limits": Application("python with_limits.py", "python with_limits.py work"),
+    "celery": Application("python with_celery.py", "python -m celery --app with_celery worker --concurrency 2 --task-events"),
+    "rq": Application("python with_rq.py", "python -m rq.cli worker --with-scheduler --url {url}"),
+    "dramatiq": Application("python with_dramatiq.py", "python -m dramatiq with_dramatiq --processes 1 --threads 4"),
+    "huey": Application("python with_huey.py", "python -m huey.bin.huey_consumer with_huey.huey --workers 2"),
+    "channels": Application("python with_channels.py", "python with_channels.py work"),
+    "sidekiq": Application("ruby with_sidekiq.rb", "sidekiq --require ./with_sidekiq.rb --concurrency 4"),
+    "redlock": Application("node with_redlock.js", "node with_redlock.js work"),
+    "rate-limiter-flexible": Application("node with_rate_limiter.js", "node with_rate_limiter.js work"),
+    "bullmq": Application("node with_bullmq.js", "node with_bullmq.js work"),
+    "bull": Application("node with_bull.js", "node with_bull.js work"),
+    "socket.io": Application("node with_socket_io.js", "node with_socket_io.js work"),
+}
+
+
+class Failure(Exception):
+    """An application got a wrong result, or none."""
+
+
+def say(text: str) -> None:
+    print(f"redis-libraries: {text}", file=sys.stderr, flush=True)
+
+
+class Process:
+    """A program with all its children. Its output goes to a file."""
+
+    def __init__(self, command: str, address: Address, database: int, log: pathlib.Path) -> None:
+        url = f"redis://{address[0]}:{address[1]}/{database}"
+        words = [sys.executable if word == "python" else word for word in command.format(url=url).split()]
+        self.command, self.log = command.format(url=url), log
+        with log.open("wb") as output:
+            try:
+                self.child = subprocess.Popen(
+                    words, cwd=FOLDER, env={**os.environ, "REDIS_URL": url}, stdin=subprocess.PIPE, stdout=output, stderr=output,
+                    start_new_session=True, preexec_fn=end_with_parent)
+            except FileNotFoundError:
+                raise Failure(f"{words[0]} is missing; install it with tools/setup") from None
+
+    def tell(self, line: str) -> None:
+        assert self.child.stdin
+        self.child.stdin.write(line.encode() + b"\n")
+        self.child.stdin.flush()
+
+    def numbers(self, word: str) -> list[int]:
+        """Returns the numbers of the complete lines `word number` that the program has printed."""
+        lines = self.log.read_text(errors="replace").split("\n")[:-1]
+        return [int(line.split()[1]) for line in lines if line.startswith(word + " ")]
+
+    def last_output(self) -> str:
+        lines = self.log.read_text(errors="replace").splitlines()
+        text = "\n".join(line for line in lines if not line.startswith(("enqueued ", "done ")))
+        return f"--- {self.command}\n{text[-OUTPUT_BYTES_SHOWN:]}"
+
+    def kill(self) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.child.pid, signal.SIGKILL)
+        self.child.wait()
+
+
+@contextlib.contextmanager
+def running(database: int, *programs: tuple[str, Address]) -> Iterator[list[Process]]:
+    """Starts programs on an empty database, and kills them at the end. Adds their output to a failure."""
+    with Raw(programs[0][1]) as raw:
+        for command in ((b"SELECT", b"%d" % database), (b"FLUSHDB",)):
+            if (reply := raw.call(*command)).is_error:
+                raise Failure(f"cannot empty database {database}: {reply}")
+    processes: list[Process] = []
+    with tempfile.TemporaryDirectory(prefix="redis-libraries-") as logs:
+        try:
+            for number, (program, address) in enumerate(programs):
+                processes.append(Process(program, address, database, pathlib.Path(logs, str(number))))
+            yield processes
+        except Failure as failure:
+            raise Failure("\n".join([str(failure), *(process.last_output() for process in processes)])) from None
+        finally:
+            for process in processes:
+                process.kill()
+
+
+def need_running(processes: list[Process]) -> None:
+    for process in processes:
+        if process.child.poll() is not None:
+            raise Failure(f"`{process.command}` has ended with {process.child.returncode}")
+
+
+def wait_for_success(producer: Process, workers: list[Process]) -> None:
+    deadline = time.monotonic() + APPLICATION_SECONDS
+    while producer.child.poll() is None:
+        need_running(workers)
+        if time.monotonic() > deadline:
+            raise Failure(f"no result after {APPLICATION_SECONDS} s")
+        time.sleep(0.05)
+    if producer.child.returncode:
+        raise Failure(f"the producer has ended with {producer.child.returncode}")
+
+
+def run_application(name: str, nodes: list[Address]) -> str:
+    """Each application has its own database and pair of nodes, so that leaders and followers occur on both sides."""
+    number, application = list(APPLICATIONS).index(name), APPLICATIONS[name]
+    here, there = nodes[number % len(nodes)], nodes[(number + 1) % len(nodes)]
+    with running(number, (application.producer, here), (application.workers, there)) as (producer, workers):
+        wait_for_success(producer, [workers])
+    return "ok"
+
+
+@dataclass
+class Control:
+    """Kills and starts nodes, and finds the leader of database 0."""
+
+    do: Callable[[str, list[int]], None]
+    leader: Callable[[], int]
+
+
+def through_pipe(action: str, nodes: list[int]) -> None:
+    print(action, *nodes, flush=True)
+    if sys.stdin.readline().strip() != "done":
+        raise SystemExit(f"the caller did not confirm '{action}' for nodes {nodes}")
+
+
+def through_tool(tool: str, action: str, nodes: list[int]) -> None:
+    children = [subprocess.Popen([tool, action, str(node)], stdout=sys.stderr) for node in nodes]
+    if any([child.wait() for child in children]):
+        raise Failure(f"{tool} cannot {action} the nodes {nodes}")
+
+
+def leader_of_slot_0(cluster_ports: list[Address]) -> int:
+    """Returns the number of the node that leads database 0, as soon as all nodes agree on it."""
+
+    def port_named_by(address: Address) -> int | None:
+        with Raw(address) as raw:
+            reply = raw.call(b"CLUSTER", b"SLOTS")
+        ranges = [] if reply.is_error else reply.value
+        return next((int(leader[1][1]) for _, ((_, first), _, (_, leader), *_) in ranges if first == 0), None)
+
+    def agreed_port() -> int | None:
+        named = {port_named_by(address) for address in cluster_ports}
+        return named.pop() if len(named) == 1 else None
+
+    port = until("waiting for a leader of database 0", PATIENCE_SECONDS, agreed_port)
+    return [port for _, port in cluster_ports].index(port) + 1
+
+
+def accepts_writes(node: Address) -> bool:
+    with Raw(node) as raw:
+        return not raw.call(b"INCR", b"probe").is_error
+
+
+def wait_for_count(what: str, count: Callable[[], int], wanted: int, processes: list[Process]) -> None:
+    reached, since = 0, time.monotonic()
+    while (now := count()) < wanted:
+        need_running(processes)
+        if now > reached:
+            reached, since = now, time.monotonic()
+        elif time.monotonic() > since + PATIENCE_SECONDS:
+            raise Failure(f"only {now} of {wanted} jobs are {what}, and none in the last {PATIENCE_SECONDS} s")
+        time.sleep(0.01)
+
+
+def run_crashes(nodes: list[Address], control: Control, jobs: int, kills: int) -> str:
+    """Kills nodes while jobs are enqueued and processed. The programs print both events, so the count is not in the database."""
+    programs = [("node crashes.js produce", nodes[0]), *(("node crashes.js work", node) for node in nodes[1:] or nodes)]
+    with running(0, *programs) as processes:
+        producer, *workers = processes
+
+        def enqueued() -> int:
+            return len(producer.numbers("enqueued"))
+
+        def done() -> list[int]:
+            return [number for worker in workers for number in worker.numbers("done")]
+
+        # Each crash has its share of the jobs, and comes in the middle of it.
+        shares = [jobs * number // kills for number in range(kills + 1)]
+        for number, (first, end) in enumerate(itertools.pairwise(shares)):
+            leader = control.leader()
+            killed = list(range(1, len(nodes) + 1)) if number % 2 else [leader]
+            producer.tell(str(end))
+            wait_for_count("enqueued", enqueued, (first + end) // 2, processes)
+            control.do("kill", killed)
+            say(f"crashes: killed nodes {killed}, leader {leader}; {enqueued()} jobs are enqueued, {len(set(done()))} done")
+            if len(killed) < len(nodes):
+                # A write on another node returns when there is a new leader, so the old one cannot just resume.
+                until("waiting for a new leader", PATIENCE_SECONDS, functools.partial(accepts_writes, nodes[leader % len(nodes)]))
+            control.do("restart", killed)
+            wait_for_count("enqueued", enqueued, end, processes)
+        wait_for_count("done", lambda: len(set(done())), jobs, processes)
+        producer.tell("check")
+        wait_for_success(producer, workers)
+        return f"all {jobs} jobs are done after {kills} crashes; {len(done()) - jobs} runs were repeated"
+
+
+def addresses(text: str) -> list[Address]:
+    return [(host, int(port)) for host, port in (part.rsplit(":", 1) for part in text.split(","))]
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="tools/redis-libraries", usage="see --help")
+    parser.add_argument("--one-shard", type=addresses)
+    parser.add_argument("--cluster", type=addresses)
+    parser.add_argument("--control")
+    parser.add_argument("--control-pipe", action="store_true")
+    parser.add_argument("--self-test", action="store_true")
+    parser.add_argument("--only")
+    parser.add_argument("--jobs", type=int, default=10_000)
+    parser.add_argument("--kills", type=int, default=10)
+    options = parser.parse_args()
+    can_kill = options.self_test or options.cluster and (options.control or options.control_pipe)
+    names = (options.only or ("libraries,crashes" if can_kill else "libraries")).split(",")
+    options.only = [each for name in names for each in (APPLICATIONS if name == "libraries" else [name])]
+    if unknown := set(options.only) - {*APPLICATIONS, "crashes"}:
+        parser.error(f"--only does not know {', '.join(sorted(unknown))}")
+    if "crashes" in options.only and not can_kill:
+        parser.error("`crashes` needs --cluster and --control-pipe")
+    return options
+
+
+def main() -> None:
+    options = parse_options()
+    # The workers have their own sessions, so only the `finally` blocks end their children.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    failed = []
+    with contextlib.ExitStack() as stack:
+        if options.self_test:
+            real = stack.enter_context(Redis("--appendonly", "yes", "--appendfsync", "always"))
+            nodes = [real.address]
+            control = Control(lambda action, _: real.kill() if action == "kill" else real.start(), lambda: 1)
+        else:
+            nodes = options.one_shard
+            do = through_pipe if options.control_pipe else functools.partial(through_tool, options.control)
+            control = Control(do, lambda: leader_of_slot_0(options.cluster))
+        for name in options.only:
+            began = time.monotonic()
+            try:
+                if name == "crashes":
+                    result = run_crashes(nodes, control, options.jobs, options.kills)
+                else:
+                    result = run_application(name, nodes)
+            except (Failure, OSError, EOFError) as failure:
+                failed.append(name)
+                result = f"FAILED: {failure}"
+            say(f"{name} ({time.monotonic() - began:.1f} s): {result}")
+    if failed:
+        raise SystemExit(f"redis-libraries: FAILED: {', '.join(failed)}")
+
+
+if __name__ == "__main__":
+    main()
