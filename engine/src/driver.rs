@@ -37,12 +37,15 @@ pub mod join;
 pub(crate) mod listeners;
 mod load;
 mod mesh;
+pub(crate) mod messages;
 pub(crate) mod meter;
 mod node_state;
 mod peers;
 pub(crate) mod pending_connections;
 mod presence;
 mod reader_threads;
+mod script_calls;
+mod script_threads;
 mod snapshot_stores;
 mod snapshot_thread;
 mod snapshots;
@@ -156,6 +159,7 @@ struct Driver {
     clients: Rc<Clients>,
     /// Requests from the HTTP and Redis ports.
     calls: gateway::Calls,
+    scripts: script_threads::ScriptThreads,
     /// Statistics of the storage engines of all cores, by shard.
     store_stats: RefCell<BTreeMap<u32, StoreStats>>,
     load: RefCell<Load>,
@@ -199,7 +203,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
             guard,
             inbox.clone(),
             Budget::new(&mesh.node, &config),
-            mesh.node.meters.add(),
+            &mesh.node,
         )),
         peers: Rc::new(Peers::new(
             config.clone(),
@@ -211,6 +215,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
             inbox.clone(),
         )),
         calls: gateway::Calls::default(),
+        scripts: script_threads::ScriptThreads::default(),
         store_stats: RefCell::default(),
         load: RefCell::new(Load::new(started.elapsed())),
         mesh,
@@ -284,6 +289,7 @@ impl Driver {
         if self.mesh.core == 0 {
             glommio::spawn_local(self.clone().register_own_entry()).detach();
             glommio::spawn_local(self.clone().keep_users_current()).detach();
+            glommio::spawn_local(self.clone().follow_messages()).detach();
             glommio::spawn_local(self.clone().save_founders()).detach();
             glommio::spawn_local(self.clone().look_for_newer_map()).detach();
         }
@@ -352,6 +358,7 @@ impl Driver {
     fn settle(self: &Rc<Self>, core: &mut Core) {
         self.clients.renew_time();
         core.settle().for_each(|effect| self.perform(effect));
+        self.start_scripts(core);
     }
 
     /// Counts a request if it is for a shard of this core; the other ones are forwarded or refused. A request for the status

@@ -16,6 +16,7 @@ mod fixed;
 mod identity;
 pub mod position;
 mod program;
+mod stamp;
 
 pub use crate::frame::FrameTooLong;
 pub use admin::{
@@ -33,6 +34,7 @@ pub use encode::{Encoder, encode_map};
 pub(crate) use identity::Relation;
 pub use identity::{ClusterIdentity, decode_cluster_identity};
 pub use program::{Access, PROGRAM_ARGS_MAX, Program, ProgramCommand, Watched};
+pub use stamp::SESSION_DIRECTIVE;
 
 use crate::credentials::Login;
 use crate::map::{ClusterMap, SlotRange};

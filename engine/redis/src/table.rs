@@ -1,12 +1,13 @@
 //! The table of commands: their names, arity, and key positions.
 //!
 //! `table/commands.json` holds, for every command of every protocol, the data that Redis 7.0.15 returns for
-//! `COMMAND INFO` and `COMMAND DOCS` (`tools/redis-differential` compares the two), and `whole_value`, which is
-//! RingKV's own: see [`WholeValue`]. It is loaded at the first use. [`command`] implements `COMMAND`. [`resolve`] rejects unknown commands and wrong numbers of arguments, with Redis'
-//! error texts.
+//! `COMMAND INFO` and `COMMAND DOCS` (`tools/redis-differential` compares the two, apart from prose), and
+//! `whole_value`, which is RingKV's own: see [`WholeValue`]. It is loaded at the first use. [`command`] implements
+//! `COMMAND`. [`resolve`] rejects unknown commands and wrong numbers of arguments, with Redis' error texts.
 
 mod introspect;
 mod load;
+mod movable;
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -30,6 +31,8 @@ bitflags::bitflags! {
         const DENYOOM = 1 << 2;
         /// For operators.
         const ADMIN = 1 << 3;
+        /// Belongs to publish/subscribe.
+        const PUBSUB = 1 << 13;
         /// Not allowed in scripts.
         const NOSCRIPT = 1 << 4;
         /// May block.
@@ -38,12 +41,16 @@ bitflags::bitflags! {
         const LOADING = 1 << 6;
         /// Allowed even if the data may be stale.
         const STALE = 1 << 7;
+        /// Not shown by MONITOR.
+        const SKIP_MONITOR = 1 << 14;
         /// Excluded from the slow log.
         const SKIP_SLOWLOG = 1 << 8;
         /// Takes constant or logarithmic time.
         const FAST = 1 << 9;
         /// Allowed before authentication.
         const NO_AUTH = 1 << 10;
+        /// May have keys, but need not.
+        const NO_MANDATORY_KEYS = 1 << 15;
         /// The key positions depend on other arguments.
         const MOVABLEKEYS = 1 << 11;
         /// Allowed while a long operation is running.
@@ -171,7 +178,7 @@ pub fn keys<'a>(
     spec: &CommandSpec,
     args: &'a [Bytes],
 ) -> Result<impl Iterator<Item = &'a Bytes> + use<'a>, KeysError> {
-    Ok(spec.key_positions(args)?.map(|position| &args[position]))
+    Ok(spec.keys_at(args)?.map(|position| &args[position]))
 }
 
 /// Returns Redis' error text for a wrong number of arguments.
@@ -203,8 +210,19 @@ impl CommandSpec {
         self.subcommands.iter().find(|spec| short(spec) && same(spec))
     }
 
-    /// Returns the positions of the keys among the arguments; none for a command without keys. Does not check
-    /// the keys themselves.
+    /// Returns the positions of all keys among the arguments, also of those that a count or a keyword announces. If
+    /// these are malformed, they are left out, and the command will complain. The channels of SPUBLISH and
+    /// SSUBSCRIBE count as keys, because they are routed like keys.
+    pub fn keys_at(&self, args: &[Bytes]) -> Result<impl Iterator<Item = usize> + use<>, KeysError> {
+        let is_movable = self.flags.contains(CommandFlags::MOVABLEKEYS);
+        Ok(self.key_positions(args)?.chain(if is_movable {
+            movable::positions(&self.name, args)
+        } else {
+            0..0
+        }))
+    }
+
+    /// Returns the positions of the keys that do not depend on other arguments; see [`Self::keys_at`].
     pub fn key_positions(&self, args: &[Bytes]) -> Result<KeyPositions, KeysError> {
         let leaf = self.leaf(args)?;
         if !leaf.check_arity(args.len()) {
@@ -223,7 +241,7 @@ impl CommandSpec {
 
     /// True if the command can have keys.
     pub fn has_keys(&self) -> bool {
-        self.first_key > 0
+        self.first_key > 0 || self.flags.contains(CommandFlags::MOVABLEKEYS)
     }
 }
 

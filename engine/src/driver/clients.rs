@@ -11,12 +11,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use net::frame::{Frame, FrameError, FrameKind};
 use net::map::ClusterMap;
 use net::protocol::{
-    Answer, ClusterIdentity, Encoder, ErrorCode, ErrorReport, HelloReply, PROTOCOL_VERSION, Refusal, Reply,
-    Request, decode_request,
+    Answer, ClusterIdentity, Encoder, ErrorCode, ErrorReport, HelloReply, Op, PROTOCOL_VERSION, Refusal,
+    Reply, Request, decode_request,
 };
 use net::transport::connection::ReadError;
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff};
@@ -24,10 +24,11 @@ use net::types::{Limits, RequestId};
 
 use super::client_memory::{Account, Budget, SCARCE_BYTES_MAX};
 use super::inbox::Inbox;
+use super::messages::Hub;
 use super::meter::{Meter, Operation, Reason, micros};
-use super::{BatchTime, Protocol};
+use super::{BatchTime, NodeState, Protocol};
 use crate::access::{Caller, Guard};
-use crate::core::{ConnectionId, Event, Origin, ReadStart};
+use crate::core::{ConnectionId, Event, Origin, ReadStart, is_long_poll};
 
 /// Number of unanswered requests at which the node pauses reading from a connection.
 const UNANSWERED_MAX: usize = 4096;
@@ -57,6 +58,7 @@ pub(super) struct Clients {
     pub guard: Arc<Guard>,
     /// Latency and errors of this core's requests, on all ports.
     pub meter: Arc<Meter>,
+    messages: Arc<Hub>,
     connection: ConnectionConfig,
     limits: Limits,
     inbox: Rc<Inbox>,
@@ -80,6 +82,8 @@ struct Client {
     unanswered: Cell<usize>,
     /// The operation and the arrival of each unanswered request.
     arrivals: RefCell<HashMap<RequestId, (Operation, Instant)>>,
+    /// The long polls in progress, which do not count as unanswered.
+    held: RefCell<HashSet<RequestId>>,
     memory: Rc<Account>,
 }
 
@@ -120,12 +124,13 @@ impl Clients {
         guard: Arc<Guard>,
         inbox: Rc<Inbox>,
         budget: Budget,
-        meter: Arc<Meter>,
+        node: &NodeState,
     ) -> Clients {
         Clients {
             core,
             guard,
-            meter,
+            meter: node.meters.add(),
+            messages: node.messages.clone(),
             connection,
             limits,
             inbox,
@@ -172,7 +177,9 @@ impl Clients {
     pub fn reply(&self, connection: ConnectionId, mut reply: Reply) {
         let open = self.open.borrow();
         let Some(client) = open.get(&connection) else { return };
-        client.unanswered.set(client.unanswered.get().saturating_sub(1));
+        if !client.held.borrow_mut().remove(&reply.id) {
+            client.unanswered.set(client.unanswered.get().saturating_sub(1));
+        }
         let large = matches!(
             &reply.result,
             Ok(Answer::Value { .. } | Answer::Scan { .. } | Answer::Status(_) | Answer::ClusterMap(_))
@@ -244,8 +251,8 @@ impl Clients {
         if !matches!(greeted, Ok(Ok(()))) {
             return;
         }
-        let (caller, arrivals) = (RefCell::new(caller), RefCell::default());
-        let client = Rc::new(Client { sender, caller, unanswered: Cell::new(0), arrivals, memory });
+        let (caller, arrivals, held) = (RefCell::new(caller), RefCell::default(), RefCell::default());
+        let client = Rc::new(Client { sender, caller, unanswered: Cell::new(0), arrivals, held, memory });
         self.open.borrow_mut().insert(id, client.clone());
         if !self.is_shrinking.replace(true) {
             glommio::spawn_local(self.clone().shrink_buffers()).detach();
@@ -391,6 +398,11 @@ impl Clients {
         if let Err(denial) = checked {
             return self.refuse(client, request.id, operation, Refusal::Denied { why: denial.to_string() });
         }
+        if let Op::Execute { program, .. } = &request.op
+            && let Some(answer) = self.messages.on_program(program)
+        {
+            return self.send(client, &Reply { id: request.id, result: Ok(answer) });
+        }
         let (last_us, untimed) = self.timed_read.get();
         let begun = (untimed == 0 && operation == Operation::Get).then(Instant::now);
         let start = start_read(time, origin, &request);
@@ -400,6 +412,10 @@ impl Clients {
                 begun.map_or((last_us, untimed), |begun| (micros(begun.elapsed()), TIMED_READS));
             self.timed_read.set((us, count.saturating_sub(1)));
             return self.meter.record(Protocol::Binary, operation, us, None);
+        }
+        // The core bounds the requests that it holds on purpose. Their time is no latency, and a stop does not wait for them.
+        if is_long_poll(&request.op) && client.held.borrow_mut().insert(request.id) {
+            return self.inbox.push(Event::Request { origin, request });
         }
         client.unanswered.set(client.unanswered.get() + 1);
         client.arrivals.borrow_mut().insert(request.id, (operation, self.now()));

@@ -5,39 +5,47 @@
 //! this cluster, which finds leaders and waits for elections to end. So do requests that were refused here
 //! because the leadership has just moved.
 //!
+//! Every write that waits for its commit has a session. If a leader fails with it, it is repeated at the next one, which
+//! returns the outcome of the first execution.
+//!
 //! A call has started when [`Gateway::call`] returns. Consecutive calls share a turn of the core, and writes
 //! for one shard reach it in order. There is no further guarantee: a later call may overtake a call
 //! that is forwarded or repeated. To order two calls, wait for the first one.
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeMap;
-use std::future::Future;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
 use foldhash::HashMap;
-use net::map::{ClusterMap, META_SHARD, NodeInfo, SlotRange};
+use net::map::{ClusterMap, NodeInfo, SlotRange};
 use net::protocol::position::{behind, slot_end, slot_of_position};
 use net::protocol::{Access, Answer, Expected, Mutation, Op, ReadConsistency, Refusal, Reply, Request};
 use net::slot::slot_of;
 use net::types::RequestId;
+use raft::Nanos;
 use thiserror::Error;
 
+mod call;
 mod forward;
+mod sessions;
 
 use super::meter::Meter;
 use super::{BatchTime, Driver, Mesh, NodeState};
 use crate::access::Guard;
+use crate::cluster::level::Level;
 use crate::config::Config;
 use crate::core::{ConnectionId, CoreStatus, Event, Origin, ReadStart};
 use crate::store::StoreStats;
 use crate::width::u64_of;
-use forward::Dialing;
+pub(crate) use call::Call;
+use call::State;
 pub(super) use forward::client_config;
+use forward::{Dialing, Purpose};
+use sessions::Sessions;
 
 /// Connection id of a core's own calls; those of clients are counted from 1.
 pub(super) const CONNECTION: ConnectionId = ConnectionId(1 << 63);
@@ -86,14 +94,16 @@ pub(crate) enum GatewayError {
     },
 }
 
-/// The calls in progress on a core, and its client.
+/// The calls in progress on a core, and its clients.
 #[derive(Default)]
 pub(super) struct Calls {
     waiting: RefCell<HashMap<u64, Slot>>,
     next_id: Cell<u64>,
     /// Bytes of all calls in progress.
     bytes: Cell<usize>,
-    client: RefCell<Option<Rc<Dialing>>>,
+    /// A client for each [`Purpose`].
+    clients: [RefCell<Option<Rc<Dialing>>>; 3],
+    sessions: RefCell<Sessions>,
 }
 
 #[derive(Default)]
@@ -235,12 +245,17 @@ impl Gateway {
         self.driver.map.epoch()
     }
 
+    /// Returns the feature level of the cluster.
+    pub fn level(&self) -> Level {
+        self.driver.map.level()
+    }
+
     /// Returns the shards with keys in slot order, according to the newest map that a request of this core
     /// may have used: the client's map may be newer than the node's. A scan over all keys must call this
     /// again after each answer, because a shard may have been split.
     pub fn shards(&self) -> Vec<(u32, SlotRange)> {
         let mut map = self.driver.map.get();
-        let dialing = self.driver.calls.client.borrow().clone();
+        let dialing = self.driver.calls.clients[Purpose::Ordinary as usize].borrow().clone();
         if let Some(dialing) = dialing
             && let Some(Ok(client)) = &*dialing.result.borrow()
             && client.map_epoch() > map.epoch
@@ -302,15 +317,35 @@ impl Gateway {
         core.status_json()
     }
 
-    /// Starts a request for a shard; the future only waits for the answer. Writes have no session of their
-    /// own.
+    /// Starts a request for a shard; the future only waits for the answer.
     pub fn call(&self, mode: Mode, namespace: u8, shard: u32, op: Op) -> Call {
         self.call_in_batch(&BatchTime::default(), mode, namespace, shard, op)
+    }
+
+    /// Like [`Self::call`], for a write whose reply must not be lost: it is repeated past the request timeout.
+    pub fn call_patiently(&self, mode: Mode, namespace: u8, shard: u32, op: Op) -> Call {
+        let mut call = self.open_call(mode, shard, &op);
+        call.purpose = Purpose::Patient;
+        self.start(call, &BatchTime::default(), namespace, op)
     }
 
     /// Like [`Self::call`], for one of several requests that have all arrived.
     pub fn call_in_batch(&self, time: &BatchTime, mode: Mode, namespace: u8, shard: u32, op: Op) -> Call {
         let mut call = self.open_call(mode, shard, &op);
+        if crate::scripting::has_scripts(&op) {
+            call.state = State::Sent(Box::pin(self.clone().call_scripts(mode, shard, op)));
+            return call;
+        }
+        self.start(call, time, namespace, op)
+    }
+
+    /// Like [`Self::call`], for a program whose scripts have been looked up.
+    pub(super) fn call_directly(&self, mode: Mode, namespace: u8, shard: u32, op: Op) -> Call {
+        self.start(self.open_call(mode, shard, &op), &BatchTime::default(), namespace, op)
+    }
+
+    fn start(&self, mut call: Call, time: &BatchTime, namespace: u8, mut op: Op) -> Call {
+        let (mode, shard) = (call.mode, call.shard);
         if self.exceeds_limit(0) {
             call.state = State::Ended(Err(GatewayError::Refused(Refusal::Busy { retry_after_ms: 10 })));
             return call;
@@ -323,19 +358,29 @@ impl Gateway {
                 State::Here(calls.open_slot())
             }
             ReadStart::NeedsTurn if self.answers(shard, &op) => {
+                let stamp = calls.sessions.borrow_mut().stamp(shard, &mut op, self.level());
+                let timeout = Nanos::from_millis(self.config().limits.request_timeout_ms);
+                call.stamped =
+                    stamp.map(|stamp| (stamp, time.read(&self.driver.clock).0.saturating_add(timeout)));
                 call.again = Some((namespace, op.clone()));
-                let request = Request { id: asker.1, shard, epoch: self.epoch(), namespace, op };
-                self.driver.inbox.push(Event::Request { origin: asker.0, request });
-                State::Here(calls.open_slot())
+                self.send_here(namespace, shard, op)
             }
             ReadStart::NeedsTurn => match self.leader_of(shard) {
                 Some(leader) if mode == Mode::LocalOnly => {
                     State::Ended(Err(GatewayError::NotHere { shard, leader: Some(leader) }))
                 }
-                _ => self.send_on(namespace, shard, op),
+                _ => self.send_on(call.purpose, namespace, shard, op),
             },
         };
         call
+    }
+
+    /// Passes a request to this core.
+    fn send_here(&self, namespace: u8, shard: u32, op: Op) -> State {
+        let (origin, id) = self.asker();
+        let request = Request { id, shard, epoch: self.epoch(), namespace, op };
+        self.driver.inbox.push(Event::Request { origin, request });
+        State::Here(self.driver.calls.open_slot())
     }
 
     /// Answers a `get` from this core's memory, without the cost of a call. After [`ReadStart::Pending`], the next use
@@ -357,9 +402,21 @@ impl Gateway {
 
     /// Returns a call that counts against the limit, but has not started.
     fn open_call(&self, mode: Mode, shard: u32, op: &Op) -> Call {
-        let (bytes, is_write) = (CALL_BYTES + bytes_of(op), op.is_write());
+        let (gateway, purpose, is_write) = (self.clone(), Purpose::of(op), op.is_write());
+        // A held call belongs to a connection that does nothing else, and must not crowd others out or delay a stop.
+        let bytes = if purpose == Purpose::Held { 0 } else { CALL_BYTES + bytes_of(op) };
         self.driver.calls.bytes.update(|held| held + bytes);
-        Call { gateway: self.clone(), bytes, shard, is_write, again: None, mode, state: State::Over }
+        Call {
+            gateway,
+            bytes,
+            shard,
+            is_write,
+            again: None,
+            mode,
+            stamped: None,
+            purpose,
+            state: State::Over,
+        }
     }
 
     /// True if the calls in progress and `more_bytes` are too many.
@@ -394,104 +451,6 @@ impl Gateway {
             ReadConsistency::Linearizable => self.is_local(shard),
             ReadConsistency::Follower | ReadConsistency::Stale => self.hosts(shard),
         }
-    }
-}
-
-/// A request in progress. Dropping it discards the answer, but does not cancel the request.
-pub(crate) struct Call {
-    gateway: Gateway,
-    bytes: usize,
-    shard: u32,
-    is_write: bool,
-    mode: Mode,
-    /// The request, to be forwarded if it is refused here because the leadership has moved.
-    again: Option<(u8, Op)>,
-    state: State,
-}
-
-enum State {
-    /// The core has the request.
-    Here(u64),
-    /// The client has the request.
-    Sent(Pin<Box<dyn Future<Output = Result<Answer, GatewayError>>>>),
-    Ended(Result<Answer, GatewayError>),
-    /// The result was taken.
-    Over,
-}
-
-impl Call {
-    /// Handles a refusal by this node's core: returns the error, or forwards the request through the client.
-    fn on_refusal(&mut self, refusal: Refusal) -> State {
-        let moved = match refusal {
-            Refusal::NotLeader { leader: None, .. } => true,
-            Refusal::NotLeader { .. } => self.mode == Mode::Proxy,
-            // The map has changed since the request was routed.
-            Refusal::WrongShard { .. } => true,
-            // A leadership transfer or an election is in progress. Other nodes would redirect the request
-            // back to this one.
-            Refusal::Unavailable { .. } => true,
-            // The map takes one change at a time; the client repeats the request.
-            Refusal::Busy { .. } => self.shard == META_SHARD,
-            _ => false,
-        };
-        if moved && let Some((namespace, op)) = self.again.take() {
-            return self.gateway.send_on(namespace, self.shard, op);
-        }
-        State::Ended(Err(match refusal {
-            Refusal::NotLeader { leader, .. } if self.mode == Mode::LocalOnly => {
-                GatewayError::NotHere { shard: self.shard, leader }
-            }
-            refusal if refusal.may_have_executed() && self.is_write => {
-                GatewayError::Indeterminate { cause: refusal.to_string() }
-            }
-            Refusal::Timeout => GatewayError::TimedOut { last: "the shard did not answer".to_owned() },
-            refusal => GatewayError::Refused(refusal),
-        }))
-    }
-
-    fn leave_machine(&mut self) {
-        if let State::Here(id) = self.state {
-            self.gateway.driver.calls.waiting.borrow_mut().remove(&id);
-        }
-    }
-}
-
-impl Future for Call {
-    type Output = Result<Answer, GatewayError>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let this = &mut *self;
-        loop {
-            match &mut this.state {
-                State::Here(id) => {
-                    let taken = this.gateway.driver.calls.take(*id, context.waker());
-                    let Some(result) = taken else { return Poll::Pending };
-                    this.leave_machine();
-                    this.state = State::Over;
-                    this.state = match result {
-                        Ok(answer) => State::Ended(Ok(answer)),
-                        Err(refusal) => this.on_refusal(refusal),
-                    };
-                }
-                State::Sent(sent) => match sent.as_mut().poll(context) {
-                    Poll::Ready(result) => this.state = State::Ended(result),
-                    Poll::Pending => return Poll::Pending,
-                },
-                State::Ended(_) => match std::mem::replace(&mut this.state, State::Over) {
-                    State::Ended(result) => return Poll::Ready(result),
-                    _ => unreachable!("just looked at"),
-                },
-                State::Over => panic!("a call was polled after its end"),
-            }
-        }
-    }
-}
-
-impl Drop for Call {
-    fn drop(&mut self) {
-        self.leave_machine();
-        let bytes = &self.gateway.driver.calls.bytes;
-        bytes.set(bytes.get() - self.bytes);
     }
 }
 

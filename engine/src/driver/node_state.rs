@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use super::anonymous::Anonymous;
 use super::client_memory::ClientMemory;
 use super::load::Loads;
+use super::messages::Hub;
 use super::meter::{Meter, PerCore};
 use crate::host::descriptors::Share;
 use crate::store::{RocksShared, ValueFileStats};
@@ -28,6 +29,10 @@ pub struct NodeState {
     pub(crate) meters: PerCore<Meter>,
     /// The load of the shards, and the busiest keys.
     pub(crate) loads: Loads,
+    /// The subscriptions of all Redis connections.
+    pub(crate) messages: Arc<Hub>,
+    /// The texts of scripts and functions that this node has seen.
+    pub(super) scripts: super::script_calls::Known,
     /// Unset with an engine other than RocksDB.
     stores: OnceLock<RocksShared>,
 }

@@ -9,7 +9,7 @@ use super::redis::NAMESPACES;
 
 /// `RINGKV.SESSION stamp`: the program takes effect once, however often it is sent. The leader moves the stamp into the
 /// header of the log entry.
-pub(crate) const SESSION: &[u8] = b"RINGKV.SESSION";
+pub(crate) const SESSION: &[u8] = net::protocol::SESSION_DIRECTIVE;
 /// `RINGKV.ONESHARD`: the namespaces of the program are one-shard databases.
 pub(crate) const ONE_SHARD: &[u8] = b"RINGKV.ONESHARD";
 /// `RINGKV.CALLER ...`: the user and the protocol version for which the program's scripts run. Only nodes may send it.
@@ -41,24 +41,9 @@ pub(crate) fn new(name: &'static [u8], args: impl IntoIterator<Item = Bytes>) ->
     ProgramCommand { namespace: 0, args: std::iter::once(Bytes::from_static(name)).chain(args).collect() }
 }
 
-/// Returns the directive for a session.
-pub(crate) fn of_session(stamp: SessionStamp) -> ProgramCommand {
-    let words = [stamp.client, stamp.sequence, stamp.acked_below, stamp.since.unwrap_or(0), stamp.retry.into()];
-    new(SESSION, [words.iter().flat_map(|word| word.to_le_bytes()).collect()])
-}
-
-/// Returns the session of a program; `None` if it has none, or if the directive is malformed.
+/// Returns the session of a program; `None` if it has none, or if the directive is malformed or not the first.
 pub(crate) fn session(program: &Program) -> Option<SessionStamp> {
-    let [stamp] = find(program, SESSION)? else { return None };
-    let (&[client, sequence, acked_below, since, retry], []) = stamp.as_chunks::<8>() else { return None };
-    let word = u64::from_le_bytes;
-    Some(SessionStamp {
-        client: word(client),
-        sequence: word(sequence),
-        acked_below: word(acked_below),
-        since: Some(word(since)),
-        retry: word(retry) != 0,
-    })
+    program.stamp()
 }
 
 /// A set of databases. Each has its own tag in stored keys.

@@ -29,7 +29,7 @@ mod stalls;
 use super::{ClientConfig, ClientError, ConnectError};
 use crate::map::{ClusterMap, RoutingTable, SlotRange};
 use crate::protocol::{
-    Answer, ClusterIdentity, HASH_ORDER, HelloReply, Mutation, Op, Oversize, Reply, Request,
+    Access, Answer, ClusterIdentity, HASH_ORDER, HelloReply, Mutation, Op, Oversize, Reply, Request,
 };
 use crate::slot::slot_of;
 use crate::types::{Nanos, RequestId};
@@ -40,7 +40,7 @@ use operations::{Operation, Operations, Route, State};
 use positions::Positions;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
-use session::Session;
+pub use session::Session;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -290,7 +290,8 @@ impl ClientCore {
     }
 
     /// Submits a request. [`Effect::Complete`] with the returned id and `token` follows. This method creates
-    /// the session stamp of a write: leave it `None`.
+    /// the session stamp of a write: leave it `None`. Only a stamp that is marked as a retry is kept: the caller has made
+    /// an attempt of its own, in the shard that this client's map names.
     ///
     /// # Errors
     /// [`ClientError`] if the request cannot be sent at all; nothing was sent.
@@ -308,14 +309,8 @@ impl ClientCore {
         if queued_bytes.saturating_add(size_bytes) > self.config.queued_bytes_max {
             return Err(ClientError::Overloaded { queued_bytes });
         }
-        let mut op = op;
-        if let Op::Write { session, .. } = &mut op {
-            if self.session.is_full() {
-                self.session = Session::new(self.random.next_u64());
-            }
-            *session = self.config.sessions.then(|| self.session.stamp());
-        }
         let mut operation = Operation::new(route, namespace, op);
+        self.stamp(&mut operation);
         (operation.token, operation.size_bytes) = (token, size_bytes);
         let leader = self.address_to_leader(&mut operation);
         let op = self.operations.insert(operation);
@@ -325,6 +320,35 @@ impl ClientCore {
             None => self.dispatch(op, now),
         }
         Ok(op)
+    }
+
+    /// Gives a new write its session stamp.
+    fn stamp(&mut self, operation: &mut Operation) {
+        let op = &mut operation.request.op;
+        if op.stamp().is_some_and(|stamp| stamp.retry) {
+            operation.doubtful = true;
+            operation.since_shard = match operation.route {
+                Route::Slot(slot) => {
+                    self.table.as_ref().and_then(|it| it.shard_of_slot(slot)).map_or(0, |it| it.id)
+                }
+                Route::Shard(shard) => shard,
+                Route::AnyNode | Route::Endpoint(_) => 0,
+            };
+            return;
+        }
+        match op {
+            Op::Write { session, .. } if !self.config.sessions => return *session = None,
+            Op::Write { .. } => {}
+            Op::Execute { consistency: Access::Write(_), .. }
+                if self.config.sessions
+                    && self.table.as_ref().is_some_and(|it| it.map().level >= feature_level::REDIS_TYPES) => {
+            }
+            _ => return,
+        }
+        if self.session.is_full() {
+            self.session = Session::new(self.random.next_u64());
+        }
+        op.set_stamp(self.session.stamp());
     }
 
     /// Cancels a request whose result is no longer needed. A write may still take effect.

@@ -24,8 +24,8 @@ pub const PROGRAM_ARGS_MAX: u32 = 128 * 1024;
 pub enum Access {
     /// The program only reads: any replica that is fresh enough may execute it.
     Read(ReadConsistency),
-    /// The program goes through the log. It carries no session, so it is not tried again if its outcome is
-    /// unknown.
+    /// The program goes through the log. Below feature level 6 it carries no session, so it is not tried again
+    /// if its outcome is unknown.
     Write(WriteConsistency),
 }
 

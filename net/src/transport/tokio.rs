@@ -70,6 +70,12 @@ impl Client {
 
     typed_methods!([async] [.await]);
 
+    /// Returns the longest key and the longest value that the servers accept.
+    #[must_use]
+    pub fn lengths_max(&self) -> Option<(u32, u32)> {
+        self.driver.lengths_max()
+    }
+
     /// Returns the last known cluster map.
     #[must_use]
     pub fn cluster_map(&self) -> ClusterMap {

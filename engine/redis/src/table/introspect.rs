@@ -53,6 +53,10 @@ const DOC_FIELDS: &[&str] = &[
     "arguments",
     "spec",
     "index",
+    "keyword",
+    "startfrom",
+    "keynumidx",
+    "firstkey",
     "lastkey",
     "keystep",
     "limit",
@@ -197,12 +201,16 @@ fn get_keys(args: &[Bytes], with_flags: bool) -> Value {
     let Some(spec) = leaf else {
         return Value::error("ERR Invalid command specified");
     };
-    if !spec.has_keys() {
+    if !spec.has_keys() || spec.flags.contains(CommandFlags::PUBSUB) {
         return Value::error("ERR The command has no key arguments");
     }
-    let Ok(positions) = spec.key_positions(args) else {
+    let Ok(positions) = spec.keys_at(args) else {
         return Value::error("ERR Invalid number of arguments specified for command");
     };
+    let mut positions = positions.peekable();
+    if positions.peek().is_none() && !spec.flags.contains(CommandFlags::NO_MANDATORY_KEYS) {
+        return Value::error("ERR Invalid arguments specified for command");
+    }
     let keys = positions.map(|position| {
         let key = Value::Bulk(args[position].clone());
         let flags = || Value::Set(key_flags(spec, position, args).into_iter().map(simple).collect());
@@ -216,7 +224,8 @@ fn get_keys(args: &[Bytes], with_flags: bool) -> Value {
 pub fn key_flags<'a>(spec: &'a CommandSpec, position: usize, args: &[Bytes]) -> Vec<&'a str> {
     let specs = spec.key_specs.as_array().map_or(&[][..], Vec::as_slice);
     let covering = specs.iter().rev().find(|key_spec| {
-        let first = key_spec["begin_search"]["spec"]["index"].as_u64().unwrap_or(u64::MAX);
+        // A key that a keyword announces is never the first argument.
+        let first = key_spec["begin_search"]["spec"]["index"].as_u64().unwrap_or(2);
         usize::try_from(first).is_ok_and(|first| first <= position)
     });
     let Some(covering) = covering else { return Vec::new() };

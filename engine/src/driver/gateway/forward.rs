@@ -1,4 +1,4 @@
-//! Forwards the requests that this node cannot answer, through one client of the cluster per core. That client uses only
+//! Forwards the requests that this node cannot answer, through clients of the cluster on each core. They use only
 //! nodes of this node's cluster and timeline.
 
 use std::cell::RefCell;
@@ -8,13 +8,52 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use net::protocol::{Op, Refusal};
+use net::protocol::{Answer, Op, Refusal, SessionStamp};
+use net::slot::slot_of;
 use net::transport::client::Target;
 use net::{Client, ClientConfig, ClientError, ConnectError};
 
 use super::{Gateway, GatewayError, State};
+use crate::core::is_long_poll;
 use crate::driver::{Driver, users};
 use crate::width::usize_of;
+
+/// Time for which a patient write is repeated.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Longest time for which a shard may be asked to hold a request.
+const HOLD_MS_MAX: u64 = 5_000;
+
+/// The kinds of requests. Each has a client of its own, with other timeouts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Ordinary,
+    /// Writes that are repeated for [`PATIENCE`].
+    Patient,
+    /// Reads that the shard holds until something happens. Their silence is no failure, and they must not fill the
+    /// window of the other requests.
+    Held,
+}
+
+impl Purpose {
+    pub(super) fn of(op: &Op) -> Purpose {
+        if is_long_poll(op) { Purpose::Held } else { Purpose::Ordinary }
+    }
+
+    fn adjust(self, config: ClientConfig) -> ClientConfig {
+        let hold = Duration::from_millis(HOLD_MS_MAX);
+        match self {
+            Purpose::Ordinary => config,
+            Purpose::Patient => {
+                ClientConfig { request_timeout: config.request_timeout.max(PATIENCE), ..config }
+            }
+            Purpose::Held => ClientConfig {
+                request_timeout: config.request_timeout + hold,
+                silence_timeout: config.silence_timeout + hold,
+                ..config
+            },
+        }
+    }
+}
 
 /// A client that is being connected. All calls that need it wait for this attempt.
 #[derive(Default)]
@@ -24,15 +63,25 @@ pub(super) struct Dialing {
 }
 
 impl Gateway {
-    pub(super) fn send_on(&self, namespace: u8, shard: u32, op: Op) -> State {
+    pub(super) fn send_on(&self, purpose: Purpose, namespace: u8, shard: u32, mut op: Op) -> State {
         let gateway = self.clone();
         let mut sent: Pin<Box<dyn Future<Output = _>>> = Box::pin(async move {
-            // The receiver does not check the request again.
-            if !users::is_about_cluster(&op) {
-                gateway.driver.wait_for_current_users().await.map_err(GatewayError::Refused)?;
+            let retry = op.stamp().filter(|stamp| stamp.retry);
+            let client = gateway.client_for(purpose, &op).await.map_err(|error| match retry {
+                Some(_) => GatewayError::Indeterminate { cause: error.to_string() },
+                None => error,
+            })?;
+            // A position proves something only in the log that it comes from.
+            if let Some(stamp) = retry.filter(|_| has_moved(&client, shard, &op)) {
+                op.set_stamp(SessionStamp { since: Some(0), ..stamp });
             }
-            let client = gateway.client().await?;
-            client.with_namespace(namespace).call(target_of(shard, &op), op).await.map_err(error_of)
+            let result = client.with_namespace(namespace).call(target_of(shard, &op), op).await;
+            result.map_err(|error| match error_of(error) {
+                error @ GatewayError::Refused(_) if retry.is_some() => {
+                    GatewayError::Indeterminate { cause: error.to_string() }
+                }
+                error => error,
+            })
         });
         // A future is sent only when it is polled. Without this poll, calls would be sent in the order in
         // which they are awaited.
@@ -42,10 +91,20 @@ impl Gateway {
         }
     }
 
-    /// Returns the client of this core, which is connected on first use.
-    async fn client(&self) -> Result<Client, GatewayError> {
-        let dialing = self.driver.calls.client.borrow().clone();
-        let dialing = dialing.unwrap_or_else(|| self.dial());
+    /// Sends a request to the node with this address.
+    pub(in crate::driver) async fn call_node(&self, address: &str, op: Op) -> Result<Answer, GatewayError> {
+        let client = self.client_for(Purpose::Ordinary, &op).await?;
+        client.call(Target::Endpoint(address.into()), op).await.map_err(error_of)
+    }
+
+    /// Returns a client of this core, which is connected on first use.
+    async fn client_for(&self, purpose: Purpose, op: &Op) -> Result<Client, GatewayError> {
+        // The receiver does not check the request again.
+        if !users::is_about_cluster(op) {
+            self.driver.wait_for_current_users().await.map_err(GatewayError::Refused)?;
+        }
+        let dialing = self.driver.calls.clients[purpose as usize].borrow().clone();
+        let dialing = dialing.unwrap_or_else(|| self.dial(purpose));
         std::future::poll_fn(|context| match &*dialing.result.borrow() {
             Some(Ok(client)) => Poll::Ready(Ok(client.clone())),
             Some(Err(error)) => Poll::Ready(Err(GatewayError::TimedOut { last: error.to_string() })),
@@ -57,17 +116,18 @@ impl Gateway {
         .await
     }
 
-    fn dial(&self) -> Rc<Dialing> {
+    fn dial(&self, purpose: Purpose) -> Rc<Dialing> {
         let dialing = Rc::new(Dialing::default());
-        *self.driver.calls.client.borrow_mut() = Some(dialing.clone());
+        *self.driver.calls.clients[purpose as usize].borrow_mut() = Some(dialing.clone());
         let (driver, waited_for) = (self.driver.clone(), dialing.clone());
         glommio::spawn_local(async move {
-            let result = Client::connect_within(client_config(&driver), driver.cluster_identity()).await;
+            let config = purpose.adjust(client_config(&driver));
+            let result = Client::connect_within(config, driver.cluster_identity()).await;
             if let Err(error) = &result {
                 tracing::warn!(%error,
                     "cannot connect to any node of the cluster; check the addresses in [[cluster.nodes]]");
                 // The next call tries again.
-                driver.calls.client.borrow_mut().take();
+                driver.calls.clients[purpose as usize].borrow_mut().take();
             }
             *waited_for.result.borrow_mut() = Some(result);
             waited_for.wakers.take().into_iter().for_each(Waker::wake);
@@ -107,6 +167,16 @@ fn target_of(shard: u32, op: &Op) -> Target {
         Op::Write { mutations, .. } if mutations.len() == 1 => Target::Key,
         _ => Target::Shard(shard),
     }
+}
+
+/// True if the client would send a write to another shard than the one that it was tried in.
+fn has_moved(client: &Client, shard: u32, op: &Op) -> bool {
+    let slot = match op {
+        Op::Execute { program, .. } => program.slot,
+        Op::Write { mutations, .. } if mutations.len() == 1 => slot_of(mutations[0].key()),
+        _ => return false,
+    };
+    !client.cluster_map().shard(shard).and_then(|it| it.slots).is_some_and(|slots| slots.contains(slot))
 }
 
 fn error_of(error: ClientError) -> GatewayError {

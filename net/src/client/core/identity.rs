@@ -6,6 +6,12 @@ use crate::protocol::{ClusterIdentity, Relation};
 use crate::types::Nanos;
 
 impl ClientCore {
+    /// Returns the longest key and the longest value that the servers accept; `None` before the first connection.
+    #[must_use]
+    pub fn lengths_max(&self) -> Option<(u32, u32)> {
+        self.lengths_max
+    }
+
     /// Returns the identity of the client's cluster; `None` if no server has named it.
     #[must_use]
     pub fn cluster_identity(&self) -> Option<&ClusterIdentity> {

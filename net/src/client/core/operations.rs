@@ -84,10 +84,8 @@ impl Operation {
 
     /// True if a server that receives the current request may change something.
     fn is_executable(&self) -> bool {
-        match &self.request.op {
-            Op::Write { session: Some(stamp), .. } => !stamp.is_question(),
-            op => op.is_write(),
-        }
+        let op = &self.request.op;
+        op.stamp().map_or_else(|| op.is_write(), |stamp| !stamp.is_question())
     }
 
     /// Updates the stamp of a write for its next attempt: whether an earlier attempt may have been executed,
@@ -96,7 +94,7 @@ impl Operation {
     /// shard it comes from.
     pub(super) fn mark_attempt(&mut self, position: u64) {
         let shard = self.request.shard;
-        if let Op::Write { session: Some(stamp), .. } = &mut self.request.op {
+        if let Some(mut stamp) = self.request.op.stamp() {
             stamp.retry = self.doubtful;
             if !self.doubtful {
                 stamp.since = Some(position);
@@ -104,6 +102,7 @@ impl Operation {
                 stamp.since = Some(0);
             }
             self.since_shard = shard;
+            self.request.op.set_stamp(stamp);
         }
     }
 
@@ -112,7 +111,9 @@ impl Operation {
         match &self.request.op {
             Op::Write { session, .. } => session.is_some(),
             Op::Admin(op) => !op.is_change(),
-            Op::Execute { consistency, .. } => matches!(consistency, Access::Read(_)),
+            Op::Execute { consistency, program } => {
+                matches!(consistency, Access::Read(_)) || program.stamp().is_some()
+            }
             // A retry could undo what another administrator has done in between.
             Op::Cluster(ClusterOp::SetUser { .. } | ClusterOp::RemoveUser { .. }) => false,
             _ => true,

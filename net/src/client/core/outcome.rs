@@ -10,7 +10,7 @@ use super::operations::{OpId, Operation, State};
 use super::{ClientCore, ConnectionId, Effect};
 use crate::client::{ClientError, ConnectError};
 use crate::credentials::Login;
-use crate::protocol::{Answer, Op, Oversize, Refusal, Reply, WriteConsistency};
+use crate::protocol::{Access, Answer, Op, Oversize, Refusal, Reply, WriteConsistency};
 use crate::types::{Nanos, RequestId};
 use rand_xoshiro::rand_core::Rng;
 use std::time::Duration;
@@ -182,8 +182,8 @@ impl ClientCore {
 
     /// Tells the session that a write has ended and will not be sent again.
     pub(super) fn settle_session(&mut self, operation: &Operation) {
-        if let Op::Write { session: Some(stamp), .. } = &operation.request.op {
-            self.session.settle(stamp);
+        if let Some(stamp) = operation.request.op.stamp() {
+            self.session.settle(&stamp);
         }
     }
 
@@ -285,7 +285,8 @@ impl ClientCore {
     /// Notes the log position of a `strong` write, which is committed when it is answered. Entries of other
     /// writes may still vanish from the log.
     fn learn_position(&mut self, operation: &Operation, answer: &Answer, now: Nanos) {
-        if let (Op::Write { consistency: WriteConsistency::Strong, .. }, Answer::Written { index, .. }) =
+        if let (Op::Write { consistency: WriteConsistency::Strong, .. }, Answer::Written { index, .. })
+        | (Op::Execute { consistency: Access::Write(_), .. }, Answer::Executed { index, .. }) =
             (&operation.request.op, answer)
         {
             self.positions.learn(operation.request.shard, *index, now);
@@ -318,11 +319,11 @@ impl ClientCore {
             self.fail(op, ClientError::Refused(Refusal::SessionExpired));
             return;
         }
-        if let Op::Write { session: Some(stamp), .. } = &mut operation.request.op {
+        if let Some(stamp) = operation.request.op.stamp() {
             if stamp.client == self.session.client() {
                 self.session = super::Session::new(self.random.next_u64());
             }
-            *stamp = self.session.stamp();
+            operation.request.op.set_stamp(self.session.stamp());
         }
         self.retry(op, Refusal::SessionExpired.to_string(), Pause::Short, now);
     }

@@ -10,8 +10,9 @@
 use crate::protocol::{SESSION_WINDOW, SessionStamp};
 use std::collections::VecDeque;
 
+/// The numbers of the writes of one session.
 #[derive(Debug)]
-pub(super) struct Session {
+pub struct Session {
     client: u64,
     next: u64,
     base: u64,
@@ -19,7 +20,9 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) fn new(client: u64) -> Session {
+    /// Begins a session; `client` must be random.
+    #[must_use]
+    pub fn new(client: u64) -> Session {
         Session { client, next: 1, base: 1, done: VecDeque::new() }
     }
 
@@ -29,7 +32,7 @@ impl Session {
     }
 
     /// Creates the stamp of a new write.
-    pub(super) fn stamp(&mut self) -> SessionStamp {
+    pub fn stamp(&mut self) -> SessionStamp {
         let sequence = self.next;
         self.next += 1;
         self.done.push_back(false);
@@ -37,12 +40,13 @@ impl Session {
     }
 
     /// True if a server would refuse one more write of this session for now.
-    pub(super) fn is_full(&self) -> bool {
+    #[must_use]
+    pub fn is_full(&self) -> bool {
         self.next - self.base >= SESSION_WINDOW
     }
 
     /// Notes that the write with this stamp will not be sent again. Ignores stamps of an earlier session.
-    pub(super) fn settle(&mut self, stamp: &SessionStamp) {
+    pub fn settle(&mut self, stamp: &SessionStamp) {
         let place = stamp.sequence.checked_sub(self.base).and_then(|place| usize::try_from(place).ok());
         let (Some(place), true) = (place, stamp.client == self.client) else { return };
         if let Some(done) = self.done.get_mut(place) {

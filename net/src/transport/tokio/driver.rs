@@ -138,6 +138,10 @@ impl Driver {
         Ok((driver, bootstrapped))
     }
 
+    pub(super) fn lengths_max(&self) -> Option<(u32, u32)> {
+        self.lock().core.lengths_max()
+    }
+
     pub(super) fn cluster_map(&self) -> ClusterMap {
         self.lock().core.cluster_map().cloned().unwrap_or_default()
     }
