@@ -46,6 +46,8 @@ const RANGES_MAX: usize = 16;
 /// Tombstones in memory are also flushed if there is one for this many stored records, and these have at least this
 /// size: a few keys may have large values.
 const REMOVALS_FLUSHED_SHARE: u64 = 4;
+/// The same for an idle database. If few keys are left, most records are the state machine's own.
+const REMOVALS_FLUSHED_SHARE_IDLE: u64 = 64;
 const STORED_BYTES_MIN: u64 = 1 << 20;
 
 /// Lock that gives access to a database that may be about to be closed.
@@ -168,8 +170,10 @@ fn tidy(live: &Live, flushed_from: u64) -> Result<(), StoreError> {
     let tables = counted(live.tables()?);
     let hidden: u64 = tables.iter().map(|table| 2 * table.num_deletions).sum();
     let records = tables.iter().map(|table| table.num_entries).sum::<u64>().saturating_sub(hidden);
-    let is_large_share = removals * REMOVALS_FLUSHED_SHARE > records
-        && stats.table_bytes + stats.blob_bytes >= STORED_BYTES_MIN;
+    let is_busy = flushed_from == REMOVALS_FLUSHED_BUSY;
+    let share = if is_busy { REMOVALS_FLUSHED_SHARE } else { REMOVALS_FLUSHED_SHARE_IDLE };
+    let is_large_share =
+        removals * share > records && stats.table_bytes + stats.blob_bytes >= STORED_BYTES_MIN;
     if removals >= flushed_from || is_large_share {
         live.flush()?;
     }
@@ -182,7 +186,7 @@ fn tidy(live: &Live, flushed_from: u64) -> Result<(), StoreError> {
         left = removals;
         live.compact_range(start, end)?;
     }
-    if flushed_from == REMOVALS_FLUSHED_BUSY {
+    if is_busy {
         return live.collect_garbage(Gain::BUSY);
     }
     live.rest()?;
