@@ -1,7 +1,7 @@
 //! The Redis protocol without sockets: determines what each command of a connection does.
 //!
 //! ```text
-//!   bytes ── net::resp ──▶ arguments ── Session::command ──▶ Action ── frontends/redis/socket ──▶ calls of the gateway
+//!   bytes ── net::resp ──▶ arguments ── Session::step ──▶ Step, Action ── frontends/redis/socket ──▶ calls of the gateway
 //!                                                                                  replies, in order ──▶ bytes
 //! ```
 //!
@@ -13,6 +13,7 @@
 mod acl;
 pub mod action;
 pub mod batch;
+mod blocking;
 mod cluster;
 mod command_stats;
 mod config;
@@ -20,11 +21,14 @@ mod data;
 pub mod info;
 pub mod key_counts;
 mod kill;
+mod pubsub;
 pub mod registry;
+mod scripts;
 mod server_commands;
 pub mod session;
 mod slow_log;
 pub(crate) mod socket;
+mod step;
 mod transaction;
 pub mod vitals;
 
@@ -33,3 +37,4 @@ pub use cluster::moved;
 pub use info::Facts;
 pub use registry::{Registry, Row};
 pub use session::{Node, Session};
+pub(crate) use step::{Finish, Job, Port, Step};

@@ -13,7 +13,8 @@ use super::http::early::EarlyHttp;
 use super::http::reply::Problem;
 use super::http::requests::Requests;
 use super::http::socket as http_socket;
-use super::redis::{Registry, socket as redis_socket};
+use super::redis::{Port, Registry, socket as redis_socket};
+use crate::config::Address;
 use crate::driver::gateway::Gateway;
 use crate::driver::listeners::accept_failed;
 use crate::driver::{ConnectionSlot, MeshMessage, PortKind, Protocol, ServeFrontend};
@@ -30,7 +31,7 @@ pub struct Frontends {
 /// The listening sockets of the front ends.
 #[derive(Default)]
 pub struct Ports {
-    /// Each socket, with its protocol.
+    /// Each socket, with its protocol. The Redis port of the one-shard databases counts as [`PortKind::Resp`].
     pub all: Vec<(PortKind, TcpListener)>,
     /// Answers HTTP until the first core serves.
     pub early: Vec<EarlyHttp>,
@@ -63,6 +64,16 @@ impl Frontends {
             Rc::new(Serving { gateway, registry: self.redis, http: Rc::new(http), redis: OnceCell::new() });
         if let Some(ports) = self.ports {
             drop(ports.early);
+            let one_shard = serving.gateway.config().added().resp_one_shard.as_ref();
+            let is_open = |address: &&Address| {
+                let is_its = |listener: &TcpListener| {
+                    listener.local_addr().is_ok_and(|it| it.port() == address.port())
+                };
+                ports.all.iter().any(|(kind, listener)| *kind == PortKind::Resp && is_its(listener))
+            };
+            if let Some(address) = one_shard.filter(is_open) {
+                serving.registry.open_one_shard(address);
+            }
             for (kind, listener) in ports.all {
                 glommio::spawn_local(accept(serving.clone(), kind, listener)).detach();
             }
@@ -82,10 +93,22 @@ impl Serving {
             PortKind::Resp | PortKind::RespCluster => {
                 let new =
                     || Rc::new(redis_socket::RedisServer::new(self.gateway.clone(), self.registry.clone()));
-                let cluster = kind == PortKind::RespCluster;
-                glommio::spawn_local(self.redis.get_or_init(new).clone().serve(cluster, fd, slot)).detach();
+                let stream = TcpStream::from(fd);
+                let Some(port) = self.port_of(kind, &stream) else { return };
+                glommio::spawn_local(self.redis.get_or_init(new).clone().serve(port, stream.into(), slot))
+                    .detach();
             }
         }
+    }
+
+    /// Returns the Redis port of a connection; `None` if it is broken. [`PortKind`] is public and cannot grow, so the number
+    /// of the port tells the one-shard port from the plain one.
+    fn port_of(&self, kind: PortKind, stream: &TcpStream) -> Option<Port> {
+        Some(match &self.gateway.config().added().resp_one_shard {
+            _ if kind == PortKind::RespCluster => Port::Cluster,
+            Some(address) if stream.local_addr().ok()?.port() == address.port() => Port::OneShard,
+            _ => Port::Plain,
+        })
     }
 }
 

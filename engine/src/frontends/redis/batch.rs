@@ -8,6 +8,8 @@
 //! make a later one fail. So a batch with writes stays far below the limits of a program, and contains no command
 //! whose cost has no known limit. A batch of reads needs no such care, because reads that fail can be sent again.
 //! A *marked* batch may contain many commands that return a value: the shard ends it before the first reply that may not fit.
+//! From feature level 6 on, the shard undoes a command that exceeds a limit and ends the batch there, so a marked batch may
+//! contain any command.
 
 mod aliases;
 
@@ -15,6 +17,8 @@ use bytes::Bytes;
 use net::protocol::{Access, Mutation, Op, Program, ProgramCommand, ReadConsistency, WriteConsistency};
 
 use super::action::{Call, Slots};
+use crate::cluster::level;
+use crate::machine::directive::{self, Space};
 use crate::machine::redis::table::{self, WholeValue};
 
 #[allow(deprecated, reason = "earlier releases had it here")]
@@ -59,16 +63,36 @@ pub fn count_marked<'a>(calls: impl Iterator<Item = &'a Call>, longest: Longest)
     count_to_last_write(calls, longest, true)
 }
 
+/// Like [`count_marked`], for a shard that ends a batch at any of its limits.
+pub(crate) fn count_stoppable<'a>(calls: impl Iterator<Item = &'a Call>, longest: Longest) -> usize {
+    let (mut bytes, mut is_program, mut namespace, mut count) = (0, false, None, 0);
+    for (position, call) in calls.take(COMMANDS_MAX).enumerate() {
+        let Some(own_bytes) = arg_bytes(call).filter(|_| !is_follower_read(call)) else { break };
+        bytes += own_bytes;
+        if bytes > ARG_BYTES_MAX.min(longest.value_bytes) {
+            break;
+        }
+        is_program |= *namespace.get_or_insert(call.namespace) != call.namespace
+            || !matches!(call.op, Op::Write { .. });
+        if call.touches.write && is_program {
+            count = position + 1;
+        }
+    }
+    count
+}
+
 /// Lets the shard end a merged batch early. Its replies begin with one for the mark.
 pub fn mark(batch: &mut Op) {
     let Op::Execute { program, .. } = batch else {
         unreachable!("a batch of puts and deletes needs no mark")
     };
-    let ProgramCommand { namespace, args } = &program.commands[0];
+    let first = directive::split(program).0.len();
+    let ProgramCommand { namespace, args } = &program.commands[first];
     let key = table::lookup(&args[0]).and_then(|spec| table::keys(spec, args).ok()?.next());
-    let args =
-        vec![Bytes::from_static(b"RINGKV.BATCH"), key.expect("a command of a batch has a key").clone()];
-    program.commands.insert(0, ProgramCommand { namespace: *namespace, args });
+    // Without a key, the command is routed by its channel, or is for a one-shard database, where any key will do.
+    let key = key.or(args.get(1)).unwrap_or(&args[0]).clone();
+    let mark = ProgramCommand { namespace: *namespace, args: vec![Bytes::from_static(b"RINGKV.BATCH"), key] };
+    program.commands.insert(first, mark);
 }
 
 /// Returns the length of the longest batch that ends with a write. Reads behind it need not go through the log.
@@ -124,13 +148,12 @@ impl Cost {
     /// Returns the cost of a command that comes after `previous`, or `None` if it cannot be batched.
     fn after(call: &Call, previous: Option<&Call>, longest: Longest) -> Option<Cost> {
         let arg_bytes = arg_bytes(call)?;
-        // Another node may answer a follower read.
-        if read_consistency(call).is_some_and(|consistency| consistency != ReadConsistency::Linearizable) {
+        if is_follower_read(call) {
             return None;
         }
         let (whole, keys) = match &call.op {
             Op::Get { .. } => (WholeValue::REPLY, 1),
-            Op::Execute { program, .. } => steps_of(&program.commands[0].args)?,
+            Op::Execute { program, .. } => steps_of(&only_command(program)?.args)?,
             _ => (WholeValue::empty(), 1),
         };
         let values_if = |steps| if whole.intersects(steps) { keys * longest.value_bytes } else { 0 };
@@ -187,12 +210,26 @@ fn arg_bytes(call: &Call) -> Option<usize> {
             _ => None,
         },
         Op::Execute { program, consistency: Access::Read(_) | Access::Write(WriteConsistency::Strong) }
-            if program.watched.is_empty() && program.commands.len() == 1 =>
+            if program.watched.is_empty() =>
         {
-            Some(program.commands[0].args.iter().map(|arg| ARG_BYTES + arg.len()).sum())
+            Some(only_command(program)?.args.iter().map(|arg| ARG_BYTES + arg.len()).sum())
         }
         _ => None,
     }
+}
+
+/// Returns the command of a program that has no other, and no directive but that of the one-shard databases.
+fn only_command(program: &Program) -> Option<&ProgramCommand> {
+    match &program.commands[..] {
+        [command] => Some(command),
+        [first, command] if first.args[0] == directive::ONE_SHARD => Some(command),
+        _ => None,
+    }
+}
+
+/// True for a read that another node than the leader may answer.
+fn is_follower_read(call: &Call) -> bool {
+    read_consistency(call).is_some_and(|consistency| consistency != ReadConsistency::Linearizable)
 }
 
 /// Returns the consistency of a read; `None` for a write.
@@ -211,7 +248,8 @@ fn steps_of(args: &[Bytes]) -> Option<(WholeValue, usize)> {
     if args[0].eq_ignore_ascii_case(b"mset") {
         return Some((WholeValue::empty(), 0));
     }
-    let spec = table::lookup(&args[0])?;
+    // What a command reads and writes of a collection depends on its size.
+    let spec = table::lookup(&args[0]).filter(|spec| spec.level < level::REDIS_TYPES)?;
     let (steps, keys) = (spec.whole_value?, table::keys(spec, args).ok()?.count());
     let gets = || args.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"get"));
     if steps.contains(WholeValue::REPLY_WITH_GET) && gets() {
@@ -237,7 +275,8 @@ pub fn combine<'a>(calls: impl Iterator<Item = &'a Call> + Clone) -> Op {
         Some(consistency) if calls.clone().all(|call| !call.touches.write) => Access::Read(consistency),
         _ => Access::Write(WriteConsistency::Strong),
     };
-    let commands = calls.map(command).collect();
+    let space = if let Op::Execute { program, .. } = &first.op { Space::of(program) } else { Space::Sharded };
+    let commands = space.directive().into_iter().chain(calls.map(command)).collect();
     Op::Execute { program: Program { slot: first.slot, watched: Vec::new(), commands }, consistency }
 }
 
@@ -255,7 +294,7 @@ fn command(call: &Call) -> ProgramCommand {
             Mutation::Delete { key } => vec![word("DEL"), key],
             other @ Mutation::CompareAndSwap { .. } => unreachable!("no command of a batch: {other:?}"),
         },
-        Op::Execute { program, .. } => return program.commands[0].clone(),
+        Op::Execute { program, .. } => return only_command(program).expect("a command of a batch").clone(),
         other => unreachable!("no command of a batch: {other:?}"),
     };
     ProgramCommand { namespace: call.namespace, args }

@@ -13,6 +13,8 @@ use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 pub(super) struct Command {
     pub name: &'static str,
     pub operation: Operation,
+    /// True if the client may ask it to take its time. It is then not slow.
+    pub may_wait: bool,
     /// The place of its counters.
     number: usize,
 }
@@ -32,6 +34,7 @@ static COMMANDS: LazyLock<Commands> = LazyLock::new(|| {
     let command = |(number, spec): (usize, &'static CommandSpec)| Command {
         name: &spec.name,
         operation: operation_of(spec),
+        may_wait: spec.name == "wait" || spec.flags.contains(CommandFlags::BLOCKING),
         number,
     };
     let all: Vec<Command> = specs.into_iter().enumerate().map(command).collect();
@@ -57,9 +60,12 @@ fn operation_of(spec: &CommandSpec) -> Operation {
         "get" => Operation::Get,
         "set" | "setex" | "psetex" => Operation::Set,
         "del" | "unlink" => Operation::Delete,
-        "exec" => Operation::Write,
+        "exec" | "publish" | "spublish" | "eval" | "evalsha" | "fcall" => Operation::Write,
         "scan" | "keys" | "dbsize" | "randomkey" | "flushdb" | "flushall" => Operation::Scan,
-        _ if !spec.has_keys() => Operation::Other,
+        // Waiting for elements would look like latency.
+        _ if !spec.has_keys() || spec.flags.intersects(CommandFlags::BLOCKING | CommandFlags::PUBSUB) => {
+            Operation::Other
+        }
         _ if spec.flags.contains(CommandFlags::WRITE) => Operation::Write,
         _ => Operation::Read,
     }

@@ -1,17 +1,115 @@
 //! `CONFIG`: the Redis parameters that have an equivalent here. Only those of the slow log can change at
-//! runtime; for the others, `CONFIG SET` accepts only the current value.
+//! runtime; for the others, `CONFIG SET` accepts only the current value. Parameters that tune the inner workings of
+//! Redis can be set too, because applications do so when they connect, but have no effect.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
 use net::resp::Value;
 
-use super::session::Node;
-use super::slow_log::{self, SlowLog};
+use super::session::{Node, integer};
+use super::step::Port;
+use super::{Registry, info, slow_log};
+use crate::config::Address;
 use crate::machine::redis::{NAMESPACES, glob};
 
-pub(super) fn config(args: &[Bytes], on_cluster_port: bool, node: &dyn Node) -> Value {
+/// The parameters without an effect, with the defaults of Redis.
+const IGNORED: [(&str, &str); 25] = [
+    ("activerehashing", "yes"),
+    ("aof-use-rdb-preamble", "yes"),
+    ("busy-reply-threshold", "5000"),
+    ("dynamic-hz", "yes"),
+    ("hash-max-listpack-entries", "128"),
+    ("hash-max-listpack-value", "64"),
+    ("hll-sparse-max-bytes", "3000"),
+    ("hz", "10"),
+    ("lazyfree-lazy-eviction", "no"),
+    ("lazyfree-lazy-expire", "no"),
+    ("lazyfree-lazy-server-del", "no"),
+    ("lazyfree-lazy-user-del", "no"),
+    ("lazyfree-lazy-user-flush", "no"),
+    ("list-compress-depth", "0"),
+    ("list-max-listpack-size", "-2"),
+    ("maxmemory-samples", "5"),
+    ("rdb-key-save-delay", "0"),
+    ("rdbchecksum", "yes"),
+    ("rdbcompression", "yes"),
+    ("replica-lazy-flush", "no"),
+    ("set-max-intset-entries", "512"),
+    ("stream-node-max-bytes", "4096"),
+    ("stream-node-max-entries", "100"),
+    ("zset-max-listpack-entries", "128"),
+    ("zset-max-listpack-value", "64"),
+];
+/// Older names of ignored parameters.
+const ALIASES: [(&str, &str); 6] = [
+    ("hash-max-ziplist-entries", "hash-max-listpack-entries"),
+    ("hash-max-ziplist-value", "hash-max-listpack-value"),
+    ("list-max-ziplist-size", "list-max-listpack-size"),
+    ("lua-time-limit", "busy-reply-threshold"),
+    ("zset-max-ziplist-entries", "zset-max-listpack-entries"),
+    ("zset-max-ziplist-value", "zset-max-listpack-value"),
+];
+
+/// The settings that all Redis connections of a node share.
+#[derive(Debug, Default)]
+pub(super) struct Settings {
+    one_shard: OnceLock<Address>,
+    /// The ignored parameters that were set.
+    ignored: Mutex<BTreeMap<&'static str, String>>,
+}
+
+impl Settings {
+    /// Returns the address of the one-shard port, if it is open.
+    pub fn one_shard(&self) -> Option<&Address> {
+        self.one_shard.get()
+    }
+
+    fn ignored(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
+        self.ignored.lock().expect("the process ends when a thread panics")
+    }
+
+    /// Returns the ignored parameters under all their names.
+    fn parameters(&self) -> Vec<Parameter> {
+        let changed = self.ignored();
+        let names = IGNORED.iter().chain(&ALIASES).filter_map(|(name, _)| Some((*name, ignored(name)?)));
+        let value = |(name, default)| changed.get(name).map_or(default, String::as_str).to_owned();
+        names.map(|(name, parameter)| (name, value(parameter))).collect()
+    }
+}
+
+impl Registry {
+    /// Notes that the one-shard port is open.
+    pub(crate) fn open_one_shard(&self, address: &Address) {
+        self.settings.one_shard.get_or_init(|| address.clone());
+    }
+}
+
+/// Returns the main name and the default of an ignored parameter.
+fn ignored(name: &str) -> Option<(&'static str, &'static str)> {
+    let name = ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, main)| main);
+    IGNORED.into_iter().find(|(known, _)| *known == name)
+}
+
+/// Checks that the value of an ignored parameter has the type of its default.
+fn parse_ignored(default: &str, value: &[u8]) -> Result<String, String> {
+    let value = value.to_ascii_lowercase();
+    if matches!(default, "yes" | "no") {
+        let word = ["yes", "no"].into_iter().find(|word| word.as_bytes() == value);
+        return word.map(str::to_owned).ok_or_else(|| "argument must be 'yes' or 'no'".to_owned());
+    }
+    let units = [("", 1), ("b", 1), ("k", 1_000), ("kb", 1 << 10), ("m", 1_000_000), ("mb", 1 << 20)];
+    let number =
+        |(unit, factor): (&str, i64)| integer(value.strip_suffix(unit.as_bytes())?)?.checked_mul(factor);
+    let number = units.into_iter().find_map(number).map(|number| number.to_string());
+    number.ok_or_else(|| "argument couldn't be parsed into an integer".to_owned())
+}
+
+pub(super) fn config(args: &[Bytes], port: Port, node: &dyn Node) -> Value {
     match args[1].to_ascii_lowercase().as_slice() {
-        b"get" => get(&args[2..], &parameters(on_cluster_port, node)),
-        b"set" => set(&args[2..], &parameters(on_cluster_port, node), &node.registry().slow_log),
+        b"get" => get(&args[2..], &parameters(port, node)),
+        b"set" => set(&args[2..], &parameters(port, node), node.registry()),
         b"resetstat" => {
             node.registry().reset();
             Value::OK
@@ -35,17 +133,17 @@ const HELP: &[&str] = &[
 
 type Parameter = (&'static str, String);
 
-fn parameters(on_cluster_port: bool, node: &dyn Node) -> Vec<Parameter> {
-    let facts = node.facts(on_cluster_port);
+fn parameters(port: Port, node: &dyn Node) -> Vec<Parameter> {
+    let facts = info::facts(port, node);
     let yes_no = |yes: bool| if yes { "yes" } else { "no" }.to_owned();
     let [threshold, length_max] = node.registry().slow_log.parameters();
-    vec![
+    let mut all = vec![
         ("aclfile", String::new()),
         ("activedefrag", "no".to_owned()),
         ("appendfsync", "always".to_owned()),
         ("appendonly", "yes".to_owned()),
         ("bind", facts.bind.clone()),
-        ("cluster-enabled", yes_no(on_cluster_port)),
+        ("cluster-enabled", yes_no(port == Port::Cluster)),
         ("cluster-require-full-coverage", "no".to_owned()),
         ("daemonize", "no".to_owned()),
         ("databases", NAMESPACES.to_string()),
@@ -74,7 +172,9 @@ fn parameters(on_cluster_port: bool, node: &dyn Node) -> Vec<Parameter> {
         ("tcp-keepalive", "60".to_owned()),
         ("timeout", "0".to_owned()),
         ("unixsocket", String::new()),
-    ]
+    ];
+    all.extend(node.registry().settings.parameters());
+    all
 }
 
 fn get(args: &[Bytes], parameters: &[Parameter]) -> Value {
@@ -96,11 +196,11 @@ fn get(args: &[Bytes], parameters: &[Parameter]) -> Value {
 }
 
 /// Sets all parameters, or none.
-fn set(pairs: &[Bytes], parameters: &[Parameter], slow_log: &SlowLog) -> Value {
+fn set(pairs: &[Bytes], parameters: &[Parameter], registry: &Registry) -> Value {
     if !pairs.len().is_multiple_of(2) {
         return Value::error("ERR wrong number of arguments for 'config|set' command");
     }
-    let mut changes: Vec<(&str, u64)> = Vec::new();
+    let (mut changes, mut noted): (Vec<(&str, u64)>, _) = (Vec::new(), BTreeMap::new());
     for pair in pairs.chunks(2) {
         let shown = String::from_utf8_lossy(&pair[0]);
         let known = parameters.iter().find(|(name, _)| pair[0].eq_ignore_ascii_case(name.as_bytes()));
@@ -111,8 +211,16 @@ fn set(pairs: &[Bytes], parameters: &[Parameter], slow_log: &SlowLog) -> Value {
         let change = match *name {
             _ if changes.iter().any(|(changed, _)| changed == name) => Err("duplicate parameter".to_owned()),
             slow_log::THRESHOLD | slow_log::LENGTH_MAX => slow_log::parse(name, &pair[1]),
-            _ if pair[1].eq_ignore_ascii_case(value.as_bytes()) => continue,
-            _ => Err("can't set immutable config".to_owned()),
+            _ => match ignored(name).map(|(name, default)| (name, parse_ignored(default, &pair[1]))) {
+                Some((name, Ok(value))) if !noted.contains_key(name) => {
+                    noted.insert(name, value);
+                    continue;
+                }
+                Some((_, Ok(_))) => Err("duplicate parameter".to_owned()),
+                Some((_, Err(why))) => Err(why),
+                None if pair[1].eq_ignore_ascii_case(value.as_bytes()) => continue,
+                None => Err("can't set immutable config".to_owned()),
+            },
         };
         match change {
             Ok(value) => changes.push((*name, value)),
@@ -123,6 +231,7 @@ fn set(pairs: &[Bytes], parameters: &[Parameter], slow_log: &SlowLog) -> Value {
             }
         }
     }
-    changes.into_iter().for_each(|(name, value)| slow_log.set(name, value));
+    changes.into_iter().for_each(|(name, value)| registry.slow_log.set(name, value));
+    registry.settings.ignored().extend(noted);
     Value::OK
 }

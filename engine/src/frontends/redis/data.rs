@@ -3,18 +3,20 @@
 use bytes::Bytes;
 use net::map::SlotRange;
 use net::protocol::{Access, Mutation, Op, Program, ProgramCommand, WriteConsistency};
-use net::resp::Value;
+use net::resp::{Value, Version};
 use net::slot::{SLOT_COUNT, slot_of};
 
 use super::action::{Action, Call, Merge, Shape, SlotSet, Slots, Task, Touches};
 use super::cluster::moved;
-use super::session::{NOT_AN_INTEGER, Node, SYNTAX, Session, integer};
+use super::session::{NOT_AN_INTEGER, Node, SYNTAX, Session, integer, is_about_scripts};
+use super::step::{Amendment, DatabaseTask, Finish, Job, Scan, Step};
+use super::{info, pubsub};
+use crate::cluster::level;
+use crate::machine::directive::Space;
+use crate::machine::redis::Kind;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 
 pub(super) const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
-/// The same on the plain port, whose clients may not know what a slot is.
-const CROSS_SLOT_ADVICE: &str =
-    "CROSSSLOT Keys in request don't hash to the same slot; give them a common {hash tag}";
 /// Bytes that an argument takes in a log entry in addition to its own.
 pub(super) const ARGUMENT_BYTES: usize = 8;
 /// Limit on the keys of one program; a command with more keys is split.
@@ -29,6 +31,9 @@ impl Session {
             [name, key, ..] if name.len() <= 6 && !key.is_empty() => (name, key),
             _ => return None,
         };
+        if self.space != Space::Sharded || self.subscriber.is_active() {
+            return None;
+        }
         let is = |wanted: &[u8]| name.eq_ignore_ascii_case(wanted);
         let consistency = self.consistency();
         let (known_as, op, shape) = match args {
@@ -54,35 +59,98 @@ impl Session {
         Some(Action::Call(Call { shard, slot, namespace: self.namespace, op, shape, touches }))
     }
 
-    pub(super) fn data(&mut self, spec: &CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Action {
-        let Ok(positions) = spec.key_positions(&args) else {
-            return Action::Reply(Value::error(SYNTAX));
-        };
-        let positions: Vec<usize> = positions.collect();
-        let slots: Vec<u16> = positions.iter().map(|position| slot_of(&args[*position])).collect();
-        let Some(&slot) = slots.first() else { return Action::Reply(Value::error(SYNTAX)) };
-        let one_slot = slots.iter().all(|other| *other == slot);
-        let merge = if self.cluster { None } else { splittable(&spec.name) };
-        match merge {
-            Some(kind) if !one_slot || positions.len() > PIECE_KEYS_MAX => {
-                self.split(spec, kind, &args, &slots, node)
-            }
-            _ if !one_slot && self.cluster => Action::Reply(Value::error(CROSS_SLOT)),
-            _ if !one_slot => Action::Reply(Value::error(CROSS_SLOT_ADVICE)),
-            _ => {
-                let slots = match positions[..] {
-                    [position] => Slots::Key(slot, args[position].clone()),
-                    _ => Slots::One(slot),
-                };
-                let commands = vec![ProgramCommand { namespace: self.namespace, args }];
-                Action::Call(self.program(commands, Vec::new(), is_write(spec), slot, slots, node))
-            }
+    /// Returns the slot whose shard holds a key of the selected database.
+    pub(super) fn owner_slot(&self, key: &[u8]) -> u16 {
+        self.space.owner_slot(self.namespace, key)
+    }
+
+    /// Returns the common slot of keys; `None` if there are no keys, and the database has no slot of its own.
+    ///
+    /// # Errors
+    /// The reply for keys of several slots.
+    pub(super) fn slot_of_keys<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a Bytes>,
+    ) -> Result<Option<u16>, Value> {
+        if let Some(slot) = self.space.fixed_slot(self.namespace) {
+            return Ok(Some(slot));
+        }
+        let mut slots = keys.map(|key| slot_of(key));
+        let first = slots.next();
+        match slots.all(|slot| Some(slot) == first) {
+            true => Ok(first),
+            false if self.cluster => Err(Value::error(CROSS_SLOT)),
+            // Clients of the plain port may not know what a slot is.
+            false => Err(Value::Error(format!(
+                "{CROSS_SLOT}; give them a common {{hash tag}}, or use {}",
+                self.one_shard_advice()
+            ))),
         }
     }
 
+    /// Names the port on which a command may use any keys.
+    pub(super) fn one_shard_advice(&self) -> String {
+        let number = self.one_shard_port.map(|port| format!(" {port}")).unwrap_or_default();
+        format!("the one-shard port{number} (listen.resp_one_shard), which has its own databases")
+    }
+
+    /// True for commands that a shard executes as part of a program.
+    pub(super) fn is_for_shard(&self, spec: &CommandSpec) -> bool {
+        let reads_all_keys = || matches!(&spec.name[..], "keys" | "scan" | "dbsize" | "randomkey");
+        spec.has_keys()
+            || is_publish(spec)
+            || is_about_scripts(spec)
+            || (self.space == Space::OneShard && reads_all_keys())
+    }
+
+    /// Returns the step for a command that a shard executes.
+    pub(super) fn data(&mut self, spec: &CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Step {
+        if let Some(kind) = splittable(&spec.name).filter(|_| !self.cluster && self.space == Space::Sharded) {
+            let slots = slots_of(spec, &args);
+            if slots.len() > PIECE_KEYS_MAX || slots.iter().any(|slot| *slot != slots[0]) {
+                return self.split(spec, kind, &args, &slots, node).into();
+            }
+        }
+        let amendment = self.amendment(spec, &args, node);
+        match (self.route(spec, args, node), amendment) {
+            (Ok(call), Some(amendment)) => Step::Finished(Action::Call(call), Finish::One(amendment)),
+            (Ok(call), None) => Action::Call(call).into(),
+            (Err(error), _) => error.into(),
+        }
+    }
+
+    /// Returns the change that the shard's reply to a command needs.
+    pub(super) fn amendment(&self, spec: &CommandSpec, args: &[Bytes], node: &dyn Node) -> Option<Amendment> {
+        if is_publish(spec) {
+            // Counted now: a subscriber may leave as soon as it has the message.
+            return Some(Amendment::Receivers(pubsub::receivers(node, &args[1], spec.name == "spublish")));
+        }
+        let is_short = spec.whole_value.is_some_and(|whole| whole.is_empty());
+        let may_differ = spec.level >= level::REDIS_TYPES && !is_short && !is_about_scripts(spec);
+        (may_differ && self.version == Version::Resp2).then(|| Amendment::Reshape(args.to_vec()))
+    }
+
+    /// Returns the call that executes one command as a program.
+    ///
+    /// # Errors
+    /// The reply for keys of several slots.
+    pub(super) fn route(&self, spec: &CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Result<Call, Value> {
+        let keys = || table::keys(spec, &args).into_iter().flatten();
+        let slot = self.slot_of_keys(keys())?.unwrap_or_else(|| keyless_slot(spec, &args));
+        let mut all = keys();
+        let slots = match (all.next(), all.next()) {
+            (Some(key), None) => Slots::Key(slot, key.clone()),
+            _ => Slots::One(slot),
+        };
+        drop(all);
+        let commands = vec![ProgramCommand { namespace: self.namespace, args }];
+        Ok(self.program(commands, Vec::new(), is_write(spec), slot, slots, node))
+    }
+
+    /// Returns the call for commands in the databases of this port.
     pub(super) fn program(
         &self,
-        commands: Vec<ProgramCommand>,
+        mut commands: Vec<ProgramCommand>,
         watched: Vec<net::protocol::Watched>,
         write: bool,
         slot: u16,
@@ -93,6 +161,9 @@ impl Session {
             true => Access::Write(WriteConsistency::Strong),
             false => Access::Read(self.consistency()),
         };
+        if let Some(directive) = self.space.directive() {
+            commands.insert(0, directive);
+        }
         Call {
             shard: node.shard_of_slot(slot),
             slot,
@@ -126,10 +197,11 @@ impl Session {
         Action::Calls(calls.collect(), merge)
     }
 
-    /// Returns the action for commands over all keys, and for other commands with several steps.
-    pub(super) fn whole(&mut self, spec: &CommandSpec, args: &[Bytes], node: &dyn Node) -> Option<Action> {
+    /// Returns the step for commands over all keys, and for other commands with several steps.
+    pub(super) fn whole(&mut self, spec: &CommandSpec, args: &[Bytes], node: &dyn Node) -> Option<Step> {
         let (namespace, consistency) = (self.namespace, self.consistency());
         let task = match &spec.name[..] {
+            "scan" | "randomkey" if self.space == Space::OneShard => return None,
             "keys" => Task::Keys { namespace, pattern: args[1].clone(), consistency },
             "dbsize" => Task::Size { namespace, consistency },
             "randomkey" => Task::RandomKey { namespace, consistency },
@@ -138,30 +210,27 @@ impl Session {
                 [how] if how.eq_ignore_ascii_case(b"sync") || how.eq_ignore_ascii_case(b"async") => {
                     Task::Flush { namespace: (spec.name == "flushdb").then_some(namespace) }
                 }
-                _ => return Some(Action::Reply(Value::error(SYNTAX))),
+                _ => return Some(Value::error(SYNTAX).into()),
             },
-            "scan" => match self.scan(args) {
-                Ok(task) => task,
-                Err(error) => return Some(Action::Reply(Value::error(error))),
-            },
+            "scan" => return Some(self.scan(args, node).unwrap_or_else(|error| Value::error(error).into())),
             "wait" => match wait(args) {
                 Ok(task) => task,
-                Err(error) => return Some(Action::Reply(Value::error(error))),
+                Err(error) => return Some(Value::error(error).into()),
             },
-            "debug|sleep" | "debug" => return self.debug(args).map(Action::Task),
-            "info" => return super::info::keyspace_task(args, self.cluster, node).map(Action::Task),
+            "debug|sleep" | "debug" => self.debug(args)?,
+            "info" => info::keyspace_task(args, self.port(), node)?,
             "cluster|countkeysinslot" | "cluster|getkeysinslot" if self.cluster => {
-                return Some(self.keys_in_slot(spec, args, node));
+                return Some(self.keys_in_slot(spec, args, node).into());
             }
             _ => return None,
         };
-        Some(Action::Task(task))
+        Some(if self.space == Space::OneShard { in_one_shard(task) } else { task.into() })
     }
 
-    fn scan(&self, args: &[Bytes]) -> Result<Task, &'static str> {
+    fn scan(&self, args: &[Bytes], node: &dyn Node) -> Result<Step, &'static str> {
         let cursor = std::str::from_utf8(&args[1]).ok().and_then(|text| text.parse().ok());
         let cursor = cursor.ok_or("ERR invalid cursor")?;
-        let (mut pattern, mut count, mut any) = (None, 10, true);
+        let (mut pattern, mut count, mut kind) = (None, 10, None);
         let options = args[2..].chunks(2);
         for option in options {
             match option {
@@ -174,13 +243,25 @@ impl Session {
                     count = u32::try_from(wanted).unwrap_or(u32::MAX);
                 }
                 [name, wanted] if name.eq_ignore_ascii_case(b"type") => {
-                    any = wanted.eq_ignore_ascii_case(b"string");
+                    kind = Some(Bytes::from(wanted.to_ascii_lowercase()));
                 }
                 _ => return Err(SYNTAX),
             }
         }
         let (namespace, consistency) = (self.namespace, self.consistency());
-        Ok(Task::Scan { namespace, cursor, pattern, count, any, consistency })
+        let is_known = |name: &Bytes| Kind::ALL.iter().any(|kind| name == kind.name());
+        if kind.as_ref().is_some_and(is_known) && node.registry().has_level(node, level::REDIS_TYPES) {
+            return Ok(Step::Job(Job::ScanKind(Scan {
+                namespace,
+                cursor,
+                pattern,
+                count,
+                kind,
+                consistency,
+            })));
+        }
+        let any = kind.is_none_or(|name| name == "string");
+        Ok(Task::Scan { namespace, cursor, pattern, count, any, consistency }.into())
     }
 
     fn debug(&self, args: &[Bytes]) -> Option<Task> {
@@ -227,11 +308,34 @@ impl Session {
     }
 }
 
+/// True if a command goes through the log.
 pub(super) fn is_write(spec: &CommandSpec) -> bool {
-    spec.flags.contains(CommandFlags::WRITE)
+    spec.flags.contains(CommandFlags::WRITE) || is_publish(spec)
 }
 
-/// Returns the slots of a command's keys. `resolve` must have accepted the command.
+pub(super) fn is_publish(spec: &CommandSpec) -> bool {
+    matches!(&spec.name[..], "publish" | "spublish")
+}
+
+/// Returns the slot for a command without keys. The messages of a channel share a shard, which keeps them in order.
+pub(super) fn keyless_slot(spec: &CommandSpec, args: &[Bytes]) -> u16 {
+    if is_publish(spec) { slot_of(&args[1]) } else { 0 }
+}
+
+/// Returns the step that does a task in the one-shard databases.
+fn in_one_shard(task: Task) -> Step {
+    Step::Job(Job::Database(match task {
+        Task::Keys { namespace, pattern, consistency } => {
+            DatabaseTask::Keys { database: namespace, pattern, consistency }
+        }
+        Task::Size { namespace, consistency } => DatabaseTask::Size { database: namespace, consistency },
+        Task::Flush { namespace } => DatabaseTask::Flush { database: namespace },
+        Task::Keyspace { text } => DatabaseTask::Keyspace { text },
+        other => return other.into(),
+    }))
+}
+
+/// Returns the hash slots of a command's keys. `resolve` must have accepted the command.
 pub(super) fn slots_of(spec: &CommandSpec, args: &[Bytes]) -> Vec<u16> {
     table::keys(spec, args).map(|keys| keys.map(|key| slot_of(key)).collect()).unwrap_or_default()
 }

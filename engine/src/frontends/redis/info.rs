@@ -8,9 +8,10 @@ use net::credentials::random_bytes;
 use net::resp::Value;
 
 use super::action::Task;
-use super::registry::Registry;
+use super::registry::Waiting;
 use super::server_commands::{REDIS_VERSION, text};
 use super::session::Node;
+use super::step::Port;
 use super::vitals::Vitals;
 use crate::machine::Census;
 
@@ -66,17 +67,26 @@ pub struct Facts {
     pub cpu_us: (u64, u64),
 }
 
+/// Returns the statistics for a client of this port.
+pub(super) fn facts(port: Port, node: &dyn Node) -> Facts {
+    let facts = node.facts(port == Port::Cluster);
+    match node.registry().settings.one_shard().filter(|_| port == Port::OneShard) {
+        Some(address) => Facts { bind: address.host().to_owned(), port: address.port(), ..facts },
+        None => facts,
+    }
+}
+
 /// Returns `INFO` without its last section.
-pub(super) fn info(args: &[Bytes], on_cluster_port: bool, node: &dyn Node) -> Value {
-    text(render(&args[1..], &node.facts(on_cluster_port), node.registry()))
+pub(super) fn info(args: &[Bytes], port: Port, node: &dyn Node) -> Value {
+    text(render(&args[1..], &facts(port, node), node))
 }
 
 /// Returns the task for an `INFO` that includes the section about keys, because the shards must count them.
-pub(super) fn keyspace_task(args: &[Bytes], on_cluster_port: bool, node: &dyn Node) -> Option<Task> {
+pub(super) fn keyspace_task(args: &[Bytes], port: Port, node: &dyn Node) -> Option<Task> {
     let sections = &args[1..];
     let wanted = sections.iter().any(|section| section.eq_ignore_ascii_case(b"keyspace"));
     (wanted || is_whole(sections)).then(|| {
-        let mut text = render(sections, &node.facts(on_cluster_port), node.registry());
+        let mut text = render(sections, &facts(port, node), node);
         if !text.is_empty() {
             text.push_str("\r\n");
         }
@@ -104,14 +114,15 @@ fn is_whole(sections: &[Bytes]) -> bool {
     sections.is_empty() || sections.iter().any(|it| whole.iter().any(|name| it.eq_ignore_ascii_case(name)))
 }
 
-fn render(sections: &[Bytes], facts: &Facts, registry: &Registry) -> String {
+fn render(sections: &[Bytes], facts: &Facts, node: &dyn Node) -> String {
+    let registry = node.registry();
     let vitals = &registry.vitals;
     let all: [(&str, &dyn Fn() -> String); 11] = [
         ("Server", &|| server(facts)),
-        ("Clients", &|| clients(facts)),
-        ("Memory", &|| memory(facts, vitals)),
+        ("Clients", &|| clients(facts, &registry.waiting())),
+        ("Memory", &|| memory(facts, vitals, node.cached_scripts())),
         ("Persistence", &persistence),
-        ("Stats", &|| stats(facts, vitals)),
+        ("Stats", &|| stats(facts, vitals, &registry.waiting())),
         ("Replication", &|| replication(facts, vitals)),
         ("CPU", &|| cpu(facts)),
         ("Modules", &String::new),
@@ -152,14 +163,14 @@ fn server(facts: &Facts) -> String {
     )
 }
 
-fn clients(facts: &Facts) -> String {
+fn clients(facts: &Facts, waiting: &Waiting) -> String {
     format!(
-        "connected_clients:{}\r\nmaxclients:{}\r\nblocked_clients:0\r\ntracking_clients:0\r\n",
-        facts.clients, facts.connections_max
+        "connected_clients:{}\r\nmaxclients:{}\r\nblocked_clients:{}\r\npubsub_clients:{}\r\ntracking_clients:0\r\n",
+        facts.clients, facts.connections_max, waiting.blocked_clients, waiting.pubsub_clients
     )
 }
 
-fn memory(facts: &Facts, vitals: &Vitals) -> String {
+fn memory(facts: &Facts, vitals: &Vitals, scripts: usize) -> String {
     let used = facts.resident_bytes;
     let peak = vitals.resident_peak_bytes().max(used);
     let human = |bytes: u64| format!("{}.{:02}M", bytes >> 20, ((bytes & 0xf_ffff) * 100) >> 20);
@@ -167,8 +178,8 @@ fn memory(facts: &Facts, vitals: &Vitals) -> String {
     format!(
         "used_memory:{used}\r\nused_memory_human:{used_human}\r\nused_memory_rss:{used}\r\n\
          used_memory_rss_human:{used_human}\r\nused_memory_peak:{peak}\r\nused_memory_peak_human:{peak_human}\r\n\
-         used_memory_lua:0\r\nmaxmemory:0\r\nmaxmemory_human:0B\r\nmaxmemory_policy:noeviction\r\n\
-         mem_fragmentation_ratio:1.00\r\nmem_allocator:jemalloc\r\n"
+         used_memory_lua:0\r\nnumber_of_cached_scripts:{scripts}\r\nmaxmemory:0\r\nmaxmemory_human:0B\r\n\
+         maxmemory_policy:noeviction\r\nmem_fragmentation_ratio:1.00\r\nmem_allocator:jemalloc\r\n"
     )
 }
 
@@ -179,16 +190,19 @@ fn persistence() -> String {
         .to_owned()
 }
 
-fn stats(facts: &Facts, vitals: &Vitals) -> String {
+fn stats(facts: &Facts, vitals: &Vitals, waiting: &Waiting) -> String {
     format!(
         "total_connections_received:{}\r\ntotal_commands_processed:{}\r\ninstantaneous_ops_per_sec:{}\r\n\
-         total_net_input_bytes:{}\r\ntotal_net_output_bytes:{}\r\nevicted_keys:0\r\npubsub_channels:0\r\n\
-         pubsub_patterns:0\r\nlatest_fork_usec:0\r\ntotal_error_replies:{}\r\n",
+         total_net_input_bytes:{}\r\ntotal_net_output_bytes:{}\r\nevicted_keys:0\r\npubsub_channels:{}\r\n\
+         pubsub_patterns:{}\r\npubsubshard_channels:{}\r\nlatest_fork_usec:0\r\ntotal_forks:0\r\ntotal_error_replies:{}\r\n",
         facts.received,
         facts.commands,
         vitals.commands_per_s(),
         facts.bytes_in,
         facts.bytes_out,
+        waiting.pubsub_channels,
+        waiting.pubsub_patterns,
+        waiting.pubsubshard_channels,
         facts.errors.iter().map(|(_, count)| count).sum::<u64>(),
     )
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use net::resp::{Value, Version};
 
 use super::session::{NOT_AN_INTEGER, Node, Replies, SYNTAX, Session, integer};
-use super::{acl, cluster, info};
+use super::{acl, cluster, info, pubsub};
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{self, CommandSpec};
 
@@ -16,6 +16,8 @@ const NO_PASSWORD_WANTED: &str = "ERR AUTH <password> called without any passwor
 const HELLO_NEEDS_AUTH: &str = "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO \
                                 <proto> AUTH <user> <pass> option can be used to authenticate the client and select the \
                                 RESP protocol version at the same time";
+const NO_SWAPDB: &str =
+    "ERR SWAPDB is not supported, because the keys of two databases are in different shards";
 const BAD_NAME: &str = "ERR Client names cannot contain spaces, newlines or special characters.";
 
 /// The version of Redis with which the commands are compatible.
@@ -45,10 +47,12 @@ impl Session {
             "command" => table::command(args),
             "object" => crate::machine::redis::object_help(),
             "config" => self.config(args, node),
-            "info" => info::info(args, self.cluster, node),
+            "info" => info::info(args, self.port(), node),
             "cluster" => cluster::cluster(subcommand, args, self.cluster, node),
             "slowlog" => node.registry().slow_log.answer(subcommand, args, self.caller.user()),
-            "function" => function(args),
+            "pubsub" => pubsub::answer(subcommand, args, node),
+            "xgroup" | "xinfo" => crate::machine::redis::stream_help(name),
+            "swapdb" => Value::error(NO_SWAPDB),
             "debug" => debug(args),
             "unwatch" => Value::OK,
             _ => Value::error(format!("ERR '{name}' is not supported on this connection")),
@@ -168,6 +172,7 @@ impl Session {
                 client_list(&args[2..], node)
             }
             "kill" => self.kill(&args[2..], node),
+            "unblock" => self.unblock(&args[2..], node),
             "no-evict" | "no-touch" => match switch(&args[2]) {
                 Some(on) => {
                     self.no_evict = on;
@@ -245,6 +250,8 @@ const CLIENT_HELP: &[&str] = &[
     "    Assign the name <name> to the current connection.",
     "SETINFO <option> <value>",
     "    Say which library the client is, with LIB-NAME and LIB-VER.",
+    "UNBLOCK <clientid> [TIMEOUT|ERROR]",
+    "    Unblock the specified blocked client.",
     "NO-EVICT (ON|OFF)",
     "    Protect current client connection from eviction.",
     "HELP",
@@ -276,8 +283,9 @@ fn client_list(options: &[Bytes], node: &dyn Node) -> Value {
         [] => text(node.registry().list(now_ms, |_| true)),
         [option, kind] if option.eq_ignore_ascii_case(b"type") => {
             match kind.to_ascii_lowercase().as_slice() {
-                b"normal" => text(node.registry().list(now_ms, |_| true)),
-                b"master" | b"replica" | b"slave" | b"pubsub" => text(String::new()),
+                b"normal" => text(node.registry().list_subscribers(now_ms, false)),
+                b"pubsub" => text(node.registry().list_subscribers(now_ms, true)),
+                b"master" | b"replica" | b"slave" => text(String::new()),
                 _ => Value::error(format!("ERR Unknown client type '{}'", String::from_utf8_lossy(kind))),
             }
         }
@@ -308,18 +316,11 @@ fn time(node: &dyn Node) -> Value {
     Value::Array(vec![part(us / 1_000_000), part(us % 1_000_000)])
 }
 
-fn function(args: &[Bytes]) -> Value {
-    match &args[2..] {
-        [] => Value::OK,
-        [how] if how.eq_ignore_ascii_case(b"sync") || how.eq_ignore_ascii_case(b"async") => Value::OK,
-        _ => Value::error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option"),
-    }
-}
-
 /// Implements `DEBUG`, except `SLEEP`, which is a [`super::action::Task`].
 fn debug(args: &[Bytes]) -> Value {
     match args.get(1).map(|name| name.to_ascii_lowercase()).as_deref() {
-        Some(b"set-active-expire") if args.len() == 3 => Value::OK,
+        // They tune what RingKV does not have.
+        Some(b"set-active-expire" | b"quicklist-packed-threshold") if args.len() == 3 => Value::OK,
         _ => Value::error("ERR unknown subcommand or wrong number of arguments for 'debug' command"),
     }
 }

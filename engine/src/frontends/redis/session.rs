@@ -12,9 +12,13 @@ use super::action::Action;
 use super::command_stats::{Command, Stage, Trace};
 use super::info::Facts;
 use super::registry::{Registry, Row};
+use super::step::{Port, Step};
 use super::transaction::Transaction;
-use super::{config, slow_log};
+use super::{config, pubsub, slow_log};
 use crate::access::{Caller, Denial, Guard, User, audit};
+use crate::cluster::level;
+use crate::config::Address;
+use crate::machine::directive::Space;
 use crate::machine::redis::in_known_version;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 
@@ -52,6 +56,10 @@ pub trait Node {
     fn facts(&self, on_cluster_port: bool) -> Facts;
     /// Ends both directions of the socket of a killed connection. Without this, it ends when its client next sends data.
     fn shut_down(&self, _fd: i32) {}
+    /// Number of scripts whose text the node has in memory.
+    fn cached_scripts(&self) -> usize {
+        0
+    }
 }
 
 /// The replies that the client wants to receive.
@@ -72,6 +80,11 @@ pub(super) enum Replies {
 #[derive(Debug)]
 pub struct Session {
     pub(super) cluster: bool,
+    /// The databases that the connection uses.
+    pub(super) space: Space,
+    /// The number of the node's one-shard port, if it is open.
+    pub(super) one_shard_port: Option<u16>,
+    pub(super) subscriber: pubsub::Subscriber,
     pub(super) row: Arc<Row>,
     pub(super) version: Version,
     pub(super) namespace: u8,
@@ -97,12 +110,19 @@ impl Session {
     /// Creates a session on the Redis Cluster port, which redirects clients, if `cluster` is true; otherwise
     /// on the plain Redis port.
     pub fn new(cluster: bool, row: Arc<Row>, node: &dyn Node) -> Session {
+        Session::on_port(if cluster { Port::Cluster } else { Port::Plain }, row, node)
+    }
+
+    pub(crate) fn on_port(port: Port, row: Arc<Row>, node: &dyn Node) -> Session {
         let mut caller = Caller::new(node.guard(), "redis", row.peer.clone());
         if node.password().is_none() {
             caller.identify(None);
         }
         Session {
-            cluster,
+            cluster: port == Port::Cluster,
+            space: if port == Port::OneShard { Space::OneShard } else { Space::Sharded },
+            one_shard_port: node.registry().settings.one_shard().map(Address::port),
+            subscriber: pubsub::Subscriber::default(),
             row,
             version: Version::Resp2,
             namespace: 0,
@@ -124,6 +144,14 @@ impl Session {
     /// True for a session on the Redis Cluster port.
     pub fn is_cluster(&self) -> bool {
         self.cluster
+    }
+
+    pub(crate) fn port(&self) -> Port {
+        match self.space {
+            Space::OneShard => Port::OneShard,
+            _ if self.cluster => Port::Cluster,
+            _ => Port::Plain,
+        }
     }
 
     /// The protocol version of the next reply.
@@ -160,8 +188,17 @@ impl Session {
         self.replies != Replies::All
     }
 
-    /// Returns the action for a command; `args` must not be empty.
+    /// Returns the action for a command; `args` must not be empty. Scripts, subscriptions and commands that block
+    /// have no action, and get an error. Replies of shards have the shapes of RESP3.
     pub fn command(&mut self, args: Vec<Bytes>, node: &dyn Node) -> Action {
+        match self.step(args, node) {
+            Step::Action(action) | Step::Finished(action, _) => action,
+            _ => Action::Reply(Value::error("ERR the command is not supported on this connection")),
+        }
+    }
+
+    /// Returns the step for a command; `args` must not be empty.
+    pub(crate) fn step(&mut self, args: Vec<Bytes>, node: &dyn Node) -> Step {
         self.replies = match self.replies {
             Replies::SkipThisAndNext => Replies::Skip,
             Replies::Skip => Replies::All,
@@ -170,22 +207,27 @@ impl Session {
         let was_authenticated = self.is_authenticated();
         let is_unrestricted = self.caller.user().is_some_and(User::is_unrestricted);
         if was_authenticated && !self.is_authenticated() {
-            return Action::Close(Value::error("NOAUTH The user was removed or disabled."));
+            return Action::Close(Value::error("NOAUTH The user was removed or disabled.")).into();
         }
         if is_unrestricted
             && self.transaction.is_none()
             && let Some(action) = self.simple(&args, node)
         {
             self.trace = self.trace_of(Command::named(self.last_command), args.len(), args);
-            return action;
+            return action.into();
         }
+        self.look_up(args, node)
+    }
+
+    /// Returns the step for a command that needs the table of commands.
+    fn look_up(&mut self, args: Vec<Bytes>, node: &dyn Node) -> Step {
         if is_of_a_browser(&args[0]) {
             // Only a debug message, because anyone could fill the log with it.
             tracing::debug!(
                 client = self.row.id,
                 "HTTP request on the Redis port (possible cross-protocol attack); connection closed"
             );
-            return Action::Cut;
+            return Action::Cut.into();
         }
         let resolved = table::resolve(&args);
         let known = resolved.as_ref().ok().copied().or_else(|| table::lookup(&args[0])?.leaf(&args).ok());
@@ -197,27 +239,43 @@ impl Session {
                 (self.transaction, self.watched) = (None, Vec::new());
                 let why = error.strip_prefix("ERR ").unwrap_or(&error);
                 let text = format!("EXECABORT Transaction discarded because of: {why}");
-                return Action::Reply(Value::Error(text));
+                return Value::Error(text).into();
             }
-            Err(error) => return self.reject(error),
+            Err(error) => return self.reject(error).into(),
         };
         self.last_command = &spec.name;
         if spec.name.starts_with("debug") && !node.allows_debug() {
-            return self.reject(DEBUG_REFUSED.to_owned());
+            return self.reject(DEBUG_REFUSED.to_owned()).into();
         }
         if !spec.flags.contains(CommandFlags::NO_AUTH)
             && let Err(error) = self.authorize(spec, &args)
         {
-            return self.reject(error);
+            return self.reject(error).into();
+        }
+        if let Some(error) = self.lacks_level(spec, node) {
+            return self.reject(error).into();
         }
         let args = if spec.name == "restore" { restorable(args) } else { args };
         if self.transaction.is_some() {
             match &spec.name[..] {
                 "exec" | "discard" | "multi" | "watch" | "quit" | "reset" => {}
-                _ => return self.queue(spec, args, node),
+                _ => return self.queue(spec, args, node).into(),
             }
         }
         self.run_traced(command, spec, args, node)
+    }
+
+    /// Returns the error for a command that not all nodes can execute yet.
+    fn lacks_level(&self, spec: &CommandSpec, node: &dyn Node) -> Option<String> {
+        let uses_keys =
+            spec.has_keys() || spec.flags.intersects(CommandFlags::WRITE | CommandFlags::READONLY);
+        let is_new = spec.level >= level::REDIS_TYPES;
+        let needs_level = is_new || (self.space == Space::OneShard && uses_keys);
+        (needs_level && !node.registry().has_level(node, level::REDIS_TYPES)).then(|| {
+            let what =
+                if is_new { spec.name.replace('|', " ").to_uppercase() } else { "this port".to_owned() };
+            format!("ERR {what} is available as soon as all nodes of the cluster are upgraded")
+        })
     }
 
     fn run_traced(
@@ -226,17 +284,17 @@ impl Session {
         spec: &'static CommandSpec,
         args: Vec<Bytes>,
         node: &dyn Node,
-    ) -> Action {
+    ) -> Step {
         if let Some(action) = self.simple(&args, node) {
             self.trace = self.trace_of(command, args.len(), args);
-            return action;
+            return action.into();
         }
         let shown = args.iter().take(slow_log::ARGS_MAX).cloned().collect();
         let trace = self.trace_of(command, args.len(), shown);
         // `RESET` replaces the whole session.
-        let action = self.run(spec, args, node);
+        let step = self.run(spec, args, node);
         self.trace = trace;
-        action
+        step
     }
 
     /// Returns the trace of a command that is run now.
@@ -258,22 +316,34 @@ impl Session {
         })
     }
 
-    fn run(&mut self, spec: &'static CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Action {
+    fn run(&mut self, spec: &'static CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Step {
+        if (self.subscriber.is_active() || is_subscription(spec))
+            && let Some(step) = self.subscription(spec, &args, node)
+        {
+            return step;
+        }
         match &spec.name[..] {
-            "multi" => self.multi(),
+            "multi" => self.multi().into(),
             "exec" => self.exec(node),
-            "discard" => self.discard(),
-            "watch" => self.watch(&args, node),
+            "discard" => self.discard().into(),
+            "watch" => self.watch(&args, node).into(),
             "unwatch" => {
                 self.watched.clear();
-                Action::Reply(Value::OK)
+                Value::OK.into()
             }
-            "quit" => Action::Close(Value::OK),
-            "acl|setuser" | "acl|deluser" => super::acl::change(&spec.name, &args),
+            "quit" => Action::Close(Value::OK).into(),
+            "acl|setuser" | "acl|deluser" => super::acl::change(&spec.name, &args).into(),
+            // Below this level, there are no functions.
+            "function|flush" if !node.registry().has_level(node, level::REDIS_TYPES) => Value::OK.into(),
+            _ if is_about_scripts(spec) => self.script(spec, args, node),
+            _ if spec.has_keys() && spec.flags.contains(CommandFlags::BLOCKING) => {
+                self.block(spec, args, node)
+            }
             _ if spec.has_keys() => self.data(spec, args, node),
             _ => match self.whole(spec, &args, node) {
-                Some(action) => action,
-                None => Action::Reply(self.local(spec, &args, node)),
+                Some(step) => step,
+                None if self.is_for_shard(spec) => self.data(spec, args, node),
+                None => self.local(spec, &args, node).into(),
             },
         }
     }
@@ -286,10 +356,11 @@ impl Session {
         Action::Reply(Value::Error(error))
     }
 
-    /// Resets the session, for `RESET`.
+    /// Resets the session, for `RESET`. The connection ends the subscriptions.
     pub(super) fn reset(&mut self, node: &dyn Node) {
-        let subject = self.subject.take();
-        *self = Session::new(self.cluster, self.row.clone(), node);
+        let (subject, subscriber) = (self.subject.take(), std::mem::take(&mut self.subscriber));
+        *self = Session::on_port(self.port(), self.row.clone(), node);
+        self.subscriber = subscriber;
         self.use_certificate(subject);
     }
 
@@ -327,13 +398,23 @@ impl Session {
     }
 
     pub(super) fn config(&self, args: &[Bytes], node: &dyn Node) -> Value {
-        config::config(args, self.cluster, node)
+        config::config(args, self.port(), node)
     }
 }
 
 const DEBUG_REFUSED: &str = "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you \
                              can run it from a local connection, otherwise you need to set this option in the \
                              configuration file, and then restart the server.";
+
+/// True for the commands that begin and end subscriptions.
+pub(super) fn is_subscription(spec: &CommandSpec) -> bool {
+    spec.flags.contains(CommandFlags::PUBSUB) && spec.name.ends_with("subscribe")
+}
+
+/// True for the commands that run scripts or manage them.
+pub(super) fn is_about_scripts(spec: &CommandSpec) -> bool {
+    ["eval", "fcall", "script|", "function|"].iter().any(|start| spec.name.starts_with(start))
+}
 
 /// Converts the payload of `RESTORE` to the version that every replica reads.
 fn restorable(mut args: Vec<Bytes>) -> Vec<Bytes> {

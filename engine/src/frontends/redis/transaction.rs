@@ -1,6 +1,6 @@
 //! `MULTI`, `EXEC`, `DISCARD` and `WATCH`. A transaction is one program on one slot, which checks the
 //! versions of the watched keys. If the configuration allows it, a transaction over several shards becomes one
-//! program for each of them.
+//! program for each of them. On the one-shard port, a transaction may use any keys of one database.
 
 use bytes::Bytes;
 use net::protocol::{PROGRAM_ARGS_MAX, ProgramCommand, Watched};
@@ -9,11 +9,13 @@ use net::slot::slot_of;
 
 use super::action::{Action, Merge, Part, SlotSet, Slots};
 use super::command_stats::Stage;
-use super::data::{ARGUMENT_BYTES, CROSS_SLOT, is_write, pieces, slots_of, splittable};
-use super::session::{Node, Session, integer};
+use super::data::{ARGUMENT_BYTES, CROSS_SLOT, is_write, keyless_slot, pieces, slots_of, splittable};
+use super::session::{Node, Session, integer, is_about_scripts, is_subscription};
+use super::step::{Amendment, Finish, Step};
 use crate::access::User;
 use crate::access::permission::Checked;
 use crate::cluster::level;
+use crate::machine::directive::Space;
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::CommandSpec;
 use crate::width::usize_of;
@@ -24,6 +26,8 @@ const CROSS_SLOT_ADVICE: &str = "CROSSSLOT Keys in the transaction don't hash to
 /// Refusal of a transaction that cannot be split.
 const ONE_SLOT_NEEDED: &str = "CROSSSLOT Keys in the transaction don't hash to the same slot; with WATCH, or with a command \
                                that uses several keys at once, give them a common {hash tag}";
+const ONE_DATABASE_NEEDED: &str = "ERR a transaction and its watched keys must use one database on this port, because each \
+                                   database has its own shard";
 /// Limit on the watched keys of a session.
 const WATCHED_MAX: usize = 1024;
 /// Limit on the memory of the replies that the session builds for a transaction, unless two values may take more.
@@ -122,7 +126,7 @@ impl Session {
         let calls = keys.iter().map(|key| {
             let commands =
                 vec![ProgramCommand { namespace, args: vec![Bytes::from_static(name), key.clone()] }];
-            let slot = slot_of(key);
+            let slot = self.owner_slot(key);
             self.program(commands, Vec::new(), false, slot, Slots::Key(slot, key.clone()), node)
         });
         Action::Watch(calls.collect(), keys.into_iter().map(|key| (namespace, key)).collect())
@@ -130,7 +134,7 @@ impl Session {
 
     /// Queues a command, or refuses it, which makes the transaction fail.
     pub(super) fn queue(&mut self, spec: &'static CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Action {
-        if takes_steps(&spec.name) {
+        if is_subscription(spec) || (takes_steps(&spec.name) && !self.is_for_shard(spec)) {
             return self.reject("ERR Command not allowed inside a transaction".to_owned());
         }
         let slots = slots_of(spec, &args);
@@ -138,7 +142,8 @@ impl Session {
             if self.cluster && slots.iter().any(|other| *other != slot) {
                 return self.reject(CROSS_SLOT.to_owned());
             }
-            if let Some(moved) = self.redirection(slot, is_write(spec), node) {
+            let may_write = is_write(spec) || (is_about_scripts(spec) && !spec.name.ends_with("_ro"));
+            if let Some(moved) = self.redirection(slot, may_write, node) {
                 return self.reject(moved);
             }
         }
@@ -161,45 +166,69 @@ impl Session {
         Action::Reply(Value::Simple("QUEUED".into()))
     }
 
-    pub(super) fn exec(&mut self, node: &dyn Node) -> Action {
+    pub(super) fn exec(&mut self, node: &dyn Node) -> Step {
         let Some(transaction) = self.transaction.take() else {
-            return Action::Reply(Value::error("ERR EXEC without MULTI"));
+            return Value::error("ERR EXEC without MULTI").into();
         };
         let watched = std::mem::take(&mut self.watched);
         if transaction.is_aborted {
-            let why = "EXECABORT Transaction discarded because of previous errors.";
-            return Action::Reply(Value::error(why));
+            return Value::error("EXECABORT Transaction discarded because of previous errors.").into();
         }
         if let Err(denial) = self.caller.check(|user| transaction.check(user, self.namespace)) {
-            return Action::Reply(Value::error(format!(
-                "NOPERM the ACL rules have changed since MULTI: {denial}"
-            )));
+            return Value::error(format!("NOPERM the ACL rules have changed since MULTI: {denial}")).into();
         }
-        let commands = transaction.commands.iter();
-        let mut slots: Vec<u16> = commands.flat_map(|(spec, args)| slots_of(spec, args)).collect();
-        slots.extend(watched.iter().map(|(_, key, _)| slot_of(key)));
-        if slots.iter().any(|slot| *slot != slots[0]) {
-            if !node.splits_transactions() {
-                return Action::Reply(Value::error(CROSS_SLOT_ADVICE));
+        let mut slots = self.owner_slots(&transaction);
+        slots.extend(watched.iter().map(|(namespace, key, _)| self.space.owner_slot(*namespace, key)));
+        if slots.iter().all(|slot| *slot == slots[0]) {
+            return self.execute(transaction, watched, slots.first().copied(), node);
+        }
+        if self.space == Space::OneShard {
+            return Value::error(ONE_DATABASE_NEEDED).into();
+        }
+        let may_split = node.splits_transactions() && !self.cluster && watched.is_empty();
+        may_split.then(|| self.execute_each(transaction, node)).flatten().unwrap_or_else(|| {
+            let why = if node.splits_transactions() { ONE_SLOT_NEEDED } else { CROSS_SLOT_ADVICE };
+            Value::error(format!("{why}. Or use {}", self.one_shard_advice())).into()
+        })
+    }
+
+    /// Returns the slots that own the keys of a transaction.
+    fn owner_slots(&self, transaction: &Transaction) -> Vec<u16> {
+        let (mut slots, mut namespace) = (Vec::new(), self.namespace);
+        for (spec, args) in &transaction.commands {
+            namespace = selected_by(spec, args).unwrap_or(namespace);
+            match self.space.fixed_slot(namespace) {
+                Some(slot) => slots.extend(self.is_for_shard(spec).then_some(slot)),
+                None => slots.extend(slots_of(spec, args)),
             }
-            let may_split = !self.cluster && watched.is_empty();
-            let split = may_split.then(|| self.execute_each(transaction, node)).flatten();
-            return split.unwrap_or_else(|| Action::Reply(Value::error(ONE_SLOT_NEEDED)));
         }
-        let mut program = Vec::new();
+        slots
+    }
+
+    /// Executes a transaction whose keys, if it has any, belong to `slot`.
+    fn execute(
+        &mut self,
+        transaction: Transaction,
+        watched: Vec<(u8, Bytes, u64)>,
+        mut slot: Option<u16>,
+        node: &dyn Node,
+    ) -> Step {
+        let (mut program, mut amendments) = (Vec::new(), Vec::new());
         let mut parts = Vec::with_capacity(transaction.commands.len());
-        let mut write = false;
-        let mut own = OwnReplies::new(node);
+        let (mut write, mut has_script, mut own) = (false, false, OwnReplies::new(node));
         for (spec, args) in transaction.commands {
-            if spec.has_keys() {
+            if self.is_for_shard(spec) {
                 write |= is_write(spec);
+                has_script |= is_about_scripts(spec);
+                slot.get_or_insert_with(|| keyless_slot(spec, &args));
+                amendments.extend(self.amendment(spec, &args, node).map(|it| (parts.len(), it)));
                 program.push(ProgramCommand { namespace: self.namespace, args });
                 parts.push(None);
             } else {
                 parts.push(Some(own.build(spec, || self.local(spec, &args, node))));
             }
         }
-        let Some(&slot) = slots.first() else { return Action::Execute(None, parts) };
+        let Some(slot) = slot else { return Action::Execute(None, parts).into() };
         if program.is_empty() {
             // The shard must still check the watched keys. The reply of this additional command is ignored.
             let (namespace, key, _) = &watched[0];
@@ -207,7 +236,9 @@ impl Session {
         }
         let watched = watched.into_iter();
         let watched = watched.map(|(namespace, key, version)| Watched { namespace, key, version }).collect();
-        Action::Execute(Some(self.program(program, watched, write, slot, Slots::One(slot), node)), parts)
+        let call = self.program(program, watched, write, slot, Slots::One(slot), node);
+        let call = if has_script { self.scripted(call) } else { call };
+        amended(Action::Execute(Some(call), parts), amendments)
     }
 }
 
@@ -222,11 +253,11 @@ struct ShardProgram {
 
 impl Session {
     /// Sends each shard its part of a transaction. Returns `None` if a command needs keys of several slots at
-    /// once.
-    fn execute_each(&mut self, transaction: Transaction, node: &dyn Node) -> Option<Action> {
+    /// once, or is a script.
+    fn execute_each(&mut self, transaction: Transaction, node: &dyn Node) -> Option<Step> {
         let spans_slots = |slots: &[u16]| slots.iter().any(|slot| *slot != slots[0]);
         let needs_one_slot = |(spec, args): &(&CommandSpec, Vec<Bytes>)| {
-            splittable(&spec.name).is_none() && spans_slots(&slots_of(spec, args))
+            is_about_scripts(spec) || (splittable(&spec.name).is_none() && spans_slots(&slots_of(spec, args)))
         };
         if transaction.commands.iter().any(needs_one_slot) {
             return None;
@@ -234,12 +265,18 @@ impl Session {
         let mut programs: Vec<ShardProgram> = Vec::new();
         let mut own = OwnReplies::new(node);
         let mut parts = Vec::with_capacity(transaction.commands.len());
+        let mut amendments = Vec::new();
         for (spec, args) in transaction.commands {
-            if !spec.has_keys() {
+            if !self.is_for_shard(spec) {
                 parts.push(Part::Known(own.build(spec, || self.local(spec, &args, node))));
                 continue;
             }
-            let slots = slots_of(spec, &args);
+            amendments.extend(self.amendment(spec, &args, node).map(|it| (parts.len(), it)));
+            let mut slots = slots_of(spec, &args);
+            if slots.is_empty() {
+                // The last program waits for the others, so a message follows the writes before it.
+                slots.push(programs.last().map_or_else(|| keyless_slot(spec, &args), |last| last.slots[0]));
+            }
             let kind = splittable(&spec.name).filter(|_| spans_slots(&slots));
             let (pieces, merge) = if let Some(kind) = kind {
                 let pieces = match pieces(kind, &args, &slots, node) {
@@ -275,8 +312,12 @@ impl Session {
             let slot = it.slots[0];
             self.program(it.commands, Vec::new(), it.write, slot, Slots::Many(SlotSet::new(it.slots)), node)
         });
-        Some(Action::ExecuteEach(calls.collect(), parts))
+        Some(amended(Action::ExecuteEach(calls.collect(), parts), amendments))
     }
+}
+
+fn amended(action: Action, amendments: Vec<(usize, Amendment)>) -> Step {
+    if amendments.is_empty() { action.into() } else { Step::Finished(action, Finish::Each(amendments)) }
 }
 
 /// The budget for the replies of a transaction that the session builds itself. They are in memory together.
@@ -295,8 +336,9 @@ impl OwnReplies {
     /// commands are, because later ones may depend on them.
     fn build(&mut self, spec: &CommandSpec, execute: impl FnOnce() -> Value) -> Value {
         let command = spec.name.split('|').next().unwrap_or_default();
-        let is_report = matches!(command, "acl" | "cluster" | "command" | "config" | "info" | "slowlog")
-            || matches!(&spec.name[..], "client|list" | "client|kill");
+        let is_report =
+            matches!(command, "acl" | "cluster" | "command" | "config" | "info" | "pubsub" | "slowlog")
+                || matches!(&spec.name[..], "client|list" | "client|kill");
         let bytes_min = if is_report { REPORT_BYTES_MIN } else { 0 };
         if self.bytes_left >= bytes_min {
             let reply = execute();

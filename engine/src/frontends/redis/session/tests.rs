@@ -1,4 +1,5 @@
 mod habits;
+mod one_shard;
 
 use net::map::{NodeInfo, ReplicaInfo, ShardInfo, SlotRange};
 use net::protocol::{Access, Mutation, Op};
@@ -12,6 +13,7 @@ struct Fake {
     password: Option<&'static str>,
     leaders_known: bool,
     splits_transactions: bool,
+    level: level::Level,
     registry: Registry,
     guard: Arc<Guard>,
 }
@@ -60,7 +62,13 @@ impl Node for Fake {
             ..ShardInfo::default()
         };
         let shards = vec![shard(1, 0, 8191), shard(2, 8192, 16383)];
-        ClusterMap { epoch: 4, nodes: vec![node(1), node(2)], shards, ..ClusterMap::default() }
+        ClusterMap {
+            epoch: 4,
+            nodes: vec![node(1), node(2)],
+            shards,
+            level: self.level,
+            ..ClusterMap::default()
+        }
     }
 
     fn guard(&self) -> &Arc<Guard> {
@@ -103,6 +111,7 @@ impl Client {
             password,
             leaders_known: true,
             splits_transactions: false,
+            level: level::Level::default(),
             registry: Registry::default(),
             guard: Arc::default(),
         };

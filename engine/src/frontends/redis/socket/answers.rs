@@ -11,7 +11,9 @@ use super::RedisServer;
 use crate::convert::SEVERAL_SHARDS;
 use crate::driver::gateway::{GatewayError, SLICED_BYTES_MAX};
 use crate::frontends::redis::batch::Longest;
-use crate::frontends::redis::{Merge, Shape, moved};
+use crate::frontends::redis::step::Amendment;
+use crate::frontends::redis::{Finish, Merge, Shape, moved};
+use crate::machine::redis::resp2;
 
 /// A reply, either decoded or as encoded by a state machine.
 pub(super) enum Answered {
@@ -124,6 +126,40 @@ pub(super) fn unexpected() -> Value {
     Value::error("ERR internal error: the shard's answer does not match the request")
 }
 
+/// Gives the reply to a command the shape that it has in RESP2.
+pub(super) fn reshaped(args: &[Bytes], reply: Answered) -> Answered {
+    match reply {
+        Answered::Written(ref bytes) if matches!(bytes.first(), Some(b'$' | b':' | b'+' | b'-')) => reply,
+        reply => Answered::Value(resp2::reshape(args, reply.into_value())),
+    }
+}
+
+/// Applies the changes to a reply.
+pub(super) fn finished(finish: &Finish, reply: Answered) -> Answered {
+    match (finish, reply) {
+        (Finish::One(amendment), reply) => amended(amendment, reply),
+        (Finish::Each(amendments), Answered::Value(Value::Array(mut replies))) => {
+            for (position, amendment) in amendments {
+                if let Some(reply) = replies.get_mut(*position) {
+                    *reply = amended(amendment, Answered::Value(std::mem::replace(reply, Value::Null)))
+                        .into_value();
+                }
+            }
+            Answered::Value(Value::Array(replies))
+        }
+        // The transaction was not executed.
+        (Finish::Each(_), reply) => reply,
+    }
+}
+
+fn amended(amendment: &Amendment, reply: Answered) -> Answered {
+    match amendment {
+        _ if reply.error().is_some() => reply,
+        Amendment::Reshape(args) => reshaped(args, reply),
+        Amendment::Receivers(count) => Answered::Value(Value::Integer(*count)),
+    }
+}
+
 /// Returns the replies of commands that were sent as one batch.
 pub(super) fn each(answer: Answer) -> VecDeque<Answered> {
     match answer {
@@ -233,6 +269,7 @@ fn refused(refusal: &Refusal, longest: &Longest) -> String {
         },
         Refusal::Denied { why } => format!("NOPERM {why}"),
         Refusal::Conflict { why } if why == SEVERAL_SHARDS => format!("TRYAGAIN {why}"),
+        Refusal::Conflict { why } if why.starts_with("WRONGTYPE") => why.clone(),
         Refusal::Invalid { why } | Refusal::Conflict { why } => format!("ERR {why}"),
         Refusal::SessionExpired
         | Refusal::Timeout

@@ -3,10 +3,12 @@
 //! **Invariant: the calls of one shard take effect in their order.** Each shard has a lane, and a lane has at
 //! most one request in flight. Two requests could overtake each other in many places: a read may wait for a
 //! reader thread, and a refused request is forwarded or repeated. The calls that have gathered behind a request
-//! leave together as the next one (`frontends/redis/batch`). Lanes do not wait for each other.
+//! leave together as the next one (`frontends/redis/batch`). Lanes rarely wait for each other (`order`).
 //!
 //! A split would give later calls for a key another lane than earlier ones. So after a change of the cluster
 //! map, no call is admitted until all lanes are empty.
+
+mod order;
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -21,13 +23,21 @@ use crate::cluster::level;
 use crate::core::ReadStart;
 use crate::driver::BatchTime;
 use crate::driver::gateway::{self, GatewayError, Mode};
-use crate::frontends::redis::{Call, Node, batch};
+use crate::frontends::redis::{Call, Node, batch, scripts};
+use crate::machine::directive::Space;
+use crate::scripting::has_scripts;
 use crate::width::u64_of;
+use order::{Fence, has_command};
 
 /// Limit on the expected replies of one batch of reads.
 const BATCH_REPLY_BYTES_MAX: usize = 1 << 20;
 /// Expected length of a reply before the connection has read anything.
 const UNKNOWN_REPLY_BYTES: usize = 128 << 10;
+/// Commands whose reply is the only copy of what they remove. Their request is repeated until it has an answer.
+const POPS: [&str; 13] = [
+    "lpop", "rpop", "spop", "zpopmin", "zpopmax", "lmpop", "zmpop", "blpop", "brpop", "blmpop", "bzpopmin",
+    "bzpopmax", "bzmpop",
+];
 /// Number of entries for which an empty queue keeps its memory.
 pub(super) const KEPT_ENTRIES: usize = 8;
 
@@ -46,6 +56,9 @@ struct Lane {
     shard: u32,
     /// The unanswered calls with their numbers. The request in flight is for the first of them.
     queue: VecDeque<(u64, Call)>,
+    /// The numbers of those that may have to wait for other lanes, and the first one that does.
+    fences: VecDeque<(u64, Fence)>,
+    held_from: u64,
     sent: Option<Sent>,
     /// Number of calls that are sent one by one, because their batch was refused.
     alone: usize,
@@ -58,11 +71,21 @@ struct Sent {
     call: gateway::Call,
     /// Number of calls in the request.
     count: usize,
-    /// True if the shard may end the batch early.
-    is_marked: bool,
+    form: Form,
     /// Number of calls that were in the lane when the request was sent.
     waiting: usize,
     expected_bytes: usize,
+}
+
+/// The form of a request for several calls.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    /// Every call gets a reply.
+    Whole,
+    /// The shard may end it early. The first reply is that of the mark.
+    Marked,
+    /// The shard may end it early.
+    Scripts,
 }
 
 /// The replies in the order of the calls, until they are taken.
@@ -104,7 +127,7 @@ impl Lanes {
 
     /// True if a call waits only for room for its reply.
     pub fn lacks_room(&self) -> bool {
-        self.busy.iter().any(|lane| lane.sent.is_none())
+        self.busy.iter().any(|lane| lane.sent.is_none() && lane.queue[0].0 < lane.held_from)
     }
 
     /// Queues a call behind those of its shard.
@@ -113,11 +136,10 @@ impl Lanes {
         self.epoch = self.server.gateway.epoch();
         call.shard = self.server.gateway.shard_of_slot(call.slot);
         let at = self.busy.iter().position(|lane| lane.shard == call.shard).unwrap_or_else(|| {
-            let queue = VecDeque::with_capacity(1);
-            self.busy.push(Lane { shard: call.shard, queue, sent: None, alone: 0, has_missed: false });
+            self.busy.push(Lane::new(call.shard));
             self.busy.len() - 1
         });
-        self.busy[at].queue.push_back((self.replies.first + u64_of(self.replies.places.len()), call));
+        self.busy[at].push(self.replies.first + u64_of(self.replies.places.len()), call);
         self.replies.places.push_back(None);
     }
 
@@ -143,7 +165,8 @@ impl Lanes {
                 let read = gateway.pending_read(self.mode, call.namespace, call.shard, op);
                 self.push(call);
                 let (lane, expected_bytes) = (&mut self.busy[0], self.replies.expected_bytes());
-                lane.sent = Some(Sent { call: read, count: 1, is_marked: false, waiting: 1, expected_bytes });
+                lane.sent =
+                    Some(Sent { call: read, count: 1, form: Form::Whole, waiting: 1, expected_bytes });
                 lane.has_missed = true;
                 // The answer must wake this task.
                 self.receive(cx);
@@ -178,6 +201,7 @@ impl Lanes {
         let mut expected: usize = busy.iter().map(expected_of).sum();
         // No call is pushed meanwhile, so all reads can check their lease against the same time.
         let time = BatchTime::default();
+        let (is_held, mut has_ended) = (order::hold_back(busy), false);
         busy.retain_mut(|lane| {
             if lane.sent.is_none() && *epoch != server.gateway.epoch() {
                 for (_, call) in &mut lane.queue {
@@ -186,6 +210,7 @@ impl Lanes {
             }
             while lane.sent.is_none()
                 && let Some(&(number, _)) = lane.queue.front()
+                && number < lane.held_from
             {
                 let left = room.saturating_sub(replies.bytes + expected);
                 if left == 0 && number >= replies.first + u64_of(needed) {
@@ -194,15 +219,20 @@ impl Lanes {
                 let reply_bytes = replies.expected_bytes();
                 let is_tried_alone = lane.is_likely_in_memory(server);
                 let reads_max = left.min(BATCH_REPLY_BYTES_MAX) / reply_bytes;
-                let (count, is_marked) =
-                    if is_tried_alone { (1, false) } else { lane.count(server, reads_max) };
-                lane.send(server, &time, *mode, count, is_marked, reply_bytes);
+                let (count, form) =
+                    if is_tried_alone { (1, Form::Whole) } else { lane.count(server, reads_max) };
+                lane.send(server, &time, *mode, count, form, reply_bytes);
                 lane.receive(cx, server, replies);
                 lane.has_missed = is_tried_alone && lane.sent.is_some();
+                has_ended |= lane.sent.is_none();
                 expected += expected_of(lane);
             }
             !lane.queue.is_empty()
         });
+        // No answer will wake the calls that waited for those.
+        if is_held && has_ended {
+            cx.waker().wake_by_ref();
+        }
     }
 
     /// Takes the replies to the next `count` calls, if all of them have arrived.
@@ -237,6 +267,18 @@ impl Lanes {
 }
 
 impl Lane {
+    fn new(shard: u32) -> Lane {
+        let (queue, fences) = (VecDeque::with_capacity(1), VecDeque::new());
+        Lane { shard, queue, fences, held_from: u64::MAX, sent: None, alone: 0, has_missed: false }
+    }
+
+    fn push(&mut self, number: u64, call: Call) {
+        if let Some(fence) = Fence::of(&call) {
+            self.fences.push_back((number, fence));
+        }
+        self.queue.push_back((number, call));
+    }
+
     /// True if the next call is a `GET` that this node may answer at once, which is faster than any batch.
     fn is_likely_in_memory(&self, server: &RedisServer) -> bool {
         let (_, call) = &self.queue[0];
@@ -246,21 +288,38 @@ impl Lane {
             && server.gateway.is_local(call.shard)
     }
 
-    /// Returns the number of calls for the next request, and whether their batch must be marked.
-    fn count(&self, server: &RedisServer, reads_max: usize) -> (usize, bool) {
+    /// Returns the number of calls for the next request, and its form.
+    fn count(&self, server: &RedisServer, reads_max: usize) -> (usize, Form) {
         if self.alone > 0 || self.queue.len() == 1 {
-            return (1, false);
+            return (1, Form::Whole);
         }
-        let shard = self.queue[0].1.shard;
-        let calls = self.queue.iter().map(|(_, call)| call).take_while(|call| call.shard == shard);
+        let (_, first) = &self.queue[0];
+        // A program uses one one-shard database.
+        let is_one_shard =
+            matches!(&first.op, Op::Execute { program, .. } if Space::of(program) == Space::OneShard);
+        let joins = |(number, call): &&(u64, Call)| {
+            *number < self.held_from
+                && call.shard == first.shard
+                && (!is_one_shard || call.slot == first.slot)
+        };
+        let calls = self.queue.iter().take_while(joins).map(|(_, call)| call);
+        if has_scripts(&first.op) {
+            return (scripts::count(calls), Form::Scripts);
+        }
         let plain = batch::count(calls.clone(), server.longest, reads_max);
         // Reads at the start need not go through the log if the shard answers them in a request of their own.
         if plain == self.queue.len() || !self.queue.range(..plain).any(|(_, call)| call.touches.write) {
-            return (plain, false);
+            return (plain, Form::Whole);
         }
-        match batch::count_marked(calls, server.longest) {
-            marked if marked > plain && server.registry().has_level(server, level::BATCHES) => (marked, true),
-            _ => (plain, false),
+        let marked = match server.gateway.level() >= level::REDIS_TYPES {
+            true => batch::count_stoppable(calls, server.longest),
+            false => batch::count_marked(calls, server.longest),
+        };
+        match marked {
+            marked if marked > plain && server.registry().has_level(server, level::BATCHES) => {
+                (marked, Form::Marked)
+            }
+            _ => (plain, Form::Whole),
         }
     }
 
@@ -271,38 +330,39 @@ impl Lane {
         time: &BatchTime,
         mode: Mode,
         count: usize,
-        is_marked: bool,
+        form: Form,
         reply_bytes: usize,
     ) {
         let mut op = match count {
             // Only the calls of a batch are ever sent again.
             1 => std::mem::replace(&mut self.queue[0].1.op, Op::Status),
+            _ if form == Form::Scripts => scripts::combine(self.queue.range(..count).map(|(_, call)| call)),
             _ => batch::combine(self.queue.range(..count).map(|(_, call)| call)),
         };
-        if is_marked {
+        if form == Form::Marked {
             batch::mark(&mut op);
         }
         let reads = self.queue.range(..count).filter(|(_, call)| !call.touches.write).count();
         let (_, first) = &self.queue[0];
-        let call = server.gateway.call_in_batch(time, mode, first.namespace, first.shard, op);
-        self.sent = Some(Sent {
-            call,
-            count,
-            is_marked,
-            waiting: self.queue.len(),
-            expected_bytes: reads * reply_bytes,
-        });
+        // In Redis Cluster, every node takes a message for every channel.
+        let mode = if mode == Mode::LocalOnly && has_command(&op, &["publish"]) { Mode::Proxy } else { mode };
+        let call = match reads < count && has_command(&op, &POPS) {
+            true => server.gateway.call_patiently(mode, first.namespace, first.shard, op),
+            false => server.gateway.call_in_batch(time, mode, first.namespace, first.shard, op),
+        };
+        self.sent =
+            Some(Sent { call, count, form, waiting: self.queue.len(), expected_bytes: reads * reply_bytes });
     }
 
     /// Handles the answer to the request in flight, if it has arrived.
     fn receive(&mut self, cx: &mut Context<'_>, server: &RedisServer, replies: &mut Replies) {
         let Some(sent) = &mut self.sent else { return };
         let Poll::Ready(result) = Pin::new(&mut sent.call).poll(cx) else { return };
-        let (count, is_marked, waiting) = (sent.count, sent.is_marked, sent.waiting);
+        let (count, form, waiting) = (sent.count, sent.form, sent.waiting);
         self.sent = None;
         match result {
             Ok(answer) if count == 1 => self.answer(replies, |call| answered(call.shape, answer)),
-            Ok(answer) => self.answer_batch(replies, count, is_marked, answer),
+            Ok(answer) => self.answer_batch(replies, count, form, answer),
             // The calls behind the request have waited just as long. Each batch must not wait again.
             Err(error) if error.follows_a_wait() => self.fail(replies, waiting, &error, server),
             // Nothing was executed, and the reason may concern only some of the calls: a key that is too long,
@@ -321,12 +381,15 @@ impl Lane {
         }
     }
 
-    fn answer_batch(&mut self, replies: &mut Replies, mut count: usize, is_marked: bool, answer: Answer) {
-        let only_reads = self.queue.range(..count).all(|(_, call)| !call.touches.write);
+    fn answer_batch(&mut self, replies: &mut Replies, mut count: usize, form: Form, answer: Answer) {
+        let only_reads =
+            form == Form::Whole && self.queue.range(..count).all(|(_, call)| !call.touches.write);
         let mut each = each(answer);
         // The calls without a reply were not executed, and begin the next request.
-        if is_marked && each.len() > 1 {
+        if form == Form::Marked {
             each.pop_front();
+        }
+        if form != Form::Whole && !each.is_empty() {
             count = count.min(each.len());
         }
         for position in 0..count {
@@ -343,6 +406,9 @@ impl Lane {
     fn answer(&mut self, replies: &mut Replies, reply: impl FnOnce(&Call) -> Answered) {
         let (number, call) = self.queue.pop_front().expect("a request is for calls of its lane");
         self.alone = self.alone.saturating_sub(1);
+        if self.fences.front().is_some_and(|(fence, _)| *fence == number) {
+            self.fences.pop_front();
+        }
         let reply = reply(&call);
         let bytes = reply.bytes();
         replies.bytes += bytes;

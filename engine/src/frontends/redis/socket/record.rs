@@ -106,10 +106,9 @@ impl RedisServer {
             false => self.recorder.counts.called(command, us, error.is_some()),
         }
         let slow_log = &self.registry.slow_log;
-        // The client has asked `WAIT` to take its time.
         if slow_log.is_slow(us)
             && trace.stage == Stage::Run
-            && command.name != "wait"
+            && !command.may_wait
             && self.recorder.may_log(now_us)
         {
             slow_log.add(trace, us, wall_us() / 1_000_000, session);

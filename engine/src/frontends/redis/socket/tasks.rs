@@ -1,8 +1,10 @@
 //! Commands over all keys of a namespace, executed page by page and shard by shard.
 
+mod databases;
 mod flush;
 mod keyspace;
 mod readiness;
+mod scripts;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -16,11 +18,13 @@ use net::resp::Value;
 use net::slot::{SLOT_COUNT, slot_of};
 
 use super::RedisServer;
-use super::answers::failed;
+use super::answers::{Answered, failed};
 use crate::access::users;
 use crate::driver::gateway::{GatewayError, Mode};
-use crate::frontends::redis::Task;
+use crate::frontends::redis::step::Scan;
+use crate::frontends::redis::{Job, Task};
 use crate::machine::HashPosition;
+use crate::machine::directive::Space;
 use crate::machine::redis::glob;
 use crate::width::usize_of;
 
@@ -55,13 +59,13 @@ pub(super) async fn run(
     let result = match task {
         Task::Keys { namespace, pattern, consistency } => tasks.keys(namespace, &pattern, consistency).await,
         Task::Scan { namespace, cursor, pattern, count, any, consistency } => {
-            tasks.scan(namespace, cursor, pattern, count, any, consistency).await
+            tasks.scan(Scan { namespace, cursor, pattern, count, kind: None, consistency }, any).await
         }
         Task::Size { namespace, consistency } => tasks.size(namespace, consistency).await.map(number),
         Task::RandomKey { namespace, consistency } => tasks.random_key(namespace, consistency).await,
         Task::KeysInSlot { slot, count, consistency } => tasks.keys_in_slot(slot, count, consistency).await,
         Task::Flush { namespace } => tasks.flush(namespace).await,
-        Task::Keyspace { text } => tasks.keyspace(text).await,
+        Task::Keyspace { text } => tasks.keyspace(Space::Sharded, text).await,
         Task::Users(ops) => tasks.change_users(ops, user).await,
         Task::Wait { .. } => unreachable!("the connection knows what it has written"),
         Task::Sleep { ms } => {
@@ -70,6 +74,21 @@ pub(super) async fn run(
         }
     };
     result.unwrap_or_else(|error| error)
+}
+
+/// Runs a job, and returns its reply.
+pub(super) async fn run_job(
+    server: Rc<RedisServer>,
+    cluster: bool,
+    job: Job,
+    built_bytes: Rc<Cell<usize>>,
+) -> Answered {
+    let result = match job {
+        Job::Script(task) => return scripts::run(server, cluster, task).await,
+        Job::ScanKind(scan) => Tasks { server, cluster, built_bytes }.scan(scan, true).await,
+        Job::Database(task) => Tasks { server, cluster, built_bytes }.of_databases(task).await,
+    };
+    Answered::Value(result.unwrap_or_else(|error| error))
 }
 
 fn unexpected() -> Value {
@@ -131,7 +150,16 @@ impl Tasks {
         consistency: ReadConsistency,
     ) -> Result<Page, Value> {
         let slot = slot_of_position(&start);
-        let op = Op::Scan { start, end: None, limit, consistency, keys_only: true };
+        self.ask_page(
+            namespace,
+            shard,
+            slot,
+            Op::Scan { start, end: None, limit, consistency, keys_only: true },
+        )
+        .await
+    }
+
+    async fn ask_page(&self, namespace: u8, shard: u32, slot: u16, op: Op) -> Result<Page, Value> {
         match self.ask(namespace, shard, slot, op).await? {
             Answer::Scan { items, next, .. } => Ok((items, next)),
             _ => Err(unexpected()),
@@ -159,23 +187,23 @@ impl Tasks {
                 // The key is copied, because a slice would keep the whole page in memory.
                 keys.push(Value::Bulk(Bytes::copy_from_slice(&item.key)));
             }
-            self.built_bytes.set(bytes);
-            if bytes > KEYS_BYTES_MAX {
-                return Err(Value::error("ERR too many keys for one reply, use SCAN"));
-            }
+            self.note_keys(bytes)?;
         }
         Ok(Value::Array(keys))
     }
 
-    async fn scan(
-        &self,
-        namespace: u8,
-        cursor: u64,
-        pattern: Option<Bytes>,
-        count: u32,
-        any: bool,
-        consistency: ReadConsistency,
-    ) -> Result<Value, Value> {
+    /// Notes the size of the reply to `KEYS` so far.
+    fn note_keys(&self, bytes: usize) -> Result<(), Value> {
+        self.built_bytes.set(bytes);
+        match bytes > KEYS_BYTES_MAX {
+            true => Err(Value::error("ERR too many keys for one reply, use SCAN")),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the next keys after a cursor; none unless `any` is true.
+    async fn scan(&self, scan: Scan, any: bool) -> Result<Value, Value> {
+        let Scan { namespace, cursor, pattern, count, kind, consistency } = scan;
         let Some(mut at) = HashPosition::of_cursor(cursor) else {
             return Err(Value::error("ERR invalid cursor"));
         };
@@ -191,8 +219,18 @@ impl Tasks {
             if !slots.contains(at.slot) {
                 at = HashPosition { slot: slots.first, hash: 0 };
             }
-            let (items, next) = self.page(namespace, shard, at.wire(), left, consistency).await?;
-            left = left.saturating_sub(u32::try_from(items.len()).unwrap_or(u32::MAX));
+            // In the order of hashes, `end` selects a type.
+            let op =
+                Op::Scan { start: at.wire(), end: kind.clone(), limit: left, consistency, keys_only: true };
+            let (items, next) = self.ask_page(namespace, shard, at.slot, op).await?;
+            let is_full = kind.is_some()
+                && next
+                    .as_ref()
+                    .and_then(|next| HashPosition::of_wire(next))
+                    .is_some_and(|next| slots.contains(next.slot));
+            // Keys of other types count too, or one call would read the whole database.
+            left =
+                if is_full { 0 } else { left.saturating_sub(u32::try_from(items.len()).unwrap_or(u32::MAX)) };
             for item in items {
                 if any && filter.accepts(&item.key).await {
                     keys.push(Value::Bulk(item.key));

@@ -145,7 +145,7 @@ fn number(count: usize) -> Value {
 }
 
 /// True if a client has closed its side, so that it is probably not waiting any more.
-fn is_gone(client: RawFd) -> bool {
+pub(super) fn is_gone(client: RawFd) -> bool {
     let mut poll = libc::pollfd { fd: client, events: libc::POLLRDHUP, revents: 0 };
     // SAFETY: the kernel fills in one structure, which lives through the call.
     let ready = unsafe { libc::poll(&raw mut poll, 1, 0) };

@@ -1,15 +1,18 @@
 //! Commands in progress on a Redis connection, and their replies.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use net::resp::Value;
 
-use super::answers::{Answered, executed, merged, split, unexpected, value_bytes};
-use crate::frontends::redis::{Merge, Part, Session};
+use super::answers::{Answered, executed, finished, merged, split, unexpected, value_bytes};
+use super::{RedisServer, tasks};
+use crate::frontends::redis::{Finish, Job, Merge, Part, Port, Session};
 
 /// The way in which a command gets its reply from those of its calls.
 pub(super) enum Work {
@@ -21,9 +24,21 @@ pub(super) enum Work {
     /// A transaction over several shards.
     ExecuteEach(Vec<Part>),
     Task(Pin<Box<dyn Future<Output = Value>>>),
+    Job(Pin<Box<dyn Future<Output = Answered>>>),
+    Finished(Box<Work>, Finish),
 }
 
 impl Work {
+    /// Returns the work of a job, which reports the size of its reply so far in `built_bytes`.
+    pub fn job(server: Rc<RedisServer>, port: Port, job: Job, built_bytes: Rc<Cell<usize>>) -> Work {
+        Work::Job(Box::pin(tasks::run_job(server, port == Port::Cluster, job, built_bytes)))
+    }
+
+    /// Adds changes to the reply.
+    pub fn finished(self, finish: Finish) -> Work {
+        Work::Finished(Box::new(self), finish)
+    }
+
     /// Returns the size of the replies that the session has built itself.
     pub fn bytes(&self) -> usize {
         match self {
@@ -33,12 +48,13 @@ impl Work {
                 .iter()
                 .map(|part| if let Part::Known(value) = part { value_bytes(value) } else { 0 })
                 .sum(),
-            Work::Call | Work::Calls(_) | Work::Watch(_) | Work::Task(_) => 0,
+            Work::Call | Work::Calls(_) | Work::Watch(_) | Work::Task(_) | Work::Job(_) => 0,
+            Work::Finished(work, _) => work.bytes(),
         }
     }
 
-    /// Returns the reply of the command, given those of all its calls. Only a task, which has no calls, may be
-    /// pending.
+    /// Returns the reply of the command, given those of all its calls. Only a task or a job, which has no calls,
+    /// may be pending.
     pub fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -55,6 +71,10 @@ impl Work {
             Work::Execute(parts) => executed(std::mem::take(parts), replies.next()),
             Work::ExecuteEach(parts) => executed_each(replies, std::mem::take(parts)),
             Work::Task(task) => return task.as_mut().poll(cx).map(Answered::Value),
+            Work::Job(job) => return job.as_mut().poll(cx),
+            Work::Finished(work, finish) => {
+                return work.poll(cx, replies, session).map(|reply| finished(finish, reply));
+            }
         };
         Poll::Ready(Answered::Value(value))
     }

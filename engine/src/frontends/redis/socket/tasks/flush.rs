@@ -19,14 +19,14 @@ use super::{PAGE_KEYS, Tasks};
 use crate::convert::SEVERAL_SHARDS;
 
 /// The first and smallest page.
-const PAGE_KEYS_MIN: u32 = 32;
+pub(super) const PAGE_KEYS_MIN: u32 = 32;
 /// A page that takes this long is late.
 const PAGE_TIME: Duration = Duration::from_millis(250);
 const WAIT_PAUSE: Duration = Duration::from_millis(20);
 
-/// The pages in progress: the time at which each began, by shard.
+/// The pages in progress: the time at which each began, by shard or by one-shard database.
 #[derive(Default)]
-struct Pages(RefCell<BTreeMap<u32, Instant>>);
+pub(super) struct Pages(RefCell<BTreeMap<u32, Instant>>);
 
 impl Pages {
     /// Begins a page, unless another one is late.
@@ -37,8 +37,15 @@ impl Pages {
         may_begin
     }
 
+    /// Begins a page as soon as no other one is late.
+    pub async fn wait_to_begin(&self, shard: u32) {
+        while !self.begin(shard, Instant::now()) {
+            glommio::timer::sleep(WAIT_PAUSE).await;
+        }
+    }
+
     /// Ends a page of `keys`. Returns the size of the shard's next one.
-    fn end(&self, shard: u32, keys: u32, now: Instant) -> u32 {
+    pub fn end(&self, shard: u32, keys: u32, now: Instant) -> u32 {
         let begun = self.0.borrow_mut().remove(&shard).expect("the page has begun");
         let next = if now.duration_since(begun) < PAGE_TIME { keys * 2 } else { keys / 2 };
         next.clamp(PAGE_KEYS_MIN, PAGE_KEYS)
@@ -76,9 +83,7 @@ impl Tasks {
     ) -> Result<(), Value> {
         let (mut next, mut keys) = (Some(slot_start(slots.first)), PAGE_KEYS_MIN);
         while let Some(start) = next.filter(|start| slot_of_position(start) <= slots.last) {
-            while !pages.begin(shard, Instant::now()) {
-                glommio::timer::sleep(WAIT_PAUSE).await;
-            }
+            pages.wait_to_begin(shard).await;
             let flushed = self.flush_page(namespace, start, keys).await;
             // Also after an error, or the other shards would wait for ever.
             keys = pages.end(shard, keys, Instant::now());

@@ -14,22 +14,33 @@ use crate::driver::gateway::GatewayError;
 use crate::frontends::redis::key_counts::{CHECK_PAUSE, Censuses, KeyCounts};
 use crate::frontends::redis::{Node, info};
 use crate::machine::Census;
+use crate::machine::directive::Space;
 use crate::machine::redis::NAMESPACES;
 
 impl Tasks {
     /// Completes the reply to `INFO` with the section about keys.
-    pub(super) async fn keyspace(&self, text: String) -> Result<Value, Value> {
-        let counts = self.key_counts();
+    pub(super) async fn keyspace(&self, space: Space, text: String) -> Result<Value, Value> {
+        let counts = self.key_counts(space);
         if counts.begin() {
             let tasks = self.clone();
-            glommio::spawn_local(async move { tasks.key_counts().end_census(tasks.count_all().await) })
-                .detach();
+            let count = async move {
+                let keys = if space == Space::OneShard {
+                    tasks.count_databases().await
+                } else {
+                    tasks.count_all().await
+                };
+                tasks.key_counts(space).end_census(keys);
+            };
+            glommio::spawn_local(count).detach();
         }
         let begun = Instant::now();
         while counts.is_worth_waiting(begun.elapsed()) {
             glommio::timer::sleep(CHECK_PAUSE).await;
         }
-        let keys = counts.last_census().unwrap_or_else(|| self.estimate());
+        let keys = counts
+            .last_census()
+            .or_else(|| (space == Space::Sharded).then(|| self.estimate()))
+            .unwrap_or_default();
         Ok(info::keyspace_of(text, &keys))
     }
 
@@ -45,9 +56,13 @@ impl Tasks {
         }
     }
 
-    fn key_counts(&self) -> &KeyCounts {
+    fn key_counts(&self, space: Space) -> &KeyCounts {
         let registry = self.server.registry();
-        if self.cluster { &registry.led_keys } else { &registry.all_keys }
+        match space {
+            Space::OneShard => &registry.one_shard_keys,
+            _ if self.cluster => &registry.led_keys,
+            _ => &registry.all_keys,
+        }
     }
 
     async fn count_all(&self) -> Option<Censuses> {
@@ -122,7 +137,7 @@ impl Tasks {
     }
 }
 
-fn rows_of(answer: Answer) -> Option<Vec<(u8, Census)>> {
+pub(super) fn rows_of(answer: Answer) -> Option<Vec<(u8, Census)>> {
     let Answer::Executed { replies: Some(mut replies), .. } = answer else { return None };
     let Ok(Some(Value::Array(figures))) = decode_value(&mut replies) else { return None };
     let number = |figure: &Value| match figure {
