@@ -194,7 +194,7 @@ impl Config {
         self.wal.validate()?;
         self.storage.validate()?;
         self.limits.validate()?;
-        self.added().validate(&self.limits)?;
+        self.added().validate(&self.listen, &self.limits)?;
         self.snapshot.validate()?;
         let Some(this) = self.cluster.node(self.node.id) else {
             return invalid(

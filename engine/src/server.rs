@@ -321,7 +321,10 @@ fn attend(
 /// Returns the listen addresses of the optional protocols.
 fn others_of(config: &Config) -> Vec<&Address> {
     let listen = &config.listen;
-    [&listen.resp, &listen.resp_cluster, &listen.http].into_iter().flatten().collect()
+    [&listen.resp, &listen.resp_cluster, &config.added().resp_one_shard, &listen.http]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn start_failed(what: &'static str, error: &io::Error) -> ServeError {

@@ -42,7 +42,7 @@ fn init_writes_a_valid_configuration_once() {
 /// once, so each searches in a `range` of its own.
 fn free_port(range: Range<u16>) -> u16 {
     let free = |port: &u16| {
-        [0, 10, 1_030, 56_740, 57_740]
+        [0, 10, 1_030, 55_740, 56_740, 57_740]
             .iter()
             .all(|distance| TcpListener::bind(("127.0.0.1", port + distance)).is_ok())
     };

@@ -96,7 +96,8 @@ impl Drop for Running {
 /// Returns an offset at which the ports of three nodes are free. Tests run at once, so each has its own `place`, 0 to 4.
 fn free_offset(place: u16) -> u16 {
     let is_free = |offset: &u16| {
-        let mut ports = [7050, 7060, 63790, 64790, 8080].into_iter().flat_map(|base| base + 1..=base + 3);
+        let mut ports =
+            [7050, 7060, 62790, 63790, 64790, 8080].into_iter().flat_map(|base| base + 1..=base + 3);
         ports.all(|port| TcpListener::bind(("127.0.0.1", port + offset)).is_ok())
     };
     (200 + 20 * place..736).step_by(100).find(is_free).expect("one of them is free")

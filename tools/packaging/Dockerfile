@@ -22,8 +22,8 @@ RUN apt-get update && apt-get install -y --no-install-recommends curl libstdc++6
 COPY --from=build /staged/ /usr/local/
 USER 10001:10001
 VOLUME /var/lib/ringkv
-# The binary protocol, the other nodes, HTTP, Redis, and Redis Cluster.
-EXPOSE 7051 7061 8081 63791 64791
+# The binary protocol, the other nodes, HTTP, Redis with one-shard databases, Redis, and Redis Cluster.
+EXPOSE 7051 7061 8081 62791 63791 64791
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["curl", "-fsS", "http://127.0.0.1:8081/ready"]
 ENTRYPOINT ["ringkv"]
 # This command refuses to start until the operator allows ports without a login (--open), or gives a configuration with TLS.

@@ -37,17 +37,17 @@ services:
       context: ../..
       dockerfile: tools/packaging/Dockerfile
     hostname: ringkv-1
-    ports: ["127.0.0.1:63791:63791", "127.0.0.1:8081:8081"]
+    ports: ["127.0.0.1:62791:62791", "127.0.0.1:63791:63791", "127.0.0.1:8081:8081"]
     volumes: ["data-1:/var/lib/ringkv"]
   ringkv-2:
     <<: *node
     hostname: ringkv-2
-    ports: ["127.0.0.1:63792:63791", "127.0.0.1:8082:8081"]
+    ports: ["127.0.0.1:62792:62791", "127.0.0.1:63792:63791", "127.0.0.1:8082:8081"]
     volumes: ["data-2:/var/lib/ringkv"]
   ringkv-3:
     <<: *node
     hostname: ringkv-3
-    ports: ["127.0.0.1:63793:63791", "127.0.0.1:8083:8081"]
+    ports: ["127.0.0.1:62793:62791", "127.0.0.1:63793:63791", "127.0.0.1:8083:8081"]
     volumes: ["data-3:/var/lib/ringkv"]
 
 volumes:

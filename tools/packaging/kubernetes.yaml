@@ -31,6 +31,7 @@ spec:
     - { name: binary, port: 7051 }
     - { name: redis, port: 63791 }
     - { name: redis-cluster, port: 64791 }
+    - { name: redis-one-shard, port: 62791 }
     - { name: http, port: 8081 }
 ---
 apiVersion: apps/v1
@@ -98,6 +99,7 @@ spec:
             - { name: peer, containerPort: 7061 }
             - { name: redis, containerPort: 63791 }
             - { name: redis-cluster, containerPort: 64791 }
+            - { name: redis-one-shard, containerPort: 62791 }
             - { name: http, containerPort: 8081 }
           # /health answers while the node replays its log, so no startup probe is needed.
           livenessProbe:

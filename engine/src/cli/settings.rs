@@ -17,8 +17,8 @@ pub const INVALID: &str = "the given values do not form a valid configuration";
 #[derive(Clone, Debug, Default, Args)]
 pub struct Settings {
     /// A node of the cluster; repeat this option for every node. PORT is the port of the binary protocol (default
-    /// 7051). The other ports are derived from it: peers PORT + 10, Redis + 56740, Redis Cluster + 57740, HTTP + 1030.
-    /// Default of `init`: three nodes on 127.0.0.1. Default of `serve`: one.
+    /// 7051). The other ports are derived from it: peers PORT + 10, Redis + 56740, Redis Cluster + 57740,
+    /// one-shard Redis + 55740, HTTP + 1030. Default of `init`: three nodes on 127.0.0.1. Default of `serve`: one.
     #[arg(long = "node", value_name = "ID=HOST[:PORT]", value_parser = node)]
     pub nodes: Vec<Node>,
     /// The id of this node. Default of `init`: 1. Default of `serve`: the --node with the host name of this machine.
@@ -69,6 +69,8 @@ pub const PORT: u16 = 7051;
 /// The listeners of a node, and the distance of their ports from the port of the binary protocol.
 const PORTS: [(&str, u16); 5] =
     [("binary", 0), ("peer", 10), ("resp", 56_740), ("resp_cluster", 57_740), ("http", 1_030)];
+/// The same for the one-shard Redis port, which other nodes do not know.
+const ONE_SHARD: (&str, u16) = ("resp_one_shard", 55_740);
 
 fn node(argument: &str) -> Result<Node, String> {
     let (id, place) = argument.split_once('=').ok_or("write ID=HOST or ID=HOST:PORT, such as 1=10.0.0.1")?;
@@ -96,7 +98,7 @@ impl Node {
         Node { id, address: at("127.0.0.1", port).parse().expect("an IP address with a port") }
     }
 
-    /// Returns the ports of all listeners.
+    /// Returns the ports of the listeners that a node cannot start without.
     pub fn ports(&self) -> [u16; 5] {
         PORTS.map(|(_, distance)| self.address.port() + distance)
     }
@@ -136,6 +138,7 @@ impl Settings {
                 let host = self.bind.map_or_else(|| address.host().to_owned(), |ip| ip.to_string());
                 set(document, "listen", name, at(&host, address.port()));
             }
+            move_one_shard(document)?;
         }
         if let Some(cores) = self.cores {
             set_cores(document, cores);
@@ -184,6 +187,33 @@ impl Settings {
         }
         Ok(())
     }
+}
+
+/// Lets the one-shard port follow the binary port. A configuration without it does not get it. It is closed if its number is
+/// that of another port on the same host: nodes whose ports are 1,000 apart must still start in any order.
+fn move_one_shard(document: &mut DocumentMut) -> Result<()> {
+    let (name, distance) = ONE_SHARD;
+    let address_in = |table: &Item, key: &str| table.get(key)?.as_str()?.parse::<Address>().ok();
+    let (Some(binary), Some(_)) =
+        (address_in(&document["listen"], "binary"), address_in(&document["listen"], name))
+    else {
+        return Ok(());
+    };
+    let own = own_addresses(document)?;
+    let tables = document["cluster"]["nodes"].as_array_of_tables().context("the nodes are tables")?;
+    let listed = tables
+        .iter()
+        .flat_map(|table| PORTS.map(|(key, _)| table.get(key)?.as_str()?.parse::<Address>().ok()));
+    let beside: Vec<u16> = listed
+        .flatten()
+        .filter(|other| own.iter().any(|(_, own)| own.host() == other.host()))
+        .map(|it| it.port())
+        .collect();
+    match binary.port().checked_add(distance).filter(|port| !beside.contains(port)) {
+        Some(port) => set(document, "listen", name, at(binary.host(), port)),
+        None => drop(document["listen"].as_table_like_mut().and_then(|listen| listen.remove(name))),
+    }
+    Ok(())
 }
 
 /// Returns the addresses of this node as seen by the other nodes, by listener.

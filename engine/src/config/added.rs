@@ -3,7 +3,7 @@
 //! A new field in such a struct would break programs that name all its fields. So these keys are in their sections
 //! only in the file; a program finds them in [`AddedKeys`].
 
-use super::{Config, ConfigError, Limits, invalid};
+use super::{Address, Config, ConfigError, Limits, Listen, invalid};
 
 const MIB: u64 = 1 << 20;
 
@@ -22,17 +22,32 @@ pub struct AddedKeys {
     /// `limits.client_bytes_max`: maximum bytes of unread replies and unfinished requests, over all client
     /// connections of the node. Beyond this limit, the connections that hold most are closed.
     pub client_bytes_max: u64,
+    /// `listen.resp_one_shard`: address for Redis clients of the databases that are in one shard each; disabled if
+    /// absent.
+    pub resp_one_shard: Option<Address>,
 }
 
 impl Default for AddedKeys {
     fn default() -> Self {
-        Self { replay_bytes: 128 * MIB, space_percent: 200, compression: true, client_bytes_max: 512 * MIB }
+        Self {
+            replay_bytes: 128 * MIB,
+            space_percent: 200,
+            compression: true,
+            client_bytes_max: 512 * MIB,
+            resp_one_shard: None,
+        }
     }
 }
 
 impl AddedKeys {
     /// `limits` must be valid.
-    pub(super) fn validate(&self, limits: &Limits) -> Result<(), ConfigError> {
+    pub(super) fn validate(&self, listen: &Listen, limits: &Limits) -> Result<(), ConfigError> {
+        // The node recognizes the clients of this port by its number.
+        let is_ambiguous =
+            |own: &Address| own.port() == 0 || listen.resp.as_ref().is_some_and(|it| it.port() == own.port());
+        if self.resp_one_shard.as_ref().is_some_and(is_ambiguous) {
+            return invalid("listen.resp_one_shard", "give a port other than 0 and that of listen.resp");
+        }
         if self.replay_bytes < MIB {
             return invalid("storage.replay_bytes", "must be at least 1 MiB");
         }

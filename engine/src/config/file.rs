@@ -6,7 +6,7 @@
 use serde::Deserialize;
 
 use super::{
-    AddedKeys, Cluster, EngineKind, Listen, Log, Node, Origin, RaftSection, Resp, Security, Snapshot,
+    AddedKeys, Address, Cluster, EngineKind, Log, Node, Origin, RaftSection, Resp, Security, Snapshot,
     WalSection,
 };
 
@@ -69,6 +69,26 @@ section! {
     }
 }
 
+/// This section has required keys, and so no defaults.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Listen {
+    binary: Address,
+    peer: Address,
+    resp: Option<Address>,
+    resp_cluster: Option<Address>,
+    http: Option<Address>,
+    resp_one_shard: Option<Address>,
+}
+
+impl Listen {
+    fn split(self, added: &mut AddedKeys) -> super::Listen {
+        let Listen { binary, peer, resp, resp_cluster, http, resp_one_shard } = self;
+        added.resp_one_shard = resp_one_shard;
+        super::Listen { binary, peer, resp, resp_cluster, http }
+    }
+}
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Config {
@@ -98,6 +118,7 @@ impl From<Config> for super::Config {
         let Config { node, listen, cluster, security, resp, raft, wal, storage, snapshot, limits, log } =
             file;
         let mut origin = Origin::default();
+        let listen = listen.split(&mut origin.added);
         let (storage, limits) = (storage.split(&mut origin.added), limits.split(&mut origin.added));
         Self { node, listen, cluster, security, resp, raft, wal, storage, snapshot, limits, log, origin }
     }

@@ -41,7 +41,9 @@ fn the_example_shows_the_defaults() {
     assert_eq!(format!("{:?}", example.log), format!("{:?}", smallest.log));
     assert_eq!(format!("{:?}", example.resp), format!("{:?}", smallest.resp));
     assert_eq!(format!("{:?}", example.security), format!("{:?}", smallest.security));
-    assert_eq!(format!("{:?}", example.added()), format!("{:?}", smallest.added()));
+    // Ports have no default.
+    let added = AddedKeys { resp_one_shard: None, ..example.added().clone() };
+    assert_eq!(format!("{added:?}"), format!("{:?}", smallest.added()));
     assert_eq!(example.cluster.shards, smallest.cluster.shards);
     let elastic = |config: &Config| (config.cluster.replace_after_s, config.cluster.moves_max);
     assert_eq!(elastic(&example), elastic(&smallest));
@@ -181,6 +183,10 @@ fn addresses_that_no_client_could_use_are_refused() {
     assert!(refusal(&everywhere).contains("only for [listen]"));
     let hidden = SMALLEST.replacen("[listen]", "[listen]\nresp_cluster = \"127.0.0.1:6379\"", 1);
     assert!(refusal(&hidden).contains("cluster.nodes.resp_cluster"));
+    for address in ["127.0.0.2:6379", "127.0.0.1:0"] {
+        let keys = format!("[listen]\nresp = \"127.0.0.1:6379\"\nresp_one_shard = \"{address}\"");
+        assert!(refusal(&SMALLEST.replacen("[listen]", &keys, 1)).contains("listen.resp_one_shard"));
+    }
 }
 
 #[test]

@@ -424,6 +424,7 @@ fn ports(config: &Config) -> Vec<Finding> {
         ("peer", Some(&listen.peer)),
         ("resp", listen.resp.as_ref()),
         ("resp_cluster", listen.resp_cluster.as_ref()),
+        ("resp_one_shard", config.added().resp_one_shard.as_ref()),
         ("http", listen.http.as_ref()),
     ];
     let mut findings = Vec::new();
@@ -448,7 +449,11 @@ fn ports(config: &Config) -> Vec<Finding> {
                 io::ErrorKind::PermissionDenied => "choose a port of 1024 or higher",
                 _ => "check the host name, or choose another address",
             };
-            findings.push(Finding::fault("ports", found, remedy));
+            // The node starts without this port.
+            findings.push(match name == "resp_one_shard" && error.kind() == io::ErrorKind::AddrInUse {
+                true => Finding::advice("ports", found, remedy),
+                false => Finding::fault("ports", found, remedy),
+            });
         }
     }
     if findings.is_empty() {

@@ -47,9 +47,27 @@ pub(super) fn bind_all(config: &Config, data: &DataDir) -> Result<(Listeners, Po
         peer: bind(&listen.peer, "listen.peer")?,
         progress,
     };
+    all.extend(bind_one_shard(config)?.into_iter().map(|listener| (PortKind::Resp, listener)));
     let ports = Ports { all, early };
     check_access(config, data, &listeners, &ports)?;
     Ok((listeners, ports))
+}
+
+/// Binds the one-shard port, unless it is in use. `init`, `serve --data` and `demo` open it without being asked, so a
+/// process that has always used its number must not keep the node from starting.
+fn bind_one_shard(config: &Config) -> Result<Vec<TcpListener>, ServeError> {
+    let Some(address) = &config.added().resp_one_shard else { return Ok(Vec::new()) };
+    match bind(address, "listen.resp_one_shard") {
+        Err(ServeError::Listen { source, .. }) if source.kind() == io::ErrorKind::AddrInUse => {
+            tracing::warn!(
+                %address,
+                "the node starts without its one-shard Redis port, because the address is in use; stop the process that \
+                 listens there or change listen.resp_one_shard, and restart the node"
+            );
+            Ok(Vec::new())
+        }
+        bound => bound,
+    }
 }
 
 /// Refuses ports that other machines can use without authentication, unless the configuration allows it. Nodes that

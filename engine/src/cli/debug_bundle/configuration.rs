@@ -12,7 +12,7 @@ use net::credentials::read_text;
 use toml::{Table, Value};
 
 /// The keys whose text is no secret.
-const PUBLIC: [&str; 13] = [
+const PUBLIC: [&str; 14] = [
     "binary",
     "data_dir",
     "engine",
@@ -25,6 +25,7 @@ const PUBLIC: [&str; 13] = [
     "peer",
     "resp",
     "resp_cluster",
+    "resp_one_shard",
     "zone",
 ];
 
