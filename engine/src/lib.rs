@@ -6,6 +6,7 @@
 //!   frontends   Redis and HTTP: sessions and routes, and the sockets they are served on
 //!   driver      the async code: carries events to a core's machine and its effects out
 //!   core        one core's machine, a function of (state, event); `core::replica` is one shard's part of it
+//!   scripting   runs Lua scripts on a leader's state, and turns them into programs for the log
 //!   convert     conversions between the types of the crates
 //!   access      users, their permissions, the audit log, and the cluster's certificates
 //!   data_dir    everything under `node.data_dir`: identity, cluster map, replicas, snapshots
@@ -29,6 +30,7 @@ pub mod driver;
 pub mod frontends;
 pub mod host;
 pub mod machine;
+pub mod scripting;
 pub mod server;
 #[cfg(feature = "sim")]
 pub mod sim;

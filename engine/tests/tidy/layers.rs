@@ -8,12 +8,13 @@ use super::{
 };
 
 /// The modules of the engine. Each uses only those that stand behind it here, so there is no cycle between them.
-const LAYERS: [&str; 14] = [
+const LAYERS: [&str; 15] = [
     "sim",
     "server",
     "frontends",
     "driver",
     "core",
+    "scripting",
     "convert",
     "access",
     "data_dir",

@@ -16,11 +16,21 @@ const CONNECTION_BYTES: u64 = 16 << 10;
 /// The allocator rounds sizes up, and keeps freed pages for some seconds: all other memory divided by this.
 const ALLOCATOR_PART: u64 = 8;
 
+/// The texts and the compiled scripts that a script thread usually keeps, and its stack.
+const SCRIPT_THREAD_BYTES: u64 = 16 * MIB;
+
+impl Config {
+    /// Returns the limit on the memory of one running script. It shrinks with the queues of a small node.
+    pub(crate) fn script_bytes_max(&self) -> u64 {
+        self.limits.inflight_bytes_max.saturating_mul(2).clamp(32 * MIB, 256 * MIB)
+    }
+}
+
 /// Limits on the memory of a node, in bytes.
 struct Needs {
     /// Caches and the write buffer. They fill up in normal use.
     caches: u64,
-    /// Requests, answers and messages. They fill up only under overload, or if a client or node is slow.
+    /// Requests, answers, messages and scripts. They fill up only under overload, or if a client or node is slow.
     queues: u64,
     /// The rest of the process.
     process: u64,
@@ -48,6 +58,8 @@ impl Needs {
         // A core exchanges entries with one core of each other node. Reads and writes have the same limit each.
         let peers = peers.saturating_mul(limits.peer_bytes_max);
         let of_a_core = peers.saturating_add(limits.inflight_bytes_max.saturating_mul(2));
+        // A core can run two scripts, but they are rarely both at their limit.
+        let of_a_core = of_a_core.saturating_add(config.script_bytes_max() + SCRIPT_THREAD_BYTES);
         let queues = cores.saturating_mul(of_a_core).saturating_add(client_bytes(config));
         let fixed = PROCESS_BYTES + cores * u64_of(IO_MEMORY_BYTES) + working;
         Needs {
@@ -112,8 +124,8 @@ fn judge(config: &Config, host: u64, limit: Option<u64>) -> Finding {
     let [total, caches, queues, process] =
         [needs.total(), needs.caches, needs.queues, needs.process].map(|bytes| bytes.div_ceil(MIB));
     let found = format!(
-        "{} MiB{}; the node may use {total} MiB{}: {caches} for caches, {queues} for clients and queues, {process} for the \
-         process",
+        "{} MiB{}; the node may use {total} MiB{}: {caches} for caches, {queues} for clients, queues and scripts, \
+         {process} for the process",
         limit.unwrap_or(host) / MIB,
         if limit.is_some() { " (the limit of the container or service)" } else { "" },
         if config.storage.engine == EngineKind::Memory { " besides its data" } else { "" },

@@ -1,0 +1,167 @@
+//! The scripts of one shard in their stages, and the writes that wait for them.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use net::protocol::{Program, Request, SessionStamp};
+use net::types::RequestId;
+use raft::{Index, Nanos, Term};
+
+use crate::core::{Origin, ReplicaId};
+use crate::scripting::{Control, Overlay};
+
+/// Limit on the programs of a batch.
+const BATCH_MAX: usize = 256;
+/// A chain ends at this size of its overlay, or at this number of entries.
+const OVERLAY_BYTES_MAX: usize = 4 << 20;
+const CHAIN_ENTRIES_MAX: usize = 16 << 10;
+
+/// A request with scripts.
+pub(super) struct Job {
+    pub origin: Origin,
+    pub id: RequestId,
+    pub program: Arc<Program>,
+    pub may_write: bool,
+    pub stamp: Option<SessionStamp>,
+    /// The end of the log when the request arrived. The commit of a later entry proves that this replica still led.
+    pub log_end: Index,
+    pub deadline: Nanos,
+    pub bytes: u64,
+}
+
+/// A job whose entry is in the log. It runs again if a watch fails.
+pub(super) struct Proposed {
+    pub index: Index,
+    pub term: Term,
+    pub job: Job,
+}
+
+/// The scripts of one shard.
+pub(super) struct Latch {
+    /// The leadership for which the scripts were admitted.
+    pub replica: ReplicaId,
+    pub term: Term,
+    pub queue: VecDeque<Job>,
+    /// The jobs that run, or that will as soon as `barrier` is applied.
+    pub batch: Vec<Job>,
+    pub barrier: Index,
+    /// The first version of the batch's task, and its control.
+    pub running: Option<(u64, Arc<Control>)>,
+    pub proposed: VecDeque<Proposed>,
+    /// The slots of the chain.
+    slots: BTreeSet<u16>,
+    /// The changes of the chain; empty while a task has them.
+    pub overlay: Overlay,
+    /// The provisional versions of the chain in ascending order, with the indexes of their entries.
+    pub versions: Vec<(u64, Index)>,
+    /// True if the overlay is known to have changes that will not take effect, or is in a script's way.
+    pub is_spoiled: bool,
+    /// True if writes that are not of the chain may come after `barrier`.
+    pub has_other_writes: bool,
+    /// The writes that wait, with their sizes; and all their slots, on which later writes must not overtake them.
+    pub held: Vec<(Origin, Request, u64)>,
+    pub held_slots: BTreeSet<u16>,
+    /// Size of all jobs and held writes.
+    pub bytes: u64,
+}
+
+impl Latch {
+    pub fn new(replica: ReplicaId, term: Term) -> Latch {
+        Latch {
+            replica,
+            term,
+            queue: VecDeque::new(),
+            batch: Vec::new(),
+            barrier: Index::ZERO,
+            running: None,
+            proposed: VecDeque::new(),
+            slots: BTreeSet::new(),
+            overlay: Overlay::default(),
+            versions: Vec::new(),
+            is_spoiled: false,
+            has_other_writes: true,
+            held: Vec::new(),
+            held_slots: BTreeSet::new(),
+            bytes: 0,
+        }
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.queue.is_empty() && self.batch.is_empty() && self.proposed.is_empty() && self.held.is_empty()
+    }
+
+    /// True if a write of this slot must wait.
+    pub fn holds(&self, slot: u16) -> bool {
+        self.slots.contains(&slot) || self.held_slots.contains(&slot)
+    }
+
+    /// Queues a job. A retry takes the place of its earlier attempt, so that a long script does not run once more for
+    /// each timeout of its sender. Returns the address of that attempt.
+    pub fn push(&mut self, job: Job) -> Option<(Origin, RequestId)> {
+        let write = |job: &Job| job.stamp.map(|stamp| (stamp.client, stamp.sequence));
+        if job.stamp.is_some_and(|stamp| stamp.retry)
+            && let Some(known) =
+                self.batch.iter_mut().chain(&mut self.queue).find(|it| write(it) == write(&job))
+        {
+            let earlier = (known.origin, known.id);
+            *known = Job { program: known.program.clone(), bytes: known.bytes, ..job };
+            return Some(earlier);
+        }
+        self.bytes += job.bytes;
+        self.queue.push_back(job);
+        None
+    }
+
+    /// Takes a job that has not begun to run by its deadline.
+    pub fn pop_overdue(&mut self, now: Nanos) -> Option<Job> {
+        if self.running.is_none() && self.batch.first().is_some_and(|job| job.deadline <= now) {
+            return Some(self.batch.remove(0));
+        }
+        if self.queue.front()?.deadline <= now { self.queue.pop_front() } else { None }
+    }
+
+    /// Forgets the first entries as long as they are decided.
+    pub fn forget_proposed(&mut self, is_decided: impl Fn(Index, Term) -> bool) {
+        while let Some(first) = self.proposed.front().filter(|it| is_decided(it.index, it.term)) {
+            self.bytes -= first.job.bytes;
+            self.proposed.pop_front();
+        }
+    }
+
+    /// True if the next batch must not continue the chain. A batch that waits already does not give way to held writes.
+    pub fn must_end_chain(&self) -> bool {
+        let is_long = self.overlay.bytes() > OVERLAY_BYTES_MAX || self.versions.len() > CHAIN_ENTRIES_MAX;
+        self.is_spoiled
+            || (self.batch.is_empty() && (is_long || self.proposed.is_empty() || !self.held.is_empty()))
+    }
+
+    /// Ends the chain, and returns its batch to the queue. No task may be running.
+    pub fn end_chain(&mut self) {
+        self.has_other_writes |= self.is_spoiled || !self.proposed.is_empty() || !self.batch.is_empty();
+        self.batch.drain(..).rev().for_each(|job| self.queue.push_front(job));
+        self.slots.clear();
+        self.versions.clear();
+        (self.overlay, self.is_spoiled) = (Overlay::default(), false);
+    }
+
+    /// Moves jobs from the queue to the batch, and latches their slots. Returns true if the barrier must move to the end
+    /// of the log. It never moves for a batch that waits already, which might then wait forever.
+    pub fn fill_batch(&mut self) -> bool {
+        let (is_new, mut moves) = (self.batch.is_empty(), false);
+        while self.batch.len() < BATCH_MAX
+            && let Some(job) = self.queue.front()
+        {
+            let slot = job.program.slot;
+            if self.has_other_writes && !self.slots.contains(&slot) {
+                if !is_new {
+                    break;
+                }
+                moves = true;
+            }
+            self.slots.insert(slot);
+            self.batch.extend(self.queue.pop_front());
+        }
+        self.has_other_writes &= !moves;
+        moves
+    }
+}

@@ -1,0 +1,136 @@
+//! From the results of a batch to replies and log entries, and from failed entries back to the queue.
+
+use std::collections::BTreeMap;
+
+use net::protocol::{Access, Answer, Op, Refusal, Request, WriteConsistency};
+
+use super::latch::{Job, Latch, Proposed};
+use crate::core::{Core, Effect};
+use crate::scripting::{Done, Executed, PROVISIONAL, Ran, too_large};
+
+impl Core {
+    /// Takes back the replies of this turn that say that the watch of a script has failed, and queues the scripts again.
+    pub(super) fn take_failed_scripts(&mut self, latches: &mut BTreeMap<u32, Latch>) {
+        // The last one first, so that the queue gets them in their order.
+        for position in (0..self.effects.len()).rev() {
+            let Effect::Reply { origin, reply } = &self.effects[position] else { continue };
+            let Ok(Answer::Executed { index, replies: None, .. }) = reply.result else { continue };
+            let is_its = |it: &Proposed| (it.index.0, it.job.origin, it.job.id) == (index, *origin, reply.id);
+            let failed =
+                latches.values_mut().find_map(|latch| Some((latch.proposed.iter().position(is_its)?, latch)));
+            if let Some((at, latch)) = failed {
+                let Proposed { job, .. } = latch.proposed.remove(at).expect("just found");
+                latch.queue.push_front(job);
+                latch.is_spoiled = true;
+                self.effects.remove(position);
+            }
+        }
+    }
+
+    /// Answers or proposes the programs that have run, and returns the others to the queue.
+    pub(super) fn finish_batch(&mut self, latch: &mut Latch, done: Done) {
+        if latch.running.take_if(|(first_version, _)| *first_version == done.first_version).is_none() {
+            return;
+        }
+        latch.is_spoiled |= done.overlay.is_none();
+        latch.overlay = done.overlay.unwrap_or_default();
+        let (mut results, mut again) = (done.results.into_iter(), Vec::new());
+        for (job, version) in std::mem::take(&mut latch.batch).into_iter().zip(done.first_version..) {
+            match results.next() {
+                Some(ran) => again.extend(self.finish_job(latch, job, version, ran)),
+                None => again.push(job),
+            }
+        }
+        again.into_iter().rev().for_each(|job| latch.queue.push_front(job));
+    }
+
+    /// Returns the job if it must run again.
+    fn finish_job(&mut self, latch: &mut Latch, job: Job, version: u64, ran: Ran) -> Option<Job> {
+        let (shard, clock) = (latch.replica.shard, self.clock());
+        // After a split, the script may have missed keys that were removed here.
+        if let Err(refusal) = self.check_slot(shard, job.program.slot) {
+            latch.is_spoiled = true;
+            self.answer_job(latch, &job, Err(refusal));
+            return None;
+        }
+        let replica = self.shards.replica_mut(shard);
+        let now_ms = replica.clock.read(clock);
+        let executed = match ran {
+            Ran::Executed(executed) => executed,
+            Ran::Stopped(error) => Executed::stopped(&job.program, &error),
+            Ran::Unreadable { why, valid_until_ms } if now_ms < valid_until_ms => {
+                self.answer_job(latch, &job, Err(Refusal::Internal { why }));
+                return None;
+            }
+            Ran::Again | Ran::Unreadable { .. } => {
+                latch.is_spoiled = true;
+                return Some(job);
+            }
+        };
+        // Only the session knows whether an earlier attempt has written.
+        let is_retry = job.stamp.is_some_and(|stamp| stamp.retry);
+        let is_read = executed.writes.is_empty() && !is_retry && now_ms < executed.valid_until_ms;
+        if is_read
+            && (replica.raft.committed() > job.log_end || replica.raft.lease_index(clock.now).is_some())
+        {
+            let (index, replies) = (replica.raft.applied().0, executed.replies);
+            self.answer_job(latch, &job, Ok(Answer::Executed { index, replies, freshness: None }));
+            return None;
+        }
+        let bytes_max = self.entry_bytes_max();
+        if executed.entry_bytes() <= bytes_max {
+            return self.propose_job(latch, job, version, executed);
+        }
+        if is_retry {
+            let stopped = Executed::stopped(&job.program, &too_large(bytes_max));
+            return self.propose_job(latch, job, version, stopped);
+        }
+        // A long reply does not fit into the log. After one more entry, it will need none.
+        self.shards.replica_mut(shard).propose_time(clock);
+        self.shards.note_activity(shard, self.now);
+        latch.is_spoiled = true;
+        Some(job)
+    }
+
+    /// Returns the job if it has read a change that is not in the log.
+    fn propose_job(
+        &mut self,
+        latch: &mut Latch,
+        job: Job,
+        version: u64,
+        mut executed: Executed,
+    ) -> Option<Job> {
+        // The client's own watches come first.
+        for watched in executed.watched.iter_mut().skip(job.program.watched.len()) {
+            if watched.version & PROVISIONAL != 0 {
+                let Ok(found) =
+                    latch.versions.binary_search_by_key(&watched.version, |(version, _)| *version)
+                else {
+                    latch.is_spoiled = true;
+                    return Some(job);
+                };
+                watched.version = latch.versions[found].1.0;
+            }
+        }
+        let (shard, may_run_again) = (latch.replica.shard, executed.replies.is_some());
+        let mut program = executed.into_entry(&job.program);
+        job.stamp.into_iter().for_each(|stamp| program.set_stamp(stamp));
+        let op = Op::Execute { program, consistency: Access::Write(WriteConsistency::Strong) };
+        let request = Request { id: job.id, shard, epoch: self.map.epoch, namespace: 0, op };
+        if let Err(refusal) =
+            self.admit_data(&request).and_then(|()| self.propose_scripted(job.origin, &request))
+        {
+            latch.is_spoiled = true;
+            self.answer_job(latch, &job, Err(refusal));
+            return None;
+        }
+        let index = self.shards.replica(shard).raft.last_index();
+        if may_run_again {
+            latch.versions.push((version, index));
+            latch.proposed.push_back(Proposed { index, term: latch.term, job });
+        } else {
+            latch.bytes -= job.bytes;
+        }
+        None
+    }
+}

@@ -1,0 +1,186 @@
+//! The script threads of a core. They start when they are first needed.
+//!
+//! An interpreter stops a script at its time limit, but it may look at the time late. So the executor gives up a task that
+//! is overdue, and lets another thread take its place. The stuck thread is used again when it returns.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use net::resp::Value;
+use script::Stop;
+
+use super::Driver;
+use super::storage_threads::must_be_there;
+use crate::core::Core;
+use crate::host::background;
+use crate::scripting::{Control, Done, Runner, Task};
+use crate::width::usize_of;
+
+/// Limit on the threads that work at the same time, and on all threads, including the stuck ones.
+const WORKING_MAX: usize = 2;
+const THREADS_MAX: usize = 4;
+/// Pause between two looks at the running tasks, and the time after which `SCRIPT KILL` may stop one.
+const LOOK: Duration = Duration::from_millis(50);
+/// Percentages of the request timeout after which a script is stopped, and its thread given up. Its client must still
+/// get the error in time.
+const STOP_PERCENT: u64 = 80;
+const ABANDON_PERCENT: u64 = 90;
+
+const NO_THREAD: &str =
+    "BUSY no script thread is available on the shard's leader; the script was not executed";
+
+/// The executor's access to the threads.
+#[derive(Default)]
+pub(super) struct ScriptThreads {
+    threads: RefCell<Vec<Thread>>,
+    /// At most one task of each shard: a new one replaces that of an ended leadership.
+    waiting: RefCell<VecDeque<Task>>,
+    is_watched: Cell<bool>,
+}
+
+struct Thread {
+    tasks: flume::Sender<Task>,
+    state: State,
+}
+
+enum State {
+    Idle,
+    Working { shard: u32, first_version: u64, control: Arc<Control>, since: Instant },
+    Stuck,
+}
+
+impl Driver {
+    /// Passes the core's new tasks to the threads.
+    #[inline]
+    pub(super) fn start_scripts(self: &Rc<Self>, core: &mut Core) {
+        let mut is_any_new = false;
+        for task in core.take_script_tasks() {
+            let mut waiting = self.scripts.waiting.borrow_mut();
+            waiting.retain(|other| other.shard != task.shard);
+            waiting.push_back(task);
+            is_any_new = true;
+        }
+        if is_any_new {
+            self.feed_script_threads(core);
+        }
+    }
+
+    fn feed_script_threads(self: &Rc<Self>, core: &mut Core) {
+        let (mut threads, mut waiting) =
+            (self.scripts.threads.borrow_mut(), self.scripts.waiting.borrow_mut());
+        loop {
+            let working =
+                threads.iter().filter(|thread| matches!(thread.state, State::Working { .. })).count();
+            let mut idle = threads.iter().position(|thread| matches!(thread.state, State::Idle));
+            if waiting.is_empty() || working >= WORKING_MAX {
+                break;
+            }
+            if idle.is_none() && threads.len() < THREADS_MAX {
+                match self.spawn_script_thread(threads.len()) {
+                    Ok(tasks) => {
+                        idle = Some(threads.len());
+                        threads.push(Thread { tasks, state: State::Idle });
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot start a script thread; check the limit on threads")
+                    }
+                }
+            }
+            if idle.is_none() && working > 0 {
+                break;
+            }
+            let task = waiting.pop_front().expect("just seen");
+            let (shard, first_version) = (task.shard, task.first_version);
+            let Some(idle) = idle else {
+                core.on_scripts_done(Done::abandoned(shard, first_version, 0, Value::error(NO_THREAD)));
+                self.inbox.tick();
+                continue;
+            };
+            let control = task.control.clone();
+            threads[idle].state = State::Working { shard, first_version, control, since: Instant::now() };
+            must_be_there(threads[idle].tasks.send(task).is_ok(), "script");
+            if !self.scripts.is_watched.replace(true) {
+                glommio::spawn_local(self.clone().watch_script_threads()).detach();
+            }
+        }
+    }
+
+    fn part_of_timeout(&self, percent: u64) -> Duration {
+        Duration::from_millis(self.config.limits.request_timeout_ms.saturating_mul(percent) / 100)
+    }
+
+    fn spawn_script_thread(self: &Rc<Self>, number: usize) -> io::Result<flume::Sender<Task>> {
+        // A thread has one task at a time.
+        let ((tasks, queue), (done, results)) = (flume::unbounded::<Task>(), flume::unbounded());
+        let (time_limit, hub) = (self.part_of_timeout(STOP_PERCENT), self.mesh.node.messages.clone());
+        let memory_bytes = usize_of(self.config.script_bytes_max());
+        let work = move || {
+            // An endless script must not share the CPU to which the executor is pinned.
+            background::give_way(0);
+            let receivers = Box::new(move |channel: &[u8], is_sharded| hub.receivers(channel, is_sharded));
+            let mut runner = Runner::new(time_limit, memory_bytes, receivers);
+            while let Ok(task) = queue.recv() {
+                let begun = Instant::now();
+                if done.send(runner.run(task, &|| begun.elapsed())).is_err() {
+                    return;
+                }
+            }
+        };
+        let name = format!("script-{}-{number}", self.mesh.core);
+        std::thread::Builder::new().name(name).stack_size(script::STACK_BYTES).spawn(work)?;
+        glommio::spawn_local(self.clone().receive_from_script_thread(number, results)).detach();
+        Ok(tasks)
+    }
+
+    async fn receive_from_script_thread(self: Rc<Self>, number: usize, results: flume::Receiver<Done>) {
+        while let Ok(done) = results.recv_async().await {
+            self.scripts.threads.borrow_mut()[number].state = State::Idle;
+            let mut core = self.core.borrow_mut();
+            // The core ignores the result of a task that was given up.
+            core.on_scripts_done(done);
+            self.feed_script_threads(&mut core);
+            self.inbox.tick();
+        }
+        must_be_there(false, "script");
+    }
+
+    /// Looks at the running tasks, as long as there are any.
+    async fn watch_script_threads(self: Rc<Self>) {
+        let limit = self.part_of_timeout(ABANDON_PERCENT);
+        loop {
+            glommio::timer::sleep(LOOK).await;
+            let (mut core, mut is_any_working) = (self.core.borrow_mut(), false);
+            for thread in self.scripts.threads.borrow_mut().iter_mut() {
+                let State::Working { shard, first_version, ref control, since } = thread.state else {
+                    continue;
+                };
+                is_any_working = true;
+                if since.elapsed() >= LOOK {
+                    control.note_slow();
+                }
+                if since.elapsed() >= limit {
+                    tracing::warn!(
+                        shard,
+                        "a script did not stop at its time limit; another thread takes over"
+                    );
+                    core.on_scripts_done(Done::abandoned(
+                        shard,
+                        first_version,
+                        control.abandon(),
+                        Stop::Time.reply(),
+                    ));
+                    thread.state = State::Stuck;
+                    self.inbox.tick();
+                }
+            }
+            if !is_any_working {
+                return self.scripts.is_watched.set(false);
+            }
+            self.feed_script_threads(&mut core);
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Runs Lua scripts on the state of a leader, and turns them into ordinary programs.
+//!
+//! Lua never enters the log: an endless script would stop all replicas, and a script may depend on its node. The leader
+//! runs a [`Task`] with a [`Runner`], and proposes for each script the keys that it read as watches, the commands that
+//! wrote, its time and its reply. `core::scripts` decides when. This module has no thread and reads no clock.
+//!
+//! ```text
+//!   request    the form of a program with scripts
+//!   runner     runs the programs of a task, one after the other
+//!   host       the commands of one program: permissions, limits, and what goes into the log
+//!   view       the stored state under the changes of earlier scripts; records what was read
+//!   library    SCRIPT and FUNCTION, on the stored scripts and functions
+//!   texts      a bounded cache of source texts
+//! ```
+//!
+//! Invariants:
+//! - A task changes nothing but its overlay, so it can be dropped or repeated at any point.
+//! - Every key that a script read is watched. The rows of a collection are covered by its head. The set of keys (`KEYS`)
+//!   cannot be watched, so a script sees it only on an empty overlay, and relies on the latch of its slot.
+//! - The overlay may contain changes that never take effect. A script that read it gets its reply only from the log.
+
+mod host;
+pub mod library;
+pub(crate) mod request;
+mod runner;
+pub(crate) mod texts;
+mod view;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use bytes::{Bytes, BytesMut};
+use net::protocol::{Program, ProgramCommand, Watched};
+use net::resp::{self, Value, Version};
+
+pub(crate) use request::has_scripts;
+pub use runner::{Receivers, Runner};
+pub(crate) use view::Overlay;
+
+use crate::cluster::level::Level;
+use crate::machine;
+use crate::machine::directive::{self, Space};
+use crate::store::StorageEngine;
+
+/// The bit of the versions that values have in an overlay, until the index of their entry is known.
+pub(crate) const PROVISIONAL: u64 = 1 << 61;
+
+/// Programs of one shard that a script thread is to run.
+pub struct Task {
+    pub(crate) shard: u32,
+    pub(crate) engine: Arc<dyn StorageEngine>,
+    /// The programs, and whether each may write.
+    pub(crate) programs: Vec<(Arc<Program>, bool)>,
+    /// The version of what the first program writes; the next ones count on. It also identifies the task.
+    pub(crate) first_version: u64,
+    pub(crate) overlay: Overlay,
+    pub(crate) conditions: Conditions,
+    pub(crate) control: Arc<Control>,
+}
+
+/// The times and limits of a task.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Conditions {
+    /// The shard's time, and its lead over the wall clocks.
+    pub now_ms: u64,
+    pub ahead_ms: i64,
+    /// The state machine's clock. An expiry after it is not in the log yet.
+    pub applied_ms: u64,
+    pub level: Level,
+    pub key_bytes_max: usize,
+    pub value_bytes_max: usize,
+    pub entry_bytes_max: usize,
+}
+
+/// What other threads can see and change of a running task.
+#[derive(Debug, Default)]
+pub(crate) struct Control {
+    /// The position of the program that runs now.
+    position: AtomicUsize,
+    is_slow: AtomicBool,
+    is_killed: AtomicBool,
+}
+
+impl Control {
+    /// Allows [`Self::kill_if_slow`]. A slow task starts no further program, so a kill hits the slow one.
+    pub fn note_slow(&self) {
+        self.is_slow.store(true, Ordering::Relaxed);
+    }
+
+    /// Stops the script that runs now, if it is slow. Returns true if it is.
+    pub fn kill_if_slow(&self) -> bool {
+        let is_slow = self.is_slow.load(Ordering::Relaxed);
+        self.is_killed.fetch_or(is_slow, Ordering::Relaxed);
+        is_slow
+    }
+
+    /// Stops the task as soon as it looks, and returns the position of its present program.
+    pub fn abandon(&self) -> usize {
+        self.is_killed.store(true, Ordering::Relaxed);
+        self.position.load(Ordering::Relaxed)
+    }
+}
+
+/// The result of a [`Task`].
+pub struct Done {
+    pub(crate) shard: u32,
+    pub(crate) first_version: u64,
+    /// The results of the first programs. The others have not run.
+    pub(crate) results: Vec<Ran>,
+    /// The overlay with their changes; `None` if it is lost.
+    pub(crate) overlay: Option<Overlay>,
+}
+
+impl Done {
+    /// Returns the result of a task that was given up while its program at `position` ran.
+    pub(crate) fn abandoned(shard: u32, first_version: u64, position: usize, error: Value) -> Done {
+        let results = std::iter::repeat_with(|| Ran::Again).take(position).chain([Ran::Stopped(error)]);
+        Done { shard, first_version, results: results.collect(), overlay: None }
+    }
+}
+
+/// The result of one program.
+#[derive(Debug)]
+pub(crate) enum Ran {
+    Executed(Executed),
+    /// It has no effect, and each of its commands gets this error.
+    Stopped(Value),
+    /// It must run again on an empty overlay.
+    Again,
+    /// The state could not be read. That is no damage if a key that it read has expired meanwhile.
+    Unreadable {
+        why: String,
+        valid_until_ms: u64,
+    },
+}
+
+/// What a program has done.
+#[derive(Debug)]
+pub(crate) struct Executed {
+    /// The keys that it read. Their versions may be [`PROVISIONAL`].
+    pub watched: Vec<Watched>,
+    /// The commands that wrote.
+    pub writes: Vec<ProgramCommand>,
+    pub time_ms: u64,
+    /// `None` if a key has changed that the client watches.
+    pub replies: Option<Bytes>,
+    /// The shard's time until which what it read is certainly the applied state; 0 if only the log can tell.
+    pub valid_until_ms: u64,
+}
+
+impl Executed {
+    /// Returns the result of a program that has read and written nothing.
+    pub fn with_replies(replies: Bytes) -> Executed {
+        let (watched, writes) = (Vec::new(), Vec::new());
+        Executed { watched, writes, time_ms: 0, replies: Some(replies), valid_until_ms: u64::MAX }
+    }
+
+    /// Returns the result of a program without an effect, all of whose commands fail.
+    pub fn stopped(program: &Program, error: &Value) -> Executed {
+        let mut replies = BytesMut::new();
+        directive::split(program).1.iter().for_each(|_| resp::encode(error, Version::Resp3, &mut replies));
+        Executed::with_replies(replies.freeze())
+    }
+
+    /// Returns the program for the log, without a session.
+    pub fn into_entry(self, original: &Program) -> Program {
+        let scripted = machine::scripted(self.time_ms, self.replies.unwrap_or_default());
+        let commands = Space::of(original).directive().into_iter().chain([scripted]).chain(self.writes);
+        Program { slot: original.slot, watched: self.watched, commands: commands.collect() }
+    }
+
+    /// Returns an upper bound of the size of its entry.
+    pub fn entry_bytes(&self) -> usize {
+        let watched = self.watched.iter().map(|it| it.key.len() + host::PIECE_BYTES).sum::<usize>();
+        let writes = self.writes.iter().map(|it| host::logged_bytes(&it.args)).sum::<usize>();
+        host::ENTRY_HEAD_BYTES + watched + writes + self.replies.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+/// Returns the error for a script whose entry would exceed `bytes_max`.
+pub(crate) fn too_large(bytes_max: usize) -> Value {
+    Value::error(format!(
+        "ERR the script had no effect: its writes, its reply and the names of its keys may have at most {bytes_max} \
+         bytes in total (limits.value_bytes_max)"
+    ))
+}

@@ -1,0 +1,273 @@
+//! Runs the programs of a task, one after the other.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use net::map::SlotRange;
+use net::protocol::{Program, ProgramCommand, Watched};
+use net::resp::{self, Value, Version};
+use raft::mutation::RedisMutation;
+use script::{Call, Interpreter, Limits, Sha};
+
+use super::host::{Cut, Host};
+use super::request::{self, Caller, LACKS_TEXT, NO_FUNCTION, NO_SCRIPT, Naming};
+use super::texts::Texts;
+use super::view::View;
+use super::{Conditions, Control, Done, Executed, PROVISIONAL, Ran, Task, library, too_large};
+use crate::access::User;
+use crate::machine::command::StoredKeyBuf;
+use crate::machine::directive::{self, Space};
+use crate::machine::{Changes, Keys, Terms};
+use crate::width::u64_of;
+
+/// Time after which a task begins no further program, and a pipeline no further command: writes may be waiting.
+const SLICE: Duration = Duration::from_millis(10);
+/// Size of the writes and replies after which a pipeline ends.
+const PIPELINE_BYTES_MAX: usize = 256 << 10;
+/// Size of the results and the overlay after which a task ends.
+const TASK_BYTES_MAX: usize = 8 << 20;
+/// A version that no value has.
+const NEVER: u64 = PROVISIONAL - 1;
+
+/// Returns the number of subscribers of a channel, or of a sharded channel.
+pub type Receivers = dyn Fn(&[u8], bool) -> i64;
+
+/// An interpreter with its caches. It needs a stack of [`script::STACK_BYTES`].
+pub struct Runner {
+    interpreter: Interpreter,
+    texts: Texts,
+    time_limit: Duration,
+    receivers: Box<Receivers>,
+}
+
+/// One program of a task.
+struct Run<'a> {
+    task: &'a Task,
+    program: &'a Program,
+    caller: Caller<'a>,
+    may_write: bool,
+    version: u64,
+    /// The text of each command's script; `None` if it runs none, or if that does not exist.
+    sources: Vec<Option<(Sha, Bytes)>>,
+    /// Returns the time since the task began.
+    elapsed: &'a dyn Fn() -> Duration,
+}
+
+/// How a run of a program's commands has ended.
+enum Attempt {
+    Executed(Executed, Changes),
+    /// The command at this position ended it.
+    Stopped(usize, Value),
+    Other(Ran),
+}
+
+impl Runner {
+    /// Creates a runner whose programs may each take `time_limit`, and whose scripts `memory_bytes`.
+    pub fn new(time_limit: Duration, memory_bytes: usize, receivers: Box<Receivers>) -> Runner {
+        let limits = Limits { time: time_limit, memory_bytes, ..Limits::default() };
+        Runner { interpreter: Interpreter::new(limits), texts: Texts::default(), time_limit, receivers }
+    }
+
+    /// Runs the first programs of a task, at least one. `elapsed` returns the time since the call. May block.
+    pub fn run(&mut self, mut task: Task, elapsed: &dyn Fn() -> Duration) -> Done {
+        let (mut results, mut bytes) = (Vec::with_capacity(task.programs.len()), 0);
+        for position in 0..task.programs.len() {
+            task.control.position.store(position, Ordering::Relaxed);
+            let (ran, changes) = self.run_program(&task, position, elapsed);
+            if let Some(changes) = changes {
+                task.overlay.extend(changes.records());
+            }
+            let goes_on = !matches!(ran, Ran::Again);
+            bytes += if let Ran::Executed(executed) = &ran { executed.entry_bytes() } else { 0 };
+            results.push(ran);
+            if !goes_on || bytes + task.overlay.bytes() > TASK_BYTES_MAX || elapsed() >= SLICE {
+                break;
+            }
+        }
+        Done { shard: task.shard, first_version: task.first_version, results, overlay: Some(task.overlay) }
+    }
+
+    fn run_program(
+        &mut self,
+        task: &Task,
+        position: usize,
+        elapsed: &dyn Fn() -> Duration,
+    ) -> (Ran, Option<Changes>) {
+        let (program, may_write) = (&*task.programs[position].0, task.programs[position].1);
+        let (caller, commands) = (Caller::of(program), directive::split(program).1);
+        let Some(sources) = self.sources(caller, commands) else {
+            return (Ran::Executed(Executed::with_replies(Bytes::from_static(LACKS_TEXT))), None);
+        };
+        let version = task.first_version + u64_of(position);
+        let run = Run { task, program, caller, may_write, version, sources, elapsed };
+        let attempt = match self.attempt(&run, commands, None) {
+            // Only the command that was stopped loses its effect. The later ones are sent again.
+            Attempt::Stopped(stopped, error) if caller.is_pipeline => {
+                task.control.is_killed.store(false, Ordering::Relaxed);
+                self.attempt(&run, &commands[..stopped], Some(&error))
+            }
+            attempt => attempt,
+        };
+        match attempt {
+            Attempt::Executed(executed, changes) => (Ran::Executed(executed), Some(changes)),
+            Attempt::Stopped(_, error) => (Ran::Stopped(error), None),
+            Attempt::Other(ran) => (ran, None),
+        }
+    }
+
+    /// Returns the texts of the commands' scripts; `None` if the gateway must send one.
+    fn sources(
+        &mut self,
+        caller: Caller<'_>,
+        commands: &[ProgramCommand],
+    ) -> Option<Vec<Option<(Sha, Bytes)>>> {
+        for text in caller.texts {
+            self.texts.insert(Sha::of(text), text, 0);
+        }
+        let source_of = |ProgramCommand { args, .. }: &ProgramCommand| match request::naming(args) {
+            None => Some(None),
+            Some((Naming::Text, _)) => {
+                let sha = Sha::of(&args[1]);
+                self.texts.insert(sha, &args[1], 0);
+                Some(Some((sha, args[1].clone())))
+            }
+            Some(_) => match request::split_name(&args[1]) {
+                Some((sha, _)) => self.texts.get(sha).map(|text| Some((sha, text))),
+                None => Some(None),
+            },
+        };
+        commands.iter().map(source_of).collect()
+    }
+
+    /// Runs commands of a program. If all are executed, the reply `last` is added to theirs.
+    fn attempt(&mut self, run: &Run<'_>, commands: &[ProgramCommand], last: Option<&Value>) -> Attempt {
+        let (begun, task) = ((run.elapsed)(), run.task);
+        let now_ms = task.conditions.now_ms + u64::try_from(begun.as_millis()).unwrap_or(0);
+        let conditions = Conditions { now_ms, ..task.conditions };
+        let Conditions { ahead_ms, applied_ms, level, value_bytes_max, .. } = conditions;
+        let (space, slot) = (Space::of(run.program), run.program.slot);
+        let slots = Some(SlotRange { first: slot, last: slot });
+        let terms = Terms { space, slots, index: run.version, now_ms, ahead_ms, level, value_bytes_max };
+        // Rules that cannot be read allow nothing.
+        let parse = || std::str::from_utf8(run.caller.rules).ok().and_then(|rules| User::parse(rules).ok());
+        let user = (!run.caller.rules.is_empty()).then(|| parse().unwrap_or_default());
+        let mut host = Host {
+            keys: Keys::new(View::new(task.engine.as_ref(), &task.overlay, now_ms, applied_ms), terms),
+            conditions,
+            space,
+            slot,
+            user: user.as_ref(),
+            may_write: run.may_write,
+            receivers: &*self.receivers,
+            elapsed: &|| (run.elapsed)().saturating_sub(begun),
+            time_limit: self.time_limit,
+            namespace: 0,
+            writes: Vec::new(),
+            written_bytes: 0,
+            cut: None,
+        };
+        let mut position = 0;
+        let replies = run_commands(&mut self.interpreter, &mut host, run, commands, last, &mut position);
+        let (view, changes) = host.keys.finish();
+        let valid_until_ms = view.valid_until_ms;
+        let replies = match replies {
+            Ok(replies) => replies,
+            Err(Cut::Stopped(error)) => return Attempt::Stopped(position, error),
+            Err(Cut::Unreadable(error)) if !view.has_read_overlay => {
+                return Attempt::Other(Ran::Unreadable { why: error.to_string(), valid_until_ms });
+            }
+            Err(Cut::Overlaid | Cut::Unreadable(_)) => return Attempt::Other(Ran::Again),
+        };
+        let mut watched = run.program.watched.clone();
+        if replies.is_none() {
+            // If this goes through the log, the watches must fail there too.
+            watched.push(Watched { version: NEVER, ..watched[0].clone() });
+        } else if !RedisMutation::ScriptWithoutWatch.is_active() {
+            watched.extend(view.into_watches());
+        }
+        let executed = Executed { watched, writes: host.writes, time_ms: now_ms, replies, valid_until_ms };
+        if !executed.writes.is_empty() && executed.entry_bytes() > conditions.entry_bytes_max {
+            return Attempt::Stopped(position, too_large(conditions.entry_bytes_max));
+        }
+        Attempt::Executed(executed, changes)
+    }
+}
+
+/// Returns the replies of the commands; `None` if a watched key has changed. `position` follows the commands.
+fn run_commands(
+    interpreter: &mut Interpreter,
+    host: &mut Host<'_>,
+    run: &Run<'_>,
+    commands: &[ProgramCommand],
+    mut last: Option<&Value>,
+    position: &mut usize,
+) -> Result<Option<Bytes>, Cut> {
+    // The errors of the library are not watched.
+    if host.space == Space::Library && !run.task.overlay.is_empty() {
+        return Err(Cut::Overlaid);
+    }
+    for watched in &run.program.watched {
+        let key = StoredKeyBuf::in_space(host.space, watched.namespace, &watched.key);
+        if run.task.overlay.contains(key.as_bytes()) {
+            return Err(Cut::Overlaid);
+        }
+        if !host.keys.is_as_watched(key.as_bytes(), watched.version)? {
+            return Ok(None);
+        }
+    }
+    let (mut replies, replies_bytes_max) = (BytesMut::new(), 2 * host.conditions.value_bytes_max);
+    for (next, (command, source)) in commands.iter().zip(&run.sources).enumerate() {
+        let bytes = host.written_bytes + host.keys.source.read_bytes + replies.len();
+        if next > 0 && run.caller.is_pipeline && (bytes > PIPELINE_BYTES_MAX || (host.elapsed)() >= SLICE) {
+            last = None;
+            break;
+        }
+        (*position, host.namespace) = (next, command.namespace);
+        host.check_time()?;
+        let reply = match request::naming(&command.args) {
+            _ if host.space == Space::Library => library::execute(interpreter, host, &command.args)?,
+            Some(naming) => {
+                let caller = (run.caller.version, &*run.task.control);
+                run_script(interpreter, host, &command.args, naming, source.as_ref(), caller)?
+            }
+            None => host.execute(&command.args)?,
+        };
+        resp::encode(&reply, Version::Resp3, &mut replies);
+        if replies.len() > replies_bytes_max {
+            return Err(Cut::error(format!(
+                "ERR the script had no effect: its reply is longer than {replies_bytes_max} bytes"
+            )));
+        }
+    }
+    last.into_iter().for_each(|last| resp::encode(last, Version::Resp3, &mut replies));
+    Ok(Some(replies.freeze()))
+}
+
+fn run_script(
+    interpreter: &mut Interpreter,
+    host: &mut Host<'_>,
+    args: &[Bytes],
+    (naming, read_only): (Naming, bool),
+    source: Option<&(Sha, Bytes)>,
+    (version, control): (Version, &Control),
+) -> Result<Value, Cut> {
+    let keys = match request::keys_of(args) {
+        Ok(keys) => keys,
+        Err(error) => return Ok(error),
+    };
+    let Some((sha, source)) = source else {
+        return Ok(Value::error(if naming == Naming::Function { NO_FUNCTION } else { NO_SCRIPT }));
+    };
+    let call = Call { keys, args: &args[3 + keys.len()..], read_only, version, kill: &control.is_killed };
+    let result = match request::split_name(&args[1]) {
+        Some((_, function)) if naming == Naming::Function => {
+            interpreter.fcall(*sha, source, function, &call, host)
+        }
+        _ => interpreter.eval(*sha, source, &call, host),
+    };
+    match (host.cut.take(), result) {
+        (Some(cut), _) => Err(cut),
+        (None, result) => result.map_err(|stop| Cut::Stopped(stop.reply())),
+    }
+}
