@@ -16,6 +16,7 @@ mod operators;
 mod polls;
 mod programs;
 mod quiet;
+mod scripts;
 mod snapshots;
 mod split;
 mod value_reads;
