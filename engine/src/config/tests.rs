@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::{Address, Config, ConfigError};
+use super::{AddedKeys, Address, Config, ConfigError};
 
 const EXAMPLE: &str = include_str!("../../../ringkv.toml");
 
