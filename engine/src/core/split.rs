@@ -225,7 +225,7 @@ impl Core {
         self.start_replica(id, seed).expect("the state of a new replica is consistent");
         let campaigns_until = self.now.saturating_add(CAMPAIGNS_FOR);
         let replica = self.shards.replica_mut(id.shard);
-        replica.messages.born_at = opened.applied.0;
+        replica.messages.created_at = opened.applied.0;
         // The replica never ran, so no leader's lease can rely on its vote.
         replica.raft.release_hold();
         if let Some((time_ms, received_at)) = time {

@@ -39,14 +39,14 @@ pub(crate) struct Messages {
     /// All messages of later entries are kept.
     complete_after: u64,
     /// The split that made the shard, if it also made this replica; otherwise 0.
-    pub born_at: u64,
+    pub created_at: u64,
     polls: Vec<Poll>,
 }
 
 impl Messages {
     /// Creates the buffer of a replica that has applied the entries up to an index.
     pub fn after(index: u64) -> Messages {
-        Messages { kept: VecDeque::new(), complete_after: index, born_at: 0, polls: Vec::new() }
+        Messages { kept: VecDeque::new(), complete_after: index, created_at: 0, polls: Vec::new() }
     }
 
     /// Returns the memory that the waiting polls keep.
@@ -70,7 +70,7 @@ impl Messages {
 
     /// Lets a poll wait for [`Self::answer`].
     pub fn add_poll(&mut self, poll: Poll) {
-        self.polls.push(Poll { after: if poll.after == 0 { self.born_at } else { poll.after }, ..poll });
+        self.polls.push(Poll { after: if poll.after == 0 { self.created_at } else { poll.after }, ..poll });
     }
 
     /// Answers the polls for which there are messages, or whose time is over.
