@@ -1,7 +1,7 @@
 //! The Redis protocol on a plain blocking socket.
 
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
@@ -45,9 +45,12 @@ impl Redis {
                 return Some(value);
             }
             let mut piece = [0; 64 << 10];
-            match self.stream.read(&mut piece).expect("a reply within the time") {
-                0 => return None,
-                count => self.received.extend_from_slice(&piece[..count]),
+            match self.stream.read(&mut piece) {
+                Ok(0) => return None,
+                Ok(count) => self.received.extend_from_slice(&piece[..count]),
+                // On the thread of an executor, its io_uring may interrupt the call.
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => panic!("no reply within the time: {error}"),
             }
         }
     }
