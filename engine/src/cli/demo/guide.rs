@@ -13,15 +13,14 @@ use crate::cli::settings::PORT;
 pub fn text(nodes: &[(&Config, u32)], keeps_data: bool) -> String {
     let (Some((first, _)), Some((last, pid))) = (nodes.first(), nodes.last()) else { return String::new() };
     let shown = |address: &Option<Address>| address.as_ref().map(Address::to_string).unwrap_or_default();
-    let row = |[node, binary, resp, resp_cluster, http, process, one_shard]: [String; 7]| {
-        format!("{node:>4}  {binary:<16} {resp:<17} {resp_cluster:<17} {http:<16} {process:<8} {one_shard}")
+    let row = |[node, binary, resp, resp_cluster, http, process]: [String; 6]| {
+        format!("{node:>4}  {binary:<16} {resp:<17} {resp_cluster:<17} {http:<16} {process}")
     };
     let mut lines = vec![
         format!("RingKV is running, with {} replica(s) of each shard.\n", first.cluster.replicas),
-        row(["node", "ringkv", "Redis", "Redis Cluster", "HTTP", "process", "Redis, one shard"]
-            .map(str::to_owned)),
+        row(["node", "ringkv", "Redis", "Redis Cluster", "HTTP", "process"].map(str::to_owned)),
     ];
-    for (config @ Config { node, listen, .. }, pid) in nodes {
+    for (Config { node, listen, .. }, pid) in nodes {
         let [resp, resp_cluster, http] = [&listen.resp, &listen.resp_cluster, &listen.http].map(shown);
         lines.push(row([
             node.id.to_string(),
@@ -30,8 +29,12 @@ pub fn text(nodes: &[(&Config, u32)], keeps_data: bool) -> String {
             resp_cluster,
             http,
             pid.to_string(),
-            shown(&config.added().resp_one_shard),
         ]));
+    }
+    let one_shard = nodes.iter().filter_map(|(config, _)| config.added().resp_one_shard.as_ref());
+    let urls: Vec<String> = one_shard.map(|address| format!("redis://{address}")).collect();
+    if !urls.is_empty() {
+        lines.push(format!("\nRedis for job queues, locks and scripts over any keys: {}", urls.join(" ")));
     }
     let (options, http) = (options(&first.listen.binary), shown(&first.listen.http));
     let (ringkv, bench) = (program("ringkv"), program("ringkv-bench"));
