@@ -102,7 +102,7 @@ pub(super) struct Calls {
     /// Bytes of all calls in progress.
     bytes: Cell<usize>,
     /// A client for each [`Purpose`].
-    clients: [RefCell<Option<Rc<Dialing>>>; 3],
+    clients: [RefCell<Option<Rc<Dialing>>>; 4],
     sessions: RefCell<Sessions>,
 }
 

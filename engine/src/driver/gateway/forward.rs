@@ -16,6 +16,7 @@ use net::{Client, ClientConfig, ClientError, ConnectError};
 use super::{Gateway, GatewayError, State};
 use crate::core::is_long_poll;
 use crate::driver::{Driver, users};
+use crate::scripting::has_scripts;
 use crate::width::usize_of;
 
 /// Time for which a patient write is repeated.
@@ -32,11 +33,17 @@ pub(super) enum Purpose {
     /// Reads that the shard holds until something happens. Their silence is no failure, and they must not fill the
     /// window of the other requests.
     Held,
+    /// Scripts, which may run for most of the request timeout.
+    Scripted,
 }
 
 impl Purpose {
     pub(super) fn of(op: &Op) -> Purpose {
-        if is_long_poll(op) { Purpose::Held } else { Purpose::Ordinary }
+        match op {
+            Op::Execute { .. } if is_long_poll(op) => Purpose::Held,
+            Op::Execute { .. } if has_scripts(op) => Purpose::Scripted,
+            _ => Purpose::Ordinary,
+        }
     }
 
     fn adjust(self, config: ClientConfig) -> ClientConfig {
@@ -46,6 +53,7 @@ impl Purpose {
             Purpose::Patient => {
                 ClientConfig { request_timeout: config.request_timeout.max(PATIENCE), ..config }
             }
+            Purpose::Scripted => ClientConfig { silence_timeout: config.request_timeout, ..config },
             Purpose::Held => ClientConfig {
                 request_timeout: config.request_timeout + hold,
                 silence_timeout: config.silence_timeout + hold,
