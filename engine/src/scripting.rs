@@ -87,6 +87,11 @@ impl Control {
         self.is_slow.store(true, Ordering::Relaxed);
     }
 
+    /// Returns the position of the program that runs now, if it is slow.
+    pub fn slow_position(&self) -> Option<usize> {
+        self.is_slow.load(Ordering::Relaxed).then(|| self.position.load(Ordering::Relaxed))
+    }
+
     /// Stops the script that runs now, if it is slow. Returns true if it is.
     pub fn kill_if_slow(&self) -> bool {
         let is_slow = self.is_slow.load(Ordering::Relaxed);

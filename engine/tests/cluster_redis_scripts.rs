@@ -57,6 +57,7 @@ fn loaded_scripts_and_functions_work_on_every_node_and_after_a_restart() {
     assert_eq!(first.ask(&format!("FUNCTION LOAD {}", library("old"))), Value::bulk("app"));
     cluster.kill_all();
     cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
     let ports = cluster.nodes().iter().flat_map(|node| [node.resp, node.resp_one_shard]);
     let mut clients: Vec<Redis> = ports.map(connect).collect();
     for (number, redis) in clients.iter_mut().enumerate() {

@@ -29,6 +29,8 @@ use net::protocol::{
 };
 use net::slot::slot_of;
 use net::types::RequestId;
+use raft::Nanos;
+use script::Stop;
 
 use super::programs::invalid;
 use super::requests::check_session;
@@ -230,6 +232,7 @@ impl Core {
         while let Some(job) = latch.pop_overdue(self.now) {
             self.answer_job(latch, &job, Err(BUSY));
         }
+        self.stop_late_script(latch);
         if latch.running.is_some() {
             return;
         }
@@ -249,6 +252,18 @@ impl Core {
         }
         if !latch.batch.is_empty() && self.shards.replica(shard).raft.applied() >= latch.barrier {
             self.start_batch(latch);
+        }
+    }
+
+    /// Stops a slow script that has waited for others before, while its client can still learn that it had no effect.
+    fn stop_late_script(&mut self, latch: &mut Latch) {
+        let Some((first_version, control)) = &latch.running else { return };
+        let margin = Nanos(self.config.tuning.request_timeout.0 / 10);
+        let job = control.slow_position().and_then(|position| latch.batch.get(position));
+        if job.is_some_and(|job| job.deadline <= self.now.saturating_add(margin)) {
+            let done =
+                Done::abandoned(latch.replica.shard, *first_version, control.abandon(), Stop::Time.reply());
+            self.finish_batch(latch, done);
         }
     }
 

@@ -276,6 +276,18 @@ fn abandoned_task_fails_one_script_and_repeats_the_others() {
 }
 
 #[test]
+fn slow_script_fails_for_certain_before_its_request_times_out() {
+    let mut scene = Scene::new();
+    let id = scene.ask(eval(ENDLESS));
+    scene.task().expect("a task").control.note_slow();
+    scene.cluster.pass(1_700);
+    assert!(scene.answer(id).is_none());
+    scene.cluster.pass(200);
+    assert!(is_error(&scene.replies(id)[0], "no effect"));
+    assert_eq!(scene.call(eval(COUNT)), [Value::Integer(1)]);
+}
+
+#[test]
 fn transaction_with_a_script_obeys_its_watches() {
     let mut scene = Scene::new();
     let watching = |version| Program {
