@@ -66,7 +66,7 @@ pub use error::{ApplyError, MachineOpenError};
 pub(crate) use garbage::{find_garbage, verify_collections};
 pub(crate) use hash_order::scan_kind_by_hash;
 pub use hash_order::{HashPage, HashPosition, scan_by_hash};
-pub(crate) use keys::{Changes, Halt, Keys, Source, Terms, visit_over};
+pub(crate) use keys::{Changes, Halt, Keys, Source, Terms};
 pub(crate) use known::is_known;
 pub use logged::Place;
 pub use membership::ConfStateCorrupt;

@@ -20,7 +20,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use net::protocol::HASH_ORDER;
-use net::slot::SLOT_COUNT;
+use net::slot::{SLOT_COUNT, slot_of};
 
 use super::command::{Record, STORED_KEY_PREFIX_BYTES, StoredKey, slot_range_end, slot_range_start};
 use super::redis::Kind;
@@ -50,6 +50,11 @@ impl HashPosition {
     /// Returns the start of a slot, or `None` past the last slot.
     pub fn slot_start(slot: u16) -> Option<HashPosition> {
         (slot < SLOT_COUNT).then_some(HashPosition { slot, hash: 0 })
+    }
+
+    /// Returns the position of a key.
+    pub(crate) fn of_key(key: &[u8]) -> HashPosition {
+        HashPosition { slot: slot_of(key), hash: hash_of(key) }
     }
 
     /// Encodes the position as a number. Only the very first position is 0.

@@ -11,8 +11,6 @@ mod budget;
 mod changes;
 mod collections;
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use net::map::SlotRange;
 use net::resp::Value;
@@ -30,7 +28,8 @@ use crate::store::young::Key;
 use budget::Budget;
 pub(crate) use budget::Halt;
 use changes::Change;
-pub(crate) use changes::{Changes, visit_over};
+pub(crate) use changes::Changes;
+pub(super) use changes::visit_over;
 
 /// The stored state below the changes of a program.
 pub(crate) trait Source {
@@ -88,7 +87,6 @@ pub(crate) struct Keys<S: Source> {
     last: Option<(Key, Option<LazyValue>)>,
     /// The last compressed value that a command got.
     expanded: Option<Body>,
-    used: Option<BTreeSet<Key>>,
     /// Number of bodies created, and of random numbers drawn.
     bodies: u32,
     draws: u64,
@@ -108,7 +106,6 @@ impl<S: Source> Keys<S> {
             changes: Changes::default(),
             last: None,
             expanded: None,
-            used: None,
             bodies: 0,
             draws: 0,
         }
@@ -162,24 +159,6 @@ impl<S: Source> Keys<S> {
         })
     }
 
-    /// Returns what `WATCH` would have remembered of a stored key before the program.
-    pub(crate) fn watch(&mut self, key: &[u8]) -> Result<u64, S::Error> {
-        match self.find_stored(key)?.0.map(|value| value.version) {
-            Some(version) => Ok(version),
-            None => self.history(key).map(History::mark),
-        }
-    }
-
-    /// Begins to collect [`Self::used_keys`].
-    pub(crate) fn track_keys(&mut self) {
-        self.used.get_or_insert_default();
-    }
-
-    /// Returns the keys that commands have read or written, in order.
-    pub(crate) fn used_keys(&self) -> impl Iterator<Item = StoredKey<'_>> {
-        self.used.iter().flatten().filter_map(|key| StoredKey::parse(key).ok())
-    }
-
     /// Ends the program.
     pub(crate) fn finish(self) -> (S, Changes) {
         (self.source, self.changes)
@@ -201,9 +180,6 @@ impl<S: Source> Keys<S> {
     fn stored_key(&mut self, namespace: u8, key: &[u8]) -> Result<StoredKeyBuf, Halt<S::Error>> {
         let stored = StoredKeyBuf::in_space(self.terms.space, namespace, key);
         self.check_slot(stored.owner_slot())?;
-        if let Some(used) = self.used.as_mut().filter(|used| !used.contains(stored.as_bytes())) {
-            used.insert(Key::from_slice(stored.as_bytes()));
-        }
         Ok(stored)
     }
 

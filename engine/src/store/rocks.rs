@@ -81,6 +81,15 @@ struct State {
 }
 
 impl RocksEngine {
+    /// Deletes records from the copy that `salvage` has written to `folder`. Its position stays the same.
+    pub(crate) fn remove_from_copy(
+        folder: &Path,
+        shared: &RocksShared,
+        keys: &[Bytes],
+    ) -> Result<(), StoreError> {
+        salvage::remove(folder, shared, keys)
+    }
+
     /// Opens the engine in directory `root`, and creates both if necessary. Returns [`OpenError::Locked`]
     /// while values of a dropped (not destroyed) engine in this directory are still in use.
     pub fn open(root: &Path, shared: &RocksShared) -> Result<Self, OpenError> {

@@ -112,7 +112,7 @@ impl Changes {
 
 /// Calls `visit` with the keys of an `older` walk and the `newer` writes, in order, until it breaks. `newer` is sorted; a
 /// key without a value is deleted.
-pub(crate) fn visit_over<'a, E>(
+pub(in crate::machine) fn visit_over<'a, E>(
     newer: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>,
     visit: &mut KeyVisitor<'_>,
     older: impl FnOnce(&mut KeyVisitor<'_>) -> Result<(), E>,

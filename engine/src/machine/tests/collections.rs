@@ -124,7 +124,7 @@ fn applies_report_the_bodies_that_lose_their_head() {
         &|machine| drop(sharded("DEL k").apply(machine)),
         &|machine| drop(sharded("LTRIM k 1 0").apply(machine)),
         &|machine| drop(sharded("SADD {k}2 x; SUNIONSTORE k {k}2").apply(machine)),
-        &|machine| drop(sharded("SET {k}2 x; RENAME {k}2 k").apply(machine)),
+        &|machine| drop(sharded("RPUSH {k}2 x; RENAME {k}2 k").apply(machine)),
         &|machine| drop(run(machine, 1, None, &[delete])),
         &|machine| drop(next(machine, |index| normal(index, encode_removal(5000, index)))),
         &|machine| drop(Request { time_ms: 1500, ..sharded("RPUSH k new") }.apply(machine)),
@@ -146,7 +146,7 @@ fn the_walk_finds_what_blind_writes_replace() {
         sharded(&push(key, 500)).apply(&mut machine);
     }
     assert_eq!(walk(&machine), []);
-    sharded("SET a x; SET b x; SET c x; SET d x").apply(&mut machine);
+    sharded("SET a x; SET b x; SET c x; SET {d}2 x; RENAME {d}2 d").apply(&mut machine);
     run(
         &mut machine,
         1,

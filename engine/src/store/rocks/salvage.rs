@@ -130,6 +130,16 @@ pub(super) fn copy(live: &Live, folder: &Path, shared: &RocksShared) -> Result<u
     Ok(damaged)
 }
 
+/// Deletes records from a database that [`copy`] has written.
+pub(super) fn remove(folder: &Path, shared: &RocksShared, keys: &[bytes::Bytes]) -> Result<(), StoreError> {
+    let failed =
+        |error: rocksdb::Error| StoreError::Io { path: folder.to_owned(), detail: error.into_string() };
+    let database = DB::open(&shared.options().map_err(failed)?, folder).map_err(failed)?;
+    let mut batch = WriteBatch::default();
+    keys.iter().for_each(|key| batch.delete(key));
+    database.write_opt(batch, &write_options()).and_then(|()| database.flush()).map_err(failed)
+}
+
 /// Gives a file a second name, or copies it durably if the name is on another file system.
 fn link_or_copy(from: &Path, to: &Path) -> std::io::Result<()> {
     files::hard_link(from, to).or_else(|_| std::fs::copy(from, to).and_then(|_| files::sync(to)))
