@@ -13,7 +13,7 @@
 mod acl;
 pub mod action;
 pub mod batch;
-mod blocking;
+pub(crate) mod blocking;
 mod cluster;
 mod command_stats;
 mod config;
