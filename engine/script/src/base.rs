@@ -10,8 +10,12 @@ use crate::vm::{Error, FORWARD, Item, Lua};
 /// the subject for one item of the pattern, and an item such as `[abc]` can be as long as the pattern.
 const PATTERN_WORK_MAX: usize = 1 << 31;
 
+/// The most arguments and results of `unpack` together, as in Redis. Dramatiq doubles a table until `unpack`
+/// fails; with Luau's own limit of a million, that can reach the limit on memory first.
+const UNPACK_VALUES_MAX: i64 = 8000;
+
 pub(crate) fn register(lua: Lua<'_>) {
-    lua.register(c"_G", &[(c"collectgarbage", collectgarbage)]);
+    lua.register(c"_G", &[(c"collectgarbage", collectgarbage), (c"unpack", unpack)]);
     lua.register(c"math", &[(c"random", random), (c"randomseed", randomseed)]);
     lua.register(
         c"string",
@@ -58,6 +62,16 @@ fn collectgarbage(lua: Lua<'_>) -> Result<c_int, Error> {
         _ => return Err(lua.bad_argument(1, "invalid option")),
     }
     Ok(1)
+}
+
+fn unpack(lua: Lua<'_>) -> Result<c_int, Error> {
+    if lua.get(1) == Item::Table {
+        let (first, last) = (lua.optional_integer(2, 1)?, lua.optional_integer(3, lua.length(1).into())?);
+        if last.saturating_sub(first) >= UNPACK_VALUES_MAX - i64::from(lua.top()) {
+            return Err("too many results to unpack".into());
+        }
+    }
+    Ok(FORWARD)
 }
 
 /// Draws from `lrand48`, so that a seed gives the same numbers as in Redis.

@@ -129,6 +129,11 @@ impl<'a> Lua<'a> {
         if self.get(index) == Item::Nil { Ok(default) } else { self.integer_argument(index) }
     }
 
+    /// Returns the length of a table, without asking its metatable.
+    pub(crate) fn length(self, table: c_int) -> c_int {
+        api!(self.lua_objlen_(table))
+    }
+
     fn wrong_type(self, index: c_int, expected: &str) -> Error {
         self.bad_argument(index, &format!("{expected} expected, got {}", self.type_name(index)))
     }
