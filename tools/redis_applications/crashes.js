@@ -7,7 +7,7 @@ const { Queue, Worker } = require('bullmq');
 const Redis = require('ioredis');
 const { assert, eventually, range, run, sleep, url } = require('./checks');
 
-const SENDERS = 8;
+const SENDERS = 16;
 const report = (error) => console.error(`error: ${error.message}`);
 const connection = new Redis(url, { maxRetriesPerRequest: null, retryStrategy: () => 100 }).on('error', report);
 
@@ -19,7 +19,7 @@ async function work() {
     await sleep(10);
     console.log(`done ${job.data.number}`);
     return job.data.number;
-  }, { connection, concurrency: 4, ...stalls }).on('error', report);
+  }, { connection, concurrency: 2, ...stalls }).on('error', report);
 }
 
 async function produce() {
