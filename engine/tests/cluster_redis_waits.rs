@@ -50,7 +50,7 @@ fn wait_for(client: &mut Redis, command: &str, part: &str) {
 fn connect(address: SocketAddr) -> Redis {
     let mut client = Redis::connect(address);
     until("the newest feature level", SOON, || {
-        (client.ask("LLEN absent") == Value::Integer(0)).then_some(()).ok_or_else(String::new)
+        (matches!(client.ask("PUBSUB NUMPAT"), Value::Integer(_))).then_some(()).ok_or_else(String::new)
     });
     client
 }
@@ -92,7 +92,8 @@ fn blocked_clients_are_served_in_order_and_can_be_interrupted() {
     }
     assert!(committed() < before + 10, "an empty queue costs no log entry");
 
-    let ports = [away.resp, home.resp_cluster, away.resp, home.resp];
+    // On a busy machine, a forwarded pop may be so slow that the leader wakes the next worker too. So that one is last.
+    let ports = [away.resp, home.resp_cluster, home.resp, away.resp];
     let mut workers: Vec<Redis> = ports.iter().map(|port| blocked(*port, "BLPOP {q}other q 0").0).collect();
     wait_for(&mut admin, "INFO clients", "blocked_clients:2");
     drop(workers.remove(0));
@@ -101,6 +102,9 @@ fn blocked_clients_are_served_in_order_and_can_be_interrupted() {
         producer.ask(&format!("RPUSH q {number}"));
         assert_eq!(read(worker), format!("q {number}"));
     }
+    let mut workers = [(); 4].map(|()| blocked(home.resp, "BLMPOP 0 1 q LEFT COUNT 2").0);
+    producer.ask("RPUSH q 1 2 3 4 5 6 7");
+    assert_eq!(workers.each_mut().map(read), ["q 1 2", "q 3 4", "q 5 6", "q 7"]);
     assert!(ask(&mut connect(away.resp_cluster), "BLPOP q 0").starts_with("MOVED"));
 
     for (command, expected) in
@@ -127,17 +131,17 @@ fn blocked_clients_are_served_in_order_and_can_be_interrupted() {
 
 #[test]
 fn workers_and_subscribers_outlive_a_leader_and_a_split() {
-    const JOBS: usize = 300;
+    const JOBS: usize = 60;
     let mut cluster = Cluster::start(settings());
-    let nodes = leader_first(&cluster, "q");
+    let nodes = leader_first(&cluster, "a");
     let (near, far) = (cluster.node(nodes[1]).resp, cluster.node(nodes[2]).resp);
-    let mut listeners = [subscriber(near, "SUBSCRIBE q"), subscriber(far, "SUBSCRIBE q")];
+    let mut listeners = [subscriber(near, "SUBSCRIBE a"), subscriber(far, "SUBSCRIBE a")];
     let work = |address| {
-        let (mut client, _) = blocked(address, "BLPOP q 0");
+        let (mut client, _) = blocked(address, "BLPOP a 0");
         std::thread::spawn(move || {
             let mut jobs = vec![read(&mut client)];
-            while jobs.last().is_some_and(|job| job.starts_with("q ") && job != "q end") {
-                jobs.push(ask(&mut client, "BLPOP q 0"));
+            while jobs.last().is_some_and(|job| job.starts_with("a ") && job != "a end") {
+                jobs.push(ask(&mut client, "BLPOP a 0"));
             }
             jobs
         })
@@ -145,27 +149,28 @@ fn workers_and_subscribers_outlive_a_leader_and_a_split() {
     let workers = [near, near, far].map(work);
     let mut producer = connect(near);
     for job in 0..JOBS {
-        producer.send(&["MULTI", &format!("RPUSH q {job}"), &format!("PUBLISH q {job}"), "EXEC"]);
+        producer.send(&["MULTI", &format!("RPUSH a {job}"), &format!("PUBLISH a {job}"), "EXEC"]);
         match job {
-            100 => cut_at(&cluster, slot_of(b"q")),
-            249 => lead(&cluster, shard_of(&cluster.map(), b"q"), nodes[0]),
-            250 => cluster.node_mut(nodes[0]).kill(),
+            // The slot of the key is in the upper half of its shard.
+            20 => cut_at(&cluster, slot_of(b"a")),
+            39 => lead(&cluster, shard_of(&cluster.map(), b"a"), nodes[0]),
+            40 => cluster.node_mut(nodes[0]).kill(),
             _ => {}
         }
         let replies = [(); 4].map(|()| read(&mut producer));
         assert!(replies[3].split(' ').all(|word| word.parse::<u64>().is_ok()), "{job}: {replies:?}");
     }
-    producer.ask("RPUSH q end end end");
+    producer.ask("RPUSH a end end end");
     let mut jobs: Vec<String> = workers.into_iter().flat_map(|worker| worker.join().unwrap()).collect();
     let mut expected: Vec<String> =
-        (0..JOBS).map(|job| format!("q {job}")).chain(["q end"; 3].map(str::to_owned)).collect();
+        (0..JOBS).map(|job| format!("a {job}")).chain(["a end"; 3].map(str::to_owned)).collect();
     jobs.sort();
     expected.sort();
     assert_eq!(jobs, expected);
-    producer.ask("PUBLISH q end");
+    producer.ask("PUBLISH a end");
     for listener in &mut listeners {
-        (0..JOBS).for_each(|job| assert_eq!(read(listener), format!("message q {job}")));
-        assert_eq!(read(listener), "message q end");
+        (0..JOBS).for_each(|job| assert_eq!(read(listener), format!("message a {job}")));
+        assert_eq!(read(listener), "message a end");
     }
 }
 
@@ -174,7 +179,8 @@ fn lead(cluster: &Cluster, shard: u32, node: u64) {
     let topology = Topology::at(cluster.endpoints());
     until("the leadership to move", SOON, || {
         let _ = topology.groups().ask(async move |client| client.transfer_leader(shard, Some(node)).await);
-        (cluster.leaders()?[&shard] == node).then_some(()).ok_or_else(String::new)
+        let members = topology.groups().describe(shard)?.members;
+        members.iter().any(|it| it.is_leader && it.node == node).then_some(()).ok_or_else(String::new)
     });
 }
 

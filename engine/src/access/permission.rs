@@ -119,7 +119,7 @@ pub(super) fn check_internal(program: &Program, is_node: bool) -> Checked {
     names.filter(|name| name.len() > "ringkv.".len() && name[6] == b'.').try_for_each(|name| {
         let is = |internal: &&str| name.eq_ignore_ascii_case(internal.as_bytes());
         // Only a leader adds the first one, when it has run a script.
-        let refused = ["ringkv.scripted", "ringkv.caller", "ringkv.messages", "ringkv.subscribers"];
+        let refused = ["ringkv.scripted", "ringkv.messages", "ringkv.subscribers"];
         refused
             .into_iter()
             .take(if is_node { 1 } else { refused.len() })
@@ -266,8 +266,13 @@ impl User {
         if commands.is_empty() {
             return Err(Denial::Command("exec"));
         }
-        if directive::find(program, directive::LIBRARY).is_some() && !self.is_unrestricted() {
-            return Err(Denial::Command("ringkv.library"));
+        // `dump` and `load` use these. A user that may do everything gains nothing by naming another one.
+        for (directive, name) in
+            [(directive::LIBRARY, "ringkv.library"), (directive::CALLER, "ringkv.caller")]
+        {
+            if directive::find(program, directive).is_some() && !self.is_unrestricted() {
+                return Err(Denial::Command(name));
+            }
         }
         for watched in &program.watched {
             self.check_key("watch", watched.namespace, &watched.key, KeyUse::NONE)?;

@@ -223,7 +223,7 @@ fn internal_commands_of_programs_need_a_node_or_all_permissions() {
         ("RINGKV.ONESHARD;LPUSH b 1", [false, true, true]),
         ("EVAL script 1 a", [false, true, true]),
         ("RINGKV.LIBRARY;GET a", [false, true, true]),
-        ("RINGKV.CALLER admin 2;GET a", [false, false, true]),
+        ("RINGKV.CALLER admin 2;GET a", [false, true, true]),
         ("ringkv.messages 0 0", [false, false, true]),
         ("RINGKV.SUBSCRIBERS 1 1 0", [false, false, true]),
         ("RINGKV.SCRIPTED 0 x;SET a 1", [false, false, false]),

@@ -60,6 +60,13 @@ impl Block {
         Ok(Some(Block { spec, args, keys, timeout, space, namespace, slot: 0 }))
     }
 
+    /// Returns a number for the keys of a command that may take several elements; `None` for other commands.
+    pub fn line(&self) -> Option<u64> {
+        let mut hasher = DefaultHasher::new();
+        (self.namespace, self.slot, &self.args[self.keys.clone()]).hash(&mut hasher);
+        self.spec.name.ends_with("mpop").then(|| hasher.finish())
+    }
+
     /// Returns a number that is the same for equal commands.
     fn fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();

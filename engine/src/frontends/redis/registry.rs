@@ -1,10 +1,11 @@
 //! The Redis connections of all cores of a node, for `CLIENT` and `INFO`. Not on the hot path: a
 //! connection updates its row once per wake-up.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::Instant;
 
 use net::version::Level;
 
@@ -48,8 +49,13 @@ pub struct Registry {
     errors: Mutex<BTreeMap<String, u64>>,
     /// Number of connections whose command waits for an element.
     blocked: AtomicUsize,
+    /// The blocked commands that may take several elements.
+    lines: Mutex<BTreeSet<Place>>,
     messages: OnceLock<Arc<Hub>>,
 }
+
+/// A place among the commands that wait for the same keys: their line, the time of arrival, and the connection.
+pub(super) type Place = (u64, Instant, u64);
 
 /// The clients of this node that wait, and the names to which they have subscribed.
 pub(crate) struct Waiting {
@@ -217,6 +223,21 @@ impl Registry {
             (Some(_), false) => drop(self.blocked.fetch_sub(1, Ordering::Relaxed)),
             _ => {}
         }
+    }
+
+    /// Takes a place in a line, or gives it up.
+    pub(super) fn set_in_line(&self, place: Place, is_in_line: bool) {
+        let mut lines = locked(&self.lines);
+        if is_in_line {
+            lines.insert(place)
+        } else {
+            lines.remove(&place)
+        };
+    }
+
+    /// True if no earlier command is in the same line.
+    pub(super) fn is_first(&self, place: Place) -> bool {
+        locked(&self.lines).range(..place).next_back().is_none_or(|earlier| earlier.0 != place.0)
     }
 
     /// Ends the blocked command of a connection. Returns false if it has none.

@@ -186,6 +186,10 @@ impl Node for RedisServer {
         &self.registry
     }
 
+    fn cached_scripts(&self) -> usize {
+        self.gateway.cached_scripts()
+    }
+
     fn shut_down(&self, fd: i32) {
         shut_down(fd);
     }

@@ -183,7 +183,7 @@ fn other_type_is_an_error_only_at_the_start_or_as_a_destination() {
     let mut scene = Scene::new(&["SET b 1"], "BRPOPLPUSH a b 0");
     assert_eq!(scene.run(), None);
     scene.others(&["RPUSH a x"]);
-    assert!(scene.error().starts_with("WRONGTYPE"));
+    assert!(scene.error().starts_with("WRONGTYPE") && scene.writes == 1);
 }
 
 #[test]

@@ -149,9 +149,10 @@ impl Waiter {
             State::Look => Next::Read(self.program(self.look())),
             State::Wait => Next::Read(self.wait(hold_ms)),
             State::Pop(only) => {
-                // If the pop finds nothing, the versions spare another look. An empty list needs none: it is absent.
+                // If a group finds nothing, the versions spare another look. An empty list needs none: it is absent.
                 let versions = self.of_each_key(&["RINGKV.VERSION"]).filter(|_| self.kind == Kind::ReadGroup);
-                Next::Write(self.program(std::iter::once(self.pop(*only)).chain(versions)))
+                let source = self.of_each_key(&["TYPE"]).filter(|_| is_move(self.block.spec));
+                Next::Write(self.program(std::iter::once(self.pop(*only)).chain(versions).chain(source)))
             }
             State::Restore(push) => Next::Write(self.program([push.clone()])),
             State::Done(reply) => reply.clone().map_or(Next::Leave, Next::Reply),
@@ -304,8 +305,8 @@ impl Waiter {
     fn on_pop(&mut self, only: Option<usize>, replies: Vec<Value>) -> Option<State> {
         let (reply, count) = (replies.first()?, self.keys().len());
         let is_about_key = |text: &str| ["WRONGTYPE", "NOGROUP"].iter().any(|word| text.starts_with(word));
-        // A look has just seen the source of a move, so the error is about its destination.
-        let is_of_destination = only.is_some() && is_move(self.block.spec);
+        // The pop of a move is followed by the type of its source.
+        let is_of_destination = matches!(replies.get(1), Some(Value::Simple(kind)) if kind == "list");
         Some(match reply {
             Value::Error(text) if self.has_blocked() && is_about_key(text) && !is_of_destination => {
                 State::Look

@@ -17,12 +17,16 @@ use crate::access::Caller;
 use crate::driver::gateway::{Call, GatewayError, Mode};
 use crate::frontends::redis::Row;
 use crate::frontends::redis::blocking::{Block, Interruption, Next, Waiter};
+use crate::frontends::redis::registry::Place;
 
 /// Time for which a leader holds a wait. A leader that has failed in silence is noticed after it, and so is a change of
 /// the user.
 const HOLD_MS: u64 = 2_000;
 /// Pause after a request that has failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Time for which a woken command lets earlier ones go first, and the pause between two looks.
+const TURN_MAX: Duration = Duration::from_millis(250);
+const TURN_PAUSE: Duration = Duration::from_millis(1);
 
 /// A blocking command, and what it knows of its connection.
 pub(super) struct Blocked {
@@ -41,6 +45,7 @@ impl Blocked {
     pub async fn run(mut self) -> (Waiter, Option<Value>) {
         let deadline = self.waiter.block().timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let hold_ms = HOLD_MS.min(self.server.gateway.config().limits.request_timeout_ms / 2).max(1);
+        let place = self.waiter.block().line().map(|line| (line, Instant::now(), self.row.id));
         let mut is_listed = false;
         let reply = loop {
             self.check(deadline);
@@ -57,17 +62,31 @@ impl Blocked {
                     let call = self.send(program, Access::Read(ReadConsistency::Linearizable));
                     if self.waiter.has_blocked() && !std::mem::replace(&mut is_listed, true) {
                         self.server.registry.set_blocked(&self.row, Some(self.interruptions.0.clone()));
+                        place.into_iter().for_each(|place| self.server.registry.set_in_line(place, true));
                     }
                     let Some(result) = self.read(call, deadline).await else { continue };
                     result
                 }
             };
+            if let (Some(place), Ok(Answer::Executed { replies: None, .. })) = (place, &result) {
+                self.wait_for_turn(place).await;
+            }
             self.on_result(result).await;
         };
         if is_listed {
             self.server.registry.set_blocked(&self.row, None);
+            place.into_iter().for_each(|place| self.server.registry.set_in_line(place, false));
         }
         (self.waiter, reply)
+    }
+
+    /// Lets the earlier commands of this node pop first. The leader wakes a waiter for each element, and the pops of different
+    /// cores race. With COUNT, a later command could take all elements from an earlier one.
+    async fn wait_for_turn(&self, place: Place) {
+        let begun = Instant::now();
+        while !self.server.registry.is_first(place) && begun.elapsed() < TURN_MAX {
+            glommio::timer::sleep(TURN_PAUSE).await;
+        }
     }
 
     /// Tells the waiter every reason to stop.
