@@ -77,8 +77,19 @@ fn commands_know_their_keys_and_access() {
             if !leaf.flags.intersects(CommandFlags::READONLY | CommandFlags::WRITE) {
                 continue;
             }
-            let command = numbered(&spec.name.to_uppercase());
-            assert_eq!(command.key().unwrap(), &leaf.first_key.to_string(), "{}", leaf.name);
+            let mut args: Vec<String> = match spec.name.as_str() {
+                "xread" => ["COUNT", "1", "STREAMS", "key", "0"].map(String::from).into(),
+                "xreadgroup" => ["GROUP", "g", "streams", "STREAMS", "key", ">"].map(String::from).into(),
+                _ => (1..leaf.arity.unsigned_abs().max(6)).map(|number| number.to_string()).collect(),
+            };
+            let command = Command::new(&spec.name.to_uppercase()).args(args.clone());
+            args.insert(0, spec.name.clone());
+            let args: Vec<bytes::Bytes> = args.into_iter().map(Into::into).collect();
+            let first = match usize::try_from(leaf.first_key).unwrap() {
+                0 => leaf.keys_at(&args).unwrap().next().unwrap(),
+                first => first,
+            };
+            assert_eq!(command.key(), Some(&args[first]), "{}", leaf.name);
             assert_eq!(command.is_read_only(), leaf.flags.contains(CommandFlags::READONLY), "{}", leaf.name);
         }
     }

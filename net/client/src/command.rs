@@ -7,29 +7,17 @@ use net::slot::slot_of;
 use crate::IntoBytes;
 
 /// The commands on keys that only read. Any other command is sent as a write, which is correct for every command.
-const READ_ONLY: [&str; 19] = [
-    "bitcount",
-    "bitfield_ro",
-    "bitpos",
-    "dump",
-    "exists",
-    "expiretime",
-    "get",
-    "getbit",
-    "getrange",
-    "lcs",
-    "mget",
-    "object",
-    "pexpiretime",
-    "pttl",
-    "strlen",
-    "substr",
-    "touch",
-    "ttl",
-    "type",
-];
-/// The commands whose first key is their second argument, not their first.
-const KEY_IS_SECOND: [&str; 2] = ["bitop", "object"];
+const READ_ONLY: &str = "bitcount bitfield_ro bitpos dump eval_ro evalsha_ro exists expiretime fcall_ro geodist geohash \
+    geopos georadius_ro georadiusbymember_ro geosearch get getbit getrange hexists hget hgetall hkeys \
+    hlen hmget hrandfield hscan hstrlen hvals lcs lindex llen lpos lrange memory mget object pexpiretime \
+    pfcount pttl scard sdiff sinter sintercard sismember smembers smismember sort_ro srandmember sscan \
+    strlen substr sunion touch ttl type xinfo xlen xpending xrange xread xrevrange zcard zcount zdiff \
+    zinter zintercard zlexcount zmscore zrandmember zrange zrangebylex zrangebyscore zrank zrevrange \
+    zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion";
+/// The commands whose first key is their second argument, not their first, and those with the third.
+const KEY_IS_SECOND: &str =
+    "bitop lmpop memory object pfdebug sintercard xgroup xinfo zdiff zinter zintercard zmpop zunion";
+const KEY_IS_THIRD: &str = "blmpop bzmpop eval eval_ro evalsha evalsha_ro fcall fcall_ro";
 
 /// A Redis command on keys of one shard, for [`Client::execute`](crate::Client::execute).
 #[derive(Clone, Debug)]
@@ -60,17 +48,29 @@ impl Command {
     /// Returns the first key, which selects the shard.
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
-        self.args.get(if self.is_one_of(&KEY_IS_SECOND) { 2 } else { 1 })
+        // The group and the consumer may have any name.
+        let after_streams = |from: usize| {
+            let mut rest =
+                self.args.iter().skip(from).skip_while(|arg| !arg.eq_ignore_ascii_case(b"streams"));
+            rest.nth(1)
+        };
+        match () {
+            () if self.is_one_of("xread") => after_streams(1),
+            () if self.is_one_of("xreadgroup") => after_streams(4),
+            () if self.is_one_of(KEY_IS_SECOND) => self.args.get(2),
+            () if self.is_one_of(KEY_IS_THIRD) => self.args.get(3),
+            () => self.args.get(1),
+        }
     }
 
     /// True if the command only reads. The client repeats such a command if its answer is lost.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
-        self.is_one_of(&READ_ONLY)
+        self.is_one_of(READ_ONLY)
     }
 
-    fn is_one_of(&self, names: &[&str]) -> bool {
-        names.iter().any(|name| self.args[0].eq_ignore_ascii_case(name.as_bytes()))
+    fn is_one_of(&self, names: &str) -> bool {
+        names.split(' ').any(|name| self.args[0].eq_ignore_ascii_case(name.as_bytes()))
     }
 }
 

@@ -35,7 +35,10 @@ Duration = Union[float, timedelta]
 
 T = TypeVar("T")
 
-_KEY_IS_SECOND = frozenset([b"BITOP", b"OBJECT"])
+_KEY_IS_SECOND = frozenset(
+    b"BITOP LMPOP MEMORY OBJECT PFDEBUG SINTERCARD XGROUP XINFO ZDIFF ZINTER ZINTERCARD ZMPOP ZUNION".split()
+)
+_KEY_IS_THIRD = frozenset(b"BLMPOP BZMPOP EVAL EVAL_RO EVALSHA EVALSHA_RO FCALL FCALL_RO".split())
 _HAS_ONE_KEY = frozenset(
     b"APPEND DECRBY EXPIRE EXPIREAT GETBIT GETEX GETRANGE GETSET INCRBY INCRBYFLOAT PEXPIRE PEXPIREAT PSETEX SET SETBIT SETEX "
     b"SETNX SETRANGE".split()
@@ -55,6 +58,14 @@ def to_bytes(data: Data) -> bytes:
     if isinstance(data, (bytes, bytearray, memoryview)):
         return bytes(data)
     raise TypeError(f"keys and values must be bytes or str, not {type(data).__name__}")
+
+
+def _first_key(name: bytes, command: Sequence[bytes]) -> int:
+    if name in (b"XREAD", b"XREADGROUP"):
+        # The group and the consumer may have any name.
+        options = range(1 if name == b"XREAD" else 4, len(command))
+        return next((at + 1 for at in options if command[at].upper() == b"STREAMS"), 1)
+    return 2 if name in _KEY_IS_SECOND else 3 if name in _KEY_IS_THIRD else 1
 
 
 def _to_ms(ttl: Duration) -> int:
@@ -159,7 +170,7 @@ def exists(key: Data, consistency: ReadConsistency) -> Command[bool]:
 def _keys_of(command: list[bytes]) -> list[bytes]:
     """Returns the first key of a Redis command, followed by all arguments that may be keys."""
     name = command[0].upper()
-    arguments = command[2:] if name in _KEY_IS_SECOND and len(command) > 2 else command[1:]
+    arguments = command[_first_key(name, command) :] or command[1:]
     return arguments[:1] if name in _HAS_ONE_KEY else arguments
 
 
