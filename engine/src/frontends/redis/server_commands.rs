@@ -52,6 +52,7 @@ impl Session {
             "slowlog" => node.registry().slow_log.answer(subcommand, args, self.caller.user()),
             "pubsub" => pubsub::answer(subcommand, args, node),
             "xgroup" | "xinfo" => crate::machine::redis::stream_help(name),
+            "memory" => crate::machine::redis::memory_help(),
             "swapdb" => Value::error(NO_SWAPDB),
             "debug" => debug(args),
             "unwatch" => Value::OK,
