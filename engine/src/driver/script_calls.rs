@@ -50,7 +50,7 @@ struct State {
     changed_at: Option<Instant>,
     /// The start of the last check in the background.
     renewed_at: Option<Instant>,
-    /// The last time at which a script has waited for a check in vain.
+    /// The last time at which a check for a script failed or took too long.
     failed_at: Option<Instant>,
 }
 

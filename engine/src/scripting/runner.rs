@@ -54,9 +54,8 @@ struct Run<'a> {
     elapsed: &'a dyn Fn() -> Duration,
 }
 
-/// How a run of a program's commands has ended.
-enum Attempt {
-    Executed(Executed, Changes),
+/// Reasons why an attempt has no effect.
+enum Failure {
     /// The command at this position ended it.
     Stopped(usize, Value),
     Other(Ran),
@@ -103,16 +102,16 @@ impl Runner {
         let run = Run { task, program, caller, may_write, version, sources, elapsed };
         let attempt = match self.attempt(&run, commands, None) {
             // Only the command that was stopped loses its effect. The later ones are sent again.
-            Attempt::Stopped(stopped, error) if caller.is_pipeline => {
+            Err(Failure::Stopped(stopped, error)) if caller.is_pipeline => {
                 task.control.is_killed.store(false, Ordering::Relaxed);
                 self.attempt(&run, &commands[..stopped], Some(&error))
             }
             attempt => attempt,
         };
         match attempt {
-            Attempt::Executed(executed, changes) => (Ran::Executed(executed), Some(changes)),
-            Attempt::Stopped(_, error) => (Ran::Stopped(error), None),
-            Attempt::Other(ran) => (ran, None),
+            Ok((executed, changes)) => (Ran::Executed(executed), Some(changes)),
+            Err(Failure::Stopped(_, error)) => (Ran::Stopped(error), None),
+            Err(Failure::Other(ran)) => (ran, None),
         }
     }
 
@@ -141,7 +140,12 @@ impl Runner {
     }
 
     /// Runs commands of a program. If all are executed, the reply `last` is added to theirs.
-    fn attempt(&mut self, run: &Run<'_>, commands: &[ProgramCommand], last: Option<&Value>) -> Attempt {
+    fn attempt(
+        &mut self,
+        run: &Run<'_>,
+        commands: &[ProgramCommand],
+        last: Option<&Value>,
+    ) -> Result<(Executed, Changes), Failure> {
         let (begun, task) = ((run.elapsed)(), run.task);
         let now_ms = task.conditions.now_ms + u64::try_from(begun.as_millis()).unwrap_or(0);
         let conditions = Conditions { now_ms, ..task.conditions };
@@ -173,11 +177,11 @@ impl Runner {
         let valid_until_ms = view.valid_until_ms;
         let replies = match replies {
             Ok(replies) => replies,
-            Err(Cut::Stopped(error)) => return Attempt::Stopped(position, error),
+            Err(Cut::Stopped(error)) => return Err(Failure::Stopped(position, error)),
             Err(Cut::Unreadable(error)) if !view.has_read_overlay => {
-                return Attempt::Other(Ran::Unreadable { why: error.to_string(), valid_until_ms });
+                return Err(Failure::Other(Ran::Unreadable { why: error.to_string(), valid_until_ms }));
             }
-            Err(Cut::Overlaid | Cut::Unreadable(_)) => return Attempt::Other(Ran::Again),
+            Err(Cut::Overlaid | Cut::Unreadable(_)) => return Err(Failure::Other(Ran::Again)),
         };
         let mut watched = run.program.watched.clone();
         if replies.is_none() {
@@ -188,9 +192,9 @@ impl Runner {
         }
         let executed = Executed { watched, writes: host.writes, time_ms: now_ms, replies, valid_until_ms };
         if !executed.writes.is_empty() && executed.entry_bytes() > conditions.entry_bytes_max {
-            return Attempt::Stopped(position, too_large(conditions.entry_bytes_max));
+            return Err(Failure::Stopped(position, too_large(conditions.entry_bytes_max)));
         }
-        Attempt::Executed(executed, changes)
+        Ok((executed, changes))
     }
 }
 
