@@ -29,6 +29,7 @@ APPLICATION_SECONDS = 120
 # Limit on the time in which the queue makes no progress.
 PATIENCE_SECONDS = 60
 OUTPUT_BYTES_SHOWN = 4000
+JOB_REPORTS = (b"enqueued ", b"done ")
 
 
 @dataclass(frozen=True)
@@ -71,6 +72,8 @@ class Process:
         url = f"redis://{address[0]}:{address[1]}/{database}"
         words = [sys.executable if word == "python" else word for word in command.format(url=url).split()]
         self.command, self.log = command.format(url=url), log
+        self.read_bytes = 0
+        self.reported: list[int] = []
         with log.open("wb") as output:
             try:
                 self.child = subprocess.Popen(
@@ -84,14 +87,18 @@ class Process:
         self.child.stdin.write(line.encode() + b"\n")
         self.child.stdin.flush()
 
-    def numbers(self, word: str) -> list[int]:
-        """Returns the numbers of the complete lines `word number` that the program has printed."""
-        lines = self.log.read_text(errors="replace").split("\n")[:-1]
-        return [int(line.split()[1]) for line in lines if line.startswith(word + " ")]
+    def jobs(self) -> list[int]:
+        """Returns the numbers of the jobs that the program has reported so far."""
+        with self.log.open("rb") as output:
+            output.seek(self.read_bytes)
+            lines = [line for line in output.read().splitlines(keepends=True) if line.endswith(b"\n")]
+        self.read_bytes += sum(map(len, lines))
+        self.reported += [int(line.split()[1]) for line in lines if line.startswith(JOB_REPORTS)]
+        return self.reported
 
     def last_output(self) -> str:
-        lines = self.log.read_text(errors="replace").splitlines()
-        text = "\n".join(line for line in lines if not line.startswith(("enqueued ", "done ")))
+        lines = self.log.read_bytes().splitlines()
+        text = b"\n".join(line for line in lines if not line.startswith(JOB_REPORTS)).decode(errors="replace")
         return f"--- {self.command}\n{text[-OUTPUT_BYTES_SHOWN:]}"
 
     def kill(self) -> None:
@@ -196,7 +203,7 @@ def wait_for_count(what: str, count: Callable[[], int], wanted: int, processes: 
             reached, since = now, time.monotonic()
         elif time.monotonic() > since + PATIENCE_SECONDS:
             raise Failure(f"only {now} of {wanted} jobs are {what}, and none in the last {PATIENCE_SECONDS} s")
-        time.sleep(0.01)
+        time.sleep(0.02)
 
 
 def run_crashes(nodes: list[Address], control: Control, jobs: int, kills: int) -> str:
@@ -206,10 +213,10 @@ def run_crashes(nodes: list[Address], control: Control, jobs: int, kills: int) -
         producer, *workers = processes
 
         def enqueued() -> int:
-            return len(producer.numbers("enqueued"))
+            return len(producer.jobs())
 
-        def done() -> list[int]:
-            return [number for worker in workers for number in worker.numbers("done")]
+        def done() -> int:
+            return len(set().union(*(worker.jobs() for worker in workers)))
 
         # Each crash has its share of the jobs, and comes in the middle of it.
         shares = [jobs * number // kills for number in range(kills + 1)]
@@ -219,16 +226,19 @@ def run_crashes(nodes: list[Address], control: Control, jobs: int, kills: int) -
             producer.tell(str(end))
             wait_for_count("enqueued", enqueued, (first + end) // 2, processes)
             control.do("kill", killed)
-            say(f"crashes: killed nodes {killed}, leader {leader}; {enqueued()} jobs are enqueued, {len(set(done()))} done")
+            say(f"crashes: killed nodes {killed}, leader {leader}; {enqueued()} jobs are enqueued, {done()} done")
             if len(killed) < len(nodes):
                 # A write on another node returns when there is a new leader, so the old one cannot just resume.
                 until("waiting for a new leader", PATIENCE_SECONDS, functools.partial(accepts_writes, nodes[leader % len(nodes)]))
             control.do("restart", killed)
             wait_for_count("enqueued", enqueued, end, processes)
-        wait_for_count("done", lambda: len(set(done())), jobs, processes)
+        for worker in workers:
+            worker.tell("hurry")
+        wait_for_count("done", done, jobs, processes)
         producer.tell("check")
         wait_for_success(producer, workers)
-        return f"all {jobs} jobs are done after {kills} crashes; {len(done()) - jobs} runs were repeated"
+        repeated = sum(len(worker.jobs()) for worker in workers) - jobs
+        return f"all {jobs} jobs are done after {kills} crashes; {repeated} runs were repeated"
 
 
 def addresses(text: str) -> list[Address]:

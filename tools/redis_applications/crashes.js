@@ -2,6 +2,7 @@
 // again. A worker prints `done N` when it has run the job.
 //
 // The producer reads lines: a number lets it enqueue the jobs below that number, and `check` compares the queue with them.
+// A worker reads one line, after the last crash, and then runs more jobs at once.
 const readline = require('node:readline');
 const { Queue, Worker } = require('bullmq');
 const Redis = require('ioredis');
@@ -14,12 +15,13 @@ const connection = new Redis(url, { maxRetriesPerRequest: null, retryStrategy: (
 async function work() {
   // A job whose reply was lost stays active until its lock expires. By default that takes 30 s, and may happen only once.
   const stalls = { lockDuration: 3000, stalledInterval: 1000, maxStalledCount: 1000, runRetryDelay: 500 };
-  new Worker('jobs', async (job) => {
+  const worker = new Worker('jobs', async (job) => {
     // The workers are slower than the producer, so that every crash finds waiting and active jobs.
     await sleep(10);
     console.log(`done ${job.data.number}`);
     return job.data.number;
   }, { connection, concurrency: 2, ...stalls }).on('error', report);
+  process.stdin.once('data', () => { worker.concurrency = 32; });
 }
 
 async function produce() {
