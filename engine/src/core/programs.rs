@@ -172,6 +172,12 @@ impl Core {
 
     /// Checks a command without keys. In a sharded database, it must not be about all keys: a shard has only some.
     fn check_keyless(&self, spec: &CommandSpec, space: Space) -> Result<(), Refusal> {
+        // Every replica would keep a change for each key in memory, and again after each restart.
+        if spec.name == "flushdb" {
+            return Err(invalid(
+                "'flushdb' does not fit into one program; delete the keys in pages".to_owned(),
+            ));
+        }
         // A command whose list of keys is malformed replies with an error of its own.
         let is_allowed = space != Space::Sharded
             || spec.has_keys()

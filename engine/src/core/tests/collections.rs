@@ -115,6 +115,8 @@ fn malformed_programs_are_refused() {
         let refused = send(&mut cluster, program(Space::Sharded, &lines), READ);
         assert!(matches!(refused, Err(Refusal::Invalid { .. })), "{lines:?}: {refused:?}");
     }
+    let refused = send(&mut cluster, program(Space::OneShard, &["FLUSHDB"]), WRITE);
+    assert!(matches!(refused, Err(Refusal::Invalid { .. })), "{refused:?}");
     let mut other = program(Space::OneShard, &["SET k v"]);
     other.commands[1].namespace = 0;
     assert!(matches!(send(&mut cluster, other.clone(), WRITE), Err(Refusal::Conflict { .. })));
