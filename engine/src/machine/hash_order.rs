@@ -35,7 +35,7 @@ const SLOT_KEYS_MIN: usize = 32;
 /// A page ends at this many bytes of keys, unless all of them have the same hash.
 const PAGE_BYTES_MAX: usize = 4 << 20;
 /// A page ends at this many bytes of values that were read to check their expiry.
-const READ_BYTES_MAX: usize = 16 << 20;
+pub(super) const READ_BYTES_MAX: usize = 16 << 20;
 
 /// A position in the order (slot, hash of the key) of one namespace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -182,7 +182,7 @@ fn visible_of(
         }
         last = Some(key.position);
         let found = match key.seen {
-            Some((kind, _)) => Some(kind),
+            Some(seen) => Some(seen.kind),
             None => match engine.get(&key.stored, ReadTier::All)? {
                 Lookup::Found(value) => {
                     bytes += value.len();
@@ -202,10 +202,25 @@ fn visible_of(
 
 /// A key selected for the page.
 pub(super) struct Chosen {
-    position: HashPosition,
+    pub position: HashPosition,
     pub stored: Bytes,
-    /// The type and the expiry; `None` if the walk did not see the value, which may therefore have expired.
-    pub seen: Option<(Kind, u64)>,
+    /// `None` if the walk did not see the value, which may therefore have expired.
+    pub seen: Option<Seen>,
+}
+
+/// What a scan needs of a record.
+#[derive(Clone, Copy)]
+pub(super) struct Seen {
+    pub kind: Kind,
+    pub expiry_ms: u64,
+    /// The stored size of the value.
+    pub bytes: usize,
+}
+
+impl Seen {
+    pub fn of(record: Record<'_>) -> Seen {
+        Seen { kind: record.redis_kind(), expiry_ms: record.expiry_ms(), bytes: record.value().len() }
+    }
 }
 
 impl Chosen {
@@ -271,8 +286,7 @@ impl Selection {
             return Ok(ControlFlow::Continue(()));
         }
         let position = HashPosition { slot: self.from.slot, hash };
-        let seen = record.map(|record| (record.redis_kind(), record.expiry_ms()));
-        let chosen = Chosen { position, stored: Bytes::copy_from_slice(stored), seen };
+        let chosen = Chosen { position, stored: Bytes::copy_from_slice(stored), seen: record.map(Seen::of) };
         self.lowest.entry(hash).or_default().push(chosen);
         self.lowest_count += 1;
         self.bytes += stored.len();

@@ -10,8 +10,8 @@ use crate::machine::command::{
     slot_start_in,
 };
 use crate::machine::directive::Space;
-use crate::machine::hash_order::{self, Chosen, HashPosition};
-use crate::machine::redis::{BodyId, Collections, KeyPage, Kind, Message};
+use crate::machine::hash_order::{self, Chosen, HashPosition, READ_BYTES_MAX, Seen};
+use crate::machine::redis::{BodyId, Collections, KeyPage, Message};
 use crate::store::KeyVisitor;
 
 /// Work for each key that a scan passes, besides its length, and for each row that the program has changed before.
@@ -24,23 +24,36 @@ impl<S: Source> Keys<S> {
         self.budget.write_collection(bytes, self.changes.collection_bytes)
     }
 
-    /// Returns the type of a key that a scan has chosen, if the key is visible. Whether the walk has seen its value differs
-    /// between replicas, so this counts no work and leaves no trace.
-    fn visible_kind(&mut self, key: &Chosen) -> Result<Option<Kind>, Halt<S::Error>> {
-        let (kind, expiry_ms) = match key.seen {
-            Some(seen) => seen,
-            None => {
-                let Some(stored) = self.source.get(&key.stored).map_err(Halt::Failed)? else {
-                    return Ok(None);
-                };
-                let record = Record::parse(&stored).map_err(damaged)?;
-                (record.redis_kind(), record.expiry_ms())
+    /// Returns the visible ones of the keys that a scan has chosen. Which values the walk has seen differs between replicas,
+    /// so every value counts as read: for the end of the page, and as work.
+    fn page_of(
+        &mut self,
+        chosen: Vec<Chosen>,
+        next: Option<HashPosition>,
+    ) -> Result<KeyPage, Halt<S::Error>> {
+        let mut page = KeyPage { keys: Vec::new(), next: next.map_or(0, HashPosition::cursor) };
+        let (mut bytes, mut last, now_ms) = (0, None, self.terms.now_ms);
+        for key in chosen {
+            if bytes > READ_BYTES_MAX && last != Some(key.position) {
+                page.next = key.position.cursor();
+                break;
             }
-        };
-        let now_ms = self.terms.now_ms;
-        let has_expired =
-            expiry_ms != 0 && self.source.has_expired(expiry_ms, now_ms).map_err(Halt::Failed)?;
-        Ok((!has_expired).then_some(kind))
+            last = Some(key.position);
+            let seen = match key.seen {
+                Some(seen) => seen,
+                None => {
+                    let Some(stored) = self.source.get(&key.stored).map_err(Halt::Failed)? else { continue };
+                    Seen::of(Record::parse(&stored).map_err(damaged)?)
+                }
+            };
+            bytes += seen.bytes;
+            if seen.expiry_ms == 0
+                || !self.source.has_expired(seen.expiry_ms, now_ms).map_err(Halt::Failed)?
+            {
+                page.keys.push((key.user_key(), seen.kind));
+            }
+        }
+        if self.budget.work(bytes) { Ok(page) } else { Err(Halt::WorksTooMuch) }
     }
 }
 
@@ -123,11 +136,7 @@ impl<S: Source> Collections for Keys<S> {
         if !self.budget.look_up(bytes) {
             return Err(Halt::WorksTooMuch);
         }
-        let mut page = KeyPage { keys: Vec::new(), next: next.map_or(0, HashPosition::cursor) };
-        for key in chosen {
-            page.keys.extend(self.visible_kind(&key)?.map(|kind| (key.user_key(), kind)));
-        }
-        Ok(Some(page))
+        self.page_of(chosen, next).map(Some)
     }
 
     fn is_one_shard(&self) -> bool {

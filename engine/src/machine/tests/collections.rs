@@ -251,6 +251,24 @@ fn spaces_are_separate_and_scans_see_the_batch_and_the_program() {
 }
 
 #[test]
+fn the_values_that_a_scan_may_have_to_read_end_its_page_and_count_as_work() {
+    let mut machine = machine();
+    (0..40).for_each(|key| drop(one_shard(&format!("SETRANGE {key} 1000000 x")).apply(&mut machine)));
+    let (mut cursor, mut pages) = ("0".to_owned(), Vec::new());
+    while pages.is_empty() || cursor != "0" {
+        let reply = one_shard(&format!("SCAN {cursor} COUNT 1000")).replies(&mut machine).remove(0);
+        let Value::Array(parts) = &reply else { panic!("{reply:?}") };
+        let [Value::Bulk(next), Value::Array(keys)] = &parts[..] else { panic!("{reply:?}") };
+        cursor = String::from_utf8_lossy(next).into_owned();
+        pages.push(keys.len());
+    }
+    assert_eq!(pages, [17, 17, 6]);
+    let replies = one_shard(&["DBSIZE"; 30].join("; ")).replies(&mut machine);
+    assert_eq!(replies[0], Value::Integer(40));
+    assert!(is_error(&replies[29], "ERR the commands of a transaction"), "{replies:?}");
+}
+
+#[test]
 fn a_script_is_watched_by_the_clock_and_runs_at_its_own_time() {
     let mut machine = machine();
     one_shard("SET lock x PX 100").apply(&mut machine);
