@@ -64,7 +64,10 @@ impl Messages {
     /// Drops the messages up to an index, or notes that a snapshot has skipped them.
     pub fn forget_through(&mut self, index: u64) {
         self.kept.drain(..self.kept.partition_point(|(other, _)| *other <= index));
-        self.kept.shrink_to(2 * self.kept.len());
+        // Shrinking moves messages, so it must be rare.
+        if self.kept.capacity() > 4 * self.kept.len() {
+            self.kept.shrink_to(2 * self.kept.len());
+        }
         self.complete_after = self.complete_after.max(index);
     }
 
@@ -129,4 +132,23 @@ fn bytes_of(message: &Message) -> u64 {
 pub(super) fn detach(message: &mut Message) {
     message.channel = Bytes::copy_from_slice(&message.channel);
     message.payload = Bytes::copy_from_slice(&message.payload);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forgetting_messages_one_by_one_seldom_moves_the_others() {
+        let message = Message { channel: Bytes::new(), payload: Bytes::new(), is_sharded: false };
+        let (mut messages, mut moves) = (Messages::after(0), 0);
+        messages.extend((1..=1000).map(|index| (index, message.clone())).collect());
+        for index in 1..=1000 {
+            let capacity = messages.kept.capacity();
+            messages.forget_through(index);
+            moves += usize::from(messages.kept.capacity() != capacity);
+        }
+        assert!(moves <= 10, "{moves}");
+        assert_eq!(messages.kept.capacity(), 0);
+    }
 }
