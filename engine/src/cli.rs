@@ -19,10 +19,12 @@ use net::tokio::Client;
 use net::{ClientConfig, ClientError, Profile};
 
 use crate::output::Stdout;
+use database::{Database, Space};
 
 mod admin;
 mod cert;
 mod data;
+mod database;
 mod debug_bundle;
 mod demo;
 mod doctor;
@@ -93,7 +95,7 @@ enum Command {
     Admin(admin::Admin),
     /// Write all keys of one namespace, or of all namespaces, to a file.
     Dump(dump::Dump),
-    /// Write the keys of a dump into the cluster.
+    /// Write the keys of a dump, or with --rdb those of a Redis snapshot, into the cluster.
     Load(load::Load),
     /// Write a configuration file with comments, or with --out all files of a secured cluster.
     Init(init::Init),
@@ -160,6 +162,9 @@ pub(crate) struct Data {
     /// The namespace of the keys, from 0 to 255. Redis and HTTP clients reach 0 to 15.
     #[arg(long, default_value_t = 0)]
     namespace: u8,
+    /// Use the one-shard database with the number --namespace: that of Redis clients on the one-shard port.
+    #[arg(long)]
+    one_shard: bool,
     /// The output format.
     #[arg(long, value_enum, default_value = "text")]
     output: Output,
@@ -296,6 +301,11 @@ impl Cluster {
 }
 
 impl Data {
+    fn database(&self) -> Result<Database> {
+        let space = if self.one_shard { Space::OneShard } else { Space::Sharded };
+        Database { space, namespace: self.namespace }.checked()
+    }
+
     /// Runs `work` on a new executor, with a client for the namespace.
     fn with_client<F>(self, work: F) -> Result<ExitCode>
     where

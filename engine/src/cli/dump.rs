@@ -1,4 +1,4 @@
-//! `ringkv dump`: writes all keys of one or all namespaces to a file. See [`mod@format`] for its format.
+//! `ringkv dump`: writes all keys of one or all databases to a file. See [`mod@format`] for its format.
 //!
 //! Each shard is read from one view, so the dump has one state of it, with all namespaces. Different shards are read at
 //! different times.
@@ -15,12 +15,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use engine::core::views::Export;
 use indicatif::ProgressBar;
 use net::ClientError;
 use net::protocol::{NAMESPACES, ReadConsistency, Refusal, ScanItem};
 use net::slot::{SLOT_COUNT, slot_of};
 use serde_json::json;
 
+use super::database::{Database, Space};
 use super::files::Sink;
 use super::progress::{Unit, bar};
 use super::{Client, Data, Output, ReadLevel, scan};
@@ -35,7 +37,8 @@ pub struct Dump {
     /// The file to write. Standard output if it is not given, or `-`.
     #[arg(value_parser = super::path())]
     file: Option<PathBuf>,
-    /// Dump all namespaces.
+    /// Dump all namespaces, all one-shard databases, and the stored scripts and functions. With --one-shard: only the
+    /// last two.
     #[arg(long, conflicts_with = "namespace")]
     all: bool,
     /// Replace an existing file.
@@ -54,7 +57,12 @@ pub struct Dump {
 impl Dump {
     pub(super) fn run(self) -> Result<ExitCode> {
         let Dump { file, all, force, without_expiry, consistency, data } = self;
-        let namespaces = if all { 0..=u8::MAX } else { data.namespace..=data.namespace };
+        let first = data.database()?;
+        let databases = first..=if all { Database { space: Space::Library, namespace: 0 } } else { first };
+        let slots = match first.space {
+            Space::OneShard if !all => first.slot_of(&[])..first.slot_of(&[]) + 1,
+            _ => 0..SLOT_COUNT,
+        };
         let (output, consistency) = (data.output, ReadConsistency::from(consistency));
         let sink = Sink::open(file.as_deref(), force)?;
         if sink.is_terminal() {
@@ -67,33 +75,33 @@ impl Dump {
             let mut dumping = Dumping {
                 writer: Writer::new(BufWriter::new(sink.writer()?), header)?,
                 sink: &sink,
-                namespaces,
+                databases,
+                keys: 0,
                 keeps_expiry: header.keeps_expiry,
                 consistency,
                 is_consistent: true,
                 has_all_namespaces: true,
                 bar: bar("dumped", Some(u64::from(SLOT_COUNT)), Unit::Slots),
             };
-            let mut first = 0;
-            while first < SLOT_COUNT {
+            let mut first = slots.start;
+            while first < slots.end {
                 first = dumping.shard(&client, first).await? + 1;
             }
             dumping.bar.finish_and_clear();
-            let Dumping { writer, keeps_expiry, is_consistent, has_all_namespaces, .. } = dumping;
-            let (records, out) = writer.finish()?;
-            drop(out);
+            let Dumping { writer, keys, keeps_expiry, is_consistent, has_all_namespaces, .. } = dumping;
+            drop(writer.finish()?);
             let destination = sink.finish()?;
             match output {
                 Output::Json => {
                     let report = json!({
-                        "keys": records, "keeps_expiry": keeps_expiry, "consistent": is_consistent,
+                        "keys": keys, "keeps_expiry": keeps_expiry, "consistent": is_consistent,
                         "all_namespaces": has_all_namespaces,
                     });
                     eprintln!("{report}");
                 }
-                Output::Text if is_consistent => eprintln!("{records} keys dumped to {destination}"),
+                Output::Text if is_consistent => eprintln!("{keys} keys dumped to {destination}"),
                 Output::Text => eprintln!(
-                    "{records} keys dumped to {destination}\nringkv: some nodes cannot keep one state of a shard for a dump, so \
+                    "{keys} keys dumped to {destination}\nringkv: some nodes cannot keep one state of a shard for a dump, so \
                      it may have only a part of a transaction; upgrade the nodes, or dump while no client writes"
                 ),
             }
@@ -111,12 +119,14 @@ impl Dump {
 struct Dumping<'a> {
     writer: Writer<BufWriter<Box<dyn Write>>>,
     sink: &'a Sink,
-    namespaces: RangeInclusive<u8>,
+    databases: RangeInclusive<Database>,
+    /// Number of keys so far, without those of the library.
+    keys: u64,
     keeps_expiry: bool,
     consistency: ReadConsistency,
     /// True as long as every shard came from a view.
     is_consistent: bool,
-    /// True as long as every shard could be read in all of `namespaces`.
+    /// True as long as every shard could be read in all of `databases`.
     has_all_namespaces: bool,
     bar: ProgressBar,
 }
@@ -124,10 +134,10 @@ struct Dumping<'a> {
 impl Dumping<'_> {
     /// Dumps the slots from `first` to the end of its shard, and returns the last of them.
     async fn shard(&mut self, client: &Client, first: u16) -> Result<u16> {
-        let mark = self.writer.mark()?;
+        let (mark, keys) = (self.writer.mark()?, self.keys);
         let mut attempts = 0;
         loop {
-            attempts += 1;
+            (attempts, self.keys) = (attempts + 1, keys);
             let error = match self.attempt(client, first).await {
                 Err(error) if attempts < ATTEMPTS_MAX && error.is::<Ended>() => error,
                 result => return result,
@@ -140,7 +150,7 @@ impl Dumping<'_> {
     }
 
     async fn attempt(&mut self, client: &Client, first: u16) -> Result<u16> {
-        let opened = View::open(client, first, &self.namespaces, self.consistency).await;
+        let opened = View::open(client, first, &self.databases, self.consistency).await;
         let opened = opened.map_err(|error| match error.downcast_ref() {
             // The shard was split, and the client has the new map by now.
             Some(ClientError::Refused(Refusal::Conflict { .. })) => error.context(Ended(first)),
@@ -172,14 +182,14 @@ impl Dumping<'_> {
     async fn by_key(&mut self, client: &Client, first: u16) -> Result<u16> {
         self.is_consistent = false;
         let (last, consistency) = (scan::shard_of(client, first)?.1.last, self.consistency);
-        for namespace in self.namespaces.clone() {
+        // Such nodes have only sharded databases.
+        let databases = self.databases.clone();
+        for namespace in (0..=u8::MAX).filter(|namespace| databases.contains(&Database::sharded(*namespace)))
+        {
             let client = client.with_namespace(namespace);
             let page = &mut async |items: Vec<ScanItem>| {
-                let record = |item: ScanItem| Record {
-                    namespace,
-                    expiry_ms: 0,
-                    key: item.key,
-                    value: item.value.data,
+                let record = |item: ScanItem| {
+                    Record::string(Database::sharded(namespace), 0, item.key, item.value.data)
                 };
                 let records = match self.keeps_expiry {
                     true => by_key::with_expiry(&client, items, consistency).await.context(
@@ -197,7 +207,7 @@ impl Dumping<'_> {
                 error.downcast_ref(),
                 Some(ClientError::Refused(Refusal::Invalid { .. } | Refusal::Denied { .. }))
             );
-            if is_unknown && namespace == NAMESPACES && self.namespaces.contains(&0) {
+            if is_unknown && namespace == NAMESPACES && databases.contains(&Database::sharded(0)) {
                 self.has_all_namespaces = false;
                 break;
             }
@@ -208,14 +218,16 @@ impl Dumping<'_> {
 
     fn push(&mut self, records: Vec<Record>) -> Result<()> {
         // Keys are read in the order of their slots, which show the progress without counting all keys first.
-        if let Some(last) = records.last() {
+        if let Some(last) = records.last().filter(|last| last.database.space == Space::Sharded) {
             self.bar.set_position(self.bar.position().max(u64::from(slot_of(&last.key))));
         }
         for record in records {
             let expiry_ms = if self.keeps_expiry { record.expiry_ms } else { 0 };
+            self.keys +=
+                u64::from(record.ends & Export::FIRST != 0 && record.database.space != Space::Library);
             self.writer.push(&Record { expiry_ms, ..record })?;
         }
-        self.bar.set_message(format!("{} keys dumped", self.writer.records()));
+        self.bar.set_message(format!("{} keys dumped", self.keys));
         Ok(())
     }
 }

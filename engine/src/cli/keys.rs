@@ -5,15 +5,14 @@ use std::io::{BufWriter, IsTerminal, Read, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
 use clap::Args;
 use net::PutOptions;
-use net::protocol::{Access, Program, WriteConsistency};
-use net::resp::{self, Value};
-use net::slot::slot_of;
+use net::resp::Value;
 use serde_json::{Map, json};
 
+use super::database::{self, ErrorReply, Space, WRITE, command, is_wrong_type};
 use super::{Data, Output, ReadLevel, WriteLevel, bytes, text};
 use crate::output::Stdout;
 
@@ -34,11 +33,19 @@ pub struct Get {
 impl Get {
     pub(super) fn run(self) -> Result<ExitCode> {
         let (key, level, output) = (bytes(self.key), self.consistency, self.data.output);
+        let database = self.data.database()?;
         self.data.with_client(async move |client| {
-            let (value, freshness) = match level {
-                ReadLevel::Stale => client.get_stale(key.clone()).await?,
-                other => (client.get_with(key.clone(), other.into()).await?, None),
+            let read = match (level, database.space) {
+                (ReadLevel::Stale, Space::Sharded) => client.get_stale(key.clone()).await.map_err(Into::into),
+                _ => database.get(&client, &key, level.into()).await.map(|value| (value, None)),
             };
+            let (value, freshness) = read.map_err(|error| match is_wrong_type(&error) {
+                true => anyhow!(
+                    "{} holds a Redis collection, not a string; read it with a Redis client",
+                    text::printable(&key)
+                ),
+                false => error,
+            })?;
             let found = value.is_some();
             let mut out = BufWriter::new(Stdout);
             if output == Output::Json {
@@ -86,8 +93,19 @@ impl Set {
             None => from_stdin()?,
         };
         let options = PutOptions { ttl: self.ttl, consistency: self.consistency.into() };
+        let database = self.data.database()?;
         self.data.with_client(async move |client| {
-            let version = client.put_with(key, value, options).await?;
+            let version = if database.space == Space::Sharded {
+                client.put_with(key, value, options).await?
+            } else {
+                let mut set = command("SET", [key.clone(), value]);
+                set.extend(
+                    options.ttl.iter().flat_map(|ttl| ["PX".into(), ttl.as_millis().to_string().into()]),
+                );
+                let [_, version] =
+                    database.run(&client, &key, [set, database::version_of(&key)], WRITE).await?;
+                database::number(&version)?
+            };
             match output {
                 Output::Text => println!("OK"),
                 Output::Json => println!("{}", json!({"version": version})),
@@ -127,12 +145,19 @@ pub struct Del {
 
 impl Del {
     pub(super) fn run(self) -> Result<ExitCode> {
-        let (level, output) = (self.consistency, self.data.output);
+        let (level, output, database) = (self.consistency, self.data.output, self.data.database()?);
         let keys: Vec<Bytes> = self.keys.into_iter().map(bytes).collect();
         self.data.with_client(async move |client| {
             let mut missing = false;
             for key in keys {
-                let existed = client.delete_with(key.clone(), level.into()).await?;
+                let existed = if database.space == Space::Sharded {
+                    client.delete_with(key.clone(), level.into()).await?
+                } else {
+                    Some(
+                        database.run(&client, &key, [command("DEL", [key.clone()])], WRITE).await?
+                            == [Value::Integer(1)],
+                    )
+                };
                 missing |= existed == Some(false);
                 match (output, existed) {
                     (Output::Text, Some(true)) => println!("deleted"),
@@ -165,24 +190,22 @@ pub struct Incr {
 impl Incr {
     pub(super) fn run(self) -> Result<ExitCode> {
         let (key, by, output) = (bytes(self.key), self.by, self.data.output);
+        let database = self.data.database()?;
         self.data.with_client(async move |client| {
-            let args = vec![Bytes::from_static(b"INCRBY"), key.clone(), Bytes::from(by.to_string())];
-            let program = Program::single(slot_of(&key), client.namespace(), args);
-            let replies = client.execute(program, Access::Write(WriteConsistency::Strong)).await?;
-            let mut replies = replies.context("the cluster's answer is empty")?;
-            match resp::decode_value(&mut replies) {
-                Ok(Some(Value::Integer(sum))) => {
+            let add = command("INCRBY", [key.clone(), by.to_string().into()]);
+            match database.run(&client, &key, [add], WRITE).await {
+                Ok([Value::Integer(sum)]) => {
                     match output {
                         Output::Text => println!("{sum}"),
                         Output::Json => println!("{}", json!({"value": sum})),
                     }
                     Ok(ExitCode::SUCCESS)
                 }
-                Ok(Some(Value::Error(why))) => {
+                Err(why) if why.is::<ErrorReply>() => {
                     eprintln!("ringkv: {}: {why}", text::printable(&key));
                     Ok(ExitCode::from(1))
                 }
-                other => bail!("the cluster's answer cannot be read: {other:?}"),
+                other => Err(database::unreadable(&other?)),
             }
         })
     }

@@ -1,46 +1,65 @@
-//! `ringkv load`: writes the keys of a dump to the cluster.
+//! `ringkv load`: writes the keys of a dump, or of a snapshot of Redis, to the cluster.
 //!
-//! One block of the dump is in memory at a time. After each block, the progress is saved in a file next to
-//! the dump, so that `--resume` can continue an interrupted load. The keys of an unfinished block are written
-//! again, which has no effect. Keys that have expired meanwhile are skipped.
+//! The file is loaded block by block. After each block, the progress is saved in a file next to it, so that
+//! `--resume` can continue an interrupted load. The keys of an unfinished block, and an unfinished collection, are written
+//! again from their start. Keys that have expired meanwhile are skipped.
+
+mod dumped;
+mod part;
+mod snapshot;
+mod writer;
 
 use std::cell::RefCell;
 use std::fs::File;
 use std::io::{BufReader, Read, Seek, SeekFrom};
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::UNIX_EPOCH;
 
 use anyhow::{Context, Result, bail};
-use bytes::Bytes;
 use clap::Args;
-use indicatif::ProgressBar;
-use net::protocol::{ClusterIdentity, Oversize, Refusal};
-use net::{ClientError, PutOptions};
+use net::protocol::ClusterIdentity;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::dump::format::{Header, Reader, Record};
-use super::dump::now_ms;
+use super::database::{Database, Space};
+use super::dump::format::{Header, Reader};
 use super::files::Place;
 use super::progress::{Unit, bar};
-use super::{Client, Cluster, Output, WriteLevel, executor, text};
+use super::{Cluster, Output, WriteLevel, text};
+use part::{Block, Limits, Redirection};
+use snapshot::Snapshot;
+use writer::{Done, Writer};
 
 /// Length to which a key is cut in an error.
 const SHOWN_KEY_BYTES: usize = 200;
 
 #[derive(Debug, Args)]
 pub struct Load {
-    /// The dump file. Standard input if it is not given, or `-`.
+    /// The file. Standard input if it is not given, or `-`.
     #[arg(value_parser = super::path())]
     file: Option<PathBuf>,
+    /// The file is a snapshot of Redis or Valkey (dump.rdb). Its keys go into the one-shard databases, unless --sharded
+    /// is given. Nothing is written if the file is damaged, or if a part of it cannot be imported (exit code 1).
+    #[arg(long, requires = "file")]
+    rdb: bool,
+    /// Import the rest of a snapshot, although parts of it cannot be imported.
+    #[arg(long, requires = "rdb")]
+    skip_unsupported: bool,
+    /// Load all keys into the sharded databases.
+    #[arg(long, conflicts_with = "one_shard")]
+    sharded: bool,
+    /// Load all keys into the one-shard databases.
+    #[arg(long)]
+    one_shard: bool,
     /// Resume an interrupted load of this file.
     #[arg(long, requires = "file")]
     resume: bool,
     /// Load all keys into this namespace instead of their original namespaces.
     #[arg(long)]
     namespace: Option<u8>,
-    /// When a write counts as done.
+    /// When the write of a string to a sharded database counts as done. All other writes are strong.
     #[arg(long, value_enum, default_value = "strong")]
     consistency: WriteLevel,
     #[command(flatten)]
@@ -58,7 +77,7 @@ struct Progress {
     file_bytes: u64,
     /// Offset of the next block.
     offset: u64,
-    /// Number of records before it.
+    /// Number of records before it. For a snapshot, the number of keys that are done.
     records: u64,
     /// `None` in files of earlier releases.
     destination: Option<Destination>,
@@ -70,13 +89,11 @@ struct Destination {
     /// `None` if the nodes are of an earlier release.
     cluster: Option<ClusterIdentity>,
     namespace: Option<u8>,
+    /// The number of the space that an option has chosen.
+    space: Option<u8>,
 }
 
 impl Destination {
-    fn of(target: &Target) -> Destination {
-        Destination { cluster: target.client.cluster_identity(), namespace: target.namespace }
-    }
-
     /// Checks that a load which began at `self` may continue at `now`.
     fn check(&self, now: &Destination) -> Result<()> {
         if self.cluster.as_ref().zip(now.cluster.as_ref()).is_some_and(|(began, now)| !began.is_same(now)) {
@@ -84,150 +101,183 @@ impl Destination {
                 "cannot resume: the load began in another cluster, or before a recovery; start it again without --resume"
             );
         }
-        if self.namespace != now.namespace {
-            let option = self
-                .namespace
-                .map_or("without --namespace".to_owned(), |it| format!("with --namespace {it}"));
-            bail!(
-                "cannot resume: the load began {option}; continue it like that, or start it again without --resume"
-            );
-        }
-        Ok(())
+        let option = match (self.namespace, self.space.and_then(Space::of)) {
+            (None, _) if now.namespace.is_some() => "without --namespace".to_owned(),
+            (Some(namespace), _) if now.namespace != self.namespace => {
+                format!("with --namespace {namespace}")
+            }
+            _ if now.space == self.space => return Ok(()),
+            (_, None) => "without --sharded and --one-shard".to_owned(),
+            (_, Some(Space::Sharded)) => "with --sharded".to_owned(),
+            (_, Some(_)) => "with --one-shard".to_owned(),
+        };
+        bail!(
+            "cannot resume: the load began {option}; continue it like that, or start it again without --resume"
+        );
     }
 }
 
 impl Load {
     pub(super) fn run(self) -> Result<ExitCode> {
-        let Load { file, resume, namespace, consistency, cluster, output } = self;
-        let path = file.filter(|path| Place::of_input(path) != Place::Standard);
-        let is_regular = |path: &PathBuf| matches!(Place::of_input(path), Place::File(_));
-        if resume && !path.as_ref().is_some_and(is_regular) {
+        let path = self.file.clone().filter(|path| Place::of_input(path) != Place::Standard);
+        let is_regular = path.as_ref().is_some_and(|path| matches!(Place::of_input(path), Place::File(_)));
+        if self.resume && !is_regular {
             bail!("a load from standard input or a pipe cannot be resumed; give the name of the file");
         }
+        if self.rdb && !is_regular {
+            bail!(
+                "a snapshot is read twice, so it cannot come from standard input or a pipe; save it to a file first"
+            );
+        }
+        if let Some(path) = path.as_ref().filter(|path| path.is_dir()) {
+            let name = if self.rdb { "the snapshot in it, usually dump.rdb" } else { "a file" };
+            bail!("{} is a directory; give the name of {name}", path.display());
+        }
+        let space = self.sharded.then_some(Space::Sharded).or(self.one_shard.then_some(Space::OneShard));
+        let redirection = Redirection { space, namespace: self.namespace };
+        let usual = if self.rdb { Space::OneShard } else { Space::Sharded };
+        let first = redirection.of(Database { space: usual, namespace: 0 }).checked()?;
         super::on_executor(async move || {
-            let client = cluster.connect().await?;
-            let target = Target { client, namespace, level: consistency };
-            let done = match path {
-                None => target.load(Reader::new(std::io::stdin().lock())?, &Notes::none(), None).await?,
-                Some(path) => {
-                    let unreadable = || format!("cannot load {}", path.display());
-                    let file = File::open(&path).with_context(unreadable)?;
-                    let length = is_regular(&path).then_some(file.metadata()?.len());
-                    let mut reader = Reader::new(BufReader::new(file)).with_context(unreadable)?;
-                    let notes = match length {
-                        Some(length) => {
-                            Notes::beside(&path, reader.header(), length, Destination::of(&target))
-                        }
-                        None => Notes::none(),
-                    };
-                    if resume {
-                        let Progress { offset, records, .. } = notes.read()?;
-                        reader.go_on((offset, records), |input, to| {
-                            input.seek(SeekFrom::Start(to)).map(drop)
-                        })?;
-                    }
-                    target.load(reader, &notes, length).await?
-                }
+            let client = self.cluster.clone().connect().await?;
+            let (key, value) = client.lengths_max().context("the cluster has not named its limits")?;
+            let limits = Limits { key_bytes_max: key.try_into()?, value_bytes_max: value.try_into()? };
+            let destination = Destination {
+                cluster: client.cluster_identity(),
+                namespace: self.namespace,
+                space: space.map(|space| space as u8),
             };
-            match output {
-                Output::Text => {
-                    println!("{} keys loaded, {} expired keys skipped", done.loaded, done.expired)
-                }
-                Output::Json => println!("{}", json!({"loaded": done.loaded, "expired": done.expired})),
+            let writer = Writer::new(client, self.consistency, limits);
+            let mut loading = Loading { writer, redirection, notes: Notes::none(), length: None };
+            let Some(path) = path else {
+                loading.dump(Reader::new(std::io::stdin().lock())?, false).await?;
+                return Ok(self.report(loading.writer.done, 0, first.space));
+            };
+            let unreadable = || format!("cannot load {}", path.display());
+            let file = File::open(&path).with_context(unreadable)?;
+            let about = file.metadata()?;
+            loading.length = is_regular.then_some(about.len());
+            let notes = |header| match is_regular {
+                true => Notes::beside(&path, header, about.len(), destination),
+                false => Notes::none(),
+            };
+            if self.rdb {
+                let created_ms = about.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+                loading.notes = notes(Header { created_ms: created_ms.try_into()?, keeps_expiry: true });
+                return self.import(loading, Snapshot { file, redirection, limits }, &path).await;
             }
-            Ok(ExitCode::SUCCESS)
+            let mut reader = Reader::new(BufReader::new(file)).with_context(unreadable)?;
+            loading.notes = notes(reader.header());
+            if self.resume {
+                let Progress { offset, records, .. } = loading.notes.read()?;
+                reader.go_on((offset, records), |input, to| input.seek(SeekFrom::Start(to)).map(drop))?;
+            }
+            loading.dump(reader, self.resume).await?;
+            Ok(self.report(loading.writer.done, 0, first.space))
         })
     }
-}
 
-#[derive(Clone, Copy, Debug, Default)]
-struct Done {
-    loaded: u64,
-    expired: u64,
-}
-
-struct Target {
-    client: Client,
-    namespace: Option<u8>,
-    level: WriteLevel,
-}
-
-impl Target {
-    async fn load<R: Read>(&self, mut reader: Reader<R>, notes: &Notes, length: Option<u64>) -> Result<Done> {
-        let bar: ProgressBar = bar("loaded", length, Unit::Bytes);
-        let mut done = Done::default();
-        let stopped = |done: Done| format!("the load has stopped after {} keys", done.loaded);
-        while let Some(block) = reader.next_block().with_context(|| stopped(done))? {
-            let count = u64::try_from(block.len())?;
-            let now = now_ms();
-            let alive = move |record: &Record| record.expiry_ms == 0 || record.expiry_ms > now;
-            let writes = block.into_iter().filter(alive).map(|record| self.write(record, now));
-            let results = executor::together(writes).await;
-            let loaded = u64::try_from(results.len())?;
-            if let Some(error) = results.into_iter().find_map(Result::err) {
-                return Err(error.explain(notes.advice()));
-            }
-            done.loaded += loaded;
-            done.expired += count - loaded;
-            notes.write(reader.position());
-            bar.set_position(reader.position().0);
+    /// Checks a snapshot, and loads it.
+    async fn import(&self, mut loading: Loading, snapshot: Snapshot, path: &Path) -> Result<ExitCode> {
+        let skipped = if self.resume { loading.notes.read()?.records } else { 0 };
+        // The client must go on answering its connections meanwhile.
+        let check = move || (snapshot.check(&mut |problem| eprintln!("cannot import {problem}")), snapshot);
+        let (findings, snapshot) = tokio::task::spawn_blocking(check).await?;
+        let findings =
+            findings.with_context(|| format!("cannot import {}; nothing was written", path.display()))?;
+        if findings.problems > 0 && !self.skip_unsupported {
+            eprintln!(
+                "ringkv: nothing was written, because the snapshot has parts that cannot be imported ({}); change them \
+                 in Redis, or import the rest with --skip-unsupported",
+                findings.problems
+            );
+            return Ok(ExitCode::from(1));
         }
-        notes.remove()?;
-        bar.finish_and_clear();
-        Ok(done)
-    }
-
-    fn write(&self, record: Record, now_ms: u64) -> impl Future<Output = Result<u64, Unwritten>> + 'static {
-        let namespace = self.namespace.unwrap_or(record.namespace);
-        let client = self.client.with_namespace(namespace);
-        let ttl = (record.expiry_ms != 0).then(|| Duration::from_millis(record.expiry_ms - now_ms));
-        let options = PutOptions { ttl, consistency: self.level.into() };
-        let Record { key, value, .. } = record;
-        async move {
-            let written = client.put_with(key.clone(), value, options).await;
-            written.map_err(|error| Unwritten { namespace, key, error })
+        if findings.needs_commands {
+            loading.writer.require_types().await?;
         }
+        let space = loading.redirection.space.unwrap_or(Space::OneShard);
+        // The decoder pushes its items, so it needs a thread. It is at most two blocks ahead.
+        let (sender, blocks) = flume::bounded(1);
+        tokio::task::spawn_blocking(move || {
+            let send = |block| sender.send(block).map_or(ControlFlow::Break(()), ControlFlow::Continue);
+            let converted = snapshot.convert(skipped, &mut |block| send(Ok(Some(block))));
+            let _ = send(converted.map(|()| None));
+        });
+        loading.all(async || blocks.recv_async().await?).await?;
+        Ok(self.report(loading.writer.done, findings.problems, space))
+    }
+
+    /// Prints the result. `space` is where the keys of a snapshot are.
+    fn report(&self, done: Done, unsupported: u64, space: Space) -> ExitCode {
+        let Done { loaded, expired, scripts, libraries } = done;
+        if self.output == Output::Json {
+            let report = json!({
+                "loaded": loaded, "expired": expired, "scripts": scripts, "libraries": libraries,
+                "unsupported": unsupported,
+            });
+            println!("{report}");
+            return ExitCode::SUCCESS;
+        }
+        let others =
+            [(scripts, "scripts loaded"), (libraries, "libraries loaded"), (unsupported, "parts left out")];
+        let others =
+            others.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!(", {count} {what}"));
+        println!("{loaded} keys loaded, {expired} expired keys skipped{}", others.collect::<String>());
+        match space {
+            _ if !self.rdb => {}
+            Space::Sharded => println!(
+                "the keys are in the sharded databases: use the ports listen.resp or listen.resp_cluster"
+            ),
+            _ => println!("the keys are in the one-shard databases: use the port listen.resp_one_shard"),
+        }
+        ExitCode::SUCCESS
     }
 }
 
-/// A key that could not be written.
-struct Unwritten {
-    namespace: u8,
-    key: Bytes,
-    error: ClientError,
+struct Loading {
+    writer: Writer,
+    redirection: Redirection,
+    notes: Notes,
+    /// The size of the file, if it is known.
+    length: Option<u64>,
 }
 
-impl Unwritten {
-    /// Returns an error that names the key, what must change before the key can be written, and `then`.
-    fn explain(self, then: &str) -> anyhow::Error {
-        let Unwritten { namespace, key, error } = self;
-        let setting = |what: &Oversize| match what {
-            Oversize::Key => "limits.key_bytes_max",
-            Oversize::Value | Oversize::Batch | Oversize::Request => "limits.value_bytes_max",
-        };
-        let first = match &error {
-            ClientError::TooLarge { what, actual, .. } => {
-                format!("raise {} to at least {actual} on all nodes and restart them, then ", setting(what))
-            }
-            ClientError::Refused(Refusal::TooLarge { what, .. }) => {
-                format!("raise {} on all nodes and restart them, then ", setting(what))
-            }
-            ClientError::Refused(Refusal::DiskFull { .. }) => {
-                "free disk space or add nodes, then ".to_owned()
-            }
-            ClientError::Refused(Refusal::Denied { .. }) => {
-                "use a user who may write this key, and ".to_owned()
-            }
-            ClientError::Refused(Refusal::Invalid { .. }) => {
-                "correct the cause of the refusal, then ".to_owned()
-            }
-            _ => "when `ringkv status` shows a healthy cluster, ".to_owned(),
-        };
-        let shown = text::printable(&key[..key.len().min(SHOWN_KEY_BYTES)]);
-        let more = if key.len() > SHOWN_KEY_BYTES { "…" } else { "" };
-        let what = format!("cannot load the key \"{shown}{more}\" of namespace {namespace} ({first}{then})");
-        anyhow::Error::from(error).context(what)
+impl Loading {
+    async fn dump(&mut self, reader: Reader<impl Read>, is_resumed: bool) -> Result<()> {
+        let mut blocks = dumped::Blocks::new(reader, self.redirection, is_resumed);
+        self.all(async || blocks.next_block()).await
     }
+
+    /// Writes all blocks that `next` returns.
+    async fn all(&mut self, mut next: impl AsyncFnMut() -> Result<Option<Block>>) -> Result<()> {
+        let bar = bar("loaded", self.length, Unit::Bytes);
+        let error = loop {
+            let block = match next().await {
+                Ok(Some(block)) => block,
+                Ok(None) => {
+                    bar.finish_and_clear();
+                    return self.notes.remove();
+                }
+                Err(error) => {
+                    break error
+                        .context(format!("the load has stopped after {} keys", self.writer.done.loaded));
+                }
+            };
+            if let Err(unwritten) = self.writer.write(block.parts).await {
+                break unwritten.explain(self.notes.advice());
+            }
+            self.notes.write(block.resume_at);
+            bar.set_position(block.read_bytes);
+        };
+        self.writer.abandon().await;
+        Err(error)
+    }
+}
+
+/// Formats the start of a key or a text for an error, in quotes.
+fn shown(bytes: &[u8]) -> String {
+    let more = if bytes.len() > SHOWN_KEY_BYTES { "…" } else { "" };
+    format!("\"{}{more}\"", text::printable(&bytes[..bytes.len().min(SHOWN_KEY_BYTES)]))
 }
 
 /// The file with the progress of a load; none for standard input and pipes.
@@ -310,7 +360,11 @@ mod tests {
     use super::*;
 
     fn at(stores: &[u64], namespace: Option<u8>) -> Destination {
-        Destination { cluster: Some(ClusterIdentity::new(0, 0, stores.iter().copied())), namespace }
+        Destination {
+            cluster: Some(ClusterIdentity::new(0, 0, stores.iter().copied())),
+            namespace,
+            space: None,
+        }
     }
 
     #[test]
@@ -323,6 +377,8 @@ mod tests {
         let refusal = |destination| notes(destination).read().unwrap_err().to_string();
         assert!(refusal(at(&[4, 5, 6], Some(7))).contains("another cluster"));
         assert!(refusal(at(&[1, 2, 3], None)).contains("with --namespace 7"));
+        let moved = Destination { space: Some(1), ..at(&[1, 2, 3], Some(7)) };
+        assert!(refusal(moved).contains("without --sharded and --one-shard"));
         let of_release = r#"{"created_ms":5,"file_bytes":1000,"offset":500,"records":7}"#;
         std::fs::write(folder.path().join("dump.progress"), of_release).unwrap();
         assert_eq!(notes(at(&[4], None)).read().unwrap().offset, 500);

@@ -8,6 +8,7 @@ use net::resp::{self, Value};
 use net::slot::slot_of;
 
 use super::format::Record;
+use crate::cli::database::Database;
 use crate::cli::{Client, executor};
 
 /// Reads the keys of a page again, each in one step with its expiry time. Leaves out keys that were deleted meanwhile.
@@ -30,7 +31,7 @@ async fn read(client: Client, key: Bytes, consistency: ReadConsistency) -> Resul
     match (resp::decode_value(&mut replies)?, resp::decode_value(&mut replies)?) {
         (_, Some(Value::Integer(-2))) => Ok(None),
         (Some(Value::Bulk(value)), Some(Value::Integer(at))) => {
-            Ok(Some(Record { namespace, expiry_ms: u64::try_from(at).unwrap_or(0), key, value }))
+            Ok(Some(Record::string(Database::sharded(namespace), u64::try_from(at).unwrap_or(0), key, value)))
         }
         other => bail!("the cluster's answer to GET and PEXPIRETIME cannot be read: {other:?}"),
     }

@@ -4,26 +4,44 @@
 //!   file    = header  block*  end
 //!   header  = "RINGKVD1"  flags u32  created_ms u64  crc u32           flags bit 0: has expiry times
 //!   block   = 1 u8  length u32  crc u32  record*                       length: of the records, in bytes
+//!           | 3 u8  length u32  crc u32  piece*                        format 2
 //!   record  = namespace u8  expiry_ms u64  key_length u32  value_length u32  key  value
+//!   piece   = space u8  kind u8  ends u8  record                       ends bit 0: first of its key; bit 1: last
 //!   end     = 2 u8  8 u32  crc u32  records u64                        number of records in the whole file
 //! ```
 //!
 //! Numbers are little-endian. `expiry_ms` is a wall-clock time since the Unix epoch, 0 for a key that does
 //! not expire. Each `crc` is a CRC-32C: in the header, of everything before it; in a block, of type, length
 //! and payload. A file without its end is incomplete.
+//!
+//! A record in a block of type 1 is a string in a sharded database. Format 1 has nothing else, and a dump of only such
+//! strings is written in it. `space` is 0 for the sharded databases, 1 for the one-shard databases, and 2 for the hashes
+//! [`SCRIPTS`] and [`LIBRARIES`]. `kind` counts string, hash, list, set, sorted set and stream from 0. A collection is one
+//! or more pieces in a row. The value of each is a RESP3 array of the commands that add its elements.
 
 use std::io::{self, Read, Write};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use engine::core::views::Export;
+use engine::machine::redis::Kind;
 use thiserror::Error;
+
+use crate::cli::database::{Database, Space};
+
+/// The keys in [`Space::Library`] whose values are the texts of the scripts, and of the libraries of functions.
+pub const SCRIPTS: &str = "scripts";
+pub const LIBRARIES: &str = "libraries";
 
 const MAGIC: &[u8; 8] = b"RINGKVD1";
 const HEADER_BYTES: usize = 24;
 const BLOCK_HEADER_BYTES: usize = 9;
 const RECORD_META_BYTES: usize = 17;
+const PIECE_META_BYTES: usize = 3;
+const WHOLE: u8 = Export::FIRST | Export::LAST;
 const KEEPS_EXPIRY: u32 = 1;
 const RECORDS: u8 = 1;
 const END: u8 = 2;
+const PIECES: u8 = 3;
 /// A block is written when it reaches this size. A single larger record becomes a separate block.
 const BLOCK_BYTES: usize = 1024 * 1024;
 /// Maximum size of a block. The servers' size limit for values is far lower.
@@ -38,17 +56,28 @@ pub struct Header {
     pub keeps_expiry: bool,
 }
 
-/// A key with its value.
+/// A key with its value, or with a piece of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// The namespace of the key.
-    pub namespace: u8,
+    /// The database of the key.
+    pub database: Database,
+    /// The type of the value.
+    pub kind: Kind,
+    /// [`Export::FIRST`] and [`Export::LAST`].
+    pub ends: u8,
     /// Expiry time by the wall clock; 0 for never.
     pub expiry_ms: u64,
     /// The key.
     pub key: Bytes,
     /// Its value.
     pub value: Bytes,
+}
+
+impl Record {
+    /// Returns the record of a string.
+    pub fn string(database: Database, expiry_ms: u64, key: Bytes, value: Bytes) -> Record {
+        Record { database, kind: Kind::String, ends: WHOLE, expiry_ms, key, value }
+    }
 }
 
 /// Error of reading a dump.
@@ -60,6 +89,15 @@ pub enum FormatError {
     /// The file is compressed with gzip.
     #[error("this file is compressed; load it with `gunzip < FILE | ringkv load`")]
     Compressed,
+    /// The file is an RDB file.
+    #[error("this file is a snapshot of Redis or Valkey; import it with `ringkv load --rdb FILE`")]
+    Snapshot,
+    /// The file is, or belongs to, an append-only file of Redis.
+    #[error(
+        "this file belongs to an append-only file of Redis, which cannot be imported; start Redis with it, write a \
+         snapshot with `redis-cli --rdb FILE`, and import that with `ringkv load --rdb FILE`"
+    )]
+    AppendOnly,
     /// A part of the file is damaged.
     #[error("the dump file is damaged at byte {offset}: {what}")]
     Damaged {
@@ -79,10 +117,26 @@ pub enum FormatError {
     Io(#[from] io::Error),
 }
 
+/// Checks that a file with this start is a dump. The error says what else it is.
+pub fn identify(start: &[u8]) -> Result<(), FormatError> {
+    let is = |magics: &[&[u8]]| magics.iter().any(|magic| start.starts_with(magic));
+    match start {
+        _ if is(&[MAGIC]) => Ok(()),
+        [0x1f, 0x8b, ..] => Err(FormatError::Compressed),
+        _ if is(&[b"REDIS0", b"VALKEY"]) => Err(FormatError::Snapshot),
+        // Commands, perhaps after a time stamp; or the manifest of Redis 7.
+        [b'*', b'0'..=b'9', ..] => Err(FormatError::AppendOnly),
+        _ if is(&[b"#TS:", b"file "]) => Err(FormatError::AppendOnly),
+        _ => Err(FormatError::NotADump),
+    }
+}
+
 /// Writes a dump.
 pub struct Writer<W> {
     out: W,
     block: BytesMut,
+    /// The type of `block`, if that is not empty.
+    block_type: u8,
     /// Number of bytes passed to `out`.
     offset: u64,
     records: u64,
@@ -104,19 +158,32 @@ impl<W: Write> Writer<W> {
         bytes.put_u64_le(header.created_ms);
         bytes.put_u32_le(crc32c::crc32c(&bytes));
         out.write_all(&bytes)?;
-        Ok(Writer { out, block: BytesMut::new(), offset: wide(HEADER_BYTES), records: 0 })
+        Ok(Writer {
+            out,
+            block: BytesMut::new(),
+            block_type: RECORDS,
+            offset: wide(HEADER_BYTES),
+            records: 0,
+        })
     }
 
     /// Adds a record.
     pub fn push(&mut self, record: &Record) -> io::Result<()> {
-        let needed = RECORD_META_BYTES + record.key.len() + record.value.len();
-        if !self.block.is_empty() && self.block.len() + needed > BLOCK_BYTES {
-            self.write_block(RECORDS)?;
+        let needed = PIECE_META_BYTES + RECORD_META_BYTES + record.key.len() + record.value.len();
+        let is_plain = record.database.space == Space::Sharded && record.kind == Kind::String;
+        if self.block.len() + needed > BLOCK_BYTES || (!is_plain && self.block_type == RECORDS) {
+            self.mark()?;
+        }
+        if self.block.is_empty() {
+            self.block_type = if is_plain { RECORDS } else { PIECES };
         }
         let length = |bytes: &Bytes| u32::try_from(bytes.len()).map_err(|_| too_long());
         let (key_length, value_length) = (length(&record.key)?, length(&record.value)?);
         self.block.reserve(needed);
-        self.block.put_u8(record.namespace);
+        if self.block_type == PIECES {
+            self.block.put_slice(&[record.database.space as u8, record.kind as u8, record.ends]);
+        }
+        self.block.put_u8(record.database.namespace);
         self.block.put_u64_le(record.expiry_ms);
         self.block.put_u32_le(key_length);
         self.block.put_u32_le(value_length);
@@ -126,15 +193,10 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// Returns the number of records so far.
-    pub fn records(&self) -> u64 {
-        self.records
-    }
-
     /// Ends the current block, and returns the place after it.
     pub fn mark(&mut self) -> io::Result<Mark> {
         if !self.block.is_empty() {
-            self.write_block(RECORDS)?;
+            self.write_block(self.block_type)?;
         }
         Ok(Mark { offset: self.offset, records: self.records })
     }
@@ -195,11 +257,9 @@ impl<R: Read> Reader<R> {
     pub fn new(mut input: R) -> Result<Reader<R>, FormatError> {
         let mut bytes = Vec::with_capacity(HEADER_BYTES);
         input.by_ref().take(wide(HEADER_BYTES)).read_to_end(&mut bytes)?;
-        if bytes.starts_with(&[0x1f, 0x8b]) {
-            return Err(FormatError::Compressed);
-        }
+        identify(&bytes)?;
         let Some((head, crc)) = bytes.split_last_chunk::<4>() else { return Err(FormatError::NotADump) };
-        if bytes.len() < HEADER_BYTES || !head.starts_with(MAGIC) {
+        if bytes.len() < HEADER_BYTES {
             return Err(FormatError::NotADump);
         }
         if crc32c::crc32c(head) != u32::from_le_bytes(*crc) {
@@ -258,7 +318,9 @@ impl<R: Read> Reader<R> {
             return Err(damaged("a checksum is wrong"));
         }
         let records = match kind {
-            RECORDS => records_of(payload.into()).ok_or_else(|| damaged("a record is truncated"))?,
+            RECORDS | PIECES => {
+                records_of(payload.into(), kind == PIECES).ok_or_else(|| damaged("a record is malformed"))?
+            }
             END if payload == self.records.to_le_bytes() => {
                 self.ended = true;
                 return Ok(None);
@@ -272,12 +334,18 @@ impl<R: Read> Reader<R> {
     }
 }
 
-fn records_of(mut block: Bytes) -> Option<Vec<Record>> {
+fn records_of(mut block: Bytes, has_pieces: bool) -> Option<Vec<Record>> {
     let mut records = Vec::new();
     while !block.is_empty() {
-        if block.len() < RECORD_META_BYTES {
+        if block.len() < RECORD_META_BYTES + usize::from(has_pieces) * PIECE_META_BYTES {
             return None;
         }
+        let (space, kind, ends) = match has_pieces {
+            true => {
+                (Space::of(block.get_u8())?, *Kind::ALL.get(usize::from(block.get_u8()))?, block.get_u8())
+            }
+            false => (Space::Sharded, Kind::String, WHOLE),
+        };
         let (namespace, expiry_ms) = (block.get_u8(), block.get_u64_le());
         let key_length = usize::try_from(block.get_u32_le()).ok()?;
         let value_length = usize::try_from(block.get_u32_le()).ok()?;
@@ -285,7 +353,7 @@ fn records_of(mut block: Bytes) -> Option<Vec<Record>> {
             return None;
         }
         let (key, value) = (block.split_to(key_length), block.split_to(value_length));
-        records.push(Record { namespace, expiry_ms, key, value });
+        records.push(Record { database: Database { space, namespace }, kind, ends, expiry_ms, key, value });
     }
     Some(records)
 }

@@ -4,13 +4,16 @@ use std::ops::RangeInclusive;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use engine::core::views::{self, Position};
+use engine::cluster::level;
+use engine::core::views::{self, Export, Position};
+use engine::machine::redis::Kind;
 use net::ClientError;
 use net::client::Target;
 use net::protocol::{Answer, Op, ReadConsistency, Refusal, ScanItem};
 
-use super::format::Record;
+use super::format::{LIBRARIES, Record, SCRIPTS};
 use crate::cli::Client;
+use crate::cli::database::{Database, Space};
 use crate::cli::scan::{PAGE_ITEMS, shard_of};
 
 /// An open view.
@@ -18,9 +21,11 @@ pub(super) struct View {
     client: Client,
     /// The address of the node that holds it.
     holder: Target,
-    first: Position,
-    next: Option<Position>,
-    last_namespace: u8,
+    first: Export,
+    next: Option<Export>,
+    last_database: Database,
+    /// False if the cluster has only strings in sharded databases. Its nodes may not know exports.
+    has_types: bool,
 }
 
 impl View {
@@ -28,10 +33,11 @@ impl View {
     pub async fn open(
         client: &Client,
         first: u16,
-        namespaces: &RangeInclusive<u8>,
+        databases: &RangeInclusive<Database>,
         consistency: ReadConsistency,
     ) -> Result<Option<View>> {
-        let client = client.with_namespace(*namespaces.start());
+        let Database { space, namespace } = *databases.start();
+        let client = client.with_namespace(namespace);
         let (shard, _) = shard_of(&client, first)?;
         let opened = match client.scan(shard, views::opening(first), None, 0, consistency).await {
             Err(ClientError::Refused(Refusal::Invalid { .. })) => return Ok(None),
@@ -42,29 +48,43 @@ impl View {
         let map = client.cluster_map();
         let node = map.node(first.node).context("the node that answered has left the cluster")?;
         let holder = Target::Endpoint(node.binary_addr.as_str().into());
-        Ok(Some(View { client, holder, next: Some(first.clone()), first, last_namespace: *namespaces.end() }))
+        let (first, has_types) = (Export::start(first), map.level >= level::REDIS_TYPES);
+        let next = match space {
+            Space::Sharded => Some(first.clone()),
+            _ => has_types.then(|| first.at_start_of(space as u8, namespace)),
+        };
+        Ok(Some(View { client, holder, first, next, last_database: *databases.end(), has_types }))
     }
 
     /// Returns the last slot of the view.
     pub fn last_slot(&self) -> u16 {
-        self.first.last_slot
+        self.first.position.last_slot
     }
 
     /// Returns the records of the next page; `None` after the last page.
     pub async fn page(&mut self) -> Result<Option<Vec<Record>>, ClientError> {
-        let Some(at) = self.next.take().filter(|at| at.namespace <= self.last_namespace) else {
+        let Some(at) = self.next.take() else { return Ok(None) };
+        let space = Space::of(at.space).ok_or(ClientError::UnexpectedAnswer)?;
+        let database = Database { space, namespace: at.position.namespace };
+        if database > self.last_database {
             return Ok(None);
+        }
+        let (mut items, next) = self.ask(&at, PAGE_ITEMS).await?;
+        let position =
+            |next: Bytes| Export::of_wire(&next).or_else(|| Position::of_wire(&next).map(Export::start));
+        self.next = next.map(|next| position(next).ok_or(ClientError::UnexpectedAnswer)).transpose()?;
+        // The other keys of the library are derived from these.
+        items.retain(|item| space != Space::Library || item.key == SCRIPTS || item.key == LIBRARIES);
+        let record = |ScanItem { key, value }| {
+            let record = Record::string(database, value.version, key, value.data);
+            if !self.has_types {
+                return Some(record);
+            }
+            let [kind, ends] = *record.value.first_chunk()?;
+            let kind = *Kind::ALL.get(usize::from(kind))?;
+            Some(Record { kind, ends, value: record.value.slice(2..), ..record })
         };
-        let (items, next) = self.ask(&at, PAGE_ITEMS).await?;
-        let next = next.map(|next| Position::of_wire(&next).ok_or(ClientError::UnexpectedAnswer));
-        self.next = next.transpose()?;
-        let record = |ScanItem { key, value }| Record {
-            namespace: at.namespace,
-            expiry_ms: value.version,
-            key,
-            value: value.data,
-        };
-        Ok(Some(items.into_iter().map(record).collect()))
+        items.into_iter().map(record).collect::<Option<_>>().ok_or(ClientError::UnexpectedAnswer).map(Some)
     }
 
     /// Lets the node free what the view holds. If that fails, the node does so after some idle minutes.
@@ -72,15 +92,15 @@ impl View {
         let _ = self.ask(&self.first, 0).await;
     }
 
-    async fn ask(&self, at: &Position, limit: u32) -> Result<(Vec<ScanItem>, Option<Bytes>), ClientError> {
+    async fn ask(&self, at: &Export, limit: u32) -> Result<(Vec<ScanItem>, Option<Bytes>), ClientError> {
         let op = Op::Scan {
-            start: at.wire(),
+            start: if self.has_types { at.wire() } else { at.position.wire() },
             end: None,
             limit,
             consistency: ReadConsistency::Stale,
             keys_only: false,
         };
-        match self.client.with_namespace(at.namespace).call(self.holder.clone(), op).await? {
+        match self.client.with_namespace(at.position.namespace).call(self.holder.clone(), op).await? {
             Answer::Scan { items, next, .. } => Ok((items, next)),
             _ => Err(ClientError::UnexpectedAnswer),
         }

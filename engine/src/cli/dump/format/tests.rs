@@ -22,12 +22,19 @@ fn read(bytes: &[u8]) -> Result<Vec<Record>, FormatError> {
 }
 
 fn record(at: u8, length: usize) -> Record {
-    Record {
-        namespace: at % 3,
-        expiry_ms: u64::from(at),
-        key: vec![at].into(),
-        value: vec![at; length].into(),
-    }
+    Record::string(Database::sharded(at % 3), u64::from(at), vec![at].into(), vec![at; length].into())
+}
+
+#[test]
+fn only_collections_and_other_spaces_need_format_2() {
+    let strings = written(&[record(1, 1)]);
+    let record_of_release = [&[1, 1, 0, 0, 0, 0, 0, 0, 0][..], &[1, 0, 0, 0, 1, 0, 0, 0], &[1, 1]].concat();
+    assert_eq!((&strings[..8], strings[HEADER_BYTES]), (&b"RINGKVD1"[..], 1));
+    assert!(strings[HEADER_BYTES + BLOCK_HEADER_BYTES..].starts_with(&record_of_release));
+    let piece = |ends| Record { kind: Kind::Stream, ends, ..record(2, 600_000) };
+    let one_shard = Record { database: Database { space: Space::OneShard, namespace: 15 }, ..record(4, 1) };
+    let records = [record(1, 1), piece(Export::FIRST), piece(Export::LAST), record(3, 1), one_shard];
+    assert_eq!(read(&written(&records)).unwrap(), records);
 }
 
 #[test]

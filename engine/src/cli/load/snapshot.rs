@@ -1,0 +1,342 @@
+//! Reads a snapshot of Redis or Valkey: once to check it, and once to convert it to parts.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{Read, Seek};
+use std::ops::ControlFlow;
+
+use anyhow::{Result, anyhow, bail};
+use bytes::Bytes;
+use engine::machine::redis::Kind;
+use engine::machine::redis::rdb::{self, Item, SnapshotError, Unsupported};
+use net::protocol::NAMESPACES;
+
+use super::part::{Block, Key, Limits, Part, Redirection, size};
+use super::shown;
+use crate::cli::database::{Database, Space};
+use crate::cli::dump::format::{self, FormatError};
+use crate::cli::dump::now_ms;
+use crate::cli::progress::{Unit, bar};
+
+/// A block ends when it has reached this size. Each part counts [`PART_BYTES`] more, for the request that it becomes.
+const BLOCK_BYTES: usize = 2 << 20;
+const PART_BYTES: usize = 128;
+
+/// An open snapshot file.
+pub(super) struct Snapshot {
+    pub file: File,
+    pub redirection: Redirection,
+    pub limits: Limits,
+}
+
+/// The result of checking a snapshot.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Findings {
+    /// Number of keys, libraries and modules that cannot be imported.
+    pub problems: u64,
+    /// True if there is anything but strings for sharded databases.
+    pub needs_commands: bool,
+}
+
+/// What a snapshot is converted to.
+enum Found {
+    Part(Part),
+    /// Something that cannot be imported, and the reason.
+    Problem(String),
+    /// The end of a key.
+    KeyEnd,
+}
+
+impl Snapshot {
+    /// Reads the whole file, and passes a description of everything that cannot be imported to `list`.
+    pub fn check(&self, list: &mut dyn FnMut(&str)) -> Result<Findings> {
+        let bar = bar("checked", Some(self.file.metadata()?.len()), Unit::Bytes);
+        let mut findings = Findings::default();
+        self.read(bar.wrap_read(&self.file), &mut |found| {
+            match found {
+                Found::Part(Part::String(key, _)) if key.database.space == Space::Sharded => {}
+                Found::Part(Part::Abandon) | Found::KeyEnd => {}
+                Found::Part(_) => findings.needs_commands = true,
+                Found::Problem(problem) => {
+                    findings.problems += 1;
+                    bar.suspend(|| list(&problem));
+                }
+            }
+            ControlFlow::Continue(())
+        })?;
+        bar.finish_and_clear();
+        Ok(findings)
+    }
+
+    /// Passes the parts after the first `skipped` keys to `visit`, until that breaks.
+    pub fn convert(&self, skipped: u64, visit: &mut dyn FnMut(Block) -> ControlFlow<()>) -> Result<()> {
+        let (mut parts, mut bytes, mut keys) = (Vec::new(), 0, 0);
+        let mut pass = |parts, keys: u64| {
+            let read_bytes = (&self.file).stream_position().unwrap_or(0);
+            visit(Block { parts, read_bytes, resume_at: (0, keys.max(skipped)) })
+        };
+        self.read(&self.file, &mut |found| {
+            match found {
+                Found::KeyEnd => keys += 1,
+                Found::Part(part) if keys >= skipped => {
+                    bytes += PART_BYTES + bytes_of(&part);
+                    parts.push(part);
+                }
+                Found::Part(_) | Found::Problem(_) => {}
+            }
+            if bytes < BLOCK_BYTES {
+                return ControlFlow::Continue(());
+            }
+            bytes = 0;
+            pass(std::mem::take(&mut parts), keys)
+        })?;
+        let _ = pass(parts, keys);
+        Ok(())
+    }
+
+    /// Decodes the file from its start through `reader`.
+    fn read(&self, reader: impl Read, visit: &mut dyn FnMut(Found) -> ControlFlow<()>) -> Result<()> {
+        self.check_start()?;
+        let mut converter = Converter {
+            snapshot: self,
+            visit,
+            interpreter: script::Interpreter::new(script::Limits::default()),
+            key: None,
+            listed_databases: BTreeSet::new(),
+        };
+        let mut is_log = false;
+        let read = rdb::read_snapshot(reader, self.limits.value_bytes_max, |item| match item {
+            Item::Property { name, value }
+                if (name == "aof-preamble" || name == "aof-base") && value == "1" =>
+            {
+                is_log = true;
+                ControlFlow::Break(())
+            }
+            item => converter.on_item(item),
+        });
+        match read {
+            Ok(()) if is_log => Err(FormatError::AppendOnly.into()),
+            Ok(()) => Ok(()),
+            Err(error @ SnapshotError::Invalid { .. }) => Err(anyhow!(
+                "{error}; the file is damaged, incomplete or too new. Check it with `redis-check-rdb`, or write a new one \
+                 with `redis-cli --rdb FILE`"
+            )),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Fails for files that are often mistaken for a snapshot. Rewinds the file.
+    fn check_start(&self) -> Result<()> {
+        let (mut file, mut start) = (&self.file, Vec::new());
+        file.rewind()?;
+        file.take(16).read_to_end(&mut start)?;
+        file.rewind()?;
+        match format::identify(&start) {
+            Err(FormatError::Snapshot) => Ok(()),
+            Ok(()) => bail!("this file is a RingKV dump; load it without --rdb"),
+            Err(FormatError::Compressed) => bail!("this file is compressed; unpack it with `gunzip` first"),
+            Err(error @ FormatError::AppendOnly) => Err(error.into()),
+            Err(_) => {
+                bail!("this file is not a snapshot of Redis or Valkey; write one with `redis-cli --rdb FILE`")
+            }
+        }
+    }
+}
+
+fn bytes_of(part: &Part) -> usize {
+    match part {
+        Part::String(key, value) => key.name.len() + value.len(),
+        Part::Begin(key) => key.name.len(),
+        Part::Elements(command) => size(command),
+        Part::Script(text) | Part::Library(text) => text.len(),
+        Part::End | Part::Abandon => 0,
+    }
+}
+
+struct Converter<'a> {
+    snapshot: &'a Snapshot,
+    visit: &'a mut dyn FnMut(Found) -> ControlFlow<()>,
+    interpreter: script::Interpreter,
+    /// The key whose pieces are being read, its database in the file, and whether it is a string. `None` while a key
+    /// is skipped.
+    key: Option<(Key, u64, bool)>,
+    /// The databases that do not exist, and were reported.
+    listed_databases: BTreeSet<u64>,
+}
+
+impl Converter<'_> {
+    fn on_item(&mut self, item: Item) -> ControlFlow<()> {
+        match item {
+            Item::Key { database, key, kind, expiry_ms } => self.begin(database, key, kind, expiry_ms),
+            Item::Piece(mut piece) => match &self.key {
+                None => ControlFlow::Continue(()),
+                Some((key, _, true)) => self.pass(Part::String(key.clone(), piece.args.swap_remove(0))),
+                Some((key, ..)) => match piece.command(key.name.clone()) {
+                    command if self.snapshot.limits.allow(&command) => self.pass(Part::Elements(command)),
+                    _ => self.abandon(&Unsupported::TooLong),
+                },
+            },
+            Item::End(problem) => {
+                match (&self.key, problem) {
+                    (Some(_), Some(problem)) => self.abandon(&problem)?,
+                    (Some((.., false)), None) => self.pass(Part::End)?,
+                    _ => {}
+                }
+                self.key = None;
+                (self.visit)(Found::KeyEnd)
+            }
+            Item::Function(code) => match self.check_text(&code, true) {
+                Ok(()) => self.pass(Part::Library(code)),
+                Err(why) => self.list(format!("the library that begins with {}: {why}", first_line(&code))),
+            },
+            // Up to Redis 6, a snapshot for replication has the cached scripts.
+            Item::Property { name, value } if name == "lua" => match self.check_text(&value, false) {
+                Ok(()) => self.pass(Part::Script(value)),
+                Err(why) => self.list(format!("the script that begins with {}: {why}", first_line(&value))),
+            },
+            Item::ModuleData(name) => {
+                self.list(format!("data of the module type {name}, which belong to no key"))
+            }
+            _ => ControlFlow::Continue(()),
+        }
+    }
+
+    fn begin(
+        &mut self,
+        number: u64,
+        name: Bytes,
+        kind: Option<Kind>,
+        expiry_ms: Option<i64>,
+    ) -> ControlFlow<()> {
+        let Snapshot { redirection, limits, .. } = *self.snapshot;
+        let own = u8::try_from(number).ok().filter(|number| *number < NAMESPACES);
+        let database = redirection.of(Database { space: Space::OneShard, namespace: own.unwrap_or(0) });
+        let expiry_ms = expiry_ms.map_or(0, |at| at.max(1).unsigned_abs());
+        let key = Key { database, name, expiry_ms };
+        if expiry_ms != 0 && expiry_ms <= now_ms() {
+            // The key is only counted, so it does not matter whether it could be imported.
+            return self.pass(Part::String(key, Bytes::new()));
+        }
+        if own.or(redirection.namespace).is_none() {
+            // A damaged file may name any number of databases.
+            if self.listed_databases.len() > usize::from(u16::MAX) || !self.listed_databases.insert(number) {
+                return ControlFlow::Continue(());
+            }
+            return self.list(format!("all keys of database {number}: there are only the databases 0 to 15"));
+        }
+        if key.name.len() > limits.key_bytes_max {
+            let why = format!("the key has {} bytes; raise limits.key_bytes_max", key.name.len());
+            return self.list(format!("the key {} of database {number}: {why}", shown(&key.name)));
+        }
+        let is_string = kind == Some(Kind::String);
+        self.key = Some((key.clone(), number, is_string));
+        if is_string { ControlFlow::Continue(()) } else { self.pass(Part::Begin(key)) }
+    }
+
+    /// Reports the current key, and skips the rest of it.
+    fn abandon(&mut self, problem: &Unsupported) -> ControlFlow<()> {
+        let Some((key, number, _)) = self.key.take() else { return ControlFlow::Continue(()) };
+        let advice = match problem {
+            Unsupported::TooLong => {
+                format!("; limits.value_bytes_max is {}", self.snapshot.limits.value_bytes_max)
+            }
+            _ => String::new(),
+        };
+        self.list(format!("the key {} of database {number}: {problem}{advice}", shown(&key.name)))?;
+        self.pass(Part::Abandon)
+    }
+
+    /// Compiles a script or a library, as the cluster will.
+    fn check_text(&mut self, text: &[u8], is_library: bool) -> Result<(), String> {
+        match is_library {
+            _ if text.len() > self.snapshot.limits.value_bytes_max => {
+                Err(format!("it has {} bytes; raise limits.value_bytes_max", text.len()))
+            }
+            true => self.interpreter.load_library(text).map(drop),
+            false => self.interpreter.check(text).map(drop),
+        }
+    }
+
+    fn pass(&mut self, part: Part) -> ControlFlow<()> {
+        (self.visit)(Found::Part(part))
+    }
+
+    fn list(&mut self, problem: String) -> ControlFlow<()> {
+        (self.visit)(Found::Problem(problem))
+    }
+}
+
+fn first_line(text: &[u8]) -> String {
+    shown(text.split(|byte| *byte == b'\n').next().unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    /// Returns a file with these records, and without a checksum.
+    fn snapshot(records: &[&[u8]]) -> Snapshot {
+        file(&[b"REDIS0012", &records.concat()[..], b"\xff\0\0\0\0\0\0\0\0"].concat())
+    }
+
+    fn file(bytes: &[u8]) -> Snapshot {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(bytes).unwrap();
+        Snapshot {
+            file,
+            redirection: Redirection::default(),
+            limits: Limits { key_bytes_max: 4, value_bytes_max: 30 },
+        }
+    }
+
+    fn parts(snapshot: &Snapshot, skipped: u64) -> Vec<Part> {
+        let mut parts = Vec::new();
+        let visit = &mut |block: Block| {
+            parts.extend(block.parts);
+            ControlFlow::Continue(())
+        };
+        snapshot.convert(skipped, visit).unwrap();
+        parts
+    }
+
+    #[test]
+    fn everything_that_cannot_be_imported_is_listed() {
+        let snapshot = snapshot(&[
+            b"\xf5\x0c#!js name=a\n",
+            b"\x00\x05large\x01v",
+            &[&b"\x01\x04list\x02\x01a\x1f"[..], &[b'x'; 31]].concat(),
+            b"\x07\x03mod\x01\x00",
+            b"\x18\x03ttl\x01\0\0\0\0\0\0\0\x01\x01\x01f\x01v",
+            b"\xfc\x01\0\0\0\0\0\0\0\x00\x07expired\x01v",
+            b"\x00\x02ok\x01v",
+            b"\xfe\x10\x00\x01a\x01v\x00\x01b\x01v",
+        ]);
+        let mut listed = Vec::new();
+        let findings = snapshot.check(&mut |problem| listed.push(problem.to_owned())).unwrap();
+        assert_eq!(findings, Findings { problems: 6, needs_commands: true }, "{listed:#?}");
+        let words = ["#!js", "key_bytes_max", "value_bytes_max is 30", "module", "expiry", "database 16"];
+        assert!(listed.iter().zip(words).all(|(problem, word)| problem.contains(word)), "{listed:#?}");
+        let all = parts(&snapshot, 0);
+        assert!(!all.contains(&Part::End) && all.iter().filter(|part| **part == Part::Abandon).count() == 3);
+        assert!(matches!(&parts(&snapshot, 5)[..], [Part::String(key, _)] if key.name == "ok"));
+    }
+
+    #[test]
+    fn other_files_are_named() {
+        let cases: [(Snapshot, &str); 7] = [
+            (file(b""), "not a snapshot"),
+            (file(b"RINGKVD1"), "without --rdb"),
+            (file(b"\x1f\x8b"), "gunzip"),
+            (file(b"*2\r\n$6\r\nSELECT\r\n"), "append-only"),
+            (snapshot(&[b"\xfa\x08aof-base\xc0\x01"]), "append-only"),
+            (file(b"REDIS0010\x00\x01k"), "end too early"),
+            (file(b"REDIS0010\x00\x01k\x81\x7f\xff\xff\xff\xff\xff\xff\xff"), "redis-check-rdb"),
+        ];
+        for (snapshot, words) in cases {
+            let error = snapshot.check(&mut |_| {}).unwrap_err().to_string();
+            assert!(error.contains(words), "{error}");
+        }
+    }
+}

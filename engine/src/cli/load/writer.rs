@@ -1,0 +1,380 @@
+//! Writes the parts of a file to the cluster.
+//!
+//! Invariants:
+//! - A key gets its whole value at once, so writing it again has no further effect. A collection that fits into one
+//!   transaction replaces its key there. A larger one is built under a temporary key, which is then renamed.
+//! - A temporary key always has an expiry time, so none is left for good by a load that is killed.
+//! - Each step watches the temporary key. So a collection is never completed after its start has expired, or with the
+//!   elements of another load.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use bytes::Bytes;
+use engine::cluster::level;
+use engine::scripting::library;
+use net::protocol::{Oversize, Refusal};
+use net::resp::Value;
+use net::slot::slot_of;
+use net::{ClientError, PutOptions};
+
+use super::part::{Key, Limits, Part, size, split};
+use super::shown;
+use crate::cli::database::{self, Command, Database, Space, WRITE, command};
+use crate::cli::dump::now_ms;
+use crate::cli::{Client, WriteLevel, executor};
+
+/// Size of a transaction. A larger one would delay the other requests of its shard for long.
+const PROGRAM_BYTES: usize = 256 << 10;
+/// Time after its last change at which a temporary key expires.
+const TEMPORARY_MS: &str = "900000";
+/// A temporary key begins with up to this many bytes of its final name, so that the user's key patterns cover it.
+const KEPT_NAME_BYTES: usize = 200;
+const TEMPORARY_MARK: &str = ":ringkv-load:";
+/// Time that a new cluster may take to reach its feature level.
+const LEVEL_WAIT: Duration = Duration::from_secs(10);
+
+/// The numbers for the report.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Done {
+    pub loaded: u64,
+    pub expired: u64,
+    pub scripts: u64,
+    pub libraries: u64,
+}
+
+/// Something that could not be written.
+pub(super) struct Unwritten {
+    what: String,
+    error: anyhow::Error,
+}
+
+type Written = Result<(), Unwritten>;
+
+pub(super) struct Writer {
+    client: Client,
+    level: WriteLevel,
+    limits: Limits,
+    /// True once the cluster is known to have collections and one-shard databases.
+    has_types: bool,
+    /// The collection that has begun, unless it has expired.
+    open: Option<Collection>,
+    /// The transactions that are being filled, by database and slot.
+    batches: BTreeMap<(Database, u16), Batch>,
+    /// The requests of the current block. They are sent together, so they share commits.
+    requests: Vec<Pin<Box<dyn Future<Output = Written>>>>,
+    pub done: Done,
+}
+
+/// A collection with the commands that were not sent yet.
+struct Collection {
+    key: Key,
+    commands: Vec<Command>,
+    bytes: usize,
+    /// The name of its temporary key, and the version of that; 0 before the first reply.
+    temporary: Option<(Bytes, u64)>,
+}
+
+/// Commands that write whole keys.
+#[derive(Default)]
+struct Batch {
+    commands: Vec<Command>,
+    bytes: usize,
+}
+
+impl Writer {
+    pub fn new(client: Client, level: WriteLevel, limits: Limits) -> Writer {
+        let (batches, requests, done) = Default::default();
+        Writer { client, level, limits, has_types: false, open: None, batches, requests, done }
+    }
+
+    /// Fails if the cluster has only strings in sharded databases.
+    pub async fn require_types(&mut self) -> Result<()> {
+        let begun = Instant::now();
+        while !self.has_types && self.client.fetch_cluster_map().await?.level < level::REDIS_TYPES {
+            if begun.elapsed() > LEVEL_WAIT {
+                bail!(
+                    "collections, scripts and one-shard databases need feature level {}; upgrade all nodes",
+                    level::REDIS_TYPES
+                );
+            }
+            executor::pause(Duration::from_millis(100)).await;
+        }
+        self.has_types = true;
+        Ok(())
+    }
+
+    /// Writes a block. Afterwards only the end of a collection that continues in the next block is not written.
+    pub async fn write(&mut self, parts: Vec<Part>) -> Written {
+        let now_ms = now_ms();
+        for part in parts {
+            self.add(part, now_ms).await?;
+        }
+        for (place, batch) in std::mem::take(&mut self.batches) {
+            self.send(place, batch);
+        }
+        executor::together(self.requests.drain(..)).await.into_iter().collect()
+    }
+
+    /// Gives the unfinished collection up. If its temporary key cannot be deleted, it expires.
+    pub async fn abandon(&mut self) {
+        if let Some(Collection { key, temporary: Some((name, version)), .. }) = self.open.take() {
+            let _ = step(&self.client, &key, (&name, version), vec![command("DEL", [name.clone()])]).await;
+        }
+    }
+
+    async fn add(&mut self, part: Part, now_ms: u64) -> Written {
+        match part {
+            Part::String(key, _) | Part::Begin(key) if (1..=now_ms).contains(&key.expiry_ms) => {
+                self.done.expired += 1;
+            }
+            Part::String(key, value) if key.database.space == Space::Sharded => self.put(key, value, now_ms),
+            Part::String(key, value) => {
+                self.prepare(&key).await?;
+                let mut set = command("SET", [key.name.clone(), value]);
+                set.extend(expiry(&key).into_iter().flat_map(|at| ["PXAT".into(), at]));
+                self.batch(&key, vec![set]);
+            }
+            Part::Begin(key) => {
+                self.prepare(&key).await?;
+                self.open = Some(Collection { key, commands: Vec::new(), bytes: 0, temporary: None });
+            }
+            Part::Elements(command) => self.extend(command).await?,
+            Part::End => self.end().await?,
+            Part::Abandon => self.abandon().await,
+            Part::Script(text) => {
+                self.done.scripts += 1;
+                self.store("a script", command("SCRIPT", ["LOAD".into(), text])).await?;
+            }
+            Part::Library(code) => {
+                self.done.libraries += 1;
+                self.store("a library", command("FUNCTION", ["LOAD".into(), "REPLACE".into(), code])).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that commands can write a key.
+    async fn prepare(&mut self, key: &Key) -> Written {
+        let (actual, limit) = (key.name.len() as u64, self.limits.key_bytes_max as u64);
+        let checked = match self.require_types().await {
+            Ok(()) if actual > limit => {
+                Err(ClientError::TooLarge { what: Oversize::Key, actual, limit }.into())
+            }
+            checked => checked.and_then(|()| key.database.checked().map(drop)),
+        };
+        checked.map_err(|error| Unwritten::key(key.database, &key.name, error))
+    }
+
+    fn put(&mut self, Key { database, name, expiry_ms }: Key, value: Bytes, now_ms: u64) {
+        let client = self.client.with_namespace(database.namespace);
+        let ttl = (expiry_ms != 0).then(|| Duration::from_millis(expiry_ms - now_ms));
+        let options = PutOptions { ttl, consistency: self.level.into() };
+        self.done.loaded += 1;
+        self.requests.push(Box::pin(async move {
+            let written = client.put_with(name.clone(), value, options).await;
+            written.map(drop).map_err(|error| Unwritten::key(database, &name, error.into()))
+        }));
+    }
+
+    /// Stores a script or a library.
+    async fn store(&mut self, what: &str, command: Command) -> Written {
+        let what = format!("{what} that begins with {}", shown(command.last().expect("it has a text")));
+        let stored = async {
+            self.require_types().await?;
+            let replies = database::execute(&self.client, library::program(command), WRITE).await?;
+            database::first_error(&replies.unwrap_or_default()).map_or(Ok(()), |(_, error)| Err(error.into()))
+        };
+        stored.await.map_err(|error| Unwritten { what, error })
+    }
+
+    fn program_bytes(&self) -> usize {
+        PROGRAM_BYTES.min(self.limits.value_bytes_max)
+    }
+
+    /// Adds the commands that write a whole key to the transaction of its slot.
+    fn batch(&mut self, key: &Key, commands: Vec<Command>) {
+        let place = (key.database, key.database.slot_of(&key.name));
+        let bytes: usize = commands.iter().map(|command| size(command)).sum();
+        let mut batch = self.batches.remove(&place).unwrap_or_default();
+        if batch.bytes > 0 && batch.bytes + bytes > self.program_bytes() {
+            self.send(place, std::mem::take(&mut batch));
+        }
+        batch.commands.extend(commands);
+        batch.bytes += bytes;
+        self.batches.insert(place, batch);
+        self.done.loaded += 1;
+    }
+
+    fn send(&mut self, (database, slot): (Database, u16), batch: Batch) {
+        let (client, commands) = (self.client.clone(), batch.commands);
+        self.requests.push(Box::pin(async move {
+            let replies = database::execute(&client, database.program(slot, commands.clone()), WRITE).await;
+            let replies = replies.map_err(|error| Unwritten::key(database, &commands[0][1], error))?;
+            let Some((position, error)) = database::first_error(&replies.unwrap_or_default()) else {
+                return Ok(());
+            };
+            // An error does not undo the other commands, so the key may have a part of its elements.
+            let name = &commands[position][1];
+            let _ = database.run(&client, name, [command("DEL", [name.clone()])], WRITE).await;
+            Err(Unwritten::key(database, name, error.into()))
+        }));
+    }
+
+    /// Adds elements to the open collection.
+    async fn extend(&mut self, mut command: Command) -> Written {
+        let bytes_max = self.program_bytes();
+        let Some(open) = &mut self.open else { return Ok(()) };
+        command[1] = open.key.name.clone();
+        // The temporary key may be longer than the key.
+        let margin = TEMPORARY_MARK.len() + 8;
+        for command in split(command, bytes_max.saturating_sub(margin)) {
+            let bytes = size(&command) + margin;
+            if open.bytes > 0 && open.bytes + bytes > bytes_max {
+                open.flush(&self.client, self.limits).await?;
+            }
+            open.commands.push(command);
+            open.bytes += bytes;
+        }
+        Ok(())
+    }
+
+    async fn end(&mut self) -> Written {
+        let bytes_max = self.program_bytes();
+        let Some(open) = &mut self.open else { return Ok(()) };
+        let (key, name) = (open.key.clone(), open.key.name.clone());
+        let expire = expiry(&key).map(|at| command("PEXPIREAT", [name.clone(), at]));
+        if open.temporary.is_some() || (open.bytes > 0 && open.bytes + 2 * name.len() > bytes_max) {
+            let (temporary, version) = open.flush(&self.client, self.limits).await?;
+            let rename = command("RENAME", [temporary.clone(), name.clone()]);
+            let commands = vec![rename, expire.unwrap_or_else(|| command("PERSIST", [name]))];
+            step(&self.client, &key, (&temporary, version), commands).await?;
+            self.done.loaded += 1;
+        } else if open.bytes > 0 {
+            let commands = [command("DEL", [name])].into_iter().chain(open.commands.drain(..)).chain(expire);
+            let commands = commands.collect();
+            self.batch(&key, commands);
+        }
+        self.open = None;
+        Ok(())
+    }
+}
+
+impl Collection {
+    /// Sends the commands to the temporary key. Returns its name and its version.
+    async fn flush(&mut self, client: &Client, limits: Limits) -> Result<(Bytes, u64), Unwritten> {
+        let (name, version) = self.temporary.get_or_insert_with(|| (temporary_name(&self.key, limits), 0));
+        // An interrupted load may have left the key.
+        let mut commands = Vec::from_iter((*version == 0).then(|| command("DEL", [name.clone()])));
+        for mut command in self.commands.drain(..) {
+            command[1] = name.clone();
+            commands.push(command);
+        }
+        commands
+            .extend([command("PEXPIRE", [name.clone(), TEMPORARY_MS.into()]), database::version_of(name)]);
+        self.bytes = 0;
+        let stepped = step(client, &self.key, (name, *version), commands).await;
+        let found = stepped.and_then(|reply| {
+            database::number(&reply).map_err(|error| Unwritten::key(self.key.database, &self.key.name, error))
+        });
+        // After an error the version is unknown.
+        *version = *found.as_ref().unwrap_or(&0);
+        Ok((name.clone(), found?))
+    }
+}
+
+/// Runs commands if the temporary key of `key` still has this version, or if that is 0. Returns the last reply.
+async fn step(
+    client: &Client,
+    key: &Key,
+    (name, version): (&Bytes, u64),
+    commands: Vec<Command>,
+) -> Result<Value, Unwritten> {
+    let mut program = key.database.program(key.database.slot_of(&key.name), commands);
+    program.watched.extend((version != 0).then(|| key.database.watch(name.clone(), version)));
+    let replied = async {
+        let replies = database::execute(client, program, WRITE).await?;
+        let mut replies = replies.with_context(|| {
+            format!("its temporary key {} has expired, or another load or client has changed it", shown(name))
+        })?;
+        match database::first_error(&replies) {
+            Some((_, error)) => Err(error.into()),
+            None => replies.pop().context("the cluster's answer is empty"),
+        }
+    };
+    replied.await.map_err(|error| Unwritten::key(key.database, &key.name, error))
+}
+
+/// Returns the argument for the expiry time of a key, if it has one.
+fn expiry(key: &Key) -> Option<Bytes> {
+    (key.expiry_ms != 0).then(|| key.expiry_ms.min(i64::MAX.unsigned_abs()).to_string().into())
+}
+
+/// Returns the name under which a collection is built. It belongs to the same slot, and is the same in every load.
+fn temporary_name(key: &Key, limits: Limits) -> Bytes {
+    let room = limits.key_bytes_max.saturating_sub(TEMPORARY_MARK.len() + 8).min(KEPT_NAME_BYTES);
+    let start = [&key.name[..key.name.len().min(room)], TEMPORARY_MARK.as_bytes()].concat();
+    // A hash tag cannot be added to every key, so this searches for an end that gives the slot.
+    let (slot, mut name) = (slot_of(&key.name), start.clone());
+    for number in 0_u32.. {
+        name.truncate(start.len());
+        name.extend((0..5).rev().map(|digit| b'a' + (number >> (4 * digit) & 15) as u8));
+        if name != key.name && (key.database.space != Space::Sharded || slot_of(&name) == slot) {
+            break;
+        }
+    }
+    name.into()
+}
+
+impl Unwritten {
+    fn key(database: Database, name: &[u8], error: anyhow::Error) -> Unwritten {
+        Unwritten { what: format!("the key {} of {database}", shown(name)), error }
+    }
+
+    /// Returns an error that names the key, what must change before the key can be written, and `then`.
+    pub fn explain(self, then: &str) -> anyhow::Error {
+        let setting = |what: &Oversize| match what {
+            Oversize::Key => "limits.key_bytes_max",
+            Oversize::Value | Oversize::Batch | Oversize::Request => "limits.value_bytes_max",
+        };
+        let first = match self.error.downcast_ref() {
+            Some(ClientError::TooLarge { what, actual, .. }) => {
+                format!("raise {} to at least {actual} on all nodes and restart them, then ", setting(what))
+            }
+            Some(ClientError::Refused(Refusal::TooLarge { what, .. })) => {
+                format!("raise {} on all nodes and restart them, then ", setting(what))
+            }
+            Some(ClientError::Refused(Refusal::DiskFull { .. })) => {
+                "free disk space or add nodes, then ".to_owned()
+            }
+            Some(ClientError::Refused(Refusal::Denied { .. })) => {
+                "use a user who may write it, and ".to_owned()
+            }
+            Some(ClientError::Refused(Refusal::Invalid { .. })) | None => {
+                "correct the cause, then ".to_owned()
+            }
+            Some(_) => "when `ringkv status` shows a healthy cluster, ".to_owned(),
+        };
+        self.error.context(format!("cannot load {} ({first}{then})", self.what))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_temporary_key_has_the_slot_of_its_key() {
+        let long = format!("{}{{tag}}", "x".repeat(300));
+        for name in ["", "queue", "{user}:jobs", "open{", "a{}{b}", "}", &long] {
+            for key_bytes_max in [30, 65536] {
+                let key = Key { database: Database::sharded(0), name: name.to_owned().into(), expiry_ms: 0 };
+                let temporary = temporary_name(&key, Limits { key_bytes_max, value_bytes_max: 1 });
+                assert_eq!(slot_of(&temporary), slot_of(&key.name), "{name}");
+                assert!(temporary != key.name && temporary.len() <= key_bytes_max, "{name}");
+            }
+        }
+    }
+}
