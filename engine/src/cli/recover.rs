@@ -10,7 +10,7 @@ use clap::Args;
 use engine::cluster::recovery::{Loss, Plan, PlanError, RecoveredShard, Report, list};
 use engine::config::{Config, Log};
 use engine::host::logging;
-use engine::server::recover::{self, RecoverError, Recovery, Resumed};
+use engine::server::recover::{self, RecoverError, Recovery, RemovedKey, Resumed};
 use net::map::META_SHARD;
 use serde_json::json;
 
@@ -114,9 +114,10 @@ impl Recover {
             eprintln!("ringkv: nothing was changed");
             return Ok(ExitCode::from(1));
         }
-        let kept = recovery.carry_out(&plan)?;
-        self.show(&json!({ "recovered": node, "kept": kept, "plan": plan }), || {
-            next_steps(&plan, node, &kept)
+        let (kept, removed) = recovery.carry_out_and_list(&plan)?;
+        let listed: Vec<_> = removed.iter().map(removed_json).collect();
+        self.show(&json!({ "recovered": node, "kept": kept, "plan": plan, "removed": listed }), || {
+            removed.iter().map(removed_line).collect::<String>() + &next_steps(&plan, node, &kept)
         });
         Ok(ExitCode::SUCCESS)
     }
@@ -225,6 +226,30 @@ fn row(plan: &Plan, recovered: &RecoveredShard) -> String {
         Loss::Everything { nodes } => format!("all keys, which {} had", list(nodes)),
     };
     format!("{shard:>5}  {node:>4}  {entry:>12}  {time:<19}  {missing}")
+}
+
+fn removed_json(removed: &RemovedKey) -> serde_json::Value {
+    let mut object = serde_json::Map::new();
+    text::insert(&mut object, "key", &removed.key);
+    object.insert("shard".to_owned(), removed.shard.into());
+    object.insert("space".to_owned(), removed.space.into());
+    object.insert("namespace".to_owned(), removed.namespace.into());
+    object.into()
+}
+
+fn removed_line(RemovedKey { space, namespace, key, .. }: &RemovedKey) -> String {
+    let key = text::printable(key);
+    match *space {
+        "library" if key == "scripts" => {
+            "\nremoved the stored scripts, because parts of them are lost".to_owned()
+        }
+        "library" => {
+            "\nparts of the stored functions are lost; run FUNCTION FLUSH, and load them again".to_owned()
+        }
+        _ => format!(
+            "\nremoved the collection \"{key}\" of {space} database {namespace}, because parts of it are lost"
+        ),
+    }
 }
 
 fn next_steps(plan: &Plan, node: u64, kept: &str) -> String {

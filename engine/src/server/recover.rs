@@ -28,6 +28,7 @@ use wal::{RecoveryMode, StreamId, WalConfig};
 
 mod logs;
 mod remains;
+mod salvage;
 
 use super::{ServeError, check_level, open_shared};
 use crate::cluster::level;
@@ -43,10 +44,11 @@ use crate::data_dir::{lineage, undone};
 use crate::driver::join::{self, Running};
 use crate::host::{files, space};
 use crate::machine::split;
-use crate::store::{Applied, RocksEngine, RocksShared};
+use crate::store::{Applied, RocksShared};
 use crate::width::usize_of;
 use logs::CoreLog;
 use remains::{CoreData, Remains};
+pub use salvage::RemovedKey;
 
 /// Reasons why a recovery stops. Unless the variant says otherwise, the data directory is unchanged.
 #[derive(Debug, Error)]
@@ -361,6 +363,11 @@ impl Recovery {
 
     /// Carries out this node's part of the plan. Returns the name of the set that holds the former contents.
     pub fn carry_out(self, plan: &Plan) -> Result<String, RecoverError> {
+        self.carry_out_and_list(plan).map(|(kept, _)| kept)
+    }
+
+    /// Like [`Self::carry_out`]. Also returns the collections that were removed, because parts of them are damaged.
+    pub fn carry_out_and_list(self, plan: &Plan) -> Result<(String, Vec<RemovedKey>), RecoverError> {
         // A node may have started while the operator was reading the plan.
         self.check_others_are_stopped(plan)?;
         let dir = &self.config.node.data_dir;
@@ -368,19 +375,20 @@ impl Recovery {
         if made.is_err() {
             contents::remove(dir, DRAFT).map_err(io_error(dir))?;
         }
-        made?;
+        let removed = made?;
         let kept = contents::kept_name(&plan.timeline.to_string());
         contents::replace(dir, DRAFT, &kept).map_err(io_error(dir))?;
-        Ok(kept)
+        Ok((kept, removed))
     }
 
     /// Makes the new contents of the data directory, durably.
-    fn make(&self, plan: &Plan) -> Result<(), RecoverError> {
+    fn make(&self, plan: &Plan) -> Result<Vec<RemovedKey>, RecoverError> {
         let dir = &self.config.node.data_dir;
         contents::remove(dir, DRAFT).and_then(|()| contents::remove_spares(dir)).map_err(io_error(dir))?;
+        let mut removed = Vec::new();
         for shard in plan.shards.iter().filter(|shard| shard.node == self.report.node) {
-            space::wait_for_room("recovering a shard", || self.make_shard(plan, shard))
-                .map_err(|why| RecoverError::Shard { shard: shard.shard, why })?;
+            let made = space::wait_for_room("recovering a shard", || self.make_shard(plan, shard));
+            removed.extend(made.map_err(|why| RecoverError::Shard { shard: shard.shard, why })?);
         }
         let draft = dir.join(DRAFT);
         let former = lineage::identity(&self.data.dir_status(), &self.data.former_ids(), &self.report.map);
@@ -390,35 +398,27 @@ impl Recovery {
             identity::write_recovered_from(&draft, &self.config, plan.timeline, former_ids)?;
             map_file::write(&draft, &plan.map)
         };
-        space::wait_for_room("writing the cluster map", write).map_err(io_error(&draft))
+        space::wait_for_room("writing the cluster map", write).map_err(io_error(&draft))?;
+        Ok(removed)
     }
 
     /// Makes the first replica of a recovered shard.
-    fn make_shard(&self, plan: &Plan, recovered: &RecoveredShard) -> Result<(), String> {
+    fn make_shard(&self, plan: &Plan, recovered: &RecoveredShard) -> Result<Vec<RemovedKey>, String> {
         let RecoveredShard { shard, source, .. } = recovered;
         let core = self.data.core(core_of(*shard, self.config.cores()));
         let source = source.as_ref().map(|report| {
             self.remains.iter().find(|remains| remains.report == *report).expect("the plan is of this report")
         });
         let store = source.and_then(|remains| remains.store.as_deref());
-        let open = |store| {
+        let open = |store: Option<&Path>| {
             let held = (*shard, FOUNDING);
             let opened = remains::open_copy(store, &core, self.shared.as_ref(), held, &ConfState::default());
             opened.map_err(|error| error.to_string())
         };
-        let mut machine = open(store)?;
+        let (mut machine, mut removed) = (open(store)?, Vec::new());
         if source.is_some_and(|remains| remains.report.damaged_parts > 0) {
             let readable = core.join(DRAFT).join("readable");
-            let copy = || {
-                files::remove(&readable)?;
-                files::ensure_dir(&readable)
-            };
-            copy().map_err(|error| error.to_string())?;
-            let copied = machine.engine().salvage(Some(&RocksEngine::first_database(&readable)));
-            copied.map_err(|error| error.to_string())?;
-            drop(machine);
-            machine = open(Some(&readable))?;
-            files::remove(&readable).map_err(|error| error.to_string())?;
+            (machine, removed) = salvage::without_damage(machine, &readable, self.shared.as_ref(), &open)?;
         }
         if let Some(Remains { core, report, .. }) = source {
             let stream = StreamId(replica_id::stream_id(report.shard, report.generation));
@@ -434,7 +434,8 @@ impl Recovery {
         drop(machine);
         let draft = core.join(DRAFT);
         let synced = files::sync_all(&draft.join(replica_id::folder(*shard, FOUNDING)));
-        synced.and_then(|()| files::sync(&draft)).map_err(|error| error.to_string())
+        synced.and_then(|()| files::sync(&draft)).map_err(|error| error.to_string())?;
+        Ok(removed.iter().filter_map(|stored| RemovedKey::of(stored, *shard, slots?)).collect())
     }
 }
 
