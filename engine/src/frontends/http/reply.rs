@@ -85,6 +85,20 @@ impl Problem {
         }
     }
 
+    /// A shard refused the request because of its state.
+    pub(super) fn conflict(why: &str) -> Problem {
+        if !why.starts_with("WRONGTYPE") {
+            return Problem::new(409, "conflict", why);
+        }
+        let message = "the key holds a Redis collection, not a string; read it with a Redis client";
+        Problem::new(409, "wrong_type", message)
+    }
+
+    /// True if a request for strings has met a collection.
+    pub(super) fn is_wrong_type(&self) -> bool {
+        self.code == "wrong_type"
+    }
+
     /// The body is longer than the route allows.
     pub fn body_too_long(limit: u64) -> Problem {
         Problem::new(413, "too_large", format!("the request body is larger than {limit} bytes"))
@@ -113,7 +127,7 @@ impl Problem {
             Refusal::Unavailable { why } => not_now("unavailable", format!("{why}; try again later")),
             Refusal::DiskFull { why } => Problem::new(507, "disk_full", why.as_str()),
             Refusal::Invalid { why } => Problem::invalid(why.as_str()),
-            Refusal::Conflict { why } => Problem::new(409, "conflict", why.as_str()),
+            Refusal::Conflict { why } => Problem::conflict(why),
             Refusal::TooLarge { what, limit } => {
                 let what = match what {
                     Oversize::Key => "the key",

@@ -6,6 +6,7 @@ use percent_encoding::percent_decode_str;
 
 use super::query::Query;
 use super::reply::Problem;
+use crate::machine::directive::Space;
 
 /// The relevant parts of a request's head.
 #[derive(Clone, Copy, Debug, Default)]
@@ -61,6 +62,8 @@ const ENTRIES: &[Entry] = &[
 
 const CAN_STOP: &str = "/can-stop";
 const HOT_KEYS: &str = "/v1/hot-keys";
+/// The parameter that selects the one-shard databases.
+const ONE_SHARD: &str = "one_shard";
 /// Prefix of paths that end with a key.
 const KV: &str = "/v1/kv/";
 /// Default and maximum number of keys in a page of a scan.
@@ -317,10 +320,12 @@ fn routed(path: &'static str, method: &str, head: &Head<'_>) -> Result<Route, Pr
         CAN_STOP | HOT_KEYS => nothing(Route::Status),
         "/v1/cluster" => Ok(Route::Cluster),
         // An invalid condition is refused before the body is read.
-        "/set" => condition_of(head).and_then(|_| nothing(Route::SetJson)),
+        "/set" => {
+            condition_of(head).and(Query::parse(head.query.as_bytes(), &[ONE_SHARD])).map(|_| Route::SetJson)
+        }
         "/raft/write" => condition_of(head).and_then(|_| nothing(Route::SetForm)),
         "/get" => {
-            let query = Query::parse(head.query.as_bytes(), &["key", "consistency", "namespace"])?;
+            let query = Query::parse(head.query.as_bytes(), &["key", "consistency", "namespace", ONE_SHARD])?;
             read_of(query.need("key")?.clone(), &query).map(Route::GetJson)
         }
         "/raft/read" => {
@@ -328,7 +333,7 @@ fn routed(path: &'static str, method: &str, head: &Head<'_>) -> Result<Route, Pr
             read_of(query.need("key")?.clone(), &query).map(Route::GetJson)
         }
         "/delete" => {
-            let query = Query::parse(head.query.as_bytes(), &["key", "consistency", "namespace"])?;
+            let query = Query::parse(head.query.as_bytes(), &["key", "consistency", "namespace", ONE_SHARD])?;
             let options = write_of(&query, condition_of(head)?)?;
             Ok(Route::DeleteJson(query.need("key")?.clone(), options))
         }
@@ -343,17 +348,37 @@ fn kv_of(method: &str, head: &Head<'_>) -> Result<Route, Problem> {
         return Err(Problem::invalid("the key is missing; use /v1/kv/KEY with the key percent-encoded"));
     }
     if method == "GET" {
-        let query = Query::parse(head.query.as_bytes(), &["consistency", "namespace"])?;
+        let query = Query::parse(head.query.as_bytes(), &["consistency", "namespace", ONE_SHARD])?;
         let known = head.if_none_match.map_or(Known::These(Vec::new()), Known::parse);
         return Ok(Route::GetRaw(read_of(key, &query)?, known));
     }
     let condition = condition_of(head)?;
     if method == "DELETE" {
-        let query = Query::parse(head.query.as_bytes(), &["consistency", "namespace"])?;
+        let query = Query::parse(head.query.as_bytes(), &["consistency", "namespace", ONE_SHARD])?;
         return Ok(Route::DeleteRaw(key, write_of(&query, condition)?));
     }
-    let query = Query::parse(head.query.as_bytes(), &["consistency", "namespace", "ttl"])?;
+    let query = Query::parse(head.query.as_bytes(), &["consistency", "namespace", ONE_SHARD, "ttl"])?;
     Ok(Route::PutRaw(key, write_of(&query, condition)?))
+}
+
+/// Returns the databases that a request for keys selects.
+pub(super) fn space_of(head: &Head<'_>, route: &Route) -> Result<Space, Problem> {
+    let has_keys = route.key().is_some() || matches!(route, Route::SetJson | Route::Scan(_));
+    if !has_keys || head.query.is_empty() {
+        return Ok(Space::Sharded);
+    }
+    // The route has refused the parameters that it does not know.
+    let known =
+        ["key", "consistency", "namespace", "ttl", "prefix", "start", "limit", "cursor", "values", ONE_SHARD];
+    let query = Query::parse(head.query.as_bytes(), &known)?;
+    match query.text(ONE_SHARD)? {
+        None | Some("false") => Ok(Space::Sharded),
+        Some("true") if query.get("start").is_some() => Err(Problem::invalid(
+            "a scan of a one-shard database cannot `start` at a key; use `prefix` or `cursor`",
+        )),
+        Some("true") => Ok(Space::OneShard),
+        Some(_) => Err(Problem::invalid("`one_shard` must be true or false")),
+    }
 }
 
 /// Returns the condition of a write.
@@ -438,7 +463,7 @@ fn read_consistency(query: &Query) -> Result<ReadConsistency, Problem> {
 }
 
 fn scan_of(query: &str) -> Result<Scan, Problem> {
-    let known = ["prefix", "start", "limit", "cursor", "values", "consistency", "namespace"];
+    let known = ["prefix", "start", "limit", "cursor", "values", "consistency", "namespace", ONE_SHARD];
     let query = Query::parse(query.as_bytes(), &known)?;
     // A client gets the next page with the query of the first one and the cursor, so `start` may still be
     // present.

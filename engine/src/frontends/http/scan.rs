@@ -21,7 +21,7 @@ pub fn cursor_of(position: &[u8]) -> String {
 
 /// Decodes a cursor.
 pub fn position_of(cursor: &[u8]) -> Result<(u16, Bytes), Problem> {
-    let wrong = || Problem::invalid("`cursor` is not from an earlier scan; start again without it");
+    let wrong = foreign_cursor;
     let position = Bytes::from(URL_SAFE_NO_PAD.decode(cursor).map_err(|_| wrong())?);
     let (slot, _) = position.split_first_chunk::<2>().ok_or_else(wrong)?;
     let slot = u16::from_be_bytes(*slot);
@@ -29,6 +29,11 @@ pub fn position_of(cursor: &[u8]) -> Result<(u16, Bytes), Problem> {
         return Err(wrong());
     }
     Ok((slot, position.slice(2..)))
+}
+
+/// Returns the error for a cursor that no scan of the database has returned.
+pub(super) fn foreign_cursor() -> Problem {
+    Problem::invalid("`cursor` is not from an earlier scan; start again without it")
 }
 
 /// Returns the position just after a key.
@@ -45,6 +50,13 @@ pub fn item(item: &ScanItem, values: bool) -> Value {
     }
     fields.insert("version".to_owned(), item.value.version.into());
     Value::Object(fields)
+}
+
+/// Formats a collection, whose data are the name of its type.
+pub(super) fn collection(collection: &ScanItem) -> Value {
+    let mut fields = item(collection, false);
+    fields["type"] = String::from_utf8_lossy(&collection.value.data).into();
+    fields
 }
 
 /// Adds bytes to an object: as text if they are UTF-8, otherwise as base64 under the name with the suffix

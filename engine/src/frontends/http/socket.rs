@@ -6,6 +6,8 @@
 //!   memory    the share of a connection in the memory limit of the node
 //!   authorize the login and the permissions of a request
 //!   handle    a route → calls of the gateway → an answer
+//!   programs  the calls that need Redis commands, such as those for one-shard databases
+//!   pages     the calls for a page of a scan
 //!   hot_keys  the busiest keys, as far as the user may see them
 //!   record    the operation of a request and the reason of its error, for the metrics
 //!   redirect  redirects clients that ask for it to the leader of their key
@@ -37,7 +39,9 @@ mod authorize;
 mod handle;
 mod hot_keys;
 mod memory;
+mod pages;
 mod payload;
+mod programs;
 mod record;
 mod redirect;
 mod stream;
@@ -45,7 +49,7 @@ mod stream;
 use super::hosts::Hosts;
 use super::reply::{Problem, Reply};
 use super::requests::Requests;
-use super::route::{Head, Route, is_hot_keys, route};
+use super::route::{Head, Route, is_hot_keys, route, space_of};
 use crate::config::Config;
 use crate::driver::gateway::Gateway;
 use crate::driver::meter::{Operation, Reason, micros};
@@ -168,13 +172,18 @@ async fn answer(
     let (parts, body) = request.into_parts();
     let head = head_of(&parts);
     let mut is_whole = true;
-    let routed =
-        route(&head).and_then(|routed| server.hosts.check(head.host, &routed.route).map(|()| routed));
-    let operation = routed.as_ref().map_or(Operation::Other, |routed| record::operation_of(&routed.route));
+    let routed = route(&head).and_then(|routed| {
+        server.hosts.check(head.host, &routed.route)?;
+        Ok((space_of(&head, &routed.route)?, routed))
+    });
+    let operation =
+        routed.as_ref().map_or(Operation::Other, |(_, routed)| record::operation_of(&routed.route));
     let (result, shared) = match routed {
-        Ok(routed) if for_probes && !routed.route.is_probe() => (Err(Problem::too_many_connections()), false),
-        Ok(routed) => {
-            let redirect_request = RedirectRequest::new(routed.redirect, &parts.uri);
+        Ok((_, routed)) if for_probes && !routed.route.is_probe() => {
+            (Err(Problem::too_many_connections()), false)
+        }
+        Ok((space, routed)) => {
+            let redirect_request = RedirectRequest::new(routed.redirect, &parts.uri, space);
             let admitted = authorize::authorize(gateway, line, &parts.headers, &routed.route)
                 .and_then(|caller| redirect_request.redirect_early(gateway, &routed.route).map(|()| caller));
             let result = match admitted {

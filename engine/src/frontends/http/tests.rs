@@ -12,6 +12,7 @@ use super::requests::Requests;
 use super::route::{self, Condition, Head, Read, Route, Routed};
 use super::{OPENAPI, PAGE, cluster, metrics, scan};
 use crate::frontends::http;
+use crate::machine::directive::Space;
 
 fn head<'a>(method: &'a str, target: &'a str) -> Head<'a> {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
@@ -82,11 +83,35 @@ fn invalid_parameters_are_refused_with_the_valid_ones() {
         ("GET", "/v1/scan?limit=1001", 400, "1 to 1000"),
         ("GET", "/v1/scan?cursor=!!", 400, "start again"),
         ("GET", "/v1/scan?cursor=__8&start=a", 400, "start again"),
-        ("POST", "/set?key=a", 400, "parameters of this route: none"),
+        ("POST", "/set?key=a", 400, "parameters of this route: one_shard"),
+        ("POST", "/raft/write?one_shard=true", 400, "parameters of this route: none"),
     ];
     for (method, target, status, words) in cases {
         let (actual, message) = refusal(method, target);
         assert!(actual == status && message.contains(words), "{target}: {actual} {message}");
+    }
+}
+
+#[test]
+fn a_parameter_selects_the_one_shard_databases() {
+    let space =
+        |method, target| route::space_of(&head(method, target), &routed(method, target).unwrap()).ok();
+    for (method, target) in [
+        ("GET", "/get?key=a&consistency=stale&namespace=1&one_shard=true"),
+        ("POST", "/set?one_shard=true"),
+        ("DELETE", "/delete?key=a&one%5Fshard=true"),
+        ("PUT", "/v1/kv/a?ttl=5&one_shard=true"),
+        ("GET", "/v1/scan?prefix=a&limit=5&cursor=AAA&values=false&one_shard=true"),
+    ] {
+        assert_eq!(space(method, target), Some(Space::OneShard), "{target}");
+    }
+    for target in
+        ["/v1/kv/a", "/get?key=one_shard=true", "/v1/scan?start=a&one_shard=false", "/health?one_shard=1"]
+    {
+        assert_eq!(space("GET", target), Some(Space::Sharded), "{target}");
+    }
+    for target in ["/v1/kv/a?one_shard", "/v1/scan?start=a&one_shard=true"] {
+        assert_eq!(space("GET", target), None, "{target}");
     }
 }
 

@@ -1,41 +1,34 @@
 //! Handlers of the HTTP routes: they call the shards through the gateway, and format the answers.
 
 use std::rc::Rc;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hyper::body::Incoming;
 use net::protocol::{
-    Access, Answer, Expected, Freshness, Mutation, MutationOutcome, Op, Program, ProgramCommand,
-    ReadConsistency, ScanItem, Watched, WriteConsistency,
+    Answer, Expected, Freshness, Mutation, MutationOutcome, Op, ReadConsistency, WriteConsistency,
 };
-use net::slot::slot_of;
-use net::types::Value;
 use serde_json::{Map, json};
 
 use super::HttpServer;
 use super::authorize::authorize_set;
-use super::payload;
+use super::programs::Database;
 use super::redirect::RedirectRequest;
+use super::{pages, payload};
 use crate::access::Caller;
 use crate::driver::gateway::{Gateway, GatewayError, Mode, SLICED_BYTES_MAX};
 use crate::frontends::http::body::{self, Set};
 use crate::frontends::http::metrics::{self, NodeFacts};
 use crate::frontends::http::reply::{self, Problem, Reply, etag};
 use crate::frontends::http::route::{
-    Condition, Head, Known, Read, Route, Scan, WriteOptions, condition_of, is_can_stop,
+    Condition, Head, Known, Read, Route, WriteOptions, condition_of, is_can_stop,
 };
 use crate::frontends::http::{OPENAPI, PAGE, PAGE_SCRIPT, cluster, health, obstacle, probes, scan};
 use crate::host;
+use crate::machine::directive::Space;
 use crate::width::usize_of;
 
 /// Number of attempts for a change that requires the key to exist, with any version.
 const PRESENT_ATTEMPTS_MAX: u32 = 8;
-/// Number of keys requested from a shard at a time.
-const SCAN_PAGE: u32 = 1000;
-/// Time and size after which a scan returns what it has found.
-const SCAN_TIME: Duration = Duration::from_millis(500);
-const SCAN_BYTES: usize = 4 << 20;
 
 /// Returns the limit on the bytes of all bodies of a core.
 pub(super) fn held_max(gateway: &Gateway) -> usize {
@@ -54,6 +47,7 @@ pub(super) async fn handle(
 ) -> Result<Reply, Problem> {
     let limits = &gateway.config().limits;
     let body_of = |bytes_max| payload::read(body, bytes_max, &server.held_bytes, held_max(gateway));
+    let database = |namespace| Database { gateway, space: redirect_request.space, namespace };
     match route {
         Route::Page => {
             Ok(Reply::new(200, "text/html; charset=utf-8", PAGE).with("content-security-policy", PAGE_POLICY))
@@ -72,8 +66,8 @@ pub(super) async fn handle(
         Route::Options(methods) => {
             Ok(Reply::empty(204).with("allow", methods.clone()).with("access-control-allow-methods", methods))
         }
-        Route::GetJson(read) => get_json(gateway, read).await,
-        Route::GetRaw(read, known) => get_raw(gateway, read, known).await,
+        Route::GetJson(read) => get_json(database(read.namespace), read).await,
+        Route::GetRaw(read, known) => get_raw(database(read.namespace), read, known).await,
         Route::SetJson => {
             let bytes_max = body::json_bytes_max(limits.key_bytes_max, limits.value_bytes_max);
             let (body, _held) = body_of(bytes_max).await?;
@@ -86,23 +80,25 @@ pub(super) async fn handle(
         }
         Route::PutRaw(key, options) => {
             let (value, _held) = body_of(limits.value_bytes_max).await?;
-            let version = write(gateway, &key, Some(value), options).await?.version()?;
+            let version = write(database(options.namespace), &key, Some(value), options).await?.version()?;
             Ok(Reply::json(200, &json!({ "version": version })).with("etag", etag(version)))
         }
         Route::DeleteJson(key, options) => {
-            let deleted = match write(gateway, &key, None, options).await? {
+            let deleted = match write(database(options.namespace), &key, None, options).await? {
                 Done::Removed(existed) => Some(existed),
                 Done::Stored(_) => Some(options.condition != Condition::Absent),
                 Done::Accepted => None,
             };
             Ok(Reply::json(200, &json!({ "deleted": deleted })))
         }
-        Route::DeleteRaw(key, options) => match write(gateway, &key, None, options).await? {
-            Done::Removed(true) | Done::Stored(_) => Ok(Reply::empty(204)),
-            Done::Removed(false) => Err(Problem::no_key()),
-            Done::Accepted => Ok(Reply::json(202, &json!({ "accepted": true }))),
-        },
-        Route::Scan(wanted) => scan_pages(gateway, wanted).await,
+        Route::DeleteRaw(key, options) => {
+            match write(database(options.namespace), &key, None, options).await? {
+                Done::Removed(true) | Done::Stored(_) => Ok(Reply::empty(204)),
+                Done::Removed(false) => Err(Problem::no_key()),
+                Done::Accepted => Ok(Reply::json(202, &json!({ "accepted": true }))),
+            }
+        }
+        Route::Scan(wanted) => pages::scan(database(wanted.namespace), wanted).await,
     }
 }
 
@@ -131,7 +127,7 @@ fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
         + &metrics::render_clients(&node.meters.totals(), &node.loads.shards())
 }
 
-async fn call(gateway: &Gateway, namespace: u8, shard: u32, op: Op) -> Result<Answer, Problem> {
+pub(super) async fn call(gateway: &Gateway, namespace: u8, shard: u32, op: Op) -> Result<Answer, Problem> {
     gateway.call(Mode::Proxy, namespace, shard, op).await.map_err(|error| problem_of(&error))
 }
 
@@ -144,7 +140,7 @@ fn problem_of(error: &GatewayError) -> Problem {
     }
 }
 
-fn unexpected() -> Problem {
+pub(super) fn unexpected() -> Problem {
     Problem::new(
         500,
         "internal",
@@ -152,16 +148,8 @@ fn unexpected() -> Problem {
     )
 }
 
-async fn get(gateway: &Gateway, read: &Read) -> Result<(Option<Value>, Option<Freshness>), Problem> {
-    let op = Op::Get { key: read.key.clone(), consistency: read.consistency };
-    match call(gateway, read.namespace, gateway.shard_of_key(&read.key), op).await? {
-        Answer::Value { value, freshness } => Ok((value, freshness)),
-        _ => Err(unexpected()),
-    }
-}
-
-async fn get_json(gateway: &Gateway, read: Read) -> Result<Reply, Problem> {
-    let (value, freshness) = get(gateway, &read).await?;
+async fn get_json(database: Database<'_>, read: Read) -> Result<Reply, Problem> {
+    let (value, freshness) = database.get(&read).await?;
     let value = value.ok_or_else(Problem::no_key)?;
     let mut fields = Map::new();
     scan::put_bytes(&mut fields, "key", &read.key);
@@ -174,8 +162,8 @@ async fn get_json(gateway: &Gateway, read: Read) -> Result<Reply, Problem> {
     Ok(Reply::json(200, &serde_json::Value::Object(fields)))
 }
 
-async fn get_raw(gateway: &Gateway, read: Read, known: Known) -> Result<Reply, Problem> {
-    let (value, freshness) = get(gateway, &read).await?;
+async fn get_raw(database: Database<'_>, read: Read, known: Known) -> Result<Reply, Problem> {
+    let (value, freshness) = database.get(&read).await?;
     let value = value.ok_or_else(Problem::no_key)?;
     let reply = match known.includes(value.version) {
         true => Reply::empty(304),
@@ -203,13 +191,14 @@ async fn set(
 ) -> Result<Reply, Problem> {
     let options = set.options.with_condition(condition)?;
     authorize_set(&mut caller, &set.key, options)?;
-    redirect_request.redirect(gateway, &set.key, ReadConsistency::Linearizable)?;
-    let version = write(gateway, &set.key, Some(set.value), options).await?.version()?;
+    redirect_request.redirect(gateway, options.namespace, &set.key, ReadConsistency::Linearizable)?;
+    let database = Database { gateway, space: redirect_request.space, namespace: options.namespace };
+    let version = write(database, &set.key, Some(set.value), options).await?.version()?;
     Ok(Reply::json(200, &json!({ "ok": true, "version": version })))
 }
 
 /// Results of a change.
-enum Done {
+pub(super) enum Done {
     /// The version of the new value, or of a removal with a condition.
     Stored(u64),
     /// The key was removed; true if it existed.
@@ -229,13 +218,16 @@ impl Done {
 
 /// Stores a value, or removes the key if there is none.
 async fn write(
-    gateway: &Gateway,
+    database: Database<'_>,
     key: &Bytes,
     value: Option<Bytes>,
     options: WriteOptions,
 ) -> Result<Done, Problem> {
-    let swap = |expected| swap(gateway, key, value.clone(), options, expected);
+    let swap = |expected| swap(database, key, value.clone(), options, expected);
     let mutation = match (options.condition, value.clone()) {
+        (Condition::None, value) if database.space != Space::Sharded => {
+            return database.write(key, value, options.ttl_ms, None).await?.map_err(Problem::mismatch);
+        }
         (Condition::None, Some(value)) => Mutation::Put { key: key.clone(), value, ttl_ms: options.ttl_ms },
         (Condition::None, None) => Mutation::Delete { key: key.clone() },
         (Condition::Absent, _) => return swap(Expected::Absent).await?.map_err(Problem::mismatch),
@@ -244,9 +236,7 @@ async fn write(
         }
         (Condition::Present, _) => {
             for _ in 0..PRESENT_ATTEMPTS_MAX {
-                let consistency = ReadConsistency::Linearizable;
-                let read = Read { namespace: options.namespace, key: key.clone(), consistency };
-                let version = get(gateway, &read).await?.0.ok_or_else(|| Problem::mismatch(None))?.version;
+                let version = database.version(key).await?.ok_or_else(|| Problem::mismatch(None))?;
                 match swap(Expected::Version(version)).await? {
                     Ok(done) => return Ok(done),
                     Err(_changed_meanwhile) => {}
@@ -256,12 +246,12 @@ async fn write(
             return Err(Problem::new(409, "conflict", message));
         }
     };
-    mutate(gateway, key, options, mutation).await?.map_err(Problem::mismatch)
+    mutate(database.gateway, key, options, mutation).await?.map_err(Problem::mismatch)
 }
 
 /// Makes a change if the key is as expected; otherwise returns the version found.
 async fn swap(
-    gateway: &Gateway,
+    database: Database<'_>,
     key: &Bytes,
     new: Option<Bytes>,
     options: WriteOptions,
@@ -269,32 +259,16 @@ async fn swap(
 ) -> Result<Result<Done, Option<u64>>, Problem> {
     // No value has version 0 or one from 2^62 on, but to a program they mean that the key is absent.
     let is_impossible = matches!(expected, Expected::Version(version) if version == 0 || version >= 1 << 62);
-    let ttl_ms = options.ttl_ms.filter(|_| !is_impossible);
-    let (Some(value), Some(ttl_ms)) = (&new, ttl_ms) else {
+    // A compare-and-swap has no time to live, and reaches only sharded databases.
+    if database.space == Space::Sharded && (is_impossible || new.is_none() || options.ttl_ms.is_none()) {
         let swap = Mutation::CompareAndSwap { key: key.clone(), expected, new };
-        return mutate(gateway, key, options, swap).await;
-    };
-    // A compare-and-swap has no time to live, so this uses a program that watches the version.
-    let version = if let Expected::Version(version) = expected { version } else { 0 };
-    let namespace = options.namespace;
-    let word = |word: &'static str| Bytes::from_static(word.as_bytes());
-    let args = vec![word("SET"), key.clone(), value.clone(), word("PX"), ttl_ms.to_string().into()];
-    let program = Program {
-        slot: slot_of(key),
-        watched: vec![Watched { namespace, key: key.clone(), version }],
-        commands: vec![ProgramCommand { namespace, args }],
-    };
-    let op = Op::Execute { program, consistency: Access::Write(WriteConsistency::Strong) };
-    match call(gateway, namespace, gateway.shard_of_key(key), op).await? {
-        Answer::Executed { index, replies: Some(replies), .. } if replies.starts_with(b"+") => {
-            Ok(Ok(Done::Stored(index)))
-        }
-        Answer::Executed { replies: None, .. } => {
-            let read = Read { namespace, key: key.clone(), consistency: ReadConsistency::Linearizable };
-            Ok(Err(get(gateway, &read).await?.0.map(|found| found.version)))
-        }
-        _ => Err(unexpected()),
+        return mutate(database.gateway, key, options, swap).await;
     }
+    if is_impossible {
+        return Ok(Err(database.version(key).await?));
+    }
+    let version = if let Expected::Version(version) = expected { version } else { 0 };
+    database.write(key, new, options.ttl_ms, Some(version)).await
 }
 
 /// Makes one change. Returns the version found if its condition is not met.
@@ -318,52 +292,4 @@ async fn mutate(
         [MutationOutcome::Accepted] if consistency != WriteConsistency::Strong => Done::Accepted,
         _ => return Err(unexpected()),
     }))
-}
-
-/// Scans the shards in order until a page is full or the time is up. Returns the cursor for the next page.
-async fn scan_pages(gateway: &Gateway, wanted: Scan) -> Result<Reply, Problem> {
-    let begun = Instant::now();
-    let (mut slot, mut key) = wanted.from.clone().unwrap_or_default();
-    let (mut items, mut bytes) = (Vec::new(), 0);
-    let limit = usize_of(wanted.limit);
-    let next = loop {
-        let shard = gateway.shard_of_slot(slot);
-        let page = if wanted.prefix.is_empty() {
-            wanted.limit - u32::try_from(items.len()).expect("at most the limit")
-        } else {
-            SCAN_PAGE
-        };
-        let start = scan::wire_position(slot, &key);
-        let op = Op::Scan {
-            start: start.clone(),
-            end: None,
-            limit: page,
-            consistency: wanted.consistency,
-            keys_only: !wanted.values,
-        };
-        let answer = call(gateway, wanted.namespace, shard, op).await?;
-        let Answer::Scan { items: found, next, .. } = answer else { return Err(unexpected()) };
-        let position =
-            next.or_else(|| gateway.behind_shard(shard, &start, found.last().map(|item| &item.key)));
-        for item in found.into_iter().filter(|item| item.key.starts_with(&wanted.prefix)) {
-            bytes += item.key.len() + item.value.data.len();
-            items.push(item);
-            if items.len() == limit {
-                break;
-            }
-        }
-        if items.len() == limit {
-            let last: &ScanItem = items.last().expect("limits are at least 1");
-            break Some(scan::position_after(&last.key));
-        }
-        let Some(position) = position else { break None };
-        if bytes >= SCAN_BYTES || begun.elapsed() >= SCAN_TIME {
-            break Some(position);
-        }
-        let (head, rest) = position.split_first_chunk::<2>().ok_or_else(unexpected)?;
-        (slot, key) = (u16::from_be_bytes(*head), Bytes::copy_from_slice(rest));
-    };
-    let items: Vec<_> = items.iter().map(|item| scan::item(item, wanted.values)).collect();
-    let cursor = next.map(|position| scan::cursor_of(&position));
-    Ok(Reply::json(200, &json!({ "items": items, "cursor": cursor })))
 }
