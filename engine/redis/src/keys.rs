@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use resp::Value;
 
-use crate::arguments::{Complaint, Halt, NOT_AN_INTEGER, count, integer, is_word, syntax};
+use crate::arguments::{Complaint, Halt, NOT_AN_INTEGER, count, integer, integer_argument, is_word, syntax};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::{Collection, body_of};
 use crate::keyspace::{ENCODING_RAW, ENCODING_TEXT, ENCODING_UNSHARED, Entry, Kind};
@@ -20,6 +20,8 @@ commands! {
     "move" => move_key,
     "object|encoding" | "object|refcount" | "object|idletime" | "object|freq" => object,
     "object|help" => help,
+    "memory|usage" => memory_usage,
+    "memory|help" => help_with_memory,
     "ringkv.batch" => batch,
     "ringkv.version" | "ringkv.watch" => version,
 }
@@ -231,6 +233,53 @@ pub fn object_help() -> Value {
         "REFCOUNT <key>",
         "    Return the number of references of the value associated with the specified",
         "    <key>.",
+        "HELP",
+        "    Prints this help.",
+    ];
+    Value::Array(lines.into_iter().map(|line| Value::Simple(line.into())).collect())
+}
+
+/// MEMORY USAGE: the bytes of a key and its value. Those of a collection with pages are estimated from evenly
+/// spaced elements.
+fn memory_usage(context: &mut Context<'_>) -> Outcome {
+    const SAMPLES_MAX: u64 = 1024;
+    let mut samples = 5;
+    for option in context.args[3..].chunks(2) {
+        samples = match option {
+            [name, number] if is_word(name, b"samples") => match integer_argument(number)? {
+                0 => SAMPLES_MAX,
+                number => u64::try_from(number).map_err(|_| syntax())?.min(SAMPLES_MAX),
+            },
+            _ => return Err(syntax().into()),
+        };
+    }
+    let key = &context.args[2];
+    let Some(entry) = context.get_any(key)? else { return Ok(Value::Null) };
+    let mut bytes = (key.len() + entry.data.len()) as u64;
+    if body_of(&entry).is_some() {
+        let Collection { trees, mut body, .. } = Collection::decode(context, &entry)?;
+        for tree in trees.iter().filter(|tree| !tree.is_empty()) {
+            let (samples, mut sampled) = (samples.min(tree.len()), 0);
+            for sample in 0..samples {
+                let element = tree.at(context, &mut body, sample * (tree.len() / samples))?;
+                sampled += (element.key.len() + element.value.len()) as u64;
+            }
+            bytes = bytes.saturating_add(sampled.saturating_mul(tree.len()) / samples);
+        }
+    }
+    Ok(Value::Integer(i64::try_from(bytes).unwrap_or(i64::MAX)))
+}
+
+fn help_with_memory(_: &mut Context<'_>) -> Outcome {
+    Ok(memory_help())
+}
+
+/// Returns the reply of MEMORY HELP, which has no key.
+pub fn memory_help() -> Value {
+    let lines = [
+        "MEMORY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+        "USAGE <key> [SAMPLES <count>]",
+        "    Estimate the bytes of <key> and its value from <count> elements (default: 5).",
         "HELP",
         "    Prints this help.",
     ];

@@ -62,7 +62,7 @@ mod zset;
 
 pub use arguments::WRONG_TYPE;
 pub use execute::{REPLY_BYTES_MAX, execute};
-pub use keys::{NAMESPACES, object_help};
+pub use keys::{NAMESPACES, memory_help, object_help};
 pub use keyspace::{
     BodyId, Collections, ENCODING_RAW, ENCODING_TEXT, ENCODING_UNSHARED, Entry, KeyPage, Keyspace, Kind,
     Message,

@@ -111,3 +111,19 @@ fn a_stopped_command_is_undone() {
     memory.undo();
     check(&mut memory, "SCARD set => :100");
 }
+
+#[test]
+fn memory_usage_follows_the_size_of_a_value() {
+    let mut memory = Memory::new();
+    check(
+        &mut memory,
+        "MEMORY USAGE key => $-1
+         SET key value => +OK
+         MEMORY USAGE key SAMPLES 0 => :8
+         MEMORY USAGE key SAMPLES -1 => -ERR syntax error
+         MEMORY USAGE key SAMPLES => -ERR syntax error",
+    );
+    memory.line(&format!("RPUSH list{}", format!(" {}", "x".repeat(100)).repeat(2000)));
+    let usage = memory.line("MEMORY USAGE list");
+    assert!(matches!(usage, Value::Integer(200_000..220_000)), "{usage:?}");
+}
