@@ -2,6 +2,7 @@
 
 use bytes::{BufMut, BytesMut};
 
+use super::reply::LINE_BYTES_MAX;
 use super::{Value, Version};
 
 /// Appends a value in the form that a client of this version expects.
@@ -54,11 +55,15 @@ fn bulk(kind: u8, prefix: &[u8], bytes: &[u8], out: &mut BytesMut) {
 }
 
 /// Appends a line. A line break in the text would end the reply, so it becomes a space, as in Redis.
+///
+/// A text that is too long for the decoder is cut. A node that cannot decode a reply of a batch would take that
+/// command and the later ones for not executed, and send them again.
 fn line(kind: u8, text: &str, out: &mut BytesMut) {
+    let text = &text.as_bytes()[..text.len().min(LINE_BYTES_MAX - 2)];
     out.reserve(text.len() + 3);
     out.put_u8(kind);
     let start = out.len();
-    out.put_slice(text.as_bytes());
+    out.put_slice(text);
     for byte in &mut out[start..] {
         if matches!(byte, b'\r' | b'\n') {
             *byte = b' ';

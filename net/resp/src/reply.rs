@@ -7,7 +7,7 @@ use super::{ProtocolError, Value};
 /// Limit on the depth of nested arrays. Neither RingKV nor Redis sends deeper replies.
 const DEPTH_MAX: usize = 32;
 /// Limit on a line that holds a number, an error or a short text.
-const LINE_BYTES_MAX: usize = 64 << 10;
+pub(super) const LINE_BYTES_MAX: usize = 64 << 10;
 
 /// Takes one complete value off the front. Returns `None` if it has not arrived completely, and then takes
 /// nothing. Strings are slices of `bytes`.

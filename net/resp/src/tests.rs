@@ -270,3 +270,16 @@ fn arguments_can_leave_the_buffer_before_their_request_is_complete() {
         assert!(decoder.memory_bytes() < 1 << 20);
     }
 }
+
+#[test]
+fn long_lines_are_cut_to_what_can_be_decoded() {
+    let long = "x".repeat(100 << 10);
+    for value in [Value::Error(long.clone()), Value::Simple(long.clone().into()), Value::BigNumber(long)] {
+        let mut out = BytesMut::new();
+        encode(&value, Version::Resp3, &mut out);
+        encode(&Value::Integer(1), Version::Resp3, &mut out);
+        let mut bytes = out.freeze();
+        assert!(matches!(decode_value(&mut bytes), Ok(Some(_))));
+        assert!(matches!(decode_value(&mut bytes), Ok(Some(Value::Integer(1)))));
+    }
+}
