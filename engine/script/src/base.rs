@@ -41,6 +41,7 @@ fn load(lua: Lua<'_>) -> Result<c_int, Error> {
     let source = lua.string_argument(1)?;
     let name = lua.string_argument(2)?.iter().copied().take_while(|byte| *byte != 0).take(80);
     let name = CString::new(name.collect::<Vec<u8>>()).expect("it has no zero byte");
+    lua.check(compile::memory_bytes(source))?;
     let Err(error) = compile::compile(source).and_then(|bytecode| lua.load(&name, &bytecode, 3)) else {
         return Ok(1);
     };

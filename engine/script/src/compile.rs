@@ -11,6 +11,20 @@ const STACK_BYTES_PER_BYTE: usize = 1024;
 /// Longer sources are compiled on a thread of their own.
 const INLINE_BYTES_MAX: usize = crate::STACK_BYTES / 2 / STACK_BYTES_PER_BYTE;
 
+/// The memory that the compiler may take for one operator, call, index or separator: its node, and its level of the
+/// recursion.
+const BYTES_PER_SIGN: usize = 1024;
+
+/// Returns an estimate of the most memory that [`compile`] takes for a source. The allocator of the Lua state does not
+/// see that memory, so it must be checked before. Signs in strings and comments count too.
+pub(crate) fn memory_bytes(source: &[u8]) -> usize {
+    let signs = source.iter().filter(|byte| byte.is_ascii_punctuation() && !b"_)]}".contains(byte)).count();
+    // A number needs no space before `and` and `or`, so only their ends are certain.
+    let is_end = |two: &[u8]| two == b"nd" || two == b"or";
+    let is_word = |three: &&[u8]| is_end(&three[..2]) && !three[2].is_ascii_alphanumeric();
+    (signs + source.windows(3).filter(is_word).count()).saturating_mul(BYTES_PER_SIGN)
+}
+
 /// Returns bytecode. A syntax error is encoded in it, and reported when it is loaded.
 pub(crate) fn compile(source: &[u8]) -> Result<Vec<u8>, String> {
     if source.len() > SOURCE_BYTES_MAX {

@@ -45,6 +45,8 @@ struct Cache {
     oldest_first: VecDeque<(Kind, Sha)>,
     bytes: usize,
     bytes_max: usize,
+    /// Limit on the memory of the compiler.
+    compiler_bytes_max: usize,
 }
 
 struct Chunk {
@@ -62,6 +64,7 @@ impl Interpreter {
             oldest_first: VecDeque::new(),
             bytes: 0,
             bytes_max: limits.cache_bytes,
+            compiler_bytes_max: limits.memory_bytes,
         };
         Interpreter { vm: sandbox::new(), limits, cache, live_bytes: 0 }
     }
@@ -182,9 +185,16 @@ impl Cache {
             }
             Kind::Library => (None, c"@user_function", LIBRARY_GLOBALS, "function"),
         };
-        let bytes = compile::compile(header::body(source))
-            .and_then(|bytecode| lua.load(name, &bytecode, globals).map(|()| bytecode.len() + CHUNK_BYTES))
-            .map_err(|error| format!("ERR Error compiling {what}: {error}"))?;
+        let fail = |error: String| format!("ERR Error compiling {what}: {error}");
+        if compile::memory_bytes(source) > self.compiler_bytes_max {
+            return Err(fail(
+                "the source has too many operators for the memory limit of a script".to_owned(),
+            ));
+        }
+        let (bytecode, before) = (compile::compile(header::body(source)).map_err(fail)?, lua.used_bytes());
+        lua.load(name, &bytecode, globals).map_err(fail)?;
+        // A loaded function can be several times as large as its bytecode.
+        let bytes = bytecode.len().max(lua.used_bytes().saturating_sub(before)) + CHUNK_BYTES;
         self.bytes += bytes;
         while self.bytes > self.bytes_max
             && let Some(oldest) = self.oldest_first.pop_front()

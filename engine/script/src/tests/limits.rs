@@ -99,3 +99,30 @@ fn cache_is_bounded() {
     }
     assert!(client.interpreter.memory_bytes() < 10 << 20);
 }
+
+#[test]
+fn cache_counts_loaded_functions() {
+    on_script_thread(|| {
+        let mut client = Client::new(Limits { cache_bytes: 4 << 20, ..Limits::default() });
+        let functions = "f=function()end ".repeat(480);
+        for number in 0..400 {
+            assert_eq!(client.eval(&format!("local f {functions}return {number}")), format!(":{number}"));
+        }
+        assert_eq!(client.eval("return collectgarbage()"), ":0");
+        assert!(client.interpreter.memory_bytes() < 12 << 20);
+    });
+}
+
+#[test]
+fn compiler_obeys_the_memory_limit() {
+    on_script_thread(|| {
+        let mut client = Client::new(Limits { memory_bytes: 4 << 20, ..Limits::default() });
+        for link in ["+1", " or 1", " and 1"] {
+            let chains = format!("{})", link.repeat(100)).repeat(100);
+            let source = format!("return {}1{chains}", "(".repeat(100));
+            assert!(client.eval(&source).contains("too many operators"), "{link}");
+        }
+        assert_eq!(client.run("loadstring('return 1' .. ('+1'):rep(1e4))", None), Err(Stop::Memory));
+        assert_eq!(client.eval(&format!("return 1 --{}", "x".repeat(500_000))), ":1");
+    });
+}
