@@ -20,6 +20,9 @@ pub const MANAGE: &str = "manage";
 /// The categories of these two.
 const OWN_CATEGORIES: [&str; 3] = ["@admin", "@slow", "@dangerous"];
 
+/// The first bytes of the scan positions that export the stored scripts and functions (`core::views::Export`).
+const LIBRARY_EXPORT: [u8; 3] = [0x40, 0x02, 2];
+
 /// The categories of Redis. Some have no commands here, but rules that name them are valid.
 pub const CATEGORIES: [&str; 21] = [
     "keyspace",
@@ -207,6 +210,9 @@ impl User {
         match op {
             Op::Get { key, .. } => self.check_key("get", database, key, KeyUse::READ),
             Op::Exists { key, .. } => self.check_key("exists", database, key, KeyUse::NONE),
+            Op::Scan { start, .. } if start.starts_with(&LIBRARY_EXPORT) => {
+                self.check("function|dump").and_then(|()| self.check_scan(database, b"", true))
+            }
             Op::Scan { keys_only, .. } => self.check_scan(database, b"", !keys_only),
             Op::Count { .. } => self.check("dbsize").and_then(|()| self.check_database(database)),
             Op::Write { mutations, .. } => {

@@ -3,13 +3,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use net::credentials::Subject;
 use net::map::ClusterMap;
-use net::protocol::{Access, Op, Program, ProgramCommand, Refusal, WriteConsistency};
+use net::protocol::{Access, Op, Program, ProgramCommand, ReadConsistency, Refusal, WriteConsistency};
 
 use super::{Caller, Denial, Guard, User, audit, permission, rules, users};
 use crate::cluster::level;
 use crate::cluster::topology::{Change, ChangeKind, Recent, digest};
 use crate::config::Protection;
+use crate::core::views::{Export, Position};
 use crate::frontends::http::login;
+use crate::machine::ScanPosition;
 use crate::machine::redis::table;
 
 #[path = "../../../net/fuzz/credentials_target.rs"]
@@ -87,6 +89,21 @@ fn a_scan_returns_values_only_if_all_may_be_read() {
     let allowed = ["app:", "app:1", "app", "", "x?", "log:"]
         .map(|prefix| user.check_scan(0, prefix.as_bytes(), true).is_ok());
     assert_eq!(allowed, [true, true, false, false, false, false]);
+}
+
+#[test]
+fn an_export_of_stored_scripts_needs_its_own_permission() {
+    let check = |rules: &str, space: u8| {
+        let start = ScanPosition { slot: 0, key: Bytes::new() };
+        let position = Position { node: 1, shard: 1, view: 1, last_slot: 0, namespace: 0, start };
+        let start = Export::start(position).at_start_of(space, 0).wire();
+        let consistency = ReadConsistency::Stale;
+        let op = Op::Scan { start, end: None, limit: 1, consistency, keys_only: false };
+        User::parse(rules).unwrap().check_op(&op, 0)
+    };
+    assert_eq!(check("+@read ~* db=0", 1), Ok(()));
+    assert_eq!(check("+@read ~* db=0", 2), Err(Denial::Command("function|dump")));
+    assert_eq!(check("+@read +function|dump ~* db=0", 2), Ok(()));
 }
 
 #[test]

@@ -50,6 +50,8 @@ impl Connection {
             let mailbox = Arc::new(Mailbox::new(self.session.row.id));
             Box::new(Subscribed { news: mailbox.news(), mailbox, epoch: 0, change: None })
         });
+        // The user may have lost a channel while the command waited for earlier ones.
+        subscribed.epoch = 0;
         let hub = self.server.gateway.node_state().messages.clone();
         let version = hub.change(&subscribed.mailbox, &names, is_added);
         if is_reset {
