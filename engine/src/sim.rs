@@ -8,6 +8,7 @@
 //!   world      the event queue; node, perform, network and chaos replace the production drivers
 //!   store      the engine of a replica; files and collector are its value files and their collection
 //!   workload   clients with sessions, retries and a history; bursts make their puts share entries
+//!   queues     clients that use collections, scripts and blocking pops, and their checkers
 //!   oracle     one checker per property, called with the changes of each turn
 //!   history    linearizability of the clients' history, also used by tests of real clusters
 //! ```
@@ -35,8 +36,10 @@ mod operators;
 mod oracle;
 mod perform;
 mod plan;
+mod queues;
 mod reads;
 mod rng;
+mod scripts;
 mod snapshots;
 mod store;
 #[doc(hidden)]

@@ -114,3 +114,19 @@ fn the_checkers_can_fail() {
         assert!(found, "{mutation:?} was not found in 20 seeds");
     }
 }
+
+/// Also proves that the applications pop, rename, run scripts and wait.
+#[cfg(feature = "mutations")]
+#[test]
+fn the_checkers_of_queues_can_fail() {
+    for &(name, mutation) in raft::mutation::ALL_REDIS {
+        let found = (1..=20).any(|seed| {
+            let world = std::thread::spawn(move || {
+                raft::mutation::set_redis(Some(mutation));
+                sim::run(&Options::new(seed)).failure.is_some()
+            });
+            world.join().unwrap_or(true)
+        });
+        assert!(found, "{name} was not found in 20 seeds");
+    }
+}

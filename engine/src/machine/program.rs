@@ -149,7 +149,9 @@ impl Machine {
             // RENAME gives a body another head.
             let mut kept: Vec<_> = keys.values().filter_map(|it| it.value.as_ref()?.body_id()).collect();
             kept.sort_unstable();
-            garbage.retain(|body| kept.binary_search(body).is_err());
+            garbage.retain(|body| {
+                kept.binary_search(body).is_err() || RedisMutation::CollectUnchecked.is_active()
+            });
             self.report.garbage.append(&mut garbage);
         }
         for (key, change) in keys {

@@ -128,8 +128,10 @@ impl World {
             if self.streams.bursts.chance(self.setup.plan.workload.reconnects) {
                 self.send_again(client, delay);
             }
-            let count = self.streams.bursts.index(SLOTS);
-            self.send_burst(client, shard, count, delay);
+            if !self.queues.has(client) {
+                let count = self.streams.bursts.index(SLOTS);
+                self.send_burst(client, shard, count, delay);
+            }
         }
         if left > 1 {
             let gap = self.streams.bursts.around(GAP);

@@ -13,13 +13,14 @@ use super::contents::number_of;
 use super::history::End;
 use super::oracle::{Verdict, violated};
 use super::plan::MS;
+use super::queues::HOLD_MS;
 use super::rng::Rng;
 use super::trace::note;
 use super::workload::{Asked, Kind, Operation, check_bytes, ends};
 use super::world::{Happening, World};
+use crate::cluster::level;
 use crate::cluster::placement::core_of;
-use crate::core::ConnectionId;
-use crate::machine::redis::table;
+use crate::core::{ConnectionId, is_long_poll};
 
 /// Limit on the attempts for one operation.
 const ATTEMPTS_MAX: u32 = 12;
@@ -135,7 +136,8 @@ impl World {
         let of = &mut self.workload.clients[client];
         if of.slots[slot].is_none() && of.thinking.get(slot) == Some(&false) {
             of.thinking[slot] = true;
-            let pause = self.workload.rng.around(self.workload.settings.think);
+            let pause = self.queues.pause(client, self.now);
+            let pause = pause.unwrap_or_else(|| self.workload.rng.around(self.workload.settings.think));
             self.after(pause, Happening::Client(Timer::Think { client, slot }));
         }
     }
@@ -170,6 +172,12 @@ impl World {
     }
 
     fn begin_operation(&mut self, client: usize, slot: usize) {
+        if self.queues.has(client) {
+            return match self.next_of_queues(client) {
+                Some(operation) => self.begin(client, slot, operation, None),
+                None => self.think(client, slot),
+            };
+        }
         let operation = match self.workload.assigned.pop() {
             Some(operation) => operation,
             None if self.workload.resting => return,
@@ -208,9 +216,13 @@ impl World {
     }
 
     fn begin(&mut self, client: usize, slot: usize, operation: Operation, delay: Option<u64>) {
+        let may_have_session = match &operation.op {
+            Op::Execute { .. } => operation.op.is_write() && self.newest_map().level >= level::REDIS_TYPES,
+            op => op.is_write(),
+        };
         let of = &mut self.workload.clients[client];
-        let sequence =
-            (matches!(operation.kind, Kind::Write(_)) && operation.has_session).then(|| of.next_stamp());
+        let sequence = (may_have_session && operation.has_session).then(|| of.next_stamp());
+        sequence.into_iter().for_each(|stamp| self.queues.on_stamp(client, stamp));
         let (invoked, since) = (self.now, (0, 0));
         let pending =
             Pending { operation, sequence, since, invoked, attempts: 0, request: None, doubtful: false };
@@ -226,12 +238,12 @@ impl World {
         pending.attempts += 1;
         let doubtful = pending.doubtful;
         let (keys, shard) = (keys_of(&pending.operation.op), pending.operation.shard);
-        let routed = if keys.is_empty() { program_keys(&pending.operation.op) } else { keys.clone() };
+        let routed = slots_of(&pending.operation.op);
         // Uses the map of a random node, which may be old.
         let known = self.workload.rng.index(self.nodes.len());
         let known = self.nodes[known].map.as_deref().unwrap_or(&self.setup.map);
         let epoch = known.epoch;
-        let mut shards: Vec<u32> = routed.iter().map(|key| shard_of(known, key)).collect();
+        let mut shards: Vec<u32> = routed.iter().map(|slot| shard_of(known, *slot)).collect();
         shards.dedup();
         if shards.len() > 1 {
             // The keys are no longer in one shard. The outcome of an earlier attempt can no longer be found
@@ -250,25 +262,15 @@ impl World {
         let pending = of.slots[slot].as_mut().expect("under way");
         pending.note_position(shard, of.positions[shard_index(shard)]);
         let mut op = pending.operation.op.clone();
-        if let (Op::Write { session: stamp, .. }, Some((client, sequence))) = (&mut op, pending.sequence) {
+        if let Some((client, sequence)) = pending.sequence {
             let (retry, since) = (pending.doubtful, Some(pending.since.1));
-            *stamp = Some(SessionStamp { client, sequence, acked_below, retry, since });
+            op.set_stamp(SessionStamp { client, sequence, acked_below, retry, since });
         }
         let kind = pending.operation.kind;
         let request = self.workload.register(Asked { shard, keys, kind, whose: (client, slot) });
         let of = &mut self.workload.clients[client];
         of.slots[slot].as_mut().expect("under way").request = Some(request);
-        let anywhere = matches!(kind, Kind::Read(ReadConsistency::Follower | ReadConsistency::Stale));
-        // Sometimes ignore the known leader: old leaders must be asked as well, and new ones must be found
-        // early.
-        let doubts = self.workload.rng.chance(150_000);
-        let node = match of.leaders[shard_index(shard)] {
-            Some(leader) if !anywhere && !doubts => leader,
-            _ => self.workload.rng.index(self.nodes.len()),
-        };
-        let own = usize::try_from(core_of(shard, self.setup.plan.cores)).expect("few cores");
-        let cores = self.nodes[node].cores.len();
-        let core = if self.workload.rng.chance(700_000) { own } else { self.workload.rng.index(cores) };
+        let (node, core) = self.choose_core(client, shard, kind);
         note!(
             self.now,
             0,
@@ -279,21 +281,35 @@ impl World {
             node = self.nodes[node].id,
             sequence = acked_below
         );
+        let patience = self.workload.settings.patience + if is_long_poll(&op) { HOLD_MS * MS } else { 0 };
         if let Some(own_delay) = self.network.client_delay() {
             let connection = ConnectionId(u64::try_from(client).expect("few clients"));
             let request = Box::new(Request { id: request, shard, epoch, namespace: 0, op });
             self.after(delay.unwrap_or(own_delay), Happening::Request { node, core, connection, request });
         }
-        let patience = self.workload.settings.patience;
         self.after(patience, Happening::Client(Timer::Patience { client, slot, request }));
+    }
+
+    /// Returns the node and the core for an attempt.
+    fn choose_core(&mut self, client: usize, shard: u32, kind: Kind) -> (usize, usize) {
+        let anywhere = matches!(kind, Kind::Read(ReadConsistency::Follower | ReadConsistency::Stale));
+        // Sometimes ignore the known leader: old leaders must be asked as well, and new ones must be found
+        // early.
+        let doubts = self.workload.rng.chance(150_000);
+        let node = match self.workload.clients[client].leaders[shard_index(shard)] {
+            Some(leader) if !anywhere && !doubts => leader,
+            _ => self.workload.rng.index(self.nodes.len()),
+        };
+        let own = usize::try_from(core_of(shard, self.setup.plan.cores)).expect("few cores");
+        let cores = self.nodes[node].cores.len();
+        (node, if self.workload.rng.chance(700_000) { own } else { self.workload.rng.index(cores) })
     }
 
     /// Retries after a pause, or gives up.
     fn again(&mut self, client: usize, slot: usize, pause: u64) {
         let pending = self.workload.clients[client].slots[slot].as_ref().expect("under way");
         let repeatable = match pending.operation.kind {
-            Kind::Write(_) => pending.sequence.is_some() || !pending.doubtful,
-            Kind::Program => !pending.doubtful,
+            Kind::Write(_) | Kind::Program => pending.sequence.is_some() || !pending.doubtful,
             Kind::Read(_) | Kind::Other => true,
         };
         let invoked = pending.invoked;
@@ -326,6 +342,14 @@ impl World {
         note!(self.now, 0, u32::try_from(client).expect("few"), outcome_name(&reply), request = reply.id.0);
         match reply.result {
             Ok(answer) => {
+                if let Some(pause) =
+                    pending.sequence.and_then(|_| self.queues.misses_answer(client, self.now))
+                {
+                    pending.doubt();
+                    self.again(client, slot, pause);
+                    return Ok(());
+                }
+                self.queues.on_answer(client, pending.sequence, pending.invoked, &answer)?;
                 check_bytes(&pending.operation, &answer, &self.workload.settings)?;
                 let ends = ends(&pending.operation, &answer, self.now);
                 self.remember(client, slot, &asked, &answer);
@@ -398,6 +422,13 @@ impl World {
                 of.positions[shard_index(asked.shard)] = 0;
                 1
             }
+            // A scan with values has met a collection.
+            Refusal::Conflict { why }
+                if why.starts_with("WRONGTYPE") && matches!(pending.operation.op, Op::Scan { .. }) =>
+            {
+                self.finish(client, slot, &[]);
+                return Ok(());
+            }
             // Any other refusal is an error: all stamps in use are above `acked_below`, and all requests are
             // valid and small.
             refusal => {
@@ -423,18 +454,15 @@ fn keys_of(op: &Op) -> Vec<Bytes> {
     }
 }
 
-/// Returns the keys of a program's commands.
-fn program_keys(op: &Op) -> Vec<Bytes> {
-    let Op::Execute { program, .. } = op else { return Vec::new() };
-    let keys = program.commands.iter().filter_map(|command| {
-        let spec = table::lookup(&command.args[0])?;
-        Some(table::keys(spec, &command.args).into_iter().flatten().cloned().collect::<Vec<Bytes>>())
-    });
-    keys.flatten().collect()
+/// Returns the slots by which an operation is routed.
+fn slots_of(op: &Op) -> Vec<u16> {
+    match op {
+        Op::Execute { program, .. } => vec![program.slot],
+        op => keys_of(op).iter().map(|key| slot_of(key)).collect(),
+    }
 }
 
-fn shard_of(map: &ClusterMap, key: &[u8]) -> u32 {
-    let slot = slot_of(key);
+fn shard_of(map: &ClusterMap, slot: u16) -> u32 {
     let listed = map.shards.iter().find(|info| info.slots.is_some_and(|slots| slots.contains(slot)));
     listed.expect("every slot is some shard's").id
 }

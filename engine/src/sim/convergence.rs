@@ -1,6 +1,6 @@
 //! The end of every run: all faults are repaired, and then the cluster must recover within a limit of
 //! simulated time. Every shard must accept writes, all replicas must reach the same state, and every key is
-//! read once more. Then the collectors must free the garbage in value files.
+//! read once more. Then the rows of deleted collections must go, and the collectors must free the garbage in value files.
 
 use super::oracle::{Verdict, value_files, violated};
 use super::plan::{MS, SECOND};
@@ -20,6 +20,7 @@ impl World {
         self.heal()?;
         let deadline = self.now + BOUND;
         self.workload.rest(true);
+        self.queues.is_ending = true;
         self.workload.assigned = self.workload.last_operations();
         self.begin_workload();
         loop {
@@ -34,6 +35,7 @@ impl World {
             }
         }
         self.workload.check_history()?;
+        self.await_empty_bodies()?;
         self.await_collection()
     }
 
@@ -88,6 +90,9 @@ impl World {
         if !self.workload.assigned.is_empty() || !self.workload.clients.iter().all(|client| client.is_idle())
         {
             return Some("clients wait for answers".to_owned());
+        }
+        if !self.queues.are_empty() {
+            return Some("applications still have keys".to_owned());
         }
         (0..self.oracle.shards()).find_map(|shard| self.problem_of_shard(shard)).or_else(|| self.misplaced())
     }

@@ -33,6 +33,7 @@ use crate::width::usize_of;
 use mirror::Mirror;
 
 pub use acknowledgement::Claim;
+pub use reference::Execution;
 pub use stale_reads::StaleRead;
 
 /// Result of a checker.
@@ -52,6 +53,8 @@ pub struct Tally {
     pub bundled_puts: u64,
     /// Compressed values.
     pub compressed: u64,
+    /// Programs of feature level 6, and collect entries.
+    pub of_redis_types: u64,
 }
 
 /// Checkers of one shard.
@@ -95,6 +98,8 @@ pub struct Oracle {
     elected: Vec<u64>,
     /// Number of membership changes committed since the last query.
     conf_changes: usize,
+    /// The programs with a session that were executed since the last query, in the order of each log.
+    executions: Vec<Execution>,
     maps: same_map::SameMap,
     /// The highest feature level that a replica of the meta shard has applied.
     level: Level,
@@ -113,6 +118,7 @@ impl Oracle {
             seen: (0..=nodes).map(|_| unseen()).collect(),
             elected: Vec::new(),
             conf_changes: 0,
+            executions: Vec::new(),
             maps: same_map::SameMap::default(),
             level: Level(0),
         }
@@ -160,6 +166,8 @@ impl Oracle {
             let verdict = shard.observe(&mut seen, core, replica, disk);
             let conf_changes = std::mem::take(&mut shard.conf_changes);
             let cut_off = std::mem::take(&mut shard.cut_off);
+            let executions = std::mem::take(&mut shard.reference.executions);
+            self.executions.extend(executions);
             self.take_in(cut_off);
             self.conf_changes += conf_changes;
             if seen.role == Role::Leader && !led {
@@ -176,6 +184,7 @@ impl Oracle {
         let (tally, level) = (self.tally(), self.level);
         if (tally.bundles > 0 && level < level::BUNDLES)
             || (tally.compressed > 0 && level < level::COMPRESSION)
+            || (tally.of_redis_types > 0 && level < level::REDIS_TYPES)
         {
             let detail = format!("the cluster has level {level}, and its logs have {tally:?}");
             return violated("entries belong to the feature level of the cluster", detail);
@@ -189,12 +198,18 @@ impl Oracle {
             bundles: sum.bundles + it.bundles,
             bundled_puts: sum.bundled_puts + it.bundled_puts,
             compressed: sum.compressed + it.compressed,
+            of_redis_types: sum.of_redis_types + it.of_redis_types,
         })
     }
 
     /// Returns the nodes that became leader of some shard since the last call.
     pub fn take_elected(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.elected)
+    }
+
+    /// Returns the programs with a session that were executed or repeated since the last call.
+    pub fn take_executions(&mut self) -> Vec<Execution> {
+        std::mem::take(&mut self.executions)
     }
 
     /// Returns the index of a shard's last membership change; 0 if there was none.

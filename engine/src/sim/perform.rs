@@ -26,6 +26,7 @@ use crate::core::{
     ReplicaId, SnapshotOffer, TakenSnapshot,
 };
 use crate::machine::{SplitPlan, split};
+use crate::scripting;
 use crate::store::{ReadTier, StorageEngine};
 use crate::width::{u64_of, usize_of};
 use net::protocol::Reply;
@@ -54,6 +55,10 @@ pub enum Task {
     Read(ReadTask),
     /// Read values from the files of a directory.
     ReadValues { task: ReadTask, folder: Arc<Folder> },
+    /// Run scripts.
+    Scripts(Box<scripting::Task>),
+    /// Report the results of scripts.
+    ScriptsDone(Box<scripting::Done>),
     /// Report up to which entry a state machine is durable.
     Durable { replica: ReplicaId, flush: bool },
     /// Take and store a snapshot.
@@ -166,6 +171,7 @@ impl World {
 
     fn reply(&mut self, place: Place, origin: Origin, reply: Reply) -> Verdict {
         let own = u32::try_from(place.core).expect("few cores");
+        self.end_wait(reply.id);
         self.check_reply(place, &reply)?;
         self.check_nearly_full(&reply)?;
         if origin.core != own {
@@ -423,6 +429,14 @@ impl World {
             }
             Task::ReadValues { task, folder } => {
                 self.end_read(place, task, &folder);
+                return Ok(());
+            }
+            Task::Scripts(task) => {
+                self.run_scripts(place, *task);
+                return Ok(());
+            }
+            Task::ScriptsDone(done) => {
+                self.end_scripts(place, *done);
                 return Ok(());
             }
             Task::Durable { replica, flush } => {

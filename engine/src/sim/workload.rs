@@ -58,7 +58,7 @@ pub struct Operation {
     pub actions: Vec<(Bytes, Action)>,
     /// Kind of the operation.
     pub kind: Kind,
-    /// True if a write has a session and may be repeated.
+    /// True if a write has a session and may be repeated. A program gets one only from feature level 6 on.
     pub has_session: bool,
 }
 
@@ -319,7 +319,7 @@ impl Workload {
             false => (Kind::Read(ReadConsistency::Linearizable), Access::Read(ReadConsistency::Linearizable)),
         };
         let op = Op::Execute { program, consistency };
-        Operation { shard, op, actions: vec![(key, Action::Get)], kind, has_session: false }
+        Operation { shard, op, actions: vec![(key, Action::Get)], kind, has_session: true }
     }
 
     /// Returns a put, with a time to live, to a key that is written repeatedly. Only the agreement of all
@@ -388,7 +388,8 @@ impl Workload {
             _ => (Kind::Program, Access::Write(WriteConsistency::Strong)),
         };
         let op = Op::Execute { program, consistency };
-        Operation { shard, op, actions: Vec::new(), kind, has_session: false }
+        // Clients of earlier releases send programs without a session.
+        Operation { shard, op, actions: Vec::new(), kind, has_session: !number.is_multiple_of(5) }
     }
 
     fn scan(&mut self, shard: u32) -> Operation {

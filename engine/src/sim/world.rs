@@ -16,6 +16,7 @@ use super::node::{Node, Setup};
 use super::oracle::{Oracle, Tally, Verdict, value_files, violated};
 use super::perform::Task;
 use super::plan::{MS, Plan};
+use super::queues::Queues;
 use super::rng::Rng;
 use super::trace::note;
 use super::workload::Workload;
@@ -24,6 +25,7 @@ use crate::config;
 use crate::core::{ConnectionId, Effect, Event, Origin, ReadStart};
 use crate::data_dir::founding::{self, Decision};
 use crate::data_dir::identity::Stage;
+use crate::scripting::Runner;
 
 /// A scheduled event.
 pub enum Happening {
@@ -96,6 +98,8 @@ pub struct Streams {
     pub missets: Rng,
     /// Bursts of puts.
     pub bursts: Rng,
+    /// Script threads.
+    pub scripts: Rng,
 }
 
 /// A simulated cluster and its clients.
@@ -105,6 +109,9 @@ pub struct World {
     pub(super) nodes: Vec<Node>,
     pub(super) network: Network,
     pub(super) workload: Workload,
+    pub(super) queues: Queues,
+    /// The interpreter of all cores, once a script has run.
+    pub(super) runner: Option<Runner>,
     pub(super) oracle: Oracle,
     pub(super) streams: Streams,
     pub(super) healed: bool,
@@ -153,15 +160,19 @@ impl World {
             freezes: stream("freeze"),
             missets: stream("misset"),
             bursts: stream("bursts"),
+            scripts: stream("scripts"),
         };
         let nodes: Vec<Node> = (1..=plan.nodes + plan.members.joiners)
             .map(|id| Node::new(id, &plan, &mut streams.clock, &mut streams.disk))
             .collect();
         let cores = usize::try_from(plan.cores).expect("few");
+        let mut workload = Workload::new(&plan, stream("workload"), stream("expiring"));
         World {
             now: 0,
             network: Network::new(plan.network.clone(), stream("network"), nodes.len(), cores),
-            workload: Workload::new(&plan, stream("workload"), stream("expiring")),
+            queues: Queues::new(&plan, stream("queues"), &mut workload.clients),
+            workload,
+            runner: None,
             oracle: Oracle::new(nodes.len(), &founders, plan.sessions.limits),
             nodes,
             streams,
@@ -200,7 +211,7 @@ impl World {
     pub fn account(&mut self) -> (u64, u64, Counts) {
         self.counts.cut = u64::from(self.oracle.shards() - 1 - self.setup.plan.shards);
         self.counts.committed = (0..self.oracle.shards()).map(|shard| self.oracle.committed(shard)).sum();
-        let Tally { bundles, bundled_puts, compressed } = self.oracle.tally();
+        let Tally { bundles, bundled_puts, compressed, .. } = self.oracle.tally();
         (self.now, self.workload.answered(), Counts { bundles, bundled_puts, compressed, ..self.counts })
     }
 
@@ -254,7 +265,7 @@ impl World {
 
     fn happen(&mut self, happening: Happening) -> Verdict {
         match happening {
-            Happening::Clock(place) => self.on_clock(place),
+            Happening::Clock(place) => return self.on_clock(place),
             Happening::Turn(place) if self.is_current(place) => return self.turn(place),
             Happening::Local(place, event) if self.is_current(place) => self.push(place, *event),
             Happening::Disk(place) if self.is_current(place) => self.on_disk(place),
@@ -275,6 +286,7 @@ impl World {
                 if self.nodes[node].up {
                     let origin = Origin { core: u32::try_from(core).expect("few cores"), connection };
                     let place = self.place(node, core);
+                    self.note_wait(place, &request);
                     self.push(place, Event::Request { origin, request: *request });
                 }
             }
@@ -370,11 +382,13 @@ impl World {
     }
 
     /// Wakes a core, as the driver does twice per tick.
-    fn on_clock(&mut self, place: Place) {
+    fn on_clock(&mut self, place: Place) -> Verdict {
         if self.is_current(place) {
             self.wake(place);
             self.after(CLOCK, Happening::Clock(place));
+            self.check_waits(place)?;
         }
+        Ok(())
     }
 
     /// Puts an event into a core's inbox.
@@ -436,12 +450,14 @@ impl World {
             handled += 1;
         }
         effects.extend(core.settle());
+        let scripts: Vec<_> = core.take_script_tasks().collect();
         let again = core.wants_turn() || !slot.inbox.is_empty();
         self.look(place)?;
         self.wait_for_split(place);
         for effect in effects {
             self.perform(place, effect)?;
         }
+        scripts.into_iter().for_each(|task| self.begin_scripts(place, task));
         if again {
             self.wake(place);
         }
@@ -458,6 +474,7 @@ impl World {
             core.replicas().for_each(|replica| replica.raft.check_invariants());
         }
         self.oracle.observe(node.id, core, &slot.disk)?;
+        self.follow_executions()?;
         for node in self.oracle.take_elected() {
             let node = usize::try_from(node - 1).expect("few nodes");
             self.on_elected(node);

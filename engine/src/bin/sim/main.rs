@@ -42,8 +42,8 @@ struct Arguments {
     /// Build a deliberate bug in (needs the feature `mutations`).
     #[arg(long)]
     mutate: Option<String>,
-    /// Look for every deliberate bug, or for the one named with --mutate, and print how it was found (needs the feature
-    /// `mutations`).
+    /// Look for every deliberate bug, or for those named with --mutate (separated by commas), and print how it was found
+    /// (needs the feature `mutations`).
     #[arg(long)]
     mutations: bool,
     /// Seeds after which a bug that was not found has survived.
@@ -86,13 +86,13 @@ fn prove_mutations(arguments: &Arguments) -> ExitCode {
 #[cfg(feature = "mutations")]
 fn build_in(name: Option<&str>) {
     let Some(name) = name else { return };
-    let known = raft::mutation::ALL.iter().find(|(known, _)| *known == name);
-    let Some((_, mutation)) = known else {
-        let names: Vec<&str> = raft::mutation::ALL.iter().map(|(name, _)| *name).collect();
-        eprintln!("there is no mutation {name}; choose one of: {}", names.join(", "));
-        std::process::exit(2);
-    };
-    raft::mutation::set(Some(*mutation));
+    if let Some((_, mutation)) = raft::mutation::ALL.iter().find(|(known, _)| *known == name) {
+        raft::mutation::set(Some(*mutation));
+    } else if let Some((_, mutation)) = raft::mutation::ALL_REDIS.iter().find(|(known, _)| *known == name) {
+        raft::mutation::set_redis(Some(*mutation));
+    } else {
+        mutations::refuse(name);
+    }
 }
 
 #[cfg(not(feature = "mutations"))]

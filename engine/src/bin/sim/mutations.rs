@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use raft::mutation::ALL;
+use raft::mutation::{ALL, ALL_REDIS};
 
 /// Result for one bug.
 #[derive(Clone, Debug)]
@@ -55,13 +55,23 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ),
 ];
 
-/// Runs every bug, prints the table, and fails if one survives.
+fn names() -> impl Iterator<Item = &'static str> {
+    ALL.iter().map(|(name, _)| *name).chain(ALL_REDIS.iter().map(|(name, _)| *name))
+}
+
+/// Ends the process, because there is no bug with this name.
+pub fn refuse(name: &str) -> ! {
+    eprintln!("there is no mutation {name}; choose one of: {}", names().collect::<Vec<_>>().join(", "));
+    std::process::exit(2);
+}
+
+/// Runs every bug, or `only` those in a list with commas. Prints the table, and fails if one survives.
 pub fn prove(effort: Effort, only: Option<&str>) -> ExitCode {
-    let chosen: Vec<&'static str> = ALL
-        .iter()
-        .map(|(name, _)| *name)
-        .filter(|name| only.map_or(!is_elsewhere(name), |only| only == *name))
-        .collect();
+    let known = |name: &str| names().find(|known| *known == name).unwrap_or_else(|| refuse(name));
+    let chosen: Vec<&'static str> = match only {
+        Some(only) => only.split(',').map(known).collect(),
+        None => names().filter(|name| !is_elsewhere(name)).collect(),
+    };
     let next = AtomicUsize::new(0);
     let rows = Mutex::new(Vec::new());
     std::thread::scope(|scope| {

@@ -56,7 +56,10 @@ impl ExactlyOnce {
             }
             return Ok(());
         }
-        self.executed.insert(name, (index, outcome.clone()));
+        // A program whose watch has failed may run again with the same stamp, as a script does.
+        if changed || *outcome != Outcome::Executed(None) {
+            self.executed.insert(name, (index, outcome.clone()));
+        }
         Ok(())
     }
 }
@@ -89,6 +92,14 @@ mod tests {
         assert!(checker.observe(4, &STAMP, &Outcome::SessionExpired, false, 1).is_err());
         checker.observe(5, &STAMP, &Outcome::SessionExpired, false, 3).unwrap();
         assert!(checker.observe(6, &STAMP, &put(6), true, 3).is_err(), "forgotten is not never seen");
+    }
+
+    #[test]
+    fn a_failed_watch_counts_only_after_an_execution() {
+        let (mut checker, done) = (ExactlyOnce::default(), Outcome::Executed(Some(":1\r\n".into())));
+        checker.observe(1, &STAMP, &Outcome::Executed(None), false, 0).unwrap();
+        checker.observe(2, &STAMP, &done, true, 0).unwrap();
+        assert!(checker.observe(3, &STAMP, &Outcome::Executed(None), false, 0).is_err());
     }
 
     #[test]

@@ -15,10 +15,24 @@ use super::unique_versions::{UniqueVersions, Writer};
 use super::writes::{Write, Writes, record_of};
 use super::{Tally, Verdict, violated};
 use crate::core::machine_entry;
-use crate::machine::command::{Expected, Op, Record};
+use crate::machine::command::{Expected, Op, Record, decode_collect};
 use crate::machine::{Machine, MutationOutcome, Outcome, SessionLimits, split};
 use crate::store::{Applied, Lookup, ReadTier, StorageEngine};
 use crate::width::{u64_of, usize_of};
+
+/// A committed program with a session that has replies.
+pub struct Execution {
+    /// Its session and sequence number.
+    pub stamp: (u64, u64),
+    /// Its entry.
+    pub index: u64,
+    /// The clock of the state machine at that entry.
+    pub clock_ms: u64,
+    /// The time at which its script ran, if it was one.
+    pub script_ms: Option<u64>,
+    /// Its replies.
+    pub replies: Bytes,
+}
 
 /// The state machine and its history. A child shard inherits its parent's history up to the split.
 pub struct Reference {
@@ -34,6 +48,8 @@ pub struct Reference {
     versions: UniqueVersions,
     /// Counts the entries of this shard only, not those of its parent.
     pub tally: Tally,
+    /// The programs that the oracle has not taken yet.
+    pub executions: Vec<Execution>,
     limits: SessionLimits,
 }
 
@@ -52,6 +68,7 @@ impl Reference {
             exactly_once: ExactlyOnce::default(),
             versions: UniqueVersions::default(),
             tally: Tally::default(),
+            executions: Vec::new(),
             limits,
         }
     }
@@ -78,6 +95,7 @@ impl Reference {
             exactly_once: self.exactly_once.clone(),
             versions: self.versions.clone(),
             tally: Tally::default(),
+            executions: Vec::new(),
             limits: self.limits,
         };
         Some((cut.into, child))
@@ -96,11 +114,14 @@ impl Reference {
             writes.all.iter().map(|write| write.keys().iter().map(value).collect()).collect()
         };
         let before = visible(&self.engine);
+        self.machine.report_writes(writes.program.is_some());
         let applied = self.machine.apply(&[entry]).map_err(|error| Violation {
             property: "what is committed can be applied",
             detail: error.to_string(),
         })?;
         self.hashes.push(self.engine.hash());
+        self.tally.of_redis_types +=
+            u64::from(writes.needs_redis_types() || decode_collect(&payload).is_some());
         if writes.all.is_empty() {
             return Ok(());
         }
@@ -119,9 +140,16 @@ impl Reference {
         for (position, (write, outcome)) in answered() {
             self.check_versions((index, position), write, outcome)?;
         }
+        // Removals do not count, because any entry may remove expired values.
+        let program_stores = self.machine.take_report().written.iter().any(|written| written.version != 0);
         for (position, (write, outcome)) in answered() {
             check_swap(index, write, outcome, &before[position])?;
-            self.record(index, write, outcome, before[position] != after[position])?;
+            self.record(index, write, outcome, program_stores || before[position] != after[position])?;
+            if let (Some(session), Outcome::Executed(Some(replies))) = (write.session, outcome) {
+                let (stamp, replies) = ((session.client, session.sequence), replies.clone());
+                let (clock_ms, script_ms) = (self.machine.clock_ms(), writes.script_ms());
+                self.executions.push(Execution { stamp, index, clock_ms, script_ms, replies });
+            }
         }
         Ok(())
     }

@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 
-use crate::machine::command::{self, Op, Record, Session};
+use crate::cluster::level;
+use crate::machine::command::{self, Op, Program, Record, Session};
+use crate::machine::directive;
 
 /// One request of a client.
 pub struct Write<'a> {
@@ -20,8 +22,8 @@ pub struct Writes<'a> {
     pub is_bundle: bool,
     /// The writes, in the order of their outcomes.
     pub all: Vec<Write<'a>>,
-    /// Number of compressed values among the arguments of a program.
-    compressed_args: usize,
+    /// The program, if the entry has one.
+    pub program: Option<Program<'a>>,
 }
 
 impl<'a> Writes<'a> {
@@ -32,29 +34,30 @@ impl<'a> Writes<'a> {
                 session: put.session,
                 ops: vec![Op::Put { key: put.key, record: put.record }],
             });
-            return Writes {
-                time_ms: bundle.time_ms,
-                is_bundle: true,
-                all: all.collect(),
-                compressed_args: 0,
-            };
+            return Writes { time_ms: bundle.time_ms, is_bundle: true, all: all.collect(), program: None };
         }
         let command = command::decode(payload).ok();
         let all = command.iter().map(|it| Write { session: it.session, ops: it.ops().collect() }).collect();
-        let program = command.as_ref().and_then(|command| command.program.as_ref());
-        let compressed_args = program.map_or(0, |program| program.compressed_args().len());
-        Writes {
-            time_ms: command.map_or(0, |command| command.time_ms),
-            is_bundle: false,
-            all,
-            compressed_args,
-        }
+        let program = command.as_ref().and_then(|command| command.program);
+        Writes { time_ms: command.map_or(0, |command| command.time_ms), is_bundle: false, all, program }
     }
 
     /// Returns the number of compressed values.
     pub fn compressed(&self) -> usize {
         let records = self.all.iter().flat_map(|write| &write.ops).filter_map(|op| record_of(*op));
-        records.filter(|record| record.is_compressed()).count() + self.compressed_args
+        let args = self.program.map_or(0, |program| program.compressed_args().len());
+        records.filter(|record| record.is_compressed()).count() + args
+    }
+
+    /// True if the entry has a program of feature level 6.
+    pub fn needs_redis_types(&self) -> bool {
+        self.program.is_some_and(|program| program.level >= level::REDIS_TYPES)
+    }
+
+    /// Returns the time at which the leader ran the script, if the entry has the writes of one.
+    pub fn script_ms(&self) -> Option<u64> {
+        let (_, args) = self.program?.commands().find(|(_, args)| args[0] == directive::SCRIPTED)?;
+        args[1].first_chunk().copied().map(u64::from_le_bytes)
     }
 }
 
