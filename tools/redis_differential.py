@@ -1,26 +1,37 @@
 #!/usr/bin/env python3
 """Sends the same random commands to RingKV and to a real Redis, and compares every reply byte by byte.
 
-usage: redis_differential.py --subject HOST:PORT [--seed N] [--commands N] [--only EPISODE]
+usage: redis_differential.py --subject HOST:PORT [--one-shard HOST:PORT] [--seed N] [--commands N] [--jobs N] [--only EPISODE]
 
 Commands are sent in episodes. Each episode has a seed and starts without keys; it sends commands one by one or pipelined,
 with RESP2 or RESP3, and with transactions in between. Then all keys are compared. After the episodes, fixed scripts test
 expiry, scans, dumps, handshakes and invalid input. A difference is reduced to the commands that cause it, and printed; the
 exit code is then 1.
 
-`ALLOWED` lists the replies that may differ. All others must be equal byte by byte.
+This file runs the episodes of strings; `ALLOWED` lists their replies that may differ. redis_types_differential.py runs those
+of all types, and has its own list. All other replies must be equal byte by byte.
 """
 
 import argparse
+import os
 import random
 import sys
 import time
 
+import redis_scripts
+import redis_types_differential
+import redis_types_scripts
 from redis_commands import TAGS, Commands
 from redis_reference import Raw, Redis
+from redis_supported import TYPES
 
 EPISODE_COMMANDS = 500
+# Episodes of strings run one after the other. They get half of the commands, up to this number.
+STRING_COMMANDS_MAX = 20000
 CLOCK_SLACK_MS = 5000
+# A run of this length must have had a reply other than an error to every command of feature level 6, except these.
+COVERING_COMMANDS = 40000
+ONLY_ERRORS = {"swapdb", "script|kill", "function|kill"}
 DIFFERENCES_MAX = 25
 # Time for which expired keys may still be counted.
 EXPIRED_SECONDS = 10
@@ -94,8 +105,9 @@ class Part:
 class Pair:
     """Connections to both servers, in the same state."""
 
-    def __init__(self, reference, subject, connections=2):
+    def __init__(self, reference, subject, answered, connections=2):
         self.addresses = (reference, subject)
+        self.answered = answered
         self.sides = []
         self.open(connections)
 
@@ -135,6 +147,9 @@ class Pair:
                 except (EOFError, ConnectionError, TimeoutError) as error:
                     replies.append(Part(b"closed", type(error).__name__))
             answers.append(replies)
+        for command, reply in zip(commands, answers[0]):
+            if reply.kind != b"-":
+                self.answered.update((command[0], b"|".join(command[:2])))
         return list(zip(*answers))
 
     def counts_differ(self):
@@ -281,8 +296,8 @@ class Report:
         print(f"\nDIFFERENCE {self.count}: {title}")
         for line in lines:
             print(f"    {line}")
-        print(f"  redis:  {one!r}" if not isinstance(one, Part) else f"  redis:  {one.raw}")
-        print(f"  ringkv: {other!r}" if not isinstance(other, Part) else f"  ringkv: {other.raw}", flush=True)
+        print(f"  redis:  {one.raw if isinstance(one, Part) else one}")
+        print(f"  ringkv: {other.raw if isinstance(other, Part) else other}", flush=True)
         if self.count >= DIFFERENCES_MAX:
             raise SystemExit(f"{self.count} differences; stopping")
 
@@ -311,30 +326,66 @@ def run_episode(pair, seed, report):
     return len(steps)
 
 
+def address(text):
+    host, port = text.rsplit(":", 1)
+    return host, int(port)
+
+
+def run_strings(pair, options, report):
+    done = 0
+    for seed in range(options.seed, 1 << 62) if options.only is None else [options.only]:
+        if done >= min(options.commands // 2, STRING_COMMANDS_MAX):
+            break
+        done += run_episode(pair, seed, report)
+    return done
+
+
+def run_types(pair, options, commands, report):
+    first = options.seed if options.only is None else options.only
+    count = -(-commands // redis_types_differential.EPISODE_COMMANDS) if options.only is None else 1
+    results = redis_types_differential.run_episodes(*pair.addresses, options.one_shard, range(first, first + count), options.jobs)
+    for result in results:
+        pair.answered.update(result.answered)
+        for difference in result.differences:
+            report.add(*difference)
+    return sum(result.commands for result in results)
+
+
+def run_scripts(pair, one_shard, report):
+    runs = [(pair, 2, script) for script in [*redis_scripts.SCRIPTS, redis_types_scripts.self_test]]
+    ports = [pair] + ([Pair(pair.addresses[0], one_shard, pair.answered)] if one_shard else [])
+    runs += [(port, version, script) for port in ports for version in (2, 3) for script in redis_types_scripts.SCRIPTS]
+    done = 0
+    for port, version, script in runs:
+        port.fresh(version)
+        done += script(port, report)
+        port.close()
+    return done
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--subject", required=True, help="RingKV's plain Redis port")
+    parser.add_argument("--subject", required=True, type=address, help="RingKV's plain Redis port")
+    parser.add_argument("--one-shard", type=address, help="RingKV's one-shard port")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--commands", type=int, default=20000)
+    parser.add_argument("--commands", type=int, default=COVERING_COMMANDS)
+    parser.add_argument("--jobs", type=int, default=8, choices=range(1, 9))
     parser.add_argument("--only", type=int, help="run this episode alone")
     parser.add_argument("--skip-scripts", action="store_true")
     options = parser.parse_args()
-    host, port = options.subject.rsplit(":", 1)
     began = time.monotonic()
     report = Report()
-    done = 0
-    with Redis("--enable-debug-command", "yes") as reference:
-        pair = Pair(reference.address, (host, int(port)))
-        seeds = range(options.seed, 1 << 62) if options.only is None else [options.only]
-        for seed in seeds:
-            if done >= options.commands:
-                break
-            done += run_episode(pair, seed, report)
+    os.environ["LC_ALL"] = "C"  # Redis sorts text by its locale.
+    # Redis ends the waits of clients at its next tick.
+    with Redis("--enable-debug-command", "yes", "--hz", "500") as reference:
+        pair = Pair(reference.address, options.subject, set())
+        done = run_strings(pair, options, report)
+        done += run_types(pair, options, options.commands - done, report)
         if not options.skip_scripts and options.only is None:
-            from redis_scripts import SCRIPTS
-            for script in SCRIPTS:
-                pair.fresh(2)
-                done += script(pair, report)
+            done += run_scripts(pair, options.one_shard, report)
+            left_out = TYPES - ONLY_ERRORS - {name.decode("latin-1").lower() for name in pair.answered}
+            if left_out and options.commands >= COVERING_COMMANDS:
+                report.add("commands that were not compared", sorted(left_out), None, None)
         pair.close()
     took = time.monotonic() - began
     print(f"{done} commands in {took:.1f} s, first seed {options.seed}: {report.count} differences")

@@ -6,6 +6,8 @@ import time
 from redis_reference import Raw
 
 SHORT_MS = 60
+# For the commands of feature level 6, RingKV has its own summaries, and none of the other texts.
+PROSE = (b"summary", b"complexity", b"history")
 
 
 def compare(pair, report, title, commands, check=None, connection=0):
@@ -212,7 +214,7 @@ def limits(pair, report):
 
 def command_info(pair, report):
     """COMMAND: the information about every supported command and subcommand, and the positions of its keys."""
-    from redis_supported import SUPPORTED
+    from redis_supported import SUPPORTED, TYPES
 
     def normalized(_, one, other):
         return part(one) == part(other)
@@ -221,15 +223,22 @@ def command_info(pair, report):
         """Ignores the list of subcommands, because Redis has more, and the order of flags, which is not specified."""
         if reply.is_error or len(reply.value) != 1:
             return reply.value
-        return [sorted(field[1]) if field[0] == b"*" and at in (2, 6) else field
+        return [sorted(field[1]) if field[0] == b"*" and at in (2, 6) else without_notes(field) if at == 8 else field
                 for at, field in enumerate(reply.value[0][1] or []) if at != 9]
 
-    def documented(_, one, other):
-        return fields(one) == fields(other)
+    def without_notes(key_specs):
+        return [spec[2:] if spec[0][1] == b"notes" else spec for _, spec in key_specs[1]]
 
-    def fields(reply):
+    def documented(command, one, other):
+        ignored = {b"subcommands", *(PROSE if is_of_types(command[2].decode()) else ())}
+        return fields(one, ignored) == fields(other, ignored)
+
+    def is_of_types(name):
+        return any(name in (leaf, leaf.split("|")[0]) for leaf in TYPES)
+
+    def fields(reply, ignored):
         _, (_, entry) = reply.value
-        return {name: value for (_, name), value in zip(entry[::2], entry[1::2]) if name != b"subcommands"}
+        return {name: value for (_, name), value in zip(entry[::2], entry[1::2]) if name not in ignored}
 
     done = compare(pair, report, "COMMAND INFO", [[b"COMMAND", b"INFO", name.encode()] for name in SUPPORTED], normalized)
     done += compare(pair, report, "COMMAND DOCS", [[b"COMMAND", b"DOCS", name.encode()] for name in SUPPORTED], documented)
