@@ -44,6 +44,7 @@ mod cluster_redis_abuse;
 mod cluster_redis_as_they_are;
 mod cluster_redis_cli;
 mod cluster_redis_clients;
+mod cluster_redis_dump;
 mod cluster_redis_habits;
 mod cluster_redis_libraries;
 mod cluster_redis_once;

@@ -291,6 +291,11 @@ impl User {
             if spec.acl_categories.iter().any(|it| it == "@scripting") && !self.is_unrestricted() {
                 return Err(Denial::Command(&spec.name));
             }
+            match &spec.name[..] {
+                "ringkv.export" => self.check("dump")?,
+                "ringkv.xrestore" => self.check("restore")?,
+                _ => {}
+            }
             self.check_command(spec, &command.args, command.namespace)
         })
     }

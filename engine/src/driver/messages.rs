@@ -54,14 +54,31 @@ impl<T> Names<T> {
         &mut self.0[topic as usize]
     }
 
-    /// Returns the values of the subscriptions that get a message, each with its pattern if it is one.
-    fn matching(&self, channel: &[u8], is_sharded: bool) -> impl Iterator<Item = (Option<&Bytes>, &T)> {
+    /// Returns the subscriptions that get a message, and those whose pattern takes too long to say.
+    fn matching(&self, channel: &[u8], is_sharded: bool) -> impl Iterator<Item = (Match<'_>, &T)> {
         let exact = self.of(if is_sharded { Topic::ShardChannel } else { Topic::Channel }).get(channel);
         let has_patterns = !is_sharded && channel.len() <= CHANNEL_BYTES_MAX;
         let patterns = has_patterns.then(|| self.of(Topic::Pattern)).into_iter().flatten();
-        let patterns = patterns.filter(move |(pattern, _)| glob::matches(pattern, channel, false));
-        exact.map(|it| (None, it)).into_iter().chain(patterns.map(|(pattern, it)| (Some(pattern), it)))
+        let patterns = patterns.filter_map(move |(pattern, it)| {
+            let mut steps = MATCH_STEPS_PER_BYTE * (pattern.len() + channel.len());
+            match glob::Matching::new(pattern, channel, false).advance(&mut steps) {
+                Some(matches) => matches.then_some((Match::Pattern(pattern), it)),
+                None => Some((Match::TooSlow, it)),
+            }
+        });
+        exact.map(|it| (Match::Exact, it)).into_iter().chain(patterns)
     }
+}
+
+/// Limit on the steps of a match, for each byte of the pattern and the channel. Matching runs on an executor, and could
+/// otherwise take the product of both lengths.
+const MATCH_STEPS_PER_BYTE: usize = 64;
+
+/// The reason why a subscription concerns a message.
+enum Match<'a> {
+    Exact,
+    Pattern(&'a Bytes),
+    TooSlow,
 }
 
 /// Wakes a task on any core. Rings before the task waits count as one.
@@ -212,7 +229,16 @@ impl Hub {
     /// Gives a message to its subscribers on this node.
     fn deliver(&self, message: &Message) {
         let mut shared = None;
-        for (pattern, subscribers) in self.read().local.matching(&message.channel, message.is_sharded) {
+        for (found, subscribers) in self.read().local.matching(&message.channel, message.is_sharded) {
+            let pattern = match found {
+                Match::Exact => None,
+                Match::Pattern(pattern) => Some(pattern),
+                // A subscriber loses a message only together with its connection.
+                Match::TooSlow => {
+                    subscribers.values().for_each(|mailbox| mailbox.close());
+                    continue;
+                }
+            };
             // The message is a slice of a whole answer, which a slow subscriber must not keep in memory.
             let shared = shared.get_or_insert_with(|| {
                 let (channel, payload) =

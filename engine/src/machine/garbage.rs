@@ -30,6 +30,9 @@ use crate::store::{KeyVisitor, Lookup, ReadTier, StorageEngine, StoreError};
 
 /// Limit on the rows that one entry deletes. Part of the state machine.
 const COLLECTED_ROWS_MAX: usize = 1024;
+/// An entry ends when it has read this much under the keys of its bodies, which long strings may have taken over. Also part
+/// of the state machine.
+const COLLECT_READ_BYTES_MAX: usize = 16 << 20;
 /// Limit on the bytes of one page of a walk.
 const PAGE_BYTES: usize = 1 << 20;
 
@@ -37,13 +40,18 @@ impl Machine {
     /// Applies a collect entry. Reports the bodies that it could not finish.
     pub(super) fn collect(&mut self, overlay: &mut Overlay<'_>, bodies: &[BodyId]) -> Result<(), ReadError> {
         let (engine, slots, mut left) = (self.engine.as_ref(), self.slots(), COLLECTED_ROWS_MAX);
+        let mut read_bytes = 0;
         // The bodies of other slots are left to the trim entry, because earlier reads may still need them.
         for &body in bodies.iter().filter(|body| slots.is_none_or(|slots| slots.contains(body.slot))) {
+            if read_bytes >= COLLECT_READ_BYTES_MAX {
+                self.report.garbage.push(body);
+                continue;
+            }
             let Some(record) = overlay.get(engine, &owner_key(body))? else { continue };
             let owner = Owner::decode(&record).ok_or(DAMAGED_COLLECTION)?;
-            if points_to(overlay.get(engine, owner.key)?, body)?
-                && !RedisMutation::CollectUnchecked.is_active()
-            {
+            let head = overlay.get(engine, owner.key)?;
+            read_bytes += head.as_ref().map_or(0, Bytes::len);
+            if points_to(head, body)? && !RedisMutation::CollectUnchecked.is_active() {
                 continue;
             }
             let (mut rows, mut next) = (Vec::new(), None);

@@ -11,7 +11,7 @@ use raft::Nanos;
 use super::forward::Purpose;
 use super::{Gateway, GatewayError, Mode};
 
-/// A request in progress. Dropping it discards the answer, but does not cancel the request.
+/// A request in progress. Dropping it discards the answer; a write may still be executed, or not.
 pub(crate) struct Call {
     pub(super) gateway: Gateway,
     pub(super) bytes: usize,

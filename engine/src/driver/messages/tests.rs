@@ -99,3 +99,12 @@ fn many_names_take_several_reports() {
         assert_eq!(from.read().peers[&2].awaits(1), !is_complete);
     }
 }
+
+#[test]
+fn a_pattern_that_takes_too_long_costs_only_its_own_subscriber() {
+    let hub = Hub::default();
+    let slow = subscriber(&hub, 1, &[(Topic::Pattern, format!("*{}b", "a".repeat(500)).into())]);
+    let other = subscriber(&hub, 2, &[named(Topic::Pattern, "*aaa")]);
+    hub.deliver(&Message { channel: "a".repeat(5000).into(), payload: Bytes::new(), is_sharded: false });
+    assert!(slow.is_closed() && !other.is_closed() && other.take().is_some());
+}

@@ -218,7 +218,8 @@ impl Session {
         let (mut write, mut has_script, mut own) = (false, false, OwnReplies::new(node));
         for (spec, args) in transaction.commands {
             if self.is_for_shard(spec) {
-                write |= is_write(spec);
+                // A read lists the keys of the newest state, not of its view. Only the log makes that atomic.
+                write |= is_write(spec) || matches!(&spec.name[..], "keys" | "scan" | "dbsize" | "randomkey");
                 has_script |= is_about_scripts(spec);
                 slot.get_or_insert_with(|| keyless_slot(spec, &args));
                 amendments.extend(self.amendment(spec, &args, node).map(|it| (parts.len(), it)));

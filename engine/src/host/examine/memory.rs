@@ -18,6 +18,8 @@ const ALLOCATOR_PART: u64 = 8;
 
 /// The texts and the compiled scripts that a script thread usually keeps, and its stack.
 const SCRIPT_THREAD_BYTES: u64 = 16 * MIB;
+/// The published messages that a core keeps.
+const MESSAGES_BYTES: u64 = 16 * MIB;
 
 impl Config {
     /// Returns the limit on the memory of one running script. It shrinks with the queues of a small node.
@@ -59,7 +61,8 @@ impl Needs {
         let peers = peers.saturating_mul(limits.peer_bytes_max);
         let of_a_core = peers.saturating_add(limits.inflight_bytes_max.saturating_mul(2));
         // A core can run two scripts, but they are rarely both at their limit.
-        let of_a_core = of_a_core.saturating_add(config.script_bytes_max() + SCRIPT_THREAD_BYTES);
+        let of_a_core =
+            of_a_core.saturating_add(config.script_bytes_max() + SCRIPT_THREAD_BYTES + MESSAGES_BYTES);
         let queues = cores.saturating_mul(of_a_core).saturating_add(client_bytes(config));
         let fixed = PROCESS_BYTES + cores * u64_of(IO_MEMORY_BYTES) + working;
         Needs {

@@ -176,12 +176,13 @@ pub(super) fn each(answer: Answer) -> VecDeque<Answered> {
     }
 }
 
-/// Returns the replies of the commands of a program.
+/// Returns the replies of the commands of a program. One that cannot be decoded ends them, as an `Answered::Value`.
 pub(super) fn split(mut written: Bytes) -> VecDeque<Answered> {
     let mut replies = VecDeque::new();
     while !written.is_empty() {
         let mut rest = written.clone();
         if !matches!(decode_value(&mut rest), Ok(Some(_))) {
+            replies.push_back(Answered::Value(unexpected()));
             break;
         }
         replies.push_back(Answered::Written(written.split_to(written.len() - rest.len())));

@@ -389,7 +389,8 @@ impl Lane {
         if form == Form::Marked {
             each.pop_front();
         }
-        if form != Form::Whole && !each.is_empty() {
+        // After a reply that cannot be decoded, nobody knows that, and sending them again could execute them twice.
+        if form != Form::Whole && matches!(each.back(), Some(Answered::Written(_))) {
             count = count.min(each.len());
         }
         for position in 0..count {
