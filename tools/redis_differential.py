@@ -352,7 +352,7 @@ def run_types(pair, options, commands, report):
 
 
 def run_scripts(pair, one_shard, report):
-    runs = [(pair, 2, script) for script in [*redis_scripts.SCRIPTS, redis_types_scripts.self_test]]
+    runs = [(pair, 2, script) for script in redis_scripts.SCRIPTS]
     ports = [pair] + ([Pair(pair.addresses[0], one_shard, pair.answered)] if one_shard else [])
     runs += [(port, version, script) for port in ports for version in (2, 3) for script in redis_types_scripts.SCRIPTS]
     done = 0

@@ -180,11 +180,6 @@ def leftovers(pair: Any, report: Any) -> int:
     return done + 4
 
 
-def self_test(pair: Any, report: Any) -> int:
-    """Takes Redis seconds, so it runs only once."""
-    return check(pair, report, "other commands", "PFSELFTEST")
-
-
 def cursors(pair: Any, report: Any) -> int:
     """Scans in small steps find the same elements, and the same keys of each type."""
     pairs = [part for number in range(700) for part in (b"%d" % number, b"member %d" % number)]

@@ -55,6 +55,21 @@ fn is_error(reply: &Value, word: &str) -> bool {
     matches!(reply, Value::Error(text) if text.starts_with(word))
 }
 
+/// Returns a call of a command that names a key if the command can have one, and that does not block.
+fn example_of(spec: &table::CommandSpec) -> Vec<&str> {
+    let mut words: Vec<&str> = spec.name.split('|').collect();
+    let arity = spec.arity.unsigned_abs() as usize;
+    match words[0] {
+        "xread" => words.extend(["streams", "1", "0"]),
+        "xreadgroup" => words.extend(["group", "g", "c", "streams", "1", "0"]),
+        // One of the arguments is the number of keys.
+        _ if spec.flags.contains(CommandFlags::MOVABLEKEYS) => words.resize(arity + 1, "1"),
+        _ if spec.flags.contains(CommandFlags::BLOCKING) && spec.has_keys() => words.resize(arity, "-1"),
+        _ => words.resize(arity, "0"),
+    }
+    words
+}
+
 #[test]
 fn every_redis_command_needs_a_login_and_a_permission() {
     let mut cluster = with_users();
@@ -67,14 +82,17 @@ fn every_redis_command_needs_a_login_and_a_permission() {
     let commands = table::all().iter().filter(|spec| !spec.flags.contains(CommandFlags::INTERNAL));
     let commands = commands.flat_map(|spec| std::iter::once(spec).chain(&spec.subcommands));
     for spec in commands.filter(|spec| spec.subcommands.is_empty() || spec.check_arity(1)) {
-        let mut words: Vec<&str> = spec.name.split('|').collect();
-        words.resize(spec.arity.unsigned_abs() as usize, "0");
+        let words = example_of(spec);
         let line = words.join(" ") + "\r\n";
         let is_public = ["auth", "hello", "quit", "reset"].contains(&words[0]);
         let flushes = spec.name.starts_with("flush");
         let on_database = ["select", "keys", "scan", "dbsize", "randomkey"].contains(&words[0])
             || spec.name.ends_with("inslot");
-        let uses_key = spec.has_keys() || flushes;
+        let uses_key = (spec.has_keys() && !spec.flags.contains(CommandFlags::PUBSUB))
+            || flushes
+            || words[0] == "swapdb";
+        // None of the users has a channel.
+        let on_channel = ["publish", "spublish", "subscribe", "psubscribe", "ssubscribe"].contains(&words[0]);
         for port in [node.resp, node.resp_cluster] {
             assert!(
                 is_error(&replies_of(exchange(port, None, &line))[0], "ERR this port requires TLS"),
@@ -88,7 +106,7 @@ fn every_redis_command_needs_a_login_and_a_permission() {
                 assert_eq!(replies[0], Value::OK);
                 assert_eq!(
                     is_error(&replies[1], "NOPERM"),
-                    is_denied && !is_public,
+                    (is_denied || on_channel) && !is_public,
                     "{user}: {line}: {replies:?}"
                 );
             }

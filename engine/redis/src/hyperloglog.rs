@@ -16,7 +16,6 @@ commands! {
     "pfcount" => count,
     "pfmerge" => merge,
     "pfdebug" => debug,
-    "pfselftest" => self_test,
 }
 
 /// Returns the sketch under a key, and its expiry.
@@ -120,20 +119,4 @@ fn debug(context: &mut Context<'_>) -> Outcome {
         store(context, key, sketch, expiry_ms)?;
     }
     Ok(reply)
-}
-
-/// Checks that both encodings give the same, nearly correct count.
-fn self_test(context: &mut Context<'_>) -> Outcome {
-    const ELEMENTS: i64 = 1000;
-    context.work(1 << 20)?;
-    let (mut sparse, mut dense) = (Sketch::new(), Sketch::new());
-    dense.make_dense();
-    for element in (0..ELEMENTS).map(i64::to_le_bytes) {
-        sparse.add(&element);
-        dense.add(&element);
-    }
-    if sparse.count() != dense.count() || (dense.count() - ELEMENTS).abs() > ELEMENTS / 20 {
-        return Err(Complaint::new("ERR TESTFAILED dense/sparse disagree").into());
-    }
-    Ok(Value::OK)
 }

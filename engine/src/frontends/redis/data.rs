@@ -99,7 +99,6 @@ impl Session {
         let reads_all_keys = || matches!(&spec.name[..], "keys" | "scan" | "dbsize" | "randomkey");
         spec.has_keys()
             || is_publish(spec)
-            || spec.name == "pfselftest"
             || is_about_scripts(spec)
             || (self.space == Space::OneShard && reads_all_keys())
     }
