@@ -259,7 +259,8 @@ fn statistics_cover_memory_and_disk() {
     let shared = shared(64 << 10);
     let engine: Box<dyn StorageEngine> = Box::new(RocksEngine::open(folder.path(), &shared).expect("open"));
     let empty = engine.stats().expect("stats");
-    for index in 1..=8 {
+    // A value begins with its index, and none may look like the head of a collection, whose rewrites count less.
+    for index in 11..=18 {
         apply_one(engine.as_ref(), index);
     }
     let filled = engine.stats().expect("stats");
