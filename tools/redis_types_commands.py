@@ -528,7 +528,7 @@ class Collections:
     # Complete commands.
 
     def damaged(self, command: Command) -> Command:
-        """Removes the last argument, adds one, or replaces one that is no key."""
+        """Removes the last argument, adds one, or replaces an argument that is not a key."""
         junk, at = f"{self.tag}junk".encode(), self.rnd.randrange(len(command))
         self.after.append([b"DEL", junk])
         if self.rnd.random() < 0.3 and at > 1:

@@ -65,7 +65,7 @@ pub struct Queues {
     misses: u64,
     /// True once the applications only remove what they have.
     pub is_ending: bool,
-    /// The writes that have not been executed, each with its application. One that was given up may still be.
+    /// The writes that have not been executed, each with its application. An abandoned write may still be executed.
     open: HashMap<Stamp, (usize, Job)>,
     /// The replies of the others.
     executed: HashMap<Stamp, Bytes>,

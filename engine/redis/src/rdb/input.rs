@@ -105,7 +105,7 @@ impl<'a> Input<'a> {
         Ok(self.length_or_encoding()?.0)
     }
 
-    /// Reads a string. Skips one that is longer than the limit, and returns `None`.
+    /// Reads a string. A string that is longer than the limit is skipped, and gives `None`.
     pub(super) fn string(&mut self, bytes_max: usize) -> Result<Option<Bytes>, Fault> {
         let number: i64 = match self.length_or_encoding()? {
             (length, false) => {

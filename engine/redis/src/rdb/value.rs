@@ -197,7 +197,7 @@ impl Decoder<'_, '_> {
         bytes.map(|bytes| Packed::new(format, bytes)).transpose()
     }
 
-    /// Reads a string. One that is too long is skipped, and returned as empty.
+    /// Reads a string. A string that is too long is skipped, and returned as empty.
     fn string(&mut self) -> Result<Bytes, Fault> {
         Ok(self.input.string(self.element_bytes_max)?.unwrap_or_else(|| {
             self.problem = Some(Unsupported::TooLong);

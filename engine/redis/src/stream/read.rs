@@ -91,7 +91,7 @@ impl<'a> Request<'a> {
     }
 }
 
-/// A key of the command. One that is named twice is opened once.
+/// A key of the command. A key that is named twice is opened once.
 struct Source {
     stream: Option<Stream>,
     group: Option<Group>,

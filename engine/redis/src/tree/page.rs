@@ -181,7 +181,7 @@ pub(super) struct Child<'p> {
 }
 
 impl Child<'_> {
-    /// Decodes a cell. One that is too short gets row 0, which never exists.
+    /// Decodes a cell. A cell that is too short gets row 0, which never exists.
     pub(super) fn of(cell: &[u8]) -> Child<'_> {
         let decode = || {
             let (elements, rest) = cell.split_first_chunk()?;

@@ -10,7 +10,7 @@ use crate::cluster::level::{self, Level};
 /// The session of a core's own calls.
 pub(super) struct Sessions {
     session: Session,
-    /// By shard: a committed position of its log. The leader refuses one that is too old.
+    /// By shard: a committed position of its log. The leader refuses a position that is too old.
     positions: HashMap<u32, u64>,
 }
 
