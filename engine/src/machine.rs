@@ -31,6 +31,7 @@ mod in_memory;
 mod keys;
 mod known;
 mod logged;
+mod look_ahead;
 pub(crate) mod membership;
 mod mutations;
 mod outcome;
@@ -156,6 +157,8 @@ pub struct Machine {
     has_redis_types: bool,
     report: Report,
     reports_writes: bool,
+    /// Number of pages of collections that the last batch read from the disk.
+    missed_pages: usize,
 }
 
 /// A batch ends after the entry at which the writes of programs exceed this size, because they stay in memory
@@ -217,6 +220,7 @@ impl Machine {
             has_redis_types: false,
             report: Report::default(),
             reports_writes: false,
+            missed_pages: 0,
         })
     }
 
@@ -287,6 +291,7 @@ impl Machine {
     ) -> Result<AppliedBatch, ApplyError> {
         let mut outcomes = BatchOutcomes::default();
         self.report = Report::default();
+        self.look_ahead(entries);
         let mut rest = entries;
         while let Some(first) = rest.first() {
             let swept = match self.sweep_time_before(first) {
@@ -386,13 +391,14 @@ impl Machine {
                 break;
             }
         }
-        self.write(overlay, &sources)?;
+        self.missed_pages += overlay.missed_pages;
+        self.write(overlay, sources)?;
         Ok(count)
     }
 
     /// Writes the changes of the commands, and those of the machine's own records that changed since the last
     /// write.
-    fn write(&mut self, mut overlay: Overlay<'_>, sources: &Sources<'_>) -> Result<(), StoreError> {
+    fn write(&mut self, mut overlay: Overlay<'_>, mut sources: Sources<'_>) -> Result<(), StoreError> {
         let mut scratch = std::mem::take(&mut self.scratch);
         let clock = self.clock.encode();
         let records = self.sessions.drain_touched(&mut scratch);
@@ -406,7 +412,7 @@ impl Machine {
         if self.reports_writes {
             self.report.written.extend(writes.iter().filter_map(Written::of));
         }
-        writes.extend(replies.iter().map(|(key, record)| write_of(key, record.as_deref())));
+        writes.extend(replies.iter().flatten().map(|(key, record)| write_of(key, record.as_deref())));
         writes.reserve(records.len() + 2);
         for record in &records {
             writes.push(match &record.value {
@@ -428,6 +434,7 @@ impl Machine {
             domain = split::encode(own);
             writes.push(Write::Put { key: &split::KEY, value: &domain });
         }
+        sources.shared.extend(held.iter().filter_map(|(_, record)| record.clone()));
         let (set, logged) =
             (WriteSet { shared: &sources.shared, applied: self.applied, writes: &writes }, sources.logged());
         logged.map_or_else(|| self.engine.apply(&set), |logged| self.engine.apply_logged(&set, logged))?;

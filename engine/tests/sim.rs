@@ -77,7 +77,7 @@ fn the_same_seed_gives_the_same_run() {
 #[test]
 fn faults_do_happen() {
     let mut total = sim::Counts::default();
-    for seed in 100..130 {
+    for seed in 100..140 {
         let report = sim::run(&Options::new(seed));
         assert!(report.failure.is_none());
         total.add(&report.counts);

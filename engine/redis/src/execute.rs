@@ -8,7 +8,7 @@ use resp::Value;
 use crate::arguments::{Complaint, Halt, Stopped, TOO_LONG, WRONG_TYPE};
 use crate::database;
 use crate::erased::Erased;
-use crate::table::{CommandFlags, CommandSpec, lookup, resolve};
+use crate::table::{CommandSpec, lookup, resolve};
 use crate::{Collections, Entry, Keyspace, Kind};
 use crate::{bitfield, bits, dump, expiry, hash, keys, lcs, list, numbers, set, strings};
 use crate::{export, sort};
@@ -139,10 +139,9 @@ fn dispatch(
     let Some(name) = args.first() else {
         return Ok(Value::error("ERR no command"));
     };
-    let internal = lookup(name)
-        .filter(|spec| spec.flags.contains(CommandFlags::INTERNAL))
-        .filter(|spec| spec.check_arity(args.len()));
-    let spec = match internal.map_or_else(|| resolve(args), Ok) {
+    // `resolve` refuses internal commands.
+    let plain = lookup(name).filter(|spec| spec.subcommands.is_empty() && spec.check_arity(args.len()));
+    let spec = match plain.map_or_else(|| resolve(args), Ok) {
         Ok(spec) => spec,
         Err(text) => return Ok(Value::Error(text)),
     };

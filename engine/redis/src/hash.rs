@@ -68,12 +68,9 @@ pub(crate) fn make_large(context: &mut Context<'_>, collection: &mut Collection)
     Ok(())
 }
 
-/// Returns the rank of a field.
+/// Returns the rank of a field in a small hash.
 fn find(context: &mut Context<'_>, hash: &mut Collection, field: &[u8]) -> Result<Option<u64>, Halt> {
-    match hash.is_large {
-        true => Ok(hash.trees[0].search(context, &mut hash.body, &hashed_key(field))?.ok()),
-        false => hash.trees[0].iter(0..u64::MAX, false).find(context, &mut hash.body, field),
-    }
+    hash.trees[0].iter(0..u64::MAX, false).find(context, &mut hash.body, field)
 }
 
 /// Returns the value of a field.
@@ -144,7 +141,11 @@ fn hmget(context: &mut Context<'_>) -> Outcome {
 
 fn hexists(context: &mut Context<'_>) -> Outcome {
     let mut hash = open(context)?;
-    Ok(count(find(context, &mut hash, &context.args[2])?.is_some().into()))
+    let exists = match hash.is_large {
+        true => hash.trees[0].contains(context, &mut hash.body, &hashed_key(&context.args[2]))?,
+        false => find(context, &mut hash, &context.args[2])?.is_some(),
+    };
+    Ok(count(exists.into()))
 }
 
 fn hstrlen(context: &mut Context<'_>) -> Outcome {
@@ -154,7 +155,9 @@ fn hstrlen(context: &mut Context<'_>) -> Outcome {
 fn hdel(context: &mut Context<'_>) -> Outcome {
     let (mut hash, mut removed) = (open(context)?, 0);
     for field in &context.args[2..] {
-        if let Some(rank) = find(context, &mut hash, field)? {
+        if hash.is_large {
+            removed += usize::from(hash.trees[0].remove(context, &mut hash.body, &hashed_key(field))?);
+        } else if let Some(rank) = find(context, &mut hash, field)? {
             hash.trees[0].remove_range(context, &mut hash.body, rank..rank + 1)?;
             removed += 1;
         }

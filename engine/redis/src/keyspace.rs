@@ -5,6 +5,9 @@ use bytes::Bytes;
 
 use feature_level::{self as level, Level};
 
+/// The first byte of every row of a collection.
+pub const ROW_FORMAT: u8 = 1;
+
 /// Bit of [`Entry::flags`]: the value was written by a command that edits bytes in place (APPEND, SETRANGE,
 /// SETBIT), and has the encoding `raw`.
 pub const ENCODING_RAW: u8 = 1;
@@ -122,7 +125,7 @@ pub trait Collections {
     /// Returns a row of a body.
     fn row(&mut self, body: BodyId, row: u64) -> Result<Option<Bytes>, Self::Error>;
 
-    /// Stores a row, and replaces an existing one.
+    /// Stores a row, and replaces an existing one. It begins with [`ROW_FORMAT`].
     fn put_row(&mut self, body: BodyId, row: u64, data: Bytes) -> Result<(), Self::Error>;
 
     /// Removes a row, if it exists.

@@ -65,7 +65,7 @@ pub use execute::{REPLY_BYTES_MAX, execute};
 pub use keys::{NAMESPACES, memory_help, object_help};
 pub use keyspace::{
     BodyId, Collections, ENCODING_RAW, ENCODING_TEXT, ENCODING_UNSHARED, Entry, KeyPage, Keyspace, Kind,
-    Message,
+    Message, ROW_FORMAT,
 };
 pub use rdb::{decode_libraries, encode_libraries, in_known_version};
 pub use stream::stream_help;

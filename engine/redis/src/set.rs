@@ -49,10 +49,10 @@ pub(crate) fn insert(context: &mut Context<'_>, set: &mut Collection, member: &[
         make_large(context, set)?;
         return insert(context, set, member);
     };
-    let Err(rank) = set.trees[0].search(context, &mut set.body, &key)? else {
+    if set.trees[0].contains(context, &mut set.body, &key)? {
         return Ok(false);
-    };
-    set.trees[0].insert_at(context, &mut set.body, rank, &key, &[])?;
+    }
+    set.trees[0].change(context, &mut set.body, &key, Some(&[]), Some(false))?;
     if set.len() > SMALL_MEMBERS_MAX {
         make_large(context, set)?;
     }
@@ -60,8 +60,7 @@ pub(crate) fn insert(context: &mut Context<'_>, set: &mut Collection, member: &[
 }
 
 pub(crate) fn contains(context: &mut Context<'_>, set: &mut Collection, member: &[u8]) -> Result<bool, Halt> {
-    key_of(set, member)
-        .map_or(Ok(false), |key| Ok(set.trees[0].search(context, &mut set.body, &key)?.is_ok()))
+    key_of(set, member).map_or(Ok(false), |key| set.trees[0].contains(context, &mut set.body, &key))
 }
 
 fn remove(context: &mut Context<'_>, set: &mut Collection, member: &[u8]) -> Result<bool, Halt> {

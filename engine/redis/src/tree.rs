@@ -11,8 +11,9 @@
 //! A small tree is only its root, which is then a leaf. `front` and `back` are leaves that take the pushes and pops of
 //! a larger one, so that most of them write no row. All leaves below the root have the same depth, and none is empty.
 //!
-//! All changes are made by rank. An inner cell holds the first bytes of the first key below it; if they do not decide a
-//! comparison, the search reads that key. Every read is a lookup of one row. Damaged bytes give an error, never a panic.
+//! Changes by rank rewrite a leaf (`edit`); most changes by key go into a patch in its parent (`patch`). An inner
+//! cell holds the first bytes of the first key below it; if they do not decide a comparison, the search reads that key.
+//! Every read is a lookup of one row. Damaged bytes give an error, never a panic.
 //!
 //! The sizes, the rules for splitting and merging, and the hash belong to the feature level: replicas must build the
 //! same rows.
@@ -21,6 +22,7 @@ mod body;
 mod bundle;
 mod edit;
 mod page;
+mod patch;
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -30,6 +32,7 @@ use bytes::Bytes;
 pub(crate) use self::body::Body;
 pub(crate) use self::bundle::Bundle;
 use self::page::{Child, Page, Part};
+use self::patch::page_below;
 use crate::arguments::Halt;
 use crate::elements::Budget;
 use crate::execute::Context;
@@ -38,9 +41,9 @@ use crate::head::damaged;
 /// Limits, in bytes.
 #[derive(Clone, Copy)]
 struct Sizes {
-    leaf: usize,
-    /// Smaller than a leaf, because every insertion rewrites the inner pages above it.
-    inner: usize,
+    page: usize,
+    /// The changes of a leaf that its parent holds. At most `element`.
+    patch: usize,
     /// The root as a leaf, and as an inner page. Every change rewrites it.
     root: [usize; 2],
     /// `front` and `back`.
@@ -53,15 +56,8 @@ struct Sizes {
     separator: usize,
 }
 
-const SIZES: Sizes = Sizes {
-    leaf: 4096,
-    inner: 2048,
-    root: [2048, 512],
-    end: 1024,
-    element: 1024,
-    prefix: 128,
-    separator: 32,
-};
+const SIZES: Sizes =
+    Sizes { page: 4096, patch: 320, root: [2048, 512], end: 1024, element: 1024, prefix: 128, separator: 32 };
 
 #[cfg(not(test))]
 const fn sizes() -> Sizes {
@@ -106,6 +102,21 @@ pub(crate) struct Tree {
     back: Page,
 }
 
+/// An inner page on the path to a leaf, and the cell that leads on.
+struct Step {
+    page: Page,
+    index: usize,
+}
+
+impl Step {
+    fn child(&self) -> Child<'_> {
+        Child::of(self.page.cell(self.index))
+    }
+}
+
+/// A leaf, the rank of its first element, and the result of a search in it.
+type Located = (Page, u64, Result<usize, usize>);
+
 impl Tree {
     pub(crate) fn new(shape: Shape) -> Tree {
         let [front, root, back] = Default::default();
@@ -145,56 +156,56 @@ impl Tree {
         Ok(self.search(context, body, key)?.unwrap_or_else(|rank| rank))
     }
 
-    /// Returns the value of a key.
-    pub(crate) fn get(
-        &self,
-        context: &mut Context<'_>,
-        body: &mut Body,
-        key: &[u8],
-    ) -> Result<Option<Bytes>, Halt> {
-        let (leaf, _, Ok(index)) = self.locate(context, body, key)? else {
-            return Ok(None);
+    /// Searches the leaf for a key.
+    fn locate(&self, context: &mut Context<'_>, body: &mut Body, key: &[u8]) -> Result<Located, Halt> {
+        if let Some(located) = self.in_ends(context, body, key)? {
+            return Ok(located);
+        }
+        let (middle, path) = (self.middle_ranks(), self.path(context, body, key)?);
+        let before = |step: &Step| step.page.cells(0..step.index).map(Child::elements_of).sum::<u64>();
+        let first = path.iter().map(before).fold(middle.start, u64::saturating_add);
+        let leaf = match path.last() {
+            Some(parent) => page_below(context, body, &parent.page, parent.index)?,
+            None => self.root.clone(),
         };
-        let [_, value] = parts(context, &leaf, index)?;
-        body.whole(context, &leaf, value).map(Some)
-    }
-
-    /// Returns the leaf for a key, the rank of its first element, and the result of the search in it.
-    fn locate(
-        &self,
-        context: &mut Context<'_>,
-        body: &mut Body,
-        key: &[u8],
-    ) -> Result<(Page, u64, Result<usize, usize>), Halt> {
-        let middle = self.middle_ranks();
-        let found = search_leaf(context, body, &self.back, key)?;
-        if found != Err(0) {
-            return Ok((self.back.clone(), middle.end, found));
-        }
-        let found = search_leaf(context, body, &self.front, key)?;
-        if found != Err(self.front.count()) {
-            return Ok((self.front.clone(), 0, found));
-        }
-        let (mut page, mut first) = (self.root.clone(), middle.start);
-        for below in (0..self.height).rev() {
-            let found = bisect(1..page.count(), |index| {
-                let child = Child::of(page.cell(index));
-                if child.separator.len() < self.separator_bytes() || !key.starts_with(child.separator) {
-                    return Ok(child.separator.cmp(key));
-                }
-                let top = body.page(context, child.row)?;
-                let (leaf, _) = descend(context, body, top, below, 0)?;
-                compare(context, body, &leaf, 0, key)
-            })?;
-            let index = found.unwrap_or_else(|next| next - 1);
-            first += page.cells(0..index).map(|cell| Child::of(cell).elements).sum::<u64>();
-            page = body.page(context, Child::of(page.cell(index)).row)?;
-        }
-        if first + page.count() as u64 > middle.end {
+        if first.saturating_add(leaf.count() as u64) > middle.end {
             return Err(damaged(context, WRONG_COUNT));
         }
-        let found = search_leaf(context, body, &page, key)?;
-        Ok((page, first, found))
+        let found = search_leaf(context, body, &leaf, key)?;
+        Ok((leaf, first, found))
+    }
+
+    /// Searches `front` or `back`, if the key belongs there.
+    fn in_ends(&self, context: &mut Context<'_>, body: &Body, key: &[u8]) -> Result<Option<Located>, Halt> {
+        let found = search_leaf(context, body, &self.back, key)?;
+        if found != Err(0) {
+            return Ok(Some((self.back.clone(), self.middle_ranks().end, found)));
+        }
+        let found = search_leaf(context, body, &self.front, key)?;
+        Ok((found != Err(self.front.count())).then(|| (self.front.clone(), 0, found)))
+    }
+
+    /// Returns the inner pages from the root to the leaf for a key.
+    fn path(&self, context: &mut Context<'_>, body: &mut Body, key: &[u8]) -> Result<Vec<Step>, Halt> {
+        let mut path: Vec<Step> = Vec::with_capacity(self.height.into());
+        for height in (1..=self.height).rev() {
+            let page = match path.last() {
+                Some(parent) => body.page(context, parent.child().row)?,
+                None => self.root.clone(),
+            };
+            let found = bisect(1..page.count(), |index| {
+                let separator = Child::of(page.cell(index)).separator;
+                let order = separator.cmp(&key[..key.len().min(self.separator_bytes())]);
+                if order.is_ne() || separator.len() < self.separator_bytes() {
+                    return Ok(order);
+                }
+                let top = page_below(context, body, &page, index)?;
+                let (leaf, _) = descend(context, body, top, height - 1, 0)?;
+                compare(context, body, &leaf, 0, key)
+            })?;
+            path.push(Step { page, index: found.unwrap_or_else(|next| next - 1) });
+        }
+        Ok(path)
     }
 
     /// Returns the leaf that holds a rank, and the rank of its first element.
@@ -296,13 +307,14 @@ fn descend(
     mut rank: u64,
 ) -> Result<(Page, usize), Halt> {
     for _ in 0..height {
-        let holds = |child: &Child<'_>| rank.checked_sub(child.elements).map(|rest| rank = rest).is_none();
-        let row = page.all().map(Child::of).find(holds).ok_or_else(|| damaged(context, WRONG_COUNT))?.row;
-        page = body.page(context, row)?;
+        let holds = |cell| rank.checked_sub(Child::elements_of(cell)).map(|rest| rank = rest).is_none();
+        let index = page.all().position(holds).ok_or_else(|| damaged(context, WRONG_COUNT))?;
+        page = page_below(context, body, &page, index)?;
     }
     if rank < page.count() as u64 { Ok((page, rank as usize)) } else { Err(damaged(context, WRONG_COUNT)) }
 }
 
+#[inline]
 fn parts<'p>(context: &mut Context<'_>, leaf: &'p Page, index: usize) -> Result<[Part<'p>; 2], Halt> {
     Part::both(leaf.cell(index)).ok_or_else(|| damaged(context, "an element of a collection is malformed"))
 }
@@ -313,6 +325,7 @@ fn element(context: &mut Context<'_>, body: &Body, leaf: &Page, index: usize) ->
 }
 
 /// Compares a key of a leaf with `key`. Reads a long key only if its prefix does not decide.
+#[inline]
 fn compare(
     context: &mut Context<'_>,
     body: &Body,

@@ -107,11 +107,12 @@ impl SortedSet {
         context.check_length(member.len())?;
         let Collection { trees, body, is_large, .. } = &mut self.0;
         if let Some(former) = former {
-            trees[BY_SCORE].remove(context, body, &ordered_key(former, member))?;
+            trees[BY_SCORE].change(context, body, &ordered_key(former, member), None, Some(true))?;
         }
         let key = ordered_key(score, member);
-        trees[BY_SCORE].put(context, body, &key, &[])?;
-        trees[BY_MEMBER].put(context, body, &hashed_key(member), &key[..score::BYTES])?;
+        trees[BY_SCORE].change(context, body, &key, Some(&[]), Some(false))?;
+        let (score, exists) = (Some(&key[..score::BYTES]), Some(former.is_some()));
+        trees[BY_MEMBER].change(context, body, &hashed_key(member), score, exists)?;
         *is_large |= trees[BY_SCORE].len() > SMALL_MEMBERS_MAX || member.len() > SMALL_MEMBER_BYTES_MAX;
         Ok(())
     }
@@ -176,18 +177,19 @@ impl SortedSet {
         let mut elements = by_score[0].iter(ranks.clone(), false);
         while let Some(element) = elements.next(context, &mut self.0.body)? {
             let member = Scored::decode(context, element)?.member;
-            by_member[0].remove(context, &mut self.0.body, &hashed_key(&member))?;
+            by_member[0].change(context, &mut self.0.body, &hashed_key(&member), None, Some(true))?;
         }
         self.0.trees[BY_SCORE].remove_range(context, &mut self.0.body, ranks)?;
         self.0.save(context, key)
     }
 }
 
-/// Replaces a key with a sorted set of distinct members, and replies with their number.
+/// Replaces a key with a sorted set of these members, and replies with their number.
 pub(crate) fn store(context: &mut Context<'_>, key: &[u8], members: Vec<Scored>) -> Outcome {
     let mut set = SortedSet(Collection::new(Kind::SortedSet));
     for Scored { member, score } in members {
-        set.set(context, &member, score, None)?;
+        let former = set.score(context, &member)?;
+        set.set(context, &member, score, former)?;
     }
     let stored = length(set.len());
     set.0.save(context, key)?;
@@ -302,8 +304,9 @@ fn remove(context: &mut Context<'_>) -> Outcome {
     let mut removed = 0;
     for member in &context.args[2..] {
         if let Some(score) = set.score(context, member)? {
-            set.0.trees[BY_SCORE].remove(context, &mut set.0.body, &ordered_key(score, member))?;
-            set.0.trees[BY_MEMBER].remove(context, &mut set.0.body, &hashed_key(member))?;
+            for (tree, key) in [(BY_SCORE, ordered_key(score, member)), (BY_MEMBER, hashed_key(member))] {
+                set.0.trees[tree].change(context, &mut set.0.body, &key, None, Some(true))?;
+            }
             removed += 1;
         }
     }

@@ -147,6 +147,9 @@ impl Core {
 
     /// Passes on the replies and reads that a replica has produced.
     pub(super) fn pass_outputs(&mut self) {
+        if self.outputs.is_empty() {
+            return;
+        }
         self.effects.extend(self.outputs.drain().map(|output| match output {
             Output::Reply { origin, reply } => Effect::Reply { origin, reply },
             Output::Read(task) => Effect::Read(task),

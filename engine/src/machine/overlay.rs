@@ -16,7 +16,7 @@ use bytes::Bytes;
 use super::garbage::stored;
 use super::keys::visit_over;
 use crate::store::young::Key;
-use crate::store::{KeyVisitor, ROW_TAG, StorageEngine, StoreError, Write};
+use crate::store::{KeyVisitor, Lookup, ROW_TAG, ReadTier, StorageEngine, StoreError, Write};
 
 #[derive(Debug)]
 pub(super) struct Overlay<'a> {
@@ -29,6 +29,8 @@ pub(super) struct Overlay<'a> {
     undo: Vec<(&'a [u8], Option<usize>)>,
     held: BTreeMap<Key, Held>,
     held_bytes: usize,
+    /// Number of rows that lookups did not find in memory.
+    pub(super) missed_pages: usize,
 }
 
 #[derive(Debug)]
@@ -42,7 +44,7 @@ struct Held {
 impl<'a> Overlay<'a> {
     pub(super) fn with_capacity(writes: usize) -> Self {
         let (writes, held) = (Vec::with_capacity(writes), BTreeMap::new());
-        Self { writes, command_start: 0, index: None, undo: Vec::new(), held, held_bytes: 0 }
+        Self { writes, command_start: 0, index: None, undo: Vec::new(), held, held_bytes: 0, missed_pages: 0 }
     }
 
     /// Starts a command. [`Self::undo_command`] removes the writes pushed from here on.
@@ -95,6 +97,9 @@ impl<'a> Overlay<'a> {
 
     /// Removes the held records, and returns those that are the last write of their key.
     pub(super) fn take_held(&mut self) -> Vec<(Key, Option<Bytes>)> {
+        if self.held.is_empty() {
+            return Vec::new();
+        }
         let held = std::mem::take(&mut self.held).into_iter();
         let last = held.filter(|(key, held)| self.position(key).is_none_or(|at| at < held.after));
         last.map(|(key, held)| (key, held.record)).collect()
@@ -137,7 +142,15 @@ impl<'a> Overlay<'a> {
         Ok(match self.find(key) {
             Some(Write::Put { value, .. }) => Some(Bytes::copy_from_slice(value)),
             Some(Write::Delete { .. } | Write::DeleteRange { .. }) => None,
-            None => stored(engine, key)?,
+            None if key.first() != Some(&ROW_TAG) => stored(engine, key)?,
+            None => match engine.get(key, ReadTier::Memory)? {
+                Lookup::Found(row) => Some(row),
+                Lookup::Missing => None,
+                Lookup::NotInMemory => {
+                    self.missed_pages += 1;
+                    stored(engine, key)?
+                }
+            },
         })
     }
 

@@ -8,6 +8,8 @@
 //! - A program is bounded: see `keys::budget`. Its replies take at most [`REPLIES_MAX`] times the value size limit. From
 //!   level 6 on, a command whose reply does not fit is undone, so that no popped element is lost.
 
+use std::iter::Peekable;
+
 use bumpalo::Bump;
 use bytes::{Bytes, BytesMut};
 use net::protocol::ProgramCommand;
@@ -83,27 +85,8 @@ impl Machine {
         program: &Program<'_>,
     ) -> Result<(Outcome, Changes), ReadError> {
         let mut commands = program.commands_in(&entry.payload).peekable();
-        let (mut space, mut script) = (Space::Sharded, None);
-        let leads = |(_, args): &(u8, Vec<Bytes>)| {
-            program.level >= level::REDIS_TYPES && directive::is_directive(&args[0])
-        };
-        while let Some((_, args)) = commands.next_if(leads) {
-            space = Space::named(&args[0]).unwrap_or(space);
-            if let [name, time_ms, replies] = &args[..]
-                && name == directive::SCRIPTED
-            {
-                script = time_ms.first_chunk().map(|time_ms| (u64::from_le_bytes(*time_ms), replies.clone()));
-            }
-        }
-        let terms = Terms {
-            space,
-            slots: program.route.map(|route| route.slots),
-            index: entry.index,
-            now_ms: self.clock.ms,
-            ahead_ms: self.clock.ahead_ms,
-            level: program.level,
-            value_bytes_max: usize_of(program.value_bytes_max),
-        };
+        let (space, script) = directives_of(program, &mut commands);
+        let terms = self.terms(entry, program, space);
         let mut keys = Keys::new(Batch { engine: self.engine.as_ref(), overlay }, terms);
         keys.recorded_slots = self.slots();
         keys.records_removals = self.removals.is_recording();
@@ -130,6 +113,18 @@ impl Machine {
         };
         let outcome = if keys.went_outside { Outcome::WrongShard } else { Outcome::Executed(replies) };
         Ok((outcome, keys.finish().1))
+    }
+
+    pub(super) fn terms(&self, entry: &MachineEntry, program: &Program<'_>, space: Space) -> Terms {
+        Terms {
+            space,
+            slots: program.route.map(|route| route.slots),
+            index: entry.index,
+            now_ms: self.clock.ms,
+            ahead_ms: self.clock.ahead_ms,
+            level: program.level,
+            value_bytes_max: usize_of(program.value_bytes_max),
+        }
     }
 
     /// Adds a program's changes to the batch.
@@ -174,6 +169,26 @@ impl Machine {
         self.report.messages.extend(messages.into_iter().map(|message| (index, message)));
         Ok(())
     }
+}
+
+/// Takes the directives from the start of a program's commands. Returns its space, and the time and the replies of its script.
+pub(super) fn directives_of(
+    program: &Program<'_>,
+    commands: &mut Peekable<impl Iterator<Item = (u8, Vec<Bytes>)>>,
+) -> (Space, Option<(u64, Bytes)>) {
+    let (mut space, mut script) = (Space::Sharded, None);
+    let leads = |(_, args): &(u8, Vec<Bytes>)| {
+        program.level >= level::REDIS_TYPES && directive::is_directive(&args[0])
+    };
+    while let Some((_, args)) = commands.next_if(leads) {
+        space = Space::named(&args[0]).unwrap_or(space);
+        if let [name, time_ms, replies] = &args[..]
+            && name == directive::SCRIPTED
+        {
+            script = time_ms.first_chunk().map(|time_ms| (u64::from_le_bytes(*time_ms), replies.clone()));
+        }
+    }
+    (space, script)
 }
 
 /// Runs the commands of a program, and returns their replies. Below level 6 these are empty unless they are `wanted`.

@@ -163,10 +163,11 @@ impl Table {
                 // Sessions and the clock change with every write, but add nothing to the log.
                 if key.first() == Some(&META_TAG) {
                     self.bytes -= old.counted_bytes(key);
-                } else if let Some(old) =
-                    old.data().filter(|old| is_of_collection(key, old) && item.extent().is_none())
-                {
-                    // A short entry rewrites a whole page. The log has grown by about as much as the page has.
+                } else if key.first() == Some(&ROW_TAG) {
+                    // A short entry rewrites whole pages, and its head counts for it.
+                    self.bytes -= old.counted_bytes(key).min(item.counted_bytes(key));
+                } else if let Some(old) = old.data().filter(|old| is_head(old) && item.extent().is_none()) {
+                    // The log has grown by about as much as the head has.
                     self.bytes -= old.len().min(item.data().map_or(0, <[u8]>::len));
                 }
             }
@@ -210,9 +211,8 @@ impl Table {
     }
 }
 
-/// True for a row or a head.
-fn is_of_collection(key: &[u8], value: &[u8]) -> bool {
-    key.first() == Some(&ROW_TAG) || value.first() == Some(&HEAD_KIND)
+fn is_head(value: &[u8]) -> bool {
+    value.first() == Some(&HEAD_KIND)
 }
 
 fn key_of<'a>(write: &Write<'a>) -> &'a [u8] {

@@ -46,6 +46,10 @@ impl MajorityConfig {
     /// Quadratic in the number of voters, which is small, and free of allocation, because this runs for every
     /// acknowledgement.
     pub fn agreed<T: Ord + Copy>(&self, value: impl Fn(NodeId) -> T) -> Option<T> {
+        if let [a, b, c] = self.voters[..] {
+            let (a, b, c) = (value(a), value(b), value(c));
+            return Some(a.min(b).max(a.max(b).min(c)));
+        }
         let reached = |least: T| self.voters.iter().filter(|voter| value(**voter) >= least).count();
         self.voters.iter().map(|voter| value(*voter)).filter(|least| reached(*least) >= self.quorum()).max()
     }

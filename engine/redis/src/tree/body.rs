@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::page::{Page, Part};
-use crate::BodyId;
 use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
+use crate::{BodyId, ROW_FORMAT};
 
 /// Number of unchanged pages that are kept: the paths of a few trees, but not all that a long walk reads.
 const RECENT_MAX: usize = 16;
@@ -47,7 +47,8 @@ impl Body {
             Some(id) => context.collections()?.row(id, row)?,
             None => None,
         };
-        found.ok_or_else(|| damaged(context, "a row of a collection is missing"))
+        let found = found.filter(|record| record.first() == Some(&ROW_FORMAT));
+        found.ok_or_else(|| damaged(context, "a row of a collection is missing, or has an unknown format"))
     }
 
     /// Returns a page, which has at least one cell.
@@ -75,10 +76,11 @@ impl Body {
         let Some(row) = part.row else {
             return Ok(page.bytes().slice_ref(part.bytes));
         };
-        match self.changes.get(&row) {
-            Some(Change::Long(bytes)) => Ok(bytes.clone()),
-            _ => self.read(context, row),
-        }
+        let record = match self.changes.get(&row) {
+            Some(Change::Long(record)) => record.clone(),
+            _ => self.read(context, row)?,
+        };
+        Ok(record.slice(1..))
     }
 
     pub(super) fn new_row(&mut self) -> u64 {
@@ -93,7 +95,7 @@ impl Body {
     /// Stores a long key or value, and returns its row.
     pub(super) fn put_long(&mut self, bytes: &[u8]) -> u64 {
         let row = self.new_row();
-        self.changes.insert(row, Change::Long(Bytes::copy_from_slice(bytes)));
+        self.changes.insert(row, Change::Long([&[ROW_FORMAT], bytes].concat().into()));
         row
     }
 
@@ -118,7 +120,7 @@ impl Body {
         };
         for (row, change) in std::mem::take(&mut self.changes) {
             match change {
-                Change::Page(page) => rows.put_row(id, row, page.bytes().clone())?,
+                Change::Page(page) => rows.put_row(id, row, page.into_bytes())?,
                 Change::Long(bytes) => rows.put_row(id, row, bytes)?,
                 Change::Deleted => rows.delete_row(id, row)?,
             }

@@ -9,6 +9,7 @@
 use bytes::{Buf, Bytes};
 
 use super::page::{Child, Page};
+use super::patch::page_below;
 use super::{Body, Shape, Tree, WRONG_COUNT, parts};
 use crate::arguments::Halt;
 use crate::execute::Context;
@@ -131,7 +132,7 @@ impl Walk<'_, '_, '_> {
         for index in 0..page.count() {
             if height > 0 {
                 let child = Child::of(page.cell(index));
-                let below = self.body.page(self.context, child.row)?;
+                let below = page_below(self.context, self.body, page, index)?;
                 if below.elements(height - 1) != child.elements {
                     return Err(damaged(self.context, WRONG_COUNT));
                 }

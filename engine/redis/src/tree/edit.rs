@@ -2,40 +2,14 @@
 
 use std::ops::Range;
 
-use super::page::{Child, LONG_KEY, LONG_VALUE, Page, Part, Slack, put_number};
-use super::{Body, Shape, Tree, WRONG_COUNT, parts, sizes};
+use super::page::{Child, LONG_KEY, LONG_VALUE, Page, Part, Slack, leaf_header, put_number};
+use super::patch::page_below;
+use super::{Body, Shape, Step, Tree, WRONG_COUNT, parts, sizes};
 use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
 
 impl Tree {
-    /// Stores the value of a key, and returns true if the key is new.
-    pub(crate) fn put(
-        &mut self,
-        context: &mut Context<'_>,
-        body: &mut Body,
-        key: &[u8],
-        value: &[u8],
-    ) -> Result<bool, Halt> {
-        match self.search(context, body, key)? {
-            Ok(rank) => self.replace_at(context, body, rank, key, value).map(|()| false),
-            Err(rank) => self.insert_at(context, body, rank, key, value).map(|()| true),
-        }
-    }
-
-    /// Removes a key, and returns true if it existed.
-    pub(crate) fn remove(
-        &mut self,
-        context: &mut Context<'_>,
-        body: &mut Body,
-        key: &[u8],
-    ) -> Result<bool, Halt> {
-        let Ok(rank) = self.search(context, body, key)? else {
-            return Ok(false);
-        };
-        self.remove_range(context, body, rank..rank + 1).map(|()| true)
-    }
-
     /// Inserts an element so that it has this rank.
     pub(crate) fn insert_at(
         &mut self,
@@ -140,7 +114,7 @@ impl Tree {
             cell.extend_from_slice(value);
         }
         self.has_long |= flags != 0;
-        cell[..2].copy_from_slice(&((key_bytes as u16) << 2 | flags).to_le_bytes());
+        cell[..2].copy_from_slice(&leaf_header(key_bytes, flags));
         cell
     }
 
@@ -184,7 +158,7 @@ impl Tree {
         }
     }
 
-    /// Replaces ranks in and below the root with cells, and then restores the limits of the root.
+    /// Replaces ranks in and below the root with cells.
     fn splice(
         &mut self,
         context: &mut Context<'_>,
@@ -199,12 +173,49 @@ impl Tree {
             _ => Slack::Shared,
         };
         let mut edit = Edit { context, body, slack, separator_bytes: self.separator_bytes() };
-        let mut pages = edit.page(&self.root, self.height, ranks, new)?;
+        let pages = edit.page(&self.root, self.height, ranks, new)?;
+        self.replace_root(edit, pages)
+    }
+
+    /// Replaces the cell at the end of a path with one that counts `growth` more elements.
+    pub(super) fn replace_cell(
+        &mut self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        mut path: Vec<Step>,
+        cell: &[u8],
+        growth: i64,
+    ) -> Result<(), Halt> {
+        let Some(Step { page: mut old, index }) = path.pop() else { return Ok(()) };
+        if !path.is_empty() && old.size_with(index..index + 1, &[cell]) <= sizes().page {
+            let mut page = old.with(index..index + 1, &[cell]);
+            for step in path.iter().rev() {
+                body.put_page(step.child().row, page);
+                if growth == 0 {
+                    return Ok(());
+                }
+                page = step.page.with_growth(step.index, growth);
+            }
+            (self.root, self.middle) = (page, self.middle.saturating_add_signed(growth));
+            return Ok(());
+        }
+        let mut edit = Edit { context, body, slack: Slack::Shared, separator_bytes: self.separator_bytes() };
+        let mut pages = old.splice(index..index + 1, &[cell], sizes().page, edit.slack);
+        for (step, height) in path.into_iter().rev().zip(1..) {
+            let cells = edit.store(pages, height, vec![(step.child().row, old)]);
+            pages = edit.splice(&step.page, step.index..step.index + 1, &cells);
+            old = step.page;
+        }
+        self.replace_root(edit, pages)
+    }
+
+    /// Puts pages in the place of the root, and adds or removes levels until it is one page within its limit.
+    fn replace_root(&mut self, mut edit: Edit<'_, '_>, mut pages: Vec<Page>) -> Result<(), Halt> {
         let root_bytes_max = |height: u8| sizes().root[usize::from(height > 0)];
         while pages.len() > 1 || pages.first().is_some_and(|page| page.size() > root_bytes_max(self.height)) {
             let cells = edit.store(pages, self.height, Vec::new());
             self.height += 1;
-            pages = edit.splice(&Page::default(), self.height, 0..0, &cells);
+            pages = edit.splice(&Page::default(), 0..0, &cells);
         }
         self.root = pages.pop().unwrap_or_default();
         if self.root.count() == 0 {
@@ -212,11 +223,11 @@ impl Tree {
         }
         while self.height > 0 && self.root.count() == 1 {
             let row = Child::of(self.root.cell(0)).row;
-            let child = body.page(context, row)?;
+            let child = page_below(edit.context, edit.body, &self.root, 0)?;
             if child.count() > 1 && child.size() > root_bytes_max(self.height - 1) / 2 {
                 break;
             }
-            body.delete(row);
+            edit.body.delete(row);
             (self.root, self.height) = (child, self.height - 1);
         }
         self.middle = self.root.elements(self.height);
@@ -234,10 +245,6 @@ fn indexes(ranks: Range<u64>) -> Range<usize> {
     ranks.start as usize..ranks.end as usize
 }
 
-fn page_bytes_max(height: u8) -> usize {
-    if height == 0 { sizes().leaf } else { sizes().inner }
-}
-
 /// One change on its way down the tree.
 struct Edit<'e, 'c> {
     context: &'e mut Context<'c>,
@@ -253,24 +260,24 @@ impl Edit<'_, '_> {
             if ranks.end > page.count() as u64 {
                 return Err(damaged(self.context, WRONG_COUNT));
             }
-            return Ok(page.splice(indexes(ranks), new, sizes().leaf, self.slack));
+            return Ok(page.splice(indexes(ranks), new, sizes().page, self.slack));
         };
         let (mut pages, mut rows, mut touched, mut end) = (Vec::new(), Vec::new(), 0..0, 0);
-        for (index, child) in page.all().map(Child::of).enumerate() {
-            let part = end..end + child.elements;
+        for (index, cell) in page.all().enumerate() {
+            let part = end..end + Child::elements_of(cell);
             end = part.end;
             if end <= ranks.start && index + 1 < page.count() {
                 touched = index + 1..index + 1;
                 continue;
             }
             let new = if touched.is_empty() { new } else { &[] };
-            let inside = within(&ranks, part);
+            let (child, inside) = (Child::of(cell), within(&ranks, part));
             if new.is_empty() && inside == (0..child.elements) {
                 self.delete(child.row, below)?;
             } else {
-                let old = self.body.page(self.context, child.row)?;
+                rows.push((child.row, self.body.page(self.context, child.row)?));
+                let old = page_below(self.context, self.body, page, index)?;
                 pages.extend(self.page(&old, below, inside, new)?);
-                rows.push((child.row, old));
             }
             touched.end = index + 1;
             if end >= ranks.end {
@@ -278,7 +285,7 @@ impl Edit<'_, '_> {
             }
         }
         if let ([.., small], []) = (&mut pages[..], new)
-            && let Some(row) = self.merge(page, below, &mut touched, small, rows.len() == 1)?
+            && let Some(row) = self.merge(page, &mut touched, small, rows.len() == 1)?
         {
             self.body.delete(row);
         }
@@ -287,7 +294,7 @@ impl Edit<'_, '_> {
         if page.cells(touched.clone()).eq(cells.iter().map(Vec::as_slice)) {
             return Ok(vec![page.clone()]);
         }
-        Ok(self.splice(page, height, touched, &cells))
+        Ok(self.splice(page, touched, &cells))
     }
 
     /// If a page has become small, adds the cells of a neighbour that has few enough, and returns the neighbour's row.
@@ -295,12 +302,11 @@ impl Edit<'_, '_> {
     fn merge(
         &mut self,
         parent: &Page,
-        height: u8,
         touched: &mut Range<usize>,
         small: &mut Page,
         is_only: bool,
     ) -> Result<Option<u64>, Halt> {
-        let bytes_max = page_bytes_max(height);
+        let bytes_max = sizes().page;
         if small.size() > bytes_max / 4 {
             return Ok(None);
         }
@@ -308,7 +314,7 @@ impl Edit<'_, '_> {
         let previous = touched.start.checked_sub(1).filter(|_| is_only).map(|index| (index, 0));
         for (index, at) in next.into_iter().chain(previous) {
             let row = Child::of(parent.cell(index)).row;
-            let neighbour = self.body.page(self.context, row)?;
+            let neighbour = page_below(self.context, self.body, parent, index)?;
             if small.size() + neighbour.size() <= bytes_max * 7 / 8 {
                 *small = small.with(at..at, &neighbour.all().collect::<Vec<_>>());
                 *touched = touched.start.min(index)..touched.end.max(index + 1);
@@ -318,12 +324,12 @@ impl Edit<'_, '_> {
         Ok(None)
     }
 
-    fn splice(&self, page: &Page, height: u8, range: Range<usize>, cells: &[Vec<u8>]) -> Vec<Page> {
+    fn splice(&self, page: &Page, range: Range<usize>, cells: &[Vec<u8>]) -> Vec<Page> {
         let cells: Vec<&[u8]> = cells.iter().map(Vec::as_slice).collect();
-        page.splice(range, &cells, page_bytes_max(height), self.slack)
+        page.splice(range, &cells, sizes().page, self.slack)
     }
 
-    /// Stores pages in the place of `old` ones, and returns their cells for the parent.
+    /// Stores pages in the place of `old` rows, and returns their cells for the parent.
     fn store(&mut self, pages: Vec<Page>, height: u8, mut old: Vec<(u64, Page)>) -> Vec<Vec<u8>> {
         // A full page that gets a new neighbour is often unchanged, and then keeps its row.
         let mut keep = |page: &Page| {
@@ -339,7 +345,7 @@ impl Edit<'_, '_> {
                 _ => Child::of(page.cell(0)).separator,
             };
             let separator = &first[..first.len().min(self.separator_bytes)];
-            cells.push(Child { elements: page.elements(height), row, separator }.encode());
+            cells.push(Child { elements: page.elements(height), row, separator, patch: &[] }.encode());
             if kept.is_none() {
                 self.body.put_page(row, page);
             }

@@ -23,8 +23,8 @@ pub(super) fn sizes() -> Sizes {
 /// Makes the pages of this thread so small that a few elements need several levels.
 pub(crate) fn use_tiny_pages() {
     CURRENT.set(Sizes {
-        leaf: 96,
-        inner: 96,
+        page: 96,
+        patch: 24,
         root: [48, 64],
         end: 40,
         element: 24,
@@ -126,6 +126,62 @@ fn tree_by_key_equals_a_map() {
     }
 }
 
+/// Short keys with few prefixes, so that most changes go into patches, and separators often tie or become stale.
+#[test]
+fn patches_and_changes_by_rank_equal_a_map() {
+    use_tiny_pages();
+    CURRENT.set(Sizes { page: 160, patch: 44, element: 44, ..sizes() });
+    for (seed, shape) in (0..6).zip([Shape::Ordered, Shape::Hashed].into_iter().cycle()) {
+        let (mut memory, mut model, mut below) = (Memory::new(), BTreeMap::new(), below(seed));
+        let mut patched = 0;
+        for step in 0..3000 {
+            let key = Bytes::from(format!("{:b}", below(900)));
+            let value = if seed > 3 && below(9) == 0 { text(4).repeat(2).into() } else { text(5 * below(9)) };
+            change(&mut memory, |context, trees, body| {
+                let (tree, existed) = (&mut trees[0], model.contains_key(&key));
+                let exists = (seed <= 3 && below(2) == 0).then_some(existed);
+                tree.shape = shape;
+                assert_eq!(tree.get(context, body, &key)?.as_ref(), model.get(&key));
+                assert_eq!(tree.rank(context, body, &key)?, model.range(..key.clone()).count() as u64);
+                if below(10) < [8, 3, 7, 0][step / 750] {
+                    assert_eq!(tree.change(context, body, &key, Some(&value), exists)?, existed);
+                    model.insert(key, value);
+                } else if below(12) == 0 {
+                    let start = [0, below(tree.len() + 1)][below(2) as usize];
+                    tree.remove_range(context, body, start..start + 3)?;
+                    let gone: Vec<_> = model.keys().skip(start as usize).take(3).cloned().collect();
+                    gone.iter().for_each(|key| _ = model.remove(key));
+                } else {
+                    assert_eq!(tree.change(context, body, &key, None, exists)?, model.remove(&key).is_some());
+                }
+                let path = tree.path(context, body, b"11")?;
+                patched += usize::from(path.last().is_some_and(|parent| !parent.child().patch.is_empty()));
+                let found = tree.range(context, body, 0..u64::MAX, false)?;
+                assert!(found.iter().map(|it| (&it.key, &it.value)).eq(&model), "seed {seed}, step {step}");
+                Ok(())
+            });
+        }
+        assert!(patched > 100, "seed {seed} met only {patched} patches");
+    }
+}
+
+#[test]
+fn most_changes_of_a_large_sorted_set_rewrite_no_leaf() {
+    let (mut memory, mut below) = (Memory::new(), below(1));
+    let members: String = (0..30_000).map(|number| format!(" {number} m{number}")).collect();
+    memory.line(&format!("ZADD z{members}"));
+    let mut written = std::collections::BTreeSet::new();
+    for _ in 0..200 {
+        let former = memory.rows.clone();
+        memory.line(&format!("ZADD z {} m{}", below(30_000), below(30_000)));
+        written.extend(
+            memory.rows.iter().filter(|(key, row)| former.get(key) != Some(row)).map(|(key, _)| *key),
+        );
+    }
+    // The commands have made 600 changes, in most of the leaves.
+    assert!(written.len() < 60 && memory.row_count() > 300, "{} of {}", written.len(), memory.row_count());
+}
+
 #[test]
 fn clearing_nested_trees_leaves_no_row() {
     use_tiny_pages();
@@ -165,6 +221,8 @@ fn damaged_bytes_give_errors_and_no_panic() {
             whole.run(0, &[name.into(), Bytes::from(&name[..1]), text(number)]);
         }
     }
+    // These stay in patches.
+    whole.line("SADD S q r s t u v w x y z");
     let lines = "LRANGE R 0 -1,LPOP R,RPOP R,LPUSH R a,LINSERT R AFTER 5 b,LSET R 30 c,LREM R 0 6,LTRIM R 9 -9,\
                  COPY R T,SADD S a b c,SREM S 0 1 5,SPOP S 9,SSCAN S 77,SMEMBERS S,COPY S U";
     let (mut below, mut noticed) = (below(3), 0);

@@ -48,6 +48,10 @@ impl Outputs {
         self.queue.push(output);
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
     /// Adds the answer to a read.
     pub fn push_read(&mut self, origin: Origin, reply: Reply) {
         self.count_read(reply.result.as_ref().ok());

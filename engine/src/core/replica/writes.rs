@@ -256,6 +256,8 @@ impl Replica {
         let mut freed = 0;
         if leads.is_some() && !has_changed {
             writes.transferred = raft.is_transferring().then(|| (raft.last_index(), raft.term()));
+        } else if writes.is_empty() && writes.proposed.is_empty() {
+            writes.transferred = None;
         } else if writes.is_empty() || !writes.transferred.is_some_and(is_intact) {
             freed = writes.abandon(outputs);
         } else if has_changed {
@@ -362,6 +364,7 @@ impl Writes {
 }
 
 /// Answers the writes that wait for an entry up to `index`, before they are applied.
+#[inline]
 fn answer_up_to(index: Index, queue: &mut VecDeque<Waiter>, outputs: &mut Outputs) {
     while queue.front().is_some_and(|waiter| waiter.index <= index) {
         outputs.push(accepted(queue.pop_front().expect("just seen")));

@@ -74,6 +74,8 @@ fn requests(per_turn: usize, op: fn(&str) -> Op) {
     let mut cluster = Cluster::at_level(level::NEWEST);
     let leader = cluster.leader_of("k");
     let ops: Vec<Op> = (0..REQUESTS).map(|number| op(&format!("{{k}}{number}"))).collect();
+    // The table of commands is built at its first use.
+    black_box(crate::machine::redis::table::all());
     counted_by_callgrind(&mut || {
         for turn in ops.chunks(per_turn) {
             turn.iter().for_each(|op| _ = cluster.ask(leader, op.clone(), "k"));

@@ -9,13 +9,13 @@
 
 use bytes::Bytes;
 
-use crate::machine::redis::BodyId;
+use crate::machine::redis::{BodyId, ROW_FORMAT};
 use crate::store::ROW_TAG;
 
 pub(in crate::machine) const OWNER_TAG: u8 = ROW_TAG + 1;
 const COLLECT_TAG: u8 = 0xC5;
 /// It also keeps a client's bytes from looking like a pointer into a value file.
-const FORMAT: u8 = 1;
+const FORMAT: u8 = ROW_FORMAT;
 const ID_BYTES: usize = 14;
 /// Limit on the bodies that a leader puts into one collect entry.
 pub(crate) const COLLECTED_BODIES_MAX: usize = 256;
@@ -52,16 +52,6 @@ pub(crate) fn row_key(body: BodyId, row: u64) -> [u8; ID_BYTES + 9] {
 /// Returns the number of the row with this stored key.
 pub(in crate::machine) fn row_of(key: &[u8]) -> u64 {
     key.last_chunk().map_or(0, |row| u64::from_be_bytes(*row))
-}
-
-/// Returns the record of a row.
-pub(in crate::machine) fn row_record(data: &[u8]) -> Bytes {
-    [&[FORMAT], data].concat().into()
-}
-
-/// Returns the data in the record of a row; `None` if it is damaged.
-pub(crate) fn row_data(record: Bytes) -> Option<Bytes> {
-    (record.first() == Some(&FORMAT)).then(|| record.slice(1..))
 }
 
 /// Returns the stored key of an owner row.

@@ -6,8 +6,7 @@ use bytes::Bytes;
 
 use super::{Halt, Keys, Source, damaged, visit_over};
 use crate::machine::command::{
-    DAMAGED_COLLECTION, Owner, Record, SLOT_LAST, namespace_range, owner_key, row_data, row_key, row_record,
-    slot_start_in,
+    DAMAGED_COLLECTION, Owner, Record, SLOT_LAST, namespace_range, owner_key, row_key, slot_start_in,
 };
 use crate::machine::directive::Space;
 use crate::machine::hash_order::{self, Chosen, HashPosition, READ_BYTES_MAX, Seen};
@@ -91,11 +90,13 @@ impl<S: Source> Collections for Keys<S> {
         }
         let Some(stored) = stored else { return Ok(None) };
         self.budget.read(true, stored.len())?;
-        row_data(stored).map(Some).ok_or_else(|| self.damaged("a row has an unknown format"))
+        Ok(Some(stored))
     }
 
     fn put_row(&mut self, body: BodyId, row: u64, data: Bytes) -> Result<(), Self::Error> {
-        self.set_row(&row_key(body, row), Some(row_record(&data)))
+        // The engine keeps these bytes, so they must not pin one of its blocks, or a log entry.
+        let own = if data.is_unique() { data } else { Bytes::copy_from_slice(&data) };
+        self.set_row(&row_key(body, row), Some(own))
     }
 
     fn delete_row(&mut self, body: BodyId, row: u64) -> Result<(), Self::Error> {

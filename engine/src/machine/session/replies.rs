@@ -100,9 +100,9 @@ impl SessionTable {
     }
 
     /// Returns the records of replies that changed since the last call; `None` for one to delete.
-    pub(in crate::machine) fn drain_replies(&mut self) -> BTreeMap<ReplyKey, Option<Bytes>> {
+    pub(in crate::machine) fn drain_replies(&mut self) -> Option<BTreeMap<ReplyKey, Option<Bytes>>> {
         self.replies.pending_bytes = 0;
-        std::mem::take(&mut self.replies.pending)
+        (!self.replies.pending.is_empty()).then(|| std::mem::take(&mut self.replies.pending))
     }
 
     fn drop_oldest_replies(&mut self, index: u64) {

@@ -3,6 +3,8 @@
 mod batches;
 mod retries;
 
+mod look_ahead;
+
 use net::protocol::{Program, ProgramCommand, Watched};
 use net::resp::{self, Value};
 use net::slot::slot_of;

@@ -123,5 +123,5 @@ fn rewritten_pages_and_heads_count_only_as_far_as_they_grow() {
         let writes = [&[ROW_TAG, 1], &[1, 1]].map(|key| Write::Put { key, value: &value });
         young.apply(&WriteSet { applied: Applied { index, term: 1 }, writes: &writes, shared: &[] }, &[]);
     }
-    assert_eq!(young.bytes(), 2 * (4100 + 100 * (WRITE_OVERHEAD_BYTES + 2)));
+    assert_eq!(young.bytes(), 2 * 4100 + 101 * (WRITE_OVERHEAD_BYTES + 2));
 }

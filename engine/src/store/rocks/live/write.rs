@@ -18,7 +18,7 @@ use crate::store::values::ledger::Ledger;
 use crate::store::values::separate::{self, Separated};
 use crate::store::values::{Logged, ValueStore, pointer};
 use crate::store::young::{Table, Young};
-use crate::store::{Applied, REDIS_TYPES_KEY, StoreError, Write, WriteSet};
+use crate::store::{Applied, REDIS_TYPES_KEY, ROW_TAG, StoreError, Write, WriteSet};
 use crate::width::usize_of;
 
 /// Maximum overhead of a write in a write batch, in addition to key and value.
@@ -118,12 +118,13 @@ impl Live {
     fn update_cache(&self, table: &Table, separated: &Separated<'_>) {
         let (cache, name) = (self.shared.value_cache(), self.cache_name.load(Ordering::SeqCst));
         // Values that were only written must not evict those that were read. Followers seldom serve reads, and their
-        // copies would take two thirds of the cache.
+        // copies would take two thirds of the cache. But every replica reads the rows of collections, to change them.
         let adds = self.expects_reads.load(Ordering::Relaxed);
-        if !self.is_cached.fetch_or(adds, Ordering::SeqCst) && !adds {
+        let adds_any = adds || self.has_redis_types.load(Ordering::SeqCst);
+        if !self.is_cached.fetch_or(adds_any, Ordering::SeqCst) && !adds_any {
             return;
         }
-        let adds_values = adds && cache.room_bytes() >= table.bytes();
+        let has_room = cache.room_bytes() >= table.bytes();
         let adds_pointers = adds && cache.has_room_for_pointers(table.items().count());
         for (position, (key, item)) in table.items().enumerate() {
             let Some(pointer) = separated.pointer(position) else {
@@ -134,9 +135,10 @@ impl Live {
                 true => cache.insert_pointer(name, key, pointer),
                 false => cache.update_pointer(name, key, pointer),
             }
-            if adds_values || cache.contains(name, key) {
+            let is_row = key.first() == Some(&ROW_TAG);
+            if (has_room && (adds || is_row)) || cache.contains(name, key) {
                 let value = match item.data() {
-                    Some(data) if data.len() < OWN_ENTRY_BYTES_MIN => Bytes::copy_from_slice(data),
+                    Some(data) if data.len() < OWN_ENTRY_BYTES_MIN && !is_row => Bytes::copy_from_slice(data),
                     _ => item.to_bytes().expect("a pointer has a value"),
                 };
                 cache.insert(name, key, value);

@@ -1,0 +1,98 @@
+//! A machine whose pages are on the disk reads most of them ahead, with the same results.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::*;
+use crate::store::{Look, OpenError, ScanPage, StoreStats};
+
+/// An engine whose rows are not in memory until they have been read.
+#[derive(Default)]
+struct OnDisk {
+    inner: MemEngine,
+    cached: Mutex<BTreeSet<Vec<u8>>>,
+    single_reads: AtomicUsize,
+}
+
+impl StorageEngine for OnDisk {
+    fn get(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError> {
+        let mut cached = self.cached.lock().unwrap();
+        if key[0] == ROW_TAG && !cached.contains(key) {
+            if tier == ReadTier::Memory {
+                return Ok(Lookup::NotInMemory);
+            }
+            self.single_reads.fetch_add(1, Ordering::Relaxed);
+            cached.insert(key.to_vec());
+        }
+        self.inner.get(key, tier)
+    }
+
+    fn prefetch(&self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
+        self.cached.lock().unwrap().extend(keys);
+    }
+
+    fn read_consistently(&self, read: &mut dyn FnMut(&Look<'_>)) -> Result<(), StoreError> {
+        self.inner.read_consistently(read)
+    }
+
+    fn apply(&self, set: &WriteSet<'_>) -> Result<(), StoreError> {
+        self.inner.apply(set)
+    }
+
+    fn applied(&self) -> Result<Applied, StoreError> {
+        self.inner.applied()
+    }
+
+    fn applied_durable(&self) -> Result<Applied, StoreError> {
+        self.inner.applied_durable()
+    }
+
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes: usize) -> Result<ScanPage, StoreError> {
+        self.inner.scan(start, end, limit, bytes)
+    }
+
+    fn create_checkpoint(&self, _: &Path) -> Result<Applied, StoreError> {
+        unreachable!()
+    }
+
+    fn read_checkpoint(&self, _: &Path, _: &[u8]) -> Result<(Applied, Option<Bytes>), OpenError> {
+        unreachable!()
+    }
+
+    fn install_checkpoint(&self, _: &Path) -> Result<Applied, OpenError> {
+        unreachable!()
+    }
+
+    fn flush(&self) -> Result<(), StoreError> {
+        unreachable!()
+    }
+
+    fn destroy(&self) -> Result<(), StoreError> {
+        unreachable!()
+    }
+
+    fn stats(&self) -> Result<StoreStats, StoreError> {
+        unreachable!()
+    }
+}
+
+#[test]
+fn pages_are_read_ahead_and_nothing_else_changes() {
+    let disk = Arc::new(OnDisk::default());
+    let mut machines = [machine(), Machine::open(disk.clone(), founders()).expect("a machine")];
+    let fields: String = (0..40_000).map(|number| format!(" f{number} {number:070}")).collect();
+    machines.iter_mut().for_each(|machine| _ = one_shard(&format!("HSET h{fields}")).apply(machine));
+    for batch in 0..10 {
+        let entry = |number: u64| one_shard(&format!("HSET h f{} new; HLEN h", number * 401)).entry(number);
+        let entries: Vec<_> = (2 + 20 * batch..2 + 20 * (batch + 1)).map(entry).collect();
+        let [warm, cold] = machines.each_mut().map(|machine| machine.apply(&entries).expect("apply"));
+        assert_eq!(warm, cold);
+    }
+    let (pages, single_reads) =
+        (disk.cached.lock().unwrap().len(), disk.single_reads.load(Ordering::Relaxed));
+    assert!(pages > 150 && single_reads < pages / 3, "{single_reads} of {pages} pages were read one by one");
+    let [warm, cold] = machines.each_ref().map(|machine| records(machine, &[0], &[OWNER_TAG + 1]));
+    assert!(warm == cold);
+}
