@@ -27,6 +27,7 @@ from redis.backoff import NoBackoff
 
 import redis_clients_others
 import redis_clients_steps as steps
+import redis_clients_types
 from redis_reference import Redis as RealRedis, RedisCluster as RealCluster
 from redis_supported import SUPPORTED
 
@@ -186,7 +187,9 @@ def compare_redis_py(differences, real, real_cluster, options, control):
             outcomes = []
             for client in (one, other):
                 client.flushall()
-                outcomes.append(run(client))
+                strings = run(client)
+                client.flushall()
+                outcomes.append(strings + redis_clients_types.run(client))
                 client.close()
             differences.compare(f"{title}, RESP{version}", *outcomes)
         pairs = [steps.namespaces(lambda number, at=address: plain_client(at, version, number))
@@ -217,7 +220,8 @@ def main():
     if bool(options.plain) != bool(options.cluster):
         parser.error("--plain and --cluster go together")
     differences = Differences()
-    debug = ("--enable-debug-command", "yes")
+    # Redis ends the waits of clients at its next tick.
+    debug = ("--enable-debug-command", "yes", "--hz", "100")
     with RealRedis(*debug) as real, RealCluster(*debug, replicas=0 if options.plain else 1) as real_cluster:
         control = Control(options) if options.plain else RealControl(real_cluster)
         if options.only in (None, "redis-py"):
