@@ -17,6 +17,7 @@ import os
 import random
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import redis_scripts
 import redis_types_differential
@@ -26,8 +27,10 @@ from redis_reference import Raw, Redis
 from redis_supported import TYPES
 
 EPISODE_COMMANDS = 500
-# Episodes of strings run one after the other. They get half of the commands, up to this number.
+# Episodes of strings get half of the commands, up to this number.
 STRING_COMMANDS_MAX = 20000
+# They run in four jobs. The generator names the databases of the first job; the others use their own in place of these.
+DATABASES = [[b"%d" % (number ^ mask) for number in (0, 1, 3, 15)] for mask in (0, 4, 9, 13)]
 CLOCK_SLACK_MS = 5000
 # A run of this length must have had a reply other than an error to every command of feature level 6, except these.
 COVERING_COMMANDS = 40000
@@ -105,8 +108,9 @@ class Part:
 class Pair:
     """Connections to both servers, in the same state."""
 
-    def __init__(self, reference, subject, answered, connections=2):
+    def __init__(self, reference, subject, answered, connections=2, databases=None):
         self.addresses = (reference, subject)
+        self.databases = databases
         self.answered = answered
         self.sides = []
         self.open(connections)
@@ -122,16 +126,18 @@ class Pair:
         self.sides = []
 
     def fresh(self, version):
-        """Opens new connections, and deletes all keys."""
+        """Opens new connections, and deletes all keys. A pair with its own databases empties these, and selects the first."""
         self.open()
+        start, flush = [[b"HELLO", b"%d" % version]], [[b"FLUSHALL"]]
+        if self.databases:
+            start.append([b"SELECT", self.databases[0]])
+            flush = [command for number in self.databases[::-1] for command in ([b"SELECT", number], [b"FLUSHDB"])]
         for side in self.sides:
-            for raw in side:
-                hello = raw.call(b"HELLO", b"%d" % version)
-                if hello.is_error:
-                    raise SystemExit(f"HELLO {version}: {hello}")
-            flushed = side[0].call(b"FLUSHALL")
-            if flushed.raw != b"+OK\r\n":
-                raise SystemExit(f"FLUSHALL: {flushed}")
+            for raw, commands in zip(side, (start + flush, start)):
+                for command in commands:
+                    reply = raw.call(*command)
+                    if reply.is_error or command[0] != b"HELLO" and reply.raw != b"+OK\r\n":
+                        raise SystemExit(f"{show(command)}: {reply}")
 
     def batch(self, connection, commands):
         """Sends commands together, and returns the replies of both servers."""
@@ -209,6 +215,14 @@ def make_steps(seed, count):
     return steps, rnd.choice([1, 1, 2, 7, 30, 100])
 
 
+def in_databases(command, databases):
+    """Replaces the numbers of databases by those of a job. 10 is junk that may take the place of one."""
+    if command[0].upper() not in (b"SELECT", b"COPY"):
+        return command
+    own = {**dict(zip(DATABASES[0], databases)), b"10": databases[2]}
+    return [own.get(argument, argument) for argument in command]
+
+
 def batches(steps, together):
     """Yields consecutive commands of the same connection, at most this many at once."""
     group = []
@@ -238,7 +252,7 @@ def run_steps(pair, steps, together):
 
 def compare_stores(pair):
     """Compares all keys with their values, encodings and times to live."""
-    for namespace in (b"0", b"1", b"3", b"15"):
+    for namespace in pair.databases:
         for command in ([b"SELECT", namespace], [b"KEYS", b"*"]):
             ((one, other),) = pair.batch(0, [command])
             if not equal(command, one, other):
@@ -293,17 +307,16 @@ class Report:
 
     def add(self, title, lines, one, other):
         self.count += 1
-        print(f"\nDIFFERENCE {self.count}: {title}")
-        for line in lines:
-            print(f"    {line}")
-        print(f"  redis:  {one.raw if isinstance(one, Part) else one}")
-        print(f"  ringkv: {other.raw if isinstance(other, Part) else other}", flush=True)
+        one, other = (reply.raw if isinstance(reply, Part) else reply for reply in (one, other))
+        commands = "".join(f"    {line}\n" for line in lines)
+        print(f"\nDIFFERENCE {self.count}: {title}\n{commands}  redis:  {one}\n  ringkv: {other}", flush=True)
         if self.count >= DIFFERENCES_MAX:
             raise SystemExit(f"{self.count} differences; stopping")
 
 
 def run_episode(pair, seed, report):
     steps, together = make_steps(seed, EPISODE_COMMANDS)
+    steps = [(connection, in_databases(command, pair.databases)) for connection, command in steps]
     version = 2 + seed % 2
     pair.fresh(version)
     found = run_steps(pair, steps, together)
@@ -332,12 +345,19 @@ def address(text):
 
 
 def run_strings(pair, options, report):
-    done = 0
-    for seed in range(options.seed, 1 << 62) if options.only is None else [options.only]:
-        if done >= min(options.commands // 2, STRING_COMMANDS_MAX):
-            break
-        done += run_episode(pair, seed, report)
-    return done
+    count = -(-min(options.commands // 2, STRING_COMMANDS_MAX) // EPISODE_COMMANDS)
+    seeds = range(options.seed, options.seed + count) if options.only is None else [options.only]
+
+    def job(number):
+        # The seed decides on the databases, so that --only repeats an episode exactly.
+        own = Pair(*pair.addresses, pair.answered, databases=DATABASES[number])
+        done = sum(run_episode(own, seed, report) for seed in seeds if seed // 2 % len(DATABASES) == number)
+        own.close()
+        return done
+
+    pair.fresh(2)
+    with ThreadPoolExecutor(options.jobs) as pool:
+        return sum(pool.map(job, range(len(DATABASES))))
 
 
 def run_types(pair, options, commands, report):

@@ -1,17 +1,19 @@
 """The part of the differential test for collections, scripts and transactions: many episodes at once, in pipelines.
 
-Each process has two databases of both servers to itself. An episode has a seed and starts without keys. At its end, all keys
-are compared, also after each server has restored the other's dumps. `normal` holds all that may differ between two replies.
+Each port of RingKV has its own real Redis, and each process has two databases of both to itself. An episode has a seed and
+starts without keys. At its end, all keys are compared, also after each server has restored the other's dumps. `normal` holds all
+that may differ between two replies.
 """
 
+import gc
 import multiprocessing
 import random
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from redis_reference import Raw
+from redis_reference import Raw, Redis
 from redis_types_commands import CALLS, LIBRARY, READ, Collections, Command, line
 
 Address = tuple[str, int]
@@ -308,12 +310,13 @@ class Servers:
         return commands, found
 
 
-def work(reference: Address, plain: Address, one_shard: Address | None, database: int, seeds: range) -> Result:
+def work(reference: Address, subject: Address, one_shard: bool, database: int, seeds: Sequence[int]) -> Result:
     result = Result()
-    ports = [Servers(reference, address, database, address == one_shard, result) for address in (plain, one_shard or plain)]
+    servers = Servers(reference, subject, database, one_shard, result)
+    gc.disable()  # Replies have no cycles; one collection for each episode frees its generator.
     for seed in seeds:
-        rnd = random.Random(seed)
-        servers, version = ports[seed // 2 % 2], 2 + seed % 2
+        gc.collect()
+        rnd, version = random.Random(seed), 2 + seed % 2
         generator = Collections(rnd, database, servers.one_shard)
         commands = generator.start() if rnd.random() < 0.7 else []
         while len(commands) < EPISODE_COMMANDS:
@@ -332,8 +335,15 @@ def work(reference: Address, plain: Address, one_shard: Address | None, database
 
 
 def run_episodes(reference: Address, plain: Address, one_shard: Address | None, seeds: range, jobs: int) -> list[Result]:
-    for address in (reference, plain):
-        with socket.create_connection(address, timeout=60) as connection:
-            call(connection, [b"FUNCTION", b"LOAD", b"REPLACE", LIBRARY], *([b"SCRIPT", b"LOAD", text] for text in CALLS))
-    with multiprocessing.Pool(jobs) as pool:
-        return pool.starmap(work, [(reference, plain, one_shard, 2 * job, seeds[job::jobs]) for job in range(jobs)])
+    """Runs `jobs` episodes at a time on each port. The more run together, the more of their commands share a commit."""
+    with Redis("--hz", "500") as second:
+        for address in (reference, second.address, plain):
+            with socket.create_connection(address, timeout=60) as connection:
+                call(connection, [b"FUNCTION", b"LOAD", b"REPLACE", LIBRARY], *([b"SCRIPT", b"LOAD", text] for text in CALLS))
+        ports = [(reference, plain, False), *([(second.address, one_shard, True)] if one_shard else [])]
+        tasks = []
+        for number, port in enumerate(ports):
+            own = [seed for seed in seeds if seed // 2 % len(ports) == number]
+            tasks += [(*port, 2 * job, own[job::jobs]) for job in range(min(jobs, len(own)))]
+        with multiprocessing.Pool(jobs * len(ports)) as pool:
+            return pool.starmap(work, tasks, chunksize=1)
