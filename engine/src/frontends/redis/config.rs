@@ -20,7 +20,7 @@ const IGNORED: [(&str, &str); 25] = [
     ("aof-use-rdb-preamble", "yes"),
     ("busy-reply-threshold", "5000"),
     ("dynamic-hz", "yes"),
-    ("hash-max-listpack-entries", "128"),
+    ("hash-max-listpack-entries", "512"),
     ("hash-max-listpack-value", "64"),
     ("hll-sparse-max-bytes", "3000"),
     ("hz", "10"),

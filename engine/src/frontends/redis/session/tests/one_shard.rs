@@ -118,3 +118,9 @@ fn encoding_settings_are_remembered_under_both_names() {
     let both = Value::Map(vec![pair("list-max-listpack-size"), pair("list-max-ziplist-size")]);
     assert_eq!(client.reply("CONFIG GET list-max-*"), both);
 }
+
+#[test]
+fn the_default_limit_of_small_hashes_is_that_of_redis() {
+    let limit = vec![(Value::bulk("hash-max-listpack-entries"), Value::bulk("512"))];
+    assert_eq!(Client::plain().reply("CONFIG GET hash-max-listpack-entries"), Value::Map(limit));
+}
