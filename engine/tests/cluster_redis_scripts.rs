@@ -82,6 +82,21 @@ fn loaded_scripts_and_functions_work_on_every_node_and_after_a_restart() {
 }
 
 #[test]
+fn function_commands_succeed_on_every_node_of_the_cluster_port() {
+    let cluster = Cluster::start(Settings::default());
+    let mut plain: Vec<Redis> = cluster.nodes().iter().map(|node| connect(node.resp)).collect();
+    let mut nodes: Vec<Redis> =
+        cluster.nodes().iter().map(|node| Redis::connect(node.resp_cluster)).collect();
+    let load = format!("FUNCTION LOAD {}", library("old"));
+    nodes.iter_mut().for_each(|redis| assert_eq!(redis.ask(&load), Value::bulk("app")));
+    assert_error(nodes[0].ask(&format!("FUNCTION LOAD {}", library("new"))), "already exists");
+    assert_error(plain[0].ask(&load), "already exists");
+    assert_eq!(plain[0].ask("FCALL f 0"), Value::bulk("old"));
+    nodes.iter_mut().for_each(|redis| assert_eq!(redis.ask("FUNCTION DELETE app"), Value::OK));
+    assert_error(plain[0].ask("FUNCTION DELETE app"), "Library not found");
+}
+
+#[test]
 fn scripts_keep_their_order_in_pipelines_and_transactions() {
     let cluster = Cluster::start(Settings { one_shard: true, ..Settings::default() });
     let sha = script::Sha::of(lua(COUNT).as_bytes());

@@ -13,6 +13,8 @@
 //!   libraries:changes   the number of replaced and removed libraries; nodes drop their functions when it changes
 //! ```
 
+use std::collections::BTreeSet;
+
 use bytes::{Bytes, BytesMut};
 use net::protocol::{Program, ProgramCommand};
 use net::resp::{self, Value, Version};
@@ -31,6 +33,8 @@ pub(crate) const CHANGES: &[u8] = b"libraries:changes";
 const DESCRIPTIONS: &[u8] = b"descriptions";
 const SCRIPT_BYTES: &[u8] = b"scripts:bytes";
 const LIBRARY_BYTES: &[u8] = b"libraries:bytes";
+
+pub(crate) const NO_LIBRARY: &str = "ERR Library not found";
 
 const SCRIPT_BYTES_MAX: usize = 256 << 20;
 /// All libraries must fit into one reply, and into one log entry.
@@ -64,7 +68,7 @@ pub(super) fn execute(
         "script|flush" => store.flush_scripts(rest),
         "function|load" => store.load(rest),
         "function|delete" if store.remove(&rest[0])? => Ok(Value::OK),
-        "function|delete" => Err(Cut::error("ERR Library not found")),
+        "function|delete" => Err(Cut::error(NO_LIBRARY)),
         "function|flush" if rest.len() > 1 => Err(wrong_arguments(&args[1])),
         "function|flush" if !rest.iter().all(|mode| is_flush_mode(mode)) => {
             Err(Cut::error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option"))
@@ -77,6 +81,19 @@ pub(super) fn execute(
         "function|restore" => store.restore(&rest[0], rest.get(1)),
         _ => Err(Cut::error(format!("ERR '{name}' is not a command on the stored scripts"))),
     }
+}
+
+/// True if `dump` has all libraries in the first argument of `FUNCTION LOAD` or `FUNCTION RESTORE`, with the same code.
+pub(crate) fn is_loaded(name: &str, argument: &Bytes, dump: &Bytes) -> bool {
+    let stored = BTreeSet::from_iter(codes_of(dump).unwrap_or_default());
+    match name {
+        "function|load" => stored.contains(argument),
+        _ => codes_of(argument).is_ok_and(|codes| codes.iter().all(|code| stored.contains(code))),
+    }
+}
+
+fn codes_of(payload: &Bytes) -> Result<Vec<Bytes>, &'static str> {
+    redis::decode_libraries(&redis::in_known_version(payload.clone()), LIBRARY_BYTES_MAX)
 }
 
 fn is_flush_mode(mode: &[u8]) -> bool {
@@ -250,8 +267,7 @@ impl Store<'_, '_> {
                 "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.",
             ));
         }
-        let payload = redis::in_known_version(payload.clone());
-        let codes = redis::decode_libraries(&payload, LIBRARY_BYTES_MAX).map_err(Cut::error)?;
+        let codes = codes_of(payload).map_err(Cut::error)?;
         let mut libraries = Vec::new();
         for code in &codes {
             self.host.check_time()?;

@@ -2,17 +2,20 @@
 
 use std::rc::Rc;
 
+use bytes::Bytes;
 use net::resp::Value;
 
+use crate::driver::gateway::{Gateway, GatewayError};
 use crate::frontends::redis::scripts::Task;
 use crate::frontends::redis::socket::RedisServer;
 use crate::frontends::redis::socket::answers::{Answered, failed};
+use crate::scripting::library::{self, NO_LIBRARY};
 use crate::scripting::request::NOT_BUSY;
 
 /// Runs a command, and returns its reply.
 pub(in crate::frontends::redis::socket) async fn run(
     server: Rc<RedisServer>,
-    _cluster: bool,
+    cluster: bool,
     task: Task,
 ) -> Answered {
     let (gateway, writes) = (&server.gateway, task.writes());
@@ -23,7 +26,32 @@ pub(in crate::frontends::redis::socket) async fn run(
         "script|kill" | "function|kill" => {
             gateway.kill_scripts().await.map(|killed| if killed { Value::OK } else { Value::error(NOT_BUSY) })
         }
+        name @ ("function|load" | "function|restore" | "function|delete") if cluster => {
+            change_once(gateway, name, task.args).await
+        }
         name => gateway.call_library(name, task.args, writes).await,
     };
     Answered::Value(reply.unwrap_or_else(|error| failed(&error, 0, &server)))
+}
+
+/// Changes the libraries, and also succeeds if the change was made before. A cluster client sends the command to every node,
+/// because each node of Redis has its own libraries.
+async fn change_once(gateway: &Gateway, name: &str, args: Vec<Bytes>) -> Result<Value, GatewayError> {
+    let argument = args[2].clone();
+    let reply = gateway.call_library(name, args, true).await?;
+    match &reply {
+        Value::Error(text) if text.starts_with(NO_LIBRARY) => Ok(Value::OK),
+        Value::Error(text) if text.ends_with("already exists") => {
+            let command = ["FUNCTION", "DUMP"].map(Bytes::from).into();
+            let dump = gateway.call_library("function|dump", command, false).await?;
+            Ok(match dump {
+                Value::Bulk(dump) if library::is_loaded(name, &argument, &dump) => match name {
+                    "function|load" => script::library_name(&argument).map_or(reply, Value::bulk),
+                    _ => Value::OK,
+                },
+                _ => reply,
+            })
+        }
+        _ => Ok(reply),
+    }
 }
