@@ -32,6 +32,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use bytes::{Bytes, BytesMut};
 use net::protocol::{Program, ProgramCommand, Watched};
 use net::resp::{self, Value, Version};
+use script::Stop;
 
 pub(crate) use request::has_scripts;
 pub use runner::{Receivers, Runner};
@@ -121,6 +122,16 @@ impl Done {
     pub(crate) fn abandoned(shard: u32, first_version: u64, position: usize, error: Value) -> Done {
         let results = std::iter::repeat_with(|| Ran::Again).take(position).chain([Ran::Stopped(error)]);
         Done { shard, first_version, results: results.collect(), overlay: None }
+    }
+
+    /// Discards the effect of the last program if it has not noticed a kill, whose sender was told that it has none.
+    pub(crate) fn heed_kill(&mut self, control: &Control) {
+        // The runner takes the kill back when it has stopped a command of a pipeline.
+        if control.is_killed.load(Ordering::Relaxed)
+            && let Some(last) = self.results.last_mut().filter(|last| !matches!(last, Ran::Stopped(_)))
+        {
+            (*last, self.overlay) = (Ran::Stopped(Stop::Killed.reply()), None);
+        }
     }
 }
 

@@ -28,10 +28,10 @@ impl Core {
     }
 
     /// Answers or proposes the programs that have run, and returns the others to the queue.
-    pub(super) fn finish_batch(&mut self, latch: &mut Latch, done: Done) {
-        if latch.running.take_if(|(first_version, _)| *first_version == done.first_version).is_none() {
-            return;
-        }
+    pub(super) fn finish_batch(&mut self, latch: &mut Latch, mut done: Done) {
+        let running = latch.running.take_if(|(first_version, _)| *first_version == done.first_version);
+        let Some((_, control)) = running else { return };
+        done.heed_kill(&control);
         latch.is_spoiled |= done.overlay.is_none();
         latch.overlay = done.overlay.unwrap_or_default();
         let (mut results, mut again) = (done.results.into_iter(), Vec::new());

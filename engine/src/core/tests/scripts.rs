@@ -288,6 +288,23 @@ fn slow_script_fails_for_certain_before_its_request_times_out() {
 }
 
 #[test]
+fn killed_script_has_no_effect_even_if_it_has_ended() {
+    for is_pipeline in [false, true] {
+        let mut scene = Scene::new();
+        let id = scene.ask(scripts(is_pipeline, &[&["EVAL", COUNT, "0"]]));
+        let task = scene.task().expect("a task");
+        task.control.note_slow();
+        let done = scene.runner.run(task, &|| Duration::ZERO);
+        let (later, kill) = (scene.ask(eval(COUNT)), scene.ask(scripts(false, &[&["SCRIPT", "KILL"]])));
+        assert_eq!(scene.replies(kill), [Value::OK]);
+        scene.finish(done);
+        assert!(is_error(&scene.replies(id)[0], "killed"));
+        scene.run_all();
+        assert_eq!(scene.replies(later), [Value::Integer(1)]);
+    }
+}
+
+#[test]
 fn transaction_with_a_script_obeys_its_watches() {
     let mut scene = Scene::new();
     let watching = |version| Program {
