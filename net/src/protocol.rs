@@ -35,6 +35,7 @@ pub(crate) use identity::Relation;
 pub use identity::{ClusterIdentity, decode_cluster_identity};
 pub use program::{Access, PROGRAM_ARGS_MAX, Program, ProgramCommand, Watched};
 pub use stamp::SESSION_DIRECTIVE;
+pub(crate) use stamp::{SESSION_ARGS, SESSION_BYTES};
 
 use crate::credentials::Login;
 use crate::map::{ClusterMap, SlotRange};

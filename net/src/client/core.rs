@@ -199,6 +199,9 @@ pub struct ClientCore {
 const REQUEST_META_BYTES: usize = 160;
 const MUTATION_META_BYTES: usize = 32;
 const PIECE_META_BYTES: usize = 16;
+/// Size of the session stamp of a program.
+const STAMP_BYTES: usize =
+    crate::protocol::SESSION_ARGS as usize * PIECE_META_BYTES + crate::protocol::SESSION_BYTES;
 
 impl ClientCore {
     /// Creates a client of the cluster behind `config.endpoints`. `seed` determines all its random choices.
@@ -339,16 +342,19 @@ impl ClientCore {
         match op {
             Op::Write { session, .. } if !self.config.sessions => return *session = None,
             Op::Write { .. } => {}
-            Op::Execute { consistency: Access::Write(_), .. }
-                if self.config.sessions
-                    && self.table.as_ref().is_some_and(|it| it.map().level >= feature_level::REDIS_TYPES) => {
-            }
+            Op::Execute { consistency: Access::Write(_), .. } if self.stamps_programs() => {}
             _ => return,
         }
         if self.session.is_full() {
             self.session = Session::new(self.random.next_u64());
         }
         op.set_stamp(self.session.stamp());
+    }
+
+    /// True if programs that write get a session stamp.
+    fn stamps_programs(&self) -> bool {
+        self.config.sessions
+            && self.table.as_ref().is_some_and(|it| it.map().level >= feature_level::REDIS_TYPES)
     }
 
     /// Cancels a request whose result is no longer needed. A write may still take effect.
@@ -468,7 +474,8 @@ impl ClientCore {
             Op::Scan { start, end, .. } => start.len() + end.as_ref().map_or(0, bytes::Bytes::len),
             Op::ClusterMap | Op::Status | Op::Admin(_) | Op::Cluster(_) | Op::Count { .. } => 0,
             Op::Execute { program, .. } => {
-                let mut bytes = 0usize;
+                let gets_stamp = op.is_write() && self.stamps_programs() && program.stamp().is_none();
+                let mut bytes = if gets_stamp { STAMP_BYTES } else { 0 };
                 for piece in program.pieces() {
                     bytes += PIECE_META_BYTES + within(Oversize::Value, piece, key_max.max(value_max))?;
                 }

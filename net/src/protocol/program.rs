@@ -7,7 +7,7 @@
 
 use super::checks::{DecodeError, Payload, within};
 use super::encode::{Builder, piece_len, read_consistency, write_consistency};
-use super::{Op, Oversize, ReadConsistency, WriteConsistency, decode};
+use super::{Op, Oversize, ReadConsistency, SESSION_ARGS, WriteConsistency, decode};
 use crate::frame::FrameWriter;
 use crate::generated::client as wire;
 use crate::map::SlotRange;
@@ -17,6 +17,7 @@ use bytes::Bytes;
 use flatbuffers::{UnionWIPOffset, WIPOffset};
 
 /// Limit on the arguments of all commands of a program together, names included, and on the keys it watches.
+/// The session stamp does not count, because the client library adds it.
 pub const PROGRAM_ARGS_MAX: u32 = 128 * 1024;
 
 /// Read or write access of a program, and its consistency.
@@ -130,7 +131,11 @@ pub(super) fn decode_execute(
     let (listed, lengths) = (execute.commands(), execute.arg_lens());
     let watched = execute.watched();
     let count = |length: usize| u64::try_from(length).unwrap_or(u64::MAX);
-    within(Oversize::Batch, count(lengths.len()), PROGRAM_ARGS_MAX)?;
+    // Only the payload shows whether there is a stamp. Beyond its room, nothing is decoded.
+    let without_stamp = within(Oversize::Batch, count(lengths.len()), PROGRAM_ARGS_MAX);
+    if lengths.len() > wide(PROGRAM_ARGS_MAX + SESSION_ARGS) {
+        without_stamp.clone()?;
+    }
     within(Oversize::Batch, watched.map_or(0, |list| count(list.len())), PROGRAM_ARGS_MAX)?;
     if listed.is_empty() {
         return Err(DecodeError::Inconsistent { why: "a program without commands" });
@@ -162,6 +167,9 @@ pub(super) fn decode_execute(
     }
     if lengths.len() != 0 {
         return Err(DecodeError::Inconsistent { why: "arguments of no command" });
+    }
+    if program.stamp().is_none() {
+        without_stamp?;
     }
     Ok(Op::Execute { program, consistency })
 }

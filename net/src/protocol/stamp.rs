@@ -7,6 +7,9 @@ use super::{Access, Op, Program, ProgramCommand, SessionStamp};
 
 /// Name of the directive. Its argument is client, sequence, `acked_below`, `since` and `retry`, 8 bytes each.
 pub const SESSION_DIRECTIVE: &[u8] = b"RINGKV.SESSION";
+/// Number of arguments of the directive, with its name, and their total length.
+pub(crate) const SESSION_ARGS: u32 = 2;
+pub(crate) const SESSION_BYTES: usize = SESSION_DIRECTIVE.len() + 5 * 8;
 
 impl Program {
     /// Returns the session stamp; `None` if there is none, or if its directive is malformed.

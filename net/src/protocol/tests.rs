@@ -419,6 +419,17 @@ fn contradictory_programs_are_refused() {
 }
 
 #[test]
+fn session_stamp_does_not_count_as_arguments() {
+    for (more, fits) in [(0, true), (1, false)] {
+        let args = vec![Bytes::new(); usize::try_from(PROGRAM_ARGS_MAX).unwrap() + more];
+        let consistency = Access::Write(WriteConsistency::Strong);
+        let mut op = Op::Execute { program: Program::single(0, 0, args), consistency };
+        op.set_stamp(SessionStamp { client: 9, sequence: 1, acked_below: 1, since: Some(1), retry: false });
+        assert_eq!(decode_request(&request_frame(&request(op)), &Limits::DEFAULT).is_ok(), fits);
+    }
+}
+
+#[test]
 fn operations_of_earlier_versions_are_refused_by_their_number() {
     for code in [7, 8] {
         let mut builder = flatbuffers::FlatBufferBuilder::new();

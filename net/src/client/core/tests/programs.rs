@@ -1,4 +1,4 @@
-//! Programs are routed by their slot, and never executed twice, because they carry no session.
+//! Programs are routed by their slot. Without a session they are never executed twice.
 
 use super::*;
 use crate::map::SlotRange;
@@ -59,6 +59,19 @@ fn a_lost_program_that_only_reads_is_sent_again() {
     assert_eq!(again.op, program(READ));
     script.reply(to, &again, executed());
     assert_eq!(script.take_completed(), (1, executed().map_err(ClientError::Refused)));
+}
+
+#[test]
+fn size_of_a_program_includes_the_stamp_that_it_will_get() {
+    let mut script = Script::new(config());
+    let map = ClusterMap { level: feature_level::REDIS_TYPES, ..test_map(1) };
+    let connection = script.take_dialled().0;
+    script.event(Event::Connected { connection, hello: hello(1, map) });
+    let size = |op: &Op| script.core.checked_size(op).unwrap();
+    let mut stamped = program(WRITE);
+    stamped.set_stamp(SessionStamp { client: 9, sequence: 1, acked_below: 1, since: None, retry: false });
+    assert_eq!(size(&program(WRITE)), size(&stamped));
+    assert!(size(&program(READ)) < size(&stamped));
 }
 
 #[test]
