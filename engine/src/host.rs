@@ -85,6 +85,8 @@ const LOCKED_KIB_PER_CORE: u64 = 512;
 
 /// Memory that a core's executor registers with the kernel for direct I/O.
 pub(crate) const IO_MEMORY_BYTES: usize = 32 << 20;
+/// Limit on the scripts that a core runs at the same time.
+pub(crate) const SCRIPTS_RUNNING_MAX: usize = 2;
 
 /// Checks the kernel, the limits and the CPUs.
 pub fn check(cores: u32, cpus: &[usize]) -> Result<(), HostError> {

@@ -16,12 +16,11 @@ use script::Stop;
 use super::Driver;
 use super::storage_threads::must_be_there;
 use crate::core::Core;
-use crate::host::background;
+use crate::host::{SCRIPTS_RUNNING_MAX, background};
 use crate::scripting::{Control, Done, Runner, Task};
 use crate::width::usize_of;
 
-/// Limit on the threads that work at the same time, and on all threads, including the stuck ones.
-const WORKING_MAX: usize = 2;
+/// Limit on the threads, including the stuck ones.
 const THREADS_MAX: usize = 4;
 /// Pause between two looks at the running tasks, and the time after which `SCRIPT KILL` may stop one.
 const LOOK: Duration = Duration::from_millis(50);
@@ -76,7 +75,7 @@ impl Driver {
             let working =
                 threads.iter().filter(|thread| matches!(thread.state, State::Working { .. })).count();
             let mut idle = threads.iter().position(|thread| matches!(thread.state, State::Idle));
-            if waiting.is_empty() || working >= WORKING_MAX {
+            if waiting.is_empty() || working >= SCRIPTS_RUNNING_MAX {
                 break;
             }
             if idle.is_none() && threads.len() < THREADS_MAX {

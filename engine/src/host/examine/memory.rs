@@ -4,7 +4,7 @@ use std::fs;
 
 use super::{Finding, Limits, MIB};
 use crate::config::{Config, EngineKind};
-use crate::host::{IO_MEMORY_BYTES, ring};
+use crate::host::{IO_MEMORY_BYTES, SCRIPTS_RUNNING_MAX, ring};
 use crate::width::u64_of;
 
 /// Code, libraries, stacks, the queue of log lines, and the buffers of flushes and compactions.
@@ -57,12 +57,12 @@ impl Needs {
             EngineKind::Memory => (0, 0),
         };
         let caches = stored.saturating_add(cores.saturating_mul(config.wal.cache_bytes));
-        // A core exchanges entries with one core of each other node. Reads and writes have the same limit each.
+        // A core exchanges entries with one core of each other node. Reads, writes and waiting clients have the same
+        // limit each.
         let peers = peers.saturating_mul(limits.peer_bytes_max);
-        let of_a_core = peers.saturating_add(limits.inflight_bytes_max.saturating_mul(2));
-        // A core can run two scripts, but they are rarely both at their limit.
-        let of_a_core =
-            of_a_core.saturating_add(config.script_bytes_max() + SCRIPT_THREAD_BYTES + MESSAGES_BYTES);
+        let of_a_core = peers.saturating_add(limits.inflight_bytes_max.saturating_mul(3));
+        let scripts = u64_of(SCRIPTS_RUNNING_MAX) * (config.script_bytes_max() + SCRIPT_THREAD_BYTES);
+        let of_a_core = of_a_core.saturating_add(scripts + MESSAGES_BYTES);
         let queues = cores.saturating_mul(of_a_core).saturating_add(client_bytes(config));
         let fixed = PROCESS_BYTES + cores * u64_of(IO_MEMORY_BYTES) + working;
         Needs {
@@ -163,5 +163,18 @@ mod tests {
         assert_eq!(judge(&config, large, Some(256 * MIB)).verdict, Fault);
         assert_eq!(judge(&config, total, Some(large)).verdict, Advice);
         assert_eq!(total_bytes("MemTotal:       16 kB\nMemFree: 1 kB"), Some(16 * 1024));
+    }
+
+    #[test]
+    fn manual_has_the_totals_of_the_shipped_configuration() {
+        let mut config =
+            Config::parse(include_str!("../../../../ringkv.toml"), "ringkv.toml".as_ref()).unwrap();
+        let manual = include_str!("../../../../docs/sizing.md").replace(',', "");
+        for cores in [1, 2, 4, 8] {
+            config.node.cores = cores;
+            let needs = Needs::with_peers(&config, 2);
+            let row = format!("| {cores} | {} | {} |", needs.caches / MIB, needs.total().div_ceil(MIB));
+            assert!(manual.contains(&row), "{row}");
+        }
     }
 }
