@@ -13,6 +13,9 @@ use crate::machine::redis::table::CommandSpec;
 
 /// Memory of a subscription in the session and in the node's tables, in addition to its name.
 const SUBSCRIPTION_BYTES: usize = 512;
+/// Limit on the steps of matching one pattern against all channels, and what each byte of a channel adds to it.
+const MATCH_STEPS_MAX: usize = 1 << 20;
+const MATCH_STEPS_PER_BYTE: usize = 4;
 
 const HELP: &[&str] = &[
     "PUBSUB <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
@@ -185,10 +188,8 @@ pub(super) fn answer(subcommand: &str, args: &[Bytes], node: &dyn Node) -> Value
         ("channels" | "shardchannels", [pattern]) if pattern.len() > PATTERN_BYTES_MAX => {
             Value::error(format!("ERR a pattern may have at most {PATTERN_BYTES_MAX} bytes"))
         }
-        ("channels" | "shardchannels", patterns @ ([] | [_])) => {
-            let matches = |name: &Bytes| patterns.iter().all(|pattern| glob::matches(pattern, name, false));
-            Value::Array(hub.names(topic).into_iter().filter(matches).map(Value::Bulk).collect())
-        }
+        ("channels" | "shardchannels", []) => matching(hub.names(topic), b"*"),
+        ("channels" | "shardchannels", [pattern]) => matching(hub.names(topic), pattern),
         ("numsub" | "shardnumsub", names) => {
             let pair = |name: &Bytes| [Value::Bulk(name.clone()), number(hub.subscribers(topic, name))];
             Value::Array(names.iter().flat_map(pair).collect())
@@ -200,6 +201,19 @@ pub(super) fn answer(subcommand: &str, args: &[Bytes], node: &dyn Node) -> Value
             String::from_utf8_lossy(&args[1])
         )),
     }
+}
+
+/// Returns the names that match a pattern, or an error if that takes too long for an executor.
+fn matching(names: BTreeSet<Bytes>, pattern: &[u8]) -> Value {
+    let (mut found, mut steps) = (Vec::new(), MATCH_STEPS_MAX);
+    for name in names {
+        steps += MATCH_STEPS_PER_BYTE * name.len();
+        match glob::Matching::new(pattern, &name, false).advance(&mut steps) {
+            Some(matches) => found.extend(matches.then_some(Value::Bulk(name))),
+            None => return Value::error("ERR the pattern takes too long to match; use a simpler one"),
+        }
+    }
+    Value::Array(found)
 }
 
 fn number(count: usize) -> Value {
@@ -231,5 +245,13 @@ mod tests {
             assert_eq!(counts(change), (changed, expected.iter().map(|it| Value::Integer(*it)).collect()));
         }
         assert!(!subscriber.is_active());
+    }
+
+    #[test]
+    fn listing_of_channels_ends_at_a_slow_pattern() {
+        let names = || (0..200).map(|number| format!("{}{number}", "a".repeat(16_000)).into()).collect();
+        assert!(matches!(matching(names(), b"*199"), Value::Array(found) if found.len() == 1));
+        let slow = format!("*{}b", "a".repeat(1000));
+        assert!(matches!(matching(names(), slow.as_bytes()), Value::Error(_)));
     }
 }
