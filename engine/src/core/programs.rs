@@ -13,7 +13,7 @@ use crate::machine::command::request_bytes;
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
-use crate::width::{u64_of, usize_of};
+use crate::width::usize_of;
 
 /// Number of arguments up to which the executor runs a program itself; a longer one runs on a reader thread.
 const LIGHT_ARGS_MAX: usize = 64;
@@ -81,10 +81,7 @@ impl Core {
     fn check_program(&self, shard: u32, program: &Program, may_write: bool) -> Result<bool, Refusal> {
         let (directives, commands) = directive::split(program);
         self.check_directives(program, directives)?;
-        let limit = self.config.value_bytes_max + self.config.key_bytes_max;
-        if u64_of(request_bytes(program)) > limit + ENTRY_RESERVE_BYTES {
-            return Err(Refusal::TooLarge { what: Oversize::Request, limit });
-        }
+        self.check_program_size(request_bytes(program))?;
         let space = Space::of(program);
         // If the program was routed correctly, no other shard would accept it either.
         let is_routed = self.slots(shard)?.contains(program.slot);
@@ -121,6 +118,19 @@ impl Core {
             check_slot(program.slot)?;
         }
         Ok(is_light && args <= LIGHT_ARGS_MAX)
+    }
+
+    /// Returns the limit on the size of a program's entry.
+    pub(super) fn entry_bytes_max(&self) -> usize {
+        usize_of(self.config.value_bytes_max + self.config.key_bytes_max + ENTRY_RESERVE_BYTES)
+    }
+
+    pub(super) fn check_program_size(&self, bytes: usize) -> Result<(), Refusal> {
+        if bytes > self.entry_bytes_max() {
+            let limit = self.config.value_bytes_max + self.config.key_bytes_max;
+            return Err(Refusal::TooLarge { what: Oversize::Request, limit });
+        }
+        Ok(())
     }
 
     fn check_directives(&self, program: &Program, directives: &[ProgramCommand]) -> Result<(), Refusal> {

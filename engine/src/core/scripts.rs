@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use net::protocol::{
-    Access, Answer, Expected, Mutation, Op, Oversize, Program, ProgramCommand, Refusal, Reply, Request,
+    Access, Answer, Expected, Mutation, Op, Program, ProgramCommand, Refusal, Reply, Request,
 };
 use net::slot::slot_of;
 use net::types::RequestId;
@@ -46,8 +46,6 @@ use latch::{Job, Latch};
 /// Size of a request in addition to its bytes, and of each of its arguments.
 const REQUEST_BYTES: u64 = 512;
 const ARGUMENT_BYTES: u64 = 32;
-/// Size reserved in an entry in addition to one key and one value of the largest size.
-const ENTRY_RESERVE_BYTES: u64 = 4096;
 const BUSY: Refusal = Refusal::Busy { retry_after_ms: 10 };
 
 /// The scripts of a core.
@@ -130,10 +128,7 @@ impl Core {
         }
         check_session(program.stamp().as_ref())?;
         self.check_slot(shard, program.slot)?;
-        let limit = self.config.value_bytes_max + self.config.key_bytes_max;
-        if u64_of(program.payload_bytes()) > limit + ENTRY_RESERVE_BYTES {
-            return Err(Refusal::TooLarge { what: Oversize::Request, limit });
-        }
+        self.check_program_size(program.payload_bytes())?;
         program.watched.iter().try_for_each(|watched| self.check_key_size(&watched.key))?;
         let (space, commands) = (Space::of(program), directive::split(program).1);
         let is_own = |namespace: u8| match space.fixed_slot(namespace) {
@@ -292,10 +287,6 @@ impl Core {
             },
             control,
         });
-    }
-
-    fn entry_bytes_max(&self) -> usize {
-        usize_of(self.config.value_bytes_max + self.config.key_bytes_max + ENTRY_RESERVE_BYTES)
     }
 
     fn answer_job(&mut self, latch: &mut Latch, job: &Job, result: Result<Answer, Refusal>) {

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use net::protocol::{
@@ -17,6 +17,7 @@ use net::protocol::{
 use net::resp::{self, Value, Version};
 use script::Sha;
 
+use super::clock::wall_ms;
 use super::executor;
 use super::gateway::{Gateway, GatewayError, Mode};
 use crate::machine::directive::{self, LIBRARY};
@@ -79,11 +80,6 @@ impl State {
 
 fn is_within(at: Option<Instant>, time: Duration) -> bool {
     at.is_some_and(|at| at.elapsed() < time)
-}
-
-fn wall_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn command(args: &[&[u8]]) -> ProgramCommand {
