@@ -1,7 +1,7 @@
 //! The command line: `serve`, and a client for people and scripts.
 //!
 //! Exit codes of all commands: 0 success, 1 the key does not exist, a check failed, or the change was
-//! refused, 2 wrong usage (by clap), 3 failure, 4 the outcome of a change is unknown, or it did not complete
+//! refused, 2 wrong usage, 3 failure, 4 the outcome of a change is unknown, or it did not complete
 //! in time.
 
 use std::ffi::OsString;
@@ -50,6 +50,8 @@ mod user;
 
 /// Exit code of a failure.
 pub const FAILURE: u8 = 3;
+/// Exit code of a [`Usage`] error.
+const USAGE: u8 = 2;
 /// Exit code of a change with an unknown outcome.
 const UNKNOWN: u8 = 4;
 /// Default of `--timeout`.
@@ -255,10 +257,16 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
     }
 }
 
+/// Wrong arguments that the parser cannot recognize.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Usage(String);
+
 /// Returns the exit code for an error.
 pub fn exit_code(error: &anyhow::Error) -> ExitCode {
     match error.downcast_ref::<ClientError>() {
         Some(ClientError::Indeterminate { .. }) => ExitCode::from(UNKNOWN),
+        _ if error.is::<Usage>() => ExitCode::from(USAGE),
         _ => ExitCode::from(FAILURE),
     }
 }

@@ -115,10 +115,6 @@ fn contents(client: &mut Redis) -> BTreeMap<String, Vec<Value>> {
             *elements = pairs.map(|pair| Value::Array(pair.to_vec())).collect();
             elements.sort_by_cached_key(encoded);
         }
-        // A string in a sharded database is loaded with the time that it has left.
-        if let ("string", Some(Value::Integer(expiry_ms))) = (&kind[..], read.last_mut()) {
-            *expiry_ms = (*expiry_ms + 50_000) / 100_000;
-        }
         all.insert(key, read);
     }
     all
@@ -170,7 +166,8 @@ fn all_types_and_scripts_survive_a_dump_and_an_interrupted_load() {
         run(&mut databases[1], [format!("SCRIPT LOAD {SCRIPT}"), format!("FUNCTION LOAD {LIBRARY}")]);
     let Value::Bulk(sha) = &loaded[0] else { panic!("{loaded:?}") };
     let expected = databases.each_mut().map(contents);
-    has(&ringkv(&source, 0, &["dump", text(&all), "--all"]), "30 keys dumped");
+    let said = ringkv(&source, 0, &["dump", text(&all), "--all"]);
+    ["30 keys dumped", ", 1 script dumped, 1 library dumped"].iter().for_each(|words| has(&said, words));
     has(&ringkv(&source, 0, &["dump", text(&one), "--one-shard", "--namespace", "9"]), "13 keys dumped");
     drop(source);
 
@@ -190,7 +187,7 @@ fn all_types_and_scripts_survive_a_dump_and_an_interrupted_load() {
     let calls = ["FCALL answer 0".to_owned(), format!("EVALSHA {} 0", String::from_utf8_lossy(sha))];
     assert_eq!(run(&mut databases[1], calls), [Value::Integer(42), Value::Integer(7)]);
 
-    has(&ringkv(&target, 3, &["load", text(&one), "--namespace", "16"]), "there is no one-shard database 16");
+    has(&ringkv(&target, 2, &["load", text(&one), "--namespace", "16"]), "there is no one-shard database 16");
     has(&ringkv(&target, 0, &["load", text(&one), "--sharded"]), "13 keys loaded");
     assert_contents(&mut connect(target.node(1).resp, 9), &expected[2]);
     has(&ringkv(&target, 3, &["load", "--rdb", text(&one)]), "without --rdb");
@@ -253,7 +250,7 @@ fn a_snapshot_of_redis_is_imported_whole_or_not_at_all() {
     }
 
     let said = ringkv(&cluster, 0, &["load", "--rdb", file, "--skip-unsupported"]);
-    has(&said, "21 keys loaded, 0 expired keys skipped, 1 libraries loaded, 2 parts left out");
+    has(&said, "21 keys loaded, 0 expired keys skipped, 1 library loaded, 2 parts left out");
     targets.iter_mut().zip(&expected).for_each(|(client, expected)| assert_contents(client, expected));
     assert_eq!(targets[0].ask("FCALL answer 0"), Value::Integer(42));
     has(&ringkv(&cluster, 0, &["load", "--rdb", text(&other), "--sharded"]), "21 keys loaded, 1 expired");
@@ -363,4 +360,40 @@ fn http_and_the_command_line_know_collections_and_one_shard_databases() {
         cli(0, &["del", "hash"]);
         cli(1, &["get", "hash"]);
     }
+}
+
+#[test]
+fn dump_and_load_say_what_they_leave_out_or_merge() {
+    let (folder, cluster) = (folder(), start(1, 1 << 20));
+    let [snapshot, dump] = ["dump.rdb", "dump"].map(|name| folder.path().join(name));
+    let [snapshot, dump] = [text(&snapshot), text(&dump)];
+    let [mut sharded, mut one_shard] =
+        [cluster.node(1).resp, cluster.node(1).resp_one_shard].map(|address| connect(address, 0));
+    let default_dump = || ringkv(&cluster, 0, &["dump", dump, "--force"]);
+    run(&mut sharded, ["SET s 1".to_owned(), format!("FUNCTION LOAD {LIBRARY}")]);
+    has(&default_dump(), "such as the stored scripts");
+    run(&mut sharded, ["FUNCTION FLUSH"]);
+    assert!(!default_dump().contains("warning"));
+
+    // The databases 0 and 9 each have a key `k`.
+    fs::write(snapshot, b"REDIS0004\0\x01k\x01a\xfe\x09\0\x01k\x01b\xff").expect("a folder");
+    has(&ringkv(&cluster, 1, &["load", "--rdb", snapshot, "--namespace", "0"]), "merge the databases 0, 9");
+    assert_eq!(one_shard.ask("DBSIZE"), Value::Integer(0));
+    has(&ringkv(&cluster, 0, &["load", "--rdb", snapshot, "--namespace", "0", "--merge"]), "dump --all");
+    has(&default_dump(), "such as one-shard database 0; `ringkv dump --all`");
+
+    ringkv(&cluster, 0, &["dump", dump, "--force", "--all"]);
+    has(&ringkv(&cluster, 2, &["load", dump, "--namespace", "20"]), "there is no one-shard database 20");
+    assert_eq!(ringkv(&cluster, 0, &["scan", "--namespace", "20"]), "");
+    let said = ringkv(&cluster, 0, &["load", dump, "--sharded"]);
+    assert_eq!(said.matches("namespace 0 and one-shard database 0 of the dump both").count(), 1, "{said}");
+}
+
+#[test]
+fn scan_of_a_one_shard_database_needs_only_the_keys_of_its_prefix() {
+    let cluster = start(1, 1 << 20);
+    let mut redis = connect(cluster.node(1).resp_one_shard, 0);
+    run(&mut redis, ["MSET app:a 1 other 2", "ACL SETUSER default resetkeys ~app:*"]);
+    assert_eq!(ringkv(&cluster, 0, &["scan", "app:", "--one-shard", "--values"]), "app:a\t1\n");
+    has(&ringkv(&cluster, 3, &["scan", "--one-shard"]), "needs access to all keys with its prefix");
 }

@@ -10,7 +10,7 @@ use net::protocol::{
 use net::resp::{self, Value};
 use net::slot::{SLOT_COUNT, slot_of};
 
-use super::Client;
+use super::{Client, Usage};
 
 /// A command and its arguments.
 pub(super) type Command = Vec<Bytes>;
@@ -59,7 +59,7 @@ impl Database {
     /// Fails if there is no such database.
     pub(super) fn checked(self) -> Result<Database> {
         if self.space == Space::OneShard && self.namespace >= NAMESPACES {
-            bail!("there is no {self}; give a --namespace from 0 to {}", NAMESPACES - 1);
+            bail!(Usage(format!("there is no {self}; give a --namespace from 0 to {}", NAMESPACES - 1)));
         }
         Ok(self)
     }

@@ -25,8 +25,8 @@ use serde_json::json;
 use super::database::{Database, Space};
 use super::files::Sink;
 use super::progress::{Unit, bar};
-use super::{Client, Data, Output, ReadLevel, scan};
-use format::{Header, Record, Writer};
+use super::{Client, Data, Output, ReadLevel, scan, text};
+use format::{Header, Record, SCRIPTS, Writer};
 use view::View;
 
 /// Number of times that a shard is begun, if its views end early.
@@ -58,6 +58,7 @@ impl Dump {
     pub(super) fn run(self) -> Result<ExitCode> {
         let Dump { file, all, force, without_expiry, consistency, data } = self;
         let first = data.database()?;
+        let only = (!all).then_some(first);
         let databases = first..=if all { Database { space: Space::Library, namespace: 0 } } else { first };
         let slots = match first.space {
             Space::OneShard if !all => first.slot_of(&[])..first.slot_of(&[]) + 1,
@@ -76,11 +77,9 @@ impl Dump {
                 writer: Writer::new(BufWriter::new(sink.writer()?), header)?,
                 sink: &sink,
                 databases,
-                keys: 0,
                 keeps_expiry: header.keeps_expiry,
                 consistency,
-                is_consistent: true,
-                has_all_namespaces: true,
+                summary: Summary { is_consistent: true, has_all_namespaces: true, ..Summary::default() },
                 bar: bar("dumped", Some(u64::from(SLOT_COUNT)), Unit::Slots),
             };
             let mut first = slots.start;
@@ -88,31 +87,68 @@ impl Dump {
                 first = dumping.shard(&client, first).await? + 1;
             }
             dumping.bar.finish_and_clear();
-            let Dumping { writer, keys, keeps_expiry, is_consistent, has_all_namespaces, .. } = dumping;
+            let Dumping { writer, mut summary, .. } = dumping;
             drop(writer.finish()?);
-            let destination = sink.finish()?;
-            match output {
-                Output::Json => {
-                    let report = json!({
-                        "keys": keys, "keeps_expiry": keeps_expiry, "consistent": is_consistent,
-                        "all_namespaces": has_all_namespaces,
-                    });
-                    eprintln!("{report}");
-                }
-                Output::Text if is_consistent => eprintln!("{keys} keys dumped to {destination}"),
-                Output::Text => eprintln!(
-                    "{keys} keys dumped to {destination}\nringkv: some nodes cannot keep one state of a shard for a dump, so \
-                     it may have only a part of a transaction; upgrade the nodes, or dump while no client writes"
-                ),
-            }
-            if output == Output::Text && !has_all_namespaces {
-                eprintln!(
-                    "ringkv: some nodes cannot read the namespaces {NAMESPACES} to 255, so the dump lacks keys of those, if \
-                     there are any; dump again when all nodes are upgraded"
-                );
-            }
+            // Another number shows that the user wants just that database.
+            summary.left_out = summary.left_out.filter(|_| only.is_some_and(|only| only.namespace == 0));
+            summary.print(output, header, &sink.finish()?, only);
             Ok(ExitCode::SUCCESS)
         })
+    }
+}
+
+/// What a dump has so far.
+#[derive(Clone, Copy, Default)]
+struct Summary {
+    keys: u64,
+    scripts: u64,
+    libraries: u64,
+    /// True as long as every shard came from a view.
+    is_consistent: bool,
+    /// True as long as every shard could be read in all wanted databases.
+    has_all_namespaces: bool,
+    /// One of the databases that are not empty, and not in the dump.
+    left_out: Option<Database>,
+}
+
+impl Summary {
+    /// Prints the result. `only` is the database of a dump without `--all`.
+    fn print(self, output: Output, header: Header, destination: &str, only: Option<Database>) {
+        let Summary { keys, scripts, libraries, is_consistent, has_all_namespaces, left_out } = self;
+        if output == Output::Json {
+            let report = json!({
+                "keys": keys, "scripts": scripts, "libraries": libraries, "keeps_expiry": header.keeps_expiry,
+                "consistent": is_consistent, "all_namespaces": has_all_namespaces,
+                "left_out": left_out.map(|database| database.to_string()),
+            });
+            return eprintln!("{report}");
+        }
+        let rest = match only {
+            Some(only) => format!(" (only {only})"),
+            None => text::further_counts(&[
+                (scripts, "script dumped", "scripts dumped"),
+                (libraries, "library dumped", "libraries dumped"),
+            ]),
+        };
+        eprintln!("{keys} keys dumped to {destination}{rest}");
+        if let Some(database) = left_out {
+            eprintln!(
+                "ringkv: warning: the cluster has data that this dump leaves out, such as {database}; `ringkv dump --all` \
+                 dumps all databases, scripts and libraries of functions"
+            );
+        }
+        if !is_consistent {
+            eprintln!(
+                "ringkv: some nodes cannot keep one state of a shard for a dump, so it may have only a part of a \
+                 transaction; upgrade the nodes, or dump while no client writes"
+            );
+        }
+        if !has_all_namespaces {
+            eprintln!(
+                "ringkv: some nodes cannot read the namespaces {NAMESPACES} to 255, so the dump lacks keys of those, if \
+                 there are any; dump again when all nodes are upgraded"
+            );
+        }
     }
 }
 
@@ -120,24 +156,19 @@ struct Dumping<'a> {
     writer: Writer<BufWriter<Box<dyn Write>>>,
     sink: &'a Sink,
     databases: RangeInclusive<Database>,
-    /// Number of keys so far, without those of the library.
-    keys: u64,
     keeps_expiry: bool,
     consistency: ReadConsistency,
-    /// True as long as every shard came from a view.
-    is_consistent: bool,
-    /// True as long as every shard could be read in all of `databases`.
-    has_all_namespaces: bool,
+    summary: Summary,
     bar: ProgressBar,
 }
 
 impl Dumping<'_> {
     /// Dumps the slots from `first` to the end of its shard, and returns the last of them.
     async fn shard(&mut self, client: &Client, first: u16) -> Result<u16> {
-        let (mark, keys) = (self.writer.mark()?, self.keys);
+        let (mark, summary) = (self.writer.mark()?, self.summary);
         let mut attempts = 0;
         loop {
-            (attempts, self.keys) = (attempts + 1, keys);
+            (attempts, self.summary) = (attempts + 1, summary);
             let error = match self.attempt(client, first).await {
                 Err(error) if attempts < ATTEMPTS_MAX && error.is::<Ended>() => error,
                 result => return result,
@@ -174,13 +205,16 @@ impl Dumping<'_> {
                 Err(error) => break Err(error.into()),
             }
         };
+        if written.is_ok() && self.summary.left_out.is_none() {
+            self.summary.left_out = view.further_database().await;
+        }
         view.close().await;
         written
     }
 
     /// Like [`Self::shard`], without a view.
     async fn by_key(&mut self, client: &Client, first: u16) -> Result<u16> {
-        self.is_consistent = false;
+        self.summary.is_consistent = false;
         let (last, consistency) = (scan::shard_of(client, first)?.1.last, self.consistency);
         // Such nodes have only sharded databases.
         let databases = self.databases.clone();
@@ -208,7 +242,7 @@ impl Dumping<'_> {
                 Some(ClientError::Refused(Refusal::Invalid { .. } | Refusal::Denied { .. }))
             );
             if is_unknown && namespace == NAMESPACES && databases.contains(&Database::sharded(0)) {
-                self.has_all_namespaces = false;
+                self.summary.has_all_namespaces = false;
                 break;
             }
             return Err(error);
@@ -223,11 +257,15 @@ impl Dumping<'_> {
         }
         for record in records {
             let expiry_ms = if self.keeps_expiry { record.expiry_ms } else { 0 };
-            self.keys +=
-                u64::from(record.ends & Export::FIRST != 0 && record.database.space != Space::Library);
+            let texts = || format::texts(record.value.clone()).map_or(0, Iterator::count) as u64;
+            match record.database.space {
+                Space::Library if record.key == SCRIPTS => self.summary.scripts += texts(),
+                Space::Library => self.summary.libraries += texts(),
+                _ => self.summary.keys += u64::from(record.ends & Export::FIRST != 0),
+            }
             self.writer.push(&Record { expiry_ms, ..record })?;
         }
-        self.bar.set_message(format!("{} keys dumped", self.keys));
+        self.bar.set_message(format!("{} keys dumped", self.summary.keys));
         Ok(())
     }
 }

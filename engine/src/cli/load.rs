@@ -19,6 +19,7 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use net::NodeInfo;
 use net::protocol::ClusterIdentity;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -27,7 +28,8 @@ use super::database::{Database, Space};
 use super::dump::format::{Header, Reader};
 use super::files::Place;
 use super::progress::{Unit, bar};
-use super::{Cluster, Output, WriteLevel, text};
+use super::{Cluster, Output, WriteLevel, settings, text};
+use dumped::Targets;
 use part::{Block, Limits, Redirection};
 use snapshot::Snapshot;
 use writer::{Done, Writer};
@@ -59,7 +61,10 @@ pub struct Load {
     /// Load all keys into this namespace instead of their original namespaces.
     #[arg(long)]
     namespace: Option<u8>,
-    /// When the write of a string to a sharded database counts as done. All other writes are strong.
+    /// Let --namespace merge several databases of a snapshot. Of keys with the same name, only one remains.
+    #[arg(long, requires_all = ["rdb", "namespace"])]
+    merge: bool,
+    /// When the write of a string without an expiry time to a sharded database counts as done. All other writes are strong.
     #[arg(long, value_enum, default_value = "strong")]
     consistency: WriteLevel,
     #[command(flatten)]
@@ -118,7 +123,8 @@ impl Destination {
 }
 
 impl Load {
-    pub(super) fn run(self) -> Result<ExitCode> {
+    /// Returns the file, if there is one, and true if it is a regular file.
+    fn input(&self) -> Result<(Option<PathBuf>, bool)> {
         let path = self.file.clone().filter(|path| Place::of_input(path) != Place::Standard);
         let is_regular = path.as_ref().is_some_and(|path| matches!(Place::of_input(path), Place::File(_)));
         if self.resume && !is_regular {
@@ -133,10 +139,24 @@ impl Load {
             let name = if self.rdb { "the snapshot in it, usually dump.rdb" } else { "a file" };
             bail!("{} is a directory; give the name of {name}", path.display());
         }
+        Ok((path, is_regular))
+    }
+
+    pub(super) fn run(self) -> Result<ExitCode> {
+        let (path, is_regular) = self.input()?;
         let space = self.sharded.then_some(Space::Sharded).or(self.one_shard.then_some(Space::OneShard));
         let redirection = Redirection { space, namespace: self.namespace };
         let usual = if self.rdb { Space::OneShard } else { Space::Sharded };
-        let first = redirection.of(Database { space: usual, namespace: 0 }).checked()?;
+        redirection.of(Database { space: usual, namespace: 0 }).checked()?;
+        let mut targets = Targets::new(redirection);
+        if let Some(path) =
+            path.as_ref().filter(|_| is_regular && (space.is_some() || self.namespace.is_some()))
+            && let Some(reader) =
+                File::open(path).ok().and_then(|file| Reader::new(BufReader::new(file)).ok())
+            && !self.rdb
+        {
+            targets.survey(reader)?;
+        }
         super::on_executor(async move || {
             let client = self.cluster.clone().connect().await?;
             let (key, value) = client.lengths_max().context("the cluster has not named its limits")?;
@@ -146,11 +166,12 @@ impl Load {
                 namespace: self.namespace,
                 space: space.map(|space| space as u8),
             };
+            let node = client.cluster_map().nodes.first().cloned();
             let writer = Writer::new(client, self.consistency, limits);
-            let mut loading = Loading { writer, redirection, notes: Notes::none(), length: None };
+            let mut loading = Loading { writer, notes: Notes::none(), length: None };
             let Some(path) = path else {
-                loading.dump(Reader::new(std::io::stdin().lock())?, false).await?;
-                return Ok(self.report(loading.writer.done, 0, first.space));
+                loading.dump(Reader::new(std::io::stdin().lock())?, targets, false).await?;
+                return Ok(self.report(loading.writer.done, 0));
             };
             let unreadable = || format!("cannot load {}", path.display());
             let file = File::open(&path).with_context(unreadable)?;
@@ -163,7 +184,7 @@ impl Load {
             if self.rdb {
                 let created_ms = about.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
                 loading.notes = notes(Header { created_ms: created_ms.try_into()?, keeps_expiry: true });
-                return self.import(loading, Snapshot { file, redirection, limits }, &path).await;
+                return self.import(loading, Snapshot { file, redirection, limits }, &path, node).await;
             }
             let mut reader = Reader::new(BufReader::new(file)).with_context(unreadable)?;
             loading.notes = notes(reader.header());
@@ -171,19 +192,34 @@ impl Load {
                 let Progress { offset, records, .. } = loading.notes.read()?;
                 reader.go_on((offset, records), |input, to| input.seek(SeekFrom::Start(to)).map(drop))?;
             }
-            loading.dump(reader, self.resume).await?;
-            Ok(self.report(loading.writer.done, 0, first.space))
+            loading.dump(reader, targets, self.resume).await?;
+            Ok(self.report(loading.writer.done, 0))
         })
     }
 
-    /// Checks a snapshot, and loads it.
-    async fn import(&self, mut loading: Loading, snapshot: Snapshot, path: &Path) -> Result<ExitCode> {
+    /// Checks a snapshot, and loads it. `node` is the one whose ports the result names.
+    async fn import(
+        &self,
+        mut loading: Loading,
+        snapshot: Snapshot,
+        path: &Path,
+        node: Option<NodeInfo>,
+    ) -> Result<ExitCode> {
         let skipped = if self.resume { loading.notes.read()?.records } else { 0 };
         // The client must go on answering its connections meanwhile.
         let check = move || (snapshot.check(&mut |problem| eprintln!("cannot import {problem}")), snapshot);
         let (findings, snapshot) = tokio::task::spawn_blocking(check).await?;
         let findings =
             findings.with_context(|| format!("cannot import {}; nothing was written", path.display()))?;
+        if self.namespace.is_some() && findings.databases.len() > 1 && !self.merge {
+            let numbers: Vec<String> = findings.databases.iter().map(u64::to_string).collect();
+            eprintln!(
+                "ringkv: nothing was written, because --namespace would merge the databases {} of the snapshot, and of keys \
+                 with the same name only one would remain; leave the option out, or add --merge",
+                numbers.join(", ")
+            );
+            return Ok(ExitCode::from(1));
+        }
         if findings.problems > 0 && !self.skip_unsupported {
             eprintln!(
                 "ringkv: nothing was written, because the snapshot has parts that cannot be imported ({}); change them \
@@ -195,7 +231,7 @@ impl Load {
         if findings.needs_commands {
             loading.writer.require_types().await?;
         }
-        let space = loading.redirection.space.unwrap_or(Space::OneShard);
+        let space = snapshot.redirection.space.unwrap_or(Space::OneShard);
         // The decoder pushes its items, so it needs a thread. It is at most two blocks ahead.
         let (sender, blocks) = flume::bounded(1);
         tokio::task::spawn_blocking(move || {
@@ -204,11 +240,15 @@ impl Load {
             let _ = send(converted.map(|()| None));
         });
         loading.all(async || blocks.recv_async().await?).await?;
-        Ok(self.report(loading.writer.done, findings.problems, space))
+        let code = self.report(loading.writer.done, findings.problems);
+        if self.output == Output::Text {
+            println!("{}", whereabouts(space, node));
+        }
+        Ok(code)
     }
 
-    /// Prints the result. `space` is where the keys of a snapshot are.
-    fn report(&self, done: Done, unsupported: u64, space: Space) -> ExitCode {
+    /// Prints the result.
+    fn report(&self, done: Done, unsupported: u64) -> ExitCode {
         let Done { loaded, expired, scripts, libraries } = done;
         if self.output == Output::Json {
             let report = json!({
@@ -218,33 +258,49 @@ impl Load {
             println!("{report}");
             return ExitCode::SUCCESS;
         }
-        let others =
-            [(scripts, "scripts loaded"), (libraries, "libraries loaded"), (unsupported, "parts left out")];
-        let others =
-            others.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!(", {count} {what}"));
-        println!("{loaded} keys loaded, {expired} expired keys skipped{}", others.collect::<String>());
-        match space {
-            _ if !self.rdb => {}
-            Space::Sharded => println!(
-                "the keys are in the sharded databases: use the ports listen.resp or listen.resp_cluster"
-            ),
-            _ => println!("the keys are in the one-shard databases: use the port listen.resp_one_shard"),
-        }
+        let others = text::further_counts(&[
+            (scripts, "script loaded", "scripts loaded"),
+            (libraries, "library loaded", "libraries loaded"),
+            (unsupported, "part left out", "parts left out"),
+        ]);
+        println!("{loaded} keys loaded, {expired} expired keys skipped{others}");
         ExitCode::SUCCESS
     }
 }
 
+/// Says how to reach the keys of a snapshot through a node.
+fn whereabouts(space: Space, node: Option<NodeInfo>) -> String {
+    if space == Space::Sharded {
+        let example = node.and_then(|node| node.resp_addr).map(|address| format!(", such as {address},"));
+        return format!(
+            "the keys are in the sharded databases: connect Redis clients to listen.resp{} or to listen.resp_cluster\n\
+             `ringkv dump --all` saves all databases and the libraries",
+            example.unwrap_or_default()
+        );
+    }
+    // The cluster map does not have this port.
+    let usual = node.and_then(|node| {
+        let (host, port) = node.binary_addr.rsplit_once(':')?;
+        let port = port.parse::<u16>().ok()?.checked_add(settings::ONE_SHARD.1)?;
+        Some(format!("{host}:{port} on node {}", node.id))
+    });
+    format!(
+        "the keys are in the one-shard databases: connect Redis clients to listen.resp_one_shard, by default {}\n\
+         `ringkv get` and `ringkv scan` need --one-shard for them; `ringkv dump --all` saves all databases and the libraries",
+        usual.as_deref().unwrap_or("port 62791")
+    )
+}
+
 struct Loading {
     writer: Writer,
-    redirection: Redirection,
     notes: Notes,
     /// The size of the file, if it is known.
     length: Option<u64>,
 }
 
 impl Loading {
-    async fn dump(&mut self, reader: Reader<impl Read>, is_resumed: bool) -> Result<()> {
-        let mut blocks = dumped::Blocks::new(reader, self.redirection, is_resumed);
+    async fn dump(&mut self, reader: Reader<impl Read>, targets: Targets, is_resumed: bool) -> Result<()> {
+        let mut blocks = dumped::Blocks::new(reader, targets, is_resumed);
         self.all(async || blocks.next_block()).await
     }
 

@@ -11,7 +11,7 @@ use clap::Args;
 use net::ClientError;
 use net::client::Target;
 use net::map::SlotRange;
-use net::protocol::{Access, Answer, Op, ReadConsistency, ScanItem};
+use net::protocol::{Access, Answer, Op, ReadConsistency, Refusal, ScanItem};
 use net::resp::Value;
 use net::slot::{SLOT_COUNT, slot_of};
 use serde_json::Map;
@@ -121,7 +121,11 @@ impl Listing {
                 let keys = keys
                     .iter()
                     .filter_map(|key| if let Value::Bulk(key) = key { Some(key.clone()) } else { None });
-                let items = keys.map(|key| describe(self.client.clone(), database, key, access));
+                // The user may have no access to the other keys.
+                let (keys, others): (Vec<Bytes>, Vec<Bytes>) =
+                    keys.partition(|key| key.starts_with(&self.prefix));
+                self.bar.inc(u64::try_from(others.len())?);
+                let items = keys.into_iter().map(|key| describe(self.client.clone(), database, key, access));
                 let items = executor::together(items).await.into_iter().filter_map(Result::transpose);
                 if !self.page(items.collect::<Result<_>>()?, false).await? {
                     return Ok(());
@@ -203,7 +207,14 @@ async fn describe(
     access: Access,
 ) -> Result<Option<ScanItem>> {
     let commands = [command("TYPE", [key.clone()]), database::version_of(&key)];
-    let [Value::Simple(kind), version] = database.run(&client, &key, commands, access).await? else {
+    let replies =
+        database.run(&client, &key, commands, access).await.map_err(|error| match error.downcast_ref() {
+            Some(ClientError::Refused(Refusal::Denied { .. })) => {
+                error.context("a scan of a one-shard database needs access to all keys with its prefix")
+            }
+            _ => error,
+        });
+    let [Value::Simple(kind), version] = replies? else {
         return Err(ClientError::UnexpectedAnswer.into());
     };
     let (data, version) =

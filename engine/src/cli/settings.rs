@@ -70,7 +70,7 @@ pub const PORT: u16 = 7051;
 const PORTS: [(&str, u16); 5] =
     [("binary", 0), ("peer", 10), ("resp", 56_740), ("resp_cluster", 57_740), ("http", 1_030)];
 /// The same for the one-shard Redis port, which other nodes do not know.
-const ONE_SHARD: (&str, u16) = ("resp_one_shard", 55_740);
+pub(super) const ONE_SHARD: (&str, u16) = ("resp_one_shard", 55_740);
 
 fn node(argument: &str) -> Result<Node, String> {
     let (id, place) = argument.split_once('=').ok_or("write ID=HOST or ID=HOST:PORT, such as 1=10.0.0.1")?;

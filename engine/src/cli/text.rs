@@ -31,6 +31,12 @@ fn escape(line: &mut String, byte: u8) {
     write!(line, "\\x{byte:02x}").expect("a string takes everything");
 }
 
+/// Formats the counts that are not 0, each after a comma and with the singular or the plural of its words.
+pub(super) fn further_counts(counts: &[(u64, &str, &str)]) -> String {
+    let listed = counts.iter().filter(|(count, ..)| *count > 0);
+    listed.map(|(count, one, many)| format!(", {count} {}", if *count == 1 { one } else { many })).collect()
+}
+
 /// Formats a time, given in milliseconds since 1970, in UTC and without fractions of a second.
 pub(super) fn utc(ms: u64) -> String {
     let (days, second) = (ms / 86_400_000, ms / 1000 % 86_400);

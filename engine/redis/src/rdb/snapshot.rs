@@ -27,6 +27,8 @@ const END: u8 = 255;
 const VERSION_WITH_CHECKSUM: u32 = 5;
 /// Limit on a key, a library of functions or a property of the file.
 const NAME_BYTES_MAX: usize = 16 << 20;
+/// Number of hexadecimal digits that end a transfer to a replica. `redis-cli --rdb -` passes them on.
+const END_MARK_BYTES: usize = 40;
 
 /// A part of a snapshot, in the order of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,6 +93,14 @@ pub enum SnapshotError {
         /// What is wrong.
         reason: &'static str,
     },
+    /// The snapshot is complete, but the file goes on.
+    #[error(
+        "the snapshot ends at byte {offset}, but more data follow; each snapshot needs a file of its own"
+    )]
+    Trailing {
+        /// The length of the snapshot.
+        offset: u64,
+    },
 }
 
 /// Reads a snapshot of Redis up to 7.4 (RDB versions 1 to 12) or of Valkey (also version 80), and passes its parts
@@ -104,11 +114,17 @@ pub fn read_snapshot(
 ) -> Result<(), SnapshotError> {
     let mut reader = BufReader::with_capacity(64 << 10, reader);
     let mut file = File { input: Input::of_file(&mut reader), element_bytes_max, visit: &mut visit };
-    match file.read() {
-        Ok(()) | Err(Fault::Stopped) => Ok(()),
-        Err(Fault::Io(error)) => Err(SnapshotError::Io(error)),
-        Err(Fault::Damaged(reason)) => Err(SnapshotError::Invalid { offset: file.input.offset, reason }),
+    let (read, offset) = (file.read(), file.input.offset);
+    match read {
+        Ok(()) => {}
+        Err(Fault::Stopped) => return Ok(()),
+        Err(Fault::Io(error)) => return Err(SnapshotError::Io(error)),
+        Err(Fault::Damaged(reason)) => return Err(SnapshotError::Invalid { offset, reason }),
     }
+    let mut rest = Vec::new();
+    reader.take(END_MARK_BYTES as u64 + 1).read_to_end(&mut rest).map_err(SnapshotError::Io)?;
+    let is_mark = rest.len() == END_MARK_BYTES && rest.iter().all(u8::is_ascii_hexdigit);
+    if rest.is_empty() || is_mark { Ok(()) } else { Err(SnapshotError::Trailing { offset }) }
 }
 
 struct File<'a> {

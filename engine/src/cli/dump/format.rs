@@ -24,13 +24,16 @@ use std::io::{self, Read, Write};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use engine::core::views::Export;
 use engine::machine::redis::Kind;
+use net::resp::{self, Value};
 use thiserror::Error;
 
-use crate::cli::database::{Database, Space};
+use crate::cli::database::{Command, Database, Space};
 
 /// The keys in [`Space::Library`] whose values are the texts of the scripts, and of the libraries of functions.
 pub const SCRIPTS: &str = "scripts";
 pub const LIBRARIES: &str = "libraries";
+/// The command that rebuilds a stream.
+pub const XRESTORE: &str = "RINGKV.XRESTORE";
 
 const MAGIC: &[u8; 8] = b"RINGKVD1";
 const HEADER_BYTES: usize = 24;
@@ -80,15 +83,37 @@ impl Record {
     }
 }
 
+/// Decodes a piece. Only the command of its type is accepted, so that a file cannot change any other key.
+pub fn commands(kind: Kind, mut piece: Bytes) -> Option<Vec<Command>> {
+    let name = match kind {
+        Kind::Hash => "HSET",
+        Kind::List => "RPUSH",
+        Kind::Set => "SADD",
+        Kind::SortedSet => "ZADD",
+        _ => XRESTORE,
+    };
+    let array = |value| if let Value::Array(values) = value { Some(values.into_iter()) } else { None };
+    let bulk = |value| if let Value::Bulk(bytes) = value { Some(bytes) } else { None };
+    let command = |value| {
+        array(value)?.map(bulk).collect::<Option<Command>>().filter(|args| args.len() > 2 && args[0] == name)
+    };
+    array(resp::decode_value(&mut piece).ok()??)?.map(command).collect()
+}
+
+/// Decodes a piece of [`SCRIPTS`] or [`LIBRARIES`] to its texts.
+pub fn texts(piece: Bytes) -> Option<impl Iterator<Item = Bytes>> {
+    Some(commands(Kind::Hash, piece)?.into_iter().flat_map(|command| command.into_iter().skip(3).step_by(2)))
+}
+
 /// Error of reading a dump.
 #[derive(Debug, Error)]
 pub enum FormatError {
     /// The file is not a dump.
     #[error("this file is not a RingKV dump")]
     NotADump,
-    /// The file is compressed with gzip.
-    #[error("this file is compressed; load it with `gunzip < FILE | ringkv load`")]
-    Compressed,
+    /// The file is compressed, and this program unpacks it.
+    #[error("this file is compressed; load it with `{0} < FILE | ringkv load`")]
+    Compressed(&'static str),
     /// The file is an RDB file.
     #[error("this file is a snapshot of Redis or Valkey; import it with `ringkv load --rdb FILE`")]
     Snapshot,
@@ -122,7 +147,11 @@ pub fn identify(start: &[u8]) -> Result<(), FormatError> {
     let is = |magics: &[&[u8]]| magics.iter().any(|magic| start.starts_with(magic));
     match start {
         _ if is(&[MAGIC]) => Ok(()),
-        [0x1f, 0x8b, ..] => Err(FormatError::Compressed),
+        [0x1f, 0x8b, ..] => Err(FormatError::Compressed("gunzip")),
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => Err(FormatError::Compressed("unzstd")),
+        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Err(FormatError::Compressed("unxz")),
+        [b'B', b'Z', b'h', b'1'..=b'9', ..] => Err(FormatError::Compressed("bunzip2")),
+        [0x04, 0x22, 0x4d, 0x18, ..] | [0x02, 0x21, 0x4c, 0x18, ..] => Err(FormatError::Compressed("unlz4")),
         _ if is(&[b"REDIS0", b"VALKEY"]) => Err(FormatError::Snapshot),
         // Commands, perhaps after a time stamp; or the manifest of Redis 7.
         [b'*', b'0'..=b'9', ..] => Err(FormatError::AppendOnly),

@@ -16,6 +16,9 @@ use crate::cli::Client;
 use crate::cli::database::{Database, Space};
 use crate::cli::scan::{PAGE_ITEMS, shard_of};
 
+/// The library has fewer strings than this. Its hashes exist only with scripts or functions.
+const LIBRARY_ITEMS: u32 = 8;
+
 /// An open view.
 pub(super) struct View {
     client: Client,
@@ -63,13 +66,13 @@ impl View {
 
     /// Returns the records of the next page; `None` after the last page.
     pub async fn page(&mut self) -> Result<Option<Vec<Record>>, ClientError> {
-        let Some(at) = self.next.take() else { return Ok(None) };
+        let Some(at) = &self.next else { return Ok(None) };
         let space = Space::of(at.space).ok_or(ClientError::UnexpectedAnswer)?;
         let database = Database { space, namespace: at.position.namespace };
         if database > self.last_database {
             return Ok(None);
         }
-        let (mut items, next) = self.ask(&at, PAGE_ITEMS).await?;
+        let (mut items, next) = self.ask(at, PAGE_ITEMS).await?;
         let position =
             |next: Bytes| Export::of_wire(&next).or_else(|| Position::of_wire(&next).map(Export::start));
         self.next = next.map(|next| position(next).ok_or(ClientError::UnexpectedAnswer)).transpose()?;
@@ -85,6 +88,17 @@ impl View {
             Some(Record { kind, ends, value: record.value.slice(2..), ..record })
         };
         items.into_iter().map(record).collect::<Option<_>>().ok_or(ClientError::UnexpectedAnswer).map(Some)
+    }
+
+    /// Returns the first database behind those that were read in which the shard has anything. Call it after the last page.
+    pub async fn further_database(&self) -> Option<Database> {
+        let at = self.next.as_ref()?;
+        let database = Database { space: Space::of(at.space)?, namespace: at.position.namespace };
+        if database.space == Space::Library {
+            let (items, _) = self.ask(at, LIBRARY_ITEMS).await.ok()?;
+            items.iter().find(|item| item.value.data.first() == Some(&(Kind::Hash as u8)))?;
+        }
+        Some(database)
     }
 
     /// Lets the node free what the view holds. If that fails, the node does so after some idle minutes.

@@ -1,21 +1,60 @@
 //! Converts the records of a dump to parts.
 
+use std::collections::BTreeMap;
 use std::io::Read;
 
 use anyhow::{Context, Result, bail};
-use bytes::Bytes;
 use engine::core::views::Export;
 use engine::machine::redis::Kind;
-use net::resp::{self, Value};
 
-use super::part::{Block, Key, Part, Redirection, XRESTORE};
-use crate::cli::database::{Command, Space};
-use crate::cli::dump::format::{LIBRARIES, Reader, Record, SCRIPTS};
+use super::part::{Block, Key, Part, Redirection};
+use crate::cli::database::{Database, Space};
+use crate::cli::dump::format::{LIBRARIES, Reader, Record, SCRIPTS, commands, texts};
+
+/// The databases into which the keys of a dump go.
+#[derive(Default)]
+pub(super) struct Targets {
+    redirection: Redirection,
+    /// The target of each database that the dump had so far.
+    known: BTreeMap<Database, Database>,
+}
+
+impl Targets {
+    pub fn new(redirection: Redirection) -> Targets {
+        Targets { redirection, known: BTreeMap::new() }
+    }
+
+    /// Reads a dump in advance, so that a warning or a wrong `--namespace` comes before the first write. The load itself
+    /// reports any damage.
+    pub fn survey(&mut self, mut reader: Reader<impl Read>) -> Result<()> {
+        while let Ok(Some(records)) = reader.next_block() {
+            for record in records.iter().filter(|record| record.database.space != Space::Library) {
+                self.of(record.database).checked()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the target of a database. Warns once if another database has the same.
+    fn of(&mut self, original: Database) -> Database {
+        let target = self.redirection.of(original);
+        if self.known.insert(original, target).is_none()
+            && let Some((other, _)) =
+                self.known.iter().find(|(from, to)| **from != original && **to == target)
+        {
+            eprintln!(
+                "ringkv: warning: {other} and {original} of the dump both go into {target}; of keys with the same name, \
+                 only one remains"
+            );
+        }
+        target
+    }
+}
 
 /// The blocks of a dump.
 pub(super) struct Blocks<R> {
     reader: Reader<R>,
-    redirection: Redirection,
+    targets: Targets,
     /// The position of the block in which the unfinished collection began.
     begun_at: Option<(u64, u64)>,
     /// True until the first key begins in a resumed load. The pieces before it end a key that was loaded.
@@ -23,8 +62,8 @@ pub(super) struct Blocks<R> {
 }
 
 impl<R: Read> Blocks<R> {
-    pub fn new(reader: Reader<R>, redirection: Redirection, is_resumed: bool) -> Blocks<R> {
-        Blocks { reader, redirection, begun_at: None, skips: is_resumed }
+    pub fn new(reader: Reader<R>, targets: Targets, is_resumed: bool) -> Blocks<R> {
+        Blocks { reader, targets, begun_at: None, skips: is_resumed }
     }
 
     /// Returns `None` at the end of a complete dump.
@@ -45,7 +84,7 @@ impl<R: Read> Blocks<R> {
                 bail!(damaged());
             }
             self.begun_at = self.begun_at.or(Some(start)).filter(|_| record.ends & Export::LAST == 0);
-            add(record, self.redirection, &mut parts).with_context(damaged)?;
+            add(record, &mut self.targets, &mut parts).with_context(damaged)?;
         }
         let end = self.reader.position();
         Ok(Some(Block { parts, read_bytes: end.0, resume_at: self.begun_at.unwrap_or(end) }))
@@ -53,7 +92,7 @@ impl<R: Read> Blocks<R> {
 }
 
 /// Appends the parts of a record. Returns `None` if it is malformed.
-fn add(record: Record, redirection: Redirection, parts: &mut Vec<Part>) -> Option<()> {
+fn add(record: Record, targets: &mut Targets, parts: &mut Vec<Part>) -> Option<()> {
     let Record { database, kind, ends, expiry_ms, key, value } = record;
     if database.space == Space::Library {
         let part = match kind {
@@ -61,12 +100,10 @@ fn add(record: Record, redirection: Redirection, parts: &mut Vec<Part>) -> Optio
             Kind::Hash if key == LIBRARIES => Part::Library,
             _ => return None,
         };
-        let texts =
-            commands(kind, value)?.into_iter().flat_map(|command| command.into_iter().skip(3).step_by(2));
-        parts.extend(texts.map(part));
+        parts.extend(texts(value)?.map(part));
         return Some(());
     }
-    let key = Key { database: redirection.of(database), name: key, expiry_ms };
+    let key = Key { database: targets.of(database), name: key, expiry_ms };
     if kind == Kind::String {
         parts.push(Part::String(key, value));
         return (ends == Export::FIRST | Export::LAST).then_some(());
@@ -77,31 +114,14 @@ fn add(record: Record, redirection: Redirection, parts: &mut Vec<Part>) -> Optio
     Some(())
 }
 
-/// Decodes a piece. Only the command of its type is accepted, so that a file cannot change any other key.
-fn commands(kind: Kind, mut piece: Bytes) -> Option<Vec<Command>> {
-    let name = match kind {
-        Kind::Hash => "HSET",
-        Kind::List => "RPUSH",
-        Kind::Set => "SADD",
-        Kind::SortedSet => "ZADD",
-        _ => XRESTORE,
-    };
-    let array = |value| if let Value::Array(values) = value { Some(values.into_iter()) } else { None };
-    let bulk = |value| if let Value::Bulk(bytes) = value { Some(bytes) } else { None };
-    let command = |value| {
-        array(value)?.map(bulk).collect::<Option<Command>>().filter(|args| args.len() > 2 && args[0] == name)
-    };
-    array(resp::decode_value(&mut piece).ok()??)?.map(command).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::{Cursor, Seek, SeekFrom};
 
     use bytes::BytesMut;
+    use net::resp::{self, Value};
 
     use super::*;
-    use crate::cli::database::Database;
     use crate::cli::dump::format::{Header, Writer};
 
     /// Returns a piece of a list; two of them fill a block.
@@ -122,7 +142,7 @@ mod tests {
         let mut reader = Reader::new(Cursor::new(writer.finish()?.1))?;
         from.map(|from| reader.go_on(from, |input, to| input.seek(SeekFrom::Start(to)).map(drop)))
             .transpose()?;
-        let mut blocks = Blocks::new(reader, Redirection::default(), from.is_some());
+        let mut blocks = Blocks::new(reader, Targets::default(), from.is_some());
         std::iter::from_fn(|| blocks.next_block().transpose()).collect()
     }
 

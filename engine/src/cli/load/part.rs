@@ -3,13 +3,11 @@
 use bytes::Bytes;
 
 use crate::cli::database::{Command, Database, Space};
+use crate::cli::dump::format::XRESTORE;
 
 /// Size that each argument of a command counts in addition to its bytes. It is more than a request, a log entry or a
 /// reply needs for it.
 const ARGUMENT_BYTES: usize = 16;
-
-/// The command that rebuilds a stream.
-pub(super) const XRESTORE: &str = "RINGKV.XRESTORE";
 
 /// A key to write.
 #[derive(Clone, Debug, PartialEq, Eq)]

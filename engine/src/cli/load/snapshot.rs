@@ -21,6 +21,8 @@ use crate::cli::progress::{Unit, bar};
 /// A block ends when it has reached this size. Each part counts [`PART_BYTES`] more, for the request that it becomes.
 const BLOCK_BYTES: usize = 2 << 20;
 const PART_BYTES: usize = 128;
+/// Limit on the databases in [`Findings`].
+const NAMED_DATABASES_MAX: usize = 32;
 
 /// An open snapshot file.
 pub(super) struct Snapshot {
@@ -36,6 +38,8 @@ pub(super) struct Findings {
     pub problems: u64,
     /// True if there is anything but strings for sharded databases.
     pub needs_commands: bool,
+    /// The numbers of the first databases that have keys to import.
+    pub databases: BTreeSet<u64>,
 }
 
 /// What a snapshot is converted to.
@@ -43,6 +47,8 @@ enum Found {
     Part(Part),
     /// Something that cannot be imported, and the reason.
     Problem(String),
+    /// The number of the database of a key that begins.
+    Database(u64),
     /// The end of a key.
     KeyEnd,
 }
@@ -55,7 +61,10 @@ impl Snapshot {
         self.read(bar.wrap_read(&self.file), &mut |found| {
             match found {
                 Found::Part(Part::String(key, _)) if key.database.space == Space::Sharded => {}
-                Found::Part(Part::Abandon) | Found::KeyEnd => {}
+                Found::Database(number) if findings.databases.len() < NAMED_DATABASES_MAX => {
+                    findings.databases.insert(number);
+                }
+                Found::Part(Part::Abandon) | Found::Database(_) | Found::KeyEnd => {}
                 Found::Part(_) => findings.needs_commands = true,
                 Found::Problem(problem) => {
                     findings.problems += 1;
@@ -82,7 +91,7 @@ impl Snapshot {
                     bytes += PART_BYTES + bytes_of(&part);
                     parts.push(part);
                 }
-                Found::Part(_) | Found::Problem(_) => {}
+                Found::Part(_) | Found::Problem(_) | Found::Database(_) => {}
             }
             if bytes < BLOCK_BYTES {
                 return ControlFlow::Continue(());
@@ -134,7 +143,9 @@ impl Snapshot {
         match format::identify(&start) {
             Err(FormatError::Snapshot) => Ok(()),
             Ok(()) => bail!("this file is a RingKV dump; load it without --rdb"),
-            Err(FormatError::Compressed) => bail!("this file is compressed; unpack it with `gunzip` first"),
+            Err(FormatError::Compressed(program)) => {
+                bail!("this file is compressed; unpack it with `{program}` first")
+            }
             Err(error @ FormatError::AppendOnly) => Err(error.into()),
             Err(_) => {
                 bail!("this file is not a snapshot of Redis or Valkey; write one with `redis-cli --rdb FILE`")
@@ -228,6 +239,7 @@ impl Converter<'_> {
             let why = format!("the key has {} bytes; raise limits.key_bytes_max", key.name.len());
             return self.list(format!("the key {} of database {number}: {why}", shown(&key.name)));
         }
+        (self.visit)(Found::Database(number))?;
         let is_string = kind == Some(Kind::String);
         self.key = Some((key.clone(), number, is_string));
         if is_string { ControlFlow::Continue(()) } else { self.pass(Part::Begin(key)) }
@@ -315,7 +327,11 @@ mod tests {
         ]);
         let mut listed = Vec::new();
         let findings = snapshot.check(&mut |problem| listed.push(problem.to_owned())).unwrap();
-        assert_eq!(findings, Findings { problems: 6, needs_commands: true }, "{listed:#?}");
+        assert_eq!(
+            findings,
+            Findings { problems: 6, needs_commands: true, databases: [0].into() },
+            "{listed:#?}"
+        );
         let words = ["#!js", "key_bytes_max", "value_bytes_max is 30", "module", "expiry", "database 16"];
         assert!(listed.iter().zip(words).all(|(problem, word)| problem.contains(word)), "{listed:#?}");
         let all = parts(&snapshot, 0);
@@ -325,10 +341,16 @@ mod tests {
 
     #[test]
     fn other_files_are_named() {
-        let cases: [(Snapshot, &str); 7] = [
+        let cases: [(Snapshot, &str); 13] = [
             (file(b""), "not a snapshot"),
             (file(b"RINGKVD1"), "without --rdb"),
             (file(b"\x1f\x8b"), "gunzip"),
+            (file(b"\x28\xb5\x2f\xfd"), "unzstd"),
+            (file(b"\xfd7zXZ\0"), "unxz"),
+            (file(b"BZh9"), "bunzip2"),
+            (file(b"\x04\x22\x4d\x18"), "unlz4"),
+            (file(b"REDIS0004\xffREDIS0004\xff"), "more data follow"),
+            (file(b"REDIS0009\xfa\x0caof-preamble\xc0\x01\xff\0\0\0\0\0\0\0\0*1\r\n"), "append-only"),
             (file(b"*2\r\n$6\r\nSELECT\r\n"), "append-only"),
             (snapshot(&[b"\xfa\x08aof-base\xc0\x01"]), "append-only"),
             (file(b"REDIS0010\x00\x01k"), "end too early"),

@@ -109,6 +109,7 @@ impl Writer {
     /// Writes a block. Afterwards only the end of a collection that continues in the next block is not written.
     pub async fn write(&mut self, parts: Vec<Part>) -> Written {
         let now_ms = now_ms();
+        self.has_types |= self.client.cluster_map().level >= level::REDIS_TYPES;
         for part in parts {
             self.add(part, now_ms).await?;
         }
@@ -130,7 +131,12 @@ impl Writer {
             Part::String(key, _) | Part::Begin(key) if (1..=now_ms).contains(&key.expiry_ms) => {
                 self.done.expired += 1;
             }
-            Part::String(key, value) if key.database.space == Space::Sharded => self.put(key, value, now_ms),
+            // A put has only a time to live, which begins when it arrives. A command has the time of the expiry.
+            Part::String(key, value)
+                if key.database.space == Space::Sharded && (key.expiry_ms == 0 || !self.has_types) =>
+            {
+                self.put(key, value, now_ms);
+            }
             Part::String(key, value) => {
                 self.prepare(&key).await?;
                 let mut set = command("SET", [key.name.clone(), value]);

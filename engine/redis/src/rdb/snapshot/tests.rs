@@ -105,6 +105,16 @@ fn truncated_and_changed_files_are_refused() {
     assert!(huge.to_string().ends_with("the data end too early"));
 }
 
+#[test]
+fn only_the_mark_of_a_transfer_may_follow_the_end() {
+    let file = FIXTURES[1].0;
+    let with = |rest: &[u8]| items(&[file, rest].concat(), 1 << 20);
+    assert!(with(&[b'f'; 40]).is_ok());
+    for rest in [file, b"\n", &[b'f'; 41]] {
+        assert!(matches!(with(rest), Err(SnapshotError::Trailing { offset }) if offset == file.len() as u64));
+    }
+}
+
 fn dump(memory: &mut Memory, key: &Bytes) -> Bytes {
     let Value::Bulk(payload) = memory.run(0, &["DUMP".into(), key.clone()]) else {
         panic!("{key:?} is absent")
