@@ -186,7 +186,8 @@ fn rules_of(can: &[Ability], keys: &[String], namespaces: &[u8]) -> Vec<String> 
     let given = |ability, rule| if can.contains(&ability) { rule } else { "" };
     let commands = [
         given(Ability::Read, "+@read"),
-        given(Ability::Write, "+@write"),
+        // `@write` includes changes to the functions, which all users share.
+        given(Ability::Write, "+@write -function"),
         BASIC_RULES,
         given(Ability::Monitor, "+metrics"),
         given(Ability::Admin, "+@all"),
@@ -209,15 +210,19 @@ async fn users(client: &Client) -> Result<Vec<(String, User)>> {
     users.map(|(name, info)| Ok((name, User::parse(&info.rules).map_err(|why| anyhow!(why))?))).collect()
 }
 
+/// Returns the rules of a user without those about its state and its passwords.
+fn permissions(user: &User) -> String {
+    let is_permission = |rule: &&str| !["on", "off", "nopass"].contains(rule) && !rule.starts_with('#');
+    user.to_string().split(' ').filter(is_permission).collect::<Vec<_>>().join(" ")
+}
+
 fn show(users: &[(String, User)], output: Output) {
     let width = users.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     if output == Output::Text {
         println!("{:width$}  state  passwords  permissions", "user");
     }
     for (name, user) in users {
-        let rules = [user.key_rules(), user.database_rule().unwrap_or_default(), user.command_rules()];
-        let rules = rules.into_iter().filter(|rule| !rule.is_empty()).collect::<Vec<_>>().join(" ");
-        let count = user.password_hashes().count();
+        let (rules, count) = (permissions(user), user.password_hashes().count());
         if output == Output::Json {
             let (enabled, nopass) = (user.is_enabled, user.no_password);
             println!(
@@ -230,6 +235,30 @@ fn show(users: &[(String, User)], output: Output) {
                 "{name:width$}  {:5}  {passwords:9}  {rules}",
                 if user.is_enabled { "on" } else { "off" }
             );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn list_shows_channels_and_no_passwords() {
+        for rules in ["~a* &news:* &b db=1 -@all +get", "~* resetchannels +@all", "-@all"] {
+            assert_eq!(permissions(&User::parse(&format!("on >secret {rules}")).unwrap()), rules);
+        }
+    }
+
+    #[test]
+    fn only_the_ability_admin_includes_changes_to_functions() {
+        for (ability, is_allowed) in [(Ability::Read, false), (Ability::Admin, true)] {
+            let user =
+                User::parse(&rules_of(&[ability, Ability::Write], &["*".to_owned()], &[]).join(" ")).unwrap();
+            assert!(user.check("set").is_ok());
+            for name in ["function|load", "function|delete", "function|flush", "function|restore"] {
+                assert_eq!(user.check(name).is_ok(), is_allowed, "{name}");
+            }
         }
     }
 }
