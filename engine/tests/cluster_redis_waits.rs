@@ -227,15 +227,23 @@ fn slow_subscriber_and_user_without_permission_are_cut_off() {
     let cluster = Cluster::start(Settings { nodes: 1, ..settings() });
     let address = cluster.node(1).resp;
     let mut admin = connect(address);
-    let (_slow, mut fast) = (subscriber(address, "SUBSCRIBE big"), subscriber(address, "SUBSCRIBE big"));
+    let (slow, mut fast) = (subscriber(address, "SUBSCRIBE big"), subscriber(address, "SUBSCRIBE big"));
     let publish = format!("PUBLISH big {}", "x".repeat(512 << 10));
     let mut sent = 0;
     while ask(&mut admin, &publish) == "2" {
         assert!(read(&mut fast).len() > 512 << 10);
         sent += 1;
         assert!(sent < 128, "64 MiB are unread");
+        if sent == 60 {
+            let list = ask(&mut admin, "CLIENT LIST TYPE pubsub");
+            let sizes = list.split(' ').filter_map(|field| field.strip_prefix("omem=")?.parse::<u64>().ok());
+            assert!(sizes.max() > Some(16 << 20), "{list}");
+        }
     }
     assert!(sent >= 64 && read(&mut fast).starts_with("message"), "closed after {sent} messages");
+    assert_eq!(cluster.node(1).metric("ringkv_client_memory_closed_total").unwrap(), 1);
+    let named = format!("client={}", slow.stream.local_addr().unwrap());
+    until("the warning", SOON, || (cluster.node(1).says(&named) == 1).then_some(()).ok_or_else(String::new));
 
     assert_eq!(ask(&mut admin, "ACL SETUSER app on >secret ~q &a &b +@all"), "OK");
     let [mut first, mut second, mut worker] = [(); 3].map(|()| Redis::connect(address));
@@ -254,4 +262,19 @@ fn slow_subscriber_and_user_without_permission_are_cut_off() {
     assert!(read(&mut worker).starts_with("NOPERM"));
     admin.ask("ACL DELUSER app");
     assert_eq!([read(&mut second), ask(&mut admin, "LLEN q")], ["closed", "1"]);
+}
+
+#[test]
+fn new_command_without_a_majority_gets_the_reason() {
+    let mut cluster = Cluster::start(Settings { request_timeout_ms: 4_000, ..settings() });
+    let mut client = connect(cluster.node(1).resp);
+    wait_for(&mut client, "ACL SETUSER app on >secret", "OK");
+    wait_for(&mut client, "ACL USERS", "app");
+    cluster.node_mut(2).kill();
+    cluster.node_mut(3).kill();
+    wait_for(&mut client, "PING", "no majority");
+    for command in ["BLPOP q 0.1", "LPUSH q a"] {
+        let reply = ask(&mut client, command);
+        assert!(reply.starts_with("CLUSTERDOWN") && reply.contains("which is no majority"), "{reply}");
+    }
 }

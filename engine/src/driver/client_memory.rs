@@ -84,7 +84,12 @@ impl ClientMemory {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of connections that were closed because of the limit.
+    /// Counts a connection that was closed at a limit on its own memory.
+    pub fn note_closed(&self) {
+        self.closed.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of connections that were closed because they held too much.
     pub fn closed(&self) -> u64 {
         self.closed.load(Ordering::Relaxed)
     }

@@ -47,6 +47,7 @@ struct Contents {
     letters: VecDeque<Letter>,
     bytes: usize,
     is_closed: bool,
+    has_overflowed: bool,
 }
 
 impl Mailbox {
@@ -80,13 +81,17 @@ impl Mailbox {
         self.contents().is_closed
     }
 
+    /// Returns true, once, if the mailbox was closed because it was full.
+    pub fn take_overflow(&self) -> bool {
+        std::mem::take(&mut self.contents().has_overflowed)
+    }
+
     pub(super) fn put(&self, letter: Letter) {
         let mut contents = self.contents();
         let before = contents.bytes;
         if before > UNREAD_BYTES_MAX {
-            drop(contents);
-            tracing::warn!(client = self.id, "closed a subscriber: it has left 32 MiB of messages unread");
-            return self.close();
+            *contents = Contents { is_closed: true, has_overflowed: true, ..Contents::default() };
+            return self.bell.ring();
         }
         if !contents.is_closed {
             contents.bytes += letter.bytes();

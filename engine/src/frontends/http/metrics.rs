@@ -206,7 +206,11 @@ pub fn render_client_memory(bytes: usize, closed: u64) -> String {
     let mut text = Text::default();
     text.family("client_bytes", "gauge", "Memory of unread replies and unfinished requests of all clients.");
     text.sample("client_bytes", "", bytes);
-    text.family("client_memory_closed_total", "counter", "Connections closed at limits.client_bytes_max.");
+    text.family(
+        "client_memory_closed_total",
+        "counter",
+        "Connections closed at limits.client_bytes_max, or for unread messages.",
+    );
     text.sample("client_memory_closed_total", "", closed);
     text.0
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Instant;
 
 use net::version::Level;
@@ -16,7 +16,7 @@ use super::key_counts::KeyCounts;
 use super::session::Node;
 use super::slow_log::SlowLog;
 use super::vitals::Vitals;
-use crate::driver::messages::Hub;
+use crate::driver::messages::{Hub, Mailbox};
 
 /// All Redis connections, and their total statistics.
 #[derive(Debug, Default)]
@@ -95,6 +95,8 @@ struct Waits {
     unblock: Option<flume::Sender<Interruption>>,
     /// Number of channels, patterns and shard channels.
     subscriptions: [usize; 3],
+    /// The messages that wait for room in the output.
+    mailbox: Weak<Mailbox>,
 }
 
 /// The variable state of a connection.
@@ -302,6 +304,11 @@ impl Row {
         locked(&self.waits).subscriptions = counts;
     }
 
+    /// Lets the unread messages count as output of the connection, as long as the mailbox exists.
+    pub(super) fn set_mailbox(&self, mailbox: &Arc<Mailbox>) {
+        locked(&self.waits).mailbox = Arc::downgrade(mailbox);
+    }
+
     pub(super) fn is_subscriber(&self) -> bool {
         locked(&self.waits).subscriptions != [0; 3]
     }
@@ -315,7 +322,7 @@ impl Row {
     pub fn line(&self, now_ms: u64) -> String {
         let detail = self.detail().clone();
         let seconds = |since: u64| now_ms.saturating_sub(since) / 1000;
-        let Waits { unblock, subscriptions: [sub, psub, ssub] } = locked(&self.waits).clone();
+        let Waits { unblock, subscriptions: [sub, psub, ssub], mailbox } = locked(&self.waits).clone();
         let mut flags = String::new();
         for (set, flag) in [
             (sub + psub + ssub > 0, 'P'),
@@ -333,18 +340,18 @@ impl Row {
         }
         let multi = detail.queued.map_or(-1, |queued| i64::try_from(queued).unwrap_or(i64::MAX));
         let mut line = format!("id={} addr={} laddr={} fd={} ", self.id, self.peer, self.local, self.fd);
-        let total = detail.unread_bytes + detail.unsent_bytes;
+        let output = detail.unsent_bytes + mailbox.upgrade().map_or(0, |mailbox| mailbox.bytes());
+        let total = detail.unread_bytes + output;
         write!(
             line,
             "name={} age={} idle={} flags={flags} db={} sub={sub} psub={psub} ssub={ssub} multi={multi} qbuf={} \
-             qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl={} oll=0 omem={} tot-mem={total} events=r cmd={} user={} redir=-1 resp={} \
+             qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl={} oll=0 omem={output} tot-mem={total} events=r cmd={} user={} redir=-1 resp={} \
              lib-name={} lib-ver={}",
             detail.name,
             seconds(self.since_ms),
             seconds(detail.active_ms),
             detail.namespace,
             detail.unread_bytes,
-            detail.unsent_bytes,
             detail.unsent_bytes,
             detail.command,
             if detail.user.is_empty() { "default" } else { &detail.user },

@@ -238,7 +238,11 @@ const INDETERMINATE: &str = "INDETERMINATE";
 pub(super) fn failed(error: &GatewayError, slot: u16, server: &RedisServer) -> Value {
     Value::Error(match error {
         GatewayError::NotHere { leader, .. } => moved(slot, *leader, server),
-        GatewayError::Refused(refusal) => refused(refusal, &server.longest),
+        // A node without a majority cannot confirm its users either, but that is only a consequence.
+        GatewayError::Refused(refusal) => match server.registry.vitals.down() {
+            Some(why) if error.follows_a_wait() => format!("CLUSTERDOWN {why}"),
+            _ => refused(refusal, &server.longest),
+        },
         GatewayError::Indeterminate { cause } => {
             format!("{INDETERMINATE} the command may or may not have been executed: {cause}")
         }

@@ -48,6 +48,7 @@ impl Connection {
         self.session.row.set_subscriptions(self.session.subscriber.counts());
         let subscribed = self.subscribed.get_or_insert_with(|| {
             let mailbox = Arc::new(Mailbox::new(self.session.row.id));
+            self.session.row.set_mailbox(&mailbox);
             Box::new(Subscribed { news: mailbox.news(), mailbox, epoch: 0, change: None })
         });
         // The user may have lost a channel while the command waited for earlier ones.
@@ -107,6 +108,15 @@ impl Connection {
         let is_active = self.session.subscriber.is_active();
         if subscribed.mailbox.is_closed() || is_new && is_active && !self.session.may_stay_subscribed() {
             self.phase = Phase::Broken;
+            if subscribed.mailbox.take_overflow() {
+                self.server.gateway.node_state().client_memory.note_closed();
+                tracing::warn!(
+                    client = %self.session.row.peer,
+                    id = self.session.row.id,
+                    user = self.session.caller.name().unwrap_or("default"),
+                    "closed a subscriber: it has left 32 MiB of messages unread; let it read faster, or use a stream"
+                );
+            }
         }
         subscribed.change.is_none() && self.phase <= Phase::Ended && self.take_messages(OUTPUT_BYTES_MAX)
     }
