@@ -127,6 +127,8 @@ impl Core {
             return Err(Refusal::Unavailable { why });
         }
         check_session(program.stamp().as_ref())?;
+        // If only its entry were refused, the script would run a second time.
+        replica.check_position(program.stamp())?;
         self.check_slot(shard, program.slot)?;
         self.check_program_size(program.payload_bytes())?;
         program.watched.iter().try_for_each(|watched| self.check_key_size(&watched.key))?;

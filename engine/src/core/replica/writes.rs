@@ -201,7 +201,7 @@ impl Replica {
     /// client. This applies if the write contains no log position; or one that this log has not reached, for
     /// example because the addresses now belong to another cluster; or one so old that the state machine
     /// would refuse the write unless it remembers the client.
-    pub(super) fn check_position(&self, session: Option<SessionStamp>) -> Result<(), Refusal> {
+    pub fn check_position(&self, session: Option<SessionStamp>) -> Result<(), Refusal> {
         let Some(SessionStamp { since: Some(since), retry: false, .. }) = &session else { return Ok(()) };
         // The first entry of a group comes from its first leader and contains no write.
         let position = self.raft.committed().0.max(1);

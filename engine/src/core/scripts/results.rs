@@ -55,6 +55,7 @@ impl Core {
         }
         let replica = self.shards.replica_mut(shard);
         let now_ms = replica.clock.read(clock);
+        let is_stopped = matches!(ran, Ran::Stopped(_));
         let executed = match ran {
             Ran::Executed(executed) => executed,
             Ran::Stopped(error) => Executed::stopped(&job.program, &error),
@@ -70,8 +71,12 @@ impl Core {
         // Only the session knows whether an earlier attempt has written.
         let is_retry = job.stamp.is_some_and(|stamp| stamp.retry);
         let is_read = executed.writes.is_empty() && !is_retry && now_ms < executed.valid_until_ms;
+        // A stop says nothing about the state, so it needs no proof of the leadership. An entry could be refused, and the
+        // sender would then repeat the script.
         if is_read
-            && (replica.raft.committed() > job.log_end || replica.raft.lease_index(clock.now).is_some())
+            && (is_stopped
+                || replica.raft.committed() > job.log_end
+                || replica.raft.lease_index(clock.now).is_some())
         {
             let (index, replies) = (replica.raft.applied().0, executed.replies);
             self.answer_job(latch, &job, Ok(Answer::Executed { index, replies, freshness: None }));

@@ -305,6 +305,27 @@ fn killed_script_has_no_effect_even_if_it_has_ended() {
 }
 
 #[test]
+fn script_without_a_position_is_refused_before_it_runs() {
+    let mut scene = Scene::new();
+    let mut program = eval(COUNT);
+    program.set_stamp(SessionStamp { client: 9, sequence: 1, acked_below: 1, since: Some(0), retry: false });
+    let id = scene.ask(program);
+    assert_eq!(scene.run_all(), 0);
+    assert!(matches!(scene.answer(id), Some(Err(Refusal::PositionRequired { .. }))));
+}
+
+#[test]
+fn stopped_script_needs_neither_a_lease_nor_an_entry() {
+    let mut scene = Scene::new();
+    let (id, log_end) = (scene.ask(eval(ENDLESS)), scene.log_end());
+    let done = scene.run().expect("a task");
+    scene.cluster.node(scene.leader).core.shards.replica_mut(SHARD).raft.renew_lease();
+    scene.finish(done);
+    assert!(is_error(&scene.replies(id)[0], "time"));
+    assert_eq!(scene.log_end(), log_end);
+}
+
+#[test]
 fn transaction_with_a_script_obeys_its_watches() {
     let mut scene = Scene::new();
     let watching = |version| Program {
