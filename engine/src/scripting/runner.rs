@@ -156,8 +156,10 @@ impl Runner {
         // Rules that cannot be read allow nothing.
         let parse = || std::str::from_utf8(run.caller.rules).ok().and_then(|rules| User::parse(rules).ok());
         let user = (!run.caller.rules.is_empty()).then(|| parse().unwrap_or_default());
+        let end_ms = now_ms.saturating_add(u64::try_from(self.time_limit.as_millis()).unwrap_or(u64::MAX));
+        let view = View::new(task.engine.as_ref(), &task.overlay, (now_ms, end_ms), applied_ms);
         let mut host = Host {
-            keys: Keys::new(View::new(task.engine.as_ref(), &task.overlay, now_ms, applied_ms), terms),
+            keys: Keys::new(view, terms),
             conditions,
             space,
             slot,
@@ -223,7 +225,9 @@ fn run_commands(
     let (mut replies, replies_bytes_max) = (BytesMut::new(), 2 * host.conditions.value_bytes_max);
     for (next, (command, source)) in commands.iter().zip(&run.sources).enumerate() {
         let bytes = host.written_bytes + host.keys.source.read_bytes + replies.len();
-        if next > 0 && run.caller.is_pipeline && (bytes > PIPELINE_BYTES_MAX || (host.elapsed)() >= SLICE) {
+        // Without its error, a command that was killed would be sent again.
+        let is_late = last.is_none() && (host.elapsed)() >= SLICE;
+        if next > 0 && run.caller.is_pipeline && (bytes > PIPELINE_BYTES_MAX || is_late) {
             last = None;
             break;
         }

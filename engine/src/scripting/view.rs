@@ -2,8 +2,10 @@
 //!
 //! It needs no snapshot of the engine, which a stuck script would keep forever. The slot is latched, and the overlay hides
 //! all that the entries in flight change. What remains is that keys expire, and the view notes the first time of that.
+//! A key that was only listed has no watch, so the view itself notices if the log removes it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
 use net::protocol::Watched;
@@ -50,7 +52,7 @@ impl Overlay {
 /// Reasons why a view gives no answer.
 #[derive(Debug)]
 pub(super) enum Unseen {
-    /// The answer would depend on the overlay, and no watch could check it.
+    /// The answer would depend on the overlay or on an expiry during the script, and no watch could check it.
     Overlaid,
     /// The program has exceeded [`READ_BYTES_MAX`].
     TooManyKeys,
@@ -71,6 +73,9 @@ pub(super) struct View<'a> {
     applied_ms: u64,
     /// The stored keys that were read, with their versions; 0 for a key without a visible value.
     read: BTreeMap<Vec<u8>, u64>,
+    /// The listed keys that expire until `end_ms`, when the script's time is over.
+    expiring: BTreeSet<Vec<u8>>,
+    end_ms: u64,
     pub read_bytes: usize,
     pub has_read_overlay: bool,
     /// See [`Executed::valid_until_ms`](super::Executed::valid_until_ms).
@@ -81,7 +86,7 @@ impl<'a> View<'a> {
     pub fn new(
         engine: &'a dyn StorageEngine,
         overlay: &'a Overlay,
-        now_ms: u64,
+        (now_ms, end_ms): (u64, u64),
         applied_ms: u64,
     ) -> View<'a> {
         let read = BTreeMap::new();
@@ -91,6 +96,8 @@ impl<'a> View<'a> {
             now_ms,
             applied_ms,
             read,
+            expiring: BTreeSet::new(),
+            end_ms,
             read_bytes: 0,
             has_read_overlay: false,
             valid_until_ms: u64::MAX,
@@ -130,6 +137,9 @@ impl Source for View<'_> {
                 Lookup::Missing | Lookup::NotInMemory => None,
             },
         };
+        if stored.is_none() && self.expiring.contains(stored_key) {
+            return Err(Unseen::Overlaid);
+        }
         if StoredKey::parse(stored_key).is_ok() && !self.read.contains_key(stored_key) {
             self.note(stored_key, stored.as_deref())?;
         }
@@ -140,7 +150,23 @@ impl Source for View<'_> {
         if !self.overlay.is_empty() {
             return Err(Unseen::Overlaid);
         }
-        Ok(self.engine.visit_keys(start, end, visit).map_err(ReadError::from)?)
+        let (engine, mut found) = (self.engine, Vec::new());
+        let mut noting = |key: &[u8], value: Option<&[u8]>| {
+            let expiry_ms = value.and_then(|value| Record::parse(value).ok()).map_or(0, Record::expiry_ms);
+            if self.now_ms < expiry_ms && expiry_ms <= self.end_ms && !self.expiring.contains(key) {
+                found.push(key.to_vec());
+                self.read_bytes += key.len() + OVERHEAD_BYTES;
+            }
+            if self.read_bytes > READ_BYTES_MAX { ControlFlow::Break(()) } else { visit(key, value) }
+        };
+        engine.visit_keys(start, end, &mut noting).map_err(ReadError::from)?;
+        for key in self.expiring.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end))) {
+            if matches!(engine.get(key, ReadTier::All).map_err(ReadError::from)?, Lookup::Missing) {
+                return Err(Unseen::Overlaid);
+            }
+        }
+        self.expiring.extend(found);
+        if self.read_bytes > READ_BYTES_MAX { Err(Unseen::TooManyKeys) } else { Ok(()) }
     }
 
     fn has_expired(&mut self, expiry_ms: u64, now_ms: u64) -> Result<bool, Unseen> {
