@@ -134,7 +134,9 @@ class Cluster:
         self.errors = 0
 
     def tool(self, *words: str) -> str:
-        done = subprocess.run([CLUSTER_TOOL, *words, "--data", self.dir], capture_output=True, text=True, check=False)
+        # The tool leaves out the configuration keys that this build does not know.
+        done = subprocess.run([CLUSTER_TOOL, *words, "--data", self.dir], capture_output=True, text=True, check=False,
+                              env={**os.environ, "RINGKV_BIN": self.ringkv})
         if done.returncode != 0:
             raise Failure(done.stderr.strip())
         return done.stdout.strip()
