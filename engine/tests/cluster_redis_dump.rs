@@ -44,7 +44,13 @@ fn connect(address: SocketAddr, database: u8) -> Redis {
 /// Runs `ringkv`, checks its exit code, and returns all that it wrote.
 #[track_caller]
 fn ringkv(cluster: &Cluster, code: i32, arguments: &[&str]) -> String {
+    ringkv_with(cluster, &[], code, arguments)
+}
+
+#[track_caller]
+fn ringkv_with(cluster: &Cluster, variables: &[(&str, &str)], code: i32, arguments: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
+    command.envs(variables.iter().copied());
     let output = command.args(arguments).env("RINGKV_ENDPOINTS", cluster.endpoints().join(",")).output();
     let output = output.expect("the command runs");
     let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
@@ -393,7 +399,9 @@ fn dump_and_load_say_what_they_leave_out_or_merge() {
 fn scan_of_a_one_shard_database_needs_only_the_keys_of_its_prefix() {
     let cluster = start(1, 1 << 20);
     let mut redis = connect(cluster.node(1).resp_one_shard, 0);
-    run(&mut redis, ["MSET app:a 1 other 2", "ACL SETUSER default resetkeys ~app:*"]);
-    assert_eq!(ringkv(&cluster, 0, &["scan", "app:", "--one-shard", "--values"]), "app:a\t1\n");
-    has(&ringkv(&cluster, 3, &["scan", "--one-shard"]), "needs access to all keys with its prefix");
+    run(&mut redis, ["MSET app:a 1 other 2", "ACL SETUSER app on >secret ~app:* +@all"]);
+    let app = [("RINGKV_USER", "app"), ("RINGKV_PASSWORD", "secret")];
+    assert_eq!(ringkv_with(&cluster, &app, 0, &["scan", "app:", "--one-shard", "--values"]), "app:a\t1\n");
+    let refusal = ringkv_with(&cluster, &app, 3, &["scan", "--one-shard"]);
+    has(&refusal, "needs access to all keys with its prefix");
 }

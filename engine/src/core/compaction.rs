@@ -56,14 +56,18 @@ impl Core {
         for shard in self.shards.numbers() {
             let Some(replica) = self.shards.get(shard) else { continue };
             let is_splitting = self.is_splitting(shard);
+            let is_long = is_log_long && replica.log().bytes() > LONG_LOG_BYTES;
             if replica.is_awake && replica.raft.is_leader() && !is_splitting {
-                let is_long = is_log_long && replica.log().bytes() > LONG_LOG_BYTES;
                 let entries_min = if is_long { LONG_LOG_ENTRIES_MIN } else { COMPACTION_ENTRIES_MIN };
                 self.propose_compaction(shard, entries_min.min(self.config.log_bytes_max / ENTRY_BYTES));
             }
             let replica = self.shards.replica_mut(shard);
             if !is_splitting {
                 replica.compact();
+            }
+            // The pause between two queries grows until the next flush. The log would grow for as long after that.
+            if is_long {
+                replica.retention.query_soon(self.now);
             }
             // Entries that are agreed to be dropped but not durable also count toward the shard's limit.
             if replica.keeps_unflushed(self.config.log_bytes_max) {

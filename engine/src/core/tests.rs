@@ -5,6 +5,7 @@ mod bundles;
 mod clocks;
 mod cluster;
 mod collections;
+mod compaction;
 mod full_disks;
 #[cfg(not(debug_assertions))]
 mod instructions;

@@ -17,7 +17,7 @@ use super::{Machine, MachineEntry, ReadError};
 use crate::store::{KeyVisitor, Lookup, ROW_TAG, ReadTier, StorageEngine};
 
 /// Looking ahead costs about as much as a command, so it pays if one in this many entries misses a page.
-const ENTRIES_PER_MISS: usize = 4;
+const ENTRIES_PER_MISS: usize = 2;
 /// Limit on the lookups of one command.
 const LOOKUPS_MAX: usize = 32;
 

@@ -244,22 +244,31 @@ fn set_of_keys_is_read_only_from_the_applied_state() {
 #[test]
 fn script_runs_again_if_a_listed_key_is_removed_meanwhile() {
     for later in ["redis.call('exists', 'n')", "#redis.call('keys', '*')"] {
-        let mut scene = Scene::new();
-        scene.plain(&["SET", "n", "7", "PX", "100"]);
         let text = format!("local n = #redis.call('keys', '*'); redis.call('time'); return n - {later}");
-        let id = scene.ask(eval(&text));
-        let task = scene.task().expect("a task");
-        let (cluster, calls) = (std::cell::RefCell::new(&mut scene.cluster), std::cell::Cell::new(0));
-        // The runner reads the time twice before the script begins, and then for `TIME`.
-        let elapsed = || {
-            if calls.replace(calls.get() + 1) == 2 {
-                cluster.borrow_mut().pass(500);
+        // The key expires when the runner reads the time, once at each such place. One of them is `TIME`.
+        let mut repeats = 0;
+        for moment in 0.. {
+            let mut scene = Scene::new();
+            scene.plain(&["SET", "n", "7", "PX", "100"]);
+            let id = scene.ask(eval(&text));
+            let task = scene.task().expect("a task");
+            let (cluster, calls) = (std::cell::RefCell::new(&mut scene.cluster), std::cell::Cell::new(0));
+            let elapsed = || {
+                if calls.replace(calls.get() + 1) == moment {
+                    cluster.borrow_mut().pass(500);
+                }
+                Duration::ZERO
+            };
+            let mut runner = Runner::new(Duration::from_secs(60), 32 << 20, Box::new(|_, _| 0));
+            let done = runner.run(task, &elapsed);
+            if calls.get() <= moment {
+                break;
             }
-            Duration::ZERO
-        };
-        let done = Runner::new(Duration::from_secs(60), 32 << 20, Box::new(|_, _| 0)).run(task, &elapsed);
-        scene.finish(done);
-        assert_eq!((scene.run_all(), scene.replies(id)), (1, vec![Value::Integer(0)]), "{later}");
+            scene.finish(done);
+            repeats += scene.run_all();
+            assert_eq!(scene.replies(id), [Value::Integer(0)], "{later}, moment {moment}");
+        }
+        assert!(repeats > 0, "{later}");
     }
 }
 

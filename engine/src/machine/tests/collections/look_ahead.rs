@@ -92,7 +92,8 @@ fn pages_are_read_ahead_and_nothing_else_changes() {
     }
     let (pages, single_reads) =
         (disk.cached.lock().unwrap().len(), disk.single_reads.load(Ordering::Relaxed));
-    assert!(pages > 150 && single_reads < pages / 3, "{single_reads} of {pages} pages were read one by one");
+    // The first batch is not read ahead, nor is a leaf whose parent is missing too.
+    assert!(pages > 150 && single_reads < pages / 2, "{single_reads} of {pages} pages were read one by one");
     let [warm, cold] = machines.each_ref().map(|machine| records(machine, &[0], &[OWNER_TAG + 1]));
     assert!(warm == cold);
 }
