@@ -150,7 +150,15 @@ fn every_http_route_needs_a_login_and_a_permission() {
         let uses_key = !(rest.is_empty() && body.is_empty());
         for (user, is_denied) in denied_users(uses_key, uses_key) {
             let expected: &[u16] = if is_denied { &[403] } else { &[200, 204, 404] };
-            let status = status(Some(&tls), &bearer(user));
+            let ask = || status(Some(&tls), &bearer(user));
+            let status = match path {
+                // It returns 503 while a replica of the new cluster has not caught up.
+                "/can-stop" => until("the node to be dispensable", SOON, || match ask() {
+                    503 => Err("status 503".to_owned()),
+                    status => Ok(status),
+                }),
+                _ => ask(),
+            };
             assert!(expected.contains(&status), "{user}: {method} {path}: {status}");
         }
     }
