@@ -37,6 +37,7 @@ pub(crate) mod logging;
 mod members;
 mod pack;
 mod pinned;
+mod retired;
 mod salvage;
 mod shared;
 mod tidy;

@@ -16,7 +16,8 @@ use bytes::Bytes;
 use rocksdb::{DB, ErrorKind, LiveFile, ReadOptions, ReadTier as RocksTier, WriteOptions};
 
 use super::levels::Levels;
-use super::shared::{RetiredDatabase, RocksShared};
+use super::retired::RetiredDatabase;
+use super::shared::RocksShared;
 use super::tidy::Turn;
 use super::value_files::Reader;
 use super::{damage, keys};
@@ -392,7 +393,7 @@ impl Live {
         }
         let folder = std::mem::take(&mut *self.remains.lock().unwrap_or_else(PoisonError::into_inner));
         let young = self.young().clone();
-        self.database.take().map(|database| RetiredDatabase { database, young, value_files, folder })
+        self.database.take().map(|database| RetiredDatabase::new(database, young, value_files, folder))
     }
 }
 

@@ -7,25 +7,23 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, OnceLock};
 
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, ChecksumType, DB,
+    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, ChecksumType,
     DBCompressionType, Env, LogLevel, Options, WriteBufferManager,
 };
 
 use super::budget::Budget;
 use super::collector::Collector;
 use super::config::{BlobCompression, RocksConfig, ValueFileStats, ValuesConfig};
-use super::folder;
 use super::levels::{Levels, MERGED_FLUSHES};
 use super::live::Live;
 use super::members::Members;
+use super::retired::RetiredDatabase;
 use super::tidy::Tidier;
 use super::value_cache::ValueCache;
 use super::value_files::OpenFiles;
 use crate::host::background;
-use crate::host::ring::OpenFile;
 use crate::host::space::Space;
 use crate::store::OpenError;
-use crate::store::young::Young;
 
 /// Number of memtables of a database that may wait for their flush before RocksDB blocks writes. Admission
 /// control limits their bytes long before; see [`crate::store::StoreStats::memtable_bytes`].
@@ -55,25 +53,6 @@ const BLOOM_BITS_PER_KEY: f64 = 10.0;
 const MANIFEST_BYTES: usize = 1 << 20;
 /// The part of `max_open_files` that RocksDB keeps for other files than tables and blob files.
 const OTHER_FILES: u32 = 10;
-
-/// A replaced or destroyed database that is pending deletion.
-pub(super) struct RetiredDatabase {
-    pub(super) database: DB,
-    pub(super) young: Young,
-    pub(super) value_files: Vec<Arc<OpenFile>>,
-    pub(super) folder: PathBuf,
-}
-
-impl RetiredDatabase {
-    /// Closes the database and deletes its files. Blocks.
-    pub(super) fn remove(self) {
-        drop((self.database, self.young, self.value_files));
-        if let Err(error) = folder::remove(&self.folder) {
-            // Not fatal: the next open of the replica's directory tries again.
-            tracing::warn!(%error, "cannot delete a database that is no longer used");
-        }
-    }
-}
 
 /// The shared state of all databases; cheap to clone.
 #[derive(Clone)]

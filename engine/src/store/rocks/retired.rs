@@ -1,0 +1,46 @@
+//! Databases that were replaced or destroyed, and wait for a background thread to close and delete them.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Once, RwLock};
+
+use rocksdb::DB;
+
+use super::folder;
+use crate::host::ring::OpenFile;
+use crate::store::young::Young;
+
+/// Locked for reading while a database closes, and for writing from the moment at which the process exits. The exit destroys
+/// RocksDB's static mutexes, and a close that uses one of them afterwards aborts the process.
+static CLOSING: RwLock<()> = RwLock::new(());
+
+/// A database that is pending deletion.
+pub(super) struct RetiredDatabase {
+    database: DB,
+    young: Young,
+    value_files: Vec<Arc<OpenFile>>,
+    folder: PathBuf,
+}
+
+impl RetiredDatabase {
+    pub(super) fn new(database: DB, young: Young, value_files: Vec<Arc<OpenFile>>, folder: PathBuf) -> Self {
+        extern "C" fn end_closing() {
+            std::mem::forget(CLOSING.write());
+        }
+        // Exit handlers run in reverse order, and an open database has registered those of RocksDB.
+        static REGISTERED: Once = Once::new();
+        // SAFETY: the handler only takes a static lock.
+        REGISTERED.call_once(|| _ = unsafe { libc::atexit(end_closing) });
+        Self { database, young, value_files, folder }
+    }
+
+    /// Closes the database and deletes its files. Blocks.
+    pub(super) fn remove(self) {
+        let closing = CLOSING.read();
+        drop(self.database);
+        drop((closing, self.young, self.value_files));
+        if let Err(error) = folder::remove(&self.folder) {
+            // Not fatal: the next open of the replica's directory tries again.
+            tracing::warn!(%error, "cannot delete a database that is no longer used");
+        }
+    }
+}
