@@ -246,7 +246,10 @@ pub(super) fn failed(error: &GatewayError, slot: u16, server: &RedisServer) -> V
         GatewayError::Indeterminate { cause } => {
             format!("{INDETERMINATE} the command may or may not have been executed: {cause}")
         }
-        GatewayError::TimedOut { last } => format!("CLUSTERDOWN no answer in time: {last}"),
+        GatewayError::TimedOut { last } => match server.registry.vitals.down() {
+            Some(why) => format!("CLUSTERDOWN no answer in time: {last}; {why}"),
+            None => format!("CLUSTERDOWN no answer in time: {last}"),
+        },
     })
 }
 
