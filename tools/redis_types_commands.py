@@ -533,7 +533,11 @@ class Collections:
         self.after.append([b"DEL", junk])
         if self.rnd.random() < 0.3 and at > 1:
             return [*command[:at], junk, *command[at + 1 :]]
-        return command[:-1] if self.rnd.random() < 0.5 and len(command) > 1 else [*command, junk]
+        if self.rnd.random() < 0.5 and len(command) > 1:
+            return command[:-1]
+        # After another argument, the timeout of these commands would be a key of another slot.
+        ends_with_timeout = command[0].upper() in (b"BLPOP", b"BRPOP", b"BZPOPMIN", b"BZPOPMAX")
+        return [*command[:-1], junk] if ends_with_timeout else [*command, junk]
 
     def scripted(self, command: Command) -> Command:
         text = self.rnd.choice(CALLS)

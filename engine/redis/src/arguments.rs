@@ -53,7 +53,8 @@ pub(crate) fn syntax() -> Complaint {
 const INTEGER_BYTES_MAX: usize = 20;
 
 /// Parses a 64-bit integer in the only form that Redis writes: no plus sign, leading zeros or spaces.
-pub(crate) fn integer(text: &[u8]) -> Option<i64> {
+#[must_use]
+pub fn integer(text: &[u8]) -> Option<i64> {
     if text.len() > INTEGER_BYTES_MAX {
         return None;
     }

@@ -60,7 +60,7 @@ pub mod table;
 mod tree;
 mod zset;
 
-pub use arguments::WRONG_TYPE;
+pub use arguments::{WRONG_TYPE, integer};
 pub use execute::{REPLY_BYTES_MAX, execute};
 pub use keys::{NAMESPACES, memory_help, object_help};
 pub use keyspace::{

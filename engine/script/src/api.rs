@@ -123,7 +123,8 @@ fn has_block_option(mut options: &[Bytes]) -> bool {
         let length = match option.to_ascii_lowercase().as_slice() {
             b"block" => return true,
             b"noack" => 1,
-            b"count" => 2,
+            // The command itself refuses any other count, and Redis reports that first.
+            b"count" if options.get(1).is_some_and(|count| redis::integer(count).is_some()) => 2,
             b"group" => 3,
             _ => break,
         };
