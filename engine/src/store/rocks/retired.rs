@@ -24,7 +24,7 @@ pub(super) struct RetiredDatabase {
 impl RetiredDatabase {
     pub(super) fn new(database: DB, young: Young, value_files: Vec<Arc<OpenFile>>, folder: PathBuf) -> Self {
         extern "C" fn end_closing() {
-            std::mem::forget(CLOSING.write());
+            let _held = std::mem::ManuallyDrop::new(CLOSING.write());
         }
         // Exit handlers run in reverse order, and an open database has registered those of RocksDB.
         static REGISTERED: Once = Once::new();
