@@ -33,6 +33,20 @@ impl Model {
 
     /// Executes a job, and compares the replies with those of its entry.
     pub fn execute(&mut self, job: &Job, execution: &Execution) -> Verdict {
+        // The log may remove an expired key between the time of a script and its first read.
+        let before = job.is_script().then(|| self.memory.clone());
+        match (self.execute_once(job, execution), before) {
+            (Err(_), Some(before)) => {
+                self.memory = before;
+                self.memory.now_ms = execution.clock_ms;
+                self.memory.collect();
+                self.execute_once(job, execution)
+            }
+            (verdict, _) => verdict,
+        }
+    }
+
+    fn execute_once(&mut self, job: &Job, execution: &Execution) -> Verdict {
         let (commands, answered) = match job.is_script() {
             true => (&job.twin[..], 1),
             false => (directive::split(&job.program).1, usize::MAX),
