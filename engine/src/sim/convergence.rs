@@ -69,10 +69,10 @@ impl World {
         self.tell_of_disks(false);
         for node in 0..self.nodes.len() {
             self.nodes[node].is_full = false;
+            // A pause runs out: the core's next turn is already scheduled for its end.
             for slot in &mut self.nodes[node].cores {
                 slot.disk.set_slow(1);
                 slot.disk.set_full(false);
-                slot.paused_until = 0;
             }
             if self.nodes[node].up && (self.nodes[node].misreads || self.nodes[node].level < level::NEWEST) {
                 // Replace a program that misreads data, and complete upgrades.
