@@ -195,7 +195,7 @@ impl Tree {
             };
             let found = bisect(1..page.count(), |index| {
                 let separator = Child::of(page.cell(index)).separator;
-                let order = separator.cmp(&key[..key.len().min(self.separator_bytes())]);
+                let order = order_of(separator, &key[..key.len().min(self.separator_bytes())]);
                 if order.is_ne() || separator.len() < self.separator_bytes() {
                     return Ok(order);
                 }
@@ -337,7 +337,17 @@ fn compare(
     if stored.row.is_some() && key.starts_with(stored.bytes) {
         return Ok(body.whole(context, leaf, stored)?[..].cmp(key));
     }
-    Ok(stored.bytes.cmp(key))
+    Ok(order_of(stored.bytes, key))
+}
+
+/// Compares bytes. Most keys differ early, so this seldom needs a call of `memcmp`.
+#[inline]
+fn order_of(one: &[u8], other: &[u8]) -> Ordering {
+    let start = |bytes: &[u8]| bytes.first_chunk().map(|start| u64::from_be_bytes(*start));
+    match (start(one), start(other)) {
+        (Some(one), Some(other)) if one != other => one.cmp(&other),
+        _ => one.cmp(other),
+    }
 }
 
 fn search_leaf(

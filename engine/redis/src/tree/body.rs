@@ -4,6 +4,7 @@
 //! one with many elements writes each page once.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::hint::black_box;
 
 use bytes::Bytes;
 
@@ -15,6 +16,7 @@ use crate::{BodyId, ROW_FORMAT};
 
 /// Number of unchanged pages that are kept: the paths of a few trees, but not all that a long walk reads.
 const RECENT_MAX: usize = 16;
+const CACHE_LINE_BYTES: usize = 64;
 
 /// The rows of a collection. Their numbers begin at 1 and are not used again.
 #[derive(Debug, Default)]
@@ -59,7 +61,10 @@ impl Body {
         if let Some((_, page)) = self.recent.iter().find(|(other, _)| *other == row) {
             return Ok(page.clone());
         }
-        let page = Page::decode(self.read(context, row)?).filter(|page| page.count() > 0);
+        let bytes = self.read(context, row)?;
+        // These loads do not depend on each other, so their cache misses overlap; those of a binary search do not.
+        black_box(bytes.as_chunks::<CACHE_LINE_BYTES>().0.iter().fold(0, |all, line| all | line[0]));
+        let page = Page::decode(bytes).filter(|page| page.count() > 0);
         let page = page.ok_or_else(|| damaged(context, "a page of a collection is malformed"))?;
         self.recent.truncate(RECENT_MAX - 1);
         self.recent.push_front((row, page.clone()));

@@ -12,7 +12,7 @@
 use bytes::Bytes;
 
 use super::page::{Child, Page, Piece, REMOVED, leaf_header};
-use super::{Body, Shape, Step, Tree, WRONG_COUNT, bisect, compare, parts, search_leaf, sizes};
+use super::{Body, Shape, Step, Tree, WRONG_COUNT, bisect, compare, order_of, parts, search_leaf, sizes};
 use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
@@ -198,5 +198,5 @@ fn change_of(cell: &[u8]) -> (&[u8], bool) {
 }
 
 fn search_patch(patch: &Page, key: &[u8]) -> Result<Result<usize, usize>, Halt> {
-    bisect(0..patch.count(), |index| Ok(change_of(patch.cell(index)).0.cmp(key)))
+    bisect(0..patch.count(), |index| Ok(order_of(change_of(patch.cell(index)).0, key)))
 }
