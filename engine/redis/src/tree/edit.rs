@@ -31,8 +31,10 @@ impl Tree {
         key: &[u8],
         value: &[u8],
     ) -> Result<(), Halt> {
-        self.delete_long(context, body, rank..rank + 1)?;
-        self.write(context, body, rank..rank + 1, key, value)
+        let long = self.long_rows(context, body, rank..rank + 1)?;
+        self.write(context, body, rank..rank + 1, key, value)?;
+        long.into_iter().for_each(|row| body.delete(row));
+        Ok(())
     }
 
     /// Removes those of the ranks that exist. The trees in the values of a nested tree must be cleared before.
@@ -46,7 +48,7 @@ impl Tree {
         if ranks.is_empty() {
             return Ok(());
         }
-        self.delete_long(context, body, ranks.clone())?;
+        let long = self.long_rows(context, body, ranks.clone())?;
         if self.uses_ends() && ranks.end - ranks.start == 1 {
             self.refill_end(context, body, ranks.start)?;
         }
@@ -58,7 +60,11 @@ impl Tree {
                 *end = end.with(indexes(ranks), &[]);
             }
         }
-        if inside.is_empty() { Ok(()) } else { self.splice(context, body, inside, &[]) }
+        if !inside.is_empty() {
+            self.splice(context, body, inside, &[])?;
+        }
+        long.into_iter().for_each(|row| body.delete(row));
+        Ok(())
     }
 
     fn uses_ends(&self) -> bool {
@@ -118,17 +124,21 @@ impl Tree {
         cell
     }
 
-    /// Deletes the rows of the long keys and values at these ranks.
-    fn delete_long(&self, context: &mut Context<'_>, body: &mut Body, ranks: Range<u64>) -> Result<(), Halt> {
-        if !self.has_long {
-            return Ok(());
+    /// Returns the rows of the long keys and values at these ranks. They must outlive their cells, because applying a patch
+    /// to a leaf may read its long keys.
+    fn long_rows(
+        &self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        ranks: Range<u64>,
+    ) -> Result<Vec<u64>, Halt> {
+        let (mut cursor, mut rows) = (self.iter(ranks, false), Vec::new());
+        while self.has_long
+            && let Some(index) = cursor.step(context, body)?
+        {
+            rows.extend(parts(context, &cursor.leaf, index)?.iter().filter_map(|part| part.row));
         }
-        let mut cursor = self.iter(ranks, false);
-        while let Some(index) = cursor.step(context, body)? {
-            let both = parts(context, &cursor.leaf, index)?;
-            both.iter().filter_map(|part| part.row).for_each(|row| body.delete(row));
-        }
-        Ok(())
+        Ok(rows)
     }
 
     /// If a rank is the first or last one and in a row, moves it and its neighbours into the head, for the next pops.
@@ -284,8 +294,10 @@ impl Edit<'_, '_> {
                 break;
             }
         }
+        // With its patch, a leaf can need two pages even after a removal.
+        let is_only = pages.len() == 1;
         if let ([.., small], []) = (&mut pages[..], new)
-            && let Some(row) = self.merge(page, &mut touched, small, rows.len() == 1)?
+            && let Some(row) = self.merge(page, &mut touched, small, is_only)?
         {
             self.body.delete(row);
         }

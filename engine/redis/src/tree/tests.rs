@@ -165,6 +165,49 @@ fn patches_and_changes_by_rank_equal_a_map() {
     }
 }
 
+/// Patched keys share the prefix of long ones, cells differ much in size, and a command makes many changes.
+#[test]
+fn commands_with_many_changes_of_long_keys_equal_a_map() {
+    use_tiny_pages();
+    CURRENT.set(Sizes { page: 160, patch: 70, element: 70, prefix: 6, ..sizes() });
+    for (seed, shape) in (14..20).zip([Shape::Ordered, Shape::Hashed].into_iter().cycle()) {
+        let (mut memory, mut model, mut below) = (Memory::new(), BTreeMap::new(), below(seed));
+        for step in 0..1500 {
+            let prefix = format!("{:06}", below(40) * 20_000);
+            change(&mut memory, |context, trees, body| {
+                let tree = &mut trees[0];
+                tree.shape = shape;
+                for _ in 0..1 + below(8) {
+                    let tail = "x".repeat([0, 1, 5, 59, 61, 80][below(6) as usize]);
+                    let key = Bytes::from(format!("{prefix}{}{tail}", below(2)));
+                    let value = Bytes::from("v".repeat([0, 0, 0, 1, 9, 80][below(6) as usize]));
+                    if below(10) < [8, 3][step / 250 % 2] {
+                        assert_eq!(
+                            tree.put(context, body, &key, &value)?,
+                            model.insert(key, value).is_none()
+                        );
+                    } else {
+                        assert_eq!(tree.remove(context, body, &key)?, model.remove(&key).is_some());
+                    }
+                }
+                let found = tree.range(context, body, 0..u64::MAX, false)?;
+                assert!(found.iter().map(|it| (&it.key, &it.value)).eq(&model), "seed {seed}, step {step}");
+                Ok(())
+            });
+        }
+    }
+}
+
+#[test]
+fn one_command_adds_and_moves_a_long_member_beside_a_patched_one() {
+    let mut memory = Memory::new();
+    memory.line(&format!("ZADD z{}", (1..=20_000).map(|it| format!(" {it} m{it}")).collect::<String>()));
+    let (long, short) = ("a".repeat(1100), "a".repeat(129) + "b");
+    assert_eq!(memory.line(&format!("ZADD z 5000.5 {long} 5000.5 {short} 7 {long}")), Value::Integer(2));
+    assert_eq!(memory.line(&format!("ZRANK z {long}")), Value::Integer(6));
+    assert_eq!(memory.line(&format!("ZRANK z {short}")), Value::Integer(5001));
+}
+
 #[test]
 fn most_changes_of_a_large_sorted_set_rewrite_no_leaf() {
     let (mut memory, mut below) = (Memory::new(), below(1));
