@@ -16,7 +16,7 @@ use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use net::protocol::NAMESPACES;
 use net::tokio::Client;
-use net::{ClientConfig, ClientError, Profile};
+use net::{ClientConfig, ClientError, ConnectError, Profile};
 
 use crate::output::Stdout;
 use database::{Database, Space};
@@ -291,7 +291,7 @@ fn bytes(argument: OsString) -> Bytes {
 
 impl Cluster {
     async fn connect(self) -> Result<Client> {
-        Ok(Client::connect(self.client_config()?).await?)
+        Ok(Client::connect(self.client_config()?).await.map_err(with_port_advice)?)
     }
 
     fn client_config(self) -> Result<ClientConfig> {
@@ -305,6 +305,18 @@ impl Cluster {
             connect_timeout: timeout.min(Duration::from_secs(2)),
             ..profile.into()
         })
+    }
+}
+
+/// Adds which port the command line needs, because a Redis or HTTP port looks like a node that does not answer. A
+/// refused connection cannot be such a port.
+fn with_port_advice(error: ConnectError) -> ConnectError {
+    match error {
+        ConnectError::Unreachable { last } if !last.contains("Connection refused") => {
+            let advice = "--endpoints takes the addresses of `listen.binary`, not those for Redis or HTTP";
+            ConnectError::Unreachable { last: format!("{last}; {advice}") }
+        }
+        other => other,
     }
 }
 

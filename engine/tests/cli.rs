@@ -282,3 +282,17 @@ fn version_names_the_commit() {
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.starts_with(concat!("ringkv ", env!("CARGO_PKG_VERSION"), " (")), "{text}");
 }
+
+#[test]
+fn a_port_of_another_protocol_gets_advice() {
+    // Like a Redis port, this one accepts connections and does not answer the greeting.
+    let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = silent.local_addr().expect("it is bound").to_string();
+    for command in ["status", "load"] {
+        let arguments = [command, "--endpoints", &address, "--profile", "none", "--timeout", "1"];
+        let output = ringkv(Path::new("/"), &arguments);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(3), "{error}");
+        assert!(error.contains("cannot connect to any node") && error.contains("`listen.binary`"), "{error}");
+    }
+}

@@ -14,7 +14,7 @@ use net::protocol::Refusal;
 use net::{ClientError, ConnectError};
 use serde_json::{Value, json};
 
-use super::{Client, Cluster, Output, TIMEOUT_S, executor, on_executor};
+use super::{Client, Cluster, Output, TIMEOUT_S, executor, on_executor, with_port_advice};
 
 /// Time within which a leadership moves from one working node to another.
 const TRANSFER_MAX: Duration = Duration::from_millis(300);
@@ -88,7 +88,7 @@ async fn reach(cluster: Cluster) -> Result<Client> {
     let config = cluster.client_config()?;
     let endpoints = config.endpoints.clone();
     let refused = async { Err(ConnectError::Unreachable { last: refusal(&endpoints, patience).await }) };
-    Ok(future::or(Client::connect(config), refused).await?)
+    Ok(future::or(Client::connect(config), refused).await.map_err(with_port_advice)?)
 }
 
 /// Returns the last error if all addresses refuse a connection after `patience`. Otherwise it never returns. The client
