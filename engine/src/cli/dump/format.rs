@@ -134,7 +134,7 @@ pub enum FormatError {
     /// The end of the file is missing.
     #[error("the dump file is truncated at byte {offset}: dumping or copying it was interrupted")]
     Truncated {
-        /// Offset of the truncated block.
+        /// Offset at which the file ends.
         offset: u64,
     },
     /// The file cannot be read.
@@ -331,7 +331,7 @@ impl<R: Read> Reader<R> {
         self.input.by_ref().take(wide(BLOCK_HEADER_BYTES)).read_to_end(&mut header)?;
         let Some((head, crc)) = header.split_last_chunk::<4>().filter(|_| header.len() == BLOCK_HEADER_BYTES)
         else {
-            return Err(FormatError::Truncated { offset: self.offset });
+            return Err(FormatError::Truncated { offset: self.offset + wide(header.len()) });
         };
         let (kind, length) = (head[0], (&head[1..]).get_u32_le());
         if length > BLOCK_BYTES_MAX {
@@ -341,7 +341,7 @@ impl<R: Read> Reader<R> {
         let mut payload = Vec::new();
         self.input.by_ref().take(u64::from(length)).read_to_end(&mut payload)?;
         if wide(payload.len()) < u64::from(length) {
-            return Err(FormatError::Truncated { offset: self.offset });
+            return Err(FormatError::Truncated { offset: self.offset + wide(header.len() + payload.len()) });
         }
         if crc32c::crc32c_append(crc32c::crc32c(head), &payload) != u32::from_le_bytes(*crc) {
             return Err(damaged("a checksum is wrong"));

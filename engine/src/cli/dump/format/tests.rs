@@ -72,7 +72,9 @@ fn reading_resumes_at_any_block() {
 fn a_truncated_dump_is_detected() {
     let bytes = written(&[record(1, 10), record(2, 1_500_000)]);
     for length in [24, 30, 33, 40, 100, bytes.len() - 20, bytes.len() - 17, bytes.len() - 1] {
-        assert!(matches!(read(&bytes[..length]), Err(FormatError::Truncated { .. })), "at {length}");
+        let error = read(&bytes[..length]).unwrap_err();
+        assert!(matches!(error, FormatError::Truncated { .. }), "at {length}");
+        assert!(error.to_string().contains(&format!("truncated at byte {length}:")), "{error}");
     }
     for length in 0..24 {
         assert!(matches!(read(&bytes[..length]), Err(FormatError::NotADump)), "at {length}");
