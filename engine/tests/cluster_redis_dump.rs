@@ -264,6 +264,21 @@ fn a_snapshot_of_redis_is_imported_whole_or_not_at_all() {
 }
 
 #[test]
+fn a_long_field_with_the_longest_value_is_imported_and_loaded() {
+    let folder = folder();
+    let (redis, snapshot) = (RedisServer::start(folder.path()), folder.path().join("dump.rdb"));
+    let (field, value) = ("f".repeat(2 << 10), "v".repeat(600 << 10));
+    run(&mut connect(redis.1, 0), [format!("HSET k {field} {value}"), "SAVE".to_owned()]);
+    let (cluster, dump) = (start(1, 600 << 10), folder.path().join("all.dump"));
+    let mut target = connect(cluster.node(1).resp_one_shard, 0);
+    ringkv(&cluster, 0, &["load", "--rdb", text(&snapshot)]);
+    ringkv(&cluster, 0, &["dump", text(&dump), "--all"]);
+    assert_eq!(target.ask("DEL k"), Value::Integer(1));
+    ringkv(&cluster, 0, &["load", text(&dump)]);
+    assert_eq!(target.ask(&format!("HSTRLEN k {field}")), Value::Integer(600 << 10));
+}
+
+#[test]
 fn a_recovery_keeps_all_spaces_and_removes_an_incomplete_collection() {
     let mut cluster = start(1, 1 << 20);
     let (address, config) = (cluster.node(1).resp_one_shard, cluster.node(1).config_path());

@@ -69,8 +69,10 @@ pub(super) struct Limits {
 impl Limits {
     /// True if each element of a command fits into a request.
     pub fn allow(self, command: &Command) -> bool {
-        // A shard allows 4 KiB more than this, which the other commands of the request need a part of.
-        let fits = |command: &Command| size(&command[2..]) <= self.value_bytes_max + 1024;
+        // A shard accepts the two limits plus 4 KiB. The other 3 KiB are for the rest of the request: a long element
+        // travels alone, and under a temporary key, which is short however long its key is.
+        let bytes_max = self.value_bytes_max + self.key_bytes_max + 1024;
+        let fits = |command: &Command| size(&command[2..]) <= bytes_max;
         fits(command) || split(command.clone(), 0).iter().all(fits)
     }
 }
@@ -150,5 +152,13 @@ mod tests {
         let (limits, long) = (Limits { key_bytes_max: 100, value_bytes_max: 5000 }, "x".repeat(5000));
         assert!(limits.allow(&words(&format!("HSET k a {long} b {long}"))));
         assert!(!limits.allow(&words(&format!("HSET k a 1 {long} {long}"))));
+    }
+
+    #[test]
+    fn an_element_may_be_as_long_as_a_key_and_a_value() {
+        let limits = Limits { key_bytes_max: 4000, value_bytes_max: 8000 };
+        let hset = |field_bytes| words(&format!("HSET k {} {}", "f".repeat(field_bytes), "v".repeat(8000)));
+        assert!(limits.allow(&hset(4000)));
+        assert!(!limits.allow(&hset(5024)));
     }
 }
