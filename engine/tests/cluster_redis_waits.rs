@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use net::map::META_SHARD;
 use net::resp::Value;
 use net::slot::slot_of;
 
@@ -277,4 +278,46 @@ fn new_command_without_a_majority_gets_the_reason() {
         let reply = ask(&mut client, command);
         assert!(reply.starts_with("CLUSTERDOWN") && reply.contains("which is no majority"), "{reply}");
     }
+}
+
+#[test]
+fn pop_that_no_leader_has_got_ends_at_the_request_timeout() {
+    let mut cluster = Cluster::start(Settings { request_timeout_ms: 4_000, ..settings() });
+    let mut client = connect(cluster.node(1).resp);
+    cluster.node_mut(2).kill();
+    cluster.node_mut(3).kill();
+    // If the node leads the shard, it steps down during these reads.
+    wait_for(&mut client, "LLEN q", "CLUSTERDOWN");
+    let begun = Instant::now();
+    let reply = ask(&mut client, "LPOP q");
+    assert!(reply.starts_with("CLUSTERDOWN") && begun.elapsed() < Duration::from_secs(20), "{reply}");
+}
+
+#[test]
+fn pop_in_doubt_outlasts_unconfirmed_users() {
+    let mut cluster = Cluster::start(Settings { request_timeout_ms: 4_000, ..settings() });
+    // The leader of the meta shard would trust its users until it steps down.
+    let leaders = cluster.wait_for_preferred_leaders();
+    let map = cluster.map();
+    let is_apart = |key: &&str| leaders[&shard_of(&map, key.as_bytes())] != leaders[&META_SHARD];
+    let key = ["a", "b"].into_iter().find(is_apart).expect("the leaders are spread");
+    let (nodes, shard) = (leader_first(&cluster, key), shard_of(&map, key.as_bytes()));
+    let [mut worker, mut other] = [(); 2].map(|()| connect(cluster.node(nodes[0]).resp));
+    wait_for(&mut other, "ACL SETUSER app on >secret", "OK");
+    wait_for(&mut other, "ACL USERS", "app");
+    assert_eq!(ask(&mut worker, &format!("RPUSH {key} x y")), "2");
+
+    let flushed = || cluster.node(nodes[0]).status().unwrap().shard(shard).unwrap().flushed;
+    nodes[1..].iter().for_each(|id| cluster.node(*id).signal(Signal::Stop));
+    let before = flushed();
+    worker.send(&[&format!("LPOP {key}")]);
+    until("the pop to be in the log", SOON, || (flushed() > before).then_some(()).ok_or_else(String::new));
+    nodes[1..].iter().for_each(|id| cluster.node_mut(*id).kill());
+    // Each read takes a request timeout. The pop needs one for its first attempt, and one to give up on the users.
+    for _ in 0..3 {
+        wait_for(&mut other, &format!("LLEN {key}"), "CLUSTERDOWN");
+    }
+    nodes[1..].iter().for_each(|id| cluster.node_mut(*id).start());
+    assert_eq!(read(&mut worker), "x");
+    assert_eq!(ask(&mut worker, &format!("LRANGE {key} 0 -1")), "y");
 }

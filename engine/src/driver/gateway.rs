@@ -322,8 +322,8 @@ impl Gateway {
         self.call_in_batch(&BatchTime::default(), mode, namespace, shard, op)
     }
 
-    /// Like [`Self::call`], for a write whose reply must not be lost: it is repeated past the request timeout,
-    /// unless it has scripts.
+    /// Like [`Self::call`], for a write whose reply must not be lost: if it may have been executed, it is repeated
+    /// past the request timeout, unless it has scripts.
     pub fn call_patiently(&self, mode: Mode, namespace: u8, shard: u32, op: Op) -> Call {
         if crate::scripting::has_scripts(&op) {
             return self.call(mode, namespace, shard, op);

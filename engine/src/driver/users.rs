@@ -3,7 +3,8 @@
 //! A request is checked once, at the port where it enters the cluster. A node that starts, that has stood still, or that
 //! no other node is connected to may have missed the removal of a user. So its users count as current only after the leader
 //! of the meta shard has confirmed them, and only as long as new maps reach the node. Without current users, the node
-//! answers stale reads of its own replicas and questions about its state. All other requests wait.
+//! answers stale reads of its own replicas and questions about its state. All other requests wait, except the
+//! retries of writes that it has accepted before.
 //!
 //! ```text
 //!   start ─▶ unconfirmed ── confirmed, and no user has lost anything ──────────▶ current ─▶ no contact: unconfirmed

@@ -189,6 +189,10 @@ pub struct ClientCore {
     /// Deadlines of all operations, including ended ones. They are in order, because every operation gets the
     /// same time.
     deadlines: VecDeque<(Nanos, OpId)>,
+    /// Time by which the deadline of a write in doubt is extended; see [`ClientCore::set_patience`].
+    extension: Duration,
+    /// Extended deadlines, including those of ended operations. They are in order too.
+    extended: VecDeque<(Nanos, OpId)>,
     /// Operations waiting to be tried again.
     parked: BTreeSet<(Nanos, OpId)>,
     effects: VecDeque<Effect>,
@@ -233,6 +237,8 @@ impl ClientCore {
             limit_min: config.request_timeout.min(config.connect_timeout).min(stalls::stall_after(&config)),
             stall_check_at: Nanos(0),
             deadlines: VecDeque::new(),
+            extension: Duration::ZERO,
+            extended: VecDeque::new(),
             parked: BTreeSet::new(),
             effects: VecDeque::new(),
             config,
@@ -264,16 +270,17 @@ impl ClientCore {
     #[must_use]
     pub fn next_deadline(&self) -> Option<Nanos> {
         let operation = self.deadlines.front().map(|&(at, _)| at);
+        let extended = self.extended.front().map(|&(at, _)| at);
         let parked = self.parked.first().map(|&(at, _)| at);
         let connection = self.connections.next_deadline(self.config.silence_timeout);
-        [operation, parked, connection, self.next_stall_check()].into_iter().flatten().min()
+        [operation, extended, parked, connection, self.next_stall_check()].into_iter().flatten().min()
     }
 
     /// Returns [`ClientCore::next_deadline`] if it is before `armed`, the time of the driver's timer. This is much
     /// cheaper, but only sees the deadlines that inputs at `now` or later have set: call it after every input.
     #[must_use]
     pub fn deadline_before(&self, armed: Nanos, now: Nanos) -> Option<Nanos> {
-        if self.parked.is_empty() && armed <= now.after(self.limit_min) {
+        if self.parked.is_empty() && self.extended.is_empty() && armed <= now.after(self.limit_min) {
             return None;
         }
         self.next_deadline().filter(|next| *next < armed)
@@ -290,6 +297,12 @@ impl ClientCore {
     /// Starts to look for the cluster: [`Effect::Ready`] or [`Effect::Unreachable`] follows.
     pub fn start(&mut self, now: Nanos) {
         self.fetch_map(now);
+    }
+
+    /// Lets a write that may have been executed be repeated until `patience` after its submission. All other requests
+    /// still end at the request timeout. Call it before the first [`ClientCore::submit`].
+    pub fn set_patience(&mut self, patience: Duration) {
+        self.extension = patience.saturating_sub(self.config.request_timeout);
     }
 
     /// Submits a request. [`Effect::Complete`] with the returned id and `token` follows. This method creates
@@ -404,6 +417,7 @@ impl ClientCore {
         }
         self.leaders.clear();
         self.deadlines.clear();
+        self.extended.clear();
     }
 
     // Outputs.

@@ -26,6 +26,7 @@ use crate::types::Value;
 use bytes::Bytes;
 use driver::{Driver, Shutdown};
 use std::rc::Rc;
+use std::time::Duration;
 
 pub use crate::client::{PutOptions, ScanPage, Swap, Target};
 
@@ -80,6 +81,12 @@ impl Client {
     #[must_use]
     pub fn cluster_identity(&self) -> Option<ClusterIdentity> {
         self.driver.cluster_identity()
+    }
+
+    /// Lets a write that may have been executed be repeated until `patience` after its call. All other requests still
+    /// end at the request timeout. Call it before the first request; it applies to all clones.
+    pub fn set_patience(&self, patience: Duration) {
+        self.driver.set_patience(patience);
     }
 
     /// Sends any request. The session of a write is stamped on the way.

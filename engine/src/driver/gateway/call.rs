@@ -93,7 +93,7 @@ impl Call {
         }
         let (namespace, mut op) = self.again.take()?;
         op.set_stamp(stamp);
-        Some(self.gateway.send_on(self.purpose, namespace, self.shard, op))
+        Some(self.gateway.forward(self.purpose, namespace, self.shard, op, stamp.retry))
     }
 
     fn leave_machine(&mut self) {

@@ -19,7 +19,7 @@ use crate::driver::{Driver, users};
 use crate::scripting::has_scripts;
 use crate::width::usize_of;
 
-/// Time for which a patient write is repeated.
+/// Time for which a patient write is repeated if it may have been executed.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Longest time for which a shard may be asked to hold a request.
 const HOLD_MS_MAX: u64 = 5_000;
@@ -28,7 +28,7 @@ const HOLD_MS_MAX: u64 = 5_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Ordinary,
-    /// Writes that are repeated for [`PATIENCE`].
+    /// Writes that are repeated for [`PATIENCE`] once a leader may have got them.
     Patient,
     /// Reads that the shard holds until something happens. Their silence is no failure, and they must not fill the
     /// window of the other requests.
@@ -49,10 +49,7 @@ impl Purpose {
     fn adjust(self, config: ClientConfig) -> ClientConfig {
         let hold = Duration::from_millis(HOLD_MS_MAX);
         match self {
-            Purpose::Ordinary => config,
-            Purpose::Patient => {
-                ClientConfig { request_timeout: config.request_timeout.max(PATIENCE), ..config }
-            }
+            Purpose::Ordinary | Purpose::Patient => config,
             Purpose::Scripted => ClientConfig { silence_timeout: config.request_timeout, ..config },
             Purpose::Held => ClientConfig {
                 request_timeout: config.request_timeout + hold,
@@ -71,11 +68,29 @@ pub(super) struct Dialing {
 }
 
 impl Gateway {
-    pub(super) fn send_on(&self, purpose: Purpose, namespace: u8, shard: u32, mut op: Op) -> State {
+    pub(super) fn send_on(&self, purpose: Purpose, namespace: u8, shard: u32, op: Op) -> State {
+        self.forward(purpose, namespace, shard, op, false)
+    }
+
+    /// Forwards a request. `is_admitted`: this node's core has accepted it while the users were current, and may have
+    /// executed it. It does not wait for current users again, because giving up would lose its reply.
+    pub(super) fn forward(
+        &self,
+        purpose: Purpose,
+        namespace: u8,
+        shard: u32,
+        mut op: Op,
+        is_admitted: bool,
+    ) -> State {
         let gateway = self.clone();
         let mut sent: Pin<Box<dyn Future<Output = _>>> = Box::pin(async move {
             let retry = op.stamp().filter(|stamp| stamp.retry);
-            let client = gateway.client_for(purpose, &op).await.map_err(|error| match retry {
+            let client = if is_admitted {
+                gateway.client(purpose).await
+            } else {
+                gateway.client_for(purpose, &op).await
+            };
+            let client = client.map_err(|error| match retry {
                 Some(_) => GatewayError::Indeterminate { cause: error.to_string() },
                 None => error,
             })?;
@@ -105,12 +120,17 @@ impl Gateway {
         client.call(Target::Endpoint(address.into()), op).await.map_err(error_of)
     }
 
-    /// Returns a client of this core, which is connected on first use.
+    /// Returns the client for a request, as soon as the request may leave this node.
     async fn client_for(&self, purpose: Purpose, op: &Op) -> Result<Client, GatewayError> {
         // The receiver does not check the request again.
         if !users::is_about_cluster(op) {
             self.driver.wait_for_current_users().await.map_err(GatewayError::Refused)?;
         }
+        self.client(purpose).await
+    }
+
+    /// Returns a client of this core, which is connected on first use.
+    async fn client(&self, purpose: Purpose) -> Result<Client, GatewayError> {
         let dialing = self.driver.calls.clients[purpose as usize].borrow().clone();
         let dialing = dialing.unwrap_or_else(|| self.dial(purpose));
         std::future::poll_fn(|context| match &*dialing.result.borrow() {
@@ -131,6 +151,9 @@ impl Gateway {
         glommio::spawn_local(async move {
             let config = purpose.adjust(client_config(&driver));
             let result = Client::connect_within(config, driver.cluster_identity()).await;
+            if let (Ok(client), Purpose::Patient) = (&result, purpose) {
+                client.set_patience(PATIENCE);
+            }
             if let Err(error) = &result {
                 tracing::warn!(%error,
                     "cannot connect to any node of the cluster; check the addresses in [[cluster.nodes]]");

@@ -49,6 +49,8 @@ pub(super) struct Operation {
     pub(super) redirects: u32,
     /// True if an earlier attempt of this write may have been executed.
     pub(super) doubtful: bool,
+    /// True if the request timeout has passed, and the deadline was extended.
+    pub(super) is_overdue: bool,
     /// The shard to whose log the position in the stamp belongs.
     pub(super) since_shard: u32,
     /// Reason why the last attempt failed.
@@ -66,6 +68,7 @@ impl Operation {
             retries: 0,
             redirects: 0,
             doubtful: false,
+            is_overdue: false,
             since_shard: 0,
             last: None,
         }

@@ -3,7 +3,7 @@
 //! ```text
 //!   refused, not executed      try again (elsewhere, later), or give up: it did not take effect
 //!   lost, or refused in doubt  a read, or a write with a stamp: try again; else Indeterminate
-//!   overdue                    sent or in doubt: Indeterminate; else TimedOut
+//!   overdue                    sent or in doubt: Indeterminate, after the patience if there is one; else TimedOut
 //! ```
 
 use super::operations::{OpId, Operation, State};
@@ -116,6 +116,10 @@ impl ClientCore {
                 break;
             }
             self.deadlines.pop_front();
+            self.extend_or_expire(op, at, now);
+        }
+        while let Some(&(_, op)) = self.extended.front().filter(|(at, _)| *at <= now) {
+            self.extended.pop_front();
             self.expire(op, now);
         }
         // This loop ends: pauses are never zero, so an operation that is parked again is parked later than
@@ -208,6 +212,13 @@ impl ClientCore {
     }
 
     fn on_refusal(&mut self, op: OpId, id: ConnectionId, refusal: Refusal, now: Nanos) {
+        // The deadline was extended only for the attempt in flight, and that one was not executed.
+        if self.operations.get_mut(op).is_some_and(|it| it.is_overdue && !it.doubtful)
+            && !refusal.may_have_executed()
+        {
+            self.fail(op, ClientError::TimedOut { last: refusal.to_string() });
+            return;
+        }
         match refusal {
             Refusal::Busy { retry_after_ms } => {
                 let pause = Duration::from_millis(u64::from(retry_after_ms));
@@ -356,6 +367,17 @@ impl ClientCore {
             Pause::AtMost(most) => self.health.backoff(retries, &mut self.random).min(most),
         };
         self.park(op, now.after(pause));
+    }
+
+    /// Handles an operation whose request timeout has passed at `deadline`.
+    fn extend_or_expire(&mut self, op: OpId, deadline: Nanos, now: Nanos) {
+        let Some(operation) = self.operations.get_mut(op) else { return };
+        if !self.extension.is_zero() && operation.may_have_executed() {
+            operation.is_overdue = true;
+            self.extended.push_back((deadline.after(self.extension), op));
+        } else {
+            self.expire(op, now);
+        }
     }
 
     fn expire(&mut self, op: OpId, now: Nanos) {

@@ -136,6 +136,10 @@ impl Driver {
         self.core.borrow().cluster_map().map_or(0, |map| map.epoch)
     }
 
+    pub(super) fn set_patience(&self, patience: Duration) {
+        self.core.borrow_mut().set_patience(patience);
+    }
+
     /// Submits a request, and returns the future of its result.
     pub(super) fn call(self: &Rc<Self>, target: Target, namespace: u8, op: Op) -> Waiting<'_> {
         let slot = self.slots.borrow_mut().occupy();

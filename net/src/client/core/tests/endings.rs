@@ -71,3 +71,45 @@ fn closing_ends_everything_and_says_what_is_in_doubt() {
     assert_eq!(script.closed, [one, two]);
     assert_eq!((script.core.pending_operations(), script.core.next_deadline()), (0, None));
 }
+
+/// Returns a client with a request timeout of 1 s and a patience of 5 s, and its connection to node 1.
+fn patient() -> (Script, ConnectionId) {
+    let (request_timeout, silence_timeout) = (Duration::from_secs(1), Duration::from_secs(60));
+    let (mut script, one, _) =
+        Script::connected(ClientConfig { request_timeout, silence_timeout, ..config() });
+    script.core.set_patience(Duration::from_secs(5));
+    (script, one)
+}
+
+#[test]
+fn patience_is_only_for_writes_that_may_have_been_executed() {
+    let (mut script, one) = patient();
+    script.submit(put("bar"), 1);
+    let (_, refused) = script.take_sent();
+    script.reply(one, &refused, Err(Refusal::Busy { retry_after_ms: 2_000 }));
+    script.submit(put("bar"), 2);
+    script.pass(Duration::from_secs(1));
+    assert!(matches!(script.take_completed(), (1, Err(ClientError::TimedOut { .. }))));
+    script.pass(Duration::from_millis(3_999));
+    assert!(script.completed.is_empty());
+    script.pass(Duration::from_millis(1));
+    assert!(matches!(script.take_completed(), (2, Err(ClientError::Indeterminate { .. }))));
+}
+
+#[test]
+fn overdue_write_is_repeated_only_while_it_is_in_doubt() {
+    let (mut script, one) = patient();
+    script.submit(put("bar"), 1);
+    let (_, refused) = script.take_sent();
+    script.submit(put("bar"), 2);
+    let (_, lost) = script.take_sent();
+    script.pass(Duration::from_secs(1));
+    script.sent.clear();
+    script.reply(one, &refused, Err(Refusal::NotLeader { leader: Some(2), epoch: 1 }));
+    assert!(matches!(script.take_completed(), (1, Err(ClientError::TimedOut { .. }))));
+    script.reply(one, &lost, Err(Refusal::Timeout));
+    let (to, again) = script.take_sent();
+    assert_eq!(identity(&again), identity(&lost));
+    script.reply(to, &again, written());
+    assert!(matches!(script.take_completed(), (2, Ok(_))));
+}
