@@ -329,7 +329,7 @@ impl Replica {
         let freed = self.writes.on_applied(done.applied, done.recall, done.outcomes, outputs);
         if self.slots != slots {
             // Their keys may be in the child now.
-            self.waiters.wake_all(done.applied.0, outputs);
+            self.waiters.release_all(done.applied.0, outputs);
         } else if !self.waiters.is_empty() {
             self.wake_waiters(done.reports_writes.then_some(&done.report.written), clock, outputs);
         }

@@ -112,10 +112,11 @@ impl Waiters {
         outputs.push(Output::reply(waiter.origin, waiter.request, Ok(answer)));
     }
 
-    /// Wakes all waiters.
-    pub fn wake_all(&mut self, index: u64, outputs: &mut Outputs) {
+    /// Ends all waits as if their time were over, so that the clients wait again where their keys are now. An answer that
+    /// a key has changed would make each of them write a pop to the log.
+    pub fn release_all(&mut self, index: u64, outputs: &mut Outputs) {
         while let Some(id) = self.waiting.keys().next() {
-            self.end(*id, changed(index), outputs);
+            self.end(*id, timed_out(index), outputs);
         }
     }
 

@@ -171,7 +171,7 @@ fn held_requests_end_with_the_leadership() {
             false => transfer(&mut cluster),
         }
         cluster.pass(50);
-        assert_eq!(woken(&mut cluster, [waiter]), [true]);
+        assert_eq!(reply(&mut cluster, waiter), Some(Value::Simple("TIMEOUT".into())), "no key has changed");
         assert!(matches!(cluster.answer(node, poll), Some(Err(Refusal::NotLeader { .. }))));
     }
 }
@@ -216,7 +216,7 @@ fn a_split_ends_waits_and_its_child_has_the_later_messages() {
     let waiter = wait(&mut cluster, 1);
     split::want_split(&mut cluster);
     cluster.pass_until("the child has a leader", 5_000, |cluster| cluster.leader(SHARDS + 1).is_some());
-    assert_eq!(woken(&mut cluster, [waiter]), [true]);
+    assert_eq!(reply(&mut cluster, waiter), Some(Value::Simple("TIMEOUT".into())), "no key has changed");
     split::list_child(&mut cluster);
     cluster.pass(200);
     let moved = Op::Execute { program: program(Space::OneShard, &["DBSIZE"]), consistency: READ };
