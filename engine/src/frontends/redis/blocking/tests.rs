@@ -224,3 +224,24 @@ fn known_consumer_waits_without_a_write() {
     scene.others(&["XGROUP DESTROY s g"]);
     assert!(scene.error().starts_with("NOGROUP the consumer group this client was blocked on"));
 }
+
+#[test]
+fn failed_push_back_is_reported() {
+    for expected in [None, Some("WRONGTYPE"), Some("OOM")] {
+        let mut scene = Scene::new(&[], "BLPOP a 0");
+        scene.run();
+        scene.others(&["RPUSH a x"]);
+        scene.waiter.on_replies(None);
+        let Next::Write(pop) = scene.waiter.next(100) else { panic!("no pop") };
+        scene.waiter.interrupt(Interruption::Gone);
+        let replies = scene.execute(&pop);
+        scene.waiter.on_replies(replies);
+        match expected {
+            Some("WRONGTYPE") => scene.others(&["SET a 1"]),
+            Some(error) => scene.waiter.on_failure(Value::error(error), false),
+            None => scene.waiter.on_failure(Value::error("CLUSTERDOWN"), true),
+        }
+        assert_eq!(scene.run(), Some(Next::Leave));
+        assert_eq!(scene.waiter.restore_error().and_then(|text| text.split(' ').next()), expected);
+    }
+}

@@ -87,6 +87,7 @@ pub(crate) struct Waiter {
     /// The versions of the keys when there was nothing to take; empty until the command has blocked.
     versions: Vec<u64>,
     interruption: Option<Interruption>,
+    restore_error: Option<String>,
 }
 
 impl Waiter {
@@ -108,7 +109,16 @@ impl Waiter {
             }
         };
         let state = if pops_first { State::Pop(None) } else { State::Look };
-        Waiter { block, fingerprint, kind, since_us, state, versions: Vec::new(), interruption: None }
+        Waiter {
+            block,
+            fingerprint,
+            kind,
+            since_us,
+            state,
+            versions: Vec::new(),
+            interruption: None,
+            restore_error: None,
+        }
     }
 
     pub fn block(&self) -> &Block {
@@ -118,6 +128,11 @@ impl Waiter {
     /// True once the command has found nothing to take.
     pub fn has_blocked(&self) -> bool {
         !self.versions.is_empty()
+    }
+
+    /// Returns the error of a failed push back, after which the popped elements may be lost.
+    pub fn restore_error(&self) -> Option<&str> {
+        self.restore_error.as_deref()
     }
 
     /// Returns what the connection should remember when the command has ended.
@@ -180,7 +195,11 @@ impl Waiter {
             (State::Wait, _) => State::Look,
             (State::Look, _) => self.on_look(replies).unwrap_or_else(unexpected),
             (&State::Pop(only), _) => self.on_pop(only, replies).unwrap_or_else(unexpected),
-            (State::Restore(_) | State::Done(_), _) => State::Done(None),
+            (State::Restore(_), _) => {
+                self.restore_error = replies.first().and_then(error_text);
+                State::Done(None)
+            }
+            (State::Done(_), _) => State::Done(None),
         };
     }
 
@@ -189,7 +208,7 @@ impl Waiter {
     pub fn on_failure(&mut self, error: Value, may_pass: bool) {
         match self.state {
             State::Restore(_) if may_pass => {}
-            State::Restore(_) => self.state = State::Done(None),
+            State::Restore(_) => (self.state, self.restore_error) = (State::Done(None), error_text(&error)),
             _ if may_pass && self.has_blocked() => self.state = State::Look,
             _ => self.state = State::Done(Some(error)),
         }
@@ -342,6 +361,10 @@ impl Waiter {
         command.extend(popped.drain(1..).rev());
         Some(command)
     }
+}
+
+fn error_text(reply: &Value) -> Option<String> {
+    if let Value::Error(text) = reply { Some(text.clone()) } else { None }
 }
 
 fn unexpected() -> State {

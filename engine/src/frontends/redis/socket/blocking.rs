@@ -73,6 +73,11 @@ impl Blocked {
             }
             self.on_result(result).await;
         };
+        if let Some(error) = self.waiter.restore_error() {
+            tracing::warn!(client_id = self.row.id, slot = self.waiter.block().slot, %error,
+                "cannot push back the elements that were popped for a client that has left; they may be lost. \
+                 To keep jobs safe, use BLMOVE or XREADGROUP");
+        }
         if is_listed {
             self.server.registry.set_blocked(&self.row, None);
             place.into_iter().for_each(|place| self.server.registry.set_in_line(place, false));
