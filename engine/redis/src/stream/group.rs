@@ -23,6 +23,9 @@ use crate::tree::{Body, Bundle, Element, Shape, Tree};
 const BY_ID: usize = 0;
 const BY_CONSUMER: usize = 1;
 const CONSUMERS: usize = 2;
+/// Work for each byte of a consumer's name that is stored. The copies stay in memory until the command ends, and only
+/// the limit on work bounds them.
+const NAME_WORK: usize = 4;
 /// The number of entries read, if it is not known.
 pub(super) const UNKNOWN: i64 = -1;
 
@@ -146,7 +149,7 @@ impl Group {
         body: &mut Body,
         new: &Pending,
     ) -> Result<(), Halt> {
-        context.work(new.consumer.len())?;
+        context.work(2 * NAME_WORK * new.consumer.len())?;
         let former = self.pending(context, body, new.id)?.map(|former| former.consumer);
         if former.as_ref() != Some(&new.consumer) {
             if let Some(former) = former {
@@ -200,6 +203,7 @@ impl Group {
         time_ms: i64,
     ) -> Result<(), Halt> {
         context.check_length(name.len())?;
+        context.work(NAME_WORK * name.len())?;
         self.trees[CONSUMERS].put(context, body, name, &time_ms.to_be_bytes()).map(drop)
     }
 

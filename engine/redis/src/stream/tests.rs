@@ -25,6 +25,18 @@ fn approximate_trimming_removes_whole_nodes() {
 }
 
 #[test]
+fn copies_of_a_long_consumer_name_count_as_work() {
+    let (mut memory, name) = (filled(20), "c".repeat(100_000));
+    memory.line("XGROUP CREATE s g 0");
+    memory.work_bytes_max = 50 * name.len();
+    for streams in [format!("{}{}", " s".repeat(20), " 0".repeat(20)), " s >".to_owned()] {
+        let reply = memory.line(&format!("XREADGROUP GROUP g {name} STREAMS{streams}"));
+        assert!(matches!(reply, Value::Error(text) if text.contains("too much data")), "{streams}");
+    }
+    check(&mut memory, "XINFO CONSUMERS s g => *0");
+}
+
+#[test]
 fn pending_entries_move_between_consumers() {
     let mut memory = filled(3);
     let script = "XGROUP CREATE s g 0 => +OK

@@ -19,7 +19,8 @@ const VALUES_MAX: u64 = 8;
 /// A small value size limit must not keep commands from working on large collections.
 const COLLECTION_BYTES_MIN: u64 = 64 << 20;
 const COLLECTION_READS: u64 = 4;
-/// Limit on the bytes that the commands of a program read and process together; takes some tenths of a second.
+/// Limit on the bytes that the commands of a program read and process together. That takes some tenths of a second;
+/// storing a million elements of a collection takes several seconds.
 const WORK_BYTES_MAX: u64 = 1 << 30;
 /// Minimum cost of a lookup, because it may be a disk read.
 const LOOKUP_BYTES: usize = 4 << 10;
