@@ -243,7 +243,7 @@ impl StorageEngine for RocksEngine {
     }
 
     fn view(&self) -> Result<Option<Arc<dyn StateView>>, StoreError> {
-        Ok(Some(Arc::new(View::new(&self.live()?))))
+        Ok(Some(Arc::new(View::lasting(&self.live()?))))
     }
 
     fn visit_keys(&self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), StoreError> {

@@ -146,5 +146,5 @@ pub(crate) fn checkpoint<T>(
 pub(crate) fn release_file(store: &impl ValueStore) -> bool {
     // A flush must not find a name that is about to be dropped, so the ledger stays locked.
     let mut ledger = store.ledger();
-    ledger.pop_released().map(|file| store.unlink(file)).is_some()
+    ledger.pop_released(store.leases()).map(|file| store.unlink(file)).is_some()
 }

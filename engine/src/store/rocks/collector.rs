@@ -95,6 +95,8 @@ struct Survey {
     /// The inodes of the files in the logs.
     in_logs: BTreeSet<u64>,
     logs: BTreeSet<PathBuf>,
+    /// For each file, the number of its users besides the present state of the databases: snapshots, views, sealed replicas.
+    other_users: BTreeMap<FileId, u64>,
     space: Option<files::Space>,
     writes: u64,
     /// The time that grows with the number of files, without waits for flushes and deletions.
@@ -182,7 +184,7 @@ impl Collector {
         let members = self.members.all();
         // Reads may have kept files at the end of the last pass.
         members.iter().for_each(|member| self.release(member));
-        let (begun, survey) = (Instant::now(), Survey::of(members));
+        let (begun, mut survey) = (Instant::now(), Survey::of(members));
         let pause = survey.took.saturating_mul(LOOK_PAUSE_FACTOR).clamp(LOOK_PAUSE.0, LOOK_PAUSE.1);
         if history.writes.0 != survey.writes {
             history.writes = (survey.writes, begun);
@@ -198,6 +200,9 @@ impl Collector {
             disk_free_bytes: space.map_or(u64::MAX, |space| space.free),
             disk_bytes: space.map_or(u64::MAX, |space| space.total),
         };
+        if is_full {
+            survey.hold_shared_files();
+        }
         let uses: Vec<FileUse> = survey.files.values().copied().collect();
         self.publish(&uses);
         let plan = Plan::of(&uses, &situation);
@@ -217,7 +222,8 @@ impl Collector {
             worked: Duration::ZERO,
         });
         let due = survey.databases.iter().filter_map(|database| {
-            let victims = if counts { self.victims(database, &survey, &plan) } else { BTreeSet::new() };
+            let victims =
+                if counts { self.victims(database, &survey, &plan, is_full) } else { BTreeSet::new() };
             let is_due = if database.is_unknown { has_started } else { counts && database.is_outdated };
             (is_due || !victims.is_empty()).then_some((&database.member, victims))
         });
@@ -240,9 +246,10 @@ impl Collector {
     }
 
     /// Returns the files that a database must empty.
-    fn victims(&self, database: &Surveyed, survey: &Survey, plan: &Plan) -> BTreeSet<FileId> {
+    fn victims(&self, database: &Surveyed, survey: &Survey, plan: &Plan, is_full: bool) -> BTreeSet<FileId> {
         let own = || database.files.iter().filter_map(|file| survey.files.get(file));
-        let free = own().filter(|file| !file.is_held);
+        // Merging frees no space, and a pass without room for the copy would free none at all.
+        let free = own().filter(|file| !file.is_held && !is_full);
         let small = plan::small_files(free.map(|file| (file.id, file.bytes)), self.config.segment_bytes);
         own().map(|file| file.id).filter(|file| plan.victims.contains(file)).chain(small).collect()
     }
@@ -361,6 +368,13 @@ impl Survey {
         survey
     }
 
+    /// Marks the files as held that emptying would not free now. On a full disk, their copies would use up the reserve.
+    fn hold_shared_files(&mut self) {
+        for (id, file) in &mut self.files {
+            file.is_held |= self.other_users.get(id).is_some_and(|users| *users > 0);
+        }
+    }
+
     fn add_log(&mut self, log: &Path) {
         if !self.logs.contains(log) {
             self.logs.insert(log.to_owned());
@@ -377,11 +391,13 @@ impl Survey {
         let ledger = live.ledger();
         let (needs, is_unknown, is_outdated) =
             (Vec::from_iter(ledger.files()), ledger.is_unknown(), ledger.is_outdated());
+        let pinned = BTreeSet::from_iter(ledger.pinned());
         drop(ledger);
         let begun = Instant::now();
         for &(id, need) in &needs {
             let file = self.files.entry(id).or_insert_with(|| {
                 let found = live.examine(id);
+                self.other_users.insert(id, found.as_ref().map_or(0, MetadataExt::nlink));
                 let is_held = found
                     .as_ref()
                     .is_some_and(|found| found.nlink() > 1 && self.in_logs.contains(&found.ino()));
@@ -393,6 +409,9 @@ impl Survey {
                     is_held,
                 }
             });
+            if !pinned.contains(&id) {
+                self.other_users.entry(id).and_modify(|users| *users = users.saturating_sub(1));
+            }
             file.counted_bytes += need.counted;
             file.added_bytes += need.added;
             file.is_held |= is_unknown || live.cannot_empty(id);

@@ -46,7 +46,7 @@ pub(super) fn skip_perf_counts() {
 pub(super) struct View {
     snapshot: *const ffi::rocksdb_snapshot_t,
     young: Young,
-    _lease: Lease,
+    lease: Lease,
     live: Arc<Live>,
 }
 
@@ -60,7 +60,14 @@ impl View {
         // SAFETY: the database is open, and the view keeps it so.
         let take = |database: &DB| unsafe { ffi::rocksdb_create_snapshot(database.as_raw_ptr()) };
         let (young, snapshot, lease) = live.snapshot(take);
-        View { snapshot, young, _lease: lease, live: Arc::clone(live) }
+        View { snapshot, young, lease, live: Arc::clone(live) }
+    }
+
+    /// Returns a view that may stay open for hours. It does not keep the files of later writes.
+    pub(super) fn lasting(live: &Arc<Live>) -> View {
+        let mut view = View::new(live);
+        view.lease = live.leases().pin();
+        view
     }
 }
 

@@ -1,7 +1,7 @@
 //! The value files of one replica: how many bytes of each it needs, and when it may drop its name of one.
 //!
 //! ```text
-//! in use ──a count finds no pointer──▶ emptied ──older leases have ended──▶ released: the name is dropped
+//! in use ──a count finds no pointer──▶ emptied ──no lease or pin needs it──▶ released: the name is dropped
 //!    ▲                                    │
 //!    └─────── a flush points into it ─────┘
 //! ```
@@ -21,16 +21,29 @@ pub(crate) type Lease = Arc<()>;
 
 /// Hands out leases. A reader takes one before it looks up a pointer. Never locked during I/O.
 #[derive(Debug, Default)]
-pub(crate) struct Leases(Mutex<Lease>);
+pub(crate) struct Leases {
+    current: Mutex<Lease>,
+    /// The pins that the ledger does not know yet.
+    pins: Mutex<Vec<Weak<()>>>,
+}
 
 impl Leases {
     pub fn take(&self) -> Lease {
-        Arc::clone(&self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.current.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns a **pin**: a lease that keeps the replica's present files, but not all later ones. It takes the place of
+    /// the lease of a fixed state that is read for a long time. That lease must last until this returns.
+    pub fn pin(&self) -> Lease {
+        let (pin, mut pins) = (Lease::default(), self.pins.lock().unwrap_or_else(PoisonError::into_inner));
+        pins.retain(|pin| pin.strong_count() > 0);
+        pins.push(Arc::downgrade(&pin));
+        pin
     }
 
     /// Returns what shows whether the leases since the last call have ended.
     fn renew(&self) -> Weak<()> {
-        Arc::downgrade(&std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner)))
+        Arc::downgrade(&std::mem::take(&mut *self.current.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 }
 
@@ -49,6 +62,10 @@ pub(crate) struct Ledger {
     files: BTreeMap<FileId, Need>,
     /// The files that each count has emptied, with the leases from before its end; oldest first.
     emptied: VecDeque<(Weak<()>, BTreeSet<FileId>)>,
+    /// The emptied files whose leases have ended.
+    unleased: BTreeSet<FileId>,
+    /// The pins, each with the files that it keeps.
+    pins: Vec<(Weak<()>, BTreeSet<FileId>)>,
     /// True until the files that were found at the start are counted.
     is_unknown: bool,
     /// The number of changes of the stored state, and that number when the last count began.
@@ -75,6 +92,11 @@ impl Ledger {
 
     /// Returns all files for which the replica has a name.
     pub fn names(&self) -> impl Iterator<Item = FileId> + '_ {
+        self.readable().chain(self.unleased.iter().copied())
+    }
+
+    /// Returns the files that the holder of a lease may read.
+    fn readable(&self) -> impl Iterator<Item = FileId> + '_ {
         self.files.keys().chain(self.emptied.iter().flat_map(|(_, files)| files)).copied()
     }
 
@@ -124,7 +146,8 @@ impl Ledger {
         if self.files.contains_key(&file) {
             return true;
         }
-        let was_emptied = self.emptied.iter_mut().any(|(_, files)| files.remove(&file));
+        let was_emptied =
+            self.unleased.remove(&file) || self.emptied.iter_mut().any(|(_, files)| files.remove(&file));
         if was_emptied {
             self.add(file, 0);
         }
@@ -158,18 +181,24 @@ impl Ledger {
         }
     }
 
+    /// Returns the files that pins keep, as of the last [`Self::pop_released`].
+    pub fn pinned(&self) -> impl Iterator<Item = FileId> + '_ {
+        self.pins.iter().flat_map(|(_, files)| files).copied()
+    }
+
     /// Returns a file whose name may be dropped now, and forgets it.
-    pub(super) fn pop_released(&mut self) -> Option<FileId> {
-        loop {
-            let (leases, files) = self.emptied.front_mut()?;
-            if leases.strong_count() > 0 && !mutation::active(Mutation::DropFileDuringRead) {
-                return None;
-            }
-            match files.pop_first() {
-                Some(file) => return Some(file),
-                None => drop(self.emptied.pop_front()),
-            }
+    pub(super) fn pop_released(&mut self, leases: &Leases) -> Option<FileId> {
+        let ignores_leases = mutation::active(Mutation::DropFileDuringRead);
+        let ended =
+            self.emptied.iter().take_while(|(old, _)| old.strong_count() == 0 || ignores_leases).count();
+        // A pin exists before the lease ends that it replaces, so the pins are looked at second.
+        self.pins.retain(|(pin, _)| pin.strong_count() > 0);
+        let new = std::mem::take(&mut *leases.pins.lock().unwrap_or_else(PoisonError::into_inner));
+        for pin in new.into_iter().filter(|pin| pin.strong_count() > 0) {
+            self.pins.push((pin, self.readable().collect()));
         }
+        self.unleased.extend(self.emptied.drain(..ended).flat_map(|(_, files)| files));
+        self.unleased.extract_if(.., |file| self.pins.iter().all(|(_, files)| !files.contains(file))).next()
     }
 }
 
@@ -192,7 +221,7 @@ mod tests {
         ledger.begin_count();
         ledger.add(file(2), 7);
         count(&mut ledger, &leases, &[(1, 5)]);
-        assert_eq!((ledger.pop_released(), ledger.pop_released()), (Some(file(3)), None));
+        assert_eq!((ledger.pop_released(&leases), ledger.pop_released(&leases)), (Some(file(3)), None));
         assert_eq!((ledger.live_bytes(), ledger.is_outdated()), (12, false));
     }
 
@@ -215,9 +244,26 @@ mod tests {
         count(&mut ledger, &leases, &[(2, 5)]);
         count(&mut ledger, &leases, &[]);
         let _new = leases.take();
-        assert_eq!((ledger.pop_released(), ledger.names().count()), (None, 2));
+        assert_eq!((ledger.pop_released(&leases), ledger.names().count()), (None, 2));
         drop(old);
-        assert_eq!((ledger.pop_released(), ledger.pop_released()), (Some(file(1)), Some(file(2))));
+        assert_eq!(
+            (ledger.pop_released(&leases), ledger.pop_released(&leases)),
+            (Some(file(1)), Some(file(2)))
+        );
+    }
+
+    #[test]
+    fn a_pin_keeps_only_the_files_of_its_time() {
+        let (mut ledger, leases) = (Ledger::open([file(1)].into_iter()), Leases::default());
+        let pin = leases.pin();
+        count(&mut ledger, &leases, &[]);
+        assert_eq!(ledger.pop_released(&leases), None);
+        ledger.add(file(2), 0);
+        count(&mut ledger, &leases, &[]);
+        assert_eq!((ledger.pop_released(&leases), ledger.pop_released(&leases)), (Some(file(2)), None));
+        let _later = leases.pin();
+        drop(pin);
+        assert_eq!(ledger.pop_released(&leases), Some(file(1)));
     }
 
     #[test]
@@ -225,6 +271,6 @@ mod tests {
         let (mut ledger, leases) = (Ledger::open([file(1)].into_iter()), Leases::default());
         count(&mut ledger, &leases, &[]);
         assert!(ledger.claim(file(1)) && !ledger.claim(file(2)));
-        assert_eq!((ledger.pop_released(), ledger.files().len()), (None, 1));
+        assert_eq!((ledger.pop_released(&leases), ledger.files().len()), (None, 1));
     }
 }

@@ -47,8 +47,8 @@ pub(crate) struct FileUse {
     /// The bytes that the last counts have found, and those of later pointers.
     pub counted_bytes: u64,
     pub added_bytes: u64,
-    /// True if emptying it would free nothing, because the log or a damaged replica needs it too. A snapshot does not
-    /// count: the next one would link the file again, for ever.
+    /// True if emptying it would free nothing, because the log or a damaged replica needs it too. A snapshot counts
+    /// only on a full disk: the next one would link the file again, for ever.
     pub is_held: bool,
 }
 

@@ -356,6 +356,43 @@ fn a_checkpoint_keeps_the_files_that_its_engine_has_emptied() {
 }
 
 #[test]
+fn a_view_keeps_its_files_but_not_those_of_later_writes() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let store = Logging::open(folder.path(), &shared(0));
+    store.put(0..100, 1);
+    store.empty_log();
+    let view = store.view().expect("a view").expect("it has views");
+    for version in 2..12 {
+        store.reclaim().expect("reclaim");
+        store.put(0..100, version);
+        store.empty_log();
+    }
+    store.reclaim().expect("reclaim");
+    assert!(store.file_bytes() <= 400 * VALUE_BYTES, "{} bytes", store.file_bytes());
+    let page = view.scan(&key(0), &key(100), 100, usize::MAX).expect("a page");
+    assert!(page.items.iter().map(|(key, value)| (key.to_vec(), value.to_vec())).eq(model(0..100, 1)));
+}
+
+#[test]
+fn a_full_disk_gets_no_copies_of_files_that_others_keep() {
+    for has_view in [false, true] {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let store = Logging::open(&folder.path().join("store"), &shared(0));
+        store.put(0..320, 1);
+        store.empty_log();
+        let view = has_view.then(|| store.view().expect("a view"));
+        if !has_view {
+            store.create_checkpoint(&folder.path().join("copy")).expect("checkpoint");
+        }
+        let before = inodes(&store.database(), "val");
+        store.delete((0..320).filter(|number| number % 3 == 0));
+        store.reclaim_removed().expect("reclaim");
+        assert_eq!(inodes(&store.database(), "val"), before);
+        drop(view);
+    }
+}
+
+#[test]
 fn cached_pointers_follow_flushes_and_the_collector() {
     // The cache has room for all pointers, but not for all values.
     let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(256 << 10));
