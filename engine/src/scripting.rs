@@ -158,6 +158,7 @@ pub(crate) struct Executed {
     /// The commands that wrote.
     pub writes: Vec<ProgramCommand>,
     pub time_ms: u64,
+    pub ahead_ms: i64,
     /// `None` if a key has changed that the client watches.
     pub replies: Option<Bytes>,
     /// The shard's time until which what it read is certainly the applied state; 0 if only the log can tell.
@@ -168,7 +169,14 @@ impl Executed {
     /// Returns the result of a program that has read and written nothing.
     pub fn with_replies(replies: Bytes) -> Executed {
         let (watched, writes) = (Vec::new(), Vec::new());
-        Executed { watched, writes, time_ms: 0, replies: Some(replies), valid_until_ms: u64::MAX }
+        Executed {
+            watched,
+            writes,
+            time_ms: 0,
+            ahead_ms: 0,
+            replies: Some(replies),
+            valid_until_ms: u64::MAX,
+        }
     }
 
     /// Returns the result of a program without an effect, all of whose commands fail.
@@ -180,7 +188,7 @@ impl Executed {
 
     /// Returns the program for the log, without a session.
     pub fn into_entry(self, original: &Program) -> Program {
-        let scripted = machine::scripted(self.time_ms, self.replies.unwrap_or_default());
+        let scripted = machine::scripted((self.time_ms, self.ahead_ms, self.replies.unwrap_or_default()));
         let commands = Space::of(original).directive().into_iter().chain([scripted]).chain(self.writes);
         Program { slot: original.slot, watched: self.watched, commands: commands.collect() }
     }

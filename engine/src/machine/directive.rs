@@ -14,8 +14,8 @@ pub(crate) const SESSION: &[u8] = net::protocol::SESSION_DIRECTIVE;
 pub(crate) const ONE_SHARD: &[u8] = b"RINGKV.ONESHARD";
 /// `RINGKV.CALLER ...`: the user and the protocol version for which the program's scripts run. Only nodes may send it.
 pub(crate) const CALLER: &[u8] = b"RINGKV.CALLER";
-/// `RINGKV.SCRIPTED time_ms replies`: the commands are the writes of a script that the leader ran. They are executed at
-/// that time, and `replies` take the place of theirs. Only a leader adds it.
+/// `RINGKV.SCRIPTED times replies`: the commands are the writes of a script that the leader ran. They are executed with
+/// its time and clock offset, and `replies` take the place of theirs. Only a leader adds it.
 pub(crate) const SCRIPTED: &[u8] = b"RINGKV.SCRIPTED";
 /// `RINGKV.LIBRARY`: the program works on the stored scripts and functions. Only nodes may send it.
 pub(crate) const LIBRARY: &[u8] = b"RINGKV.LIBRARY";

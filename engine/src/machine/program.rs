@@ -33,9 +33,15 @@ const REPLIES_MAX: usize = 2;
 /// Room that the reply of one command of a batch needs in addition to one value.
 const BATCH_MARGIN_BYTES: usize = 512;
 
-/// Returns the directive for the writes of a script that ran at `time_ms`, and has produced `replies`.
-pub(crate) fn scripted(time_ms: u64, replies: Bytes) -> ProgramCommand {
-    directive::new(directive::SCRIPTED, [Bytes::copy_from_slice(&time_ms.to_le_bytes()), replies])
+/// The time at which a script ran, the offset of the wall clock then, and its replies.
+type Script = (u64, i64, Bytes);
+
+/// Returns the directive for the writes of a script.
+pub(crate) fn scripted((time_ms, ahead_ms, replies): Script) -> ProgramCommand {
+    directive::new(
+        directive::SCRIPTED,
+        [[time_ms.to_le_bytes(), ahead_ms.to_le_bytes()].concat().into(), replies],
+    )
 }
 
 impl Machine {
@@ -101,10 +107,17 @@ impl Machine {
         for watched in program.watched() {
             is_as_watched = is_as_watched && keys.is_as_watched(watched.key.as_bytes(), watched.version)?;
         }
+        if let Some((time_ms, ahead_ms, _)) = script {
+            (keys.terms.now_ms, keys.terms.ahead_ms) = (time_ms, ahead_ms);
+            // A value that has expired since the script ran is visible again now. The script has missed it if an earlier
+            // script deleted it in the overlay, and then failed.
+            for watched in program.watched().filter(|watched| watched.version == 0) {
+                is_as_watched = is_as_watched && keys.is_as_watched(watched.key.as_bytes(), 0)?;
+            }
+        }
         let replies = match script {
             _ if !is_as_watched || keys.went_outside => None,
-            Some((time_ms, replies)) => {
-                keys.terms.now_ms = time_ms;
+            Some((_, _, replies)) => {
                 run_script(&mut keys, commands)?;
                 // The session must not keep the whole entry alive.
                 Some(Bytes::copy_from_slice(&replies))
@@ -171,21 +184,23 @@ impl Machine {
     }
 }
 
-/// Takes the directives from the start of a program's commands. Returns its space, and the time and the replies of its script.
+/// Takes the directives from the start of a program's commands. Returns its space and its script.
 pub(super) fn directives_of(
     program: &Program<'_>,
     commands: &mut Peekable<impl Iterator<Item = (u8, Vec<Bytes>)>>,
-) -> (Space, Option<(u64, Bytes)>) {
+) -> (Space, Option<Script>) {
     let (mut space, mut script) = (Space::Sharded, None);
     let leads = |(_, args): &(u8, Vec<Bytes>)| {
         program.level >= level::REDIS_TYPES && directive::is_directive(&args[0])
     };
     while let Some((_, args)) = commands.next_if(leads) {
         space = Space::named(&args[0]).unwrap_or(space);
-        if let [name, time_ms, replies] = &args[..]
+        if let [name, times, replies] = &args[..]
             && name == directive::SCRIPTED
         {
-            script = time_ms.first_chunk().map(|time_ms| (u64::from_le_bytes(*time_ms), replies.clone()));
+            let times = times.as_chunks().0;
+            let ahead_ms = times.get(1).copied().map_or(0, i64::from_le_bytes);
+            script = times.first().map(|time_ms| (u64::from_le_bytes(*time_ms), ahead_ms, replies.clone()));
         }
     }
     (space, script)

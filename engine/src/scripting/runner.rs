@@ -192,7 +192,8 @@ impl Runner {
         } else if !RedisMutation::ScriptWithoutWatch.is_active() {
             watched.extend(view.into_watches());
         }
-        let executed = Executed { watched, writes: host.writes, time_ms: now_ms, replies, valid_until_ms };
+        let executed =
+            Executed { watched, writes: host.writes, time_ms: now_ms, ahead_ms, replies, valid_until_ms };
         if !executed.writes.is_empty() && executed.entry_bytes() > conditions.entry_bytes_max {
             return Err(Failure::Stopped(position, too_large(conditions.entry_bytes_max)));
         }

@@ -99,7 +99,7 @@ fn new_programs_are_refused_below_their_level() {
 fn malformed_programs_are_refused() {
     let mut cluster = cluster();
     let directives = [
-        vec![scripted(1, bytes("+OK\r\n"))],
+        vec![scripted((1, 0, bytes("+OK\r\n")))],
         vec![directive::new(directive::SESSION, [bytes("short")])],
         vec![directive::new(directive::ONE_SHARD, [bytes("more")])],
         vec![directive::new(directive::LIBRARY, []), directive::new(directive::ONE_SHARD, [])],

@@ -276,7 +276,7 @@ fn a_script_is_watched_by_the_clock_and_runs_at_its_own_time() {
     one_shard("SET lock x PX 100").apply(&mut machine);
     let script = |time_ms| {
         let mut request = Request { time_ms, ..one_shard("SET k v PX 1000; PUBLISH c m") };
-        request.program.commands.insert(1, scripted(10, "+given\r\n".into()));
+        request.program.commands.insert(1, scripted((10, 0, "+given\r\n".into())));
         request.program.watched.push(Watched { namespace: 0, key: "lock".into(), version: 1 });
         request
     };
@@ -285,6 +285,30 @@ fn a_script_is_watched_by_the_clock_and_runs_at_its_own_time() {
     assert_eq!(one_shard("PEXPIRETIME k").replies(&mut machine), [Value::Integer(1010)]);
     assert_eq!(script(200).apply(&mut machine), Outcome::Executed(None));
     assert_eq!(machine.take_report().messages, []);
+}
+
+#[test]
+fn a_key_that_a_script_saw_absent_must_be_absent_at_its_time() {
+    let mut machine = machine();
+    one_shard("SET lock first PX 100").apply(&mut machine);
+    let script = |ran_ms| {
+        let mut request = Request { time_ms: 102, ..one_shard("SET lock second NX") };
+        request.program.commands.insert(1, scripted((ran_ms, 0, "+OK\r\n".into())));
+        request.program.watched.push(Watched { namespace: 0, key: "lock".into(), version: 0 });
+        request
+    };
+    assert_eq!(script(99).apply(&mut machine), Outcome::Executed(None));
+    assert_eq!(script(102).replies(&mut machine), [Value::OK]);
+    assert_eq!(one_shard("GET lock").replies(&mut machine), [Value::bulk("second")]);
+}
+
+#[test]
+fn a_script_keeps_the_clock_offset_with_which_it_ran() {
+    let mut machine = machine();
+    let mut script = Request { time_ms: 9000, ..one_shard("XADD s * f v") };
+    script.program.commands.insert(1, scripted((9000, 2000, "+OK\r\n".into())));
+    script.apply(&mut machine);
+    assert_eq!(one_shard("XDEL s 7000-0").replies(&mut machine), [Value::Integer(1)]);
 }
 
 #[test]
