@@ -197,13 +197,12 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
         disk: Disk::new(disk, wal_dir, inbox.clone()),
         store,
         clients: Rc::new(Clients::new(
-            mesh.core,
+            &mesh,
             connection(config.limits.connection_bytes_max, CLIENT_SILENCE_MAX),
             limits,
             guard,
             inbox.clone(),
             Budget::new(&mesh.node, &config),
-            &mesh.node,
         )),
         peers: Rc::new(Peers::new(
             config.clone(),
@@ -533,7 +532,9 @@ impl Driver {
                 }
                 MeshMessage::Frontend(kind, fd, slot) => serve_frontend(kind, fd, slot),
                 MeshMessage::Peer(handoff, hello) => listeners::serve_peer(&self, handoff, hello),
-                MeshMessage::Request(origin, request) => self.inbox.push(Event::Request { origin, request }),
+                MeshMessage::Request(origin, request) => {
+                    self.inbox.push_forwarded(Event::Request { origin, request })
+                }
                 MeshMessage::Reply(connection, reply) => {
                     self.inbox.push(Event::Forwarded { connection, reply });
                 }

@@ -24,14 +24,18 @@ use net::types::{Limits, RequestId};
 
 use super::client_memory::{Account, Budget, SCARCE_BYTES_MAX};
 use super::inbox::Inbox;
+use super::mesh::Mesh;
 use super::messages::Hub;
 use super::meter::{Meter, Operation, Reason, micros};
-use super::{BatchTime, NodeState, Protocol};
+use super::{BatchTime, Protocol};
 use crate::access::{Caller, Guard};
+use crate::cluster::placement::core_of;
 use crate::core::{ConnectionId, Event, Origin, ReadStart, is_long_poll};
 
 /// Number of unanswered requests at which the node pauses reading from a connection.
 const UNANSWERED_MAX: usize = 4096;
+/// The same for the size of those that went to other cores. While such a core stalls, no admission control sees them.
+const FORWARDED_BYTES_MAX: usize = 8 << 20;
 /// Limits on the requests of one connection in one turn, and on their bytes. More would make the turn long
 /// for all other clients, and be held in memory before admission control has seen them.
 const TURN_REQUESTS_MAX: usize = 32;
@@ -54,6 +58,7 @@ type StartRead<'a> = &'a dyn Fn(&BatchTime, Origin, &Request) -> ReadStart;
 /// This core's client connections.
 pub(super) struct Clients {
     pub core: u32,
+    cores: u32,
     /// The users of the node.
     pub guard: Arc<Guard>,
     /// Latency and errors of this core's requests, on all ports.
@@ -80,8 +85,9 @@ struct Client {
     sender: FrameSender,
     caller: RefCell<Caller>,
     unanswered: Cell<usize>,
-    /// The operation and the arrival of each unanswered request.
-    arrivals: RefCell<HashMap<RequestId, (Operation, Instant)>>,
+    forwarded_bytes: Cell<usize>,
+    /// The operation and the arrival of each unanswered request, and its part of `forwarded_bytes`.
+    arrivals: RefCell<HashMap<RequestId, (Operation, Instant, usize)>>,
     /// The long polls in progress, which do not count as unanswered.
     held: RefCell<HashSet<RequestId>>,
     memory: Rc<Account>,
@@ -93,9 +99,13 @@ impl Client {
         self.sender.queued_bytes() >= SCARCE_BYTES_MAX && self.memory.is_scarce()
     }
 
+    fn awaits_too_much(&self) -> bool {
+        self.unanswered.get() >= UNANSWERED_MAX || self.forwarded_bytes.get() >= FORWARDED_BYTES_MAX
+    }
+
     /// True if nothing about this client keeps the node from reading its next request.
     fn takes_requests(&self) -> bool {
-        self.unanswered.get() < UNANSWERED_MAX
+        !self.awaits_too_much()
             && !self.sender.is_full()
             && !self.must_catch_up()
             && self.caller.borrow().name().is_some()
@@ -118,19 +128,19 @@ impl Client {
 
 impl Clients {
     pub fn new(
-        core: u32,
+        mesh: &Mesh,
         connection: ConnectionConfig,
         limits: Limits,
         guard: Arc<Guard>,
         inbox: Rc<Inbox>,
         budget: Budget,
-        node: &NodeState,
     ) -> Clients {
         Clients {
-            core,
+            core: mesh.core,
+            cores: mesh.cores(),
             guard,
-            meter: node.meters.add(),
-            messages: node.messages.clone(),
+            meter: mesh.node.meters.add(),
+            messages: mesh.node.messages.clone(),
             connection,
             limits,
             inbox,
@@ -195,7 +205,8 @@ impl Clients {
             reply.result = Err(Refusal::Timeout);
             failed = Some(Reason::Invalid);
         }
-        if let Some((operation, arrived)) = client.arrivals.borrow_mut().remove(&reply.id) {
+        if let Some((operation, arrived, bytes)) = client.arrivals.borrow_mut().remove(&reply.id) {
+            client.forwarded_bytes.update(|all| all - bytes);
             self.meter.record(Protocol::Binary, operation, micros(self.now() - arrived), failed);
         }
         client.hide_users(&mut reply);
@@ -252,7 +263,8 @@ impl Clients {
             return;
         }
         let (caller, arrivals, held) = (RefCell::new(caller), RefCell::default(), RefCell::default());
-        let client = Rc::new(Client { sender, caller, unanswered: Cell::new(0), arrivals, held, memory });
+        let (unanswered, forwarded_bytes) = Default::default();
+        let client = Rc::new(Client { sender, caller, unanswered, forwarded_bytes, arrivals, held, memory });
         self.open.borrow_mut().insert(id, client.clone());
         if !self.is_shrinking.replace(true) {
             glommio::spawn_local(self.clone().shrink_buffers()).detach();
@@ -310,7 +322,7 @@ impl Clients {
             if client.must_catch_up() && client.sender.flushed().await.is_err() {
                 return Ok(());
             }
-            while client.unanswered.get() >= UNANSWERED_MAX || client.sender.is_full() {
+            while client.awaits_too_much() || client.sender.is_full() {
                 if client.sender.is_closed() {
                     return Ok(());
                 }
@@ -377,7 +389,10 @@ impl Clients {
             return Err(report(ErrorCode::BadMessage, why));
         }
         match decode_request(frame, &self.limits) {
-            Ok(request) => self.on_request(origin, client, request, time, start_read),
+            Ok(request) => {
+                let bytes = frame.meta.len() + frame.payload.len();
+                self.on_request(origin, client, request, bytes, time, start_read);
+            }
             // The frame was complete and its checksum correct, so the stream is intact. Only this request is
             // refused, by its id.
             Err(error) => self.refuse(client, frame.id, Operation::Other, error.refusal()),
@@ -390,6 +405,7 @@ impl Clients {
         origin: Origin,
         client: &Client,
         request: Request,
+        bytes: usize,
         time: &BatchTime,
         start_read: StartRead<'_>,
     ) {
@@ -418,7 +434,10 @@ impl Clients {
             return self.inbox.push(Event::Request { origin, request });
         }
         client.unanswered.set(client.unanswered.get() + 1);
-        client.arrivals.borrow_mut().insert(request.id, (operation, self.now()));
+        let forwarded = if core_of(request.shard, self.cores) == self.core { 0 } else { bytes };
+        client.forwarded_bytes.update(|all| all + forwarded);
+        // A client may use an id twice.
+        client.arrivals.borrow_mut().entry(request.id).or_insert((operation, self.now(), 0)).2 += forwarded;
         if matches!(start, ReadStart::NeedsTurn) {
             self.inbox.push(Event::Request { origin, request });
         }

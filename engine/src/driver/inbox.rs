@@ -16,6 +16,9 @@ pub(super) struct Inbox {
     /// behind: the next tick would overtake them, and leaders would look silent.
     events: RefCell<VecDeque<Event>>,
     requests: RefCell<VecDeque<Event>>,
+    /// Requests from other cores. They take turns with this core's own, so that neither kind can starve the other.
+    forwarded: RefCell<VecDeque<Event>>,
+    prefers_forwarded: Cell<bool>,
     turns: Cell<u64>,
     /// Tasks that wait for the end of the current turn.
     between_turns: RefCell<Vec<Waker>>,
@@ -31,6 +34,12 @@ impl Inbox {
         self.wake();
     }
 
+    /// Queues a request that another core has forwarded, and wakes the core.
+    pub fn push_forwarded(&self, request: Event) {
+        self.forwarded.borrow_mut().push_back(request);
+        self.wake();
+    }
+
     /// Starts a turn even if there is no event.
     pub fn tick(&self) {
         self.ticked.set(true);
@@ -40,18 +49,24 @@ impl Inbox {
     /// Returns the next event of this turn.
     pub fn pop(&self) -> Option<Event> {
         let event = self.events.borrow_mut().pop_front();
-        event.or_else(|| self.requests.borrow_mut().pop_front())
+        event.or_else(|| {
+            let queues = match self.prefers_forwarded.replace(!self.prefers_forwarded.get()) {
+                true => [&self.forwarded, &self.requests],
+                false => [&self.requests, &self.forwarded],
+            };
+            queues.into_iter().find_map(|queue| queue.borrow_mut().pop_front())
+        })
     }
 
     /// Ends a turn. Returns true if another one must follow at once. A connection gets its next share only
-    /// when all events of this turn have been handled.
+    /// when all events of this turn have been handled, but for those of other cores.
     pub fn end_turn(&self) -> bool {
-        if !self.is_empty() {
+        if self.has_own_events() {
             return true;
         }
         self.turns.set(self.turns.get() + 1);
         self.between_turns.take().into_iter().for_each(Waker::wake);
-        self.ticked.get()
+        self.ticked.get() || !self.is_empty()
     }
 
     /// Starts a turn and waits for its end.
@@ -94,7 +109,11 @@ impl Inbox {
     }
 
     fn is_empty(&self) -> bool {
-        self.events.borrow().is_empty() && self.requests.borrow().is_empty()
+        !self.has_own_events() && self.forwarded.borrow().is_empty()
+    }
+
+    fn has_own_events(&self) -> bool {
+        !self.events.borrow().is_empty() || !self.requests.borrow().is_empty()
     }
 
     fn wake(&self) {
@@ -103,5 +122,31 @@ impl Inbox {
         if let Some(waker) = waker {
             waker.wake();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use net::protocol::{Op, Request};
+    use net::types::RequestId;
+
+    use super::*;
+    use crate::core::{ConnectionId, Origin};
+
+    fn request(core: u32) -> Event {
+        let request = Request { id: RequestId(1), shard: 1, epoch: 0, namespace: 0, op: Op::Status };
+        Event::Request { origin: Origin { core, connection: ConnectionId(1) }, request }
+    }
+
+    #[test]
+    fn a_backlog_from_other_cores_does_not_hold_up_the_own_connections() {
+        let inbox = Inbox::default();
+        (0..10).for_each(|_| inbox.push_forwarded(request(1)));
+        (0..2).for_each(|_| inbox.push(request(0)));
+        let cores = [(); 4].map(|()| match inbox.pop() {
+            Some(Event::Request { origin, .. }) => origin.core,
+            _ => panic!("not a request"),
+        });
+        assert_eq!((cores, inbox.end_turn(), inbox.turns()), ([0, 1, 0, 1], true, 1));
     }
 }

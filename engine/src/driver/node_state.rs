@@ -1,7 +1,7 @@
 //! State shared by all threads of a node: whether it is starting, serving or stopping, its connection
 //! limits, and its statistics.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use super::anonymous::Anonymous;
@@ -17,6 +17,8 @@ use crate::store::{RocksShared, ValueFileStats};
 pub struct NodeState {
     is_serving: AtomicBool,
     is_stopping: AtomicBool,
+    /// Number of cores that have answered their last requests.
+    pub(super) drained_cores: AtomicU32,
     /// The limit from the configuration, and that from the number of open files on the host.
     connections_max: AtomicUsize,
     connections_affordable: AtomicUsize,

@@ -1,8 +1,9 @@
 //! Shutdown of a core: it hands over its leaderships, flushes its state machines, so that the next start has
-//! nothing to replay, answers the requests that it has read, and waits for the log writes in flight. Each
+//! nothing to replay, answers the requests that it has read, and waits for the other cores and for the log writes in flight. Each
 //! step has a time limit: the next start completes the rest, as after a crash.
 
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::Driver;
@@ -48,6 +49,13 @@ impl Driver {
         }
         let begun = Instant::now();
         while (self.clients.close_idle() > 0 || self.calls.are_under_way()) && begun.elapsed() < ANSWER_MAX {
+            glommio::timer::sleep(LOOK).await;
+        }
+        // The other cores may still forward requests to this one.
+        let (begun, drained) = (Instant::now(), &self.mesh.node.drained_cores);
+        drained.fetch_add(1, Ordering::SeqCst);
+        let others_max = HAND_OVER_MAX + FLUSH_MAX + ANSWER_MAX;
+        while drained.load(Ordering::SeqCst) < self.mesh.cores() && begun.elapsed() < others_max {
             glommio::timer::sleep(LOOK).await;
         }
         // Let the last answers leave.
