@@ -168,7 +168,7 @@ const VALUE_GAUGES: &[Metric<ValueFileStats>] = &[
     ),
     (
         "value_held_bytes",
-        "Bytes of value files that cannot be freed, because the log or a damaged replica needs them.",
+        "Bytes of value files that cannot be freed, because the log, a damaged replica or, on a full disk, a snapshot needs them.",
         |values| values.held_bytes,
     ),
     ("value_cache_bytes", "Bytes of large values and their pointers in the cache.", |values| {

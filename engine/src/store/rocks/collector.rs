@@ -200,7 +200,9 @@ impl Collector {
             disk_free_bytes: space.map_or(u64::MAX, |space| space.free),
             disk_bytes: space.map_or(u64::MAX, |space| space.total),
         };
-        if is_full {
+        // Half of the reserve may go into copies that free nothing yet: the next snapshot will not need the old files.
+        let half_reserve = self.space.get().map_or(u64::MAX, |space| space.reserve_bytes() / 2);
+        if is_full && situation.disk_free_bytes <= half_reserve {
             survey.hold_shared_files();
         }
         let uses: Vec<FileUse> = survey.files.values().copied().collect();
@@ -222,8 +224,7 @@ impl Collector {
             worked: Duration::ZERO,
         });
         let due = survey.databases.iter().filter_map(|database| {
-            let victims =
-                if counts { self.victims(database, &survey, &plan, is_full) } else { BTreeSet::new() };
+            let victims = if counts { self.victims(database, &survey, &plan) } else { BTreeSet::new() };
             let is_due = if database.is_unknown { has_started } else { counts && database.is_outdated };
             (is_due || !victims.is_empty()).then_some((&database.member, victims))
         });
@@ -246,11 +247,16 @@ impl Collector {
     }
 
     /// Returns the files that a database must empty.
-    fn victims(&self, database: &Surveyed, survey: &Survey, plan: &Plan, is_full: bool) -> BTreeSet<FileId> {
+    fn victims(&self, database: &Surveyed, survey: &Survey, plan: &Plan) -> BTreeSet<FileId> {
         let own = || database.files.iter().filter_map(|file| survey.files.get(file));
-        // Merging frees no space, and a pass without room for the copy would free none at all.
-        let free = own().filter(|file| !file.is_held && !is_full);
-        let small = plan::small_files(free.map(|file| (file.id, file.bytes)), self.config.segment_bytes);
+        let free = own().filter(|file| !file.is_held);
+        let mut small = plan::small_files(free.map(|file| (file.id, file.bytes)), self.config.segment_bytes);
+        // A pass without room for its copies would free no file at all.
+        let mut room =
+            survey.space.map_or(u64::MAX, |space| (space.free / 2).saturating_sub(plan.move_bytes));
+        small.retain(|file| {
+            room.checked_sub(survey.files[file].live_bytes()).map(|rest| room = rest).is_some()
+        });
         own().map(|file| file.id).filter(|file| plan.victims.contains(file)).chain(small).collect()
     }
 
@@ -368,7 +374,7 @@ impl Survey {
         survey
     }
 
-    /// Marks the files as held that emptying would not free now. On a full disk, their copies would use up the reserve.
+    /// Marks the files as held that emptying would not free now.
     fn hold_shared_files(&mut self) {
         for (id, file) in &mut self.files {
             file.is_held |= self.other_users.get(id).is_some_and(|users| *users > 0);
