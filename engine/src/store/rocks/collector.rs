@@ -200,7 +200,8 @@ impl Collector {
             disk_free_bytes: space.map_or(u64::MAX, |space| space.free),
             disk_bytes: space.map_or(u64::MAX, |space| space.total),
         };
-        // Half of the reserve may go into copies that free nothing yet: the next snapshot will not need the old files.
+        // While half of the reserve is left, a round may make copies that free nothing yet: the next snapshot will not
+        // need the old files.
         let half_reserve = self.space.get().map_or(u64::MAX, |space| space.reserve_bytes() / 2);
         if is_full && situation.disk_free_bytes <= half_reserve {
             survey.hold_shared_files();
