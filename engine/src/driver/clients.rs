@@ -34,7 +34,7 @@ use crate::core::{ConnectionId, Event, Origin, ReadStart, is_long_poll};
 
 /// Number of unanswered requests at which the node pauses reading from a connection.
 const UNANSWERED_MAX: usize = 4096;
-/// The same for the size of those that went to other cores. While such a core stalls, no admission control sees them.
+/// Size of the unanswered requests for other cores at which reading pauses too. A stalled core cannot refuse them.
 const FORWARDED_BYTES_MAX: usize = 8 << 20;
 /// Limits on the requests of one connection in one turn, and on their bytes. More would make the turn long
 /// for all other clients, and be held in memory before admission control has seen them.

@@ -16,7 +16,7 @@ pub(super) struct Inbox {
     /// behind: the next tick would overtake them, and leaders would look silent.
     events: RefCell<VecDeque<Event>>,
     requests: RefCell<VecDeque<Event>>,
-    /// Requests from other cores. They take turns with this core's own, so that neither kind can starve the other.
+    /// Requests from other cores. They alternate with the core's own requests, so that neither kind starves.
     forwarded: RefCell<VecDeque<Event>>,
     prefers_forwarded: Cell<bool>,
     turns: Cell<u64>,
@@ -59,7 +59,7 @@ impl Inbox {
     }
 
     /// Ends a turn. Returns true if another one must follow at once. A connection gets its next share only
-    /// when all events of this turn have been handled, but for those of other cores.
+    /// when all events of this turn have been handled, except for forwarded requests.
     pub fn end_turn(&self) -> bool {
         if self.has_own_events() {
             return true;
