@@ -138,10 +138,11 @@ fn spop(context: &mut Context<'_>) -> Outcome {
     // All replicas must choose the same members, and so must a script and its log entry.
     let seed = hash(key) ^ hash(&context.now_ms().to_le_bytes()) ^ set.len();
     let ranks = elements::seeded_ranks(context, seed, set.len(), count.unwrap_or(1).cast_signed())?;
-    let mut popped = keys(pick(context, &mut set, &ranks)?);
-    for run in ranks.chunk_by(|a, b| a + 1 == *b).rev() {
-        set.trees[0].remove_range(context, &mut set.body, run[0]..run[0] + run.len() as u64)?;
+    let popped = pick(context, &mut set, &ranks)?;
+    for member in &popped {
+        remove(context, &mut set, &member.key)?;
     }
+    let mut popped = keys(popped);
     if !ranks.is_empty() {
         set.save(context, key)?;
     }

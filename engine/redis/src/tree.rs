@@ -11,8 +11,9 @@
 //! A small tree is only its root, which is then a leaf. `front` and `back` are leaves that take the pushes and pops of
 //! a larger one, so that most of them write no row. All leaves below the root have the same depth, and none is empty.
 //!
-//! Changes by rank rewrite a leaf (`edit`); most changes by key go into a patch in its parent (`patch`). An inner
-//! cell holds the first bytes of the first key below it; if they do not decide a comparison, the search reads that key.
+//! Changes by rank rewrite a path of pages (`edit`); most changes by key (`keyed`) only enter a patch in the root (`patch`).
+//! An inner cell holds a separator: the first bytes of the first key in the stored pages below it. If they do not decide a
+//! comparison, the search reads the first key.
 //! Every read is a lookup of one row. Damaged bytes give an error, never a panic.
 //!
 //! The sizes, the rules for splitting and merging, and the hash belong to the feature level: replicas must build the
@@ -21,8 +22,10 @@
 mod body;
 mod bundle;
 mod edit;
+mod keyed;
 mod page;
 mod patch;
+mod rewrite;
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -31,21 +34,25 @@ use bytes::Bytes;
 
 pub(crate) use self::body::Body;
 pub(crate) use self::bundle::Bundle;
-use self::page::{Child, Page, Part};
-use self::patch::page_below;
+use self::page::{Child, PAGE_BYTES_MAX, Page, Part};
+use self::patch::Patch;
 use crate::arguments::Halt;
 use crate::elements::Budget;
 use crate::execute::Context;
 use crate::head::damaged;
 
-/// Limits, in bytes.
+/// Limits, in bytes unless stated.
 #[derive(Clone, Copy)]
 struct Sizes {
-    page: usize,
-    /// The changes of a leaf that its parent holds. At most `element`.
+    leaf: usize,
+    /// The root as a leaf. Every change rewrites it.
+    root_leaf: usize,
+    /// Number of cells in an inner page, and in the root as an inner page.
+    cells: usize,
+    root_cells: usize,
     patch: usize,
-    /// The root as a leaf, and as an inner page. Every change rewrites it.
-    root: [usize; 2],
+    /// A key and its value in a patch. At most `element`.
+    change: usize,
     /// `front` and `back`.
     end: usize,
     /// A key and its value in a leaf.
@@ -56,8 +63,20 @@ struct Sizes {
     separator: usize,
 }
 
-const SIZES: Sizes =
-    Sizes { page: 4096, patch: 320, root: [2048, 512], end: 1024, element: 1024, prefix: 128, separator: 32 };
+const SIZES: Sizes = Sizes {
+    leaf: 4096,
+    root_leaf: 2048,
+    cells: 48,
+    root_cells: 4,
+    patch: 640,
+    change: 200,
+    end: 1024,
+    element: 1024,
+    prefix: 128,
+    separator: 80,
+};
+// An inner page must also have room for the patches of all levels above it.
+const _: () = assert!((SIZES.cells + 8) * (SIZES.patch + SIZES.separator + 16) <= PAGE_BYTES_MAX);
 
 #[cfg(not(test))]
 const fn sizes() -> Sizes {
@@ -102,21 +121,6 @@ pub(crate) struct Tree {
     back: Page,
 }
 
-/// An inner page on the path to a leaf, and the cell that leads on.
-struct Step {
-    page: Page,
-    index: usize,
-}
-
-impl Step {
-    fn child(&self) -> Child<'_> {
-        Child::of(self.page.cell(self.index))
-    }
-}
-
-/// A leaf, the rank of its first element, and the result of a search in it.
-type Located = (Page, u64, Result<usize, usize>);
-
 impl Tree {
     pub(crate) fn new(shape: Shape) -> Tree {
         let [front, root, back] = Default::default();
@@ -136,78 +140,6 @@ impl Tree {
         front..front + self.middle
     }
 
-    fn separator_bytes(&self) -> usize {
-        if self.shape == Shape::Hashed { HASH_BYTES } else { sizes().separator }
-    }
-
-    /// Returns the rank of a key, or else the rank at which it would be inserted.
-    pub(crate) fn search(
-        &self,
-        context: &mut Context<'_>,
-        body: &mut Body,
-        key: &[u8],
-    ) -> Result<Result<u64, u64>, Halt> {
-        let (_, first, found) = self.locate(context, body, key)?;
-        Ok(found.map(|index| first + index as u64).map_err(|index| first + index as u64))
-    }
-
-    /// Returns the number of keys below this one.
-    pub(crate) fn rank(&self, context: &mut Context<'_>, body: &mut Body, key: &[u8]) -> Result<u64, Halt> {
-        Ok(self.search(context, body, key)?.unwrap_or_else(|rank| rank))
-    }
-
-    /// Searches the leaf for a key.
-    fn locate(&self, context: &mut Context<'_>, body: &mut Body, key: &[u8]) -> Result<Located, Halt> {
-        if let Some(located) = self.in_ends(context, body, key)? {
-            return Ok(located);
-        }
-        let (middle, path) = (self.middle_ranks(), self.path(context, body, key)?);
-        let before = |step: &Step| step.page.cells(0..step.index).map(Child::elements_of).sum::<u64>();
-        let first = path.iter().map(before).fold(middle.start, u64::saturating_add);
-        let leaf = match path.last() {
-            Some(parent) => page_below(context, body, &parent.page, parent.index)?,
-            None => self.root.clone(),
-        };
-        if first.saturating_add(leaf.count() as u64) > middle.end {
-            return Err(damaged(context, WRONG_COUNT));
-        }
-        let found = search_leaf(context, body, &leaf, key)?;
-        Ok((leaf, first, found))
-    }
-
-    /// Searches `front` or `back`, if the key belongs there.
-    fn in_ends(&self, context: &mut Context<'_>, body: &Body, key: &[u8]) -> Result<Option<Located>, Halt> {
-        let found = search_leaf(context, body, &self.back, key)?;
-        if found != Err(0) {
-            return Ok(Some((self.back.clone(), self.middle_ranks().end, found)));
-        }
-        let found = search_leaf(context, body, &self.front, key)?;
-        Ok((found != Err(self.front.count())).then(|| (self.front.clone(), 0, found)))
-    }
-
-    /// Returns the inner pages from the root to the leaf for a key.
-    fn path(&self, context: &mut Context<'_>, body: &mut Body, key: &[u8]) -> Result<Vec<Step>, Halt> {
-        let mut path: Vec<Step> = Vec::with_capacity(self.height.into());
-        for height in (1..=self.height).rev() {
-            let page = match path.last() {
-                Some(parent) => body.page(context, parent.child().row)?,
-                None => self.root.clone(),
-            };
-            let found = bisect(1..page.count(), |index| {
-                let separator = Child::of(page.cell(index)).separator;
-                let order = order_of(separator, &key[..key.len().min(self.separator_bytes())]);
-                if order.is_ne() || separator.len() < self.separator_bytes() {
-                    return Ok(order);
-                }
-                let top = page_below(context, body, &page, index)?;
-                let (leaf, _) = descend(context, body, top, height - 1, 0)?;
-                compare(context, body, &leaf, 0, key)
-            })?;
-            path.push(Step { page, index: found.unwrap_or_else(|next| next - 1) });
-        }
-        Ok(path)
-    }
-
     /// Returns the leaf that holds a rank, and the rank of its first element.
     fn leaf_at(&self, context: &mut Context<'_>, body: &mut Body, rank: u64) -> Result<(Page, u64), Halt> {
         let middle = self.middle_ranks();
@@ -216,7 +148,7 @@ impl Tree {
             _ if rank < middle.end => (&self.root, self.height, middle.start),
             _ => (&self.back, 0, middle.end),
         };
-        let (leaf, index) = descend(context, body, top.clone(), height, rank - first)?;
+        let (leaf, index) = descend(context, body, top, height, rank - first)?;
         Ok((leaf, rank - index as u64))
     }
 
@@ -298,30 +230,63 @@ impl Cursor<'_> {
 
 const WRONG_COUNT: &str = "a page of a collection has a wrong count";
 
-/// Returns the leaf that holds a rank below a page, and the index in it.
+/// Returns the leaf that holds a rank below a stored page, and the index in it.
 fn descend(
     context: &mut Context<'_>,
     body: &mut Body,
-    mut page: Page,
+    top: &Page,
     height: u8,
     mut rank: u64,
 ) -> Result<(Page, usize), Halt> {
+    let (mut page, mut patch, mut elements) = (top.clone(), Vec::new(), top.count() as u64);
     for _ in 0..height {
-        let holds = |cell| rank.checked_sub(Child::elements_of(cell)).map(|rest| rank = rest).is_none();
-        let index = page.all().position(holds).ok_or_else(|| damaged(context, WRONG_COUNT))?;
-        page = page_below(context, body, &page, index)?;
+        let mut holds =
+            |child: &Child<'_>| rank.checked_sub(child.elements).map(|rest| rank = rest).is_none();
+        let mut merged = Vec::new();
+        let (child, part) = Patch(&patch).divide(&page).find(|(child, _)| holds(child)).unwrap_or_default();
+        Patch(child.patch).merge(part, &mut merged);
+        (elements, page, patch) = (child.elements, body.page(context, child.row)?, merged);
     }
-    if rank < page.count() as u64 { Ok((page, rank as usize)) } else { Err(damaged(context, WRONG_COUNT)) }
+    let leaf = with_patch(context, page, 0, Patch(&patch), elements)?;
+    if rank < elements { Ok((leaf, rank as usize)) } else { Err(damaged(context, WRONG_COUNT)) }
+}
+
+/// Returns the page below a cell, with the cell's patch applied. `height` is that of the result.
+fn page_below(
+    context: &mut Context<'_>,
+    body: &mut Body,
+    child: &Child<'_>,
+    height: u8,
+) -> Result<Page, Halt> {
+    let stored = body.page(context, child.row)?;
+    with_patch(context, stored, height, Patch(child.patch), child.elements)
+}
+
+/// Applies a patch to a page, which must then have this many elements.
+fn with_patch(
+    context: &mut Context<'_>,
+    page: Page,
+    height: u8,
+    patch: Patch<'_>,
+    elements: u64,
+) -> Result<Page, Halt> {
+    let patched = match height {
+        _ if patch.0.is_empty() => Some(page),
+        _ if page.size() + patch.0.len() > PAGE_BYTES_MAX => None,
+        0 => Some(patch.apply_to_leaf(&page)),
+        _ => Some(patch.apply_to_inner(&page)),
+    };
+    patched.filter(|page| page.elements(height) == elements).ok_or_else(|| damaged(context, WRONG_COUNT))
 }
 
 #[inline]
-fn parts<'p>(context: &mut Context<'_>, leaf: &'p Page, index: usize) -> Result<[Part<'p>; 2], Halt> {
-    Part::both(leaf.cell(index)).ok_or_else(|| damaged(context, "an element of a collection is malformed"))
+fn parts<'p>(context: &mut Context<'_>, cell: &'p [u8]) -> Result<[Part<'p>; 2], Halt> {
+    Part::both(cell).ok_or_else(|| damaged(context, "an element of a collection is malformed"))
 }
 
 fn element(context: &mut Context<'_>, body: &Body, leaf: &Page, index: usize) -> Result<Element, Halt> {
-    let [key, value] = parts(context, leaf, index)?;
-    Ok(Element { key: body.whole(context, leaf, key)?, value: body.whole(context, leaf, value)? })
+    let ([key, value], bytes) = (parts(context, leaf.cell(index))?, leaf.bytes());
+    Ok(Element { key: body.whole(context, bytes, key)?, value: body.whole(context, bytes, value)? })
 }
 
 /// Compares a key of a leaf with `key`. Reads a long key only if its prefix does not decide.
@@ -333,9 +298,9 @@ fn compare(
     index: usize,
     key: &[u8],
 ) -> Result<Ordering, Halt> {
-    let [stored, _] = parts(context, leaf, index)?;
+    let [stored, _] = parts(context, leaf.cell(index))?;
     if stored.row.is_some() && key.starts_with(stored.bytes) {
-        return Ok(body.whole(context, leaf, stored)?[..].cmp(key));
+        return Ok(body.whole(context, leaf.bytes(), stored)?[..].cmp(key));
     }
     Ok(order_of(stored.bytes, key))
 }
@@ -348,15 +313,6 @@ fn order_of(one: &[u8], other: &[u8]) -> Ordering {
         (Some(one), Some(other)) if one != other => one.cmp(&other),
         _ => one.cmp(other),
     }
-}
-
-fn search_leaf(
-    context: &mut Context<'_>,
-    body: &Body,
-    leaf: &Page,
-    key: &[u8],
-) -> Result<Result<usize, usize>, Halt> {
-    bisect(0..leaf.count(), |index| compare(context, body, leaf, index, key))
 }
 
 /// A binary search whose comparison can fail.

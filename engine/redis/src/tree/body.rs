@@ -3,19 +3,20 @@
 //! Changes stay here until [`Body::flush`]. A command that ends with an error reply has therefore changed nothing, and
 //! one with many elements writes each page once.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::hint::black_box;
 
 use bytes::Bytes;
 
 use super::page::{Page, Part};
+use super::sizes;
 use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
 use crate::{BodyId, ROW_FORMAT};
 
-/// Number of unchanged pages that are kept: the paths of a few trees, but not all that a long walk reads.
-const RECENT_MAX: usize = 16;
+/// Limit on the unchanged pages that are kept: the upper levels of a few trees, but not all that a long walk reads.
+const RECENT_BYTES_MAX: usize = 4 << 20;
 const CACHE_LINE_BYTES: usize = 64;
 
 /// The rows of a collection. Their numbers begin at 1 and are not used again.
@@ -28,7 +29,8 @@ pub(crate) struct Body {
     /// `last_row` before this command.
     last_stored_row: u64,
     changes: BTreeMap<u64, Change>,
-    recent: VecDeque<(u64, Page)>,
+    recent: BTreeMap<u64, Page>,
+    recent_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -36,6 +38,13 @@ enum Change {
     Page(Page),
     Long(Bytes),
     Deleted,
+}
+
+/// Brings bytes into the CPU's cache. These loads do not depend on each other, so their misses overlap; those of a search
+/// do not.
+#[inline]
+pub(super) fn load_lines(bytes: &[u8]) {
+    black_box(bytes.as_chunks::<CACHE_LINE_BYTES>().0.iter().fold(0, |all, line| all | line[0]));
 }
 
 impl Body {
@@ -58,28 +67,32 @@ impl Body {
         if let Some(Change::Page(page)) = self.changes.get(&row) {
             return Ok(page.clone());
         }
-        if let Some((_, page)) = self.recent.iter().find(|(other, _)| *other == row) {
+        if let Some(page) = self.recent.get(&row) {
             return Ok(page.clone());
         }
         let bytes = self.read(context, row)?;
-        // These loads do not depend on each other, so their cache misses overlap; those of a binary search do not.
-        black_box(bytes.as_chunks::<CACHE_LINE_BYTES>().0.iter().fold(0, |all, line| all | line[0]));
+        if bytes.len() <= sizes().leaf {
+            load_lines(&bytes);
+        }
         let page = Page::decode(bytes).filter(|page| page.count() > 0);
         let page = page.ok_or_else(|| damaged(context, "a page of a collection is malformed"))?;
-        self.recent.truncate(RECENT_MAX - 1);
-        self.recent.push_front((row, page.clone()));
+        if self.recent_bytes > RECENT_BYTES_MAX {
+            (self.recent, self.recent_bytes) = Default::default();
+        }
+        self.recent_bytes += page.size();
+        self.recent.insert(row, page.clone());
         Ok(page)
     }
 
-    /// Returns all bytes of a key or a value in this page.
+    /// Returns all bytes of a key or a value that lies in `page`.
     pub(super) fn whole(
         &self,
         context: &mut Context<'_>,
-        page: &Page,
+        page: &Bytes,
         part: Part<'_>,
     ) -> Result<Bytes, Halt> {
         let Some(row) = part.row else {
-            return Ok(page.bytes().slice_ref(part.bytes));
+            return Ok(page.slice_ref(part.bytes));
         };
         let record = match self.changes.get(&row) {
             Some(Change::Long(record)) => record.clone(),

@@ -9,8 +9,7 @@
 use bytes::{Buf, Bytes};
 
 use super::page::{Child, Page};
-use super::patch::page_below;
-use super::{Body, Shape, Tree, WRONG_COUNT, parts};
+use super::{Body, Shape, Tree, page_below, parts};
 use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
@@ -132,17 +131,14 @@ impl Walk<'_, '_, '_> {
         for index in 0..page.count() {
             if height > 0 {
                 let child = Child::of(page.cell(index));
-                let below = page_below(self.context, self.body, page, index)?;
-                if below.elements(height - 1) != child.elements {
-                    return Err(damaged(self.context, WRONG_COUNT));
-                }
+                let below = page_below(self.context, self.body, &child, height - 1)?;
                 self.page(&below, height - 1, nested)?;
                 (self.visit)(self.context, self.body, child.row)?;
                 continue;
             }
-            let [key, value] = parts(self.context, page, index)?;
+            let [key, value] = parts(self.context, page.cell(index))?;
             if let Some(nesting) = nested {
-                let bytes = self.body.whole(self.context, page, value)?;
+                let bytes = self.body.whole(self.context, page.bytes(), value)?;
                 Bundle::decode(self.context, &bytes)?
                     .trees
                     .iter()

@@ -4,7 +4,6 @@
 //!   page        ROW_FORMAT | count: u16 | the end of each cell: u16 ... | cells          an empty page has no bytes
 //!   leaf cell   key length << 2 | LONG_VALUE | LONG_KEY: u16 | key | value
 //!   inner cell  elements below: u48 | row of the child: u48 | length of the separator: u8 | separator | patch
-//!   patch       a page of leaf cells without long parts; a cell with REMOVED has only a key
 //! ```
 //!
 //! A long key is its prefix and the row that holds all of it; a long value is its row. Numbers are little-endian.
@@ -17,15 +16,14 @@ use crate::ROW_FORMAT;
 
 pub(super) const LONG_KEY: u16 = 1;
 pub(super) const LONG_VALUE: u16 = 2;
-pub(super) const REMOVED: u16 = LONG_VALUE;
 
 /// Length of the format and the count.
 const HEADER_BYTES: usize = 3;
 /// Length of a row number or a count.
 const NUMBER_BYTES: usize = 6;
 
-/// No valid page is longer. The cells of three pages therefore fit 16 bits.
-const PAGE_BYTES_MAX: usize = 16 << 10;
+/// No valid page is longer. The ends of the cells therefore fit 16 bits, also while a page is being changed.
+pub(super) const PAGE_BYTES_MAX: usize = 56 << 10;
 
 /// A page whose cells lie within its bytes. The contents of the cells are not checked.
 #[derive(Clone, Debug, Default)]
@@ -39,18 +37,40 @@ pub(super) enum Slack {
     Shared,
 }
 
+/// What limits a page, and the limit.
+#[derive(Clone, Copy)]
+pub(super) enum Load {
+    Bytes(usize),
+    Cells(usize),
+}
+
+impl Load {
+    pub(super) fn of(self, page: &Page) -> usize {
+        match self {
+            Load::Bytes(_) => page.size().max(HEADER_BYTES),
+            Load::Cells(_) => page.count(),
+        }
+    }
+
+    pub(super) fn max(self) -> usize {
+        let (Load::Bytes(max) | Load::Cells(max)) = self;
+        max
+    }
+}
+
 /// A part of a new page.
-#[derive(Clone)]
 pub(super) enum Piece<'p> {
     Cells(&'p Page, Range<usize>),
     Cell(&'p [u8]),
 }
 
 impl<'p> Piece<'p> {
+    #[inline]
     fn count(&self) -> usize {
         if let Piece::Cells(_, range) = self { range.len() } else { 1 }
     }
 
+    #[inline]
     fn bytes(&self) -> &'p [u8] {
         match self {
             Piece::Cells(page, range) => page.layout().span(range.clone()),
@@ -86,6 +106,48 @@ impl<'p> Layout<'p> {
     }
 }
 
+/// Writes a page whose number of cells is known.
+pub(super) struct Builder {
+    out: Vec<u8>,
+    /// The position of the next cell's end, and that of the first cell.
+    next_end: usize,
+    cells: usize,
+}
+
+impl Builder {
+    pub(super) fn new(count: usize, capacity: usize) -> Builder {
+        let (mut out, cells) = (Vec::with_capacity(capacity), HEADER_BYTES + 2 * count);
+        out.push(ROW_FORMAT);
+        out.extend_from_slice(&(count as u16).to_le_bytes());
+        out.resize(cells, 0);
+        Builder { out, next_end: HEADER_BYTES, cells }
+    }
+
+    /// Adds the cell that `write` appends.
+    #[inline]
+    pub(super) fn push(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+        write(&mut self.out);
+        let end = (self.out.len() - self.cells) as u16;
+        self.out[self.next_end..][..2].copy_from_slice(&end.to_le_bytes());
+        self.next_end += 2;
+    }
+
+    fn copy(&mut self, page: &Page, range: Range<usize>) {
+        let layout = page.layout();
+        let shift = (self.out.len() - self.cells).wrapping_sub(layout.start(range.start)) as u16;
+        let ends = self.out[self.next_end..self.cells].as_chunks_mut().0;
+        for (new, old) in ends.iter_mut().zip(&layout.ends[range.clone()]) {
+            *new = u16::from_le_bytes(*old).wrapping_add(shift).to_le_bytes();
+        }
+        self.next_end += 2 * range.len();
+        self.out.extend_from_slice(layout.span(range));
+    }
+
+    pub(super) fn finish(self) -> Page {
+        if self.cells == HEADER_BYTES { Page::default() } else { Page(self.out.into()) }
+    }
+}
+
 impl Page {
     pub(super) fn decode(bytes: Bytes) -> Option<Page> {
         if bytes.is_empty() {
@@ -99,32 +161,17 @@ impl Page {
     }
 
     /// Returns a page of these cells. They must be below 64 KiB.
-    pub(super) fn of<'p>(pieces: impl Iterator<Item = Piece<'p>> + Clone) -> Page {
-        let sum = |(count, size), piece: Piece<'_>| (count + piece.count(), size + piece.bytes().len());
-        let (count, size) = pieces.clone().fold((0, 0), sum);
-        if count == 0 {
-            return Page::default();
-        }
-        let mut out = Vec::with_capacity(HEADER_BYTES + 2 * count + size);
-        out.push(ROW_FORMAT);
-        out.extend_from_slice(&(count as u16).to_le_bytes());
-        let mut start = 0;
-        for piece in pieces.clone() {
-            let end = start + piece.bytes().len();
-            if let Piece::Cells(page, range) = piece {
-                let (layout, moved) = (page.layout(), out.len());
-                let shift = start.wrapping_sub(layout.start(range.start)) as u16;
-                out.extend_from_slice(layout.ends[range].as_flattened());
-                for end in out[moved..].as_chunks_mut().0 {
-                    *end = u16::from_le_bytes(*end).wrapping_add(shift).to_le_bytes();
-                }
-            } else {
-                out.extend_from_slice(&(end as u16).to_le_bytes());
+    pub(super) fn of(pieces: &[Piece<'_>]) -> Page {
+        let sum = |(count, size), piece: &Piece<'_>| (count + piece.count(), size + piece.bytes().len());
+        let (count, size) = pieces.iter().fold((0, 0), sum);
+        let mut out = Builder::new(count, HEADER_BYTES + 2 * count + size);
+        for piece in pieces {
+            match piece {
+                Piece::Cells(page, range) => out.copy(page, range.clone()),
+                Piece::Cell(cell) => out.push(|out| out.extend_from_slice(cell)),
             }
-            start = end;
         }
-        pieces.for_each(|piece| out.extend_from_slice(piece.bytes()));
-        Page(out.into())
+        out.finish()
     }
 
     pub(super) fn bytes(&self) -> &Bytes {
@@ -174,56 +221,43 @@ impl Page {
     pub(super) fn with(&self, range: Range<usize>, new: &[&[u8]]) -> Page {
         let (before, after) =
             (Piece::Cells(self, 0..range.start), Piece::Cells(self, range.end..self.count()));
-        Page::of([before].into_iter().chain(new.iter().map(|cell| Piece::Cell(cell))).chain([after]))
-    }
-
-    pub(super) fn size_with(&self, range: Range<usize>, new: &[&[u8]]) -> usize {
-        let added: usize = new.iter().map(|cell| cell.len() + 2).sum();
-        self.size().max(HEADER_BYTES) + added - 2 * range.len() - self.layout().span(range).len()
-    }
-
-    /// Returns a copy of an inner page in which a cell counts more or fewer elements.
-    pub(super) fn with_growth(&self, index: usize, growth: i64) -> Page {
-        let (layout, mut out) = (self.layout(), self.0.to_vec());
-        let cell = self.cell(index);
-        let start = self.size() - layout.cells.len() + layout.start(index);
-        let elements = Child::elements_of(cell).wrapping_add_signed(growth).to_le_bytes();
-        let length = NUMBER_BYTES.min(cell.len());
-        out[start..start + length].copy_from_slice(&elements[..length]);
-        Page(out.into())
-    }
-
-    /// Like [`Page::with`], but returns as many pages of about `bytes_max` as the cells need: none for no cells.
-    pub(super) fn splice(
-        &self,
-        range: Range<usize>,
-        new: &[&[u8]],
-        bytes_max: usize,
-        slack: Slack,
-    ) -> Vec<Page> {
-        let size = self.size_with(range.clone(), new);
-        if size <= bytes_max {
-            return if size > HEADER_BYTES { vec![self.with(range, new)] } else { Vec::new() };
+        match new {
+            [] => Page::of(&[before, after]),
+            [cell] => Page::of(&[before, Piece::Cell(cell), after]),
+            _ => {
+                let new = new.iter().map(|cell| Piece::Cell(cell));
+                Page::of(&[before].into_iter().chain(new).chain([after]).collect::<Vec<_>>())
+            }
         }
-        let (before, after) = (self.cells(0..range.start), self.cells(range.end..self.count()));
-        let cells: Vec<&[u8]> = before.chain(new.iter().copied()).chain(after).collect();
-        let target = if matches!(slack, Slack::Shared) { size / size.div_ceil(bytes_max) } else { bytes_max };
-        let fitting = |cells: &mut dyn Iterator<Item = &&[u8]>| {
-            let mut size = HEADER_BYTES;
-            let fits = |cell: &&&[u8]| {
-                let had_room = size < target;
-                size += cell.len() + 2;
-                had_room && size <= bytes_max
+    }
+
+    /// Returns as many pages as the cells need, if each may have this `load`: none for no cells.
+    pub(super) fn split(self, load: Load, slack: Slack) -> Vec<Page> {
+        let (all, max) = (load.of(&self), load.max());
+        if all <= max {
+            return if self.count() > 0 { vec![self] } else { Vec::new() };
+        }
+        let target = if matches!(slack, Slack::Shared) { all.div_ceil(all.div_ceil(max)) } else { max };
+        let fitting = |cells: &mut dyn Iterator<Item = &[u8]>| {
+            let mut sum = load.of(&Page::default());
+            let fits = |cell: &&[u8]| {
+                let had_room = sum < target;
+                sum += if matches!(load, Load::Bytes(_)) { cell.len() + 2 } else { 1 };
+                had_room && sum <= max
             };
             cells.take_while(fits).count().max(1)
         };
-        let (mut rest, mut pages) = (&cells[..], Vec::new());
+        let (mut rest, mut pages) = (0..self.count(), Vec::new());
         while !rest.is_empty() {
-            let taken = match slack {
-                Slack::First => rest.split_off(rest.len() - fitting(&mut rest.iter().rev())..),
-                Slack::Last | Slack::Shared => rest.split_off(..fitting(&mut rest.iter())),
+            let (start, end) = (rest.start, rest.end);
+            let taken = if matches!(slack, Slack::First) {
+                rest.end -= fitting(&mut self.cells(start..end).rev());
+                rest.end..end
+            } else {
+                rest.start += fitting(&mut self.cells(start..end));
+                start..rest.start
             };
-            pages.push(Page::of(taken.unwrap_or_default().iter().map(|cell| Piece::Cell(cell))));
+            pages.push(Page::of(&[Piece::Cells(&self, taken)]));
         }
         if matches!(slack, Slack::First) {
             pages.reverse();
@@ -232,6 +266,7 @@ impl Page {
     }
 }
 
+#[inline]
 pub(super) fn put_number(out: &mut Vec<u8>, number: u64) {
     out.extend_from_slice(&number.to_le_bytes()[..NUMBER_BYTES]);
 }
@@ -247,13 +282,12 @@ fn number([a, b, c, d, e, f]: [u8; NUMBER_BYTES]) -> u64 {
 }
 
 /// A cell of an inner page.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct Child<'p> {
     pub(super) elements: u64,
     pub(super) row: u64,
-    /// The first bytes of the first key below the cell, as of the last time that its leaf was written.
+    /// The first bytes of the first key in the stored pages below the cell.
     pub(super) separator: &'p [u8],
-    /// Empty unless the child is a leaf.
     pub(super) patch: &'p [u8],
 }
 
@@ -277,14 +311,13 @@ impl Child<'_> {
         cell.first_chunk().map_or(0, |elements| number(*elements))
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
-        let mut cell = Vec::with_capacity(2 * NUMBER_BYTES + 1 + self.separator.len() + self.patch.len());
-        put_number(&mut cell, self.elements);
-        put_number(&mut cell, self.row);
-        cell.push(self.separator.len() as u8);
-        cell.extend_from_slice(self.separator);
-        cell.extend_from_slice(self.patch);
-        cell
+    #[inline]
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
+        put_number(out, self.elements);
+        put_number(out, self.row);
+        out.push(self.separator.len() as u8);
+        out.extend_from_slice(self.separator);
+        out.extend_from_slice(self.patch);
     }
 }
 

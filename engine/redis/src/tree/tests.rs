@@ -23,13 +23,16 @@ pub(super) fn sizes() -> Sizes {
 /// Makes the pages of this thread so small that a few elements need several levels.
 pub(crate) fn use_tiny_pages() {
     CURRENT.set(Sizes {
-        page: 96,
-        patch: 24,
-        root: [48, 64],
+        leaf: 96,
+        root_leaf: 48,
+        cells: 5,
+        root_cells: 2,
+        patch: 40,
+        change: 16,
         end: 40,
         element: 24,
         prefix: 10,
-        separator: 4,
+        separator: 10,
     });
 }
 
@@ -60,6 +63,16 @@ fn change(
 fn below(seed: u64) -> impl FnMut(u64) -> u64 {
     let mut random = SplitMix64::seed_from_u64(seed);
     move |bound| random.next_u64() % bound
+}
+
+/// Returns the number of levels on the leftmost path that have a patch.
+fn levels_with_patches(context: &mut Context<'_>, body: &mut Body, tree: &Tree) -> Result<usize, Halt> {
+    let (mut page, mut levels) = (tree.root.clone(), 0);
+    for _ in 0..tree.height {
+        levels += usize::from(page.all().any(|cell| !Child::of(cell).patch.is_empty()));
+        page = body.page(context, Child::of(page.cell(0)).row)?;
+    }
+    Ok(levels)
 }
 
 /// Returns text of varied length, often with a long common prefix.
@@ -130,7 +143,7 @@ fn tree_by_key_equals_a_map() {
 #[test]
 fn patches_and_changes_by_rank_equal_a_map() {
     use_tiny_pages();
-    CURRENT.set(Sizes { page: 160, patch: 44, element: 44, ..sizes() });
+    CURRENT.set(Sizes { leaf: 160, patch: 60, element: 44, ..sizes() });
     for (seed, shape) in (0..6).zip([Shape::Ordered, Shape::Hashed].into_iter().cycle()) {
         let (mut memory, mut model, mut below) = (Memory::new(), BTreeMap::new(), below(seed));
         let mut patched = 0;
@@ -154,14 +167,13 @@ fn patches_and_changes_by_rank_equal_a_map() {
                 } else {
                     assert_eq!(tree.change(context, body, &key, None, exists)?, model.remove(&key).is_some());
                 }
-                let path = tree.path(context, body, b"11")?;
-                patched += usize::from(path.last().is_some_and(|parent| !parent.child().patch.is_empty()));
+                patched += usize::from(levels_with_patches(context, body, tree)? > 1);
                 let found = tree.range(context, body, 0..u64::MAX, false)?;
                 assert!(found.iter().map(|it| (&it.key, &it.value)).eq(&model), "seed {seed}, step {step}");
                 Ok(())
             });
         }
-        assert!(patched > 100, "seed {seed} met only {patched} patches");
+        assert!(patched > 100, "seed {seed} had patches on several levels only {patched} times");
     }
 }
 
@@ -169,7 +181,7 @@ fn patches_and_changes_by_rank_equal_a_map() {
 #[test]
 fn commands_with_many_changes_of_long_keys_equal_a_map() {
     use_tiny_pages();
-    CURRENT.set(Sizes { page: 160, patch: 70, element: 70, prefix: 6, ..sizes() });
+    CURRENT.set(Sizes { leaf: 160, patch: 70, change: 35, element: 70, prefix: 9, separator: 9, ..sizes() });
     for (seed, shape) in (14..20).zip([Shape::Ordered, Shape::Hashed].into_iter().cycle()) {
         let (mut memory, mut model, mut below) = (Memory::new(), BTreeMap::new(), below(seed));
         for step in 0..1500 {
@@ -195,6 +207,55 @@ fn commands_with_many_changes_of_long_keys_equal_a_map() {
                 Ok(())
             });
         }
+    }
+}
+
+/// Patches above hide whole subtrees, while changes by rank and long keys move the separators beside them.
+#[test]
+fn runs_of_removals_and_insertions_equal_a_map() {
+    use_tiny_pages();
+    for seed in 0..24 {
+        CURRENT.set(Sizes { leaf: 64, cells: 3 + seed as usize % 6, patch: 60 << (seed % 4), ..sizes() });
+        let (mut memory, mut model, mut below) = (Memory::new(), BTreeMap::new(), below(seed));
+        for step in 0..400 {
+            let (first, removes) = (below(400), below(10) < [3, 7][step / 100 % 2]);
+            change(&mut memory, |context, trees, body| {
+                let tree = &mut trees[0];
+                for number in first..first + below(50) {
+                    let key = Bytes::from(format!(
+                        "{number:03}{}",
+                        if number % 37 == 0 { "-is-longer" } else { "" }
+                    ));
+                    let value = Bytes::from(if below(40) == 0 {
+                        "too long for a patch".into()
+                    } else {
+                        step.to_string()
+                    });
+                    if removes {
+                        assert_eq!(tree.remove(context, body, &key)?, model.remove(&key).is_some());
+                    } else {
+                        assert_eq!(
+                            tree.put(context, body, &key, &value)?,
+                            model.insert(key, value).is_none()
+                        );
+                    }
+                }
+                for (rank, (key, value)) in model.iter().enumerate() {
+                    assert_eq!(tree.search(context, body, key)?, Ok(rank as u64), "seed {seed}, step {step}");
+                    assert_eq!(
+                        tree.get(context, body, key)?.as_ref(),
+                        Some(value),
+                        "seed {seed}, step {step}"
+                    );
+                }
+                assert_eq!(tree.len(), model.len() as u64);
+                Ok(())
+            });
+        }
+        change(&mut memory, |context, trees, body| {
+            model.keys().try_for_each(|key| trees[0].remove(context, body, key).map(drop))
+        });
+        assert_eq!(memory.row_count(), 0, "seed {seed}");
     }
 }
 
