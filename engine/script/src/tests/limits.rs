@@ -46,6 +46,13 @@ fn memory_limit_cannot_be_escaped() {
     let mut client = Client::new(limits);
     assert_eq!(client.run(&format!("{wide} return t"), None), Err(Stop::Memory));
     assert_eq!(client.run("local t = {} t[1], t[2] = t, t return t", None), Err(Stop::Memory));
+    // The new key shrinks the array of a table. The limit decides which allocation is refused.
+    let shrinking = "local src, head = {}, false for i = 1, 128 do src[i] = i end while true do \
+                     local t = {unpack(src)} for i = 65, 128 do t[i] = nil end t.prev = head head = t end";
+    for step in 0..16 {
+        let memory_bytes = (1 << 20) + step * 37_000;
+        assert_stopped(Limits { memory_bytes, ..limits }, Stop::Memory, &[shrinking]);
+    }
 }
 
 #[test]
