@@ -14,6 +14,7 @@ use std::cell::{Cell, RefCell};
 use std::ffi::{CStr, c_int, c_void};
 use std::ptr::{self, NonNull};
 use std::rc::Rc;
+use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -82,6 +83,13 @@ struct Shared {
 impl Vm {
     /// Returns a state with Luau's base, coroutine, math, string and table libraries.
     pub(crate) fn new() -> Vm {
+        static FLAGS: Once = Once::new();
+        FLAGS.call_once(|| {
+            // Without this flag, an allocation that is refused while a table shrinks corrupts the heap.
+            // SAFETY: the name is a C string, and no state exists yet that could read the flag.
+            let is_known = unsafe { ffi::luau_setfflag(c"LuauTableRobustOom".as_ptr(), 1) } != 0;
+            assert!(is_known, "this version of Luau lacks the flag LuauTableRobustOom");
+        });
         let shared = Rc::<Shared>::default();
         let data = Rc::as_ptr(&shared).cast_mut().cast();
         // SAFETY: `shared` outlives the state. Opening a library only allocates.
