@@ -17,10 +17,7 @@ const UNPACK_VALUES_MAX: i64 = 8000;
 pub(crate) fn register(lua: Lua<'_>) {
     lua.register(c"_G", &[(c"collectgarbage", collectgarbage), (c"unpack", unpack)]);
     lua.register(c"math", &[(c"random", random), (c"randomseed", randomseed)]);
-    lua.register(
-        c"string",
-        &[(c"find", find), (c"match", pattern), (c"gmatch", pattern), (c"gsub", pattern)],
-    );
+    lua.register(c"string", &[(c"find", find), (c"match", pattern), (c"gmatch", pattern), (c"gsub", gsub)]);
     lua.register(c"internal", &[(c"load", load), (c"locate", locate), (c"null", null)]);
 }
 
@@ -109,6 +106,28 @@ fn pattern(lua: Lua<'_>) -> Result<c_int, Error> {
         return Err("pattern is too long for a string of this length".into());
     }
     Ok(FORWARD)
+}
+
+/// Rewrites the escapes of a replacement that Luau refuses. In Lua 5.1, `%` before any character but a digit yields
+/// that character, and a zero byte at the end of the text.
+fn gsub(lua: Lua<'_>) -> Result<c_int, Error> {
+    if let Item::String(text) = lua.get(3)
+        && text.contains(&b'%')
+    {
+        lua.check(text.len())?;
+        let (mut strict, mut bytes) = (Vec::<u8>::with_capacity(text.len()), text.iter().copied());
+        while let Some(byte) = bytes.next() {
+            match (byte == b'%').then(|| bytes.next().unwrap_or(0)) {
+                Some(escaped @ (b'%' | b'0'..=b'9')) => strict.extend([byte, escaped]),
+                escaped => strict.push(escaped.unwrap_or(byte)),
+            }
+        }
+        if strict != text {
+            lua.push_string(&strict)?;
+            lua.replace(3);
+        }
+    }
+    pattern(lua)
 }
 
 /// Searches plain text in linear time. Luau's search is quadratic, and cannot be interrupted.
