@@ -10,14 +10,31 @@ use crate::vm::{Error, FORWARD, Item, Lua};
 /// the subject for one item of the pattern, and an item such as `[abc]` can be as long as the pattern.
 const PATTERN_WORK_MAX: usize = 1 << 31;
 
+/// The most bytes in the string arguments of a function that converts any number of them to numbers. Luau cannot be
+/// interrupted meanwhile. No script has more memory than this, so only a repeated string exceeds it.
+const ARGUMENT_BYTES_MAX: usize = 1 << 28;
+
 /// The most arguments and results of `unpack` together, as in Redis. Dramatiq doubles a table until `unpack`
 /// fails; with Luau's own limit of a million, that can reach the limit on memory first.
 const UNPACK_VALUES_MAX: i64 = 8000;
 
 pub(crate) fn register(lua: Lua<'_>) {
     lua.register(c"_G", &[(c"collectgarbage", collectgarbage), (c"unpack", unpack)]);
-    lua.register(c"math", &[(c"random", random), (c"randomseed", randomseed)]);
-    lua.register(c"string", &[(c"find", find), (c"match", pattern), (c"gmatch", pattern), (c"gsub", gsub)]);
+    lua.register(
+        c"math",
+        &[(c"random", random), (c"randomseed", randomseed), (c"max", numbers), (c"min", numbers)],
+    );
+    lua.register(
+        c"string",
+        &[
+            (c"find", find),
+            (c"match", pattern),
+            (c"gmatch", pattern),
+            (c"gsub", gsub),
+            (c"char", numbers),
+            (c"format", numbers),
+        ],
+    );
     lua.register(c"internal", &[(c"load", load), (c"locate", locate), (c"null", null)]);
 }
 
@@ -98,6 +115,14 @@ fn random(lua: Lua<'_>) -> Result<c_int, Error> {
 fn randomseed(lua: Lua<'_>) -> Result<c_int, Error> {
     lua.run().random = Some(u64::from(lua.integer_argument(1)? as u32) << 16 | 0x330e);
     Ok(0)
+}
+
+fn numbers(lua: Lua<'_>) -> Result<c_int, Error> {
+    let length = |index: c_int| if let Item::String(text) = lua.get(index) { text.len() } else { 0 };
+    if (1..=lua.top()).map(length).sum::<usize>() > ARGUMENT_BYTES_MAX {
+        return Err("string arguments are too long".into());
+    }
+    Ok(FORWARD)
 }
 
 fn pattern(lua: Lua<'_>) -> Result<c_int, Error> {

@@ -98,6 +98,16 @@ fn plain_search_takes_linear_time() {
 }
 
 #[test]
+fn conversion_of_numeric_strings_is_bounded() {
+    let mut client = Client::new(Limits::default());
+    let wide = "local s, t = ('0'):rep(1e6), {} for i = 1, 300 do t[i] = s end";
+    for call in ["math.max(", "math.min(", "string.char(", "('%d'):rep(300):format("] {
+        let reply = client.eval(&format!("{wide} return {call}unpack(t))"));
+        assert!(reply.contains("arguments are too long"), "{call}: {reply}");
+    }
+}
+
+#[test]
 fn cache_is_bounded() {
     let mut client = Client::new(Limits { cache_bytes: 1 << 20, ..Limits::default() });
     let padding = "x".repeat(8000);
