@@ -14,7 +14,7 @@
 //! ```
 //!
 //! Invariants:
-//! - A task changes nothing but its overlay, so it can be dropped or repeated at any point.
+//! - A task changes nothing but its overlay and the least next `TIME`, so it can be dropped or repeated at any point.
 //! - Every key that a script read is watched. The rows of a collection are covered by its head. The set of keys (`KEYS`)
 //!   cannot be watched, so a script sees it only on an empty overlay, and relies on the latch of its slot.
 //! - The overlay may contain changes that never take effect. A script that read it gets its reply only from the log.
@@ -27,7 +27,8 @@ pub(crate) mod texts;
 mod view;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use net::protocol::{Program, ProgramCommand, Watched};
@@ -57,6 +58,20 @@ pub struct Task {
     pub(crate) overlay: Overlay,
     pub(crate) conditions: Conditions,
     pub(crate) control: Arc<Control>,
+    /// The least shard's time that `TIME` may use next. All tasks of one leadership share it.
+    pub(crate) next_time_us: Arc<AtomicU64>,
+}
+
+impl Task {
+    /// Returns the time of day for `TIME`, `elapsed` after the task began. It rises with each call, because scripts use
+    /// it as a unique name.
+    fn time_us(&self, elapsed: Duration) -> u64 {
+        let Conditions { now_ms, rest_us, ahead_ms, .. } = self.conditions;
+        let passed_us = rest_us + u64::try_from(elapsed.as_micros()).unwrap_or(0);
+        self.next_time_us.fetch_max(now_ms.saturating_mul(1000).saturating_add(passed_us), Ordering::Relaxed);
+        let time_us = self.next_time_us.fetch_add(1, Ordering::Relaxed);
+        time_us.saturating_add_signed(ahead_ms.saturating_mul(-1000))
+    }
 }
 
 /// The times and limits of a task.
@@ -65,6 +80,8 @@ pub(crate) struct Conditions {
     /// The shard's time, and its lead over the wall clocks.
     pub now_ms: u64,
     pub ahead_ms: i64,
+    /// The microseconds by which the task begins after `now_ms`.
+    pub rest_us: u64,
     /// The state machine's clock. An expiry after it is not in the log yet.
     pub applied_ms: u64,
     pub level: Level,

@@ -22,6 +22,7 @@ mod results;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use net::protocol::{
@@ -29,7 +30,7 @@ use net::protocol::{
 };
 use net::slot::slot_of;
 use net::types::RequestId;
-use raft::Nanos;
+use raft::{Nanos, Term};
 use script::Stop;
 
 use super::programs::invalid;
@@ -55,6 +56,8 @@ pub(super) struct Scripts {
     latches: BTreeMap<u32, Latch>,
     /// Number of programs that were passed to script threads.
     started: u64,
+    /// For each shard, the last term with scripts and its [`Task::next_time_us`]. That outlasts an idle latch.
+    next_times: BTreeMap<u32, (Term, Arc<AtomicU64>)>,
     tasks: Vec<Task>,
     done: Vec<Done>,
 }
@@ -272,6 +275,12 @@ impl Core {
             (PROVISIONAL + self.scripts.started, Arc::<scripting::Control>::default());
         self.scripts.started += u64_of(latch.batch.len());
         latch.running = Some((first_version, control.clone()));
+        let next_time = self.scripts.next_times.entry(shard).or_insert_with(|| (latch.term, Arc::default()));
+        if next_time.0 != latch.term {
+            // Under another leader, the shard's time may have gone back.
+            *next_time = (latch.term, Arc::default());
+        }
+        let next_time_us = next_time.1.clone();
         self.scripts.tasks.push(Task {
             shard,
             engine: replica.engine.clone(),
@@ -281,6 +290,7 @@ impl Core {
             conditions: Conditions {
                 now_ms,
                 ahead_ms: replica.clock.ahead_ms,
+                rest_us: replica.clock.rest_us(clock.now),
                 applied_ms: replica.clock.applied_ms,
                 level: clock.level,
                 key_bytes_max: usize_of(self.config.key_bytes_max),
@@ -288,6 +298,7 @@ impl Core {
                 entry_bytes_max,
             },
             control,
+            next_time_us,
         });
     }
 

@@ -72,6 +72,8 @@ pub(super) struct Host<'a> {
     pub receivers: &'a Receivers,
     /// Returns the time since the program began.
     pub elapsed: &'a dyn Fn() -> Duration,
+    /// Returns the time of day, which rises with each call.
+    pub time_us: &'a dyn Fn() -> u64,
     pub time_limit: Duration,
     /// The database that the present command uses.
     pub namespace: u8,
@@ -173,10 +175,10 @@ impl Host<'_> {
             ("select", [number]) => self.select(number),
             ("time", _) => {
                 // Unlike the time of expiries, it passes during the script.
-                let elapsed_ms = u64::try_from((self.elapsed)().as_millis()).unwrap_or(0);
-                let Conditions { now_ms, ahead_ms, .. } = self.conditions;
-                let ms = (now_ms + elapsed_ms).saturating_add_signed(ahead_ms.saturating_neg());
-                Value::Array([ms / 1000, ms % 1000 * 1000].map(|part| Value::bulk(part.to_string())).into())
+                let us = (self.time_us)();
+                Value::Array(
+                    [us / 1_000_000, us % 1_000_000].map(|part| Value::bulk(part.to_string())).into(),
+                )
             }
             ("info", _) => Value::Verbatim { format: *b"txt", text: Bytes::from_static(INFO.as_bytes()) },
             ("cluster|keyslot", [_, key]) => Value::Integer(slot_of(key).into()),

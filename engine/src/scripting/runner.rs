@@ -167,6 +167,7 @@ impl Runner {
             may_write: run.may_write,
             receivers: &*self.receivers,
             elapsed: &|| (run.elapsed)().saturating_sub(begun),
+            time_us: &|| task.time_us((run.elapsed)()),
             time_limit: self.time_limit,
             namespace: 0,
             writes: Vec::new(),

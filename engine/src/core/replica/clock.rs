@@ -114,6 +114,11 @@ impl ShardClock {
         self.zero_us.is_some()
     }
 
+    /// Returns the microseconds since the shard's time reached its present millisecond.
+    pub fn rest_us(&self, now: Nanos) -> u64 {
+        self.zero_us.map_or(0, |zero| zero.saturating_add(micros(now)).rem_euclid(1_000).unsigned_abs())
+    }
+
     fn by_wall_clock(&self, clock: Clock) -> i64 {
         signed(clock.wall_ms).saturating_add(self.ahead_ms)
     }

@@ -411,6 +411,24 @@ fn leader_asks_for_a_text_that_it_lacks() {
 }
 
 #[test]
+fn time_counts_microseconds_and_never_repeats() {
+    let mut scene = Scene::new();
+    let mut time_after = |elapsed_us: u64| {
+        let id = scene.ask(eval("local time = redis.call('time'); return time[1] * 1e6 + time[2]"));
+        let task = scene.task().expect("a task");
+        // Any thread may get the next task.
+        let mut runner = Runner::new(Duration::from_secs(60), 32 << 20, Box::new(|_, _| 0));
+        scene.finish(runner.run(task, &|| Duration::from_micros(elapsed_us)));
+        match scene.replies(id).remove(0) {
+            Value::Integer(time) => time,
+            other => panic!("{other:?}"),
+        }
+    };
+    let first = time_after(0);
+    assert_eq!([0, 250, 0, 1500].map(|elapsed_us| time_after(elapsed_us) - first), [1, 250, 251, 1500]);
+}
+
+#[test]
 fn library_command_that_fails_changes_nothing() {
     let mut scene = Scene::new();
     let mut function = |args: &[&str]| {
