@@ -137,6 +137,14 @@ pub enum FormatError {
         /// Offset at which the file ends.
         offset: u64,
     },
+    /// Another dump follows the end.
+    #[error(
+        "the first dump is loaded, but not the one that follows at byte {offset}; load each dump separately"
+    )]
+    Concatenated {
+        /// Offset of the second dump.
+        offset: u64,
+    },
     /// The file cannot be read.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -351,6 +359,12 @@ impl<R: Read> Reader<R> {
                 records_of(payload.into(), kind == PIECES).ok_or_else(|| damaged("a record is malformed"))?
             }
             END if payload == self.records.to_le_bytes() => {
+                let mut rest = Vec::new();
+                self.input.by_ref().take(wide(MAGIC.len())).read_to_end(&mut rest)?;
+                if rest.starts_with(MAGIC) {
+                    let offset = self.offset + wide(BLOCK_HEADER_BYTES) + u64::from(length);
+                    return Err(FormatError::Concatenated { offset });
+                }
                 self.ended = true;
                 return Ok(None);
             }

@@ -82,6 +82,15 @@ fn a_truncated_dump_is_detected() {
 }
 
 #[test]
+fn a_second_dump_is_noticed() {
+    let bytes = written(&[record(1, 10)]);
+    let error = read(&bytes.repeat(2)).unwrap_err();
+    assert!(matches!(error, FormatError::Concatenated { offset } if offset == wide(bytes.len())), "{error}");
+    let padded = [bytes, vec![0; 512]].concat();
+    assert_eq!(read(&padded).unwrap(), [record(1, 10)]);
+}
+
+#[test]
 fn a_missing_block_is_noticed() {
     let blocks: Vec<Record> = (1..4).map(|at| record(at, 2_000_000)).collect();
     let bytes = written(&blocks);
