@@ -411,6 +411,18 @@ fn dump_and_load_say_what_they_leave_out_or_merge() {
 }
 
 #[test]
+fn a_new_load_drops_the_progress_of_an_earlier_one() {
+    let (folder, cluster) = (folder(), start(1, 1 << 20));
+    let [dump, progress] = ["dump", "dump.progress"].map(|name| folder.path().join(name));
+    ringkv(&cluster, 0, &["dump", text(&dump)]);
+    // The first block is damaged, so the load saves no progress of its own.
+    flip(&dump, 30);
+    fs::write(&progress, "{}").expect("a folder");
+    has(&ringkv(&cluster, 3, &["load", text(&dump)]), "checksum");
+    assert!(!progress.exists());
+}
+
+#[test]
 fn scan_of_a_one_shard_database_needs_only_the_keys_of_its_prefix() {
     let cluster = start(1, 1 << 20);
     let mut redis = connect(cluster.node(1).resp_one_shard, 0);

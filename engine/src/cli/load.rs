@@ -178,7 +178,8 @@ impl Load {
             let about = file.metadata()?;
             loading.length = is_regular.then_some(about.len());
             let notes = |header| match is_regular {
-                true => Notes::beside(&path, header, about.len(), destination),
+                true if self.resume => Notes::beside(&path, header, about.len(), destination),
+                true => Notes::beside(&path, header, about.len(), destination).cleared(),
                 false => Notes::none(),
             };
             if self.rdb {
@@ -354,6 +355,14 @@ impl Notes {
         let fresh =
             Progress { created_ms: header.created_ms, file_bytes, destination, ..Progress::default() };
         Notes { path: RefCell::new(Some(path.into())), fresh }
+    }
+
+    /// Removes the progress of an earlier load, whose keys may be gone. If that fails, the load continues without this
+    /// file.
+    fn cleared(self) -> Notes {
+        let Err(error) = self.remove() else { return self };
+        eprintln!("ringkv: {error:#}; if this load is interrupted, start it again without --resume");
+        Notes::none()
     }
 
     fn read(&self) -> Result<Progress> {
