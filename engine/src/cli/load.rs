@@ -86,6 +86,23 @@ struct Progress {
     records: u64,
     /// `None` in files of earlier releases.
     destination: Option<Destination>,
+    /// The limits of the cluster, if the load leaves out parts of a snapshot.
+    left_out_under: Option<Limits>,
+}
+
+impl Progress {
+    /// Returns the number of keys of a snapshot that are done. Fails if `now` may admit some that were left out.
+    fn keys_done(&self, now: Limits) -> Result<u64> {
+        if let Some(began) = self.left_out_under
+            && (now.key_bytes_max > began.key_bytes_max || now.value_bytes_max > began.value_bytes_max)
+        {
+            bail!(
+                "cannot resume: the load began with --skip-unsupported under lower limits, so keys that fit now would stay \
+                 left out; start it again without --resume"
+            );
+        }
+        Ok(self.records)
+    }
 }
 
 /// Where the keys are loaded. A load that was resumed elsewhere would leave out the keys before its offset.
@@ -206,7 +223,7 @@ impl Load {
         path: &Path,
         node: Option<NodeInfo>,
     ) -> Result<ExitCode> {
-        let skipped = if self.resume { loading.notes.read()?.records } else { 0 };
+        let skipped = if self.resume { loading.notes.read()?.keys_done(snapshot.limits)? } else { 0 };
         // The client must go on answering its connections meanwhile.
         let check = move || (snapshot.check(&mut |problem| eprintln!("cannot import {problem}")), snapshot);
         let (findings, snapshot) = tokio::task::spawn_blocking(check).await?;
@@ -229,6 +246,7 @@ impl Load {
             );
             return Ok(ExitCode::from(1));
         }
+        loading.notes.fresh.left_out_under = (findings.problems > 0).then_some(snapshot.limits);
         if findings.needs_commands {
             loading.writer.require_types().await?;
         }
@@ -450,6 +468,23 @@ mod tests {
     }
 
     #[test]
+    fn an_import_that_left_keys_out_is_not_resumed_under_higher_limits() {
+        let folder = tempfile::tempdir().unwrap();
+        let header = Header { created_ms: 5, keeps_expiry: true };
+        let mut notes = Notes::beside(&folder.path().join("dump"), header, 1000, at(&[1], None));
+        let limits = |key_bytes_max, value_bytes_max| Limits { key_bytes_max, value_bytes_max };
+        notes.write((0, 7));
+        assert_eq!(notes.read().unwrap().keys_done(limits(11, 21)).unwrap(), 7);
+        notes.fresh.left_out_under = Some(limits(10, 20));
+        notes.write((0, 7));
+        let progress = notes.read().unwrap();
+        assert_eq!(progress.keys_done(limits(10, 20)).unwrap(), 7);
+        for raised in [limits(11, 20), limits(10, 21)] {
+            assert!(progress.keys_done(raised).unwrap_err().to_string().contains("lower limits"));
+        }
+    }
+
+    #[test]
     fn notes_are_for_one_dump() {
         let folder = tempfile::tempdir().unwrap();
         let dump = folder.path().join("dump");
@@ -463,6 +498,7 @@ mod tests {
             offset: 500,
             records: 7,
             destination: Some(at(&[1], None)),
+            left_out_under: None,
         };
         assert_eq!(notes.read().unwrap(), expected);
         assert!(Notes::beside(&dump, header(6), 1000, at(&[1], None)).read().is_err());

@@ -1,6 +1,7 @@
 //! The parts of keys, in which both kinds of files are loaded, and their sizes.
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use crate::cli::database::{Command, Database, Space};
 use crate::cli::dump::format::XRESTORE;
@@ -60,7 +61,7 @@ impl Redirection {
 }
 
 /// The limits of the cluster.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Limits {
     pub key_bytes_max: usize,
     pub value_bytes_max: usize,
