@@ -72,10 +72,12 @@ pub enum Unsupported {
     /// A field of the hash expires.
     #[error("fields of the hash have an expiry time")]
     FieldExpiry,
-    /// A string or an element exceeds the caller's limit, a listpack or ziplist 64 MiB, an entry of a stream
-    /// 524,288 fields, or a group 4,194,304 pending entries.
+    /// A string or an element exceeds the caller's limit.
     #[error("the value or a part of it is too large")]
     TooLong,
+    /// The value exceeds this limit of the decoder.
+    #[error("the value exceeds the fixed limit of {0}")]
+    FixedLimit(&'static str),
 }
 
 /// Reason why a snapshot cannot be read to its end.

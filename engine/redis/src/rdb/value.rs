@@ -37,6 +37,7 @@ const HASH_TTL_LISTPACK: u8 = 25;
 
 /// Limit on a string that packs many elements. Redis' default settings keep them to a few KiB.
 const PACKED_BYTES_MAX: usize = 64 << 20;
+const TOO_MUCH_PACKED: Unsupported = Unsupported::FixedLimit("64 MiB for a listpack or ziplist");
 /// A piece ends with the element that reaches one of these limits.
 const PIECE_BYTES: usize = 256 << 10;
 const PIECE_ELEMENTS: usize = 1024;
@@ -192,7 +193,7 @@ impl Decoder<'_, '_> {
     fn packed(&mut self, format: Format) -> Result<Option<Packed>, Fault> {
         let bytes = self.input.string(PACKED_BYTES_MAX)?;
         if bytes.is_none() {
-            self.problem = Some(Unsupported::TooLong);
+            self.problem = Some(TOO_MUCH_PACKED);
         }
         bytes.map(|bytes| Packed::new(format, bytes)).transpose()
     }

@@ -340,6 +340,16 @@ mod tests {
     }
 
     #[test]
+    fn a_fixed_limit_is_not_blamed_on_a_setting() {
+        // A stream whose only listpack announces 524,289 fields.
+        let listpack = b"\x10\0\0\0\x03\0\x01\x01\0\x01\xf2\x01\0\x08\x04\xff";
+        let snapshot = snapshot(&[b"\x0f\x01s\x01\x10", &[0; 16], b"\x10", listpack, b"\x01\0\0\0"]);
+        let mut listed = String::new();
+        snapshot.check(&mut |problem| listed.push_str(problem)).unwrap();
+        assert!(listed.ends_with("the fixed limit of 524,288 fields in an entry of a stream"), "{listed}");
+    }
+
+    #[test]
     fn other_files_are_named() {
         let cases: [(Snapshot, &str); 13] = [
             (file(b""), "not a snapshot"),

@@ -15,8 +15,10 @@ const DELETED: i64 = 1;
 const SAME_FIELDS: i64 = 2;
 /// Limit on the pending entries of one group. They precede their consumers, so they are kept: 32 bytes each.
 const PENDING_MAX: u64 = 1 << 22;
+const TOO_MANY_PENDING: Unsupported = Unsupported::FixedLimit("4,194,304 pending entries in a group");
 /// Limit on the fields of one entry, each of which takes far more memory than in the input.
 const FIELDS_MAX: u64 = 1 << 19;
+const TOO_MANY_FIELDS: Unsupported = Unsupported::FixedLimit("524,288 fields in an entry of a stream");
 
 /// The entries that have been read.
 #[derive(Default)]
@@ -65,7 +67,7 @@ impl Decoder<'_, '_> {
         let entries = packed.count()? + packed.count()?;
         let shared = packed.count()?;
         if shared > FIELDS_MAX {
-            self.problem = Some(Unsupported::TooLong);
+            self.problem = Some(TOO_MANY_FIELDS);
             return Ok(());
         }
         let shared = (0..shared).map(|_| packed.element()).collect::<Result<Vec<_>, _>>()?;
@@ -76,7 +78,7 @@ impl Decoder<'_, '_> {
             let id = Id::new(ms, base.sequence().wrapping_add_signed(packed.integer()?));
             let fields = if flags & SAME_FIELDS == 0 { packed.count()? } else { shared.len() as u64 };
             if fields > FIELDS_MAX {
-                self.problem = Some(Unsupported::TooLong);
+                self.problem = Some(TOO_MANY_FIELDS);
                 return Ok(());
             }
             let mut args = vec![id.text(), decimal(fields.cast_signed())];
@@ -111,7 +113,7 @@ impl Decoder<'_, '_> {
         for _ in 0..stated {
             let entry = (Id::of_bytes(self.input.array()?), self.input.time()?, self.input.length()?);
             if stated > PENDING_MAX {
-                self.problem = Some(Unsupported::TooLong);
+                self.problem = Some(TOO_MANY_PENDING);
             } else {
                 pending.push(entry);
             }
