@@ -11,7 +11,7 @@ use crate::execute::{Context, Outcome, commands};
 use crate::head::Collection;
 use crate::keyspace::{Entry, Kind};
 use crate::list::{self, End};
-use crate::rdb::{self, Piece, RdbError, put_length, put_string};
+use crate::rdb::{self, Piece, RdbError, Unsupported, put_length, put_string};
 use crate::stream::Stream;
 use crate::zset::{SortedSet, score};
 use crate::{hash, set};
@@ -105,9 +105,15 @@ fn restore(context: &mut Context<'_>) -> Outcome {
     }
     let payload = &context.args[3];
     let (mut data, mut collection) = (Default::default(), None);
-    match rdb::collection_kind(payload).filter(|_| context.keyspace.level() >= level::REDIS_TYPES) {
+    let has_types = context.keyspace.level() >= level::REDIS_TYPES;
+    // Replicas store the reply, so below that level it must be that of earlier releases.
+    let refuse = |error: RdbError| match error {
+        RdbError::Unsupported(_) if !has_types => refusal(RdbError::Format),
+        error => refusal(error),
+    };
+    match rdb::collection_kind(payload).filter(|_| has_types) {
         Some(kind) => collection = Some(build(context, kind, payload)?),
-        None => data = rdb::decode(payload, context.keyspace.value_bytes_max()).map_err(refusal)?,
+        None => data = rdb::decode(payload, context.keyspace.value_bytes_max()).map_err(refuse)?,
     }
     // If the sum overflows, it wraps as in Redis, and the key has already expired.
     let when = match options.absolute {
@@ -136,6 +142,10 @@ fn refusal(error: RdbError) -> Complaint {
     Complaint::new(match error {
         RdbError::Checksum => "ERR DUMP payload version or checksum are wrong",
         RdbError::Format => "ERR Bad data format",
+        RdbError::Unsupported(Unsupported::TooLong) => {
+            "ERR cannot restore the key: a string or an element exceeds limits.value_bytes_max, or a collection 64 MiB"
+        }
+        RdbError::Unsupported(why) => return Complaint(format!("ERR cannot restore the key: {why}").into()),
     })
 }
 

@@ -39,12 +39,14 @@ const FOOTER_BYTES: usize = 10;
 const INTEGER_TEXT_BYTES_MAX: usize = 11;
 
 /// Reason why a payload is rejected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RdbError {
     /// The payload has a newer version or a wrong checksum.
     Checksum,
     /// The payload does not hold a valid value.
     Format,
+    /// The value cannot be stored.
+    Unsupported(Unsupported),
 }
 
 /// Returns the payload of a string.
@@ -141,7 +143,7 @@ pub(crate) fn collection_kind(payload: &[u8]) -> Option<Kind> {
 pub(crate) fn decode(payload: &[u8], value_bytes_max: usize) -> Result<Bytes, RdbError> {
     let mut value = checked(payload)?.strip_prefix(&[TYPE_STRING]).ok_or(RdbError::Format)?;
     let mut input = Input::of_payload(&mut value, value_bytes_max);
-    input.string(usize::MAX).ok().flatten().ok_or(RdbError::Format)
+    input.string(usize::MAX).map_err(|_| RdbError::Format)?.ok_or(RdbError::Unsupported(Unsupported::TooLong))
 }
 
 /// Passes the pieces of the collection in a payload to `visit`. If that breaks, the result is an error.
@@ -152,12 +154,13 @@ pub(crate) fn decode_collection(
 ) -> Result<(), RdbError> {
     let (&code, mut value) = checked(payload)?.split_first().ok_or(RdbError::Format)?;
     let mut input = Input::of_payload(&mut value, REPLY_BYTES_MAX);
-    // Redis and Valkey give this number to different encodings, and the version that tells them apart is gone.
-    let decoded = match code {
-        value::HASH_TTL_VALKEY => return Err(RdbError::Format),
-        _ => value::read(&mut input, code, element_bytes_max, visit),
+    let problem = match code {
+        // Redis and Valkey give this number to different encodings of such a hash, and the version that tells them apart
+        // is gone.
+        value::HASH_TTL_VALKEY => Some(Unsupported::FieldExpiry),
+        _ => value::read(&mut input, code, element_bytes_max, visit).map_err(|_| RdbError::Format)?,
     };
-    if matches!(decoded, Ok(None)) { Ok(()) } else { Err(RdbError::Format) }
+    problem.map(RdbError::Unsupported).map_or(Ok(()), Err)
 }
 
 /// Returns the payload of FUNCTION DUMP for the code of these libraries.

@@ -125,8 +125,8 @@ impl<'a> Input<'a> {
     fn compressed(&mut self, bytes_max: usize) -> Result<Option<Bytes>, Fault> {
         const INVALID: Fault = Fault::Damaged("a compressed string is invalid");
         let (compressed, length) = (self.length()?, self.length()?);
-        // No byte takes more than two.
-        if compressed > length.saturating_mul(2) {
+        // No byte takes more than two, and three bytes expand to at most 264.
+        if compressed > length.saturating_mul(2) || length > compressed.saturating_mul(88) {
             return Err(INVALID);
         }
         let keeps = length <= bytes_max.min(self.expansion_left) as u64;

@@ -35,7 +35,7 @@ fn dumps_of_redis_are_restored() {
         let is_compressed = payload.starts_with("00c3");
         assert_eq!(encode(value.as_bytes()) == hex(payload), !is_compressed);
     }
-    assert_eq!(decode(&hex(cases[4].1), 199), Err(RdbError::Format), "longer than allowed");
+    assert_eq!(decode(&hex(cases[4].1), 199), Err(RdbError::Unsupported(Unsupported::TooLong)));
 }
 
 /// Redis 7.2 writes version 11, Redis 8 version 12, Valkey 9 version 80.

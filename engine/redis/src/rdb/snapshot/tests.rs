@@ -136,6 +136,25 @@ fn dumps_of_all_types_are_restored() {
     assert_eq!(contents(&mut copy), contents(&mut source));
 }
 
+#[test]
+fn restore_says_why_it_refuses_a_value() {
+    let cases: [(&[u8], &str); 5] = [
+        // 200 compressed bytes.
+        (b"\0\xc3\x0a\x40\xc8\x02aba\xe0\xba\x01\x01ab", "value_bytes_max"),
+        (b"\x01\x01\x0bhello world", "value_bytes_max"),
+        (b"\x18\x01\0\0\0\0\0\0\0\x01\x01\x01f\x01v", "expiry time"),
+        (b"\x16\x01\x01f\x01v\x01\0\0\0\0\0\0\0", "expiry time"),
+        // No two bytes expand to 200.
+        (b"\0\xc3\x02\x40\xc8\0a", "Bad data format"),
+    ];
+    let mut memory = Memory::new();
+    memory.value_bytes_max = 10;
+    for (value, words) in cases {
+        let reply = restore(&mut memory, &Bytes::from("k"), with_footer(value.to_vec()));
+        assert!(matches!(&reply, Value::Error(text) if text.contains(words)), "{reply:?}");
+    }
+}
+
 fn mutated(bytes: &[u8], changes: &[(prop::sample::Index, u8)]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     changes.iter().for_each(|(at, byte)| *at.get_mut(&mut bytes) = *byte);
@@ -161,7 +180,10 @@ proptest! {
         let (key, mut memory) = (Bytes::from(key), Memory::new());
         let payload = dump(&mut original(), &key);
         match restore(&mut memory, &key, with_footer(mutated(&payload[..payload.len() - 10], &changes))) {
-            Value::Error(text) => prop_assert_eq!((&text[..], memory.entries().count()), ("ERR Bad data format", 0)),
+            Value::Error(text) => {
+                prop_assert!(text == "ERR Bad data format" || text.starts_with("ERR cannot restore"), "{}", text);
+                prop_assert_eq!(memory.entries().count(), 0);
+            }
             _ => prop_assert_eq!(restore(&mut Memory::new(), &key, dump(&mut memory, &key)), Value::OK),
         }
     }
