@@ -402,6 +402,9 @@ fn dump_and_load_say_what_they_leave_out_or_merge() {
     assert_eq!(one_shard.ask("DBSIZE"), Value::Integer(0));
     has(&ringkv(&cluster, 0, &["load", "--rdb", snapshot, "--namespace", "0", "--merge"]), "dump --all");
     has(&default_dump(), "such as one-shard database 0; `ringkv dump --all`");
+    let one_shard_dump = ["dump", dump, "--force", "--one-shard", "--all"];
+    has(&ringkv(&cluster, 0, &one_shard_dump[..4]), "leaves out all other databases");
+    has(&ringkv(&cluster, 0, &one_shard_dump), "leaves out all sharded databases");
 
     ringkv(&cluster, 0, &["dump", dump, "--force", "--all"]);
     has(&ringkv(&cluster, 2, &["load", dump, "--namespace", "20"]), "there is no one-shard database 20");

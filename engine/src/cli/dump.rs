@@ -58,7 +58,6 @@ impl Dump {
     pub(super) fn run(self) -> Result<ExitCode> {
         let Dump { file, all, force, without_expiry, consistency, data } = self;
         let first = data.database()?;
-        let only = (!all).then_some(first);
         let databases = first..=if all { Database { space: Space::Library, namespace: 0 } } else { first };
         let slots = match first.space {
             Space::OneShard if !all => first.slot_of(&[])..first.slot_of(&[]) + 1,
@@ -82,16 +81,14 @@ impl Dump {
                 summary: Summary { is_consistent: true, has_all_namespaces: true, ..Summary::default() },
                 bar: bar("dumped", Some(u64::from(SLOT_COUNT)), Unit::Slots),
             };
-            let mut first = slots.start;
-            while first < slots.end {
-                first = dumping.shard(&client, first).await? + 1;
+            let mut slot = slots.start;
+            while slot < slots.end {
+                slot = dumping.shard(&client, slot).await? + 1;
             }
             dumping.bar.finish_and_clear();
-            let Dumping { writer, mut summary, .. } = dumping;
+            let Dumping { writer, summary, .. } = dumping;
             drop(writer.finish()?);
-            // Another number shows that the user wants just that database.
-            summary.left_out = summary.left_out.filter(|_| only.is_some_and(|only| only.namespace == 0));
-            summary.print(output, header, &sink.finish()?, only);
+            summary.print(output, header, &sink.finish()?, first, all);
             Ok(ExitCode::SUCCESS)
         })
     }
@@ -112,29 +109,41 @@ struct Summary {
 }
 
 impl Summary {
-    /// Prints the result. `only` is the database of a dump without `--all`.
-    fn print(self, output: Output, header: Header, destination: &str, only: Option<Database>) {
+    /// Prints the result of a dump of the database `first`, and with `all` of those behind it.
+    fn print(self, output: Output, header: Header, destination: &str, first: Database, all: bool) {
         let Summary { keys, scripts, libraries, is_consistent, has_all_namespaces, left_out } = self;
+        let left_out = match first.space {
+            // Another number shows that the user wants just that database.
+            _ if first.namespace != 0 => None,
+            // Such a dump does not see the sharded databases, and may read only one shard.
+            Space::OneShard if all => Some("all sharded databases".to_owned()),
+            Space::OneShard => Some("all other databases and the stored scripts".to_owned()),
+            _ => left_out.filter(|_| !all).map(|database| database.to_string()),
+        };
         if output == Output::Json {
             let report = json!({
                 "keys": keys, "scripts": scripts, "libraries": libraries, "keeps_expiry": header.keeps_expiry,
                 "consistent": is_consistent, "all_namespaces": has_all_namespaces,
-                "left_out": left_out.map(|database| database.to_string()),
+                "left_out": left_out,
             });
             return eprintln!("{report}");
         }
-        let rest = match only {
-            Some(only) => format!(" (only {only})"),
-            None => text::further_counts(&[
+        let rest = match all {
+            false => format!(" (only {first})"),
+            true => text::further_counts(&[
                 (scripts, "script dumped", "scripts dumped"),
                 (libraries, "library dumped", "libraries dumped"),
             ]),
         };
         eprintln!("{keys} keys dumped to {destination}{rest}");
-        if let Some(database) = left_out {
+        if let Some(left_out) = left_out {
+            let warning = match first.space {
+                Space::OneShard => "with --one-shard, this dump leaves out",
+                _ => "the cluster has data that this dump leaves out, such as",
+            };
             eprintln!(
-                "ringkv: warning: the cluster has data that this dump leaves out, such as {database}; `ringkv dump --all` \
-                 dumps all databases, scripts and libraries of functions"
+                "ringkv: warning: {warning} {left_out}; `ringkv dump --all` dumps all databases, scripts and libraries of \
+                 functions"
             );
         }
         if !is_consistent {
