@@ -57,7 +57,8 @@ impl Tasks {
     pub(super) async fn flush(&self, namespace: Option<u8>) -> Result<Value, Value> {
         let (mut under_way, pages) = (Vec::new(), Rc::new(Pages::default()));
         for (shard, slots) in self.shards() {
-            let (tasks, pages) = (self.clone(), Rc::clone(&pages));
+            // The node finishes the slots that it has begun, also if another one leads them by then.
+            let (tasks, pages) = (Tasks { cluster: false, ..self.clone() }, Rc::clone(&pages));
             under_way.push(glommio::spawn_local(async move {
                 let namespaces = match namespace {
                     Some(namespace) => vec![namespace],
