@@ -171,3 +171,16 @@ fn an_emptied_store_gives_its_disk_space_back_without_writes() {
         }
     });
 }
+
+#[test]
+fn a_flush_deletes_pages_that_exceed_the_limit_of_an_entry() {
+    let cluster = Cluster::start(Settings { value_bytes_max: 64 << 10, ..Settings::default() });
+    let mut client = Redis::connect(cluster.node(1).resp);
+    let sets: Vec<String> = (0..2000).map(|number| format!("SET {{many}}{number:0900} v")).collect();
+    for part in sets.chunks(40) {
+        client.ask_all(&part.iter().map(String::as_str).collect::<Vec<_>>());
+    }
+    assert_eq!(client.ask("DBSIZE"), Value::Integer(2000));
+    assert_eq!(client.ask("FLUSHALL"), Value::OK);
+    assert_eq!(client.ask("DBSIZE"), Value::Integer(0));
+}

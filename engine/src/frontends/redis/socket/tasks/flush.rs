@@ -17,6 +17,7 @@ use net::slot::slot_of;
 
 use super::{PAGE_KEYS, Tasks};
 use crate::convert::SEVERAL_SHARDS;
+use crate::frontends::redis::data::ARGUMENT_BYTES;
 
 /// The first and smallest page.
 pub(super) const PAGE_KEYS_MIN: u32 = 32;
@@ -97,7 +98,7 @@ impl Tasks {
     async fn flush_page(&self, namespace: u8, start: Bytes, keys: u32) -> Result<Option<Bytes>, Value> {
         let (items, rest) = self.step(namespace, start.clone(), keys, ReadConsistency::Linearizable).await?;
         match self.remove(namespace, &items, &self.server.gateway.shards()).await {
-            // A shard was split, and nothing was deleted. Reading the page again also fetches the new map.
+            // A shard was split, and keys are left. Reading the page again also fetches the new map.
             Err(Value::Error(text)) if text.starts_with("TRYAGAIN") && text.ends_with(SEVERAL_SHARDS) => {
                 Ok(Some(start))
             }
@@ -116,7 +117,10 @@ impl Tasks {
             let slot = slot_of(&item.key);
             shards.iter().find(|(_, slots)| slots.contains(slot)).map(|(shard, _)| *shard)
         };
-        for part in items.chunk_by(|one, other| owner(one) == owner(other)) {
+        let longest = items.iter().map(|item| item.key.len()).max().unwrap_or(0) + ARGUMENT_BYTES;
+        let keys_max = (self.server.longest.value_bytes / longest).max(1);
+        let of_shards = items.chunk_by(|one, other| owner(one) == owner(other));
+        for part in of_shards.flat_map(|keys| keys.chunks(keys_max)) {
             let slot = slot_of(&part[0].key);
             let shard = owner(&part[0]).expect("every slot belongs to a shard");
             let name = Bytes::from_static(b"DEL");
