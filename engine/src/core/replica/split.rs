@@ -142,7 +142,8 @@ impl Replica {
         if !self.splits.is_untrimmed {
             return false;
         }
-        if listed != self.slots || !self.raft.is_leader() {
+        // Behind another split entry, the trim would also delete the keys of that split, without a pause.
+        if listed != self.slots || !self.raft.is_leader() || self.expects_split() {
             self.splits.listed_since = None;
             return false;
         }

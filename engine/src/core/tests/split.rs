@@ -5,6 +5,7 @@ use std::sync::Arc;
 use net::map::{ClusterMap, Split};
 use net::protocol::{AdminOp, Answer, MemberRole, Op, ReadConsistency, Refusal, ShardDescription};
 use net::slot::slot_of;
+use raft::Nanos;
 use wal::StreamId;
 
 use super::cluster::{Cluster, SHARDS, Settings};
@@ -362,4 +363,17 @@ fn what_went_to_the_other_shard_is_removed_later() {
             assert!(own.iter().all(has) && !other.iter().any(has), "shard {shard}");
         }
     }
+}
+
+#[test]
+fn no_trim_is_proposed_behind_a_split_that_is_not_applied() {
+    let mut cluster = Cluster::new();
+    want_split(&mut cluster);
+    cluster.pass_until("the new shard has a leader", 2_000, child_leads);
+    list_child(&mut cluster);
+    let (leader, now) = (cluster.leader(PARENT).unwrap(), cluster.now);
+    let replica = cluster.node(leader).core.shards.replica_mut(PARENT);
+    let listed = replica.slots;
+    assert!(replica.splits.is_untrimmed && replica.propose_split(AT - 1, CHILD + 1));
+    assert!(!replica.propose_trim(listed, Nanos::from_millis(0), now));
 }
