@@ -39,6 +39,7 @@ mod overlay;
 mod program;
 mod read;
 mod removals;
+mod repair;
 mod report;
 mod session;
 pub(crate) mod split;
@@ -81,6 +82,7 @@ pub use read::{
 #[doc(inline)]
 pub use redis;
 pub(crate) use removals::History;
+pub(crate) use repair::Repair;
 pub(crate) use report::{Report, Written};
 pub use session::{Recall, SessionCorrupt, SessionLimits};
 pub use split::{Domain, SlotsCorrupt, SplitPlan};
@@ -187,6 +189,16 @@ impl Machine {
             true => SessionTable::new(limits),
             false => SessionTable::load(engine.as_ref(), limits)?,
         };
+        let expiries = Expiries::load(engine.as_ref())?;
+        Self::open_with(engine, initial, sessions, expiries)
+    }
+
+    fn open_with(
+        engine: Arc<dyn StorageEngine>,
+        initial: ConfState,
+        sessions: SessionTable,
+        expiries: Expiries,
+    ) -> Result<Self, MachineOpenError> {
         let clock = Clock::load(engine.as_ref())?;
         let stored = membership::read(engine.as_ref())??;
         let conf_state_stored = stored.is_some();
@@ -196,7 +208,6 @@ impl Machine {
         if mutation::active(Mutation::ApplyTwice) {
             applied.index = applied.index.saturating_sub(1);
         }
-        let expiries = Expiries::load(engine.as_ref())?;
         let removals = Removals::load(engine.as_ref())?;
         let topology = topology::load(engine.as_ref())??;
         Ok(Self {

@@ -132,12 +132,18 @@ impl ReplicaDirs {
         engine: Arc<dyn StorageEngine>,
         members: raft::ConfState,
     ) -> Result<Machine, ReplicaDirError> {
-        Machine::open(engine, members).map_err(|error| match error {
-            MachineOpenError::Store(StoreError::Io { .. } | StoreError::NoSpace { .. }) => {
-                ReplicaDirError::Refused(error.to_string())
-            }
-            _ => ReplicaDirError::Damaged(error.to_string()),
-        })
+        Machine::open(engine, members).map_err(dir_error)
+    }
+
+    /// Like [`Self::open_without_log`], with [`Machine::open_damaged`]. The directory must exist.
+    pub(crate) fn open_damaged(
+        &self,
+        shard: u32,
+        generation: u64,
+        founders: raft::ConfState,
+    ) -> Result<Machine, ReplicaDirError> {
+        Machine::open_damaged(self.engine(&self.replica(shard, generation), None)?, founders)
+            .map_err(dir_error)
     }
 
     /// Deletes a replica's directory. Succeeds if it does not exist.
@@ -162,6 +168,15 @@ impl ReplicaDirs {
             (Some(shared), None) => Arc::new(RocksEngine::open(place, shared)?),
             (None, _) => Arc::new(MemEngine::open(place)?),
         })
+    }
+}
+
+fn dir_error(error: MachineOpenError) -> ReplicaDirError {
+    match error {
+        MachineOpenError::Store(StoreError::Io { .. } | StoreError::NoSpace { .. }) => {
+            ReplicaDirError::Refused(error.to_string())
+        }
+        _ => ReplicaDirError::Damaged(error.to_string()),
     }
 }
 

@@ -74,8 +74,12 @@ pub(super) struct Mark {
 impl Expiries {
     /// Loads the lowest due time from `engine`.
     pub(super) fn load(engine: &dyn StorageEngine) -> Result<Self, StoreError> {
-        let next_ms = first_due(engine, &prefix(0))?;
-        Ok(Self { next_ms, lowest: prefix(next_ms).to_vec(), pending: Vec::new(), keys: Vec::new() })
+        first_due(engine, &prefix(0)).map(Self::starting_at)
+    }
+
+    /// Takes `next_ms` as the lowest due time.
+    pub(super) fn starting_at(next_ms: u64) -> Self {
+        Self { next_ms, lowest: prefix(next_ms).to_vec(), pending: Vec::new(), keys: Vec::new() }
     }
 
     /// The next due time; `u64::MAX` for never.

@@ -348,6 +348,15 @@ impl SessionTable {
         Some((HORIZON_KEY, record))
     }
 
+    /// Notes that sessions which were used up to entry `applied` are missing. The others count as used by that entry, so
+    /// that forgetting them does not move the horizon back.
+    pub(super) fn note_loss(&mut self, applied: u64) {
+        self.horizon = Horizon { forgotten: applied, next: applied };
+        self.sessions.values_mut().for_each(|session| session.last_used = applied);
+        self.touched.extend(self.sessions.keys().copied());
+        self.by_use.clear();
+    }
+
     /// Makes `client`'s session the most recently used one. Creates the session if necessary.
     fn touch(&mut self, index: u64, client: u64) {
         let complete_since = self.horizon.forgotten;

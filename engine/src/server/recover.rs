@@ -410,15 +410,17 @@ impl Recovery {
             self.remains.iter().find(|remains| remains.report == *report).expect("the plan is of this report")
         });
         let store = source.and_then(|remains| remains.store.as_deref());
-        let open = |store: Option<&Path>| {
-            let held = (*shard, FOUNDING);
-            let opened = remains::open_copy(store, &core, self.shared.as_ref(), held, &ConfState::default());
+        let (held, shared) = ((*shard, FOUNDING), self.shared.as_ref());
+        let open = |store: Option<&Path>, is_damaged: bool| {
+            let opened = remains::open_copy(store, &core, shared, held, &ConfState::default(), is_damaged);
             opened.map_err(|error| error.to_string())
         };
-        let (mut machine, mut removed) = (open(store)?, Vec::new());
-        if source.is_some_and(|remains| remains.report.damaged_parts > 0) {
+        let is_damaged = source.is_some_and(|remains| remains.report.damaged_parts > 0);
+        let (mut machine, mut removed) = (open(store, is_damaged)?, Vec::new());
+        if is_damaged {
             let readable = core.join(DRAFT).join("readable");
-            (machine, removed) = salvage::without_damage(machine, &readable, self.shared.as_ref(), &open)?;
+            (machine, removed) =
+                salvage::without_damage(machine, &readable, shared, &|store| open(store, false))?;
         }
         if let Some(Remains { core, report, .. }) = source {
             let stream = StreamId(replica_id::stream_id(report.shard, report.generation));

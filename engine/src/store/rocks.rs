@@ -82,13 +82,14 @@ struct State {
 }
 
 impl RocksEngine {
-    /// Deletes records from the copy that `salvage` has written to `folder`. Its position stays the same.
-    pub(crate) fn remove_from_copy(
+    /// Writes records, or deletes those without a value, in the copy that `salvage` has written to `folder`. Its position
+    /// stays the same.
+    pub(crate) fn change_copy(
         folder: &Path,
         shared: &RocksShared,
-        keys: &[Bytes],
+        records: &[(Bytes, Option<Bytes>)],
     ) -> Result<(), StoreError> {
-        salvage::remove(folder, shared, keys)
+        salvage::change(folder, shared, records)
     }
 
     /// Opens the engine in directory `root`, and creates both if necessary. Returns [`OpenError::Locked`]

@@ -57,15 +57,17 @@ impl Place {
 }
 
 /// Copies the storage engine in `store`, if any, and opens the copy as the replica `(shard, generation)` of the
-/// core's draft directory. Waits if the disk is full.
+/// core's draft directory. Waits if the disk is full. With `may_be_damaged`, see [`Machine::open_damaged`].
 pub(super) fn open_copy(
     store: Option<&Path>,
     core: &Path,
     shared: Option<&RocksShared>,
     held: (u32, u64),
     founders: &ConfState,
+    may_be_damaged: bool,
 ) -> Result<Machine, ReplicaDirError> {
-    space::wait_for_room("copying a state machine", || copy_once(store, core, shared, held, founders.clone()))
+    let copy = || copy_once(store, core, shared, held, founders.clone(), may_be_damaged);
+    space::wait_for_room("copying a state machine", copy)
 }
 
 fn copy_once(
@@ -74,6 +76,7 @@ fn copy_once(
     shared: Option<&RocksShared>,
     (shard, generation): (u32, u64),
     founders: ConfState,
+    may_be_damaged: bool,
 ) -> Result<Machine, ReplicaDirError> {
     let drafts = ReplicaDirs::new(core.join(DRAFT), shared.cloned());
     let folder = drafts.replica(shard, generation);
@@ -89,7 +92,10 @@ fn copy_once(
         let why = format!("cannot copy it to {}: {error}", folder.display());
         if files::is_damage(&error) { ReplicaDirError::Damaged(why) } else { ReplicaDirError::Refused(why) }
     })?;
-    drafts.open_without_log(shard, generation, founders)
+    match may_be_damaged {
+        true => drafts.open_damaged(shard, generation, founders),
+        false => drafts.open_without_log(shard, generation, founders),
+    }
 }
 
 /// Applies the entries of a replica's log that its state machine lacks, up to `last`. Entries about its group
@@ -240,7 +246,7 @@ impl CoreData<'_> {
         let stream = place.stream();
         let has_all_entries = self.log.is_some_and(|log| log.first_index(stream) == 1);
         let store = place.folder.as_ref().map(|folder| folder.join("store")).filter(|store| store.is_dir());
-        let open = |store| open_copy(store, &self.folder, self.shared, (shard, generation), founders);
+        let open = |store| open_copy(store, &self.folder, self.shared, (shard, generation), founders, true);
         let opened = open(store.as_deref()).and_then(|machine| {
             if store.is_some() {
                 (self.on_read)(shard);

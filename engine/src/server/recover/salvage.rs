@@ -11,7 +11,7 @@ use net::map::SlotRange;
 use crate::host::files;
 use crate::machine::command::StoredKey;
 use crate::machine::directive::Space;
-use crate::machine::{Machine, verify_collections};
+use crate::machine::{Machine, Repair, verify_collections};
 use crate::store::{RocksEngine, RocksShared};
 
 /// A collection that a recovery has removed, because parts of it could not be read.
@@ -52,16 +52,90 @@ pub(super) fn without_damage(
     let database = RocksEngine::first_database(readable);
     files::remove(readable).and_then(|()| files::ensure_dir(readable)).map_err(|error| error.to_string())?;
     damaged.engine().salvage(Some(&database)).map_err(|error| error.to_string())?;
+    let has_all_sessions = damaged.has_all_sessions();
     drop(damaged);
-    let mut machine = open(Some(readable))?;
+    let shared = shared.ok_or("only RocksDB has damaged parts")?;
+    // A write to the open machine would advance its position, at which the log must continue.
+    let write = |repairs: &[Repair]| RocksEngine::change_copy(&database, shared, repairs);
+    let machine = open(Some(readable))?;
     let incomplete = verify_collections(machine.engine().as_ref()).map_err(|error| error.to_string())?;
-    if !incomplete.is_empty() {
-        // A write to the open machine would advance its position, at which the log must continue.
+    let mut repairs: Vec<Repair> = incomplete.iter().map(|key| (key.clone(), None)).collect();
+    if has_all_sessions {
         drop(machine);
-        let shared = shared.ok_or("only RocksDB has damaged parts")?;
-        RocksEngine::remove_from_copy(&database, shared, &incomplete).map_err(|error| error.to_string())?;
-        machine = open(Some(readable))?;
+    } else {
+        repairs.extend(machine.into_session_repairs());
     }
+    write(&repairs).map_err(|error| error.to_string())?;
+    let machine = open(Some(readable))?;
     files::remove(readable).map_err(|error| error.to_string())?;
     Ok((machine, incomplete))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use raft::{ConfState, EntryKind};
+
+    use super::super::remains::open_copy;
+    use super::*;
+    use crate::machine::command::{KeyPlace, Mutation, NewValue, Session, encode};
+    use crate::machine::{MachineEntry, MutationOutcome, Outcome};
+    use crate::store::RocksConfig;
+
+    /// Returns an entry with the first write of a client.
+    fn put(index: u64, client: u64, since: u64) -> MachineEntry {
+        let place = KeyPlace { namespace: 0, slot: 42 };
+        let put = Mutation::Put { place, key: b"k", value: NewValue::plain(b"v") };
+        let session = Session { client, sequence: 1, acked_below: 1, since: Some(since) };
+        let payload = encode(1, index, Some(session), &[put]);
+        MachineEntry { index, term: 1, kind: EntryKind::Normal, payload, want_outcome: true }
+    }
+
+    /// Inverts bytes in the first half of the largest table.
+    fn damage(store: &Path) {
+        let entries = std::fs::read_dir(RocksEngine::first_database(store)).expect("a database").flatten();
+        let tables = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(".sst"));
+        let path =
+            tables.max_by_key(|table| table.metadata().expect("a file").len()).expect("a table").path();
+        let mut bytes = std::fs::read(&path).expect("a table");
+        let at = bytes.len() * 2 / 5;
+        bytes[at..at + 8].iter_mut().for_each(|byte| *byte = !*byte);
+        std::fs::write(&path, bytes).expect("written");
+    }
+
+    #[test]
+    fn a_state_with_damaged_sessions_is_salvaged_and_refuses_their_retries() {
+        const CLIENTS: u64 = 3000;
+        let folder = tempfile::tempdir().expect("a folder");
+        let (store, members) = (folder.path().join("store"), ConfState::default());
+        let shared = RocksShared::new(RocksConfig::default()).expect("the shared parts");
+        let engine = Arc::new(RocksEngine::open(&store, &shared).expect("an engine"));
+        let mut machine = Machine::open(engine, members.clone()).expect("a machine");
+        let writes: Vec<MachineEntry> = (1..=CLIENTS).map(|client| put(client, client, 0)).collect();
+        machine.apply(&writes).expect("applied");
+        machine.engine().flush().expect("flushed");
+        drop(machine);
+        damage(&store);
+
+        let open = |store: Option<&Path>, is_damaged: bool| {
+            let opened = open_copy(store, folder.path(), Some(&shared), (1, 0), &members, is_damaged);
+            opened.map_err(|error| error.to_string())
+        };
+        let damaged = open(Some(store.as_path()), true).expect("it can be opened");
+        let readable = folder.path().join("readable");
+        let salvaged = without_damage(damaged, &readable, Some(&shared), &|store| open(store, false));
+        let (mut machine, _) = salvaged.expect("salvaged");
+        let retries: Vec<MachineEntry> =
+            (1..=CLIENTS).map(|client| put(CLIENTS + client, client, 0)).collect();
+        let outcomes = machine.apply(&retries).expect("applied").outcomes;
+        assert!(outcomes.iter().any(|(_, outcome)| *outcome == Outcome::SessionExpired));
+        for (index, outcome) in outcomes {
+            let first = Outcome::One(MutationOutcome::Put { version: index - CLIENTS });
+            assert!(outcome == first || outcome == Outcome::SessionExpired, "{index}: {outcome:?}");
+        }
+        let version = 2 * CLIENTS + 1;
+        let outcomes = machine.apply(&[put(version, version, version - 1)]).expect("applied").outcomes;
+        assert_eq!(outcomes, [(version, Outcome::One(MutationOutcome::Put { version }))]);
+    }
 }

@@ -130,13 +130,22 @@ pub(super) fn copy(live: &Live, folder: &Path, shared: &RocksShared) -> Result<u
     Ok(damaged)
 }
 
-/// Deletes records from a database that [`copy`] has written.
-pub(super) fn remove(folder: &Path, shared: &RocksShared, keys: &[bytes::Bytes]) -> Result<(), StoreError> {
+/// Writes records, or deletes those without a value, in a database that [`copy`] has written.
+pub(super) fn change(
+    folder: &Path,
+    shared: &RocksShared,
+    records: &[(bytes::Bytes, Option<bytes::Bytes>)],
+) -> Result<(), StoreError> {
     let failed =
         |error: rocksdb::Error| StoreError::Io { path: folder.to_owned(), detail: error.into_string() };
     let database = DB::open(&shared.options().map_err(failed)?, folder).map_err(failed)?;
     let mut batch = WriteBatch::default();
-    keys.iter().for_each(|key| batch.delete(key));
+    for (key, record) in records {
+        match record {
+            Some(record) => batch.put(key, record),
+            None => batch.delete(key),
+        }
+    }
     database.write_opt(batch, &write_options()).and_then(|()| database.flush()).map_err(failed)
 }
 
