@@ -180,6 +180,11 @@ pub(super) fn has_any(engine: &dyn StorageEngine) -> Result<bool, StoreError> {
     Ok(first_due(engine, &prefix(0))? != u64::MAX)
 }
 
+/// Returns the key of a due record for the value under `key`.
+pub(super) fn due_key(key: &[u8], expiry_ms: u64, clock_ms: u64) -> Bytes {
+    [&prefix(due_ms(expiry_ms, clock_ms))[..], key].concat().into()
+}
+
 /// Returns the lowest due time at or after the key `from`; `u64::MAX` if there is none.
 fn first_due(engine: &dyn StorageEngine, from: &[u8]) -> Result<u64, StoreError> {
     let page = engine.scan(from, &[META_TAG, KIND + 1], 1, SWEPT_BYTES_MAX)?;

@@ -6,10 +6,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft::ConfState;
 
-use super::expiry::Expiries;
+use super::command::{
+    DAMAGED_COLLECTION, HEADS_RANGE, OWNER_TAG, Owner, Record, StoredKeyBuf, body_of_row, owner_key, row_key,
+};
+use super::expiry::{Expiries, due_key};
+use super::garbage::stored;
+use super::redis::BodyId;
 use super::session::{LoadError, SessionTable};
-use super::{Machine, MachineOpenError, SessionLimits};
-use crate::store::{StorageEngine, StoreError};
+use super::{Machine, MachineOpenError, ReadError, SessionLimits};
+use crate::store::{ROW_TAG, StorageEngine, StoreError};
+
+/// Limit on the bytes of one page of values.
+const PAGE_BYTES: usize = 1 << 20;
+/// Repairs are written when they take this much memory.
+const REPAIRS_BYTES_MAX: usize = 32 << 20;
 
 /// A stored key and the record to write there, or `None` to delete it.
 pub(crate) type Repair = (Bytes, Option<Bytes>);
@@ -50,4 +60,65 @@ impl Machine {
         repairs.extend(horizon.map(|(key, record)| (copy(&key[..]), Some(copy(&record[..])))));
         repairs
     }
+
+    /// Passes the records that garbage collection and expiry need to `write`, in batches: the missing owner rows, and a due
+    /// record for each value that expires. The time of its former one is not known, and a second one does no harm. The
+    /// engine must get no writes meanwhile. May block for long.
+    pub(crate) fn repair_cleanup(
+        &self,
+        write: &dyn Fn(&[Repair]) -> Result<(), StoreError>,
+    ) -> Result<(), ReadError> {
+        let engine = self.engine.as_ref();
+        let (mut repairs, mut bytes) = (Vec::<Repair>::new(), 0);
+        let mut add = |key: Bytes, record: Bytes| -> Result<(), StoreError> {
+            bytes += size_of::<Repair>() + key.len() + record.len();
+            repairs.push((key, Some(record)));
+            if bytes >= REPAIRS_BYTES_MAX {
+                write(&repairs)?;
+                repairs.clear();
+                bytes = 0;
+            }
+            Ok(())
+        };
+        let mut from = vec![ROW_TAG];
+        while let Some((row, _)) = engine.scan(&from, &[OWNER_TAG], 1, 1)?.items.pop() {
+            let body = body_of_row(&row).ok_or(DAMAGED_COLLECTION)?;
+            // Any key makes the body garbage. If it has a head, the loop below replaces this owner row.
+            if let Some((key, owner)) =
+                missing_owner(engine, body, StoredKeyBuf::new(0, body.slot, &[]).as_bytes())?
+            {
+                add(key, owner)?;
+            }
+            from = [&row_key(body, u64::MAX)[..], &[0]].concat();
+        }
+        from = HEADS_RANGE.0.to_vec();
+        loop {
+            let page = engine.scan(&from, &HEADS_RANGE.1, usize::MAX, PAGE_BYTES)?;
+            for (key, record) in &page.items {
+                let record = Record::parse(record)?;
+                if record.expiry_ms() != 0 {
+                    add(due_key(key, record.expiry_ms(), self.clock.ms), Bytes::new())?;
+                }
+                if let Some(body) = record.body_id()
+                    && let Some((key, owner)) = missing_owner(engine, body, key)?
+                {
+                    add(key, owner)?;
+                }
+            }
+            let Some((last, _)) = page.items.last().filter(|_| page.more) else { break };
+            from = [&last[..], &[0]].concat();
+        }
+        Ok(write(&repairs)?)
+    }
+}
+
+/// Returns the key and the record of an owner row that names `head`, if the body has none.
+fn missing_owner(
+    engine: &dyn StorageEngine,
+    body: BodyId,
+    head: &[u8],
+) -> Result<Option<(Bytes, Bytes)>, StoreError> {
+    let key = owner_key(body);
+    let is_missing = stored(engine, &key)?.is_none();
+    Ok(is_missing.then(|| (Bytes::copy_from_slice(&key), Owner { first_row: 0, key: head }.encode())))
 }

@@ -54,6 +54,11 @@ pub(in crate::machine) fn row_of(key: &[u8]) -> u64 {
     key.last_chunk().map_or(0, |row| u64::from_be_bytes(*row))
 }
 
+/// Returns the body of the row with this stored key.
+pub(in crate::machine) fn body_of_row(key: &[u8]) -> Option<BodyId> {
+    decode_id(key.get(1..=ID_BYTES)?)
+}
+
 /// Returns the stored key of an owner row.
 pub(in crate::machine) fn owner_key(body: BodyId) -> [u8; ID_BYTES + 1] {
     let mut key = [OWNER_TAG; ID_BYTES + 1];

@@ -344,3 +344,37 @@ fn verification_lists_a_collection_that_lacks_a_row() {
     let incomplete = verify_collections(machine.engine().as_ref()).expect("verified");
     assert_eq!(incomplete, [StoredKeyBuf::in_space(Space::OneShard, 0, b"b").as_bytes()]);
 }
+
+#[test]
+fn a_repair_replaces_lost_owner_rows_and_due_records() {
+    let (mut damaged, headless) = (machine(), StoredKeyBuf::in_space(Space::OneShard, 0, b"b"));
+    one_shard(&format!("{}; {}; PEXPIRE a 1000", push("a", 500), push("b", 500))).apply(&mut damaged);
+    let write = |writes: &[Write<'_>]| {
+        let applied = Applied { index: damaged.engine().applied()?.index + 1, term: 1 };
+        damaged.engine().apply(&WriteSet { applied, writes, shared: &[] })
+    };
+    let (all, lost) = (
+        rows(&damaged),
+        [
+            Write::DeleteRange { start: &[OWNER_TAG], end: &[OWNER_TAG + 1] },
+            Write::DeleteRange { start: &[META_TAG, b'e'], end: &[META_TAG, b'f'] },
+            Write::Delete { key: headless.as_bytes() },
+        ],
+    );
+    write(&lost[..]).expect("written");
+    let repair = |repairs: &[Repair]| {
+        let writes: Vec<Write<'_>> =
+            repairs.iter().map(|(key, record)| write_of(key, record.as_deref())).collect();
+        write(&writes[..])
+    };
+    damaged.repair_cleanup(&repair).expect("repaired");
+    let mut machine = Machine::open(damaged.engine().clone(), founders()).expect("a machine");
+    let garbage = walk(&machine);
+    assert_eq!(garbage.len(), 1);
+    collect(&mut machine, garbage);
+    assert_eq!(rows(&machine), all / 2);
+    next(&mut machine, |index| normal(index, encode_removal(5000, index)));
+    let garbage = machine.take_report().garbage;
+    collect(&mut machine, garbage);
+    assert_eq!(rows(&machine), 0);
+}

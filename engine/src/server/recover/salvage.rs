@@ -59,6 +59,7 @@ pub(super) fn without_damage(
     let write = |repairs: &[Repair]| RocksEngine::change_copy(&database, shared, repairs);
     let machine = open(Some(readable))?;
     let incomplete = verify_collections(machine.engine().as_ref()).map_err(|error| error.to_string())?;
+    machine.repair_cleanup(&write).map_err(|error| error.to_string())?;
     let mut repairs: Vec<Repair> = incomplete.iter().map(|key| (key.clone(), None)).collect();
     if has_all_sessions {
         drop(machine);
