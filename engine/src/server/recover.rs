@@ -410,9 +410,11 @@ impl Recovery {
             self.remains.iter().find(|remains| remains.report == *report).expect("the plan is of this report")
         });
         let store = source.and_then(|remains| remains.store.as_deref());
+        let founded = |remains: &Remains| placement::founders(&self.report.map, remains.report.shard);
+        let members = source.map(founded).unwrap_or_default();
         let (held, shared) = ((*shard, FOUNDING), self.shared.as_ref());
         let open = |store: Option<&Path>, is_damaged: bool| {
-            let opened = remains::open_copy(store, &core, shared, held, &ConfState::default(), is_damaged);
+            let opened = remains::open_copy(store, &core, shared, held, &members, is_damaged);
             opened.map_err(|error| error.to_string())
         };
         let is_damaged = source.is_some_and(|remains| remains.report.damaged_parts > 0);

@@ -98,9 +98,8 @@ fn copy_once(
     }
 }
 
-/// Applies the entries of a replica's log that its state machine lacks, up to `last`. Entries about its group
-/// have no effect: the recovered shard has another one. Nor has a split: the recovered shard has the slots of
-/// the recovered map.
+/// Applies the entries of a replica's log that its state machine lacks, up to `last`. The caller then replaces the
+/// members and the slots with those of the recovered map.
 pub(super) fn replay(
     machine: &mut Machine,
     log: Option<&CoreLog>,
@@ -116,7 +115,9 @@ pub(super) fn replay(
         if entries.is_empty() {
             break;
         }
-        let entries: Vec<MachineEntry> = entries.into_iter().map(machine_entry).collect();
+        let mut members = machine.conf_state().clone();
+        let entries: Vec<MachineEntry> =
+            entries.into_iter().map(|entry| machine_entry(entry, &mut members)).collect();
         machine.apply(&entries).map_err(|error| error.to_string())?;
     }
     let applied = machine.applied().index;
@@ -137,11 +138,17 @@ fn known(entries: Vec<wal::Entry>, stream: StreamId, supported: Level) -> Result
     entries.into_iter().map(convert::raft_entry).map(check).collect()
 }
 
-/// Converts an entry for the state machine. Changes of the members and splits have no effect: both follow from the
-/// recovered map.
-fn machine_entry(entry: Entry) -> MachineEntry {
+/// Converts an entry for the state machine, and follows its `members`. A split keeps its effect, which depends on the
+/// members, so that the writes which it refused stay refused: their clients have sent them again as new ones. A trim has no
+/// effect, because the child may be recovered from these keys. Nor has a change of the members that does not fit.
+fn machine_entry(entry: Entry, members: &mut ConfState) -> MachineEntry {
     let mut entry = core::machine_entry(entry, false);
-    if entry.kind != EntryKind::Normal || SplitEntry::decode(&entry.payload).is_some() {
+    let has_effect = match entry.kind {
+        EntryKind::Normal => SplitEntry::decode(&entry.payload) != Some(SplitEntry::Trim),
+        EntryKind::ConfChange => changed(members, &entry.payload).map(|next| *members = next).is_ok(),
+        EntryKind::Noop => false,
+    };
+    if !has_effect {
         (entry.kind, entry.payload) = (EntryKind::Normal, Bytes::new());
     }
     entry
@@ -417,6 +424,21 @@ mod tests {
     use super::*;
     use crate::machine::command::encode_program;
     use raft::Checksum;
+
+    #[test]
+    fn a_replay_narrows_the_slots_at_a_split_and_trims_nothing() {
+        let mut members = ConfState { voters: vec![raft::NodeId(1)], ..ConfState::default() };
+        let engine = std::sync::Arc::new(crate::store::MemEngine::new());
+        let mut machine = Machine::open(engine, members.clone()).expect("a machine");
+        let split = SplitEntry::Split { at: 100, into: 7, slots: SlotRange { first: 0, last: 199 } };
+        for (index, split) in [(1, split), (2, SplitEntry::Trim)] {
+            let (kind, payload) = (EntryKind::Normal.into(), split.encode());
+            let entry = wal::Entry { term: 1, index, kind, payload, checksum: Checksum::UNKNOWN };
+            machine.apply(&[machine_entry(convert::raft_entry(entry), &mut members)]).expect("applied");
+        }
+        let slots = SlotRange { first: 0, last: 99 };
+        assert_eq!(machine.domain(), Some(Domain { slots, is_trimmed: false }));
+    }
 
     #[test]
     fn entries_of_newer_versions_are_refused() {
