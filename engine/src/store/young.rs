@@ -25,10 +25,15 @@ use smallvec::SmallVec;
 
 use super::values::{Extent, Logged};
 use super::{Applied, HEAD_KIND, KeyVisitor, Lookup, META_TAG, ROW_TAG, ScanPage, Write, WriteSet};
+use crate::width::usize_of;
 use map::{Hash, Map, PREPARED_KEYS};
 
 /// Memory that a write takes in addition to its key and value, here and in the index of the log.
 const WRITE_OVERHEAD_BYTES: usize = 192;
+
+/// A row of at least this size counts as one part in this many in the [backlog](Young::backlog_bytes).
+const PAGE_BYTES_MIN: usize = 1024;
+const PAGE_PARTS: usize = 4;
 
 /// Values up to this size need no allocation. They take the room of a reference and its extent.
 const INLINE_BYTES: usize = 62;
@@ -108,6 +113,10 @@ pub(crate) struct Table {
     bytes: usize,
     /// The part of `bytes` that stays in the log.
     logged_bytes: usize,
+    /// The part of `bytes` in large rows of collections.
+    page_bytes: usize,
+    /// Number of entries since the first write set.
+    entries: usize,
     removals: usize,
 }
 
@@ -136,6 +145,11 @@ impl Table {
         self.bytes
     }
 
+    fn backlog_bytes(&self) -> usize {
+        let written = self.bytes.saturating_sub(self.page_bytes) + self.page_bytes / PAGE_PARTS;
+        written.max(self.entries * WRITE_OVERHEAD_BYTES)
+    }
+
     fn apply(&mut self, set: &WriteSet<'_>, logged: &[Logged]) {
         let items = Arc::make_mut(&mut self.items);
         let (mut shared, mut logged) = (set.shared.iter().peekable(), logged.iter().peekable());
@@ -154,6 +168,7 @@ impl Table {
                 _ if mutation::active(Mutation::ForgetYoungRemoval) && items.get(key).is_none() => continue,
                 _ => Item::Removed,
             };
+            let before = self.bytes;
             self.bytes += item.counted_bytes(key);
             self.logged_bytes += item.extent().map_or(0, |_| item.counted_bytes(key));
             self.removals += usize::from(item.data().is_none());
@@ -171,8 +186,14 @@ impl Table {
                     self.bytes -= old.len().min(item.data().map_or(0, <[u8]>::len));
                 }
             }
+            if key.first() == Some(&ROW_TAG) && item.counted_bytes(key) >= WRITE_OVERHEAD_BYTES + PAGE_BYTES_MIN {
+                self.page_bytes += self.bytes - before;
+            }
             *old = item;
         }
+        // The position jumps far ahead when a cluster is recovered.
+        let entries = self.applied.map_or(0, |last| set.applied.index.saturating_sub(last.index));
+        self.entries += usize_of(entries.min(u32::MAX.into()));
         self.applied = Some(set.applied);
     }
 
@@ -310,6 +331,13 @@ impl Young {
     /// replay them.
     pub fn bytes(&self) -> usize {
         self.active.bytes + self.frozen.bytes
+    }
+
+    /// Like [`Self::bytes`], but measures the work of a restart instead of the memory. Each entry counts, even if a batch
+    /// of them changes only one head. Pages count less: short entries change them, and every flush would write the inner
+    /// pages of a large collection again.
+    pub fn backlog_bytes(&self) -> usize {
+        self.active.backlog_bytes() + self.frozen.backlog_bytes()
     }
 
     /// Returns the part of [`Self::bytes`] that stays in the log when it is stored.

@@ -46,7 +46,7 @@ struct Flusher {
     members: Members,
     cache: Arc<ValueCache>,
     bytes: Arc<AtomicUsize>,
-    /// Limits on all young values, on those of one database, and on all that stay in the log.
+    /// Limits on all young values, on the backlog of one database, and on all that stay in the log.
     all_max: usize,
     one_max: usize,
     logged_max: usize,
@@ -106,7 +106,8 @@ impl Flusher {
                 divided = Instant::now();
             }
             self.cache.resize(self.all_max.saturating_sub(self.bytes.load(Ordering::Relaxed)));
-            self.flush(largest(&members, Young::bytes, self.all_max, self.one_max));
+            self.flush(largest(&members, Young::bytes, self.all_max, usize::MAX));
+            self.flush(largest(&members, Young::backlog_bytes, usize::MAX, self.one_max));
             self.flush(largest(&members, Young::logged_bytes, self.logged_max, usize::MAX));
         }
     }

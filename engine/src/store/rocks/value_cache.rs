@@ -55,8 +55,7 @@ struct Memory;
 
 impl Weighter<Owned, Bytes> for Memory {
     fn weight(&self, key: &Owned, value: &Bytes) -> u64 {
-        // The allocator rounds sizes up by as much as a quarter.
-        u64_of(ITEM_BYTES + key.1.len() + value.len() + value.len() / 4)
+        u64_of(ValueCache::item_bytes(&key.1, value))
     }
 }
 
@@ -113,6 +112,12 @@ impl ValueCache {
         };
         cache.resize(spare_bytes);
         cache
+    }
+
+    /// Returns the memory of a cached value. The allocator has four sizes between two powers of two.
+    pub fn item_bytes(key: &[u8], value: &[u8]) -> usize {
+        let step = (value.len().next_power_of_two() / 8).max(1);
+        ITEM_BYTES + key.len() + value.len().next_multiple_of(step)
     }
 
     /// Returns RocksDB's cache of the values in blob files.

@@ -125,3 +125,19 @@ fn rewritten_pages_and_heads_count_only_as_far_as_they_grow() {
     }
     assert_eq!(young.bytes(), 2 * 4100 + 101 * (WRITE_OVERHEAD_BYTES + 2));
 }
+
+#[test]
+fn backlog_counts_every_entry_and_a_part_of_the_pages() {
+    let (mut young, page) = (Young::default(), [1; 4096]);
+    let apply = |young: &mut Young, index, key: &[u8]| {
+        let writes = [Write::Put { key, value: &page }];
+        young.apply(&WriteSet { applied: Applied { index, term: 1 }, writes: &writes, shared: &[] }, &[]);
+    };
+    apply(&mut young, 1, &[1, 1]);
+    let one = young.bytes();
+    assert_eq!(young.backlog_bytes(), one);
+    (2..6).for_each(|row| apply(&mut young, row.into(), &[ROW_TAG, row]));
+    assert_eq!((young.bytes(), young.backlog_bytes()), (5 * one, 2 * one));
+    apply(&mut young, 1001, &[ROW_TAG, 2]);
+    assert_eq!((young.bytes(), young.backlog_bytes()), (5 * one, 1000 * WRITE_OVERHEAD_BYTES));
+}

@@ -14,6 +14,7 @@ use super::{
 use crate::store::rocks::keys::skip_perf_counts;
 use crate::store::rocks::levels::{Levels, MERGED_FLUSHES};
 use crate::store::rocks::tidy::lock;
+use crate::store::rocks::value_cache::ValueCache;
 use crate::store::values::ledger::Ledger;
 use crate::store::values::separate::{self, Separated};
 use crate::store::values::{Logged, ValueStore, pointer};
@@ -124,7 +125,8 @@ impl Live {
         if !self.is_cached.fetch_or(adds_any, Ordering::SeqCst) && !adds_any {
             return;
         }
-        let has_room = cache.room_bytes() >= table.bytes();
+        let mut room_bytes = cache.room_bytes();
+        let has_room = room_bytes >= table.bytes();
         let adds_pointers = adds && cache.has_room_for_pointers(table.items().count());
         for (position, (key, item)) in table.items().enumerate() {
             let Some(pointer) = separated.pointer(position) else {
@@ -136,7 +138,12 @@ impl Live {
                 false => cache.update_pointer(name, key, pointer),
             }
             let is_row = key.first() == Some(&ROW_TAG);
-            if (has_room && (adds || is_row)) || cache.contains(name, key) {
+            // Most rows of a table replace cached ones, so each new one needs room only for itself.
+            let mut takes_room = || {
+                let bytes = ValueCache::item_bytes(key, item.data().unwrap_or_default());
+                room_bytes.checked_sub(bytes).map(|rest| room_bytes = rest).is_some()
+            };
+            if (has_room && adds) || cache.contains(name, key) || (is_row && takes_room()) {
                 let value = match item.data() {
                     Some(data) if data.len() < OWN_ENTRY_BYTES_MIN && !is_row => Bytes::copy_from_slice(data),
                     _ => item.to_bytes().expect("a pointer has a value"),
