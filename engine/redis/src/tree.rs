@@ -47,8 +47,10 @@ struct Sizes {
     leaf: usize,
     /// The root as a leaf. Every change rewrites it.
     root_leaf: usize,
-    /// Number of cells in an inner page, and in the root as an inner page.
+    /// Number of cells in an inner page, and in the root as an inner page. Small pages make changes cheaper, and large ones
+    /// lookups, which come before most changes of a hashed tree.
     cells: usize,
+    hashed_cells: usize,
     root_cells: usize,
     patch: usize,
     /// A key and its value in a patch. At most `element`.
@@ -66,7 +68,8 @@ struct Sizes {
 const SIZES: Sizes = Sizes {
     leaf: 4096,
     root_leaf: 2048,
-    cells: 48,
+    cells: 20,
+    hashed_cells: 48,
     root_cells: 4,
     patch: 640,
     change: 200,
@@ -76,7 +79,7 @@ const SIZES: Sizes = Sizes {
     separator: 80,
 };
 // An inner page must also have room for the patches of all levels above it.
-const _: () = assert!((SIZES.cells + 8) * (SIZES.patch + SIZES.separator + 16) <= PAGE_BYTES_MAX);
+const _: () = assert!((SIZES.hashed_cells + 8) * (SIZES.patch + SIZES.separator + 16) <= PAGE_BYTES_MAX);
 
 #[cfg(not(test))]
 const fn sizes() -> Sizes {

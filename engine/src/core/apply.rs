@@ -55,7 +55,7 @@ impl Core {
         };
         for shard in (first..shards.end).chain(0..first) {
             let Some(replica) = self.shards.get_mut(shard) else { continue };
-            if !replica.apply.is_ready() {
+            if !replica.apply.is_ready() || replica.gathers_programs(self.now) {
                 continue;
             }
             if bytes >= TASK_BYTES_MAX {
@@ -103,6 +103,7 @@ impl Core {
             let Some(replica) = self.shards.current_mut(applied.replica) else { continue };
             let changes = std::mem::take(&mut applied.changes);
             let (id, messages) = (applied.replica, applied.take_messages());
+            replica.apply.has_published = !messages.is_empty();
             let (slots, was_untrimmed) = (replica.slots, replica.splits.is_untrimmed);
             self.lane.proposed_bytes -= replica.on_applied(applied, clock, &mut self.outputs);
             self.shard_reports.due |= replica.slots != slots;

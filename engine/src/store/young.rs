@@ -186,7 +186,9 @@ impl Table {
                     self.bytes -= old.len().min(item.data().map_or(0, <[u8]>::len));
                 }
             }
-            if key.first() == Some(&ROW_TAG) && item.counted_bytes(key) >= WRITE_OVERHEAD_BYTES + PAGE_BYTES_MIN {
+            if key.first() == Some(&ROW_TAG)
+                && item.counted_bytes(key) >= WRITE_OVERHEAD_BYTES + PAGE_BYTES_MIN
+            {
                 self.page_bytes += self.bytes - before;
             }
             *old = item;

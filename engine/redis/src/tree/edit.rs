@@ -182,7 +182,7 @@ impl Tree {
             _ if ranks.end == 0 => Slack::First,
             _ => Slack::Shared,
         };
-        let mut rewrite = Rewrite { context, body, slack };
+        let mut rewrite = Rewrite { context, body, shape: self.shape, slack };
         let pages = rewrite.splice(&self.root, self.height, ranks, new)?;
         (self.root, self.height) = rewrite.root(pages, self.height)?;
         self.middle = self.root.elements(self.height);
@@ -198,7 +198,7 @@ impl Tree {
     ) -> Result<(), Halt> {
         self.root = patch.apply_to_inner(&self.root);
         if self.root.all().any(is_due) {
-            let mut rewrite = Rewrite { context, body, slack: Slack::Shared };
+            let mut rewrite = Rewrite { context, body, shape: self.shape, slack: Slack::Shared };
             let pages = rewrite.settle(self.root.clone(), self.height)?;
             (self.root, self.height) = rewrite.root(pages, self.height)?;
         }

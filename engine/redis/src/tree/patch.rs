@@ -15,8 +15,9 @@
 //! - The key of a change is shorter than a separator can be, so separators and prefixes decide all of its comparisons.
 //! - A patch neither adds nor hides a long key or value, so it owns no row.
 
+use super::body::load_lines;
 use super::order_of;
-use super::page::{Builder, Child, Page, Part, Piece, leaf_header};
+use super::page::{Builder, Child, Page, Piece, leaf_header};
 
 const ADDS: u16 = 1;
 const REMOVES: u16 = 2;
@@ -36,10 +37,11 @@ impl<'p> Change<'p> {
     }
 }
 
-/// Returns the key of a leaf's cell, or its prefix. A damaged cell shows in the count of its leaf.
+/// Returns the key of a leaf's cell; a long key begins with its prefix. A damaged cell shows in the count of its leaf.
 #[inline]
 fn key_in(cell: &[u8]) -> &[u8] {
-    Part::both(cell).map_or(&[], |[key, _]| key.bytes)
+    let Some((header, rest)) = cell.split_first_chunk() else { return &[] };
+    rest.get(..usize::from(u16::from_le_bytes(*header) >> 2)).unwrap_or(rest)
 }
 
 fn header(growth: i64, cell_bytes: usize) -> [u8; 2] {
@@ -123,6 +125,7 @@ impl<'p> Patch<'p> {
     /// Returns a copy of an inner page whose patches include this one. Some cells may then count no element.
     pub(super) fn apply_to_inner(self, page: &Page) -> Page {
         let mut out = Builder::new(page.count(), page.size() + self.0.len());
+        load_lines(page.bytes());
         for (child, part) in self.divide(page) {
             out.push(|out| {
                 Child { patch: &[], ..child }.put(out);

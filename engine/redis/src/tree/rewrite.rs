@@ -9,7 +9,7 @@ use std::ops::Range;
 use super::edit::{indexes, within};
 use super::page::{Child, Load, PAGE_BYTES_MAX, Page, Part, Slack};
 use super::patch::Patch;
-use super::{Body, WRONG_COUNT, page_below, sizes, with_patch};
+use super::{Body, Shape, WRONG_COUNT, page_below, sizes, with_patch};
 use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
@@ -22,10 +22,6 @@ pub(super) fn is_due(cell: &[u8]) -> bool {
     patch.len() > sizes().patch || (elements < patch.len() as u64 / 4 && hides_most())
 }
 
-fn load(height: u8) -> Load {
-    if height == 0 { Load::Bytes(sizes().leaf) } else { Load::Cells(sizes().cells) }
-}
-
 fn root_load(height: u8) -> Load {
     if height == 0 { Load::Bytes(sizes().root_leaf) } else { Load::Cells(sizes().root_cells) }
 }
@@ -34,6 +30,7 @@ fn root_load(height: u8) -> Load {
 pub(super) struct Rewrite<'r, 'c> {
     pub(super) context: &'r mut Context<'c>,
     pub(super) body: &'r mut Body,
+    pub(super) shape: Shape,
     pub(super) slack: Slack,
 }
 
@@ -105,7 +102,7 @@ impl Rewrite<'_, '_> {
                 Replacement { cells: index..index + 1, rows: vec![(child.row, stored)], pages, has_shrunk };
             page = self.replace(&page, below, done)?;
         }
-        Ok(page.split(load(height), self.slack))
+        Ok(page.split(self.load(height), self.slack))
     }
 
     /// Returns a root and its height, in place of these pages. Adds or removes levels until it is within its limit.
@@ -134,14 +131,14 @@ impl Rewrite<'_, '_> {
             let parent =
                 self.store(&Page::default(), height, Replacement { pages, ..Replacement::default() });
             height += 1;
-            pages = parent.split(load(height), self.slack);
+            pages = parent.split(self.load(height), self.slack);
         }
         pages.pop().map_or((Page::default(), 0), |root| (root, height))
     }
 
     /// Like [`Self::store`]. If the last new page has become small, it first takes the cells of a neighbour that has few enough.
     fn replace(&mut self, parent: &Page, height: u8, mut done: Replacement) -> Result<Page, Halt> {
-        let limit = load(height);
+        let limit = self.load(height);
         let Some(small) = done.pages.pop_if(|last| done.has_shrunk && limit.of(last) <= limit.max() / 4)
         else {
             return Ok(self.store(parent, height, done));
@@ -193,6 +190,14 @@ impl Rewrite<'_, '_> {
         }
         old.into_iter().for_each(|(row, _)| self.body.delete(row));
         parent.with(replaced, &cells.iter().map(Vec::as_slice).collect::<Vec<_>>())
+    }
+
+    fn load(&self, height: u8) -> Load {
+        match (height, self.shape) {
+            (0, _) => Load::Bytes(sizes().leaf),
+            (_, Shape::Hashed) => Load::Cells(sizes().hashed_cells),
+            _ => Load::Cells(sizes().cells),
+        }
     }
 
     /// Deletes a page and all pages below it.

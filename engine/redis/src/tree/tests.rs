@@ -26,6 +26,7 @@ pub(crate) fn use_tiny_pages() {
         leaf: 96,
         root_leaf: 48,
         cells: 5,
+        hashed_cells: 8,
         root_cells: 2,
         patch: 40,
         change: 16,

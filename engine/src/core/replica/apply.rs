@@ -13,12 +13,17 @@ use super::retention::compaction_index;
 use super::{Clock, Outputs, Replica, ReplicaId, messages};
 use crate::cluster::level::{self, Level};
 use crate::cluster::topology::Change;
+use crate::machine::command::decode;
 use crate::machine::redis::Message;
 use crate::machine::{
     self, AppliedBatch, ApplyError, Domain, Machine, MachineEntry, Outcome, Place, Recall, Report, SplitPlan,
     Times,
 };
 use crate::store::{Applied as Position, StorageEngine};
+
+/// Limits on the programs that a follower gathers for one task.
+const GATHER_TIME_MAX: Nanos = Nanos::from_millis(20);
+const GATHER_ENTRIES_MAX: usize = 256;
 
 /// Committed entries that wait for the apply lane.
 #[derive(Debug, Default)]
@@ -30,6 +35,8 @@ pub(crate) struct ApplyQueue {
     is_busy: bool,
     /// True if the next entry is one that this version does not know: see `core::levels`.
     is_halted: bool,
+    /// True if the last task has published a message.
+    pub has_published: bool,
 }
 
 impl ApplyQueue {
@@ -258,6 +265,20 @@ pub(crate) fn machine_entry(entry: Entry, want_outcome: bool) -> MachineEntry {
 }
 
 impl Replica {
+    /// True if a follower should wait for more programs. A task with few of them spends most of its time on waking the apply
+    /// thread and on filling the CPU's caches. The follower waits only while another commit is on its way, and while no read
+    /// or subscriber would notice.
+    pub(crate) fn gathers_programs(&self, now: Nanos) -> bool {
+        let ApplyQueue { entries, since, has_published, .. } = &self.apply;
+        !self.raft.is_leader()
+            && self.raft.last_index() > self.raft.committed()
+            && now.since(*since) < GATHER_TIME_MAX
+            && entries.len() < GATHER_ENTRIES_MAX
+            && !has_published
+            && self.reads.is_empty()
+            && entries.front().is_some_and(|entry| decode(&entry.data).is_ok_and(|it| it.program.is_some()))
+    }
+
     /// Takes entries for one task of the apply lane: at most about `bytes_max` bytes, and none if the next
     /// entry splits the shard and the stream of the child is not ready yet. `level` is the highest feature level that
     /// this node supports: the replica halts before an entry that needs a higher one.

@@ -123,3 +123,34 @@ fn writes_in_progress_are_answered_after_a_leadership_transfer() {
         }
     }
 }
+
+#[test]
+fn a_follower_gathers_programs_only_briefly_while_another_commit_is_due() {
+    for commits in [true, false] {
+        let mut cluster = Cluster::new();
+        let (leader, shard) = (cluster.leader_of("n"), shard_of("n"));
+        let (follower, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let increment = || execute("n", WRITE, &[&["INCR", "n"]]);
+        let lag = |cluster: &mut Cluster| {
+            let status = cluster.node(follower).shard(shard).expect("a replica");
+            status.committed.0 - status.applied.0
+        };
+        replies(cluster.do_at_leader("n", increment()));
+        // The follower learns of one commit together with the next entry, which no other node can store.
+        cluster.node(follower).asleep = true;
+        replies(cluster.do_at_leader("n", increment()));
+        [leader, other].into_iter().for_each(|node| cluster.node(node).disk_works = false);
+        cluster.ask(leader, increment(), "n");
+        cluster.settle();
+        cluster.node(follower).asleep = false;
+        cluster.settle();
+        assert_eq!(lag(&mut cluster), 1);
+        if commits {
+            cluster.node(leader).release_writes();
+            cluster.settle();
+        } else {
+            cluster.pass(200);
+        }
+        assert_eq!(lag(&mut cluster), 0);
+    }
+}

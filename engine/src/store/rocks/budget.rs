@@ -102,7 +102,9 @@ impl Flusher {
                 let sum =
                     |bytes: fn(&Live) -> u64| members.iter().filter_map(|member| member.with(bytes)).sum();
                 self.cache.forget_retired();
-                self.cache.divide(sum(Live::blob_bytes), sum(Live::value_bytes));
+                // The first flush into value files already needs the memory.
+                let in_value_files = sum(|live| live.value_bytes() + u64::from(live.separates()));
+                self.cache.divide(sum(Live::blob_bytes), in_value_files);
                 divided = Instant::now();
             }
             self.cache.resize(self.all_max.saturating_sub(self.bytes.load(Ordering::Relaxed)));

@@ -57,6 +57,11 @@ impl Live {
         self.value_bytes.load(Ordering::Relaxed)
     }
 
+    /// True if the next flush puts large values into value files.
+    pub fn separates(&self) -> bool {
+        self.separates.load(Ordering::Relaxed)
+    }
+
     /// Updates [`Self::value_bytes`].
     pub fn publish(&self, ledger: &Ledger) {
         self.value_bytes.store(ledger.live_bytes(), Ordering::Relaxed);
