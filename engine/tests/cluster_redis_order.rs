@@ -332,3 +332,30 @@ fn the_writes_of_a_client_that_has_left_are_executed() {
         other => Err(format!("{other:?}")),
     });
 }
+
+#[test]
+fn a_failed_transaction_selects_no_database() {
+    let cluster = start(1, 1);
+    for node in leader_and_other(&cluster) {
+        let (mut client, mut other) = (Redis::connect(node.resp), Redis::connect(node.resp));
+        client.ask("WATCH k");
+        other.ask("SET k theirs");
+        let transaction = ["MULTI", "SELECT 1", "SET k mine", "EXEC", "GET k"];
+        assert_eq!(client.ask_all(&transaction)[4], bulk("theirs"));
+        assert_eq!(client.ask_all(&transaction)[4], bulk("mine"));
+        assert_eq!(other.ask("GET k"), bulk("theirs"));
+    }
+}
+
+#[test]
+fn a_slow_reader_gets_all_replies_before_quit() {
+    let cluster = start(1, 1);
+    let [node, _] = leader_and_other(&cluster);
+    let (mut client, mut other) = (Redis::connect(node.resp), Redis::connect(node.resp));
+    other.ask("SETRANGE k 99999 x");
+    client.send(&[&["GET k"; 100][..], &["QUIT"]].concat());
+    // This takes longer than the time limit for closing a connection.
+    other.ask("BLPOP none 7");
+    let replies: Vec<_> = std::iter::from_fn(|| client.read()).collect();
+    assert_eq!((replies.len(), replies.last()), (101, Some(&Value::OK)));
+}

@@ -274,6 +274,7 @@ fn with_patch(
     elements: u64,
 ) -> Result<Page, Halt> {
     let patched = match height {
+        1.. if page.count() > SIZES.hashed_cells => None,
         _ if patch.0.is_empty() => Some(page),
         _ if page.size() + patch.0.len() > PAGE_BYTES_MAX => None,
         0 => Some(patch.apply_to_leaf(&page)),

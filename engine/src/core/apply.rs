@@ -103,7 +103,9 @@ impl Core {
             let Some(replica) = self.shards.current_mut(applied.replica) else { continue };
             let changes = std::mem::take(&mut applied.changes);
             let (id, messages) = (applied.replica, applied.take_messages());
-            replica.apply.has_published = !messages.is_empty();
+            if !messages.is_empty() {
+                replica.apply.published_at = Some(self.now);
+            }
             let (slots, was_untrimmed) = (replica.slots, replica.splits.is_untrimmed);
             self.lane.proposed_bytes -= replica.on_applied(applied, clock, &mut self.outputs);
             self.shard_reports.due |= replica.slots != slots;

@@ -9,7 +9,7 @@
 use bytes::{Buf, Bytes};
 
 use super::page::{Child, Page};
-use super::{Body, Shape, Tree, page_below, parts};
+use super::{Body, SIZES, Shape, Tree, page_below, parts};
 use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
@@ -84,7 +84,9 @@ impl Tree {
         let root = page()?;
         let (front, back) = if flags & HAS_ENDS == 0 { Default::default() } else { (page()?, page()?) };
         let middle = root.elements(height);
-        let is_valid = height <= HEIGHT_MAX && middle < ELEMENTS_MAX && (height == 0 || middle > 0);
+        let is_valid = height <= HEIGHT_MAX
+            && middle < ELEMENTS_MAX
+            && (height == 0 || (middle > 0 && root.count() <= SIZES.root_cells));
         is_valid.then_some(Tree { shape, has_long: flags & HAS_LONG != 0, height, middle, front, root, back })
     }
 

@@ -24,6 +24,8 @@ use crate::store::{Applied as Position, StorageEngine};
 /// Limits on the programs that a follower gathers for one task.
 const GATHER_TIME_MAX: Nanos = Nanos::from_millis(20);
 const GATHER_ENTRIES_MAX: usize = 256;
+/// Time after a published message in which a follower does not gather.
+const PUBLISHED_PAUSE: Nanos = Nanos::from_millis(10_000);
 
 /// Committed entries that wait for the apply lane.
 #[derive(Debug, Default)]
@@ -35,8 +37,8 @@ pub(crate) struct ApplyQueue {
     is_busy: bool,
     /// True if the next entry is one that this version does not know: see `core::levels`.
     is_halted: bool,
-    /// True if the last task has published a message.
-    pub has_published: bool,
+    /// The last time at which a task has published a message.
+    pub published_at: Option<Nanos>,
 }
 
 impl ApplyQueue {
@@ -266,15 +268,15 @@ pub(crate) fn machine_entry(entry: Entry, want_outcome: bool) -> MachineEntry {
 
 impl Replica {
     /// True if a follower should wait for more programs. A task with few of them spends most of its time on waking the apply
-    /// thread and on filling the CPU's caches. The follower waits only while another commit is on its way, and while no read
-    /// or subscriber would notice.
+    /// thread and on filling the CPU's caches. The follower waits only while another commit is on its way, or else until
+    /// the next tick; and not while reads wait, or while the shard has messages for subscribers.
     pub(crate) fn gathers_programs(&self, now: Nanos) -> bool {
-        let ApplyQueue { entries, since, has_published, .. } = &self.apply;
+        let ApplyQueue { entries, since, published_at, .. } = &self.apply;
         !self.raft.is_leader()
             && self.raft.last_index() > self.raft.committed()
             && now.since(*since) < GATHER_TIME_MAX
             && entries.len() < GATHER_ENTRIES_MAX
-            && !has_published
+            && published_at.is_none_or(|at| now.since(at) >= PUBLISHED_PAUSE)
             && self.reads.is_empty()
             && entries.front().is_some_and(|entry| decode(&entry.data).is_ok_and(|it| it.program.is_some()))
     }

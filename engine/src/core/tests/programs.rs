@@ -133,7 +133,7 @@ fn a_follower_gathers_programs_only_briefly_while_another_commit_is_due() {
         let increment = || execute("n", WRITE, &[&["INCR", "n"]]);
         let lag = |cluster: &mut Cluster| {
             let status = cluster.node(follower).shard(shard).expect("a replica");
-            status.committed.0 - status.applied.0
+            status.committed - status.applied
         };
         replies(cluster.do_at_leader("n", increment()));
         // The follower learns of one commit together with the next entry, which no other node can store.

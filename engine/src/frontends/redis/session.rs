@@ -88,6 +88,8 @@ pub struct Session {
     pub(super) row: Arc<Row>,
     pub(super) version: Version,
     pub(super) namespace: u8,
+    /// The namespace to return to if the shard does not execute the last transaction.
+    pub(super) namespace_before_exec: Option<u8>,
     pub(super) caller: Caller,
     /// The owner of the client's certificate.
     subject: Option<Subject>,
@@ -126,6 +128,7 @@ impl Session {
             row,
             version: Version::Resp2,
             namespace: 0,
+            namespace_before_exec: None,
             caller,
             subject: None,
             follower: false,

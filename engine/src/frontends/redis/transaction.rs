@@ -82,7 +82,8 @@ impl Session {
     /// Returns the memory of the queued commands and of the watched keys.
     pub fn held_bytes(&self) -> usize {
         const OVERHEAD_BYTES: usize = 64;
-        let queued = self.transaction.as_ref().map_or(0, |it| it.bytes + it.args * OVERHEAD_BYTES);
+        let open = self.transaction.as_ref().filter(|it| !it.is_aborted);
+        let queued = open.map_or(0, |it| it.bytes + it.args * OVERHEAD_BYTES);
         queued + self.watched.iter().map(|(_, key, _)| key.len() + OVERHEAD_BYTES).sum::<usize>()
     }
 
@@ -215,6 +216,7 @@ impl Session {
     ) -> Step {
         let (mut program, mut amendments) = (Vec::new(), Vec::new());
         let mut parts = Vec::with_capacity(transaction.commands.len());
+        let namespace = self.namespace;
         let (mut write, mut has_script, mut own) = (false, false, OwnReplies::new(node));
         for (spec, args) in transaction.commands {
             if self.is_for_shard(spec) {
@@ -230,6 +232,7 @@ impl Session {
             }
         }
         let Some(slot) = slot else { return Action::Execute(None, parts).into() };
+        self.namespace_before_exec = (namespace != self.namespace).then_some(namespace);
         if program.is_empty() {
             // The shard must still check the watched keys. The reply of this additional command is ignored.
             let (namespace, key, _) = &watched[0];

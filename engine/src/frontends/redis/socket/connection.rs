@@ -97,6 +97,8 @@ struct Connection {
     resumed_us: u64,
     /// True if the last command in progress must be answered before the next one is read.
     alone: bool,
+    /// True after the QUIT of a client that has logged in. It may take its time to read the replies.
+    has_quit: bool,
     /// The blocking command in progress, and what is known from the last one.
     blocking: Option<blocking::Running>,
     habit: Habit,
@@ -164,6 +166,7 @@ impl Connection {
             waits_for_client: false,
             resumed_us: 0,
             alone: false,
+            has_quit: false,
             blocking: None,
             habit: Habit::default(),
             subscribed: None,
@@ -197,7 +200,8 @@ impl Connection {
             cx.waker().wake_by_ref();
         }
         let may_send_more = matches!(self.phase, Phase::Open | Phase::Closing);
-        if self.output_room() == 0 && may_send_more && self.session.is_authenticated() {
+        let has_last_replies = self.has_quit && !self.output.is_empty();
+        if (self.output_room() == 0 || has_last_replies) && may_send_more && self.session.is_authenticated() {
             self.read_ahead(cx);
         }
         self.account(commands);
@@ -205,7 +209,7 @@ impl Connection {
         let over = match self.phase {
             Phase::Open => false,
             Phase::Ended => is_answered && self.drained && self.output.is_empty(),
-            Phase::Closing => is_answered,
+            Phase::Closing => is_answered && !has_last_replies,
             Phase::Broken => true,
         };
         if over { Poll::Ready(()) } else { Poll::Pending }
@@ -347,6 +351,9 @@ impl Connection {
             return self.under_way.is_empty();
         };
         match action {
+            Action::Execute(Some(_), _) if self.session.namespace_before_exec.is_some() => {
+                self.under_way.is_empty()
+            }
             Action::Reply(_) | Action::Close(_) | Action::Cut | Action::Execute(None, _) => true,
             Action::Call(_) | Action::Calls(..) | Action::Execute(Some(_), _) | Action::ExecuteEach(..) => {
                 self.lanes.admits()
@@ -408,6 +415,7 @@ impl Connection {
         match action {
             Action::Reply(value) => (Work::Reply(value), 0),
             Action::Close(value) => {
+                self.has_quit = !matches!(value, Value::Error(_)) && self.session.is_authenticated();
                 self.phase = Phase::Closing;
                 (Work::Reply(value), 0)
             }
@@ -421,7 +429,13 @@ impl Connection {
                 self.alone = true;
                 (Work::Watch(keys), self.push(calls))
             }
-            Action::Execute(call, parts) => (Work::Execute(parts), self.push(call)),
+            Action::Execute(call, parts) => match self.session.namespace_before_exec.take() {
+                Some(former) => {
+                    self.alone = true;
+                    (Work::Selecting(parts, former), self.push(call))
+                }
+                None => (Work::Execute(parts), self.push(call)),
+            },
             Action::ExecuteEach(calls, parts) => (Work::ExecuteEach(parts), self.push(calls)),
             Action::Task(task) => {
                 self.alone = true;

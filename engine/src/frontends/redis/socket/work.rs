@@ -21,6 +21,8 @@ pub(super) enum Work {
     Calls(Merge),
     Watch(Vec<(u8, Bytes)>),
     Execute(Vec<Option<Value>>),
+    /// A transaction that selects another namespace, and the former one.
+    Selecting(Vec<Option<Value>>, u8),
     /// A transaction over several shards.
     ExecuteEach(Vec<Part>),
     Task(Pin<Box<dyn Future<Output = Value>>>),
@@ -43,7 +45,7 @@ impl Work {
     pub fn bytes(&self) -> usize {
         match self {
             Work::Reply(value) => value_bytes(value),
-            Work::Execute(parts) => parts.iter().flatten().map(value_bytes).sum(),
+            Work::Execute(parts) | Work::Selecting(parts, _) => parts.iter().flatten().map(value_bytes).sum(),
             Work::ExecuteEach(parts) => parts
                 .iter()
                 .map(|part| if let Part::Known(value) = part { value_bytes(value) } else { 0 })
@@ -69,6 +71,13 @@ impl Work {
                 watched(replies.map(Answered::into_value).collect(), std::mem::take(keys), session)
             }
             Work::Execute(parts) => executed(std::mem::take(parts), replies.next()),
+            Work::Selecting(parts, former) => {
+                let program = replies.next();
+                if matches!(program, Some(Answered::Value(_))) {
+                    session.namespace = *former;
+                }
+                executed(std::mem::take(parts), program)
+            }
             Work::ExecuteEach(parts) => executed_each(replies, std::mem::take(parts)),
             Work::Task(task) => return task.as_mut().poll(cx).map(Answered::Value),
             Work::Job(job) => return job.as_mut().poll(cx),
