@@ -9,7 +9,6 @@ use std::hint::black_box;
 use bytes::Bytes;
 
 use super::page::{Page, Part};
-use super::sizes;
 use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
@@ -71,9 +70,6 @@ impl Body {
             return Ok(page.clone());
         }
         let bytes = self.read(context, row)?;
-        if bytes.len() <= sizes().leaf {
-            load_lines(&bytes);
-        }
         let page = Page::decode(bytes).filter(|page| page.count() > 0);
         let page = page.ok_or_else(|| damaged(context, "a page of a collection is malformed"))?;
         if self.recent_bytes > RECENT_BYTES_MAX {

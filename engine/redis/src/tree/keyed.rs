@@ -1,5 +1,8 @@
 //! Access by key.
 
+use std::cmp::Ordering;
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::body::load_lines;
@@ -134,10 +137,16 @@ impl Tree {
 
     /// Returns the cell of a key in or below the root: from the highest patch that has the key, or else from its leaf.
     fn find(&self, context: &mut Context<'_>, body: &mut Body, key: &[u8]) -> Result<Option<Bytes>, Halt> {
-        let mut below = None;
+        let (mut below, mut hashes) = (None, (self.shape == Shape::Hashed).then_some(0..u32::MAX));
         for height in (1..=self.height).rev() {
             let page = below.as_ref().unwrap_or(&self.root);
-            let child = Child::of(page.cell(search_inner(context, body, page, height, key)?));
+            let index = search_inner(context, body, page, height, key, likely_cells(page, &hashes, key, 2))?;
+            let child = Child::of(page.cell(index));
+            hashes = hashes.map(|all| {
+                let start = |index| hash_in(Child::of(page.cell(index)).separator);
+                let end = if index + 1 < page.count() { start(index + 1) } else { all.end };
+                if index > 0 { start(index)..end } else { all.start..end }
+            });
             load_lines(child.patch);
             if let Some(change) = Patch(child.patch).change_of(key) {
                 return Ok((change.growth >= 0).then(|| page.bytes().slice_ref(change.cell)));
@@ -145,7 +154,10 @@ impl Tree {
             below = Some(body.page(context, child.row)?);
         }
         let leaf = below.as_ref().unwrap_or(&self.root);
-        Ok(search_leaf(context, body, leaf, key)?.ok().map(|index| leaf.bytes().slice_ref(leaf.cell(index))))
+        let found = search_near(0..leaf.count(), likely_cells(leaf, &hashes, key, 12), |index| {
+            compare(context, body, leaf, index, key)
+        })?;
+        Ok(found.ok().map(|index| leaf.bytes().slice_ref(leaf.cell(index))))
     }
 
     /// Searches the leaf for a key in or below the root.
@@ -153,7 +165,7 @@ impl Tree {
         let (middle, mut page, mut patch) = (self.middle_ranks(), self.root.clone(), Vec::new());
         let (mut first, mut elements) = (middle.start, self.middle);
         for height in (1..=self.height).rev() {
-            let (index, mut merged) = (search_inner(context, body, &page, height, key)?, Vec::new());
+            let (index, mut merged) = (search_inner(context, body, &page, height, key, 0..0)?, Vec::new());
             let mut children = Patch(&patch).divide(&page);
             first = children
                 .by_ref()
@@ -175,6 +187,38 @@ impl Tree {
     }
 }
 
+/// Returns the first bits of the hash in a key.
+fn hash_in(key: &[u8]) -> u32 {
+    key.first_chunk().map_or(0, |start| u32::from_be_bytes(*start))
+}
+
+/// Estimates where a key is in a page with this range of hashes, and brings those cells into the CPU's cache. Hashes are
+/// spread evenly, so that saves most cache misses of a binary search. Returns no cells for a tree without hashes.
+fn likely_cells(page: &Page, hashes: &Option<Range<u32>>, key: &[u8], margin: usize) -> Range<usize> {
+    let Some(hashes) = hashes else { return 0..0 };
+    let (offset, width) = (hash_in(key).saturating_sub(hashes.start) as usize, hashes.len() + 1);
+    let index = (offset * page.count() / width).min(page.count());
+    let cells = index.saturating_sub(margin - 1)..page.count().min(index + margin + 1);
+    load_lines(page.span(cells.clone()));
+    cells
+}
+
+/// Like [`bisect`], but tries the part `near` first.
+fn search_near(
+    all: Range<usize>,
+    near: Range<usize>,
+    mut compare: impl FnMut(usize) -> Result<Ordering, Halt>,
+) -> Result<Result<usize, usize>, Halt> {
+    let near = near.start.max(all.start)..near.end;
+    let part = match near {
+        _ if near.is_empty() => all,
+        _ if compare(near.start)?.is_gt() => all.start..near.start,
+        _ if compare(near.end - 1)?.is_lt() => near.end..all.end,
+        _ => near,
+    };
+    bisect(part, compare)
+}
+
 /// Returns the cell of a stored inner page below which a key belongs.
 fn search_inner(
     context: &mut Context<'_>,
@@ -182,9 +226,10 @@ fn search_inner(
     page: &Page,
     height: u8,
     key: &[u8],
+    near: Range<usize>,
 ) -> Result<usize, Halt> {
     let start = &key[..key.len().min(sizes().separator)];
-    let found = bisect(1..page.count(), |index| {
+    let found = search_near(1..page.count(), near, |index| {
         let order = order_of(Child::of(page.cell(index)).separator, start);
         if order.is_ne() || start.len() < sizes().separator {
             return Ok(order);
@@ -202,5 +247,6 @@ fn search_leaf(
     leaf: &Page,
     key: &[u8],
 ) -> Result<Result<usize, usize>, Halt> {
+    load_lines(leaf.bytes());
     bisect(0..leaf.count(), |index| compare(context, body, leaf, index, key))
 }

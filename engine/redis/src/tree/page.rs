@@ -201,6 +201,12 @@ impl Page {
         self.layout().span(index..index + 1)
     }
 
+    /// Returns the bytes of adjacent cells.
+    #[inline]
+    pub(super) fn span(&self, range: Range<usize>) -> &[u8] {
+        self.layout().span(range)
+    }
+
     #[inline]
     pub(super) fn cells(&self, range: Range<usize>) -> impl DoubleEndedIterator<Item = &[u8]> {
         let layout = self.layout();

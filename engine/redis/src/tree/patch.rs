@@ -137,6 +137,7 @@ impl<'p> Patch<'p> {
 
     /// Returns a copy of a leaf with these changes.
     pub(super) fn apply_to_leaf(self, leaf: &Page) -> Page {
+        load_lines(leaf.bytes());
         let (mut pieces, mut next) = (Vec::with_capacity(self.0.len() / 8), 0);
         for change in self {
             let (key, start) = (change.key(), next);
