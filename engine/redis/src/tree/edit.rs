@@ -199,7 +199,7 @@ impl Tree {
         self.root = patch.apply_to_inner(&self.root);
         if self.root.all().any(is_due) {
             let mut rewrite = Rewrite { context, body, shape: self.shape, slack: Slack::Shared };
-            let pages = rewrite.settle(self.root.clone(), self.height)?;
+            let pages = rewrite.settle(self.root.clone(), self.height, Slack::Last)?;
             (self.root, self.height) = rewrite.root(pages, self.height)?;
         }
         self.middle = self.root.elements(self.height);

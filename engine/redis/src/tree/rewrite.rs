@@ -31,6 +31,7 @@ pub(super) struct Rewrite<'r, 'c> {
     pub(super) context: &'r mut Context<'c>,
     pub(super) body: &'r mut Body,
     pub(super) shape: Shape,
+    /// For the pages at the end of the tree where a change by rank is made.
     pub(super) slack: Slack,
 }
 
@@ -57,7 +58,7 @@ impl Rewrite<'_, '_> {
             if ranks.end > page.count() as u64 {
                 return Err(damaged(self.context, WRONG_COUNT));
             }
-            return self.settle(page.with(indexes(ranks), new), 0);
+            return self.settle(page.with(indexes(ranks), new), 0, self.slack);
         };
         let (mut done, mut end) = (Replacement { has_shrunk: new.is_empty(), ..Replacement::default() }, 0);
         for (index, cell) in page.all().enumerate() {
@@ -82,27 +83,29 @@ impl Rewrite<'_, '_> {
             }
         }
         let page = self.replace(page, below, done)?;
-        self.settle(page, height)
+        self.settle(page, height, self.slack)
     }
 
     /// Moves the patches of a page that are due, and returns the pages that take its place.
-    pub(super) fn settle(&mut self, mut page: Page, height: u8) -> Result<Vec<Page>, Halt> {
+    ///
+    /// `slack` must be [`Slack::Shared`] unless the page is at that end of the whole tree. A full page in the middle could
+    /// otherwise be split again and again, and add a level each time.
+    pub(super) fn settle(&mut self, mut page: Page, height: u8, slack: Slack) -> Result<Vec<Page>, Halt> {
         while let Some(below) = height.checked_sub(1)
             && let Some(index) = { page.all().position(is_due) }
         {
             let child = Child::of(page.cell(index));
             let (stored, patch) = (self.body.page(self.context, child.row)?, Patch(child.patch));
-            if below == 0 {
-                self.slack = if patch.follows(&stored) { Slack::Last } else { Slack::Shared };
-            }
+            let is_last = matches!(slack, Slack::Last) && index + 1 == page.count();
+            let appends = is_last && (below > 0 || patch.follows(&stored));
             let patched = with_patch(self.context, stored.clone(), below, patch, child.elements)?;
-            let pages = self.settle(patched, below)?;
+            let pages = self.settle(patched, below, if appends { Slack::Last } else { Slack::Shared })?;
             let has_shrunk = pages.iter().map(Page::count).sum::<usize>() < stored.count();
             let done =
                 Replacement { cells: index..index + 1, rows: vec![(child.row, stored)], pages, has_shrunk };
             page = self.replace(&page, below, done)?;
         }
-        Ok(page.split(self.load(height), self.slack))
+        Ok(page.split(self.load(height), slack))
     }
 
     /// Returns a root and its height, in place of these pages. Adds or removes levels until it is within its limit.
@@ -116,7 +119,7 @@ impl Rewrite<'_, '_> {
             }
             let patched = with_patch(self.context, stored, below, Patch(child.patch), child.elements)?;
             self.body.delete(child.row);
-            let pages = self.settle(patched, below)?;
+            let pages = self.settle(patched, below, Slack::Shared)?;
             (root, height) = self.add_levels(pages, below);
             if height > below {
                 break;
@@ -155,7 +158,7 @@ impl Rewrite<'_, '_> {
             {
                 self.body.delete(child.row);
                 let merged = small.with(at..at, &neighbour.all().collect::<Vec<_>>());
-                done.pages.extend(self.settle(merged, height)?);
+                done.pages.extend(self.settle(merged, height, Slack::Shared)?);
                 done.cells = done.cells.start.min(index)..done.cells.end.max(index + 1);
                 return Ok(self.store(parent, height, done));
             }

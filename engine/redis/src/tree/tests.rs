@@ -270,6 +270,22 @@ fn one_command_adds_and_moves_a_long_member_beside_a_patched_one() {
     assert_eq!(memory.line(&format!("ZRANK z {short}")), Value::Integer(5001));
 }
 
+/// If the first keys fill a leaf, each later one comes after all of that leaf, but not at the end of the tree.
+#[test]
+fn descending_keys_keep_a_tree_low() {
+    for first in 40..60 {
+        let mut memory = Memory::new();
+        for number in (0..first).chain((97_000..100_000).rev()) {
+            command(&mut memory, |context| {
+                let mut stream = Collection::open_or_new(context, b"k", Kind::Stream)?;
+                stream.trees[0].put(context, &mut stream.body, format!("{number:079}").as_bytes(), b"")?;
+                assert!(stream.trees[0].height <= 3, "{first} keys, then down to {number}");
+                stream.save(context, b"k")
+            });
+        }
+    }
+}
+
 #[test]
 fn most_changes_of_a_large_sorted_set_rewrite_no_leaf() {
     let (mut memory, mut below) = (Memory::new(), below(1));
