@@ -9,7 +9,7 @@ use crate::elements::{self, Budget, Elements, above_zero, keys, length, length_o
 use crate::execute::{Context, Outcome, commands};
 use crate::hash::make_large;
 use crate::head::Collection;
-use crate::tree::{hash, hashed_key};
+use crate::tree::{ShortBytes, hash, hashed_key};
 
 /// Redis' default limit for the encoding `intset`.
 const SMALL_MEMBERS_MAX: u64 = 512;
@@ -28,12 +28,12 @@ commands! {
 }
 
 /// Returns the key of a member in the tree; `None` if a small set cannot hold it.
-fn key_of(set: &Collection, member: &[u8]) -> Option<Vec<u8>> {
+fn key_of(set: &Collection, member: &[u8]) -> Option<ShortBytes> {
     // With the sign bit inverted, the order of the bytes is that of the numbers.
     if set.is_large {
         Some(hashed_key(member))
     } else {
-        Some((integer(member)? ^ i64::MIN).to_be_bytes().into())
+        Some((integer(member)? ^ i64::MIN).to_be_bytes()[..].into())
     }
 }
 

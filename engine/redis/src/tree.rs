@@ -31,6 +31,7 @@ use std::cmp::Ordering;
 use std::ops::Range;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 pub(crate) use self::body::Body;
 pub(crate) use self::bundle::Bundle;
@@ -351,8 +352,23 @@ pub(crate) fn hash(bytes: &[u8]) -> u64 {
 }
 
 /// Returns the key of a member in a [`Shape::Hashed`] tree.
-pub(crate) fn hashed_key(member: &[u8]) -> Vec<u8> {
-    [&hash(member).to_be_bytes()[..HASH_BYTES], member].concat()
+pub(crate) fn hashed_key(member: &[u8]) -> ShortBytes {
+    joined(&hash(member).to_be_bytes()[..HASH_BYTES], member)
+}
+
+/// Bytes that usually need no allocation.
+pub(crate) type ShortBytes = SmallVec<[u8; 96]>;
+
+#[inline]
+pub(crate) fn joined(first: &[u8], second: &[u8]) -> ShortBytes {
+    let mut out = ShortBytes::new();
+    append(&mut out, &[first, second]);
+    out
+}
+
+#[inline]
+fn append(out: &mut ShortBytes, parts: &[&[u8]]) {
+    parts.iter().for_each(|part| out.extend_from_slice(part));
 }
 
 /// Returns the member in a key of [`hashed_key`].

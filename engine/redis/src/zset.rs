@@ -19,7 +19,7 @@ use crate::arguments::{Complaint, Halt, is_word, syntax};
 use crate::elements::{Budget, Scan, length, random_count, random_ranks, scan_page, scan_reply};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::{Collection, damaged};
-use crate::tree::{Element, hashed_key};
+use crate::tree::{Element, ShortBytes, hashed_key, joined};
 use algebra::combine;
 use ranges::{count_range, pop, pop_first_of, pop_many, range, remove_range};
 
@@ -70,8 +70,8 @@ fn stored_score(context: &mut Context<'_>, bytes: &[u8]) -> Result<f64, Halt> {
     score::decode(bytes).ok_or_else(|| damaged(context, "a score"))
 }
 
-fn ordered_key(score: f64, member: &[u8]) -> Vec<u8> {
-    [&score::order(score).to_be_bytes(), member].concat()
+fn ordered_key(score: f64, member: &[u8]) -> ShortBytes {
+    joined(&score::order(score).to_be_bytes(), member)
 }
 
 fn reply(members: Vec<Scored>, with_scores: bool) -> Value {
@@ -106,11 +106,11 @@ impl SortedSet {
     ) -> Result<(), Halt> {
         context.check_length(member.len())?;
         let Collection { trees, body, is_large, .. } = &mut self.0;
-        if let Some(former) = former {
-            trees[BY_SCORE].change(context, body, &ordered_key(former, member), None, Some(true))?;
-        }
         let key = ordered_key(score, member);
-        trees[BY_SCORE].change(context, body, &key, Some(&[]), Some(false))?;
+        match former {
+            Some(former) => trees[BY_SCORE].replace_key(context, body, &ordered_key(former, member), &key)?,
+            None => _ = trees[BY_SCORE].change(context, body, &key, Some(&[]), Some(false))?,
+        }
         let (score, exists) = (Some(&key[..score::BYTES]), Some(former.is_some()));
         trees[BY_MEMBER].change(context, body, &hashed_key(member), score, exists)?;
         *is_large |= trees[BY_SCORE].len() > SMALL_MEMBERS_MAX || member.len() > SMALL_MEMBER_BYTES_MAX;

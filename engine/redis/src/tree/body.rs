@@ -16,6 +16,8 @@ use crate::{BodyId, ROW_FORMAT};
 
 /// Limit on the unchanged pages that are kept: the upper levels of a few trees, but not all that a long walk reads.
 const RECENT_BYTES_MAX: usize = 4 << 20;
+/// A command does not keep the first pages that it reads. Most commands read only one path, and that only once.
+const UNKEPT_PAGES: usize = 6;
 const CACHE_LINE_BYTES: usize = 64;
 
 /// The rows of a collection. Their numbers begin at 1 and are not used again.
@@ -30,6 +32,7 @@ pub(crate) struct Body {
     changes: BTreeMap<u64, Change>,
     recent: BTreeMap<u64, Page>,
     recent_bytes: usize,
+    pages_read: usize,
 }
 
 #[derive(Debug)]
@@ -72,6 +75,10 @@ impl Body {
         let bytes = self.read(context, row)?;
         let page = Page::decode(bytes).filter(|page| page.count() > 0);
         let page = page.ok_or_else(|| damaged(context, "a page of a collection is malformed"))?;
+        self.pages_read += 1;
+        if self.pages_read <= UNKEPT_PAGES {
+            return Ok(page);
+        }
         if self.recent_bytes > RECENT_BYTES_MAX {
             (self.recent, self.recent_bytes) = Default::default();
         }

@@ -7,8 +7,10 @@ use bytes::Bytes;
 
 use super::body::load_lines;
 use super::page::{Child, Page};
-use super::patch::{self, Patch};
-use super::{Body, Shape, Tree, WRONG_COUNT, bisect, compare, descend, order_of, parts, sizes, with_patch};
+use super::patch::{Patch, put_change};
+use super::{
+    Body, Shape, ShortBytes, Tree, WRONG_COUNT, bisect, compare, descend, order_of, parts, sizes, with_patch,
+};
 use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
@@ -89,9 +91,7 @@ impl Tree {
         exists: Option<bool>,
     ) -> Result<bool, Halt> {
         let data = value.unwrap_or_default();
-        let is_short = key.len() < sizes().separator && key.len() + data.len() <= sizes().change;
-        let has_patches = self.height > 0 && self.shape != Shape::Nested;
-        if is_short && has_patches && self.in_ends(context, body, key)?.is_none() {
+        if self.can_patch(context, body, key, data)? {
             let (existed, has_row) = match exists {
                 Some(existed) => (existed, false),
                 None => match self.find(context, body, key)? {
@@ -104,7 +104,9 @@ impl Tree {
             }
             if !has_row {
                 let growth = i64::from(value.is_some()) - i64::from(existed);
-                return self.amend(context, body, Patch(&patch::single(key, data, growth))).map(|()| existed);
+                let mut patch = ShortBytes::new();
+                put_change(&mut patch, key, data, growth);
+                return self.amend(context, body, Patch(&patch)).map(|()| existed);
             }
         }
         let found = self.search(context, body, key)?;
@@ -115,6 +117,41 @@ impl Tree {
             (Err(_), None) => {}
         }
         Ok(found.is_ok())
+    }
+
+    /// Removes a key that exists and adds a new one, in a tree whose values are empty. The keys may be equal.
+    pub(crate) fn replace_key(
+        &mut self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        old: &[u8],
+        new: &[u8],
+    ) -> Result<(), Halt> {
+        if !(self.can_patch(context, body, old, &[])? && self.can_patch(context, body, new, &[])?) {
+            self.change(context, body, old, None, Some(true))?;
+            return self.change(context, body, new, Some(&[]), Some(false)).map(drop);
+        }
+        let changes = match order_of(old, new) {
+            Ordering::Less => [(old, -1), (new, 1)],
+            Ordering::Equal => return Ok(()),
+            Ordering::Greater => [(new, 1), (old, -1)],
+        };
+        let mut patch = ShortBytes::new();
+        changes.into_iter().for_each(|(key, growth)| put_change(&mut patch, key, &[], growth));
+        self.amend(context, body, Patch(&patch))
+    }
+
+    #[inline]
+    fn can_patch(
+        &self,
+        context: &mut Context<'_>,
+        body: &Body,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<bool, Halt> {
+        let is_short = key.len() < sizes().separator && key.len() + value.len() <= sizes().change;
+        let has_patches = self.height > 0 && self.shape != Shape::Nested;
+        Ok(is_short && has_patches && self.in_ends(context, body, key)?.is_none())
     }
 
     fn cell_of(&self, context: &mut Context<'_>, body: &mut Body, key: &[u8]) -> Result<Option<Bytes>, Halt> {

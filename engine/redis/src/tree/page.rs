@@ -132,7 +132,32 @@ impl Builder {
         self.next_end += 2;
     }
 
-    fn copy(&mut self, page: &Page, range: Range<usize>) {
+    /// Adds cells of another page.
+    #[inline]
+    pub(super) fn copy(&mut self, page: &Page, range: Range<usize>) {
+        self.copy_ends(page, range.clone());
+        self.out.extend_from_slice(page.span(range));
+    }
+
+    /// Adds cells of another page, and the cell after them without its last `cut` bytes. `change` gets the position of
+    /// that cell, and completes it.
+    #[inline]
+    pub(super) fn copy_and_change(
+        &mut self,
+        page: &Page,
+        range: Range<usize>,
+        cut: usize,
+        change: impl FnOnce(&mut Vec<u8>, usize),
+    ) {
+        let (start, bytes) =
+            (self.out.len() + page.span(range.clone()).len(), page.span(range.start..range.end + 1));
+        self.copy_ends(page, range);
+        self.out.extend_from_slice(&bytes[..bytes.len() - cut]);
+        self.push(|out| change(out, start));
+    }
+
+    #[inline]
+    fn copy_ends(&mut self, page: &Page, range: Range<usize>) {
         let layout = page.layout();
         let shift = (self.out.len() - self.cells).wrapping_sub(layout.start(range.start)) as u16;
         let ends = self.out[self.next_end..self.cells].as_chunks_mut().0;
@@ -140,7 +165,6 @@ impl Builder {
             *new = u16::from_le_bytes(*old).wrapping_add(shift).to_le_bytes();
         }
         self.next_end += 2 * range.len();
-        self.out.extend_from_slice(layout.span(range));
     }
 
     pub(super) fn finish(self) -> Page {
@@ -315,6 +339,14 @@ impl Child<'_> {
     #[inline]
     pub(super) fn elements_of(cell: &[u8]) -> u64 {
         cell.first_chunk().map_or(0, |elements| number(*elements))
+    }
+
+    /// Changes the number of elements in the cell that these bytes begin with.
+    #[inline]
+    pub(super) fn set_elements(cell: &mut [u8], elements: u64) {
+        if let Some(field) = cell.first_chunk_mut::<NUMBER_BYTES>() {
+            field.copy_from_slice(&elements.to_le_bytes()[..NUMBER_BYTES]);
+        }
     }
 
     #[inline]

@@ -15,9 +15,11 @@
 //! - The key of a change is shorter than a separator can be, so separators and prefixes decide all of its comparisons.
 //! - A patch neither adds nor hides a long key or value, so it owns no row.
 
+use std::cmp::Ordering;
+
 use super::body::load_lines;
-use super::order_of;
 use super::page::{Builder, Child, Page, Piece, leaf_header};
+use super::{ShortBytes, append, order_of};
 
 const ADDS: u16 = 1;
 const REMOVES: u16 = 2;
@@ -49,9 +51,11 @@ fn header(growth: i64, cell_bytes: usize) -> [u8; 2] {
     ((cell_bytes as u16) << 2 | flags).to_le_bytes()
 }
 
-/// Returns a patch with one change.
-pub(super) fn single(key: &[u8], value: &[u8], growth: i64) -> Vec<u8> {
-    [&header(growth, 2 + key.len() + value.len())[..], &leaf_header(key.len(), 0), key, value].concat()
+/// Appends a change to a patch.
+#[inline]
+pub(super) fn put_change(out: &mut ShortBytes, key: &[u8], value: &[u8], growth: i64) {
+    let ([a, b], [c, d]) = (header(growth, 2 + key.len() + value.len()), leaf_header(key.len(), 0));
+    append(out, &[&[a, b, c, d], key, value]);
 }
 
 /// The changes in a patch. Damaged bytes end them.
@@ -72,33 +76,62 @@ impl<'p> Iterator for Patch<'p> {
 }
 
 impl<'p> Patch<'p> {
-    /// Splits off the changes of the keys below this one.
-    #[inline]
-    fn take_below(&mut self, key: &[u8]) -> Patch<'p> {
-        let (all, mut rest) = (self.0, *self);
-        while rest.next().is_some_and(|change| order_of(change.key(), key).is_lt()) {
-            *self = rest;
+    /// Splits off the changes of the keys below this one. Also returns true if the next change has the key.
+    #[inline(always)]
+    fn take_below(&mut self, key: &[u8]) -> (Patch<'p>, bool) {
+        let (all, mut at) = (self.0, 0);
+        // Most of the time for a large tree goes into this loop. The first 8 bytes of the keys usually decide.
+        if let Some(start) = key.first_chunk().map(|start| u64::from_be_bytes(*start)) {
+            while let Some(&[a, b, c, d, first @ ..]) = all.get(at..).and_then(<[u8]>::first_chunk::<12>)
+                && u16::from_le_bytes([c, d]) >> 2 >= 8
+            {
+                match u64::from_be_bytes(first).cmp(&start) {
+                    Ordering::Less => at += 2 + usize::from(u16::from_le_bytes([a, b]) >> 2),
+                    Ordering::Equal => break,
+                    Ordering::Greater => return (self.take_bytes(at), false),
+                }
+            }
         }
-        Patch(&all[..all.len() - self.0.len()])
+        let (at, is_next) = if at < all.len() { Patch(all).search_from(at, key) } else { (all.len(), false) };
+        (self.take_bytes(at), is_next)
     }
 
-    /// Splits off the first change, if it has this key.
+    /// Returns the offset of the first change from `at` that is not below a key, and true if it has the key.
+    #[inline(never)]
+    fn search_from(self, mut at: usize, key: &[u8]) -> (usize, bool) {
+        for change in Patch(&self.0[at..]) {
+            match order_of(change.key(), key) {
+                Ordering::Less => at += 2 + change.cell.len(),
+                order => return (at, order.is_eq()),
+            }
+        }
+        (at, false)
+    }
+
     #[inline]
-    fn take_equal(&mut self, key: &[u8]) -> Option<Change<'p>> {
-        let mut rest = *self;
-        rest.next().filter(|change| order_of(change.key(), key).is_eq()).inspect(|_| *self = rest)
+    fn take_bytes(&mut self, count: usize) -> Patch<'p> {
+        let first;
+        (first, self.0) = self.0.split_at(count);
+        Patch(first)
     }
 
     pub(super) fn change_of(mut self, key: &[u8]) -> Option<Change<'p>> {
-        self.take_below(key);
-        self.take_equal(key)
+        if self.take_below(key).1 { self.next() } else { None }
+    }
+
+    #[inline]
+    fn growth(self) -> i64 {
+        self.map(|change| change.growth).sum()
     }
 
     /// Appends a patch that has the effect of this one and then the newer one.
+    #[inline]
     pub(super) fn merge(mut self, newer: Patch<'_>, out: &mut Vec<u8>) {
         for change in newer {
-            out.extend_from_slice(self.take_below(change.key()).0);
-            let growth = change.growth + self.take_equal(change.key()).map_or(0, |older| older.growth);
+            let (below, is_next) = self.take_below(change.key());
+            out.extend_from_slice(below.0);
+            let older = if is_next { self.next() } else { None };
+            let growth = change.growth + older.map_or(0, |older| older.growth);
             // The pages below have never had a key that was added and removed.
             if change.growth >= 0 || growth != 0 {
                 out.extend_from_slice(&header(growth, change.cell.len()));
@@ -114,24 +147,37 @@ impl<'p> Patch<'p> {
         std::iter::from_fn(move || {
             let child = children.next()?;
             let part = match children.peek() {
-                Some(next) => self.take_below(next.separator),
+                Some(next) => self.take_below(next.separator).0,
                 None => self,
             };
-            let elements = child.elements.saturating_add_signed(part.map(|change| change.growth).sum());
+            let elements = child.elements.saturating_add_signed(part.growth());
             Some((Child { elements, ..child }, part))
         })
     }
 
     /// Returns a copy of an inner page whose patches include this one. Some cells may then count no element.
-    pub(super) fn apply_to_inner(self, page: &Page) -> Page {
-        let mut out = Builder::new(page.count(), page.size() + self.0.len());
+    pub(super) fn apply_to_inner(mut self, page: &Page) -> Page {
+        let (count, mut copied) = (page.count(), 0);
+        let mut out = Builder::new(count, page.size() + self.0.len());
         load_lines(page.bytes());
-        for (child, part) in self.divide(page) {
-            out.push(|out| {
-                Child { patch: &[], ..child }.put(out);
+        for index in 0..count {
+            let part = match index + 1 {
+                _ if self.0.is_empty() => break,
+                next if next < count => self.take_below(Child::of(page.cell(next)).separator).0,
+                _ => self,
+            };
+            if part.0.is_empty() {
+                continue;
+            }
+            let child = Child::of(page.cell(index));
+            // This copies the unchanged cells before the child too.
+            out.copy_and_change(page, copied..index, child.patch.len(), |out, start| {
+                Child::set_elements(&mut out[start..], child.elements.saturating_add_signed(part.growth()));
                 Patch(child.patch).merge(part, out);
             });
+            copied = index + 1;
         }
+        out.copy(page, copied..count);
         out.finish()
     }
 

@@ -19,7 +19,7 @@ use crate::head::damaged;
 pub(super) fn is_due(cell: &[u8]) -> bool {
     let Child { elements, patch, .. } = Child::of(cell);
     let hides_most = || Patch(patch).filter(|change| change.growth < 0).count() as u64 > elements;
-    patch.len() > sizes().patch || (elements < patch.len() as u64 / 4 && hides_most())
+    patch.len() > sizes().patch || (elements * 8 < patch.len() as u64 && hides_most())
 }
 
 fn root_load(height: u8) -> Load {
@@ -73,8 +73,9 @@ impl Rewrite<'_, '_> {
             if new.is_empty() && inside == (0..child.elements) {
                 self.delete(child.row, below)?;
             } else {
-                done.rows.push((child.row, self.body.page(self.context, child.row)?));
-                let old = page_below(self.context, self.body, &child, below)?;
+                let stored = self.body.page(self.context, child.row)?;
+                done.rows.push((child.row, stored.clone()));
+                let old = with_patch(self.context, stored, below, Patch(child.patch), child.elements)?;
                 done.pages.extend(self.splice(&old, below, inside, new)?);
             }
             done.cells.end = index + 1;
