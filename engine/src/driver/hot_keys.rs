@@ -10,6 +10,7 @@ use std::time::Duration;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
+use crate::machine::directive::Space;
 use crate::width::{u64_of, usize_of};
 
 const TABLE_KEYS: usize = 128;
@@ -26,6 +27,7 @@ const REPORTED_KEYS: usize = 20;
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct HotKey {
     pub shard: u32,
+    pub space: Space,
     pub namespace: u8,
     /// The key, or its beginning.
     pub key: Vec<u8>,
@@ -68,6 +70,7 @@ struct Entry {
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct KeyId {
     checksum: u32,
+    space: Space,
     namespace: u8,
     length: usize,
 }
@@ -88,11 +91,17 @@ impl Sampler {
     }
 
     /// Takes a request as a sample. One of its keys, chosen at random, stands for all of them.
-    pub fn take<'a>(&mut self, shard: u32, namespace: u8, mut keys: impl ExactSizeIterator<Item = &'a [u8]>) {
+    pub fn take<'a>(
+        &mut self,
+        shard: u32,
+        space: Space,
+        namespace: u8,
+        mut keys: impl ExactSizeIterator<Item = &'a [u8]>,
+    ) {
         let count = u64_of(keys.len());
         let chosen = self.random.next_u64() % count.max(1);
         if let Some(key) = keys.nth(usize_of(chosen)) {
-            self.current.add(shard, namespace, key, self.period * count);
+            self.current.add(shard, space, namespace, key, self.period * count);
         }
         self.samples += 1;
         self.requests += self.period;
@@ -121,6 +130,7 @@ impl Sampler {
             if entry.samples + samples > 1 {
                 keys.push(HotKey {
                     shard: entry.shard,
+                    space: entry.id.space,
                     namespace: entry.id.namespace,
                     key: entry.key.clone(),
                     is_truncated: entry.id.length > entry.key.len(),
@@ -141,8 +151,8 @@ impl Table {
         self.entries.iter().find(|entry| entry.id == id && entry.key == key)
     }
 
-    fn add(&mut self, shard: u32, namespace: u8, key: &[u8], requests: u64) {
-        let id = KeyId { checksum: crc32c::crc32c(key), namespace, length: key.len() };
+    fn add(&mut self, shard: u32, space: Space, namespace: u8, key: &[u8], requests: u64) {
+        let id = KeyId { checksum: crc32c::crc32c(key), space, namespace, length: key.len() };
         let key = &key[..key.len().min(KEY_BYTES_MAX)];
         if let Some(entry) = self.entries.iter_mut().find(|entry| entry.id == id && entry.key == key) {
             entry.shard = shard;
@@ -188,7 +198,7 @@ mod tests {
         for second in seconds {
             for number in second * rate..(second + 1) * rate {
                 if sampler.is_due() {
-                    sampler.take(1, 0, [key_of(number).as_bytes()].into_iter());
+                    sampler.take(1, Space::Sharded, 0, [key_of(number).as_bytes()].into_iter());
                     samples += 1;
                 }
             }
@@ -219,8 +229,14 @@ mod tests {
         let mut sampler = Sampler::new(Duration::ZERO);
         run(&mut sampler, 0..1, 100_000, |_| "earlier".to_owned());
         let (report, _) = run(&mut sampler, 1..25, 3, |_| "now".to_owned());
-        let now =
-            HotKey { shard: 1, namespace: 0, key: b"now".to_vec(), is_truncated: false, requests_per_s: 3.0 };
+        let now = HotKey {
+            shard: 1,
+            space: Space::Sharded,
+            namespace: 0,
+            key: b"now".to_vec(),
+            is_truncated: false,
+            requests_per_s: 3.0,
+        };
         assert_eq!(report, [now]);
     }
 

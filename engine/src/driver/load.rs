@@ -15,6 +15,7 @@ use super::Driver;
 use super::hot_keys::{HotKey, Sampler, busiest, per_second};
 use super::store_stats::Size;
 use crate::core::ShardLoad;
+use crate::machine::directive::Space;
 use crate::machine::redis::table;
 use crate::width::{u64_of, usize_of};
 
@@ -83,7 +84,7 @@ impl Load {
         let counts = &mut counts[usize_of(shard)];
         let mut offer = |key: &[u8]| {
             if sampler.is_due() {
-                sampler.take(shard, namespace, std::iter::once(key));
+                sampler.take(shard, Space::Sharded, namespace, std::iter::once(key));
             }
         };
         match op {
@@ -96,8 +97,9 @@ impl Load {
                 mutations.iter().for_each(|mutation| offer(mutation.key()));
             }
             Op::Execute { program, consistency } => {
+                let (space, writes) = (Space::of(program), matches!(consistency, Access::Write(_)));
                 for command in &program.commands {
-                    count_command(command, matches!(consistency, Access::Write(_)), shard, counts, sampler);
+                    count_command(command, space, writes, shard, counts, sampler);
                 }
             }
             Op::Scan { .. } | Op::Count { .. } => counts.reads += 1,
@@ -136,6 +138,7 @@ impl Load {
 /// in a program that writes, every command but `GET` counts as a write.
 fn count_command(
     command: &ProgramCommand,
+    space: Space,
     writes: bool,
     shard: u32,
     counts: &mut Counts,
@@ -152,7 +155,7 @@ fn count_command(
         && let Ok(positions) = spec.keys_at(&command.args)
     {
         let keys: Vec<&[u8]> = positions.filter_map(|at| Some(&command.args.get(at)?[..])).collect();
-        sampler.take(shard, command.namespace, keys.into_iter());
+        sampler.take(shard, space, command.namespace, keys.into_iter());
     }
 }
 
@@ -205,5 +208,19 @@ mod tests {
         let found: Vec<_> =
             hot_keys.iter().map(|it| (it.namespace, &it.key[..], it.requests_per_s)).collect();
         assert_eq!(found, [(3, &b"a"[..], 3.0)]);
+    }
+
+    #[test]
+    fn keys_of_one_shard_databases_count_apart() {
+        let mut load = Load::new(Duration::ZERO);
+        for (space, count) in [(Space::OneShard, 3), (Space::Sharded, 2)] {
+            let incr = ProgramCommand { namespace: 0, args: vec!["INCR".into(), "a".into()] };
+            let commands = space.directive().into_iter().chain(vec![incr; count]).collect();
+            let program = Program { slot: 0, watched: Vec::new(), commands };
+            load.count(1, 0, &Op::Execute { program, consistency: Access::Write(WriteConsistency::Strong) });
+        }
+        let hot_keys = load.tick(INTERVAL, [1].into_iter()).hot_keys;
+        let found: Vec<_> = hot_keys.iter().map(|it| (it.space, it.requests_per_s)).collect();
+        assert_eq!(found, [(Space::OneShard, 3.0), (Space::Sharded, 2.0)]);
     }
 }

@@ -241,13 +241,14 @@ function drawClients(sample) {
 function drawHotKeys() {
   const found = new Map(); // followers answer reads too, so several nodes may report a key
   for (const node of nodes.values()) for (const hot of items(node.hot?.keys)) {
-    const name = `${hot.key ?? `base64: ${hot.key_base64}`}${hot.truncated ? " …" : ""}`, id = `${hot.namespace}/${hot.shard}/${name}`;
-    found.set(id, { name, hot, rate: (found.get(id)?.rate || 0) + number(hot.requests_per_s) });
+    const namespace = hot.one_shard ? `${hot.namespace} (one-shard)` : hot.namespace;
+    const name = `${hot.key ?? `base64: ${hot.key_base64}`}${hot.truncated ? " …" : ""}`, id = `${namespace}/${hot.shard}/${name}`;
+    found.set(id, { name, namespace, hot, rate: (found.get(id)?.rate || 0) + number(hot.requests_per_s) });
   }
   const busiest = [...found.values()].sort((a, b) => b.rate - a.rate).slice(0, HOT_KEYS)
     .filter((key, _, all) => key.rate >= all[0].rate / 100); // the rest is noise of the sample
   const hidden = [...nodes.values()].some(node => node.hot?.hidden > 0);
-  drawTable("hotkeys", ["key", "namespace", "shard", "requests/s"], 1, busiest.map(({ name, hot, rate }) => [name, hot.namespace, hot.shard, short(rate)]),
+  drawTable("hotkeys", ["key", "namespace", "shard", "requests/s"], 1, busiest.map(({ name, namespace, hot, rate }) => [name, namespace, hot.shard, short(rate)]),
     hidden ? "this user may not see the busiest keys: that needs +scan and a pattern that matches them" : "no key stands out");
 }
 

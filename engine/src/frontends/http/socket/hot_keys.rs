@@ -8,6 +8,7 @@ use crate::access::rules::KeyUse;
 use crate::driver::gateway::Gateway;
 use crate::frontends::http::reply::Reply;
 use crate::frontends::http::scan::put_bytes;
+use crate::machine::directive::Space;
 
 /// Lists the keys that the user could find with a scan, and that match one of its patterns. The others are only counted. That
 /// is no denial, because the status page asks every second.
@@ -24,6 +25,7 @@ pub(super) fn answer(gateway: &Gateway, mut caller: Caller) -> Reply {
         put_bytes(&mut fields, "key", &key);
         fields.insert("truncated".to_owned(), hot.is_truncated.into());
         fields.insert("namespace".to_owned(), hot.namespace.into());
+        fields.insert("one_shard".to_owned(), (hot.space == Space::OneShard).into());
         fields.insert("shard".to_owned(), hot.shard.into());
         fields.insert("requests_per_s".to_owned(), hot.requests_per_s.into());
         keys.push(Value::Object(fields));
