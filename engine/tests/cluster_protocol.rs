@@ -224,6 +224,42 @@ fn prefix_scan_returns_each_key_once_across_splits() {
 }
 
 #[test]
+fn client_refuses_only_the_collections_that_it_is_asked_to_read() {
+    let (cluster, runtime) =
+        (Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() }), runtime());
+    let client = connect(&runtime, &cluster);
+    until("the feature level of collections", SOON, || {
+        runtime
+            .block_on(client.execute::<i64>(command("HSET {a}hash f v")))
+            .map_err(|error| error.to_string())
+    });
+    runtime.block_on(async {
+        // The hash lies between strings of its slot.
+        let keys = ["user:1", "user:2", "user:3", "user:{a}", "{a}string"];
+        for key in keys {
+            client.put(key, key).await.unwrap();
+        }
+        let refused = client.get("{a}hash").await;
+        assert!(matches!(&refused, Err(Error::Refused(why)) if why.starts_with("WRONGTYPE")), "{refused:?}");
+
+        for page in [1, 2, 1000] {
+            let mut items = client.scan_prefix("user:").page_size(page).try_collect().await.unwrap();
+            items.sort_by_key(|item| item.key.clone());
+            assert_eq!(items.iter().map(|item| item.key.clone()).collect::<Vec<_>>(), keys[..4], "{page}");
+            assert!(items.iter().all(|item| item.value.data == item.key), "{items:?}");
+        }
+
+        let mut scan = client.scan_prefix("{a}");
+        for _ in 0..2 {
+            let refused = scan.try_next().await;
+            assert!(matches!(&refused, Err(Error::Refused(why)) if why.contains("'{a}hash'")), "{refused:?}");
+        }
+        let items = client.scan_prefix("{a}").keys_only().try_collect().await.unwrap();
+        assert_eq!(items.into_iter().map(|item| item.value.data).collect::<Vec<_>>(), ["hash", ""]);
+    });
+}
+
+#[test]
 fn client_logs_in_over_tls() {
     let (cluster, runtime) = (Secured::start("--tls"), runtime());
     cluster.add_user("reader", "+@read ~*");

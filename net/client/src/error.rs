@@ -41,7 +41,7 @@ pub enum Error {
     /// The keys of a batch, a command or a transaction are in several shards.
     #[error("{0}; give them the same {{hash tag}}")]
     SpansShards(String),
-    /// The request was refused for another reason, such as an unknown command. It had no effect.
+    /// The request was refused for another reason, such as an unknown command or a key of another type. It had no effect.
     #[error("{0}")]
     Refused(String),
     /// A Redis command replied with this error. The other commands of its transaction were executed.
@@ -85,10 +85,16 @@ fn of_refusal(refusal: Refusal) -> Error {
         Refusal::Denied { .. } => Error::Denied(refusal.to_string()),
         Refusal::DiskFull { .. } => Error::DiskFull(refusal.to_string()),
         Refusal::TooLarge { .. } => Error::TooLarge(refusal.to_string()),
-        // All other conflicts are those of administrative requests.
+        Refusal::Conflict { why } if is_wrong_type(&why) => Error::Refused(why),
+        // Apart from keys in several shards, only administrative requests have other conflicts.
         Refusal::Conflict { why } => Error::SpansShards(why),
         _ => Error::Refused(refusal.to_string()),
     }
+}
+
+/// True if a conflict with this text is about a key that holds a Redis collection instead of a string.
+pub(crate) fn is_wrong_type(why: &str) -> bool {
+    why.starts_with("WRONGTYPE")
 }
 
 impl From<ConnectError> for Error {

@@ -1,6 +1,9 @@
 //! The scan of all keys with a prefix.
 //!
 //! A scan iterates over positions (slot, key), not over shards, so a split neither hides keys nor repeats them.
+//!
+//! Nodes do not filter by prefix, and refuse a page with values if any of its keys holds a collection. The scan then reads
+//! the keys of that page, and the values of those with the prefix one by one.
 
 use std::collections::VecDeque;
 
@@ -8,10 +11,11 @@ use bytes::Bytes;
 use net::ClientError;
 use net::client::Target;
 use net::protocol::position::slot_of_position;
-use net::protocol::{Answer, Op, ReadConsistency, ScanItem};
+use net::protocol::{Answer, Op, ReadConsistency, Refusal, ScanItem};
 use net::slot::{SLOT_COUNT, hash_tag, slot_of};
 
-use crate::Result;
+use crate::error::is_wrong_type;
+use crate::{Error, Result};
 
 /// Default number of keys to read with one request.
 const PAGE_ITEMS: u32 = 1000;
@@ -23,6 +27,8 @@ pub struct Scan {
     client: net::tokio::Client,
     cursor: Cursor,
     page: VecDeque<ScanItem>,
+    /// True if the values of `page` are wanted, but were not read with it.
+    lacks_values: bool,
     page_items: u32,
     consistency: ReadConsistency,
     keys_only: bool,
@@ -34,13 +40,15 @@ impl Scan {
             client,
             cursor: Cursor::new(prefix),
             page: VecDeque::new(),
+            lacks_values: false,
             page_items: PAGE_ITEMS,
             consistency: ReadConsistency::Linearizable,
             keys_only: false,
         }
     }
 
-    /// Returns empty values, and so needs no permission to read them.
+    /// Reads no values, and so needs no permission to read them. The data of a string are empty, and those of a Redis
+    /// collection are the name of its type, such as `hash`.
     pub fn keys_only(self) -> Scan {
         Scan { keys_only: true, ..self }
     }
@@ -58,20 +66,35 @@ impl Scan {
     /// Returns the next key; `None` at the end.
     ///
     /// # Errors
-    /// [`Error`](crate::Error). After an error, or if the future is dropped, the next call continues at the same key.
+    /// [`Error`]; [`Error::Refused`] if a scan with values comes to a Redis collection that has the prefix. After an error,
+    /// or if the future is dropped, the next call continues at the same key.
     pub async fn try_next(&mut self) -> Result<Option<ScanItem>> {
-        while self.page.is_empty()
-            && let Some(start) = self.cursor.start.clone()
-        {
-            self.read_page(start).await?;
+        loop {
+            while self.page.is_empty()
+                && let Some(start) = self.cursor.start.clone()
+            {
+                self.read_page(start).await?;
+            }
+            let Some(first) = self.page.front().filter(|_| self.lacks_values) else {
+                return Ok(self.page.pop_front());
+            };
+            let key = first.key.clone();
+            let value = match self.client.get_with(key.clone(), self.consistency).await {
+                Err(error) if is_at_collection(&error) => return Err(collection_error(&key)),
+                value => value?,
+            };
+            self.page.pop_front();
+            // The key may have been deleted since its page was read.
+            if let Some(value) = value {
+                return Ok(Some(ScanItem { key, value }));
+            }
         }
-        Ok(self.page.pop_front())
     }
 
     /// Returns all remaining keys.
     ///
     /// # Errors
-    /// [`Error`](crate::Error)
+    /// As for [`Scan::try_next`].
     pub async fn try_collect(mut self) -> Result<Vec<ScanItem>> {
         let mut items = Vec::new();
         while let Some(item) = self.try_next().await? {
@@ -84,19 +107,39 @@ impl Scan {
         let slot = slot_of_position(&start);
         let last_before = self.last_slot_of_shard(slot)?;
         let (end, limit) = (self.cursor.end.clone(), self.page_items);
-        let op = Op::Scan { start, end, limit, consistency: self.consistency, keys_only: self.keys_only };
-        let Answer::Scan { items, next, .. } = self.client.call(Target::Key, op).await? else {
+        let consistency = self.consistency;
+        let op =
+            |keys_only| Op::Scan { start: start.clone(), end: end.clone(), limit, consistency, keys_only };
+        let mut answer = self.client.call(Target::Key, op(self.keys_only)).await;
+        let lacks_values = answer.as_ref().is_err_and(is_at_collection);
+        if lacks_values {
+            answer = self.client.call(Target::Key, op(true)).await;
+        }
+        let Answer::Scan { items, next, .. } = answer? else {
             return Err(ClientError::UnexpectedAnswer.into());
         };
         // The map may have changed during the request. The answer covers at least the slots that the shard has in both.
         let last = last_before.min(self.last_slot_of_shard(slot)?);
         self.page = self.cursor.advance(items, next, last).into();
+        self.lacks_values = lacks_values;
         Ok(())
     }
 
     fn last_slot_of_shard(&self, slot: u16) -> Result<u16, ClientError> {
         self.client.shard_slots(slot).map(|slots| slots.last).ok_or(ClientError::NoSuchShard)
     }
+}
+
+fn is_at_collection(error: &ClientError) -> bool {
+    matches!(error, ClientError::Refused(Refusal::Conflict { why }) if is_wrong_type(why))
+}
+
+/// Returns the error of a scan with values at a collection. Unlike the refusal of a `get`, it names the key.
+fn collection_error(key: &[u8]) -> Error {
+    let key = key[..key.len().min(128)].escape_ascii();
+    Error::Refused(format!(
+        "WRONGTYPE the key '{key}' holds a Redis collection, which a scan with values cannot return; use `keys_only`"
+    ))
 }
 
 /// The progress of a scan.
