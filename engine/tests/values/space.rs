@@ -100,7 +100,7 @@ fn overwrites_stay_within_the_limit_and_reuse_files() {
     let (node, live) = (cluster.node(1), data.bytes());
     // An open file keeps its inode number, so a segment with the same number is the same file.
     let (mut outside_log, mut is_reused) = (BTreeMap::new(), false);
-    for _ in 0..40 {
+    let mut round = || {
         data.overwrite_some(KEYS);
         let segments = inodes(node, "wal");
         is_reused |= segments.keys().any(|inode| outside_log.contains_key(inode));
@@ -108,8 +108,13 @@ fn overwrites_stay_within_the_limit_and_reuse_files() {
         let opened: Vec<_> = opened.map(|file| (file.metadata().expect("it is open").ino(), file)).collect();
         let segments = inodes(node, "wal");
         outside_log.extend(opened.into_iter().filter(|(inode, _)| !segments.contains_key(inode)));
+        if is_reused { Ok(()) } else { Err(format!("none of {} did", outside_log.len())) }
+    };
+    for _ in 0..40 {
+        round().ok();
     }
-    assert!(is_reused, "none of {} value files became a segment", outside_log.len());
+    // These rounds write about as much garbage as is allowed, so the collector may not have freed a file yet.
+    until("a value file to become a segment", SOON, round);
     assert!(node.metric(MOVED_BYTES).expect("the node runs") > 0);
     // Under load, 16 segments of garbage are allowed however little data there are.
     wait_for("the limit to be kept under load", ..=live + 16 * MIB + OTHER_BYTES_MAX, || {
