@@ -81,14 +81,14 @@ fn counts(cluster: &Cluster) -> (u64, u64) {
     })
 }
 
-/// Adds a key to the state machine of one replica.
-fn damage(cluster: &mut Cluster, node: u64, shard: u32) {
+/// Adds a stored key that begins with `tag` to the state machine of one replica.
+fn damage(cluster: &mut Cluster, node: u64, shard: u32, tag: u8) {
     let node = cluster.node(node);
     let replica = *node.machines.keys().find(|replica| replica.shard == shard).unwrap();
     let machine = &node.machines[&replica];
     let applied = machine.applied();
     let items = machine.engine().scan(&[], &[0xff], usize::MAX, usize::MAX).unwrap().items;
-    let extra = (Bytes::from_static(b"\x01\0\0\0extra"), Bytes::from_static(b"x"));
+    let extra = (Bytes::from([&[tag][..], b"\0\0\0extra"].concat()), Bytes::from_static(b"x"));
     let writes: Vec<_> = items.iter().chain([&extra]).map(|(key, value)| Write::Put { key, value }).collect();
     let engine = Arc::new(MemEngine::new());
     engine.apply(&WriteSet { shared: &[], applied: Applied { ..applied }, writes: &writes }).unwrap();
@@ -111,13 +111,31 @@ fn replicas_are_compared_after_changes_and_a_difference_is_reported() {
     assert_eq!(counts(&cluster), (compared, 0), "nothing has changed since");
     let leader = cluster.leader_of("k");
     let wrong = leader % 3 + 1;
-    damage(&mut cluster, wrong, shard_of("k"));
+    damage(&mut cluster, wrong, shard_of("k"), 1);
     assert!(cluster.do_at_leader("k", put("k", "v")).is_ok());
     cluster.pass(10_000);
     assert!(counts(&cluster).1 > 0);
     let status = cluster.node(leader).shard(shard_of("k")).unwrap();
     assert_eq!(status.differing, [wrong]);
     assert!(cluster.do_at_leader("k", put("k", "w")).is_ok(), "the shard continues to serve");
+}
+
+#[test]
+fn comparisons_cover_one_shard_databases_scripts_and_collections() {
+    // The tags of one-shard databases, stored scripts, rows and owner rows.
+    for tag in 2..=5 {
+        let mut cluster = Cluster::at_level(Level(1));
+        compare_every(&mut cluster, 5_000);
+        assert!(cluster.do_at_leader("k", put("k", "v")).is_ok());
+        cluster.pass(60_000);
+        assert_eq!(counts(&cluster).1, 0);
+        let leader = cluster.leader_of("k");
+        let wrong = leader % 3 + 1;
+        damage(&mut cluster, wrong, shard_of("k"), tag);
+        assert!(cluster.do_at_leader("k", put("k", "w")).is_ok());
+        cluster.pass(10_000);
+        assert_eq!(cluster.node(leader).shard(shard_of("k")).unwrap().differing, [wrong], "tag {tag}");
+    }
 }
 
 fn compare_every(cluster: &mut Cluster, ms: u64) {

@@ -449,6 +449,25 @@ fn library_command_that_fails_changes_nothing() {
 }
 
 #[test]
+fn first_write_of_a_script_decides_on_full_disks() {
+    let mut scene = Scene::new();
+    assert_eq!(scene.plain(&["SET", "job", "1"]), Value::OK);
+    scene.cluster.nodes.iter_mut().for_each(|node| node.events.push_back(Event::DiskFull(true)));
+    scene.cluster.pass(1_000);
+    scene.leader = scene.cluster.leader(SHARD).expect("a leader");
+
+    let id = scene.ask(eval("redis.call('set', 'result', 1); return redis.call('del', 'job')"));
+    scene.run_all();
+    let refused = scene.answer(id);
+    assert!(matches!(refused, Some(Err(Refusal::DiskFull { .. }))), "{refused:?}");
+    assert_eq!(scene.plain(&["GET", "result"]), Value::Null);
+
+    let deletes_first = "local n = redis.call('del', 'job'); redis.call('set', 'result', 2); return n";
+    assert_eq!(scene.call(eval(deletes_first)), [Value::Integer(1)]);
+    assert_eq!(scene.plain(&["GET", "result"]), Value::bulk("2"));
+}
+
+#[test]
 fn queue_is_bounded_and_drains() {
     let mut scene = Scene::new();
     let long = "x".repeat(50 << 10);
