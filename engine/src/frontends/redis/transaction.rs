@@ -66,7 +66,8 @@ impl Transaction {
     /// Marks the transaction as failed, because a command was refused. `EXEC` will execute nothing.
     pub fn abort(&mut self) {
         self.is_aborted = true;
-        self.commands.clear();
+        // `held_bytes` no longer counts them, so their capacity must go too.
+        self.commands = Vec::new();
     }
 }
 
