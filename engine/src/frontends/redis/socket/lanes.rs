@@ -33,10 +33,22 @@ use order::{Fence, has_command};
 const BATCH_REPLY_BYTES_MAX: usize = 1 << 20;
 /// Expected length of a reply before the connection has read anything.
 const UNKNOWN_REPLY_BYTES: usize = 128 << 10;
-/// Commands whose reply is the only copy of what they remove. Their request is repeated until it has an answer.
-const POPS: [&str; 13] = [
-    "lpop", "rpop", "spop", "zpopmin", "zpopmax", "lmpop", "zmpop", "blpop", "brpop", "blmpop", "bzpopmin",
-    "bzpopmax", "bzmpop",
+/// Commands whose reply may be the only copy of what they remove. Their request is repeated until it has an answer.
+const POPS: [&str; 14] = [
+    "lpop",
+    "rpop",
+    "spop",
+    "zpopmin",
+    "zpopmax",
+    "lmpop",
+    "zmpop",
+    "blpop",
+    "brpop",
+    "blmpop",
+    "bzpopmin",
+    "bzpopmax",
+    "bzmpop",
+    "xreadgroup",
 ];
 /// Number of entries for which an empty queue keeps its memory.
 pub(super) const KEPT_ENTRIES: usize = 8;
