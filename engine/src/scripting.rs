@@ -174,6 +174,9 @@ pub(crate) struct Executed {
     pub watched: Vec<Watched>,
     /// The commands that wrote.
     pub writes: Vec<ProgramCommand>,
+    /// True if a plain command, or the first write of a script, adds data. As in Redis, later writes of a script do not
+    /// count: it may delete a job, and store its result.
+    pub adds_data: bool,
     pub time_ms: u64,
     pub ahead_ms: i64,
     /// `None` if a key has changed that the client watches.
@@ -189,6 +192,7 @@ impl Executed {
         Executed {
             watched,
             writes,
+            adds_data: false,
             time_ms: 0,
             ahead_ms: 0,
             replies: Some(replies),

@@ -146,6 +146,15 @@ pub fn all() -> &'static [CommandSpec] {
     &TABLE.commands
 }
 
+/// True for a command that full disks must refuse. Unlike in Redis, moving an element is allowed: workers drain queues so.
+pub fn adds_data(args: &[Bytes]) -> bool {
+    const MOVES: [&str; 4] = ["blmove", "brpoplpush", "lmove", "rpoplpush"];
+    let spec = args.first().and_then(|name| lookup(name)?.leaf(args).ok());
+    spec.is_some_and(|spec| {
+        spec.flags.contains(CommandFlags::DENYOOM) && !MOVES.contains(&spec.name.as_str())
+    })
+}
+
 /// Finds a command by name, ignoring case. Includes internal commands.
 pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
     let mut small = [0; NAME_BYTES_MAX];

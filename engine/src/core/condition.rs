@@ -12,7 +12,7 @@
 //!   room.
 
 use net::peer::Condition;
-use net::protocol::{Access, Mutation, Op, ProgramCommand, Refusal, Request};
+use net::protocol::{Access, Mutation, Op, Refusal, Request};
 use raft::NodeId;
 use raft::mutation::{self, Mutation as Fault};
 
@@ -20,14 +20,11 @@ use super::Core;
 use super::replica::Replica;
 use crate::cluster::replica_id;
 use crate::machine::directive;
-use crate::machine::redis::table::{self, CommandFlags};
+use crate::machine::redis::table;
 
 /// Refusal of a write that would add data.
 pub(crate) const DISK_FULL: &str = "the disks of the shard's replicas are nearly full; delete keys, free disk space on the \
      nodes, or add nodes (reads and deletes still work)";
-
-/// Commands that Redis refuses when it is full, although they only move an element. Workers drain queues with them.
-const MOVES: [&str; 4] = ["blmove", "brpoplpush", "lmove", "rpoplpush"];
 
 /// A log on a nearly full disk keeps about so many segments.
 const SEGMENTS_WHEN_FULL: u64 = 4;
@@ -159,19 +156,10 @@ fn adds_data(op: &Op) -> bool {
         Mutation::Delete { .. } => false,
         Mutation::CompareAndSwap { new, .. } => new.is_some(),
     };
-    let lengthens = |command: &ProgramCommand| {
-        let spec = command.args.first().and_then(|name| table::lookup(name)?.leaf(&command.args).ok());
-        spec.is_some_and(|spec| {
-            spec.flags.contains(CommandFlags::DENYOOM) && !MOVES.contains(&spec.name.as_str())
-        })
-    };
     match op {
         Op::Write { mutations, .. } => mutations.iter().any(stores),
         Op::Execute { program, consistency: Access::Write(_) } => {
-            // As in Redis, a script may continue after its first write: it may delete a job, and store its result.
-            let deciding =
-                if directive::find(program, directive::SCRIPTED).is_some() { 1 } else { usize::MAX };
-            directive::split(program).1.iter().take(deciding).any(lengthens)
+            directive::split(program).1.iter().any(|command| table::adds_data(&command.args))
         }
         _ => false,
     }

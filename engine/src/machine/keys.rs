@@ -36,6 +36,9 @@ pub(crate) trait Source {
     /// Reason why the state cannot be read.
     type Error: From<ReadError>;
 
+    /// False if the state may change between two reads. A missing row is then no proof of damage.
+    const IS_STABLE: bool = true;
+
     /// Returns the record under a stored key.
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Self::Error>;
 

@@ -79,6 +79,8 @@ pub(super) struct Host<'a> {
     pub namespace: u8,
     pub writes: Vec<ProgramCommand>,
     pub written_bytes: usize,
+    /// See [`Executed::adds_data`](super::Executed::adds_data).
+    pub adds_data: bool,
     /// The reason why a script was aborted.
     pub cut: Option<Cut>,
 }

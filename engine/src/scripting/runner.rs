@@ -18,6 +18,7 @@ use super::{Conditions, Control, Done, Executed, PROVISIONAL, Ran, Task, library
 use crate::access::User;
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::directive::{self, Space};
+use crate::machine::redis::table;
 use crate::machine::{Changes, Keys, Terms};
 use crate::width::u64_of;
 
@@ -172,6 +173,7 @@ impl Runner {
             namespace: 0,
             writes: Vec::new(),
             written_bytes: 0,
+            adds_data: false,
             cut: None,
         };
         let mut position = 0;
@@ -193,8 +195,9 @@ impl Runner {
         } else if !RedisMutation::ScriptWithoutWatch.is_active() {
             watched.extend(view.into_watches());
         }
+        let (writes, adds_data) = (host.writes, host.adds_data);
         let executed =
-            Executed { watched, writes: host.writes, time_ms: now_ms, ahead_ms, replies, valid_until_ms };
+            Executed { watched, writes, adds_data, time_ms: now_ms, ahead_ms, replies, valid_until_ms };
         if !executed.writes.is_empty() && executed.entry_bytes() > conditions.entry_bytes_max {
             return Err(Failure::Stopped(position, too_large(conditions.entry_bytes_max)));
         }
@@ -235,6 +238,7 @@ fn run_commands(
         }
         (*position, host.namespace) = (next, command.namespace);
         host.check_time()?;
+        let first_write = host.writes.len();
         let reply = match request::naming(&command.args) {
             _ if host.space == Space::Library => library::execute(interpreter, host, &command.args)?,
             Some(naming) => {
@@ -243,6 +247,7 @@ fn run_commands(
             }
             None => host.execute(&command.args)?,
         };
+        host.adds_data |= host.writes.get(first_write).is_some_and(|write| table::adds_data(&write.args));
         resp::encode(&reply, Version::Resp3, &mut replies);
         if replies.len() > replies_bytes_max {
             return Err(Cut::error(format!(

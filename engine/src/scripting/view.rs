@@ -126,6 +126,9 @@ impl<'a> View<'a> {
 impl Source for View<'_> {
     type Error = Unseen;
 
+    // A collection may expire and lose its rows while a script runs.
+    const IS_STABLE: bool = false;
+
     fn get(&mut self, stored_key: &[u8]) -> Result<Option<Bytes>, Unseen> {
         let stored = match self.overlay.records.get(stored_key) {
             Some(changed) => {

@@ -60,6 +60,7 @@ impl Core {
             Ran::Executed(executed) => executed,
             Ran::Stopped(error) => Executed::stopped(&job.program, &error),
             Ran::Unreadable { why, valid_until_ms } if now_ms < valid_until_ms => {
+                tracing::error!(shard, why, "a script cannot read stored data; check the disk");
                 self.answer_job(latch, &job, Err(Refusal::Internal { why }));
                 return None;
             }
@@ -118,13 +119,13 @@ impl Core {
             }
         }
         let (shard, may_run_again) = (latch.replica.shard, executed.replies.is_some());
+        let adds_data = executed.adds_data;
         let mut program = executed.into_entry(&job.program);
         job.stamp.into_iter().for_each(|stamp| program.set_stamp(stamp));
         let op = Op::Execute { program, consistency: Access::Write(WriteConsistency::Strong) };
         let request = Request { id: job.id, shard, epoch: self.map.epoch, namespace: 0, op };
-        if let Err(refusal) =
-            self.admit_data(&request).and_then(|()| self.propose_scripted(job.origin, &request))
-        {
+        let admitted = if adds_data { self.admit_data(&request) } else { Ok(()) };
+        if let Err(refusal) = admitted.and_then(|()| self.propose_scripted(job.origin, &request)) {
             latch.is_spoiled = true;
             self.answer_job(latch, &job, Err(refusal));
             return None;

@@ -463,6 +463,14 @@ fn first_write_of_a_script_decides_on_full_disks() {
     assert_eq!(scene.plain(&["GET", "result"]), Value::Null);
 
     let deletes_first = "local n = redis.call('del', 'job'); redis.call('set', 'result', 2); return n";
+    // A script does not decide for the commands after it.
+    let stores = ["EVAL", "return redis.call('set', 'other', 1)", "0"];
+    for (is_pipeline, second) in [(true, stores), (false, stores), (false, ["SET", "other", "1"])] {
+        let id = scene.ask(scripts(is_pipeline, &[&["EVAL", deletes_first, "0"], &second]));
+        scene.run_all();
+        let refused = scene.answer(id);
+        assert!(matches!(refused, Some(Err(Refusal::DiskFull { .. }))), "{second:?}: {refused:?}");
+    }
     assert_eq!(scene.call(eval(deletes_first)), [Value::Integer(1)]);
     assert_eq!(scene.plain(&["GET", "result"]), Value::bulk("2"));
 }

@@ -104,7 +104,9 @@ impl<S: Source> Collections for Keys<S> {
     }
 
     fn damaged(&mut self, what: &'static str) -> Self::Error {
-        tracing::error!(what, "a stored collection is damaged");
+        if S::IS_STABLE {
+            tracing::error!(what, "a stored collection is damaged");
+        }
         damaged(DAMAGED_COLLECTION)
     }
 
