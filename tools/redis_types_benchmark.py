@@ -6,7 +6,6 @@ a pop found nothing.
 
 import argparse
 import contextlib
-import functools
 import json
 import os
 import platform
@@ -16,7 +15,6 @@ import statistics
 import sys
 import tempfile
 import time
-from array import array
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from random import random
@@ -56,23 +54,6 @@ def member(number: int) -> bytes:
     return b"m%07x" % number
 
 
-@functools.cache
-def fill_order(count: int) -> "array[int]":
-    """Returns the numbers of the members in the order of `hash` in engine/redis/src/tree.rs.
-
-    In this order, a command fills a few adjacent pages. In any other order, it would rewrite a page for each member.
-    """
-
-    def mix(word: int) -> int:
-        product = word * 0x9E3779B97F4A7C15
-        return product >> 64 ^ product & 0xFFFFFFFFFFFFFFFF
-
-    def position(number: int) -> int:
-        return mix(mix(mix(0x243F6A8885A308D3 ^ int.from_bytes(member(number), "little"))) ^ 8)
-
-    return array("I", sorted(range(count), key=position))
-
-
 def steps(first: int, end: int) -> Iterator[range]:
     return (range(at, min(at + FILL_STEP, end)) for at in range(first, end, FILL_STEP))
 
@@ -86,9 +67,9 @@ def growth(kind: str, key: bytes, length: int, wanted: int) -> Iterator[list[byt
             script = b"for _ = 1, tonumber(ARGV[1]) do redis.call('XADD', KEYS[1], '*', 'f', ARGV[2]) end"
             yield [b"EVAL", script, b"1", key, b"%d" % len(step), VALUE]
         elif kind == "hash":
-            yield [b"HSET", key, *(word for at in step for word in (member(fill_order(wanted)[at]), b"%d" % NUMBER_MIN))]
+            yield [b"HSET", key, *(word for at in step for word in (member(at), b"%d" % NUMBER_MIN))]
         else:
-            yield [b"ZADD", key, *(word for at in step for word in (b"%d" % (NUMBER_MIN + at), member(fill_order(wanted)[at])))]
+            yield [b"ZADD", key, *(word for at in step for word in (b"%d" % (NUMBER_MIN + at), member(at)))]
 
 
 def shrinkage(kind: str, key: bytes, length: int, wanted: int) -> Iterator[list[bytes]]:
@@ -140,16 +121,16 @@ class Server:
         if (length := self.length(kind, key)) != wanted:
             raise SystemExit(f"{self.name}: {key!r} has {length} elements instead of {wanted}")
 
-    def used(self) -> tuple[float, float]:
-        """Returns the CPU seconds of the processes, and the bytes that they have written to disk."""
+    def used(self) -> tuple[float, ...]:
+        """Returns the CPU seconds of the processes, and the bytes that they have written to disk and read from it."""
         counters = [proc.process_counters(pid) for pid in self.pids]
         cpu_ns = sum(one["user_ns"] + one["system_ns"] for one in counters)
-        return cpu_ns / 1e9, sum(one["disk_written_bytes"] for one in counters)
+        return cpu_ns / 1e9, *(sum(one[name] for one in counters) for name in ("disk_written_bytes", "disk_read_bytes"))
 
     def wait_until_idle(self, seconds_max: float = IDLE_WAIT_S_MAX) -> None:
         deadline = time.monotonic() + seconds_max
         while time.monotonic() < deadline:
-            before, _ = self.used()
+            before = self.used()[0]
             time.sleep(IDLE_LOOK_S)
             if self.used()[0] - before <= IDLE_CPU_SHARE * IDLE_LOOK_S * len(self.pids):
                 return
@@ -261,11 +242,12 @@ class Measurement:
         own_cpu = time.process_time() - own_cpu
         if self.pauses:
             server.wait_until_idle()
-        cpu, written = (now - then for now, then in zip(server.used(), before, strict=True))
+        cpu, written, read = (now - then for now, then in zip(server.used(), before, strict=True))
         count = len(latencies)
         latencies.sort()
         return {"rps": count / seconds, "p50_ms": latencies[count // 2] * 1e3, "p99_ms": latencies[count * 99 // 100] * 1e3,
-                "server_cpu_us": cpu / count * 1e6, "client_cpu_us": own_cpu / count * 1e6, "disk_bytes": written / count}
+                "server_cpu_us": cpu / count * 1e6, "client_cpu_us": own_cpu / count * 1e6, "disk_bytes": written / count,
+                "read_bytes": read / count}
 
     def incr(self, server: Server) -> float:
         figures = self.round(server, requests_of("incr", b"counter", 0, b""))
@@ -291,13 +273,13 @@ class Measurement:
         medians = {name: {figure: statistics.median(one[figure] for one in rounds) for figure in rounds[0]}
                    for name, rounds in self.rounds.items()}
         print(f"\n{title}\n{'row, elements':18}{'server':8}{'requests/s':>11}{'of INCR':>9}{'(range)':>14}{'p50 ms':>8}"
-              f"{'p99 ms':>8}{'server µs':>11}{'client µs':>11}{'disk bytes':>12}")
+              f"{'p99 ms':>8}{'server µs':>11}{'client µs':>11}{'bytes written':>15}{'read':>7}")
         for row in dict.fromkeys(row for _, row in medians):
             for server in dict.fromkeys(server for server, _ in medians):
                 one, ratios = medians[server, row], [figures["of_incr"] for figures in self.rounds[server, row]]
                 print(f"{row:18}{server:8}{one['rps']:11.0f}{one['of_incr']:9.2f}{f'({min(ratios):.2f}-{max(ratios):.2f})':>14}"
                       f"{one['p50_ms']:8.2f}{one['p99_ms']:8.2f}{one['server_cpu_us']:11.1f}{one['client_cpu_us']:11.1f}"
-                      f"{one['disk_bytes']:12.0f}", flush=True)
+                      f"{one['disk_bytes']:15.0f}{one['read_bytes']:7.0f}", flush=True)
         return [{"server": server, "row": row, **figures, "rounds": self.rounds[server, row]}
                 for (server, row), figures in medians.items()]
 
