@@ -91,6 +91,7 @@ pub use topology::TopologyCorrupt;
 use clock::Clock;
 use expiry::{Expiries, Swept};
 use logged::Sources;
+use look_ahead::Misses;
 use outcome::BatchOutcomes;
 use overlay::Overlay;
 use removals::Removals;
@@ -159,8 +160,8 @@ pub struct Machine {
     has_redis_types: bool,
     report: Report,
     reports_writes: bool,
-    /// Number of pages of collections that the last batch read from the disk.
-    missed_pages: usize,
+    /// Those of the last run of entries.
+    misses: Misses,
 }
 
 /// A batch ends after the entry at which the writes of programs exceed this size, because they stay in memory
@@ -231,7 +232,7 @@ impl Machine {
             has_redis_types: false,
             report: Report::default(),
             reports_writes: false,
-            missed_pages: 0,
+            misses: Misses::default(),
         })
     }
 
@@ -302,7 +303,6 @@ impl Machine {
     ) -> Result<AppliedBatch, ApplyError> {
         let mut outcomes = BatchOutcomes::default();
         self.report = Report::default();
-        self.look_ahead(entries);
         let mut rest = entries;
         while let Some(first) = rest.first() {
             let swept = match self.sweep_time_before(first) {
@@ -369,6 +369,7 @@ impl Machine {
             overlay.push(Write::Delete { key });
         }
         let (mut count, mut sources) = (0, Sources::new(places));
+        let (mut read_ahead, mut misses) = (0, Misses::default());
         for entry in entries {
             assert!(
                 entry.index > self.applied.index,
@@ -381,6 +382,9 @@ impl Machine {
             let split = split_entry_in(entry);
             if count > 0 && (is_full || split.is_some() || self.sweep_time_before(entry).is_some()) {
                 break;
+            }
+            if count == read_ahead {
+                read_ahead += self.look_ahead(&entries[count..], &mut misses);
             }
             self.sessions.pass(self.applied.index, entry.index);
             if let Some(bundle) = bundle::bundle_in(entry)? {
@@ -402,7 +406,7 @@ impl Machine {
                 break;
             }
         }
-        self.missed_pages += overlay.missed_pages;
+        self.misses = Misses { entries: count, others: misses.others + overlay.missed_pages, ..misses };
         self.write(overlay, sources)?;
         Ok(count)
     }

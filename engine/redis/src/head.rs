@@ -116,7 +116,7 @@ impl Collection {
         Collection::parse(entry).ok_or_else(|| damaged(context, "the head of a collection is malformed"))
     }
 
-    fn parse(entry: &Entry) -> Option<Collection> {
+    pub(crate) fn parse(entry: &Entry) -> Option<Collection> {
         let kind = Some(entry.kind()).filter(|&kind| kind != Kind::String)?;
         let mut bytes = entry.data.clone();
         let (is_large, body) = parse_prefix(&mut bytes)?;

@@ -13,7 +13,7 @@
 //!     keys  expiry  dump  database                                on any keys, or on none
 //!       arguments  elements  extended (80-bit floats)  rdb (the format of DUMP and of snapshots)
 //!   head       the value under the key of a collection
-//!   tree       the counted B+tree that holds the elements of every collection
+//!   tree       the counted B+tree that holds the elements of every collection; `prefetch` speeds it up
 //!   keyspace   the interface of commands to the shard; `memory` implements it without a disk
 //!   resp2      commands reply in RESP3; this gives the shape of RESP2
 //! ```
@@ -50,6 +50,7 @@ mod lcs;
 mod list;
 pub mod memory;
 mod numbers;
+mod prefetch;
 pub mod rdb;
 pub mod resp2;
 mod set;
@@ -67,8 +68,10 @@ pub use keyspace::{
     BodyId, Collections, ENCODING_RAW, ENCODING_TEXT, ENCODING_UNSHARED, Entry, KeyPage, Keyspace, Kind,
     Message, ROW_FORMAT,
 };
+pub use prefetch::prefetch_row;
 pub use rdb::{decode_libraries, encode_libraries, in_known_version};
 pub use stream::stream_help;
+pub use tree::paths;
 
 #[cfg(test)]
 mod tests;

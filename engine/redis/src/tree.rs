@@ -25,6 +25,7 @@ mod edit;
 mod keyed;
 mod page;
 mod patch;
+pub mod paths;
 mod rewrite;
 
 use std::cmp::Ordering;

@@ -1,14 +1,18 @@
 //! Reads the pages that a batch of programs will need from the disk, many at a time.
 //!
 //! Commands run one after the other, so each page that is not in memory would delay all others by a disk access. While that
-//! is frequent, the machine first runs the short commands of a batch without effect, each until it misses a page.
+//! is frequent, the machine first reads the pages of the members that the commands name (`members`). If other pages are often
+//! missing too, it also *probes*: it runs the short commands without effect, each until it misses a page.
 //!
 //! Invariant: only the cache changes. State and outcomes do not depend on whether the machine looks ahead.
+
+mod members;
 
 use bytes::Bytes;
 use raft::EntryKind;
 
-use super::command::decode;
+use self::members::read_members;
+use super::command::{Program, decode};
 use super::garbage::stored;
 use super::keys::{Keys, Source};
 use super::program::directives_of;
@@ -16,23 +20,49 @@ use super::redis::table::{self, CommandFlags};
 use super::{Machine, MachineEntry, ReadError};
 use crate::store::{KeyVisitor, Lookup, ROW_TAG, ReadTier, StorageEngine};
 
-/// Looking ahead costs about as much as a command, so it pays if one in this many entries misses a page.
-const ENTRIES_PER_MISS: usize = 2;
+/// Reading members, and probing, pay if one in this many entries misses a page. A probe costs about as much as its command.
+const ENTRIES_PER_MEMBER_MISS: usize = 16;
+const ENTRIES_PER_OTHER_MISS: usize = 2;
+/// Limit on the entries of one look ahead.
+const ENTRIES_MAX: usize = 256;
 /// Limit on the lookups of one command.
 const LOOKUPS_MAX: usize = 32;
 
+/// The pages that were not in memory for a run of entries.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Misses {
+    pub entries: usize,
+    /// Those that were read ahead for members.
+    pub members: usize,
+    pub others: usize,
+}
+
 impl Machine {
-    /// Fills the cache for these entries, if the previous batch has missed many pages.
-    pub(super) fn look_ahead(&mut self, entries: &[MachineEntry]) {
-        let missed = std::mem::take(&mut self.missed_pages);
-        if missed < 2 || missed * ENTRIES_PER_MISS < entries.len() {
-            return;
+    /// Fills the cache for the first entries, if the previous run has missed many pages. Returns the number of entries after
+    /// which to call it again.
+    #[inline]
+    pub(super) fn look_ahead(&self, entries: &[MachineEntry], misses: &mut Misses) -> usize {
+        let last = self.misses;
+        let are_frequent = |missed: usize, per_miss: usize| missed >= 2 && missed * per_miss >= last.entries;
+        if !are_frequent(last.members + last.others, ENTRIES_PER_MEMBER_MISS) {
+            return entries.len();
         }
+        let count = read_members(
+            self.engine.as_ref(),
+            &entries[..entries.len().min(ENTRIES_MAX)],
+            &mut misses.members,
+        );
+        if are_frequent(last.others, ENTRIES_PER_OTHER_MISS) {
+            misses.others += self.probe(&entries[..count]);
+        }
+        count
+    }
+
+    /// Reads the first page that each short command misses, and returns the number of these.
+    fn probe(&self, entries: &[MachineEntry]) -> usize {
         let mut missing = Vec::new();
-        for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Normal) {
-            let Some(program) = decode(&entry.payload).ok().and_then(|command| command.program) else {
-                continue;
-            };
+        for entry in entries {
+            let Some(program) = program_in(entry) else { continue };
             let mut commands = program.commands_in(&entry.payload).peekable();
             let (space, _) = directives_of(&program, &mut commands);
             let probe = Probe { engine: self.engine.as_ref(), missing: &mut missing, lookups: 0 };
@@ -47,9 +77,14 @@ impl Machine {
         }
         missing.sort_unstable();
         missing.dedup();
-        self.missed_pages = missing.len();
+        let missed = missing.len();
         self.engine.prefetch(&mut missing.into_iter());
+        missed
     }
+}
+
+fn program_in(entry: &MachineEntry) -> Option<Program<'_>> {
+    (entry.kind == EntryKind::Normal).then(|| decode(&entry.payload).ok()?.program)?
 }
 
 /// The stored state, as far as its rows are in memory.

@@ -265,6 +265,9 @@ impl Young {
     pub fn get(&self, key: &[u8]) -> Option<Lookup> {
         let frozen = || self.frozen.items.get(key).filter(|_| !mutation::active(Mutation::SkipFrozenTable));
         let item = self.active.items.get(key).or_else(frozen)?;
+        if key.first() == Some(&ROW_TAG) {
+            redis::prefetch_row(item.data().unwrap_or_default());
+        }
         Some(item.to_bytes().map_or(Lookup::Missing, Lookup::Found))
     }
 

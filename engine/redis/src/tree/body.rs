@@ -4,7 +4,6 @@
 //! one with many elements writes each page once.
 
 use std::collections::BTreeMap;
-use std::hint::black_box;
 
 use bytes::Bytes;
 
@@ -18,7 +17,6 @@ use crate::{BodyId, ROW_FORMAT};
 const RECENT_BYTES_MAX: usize = 4 << 20;
 /// A command does not keep the first pages that it reads. Most commands read only one path, and that only once.
 const UNKEPT_PAGES: usize = 6;
-const CACHE_LINE_BYTES: usize = 64;
 
 /// The rows of a collection. Their numbers begin at 1 and are not used again.
 #[derive(Debug, Default)]
@@ -40,13 +38,6 @@ enum Change {
     Page(Page),
     Long(Bytes),
     Deleted,
-}
-
-/// Brings bytes into the CPU's cache. These loads do not depend on each other, so their misses overlap; those of a search
-/// do not.
-#[inline]
-pub(super) fn load_lines(bytes: &[u8]) {
-    black_box(bytes.as_chunks::<CACHE_LINE_BYTES>().0.iter().fold(0, |all, line| all | line[0]));
 }
 
 impl Body {

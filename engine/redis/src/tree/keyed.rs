@@ -5,7 +5,6 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::body::load_lines;
 use super::page::{Child, Page};
 use super::patch::{Patch, put_change};
 use super::{
@@ -14,6 +13,7 @@ use super::{
 use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
+use crate::prefetch::load_lines;
 
 /// A leaf, the rank of its first element, and the result of a search in it.
 type Located = (Page, u64, Result<usize, usize>);

@@ -17,9 +17,9 @@
 
 use std::cmp::Ordering;
 
-use super::body::load_lines;
 use super::page::{Builder, Child, Page, Piece, leaf_header};
 use super::{ShortBytes, append, order_of};
+use crate::prefetch::load_lines;
 
 const ADDS: u16 = 1;
 const REMOVES: u16 = 2;

@@ -50,12 +50,22 @@ impl Equivalent<Owned> for Borrowed<'_> {
     }
 }
 
+/// A cached value. The cache clones it for a reader, which will need its first bytes.
+struct Cached(Bytes);
+
+impl Clone for Cached {
+    fn clone(&self) -> Cached {
+        redis::prefetch_row(&self.0);
+        Cached(self.0.clone())
+    }
+}
+
 #[derive(Clone)]
 struct Memory;
 
-impl Weighter<Owned, Bytes> for Memory {
-    fn weight(&self, key: &Owned, value: &Bytes) -> u64 {
-        u64_of(ValueCache::item_bytes(&key.1, value))
+impl Weighter<Owned, Cached> for Memory {
+    fn weight(&self, key: &Owned, value: &Cached) -> u64 {
+        u64_of(ValueCache::item_bytes(&key.1, &value.0))
     }
 }
 
@@ -87,7 +97,7 @@ where
 
 /// See the module's documentation.
 pub(super) struct ValueCache {
-    items: Cache<Owned, Bytes, Memory>,
+    items: Cache<Owned, Cached, Memory>,
     pointers: Cache<Owned, StoredPointer, Memory>,
     next_name: AtomicU64,
     /// Former names that may still have pointers.
@@ -165,12 +175,12 @@ impl ValueCache {
     }
 
     pub fn get(&self, name: u64, key: &[u8]) -> Option<Bytes> {
-        self.items.get(&Borrowed(name, key))
+        self.items.get(&Borrowed(name, key)).map(|value| value.0)
     }
 
     /// Replaces what is cached for a key. A value that is too large for the cache only removes the old one.
     pub fn insert(&self, name: u64, key: &[u8], value: Bytes) {
-        self.items.insert(Owned(name, Key::from_slice(key)), value);
+        self.items.insert(Owned(name, Key::from_slice(key)), Cached(value));
     }
 
     pub fn contains(&self, name: u64, key: &[u8]) -> bool {

@@ -92,8 +92,51 @@ fn pages_are_read_ahead_and_nothing_else_changes() {
     }
     let (pages, single_reads) =
         (disk.cached.lock().unwrap().len(), disk.single_reads.load(Ordering::Relaxed));
-    // The first batch is not read ahead, nor is a leaf whose parent is missing too.
+    // The first batch is not read ahead.
     assert!(pages > 150 && single_reads < pages / 2, "{single_reads} of {pages} pages were read one by one");
     let [warm, cold] = machines.each_ref().map(|machine| records(machine, &[0], &[OWNER_TAG + 1]));
     assert!(warm == cold);
+}
+
+/// Fills a machine, and then applies two batches, each with all pages on the disk. Returns the number of pages that the second
+/// one has read, and of those that it has read one by one.
+fn cold_reads(fill: &str, batch: &[String]) -> (usize, usize) {
+    let disk = Arc::new(OnDisk::default());
+    let mut machine = Machine::open(disk.clone(), founders()).expect("a machine");
+    one_shard(fill).apply(&mut machine);
+    let mut indexes = 2..;
+    for _ in 0..2 {
+        disk.cached.lock().unwrap().clear();
+        disk.single_reads.store(0, Ordering::Relaxed);
+        let entries: Vec<_> =
+            batch.iter().zip(&mut indexes).map(|(line, index)| one_shard(line).entry(index)).collect();
+        machine.apply(&entries).expect("apply");
+    }
+    let pages = disk.cached.lock().unwrap().len();
+    (pages, disk.single_reads.load(Ordering::Relaxed))
+}
+
+#[test]
+fn all_members_of_a_command_are_read_ahead_with_their_inner_pages() {
+    // The commands change nothing, so they need no pages but those of their members.
+    for (fill, command, element) in
+        [("SADD k", "SADD k", " #"), ("ZADD k", "ZADD k XX CH", " 1 #"), ("HSET k", "HDEL k", " # v")]
+    {
+        let elements = |step, element: &str| -> String {
+            (0..20_000).step_by(step).map(|number| element.replace('#', &format!("m{number:040}"))).collect()
+        };
+        let named = elements(100, if command == "HDEL k" { " absent#" } else { element });
+        let (pages, single_reads) =
+            cold_reads(&format!("{fill}{}", elements(1, element)), &[format!("{command}{named}")]);
+        assert!(pages > 100 && single_reads == 0, "{command}: {single_reads} of {pages}");
+    }
+}
+
+#[test]
+fn pages_without_hashed_members_are_probed() {
+    // These hashes have pages, but are small enough to keep their order.
+    let fields: String = (0..100).map(|number| format!(" f{number} {number:060}")).collect();
+    let fill: Vec<_> = (0..20).map(|key| format!("HSET h{key}{fields}")).collect();
+    let batch: Vec<_> = (0..20).map(|key| format!("HSETNX h{key} f30 v")).collect();
+    assert_eq!(cold_reads(&fill.join("; "), &batch), (20, 0));
 }

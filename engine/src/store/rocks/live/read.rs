@@ -62,8 +62,11 @@ impl Live {
             Err(cache) => cache,
         };
         let _lease = this.leases.take();
-        let options = if tier == ReadTier::Memory { &this.read_memory } else { &this.read_all };
-        this.resolve(key, Self::stored(this, key, cache, options)?, cache, tier)
+        let stored = match tier {
+            ReadTier::Memory => Self::cached_or_stored(this, key, cache, &this.read_memory)?,
+            ReadTier::All => Self::stored(this, key, cache, &this.read_all)?,
+        };
+        this.resolve(key, stored, cache, tier)
     }
 
     pub fn locate(this: &Arc<Self>, key: &[u8]) -> Result<Located, StoreError> {
@@ -75,7 +78,7 @@ impl Live {
         Ok(Self::located(
             this,
             key,
-            Self::stored_in_memory(this, key, cache, &this.read_memory)?,
+            Self::cached_or_stored(this, key, cache, &this.read_memory)?,
             cache,
             lease,
         ))
@@ -87,7 +90,7 @@ impl Live {
         let locate = |key: &&[u8]| {
             let stored = match this.in_frame(&frame, key) {
                 Some(found) => Stored::Known(found),
-                None => Self::stored_in_memory(this, key, frame.cache, &options)?,
+                None => Self::cached_or_stored(this, key, frame.cache, &options)?,
             };
             Ok(Self::located(this, key, stored, frame.cache, frame.lease.clone()))
         };
@@ -100,7 +103,8 @@ impl Live {
         let (mut wanted, mut extents, mut bytes) = (Vec::new(), Vec::new(), 0);
         for key in keys {
             let Err(cache) = this.in_memory(&key) else { continue };
-            let Stored::Pointer(head, extent) = Self::stored(this, &key, cache, &this.read_all)? else {
+            let Stored::Pointer(head, extent) = Self::cached_or_stored(this, &key, cache, &this.read_all)?
+            else {
                 continue;
             };
             bytes += u64::from(extent.bytes);
@@ -198,9 +202,9 @@ impl Live {
         frame.young.get(key).or_else(|| self.cached(key, frame.cache))
     }
 
-    /// Like [`Self::stored`], but asks the cache for a pointer first. Reads that may block do not, so only a pointer from
+    /// Like [`Self::stored`], but asks the cache for a pointer first. Reads that report damage do not, so only a pointer from
     /// RocksDB can make a file count as damaged.
-    fn stored_in_memory(
+    fn cached_or_stored(
         this: &Arc<Self>,
         key: &[u8],
         cache: CacheState,
