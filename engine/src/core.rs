@@ -71,7 +71,7 @@ pub use replica::{
 };
 pub(crate) use replica::{is_known, machine_entry};
 pub use stages::{BUCKETS, Durations, Stages};
-pub(crate) use status::ShardLoad;
+pub(crate) use status::{AddedStatus, ShardLoad};
 pub use status::{CoreStatus, Counters};
 
 use crate::cluster::level::Level;

@@ -356,6 +356,9 @@ impl Driver {
     /// Carries out the effects of the events that the core has handled.
     fn settle(self: &Rc<Self>, core: &mut Core) {
         self.clients.renew_time();
+        if let Some(added) = core.take_added_status() {
+            self.mesh.set_added_status(added);
+        }
         core.settle().for_each(|effect| self.perform(effect));
         self.start_scripts(core);
     }
@@ -538,7 +541,12 @@ impl Driver {
                 MeshMessage::Reply(connection, reply) => {
                     self.inbox.push(Event::Forwarded { connection, reply });
                 }
-                MeshMessage::Status(status) => self.inbox.push(Event::Sibling(status)),
+                MeshMessage::Status(status) => {
+                    if let Some(added) = self.mesh.added_status(status.core) {
+                        self.core.borrow_mut().on_added_status(added);
+                    }
+                    self.inbox.push(Event::Sibling(status));
+                }
                 MeshMessage::Map(news) => self.inbox.push(Event::Map(news)),
                 MeshMessage::Reports(reports) => self.inbox.push(Event::Reports(reports)),
                 MeshMessage::Stores(core, figures) => self.on_store_stats(core, figures),

@@ -135,18 +135,6 @@ pub struct Counts {
     pub map_changes: u64,
     /// Messages that no correct node sends.
     pub absurd: u64,
-    /// Values that were applied with their place in the log.
-    pub values_logged: u64,
-    /// Reads from value files that were in flight while other events happened.
-    pub values_read: u64,
-    /// Bytes of values that collectors have copied.
-    pub moved_bytes: u64,
-    /// Bundles that were committed.
-    pub bundles: u64,
-    /// Puts in these bundles.
-    pub bundled_puts: u64,
-    /// Compressed values in committed entries.
-    pub compressed: u64,
 }
 
 impl Counts {
@@ -166,6 +154,30 @@ impl Counts {
         self.maps += other.maps;
         self.map_changes += other.map_changes;
         self.absurd += other.absurd;
+    }
+}
+
+/// Numbers of interesting events that were added after [`Counts`] was released.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AddedCounts {
+    /// Values that were applied with their place in the log.
+    pub values_logged: u64,
+    /// Reads from value files that were in flight while other events happened.
+    pub values_read: u64,
+    /// Bytes of values that collectors have copied.
+    pub moved_bytes: u64,
+    /// Bundles that were committed.
+    pub bundles: u64,
+    /// Puts in these bundles.
+    pub bundled_puts: u64,
+    /// Compressed values in committed entries.
+    pub compressed: u64,
+}
+
+impl AddedCounts {
+    /// Adds the numbers of another run.
+    pub fn add(&mut self, other: &AddedCounts) {
         self.values_logged += other.values_logged;
         self.values_read += other.values_read;
         self.moved_bytes += other.moved_bytes;
@@ -177,6 +189,11 @@ impl Counts {
 
 /// Runs one simulated cluster to the end.
 pub fn run(options: &Options) -> Report {
+    run_with_counts(options).0
+}
+
+/// Like [`run`], and also returns the numbers that are not in the report.
+pub fn run_with_counts(options: &Options) -> (Report, AddedCounts) {
     trace::begin(options.seed, options.rerun.clone(), options.trace);
     let plan = Plan::new(options.seed, options.seconds.saturating_mul(SECOND));
     let mut world = world::World::new(options.seed, plan);
@@ -187,10 +204,10 @@ pub fn run(options: &Options) -> Report {
         let text = trace::report(&violation.to_string()).unwrap_or_default();
         Failure { violation, text }
     });
-    let (simulated_ns, operations, counts) = world.account();
+    let (simulated_ns, operations, counts, added) = world.account();
     // Drop the cluster before the trace ends, so that a panic in a destructor is also reported with its seed.
     drop(world);
-    Report { hash: trace::end(), simulated_ns, operations, counts, failure }
+    (Report { hash: trace::end(), simulated_ns, operations, counts, failure }, added)
 }
 
 /// Opens a state machine in the same way as a starting node.

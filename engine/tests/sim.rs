@@ -65,8 +65,9 @@ fn other_seeds_pass() {
 fn the_same_seed_gives_the_same_run() {
     let mut hashes = Vec::new();
     for seed in [1, 2, 3, 4, 5, 6] {
-        let (once, again) = (sim::run(&Options::new(seed)), sim::run(&Options::new(seed)));
-        assert_eq!((once.hash, once.counts), (again.hash, again.counts), "seed {seed}");
+        let (once, added) = sim::run_with_counts(&Options::new(seed));
+        let (again, added_again) = sim::run_with_counts(&Options::new(seed));
+        assert_eq!((once.hash, once.counts, added), (again.hash, again.counts, added_again), "seed {seed}");
         hashes.push(once.hash);
     }
     hashes.sort_unstable();
@@ -77,10 +78,12 @@ fn the_same_seed_gives_the_same_run() {
 #[test]
 fn faults_do_happen() {
     let mut total = sim::Counts::default();
+    let mut added = sim::AddedCounts::default();
     for seed in 100..140 {
-        let report = sim::run(&Options::new(seed));
+        let (report, counts) = sim::run_with_counts(&Options::new(seed));
         assert!(report.failure.is_none());
         total.add(&report.counts);
+        added.add(&counts);
     }
     assert!(total.crashes > 10 && total.partitions > 10 && total.committed > 1_000, "{total:?}");
     assert!(
@@ -88,12 +91,12 @@ fn faults_do_happen() {
         "the map travels whole, and by its changes: {total:?}"
     );
     assert!(
-        total.values_logged > 1_000 && total.values_read > 50 && total.moved_bytes > 100_000,
-        "large values stay in the log, are read from files, and are moved: {total:?}"
+        added.values_logged > 1_000 && added.values_read > 50 && added.moved_bytes > 100_000,
+        "large values stay in the log, are read from files, and are moved: {added:?}"
     );
     assert!(
-        total.bundles > 200 && total.bundled_puts > 2 * total.bundles && total.compressed > 200,
-        "puts share entries, and values are compressed: {total:?}"
+        added.bundles > 200 && added.bundled_puts > 2 * added.bundles && added.compressed > 200,
+        "puts share entries, and values are compressed: {added:?}"
     );
 }
 
@@ -119,14 +122,15 @@ fn the_checkers_can_fail() {
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_queues_can_fail() {
-    for &(name, mutation) in raft::mutation::ALL_REDIS {
+    use raft::mutation::AddedMutation::{CollectUnchecked, LostWakeUp, RetryPopsTwice, ScriptWithoutWatch};
+    for mutation in [RetryPopsTwice, CollectUnchecked, ScriptWithoutWatch, LostWakeUp] {
         let found = (1..=20).any(|seed| {
             let world = std::thread::spawn(move || {
-                raft::mutation::set_redis(Some(mutation));
+                raft::mutation::set_added(Some(mutation));
                 sim::run(&Options::new(seed)).failure.is_some()
             });
             world.join().unwrap_or(true)
         });
-        assert!(found, "{name} was not found in 20 seeds");
+        assert!(found, "{mutation:?} was not found in 20 seeds");
     }
 }

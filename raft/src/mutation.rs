@@ -5,7 +5,7 @@
 
 mod aliases;
 
-/// A rule broken on purpose.
+/// A rule broken on purpose. Programs may match all variants, so a new one belongs in [`AddedMutation`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Mutation {
     /// Votes for every up-to-date candidate, even after voting for another one in the same term.
@@ -97,37 +97,9 @@ pub enum Mutation {
     ReadWithOldClock,
     /// A read between turns does not wait until the commit index is applied.
     ReadBeforeApply,
-    /// Overwrites a file as a new log segment although a replica or a snapshot has a name for it.
-    RecycleLinkedFile,
-    /// Copies the pointers of a replica, but gives the copy no names for their value files.
-    SnapshotWithoutLinks,
-    /// Drops an emptied value file although a read in flight or a view needs it.
-    DropFileDuringRead,
-    /// Drops a value file in which a count found nothing, although a flush has pointed into it meanwhile.
-    DropFileOfNewPointer,
-    /// Drops an emptied value file before the new pointers are durable.
-    DropFileBeforeFlush,
-    /// Points a key to the copy of its old value, although the key was overwritten meanwhile.
-    MoveOverwrittenValue,
-    /// Stores a pointer into a value file that a crash can still lose.
-    PointBeforeFileIsDurable,
-    /// Bundles: a key is written twice in one bundle.
-    BundleSameKey,
-    /// Bundles: the slot of a waiting put is not checked again when its bundle is proposed.
-    BundlePastSplit,
-    /// Bundles: only the first put of a bundle is remembered in its session.
-    BundleSkipsSession,
-    /// Bundles: a retry is bundled and answered like a first attempt.
-    BundleRetry,
-    /// Bundles: the pointer to a value gets the checksum of its neighbour.
-    BundleWrongChecksum,
-    /// Compression: a compare-and-swap by value, or a program, sees the stored instead of the original bytes.
-    CompareCompressed,
-    /// Compression: a leader compresses values although the feature level of the cluster is too low.
-    CompressBelowLevel,
 }
 
-/// Every mutation with its name on command lines.
+/// Every [`Mutation`] with its name on command lines.
 pub const ALL: &[(&str, Mutation)] = &[
     ("vote-twice", Mutation::VoteTwice),
     ("commit-old-term", Mutation::CommitOldTerm),
@@ -172,26 +144,40 @@ pub const ALL: &[(&str, Mutation)] = &[
     ("store-latest-position", Mutation::StoreLatestPosition),
     ("read-with-old-clock", Mutation::ReadWithOldClock),
     ("read-before-apply", Mutation::ReadBeforeApply),
-    ("recycle-linked-file", Mutation::RecycleLinkedFile),
-    ("snapshot-without-links", Mutation::SnapshotWithoutLinks),
-    ("drop-file-during-read", Mutation::DropFileDuringRead),
-    ("drop-file-of-new-pointer", Mutation::DropFileOfNewPointer),
-    ("drop-file-before-flush", Mutation::DropFileBeforeFlush),
-    ("move-overwritten-value", Mutation::MoveOverwrittenValue),
-    ("point-before-file-is-durable", Mutation::PointBeforeFileIsDurable),
-    ("bundle-same-key", Mutation::BundleSameKey),
-    ("bundle-past-split", Mutation::BundlePastSplit),
-    ("bundle-skips-session", Mutation::BundleSkipsSession),
-    ("bundle-retry", Mutation::BundleRetry),
-    ("bundle-wrong-checksum", Mutation::BundleWrongChecksum),
-    ("compare-compressed", Mutation::CompareCompressed),
-    ("compress-below-level", Mutation::CompressBelowLevel),
 ];
 
-/// A rule of Redis's types, scripts or blocking commands, broken on purpose.
+/// A rule broken on purpose, added after [`Mutation`] was released.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
-pub enum RedisMutation {
+pub enum AddedMutation {
+    /// Overwrites a file as a new log segment although a replica or a snapshot has a name for it.
+    RecycleLinkedFile,
+    /// Copies the pointers of a replica, but gives the copy no names for their value files.
+    SnapshotWithoutLinks,
+    /// Drops an emptied value file although a read in flight or a view needs it.
+    DropFileDuringRead,
+    /// Drops a value file in which a count found nothing, although a flush has pointed into it meanwhile.
+    DropFileOfNewPointer,
+    /// Drops an emptied value file before the new pointers are durable.
+    DropFileBeforeFlush,
+    /// Points a key to the copy of its old value, although the key was overwritten meanwhile.
+    MoveOverwrittenValue,
+    /// Stores a pointer into a value file that a crash can still lose.
+    PointBeforeFileIsDurable,
+    /// Bundles: a key is written twice in one bundle.
+    BundleSameKey,
+    /// Bundles: the slot of a waiting put is not checked again when its bundle is proposed.
+    BundlePastSplit,
+    /// Bundles: only the first put of a bundle is remembered in its session.
+    BundleSkipsSession,
+    /// Bundles: a retry is bundled and answered like a first attempt.
+    BundleRetry,
+    /// Bundles: the pointer to a value gets the checksum of its neighbour.
+    BundleWrongChecksum,
+    /// Compression: a compare-and-swap by value, or a program, sees the stored instead of the original bytes.
+    CompareCompressed,
+    /// Compression: a leader compresses values although the feature level of the cluster is too low.
+    CompressBelowLevel,
     /// The state machine: executes the retry of a program again.
     RetryPopsTwice,
     /// The state machine: a collect entry deletes a body although its head points to it.
@@ -202,21 +188,35 @@ pub enum RedisMutation {
     LostWakeUp,
 }
 
-/// Every [`RedisMutation`] with its name on command lines.
-pub const ALL_REDIS: &[(&str, RedisMutation)] = &[
-    ("retry-pops-twice", RedisMutation::RetryPopsTwice),
-    ("collect-unchecked", RedisMutation::CollectUnchecked),
-    ("script-without-watch", RedisMutation::ScriptWithoutWatch),
-    ("lost-wake-up", RedisMutation::LostWakeUp),
+/// Every [`AddedMutation`] with its name on command lines.
+pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
+    ("recycle-linked-file", AddedMutation::RecycleLinkedFile),
+    ("snapshot-without-links", AddedMutation::SnapshotWithoutLinks),
+    ("drop-file-during-read", AddedMutation::DropFileDuringRead),
+    ("drop-file-of-new-pointer", AddedMutation::DropFileOfNewPointer),
+    ("drop-file-before-flush", AddedMutation::DropFileBeforeFlush),
+    ("move-overwritten-value", AddedMutation::MoveOverwrittenValue),
+    ("point-before-file-is-durable", AddedMutation::PointBeforeFileIsDurable),
+    ("bundle-same-key", AddedMutation::BundleSameKey),
+    ("bundle-past-split", AddedMutation::BundlePastSplit),
+    ("bundle-skips-session", AddedMutation::BundleSkipsSession),
+    ("bundle-retry", AddedMutation::BundleRetry),
+    ("bundle-wrong-checksum", AddedMutation::BundleWrongChecksum),
+    ("compare-compressed", AddedMutation::CompareCompressed),
+    ("compress-below-level", AddedMutation::CompressBelowLevel),
+    ("retry-pops-twice", AddedMutation::RetryPopsTwice),
+    ("collect-unchecked", AddedMutation::CollectUnchecked),
+    ("script-without-watch", AddedMutation::ScriptWithoutWatch),
+    ("lost-wake-up", AddedMutation::LostWakeUp),
 ];
 
-impl RedisMutation {
+impl AddedMutation {
     /// True if this mutation is enabled; never without the feature `mutations`.
     #[must_use]
     #[inline]
     pub fn is_active(self) -> bool {
         #[cfg(feature = "mutations")]
-        return switch::ACTIVE_REDIS.get() == Some(self);
+        return switch::ACTIVE_ADDED.get() == Some(self);
         #[cfg(not(feature = "mutations"))]
         false
     }
@@ -226,15 +226,15 @@ impl RedisMutation {
 mod switch {
     use std::cell::Cell;
 
-    use super::{Mutation, RedisMutation};
+    use super::{AddedMutation, Mutation};
 
     // One value per thread, because many simulations run in parallel.
     thread_local!(static ACTIVE: Cell<Option<Mutation>> = const { Cell::new(None) });
-    thread_local!(pub(super) static ACTIVE_REDIS: Cell<Option<RedisMutation>> = const { Cell::new(None) });
+    thread_local!(pub(super) static ACTIVE_ADDED: Cell<Option<AddedMutation>> = const { Cell::new(None) });
 
-    /// Like [`set`], for a [`RedisMutation`].
-    pub fn set_redis(mutation: Option<RedisMutation>) {
-        ACTIVE_REDIS.set(mutation);
+    /// Like [`set`], for an [`AddedMutation`].
+    pub fn set_added(mutation: Option<AddedMutation>) {
+        ACTIVE_ADDED.set(mutation);
     }
 
     /// Enables `mutation` for everything that this thread runs from now on; `None` disables it.
@@ -250,7 +250,7 @@ mod switch {
 }
 
 #[cfg(feature = "mutations")]
-pub use switch::{active, set, set_redis};
+pub use switch::{active, set, set_added};
 
 /// Always false: no mutation is enabled without the feature `mutations`.
 #[cfg(not(feature = "mutations"))]

@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 
 use net::protocol::{Op, Refusal, Request, WriteConsistency};
-use raft::mutation::{self, Mutation as Fault};
+use raft::mutation::AddedMutation;
 use raft::{Index, Nanos};
 
 use super::replica::{ReplicaId, WaitingPut};
@@ -118,7 +118,7 @@ impl Core {
             (self.bundles.puts - puts.len(), self.bundles.bytes - bytes);
         // A split may have begun meanwhile.
         puts.retain(|put| match self.check_slot(shard, put.place.slot) {
-            Err(refusal) if !mutation::active(Fault::BundlePastSplit) => {
+            Err(refusal) if !AddedMutation::BundlePastSplit.is_active() => {
                 self.refuse_puts(std::slice::from_ref(put), &refusal);
                 false
             }

@@ -92,7 +92,7 @@ impl Core {
         let elections_are_over =
             self.now.since(*self.startup.first_report_at.get_or_insert(self.now)) >= patience;
         let own = self.shards.hosted().map(|it| (it.id.shard, it.is_voter(), it.raft.applied().0));
-        let others = self.siblings.shards().map(|it| (it.shard, it.voter, it.applied));
+        let others = self.siblings.shards().map(|(it, votes)| (it.shard, votes, it.applied));
         let voters: BTreeMap<u32, u64> = own
             .chain(others)
             .filter_map(|(shard, votes, applied)| votes.then_some((shard, applied)))

@@ -1,12 +1,12 @@
 //! Status of a core: for its siblings, so that any core can answer for the node, and for operators.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use serde::Serialize;
 
 use super::replica::Replica;
-use super::{Core, ShardStatus, Stages, usize_of};
+use super::{Core, Effect, ShardStatus, Stages, usize_of};
 use crate::cluster::level::Level;
 
 /// Status of one core.
@@ -36,8 +36,31 @@ pub struct CoreStatus {
     /// Difference between the node's wall clock and the median of all nodes, in milliseconds; positive if it
     /// is ahead.
     pub clock_skew_ms: i64,
+}
+
+/// The part of a core's status that was added after [`CoreStatus`] was released.
+///
+/// The released effects and events cannot carry it. The driver gets it from [`Core::take_added_status`], and passes it to
+/// [`Core::on_added_status`] of each sibling, once before each `Event::Sibling`.
+#[derive(Clone, Debug)]
+pub(crate) struct AddedStatus {
+    pub core: u32,
+    /// The shards whose replicas are voters, as far as they know.
+    voting_shards: BTreeSet<u32>,
     /// What the node has been waiting for since its start; `None` once it does its part for all shards.
-    pub catching_up: Option<String>,
+    catching_up: Option<String>,
+}
+
+impl AddedStatus {
+    /// Returns a substitute for drivers outside of this crate, which pass only the released status. It lets the start end.
+    fn assumed(status: &CoreStatus) -> AddedStatus {
+        let voting_shards = status.shards.iter().map(|it| it.shard).collect();
+        AddedStatus { core: status.core, voting_shards, catching_up: None }
+    }
+
+    fn is_voter(&self, replica: &ShardStatus) -> bool {
+        self.voting_shards.contains(&replica.shard)
+    }
 }
 
 /// Counts since the start of the process.
@@ -98,29 +121,79 @@ pub(crate) struct ShardLoad {
 #[derive(Default)]
 pub(super) struct Siblings {
     /// By core number: the status as last received.
-    statuses: BTreeMap<u32, CoreStatus>,
+    statuses: BTreeMap<u32, (CoreStatus, AddedStatus)>,
+    /// By core number: the added parts of the statuses that are on their way to this core, oldest first.
+    incoming: BTreeMap<u32, VecDeque<AddedStatus>>,
+    /// The added part of the status that this core has just published.
+    outgoing: Option<AddedStatus>,
     /// True if they must get this core's status before the next regular time.
     pub need_status: bool,
 }
 
 impl Siblings {
-    /// Returns their replicas.
-    pub fn shards(&self) -> impl Iterator<Item = &ShardStatus> {
-        self.statuses.values().flat_map(|status| &status.shards)
+    /// Returns their replicas, and whether each is a voter.
+    pub fn shards(&self) -> impl Iterator<Item = (&ShardStatus, bool)> {
+        self.statuses
+            .values()
+            .flat_map(|(status, added)| status.shards.iter().map(move |it| (it, added.is_voter(it))))
     }
 }
 
 /// Status of a node.
 #[derive(Serialize)]
-struct NodeStatus {
+struct NodeStatus<'a> {
     node: u64,
     epoch: u64,
     version: &'static str,
     /// The feature level of the cluster, and the highest that this node supports.
     level: Level,
     level_supported: Level,
-    cores: Vec<CoreStatus>,
+    cores: Vec<CoreJson<'a>>,
     load: Vec<ShardLoad>,
+}
+
+/// A [`CoreStatus`] and its [`AddedStatus`] as one object.
+#[derive(Serialize)]
+struct CoreJson<'a> {
+    core: u32,
+    shards: Vec<ShardJson<'a>>,
+    counters: &'a Counters,
+    stages: &'a Stages,
+    inflight_bytes: u64,
+    apply_queue_bytes: u64,
+    wal_disk_bytes: u64,
+    wal_queued_bytes: u64,
+    log_is_slow: bool,
+    disk_is_full: bool,
+    clock_skew_ms: i64,
+    catching_up: Option<&'a str>,
+}
+
+#[derive(Serialize)]
+struct ShardJson<'a> {
+    #[serde(flatten)]
+    status: &'a ShardStatus,
+    voter: bool,
+}
+
+impl<'a> CoreJson<'a> {
+    fn new(status: &'a CoreStatus, added: &'a AddedStatus) -> CoreJson<'a> {
+        let shards = status.shards.iter().map(|status| ShardJson { status, voter: added.is_voter(status) });
+        CoreJson {
+            core: status.core,
+            shards: shards.collect(),
+            counters: &status.counters,
+            stages: &status.stages,
+            inflight_bytes: status.inflight_bytes,
+            apply_queue_bytes: status.apply_queue_bytes,
+            wal_disk_bytes: status.wal_disk_bytes,
+            wal_queued_bytes: status.wal_queued_bytes,
+            log_is_slow: status.log_is_slow,
+            disk_is_full: status.disk_is_full,
+            clock_skew_ms: status.clock_skew_ms,
+            catching_up: added.catching_up.as_deref(),
+        }
+    }
 }
 
 impl Core {
@@ -139,8 +212,39 @@ impl Core {
             log_is_slow: self.log.is_slow,
             disk_is_full: self.has_no_room(),
             clock_skew_ms: self.clocks.skew_ms(),
+        }
+    }
+
+    fn added_status(&self) -> AddedStatus {
+        AddedStatus {
+            core: self.config.core,
+            voting_shards: self.shards.hosted().filter(|it| it.is_voter()).map(|it| it.id.shard).collect(),
             catching_up: self.startup.pending.map(|pending| pending.to_string()),
         }
+    }
+
+    /// Returns what the node has been waiting for since its start, according to the first core that still waits.
+    pub(crate) fn catching_up(&self) -> Option<String> {
+        let own = self.added_status();
+        let all = self.siblings.statuses.values().map(|(_, added)| added).chain([&own]);
+        let first = all.filter(|added| added.catching_up.is_some()).min_by_key(|added| added.core)?;
+        first.catching_up.clone()
+    }
+
+    pub(super) fn publish_status(&mut self) {
+        self.siblings.outgoing = Some(self.added_status());
+        let status = self.status();
+        self.effects.push(Effect::Publish(status));
+    }
+
+    /// Takes the added part of the status, if this turn publishes one.
+    pub(crate) fn take_added_status(&mut self) -> Option<AddedStatus> {
+        self.siblings.outgoing.take()
+    }
+
+    /// Keeps the added part of a sibling's status until the rest arrives.
+    pub(crate) fn on_added_status(&mut self, added: AddedStatus) {
+        self.siblings.incoming.entry(added.core).or_default().push_back(added);
     }
 
     pub(super) fn on_sibling(&mut self, status: CoreStatus) {
@@ -149,12 +253,15 @@ impl Core {
             self.shards.set_leader(shard.shard, shard.leader);
             self.list_replicas(shard.shard, &shard.members);
         }
-        self.siblings.statuses.insert(status.core, status);
+        let added = self.siblings.incoming.get_mut(&status.core).and_then(VecDeque::pop_front);
+        let added = added.unwrap_or_else(|| AddedStatus::assumed(&status));
+        self.siblings.statuses.insert(status.core, (status, added));
     }
 
     /// Returns the status of all cores of the node, in order; that of the siblings as last received.
     pub fn statuses(&self) -> Vec<CoreStatus> {
-        let mut cores: Vec<CoreStatus> = self.siblings.statuses.values().cloned().collect();
+        let mut cores: Vec<CoreStatus> =
+            self.siblings.statuses.values().map(|(status, _)| status.clone()).collect();
         cores.push(self.status());
         cores.sort_by_key(|status| status.core);
         cores
@@ -167,7 +274,10 @@ impl Core {
 
     /// Returns the status of the node.
     pub fn status_json(&self) -> Bytes {
-        let cores = self.statuses();
+        let own = (self.status(), self.added_status());
+        let all = self.siblings.statuses.values().chain([&own]);
+        let mut cores: Vec<_> = all.map(|(status, added)| CoreJson::new(status, added)).collect();
+        cores.sort_by_key(|status| status.core);
         let status = NodeStatus {
             node: self.config.node,
             epoch: self.map.epoch,

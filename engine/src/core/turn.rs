@@ -65,8 +65,7 @@ impl Core {
     fn tick_status(&mut self) {
         if self.config.cores > 1 && (self.siblings.need_status || self.clocks.every(STATUS_TICKS)) {
             self.siblings.need_status = false;
-            let status = self.status();
-            self.effects.push(Effect::Publish(status));
+            self.publish_status();
         }
     }
 

@@ -310,6 +310,11 @@ impl Gateway {
         self.driver.core.borrow().statuses()
     }
 
+    /// Returns what the node has been waiting for since its start.
+    pub(crate) fn catching_up(&self) -> Option<String> {
+        self.driver.core.borrow().catching_up()
+    }
+
     /// Returns the status of the node, as in the binary protocol.
     pub fn status_json(&self) -> Bytes {
         let mut core = self.driver.core.borrow_mut();

@@ -4,6 +4,7 @@
 //!
 //! Invariant: a core receives the messages of another core in the order of its calls of `queue` and `send`.
 
+use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,7 +17,7 @@ use net::transport::Handoff;
 use super::node_state::NodeState;
 use crate::access::Caller;
 use crate::config::Config;
-use crate::core::{ConnectionId, CoreStatus, MapNews, Origin, SplitMessage};
+use crate::core::{AddedStatus, ConnectionId, CoreStatus, MapNews, Origin, SplitMessage};
 use crate::host::fatal::{self, Reason};
 use crate::store::StoreStats;
 use crate::width::usize_of;
@@ -152,6 +153,8 @@ pub struct Mesh {
     pub core: u32,
     to: Vec<flume::Sender<Batch>>,
     connections: Arc<Counts>,
+    /// By core number: the latest part of its status that [`MeshMessage::Status`] cannot carry.
+    added_statuses: Arc<Mutex<BTreeMap<u32, AddedStatus>>>,
     /// The state of the node.
     pub node: Arc<NodeState>,
     from: flume::Receiver<Batch>,
@@ -167,6 +170,7 @@ impl Mesh {
     pub fn all(cores: u32) -> Vec<Mesh> {
         let (to, from): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
         let connections = Arc::new(Counts::default());
+        let added_statuses = Arc::new(Mutex::new(BTreeMap::new()));
         let node = Arc::new(NodeState::default());
         (0..cores)
             .zip(from)
@@ -174,6 +178,7 @@ impl Mesh {
                 core,
                 to: to.clone(),
                 connections: connections.clone(),
+                added_statuses: added_statuses.clone(),
                 node: node.clone(),
                 from,
                 queued: Mutex::new((0..cores).map(|_| Batch::new()).collect()),
@@ -251,6 +256,16 @@ impl Mesh {
         for core in (0..self.cores()).filter(|core| *core != self.core) {
             self.send(core, message());
         }
+    }
+
+    /// Shares the added part of this core's status. Call it before sending the rest.
+    pub(super) fn set_added_status(&self, added: AddedStatus) {
+        lock(&self.added_statuses).insert(self.core, added);
+    }
+
+    /// Returns the added part of a core's status. It is at least as new as the last message from that core.
+    pub(super) fn added_status(&self, core: u32) -> Option<AddedStatus> {
+        lock(&self.added_statuses).get(&core).cloned()
     }
 
     /// Waits for the next message.

@@ -1,7 +1,7 @@
 //! Applies a bundle: each put as if it had an entry of its own, but all with one index.
 
 use raft::EntryKind;
-use raft::mutation::{self, Mutation};
+use raft::mutation::AddedMutation;
 use wal::Checksum;
 
 use super::command::{Bundle, BundledPut, decode_bundle};
@@ -34,10 +34,10 @@ impl Machine {
         overlay.reserve(bundle.puts().len());
         let (place, mut before) = (sources.place_of(entry), Checksum::UNKNOWN);
         for (position, mut put) in bundle.puts().enumerate() {
-            if mutation::active(Mutation::BundleSkipsSession) && position > 0 {
+            if AddedMutation::BundleSkipsSession.is_active() && position > 0 {
                 put.session = None;
             }
-            if mutation::active(Mutation::BundleWrongChecksum) {
+            if AddedMutation::BundleWrongChecksum.is_active() {
                 std::mem::swap(&mut put.checksum, &mut before);
             }
             let outcome = self.admit_put(index, &put).unwrap_or_else(|| {

@@ -14,7 +14,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use net::map::SlotRange;
-use raft::mutation::RedisMutation;
+use raft::mutation::AddedMutation;
 
 use super::command::{
     DAMAGED_COLLECTION, HEADS_RANGE, OWNER_TAG, Owner, Record, owned_body, owner_key, row_key, row_of,
@@ -51,7 +51,7 @@ impl Machine {
             let owner = Owner::decode(&record).ok_or(DAMAGED_COLLECTION)?;
             let head = overlay.get(engine, owner.key)?;
             read_bytes += head.as_ref().map_or(0, Bytes::len);
-            if points_to(head, body)? && !RedisMutation::CollectUnchecked.is_active() {
+            if points_to(head, body)? && !AddedMutation::CollectUnchecked.is_active() {
                 continue;
             }
             let (mut rows, mut next) = (Vec::new(), None);

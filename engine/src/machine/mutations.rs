@@ -2,7 +2,7 @@
 
 use bumpalo::Bump;
 use bytes::Bytes;
-use raft::mutation::{self, Mutation};
+use raft::mutation::AddedMutation;
 
 use super::command::{Command, Expected, Op, Record, StoredKey};
 use super::overlay::Overlay;
@@ -95,7 +95,7 @@ impl Machine {
             (Expected::Absent, None) => true,
             (Expected::Version(version), Some(record)) => record.version() == version,
             (Expected::Value(_), Some(record)) if record.is_head() => return Ok(MutationOutcome::WRONG_TYPE),
-            (Expected::Value(value), Some(record)) if mutation::active(Mutation::CompareCompressed) => {
+            (Expected::Value(value), Some(record)) if AddedMutation::CompareCompressed.is_active() => {
                 record.value() == value
             }
             (Expected::Value(value), Some(record)) => {

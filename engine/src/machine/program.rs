@@ -14,7 +14,7 @@ use bumpalo::Bump;
 use bytes::{Bytes, BytesMut};
 use net::protocol::ProgramCommand;
 use net::resp::{self, Value, Version};
-use raft::mutation::RedisMutation;
+use raft::mutation::AddedMutation;
 
 use super::command::{Program, Session};
 use super::directive::{self, Space};
@@ -66,7 +66,7 @@ impl Machine {
             match self.sessions.admit(entry.index, stamp) {
                 Admission::Fresh => {}
                 Admission::Expired => return Ok(Outcome::SessionExpired),
-                Admission::Duplicate(_) if RedisMutation::RetryPopsTwice.is_active() => session = None,
+                Admission::Duplicate(_) if AddedMutation::RetryPopsTwice.is_active() => session = None,
                 Admission::Duplicate(Outcome::RepliesDropped) if entry.want_outcome => {
                     return Ok(self.sessions.recall_replies(self.engine.as_ref(), stamp)?);
                 }
@@ -158,7 +158,7 @@ impl Machine {
             let mut kept: Vec<_> = keys.values().filter_map(|it| it.value.as_ref()?.body_id()).collect();
             kept.sort_unstable();
             garbage.retain(|body| {
-                kept.binary_search(body).is_err() || RedisMutation::CollectUnchecked.is_active()
+                kept.binary_search(body).is_err() || AddedMutation::CollectUnchecked.is_active()
             });
             self.report.garbage.append(&mut garbage);
         }

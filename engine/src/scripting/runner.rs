@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use net::map::SlotRange;
 use net::protocol::{Program, ProgramCommand, Watched};
 use net::resp::{self, Value, Version};
-use raft::mutation::RedisMutation;
+use raft::mutation::AddedMutation;
 use script::{Call, Interpreter, Limits, Sha};
 
 use super::host::{Cut, Host};
@@ -192,7 +192,7 @@ impl Runner {
         if replies.is_none() {
             // If this goes through the log, the watches must fail there too.
             watched.push(Watched { version: NEVER, ..watched[0].clone() });
-        } else if !RedisMutation::ScriptWithoutWatch.is_active() {
+        } else if !AddedMutation::ScriptWithoutWatch.is_active() {
             watched.extend(view.into_watches());
         }
         let (writes, adds_data) = (host.writes, host.adds_data);

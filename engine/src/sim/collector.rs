@@ -132,7 +132,7 @@ fn file_uses(engines: &[Arc<SimEngine>]) -> Vec<FileUse> {
 impl World {
     /// Returns the settings for value files. After the repair they have no faults, and a pass is quick.
     fn value_settings(&self, node: usize) -> Values {
-        let mut settings = self.setup.plan.values;
+        let mut settings = self.setup.plan.store.values;
         if self.healed {
             settings = Values { disk_fails: 0, eager: 0, step: MS, step_keys: 64, ..settings };
         }
@@ -173,7 +173,7 @@ impl World {
         }
         if collector.is_busy() {
             let stride = Stride { keys: settings.step_keys, bytes: 4 << 10, pointers: settings.step_keys };
-            self.counts.moved_bytes += collector.step(stride, settings.disk_fails);
+            self.added_counts.moved_bytes += collector.step(stride, settings.disk_fails);
             collector.stepped_at = now;
         } else {
             collector.plan(&engines, &settings, node.is_full, now, rng);

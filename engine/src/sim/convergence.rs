@@ -46,7 +46,7 @@ impl World {
             let garbage = self.nodes.iter().fold(None, |found, node| {
                 let engines = node.open_engines();
                 engines.iter().for_each(|engine| engine.flush().expect("a simulated engine always can"));
-                let garbage = value_files::garbage(&engines, &self.setup.plan.values);
+                let garbage = value_files::garbage(&engines, &self.setup.plan.store.values);
                 found.or(garbage.map(|garbage| format!("node {}: {garbage}", node.id)))
             });
             match garbage {

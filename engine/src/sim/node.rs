@@ -157,7 +157,7 @@ impl Setup {
 
     /// Creates the empty engine of a replica.
     pub fn new_engine(&self, rng: Rng) -> SimEngine {
-        SimEngine::new(self.plan.store.cold, self.plan.values, rng)
+        SimEngine::new(self.plan.store.cold, self.plan.store.values, rng)
     }
 
     /// Returns the settings of a core.
@@ -280,8 +280,8 @@ impl CoreSlot {
         let machine =
             Core::new(setup.core_config(node, core, starting.level), map.clone(), wal, seeds, rng.next());
         let mut machine = machine.expect("the configuration is valid");
-        if setup.plan.values.replay_bytes > 0 {
-            machine.set_replay_bytes(setup.plan.values.replay_bytes);
+        if setup.plan.store.values.replay_bytes > 0 {
+            machine.set_replay_bytes(setup.plan.store.values.replay_bytes);
         }
         machine.keep_lost(self.sealed.keys().map(|held| held.0).collect());
         self.running = Some(machine);

@@ -22,8 +22,8 @@ use crate::cluster::placement;
 use crate::cluster::replica_id::FOUNDING;
 use crate::convert;
 use crate::core::{
-    ApplyBatch, DigestTask, Effect, Event, MapNews, OpenedChild, Origin, ReadTask, ReceivedSnapshot,
-    ReplicaId, SnapshotOffer, TakenSnapshot,
+    ApplyBatch, CoreStatus, DigestTask, Effect, Event, MapNews, OpenedChild, Origin, ReadTask,
+    ReceivedSnapshot, ReplicaId, SnapshotOffer, TakenSnapshot,
 };
 use crate::machine::{SplitPlan, split};
 use crate::scripting;
@@ -117,7 +117,7 @@ impl World {
             Effect::ForgetLost { shard } => {
                 self.nodes[place.node].cores[place.core].sealed.retain(|held, _| held.0 != shard);
             }
-            Effect::Publish(status) => self.broadcast(place, || Event::Sibling(status.clone())),
+            Effect::Publish(status) => self.publish(place, &status),
             Effect::MapChanged(news) => return self.on_map_changed(place, news),
             Effect::Report(reports) if place.core == 0 => {
                 self.broadcast(place, || Event::Reports(reports.clone()));
@@ -126,6 +126,18 @@ impl World {
             Effect::Reclaim { .. } | Effect::Stopped => {}
         }
         Ok(())
+    }
+
+    /// Sends the status of a core to the other cores of its node.
+    fn publish(&mut self, place: Place, status: &CoreStatus) {
+        let cores = &mut self.nodes[place.node].cores;
+        if let Some(added) = cores[place.core].running.as_mut().and_then(|core| core.take_added_status()) {
+            let others = cores.iter_mut().enumerate().filter(|(number, _)| *number != place.core);
+            for sibling in others.filter_map(|(_, slot)| slot.running.as_mut()) {
+                sibling.on_added_status(added.clone());
+            }
+        }
+        self.broadcast(place, || Event::Sibling(status.clone()));
     }
 
     fn on_map_changed(&mut self, place: Place, news: MapNews) -> Verdict {
@@ -383,7 +395,7 @@ impl World {
                 panic!("node {node} cannot apply to shard {}: {error}", batch.replica.shard)
             });
             for extent in hosted.engine.take_logged() {
-                self.counts.values_logged += 1;
+                self.added_counts.values_logged += 1;
                 lock(&slot.segments).copy(&slot.disk, extent);
             }
             let index = hosted.machine.applied().index;

@@ -42,8 +42,6 @@ pub struct Plan {
     pub time: Time,
     /// State machines and snapshots.
     pub store: Store,
-    /// Value files and their collection.
-    pub values: Values,
     /// Membership changes and other operator requests.
     pub members: Members,
     /// Client sessions.
@@ -211,6 +209,8 @@ pub struct Store {
     pub snapshot_interval: u64,
     /// Bytes of log between snapshots of a shard.
     pub snapshot_bytes: u64,
+    /// Value files and their collection.
+    pub values: Values,
 }
 
 /// Value files and their collection.
@@ -329,13 +329,13 @@ impl Plan {
         let shards = u32::try_from(rng.between(1, 3)).expect("small");
         let replicas = if rng.coin() { 3 } else { 0 };
         let workload = Workload::draw(seed, rng);
+        let values = Values::draw(&mut Rng::new(seed, "values"), &workload);
         Plan {
             nodes,
             cores,
             shards,
             replicas,
             length,
-            values: Values::draw(&mut Rng::new(seed, "values"), &workload),
             workload,
             network: Network {
                 confused: on(&mut Rng::new(seed, "confused"), 300_000, 1_000, 50_000),
@@ -361,7 +361,7 @@ impl Plan {
                 freeze: on(&mut Rng::new(seed, "freezes"), 400_000, SECOND, 10 * SECOND),
                 misset: on(&mut Rng::new(seed, "missets"), 400_000, 2 * SECOND, 15 * SECOND),
             },
-            store: Store::draw(rng),
+            store: Store::draw(rng, values),
             members: Members {
                 change: on(rng, 500_000, SECOND, 12 * SECOND),
                 operator: on(cluster, 300_000, SECOND, 10 * SECOND),
@@ -506,7 +506,7 @@ impl Disk {
 }
 
 impl Store {
-    fn draw(rng: &mut Rng) -> Store {
+    fn draw(rng: &mut Rng, values: Values) -> Store {
         let fastest = rng.between(10_000, 500_000);
         let slowest = *rng.pick(&[100_000, 5 * MS, 300 * MS]);
         let sent = rng.between(MS, 200 * MS);
@@ -519,6 +519,7 @@ impl Store {
             install_fails: on(rng, 300_000, 50_000, 300_000),
             snapshot_interval: on(rng, 500_000, SECOND, 20 * SECOND),
             snapshot_bytes: on(rng, 400_000, 1 << 10, 64 << 10),
+            values,
         }
     }
 }

@@ -26,7 +26,7 @@ impl World {
             task.forget_values();
             return self.task(place, 20_000, READ, Task::Read(task));
         };
-        let is_slow = !self.healed && rng.chance(self.setup.plan.values.slow_reads);
+        let is_slow = !self.healed && rng.chance(self.setup.plan.store.values.slow_reads);
         let delay = rng.between(20_000, if is_slow { SLOW_READ } else { READ });
         let task = Task::ReadValues { task, folder: hosted.engine.folder() };
         self.after(delay, Happening::Task(place, Box::new(task)));
@@ -38,7 +38,7 @@ impl World {
             read.finish(&folder.look(|names| value_files::read(names, read.extent(), "a read in flight"))??)
         };
         let values: Vec<_> = task.reads().map(value).collect();
-        self.counts.values_read += 1;
+        self.added_counts.values_read += 1;
         match task.complete(values) {
             Some(done) => self.push(place, Event::Read(done)),
             None => self.task(place, 20_000, READ, Task::Read(task)),

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use net::peer::GroupMessage;
 use net::protocol::{Reply, Request};
 
-use super::Counts;
 use super::bursts::Burst;
 use super::chaos::Chaos;
 use super::client::Timer;
@@ -20,6 +19,7 @@ use super::queues::Queues;
 use super::rng::Rng;
 use super::trace::note;
 use super::workload::Workload;
+use super::{AddedCounts, Counts};
 use crate::cluster::placement;
 use crate::config;
 use crate::core::{ConnectionId, Effect, Event, Origin, ReadStart};
@@ -118,6 +118,7 @@ pub struct World {
     /// Set while all disks are nearly full.
     pub(super) nearly_full: Option<NearlyFull>,
     pub(super) counts: Counts,
+    pub(super) added_counts: AddedCounts,
     /// Replicas whose data are permanently lost, by shard and Raft id.
     pub(super) lost: BTreeSet<(u32, u64)>,
     /// The nodes to which operators have last moved each shard. The map may not show that yet.
@@ -179,6 +180,7 @@ impl World {
             healed: false,
             nearly_full: None,
             counts: Counts::default(),
+            added_counts: AddedCounts::default(),
             lost: BTreeSet::new(),
             wanted: BTreeMap::new(),
             links: BTreeSet::new(),
@@ -208,11 +210,12 @@ impl World {
     }
 
     /// Returns the simulated time, the number of operations answered, and the event numbers.
-    pub fn account(&mut self) -> (u64, u64, Counts) {
+    pub fn account(&mut self) -> (u64, u64, Counts, AddedCounts) {
         self.counts.cut = u64::from(self.oracle.shards() - 1 - self.setup.plan.shards);
         self.counts.committed = (0..self.oracle.shards()).map(|shard| self.oracle.committed(shard)).sum();
         let Tally { bundles, bundled_puts, compressed, .. } = self.oracle.tally();
-        (self.now, self.workload.answered(), Counts { bundles, bundled_puts, compressed, ..self.counts })
+        let added = AddedCounts { bundles, bundled_puts, compressed, ..self.added_counts };
+        (self.now, self.workload.answered(), self.counts, added)
     }
 
     /// Schedules an event at a time.

@@ -31,7 +31,7 @@ pub(crate) mod separate;
 use std::sync::MutexGuard;
 
 use bytes::Bytes;
-use raft::mutation::{self, Mutation};
+use raft::mutation::AddedMutation;
 
 use super::{KeyVisitor, Lookup, StoreError};
 use crate::host::ring::OpenFile;
@@ -124,7 +124,7 @@ pub(crate) trait ValueStore {
 
 /// True if a file with this many names may be overwritten by the owner of one of them.
 pub(crate) fn may_recycle(names: u64) -> bool {
-    names == 1 || mutation::active(Mutation::RecycleLinkedFile)
+    names == 1 || AddedMutation::RecycleLinkedFile.is_active()
 }
 
 /// Copies a replica: `copy` copies its stored state, and `link` gives the copy a name for a value file.
@@ -136,7 +136,7 @@ pub(crate) fn checkpoint<T>(
     // The collector may empty files in the meantime, into which the copy still points.
     let _lease = store.leases().take();
     let copied = copy()?;
-    if !mutation::active(Mutation::SnapshotWithoutLinks) {
+    if !AddedMutation::SnapshotWithoutLinks.is_active() {
         store.ledger().names().try_for_each(&mut link)?;
     }
     Ok(copied)

@@ -16,6 +16,8 @@ mod http_of_7c12e20;
 mod of_186ca53;
 #[path = "programs/of_7c12e20.rs"]
 mod of_7c12e20;
+#[path = "programs/status_and_sim_of_7c12e20.rs"]
+mod status_and_sim_of_7c12e20;
 #[path = "programs/tokio_example.rs"]
 mod tokio_example;
 
@@ -56,4 +58,9 @@ fn a_program_of_7c12e20_reads_its_configuration() {
 #[test]
 fn a_program_of_7c12e20_uses_the_http_types() {
     http_of_7c12e20::main();
+}
+
+#[test]
+fn a_program_of_7c12e20_uses_statuses_and_the_simulator() {
+    status_and_sim_of_7c12e20::main();
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use engine::sim::{self, Counts, Options, Report, trace};
+use engine::sim::{self, AddedCounts, Counts, Options, Report, trace};
 
 #[cfg(feature = "mutations")]
 mod mutations;
@@ -88,8 +88,8 @@ fn build_in(name: Option<&str>) {
     let Some(name) = name else { return };
     if let Some((_, mutation)) = raft::mutation::ALL.iter().find(|(known, _)| *known == name) {
         raft::mutation::set(Some(*mutation));
-    } else if let Some((_, mutation)) = raft::mutation::ALL_REDIS.iter().find(|(known, _)| *known == name) {
-        raft::mutation::set_redis(Some(*mutation));
+    } else if let Some((_, mutation)) = raft::mutation::ALL_ADDED.iter().find(|(known, _)| *known == name) {
+        raft::mutation::set_added(Some(*mutation));
     } else {
         mutations::refuse(name);
     }
@@ -127,10 +127,10 @@ fn options(arguments: &Arguments, seed: u64) -> Options {
 
 fn run_one(arguments: &Arguments, seed: u64) -> ExitCode {
     let begun = Instant::now();
-    let report = sim::run(&options(arguments, seed));
+    let (report, added) = sim::run_with_counts(&options(arguments, seed));
     let simulated = Duration::from_nanos(report.simulated_ns);
     println!(
-        "seed {seed}: {:.1} simulated seconds in {:.3} s, {} operations, trace hash {:#018x}\n{:?}",
+        "seed {seed}: {:.1} simulated seconds in {:.3} s, {} operations, trace hash {:#018x}\n{:?}, {added:?}",
         simulated.as_secs_f64(),
         begun.elapsed().as_secs_f64(),
         report.operations,
@@ -153,14 +153,16 @@ struct Total {
     simulated_ns: u64,
     operations: u64,
     counts: Counts,
+    added: AddedCounts,
 }
 
 impl Total {
-    fn add(&mut self, report: &Report) {
+    fn add(&mut self, report: &Report, added: &AddedCounts) {
         self.worlds += 1;
         self.simulated_ns += report.simulated_ns;
         self.operations += report.operations;
         self.counts.add(&report.counts);
+        self.added.add(added);
     }
 }
 
@@ -182,8 +184,8 @@ fn sweep(arguments: &Arguments) -> ExitCode {
                     if seed > last {
                         break;
                     }
-                    let report = sim::run(&options(arguments, seed));
-                    total.lock().expect("no thread panics and lives").add(&report);
+                    let (report, added) = sim::run_with_counts(&options(arguments, seed));
+                    total.lock().expect("no thread panics and lives").add(&report, &added);
                     if let Some(failure) = report.failure {
                         let text = match arguments.keep_going {
                             true => format!("seed {seed} FAILED: {}", failure.violation),
@@ -201,7 +203,7 @@ fn sweep(arguments: &Arguments) -> ExitCode {
     let real = begun.elapsed().as_secs_f64();
     println!(
         "{} worlds from seed {}, {:.1} simulated hours in {real:.0} s on {jobs} CPUs: {:.0} simulated hours per real \
-         hour, {:.0} simulated seconds per CPU second\n{} operations, {:?}",
+         hour, {:.0} simulated seconds per CPU second\n{} operations, {:?}, {:?}",
         total.worlds,
         arguments.seed_from,
         simulated / 3600.0,
@@ -209,6 +211,7 @@ fn sweep(arguments: &Arguments) -> ExitCode {
         simulated / real / f64::from(u32::try_from(jobs).unwrap_or(u32::MAX)),
         total.operations,
         total.counts,
+        total.added,
     );
     if failed.load(Ordering::Relaxed) { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }

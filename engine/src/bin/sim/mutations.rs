@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use raft::mutation::{ALL, ALL_REDIS};
+use raft::mutation::{ALL, ALL_ADDED};
 
 /// Result for one bug.
 #[derive(Clone, Debug)]
@@ -56,7 +56,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
 ];
 
 fn names() -> impl Iterator<Item = &'static str> {
-    ALL.iter().map(|(name, _)| *name).chain(ALL_REDIS.iter().map(|(name, _)| *name))
+    ALL.iter().map(|(name, _)| *name).chain(ALL_ADDED.iter().map(|(name, _)| *name))
 }
 
 /// Ends the process, because there is no bug with this name.

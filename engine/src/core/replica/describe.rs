@@ -34,8 +34,6 @@ pub struct ShardStatus {
     pub first_index: u64,
     /// The nodes with a replica, as known by this one.
     pub members: Vec<u64>,
-    /// True if the replica is a voter, as far as it knows.
-    pub voter: bool,
     /// True if the replica hibernates.
     pub asleep: bool,
     /// True if the next entry of the log is one of a newer version, so the replica has stopped before it.
@@ -62,7 +60,6 @@ impl Replica {
             applied_durable: self.retention.durable.0,
             first_index: self.log().first_index().0,
             members: self.members.nodes(),
-            voter: self.is_voter(),
             asleep: raft.is_dormant(),
             halted: self.apply.is_halted(),
             damaged: self.engine.is_damaged(),

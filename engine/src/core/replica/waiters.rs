@@ -11,7 +11,7 @@ use bytes::Bytes;
 use net::protocol::Answer;
 use net::types::RequestId;
 use raft::Nanos;
-use raft::mutation::RedisMutation;
+use raft::mutation::AddedMutation;
 
 use super::read_task::Query;
 use super::{Clock, Origin, Output, Outputs, Replica};
@@ -214,7 +214,7 @@ impl Replica {
     /// Lets a request wait on this leader.
     pub fn wait(&mut self, since_us: u64, waiter: Waiter, clock: Clock, outputs: &mut Outputs) {
         let id = self.waiters.add(since_us, waiter);
-        if RedisMutation::LostWakeUp.is_active() {
+        if AddedMutation::LostWakeUp.is_active() {
             return;
         }
         self.check_waiter(id, clock, outputs);

@@ -17,12 +17,7 @@ pub(crate) fn obstacle(gateway: &Gateway) -> Option<String> {
 
 /// Returns the reply to `/ready`.
 pub(super) fn ready(gateway: &Gateway) -> Reply {
-    with_outlook(gateway, |outlook| outlook.reply_while(catching_up(gateway)))
-}
-
-/// Returns what the node has been waiting for since its start.
-pub(super) fn catching_up(gateway: &Gateway) -> Option<String> {
-    gateway.statuses().into_iter().find_map(|core| core.catching_up)
+    with_outlook(gateway, |outlook| outlook.reply_while(gateway.catching_up()))
 }
 
 fn with_outlook<T>(gateway: &Gateway, judge: impl FnOnce(&Outlook<'_>) -> T) -> T {

@@ -13,7 +13,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use lz4_flex::block;
-use raft::mutation::{self, Mutation};
+use raft::mutation::AddedMutation;
 
 use super::decode::u32_at;
 use super::encode::length;
@@ -42,7 +42,7 @@ static STORED_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// True if leaders may compress in a cluster of this level.
 pub(crate) fn is_allowed(level: Level) -> bool {
-    level >= COMPRESSION || mutation::active(Mutation::CompressBelowLevel)
+    level >= COMPRESSION || AddedMutation::CompressBelowLevel.is_active()
 }
 
 /// Returns the bytes that stand for `value` after the header of a compressed record, if they save an eighth of it.

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use raft::mutation::{self, Mutation};
+use raft::mutation::AddedMutation;
 
 use super::FileId;
 
@@ -172,7 +172,7 @@ impl Ledger {
         let mut emptied = BTreeSet::new();
         self.files.retain(|file, need| {
             need.counted = counts.get(file).copied().unwrap_or(0);
-            let is_new = need.added > 0 && !mutation::active(Mutation::DropFileOfNewPointer);
+            let is_new = need.added > 0 && !AddedMutation::DropFileOfNewPointer.is_active();
             need.counted > 0 || is_new || !emptied.insert(*file)
         });
         self.is_unknown = false;
@@ -188,7 +188,7 @@ impl Ledger {
 
     /// Returns a file whose name may be dropped now, and forgets it.
     pub(super) fn pop_released(&mut self, leases: &Leases) -> Option<FileId> {
-        let ignores_leases = mutation::active(Mutation::DropFileDuringRead);
+        let ignores_leases = AddedMutation::DropFileDuringRead.is_active();
         let ended =
             self.emptied.iter().take_while(|(old, _)| old.strong_count() == 0 || ignores_leases).count();
         // A pin exists before the lease ends that it replaces, so the pins are looked at second.

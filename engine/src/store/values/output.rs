@@ -1,6 +1,6 @@
 //! Writes values into a new value file.
 
-use raft::mutation::{self, Mutation};
+use raft::mutation::AddedMutation;
 
 use super::ledger::Ledger;
 use super::{Extent, FileId, ValueStore};
@@ -52,5 +52,5 @@ impl<S: ValueStore> Output<S> {
 
 /// Makes the names of new files durable, so that pointers into them may be stored.
 pub(super) fn sync_names(store: &impl ValueStore) -> Result<(), StoreError> {
-    if mutation::active(Mutation::PointBeforeFileIsDurable) { Ok(()) } else { store.sync_names() }
+    if AddedMutation::PointBeforeFileIsDurable.is_active() { Ok(()) } else { store.sync_names() }
 }

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use foldhash::{HashMap, HashSet};
-use raft::mutation::{self, Mutation};
+use raft::mutation::AddedMutation;
 
 use super::output::{self, Output};
 use super::pointer::Pointer;
@@ -153,7 +153,7 @@ impl<S: ValueStore> Pass<S> {
             *self.counts.entry(extent.file).or_default() -= u64::from(extent.bytes);
             if survivor.changes == ledger.changes()
                 || store.has_stored(&survivor.key, &survivor.stored)?
-                || mutation::active(Mutation::MoveOverwrittenValue)
+                || AddedMutation::MoveOverwrittenValue.is_active()
             {
                 *self.counts.entry(copy.file).or_default() += u64::from(copy.bytes);
                 let mut encoded = Vec::with_capacity(survivor.stored.len());
@@ -168,7 +168,7 @@ impl<S: ValueStore> Pass<S> {
         let is_emptied = |file: &FileId| self.counts.get(file).is_none_or(|bytes| *bytes == 0);
         let empties_any = store.ledger().files().any(|(file, _)| is_emptied(&file));
         // After a crash, the replica would point into these files again.
-        if empties_any && !mutation::active(Mutation::DropFileBeforeFlush) {
+        if empties_any && !AddedMutation::DropFileBeforeFlush.is_active() {
             store.sync_stored()?;
         }
         let counts = self.counts.drain().collect();

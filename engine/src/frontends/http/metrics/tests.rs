@@ -23,7 +23,6 @@ fn everything() -> String {
         applied_durable: 1,
         first_index: 1,
         members: vec![1],
-        voter: true,
         asleep: false,
         halted: false,
         damaged: false,

@@ -112,7 +112,7 @@ fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
         node: gateway.config().node.id,
         connections: gateway.connections(),
         connections_max: gateway.node_state().connections_max(),
-        is_ready: obstacle(gateway).is_none() && health::catching_up(gateway).is_none(),
+        is_ready: obstacle(gateway).is_none() && gateway.catching_up().is_none(),
         log_lines_dropped: crate::host::logging::dropped_lines(),
         resident_bytes: host::resident_bytes(),
         disk: gateway.disk_bytes(),
