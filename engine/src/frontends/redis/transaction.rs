@@ -136,7 +136,9 @@ impl Session {
 
     /// Queues a command, or refuses it, which makes the transaction fail.
     pub(super) fn queue(&mut self, spec: &'static CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Action {
-        if is_subscription(spec) || (takes_steps(&spec.name) && !self.is_for_shard(spec)) {
+        // The stored scripts are not among the keys that a transaction can use.
+        let is_on_library = spec.name.starts_with("script|") || spec.name.starts_with("function|");
+        if is_subscription(spec) || is_on_library || (takes_steps(&spec.name) && !self.is_for_shard(spec)) {
             return self.reject("ERR Command not allowed inside a transaction".to_owned());
         }
         let slots = slots_of(spec, &args);

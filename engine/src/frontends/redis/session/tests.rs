@@ -220,7 +220,7 @@ fn a_transaction_is_one_program_and_local_commands_are_answered_directly() {
 #[test]
 fn an_invalid_command_aborts_the_transaction() {
     let mut client = Client::plain();
-    for refused in ["NOSUCH", "GET", "KEYS *"] {
+    for refused in ["NOSUCH", "GET", "KEYS *", "SCRIPT LOAD return", "FUNCTION LIST"] {
         client.reply("MULTI");
         client.error(refused);
         client.reply("SET foo 1");
