@@ -363,3 +363,32 @@ fn damaged_bytes_give_errors_and_no_panic() {
     }
     assert!(noticed > 500, "only {noticed} commands noticed damage");
 }
+
+/// Replicas of different versions must build the same rows. Once a level is released, another result needs a new level.
+#[test]
+fn layout_is_that_of_the_feature_level() {
+    let (mut memory, mut random) = (Memory::new(), SplitMix64::seed_from_u64(6));
+    for step in 1..=60_000 {
+        let (member, number) = (random.next_u64() % 20_000, random.next_u64() % 1_000_000);
+        let member = format!("m{member:0width$}", width = if member % 500 == 0 { 1_500 } else { 20 });
+        let lines = match step < 30_000 || step % 4 == 0 {
+            true => format!(
+                "HSET h {member} {number};SADD s {member};ZADD z {number} {member};LPUSH l {member};XADD x {step} f {member}"
+            ),
+            false => {
+                format!("HDEL h {member};SREM s {member};ZREM z {member};RPOP l;XDEL x {}", number % step + 1)
+            }
+        };
+        for line in lines.split(';') {
+            assert!(!matches!(memory.line(line), Value::Error(_)), "{line}");
+        }
+    }
+    let mut stored = Vec::new();
+    for key in [b"h", b"s", b"z", b"l", b"x"] {
+        stored.extend_from_slice(&memory.get(0, key).unwrap().unwrap().data);
+    }
+    for ((_, row), bytes) in &memory.rows {
+        stored.extend(row.to_le_bytes().iter().chain(bytes));
+    }
+    assert_eq!((memory.rows.len(), hash(&stored)), (1398, 14_933_261_297_304_555_059));
+}
