@@ -160,7 +160,7 @@ pub struct Machine {
     has_redis_types: bool,
     report: Report,
     reports_writes: bool,
-    /// Those of the last run of entries.
+    /// The pages that the last run of entries read from the disk.
     misses: Misses,
 }
 

@@ -1,5 +1,5 @@
 //! Hints for the CPU's cache. A command on a large collection spends much of its time waiting for memory, and the misses of
-//! a search depend on each other. Those of hints overlap.
+//! a search depend on each other. Prefetches overlap instead.
 
 use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
 
@@ -14,7 +14,7 @@ pub(crate) fn load_lines(bytes: &[u8]) {
     load_each(bytes, LINE_BYTES);
 }
 
-/// Starts to load what a command reads first of a row, and to translate its other addresses. A keyspace should call it before
+/// Prefetches the start of a row, and one line of each further memory page to fill the TLB. A keyspace should call it before
 /// it clones the row, which waits for the reference count.
 #[inline]
 pub fn prefetch_row(row: &[u8]) {

@@ -32,7 +32,7 @@ const LOOKUPS_MAX: usize = 32;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Misses {
     pub entries: usize,
-    /// Those that were read ahead for members.
+    /// Number of pages that were read ahead for members.
     pub members: usize,
     pub others: usize,
 }
