@@ -9,7 +9,7 @@ use net::protocol::{Mutation, Refusal, WriteConsistency};
 use net::resp::Value;
 
 use super::data::{
-    Data, MOVED_BYTES, SOON, VALUE_BYTES, alone, crash, files, inodes, key, pipeline, resume, start, stop,
+    Data, SOON, VALUE_BYTES, alone, crash, files, inodes, key, pipeline, resume, start, stop,
     value_file_bytes, wait_for, wait_for_value_files,
 };
 use crate::harness::{Cluster, MIB, Redis, Settings, SmallDisk, bytes_below, noise, until};
@@ -115,7 +115,8 @@ fn overwrites_stay_within_the_limit_and_reuse_files() {
     }
     // These rounds write about as much garbage as is allowed, so the collector may not have freed a file yet.
     until("a value file to become a segment", SOON, round);
-    assert!(node.metric(MOVED_BYTES).expect("the node runs") > 0);
+    // A file without live values may be reused before anything is moved.
+    data.overwrite_until_moved(KEYS, node);
     // Under load, 16 segments of garbage are allowed however little data there are.
     wait_for("the limit to be kept under load", ..=live + 16 * MIB + OTHER_BYTES_MAX, || {
         data.overwrite_some(KEYS / 10);
