@@ -98,9 +98,20 @@ fn open_field(context: &mut Context<'_>) -> Result<(Collection, Option<Bytes>), 
     Ok((hash, value))
 }
 
-/// Stores the field in the second argument, and saves the hash.
-fn save_field(context: &mut Context<'_>, mut hash: Collection, value: &[u8]) -> Result<(), Halt> {
-    insert(context, &mut hash, &context.args[2], value)?;
+/// Stores the field in the second argument over its `former` value, and saves the hash.
+fn save_field(
+    context: &mut Context<'_>,
+    mut hash: Collection,
+    value: &[u8],
+    former: Option<&[u8]>,
+) -> Result<(), Halt> {
+    let field = &context.args[2];
+    if hash.is_large {
+        context.check_length(field.len().max(value.len()))?;
+        hash.trees[0].put_over(context, &mut hash.body, &hashed_key(field), value, former)?;
+    } else {
+        insert(context, &mut hash, field, value)?;
+    }
     hash.save(context, &context.args[1])
 }
 
@@ -121,7 +132,7 @@ fn hsetnx(context: &mut Context<'_>) -> Outcome {
     let (hash, None) = open_field(context)? else {
         return Ok(count(0));
     };
-    save_field(context, hash, &context.args[3])?;
+    save_field(context, hash, &context.args[3], None)?;
     Ok(count(1))
 }
 
@@ -185,12 +196,12 @@ fn hgetall(context: &mut Context<'_>) -> Outcome {
 
 fn hincrby(context: &mut Context<'_>) -> Outcome {
     let increment = integer_argument(&context.args[3])?;
-    let (hash, former) = open_field(context)?;
-    let former = former.map_or(Some(0), |text| integer(&text));
+    let (hash, text) = open_field(context)?;
+    let former = text.as_deref().map_or(Some(0), integer);
     let former = former.ok_or(Complaint::new("ERR hash value is not an integer"))?;
     let sum =
         former.checked_add(increment).ok_or(Complaint::new("ERR increment or decrement would overflow"))?;
-    save_field(context, hash, &decimal(sum))?;
+    save_field(context, hash, &decimal(sum), text.as_deref())?;
     Ok(Value::Integer(sum))
 }
 
@@ -200,14 +211,14 @@ fn hincrbyfloat(context: &mut Context<'_>) -> Outcome {
     let Parsed::Finite(increment) = increment else {
         return Err(Complaint::new("ERR value is NaN or Infinity").into());
     };
-    let (hash, former) = open_field(context)?;
-    let former = former.map_or(Some(Parsed::Finite(Extended::ZERO)), |text| Extended::parse(&text));
+    let (hash, text) = open_field(context)?;
+    let former = text.as_deref().map_or(Some(Parsed::Finite(Extended::ZERO)), Extended::parse);
     let sum = match former.ok_or(Complaint::new("ERR hash value is not a float"))? {
         Parsed::Finite(former) => former.plus(increment),
         _ => None,
     };
     let sum = sum.ok_or(Complaint::new("ERR increment would produce NaN or Infinity"))?.to_decimal();
-    save_field(context, hash, sum.as_bytes())?;
+    save_field(context, hash, sum.as_bytes(), text.as_deref())?;
     Ok(Value::bulk(sum))
 }
 

@@ -8,24 +8,30 @@ const MEMORY_PAGE_BYTES: usize = 4096;
 /// Usual size of the table of cells, with which a page begins.
 const TABLE_BYTES: usize = 256;
 
+/// Starts to load the line in which a value begins.
+#[inline]
+pub(crate) fn load_line<T>(value: &T) {
+    // SAFETY: every x86-64 CPU has this instruction, and it changes no memory.
+    unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(value).cast()) };
+}
+
 /// Starts to load these bytes.
 #[inline]
 pub(crate) fn load_lines(bytes: &[u8]) {
-    load_each(bytes, LINE_BYTES);
+    load_each::<LINE_BYTES>(bytes);
 }
 
 /// Prefetches the start of a row, and one line of each further memory page to fill the TLB. A keyspace should call it before
 /// it clones the row, which waits for the reference count.
 #[inline]
 pub fn prefetch_row(row: &[u8]) {
+    load_each::<MEMORY_PAGE_BYTES>(&row[..row.len().min(8 * MEMORY_PAGE_BYTES)]);
     load_lines(&row[..row.len().min(TABLE_BYTES)]);
-    load_each(&row[..row.len().min(8 * MEMORY_PAGE_BYTES)], MEMORY_PAGE_BYTES);
 }
 
 #[inline]
-fn load_each(bytes: &[u8], step: usize) {
-    // SAFETY: every x86-64 CPU has this instruction, and it changes no memory.
-    let load = |byte: &u8| unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(byte).cast()) };
-    bytes.iter().step_by(step).for_each(load);
-    bytes.last().into_iter().for_each(load);
+fn load_each<const STEP: usize>(bytes: &[u8]) {
+    let (steps, rest) = bytes.as_chunks::<STEP>();
+    steps.iter().for_each(load_line);
+    rest.first().into_iter().chain(bytes.last()).for_each(load_line);
 }

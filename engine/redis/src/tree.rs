@@ -22,6 +22,7 @@
 mod body;
 mod bundle;
 mod edit;
+mod guess;
 mod keyed;
 mod page;
 mod patch;
@@ -42,6 +43,7 @@ use crate::arguments::Halt;
 use crate::elements::Budget;
 use crate::execute::Context;
 use crate::head::damaged;
+use crate::prefetch::load_lines;
 
 /// Limits, in bytes unless stated.
 #[derive(Clone, Copy)]
@@ -275,11 +277,14 @@ fn with_patch(
     patch: Patch<'_>,
     elements: u64,
 ) -> Result<Page, Halt> {
+    if !patch.0.is_empty() {
+        load_lines(page.bytes());
+    }
     let patched = match height {
         1.. if page.count() > SIZES.hashed_cells => None,
         _ if patch.0.is_empty() => Some(page),
         _ if page.size() + patch.0.len() > PAGE_BYTES_MAX => None,
-        0 => Some(patch.apply_to_leaf(&page)),
+        0 => u16::try_from(elements).ok().and_then(|count| patch.apply_to_leaf(&page, count)),
         _ => Some(patch.apply_to_inner(&page)),
     };
     patched.filter(|page| page.elements(height) == elements).ok_or_else(|| damaged(context, WRONG_COUNT))
@@ -321,22 +326,6 @@ fn order_of(one: &[u8], other: &[u8]) -> Ordering {
     }
 }
 
-/// A binary search whose comparison can fail.
-fn bisect(
-    mut range: Range<usize>,
-    mut compare: impl FnMut(usize) -> Result<Ordering, Halt>,
-) -> Result<Result<usize, usize>, Halt> {
-    while !range.is_empty() {
-        let middle = range.start.midpoint(range.end);
-        match compare(middle)? {
-            Ordering::Less => range.start = middle + 1,
-            Ordering::Equal => return Ok(Ok(middle)),
-            Ordering::Greater => range.end = middle,
-        }
-    }
-    Ok(Err(range.start))
-}
-
 /// Length of the hash in a key. It is the cursor of scans, which clients in JavaScript need to be below 2^53.
 pub(crate) const HASH_BYTES: usize = 6;
 
@@ -354,22 +343,22 @@ pub(crate) fn hash(bytes: &[u8]) -> u64 {
 
 /// Returns the key of a member in a [`Shape::Hashed`] tree.
 pub(crate) fn hashed_key(member: &[u8]) -> ShortBytes {
-    joined(&hash(member).to_be_bytes()[..HASH_BYTES], member)
+    joined([&hash(member).to_be_bytes()[..HASH_BYTES], member])
 }
 
 /// Bytes that usually need no allocation.
-pub(crate) type ShortBytes = SmallVec<[u8; 96]>;
+pub(crate) type ShortBytes = SmallVec<[u8; SHORT_BYTES]>;
+const SHORT_BYTES: usize = 96;
 
 #[inline]
-pub(crate) fn joined(first: &[u8], second: &[u8]) -> ShortBytes {
-    let mut out = ShortBytes::new();
-    append(&mut out, &[first, second]);
-    out
-}
-
-#[inline]
-fn append(out: &mut ShortBytes, parts: &[&[u8]]) {
-    parts.iter().for_each(|part| out.extend_from_slice(part));
+pub(crate) fn joined<const N: usize>(parts: [&[u8]; N]) -> ShortBytes {
+    let (mut short, mut length) = ([0; SHORT_BYTES], 0);
+    for part in parts {
+        let Some(room) = short.get_mut(length..length + part.len()) else { return parts.concat().into() };
+        room.copy_from_slice(part);
+        length += part.len();
+    }
+    ShortBytes::from_buf_and_len(short, length)
 }
 
 /// Returns the member in a key of [`hashed_key`].

@@ -71,7 +71,7 @@ fn stored_score(context: &mut Context<'_>, bytes: &[u8]) -> Result<f64, Halt> {
 }
 
 fn ordered_key(score: f64, member: &[u8]) -> ShortBytes {
-    joined(&score::order(score).to_be_bytes(), member)
+    joined([&score::order(score).to_be_bytes(), member])
 }
 
 fn reply(members: Vec<Scored>, with_scores: bool) -> Value {

@@ -127,3 +127,21 @@ fn memory_usage_follows_the_size_of_a_value() {
     let usage = memory.line("MEMORY USAGE list");
     assert!(matches!(usage, Value::Integer(200_000..220_000)), "{usage:?}");
 }
+
+#[test]
+fn an_increment_frees_the_row_of_a_long_number() {
+    let mut memory = filled(2000);
+    let rows = memory.rows.len();
+    check(&mut memory, &format!("HSET hash long 1.{} => :1", "0".repeat(2000)));
+    assert!(memory.rows.len() > rows);
+    check(
+        &mut memory,
+        "HINCRBYFLOAT hash long 1 => 2
+         HINCRBY hash long 1 => :3
+         HINCRBY hash new 5 => :5
+         HSETNX hash newer 6 => :1
+         HMGET hash long new newer => *3 3 5 6
+         HLEN hash => :1004",
+    );
+    assert!(memory.rows.values().all(|row| !row[1..].starts_with(b"1.000")));
+}

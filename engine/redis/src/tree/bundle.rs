@@ -39,7 +39,10 @@ impl Bundle {
 
     pub(crate) fn parse(mut bytes: Bytes) -> Option<Bundle> {
         let count = bytes.try_get_u8().ok()?;
-        let trees = (0..count).map(|_| Tree::parse(&mut bytes)).collect::<Option<_>>()?;
+        let mut trees = Vec::with_capacity(count.into());
+        for _ in 0..count {
+            trees.push(Tree::parse(&mut bytes)?);
+        }
         Some(Bundle { trees, extra: bytes })
     }
 

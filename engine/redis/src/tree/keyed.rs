@@ -1,15 +1,13 @@
 //! Access by key.
 
 use std::cmp::Ordering;
-use std::ops::Range;
 
 use bytes::Bytes;
 
+use super::guess::{Guess, search_from};
 use super::page::{Child, Page};
-use super::patch::{Patch, put_change};
-use super::{
-    Body, Shape, ShortBytes, Tree, WRONG_COUNT, bisect, compare, descend, order_of, parts, sizes, with_patch,
-};
+use super::patch::{Patch, change_start};
+use super::{Body, Shape, Tree, WRONG_COUNT, compare, descend, joined, order_of, parts, sizes, with_patch};
 use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
@@ -70,6 +68,19 @@ impl Tree {
         self.change(context, body, key, Some(value), None).map(|existed| !existed)
     }
 
+    /// Like [`Self::put`], for a caller that has just got the key's `former` value.
+    pub(crate) fn put_over(
+        &mut self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        key: &[u8],
+        value: &[u8],
+        former: Option<&[u8]>,
+    ) -> Result<(), Halt> {
+        let is_short = former.is_none_or(|former| key.len() + former.len() <= sizes().element);
+        self.change(context, body, key, Some(value), is_short.then_some(former.is_some())).map(drop)
+    }
+
     /// Removes a key, and returns true if it existed.
     pub(crate) fn remove(
         &mut self,
@@ -81,7 +92,7 @@ impl Tree {
     }
 
     /// Stores the value of a key, or removes the key, and returns true if it existed. A caller may pass that as `exists`
-    /// if no value of the tree exceeds 8 bytes. Most changes then read no page.
+    /// if the old value has no row of its own; one of up to 8 bytes never has. Most changes then read no page.
     pub(crate) fn change(
         &mut self,
         context: &mut Context<'_>,
@@ -104,8 +115,7 @@ impl Tree {
             }
             if !has_row {
                 let growth = i64::from(value.is_some()) - i64::from(existed);
-                let mut patch = ShortBytes::new();
-                put_change(&mut patch, key, data, growth);
+                let patch = joined([&change_start(key, data, growth), key, data]);
                 return self.amend(context, body, Patch(&patch)).map(|()| existed);
             }
         }
@@ -131,13 +141,12 @@ impl Tree {
             self.change(context, body, old, None, Some(true))?;
             return self.change(context, body, new, Some(&[]), Some(false)).map(drop);
         }
-        let changes = match order_of(old, new) {
-            Ordering::Less => [(old, -1), (new, 1)],
+        let (removes, adds) = (change_start(old, &[], -1), change_start(new, &[], 1));
+        let patch = match order_of(old, new) {
+            Ordering::Less => joined([&removes, old, &adds, new]),
             Ordering::Equal => return Ok(()),
-            Ordering::Greater => [(new, 1), (old, -1)],
+            Ordering::Greater => joined([&adds, new, &removes, old]),
         };
-        let mut patch = ShortBytes::new();
-        changes.into_iter().for_each(|(key, growth)| put_change(&mut patch, key, &[], growth));
         self.amend(context, body, Patch(&patch))
     }
 
@@ -174,16 +183,14 @@ impl Tree {
 
     /// Returns the cell of a key in or below the root: from the highest patch that has the key, or else from its leaf.
     fn find(&self, context: &mut Context<'_>, body: &mut Body, key: &[u8]) -> Result<Option<Bytes>, Halt> {
-        let (mut below, mut hashes) = (None, (self.shape == Shape::Hashed).then_some(0..u32::MAX));
+        let (mut below, mut guess) = (None, (self.shape == Shape::Hashed).then(|| Guess::at_root(key)));
         for height in (1..=self.height).rev() {
             let page = below.as_ref().unwrap_or(&self.root);
-            let index = search_inner(context, body, page, height, key, likely_cells(page, &hashes, key, 2))?;
-            let child = Child::of(page.cell(index));
-            hashes = hashes.map(|all| {
-                let start = |index| hash_in(Child::of(page.cell(index)).separator);
-                let end = if index + 1 < page.count() { start(index + 1) } else { all.end };
-                if index > 0 { start(index)..end } else { all.start..end }
-            });
+            let layout = page.layout();
+            let likely = guess.map(|guess| guess.cell_in(layout, height));
+            let index = search_inner(context, body, page, height, key, likely)?;
+            let child = Child::of(layout.cell(index));
+            guess = guess.map(|guess| guess.below(layout, index));
             load_lines(child.patch);
             if let Some(change) = Patch(child.patch).change_of(key) {
                 return Ok((change.growth >= 0).then(|| page.bytes().slice_ref(change.cell)));
@@ -191,9 +198,10 @@ impl Tree {
             below = Some(body.page(context, child.row)?);
         }
         let leaf = below.as_ref().unwrap_or(&self.root);
-        let found = search_near(0..leaf.count(), likely_cells(leaf, &hashes, key, 12), |index| {
-            compare(context, body, leaf, index, key)
-        })?;
+        let found =
+            search_from(0..leaf.count(), guess.map(|guess| guess.cell_in(leaf.layout(), 0)), |index| {
+                compare(context, body, leaf, index, key)
+            })?;
         Ok(found.ok().map(|index| leaf.bytes().slice_ref(leaf.cell(index))))
     }
 
@@ -202,7 +210,7 @@ impl Tree {
         let (middle, mut page, mut patch) = (self.middle_ranks(), self.root.clone(), Vec::new());
         let (mut first, mut elements) = (middle.start, self.middle);
         for height in (1..=self.height).rev() {
-            let (index, mut merged) = (search_inner(context, body, &page, height, key, 0..0)?, Vec::new());
+            let (index, mut merged) = (search_inner(context, body, &page, height, key, None)?, Vec::new());
             let mut children = Patch(&patch).divide(&page);
             first = children
                 .by_ref()
@@ -224,38 +232,6 @@ impl Tree {
     }
 }
 
-/// Returns the first bits of the hash in a key.
-fn hash_in(key: &[u8]) -> u32 {
-    key.first_chunk().map_or(0, |start| u32::from_be_bytes(*start))
-}
-
-/// Estimates where a key is in a page with this range of hashes, and brings those cells into the CPU's cache. Hashes are
-/// spread evenly, so that saves most cache misses of a binary search. Returns no cells for a tree without hashes.
-fn likely_cells(page: &Page, hashes: &Option<Range<u32>>, key: &[u8], margin: usize) -> Range<usize> {
-    let Some(hashes) = hashes else { return 0..0 };
-    let (offset, width) = (hash_in(key).saturating_sub(hashes.start) as usize, hashes.len() + 1);
-    let index = (offset * page.count() / width).min(page.count());
-    let cells = index.saturating_sub(margin - 1)..page.count().min(index + margin + 1);
-    load_lines(page.span(cells.clone()));
-    cells
-}
-
-/// Like [`bisect`], but tries the part `near` first.
-fn search_near(
-    all: Range<usize>,
-    near: Range<usize>,
-    mut compare: impl FnMut(usize) -> Result<Ordering, Halt>,
-) -> Result<Result<usize, usize>, Halt> {
-    let near = near.start.max(all.start)..near.end;
-    let part = match near {
-        _ if near.is_empty() => all,
-        _ if compare(near.start)?.is_gt() => all.start..near.start,
-        _ if compare(near.end - 1)?.is_lt() => near.end..all.end,
-        _ => near,
-    };
-    bisect(part, compare)
-}
-
 /// Returns the cell of a stored inner page below which a key belongs.
 fn search_inner(
     context: &mut Context<'_>,
@@ -263,19 +239,33 @@ fn search_inner(
     page: &Page,
     height: u8,
     key: &[u8],
-    near: Range<usize>,
+    likely: Option<usize>,
 ) -> Result<usize, Halt> {
     let start = &key[..key.len().min(sizes().separator)];
-    let found = search_near(1..page.count(), near, |index| {
-        let order = order_of(Child::of(page.cell(index)).separator, start);
+    let layout = page.layout();
+    let found = search_from(1..layout.count(), likely, |index| {
+        let order = order_of(Child::separator_of(layout.cell(index)), start);
         if order.is_ne() || start.len() < sizes().separator {
             return Ok(order);
         }
-        let (leaf, at) =
-            descend(context, body, page, height, page.cells(0..index).map(Child::elements_of).sum())?;
-        compare(context, body, &leaf, at, key)
+        compare_first(context, body, page, height, index, key)
     })?;
     Ok(found.unwrap_or_else(|next| next - 1))
+}
+
+/// Compares the first key below a cell with `key`.
+#[cold]
+fn compare_first(
+    context: &mut Context<'_>,
+    body: &mut Body,
+    page: &Page,
+    height: u8,
+    index: usize,
+    key: &[u8],
+) -> Result<Ordering, Halt> {
+    let (leaf, at) =
+        descend(context, body, page, height, page.cells(0..index).map(Child::elements_of).sum())?;
+    compare(context, body, &leaf, at, key)
 }
 
 fn search_leaf(
@@ -285,5 +275,5 @@ fn search_leaf(
     key: &[u8],
 ) -> Result<Result<usize, usize>, Halt> {
     load_lines(leaf.bytes());
-    bisect(0..leaf.count(), |index| compare(context, body, leaf, index, key))
+    search_from(0..leaf.count(), None, |index| compare(context, body, leaf, index, key))
 }

@@ -79,9 +79,9 @@ impl<'p> Piece<'p> {
     }
 }
 
-/// The end of each cell of a page, and the bytes of all cells.
+/// The end of each cell of a page, and the bytes of all cells. A loop over cells saves decoding this for each.
 #[derive(Clone, Copy, Default)]
-struct Layout<'p> {
+pub(super) struct Layout<'p> {
     ends: &'p [[u8; 2]],
     cells: &'p [u8],
 }
@@ -101,7 +101,27 @@ impl<'p> Layout<'p> {
     }
 
     #[inline]
-    fn span(self, range: Range<usize>) -> &'p [u8] {
+    pub(super) fn iter(self) -> impl Iterator<Item = &'p [u8]> {
+        let mut start = 0;
+        self.ends.iter().map(move |end| {
+            let end = usize::from(u16::from_le_bytes(*end));
+            &self.cells[std::mem::replace(&mut start, end)..end]
+        })
+    }
+
+    #[inline]
+    pub(super) fn count(self) -> usize {
+        self.ends.len()
+    }
+
+    #[inline]
+    pub(super) fn cell(self, index: usize) -> &'p [u8] {
+        self.span(index..index + 1)
+    }
+
+    /// Returns the bytes of adjacent cells.
+    #[inline]
+    pub(super) fn span(self, range: Range<usize>) -> &'p [u8] {
         &self.cells[self.start(range.start)..self.start(range.end)]
     }
 }
@@ -115,6 +135,7 @@ pub(super) struct Builder {
 }
 
 impl Builder {
+    #[inline]
     pub(super) fn new(count: usize, capacity: usize) -> Builder {
         let (mut out, cells) = (Vec::with_capacity(capacity), HEADER_BYTES + 2 * count);
         out.push(ROW_FORMAT);
@@ -123,63 +144,74 @@ impl Builder {
         Builder { out, next_end: HEADER_BYTES, cells }
     }
 
-    /// Adds the cell that `write` appends.
+    /// Returns the number of bytes in the cells so far.
     #[inline]
-    pub(super) fn push(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
-        write(&mut self.out);
-        let end = (self.out.len() - self.cells) as u16;
-        self.out[self.next_end..][..2].copy_from_slice(&end.to_le_bytes());
+    pub(super) fn len(&self) -> usize {
+        self.out.len() - self.cells
+    }
+
+    /// Adds bytes of cells, whose ends are marked separately.
+    #[inline]
+    pub(super) fn extend(&mut self, bytes: &[u8]) {
+        self.out.extend_from_slice(bytes);
+    }
+
+    /// Returns the bytes of the cells so far.
+    #[inline]
+    pub(super) fn cells_mut(&mut self) -> &mut [u8] {
+        &mut self.out[self.cells..]
+    }
+
+    /// Marks the end of the next cell: after `pending` bytes that are not added yet.
+    #[inline]
+    pub(super) fn end_cell(&mut self, pending: usize) {
+        let end = (self.len() + pending) as u16;
+        if let Some(field) = self.out[..self.cells].get_mut(self.next_end..self.next_end + 2) {
+            field.copy_from_slice(&end.to_le_bytes());
+        }
         self.next_end += 2;
+    }
+
+    #[inline]
+    pub(super) fn push(&mut self, cell: &[u8]) {
+        self.extend(cell);
+        self.end_cell(0);
     }
 
     /// Adds cells of another page.
     #[inline]
-    pub(super) fn copy(&mut self, page: &Page, range: Range<usize>) {
-        self.copy_ends(page, range.clone());
-        self.out.extend_from_slice(page.span(range));
-    }
-
-    /// Adds cells of another page, and the cell after them without its last `cut` bytes. `change` gets the position of
-    /// that cell, and completes it.
-    #[inline]
-    pub(super) fn copy_and_change(
-        &mut self,
-        page: &Page,
-        range: Range<usize>,
-        cut: usize,
-        change: impl FnOnce(&mut Vec<u8>, usize),
-    ) {
-        let (start, bytes) =
-            (self.out.len() + page.span(range.clone()).len(), page.span(range.start..range.end + 1));
-        self.copy_ends(page, range);
-        self.out.extend_from_slice(&bytes[..bytes.len() - cut]);
-        self.push(|out| change(out, start));
-    }
-
-    #[inline]
-    fn copy_ends(&mut self, page: &Page, range: Range<usize>) {
-        let layout = page.layout();
-        let shift = (self.out.len() - self.cells).wrapping_sub(layout.start(range.start)) as u16;
+    fn copy(&mut self, layout: Layout<'_>, range: Range<usize>) {
+        let shift = self.len().wrapping_sub(layout.start(range.start)) as u16;
         let ends = self.out[self.next_end..self.cells].as_chunks_mut().0;
         for (new, old) in ends.iter_mut().zip(&layout.ends[range.clone()]) {
             *new = u16::from_le_bytes(*old).wrapping_add(shift).to_le_bytes();
         }
         self.next_end += 2 * range.len();
+        self.extend(layout.span(range));
     }
 
+    /// Returns the page if it has the announced number of cells. Frees spare memory, which no budget would count.
+    pub(super) fn finish_exactly(mut self) -> Option<Page> {
+        self.out.shrink_to_fit();
+        (self.next_end == self.cells).then(|| self.finish())
+    }
+
+    #[inline]
     pub(super) fn finish(self) -> Page {
         if self.cells == HEADER_BYTES { Page::default() } else { Page(self.out.into()) }
     }
 }
 
 impl Page {
+    #[inline]
     pub(super) fn decode(bytes: Bytes) -> Option<Page> {
         if bytes.is_empty() {
             return Some(Page::default());
         }
         let Layout { ends, cells } = Layout::of(&bytes)?;
         let end = |end: &[u8; 2]| u16::from_le_bytes(*end);
-        let ascend = ends.iter().zip(ends.get(1..)?).fold(true, |all, (a, b)| all & (end(a) <= end(b)));
+        let ascend =
+            ends.iter().zip(ends.get(1..)?).fold(0, |any, (a, b)| any | end(a).saturating_sub(end(b))) == 0;
         let is_whole = usize::from(end(ends.last()?)) == cells.len();
         (bytes[0] == ROW_FORMAT && ascend && is_whole && bytes.len() <= PAGE_BYTES_MAX).then_some(Page(bytes))
     }
@@ -191,8 +223,8 @@ impl Page {
         let mut out = Builder::new(count, HEADER_BYTES + 2 * count + size);
         for piece in pieces {
             match piece {
-                Piece::Cells(page, range) => out.copy(page, range.clone()),
-                Piece::Cell(cell) => out.push(|out| out.extend_from_slice(cell)),
+                Piece::Cells(page, range) => out.copy(page.layout(), range.clone()),
+                Piece::Cell(cell) => out.push(cell),
             }
         }
         out.finish()
@@ -211,24 +243,18 @@ impl Page {
     }
 
     #[inline]
-    fn layout(&self) -> Layout<'_> {
+    pub(super) fn layout(&self) -> Layout<'_> {
         Layout::of(&self.0).unwrap_or_default()
     }
 
     #[inline]
     pub(super) fn count(&self) -> usize {
-        self.layout().ends.len()
+        self.layout().count()
     }
 
     #[inline]
     pub(super) fn cell(&self, index: usize) -> &[u8] {
-        self.layout().span(index..index + 1)
-    }
-
-    /// Returns the bytes of adjacent cells.
-    #[inline]
-    pub(super) fn span(&self, range: Range<usize>) -> &[u8] {
-        self.layout().span(range)
+        self.layout().cell(index)
     }
 
     #[inline]
@@ -244,7 +270,7 @@ impl Page {
 
     /// Returns the number of elements in and below this page.
     pub(super) fn elements(&self, height: u8) -> u64 {
-        if height == 0 { self.count() as u64 } else { self.all().map(Child::elements_of).sum() }
+        if height == 0 { self.count() as u64 } else { self.layout().iter().map(Child::elements_of).sum() }
     }
 
     /// Returns a copy in which `new` takes the place of some cells. The result must be below 64 KiB.
@@ -259,6 +285,23 @@ impl Page {
                 Page::of(&[before].into_iter().chain(new).chain([after]).collect::<Vec<_>>())
             }
         }
+    }
+
+    /// Like [`Self::with`], for one cell. If that does not grow, a page that is not shared keeps its memory.
+    pub(super) fn with_cell(self, index: usize, cell: &[u8]) -> Page {
+        let (layout, table_end) = (self.layout(), HEADER_BYTES + 2 * self.count());
+        let old = table_end + layout.start(index)..table_end + layout.start(index + 1);
+        let Some(cut) = old.len().checked_sub(cell.len()) else {
+            return self.with(index..index + 1, &[cell]);
+        };
+        let mut bytes = Vec::from(self.0);
+        bytes.drain(old.end - cut..old.end);
+        bytes[old.start..][..cell.len()].copy_from_slice(cell);
+        for end in &mut bytes[HEADER_BYTES..table_end].as_chunks_mut().0[index..] {
+            *end = (u16::from_le_bytes(*end) - cut as u16).to_le_bytes();
+        }
+        // Budgets count only the length, so little may be spare.
+        Page(if bytes.len() < bytes.capacity() / 8 * 7 { bytes.clone() } else { bytes }.into())
     }
 
     /// Returns as many pages as the cells need, if each may have this `load`: none for no cells.
@@ -308,7 +351,7 @@ pub(super) fn leaf_header(key_bytes: usize, flags: u16) -> [u8; 2] {
 
 #[inline]
 fn number([a, b, c, d, e, f]: [u8; NUMBER_BYTES]) -> u64 {
-    u64::from_le_bytes([a, b, c, d, e, f, 0, 0])
+    u64::from(u32::from_le_bytes([a, b, c, d])) | u64::from(u16::from_le_bytes([e, f])) << 32
 }
 
 /// A cell of an inner page.
@@ -339,6 +382,21 @@ impl Child<'_> {
     #[inline]
     pub(super) fn elements_of(cell: &[u8]) -> u64 {
         cell.first_chunk().map_or(0, |elements| number(*elements))
+    }
+
+    /// Decodes only the separator.
+    #[inline]
+    pub(super) fn separator_of(cell: &[u8]) -> &[u8] {
+        let Some(([.., length], rest)) = cell.split_first_chunk::<{ 2 * NUMBER_BYTES + 1 }>() else {
+            return &[];
+        };
+        rest.get(..usize::from(*length)).unwrap_or_default()
+    }
+
+    /// Returns the first byte of the separator, without reading the cell.
+    #[inline]
+    pub(super) fn separator_start(cell: &[u8]) -> Option<&u8> {
+        cell.get(2 * NUMBER_BYTES + 1)
     }
 
     /// Changes the number of elements in the cell that these bytes begin with.

@@ -17,9 +17,8 @@
 
 use std::cmp::Ordering;
 
-use super::page::{Builder, Child, Page, Piece, leaf_header};
-use super::{ShortBytes, append, order_of};
-use crate::prefetch::load_lines;
+use super::order_of;
+use super::page::{Builder, Child, Page, leaf_header};
 
 const ADDS: u16 = 1;
 const REMOVES: u16 = 2;
@@ -37,6 +36,14 @@ impl<'p> Change<'p> {
     fn key(self) -> &'p [u8] {
         key_in(self.cell)
     }
+
+    /// Returns the header with which this replaces an older change of its key, if anything remains of the two.
+    #[inline]
+    fn header_after(self, older: Option<Change<'_>>) -> Option<[u8; 2]> {
+        let growth = self.growth + older.map_or(0, |older| older.growth);
+        // The pages below have never had a key that was added and removed.
+        (self.growth >= 0 || growth != 0).then(|| header(growth, self.cell.len()))
+    }
 }
 
 /// Returns the key of a leaf's cell; a long key begins with its prefix. A damaged cell shows in the count of its leaf.
@@ -46,16 +53,17 @@ fn key_in(cell: &[u8]) -> &[u8] {
     rest.get(..usize::from(u16::from_le_bytes(*header) >> 2)).unwrap_or(rest)
 }
 
+#[inline]
 fn header(growth: i64, cell_bytes: usize) -> [u8; 2] {
     let flags = u16::from(growth > 0) * ADDS + u16::from(growth < 0) * REMOVES;
     ((cell_bytes as u16) << 2 | flags).to_le_bytes()
 }
 
-/// Appends a change to a patch.
+/// Returns the bytes of a change that precede its key and value.
 #[inline]
-pub(super) fn put_change(out: &mut ShortBytes, key: &[u8], value: &[u8], growth: i64) {
+pub(super) fn change_start(key: &[u8], value: &[u8], growth: i64) -> [u8; 4] {
     let ([a, b], [c, d]) = (header(growth, 2 + key.len() + value.len()), leaf_header(key.len(), 0));
-    append(out, &[&[a, b, c, d], key, value]);
+    [a, b, c, d]
 }
 
 /// The changes in a patch. Damaged bytes end them.
@@ -115,6 +123,7 @@ impl<'p> Patch<'p> {
         Patch(first)
     }
 
+    #[inline]
     pub(super) fn change_of(mut self, key: &[u8]) -> Option<Change<'p>> {
         if self.take_below(key).1 { self.next() } else { None }
     }
@@ -130,11 +139,8 @@ impl<'p> Patch<'p> {
         for change in newer {
             let (below, is_next) = self.take_below(change.key());
             out.extend_from_slice(below.0);
-            let older = if is_next { self.next() } else { None };
-            let growth = change.growth + older.map_or(0, |older| older.growth);
-            // The pages below have never had a key that was added and removed.
-            if change.growth >= 0 || growth != 0 {
-                out.extend_from_slice(&header(growth, change.cell.len()));
+            if let Some(header) = change.header_after(if is_next { self.next() } else { None }) {
+                out.extend_from_slice(&header);
                 out.extend_from_slice(change.cell);
             }
         }
@@ -157,45 +163,70 @@ impl<'p> Patch<'p> {
 
     /// Returns a copy of an inner page whose patches include this one. Some cells may then count no element.
     pub(super) fn apply_to_inner(mut self, page: &Page) -> Page {
-        let (count, mut copied) = (page.count(), 0);
-        let mut out = Builder::new(count, page.size() + self.0.len());
-        load_lines(page.bytes());
-        for index in 0..count {
-            let part = match index + 1 {
-                _ if self.0.is_empty() => break,
-                next if next < count => self.take_below(Child::of(page.cell(next)).separator).0,
-                _ => self,
-            };
-            if part.0.is_empty() {
-                continue;
+        let layout = page.layout();
+        let (old, mut cells) = (layout.span(0..layout.count()), layout.iter());
+        let mut out = Builder::new(layout.count(), page.size() + self.0.len());
+        // The bytes between two changes are copied at once, across the cells.
+        let (mut copied, mut end, mut next_cell, mut next) = (0, 0, cells.next(), self.next());
+        while let Some(cell) = std::mem::replace(&mut next_cell, cells.next()) {
+            let limit = next_cell.map(Child::separator_of);
+            let belongs =
+                |change: &Change<'_>| limit.is_none_or(|limit| order_of(change.key(), limit).is_lt());
+            let start = out.len() + end - copied;
+            end += cell.len();
+            if let Some(mut change) = next.filter(belongs) {
+                let (mut older, mut growth) = (Patch(Child::of(cell).patch), 0);
+                loop {
+                    let is_next = older.take_below(change.key()).1;
+                    out.extend(&old[copied..end - older.0.len()]);
+                    if let Some(header) = change.header_after(if is_next { older.next() } else { None }) {
+                        out.extend(&header);
+                        out.extend(change.cell);
+                    }
+                    (copied, growth, next) = (end - older.0.len(), growth + change.growth, self.next());
+                    let Some(another) = next.filter(belongs) else { break };
+                    change = another;
+                }
+                Child::set_elements(
+                    &mut out.cells_mut()[start..],
+                    Child::elements_of(cell).saturating_add_signed(growth),
+                );
             }
-            let child = Child::of(page.cell(index));
-            // This copies the unchanged cells before the child too.
-            out.copy_and_change(page, copied..index, child.patch.len(), |out, start| {
-                Child::set_elements(&mut out[start..], child.elements.saturating_add_signed(part.growth()));
-                Patch(child.patch).merge(part, out);
-            });
-            copied = index + 1;
+            out.end_cell(end - copied);
         }
-        out.copy(page, copied..count);
+        out.extend(&old[copied..]);
         out.finish()
     }
 
-    /// Returns a copy of a leaf with these changes.
-    pub(super) fn apply_to_leaf(self, leaf: &Page) -> Page {
-        load_lines(leaf.bytes());
-        let (mut pieces, mut next) = (Vec::with_capacity(self.0.len() / 8), 0);
+    /// Returns a copy of a leaf with these changes; `None` unless it has `count` cells.
+    pub(super) fn apply_to_leaf(self, leaf: &Page, count: u16) -> Option<Page> {
+        let layout = leaf.layout();
+        let (old, mut cells) = (layout.span(0..layout.count()), layout.iter());
+        let mut out = Builder::new(count.into(), leaf.size() + self.0.len());
+        let (mut copied, mut next) = (0, cells.next());
         for change in self {
-            let (key, start) = (change.key(), next);
-            let order = |index| order_of(key_in(leaf.cell(index)), key);
+            let (key, mut kept) = (change.key(), 0);
             // The changes are spread over the leaf, so the next one is near.
-            next += (start..leaf.count()).take_while(|index| order(*index).is_lt()).count();
-            pieces.push(Piece::Cells(leaf, start..next));
-            pieces.extend((change.growth >= 0).then_some(Piece::Cell(change.cell)));
-            next += usize::from(next < leaf.count() && order(next).is_eq());
+            while let Some(cell) = next.filter(|cell| order_of(key_in(cell), key).is_lt()) {
+                (kept, next) = (kept + cell.len(), cells.next());
+                out.end_cell(kept);
+            }
+            out.extend(&old[copied..copied + kept]);
+            copied += kept;
+            if change.growth >= 0 {
+                out.push(change.cell);
+            }
+            if let Some(replaced) = next.filter(|cell| order_of(key_in(cell), key).is_eq()) {
+                (copied, next) = (copied + replaced.len(), cells.next());
+            }
         }
-        pieces.push(Piece::Cells(leaf, next..leaf.count()));
-        Page::of(&pieces)
+        let mut kept = 0;
+        for cell in next.into_iter().chain(cells) {
+            kept += cell.len();
+            out.end_cell(kept);
+        }
+        out.extend(&old[copied..]);
+        out.finish_exactly()
     }
 
     /// True if all changes come after the keys of a leaf.

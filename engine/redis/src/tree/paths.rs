@@ -7,8 +7,9 @@
 
 use bytes::Bytes;
 
+use super::guess::search_from;
 use super::page::{Child, Page};
-use super::{HASH_BYTES, Shape, bisect, hash};
+use super::{HASH_BYTES, Shape, hash};
 use crate::head::Collection;
 use crate::{BodyId, Entry, table};
 
@@ -61,7 +62,7 @@ pub struct Path {
 impl Path {
     fn descend(&mut self, page: &Page) {
         let child = |index| Child::of(page.cell(index));
-        let found = bisect(1..page.count(), |index| {
+        let found = search_from(1..page.count(), None, |index| {
             Ok(child(index).separator.get(..HASH_BYTES).cmp(&self.hash.get(..HASH_BYTES)))
         });
         let index = found.map_or(0, |found| found.unwrap_or_else(|next| next - 1));

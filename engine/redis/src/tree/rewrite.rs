@@ -17,6 +17,11 @@ use crate::head::damaged;
 /// True if the patch of a cell must move down. The second limit frees the pages of elements that were nearly all removed.
 #[inline]
 pub(super) fn is_due(cell: &[u8]) -> bool {
+    cell.len() as u64 > (Child::elements_of(cell) * 8).min(sizes().patch as u64) && has_due_patch(cell)
+}
+
+#[inline(never)]
+fn has_due_patch(cell: &[u8]) -> bool {
     let Child { elements, patch, .. } = Child::of(cell);
     let hides_most = || Patch(patch).filter(|change| change.growth < 0).count() as u64 > elements;
     patch.len() > sizes().patch || (elements * 8 < patch.len() as u64 && hides_most())
@@ -24,6 +29,22 @@ pub(super) fn is_due(cell: &[u8]) -> bool {
 
 fn root_load(height: u8) -> Load {
     if height == 0 { Load::Bytes(sizes().root_leaf) } else { Load::Cells(sizes().root_cells) }
+}
+
+/// True if a page should be merged with a neighbour.
+fn is_small(page: &Page, limit: Load) -> bool {
+    limit.of(page) <= limit.max() / 4
+}
+
+/// Returns the cell that points to a page, without a patch.
+fn cell_for(page: &Page, height: u8, row: u64, elements: u64) -> Vec<u8> {
+    let first = match height {
+        0 => Part::both(page.cell(0)).map_or(&[][..], |[key, _]| key.bytes),
+        _ => Child::of(page.cell(0)).separator,
+    };
+    let (separator, mut cell) = (&first[..first.len().min(sizes().separator)], Vec::with_capacity(64));
+    Child { elements, row, separator, patch: &[] }.put(&mut cell);
+    cell
 }
 
 /// One change on its way down a tree. A `height` is that of the page or pages beside it.
@@ -91,22 +112,39 @@ impl Rewrite<'_, '_> {
     ///
     /// `slack` must be [`Slack::Shared`] unless the page is at that end of the whole tree. A full page in the middle could
     /// otherwise be split again and again, and add a level each time.
-    pub(super) fn settle(&mut self, mut page: Page, height: u8, slack: Slack) -> Result<Vec<Page>, Halt> {
+    pub(super) fn settle(&mut self, page: Page, height: u8, slack: Slack) -> Result<Vec<Page>, Halt> {
+        Ok(self.move_patches(page, height, slack)?.split(self.load(height), slack))
+    }
+
+    /// Like [`Self::settle`], but the result may be too large.
+    fn move_patches(&mut self, mut page: Page, height: u8, slack: Slack) -> Result<Page, Halt> {
+        let mut settled = 0;
         while let Some(below) = height.checked_sub(1)
-            && let Some(index) = { page.all().position(is_due) }
+            && let Some(offset) = { page.cells(settled..page.count()).position(is_due) }
         {
+            let index = settled + offset;
             let child = Child::of(page.cell(index));
             let (stored, patch) = (self.body.page(self.context, child.row)?, Patch(child.patch));
             let is_last = matches!(slack, Slack::Last) && index + 1 == page.count();
             let appends = is_last && (below > 0 || patch.follows(&stored));
+            let (limit, slack) = (self.load(below), if appends { Slack::Last } else { Slack::Shared });
             let patched = with_patch(self.context, stored.clone(), below, patch, child.elements)?;
-            let pages = self.settle(patched, below, if appends { Slack::Last } else { Slack::Shared })?;
-            let has_shrunk = pages.iter().map(Page::count).sum::<usize>() < stored.count();
-            let done =
-                Replacement { cells: index..index + 1, rows: vec![(child.row, stored)], pages, has_shrunk };
-            page = self.replace(&page, below, done)?;
+            let patched = self.move_patches(patched, below, slack)?;
+            let has_shrunk = patched.count() < stored.count();
+            // Most pages are neither split nor merged.
+            if limit.of(&patched) <= limit.max() && !(has_shrunk && is_small(&patched, limit)) {
+                let cell = cell_for(&patched, below, child.row, child.elements);
+                if patched.bytes() != stored.bytes() {
+                    self.body.put_page(child.row, patched);
+                }
+                (page, settled) = (page.with_cell(index, &cell), index + 1);
+                continue;
+            }
+            let (rows, pages) = (vec![(child.row, stored)], patched.split(limit, slack));
+            let done = Replacement { cells: index..index + 1, rows, pages, has_shrunk };
+            (page, settled) = (self.replace(&page, below, done)?, 0);
         }
-        Ok(page.split(self.load(height), slack))
+        Ok(page)
     }
 
     /// Returns a root and its height, in place of these pages. Adds or removes levels until it is within its limit.
@@ -143,8 +181,7 @@ impl Rewrite<'_, '_> {
     /// Like [`Self::store`]. If the last new page has become small, it first takes the cells of a neighbour that has few enough.
     fn replace(&mut self, parent: &Page, height: u8, mut done: Replacement) -> Result<Page, Halt> {
         let limit = self.load(height);
-        let Some(small) = done.pages.pop_if(|last| done.has_shrunk && limit.of(last) <= limit.max() / 4)
-        else {
+        let Some(small) = done.pages.pop_if(|last| done.has_shrunk && is_small(last, limit)) else {
             return Ok(self.store(parent, height, done));
         };
         let next = (done.cells.end < parent.count()).then_some((done.cells.end, small.count()));
@@ -180,14 +217,7 @@ impl Rewrite<'_, '_> {
         let mut cells = Vec::with_capacity(pages.len());
         for (kept, page) in pages {
             let row = kept.or_else(|| old.pop().map(|(row, _)| row)).unwrap_or_else(|| self.body.new_row());
-            let first = match height {
-                0 => Part::both(page.cell(0)).map_or(&[][..], |[key, _]| key.bytes),
-                _ => Child::of(page.cell(0)).separator,
-            };
-            let (separator, mut cell) =
-                (&first[..first.len().min(sizes().separator)], Vec::with_capacity(64));
-            Child { elements: page.elements(height), row, separator, patch: &[] }.put(&mut cell);
-            cells.push(cell);
+            cells.push(cell_for(&page, height, row, page.elements(height)));
             if kept.is_none() {
                 self.body.put_page(row, page);
             }
