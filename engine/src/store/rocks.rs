@@ -38,6 +38,7 @@ mod members;
 mod pack;
 mod pinned;
 mod retired;
+mod row_index;
 mod salvage;
 mod shared;
 mod tidy;

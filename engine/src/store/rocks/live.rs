@@ -3,6 +3,7 @@
 mod checkpoint;
 mod compact;
 mod read;
+mod rows;
 mod values;
 mod write;
 

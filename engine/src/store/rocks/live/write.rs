@@ -46,7 +46,10 @@ impl Live {
             self.store_young()?;
             self.remove_ranges(set)?;
         } else {
-            self.change_young(|young| young.apply(set, logged.unwrap_or_default()));
+            self.change_young(|young| {
+                young.apply(set, logged.unwrap_or_default());
+                self.index_written(young, set.writes);
+            });
         }
         *self.applied.lock().unwrap_or_else(PoisonError::into_inner) = set.applied;
         self.writes.fetch_add(1, Ordering::Relaxed);
@@ -85,6 +88,7 @@ impl Live {
             self.store(&table, applied, &mut ledger)?;
             // `table` outlives the lock, so the values are not freed while readers wait.
             self.change_young(Young::release);
+            self.unindex_stored(&table);
         }
         Ok(())
     }

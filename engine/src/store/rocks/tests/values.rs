@@ -17,7 +17,7 @@ const VALUE_BYTES: usize = 8000;
 
 static SHARED: LazyLock<RocksShared> = LazyLock::new(|| shared(4 << 20));
 
-fn shared(blob_cache_bytes: usize) -> RocksShared {
+pub(super) fn shared(blob_cache_bytes: usize) -> RocksShared {
     let config = RocksConfig {
         block_cache_bytes: 4 << 20,
         blob_cache_bytes,
