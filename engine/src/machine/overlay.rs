@@ -8,17 +8,18 @@
 //! Invariant: once built, `index` maps every key of `writes` to its last write, and `undo` holds the index
 //! changes of the current command.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 
 use bytes::Bytes;
+use foldhash::quality::RandomState;
 
 use super::garbage::stored;
 use super::keys::visit_over;
 use crate::store::young::Key;
 use crate::store::{KeyVisitor, Lookup, ROW_TAG, ReadTier, StorageEngine, StoreError, Write};
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Overlay<'a> {
     writes: Vec<Write<'a>>,
     /// Position of the current command's first write.
@@ -27,7 +28,9 @@ pub(super) struct Overlay<'a> {
     /// For each write of the current command: its key, and the position of the earlier write that it replaces
     /// in `index`.
     undo: Vec<(&'a [u8], Option<usize>)>,
-    held: BTreeMap<Key, Held>,
+    held: HashMap<Key, Held, RandomState>,
+    /// The keys of `held`. Most lookups find nothing, and a search here would compare many similar keys.
+    held_order: BTreeSet<Key>,
     held_bytes: usize,
     /// Number of rows that lookups did not find in memory.
     pub(super) missed_pages: usize,
@@ -43,8 +46,7 @@ struct Held {
 
 impl<'a> Overlay<'a> {
     pub(super) fn with_capacity(writes: usize) -> Self {
-        let (writes, held) = (Vec::with_capacity(writes), BTreeMap::new());
-        Self { writes, command_start: 0, index: None, undo: Vec::new(), held, held_bytes: 0, missed_pages: 0 }
+        Self { writes: Vec::with_capacity(writes), ..Self::default() }
     }
 
     /// Starts a command. [`Self::undo_command`] removes the writes pushed from here on.
@@ -77,10 +79,15 @@ impl<'a> Overlay<'a> {
 
     /// Writes or deletes a head or a row. [`Self::undo_command`] does not undo it.
     pub(super) fn hold(&mut self, key: Key, record: Option<Bytes>) {
-        let bytes = |held: &Held| size_of::<(Key, Held)>() + held.record.as_ref().map_or(0, Bytes::len);
+        let bytes = |held: &Held| size_of::<(Key, Key, Held)>() + held.record.as_ref().map_or(0, Bytes::len);
         let held = Held { record, after: self.writes.len() };
         self.held_bytes += bytes(&held);
-        self.held_bytes -= self.held.insert(key, held).as_ref().map_or(0, bytes);
+        if let Some(old) = self.held.get_mut(&key[..]) {
+            self.held_bytes -= bytes(&std::mem::replace(old, held));
+        } else {
+            self.held_order.insert(Key::from_slice(&key));
+            self.held.insert(key, held);
+        }
     }
 
     /// Returns the memory of the held records.
@@ -100,7 +107,8 @@ impl<'a> Overlay<'a> {
         if self.held.is_empty() {
             return Vec::new();
         }
-        let held = std::mem::take(&mut self.held).into_iter();
+        let (mut held, order) = (std::mem::take(&mut self.held), std::mem::take(&mut self.held_order));
+        let held = order.iter().filter_map(|key| held.remove_entry(key));
         let last = held.filter(|(key, held)| self.position(key).is_none_or(|at| at < held.after));
         last.map(|(key, held)| (key, held.record)).collect()
     }
@@ -163,8 +171,8 @@ impl<'a> Overlay<'a> {
         visit: &mut KeyVisitor<'_>,
     ) -> Result<(), StoreError> {
         let older = |visit: &mut KeyVisitor<'_>| engine.visit_keys(start, end, visit);
-        let held = self.held.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end)));
-        let held = held.map(|(key, held)| (&key[..], held.record.as_deref()));
+        let held = self.held_order.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end)));
+        let held = held.map(|key| (&key[..], self.held[key].record.as_deref()));
         // Rows are always held.
         if start.first() == Some(&ROW_TAG) {
             return visit_over(held, visit, older);

@@ -4,14 +4,16 @@
 //! all that the entries in flight change. What remains is that keys expire, and the view notes the first time of that.
 //! A key that was only listed has no watch, so the view itself notices if the log removes it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
+use foldhash::quality::RandomState;
 use net::protocol::Watched;
 
 use crate::machine::command::{Record, STORED_KEY_PREFIX_BYTES, StoredKey};
 use crate::machine::{ReadError, Source};
+use crate::store::young::Key;
 use crate::store::{KeyVisitor, Lookup, ReadTier, StorageEngine};
 
 /// Memory of a key in a map, in addition to its bytes.
@@ -22,7 +24,7 @@ pub(super) const READ_BYTES_MAX: usize = 32 << 20;
 /// The changes of scripts whose entries may not be applied yet: stored keys with their records.
 #[derive(Debug, Default)]
 pub(crate) struct Overlay {
-    records: BTreeMap<Vec<u8>, Option<Bytes>>,
+    records: HashMap<Key, Option<Bytes>, RandomState>,
     bytes: usize,
 }
 
@@ -39,7 +41,7 @@ impl Overlay {
         self.records.contains_key(stored_key)
     }
 
-    pub(super) fn extend(&mut self, records: impl Iterator<Item = (Vec<u8>, Option<Bytes>)>) {
+    pub(super) fn extend(&mut self, records: impl Iterator<Item = (Key, Option<Bytes>)>) {
         for (key, record) in records {
             let fixed = key.len() + OVERHEAD_BYTES;
             let bytes = |record: &Option<Bytes>| fixed + record.as_ref().map_or(0, Bytes::len);

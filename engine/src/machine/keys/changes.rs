@@ -56,9 +56,9 @@ struct Before {
 
 impl Changes {
     /// Returns the changed keys and rows with their new records; `None` for a deleted one.
-    pub(crate) fn records(self) -> impl Iterator<Item = (Vec<u8>, Option<Bytes>)> {
+    pub(crate) fn records(self) -> impl Iterator<Item = (Key, Option<Bytes>)> {
         let keys = self.keys.into_iter().map(|(key, it)| (key, it.value.as_ref().map(LazyValue::record)));
-        keys.chain(self.rows).map(|(key, record)| (key.into_vec(), record))
+        keys.chain(self.rows)
     }
 
     pub(super) fn begin_command(&mut self) {
