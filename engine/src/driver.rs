@@ -30,6 +30,7 @@ mod disk;
 pub mod executor;
 pub mod founding;
 pub(crate) mod gateway;
+mod give_way;
 mod handshake;
 mod hot_keys;
 mod inbox;

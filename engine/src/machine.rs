@@ -162,6 +162,8 @@ pub struct Machine {
     reports_writes: bool,
     /// The pages that the last run of entries read from the disk.
     misses: Misses,
+    /// Called before each program, so that a driver can let other threads run.
+    pub(crate) before_program: Option<Box<dyn FnMut() + Send>>,
 }
 
 /// A batch ends after the entry at which the writes of programs exceed this size, because they stay in memory
@@ -233,6 +235,7 @@ impl Machine {
             report: Report::default(),
             reports_writes: false,
             misses: Misses::default(),
+            before_program: None,
         })
     }
 

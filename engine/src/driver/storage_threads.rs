@@ -9,11 +9,12 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raft::{ConfState, Index, Term};
 
 use super::Transfers;
+use super::give_way::GiveWay;
 use super::reader_threads::ReaderThreads;
 use super::snapshot_stores::SnapshotStores;
 use super::snapshot_thread::{SnapshotJob, SnapshotThread};
@@ -267,13 +268,16 @@ struct Applier {
 
 fn apply_loop(
     applier: &Mutex<Applier>,
-    waiting: &AtomicUsize,
+    waiting: &Arc<AtomicUsize>,
     jobs: &flume::Receiver<ApplyJob>,
     done: &flume::Sender<Vec<Event>>,
 ) {
     while let Ok(job) = jobs.recv() {
         let mut applier = applier.lock().expect("a panic ends the process");
         waiting.fetch_sub(1, Ordering::SeqCst);
+        if let ApplyJob::Entries(batches) = &job {
+            applier.plan_yields(batches, waiting);
+        }
         let event = applier.work(job);
         drop(applier);
         if event.is_some_and(|event| done.send(vec![event]).is_err()) {
@@ -307,6 +311,23 @@ impl Applier {
             }
         }
         None
+    }
+
+    /// Lets a task give way to other threads, unless it has entries of a leader, or another job is `waiting`.
+    fn plan_yields(&mut self, batches: &[ApplyBatch], waiting: &Arc<AtomicUsize>) {
+        let begun = batches.iter().all(|batch| !batch.is_leader).then(Instant::now);
+        for batch in batches {
+            let machine =
+                self.machines.get_mut(&batch.replica.shard).expect("a machine for every replica of the core");
+            machine.before_program = begun.map(|begun| {
+                let (mut way, waiting) = (GiveWay::since(begun), Arc::clone(waiting));
+                Box::new(move || {
+                    if waiting.load(Ordering::Relaxed) == 0 {
+                        way.yield_if_due();
+                    }
+                }) as _
+            });
+        }
     }
 
     fn is_too_full(&self) -> bool {

@@ -54,6 +54,9 @@ impl Machine {
         program: &Program<'_>,
         mut session: Option<Session>,
     ) -> Result<Outcome, ReadError> {
+        if let Some(call) = &mut self.before_program {
+            call();
+        }
         if program.level >= level::REDIS_TYPES && !self.has_redis_types {
             self.has_redis_types = true;
             overlay.push(Write::Put { key: &REDIS_TYPES_KEY, value: &[] });

@@ -102,7 +102,7 @@ pub struct ApplyBatch {
     pub entries: Vec<MachineEntry>,
     /// The places of the large entries in the log; `None` if the cluster does not use value files yet.
     places: Option<Vec<Place>>,
-    is_leader: bool,
+    pub(crate) is_leader: bool,
     /// True if clients wait for keys of the shard.
     reports_writes: bool,
     pub(crate) bytes: u64,
