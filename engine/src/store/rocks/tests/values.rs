@@ -394,21 +394,29 @@ fn a_full_disk_gets_no_copies_of_files_that_others_keep() {
 
 #[test]
 fn cached_pointers_follow_flushes_and_the_collector() {
-    // The cache has room for all pointers, but not for all values.
-    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(256 << 10));
+    // The cache has room for all pointers, but not for a quarter of the values, whenever flushes happen.
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(768 << 10));
     let store = Logging::open(folder.path(), &shared);
-    store.put(0..300, 1);
+    store.put(0..900, 1);
     store.empty_log();
-    store.put((0..300).filter(|number| number % 4 == 1), 2);
-    store.delete((0..300).filter(|number| number % 4 > 1));
+    store.put((0..900).filter(|number| number % 4 == 1), 2);
+    store.delete((0..900).filter(|number| number % 4 > 1));
     store.empty_log();
     store.reclaim().expect("reclaim");
     assert!(shared.value_stats().moved_bytes > 0);
     // This opens the files, and leaves the cache as it is.
     contents(&store);
     let mut in_files = [0; 2];
-    for number in 0..300 {
-        let found = match store.locate(&key(number)).expect("locate") {
+    for number in 0..900 {
+        // The collector may have written another file since. Opening that does not help a stale pointer.
+        let located = (0..5).find_map(|_| match store.locate(&key(number)).expect("locate") {
+            Located::Known(Lookup::NotInMemory) => {
+                contents(&store);
+                None
+            }
+            located => Some(located),
+        });
+        let found = match located.expect("the pointer leads to an open file") {
             Located::Known(found) => found,
             Located::InFile(read) => {
                 in_files[usize_of(number % 4)] += 1;
