@@ -300,7 +300,7 @@ impl Page {
         for end in &mut bytes[HEADER_BYTES..table_end].as_chunks_mut().0[index..] {
             *end = (u16::from_le_bytes(*end) - cut as u16).to_le_bytes();
         }
-        // Budgets count only the length, so little may be spare.
+        // Budgets count only the length, so a page with much spare capacity is copied.
         Page(if bytes.len() < bytes.capacity() / 8 * 7 { bytes.clone() } else { bytes }.into())
     }
 

@@ -1,7 +1,8 @@
 //! A direct-mapped index of the rows of collections that are young or cached.
 //!
 //! A command on a large collection reads several pages, one after the other. The search for each among the young values and in
-//! the cache misses the CPU's cache up to five times. The rows of a body have consecutive numbers, so here it takes one line.
+//! the cache misses the CPU's cache up to five times. The rows of a body have consecutive numbers, so this index reads one
+//! cache line.
 //!
 //! Invariants:
 //! - A slot has the latest state of its row. So a database sets slots only while its young values are locked. Anyone may clear
@@ -27,7 +28,7 @@ const CHUNK_SLOTS: usize = 1024;
 /// lookup asks the cache, and so marks the row as used.
 const EPOCH_PART: usize = 16;
 
-/// A row of a database, in few enough bytes that a slot is one line.
+/// A row of a database, in few enough bytes that a slot is one cache line.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct RowId {
     name: [u8; 4],

@@ -193,7 +193,7 @@ impl Live {
         let cache = self.cache_state();
         let found = self.cached(key, cache);
         self.index_row(id, found.clone());
-        // An eviction since the lookup has not seen the slot.
+        // The cache may have evicted the row before its slot was set.
         if found.is_some() && !self.shared.value_cache().contains(cache.name, key) {
             self.index_row(id, None);
         }
