@@ -5,13 +5,15 @@
 //! one client can use, and the delay that it can cause for others; TCP slows the client down. The buffers
 //! of all connections count against the limit of the node (`client_memory`).
 
+mod long_polls;
+
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use foldhash::{HashMap, HashSet};
+use foldhash::HashMap;
 use net::frame::{Frame, FrameError, FrameKind};
 use net::map::ClusterMap;
 use net::protocol::{
@@ -22,6 +24,7 @@ use net::transport::connection::ReadError;
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff};
 use net::types::{Limits, RequestId};
 
+use self::long_polls::LongPolls;
 use super::client_memory::{Account, Budget, SCARCE_BYTES_MAX};
 use super::inbox::Inbox;
 use super::mesh::Mesh;
@@ -89,7 +92,7 @@ struct Client {
     /// The operation and the arrival of each unanswered request, and its part of `forwarded_bytes`.
     arrivals: RefCell<HashMap<RequestId, (Operation, Instant, usize)>>,
     /// The long polls in progress, which do not count as unanswered.
-    held: RefCell<HashSet<RequestId>>,
+    held: RefCell<LongPolls>,
     memory: Rc<Account>,
 }
 
@@ -187,7 +190,7 @@ impl Clients {
     pub fn reply(&self, connection: ConnectionId, mut reply: Reply) {
         let open = self.open.borrow();
         let Some(client) = open.get(&connection) else { return };
-        if !client.held.borrow_mut().remove(&reply.id) {
+        if !client.held.borrow_mut().remove(reply.id) {
             client.unanswered.set(client.unanswered.get().saturating_sub(1));
         }
         let large = matches!(
@@ -429,12 +432,13 @@ impl Clients {
             self.timed_read.set((us, count.saturating_sub(1)));
             return self.meter.record(Protocol::Binary, operation, us, None);
         }
+        let forwarded = (core_of(request.shard, self.cores) != self.core).then_some(bytes);
         // The core bounds the requests that it holds on purpose. Their time is no latency, and a stop does not wait for them.
-        if is_long_poll(&request.op) && client.held.borrow_mut().insert(request.id) {
+        if is_long_poll(&request.op) && client.held.borrow_mut().add(request.id, forwarded) {
             return self.inbox.push(Event::Request { origin, request });
         }
         client.unanswered.set(client.unanswered.get() + 1);
-        let forwarded = if core_of(request.shard, self.cores) == self.core { 0 } else { bytes };
+        let forwarded = forwarded.unwrap_or(0);
         client.forwarded_bytes.update(|all| all + forwarded);
         // A client may use an id twice.
         client.arrivals.borrow_mut().entry(request.id).or_insert((operation, self.now(), 0)).2 += forwarded;
