@@ -269,7 +269,7 @@ pub(crate) fn seeded_ranks(
     Ok(chosen.into_iter().collect())
 }
 
-/// Returns the elements at some ranks, in the order of `ranks`.
+/// Returns the elements at some ranks, in the order of `ranks`. The keys of a sorted set keep their scores.
 pub(crate) fn pick(
     context: &mut Context<'_>,
     collection: &mut Collection,
@@ -281,7 +281,10 @@ pub(crate) fn pick(
     let (mut picked, mut budget) = (vec![Element::default(); ranks.len()], Budget::default());
     for same in order.chunk_by(|&a, &b| ranks[a] == ranks[b]) {
         let element = collection.trees[0].at(context, &mut collection.body, ranks[same[0]])?;
-        let element = plain(element, collection.kind, collection.is_large);
+        let element = match collection.kind {
+            Kind::SortedSet => element,
+            kind => plain(element, kind, collection.is_large),
+        };
         for &index in same {
             budget.take(context, element.key.len() + element.value.len())?;
             picked[index] = element.clone();

@@ -16,7 +16,7 @@ use resp::Value;
 
 use crate::Kind;
 use crate::arguments::{Complaint, Halt, is_word, syntax};
-use crate::elements::{Budget, Scan, length, random_count, random_ranks, scan_page, scan_reply};
+use crate::elements::{Scan, length, pick, random_count, random_ranks, scan_page, scan_reply};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::{Collection, damaged};
 use crate::tree::{Element, ShortBytes, hashed_key, joined};
@@ -371,11 +371,9 @@ fn random(context: &mut Context<'_>) -> Outcome {
     if u64::try_from(count).is_ok_and(|count| count >= set.len()) {
         members = set.range(context, 0..set.len(), true)?;
     } else if set.len() > 0 {
-        let mut budget = Budget::default();
-        for rank in random_ranks(context, set.len(), count)? {
-            let scored = set.at(context, rank)?;
-            budget.take(context, scored.member.len())?;
-            members.push(scored);
+        let ranks = random_ranks(context, set.len(), count)?;
+        for element in pick(context, &mut set.0, &ranks)? {
+            members.push(Scored::decode(context, element)?);
         }
     }
     if options.is_empty() {

@@ -96,3 +96,18 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn random_members_have_their_scores_and_no_order() {
+    let mut memory = Memory::new();
+    memory.line(&format!("ZADD z{}", (0..3000).map(|it| format!(" {it} m{it}")).collect::<String>()));
+    let Value::Array(pairs) = memory.line("ZRANDMEMBER z -5000 WITHSCORES") else { panic!("no array") };
+    let mut scores = Vec::new();
+    for pair in pairs {
+        let Value::Array(pair) = pair else { panic!("{pair:?}") };
+        let [Value::Bulk(member), Value::Double(score)] = &pair[..] else { panic!("{pair:?}") };
+        assert_eq!(*member, format!("m{score}"));
+        scores.push(*score);
+    }
+    assert!(scores.len() == 5000 && !scores.is_sorted());
+}
