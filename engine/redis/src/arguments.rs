@@ -77,7 +77,8 @@ pub(crate) fn word(argument: &[u8]) -> &[u8] {
 
 /// True if the argument is the word `expected`, ignoring case.
 pub(crate) fn is_word(argument: &[u8], expected: &[u8]) -> bool {
-    word(argument).eq_ignore_ascii_case(expected)
+    let Some((start, rest)) = argument.split_at_checked(expected.len()) else { return false };
+    matches!(rest, [] | [0, ..]) && start.eq_ignore_ascii_case(expected)
 }
 
 /// Returns a count or a length as a reply.

@@ -20,10 +20,12 @@ const PREFIX_BYTES_MAX: usize = 23;
 
 /// Returns the body that a value points to. Strings and small collections have none.
 pub fn body_of(entry: &Entry) -> Option<BodyId> {
-    if entry.kind() == Kind::String {
-        return None;
-    }
-    parse_prefix(&mut &entry.data[..])?.1.id
+    if entry.kind() == Kind::String { None } else { body_in(&entry.data) }
+}
+
+/// Like [`body_of`], for the data of a collection.
+pub fn body_in(mut head: &[u8]) -> Option<BodyId> {
+    parse_prefix(&mut head)?.1.map(|(id, _)| id)
 }
 
 /// Returns the number of elements of a collection; 0 for a string or a damaged head.
@@ -60,13 +62,14 @@ pub(crate) fn damaged(context: &mut Context<'_>, what: &'static str) -> Halt {
     }
 }
 
-fn parse_prefix(bytes: &mut impl Buf) -> Option<(bool, Body)> {
+/// Returns `IS_LARGE`, and the body with its last row.
+fn parse_prefix(bytes: &mut impl Buf) -> Option<(bool, Option<(BodyId, u64)>)> {
     let flags = bytes.try_get_u8().ok().filter(|flags| flags & !(HAS_BODY | IS_LARGE) == 0)?;
-    let mut body = Body::default();
+    let mut body = None;
     if flags & HAS_BODY != 0 {
         let (slot, index) = (bytes.try_get_u16_le().ok()?, bytes.try_get_u64_le().ok()?);
         let id = BodyId { slot, index, ordinal: bytes.try_get_u32_le().ok()? };
-        body = Body::stored(id, bytes.try_get_u64_le().ok().filter(|row| row >> 48 == 0)?);
+        body = Some((id, bytes.try_get_u64_le().ok().filter(|row| row >> 48 == 0)?));
     }
     Some((flags & IS_LARGE != 0, body))
 }
@@ -120,6 +123,7 @@ impl Collection {
         let kind = Some(entry.kind()).filter(|&kind| kind != Kind::String)?;
         let mut bytes = entry.data.clone();
         let (is_large, body) = parse_prefix(&mut bytes)?;
+        let body = body.map_or_else(Body::default, |(id, last_row)| Body::stored(id, last_row));
         let Bundle { trees, extra } = Bundle::parse(bytes)?;
         let is_valid = trees.len() >= shapes(kind).len() && (kind == Kind::Stream || !trees[0].is_empty());
         is_valid.then_some(Collection { kind, body, trees, extra, is_large, expiry_ms: entry.expiry_ms })

@@ -42,6 +42,11 @@ pub(crate) trait Source {
     /// Returns the record under a stored key.
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Self::Error>;
 
+    /// Returns the value in the record of [`Self::get`], if the source has it in this form.
+    fn decoded(&mut self, _key: &[u8]) -> Option<LazyValue> {
+        None
+    }
+
     /// See [`StorageEngine::visit_keys`](crate::store::StorageEngine::visit_keys).
     fn visit(&mut self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), Self::Error>;
 
@@ -191,8 +196,13 @@ impl<S: Source> Keys<S> {
         if self.last.as_ref().is_some_and(|(last, _)| last[..] == *key) {
             return Ok(false);
         }
-        let found = self.source.get(key)?.map(|record| visible(record, 0)).transpose();
-        self.last = Some((Key::from_slice(key), found.map_err(ReadError::from)?.flatten()));
+        let mut found = self.source.decoded(key);
+        if found.is_none()
+            && let Some(record) = self.source.get(key)?
+        {
+            found = visible(record, 0).map_err(ReadError::from)?;
+        }
+        self.last = Some((Key::from_slice(key), found));
         Ok(true)
     }
 

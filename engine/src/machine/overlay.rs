@@ -8,14 +8,16 @@
 //! Invariant: once built, `index` maps every key of `writes` to its last write, and `undo` holds the index
 //! changes of the current command.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use foldhash::quality::RandomState;
+use foldhash::fast::RandomState;
 
 use super::garbage::stored;
 use super::keys::visit_over;
+use super::read::LazyValue;
 use crate::store::young::Key;
 use crate::store::{KeyVisitor, Lookup, ROW_TAG, ReadTier, StorageEngine, StoreError, Write};
 
@@ -38,10 +40,41 @@ pub(super) struct Overlay<'a> {
 
 #[derive(Debug)]
 struct Held {
-    /// `None` for a deleted key.
-    record: Option<Bytes>,
+    record: Record,
     /// The number of writes before it. A later write of the same key replaces it.
     after: usize,
+}
+
+#[derive(Debug)]
+enum Record {
+    /// `None` for a deleted row.
+    Row(Option<Bytes>),
+    /// A head is encoded only when its bytes are needed, because the next entry often replaces it.
+    Head(LazyValue, OnceCell<Bytes>),
+}
+
+impl Record {
+    fn stored(&self) -> Option<&Bytes> {
+        match self {
+            Record::Row(row) => row.as_ref(),
+            Record::Head(head, stored) => Some(stored.get_or_init(|| head.record())),
+        }
+    }
+
+    fn into_stored(self) -> Option<Bytes> {
+        match self {
+            Record::Row(row) => row,
+            Record::Head(head, stored) => Some(stored.into_inner().unwrap_or_else(|| head.record())),
+        }
+    }
+
+    /// Returns the most memory that the data can take.
+    fn bytes(&self) -> usize {
+        match self {
+            Record::Row(row) => row.as_ref().map_or(0, Bytes::len),
+            Record::Head(head, _) => 2 * head.body.original_bytes(),
+        }
+    }
 }
 
 impl<'a> Overlay<'a> {
@@ -77,9 +110,18 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    /// Writes or deletes a head or a row. [`Self::undo_command`] does not undo it.
-    pub(super) fn hold(&mut self, key: Key, record: Option<Bytes>) {
-        let bytes = |held: &Held| size_of::<(Key, Key, Held)>() + held.record.as_ref().map_or(0, Bytes::len);
+    /// Writes or deletes a row. [`Self::undo_command`] does not undo it.
+    pub(super) fn hold(&mut self, key: Key, row: Option<Bytes>) {
+        self.hold_record(key, Record::Row(row));
+    }
+
+    /// Like [`Self::hold`], for the head of a collection.
+    pub(super) fn hold_head(&mut self, key: Key, head: LazyValue) {
+        self.hold_record(key, Record::Head(head, OnceCell::new()));
+    }
+
+    fn hold_record(&mut self, key: Key, record: Record) {
+        let bytes = |held: &Held| size_of::<(Key, Key, Held)>() + held.record.bytes();
         let held = Held { record, after: self.writes.len() };
         self.held_bytes += bytes(&held);
         if let Some(old) = self.held.get_mut(&key[..]) {
@@ -97,8 +139,20 @@ impl<'a> Overlay<'a> {
 
     /// Returns the held record of `key`, if that is the key's last write.
     pub(super) fn find_held(&mut self, key: &[u8]) -> Option<Option<Bytes>> {
+        self.read_held(key, |record| record.stored().cloned())
+    }
+
+    /// Like [`Self::find_held`], for a head, which it does not encode.
+    pub(super) fn find_head(&mut self, key: &[u8]) -> Option<LazyValue> {
+        self.read_held(
+            key,
+            |record| if let Record::Head(head, _) = record { Some(head.clone()) } else { None },
+        )?
+    }
+
+    fn read_held<T>(&mut self, key: &[u8], read: impl FnOnce(&Record) -> T) -> Option<T> {
         let Held { record, after } = self.held.get(key)?;
-        let (record, after) = (record.clone(), *after);
+        let (record, after) = (read(record), *after);
         (after == self.writes.len() || self.position(key).is_none_or(|at| at < after)).then_some(record)
     }
 
@@ -110,7 +164,7 @@ impl<'a> Overlay<'a> {
         let (mut held, order) = (std::mem::take(&mut self.held), std::mem::take(&mut self.held_order));
         let held = order.iter().filter_map(|key| held.remove_entry(key));
         let last = held.filter(|(key, held)| self.position(key).is_none_or(|at| at < held.after));
-        last.map(|(key, held)| (key, held.record)).collect()
+        last.map(|(key, held)| (key, held.record.into_stored())).collect()
     }
 
     /// Returns the last write of `key` in this batch that is not held.
@@ -172,7 +226,7 @@ impl<'a> Overlay<'a> {
     ) -> Result<(), StoreError> {
         let older = |visit: &mut KeyVisitor<'_>| engine.visit_keys(start, end, visit);
         let held = self.held_order.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end)));
-        let held = held.map(|key| (&key[..], self.held[key].record.as_deref()));
+        let held = held.map(|key| (&key[..], self.held[key].record.stored().map(|stored| &stored[..])));
         // Rows are always held.
         if start.first() == Some(&ROW_TAG) {
             return visit_over(held, visit, older);
@@ -217,6 +271,9 @@ fn key_of<'a>(write: Write<'a>) -> &'a [u8] {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::machine::command::Body;
+    use crate::machine::redis::Kind;
+    use crate::store::MemEngine;
 
     fn put(key: &'static [u8], value: &'static [u8]) -> Write<'static> {
         Write::Put { key, value }
@@ -233,6 +290,26 @@ mod tests {
         overlay.push(Write::Delete { key: b"a" });
         assert_eq!(overlay.find(b"a"), Some(Write::Delete { key: b"a" }));
         assert_eq!(overlay.find(b"b"), None);
+    }
+
+    #[test]
+    fn a_held_head_equals_its_record_until_a_later_write_hides_it() {
+        let (mut overlay, engine) = (Overlay::default(), MemEngine::new());
+        for (key, version) in [(b"a", 1), (b"a", 2), (b"b", 3)] {
+            let head = LazyValue {
+                body: Body::Plain("head".into()),
+                flags: Kind::Hash.flags(),
+                expiry_ms: 7,
+                version,
+            };
+            overlay.hold_head(Key::from_slice(key), head.clone());
+            assert_eq!(overlay.find_head(key).map(|found| found.version), Some(version));
+            assert_eq!(overlay.get(&engine, key).unwrap(), Some(head.record()));
+        }
+        overlay.push(put(b"b", b"string"));
+        assert!(overlay.find_head(b"b").is_none());
+        let record = overlay.find_head(b"a").unwrap().record();
+        assert_eq!(overlay.take_held(), [(Key::from_slice(b"a"), Some(record))]);
     }
 
     #[test]

@@ -20,6 +20,7 @@ use super::command::{Program, Session};
 use super::directive::{self, Space};
 use super::keys::{Changes, Halt, Keys, Source, Terms};
 use super::overlay::Overlay;
+use super::read::LazyValue;
 use super::redis::Kind;
 use super::session::Admission;
 use super::{Machine, MachineEntry, Outcome, ReadError};
@@ -172,7 +173,7 @@ impl Machine {
             };
             self.expiries.note(&key, value.expiry_ms, self.clock.ms);
             if value.kind() != Kind::String {
-                overlay.hold(key, Some(value.record()));
+                overlay.hold_head(key, value);
                 continue;
             }
             let (header, data) = value.body.record(value.flags, value.expiry_ms, index);
@@ -277,6 +278,10 @@ impl Source for Batch<'_, '_> {
 
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
         Ok(self.overlay.get(self.engine, key)?)
+    }
+
+    fn decoded(&mut self, key: &[u8]) -> Option<LazyValue> {
+        self.overlay.find_head(key)
     }
 
     fn visit(&mut self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), ReadError> {

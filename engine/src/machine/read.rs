@@ -57,9 +57,7 @@ impl LazyValue {
     /// Returns the body of a collection that has one.
     pub(super) fn body_id(&self) -> Option<BodyId> {
         match &self.body {
-            Body::Plain(data) if self.kind() != Kind::String => {
-                redis::head::body_of(&Entry { data: data.clone(), flags: self.flags, ..Entry::default() })
-            }
+            Body::Plain(data) if self.kind() != Kind::String => redis::head::body_in(data),
             _ => None,
         }
     }

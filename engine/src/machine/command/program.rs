@@ -387,7 +387,10 @@ impl<'a> Cursor<'a> {
 
     fn take_command(&mut self) -> Result<(u8, Vec<&'a [u8]>), DecodeError> {
         let (namespace, count) = self.take_command_header()?;
-        let args = (0..count).map(|_| self.take_arg().map(|(arg, _)| arg)).collect::<Result<_, _>>()?;
+        let mut args = Vec::with_capacity(length(count).min(self.payload.len() / ARG_HEADER_BYTES));
+        for _ in 0..count {
+            args.push(self.take_arg()?.0);
+        }
         Ok((namespace, args))
     }
 
