@@ -69,6 +69,13 @@ struct Sizes {
     separator: usize,
 }
 
+impl Sizes {
+    /// Long patches save rewrites, but lookups search them. Most changes of an ordered tree need no lookup.
+    const fn patch_of(self, shape: Shape) -> usize {
+        if matches!(shape, Shape::Hashed) { self.patch } else { 2 * self.patch }
+    }
+}
+
 const SIZES: Sizes = Sizes {
     leaf: 4096,
     root_leaf: 2048,
@@ -84,6 +91,8 @@ const SIZES: Sizes = Sizes {
 };
 // An inner page must also have room for the patches of all levels above it.
 const _: () = assert!((SIZES.hashed_cells + 8) * (SIZES.patch + SIZES.separator + 16) <= PAGE_BYTES_MAX);
+const _: () =
+    assert!((SIZES.cells + 16) * (SIZES.patch_of(Shape::Ordered) + SIZES.separator + 16) <= PAGE_BYTES_MAX);
 
 #[cfg(not(test))]
 const fn sizes() -> Sizes {
@@ -249,10 +258,10 @@ fn descend(
     for _ in 0..height {
         let mut holds =
             |child: &Child<'_>| rank.checked_sub(child.elements).map(|rest| rank = rest).is_none();
-        let mut merged = Vec::new();
         let (child, part) = Patch(&patch).divide(&page).find(|(child, _)| holds(child)).unwrap_or_default();
-        Patch(child.patch).merge(part, &mut merged);
-        (elements, page, patch) = (child.elements, body.page(context, child.row)?, merged);
+        load_lines(child.patch);
+        (elements, page, patch) =
+            (child.elements, body.page(context, child.row)?, Patch(child.patch).merge(part));
     }
     let leaf = with_patch(context, page, 0, Patch(&patch), elements)?;
     if rank < elements { Ok((leaf, rank as usize)) } else { Err(damaged(context, WRONG_COUNT)) }

@@ -8,7 +8,7 @@
 
 use bytes::{Buf, Bytes};
 
-use super::page::{Child, Page};
+use super::page::{Child, Page, append};
 use super::{Body, SIZES, Shape, Tree, page_below, parts};
 use crate::arguments::Halt;
 use crate::execute::Context;
@@ -63,7 +63,7 @@ impl Bundle {
             out.extend_from_slice(&[tree.shape as u8 | flags, tree.height]);
             for page in pages.into_iter().flatten() {
                 out.extend_from_slice(&(page.size() as u16).to_le_bytes());
-                out.extend_from_slice(page.bytes());
+                append(&mut out, page.bytes());
             }
         }
         out.extend_from_slice(&self.extra);

@@ -197,7 +197,7 @@ impl Tree {
         patch: Patch<'_>,
     ) -> Result<(), Halt> {
         self.root = patch.apply_to_inner(&self.root);
-        if self.root.layout().iter().any(is_due) {
+        if self.root.layout().iter().any(|cell| is_due(cell, self.shape)) {
             let mut rewrite = Rewrite { context, body, shape: self.shape, slack: Slack::Shared };
             let pages = rewrite.settle(self.root.clone(), self.height, Slack::Last)?;
             (self.root, self.height) = rewrite.root(pages, self.height)?;

@@ -210,18 +210,17 @@ impl Tree {
         let (middle, mut page, mut patch) = (self.middle_ranks(), self.root.clone(), Vec::new());
         let (mut first, mut elements) = (middle.start, self.middle);
         for height in (1..=self.height).rev() {
-            let (index, mut merged) = (search_inner(context, body, &page, height, key, None)?, Vec::new());
             let mut children = Patch(&patch).divide(&page);
+            let index = search_inner(context, body, &page, height, key, None)?;
+            load_lines(page.cell(index));
             first = children
                 .by_ref()
                 .take(index)
                 .fold(first, |sum, (child, _)| sum.saturating_add(child.elements));
             let (child, part) = children.next().unwrap_or_default();
-            Patch(child.patch).merge(part, &mut merged);
-            let row = child.row;
             elements = child.elements;
             drop(children);
-            (page, patch) = (body.page(context, row)?, merged);
+            (page, patch) = (body.page(context, child.row)?, Patch(child.patch).merge(part));
         }
         let leaf = with_patch(context, page, 0, Patch(&patch), elements)?;
         if first.saturating_add(elements) > middle.end {

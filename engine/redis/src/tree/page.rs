@@ -153,7 +153,7 @@ impl Builder {
     /// Adds bytes of cells, whose ends are marked separately.
     #[inline]
     pub(super) fn extend(&mut self, bytes: &[u8]) {
-        self.out.extend_from_slice(bytes);
+        append(&mut self.out, bytes);
     }
 
     /// Returns the bytes of the cells so far.
@@ -337,6 +337,13 @@ impl Page {
         }
         pages
     }
+}
+
+/// Like `extend_from_slice`. glibc may copy more than about 2 KiB with `rep movsb`. On AMD's Zen 3, that is
+/// 20 times slower if the bytes move forward by less than 32 within a memory page, as cells do after an insertion.
+#[inline]
+pub(super) fn append(out: &mut Vec<u8>, bytes: &[u8]) {
+    bytes.chunks(2048).for_each(|part| out.extend_from_slice(part));
 }
 
 #[inline]

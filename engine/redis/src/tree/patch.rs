@@ -19,6 +19,7 @@ use std::cmp::Ordering;
 
 use super::order_of;
 use super::page::{Builder, Child, Page, leaf_header};
+use crate::prefetch::load_line;
 
 const ADDS: u16 = 1;
 const REMOVES: u16 = 2;
@@ -133,9 +134,10 @@ impl<'p> Patch<'p> {
         self.map(|change| change.growth).sum()
     }
 
-    /// Appends a patch that has the effect of this one and then the newer one.
+    /// Returns a patch that has the effect of this one and then the newer one.
     #[inline]
-    pub(super) fn merge(mut self, newer: Patch<'_>, out: &mut Vec<u8>) {
+    pub(super) fn merge(mut self, newer: Patch<'_>) -> Vec<u8> {
+        let mut out = Vec::with_capacity(self.0.len() + newer.0.len());
         for change in newer {
             let (below, is_next) = self.take_below(change.key());
             out.extend_from_slice(below.0);
@@ -145,10 +147,13 @@ impl<'p> Patch<'p> {
             }
         }
         out.extend_from_slice(self.0);
+        out
     }
 
     /// Returns the cells of an inner page, each with its part of this patch. Their counts include that part.
     pub(super) fn divide<'c>(mut self, page: &'c Page) -> impl Iterator<Item = (Child<'c>, Patch<'p>)> {
+        // Each cell begins in another line of the CPU's cache.
+        page.layout().iter().filter_map(Child::separator_start).for_each(load_line);
         let mut children = page.all().map(Child::of).peekable();
         std::iter::from_fn(move || {
             let child = children.next()?;

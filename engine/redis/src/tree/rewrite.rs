@@ -16,15 +16,16 @@ use crate::head::damaged;
 
 /// True if the patch of a cell must move down. The second limit frees the pages of elements that were nearly all removed.
 #[inline]
-pub(super) fn is_due(cell: &[u8]) -> bool {
-    cell.len() as u64 > (Child::elements_of(cell) * 8).min(sizes().patch as u64) && has_due_patch(cell)
+pub(super) fn is_due(cell: &[u8], shape: Shape) -> bool {
+    let max = sizes().patch_of(shape);
+    cell.len() as u64 > (Child::elements_of(cell) * 8).min(max as u64) && has_due_patch(cell, max)
 }
 
 #[inline(never)]
-fn has_due_patch(cell: &[u8]) -> bool {
+fn has_due_patch(cell: &[u8], max: usize) -> bool {
     let Child { elements, patch, .. } = Child::of(cell);
     let hides_most = || Patch(patch).filter(|change| change.growth < 0).count() as u64 > elements;
-    patch.len() > sizes().patch || (elements * 8 < patch.len() as u64 && hides_most())
+    patch.len() > max || (elements * 8 < patch.len() as u64 && hides_most())
 }
 
 fn root_load(height: u8) -> Load {
@@ -120,7 +121,8 @@ impl Rewrite<'_, '_> {
     fn move_patches(&mut self, mut page: Page, height: u8, slack: Slack) -> Result<Page, Halt> {
         let mut settled = 0;
         while let Some(below) = height.checked_sub(1)
-            && let Some(offset) = { page.cells(settled..page.count()).position(is_due) }
+            && let Some(offset) =
+                { page.cells(settled..page.count()).position(|cell| is_due(cell, self.shape)) }
         {
             let index = settled + offset;
             let child = Child::of(page.cell(index));

@@ -390,5 +390,5 @@ fn layout_is_that_of_the_feature_level() {
     for ((_, row), bytes) in &memory.rows {
         stored.extend(row.to_le_bytes().iter().chain(bytes));
     }
-    assert_eq!((memory.rows.len(), hash(&stored)), (1398, 14_933_261_297_304_555_059));
+    assert_eq!((memory.rows.len(), hash(&stored)), (1405, 239_662_863_561_385_802));
 }

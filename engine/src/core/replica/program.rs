@@ -17,7 +17,7 @@ use crate::store::{KeyVisitor, Look, Lookup, ReadTier, StorageEngine};
 /// answers of a turn does not cover this work. A reader thread repeats a program that needs more.
 const EXPANDED_BYTES_MAX: usize = 256 << 10;
 /// Limit on the rows that a program reads on the executor, likewise, and what each row counts in addition to its size.
-const ROW_BYTES_MAX: usize = 128 << 10;
+const ROW_BYTES_MAX: usize = 192 << 10;
 const ROW_OVERHEAD_BYTES: usize = 512;
 
 /// Reasons why a program returned no replies.
