@@ -27,6 +27,9 @@ pub(super) struct Lane {
 
 const TASKS_MAX: usize = 2;
 const TASK_BYTES_MAX: u64 = 4 << 20;
+/// Limit on the puts that all replicas gather, and their part of the limit on writes in flight, against which they count.
+const GATHERED_BYTES_MAX: u64 = 2 << 20;
+const GATHERED_PART: u64 = 16;
 
 impl Core {
     /// Passes tasks to the apply thread while there is room and work.
@@ -53,9 +56,13 @@ impl Core {
             true if self.log.is_confined || self.has_no_room() => LargeValues::Copied,
             true => LargeValues::InLog,
         };
+        let may_gather = self.may_gather_puts();
         for shard in (first..shards.end).chain(0..first) {
             let Some(replica) = self.shards.get_mut(shard) else { continue };
-            if !replica.apply.is_ready() || replica.gathers_programs(self.now) {
+            if !replica.apply.is_ready()
+                || (may_gather && replica.gathers_puts(self.now))
+                || replica.gathers_programs(self.now)
+            {
                 continue;
             }
             if bytes >= TASK_BYTES_MAX {
@@ -75,6 +82,13 @@ impl Core {
             }
         }
         batches
+    }
+
+    /// True if another commit is on its way, and so another turn. The last puts of a burst are applied at once.
+    fn may_gather_puts(&self) -> bool {
+        self.lane.queued_bytes < GATHERED_BYTES_MAX.min(self.config.inflight_bytes_max / GATHERED_PART)
+            && self.shutdown.is_none()
+            && self.shards.hosted().any(|replica| replica.raft.last_index() > replica.raft.committed())
     }
 
     /// Handles the completion of a task that the driver has run itself. The core's time stands still during a turn, so

@@ -248,7 +248,8 @@ impl Core {
         let shard = latch.replica.shard;
         if latch.fill_batch() {
             self.propose_waiting(shard);
-            latch.barrier = self.shards.replica(shard).raft.last_index();
+            let replica = self.shards.replica_mut(shard);
+            (latch.barrier, replica.apply.read_at) = (replica.raft.last_index(), Some(self.now));
         }
         if !latch.batch.is_empty() && self.shards.replica(shard).raft.applied() >= latch.barrier {
             self.start_batch(latch);

@@ -13,7 +13,7 @@ use super::retention::compaction_index;
 use super::{Clock, Outputs, Replica, ReplicaId, messages};
 use crate::cluster::level::{self, Level};
 use crate::cluster::topology::Change;
-use crate::machine::command::decode;
+use crate::machine::command::{Op, bundled_puts, decode};
 use crate::machine::redis::Message;
 use crate::machine::{
     self, AppliedBatch, ApplyError, Domain, Machine, MachineEntry, Outcome, Place, Recall, Report, SplitPlan,
@@ -21,9 +21,12 @@ use crate::machine::{
 };
 use crate::store::{Applied as Position, StorageEngine};
 
-/// Limits on the programs that a follower gathers for one task.
+/// Limits on the entries that a replica gathers for one task.
 const GATHER_TIME_MAX: Nanos = Nanos::from_millis(20);
 const GATHER_ENTRIES_MAX: usize = 256;
+const GATHER_PUTS_MAX: usize = 96;
+/// Time after a read in which a replica does not gather puts.
+const READ_PAUSE: Nanos = Nanos::from_millis(1_000);
 /// Time after a published message in which a follower does not gather.
 const PUBLISHED_PAUSE: Nanos = Nanos::from_millis(10_000);
 
@@ -39,6 +42,10 @@ pub(crate) struct ApplyQueue {
     is_halted: bool,
     /// The last time at which a task has published a message.
     pub published_at: Option<Nanos>,
+    /// The last time at which a request needed the state.
+    pub read_at: Option<Nanos>,
+    /// The puts that were queued since the queue was empty; `None` after any other entry.
+    puts: Option<usize>,
 }
 
 impl ApplyQueue {
@@ -73,8 +80,10 @@ impl ApplyQueue {
             return 0;
         }
         if self.entries.is_empty() {
-            self.since = now;
+            (self.since, self.puts) = (now, Some(0));
         }
+        self.puts =
+            self.puts.and_then(|puts| entries.iter().try_fold(puts, |puts, it| Some(puts + puts_in(it)?)));
         let bytes = entries.iter().map(entry_bytes).sum();
         self.entries.extend(entries);
         bytes
@@ -91,6 +100,15 @@ impl ApplyQueue {
 fn entry_bytes(entry: &Entry) -> u64 {
     const OVERHEAD: u64 = 64;
     u64::try_from(entry.data.len()).expect("an entry fits the address space") + OVERHEAD
+}
+
+/// Returns the number of puts in a bundle or a single put; `None` for other entries.
+fn puts_in(entry: &Entry) -> Option<usize> {
+    let data = (entry.kind == EntryKind::Normal).then_some(&entry.data)?;
+    bundled_puts(data).or_else(|| {
+        let mut ops = decode(data).ok().filter(|command| command.program.is_none())?.ops();
+        matches!((ops.next(), ops.next()), (Some(Op::Put { .. }), None)).then_some(1)
+    })
 }
 
 /// Entries of one replica to apply.
@@ -279,6 +297,18 @@ impl Replica {
             && published_at.is_none_or(|at| now.since(at) >= PUBLISHED_PAUSE)
             && self.reads.is_empty()
             && entries.front().is_some_and(|entry| decode(&entry.data).is_ok_and(|it| it.program.is_some()))
+    }
+
+    /// True if the replica may wait for more puts, because no request waits for its state. A task stores each of its
+    /// sessions once, and a session's record costs as much as a small put.
+    pub(crate) fn gathers_puts(&self, now: Nanos) -> bool {
+        let ApplyQueue { since, read_at, puts, .. } = self.apply;
+        puts.is_some_and(|puts| puts < GATHER_PUTS_MAX)
+            && now.since(since) < GATHER_TIME_MAX
+            && read_at.is_none_or(|at| now.since(at) >= READ_PAUSE)
+            && self.reads.is_empty()
+            && self.waiters.is_empty()
+            && !self.writes.awaits_apply()
     }
 
     /// Takes entries for one task of the apply lane: at most about `bytes_max` bytes, and none if the next

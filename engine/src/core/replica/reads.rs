@@ -65,6 +65,7 @@ impl Replica {
         outputs: &mut Outputs,
     ) -> Result<(), Refusal> {
         let Clock { now, epoch, .. } = clock;
+        self.apply.read_at = Some(now);
         match consistency {
             ReadConsistency::Stale => {
                 self.serve_or_queue(Index::ZERO, read, clock, outputs);
@@ -107,7 +108,7 @@ impl Replica {
         if !is_applied || self.snapshots.is_installing() {
             return ReadStart::NeedsTurn;
         }
-        self.active_at = clock.now;
+        (self.active_at, self.apply.read_at) = (clock.now, Some(clock.now));
         let (now_ms, seen_ms) = (self.clock.read(clock), self.clock.applied_ms);
         let values = match self.engine.locate(StoredKeyBuf::new(namespace, slot, key).as_bytes()) {
             Ok(Located::InFile(read)) => Values::One(read),

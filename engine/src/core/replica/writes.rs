@@ -302,6 +302,11 @@ impl Writes {
         }
     }
 
+    /// True if a write waits for its outcome.
+    pub fn awaits_apply(&self) -> bool {
+        !self.on_apply.is_empty()
+    }
+
     /// True if the state machine must return the outcome of an entry.
     pub fn want_outcome(&self, index: Index) -> bool {
         self.on_apply.binary_search_by_key(&index, |waiter| waiter.index).is_ok()
