@@ -48,8 +48,8 @@ def timeline(events, sockets, client):
     requests, answers, writes, pending = [], [], [], {}
     for time, pid, event, text in events:
         if event.endswith("io_uring_submit_req"):
-            # Only the log writes from registered buffers.
-            if "opcode WRITE_FIXED" in text:
+            # Only the log writes whole blocks through io_uring.
+            if "opcode WRITE" in text:
                 pending[value(text, "ring"), value(text, "user_data")] = (time, pid)
         elif event.endswith("io_uring_complete"):
             begun = pending.pop((value(text, "ring"), value(text, "user_data")), None)

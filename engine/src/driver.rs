@@ -17,6 +17,7 @@ use gateway::Gateway;
 use net::map::ClusterMap;
 use net::protocol::{Op, Reply, Request};
 use net::transport::ConnectionConfig;
+use net::transport::readiness::{self, Notifier};
 use net::types::{Limits, RequestId};
 use raft::Nanos;
 
@@ -37,6 +38,7 @@ mod inbox;
 pub mod join;
 pub(crate) mod listeners;
 mod load;
+mod log_ring;
 mod mesh;
 pub(crate) mod messages;
 pub(crate) mod meter;
@@ -195,7 +197,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
     let driver = Rc::new(Driver {
         limits,
         core: RefCell::new(core),
-        disk: Disk::new(disk, wal_dir, inbox.clone()),
+        disk: Disk::new(disk, wal_dir, inbox.clone(), config.node.spin_us > 0),
         store,
         clients: Rc::new(Clients::new(
             &mesh,
@@ -240,7 +242,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
     }
     // A task runs as soon as it is spawned, and cores that started earlier may have sent connections already.
     let serve_frontend = start_frontends(Gateway::new(driver.clone()));
-    glommio::spawn_local(driver.clone().receive_from_cores(serve_frontend)).detach();
+    glommio::spawn_local(Notifier::run(driver.clone().receive_from_cores(serve_frontend))).detach();
     driver.work().await;
 }
 
@@ -281,11 +283,16 @@ impl Driver {
         self.peers.clone().follow_map();
         glommio::spawn_local(self.clone().keep_time()).detach();
         glommio::spawn_local(self.clone().make_room()).detach();
-        glommio::spawn_local(self.clone().receive_from_store()).detach();
-        glommio::spawn_local(self.clone().receive_from_readers()).detach();
+        glommio::spawn_local(Notifier::run(self.clone().receive_from_store())).detach();
+        glommio::spawn_local(Notifier::run(self.clone().receive_from_readers())).detach();
         glommio::spawn_local(self.clone().watch_ring()).detach();
         glommio::spawn_local(self.clone().keep_store_stats()).detach();
         glommio::spawn_local(self.clone().publish_load()).detach();
+        if self.config.node.spin_us == 0 {
+            let disk = self.disk.clone();
+            glommio::spawn_local(readiness::wait_directly(executor::PREEMPT, move || !disk.needs_glommio()))
+                .detach();
+        }
         if self.mesh.core == 0 {
             glommio::spawn_local(self.clone().register_own_entry()).detach();
             glommio::spawn_local(self.clone().keep_users_current()).detach();

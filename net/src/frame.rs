@@ -351,19 +351,23 @@ impl Header {
         if flags != 0 {
             return Err(FrameError::UnknownFlags { found: flags });
         }
-        let id = RequestId(u64::from(u32_at(bytes, 8)) | u64::from(u32_at(bytes, 12)) << 32);
-        let (meta, payload) = (u32_at(bytes, 16), u32_at(bytes, 20));
-        let length = u64::from(meta) + u64::from(payload);
+        let header = Header::unchecked(bytes);
+        let length = u64::from(u32_at(bytes, 16)) + u64::from(u32_at(bytes, 20));
         if length > u64::from(limit) {
-            return Err(FrameError::TooLong { id, length, limit });
+            return Err(FrameError::TooLong { id: header.id, length, limit });
         }
-        Ok(Header {
+        Ok(header)
+    }
+
+    #[inline]
+    fn unchecked(bytes: &[u8; HEADER_BYTES]) -> Header {
+        Header {
             kind: FrameKind::from_code(bytes[3]).ok_or(bytes[3]),
-            id,
-            meta_bytes: wide(meta),
-            payload_bytes: wide(payload),
+            id: RequestId(u64::from(u32_at(bytes, 8)) | u64::from(u32_at(bytes, 12)) << 32),
+            meta_bytes: wide(u32_at(bytes, 16)),
+            payload_bytes: wide(u32_at(bytes, 20)),
             body_checksum: u32_at(bytes, 24),
-        })
+        }
     }
 
     fn frame_bytes(&self) -> usize {

@@ -1,6 +1,7 @@
 //! Sockets: the only async code of this crate. For servers and clients on glommio:
 //!
 //! - [`listener`]: bind (a port in use is an error) and accept raw descriptors.
+//! - [`readiness`]: one epoll instance for the descriptors of an executor.
 //! - [`socket`]: one TCP connection, with or without TLS.
 //! - [`connection`]: frames over one TCP connection, with one receive per wake-up and one send per turn. A
 //!   connection can move to another core's executor, together with the data that it has already read.
@@ -9,7 +10,7 @@
 //!
 //! For clients alone: [`tokio`], and [`blocking`] on top of it. A client is its driver plus the methods that
 //! all clients share (`client::methods`). Drivers share the handling of connections in `link`, that of waiting
-//! requests in `slots`, and that of hosts with several addresses in `attempts`.
+//! requests in `slots`, that of batches in `linger`, and that of hosts with several addresses in `attempts`.
 
 #[cfg(any(feature = "glommio", feature = "tokio"))]
 mod attempts;
@@ -20,11 +21,15 @@ pub mod client;
 #[cfg(feature = "glommio")]
 pub mod connection;
 #[cfg(any(feature = "glommio", feature = "tokio"))]
+mod linger;
+#[cfg(any(feature = "glommio", feature = "tokio"))]
 mod link;
 #[cfg(feature = "glommio")]
 pub mod listener;
 #[cfg(feature = "glommio")]
 pub mod names;
+#[cfg(feature = "glommio")]
+pub mod readiness;
 #[cfg(feature = "glommio")]
 mod signal;
 #[cfg(any(feature = "glommio", feature = "tokio"))]

@@ -5,6 +5,8 @@
 //! allocated, because the zeros would double the bytes that the log writes.
 
 use std::cell::{Cell, RefCell};
+use std::io;
+use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -14,6 +16,7 @@ use wal::disk::{Fill, RealDisk};
 use wal::{ReadPlan, SegmentTask, WriteBatch};
 
 use super::inbox::Inbox;
+use super::log_ring::LogRing;
 use crate::convert;
 use crate::core::{Event, ReplicaId};
 use crate::host::fatal::{self, Reason};
@@ -25,7 +28,11 @@ pub(super) struct Disk {
     disk: RealDisk,
     dir: PathBuf,
     inbox: Rc<Inbox>,
+    /// Without it, glommio writes the batches.
+    ring: Option<Rc<LogRing>>,
     writing: Rc<Cell<usize>>,
+    /// Number of operations in progress that use glommio's I/O.
+    in_glommio: Rc<Cell<usize>>,
     load: Rc<RefCell<Load>>,
     /// Time at which the last failure of a segment task was logged.
     logged_at: Rc<Cell<Option<Instant>>>,
@@ -41,14 +48,42 @@ const HEAVY_BYTES_MIN: u64 = 8 << 20;
 const SMALL_BATCH_BYTES_MAX: u64 = 8 << 10;
 
 impl Disk {
-    pub fn new(disk: RealDisk, dir: PathBuf, inbox: Rc<Inbox>) -> Disk {
+    /// An executor that `spins` polls only the rings of glommio, so its log gets no ring of its own.
+    pub fn new(disk: RealDisk, dir: PathBuf, inbox: Rc<Inbox>, spins: bool) -> Disk {
+        let warn = |error: &io::Error| {
+            tracing::warn!(%error, "cannot create an io_uring for the log, so writes take more CPU time; check the limits \
+                on locked memory and open files");
+        };
+        let wants_ring = !spins && matches!(disk, RealDisk::Direct(_));
+        let ring = wants_ring.then(|| LogRing::start().inspect_err(warn).ok()).flatten();
         let load = Rc::new(RefCell::new(Load::new(Instant::now())));
-        Disk { disk, dir, inbox, writing: Rc::default(), load, logged_at: Rc::default() }
+        Disk {
+            disk,
+            dir,
+            inbox,
+            ring,
+            writing: Rc::default(),
+            in_glommio: Rc::default(),
+            load,
+            logged_at: Rc::default(),
+        }
     }
 
     /// True if log writes are in flight.
     pub fn is_writing(&self) -> bool {
         self.writing.get() > 0
+    }
+
+    /// True while an operation depends on glommio's event loop.
+    pub fn needs_glommio(&self) -> bool {
+        self.in_glommio.get() > 0
+    }
+
+    async fn in_glommio<T>(&self, operation: impl Future<Output = T>) -> T {
+        self.in_glommio.update(|count| count + 1);
+        let result = operation.await;
+        self.in_glommio.update(|count| count - 1);
+        result
     }
 
     /// Writes a batch. A failure ends the process, because the content of the disk is then unknown:
@@ -59,7 +94,15 @@ impl Disk {
         self.load.borrow_mut().count(u64_of(batch.len_bytes), Instant::now());
         glommio::spawn_local(async move {
             let id = batch.id;
-            let written = this.disk.write(batch).await;
+            let written = match (&this.disk, &this.ring) {
+                (RealDisk::Direct(disk), Some(ring)) => {
+                    disk.write_with(batch, async |file, buffer, at| {
+                        ring.write(file.as_raw_fd(), buffer, at).await
+                    })
+                    .await
+                }
+                (disk, _) => this.in_glommio(disk.write(batch)).await,
+            };
             this.writing.set(this.writing.get() - 1);
             match written {
                 Ok(()) => this.inbox.push(Event::WalWritten { batch: id }),
@@ -75,7 +118,7 @@ impl Disk {
         let this = self.clone();
         let fill = self.load.borrow_mut().fill(Instant::now());
         glommio::spawn_local(async move {
-            let error = match this.disk.run_segment_task_as(&task, fill).await {
+            let error = match this.in_glommio(this.disk.run_segment_task_as(&task, fill)).await {
                 Ok(done) => return this.inbox.push(Event::SegmentDone { task: done }),
                 Err(error) => error,
             };
@@ -94,7 +137,7 @@ impl Disk {
     pub fn read(&self, replica: ReplicaId, fetch: FetchId, plan: ReadPlan) {
         let this = self.clone();
         glommio::spawn_local(async move {
-            let result = this.fetch(&plan).await;
+            let result = this.in_glommio(this.fetch(&plan)).await;
             this.inbox.push(Event::EntriesRead { replica, fetch, result });
         })
         .detach();

@@ -10,15 +10,15 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use glommio::timer::Timer;
-use glommio::{LocalExecutorBuilder, Placement};
+use glommio::{Latency, LocalExecutorBuilder, Placement, Shares};
 
 use crate::host::IO_MEMORY_BYTES;
 
 /// Depth of the submission queue of a core's executor, which has many connections and log writes at the same
 /// time.
 const RING_DEPTH: usize = 1024;
-/// Time for which runnable tasks may keep the executor from checking its rings.
-const PREEMPT: Duration = Duration::from_millis(5);
+/// Time for which runnable tasks may keep the executor from checking its rings and timers.
+pub(super) const PREEMPT: Duration = Duration::from_millis(2);
 /// The shortest of the [`Alarms`].
 const ALARM_MIN: Duration = Duration::from_millis(100);
 
@@ -35,6 +35,12 @@ where
         .ring_depth(RING_DEPTH)
         .preempt_timer(PREEMPT)
         .io_memory(IO_MEMORY_BYTES);
+    // Other threads interrupt a wait in epoll only for the tasks of such a queue.
+    let work = async move || {
+        let queue =
+            glommio::executor().create_task_queue(Shares::default(), Latency::Matters(PREEMPT), "core");
+        glommio::spawn_local_into(work(), queue).expect("the queue exists").await
+    };
     spawn(format!("core-{core}"), builder, work).map(drop)
 }
 

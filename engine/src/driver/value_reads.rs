@@ -13,13 +13,12 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::rc::Rc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use glommio::io::BufferedFile;
 use net::protocol::{Refusal, Reply};
+use net::transport::readiness::Notifier;
 use smallvec::SmallVec;
 
 use super::Driver;
@@ -41,8 +40,6 @@ const TASK_BYTES_MAX: usize = 2 << 20;
 /// Limits on the tasks that the threads have, and on their values as far as those are known. A larger task runs alone.
 const THREAD_TASKS_MAX: usize = 64;
 const THREAD_BYTES_MAX: usize = 32 << 20;
-/// Interval at which the ring is checked if its eventfd cannot be read.
-const POLL_PAUSE: Duration = Duration::from_millis(1);
 
 const _: () = assert!(TASK_BYTES_MAX <= RING_BYTES_MAX);
 // The values in flight, their padding and spare buffers, and their answers.
@@ -118,7 +115,7 @@ impl ValueReads {
     /// Creates the ring, and returns its eventfd.
     fn open_ring(&mut self, spins: bool) -> io::Result<OwnedFd> {
         let ring = Ring::new(u32::try_from(RING_READS_MAX).expect("a few hundred"), spins)?;
-        self.ring.insert(ring).notifier().inspect_err(|_| self.ring = None)
+        self.ring.insert(ring).notifier()
     }
 
     /// Queues a task until the next [`Self::submit`]. Returns its refusal if too many wait. The core's own tasks are
@@ -225,19 +222,16 @@ impl Driver {
     /// Creates the ring, and starts a turn whenever it has completions.
     pub(super) async fn watch_ring(self: Rc<Self>) {
         let opened = self.reads.borrow_mut().open_ring(self.config.node.spin_us > 0);
-        let Ok(notifier) = opened.inspect_err(|error| {
+        let Ok(mut notifier) = opened.and_then(Notifier::watch).inspect_err(|error| {
+            self.reads.borrow_mut().ring = None;
             tracing::warn!(core = self.mesh.core, %error,
                 "cannot create an io_uring for reads of values; the reader threads read them, which is slower; \
                  check the limits on locked memory and open files");
         }) else {
             return;
         };
-        // SAFETY: the descriptor is open, and has no other owner from here on.
-        let notifier = unsafe { BufferedFile::from_raw_fd(notifier.into_raw_fd()) };
         loop {
-            if notifier.read_at(0, size_of::<u64>()).await.is_err() {
-                glommio::timer::sleep(POLL_PAUSE).await;
-            }
+            notifier.wait().await;
             // A turn may have reaped them already.
             if self.reads.borrow_mut().ring.as_mut().is_some_and(Ring::has_completions) {
                 self.inbox.tick();

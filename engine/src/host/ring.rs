@@ -161,14 +161,9 @@ pub(crate) struct Ring {
 }
 
 impl Ring {
-    /// Creates a ring for `depth` reads. If the thread `spins` without system calls while it waits, the kernel interrupts
-    /// it to report completions; otherwise it saves that.
+    /// Creates a ring for `depth` reads; see [`open`].
     pub fn new(depth: u32, spins: bool) -> io::Result<Ring> {
-        // Linux has the cooperative mode from version 5.19 on.
-        let cooperative = (!spins).then(|| IoUring::builder().setup_coop_taskrun().build(depth).ok());
-        let uring = cooperative.flatten().map_or_else(|| IoUring::new(depth), Ok)?;
-        // A seccomp profile may allow the creation of a ring, but not its use.
-        uring.submit()?;
+        let uring = open(depth, spins)?;
         let depth = usize_of(depth);
         let (slots, free_slots) = ((0..depth).map(|_| None).collect(), (0..depth).collect());
         Ok(Ring { uring, slots, free_slots, spares: Vec::new(), spare_bytes: 0 })
@@ -176,14 +171,7 @@ impl Ring {
 
     /// Returns an eventfd that becomes readable whenever there is something to reap.
     pub fn notifier(&self) -> io::Result<OwnedFd> {
-        // SAFETY: the call gets no memory.
-        let fd @ 0.. = (unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) }) else {
-            return Err(io::Error::last_os_error());
-        };
-        // SAFETY: the descriptor was just opened and has no other owner.
-        let notifier = unsafe { OwnedFd::from_raw_fd(fd) };
-        self.uring.submitter().register_eventfd(fd)?;
-        Ok(notifier)
+        notifier_of(&self.uring)
     }
 
     /// Returns the number of reads that may still be pushed.
@@ -211,7 +199,7 @@ impl Ring {
     /// Starts the reads that were pushed, without waiting. If the kernel is busy, the next call starts them. After an
     /// error, drop the ring.
     pub fn submit(&mut self) -> io::Result<()> {
-        if self.uring.submission().is_empty() { Ok(()) } else { self.enter(0).map(drop) }
+        if self.uring.submission().is_empty() { Ok(()) } else { enter(&self.uring, 0).map(drop) }
     }
 
     /// Calls `each` with the token and the result of every read that has ended. Makes no system call.
@@ -237,22 +225,10 @@ impl Ring {
 
     /// Like [`Ring::submit`], and blocks until there is something to reap. A read must be in flight.
     fn wait(&mut self) -> io::Result<()> {
-        while !self.enter(1)? && !self.has_completions() {
+        while !enter(&self.uring, 1)? && !self.has_completions() {
             std::thread::sleep(BUSY_PAUSE);
         }
         Ok(())
-    }
-
-    /// Submits, and waits for a number of completions. Returns false if the kernel is busy.
-    fn enter(&self, completions: usize) -> io::Result<bool> {
-        loop {
-            let Err(error) = self.uring.submit_and_wait(completions) else { return Ok(true) };
-            match error.raw_os_error() {
-                Some(libc::EINTR) => {}
-                Some(libc::EAGAIN | libc::EBUSY | libc::ENOMEM) => return Ok(false),
-                _ => return Err(error),
-            }
-        }
     }
 
     /// Queues the request for the rest of a read.
@@ -283,6 +259,41 @@ impl Drop for Ring {
                 return;
             }
             self.reap(|_, _| {});
+        }
+    }
+}
+
+/// Creates an io_uring. If the thread `spins` without system calls while it waits, the kernel interrupts it to report
+/// completions; otherwise it saves that.
+pub(crate) fn open(depth: u32, spins: bool) -> io::Result<IoUring> {
+    // Linux has the cooperative mode from version 5.19 on.
+    let cooperative = (!spins).then(|| IoUring::builder().setup_coop_taskrun().build(depth).ok());
+    let uring = cooperative.flatten().map_or_else(|| IoUring::new(depth), Ok)?;
+    // A seccomp profile may allow the creation of a ring, but not its use.
+    uring.submit()?;
+    Ok(uring)
+}
+
+/// Returns an eventfd that the kernel writes to after completions.
+pub(crate) fn notifier_of(uring: &IoUring) -> io::Result<OwnedFd> {
+    // SAFETY: the call gets no memory.
+    let fd @ 0.. = (unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) }) else {
+        return Err(io::Error::last_os_error());
+    };
+    // SAFETY: the descriptor was just opened and has no other owner.
+    let notifier = unsafe { OwnedFd::from_raw_fd(fd) };
+    uring.submitter().register_eventfd(fd)?;
+    Ok(notifier)
+}
+
+/// Submits, and waits for a number of completions. Returns false if the kernel is busy.
+pub(crate) fn enter(uring: &IoUring, completions: usize) -> io::Result<bool> {
+    loop {
+        let Err(error) = uring.submit_and_wait(completions) else { return Ok(true) };
+        match error.raw_os_error() {
+            Some(libc::EINTR) => {}
+            Some(libc::EAGAIN | libc::EBUSY | libc::ENOMEM) => return Ok(false),
+            _ => return Err(error),
         }
     }
 }

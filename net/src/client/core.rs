@@ -203,6 +203,8 @@ pub struct ClientCore {
 const REQUEST_META_BYTES: usize = 160;
 const MUTATION_META_BYTES: usize = 32;
 const PIECE_META_BYTES: usize = 16;
+/// The CPU itself prefetches the rest of a longer value.
+const PREFETCHED_BYTES_MAX: usize = 4096;
 /// Size of the session stamp of a program.
 const STAMP_BYTES: usize =
     crate::protocol::SESSION_ARGS as usize * PIECE_META_BYTES + crate::protocol::SESSION_BYTES;
@@ -292,6 +294,21 @@ impl ClientCore {
         self.operations.len()
     }
 
+    /// Brings the requests with these ids into the CPU's cache, and returns their tokens.
+    #[cfg(any(feature = "glommio", feature = "tokio"))]
+    pub(crate) fn prefetch(
+        &self,
+        ids: impl Iterator<Item = RequestId> + Clone,
+    ) -> impl Iterator<Item = u64> + Clone {
+        ids.clone().for_each(|id| self.operations.prefetch(id));
+        ids.filter_map(|id| self.operations.by_request(id)).map(|(_, operation)| {
+            if let Op::Write { mutations, .. } = &operation.request.op {
+                mutations.first().into_iter().for_each(crate::prefetch::load);
+            }
+            operation.token
+        })
+    }
+
     // Inputs and commands.
 
     /// Starts to look for the cluster: [`Effect::Ready`] or [`Effect::Unreachable`] follows.
@@ -319,6 +336,12 @@ impl ClientCore {
         token: u64,
         now: Nanos,
     ) -> Result<OpId, ClientError> {
+        if let Op::Write { mutations, .. } = &op
+            && let [Mutation::Put { value, .. }] = &mutations[..]
+        {
+            // The checksum of the frame will read it.
+            crate::prefetch::load(&value[..value.len().min(PREFETCHED_BYTES_MAX)]);
+        }
         let route = self.route_of(target, &op)?;
         let size_bytes = self.checked_size(&op)?;
         let queued_bytes = self.operations.queued_bytes();

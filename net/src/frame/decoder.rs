@@ -131,6 +131,17 @@ impl FrameDecoder {
         self.buffer.take(self.buffered_bytes())
     }
 
+    /// Returns the ids in the received headers. They are not verified, so they serve only as hints.
+    #[cfg(feature = "glommio")]
+    pub(crate) fn peek_ids(&self) -> impl Iterator<Item = crate::RequestId> + Clone {
+        let mut rest = self.buffer.received();
+        std::iter::from_fn(move || {
+            let header = Header::unchecked(rest.first_chunk()?);
+            rest = rest.get(header.frame_bytes()..).unwrap_or_default();
+            Some(header.id)
+        })
+    }
+
     fn parse(&mut self) -> Result<Option<Frame>, FrameError> {
         let header = match self.header {
             Some(header) => header,

@@ -12,8 +12,11 @@
 //! A broken pipe must be an error, not a signal: the Rust runtime ignores `SIGPIPE`, keep it so.
 
 mod meter;
+mod requests;
 
+use super::linger::Linger;
 use super::link::{self, LinkError};
+use super::listener::duplicate;
 use super::signal::Signal;
 use super::socket::{Detached, Socket};
 use crate::credentials::Credentials;
@@ -28,7 +31,7 @@ use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
-use std::task::Poll;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 /// The settings of a connection.
@@ -126,7 +129,8 @@ impl Connection {
         config: ConnectionConfig,
     ) -> io::Result<Connection> {
         let stream = TcpStream::connect_timeout(address, timeout).await.map_err(io::Error::from)?;
-        Ok(Connection::new(Socket::new(stream, config.silence_max)?, config))
+        // glommio does not give up a descriptor, so take a duplicate; the original closes with the stream.
+        Connection::from_fd(duplicate(&stream)?, config)
     }
 
     /// Performs the handshakes for TLS and for the cluster secret, if `credentials` have them. `address` is the server's
@@ -240,6 +244,8 @@ impl Connection {
             work: Signal::default(),
             room: Signal::default(),
             meter: OnceCell::new(),
+            linger: RefCell::default(),
+            yields: Cell::new(false),
         });
         let decoder = FrameDecoder::new(config.read_buffer_bytes, config.frame_bytes_max);
         Connection { reader: FrameReader { shared, decoder }, config }
@@ -467,6 +473,9 @@ struct Shared {
     /// Wakes the tasks that wait for the queue to shrink.
     room: Signal,
     meter: OnceCell<Meter>,
+    linger: RefCell<Linger>,
+    /// True if the writer should let the runnable tasks append first.
+    yields: Cell<bool>,
 }
 
 impl Shared {
@@ -505,12 +514,14 @@ impl Shared {
 
     /// Swaps the pending batch into `sending`. Returns false if there will be no more batches.
     async fn next_batch(&self, sending: &mut SendBuffer) -> bool {
+        let mut timer = None;
         poll_fn(|cx| {
             let mut pending = self.pending.borrow_mut();
             if self.state.get() == State::Broken {
                 return Poll::Ready(false);
             }
             if !pending.is_empty() {
+                ready!(self.poll_due(cx, &mut timer));
                 std::mem::swap(&mut *pending, sending);
                 self.sending_bytes.set(sending.len());
                 drop(pending);

@@ -1,15 +1,19 @@
 //! Listening sockets. The standard library binds them, because glommio's own bind sets `SO_REUSEPORT`. With
 //! that option, a second server on the same port steals connections instead of failing to start.
 
-use glommio::net::TcpListener;
+use super::readiness::Watched;
+use glommio::sync::Semaphore;
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 /// A bound, listening socket of this executor.
 #[derive(Debug)]
 pub struct Listener {
-    listener: TcpListener,
+    listener: Watched<std::net::TcpListener>,
+    /// Lets one task at a time wait for the socket.
+    waiting: Semaphore,
     address: SocketAddr,
 }
 
@@ -25,12 +29,11 @@ impl Listener {
     /// Takes over a socket that was bound earlier. Call this on the executor that will accept.
     ///
     /// # Errors
-    /// Those of getsockname(2): the socket is not bound.
+    /// Those of getsockname(2) and of epoll(7): the socket is not bound, or a limit is reached.
     pub fn from_std(listener: std::net::TcpListener) -> io::Result<Listener> {
         let address = listener.local_addr()?;
-        // SAFETY: the descriptor comes straight out of a listening socket that gives up its ownership.
-        let listener = unsafe { TcpListener::from_raw_fd(listener.into_raw_fd()) };
-        Ok(Listener { listener, address })
+        listener.set_nonblocking(true)?;
+        Ok(Listener { listener: Watched::socket(listener)?, waiting: Semaphore::new(1), address })
     }
 
     /// Returns the bound address, with the port that the system chose if port 0 was requested.
@@ -45,9 +48,9 @@ impl Listener {
     /// # Errors
     /// Those of accept(2). `EMFILE` and the like are temporary: pause, then accept again.
     pub async fn accept(&self) -> io::Result<OwnedFd> {
-        let accepted = self.listener.accept().await.map_err(io::Error::from)?;
-        // glommio does not give up a descriptor, so take a duplicate; the original closes with the stream.
-        duplicate(&accepted)
+        let _permit = self.waiting.acquire_permit(1).await?;
+        let (stream, _) = poll_fn(|cx| self.listener.poll_read(cx, std::net::TcpListener::accept)).await?;
+        Ok(stream.into())
     }
 }
 

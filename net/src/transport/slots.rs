@@ -30,7 +30,6 @@ impl Slots {
     }
 
     /// Returns the number of futures that have not taken their result yet.
-    #[cfg(feature = "tokio")]
     pub(super) fn occupied(&self) -> usize {
         self.slots.len() - self.free.len()
     }
@@ -63,6 +62,17 @@ impl Slots {
             entry.waker = Some(waker.clone());
         }
         None
+    }
+
+    /// Brings these slots, and the tasks that wait for them, into the CPU's cache.
+    pub(super) fn prefetch(&self, slots: impl Iterator<Item = u64> + Clone) {
+        // A waker usually points to the head of its task, and the future follows.
+        const TASK_BYTES: usize = 512;
+        let slots = slots.filter_map(|slot| self.slots.get(usize::try_from(slot).ok()?));
+        slots.clone().for_each(crate::prefetch::load);
+        for waker in slots.filter_map(|slot| slot.waker.as_ref()) {
+            crate::prefetch::load_at(waker.data(), TASK_BYTES);
+        }
     }
 
     fn entry(&mut self, slot: u64) -> Option<(usize, &mut Slot)> {

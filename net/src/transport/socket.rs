@@ -9,18 +9,16 @@
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice, Read, Write};
-use std::net::{Shutdown, SocketAddr};
-use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
-use std::pin::Pin;
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use futures_lite::future::poll_fn;
-use futures_lite::io::{AsyncRead, AsyncWrite};
-use glommio::net::TcpStream;
 
 use super::link::{self, detect_silence};
 use super::listener::duplicate;
+use super::readiness::Watched;
 use crate::credentials::tls::{FIRST_BYTE, server_name};
 use crate::credentials::{Certificate, Subject, Tls};
 
@@ -30,16 +28,20 @@ const BATCH_BYTES_MAX: usize = 128 << 10;
 const PIECES_MAX: usize = 256;
 /// Number of bytes received at once, even if the caller has less room.
 const RECEIVE_BYTES_MIN: usize = 4 << 10;
+const SEND_FLAGS: libc::c_int = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
 
 thread_local! {
     /// The buffer for encrypted data that all sockets of an executor share.
     static RECEIVED: RefCell<Vec<u8>> = RefCell::new(vec![0; BATCH_BYTES_MAX]);
 }
 
+/// The socket itself may be in blocking mode, so each call says that it must not wait.
+type Stream = Watched<TcpStream>;
+
 /// A connection of this executor.
 #[derive(Debug)]
 pub struct Socket {
-    stream: TcpStream,
+    stream: Stream,
     layer: Layer,
 }
 
@@ -82,25 +84,20 @@ impl Detached {
     /// # Errors
     /// Those of setsockopt(2): the socket is already dead.
     pub fn attach(self, silence_max: Duration) -> io::Result<Socket> {
-        // SAFETY: an owned descriptor gives up its ownership; if it is not a TCP socket, calls on it fail.
-        let stream = unsafe { TcpStream::from_raw_fd(self.fd.into_raw_fd()) };
-        Ok(Socket { layer: self.layer, ..Socket::new(stream, silence_max)? })
+        let stream = TcpStream::from(self.fd);
+        stream.set_nodelay(true)?;
+        detect_silence(&stream, silence_max)?;
+        Ok(Socket { stream: Watched::socket(stream)?, layer: self.layer })
     }
 }
 
 impl Socket {
-    pub(super) fn new(stream: TcpStream, silence_max: Duration) -> io::Result<Socket> {
-        stream.set_nodelay(true).map_err(io::Error::from)?;
-        detect_silence(&stream, silence_max)?;
-        Ok(Socket { stream, layer: Layer::Plain })
-    }
-
     /// Performs the TLS handshake as the client of the server at `host:port`.
     pub(super) async fn start_tls(&mut self, tls: &Tls, address: &str) -> io::Result<()> {
         let client = rustls::ClientConnection::new(tls.client(), server_name(address)?);
         let mut session = Session::new(client.map_err(io::Error::other)?.into(), &[]);
         // The server sends no data before the client does.
-        poll_fn(|cx| match session.poll_read(&mut self.stream, cx, &mut [0]) {
+        poll_fn(|cx| match session.poll_read(&self.stream, cx, &mut [0]) {
             Poll::Pending if session.tls.is_handshaking() => Poll::Pending,
             Poll::Pending => Poll::Ready(Ok(())),
             Poll::Ready(read) => Poll::Ready(read.and(Err(io::ErrorKind::ConnectionAborted.into()))),
@@ -111,7 +108,7 @@ impl Socket {
     }
 
     pub(super) fn detach(self) -> io::Result<Detached> {
-        Ok(Detached { fd: duplicate(&self.stream)?, layer: self.layer })
+        Ok(Detached { fd: duplicate(self.stream.io())?, layer: self.layer })
     }
 
     /// Prepares the server's end of a client connection: the client may pause reading for any time, and the kernel
@@ -157,22 +154,22 @@ impl Socket {
     /// Returns the address of the other end; empty if the connection is gone.
     #[must_use]
     pub fn peer_address(&self) -> String {
-        self.stream.peer_addr().map(address_text).unwrap_or_default()
+        self.stream.io().peer_addr().map(address_text).unwrap_or_default()
     }
 
     /// Returns the address of this end.
     #[must_use]
     pub fn local_address(&self) -> String {
-        self.stream.local_addr().map(address_text).unwrap_or_default()
+        self.stream.io().local_addr().map(address_text).unwrap_or_default()
     }
 
     /// Receives data. Returns 0 if the other end sends nothing more.
     pub fn poll_read(&mut self, cx: &mut Context<'_>, room: &mut [u8]) -> Poll<io::Result<usize>> {
         match &mut self.layer {
-            Layer::Plain | Layer::Lacking => Pin::new(&mut self.stream).poll_read(cx, room),
-            Layer::Tls(session) => session.poll_read(&mut self.stream, cx, room),
+            Layer::Plain | Layer::Lacking => receive(&self.stream, cx, room),
+            Layer::Tls(session) => session.poll_read(&self.stream, cx, room),
             Layer::Expected(tls) => {
-                let count = ready!(Pin::new(&mut self.stream).poll_read(cx, room))?;
+                let count = ready!(receive(&self.stream, cx, room))?;
                 if room[..count].first() != Some(&FIRST_BYTE) {
                     self.layer = Layer::Lacking;
                     return Poll::Ready(Ok(count));
@@ -199,7 +196,7 @@ impl Socket {
     ) -> Poll<io::Result<usize>> {
         let pieces = &pieces[..pieces.len().min(PIECES_MAX)];
         let Layer::Tls(session) = &mut self.layer else {
-            return match (Sender { stream: &mut self.stream, cx }).write_vectored(pieces) {
+            return match (Sender { stream: &self.stream, cx }).write_vectored(pieces) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
                 sent => Poll::Ready(sent),
             };
@@ -207,7 +204,7 @@ impl Socket {
         if session.writing == 0 {
             session.writing = session.tls.writer().write_vectored(pieces)?;
         }
-        ready!(session.poll_send(&mut self.stream, cx))?;
+        ready!(session.poll_send(&self.stream, cx))?;
         Poll::Ready(Ok(std::mem::take(&mut session.writing)))
     }
 
@@ -226,7 +223,7 @@ impl Socket {
             && session.writing == 0
         {
             session.tls.send_close_notify();
-            let _ = session.poll_send(&mut self.stream, &mut Context::from_waker(Waker::noop()));
+            let _ = session.poll_send(&self.stream, &mut Context::from_waker(Waker::noop()));
         }
         let how = match how {
             Shutdown::Read => libc::SHUT_RD,
@@ -241,7 +238,7 @@ impl Socket {
 
 impl AsRawFd for Socket {
     fn as_raw_fd(&self) -> RawFd {
-        self.stream.as_raw_fd()
+        self.stream.io().as_raw_fd()
     }
 }
 
@@ -253,7 +250,7 @@ impl Session {
 
     fn poll_read(
         &mut self,
-        stream: &mut TcpStream,
+        stream: &Stream,
         cx: &mut Context<'_>,
         room: &mut [u8],
     ) -> Poll<io::Result<usize>> {
@@ -275,7 +272,7 @@ impl Session {
             }
             decrypted = ready!(RECEIVED.with_borrow_mut(|buffer| {
                 let buffer = &mut buffer[..room.len().clamp(RECEIVE_BYTES_MIN, BATCH_BYTES_MAX)];
-                let count = ready!(Pin::new(&mut *stream).poll_read(cx, buffer))?;
+                let count = ready!(receive(stream, cx, buffer))?;
                 received_bytes += count;
                 // Many clients close without a TLS alert. All protocols detect incomplete messages themselves.
                 Poll::Ready(if count == 0 { Ok(Some(0)) } else { self.decrypt(&buffer[..count], room) })
@@ -304,7 +301,7 @@ impl Session {
     }
 
     /// Sends all encrypted records.
-    fn poll_send(&mut self, stream: &mut TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_send(&mut self, stream: &Stream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.tls.wants_write() {
             match self.tls.write_tls(&mut Sender { stream, cx }) {
                 Ok(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
@@ -319,16 +316,22 @@ impl Session {
 
 /// Adapts a stream to `Write`. `WouldBlock` means that the task will be woken.
 struct Sender<'a, 'b> {
-    stream: &'a mut TcpStream,
+    stream: &'a Stream,
     cx: &'a mut Context<'b>,
+}
+
+impl Sender<'_, '_> {
+    fn result(&self, sent: isize) -> io::Result<usize> {
+        count_of(sent).inspect_err(|_| self.stream.await_room(self.cx))
+    }
 }
 
 impl Write for Sender<'_, '_> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        match Pin::new(&mut *self.stream).poll_write(self.cx, data) {
-            Poll::Ready(result) => result,
-            Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
-        }
+        // SAFETY: the kernel only reads the data, which live through the call.
+        self.result(unsafe {
+            libc::send(self.stream.io().as_raw_fd(), data.as_ptr().cast(), data.len(), SEND_FLAGS)
+        })
     }
 
     fn write_vectored(&mut self, records: &[IoSlice<'_>]) -> io::Result<usize> {
@@ -341,19 +344,32 @@ impl Write for Sender<'_, '_> {
             let mut message: libc::msghdr = std::mem::zeroed();
             message.msg_iov = records.as_ptr().cast_mut().cast();
             message.msg_iovlen = records.len();
-            libc::sendmsg(
-                self.stream.as_raw_fd(),
-                &raw const message,
-                libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL,
-            )
+            libc::sendmsg(self.stream.io().as_raw_fd(), &raw const message, SEND_FLAGS)
         };
-        // After a failure, glommio either reports an error or waits for room.
-        usize::try_from(sent).or_else(|_| self.write(records.first().map_or(&[], |first| first)))
+        self.result(sent)
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+fn receive(stream: &Stream, cx: &Context<'_>, room: &mut [u8]) -> Poll<io::Result<usize>> {
+    let count = ready!(stream.poll_read(cx, |io| {
+        // SAFETY: the kernel writes only into `room`, which lives through the call.
+        count_of(unsafe {
+            libc::recv(io.as_raw_fd(), room.as_mut_ptr().cast(), room.len(), libc::MSG_DONTWAIT)
+        })
+    }))?;
+    if (1..room.len()).contains(&count) {
+        stream.note_emptied();
+    }
+    Poll::Ready(Ok(count))
+}
+
+/// Converts the result of a system call that has just returned.
+fn count_of(result: isize) -> io::Result<usize> {
+    usize::try_from(result).map_err(|_| io::Error::last_os_error())
 }
 
 /// Formats an address. A port for IPv6 also accepts IPv4, with addresses such as `::ffff:10.0.0.1`.

@@ -218,11 +218,21 @@ impl Operations {
         id
     }
 
+    /// Starts to load the operation that may have this id.
+    #[cfg(any(feature = "glommio", feature = "tokio"))]
+    pub(super) fn prefetch(&self, id: RequestId) {
+        self.entries.get(wide(place_of(id))).into_iter().for_each(crate::prefetch::load);
+    }
+
     /// Returns the operation whose current attempt has this id.
     pub(super) fn by_request(&self, id: RequestId) -> Option<(OpId, &Operation)> {
-        let place = u32::try_from(id.0 & u64::from(u32::MAX)).ok()?;
+        let place = place_of(id);
         let entry = self.entries.get(wide(place))?;
         let operation = entry.as_ref().filter(|operation| operation.request.id == id)?;
         Some((self.id_at(place), operation))
     }
+}
+
+fn place_of(id: RequestId) -> u32 {
+    u32::try_from(id.0 & u64::from(u32::MAX)).expect("just masked")
 }

@@ -207,6 +207,9 @@ impl Driver {
         encoder.set_frame_bytes_max(*frame_bytes_max);
         // A closed sender belongs to a connection whose reader is about to report its end.
         let encoded = sender.append_shared(|out| encoder.request_shared(request, out));
+        if let Ok(Ok(())) = encoded {
+            sender.on_request(request, self.slots.borrow().occupied());
+        }
         drop((links, core, encoder));
         if let Ok(Err(FrameTooLong { length, limit })) = encoded {
             self.core.borrow_mut().handle(Event::Unsendable { id, length, limit }, now);
@@ -261,10 +264,14 @@ impl Driver {
     async fn receive(self: &Rc<Self>, id: ConnectionId, reader: &mut FrameReader) -> Result<(), LinkError> {
         loop {
             let now = self.now();
+            self.slots.borrow().prefetch(self.core.borrow().prefetch(reader.peek_ids()));
             loop {
                 match reader.next_frame() {
                     Ok(Some(frame)) => {
                         if let Some(event) = link::event_of(id, &frame)? {
+                            if let Event::Reply { reply, .. } = &event {
+                                reader.on_reply(reply);
+                            }
                             self.core.borrow_mut().handle(event, now);
                             // The woken callers run after this task, and the writers after them. So all
                             // requests that follow from these replies are sent together.

@@ -11,6 +11,7 @@ use crate::frame::{FrameDecoder, SendBuffer};
 use crate::map::{ClusterMap, SlotRange};
 use crate::protocol::{Answer, ClusterIdentity, Encoder, FrameTooLong, Op, decode_cluster_identity};
 use crate::transport::attempts::first_connected;
+use crate::transport::linger::Linger;
 use crate::transport::link::{self, LinkError};
 use crate::transport::slots::Slots;
 use crate::types::{Nanos, RequestId};
@@ -40,6 +41,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 struct Link {
     /// Encoded data that the writing task has not taken yet.
     pending: SendBuffer,
+    linger: Linger,
     work: Arc<Notify>,
     /// Longest frame that the server accepts, once its hello has named it.
     frame_bytes_max: u32,
@@ -205,7 +207,8 @@ impl Driver {
                 let dial = run_link(Arc::clone(self), connection, address, wants_core, Arc::clone(&work));
                 let task = self.runtime.spawn(dial).abort_handle();
                 let frame_bytes_max = self.frame_bytes_max;
-                let link = Link { pending: SendBuffer::default(), work, frame_bytes_max, task };
+                let (pending, linger) = Default::default();
+                let link = Link { pending, linger, work, frame_bytes_max, task };
                 state.links.insert(connection, link);
             }
             Effect::Send { connection, id } => state.send(connection, id, now),
@@ -297,7 +300,7 @@ impl Driver {
             decoder.advance(count);
             let read = self.take_frames(id, &mut decoder, &mut greeted, &mut events);
             if !events.is_empty() {
-                self.act(|state, now| events.drain(..).for_each(|event| state.core.handle(event, now)));
+                self.act(|state, now| state.receive(id, &mut events, now));
             }
             read?;
         }
@@ -347,19 +350,19 @@ impl Driver {
         mut writer: impl AsyncWrite + Unpin,
         work: &Notify,
     ) -> Result<std::convert::Infallible, LinkError> {
-        let mut sending = SendBuffer::default();
+        let (mut sending, mut delay) = (SendBuffer::default(), None);
         loop {
-            work.notified().await;
+            match delay {
+                Some(delay) => or(work.notified(), sleep(delay)).await,
+                None => work.notified().await,
+            }
             // tokio runs a woken task before those that are already in its queue. Without this yield, callers
             // whose replies came together would each cause a system call of their own.
             let has_other_callers = self.lock().slots.occupied() > 1;
             if has_other_callers {
                 yield_now().await;
             }
-            match self.lock().links.get_mut(&id) {
-                Some(link) => std::mem::swap(&mut link.pending, &mut sending),
-                None => return Err(LinkError::Closed),
-            }
+            delay = self.lock().links.get_mut(&id).ok_or(LinkError::Closed)?.take_batch(&mut sending);
             let mut pieces: Vec<_> = sending.pieces().map(IoSlice::new).collect();
             send_pieces(&mut writer, &mut pieces).await?;
             sending.clear();
@@ -367,16 +370,45 @@ impl Driver {
     }
 }
 
+impl Link {
+    /// Swaps the pending data into `sending`, or returns the time for which they should linger.
+    fn take_batch(&mut self, sending: &mut SendBuffer) -> Option<Duration> {
+        let delay = self.linger.delay(Instant::now);
+        if delay.is_none() {
+            std::mem::swap(&mut self.pending, sending);
+        }
+        delay
+    }
+}
+
 impl State {
+    /// Handles the events of one read from a connection.
+    fn receive(&mut self, connection: ConnectionId, events: &mut Vec<Event>, now: Nanos) {
+        let mut replies = events.iter().filter_map(|event| match event {
+            Event::Reply { reply, .. } => Some(reply),
+            _ => None,
+        });
+        self.slots.prefetch(self.core.prefetch(replies.clone().map(|reply| reply.id)));
+        if let Some(link) = self.links.get_mut(&connection)
+            && replies.any(|reply| link.linger.on_reply(reply, Instant::now))
+        {
+            link.work.notify_one();
+        }
+        events.drain(..).for_each(|event| self.core.handle(event, now));
+    }
+
     fn send(&mut self, connection: ConnectionId, id: RequestId, now: Nanos) {
         let Some(link) = self.links.get_mut(&connection) else { return };
         let Some(request) = self.core.request(id) else { return };
         self.encoder.set_frame_bytes_max(link.frame_bytes_max);
         let was_empty = link.pending.is_empty();
         match self.encoder.request_shared(request, &mut link.pending) {
-            // This wakes the writing task of this driver, which runs elsewhere.
-            Ok(()) if was_empty => link.work.notify_one(),
-            Ok(()) => {}
+            Ok(()) => {
+                if link.linger.on_request(request, link.pending.len(), self.slots.occupied()) || was_empty {
+                    // This wakes the writing task of this driver, which runs elsewhere.
+                    link.work.notify_one();
+                }
+            }
             Err(FrameTooLong { length, limit }) => {
                 self.core.handle(Event::Unsendable { id, length, limit }, now);
             }

@@ -1,0 +1,230 @@
+//! Finds the ready descriptors of an executor with one epoll instance.
+//!
+//! glommio would submit a poll to io_uring after every receive, and each completed poll interrupts the executor's CPU, even
+//! while it is busy. Here glommio polls only the epoll instance, so the data that arrive during a turn interrupt nothing.
+//! A server can also [wait there directly](wait_directly).
+//!
+//! **Invariant**: events are edge-triggered, so a descriptor counts as readable until its owner has emptied it.
+
+mod direct;
+mod notifier;
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::io;
+use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
+use std::pin::Pin;
+use std::rc::{Rc, Weak};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use foldhash::HashMap;
+use futures_lite::AsyncRead;
+use glommio::net::TcpStream;
+
+use super::signal::Signal;
+
+pub use direct::wait_directly;
+pub use notifier::Notifier;
+
+/// Number of events that one system call returns.
+const EVENTS_MAX: u16 = 1024;
+/// After these events, a short receive may leave something behind: the end of the stream, an error, or the data after an
+/// urgent byte.
+const IRREGULAR: libc::c_int = libc::EPOLLRDHUP | libc::EPOLLHUP | libc::EPOLLERR | libc::EPOLLPRI;
+/// Interval at which the epoll instance is checked while the process has no free descriptor.
+const POLL_PAUSE: Duration = Duration::from_millis(1);
+
+thread_local! {
+    /// The poller of this thread, with the id of its executor.
+    static CURRENT: RefCell<(usize, Weak<Poller>)> = const { RefCell::new((0, Weak::new())) };
+}
+
+/// A descriptor in the epoll instance of this executor. One task at a time may wait for each direction.
+#[derive(Debug)]
+pub(super) struct Watched<T: AsRawFd> {
+    io: T,
+    state: Rc<State>,
+    poller: Rc<Poller>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    is_readable: Cell<bool>,
+    is_irregular: Cell<bool>,
+    reader: RefCell<Option<Waker>>,
+    writer: RefCell<Option<Waker>>,
+}
+
+/// Lives as long as its descriptors. Its task owns nothing, because glommio never frees a task that sleeps when the
+/// executor ends.
+struct Poller {
+    epoll: OwnedFd,
+    /// By descriptor.
+    states: RefCell<HashMap<u64, Rc<State>>>,
+    events: RefCell<Vec<libc::epoll_event>>,
+    /// Notified whenever glommio has reported events.
+    activity: Signal,
+    /// The copy of `epoll` that glommio polls, and the task that waits for it.
+    polled: RefCell<Option<(TcpStream, Waker)>>,
+}
+
+impl<T: AsRawFd> Watched<T> {
+    /// Watches a socket in both directions.
+    pub(super) fn socket(io: T) -> io::Result<Watched<T>> {
+        Watched::new(io, libc::EPOLLIN | libc::EPOLLOUT | IRREGULAR)
+    }
+
+    fn new(io: T, events: libc::c_int) -> io::Result<Watched<T>> {
+        let (poller, state) = (Poller::current()?, Rc::<State>::default());
+        poller.control(libc::EPOLL_CTL_ADD, io.as_raw_fd(), events)?;
+        poller.states.borrow_mut().insert(token(io.as_raw_fd()), Rc::clone(&state));
+        Ok(Watched { io, state, poller })
+    }
+
+    pub(super) fn io(&self) -> &T {
+        &self.io
+    }
+
+    /// Calls `read`, which must not block, if the descriptor is readable.
+    pub(super) fn poll_read<R>(
+        &self,
+        cx: &Context<'_>,
+        read: impl FnOnce(&T) -> io::Result<R>,
+    ) -> Poll<io::Result<R>> {
+        if self.state.is_readable.get() {
+            match read(&self.io) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.state.is_readable.set(false),
+                result => return Poll::Ready(result),
+            }
+        }
+        self.state.reader.replace(Some(cx.waker().clone()));
+        Poll::Pending
+    }
+
+    /// Notes that a read has taken all data. That spares the next one, which would fail.
+    pub(super) fn note_emptied(&self) {
+        self.state.is_readable.set(self.state.is_irregular.get());
+    }
+
+    /// Wakes the task when there is room, after a write has found none.
+    pub(super) fn await_room(&self, cx: &Context<'_>) {
+        self.state.writer.replace(Some(cx.waker().clone()));
+    }
+}
+
+impl<T: AsRawFd> Drop for Watched<T> {
+    fn drop(&mut self) {
+        // Closing would not remove a socket that has moved to another executor.
+        let _ = self.poller.control(libc::EPOLL_CTL_DEL, self.io.as_raw_fd(), 0);
+        self.poller.states.borrow_mut().remove(&token(self.io.as_raw_fd()));
+    }
+}
+
+impl Poller {
+    fn current() -> io::Result<Rc<Poller>> {
+        let executor = glommio::executor().id();
+        if let Some(poller) = CURRENT.with_borrow(|(id, poller)| poller.upgrade().filter(|_| *id == executor))
+        {
+            return Ok(poller);
+        }
+        // SAFETY: the call takes no pointer, and the new descriptor has no other owner.
+        let epoll = unsafe { OwnedFd::from_raw_fd(checked(libc::epoll_create1(libc::EPOLL_CLOEXEC))?) };
+        let events = RefCell::new(vec![libc::epoll_event { events: 0, u64: 0 }; EVENTS_MAX.into()]);
+        let (states, activity, polled) = Default::default();
+        let poller = Rc::new(Poller { epoll, states, events, activity, polled });
+        CURRENT.set((executor, Rc::downgrade(&poller)));
+        glommio::spawn_local(Poller::run(Rc::downgrade(&poller))).detach();
+        Ok(poller)
+    }
+
+    fn control(&self, operation: libc::c_int, fd: RawFd, events: libc::c_int) -> io::Result<()> {
+        let mut event =
+            libc::epoll_event { events: (events | libc::EPOLLET).cast_unsigned(), u64: token(fd) };
+        // SAFETY: the call only reads the event, which lives through it.
+        checked(unsafe { libc::epoll_ctl(self.epoll.as_raw_fd(), operation, fd, &raw mut event) }).map(drop)
+    }
+
+    async fn run(this: Weak<Poller>) {
+        loop {
+            if poll_fn(|cx| this.upgrade().map_or(Poll::Ready(Ok(())), |poller| poller.poll_events(cx)))
+                .await
+                .is_err()
+            {
+                glommio::timer::sleep(POLL_PAUSE).await;
+            }
+            let Some(poller) = this.upgrade() else { return };
+            if poller.dispatch(Duration::ZERO) {
+                poller.activity.notify();
+            }
+        }
+    }
+
+    /// Wakes the tasks of the ready descriptors, after blocking for up to `wait`. Returns false if there were none.
+    fn dispatch(&self, wait: Duration) -> bool {
+        let (mut events, millis) =
+            (self.events.borrow_mut(), wait.as_millis().try_into().unwrap_or(libc::c_int::MAX));
+        // SAFETY: the kernel writes at most that many events. The call fails only if it is interrupted.
+        let count = unsafe {
+            libc::epoll_wait(self.epoll.as_raw_fd(), events.as_mut_ptr(), EVENTS_MAX.into(), millis)
+        };
+        for &libc::epoll_event { events, u64: token } in &events[..usize::try_from(count).unwrap_or(0)] {
+            let state = self.states.borrow().get(&token).cloned();
+            state.inspect(|state| state.wake(events.cast_signed()));
+        }
+        count > 0
+    }
+
+    /// Waits until the epoll instance has events.
+    ///
+    /// glommio has no public way to poll a descriptor. But a new stream polls its descriptor before its first receive, which
+    /// then fails because this is no socket.
+    fn poll_events(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut stream = match self.polled.take() {
+            Some((stream, _)) => stream,
+            // SAFETY: the copy gives up its ownership.
+            None => unsafe { TcpStream::from_raw_fd(self.epoll.try_clone()?.into_raw_fd()) },
+        };
+        if Pin::new(&mut stream).poll_read(cx, &mut [0]).is_ready() {
+            return Poll::Ready(Ok(()));
+        }
+        self.polled.replace(Some((stream, cx.waker().clone())));
+        Poll::Pending
+    }
+}
+
+impl Drop for Poller {
+    fn drop(&mut self) {
+        self.polled.take().into_iter().for_each(|(_, task)| task.wake());
+    }
+}
+
+impl std::fmt::Debug for Poller {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Poller").field("epoll", &self.epoll).finish_non_exhaustive()
+    }
+}
+
+impl State {
+    fn wake(&self, events: libc::c_int) {
+        self.is_irregular.update(|was| was || events & IRREGULAR != 0);
+        if events & (libc::EPOLLIN | IRREGULAR) != 0 {
+            self.is_readable.set(true);
+            self.reader.take().into_iter().for_each(Waker::wake);
+        }
+        if events & (libc::EPOLLOUT | IRREGULAR) != 0 {
+            self.writer.take().into_iter().for_each(Waker::wake);
+        }
+    }
+}
+
+fn token(fd: RawFd) -> u64 {
+    fd.cast_unsigned().into()
+}
+
+fn checked(result: libc::c_int) -> io::Result<libc::c_int> {
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
+}
+
+#[cfg(test)]
+mod tests;
