@@ -58,7 +58,8 @@ def timeline(events, sockets, client):
         elif int(value(text, "fd"), 16) in sockets.get(pid, ()):
             if pid != client:
                 answers.append(time)
-            elif int(value(text, "len"), 16) >= REQUEST_BYTES_MIN:
+            # The client sends several pieces only for a large value.
+            elif event.endswith("sendmsg") or int(value(text, "len"), 16) >= REQUEST_BYTES_MIN:
                 requests.append(time)
     return requests, answers, writes
 

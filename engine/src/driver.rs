@@ -2,8 +2,9 @@
 //! [`Effect`]s.
 //!
 //! For each core, one executor runs the core's main task, a reader and a writer task per connection, a task
-//! per log write in flight, and one task each for the clock, the storage threads, the reads of values and the
-//! other cores. The main task runs once per wake-up and handles everything that has arrived. All batching results from this.
+//! per log write in flight, and one task each for the clock, the storage threads, the reads of values, the
+//! log's ring, the other cores and the wait in epoll.
+//! The main task runs once per wake-up and handles everything that has arrived. All batching results from this.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -197,7 +198,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
     let driver = Rc::new(Driver {
         limits,
         core: RefCell::new(core),
-        disk: Disk::new(disk, wal_dir, inbox.clone(), config.node.spin_us > 0),
+        disk: Disk::new(disk, wal_dir, inbox.clone(), &config),
         store,
         clients: Rc::new(Clients::new(
             &mesh,
@@ -242,7 +243,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
     }
     // A task runs as soon as it is spawned, and cores that started earlier may have sent connections already.
     let serve_frontend = start_frontends(Gateway::new(driver.clone()));
-    glommio::spawn_local(Notifier::run(driver.clone().receive_from_cores(serve_frontend))).detach();
+    driver.spawn_receiver(driver.clone().receive_from_cores(serve_frontend));
     driver.work().await;
 }
 
@@ -283,8 +284,8 @@ impl Driver {
         self.peers.clone().follow_map();
         glommio::spawn_local(self.clone().keep_time()).detach();
         glommio::spawn_local(self.clone().make_room()).detach();
-        glommio::spawn_local(Notifier::run(self.clone().receive_from_store())).detach();
-        glommio::spawn_local(Notifier::run(self.clone().receive_from_readers())).detach();
+        self.spawn_receiver(self.clone().receive_from_store());
+        self.spawn_receiver(self.clone().receive_from_readers());
         glommio::spawn_local(self.clone().watch_ring()).detach();
         glommio::spawn_local(self.clone().keep_store_stats()).detach();
         glommio::spawn_local(self.clone().publish_load()).detach();
@@ -300,6 +301,14 @@ impl Driver {
             glommio::spawn_local(self.clone().save_founders()).detach();
             glommio::spawn_local(self.clone().look_for_newer_map()).detach();
         }
+    }
+
+    /// Starts a task that other threads wake often. An executor that spins sees their wake-ups without a system call.
+    fn spawn_receiver(&self, task: impl Future<Output = ()> + 'static) {
+        match self.config.node.spin_us {
+            0 => glommio::spawn_local(Notifier::run(task)).detach(),
+            _ => glommio::spawn_local(task).detach(),
+        };
     }
 
     /// Runs the turns of the core.

@@ -160,6 +160,17 @@ pub fn lockable_cores() -> u32 {
     u32::try_from(locked_limit_kib() / (2 * LOCKED_KIB_PER_CORE)).unwrap_or(u32::MAX)
 }
 
+/// Returns the locked memory that cores need to register their buffers. glommio does so with three rings, and the kernel
+/// counts them each time. The rest is for the rings themselves, and for the buffers of the log's ring.
+fn registered_kib(cores: u64) -> u64 {
+    cores * (3 * crate::width::u64_of(IO_MEMORY_BYTES) / 1024 + 4096)
+}
+
+/// True if the limit on locked memory has room for the registered buffers of all cores.
+pub(crate) fn may_register_buffers(cores: u32) -> bool {
+    locked_limit_kib() >= registered_kib(cores.into()) || may_lock_memory()
+}
+
 /// True if the control group of this process limits it to less memory than the host has.
 #[must_use]
 pub fn has_memory_limit() -> bool {

@@ -14,7 +14,7 @@ use operations::{administration, every_operation};
 use server::{OnThread, Server, described};
 use std::net::TcpListener;
 use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 
 const TEST_TIME_MAX: Duration = Duration::from_secs(60);
@@ -99,6 +99,47 @@ fn tasks_share_one_connection_and_their_sends() {
         let server = &running.server;
         assert_eq!((server.writes(), server.connections()), (64 * 20, 1));
         assert!(server.largest_batch() > 8, "largest batch read: {}", server.largest_batch());
+    });
+}
+
+/// Makes the server look busy, and then silent.
+async fn check_linger(
+    server: &Server,
+    put: impl AsyncFn() -> Result<u64, ClientError>,
+    sleep: impl AsyncFn(Duration),
+) {
+    for millis in [[0; 20], [50; 20]].concat() {
+        server.delay_replies(millis);
+        put().await.unwrap();
+    }
+    server.be_silent(true);
+    let (before, begun, mut puts) = (server.requests(), Instant::now(), Vec::new());
+    for count in [16, 17] {
+        while puts.len() < count {
+            let mut next = Box::pin(put());
+            assert_eq!(futures_lite::future::poll_once(&mut next).await, None);
+            puts.push(next);
+        }
+        while server.requests() < before + count {
+            assert!(begun.elapsed() < TEST_TIME_MAX, "a write was never sent");
+            sleep(Duration::from_millis(1)).await;
+        }
+    }
+    assert!(begun.elapsed() >= Duration::from_millis(20), "the last write did not wait");
+    assert_eq!(server.connections(), 1, "the last write left only with a retry");
+}
+
+#[test]
+fn a_lingering_write_leaves_without_an_answer() {
+    run(async {
+        let running = Server::start_on_thread();
+        let client = on_tokio(&running).await;
+        check_linger(&running.server, async || client.put("a", "b").await, tokio::time::sleep).await;
+    });
+    glommio::LocalExecutor::default().run(async {
+        let running = Server::start_on_thread();
+        let client = net::Client::connect(ClientConfig::new(running.server.endpoints())).await.unwrap();
+        check_linger(&running.server, async || client.put("a", "b").await, glommio::timer::sleep).await;
     });
 }
 

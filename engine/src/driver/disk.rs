@@ -6,7 +6,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -17,6 +16,7 @@ use wal::{ReadPlan, SegmentTask, WriteBatch};
 
 use super::inbox::Inbox;
 use super::log_ring::LogRing;
+use crate::config::Config;
 use crate::convert;
 use crate::core::{Event, ReplicaId};
 use crate::host::fatal::{self, Reason};
@@ -48,14 +48,14 @@ const HEAVY_BYTES_MIN: u64 = 8 << 20;
 const SMALL_BATCH_BYTES_MAX: u64 = 8 << 10;
 
 impl Disk {
-    /// An executor that `spins` polls only the rings of glommio, so its log gets no ring of its own.
-    pub fn new(disk: RealDisk, dir: PathBuf, inbox: Rc<Inbox>, spins: bool) -> Disk {
+    /// An executor that spins polls only the rings of glommio, so its log gets no ring of its own.
+    pub fn new(disk: RealDisk, dir: PathBuf, inbox: Rc<Inbox>, config: &Config) -> Disk {
         let warn = |error: &io::Error| {
             tracing::warn!(%error, "cannot create an io_uring for the log, so writes take more CPU time; check the limits \
                 on locked memory and open files");
         };
-        let wants_ring = !spins && matches!(disk, RealDisk::Direct(_));
-        let ring = wants_ring.then(|| LogRing::start().inspect_err(warn).ok()).flatten();
+        let wants_ring = config.node.spin_us == 0 && matches!(disk, RealDisk::Direct(_));
+        let ring = wants_ring.then(|| LogRing::start(config.cores()).inspect_err(warn).ok()).flatten();
         let load = Rc::new(RefCell::new(Load::new(Instant::now())));
         Disk {
             disk,
@@ -94,15 +94,7 @@ impl Disk {
         self.load.borrow_mut().count(u64_of(batch.len_bytes), Instant::now());
         glommio::spawn_local(async move {
             let id = batch.id;
-            let written = match (&this.disk, &this.ring) {
-                (RealDisk::Direct(disk), Some(ring)) => {
-                    disk.write_with(batch, async |file, buffer, at| {
-                        ring.write(file.as_raw_fd(), buffer, at).await
-                    })
-                    .await
-                }
-                (disk, _) => this.in_glommio(disk.write(batch)).await,
-            };
+            let written = this.write_batch(batch).await;
             this.writing.set(this.writing.get() - 1);
             match written {
                 Ok(()) => this.inbox.push(Event::WalWritten { batch: id }),
@@ -110,6 +102,17 @@ impl Disk {
             }
         })
         .detach();
+    }
+
+    async fn write_batch(&self, batch: WriteBatch) -> io::Result<()> {
+        let (RealDisk::Direct(disk), Some(ring)) = (&self.disk, &self.ring) else {
+            return self.in_glommio(self.disk.write(batch)).await;
+        };
+        let (file, id, offset) = (disk.file(batch.segment)?, batch.id, batch.offset_bytes);
+        let written = ring.write(&*file, offset, batch.len_bytes, move |room| batch.encode_into(room)).await;
+        written.map_err(|error| {
+            io::Error::new(error.kind(), format!("writing {id} at offset {offset}: {error}"))
+        })
     }
 
     /// Creates, recycles or deletes a segment. Creating a segment in advance may fail on a full disk. No

@@ -14,11 +14,13 @@ use glommio::{Latency, LocalExecutorBuilder, Placement, Shares};
 
 use crate::host::IO_MEMORY_BYTES;
 
-/// Depth of the submission queue of a core's executor, which has many connections and log writes at the same
-/// time.
+/// Depth of the submission queue of a core's executor, which has many connects and reads of the log at the
+/// same time.
 const RING_DEPTH: usize = 1024;
 /// Time for which runnable tasks may keep the executor from checking its rings and timers.
 pub(super) const PREEMPT: Duration = Duration::from_millis(2);
+/// The same for an executor that spins, and so checks them whenever it is idle.
+const SPINNING_PREEMPT: Duration = Duration::from_millis(5);
 /// The shortest of the [`Alarms`].
 const ALARM_MIN: Duration = Duration::from_millis(100);
 
@@ -33,12 +35,16 @@ where
     let builder = LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, Placement::Fixed))
         .spin_before_park(spin)
         .ring_depth(RING_DEPTH)
-        .preempt_timer(PREEMPT)
+        .preempt_timer(if spin.is_zero() { PREEMPT } else { SPINNING_PREEMPT })
         .io_memory(IO_MEMORY_BYTES);
     // Other threads interrupt a wait in epoll only for the tasks of such a queue.
     let work = async move || {
-        let queue =
-            glommio::executor().create_task_queue(Shares::default(), Latency::Matters(PREEMPT), "core");
+        let queue = match spin {
+            Duration::ZERO => {
+                glommio::executor().create_task_queue(Shares::default(), Latency::Matters(PREEMPT), "core")
+            }
+            _ => glommio::executor().current_task_queue(),
+        };
         glommio::spawn_local_into(work(), queue).expect("the queue exists").await
     };
     spawn(format!("core-{core}"), builder, work).map(drop)

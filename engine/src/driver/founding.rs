@@ -143,7 +143,8 @@ impl Inquiry {
 
     /// Tells clients why the node does not serve yet. They try again, or ask another node.
     async fn refuse_clients(self: Rc<Self>, listener: TcpListener, progress: Progress) {
-        let listener = Listener::from_std(listener).expect("a bound listener has an address");
+        let listener = Listener::from_std(listener)
+            .expect("cannot watch a port; raise nofile or fs.epoll.max_user_watches");
         let pending = Rc::new(PendingConnections::new(listeners::PENDING_MAX));
         loop {
             let accepted = listeners::accept(&listener, &self.config, listeners::CLIENT_HELLO_BYTES_MAX);
@@ -165,7 +166,8 @@ impl Inquiry {
 
     /// Answers the other nodes.
     async fn answer(self: Rc<Self>, listener: TcpListener) {
-        let listener = Listener::from_std(listener).expect("a bound listener has an address");
+        let listener = Listener::from_std(listener)
+            .expect("cannot watch a port; raise nofile or fs.epoll.max_user_watches");
         let refusals = Rc::new(Refusals::default());
         let pending = Rc::new(PendingConnections::new(listeners::PENDING_MAX));
         loop {

@@ -47,7 +47,8 @@ pub(super) fn open(driver: &Rc<Driver>, listeners: Listeners) {
 }
 
 async fn accept_clients(driver: Rc<Driver>, listener: TcpListener) {
-    let listener = Listener::from_std(listener).expect("a bound listener has an address");
+    let listener =
+        Listener::from_std(listener).expect("cannot watch a port; raise nofile or fs.epoll.max_user_watches");
     let mut next_core = 0;
     loop {
         let Some(connection) = accept(&listener, &driver.config, CLIENT_HELLO_BYTES_MAX).await else {
@@ -113,7 +114,8 @@ pub(super) fn serve_client(driver: &Rc<Driver>, handoff: Handoff, caller: Caller
 }
 
 async fn accept_peers(driver: Rc<Driver>, pending: Rc<PendingConnections>, listener: TcpListener) {
-    let listener = Listener::from_std(listener).expect("a bound listener has an address");
+    let listener =
+        Listener::from_std(listener).expect("cannot watch a port; raise nofile or fs.epoll.max_user_watches");
     loop {
         let Some(connection) = accept(&listener, &driver.config, PEER_HELLO_BYTES_MAX).await else {
             continue;

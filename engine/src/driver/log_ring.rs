@@ -5,7 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io;
-use std::os::fd::RawFd;
+use std::os::fd::AsRawFd;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -13,55 +13,113 @@ use foldhash::HashMap;
 use glommio::io::DmaBuffer;
 use io_uring::{IoUring, opcode, types};
 use net::transport::readiness::Notifier;
+use wal::BLOCK_BYTES;
 
-use crate::host::ring;
+use crate::host::{self, ring};
+use crate::width::u64_of;
 
 /// The highest `wal.inflight_max`.
 const DEPTH: u32 = 64;
+/// The buffers that are registered, which spares the kernel pinning their pages for each write. Further and larger batches
+/// use other memory.
+const BUFFERS: u16 = 3;
+const BUFFER_BYTES: usize = 1 << 20;
 /// Pause while the kernel has no memory for a request.
 const BUSY_PAUSE: Duration = Duration::from_millis(1);
 
 pub(super) struct LogRing {
     uring: RefCell<IoUring>,
+    /// The registered buffers that are not in use.
+    spares: RefCell<Vec<Buffer>>,
     /// The writes in flight, by number.
     writes: RefCell<HashMap<u64, Write>>,
     count: Cell<u64>,
 }
 
+struct Buffer {
+    memory: DmaBuffer,
+    /// Its index in the kernel, if it is registered.
+    index: Option<u16>,
+}
+
 struct Write {
-    _buffer: Rc<DmaBuffer>,
-    result: flume::Sender<i32>,
+    buffer: Buffer,
+    ended: flume::Sender<(Buffer, i32)>,
 }
 
 impl LogRing {
-    /// Creates the ring, and starts the task that reaps it.
-    pub fn start() -> io::Result<Rc<LogRing>> {
+    /// Creates the ring of one of a node's `cores`, and starts the task that reaps it.
+    pub fn start(cores: u32) -> io::Result<Rc<LogRing>> {
         let uring = ring::open(DEPTH, false)?;
         let notifier = Notifier::watch(ring::notifier_of(&uring)?)?;
-        let ring =
-            Rc::new(LogRing { uring: RefCell::new(uring), writes: RefCell::default(), count: Cell::new(0) });
+        // With a low limit, the buffers could take the locked memory that further rings need.
+        let spares =
+            RefCell::new(if host::may_register_buffers(cores) { register(&uring) } else { Vec::new() });
+        let ring = Rc::new(LogRing {
+            uring: RefCell::new(uring),
+            spares,
+            writes: RefCell::default(),
+            count: Cell::new(0),
+        });
         glommio::spawn_local(ring.clone().reap(notifier)).detach();
         Ok(ring)
     }
 
-    /// Writes a buffer to a file, which must stay open meanwhile. Returns the number of bytes written.
-    pub async fn write(&self, file: RawFd, buffer: Rc<DmaBuffer>, offset: u64) -> io::Result<usize> {
+    /// Writes `bytes`, which `fill` provides, to a file. The offset and the length are whole blocks.
+    pub async fn write(
+        &self,
+        file: &impl AsRawFd,
+        offset: u64,
+        bytes: usize,
+        fill: impl FnOnce(&mut [u8]),
+    ) -> io::Result<()> {
         // The messages of this turn leave first, because the followers have the longer way.
         glommio::executor().yield_now().await;
-        let number = self.count.replace(self.count.get() + 1);
-        let length = u32::try_from(buffer.len()).map_err(io::Error::other)?;
-        let entry =
-            opcode::Write::new(types::Fd(file), buffer.as_bytes().as_ptr(), length).offset(offset).build();
-        let (result, ended) = flume::bounded(1);
-        self.writes.borrow_mut().insert(number, Write { _buffer: buffer, result });
+        let spare = self.spares.borrow_mut().pop_if(|_| bytes <= BUFFER_BYTES);
+        let mut buffer =
+            spare.unwrap_or_else(|| Buffer { memory: glommio::allocate_dma_buffer(bytes), index: None });
+        fill(&mut buffer.memory.as_bytes_mut()[..bytes]);
+        let mut done = 0;
+        while done < bytes {
+            let count;
+            (buffer, count) = self.write_part(file, offset + u64_of(done), buffer, done..bytes).await?;
+            if count < BLOCK_BYTES {
+                return Err(io::Error::new(
+                    io::ErrorKind::WriteZero,
+                    "the disk accepted only a part of the write",
+                ));
+            }
+            // Direct I/O continues at a block boundary.
+            done += count / BLOCK_BYTES * BLOCK_BYTES;
+        }
+        self.spares.borrow_mut().extend(buffer.index.map(|_| buffer));
+        Ok(())
+    }
+
+    /// Makes one request. Returns the buffer, and the number of bytes written.
+    async fn write_part(
+        &self,
+        file: &impl AsRawFd,
+        offset: u64,
+        buffer: Buffer,
+        part: std::ops::Range<usize>,
+    ) -> io::Result<(Buffer, usize)> {
+        let length = u32::try_from(part.len()).map_err(io::Error::other)?;
+        let (file, start) = (types::Fd(file.as_raw_fd()), buffer.memory.as_bytes()[part].as_ptr());
+        let entry = match buffer.index {
+            Some(index) => opcode::WriteFixed::new(file, start, length, index).offset(offset).build(),
+            None => opcode::Write::new(file, start, length).offset(offset).build(),
+        };
+        let (number, (ended, result)) = (self.count.replace(self.count.get() + 1), flume::bounded(1));
+        self.writes.borrow_mut().insert(number, Write { buffer, ended });
         // SAFETY: `writes` keeps the buffer until the completion of this entry is reaped.
         unsafe { self.uring.borrow_mut().submission().push(&entry.user_data(number)) }
             .map_err(io::Error::other)?;
         while !self.submit()? {
             glommio::timer::sleep(BUSY_PAUSE).await;
         }
-        let count = ended.recv_async().await.map_err(io::Error::other)?;
-        usize::try_from(count).map_err(|_| io::Error::from_raw_os_error(-count))
+        let (buffer, count) = result.recv_async().await.map_err(io::Error::other)?;
+        Ok((buffer, usize::try_from(count).map_err(|_| io::Error::from_raw_os_error(-count))?))
     }
 
     /// Returns true if the kernel has taken all writes.
@@ -76,8 +134,65 @@ impl LogRing {
             notifier.wait().await;
             for entry in self.uring.borrow_mut().completion() {
                 let write = self.writes.borrow_mut().remove(&entry.user_data());
-                let _ = write.expect("each write has one completion").result.send(entry.result());
+                let Write { buffer, ended } = write.expect("each write has one completion");
+                let _ = ended.send((buffer, entry.result()));
             }
         }
+    }
+}
+
+/// Returns registered buffers; none if the kernel refuses them.
+fn register(uring: &IoUring) -> Vec<Buffer> {
+    let buffer = |index| Buffer { memory: glommio::allocate_dma_buffer(BUFFER_BYTES), index: Some(index) };
+    let mut buffers: Vec<Buffer> = (0..BUFFERS).map(buffer).collect();
+    let place = |it: &mut Buffer| libc::iovec {
+        iov_base: it.memory.as_bytes_mut().as_mut_ptr().cast(),
+        iov_len: BUFFER_BYTES,
+    };
+    let places: Vec<_> = buffers.iter_mut().map(place).collect();
+    // SAFETY: the kernel reads a registered buffer only for a request that names its index, and such a request owns it.
+    unsafe { uring.submitter().register_buffers(&places) }.map_or(Vec::new(), |()| buffers)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+
+    use super::*;
+    use crate::driver::executor::{run_client, together};
+
+    #[test]
+    fn concurrent_writes_of_any_size_reach_their_places() {
+        const ROOM: usize = 2 * BUFFER_BYTES;
+        let bytes_of = |number: u8| [BLOCK_BYTES, BUFFER_BYTES, ROOM][usize::from(number) % 3];
+        let temporary = tempfile::NamedTempFile::new().unwrap();
+        let file = temporary.reopen().unwrap();
+        let work = async move || {
+            let shared = Rc::new((LogRing::start(1).unwrap(), file));
+            let write = |number: u8| {
+                let (shared, offset) = (shared.clone(), u64_of(usize::from(number) * ROOM));
+                async move {
+                    shared
+                        .0
+                        .write(&shared.1, offset, bytes_of(number), |it| it.fill(number + 1))
+                        .await
+                        .unwrap()
+                }
+            };
+            together((0..6).map(write)).await;
+            together((6..12).map(write)).await;
+        };
+        run_client(work).unwrap();
+        let part = |number| [vec![number + 1; bytes_of(number)], vec![0; ROOM - bytes_of(number)]].concat();
+        assert!(std::fs::read(temporary.path()).unwrap() == (0..12).flat_map(part).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn a_failed_write_returns_its_error() {
+        let temporary = tempfile::NamedTempFile::new().unwrap();
+        let read_only = File::open(temporary.path()).unwrap();
+        let work =
+            async move || LogRing::start(1).unwrap().write(&read_only, 0, BLOCK_BYTES, |it| it.fill(1)).await;
+        assert_eq!(run_client(work).unwrap().unwrap_err().raw_os_error(), Some(libc::EBADF));
     }
 }

@@ -13,8 +13,6 @@ use std::time::{Duration, Instant};
 use net::resp::Value;
 use script::Stop;
 
-use net::transport::readiness::Notifier;
-
 use super::Driver;
 use super::storage_threads::must_be_there;
 use crate::core::Core;
@@ -133,8 +131,7 @@ impl Driver {
         };
         let name = format!("script-{}-{number}", self.mesh.core);
         std::thread::Builder::new().name(name).stack_size(script::STACK_BYTES).spawn(work)?;
-        glommio::spawn_local(Notifier::run(self.clone().receive_from_script_thread(number, results)))
-            .detach();
+        self.spawn_receiver(self.clone().receive_from_script_thread(number, results));
         Ok(tasks)
     }
 

@@ -115,7 +115,8 @@ impl Serving {
 /// Accepts connections for another protocol, and distributes them over the cores.
 async fn accept(serving: Rc<Serving>, kind: PortKind, listener: TcpListener) {
     let mesh = serving.gateway.mesh();
-    let listener = Listener::from_std(listener).expect("a bound listener has an address");
+    let listener =
+        Listener::from_std(listener).expect("cannot watch a port; raise nofile or fs.epoll.max_user_watches");
     let mut next_core = 0;
     loop {
         let fd = match listener.accept().await {

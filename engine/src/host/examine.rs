@@ -17,10 +17,9 @@ use super::descriptors::{self, Division};
 use super::ports::{bind_each, is_exposed};
 use super::space::reserve_bytes;
 use super::{
-    HostError, IO_MEMORY_BYTES, LOCKED_KIB_PER_CORE, check_io_uring, locked_limit_kib, may_lock_memory,
+    HostError, LOCKED_KIB_PER_CORE, check_io_uring, locked_limit_kib, may_lock_memory, registered_kib,
 };
 use crate::config::{Config, EngineKind, WalIo};
-use crate::width::u64_of;
 
 mod kernel;
 mod memory;
@@ -203,8 +202,7 @@ fn io_uring() -> Finding {
 fn locked_memory(cores: u32, limit_kib: u64, is_exempt: bool) -> Finding {
     let cores = u64::from(cores.max(1));
     let needed = LOCKED_KIB_PER_CORE * cores;
-    // An executor registers its buffers with three rings, and the kernel counts them each time.
-    let wanted = cores * (3 * u64_of(IO_MEMORY_BYTES) / 1024 + 4096);
+    let wanted = registered_kib(cores);
     let remedy = "raise memlock: `ulimit -l unlimited`, LimitMEMLOCK=infinity in the systemd unit, or linux-tuning/limits.conf";
     let found = |what: String| format!("the limit is {limit_kib} KiB; {cores} core(s) {what}");
     match limit_kib {

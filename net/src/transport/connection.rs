@@ -169,7 +169,7 @@ impl Connection {
     /// Takes over an accepted socket on the current executor, without TLS.
     ///
     /// # Errors
-    /// Those of setsockopt(2): the socket is already dead.
+    /// Those of [`Detached::attach`].
     pub fn from_fd(fd: OwnedFd, config: ConnectionConfig) -> io::Result<Connection> {
         Connection::attach(Detached::accepted(fd, None), config)
     }

@@ -18,6 +18,8 @@ const BATCH_WRITES: usize = 32;
 const BATCH_BYTES: usize = 128 << 10;
 /// The node counts as busy if answers take this many times as long as the fastest one.
 const BUSY_FACTOR: u32 = 2;
+/// The fastest answer counts as slower by this part with each batch, because a disk or a route may become slower for good.
+const AGING_PARTS: u32 = 16_384;
 /// Age at which an unanswered batch keeps no other one waiting, so that a shard in trouble delays others only a little.
 const AGE_MAX: Duration = Duration::from_millis(20);
 
@@ -55,9 +57,9 @@ impl Linger {
         // A refusal has not waited for a disk.
         if reply.result.is_ok() {
             let last = now().duration_since(sent_at);
-            self.latency = Some(
-                self.latency.map_or((last, last), |(usual, least)| ((7 * usual + last) / 8, least.min(last))),
-            );
+            self.latency = Some(self.latency.map_or((last, last), |(usual, least)| {
+                ((7 * usual + last) / 8, last.min(least + least / AGING_PARTS))
+            }));
         }
         self.queued.is_some()
     }

@@ -133,8 +133,9 @@ impl Poller {
         let events = RefCell::new(vec![libc::epoll_event { events: 0, u64: 0 }; EVENTS_MAX.into()]);
         let (states, activity, polled) = Default::default();
         let poller = Rc::new(Poller { epoll, states, events, activity, polled });
+        // The caller's queue may have a small share, or be removed while other descriptors remain.
+        glommio::spawn_local_into(Poller::run(Rc::downgrade(&poller)), Default::default())?.detach();
         CURRENT.set((executor, Rc::downgrade(&poller)));
-        glommio::spawn_local(Poller::run(Rc::downgrade(&poller))).detach();
         Ok(poller)
     }
 

@@ -82,7 +82,7 @@ impl Detached {
     /// `silence_max`.
     ///
     /// # Errors
-    /// Those of setsockopt(2): the socket is already dead.
+    /// Those of setsockopt(2): the socket is already dead. Those of epoll(7): a limit is reached.
     pub fn attach(self, silence_max: Duration) -> io::Result<Socket> {
         let stream = TcpStream::from(self.fd);
         stream.set_nodelay(true)?;

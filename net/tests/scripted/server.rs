@@ -42,6 +42,8 @@ pub struct Server {
     writes: AtomicU64,
     connections: AtomicUsize,
     largest_batch: AtomicUsize,
+    requests: AtomicUsize,
+    delay_ms: AtomicUsize,
     /// Number of writes to execute without an answer; then the connection breaks.
     lose_replies: AtomicUsize,
     /// True if the server reads requests but answers nothing.
@@ -95,6 +97,8 @@ impl Server {
             writes: AtomicU64::new(0),
             connections: AtomicUsize::new(0),
             largest_batch: AtomicUsize::new(0),
+            requests: AtomicUsize::new(0),
+            delay_ms: AtomicUsize::new(0),
             lose_replies: AtomicUsize::new(0),
             silent: AtomicBool::new(false),
             sessions: Mutex::default(),
@@ -122,6 +126,14 @@ impl Server {
 
     pub fn largest_batch(&self) -> usize {
         self.largest_batch.load(SeqCst)
+    }
+
+    pub fn requests(&self) -> usize {
+        self.requests.load(SeqCst)
+    }
+
+    pub fn delay_replies(&self, millis: usize) {
+        self.delay_ms.store(millis, SeqCst);
     }
 
     pub fn lose_replies(&self, count: usize) {
@@ -190,9 +202,11 @@ impl Server {
             batch.push(frame);
         }
         self.largest_batch.fetch_max(batch.len(), SeqCst);
+        self.requests.fetch_add(batch.len(), SeqCst);
         if self.silent.load(SeqCst) {
             return true;
         }
+        std::thread::sleep(std::time::Duration::from_millis(self.delay_ms.load(SeqCst).try_into().unwrap()));
         for frame in batch.iter().rev() {
             let result = match decode_request(frame, &Limits::DEFAULT) {
                 Ok(request) => self.execute(&request),

@@ -22,7 +22,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use glommio::GlommioError;
-use glommio::io::{DmaBuffer, DmaFile, OpenOptions, ReadResult};
+use glommio::io::{DmaFile, OpenOptions, ReadResult};
 
 use super::folder::{self, OpenError};
 use super::unfinished::{self, Fill};
@@ -104,29 +104,12 @@ impl DmaDisk {
     /// Writes a batch; returns when all of it is durable. An error is fatal: the state of the disk is then
     /// unknown, and a second attempt could report success for data that the first one lost.
     pub async fn write(&self, batch: WriteBatch) -> io::Result<()> {
-        self.write_with(batch, async |file, buffer, offset| {
-            file.write_rc_at(buffer, offset).await.map_err(plain)
-        })
-        .await
-    }
-
-    /// Like [`DmaDisk::write`], for a caller with an io_uring of its own. `write` writes a buffer to a file at an offset,
-    /// and returns the number of bytes written.
-    pub async fn write_with(
-        &self,
-        batch: WriteBatch,
-        write: impl AsyncFnOnce(&DmaFile, Rc<DmaBuffer>, u64) -> io::Result<usize>,
-    ) -> io::Result<()> {
         let file = self.file(batch.segment)?;
         let mut buffer = file.alloc_dma_buffer(batch.len_bytes);
         batch.encode_into(&mut buffer.as_bytes_mut()[..batch.len_bytes]);
         let (offset, id) = (batch.offset_bytes, batch.id);
         drop(batch);
-        let buffer = Rc::new(buffer);
-        let all = async {
-            write_rest(&file, &buffer, offset, write(&file, Rc::clone(&buffer), offset).await?).await
-        };
-        all.await.map_err(|err| {
+        write_all(&file, Rc::new(buffer), offset).await.map_err(|err| {
             let path = self.inner.dir.display();
             io::Error::new(err.kind(), format!("{path}: writing {id} at offset {offset}: {err}"))
         })
@@ -299,7 +282,9 @@ impl DmaDisk {
         Ok(segments)
     }
 
-    fn file(&self, segment: SegmentId) -> io::Result<Rc<DmaFile>> {
+    /// Returns the file of a segment, for a caller that writes batches through an io_uring of its own. A completed write
+    /// to it is durable.
+    pub fn file(&self, segment: SegmentId) -> io::Result<Rc<DmaFile>> {
         let files = self.inner.files.borrow();
         files.get(&segment).cloned().ok_or_else(|| {
             let path = self.path(&file_name(segment));
@@ -367,13 +352,8 @@ fn lock(file: &DmaFile, how: libc::c_int) -> io::Result<bool> {
 }
 
 /// Writes the whole buffer, continuing after short writes.
-async fn write_all(file: &DmaFile, buffer: Rc<DmaBuffer>, offset: u64) -> io::Result<()> {
-    let written = file.write_rc_at(Rc::clone(&buffer), offset).await.map_err(plain)?;
-    write_rest(file, &buffer, offset, written).await
-}
-
-/// Completes a write of which the first `written` bytes are done.
-async fn write_rest(file: &DmaFile, buffer: &DmaBuffer, offset: u64, mut written: usize) -> io::Result<()> {
+async fn write_all(file: &DmaFile, buffer: Rc<glommio::io::DmaBuffer>, offset: u64) -> io::Result<()> {
+    let mut written = file.write_rc_at(Rc::clone(&buffer), offset).await.map_err(plain)?;
     while written < buffer.len() {
         // Direct I/O continues at a block boundary, so the start of a partly written block is written again,
         // unchanged.

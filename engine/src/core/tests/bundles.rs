@@ -121,3 +121,33 @@ fn a_round_without_a_majority_delays_puts_only_briefly() {
     resume(&mut cluster);
     assert_eq!(offsets_of(&mut cluster, leader, &asked), [0, 0, 0, 0, 1, 2]);
 }
+
+#[test]
+fn puts_are_gathered_until_a_read_the_last_commit_or_a_time_limit() {
+    for end in ["read", "commit", "time"] {
+        let (mut cluster, leader) = settled(BUNDLES);
+        let lag = |cluster: &mut Cluster| {
+            let status = cluster.node(leader).shard(shard_of("k")).expect("a replica");
+            status.committed - status.applied
+        };
+        // The followers acknowledge the first put when the leader has the next entry, which they cannot store.
+        let first = in_turns(&mut cluster, leader, &[0..1, 1..1])[0];
+        cluster.nodes.iter_mut().for_each(|node| node.release_writes());
+        in_turns(&mut cluster, leader, &[1..2, 2..2]);
+        assert!(matches!(cluster.answer(leader, first), Some(Ok(_))));
+        assert_eq!(lag(&mut cluster), 1);
+        match end {
+            "read" => {
+                let asked = cluster.ask(leader, get("{k}0", ReadConsistency::Linearizable), "k");
+                cluster.settle();
+                assert_eq!(
+                    value(cluster.answer(leader, asked).expect("no time passes")).as_deref(),
+                    Some("0")
+                );
+            }
+            "commit" => resume(&mut cluster),
+            _ => cluster.pass(50),
+        }
+        assert_eq!(lag(&mut cluster), 0, "{end}");
+    }
+}

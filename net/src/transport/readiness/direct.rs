@@ -29,14 +29,14 @@ const WAIT_PERIODS: u32 = 3;
 /// Those of epoll_create(2). Otherwise it never returns.
 pub async fn wait_directly(preempt: Duration, is_allowed: impl Fn() -> bool) -> io::Result<()> {
     let poller = Poller::current()?;
-    let mut active_at = Instant::now();
+    let (mut active_at, mut _alarm) = (Instant::now(), alarm(preempt));
     loop {
         next_activity(&poller).await;
         let pause = std::mem::replace(&mut active_at, Instant::now()).elapsed();
         if pause >= preempt {
             continue;
         }
-        let mut _alarm = alarm(preempt);
+        _alarm = alarm(preempt);
         while active_at.elapsed() < preempt {
             others_are_done(|| _alarm = alarm(preempt)).await;
             if !is_allowed() {
