@@ -27,8 +27,9 @@ pub(super) struct Lane {
 
 const TASKS_MAX: usize = 2;
 const TASK_BYTES_MAX: u64 = 4 << 20;
-/// Limit on the puts that all replicas gather, and their part of the limit on writes in flight, against which they count.
+/// Limit on the puts that all replicas of a core gather.
 const GATHERED_BYTES_MAX: u64 = 2 << 20;
+/// Gathered puts count as writes in flight, so they may use only 1/N of that limit.
 const GATHERED_PART: u64 = 16;
 
 impl Core {
@@ -84,7 +85,7 @@ impl Core {
         batches
     }
 
-    /// True if another commit is on its way, and so another turn. The last puts of a burst are applied at once.
+    /// True if there is room, and an uncommitted entry makes another turn likely. Otherwise puts are applied at once.
     fn may_gather_puts(&self) -> bool {
         self.lane.queued_bytes < GATHERED_BYTES_MAX.min(self.config.inflight_bytes_max / GATHERED_PART)
             && self.shutdown.is_none()

@@ -37,7 +37,7 @@ where
         .ring_depth(RING_DEPTH)
         .preempt_timer(if spin.is_zero() { PREEMPT } else { SPINNING_PREEMPT })
         .io_memory(IO_MEMORY_BYTES);
-    // Other threads interrupt a wait in epoll only for the tasks of such a queue.
+    // Other threads interrupt a wait in epoll only for the tasks of a queue with `Latency::Matters`.
     let work = async move || {
         let queue = match spin {
             Duration::ZERO => {

@@ -73,7 +73,7 @@ impl LogRing {
         bytes: usize,
         fill: impl FnOnce(&mut [u8]),
     ) -> io::Result<()> {
-        // The messages of this turn leave first, because the followers have the longer way.
+        // The messages of this turn leave first, because a commit must also wait for a follower's write.
         glommio::executor().yield_now().await;
         let spare = self.spares.borrow_mut().pop_if(|_| bytes <= BUFFER_BYTES);
         let mut buffer =

@@ -2,9 +2,9 @@
 //!
 //! A TCP segment costs both ends several times as much as a small write in it. So writes wait for the answer to the batch
 //! before them, as in Nagle's algorithm, but only if they would otherwise wait at the node: the client has many requests in
-//! progress, and answers take much longer than the fastest one did. Distance and a slow disk alone delay nothing.
+//! progress, and answers take much longer than the fastest one did. A high but constant latency delays nothing.
 //!
-//! **Invariant**: only writes that wait for a majority linger. Any other request takes them along at once.
+//! **Invariant**: only writes that wait for a majority linger. Any other request flushes the queue at once.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ const BATCH_WRITES: usize = 32;
 const BATCH_BYTES: usize = 128 << 10;
 /// The node counts as busy if answers take this many times as long as the fastest one.
 const BUSY_FACTOR: u32 = 2;
-/// The fastest answer counts as slower by this part with each batch, because a disk or a route may become slower for good.
+/// The least latency grows by 1/N with each batch, because a disk or a route may become permanently slower.
 const AGING_PARTS: u32 = 16_384;
 /// Age at which an unanswered batch keeps no other one waiting, so that a shard in trouble delays others only a little.
 const AGE_MAX: Duration = Duration::from_millis(20);

@@ -206,6 +206,7 @@ impl Server {
         if self.silent.load(SeqCst) {
             return true;
         }
+        // This simulates a slow node: the client measures the latency.
         std::thread::sleep(std::time::Duration::from_millis(self.delay_ms.load(SeqCst).try_into().unwrap()));
         for frame in batch.iter().rev() {
             let result = match decode_request(frame, &Limits::DEFAULT) {

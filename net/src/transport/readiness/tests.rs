@@ -44,7 +44,7 @@ async fn read(socket: &mut Socket) -> Vec<u8> {
     room[..count].to_vec()
 }
 
-/// Waits until another thread wakes the task.
+/// Waits until another thread wakes the task, which it does once the executor sleeps.
 async fn woken_from_elsewhere() {
     let mut thread = None;
     poll_fn(|cx| {
@@ -52,8 +52,11 @@ async fn woken_from_elsewhere() {
             return Poll::Ready(());
         }
         let waker = cx.waker().clone();
+        let status = std::fs::canonicalize("/proc/thread-self/status").unwrap();
         thread = Some(thread::spawn(move || {
-            thread::sleep(Duration::from_millis(20));
+            while !std::fs::read_to_string(&status).unwrap().contains("(sleeping)") {
+                thread::yield_now();
+            }
             waker.wake();
         }));
         Poll::Pending
