@@ -4,7 +4,7 @@ use super::{Raft, State};
 use crate::message::{Message, MessageBody};
 use crate::quorum::VoteResult;
 use crate::storage::LogStorage;
-use crate::types::{NodeId, Term};
+use crate::types::{Index, NodeId, Term};
 
 /// The votes of one (pre-)election.
 ///
@@ -14,11 +14,13 @@ pub(super) struct Ballot {
     votes: Vec<(NodeId, bool)>,
     /// True if the leader asked for this election.
     transfer: bool,
+    /// The number of elapsed ticks until which a rival may start its election first.
+    yields_until: Option<u32>,
 }
 
 impl Ballot {
     pub(super) fn new(transfer: bool) -> Ballot {
-        Ballot { votes: Vec::new(), transfer }
+        Ballot { votes: Vec::new(), transfer, yields_until: None }
     }
 
     fn record(&mut self, voter: NodeId, granted: bool) {
@@ -60,6 +62,18 @@ impl<S: LogStorage> Raft<S> {
         self.ask_for_votes();
     }
 
+    /// Breaks the tie with a rival whose pre-vote this node has granted. If both started an election, they could split the
+    /// votes and lose a whole timeout. So the one with the older log, or else with the higher id, waits for a heartbeat
+    /// interval. It waits only once, because the rival may be unable to win.
+    pub(super) fn yield_to(&mut self, rival: NodeId, last_index: Index, last_term: Term) {
+        let is_ahead = (last_term, last_index) > (self.log.last_term(), self.log.last_index());
+        if let State::PreCandidate(ballot) = &mut self.state
+            && (is_ahead || rival < self.config.id)
+        {
+            ballot.yields_until.get_or_insert(self.timers.before_timeout(self.config.heartbeat_ticks));
+        }
+    }
+
     pub(super) fn on_pre_vote_response(&mut self, from: NodeId, term: Term, granted: bool) {
         // A grant names the next term; a grant of another term answers an earlier pre-vote.
         let current = !granted || term == self.term.next();
@@ -84,8 +98,14 @@ impl<S: LogStorage> Raft<S> {
         }
     }
 
-    /// Asks the voters again that did not answer: a message was lost, or they heard a leader until now.
+    /// Ends the wait for a rival, and asks the voters again that did not answer: a message was lost, or they heard a leader
+    /// until now.
     pub(super) fn tick_ballot(&mut self) {
+        if let State::PreCandidate(ballot) = &self.state
+            && ballot.yields_until == Some(self.timers.elapsed_ticks)
+        {
+            self.conclude_pre_vote();
+        }
         let elapsed = self.timers.elapsed_ticks;
         if elapsed > 0 && elapsed.is_multiple_of(self.config.heartbeat_ticks) {
             self.ask_for_votes();
@@ -121,6 +141,8 @@ impl<S: LogStorage> Raft<S> {
     fn conclude_pre_vote(&mut self) {
         let State::PreCandidate(ballot) = &self.state else { return };
         match self.membership.voters.vote_result(|voter| ballot.of(voter)) {
+            VoteResult::Won if ballot.yields_until.is_some_and(|until| self.timers.elapsed_ticks < until) => {
+            }
             VoteResult::Won => self.start_election(false),
             VoteResult::Lost => self.become_follower(self.term, None),
             VoteResult::Pending => {}

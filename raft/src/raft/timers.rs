@@ -41,6 +41,11 @@ impl Timers {
         }
     }
 
+    /// Returns the elapsed ticks after `ticks` more, or at the last tick before the timeout if that comes first.
+    pub(super) fn before_timeout(&self, ticks: u32) -> u32 {
+        self.elapsed_ticks.saturating_add(ticks).min(self.timeout_ticks - 1)
+    }
+
     fn heard_within(&self, length: Nanos) -> bool {
         self.hold || self.heard_at.is_some_and(|at| self.now.since(at) < length)
     }

@@ -15,6 +15,9 @@ impl<S: LogStorage> Raft<S> {
         }
         let free = term > self.term || self.may_vote_for(from);
         let granted = free && self.may_be_led_by(last_index, last_term);
+        if granted {
+            self.yield_to(from, last_index, last_term);
+        }
         // A grant names the candidate's term and promises nothing, so it does not wait for the disk. A
         // refusal contains our own term.
         let term = if granted { term } else { self.term };
