@@ -6,6 +6,7 @@
 //!   overdue                    sent or in doubt: Indeterminate, after the patience if there is one; else TimedOut
 //! ```
 
+use super::connections::Phase;
 use super::operations::{OpId, Operation, State};
 use super::{ClientCore, ConnectionId, Effect};
 use crate::client::{ClientError, ConnectError};
@@ -20,6 +21,8 @@ const REDIRECTS_MAX: u32 = 3;
 
 /// Pauses before the next attempt.
 enum Pause {
+    /// No pause.
+    None,
     /// No pause the first time, then growing pauses.
     Short,
     /// Growing pauses, at least this long.
@@ -349,7 +352,13 @@ impl ClientCore {
             self.fail(op, ClientError::TimedOut { last: why });
             return;
         }
-        self.retry(op, why, Pause::Short, now);
+        // The address has a pause of its own, and a node that is up may already know the next leader.
+        let asks_another = !sent
+            && operation.needs_leader()
+            && operation.redirects < REDIRECTS_MAX
+            && self.connections.iter().any(|(_, it)| it.phase == Phase::Ready);
+        operation.redirects += u32::from(asks_another);
+        self.retry(op, why, if asks_another { Pause::None } else { Pause::Short }, now);
     }
 
     fn retry(&mut self, op: OpId, why: String, pause: Pause, now: Nanos) {
@@ -358,10 +367,8 @@ impl ClientCore {
         operation.retries = operation.retries.saturating_add(1);
         let retries = operation.retries;
         let pause = match pause {
-            Pause::Short if retries == 1 => {
-                self.dispatch(op, now);
-                return;
-            }
+            Pause::None => return self.dispatch(op, now),
+            Pause::Short if retries == 1 => return self.dispatch(op, now),
             Pause::Short => self.health.backoff(retries, &mut self.random),
             Pause::AtLeast(least) => self.health.backoff(retries, &mut self.random).max(least),
             Pause::AtMost(most) => self.health.backoff(retries, &mut self.random).min(most),

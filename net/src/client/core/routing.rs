@@ -255,7 +255,10 @@ impl ClientCore {
             }
             None
         };
-        let lost = operation.retries >= LOST_RETRIES && !operation.retries.is_multiple_of(2);
+        let is_redirected =
+            operation.redirects > 0 && leader.is_some_and(|node| shard.replica_on(node).is_some());
+        let lost =
+            operation.retries >= LOST_RETRIES && !operation.retries.is_multiple_of(2) && !is_redirected;
         let way = if lost {
             any_node(table.map(), random).find_map(&mut way_to)
         } else {

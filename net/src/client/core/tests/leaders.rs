@@ -39,3 +39,34 @@ fn cached_connection_is_forgotten_when_it_closes() {
     script.down(one);
     assert_eq!(read(&mut script).0, two);
 }
+
+#[test]
+fn a_new_leader_is_found_within_one_pause() {
+    for election_ms in (500..1500).step_by(7) {
+        let (mut script, one, two) = Script::connected(config());
+        script.core.random = SplitMix64::seed_from_u64(election_ms);
+        let elected_at = script.now.after(Duration::from_millis(election_ms));
+        script.down(one);
+        script.submit(put("bar"), 1);
+        while script.completed.is_empty() {
+            let leader = Some(if script.now < elected_at { 1 } else { 3 });
+            if let Some((connection, address)) = script.dialled.pop() {
+                if address == "n1:7050" { script.down(connection) } else { script.up(connection, 3) }
+            } else if let Some((to, request)) = script.sent.pop() {
+                let mut map = test_map(1);
+                map.shards[1].leader = leader;
+                let result = match request.op {
+                    Op::ClusterMap => Ok(Answer::ClusterMap(map)),
+                    _ if to != two && leader == Some(3) => written(),
+                    _ => Err(Refusal::NotLeader { leader, epoch: 1 }),
+                };
+                script.reply(to, &request, result);
+            } else {
+                script.pass(Duration::from_millis(1));
+            }
+        }
+        assert_eq!(script.take_completed().1.ok(), written().ok());
+        let late = script.now.since(elected_at);
+        assert!(late <= config().retry_backoff_max, "{late:?} after an election of {election_ms} ms");
+    }
+}
