@@ -113,19 +113,19 @@ async fn check_linger(
         put().await.unwrap();
     }
     server.be_silent(true);
-    let (before, begun, mut puts) = (server.requests(), Instant::now(), Vec::new());
-    for count in [16, 17] {
-        while puts.len() < count {
-            let mut next = Box::pin(put());
-            assert_eq!(futures_lite::future::poll_once(&mut next).await, None);
-            puts.push(next);
-        }
-        while server.requests() < before + count {
+    let (before, mut begun, mut puts) = (server.requests(), Instant::now(), Vec::new());
+    // Replaces the oldest of 16 writes until that depth counts as steady.
+    for count in 1..=16 + 32 {
+        puts.truncate(15);
+        begun = Instant::now();
+        puts.insert(0, Box::pin(put()));
+        assert_eq!(futures_lite::future::poll_once(&mut puts[0]).await, None);
+        while count >= 47 && server.requests() < before + count {
             assert!(begun.elapsed() < TEST_TIME_MAX, "a write was never sent");
             sleep(Duration::from_millis(1)).await;
         }
     }
-    assert!(begun.elapsed() >= Duration::from_millis(20), "the last write did not wait");
+    assert!(begun.elapsed() >= Duration::from_millis(50), "the last write did not wait");
     assert_eq!(server.connections(), 1, "the last write left only with a retry");
 }
 

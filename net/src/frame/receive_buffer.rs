@@ -1,7 +1,8 @@
 //! Memory that sockets read into. It is zeroed once, and used again when all frames from it are dropped.
 //!
 //! A connection usually needs room while its last frames still wait for their turn. It then retires its buffer to a
-//! short list of its thread, and takes one from there that has become free.
+//! short list of its thread, and takes one from there that has become free. A connection that waits for data retires
+//! a free buffer too.
 //!
 //! **Invariant**: every byte of a buffer's allocation is initialised. It starts as zeros and never grows.
 
@@ -82,8 +83,12 @@ impl ReceiveBuffer {
             RETIRED.try_with(|it| it.borrow_mut().take(length)).ok().flatten().unwrap_or_else(fresh);
         next.room()[..self.received.len()].copy_from_slice(&self.received);
         next.advance(self.received.len());
-        let former = std::mem::replace(self, next);
-        let _ = RETIRED.try_with(|it| it.borrow_mut().add(former));
+        std::mem::replace(self, next).retire();
+    }
+
+    /// Lets any connection of this thread use the memory, once no frame refers to it.
+    pub fn retire(self) {
+        let _ = RETIRED.try_with(|it| it.borrow_mut().add(self));
     }
 }
 

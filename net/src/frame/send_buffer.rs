@@ -63,6 +63,14 @@ impl SendBuffer {
             .filter(|piece| !piece.is_empty())
     }
 
+    /// Returns the pieces for a vectored write.
+    #[cfg(any(feature = "glommio", feature = "tokio"))]
+    pub(crate) fn io_slices(&self) -> Vec<std::io::IoSlice<'_>> {
+        let mut slices = Vec::with_capacity(2 * self.shared.len() + 1);
+        self.pieces().for_each(|piece| slices.push(std::io::IoSlice::new(piece)));
+        slices
+    }
+
     /// Removes the content.
     pub fn clear(&mut self) {
         if self.copied.capacity() > KEPT_BYTES_MAX {

@@ -203,3 +203,21 @@ proptest! {
         while let Ok(Some(_)) = decoder.next_frame() {}
     }
 }
+
+#[cfg(feature = "glommio")]
+#[test]
+fn a_resting_decoder_shares_only_a_buffer_that_is_free() {
+    let bytes = frame_bytes(FrameKind::Request, 7, b"meta", b"payload");
+    let mut first = decoder();
+    let memory = first.unfilled().as_ptr();
+    first.feed(&bytes[..40]);
+    first.rest();
+    first.feed(&bytes[40..]);
+    let frame = first.next_frame().unwrap().unwrap();
+    first.rest();
+    decoder().unfilled().fill(0);
+    assert_eq!(frame.payload, "payload");
+    drop(frame);
+    first.rest();
+    assert_eq!((first.memory_bytes(), decoder().unfilled().as_ptr()), (0, memory));
+}

@@ -12,16 +12,14 @@
 //! A broken pipe must be an error, not a signal: the Rust runtime ignores `SIGPIPE`, keep it so.
 
 mod meter;
-mod requests;
 
-use super::linger::Linger;
 use super::link::{self, LinkError};
 use super::listener::duplicate;
 use super::signal::Signal;
 use super::socket::{Detached, Socket};
 use crate::credentials::Credentials;
 use crate::frame::{Frame, FrameDecoder, FrameError, FrameSink, SendBuffer};
-use crate::types::Limits;
+use crate::types::{Limits, RequestId};
 use bytes::{Bytes, BytesMut};
 use futures_lite::future::poll_fn;
 use glommio::net::TcpStream;
@@ -31,7 +29,7 @@ use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
-use std::task::{Poll, ready};
+use std::task::Poll;
 use std::time::Duration;
 
 /// The settings of a connection.
@@ -244,8 +242,6 @@ impl Connection {
             work: Signal::default(),
             room: Signal::default(),
             meter: OnceCell::new(),
-            linger: RefCell::default(),
-            yields: Cell::new(false),
         });
         let decoder = FrameDecoder::new(config.read_buffer_bytes, config.frame_bytes_max);
         Connection { reader: FrameReader { shared, decoder }, config }
@@ -273,7 +269,12 @@ impl FrameReader {
             if let Some(meter) = shared.meter.get() {
                 meter.before_read(decoder, cx.waker());
             }
-            let read = shared.stream.borrow_mut().poll_read(cx, decoder.unfilled());
+            let read = if shared.stream.borrow().poll_readable(cx).is_ready() {
+                shared.stream.borrow_mut().poll_read(cx, decoder.unfilled())
+            } else {
+                decoder.rest();
+                Poll::Pending
+            };
             shared.measure(|meter| meter.receiving.set(decoder.memory_bytes()));
             read
         })
@@ -306,6 +307,11 @@ impl FrameReader {
                 };
             }
         }
+    }
+
+    /// Returns the unverified ids of the received frames.
+    pub(super) fn peek_ids(&self) -> impl Iterator<Item = RequestId> + Clone {
+        self.decoder.peek_ids()
     }
 
     /// Changes the limit on a frame's body, from the next frame on, to what the peer's hello announced.
@@ -353,20 +359,25 @@ impl FrameSender {
     /// # Errors
     /// [`SenderClosed`]; `write` was not called.
     pub fn append_shared<R>(&self, write: impl FnOnce(&mut SendBuffer) -> R) -> Result<R, SenderClosed> {
+        self.queue(write).inspect(|_| self.flush())
+    }
+
+    /// Appends frames that may wait until [`FrameSender::flush`].
+    pub(super) fn queue<R>(&self, write: impl FnOnce(&mut SendBuffer) -> R) -> Result<R, SenderClosed> {
         let shared = &self.handle.shared;
         if shared.state.get() != State::Open {
             return Err(SenderClosed);
         }
-        let mut pending = shared.pending.borrow_mut();
-        let was_empty = pending.is_empty();
-        let result = write(&mut pending);
-        let wake = was_empty && !pending.is_empty();
-        drop(pending);
+        let result = write(&mut shared.pending.borrow_mut());
         shared.measure(|_| {});
-        if wake {
-            shared.work.notify();
-        }
         Ok(result)
+    }
+
+    /// Sends the queued frames at the end of this turn.
+    pub(super) fn flush(&self) {
+        if !self.handle.shared.pending.borrow().is_empty() {
+            self.handle.shared.work.notify();
+        }
     }
 
     /// Returns the number of bytes appended and not yet taken by the kernel.
@@ -473,9 +484,6 @@ struct Shared {
     /// Wakes the tasks that wait for the queue to shrink.
     room: Signal,
     meter: OnceCell<Meter>,
-    linger: RefCell<Linger>,
-    /// True if the writer should let the runnable tasks append first.
-    yields: Cell<bool>,
 }
 
 impl Shared {
@@ -514,14 +522,12 @@ impl Shared {
 
     /// Swaps the pending batch into `sending`. Returns false if there will be no more batches.
     async fn next_batch(&self, sending: &mut SendBuffer) -> bool {
-        let mut timer = None;
         poll_fn(|cx| {
             let mut pending = self.pending.borrow_mut();
             if self.state.get() == State::Broken {
                 return Poll::Ready(false);
             }
             if !pending.is_empty() {
-                ready!(self.poll_due(cx, &mut timer));
                 std::mem::swap(&mut *pending, sending);
                 self.sending_bytes.set(sending.len());
                 drop(pending);
@@ -567,8 +573,7 @@ impl Shared {
 async fn write_loop(shared: Rc<Shared>) {
     let mut sending = SendBuffer::default();
     while shared.next_batch(&mut sending).await {
-        let mut pieces: Vec<_> = sending.pieces().map(IoSlice::new).collect();
-        if let Err(error) = shared.send_all(&mut pieces).await {
+        if let Err(error) = shared.send_all(&mut sending.io_slices()).await {
             tracing::debug!(%error, "send failed, closing the connection");
             shared.fail();
             return;

@@ -163,6 +163,15 @@ impl Socket {
         self.stream.io().local_addr().map(address_text).unwrap_or_default()
     }
 
+    /// Waits until a read may find data.
+    pub(super) fn poll_readable(&self, cx: &Context<'_>) -> Poll<()> {
+        match self.layer {
+            // The session may hold data, or have a handshake to send.
+            Layer::Tls(_) => Poll::Ready(()),
+            _ => self.stream.poll_read(cx, |_| Ok(())).map(drop),
+        }
+    }
+
     /// Receives data. Returns 0 if the other end sends nothing more.
     pub fn poll_read(&mut self, cx: &mut Context<'_>, room: &mut [u8]) -> Poll<io::Result<usize>> {
         match &mut self.layer {

@@ -11,6 +11,7 @@ use crate::credentials::Credentials;
 use crate::map::ClusterMap;
 use crate::protocol::{Answer, ClusterIdentity, Encoder, FrameTooLong, Op, decode_cluster_identity};
 use crate::transport::attempts::first_connected;
+use crate::transport::linger::{Backlog, Flush, Linger};
 use crate::transport::link::{self, LinkError};
 use crate::transport::names::resolve;
 use crate::transport::signal::Signal;
@@ -39,6 +40,7 @@ pub(super) struct Driver {
     core: RefCell<ClientCore>,
     encoder: RefCell<Encoder>,
     slots: RefCell<Slots>,
+    linger: RefCell<Linger>,
     /// `None`: not connected yet.
     links: RefCell<BTreeMap<ConnectionId, Option<Link>>>,
     credentials: Credentials,
@@ -91,6 +93,7 @@ impl Driver {
         let driver = Rc::new(Driver {
             encoder: RefCell::new(Encoder::new(config.frame_bytes_max)),
             slots: RefCell::new(Slots::default()),
+            linger: RefCell::default(),
             links: RefCell::new(BTreeMap::new()),
             credentials: config.credentials.clone(),
             connect_timeout: config.connect_timeout,
@@ -187,6 +190,7 @@ impl Driver {
             }
         }
         let earlier = self.core.borrow().deadline_before(self.armed.get(), now);
+        let earlier = self.linger.borrow().deadline_or(earlier).filter(|at| *at < self.armed.get());
         if let Some(earlier) = earlier {
             self.armed.set(earlier);
             self.wake_timer();
@@ -206,14 +210,25 @@ impl Driver {
         let mut encoder = self.encoder.borrow_mut();
         encoder.set_frame_bytes_max(*frame_bytes_max);
         // A closed sender belongs to a connection whose reader is about to report its end.
-        let encoded = sender.append_shared(|out| encoder.request_shared(request, out));
+        let encoded = sender.queue(|out| encoder.request_shared(request, out));
         if let Ok(Ok(())) = encoded {
-            sender.on_request(request, self.slots.borrow().occupied());
+            let requests = self.slots.borrow().occupied();
+            let backlog = Backlog { requests, connections: links.len(), queued_bytes: sender.queued_bytes() };
+            let flush = self.linger.borrow_mut().on_request(request, backlog, now);
+            match flush {
+                Flush::Nothing => {}
+                Flush::Own => sender.flush(),
+                Flush::All => self.flush(),
+            }
         }
         drop((links, core, encoder));
         if let Ok(Err(FrameTooLong { length, limit })) = encoded {
             self.core.borrow_mut().handle(Event::Unsendable { id, length, limit }, now);
         }
+    }
+
+    fn flush(&self) {
+        self.links.borrow().values().flatten().for_each(|link| link.sender.flush());
     }
 
     fn unlink(&self, connection: ConnectionId) {
@@ -270,7 +285,7 @@ impl Driver {
                     Ok(Some(frame)) => {
                         if let Some(event) = link::event_of(id, &frame)? {
                             if let Event::Reply { reply, .. } = &event {
-                                reader.on_reply(reply);
+                                self.linger.borrow_mut().on_reply(reply, now);
                             }
                             self.core.borrow_mut().handle(event, now);
                             // The woken callers run after this task, and the writers after them. So all
@@ -302,7 +317,7 @@ async fn run_link(driver: Rc<Driver>, id: ConnectionId, address: Arc<str>, wants
 
 async fn run_timer(driver: Rc<Driver>) {
     while !driver.closed.get() {
-        let next = driver.core.borrow().next_deadline();
+        let next = driver.linger.borrow().deadline_or(driver.core.borrow().next_deadline());
         driver.armed.set(next.unwrap_or(Nanos(u64::MAX)));
         let rearmed = poll_fn(|cx| {
             if driver.rearm.take() {
@@ -323,6 +338,9 @@ async fn run_timer(driver: Rc<Driver>) {
             future::or(rearmed, sleep).await;
         }
         if driver.now() >= next && !driver.closed.get() {
+            if driver.linger.borrow_mut().on_deadline(driver.now()) {
+                driver.flush();
+            }
             driver.handle(Event::Deadline);
         }
     }

@@ -11,7 +11,7 @@ use crate::frame::{FrameDecoder, SendBuffer};
 use crate::map::{ClusterMap, SlotRange};
 use crate::protocol::{Answer, ClusterIdentity, Encoder, FrameTooLong, Op, decode_cluster_identity};
 use crate::transport::attempts::first_connected;
-use crate::transport::linger::Linger;
+use crate::transport::linger::{Backlog, Flush, Linger};
 use crate::transport::link::{self, LinkError};
 use crate::transport::slots::Slots;
 use crate::types::{Nanos, RequestId};
@@ -41,7 +41,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 struct Link {
     /// Encoded data that the writing task has not taken yet.
     pending: SendBuffer,
-    linger: Linger,
+    /// True if that task has been notified of them.
+    is_due: bool,
     work: Arc<Notify>,
     /// Longest frame that the server accepts, once its hello has named it.
     frame_bytes_max: u32,
@@ -53,6 +54,7 @@ struct State {
     core: ClientCore,
     encoder: Encoder,
     slots: Slots,
+    linger: Linger,
     links: BTreeMap<ConnectionId, Link>,
     /// Taken once the cluster was found, or could not be found.
     bootstrap: Option<oneshot::Sender<Result<(), ConnectError>>>,
@@ -118,6 +120,7 @@ impl Driver {
             core: ClientCore::new(config, seed)?,
             encoder: Encoder::new(frame_bytes_max),
             slots: Slots::default(),
+            linger: Linger::default(),
             links: BTreeMap::new(),
             bootstrap: Some(bootstrap),
             armed: Nanos(u64::MAX),
@@ -190,6 +193,7 @@ impl Driver {
             woken.extend(self.perform(&mut state, effect, now));
         }
         let earlier = state.core.deadline_before(state.armed, now);
+        let earlier = state.linger.deadline_or(earlier).filter(|at| *at < state.armed);
         state.armed = earlier.unwrap_or(state.armed);
         drop(state);
         if earlier.is_some() {
@@ -207,8 +211,8 @@ impl Driver {
                 let dial = run_link(Arc::clone(self), connection, address, wants_core, Arc::clone(&work));
                 let task = self.runtime.spawn(dial).abort_handle();
                 let frame_bytes_max = self.frame_bytes_max;
-                let (pending, linger) = Default::default();
-                let link = Link { pending, linger, work, frame_bytes_max, task };
+                let link =
+                    Link { pending: SendBuffer::default(), is_due: false, work, frame_bytes_max, task };
                 state.links.insert(connection, link);
             }
             Effect::Send { connection, id } => state.send(connection, id, now),
@@ -300,7 +304,7 @@ impl Driver {
             decoder.advance(count);
             let read = self.take_frames(id, &mut decoder, &mut greeted, &mut events);
             if !events.is_empty() {
-                self.act(|state, now| state.receive(id, &mut events, now));
+                self.act(|state, now| state.receive(&mut events, now));
             }
             read?;
         }
@@ -350,69 +354,74 @@ impl Driver {
         mut writer: impl AsyncWrite + Unpin,
         work: &Notify,
     ) -> Result<std::convert::Infallible, LinkError> {
-        let (mut sending, mut delay) = (SendBuffer::default(), None);
+        let mut sending = SendBuffer::default();
         loop {
-            match delay {
-                Some(delay) => or(work.notified(), sleep(delay)).await,
-                None => work.notified().await,
-            }
+            work.notified().await;
             // tokio runs a woken task before those that are already in its queue. Without this yield, callers
             // whose replies came together would each cause a system call of their own.
             let has_other_callers = self.lock().slots.occupied() > 1;
             if has_other_callers {
                 yield_now().await;
             }
-            delay = self.lock().links.get_mut(&id).ok_or(LinkError::Closed)?.take_batch(&mut sending);
-            let mut pieces: Vec<_> = sending.pieces().map(IoSlice::new).collect();
-            send_pieces(&mut writer, &mut pieces).await?;
+            self.lock().links.get_mut(&id).ok_or(LinkError::Closed)?.take_batch(&mut sending);
+            send_pieces(&mut writer, &mut sending.io_slices()).await?;
             sending.clear();
         }
     }
 }
 
 impl Link {
-    /// Swaps the pending data into `sending`, or returns the time for which they should linger.
-    fn take_batch(&mut self, sending: &mut SendBuffer) -> Option<Duration> {
-        let delay = self.linger.delay(Instant::now);
-        if delay.is_none() {
-            std::mem::swap(&mut self.pending, sending);
+    /// Wakes the writing task, which runs elsewhere, if there are pending data.
+    fn flush(&mut self) {
+        if !self.pending.is_empty() && !std::mem::replace(&mut self.is_due, true) {
+            self.work.notify_one();
         }
-        delay
+    }
+
+    /// Swaps the pending data into `sending`.
+    fn take_batch(&mut self, sending: &mut SendBuffer) {
+        std::mem::swap(&mut self.pending, sending);
+        self.is_due = false;
     }
 }
 
 impl State {
     /// Handles the events of one read from a connection.
-    fn receive(&mut self, connection: ConnectionId, events: &mut Vec<Event>, now: Nanos) {
-        let mut replies = events.iter().filter_map(|event| match event {
+    fn receive(&mut self, events: &mut Vec<Event>, now: Nanos) {
+        let replies = events.iter().filter_map(|event| match event {
             Event::Reply { reply, .. } => Some(reply),
             _ => None,
         });
         self.slots.prefetch(self.core.prefetch(replies.clone().map(|reply| reply.id)));
-        if let Some(link) = self.links.get_mut(&connection)
-            && replies.any(|reply| link.linger.on_reply(reply, Instant::now))
-        {
-            link.work.notify_one();
-        }
+        replies.for_each(|reply| self.linger.on_reply(reply, now));
         events.drain(..).for_each(|event| self.core.handle(event, now));
     }
 
     fn send(&mut self, connection: ConnectionId, id: RequestId, now: Nanos) {
+        let (requests, connections) = (self.slots.occupied(), self.links.len());
         let Some(link) = self.links.get_mut(&connection) else { return };
         let Some(request) = self.core.request(id) else { return };
         self.encoder.set_frame_bytes_max(link.frame_bytes_max);
-        let was_empty = link.pending.is_empty();
         match self.encoder.request_shared(request, &mut link.pending) {
             Ok(()) => {
-                if link.linger.on_request(request, link.pending.len(), self.slots.occupied()) || was_empty {
-                    // This wakes the writing task of this driver, which runs elsewhere.
-                    link.work.notify_one();
+                let backlog = Backlog { requests, connections, queued_bytes: link.pending.len() };
+                match self.linger.on_request(request, backlog, now) {
+                    Flush::Nothing => {}
+                    Flush::Own => link.flush(),
+                    Flush::All => self.links.values_mut().for_each(Link::flush),
                 }
             }
             Err(FrameTooLong { length, limit }) => {
                 self.core.handle(Event::Unsendable { id, length, limit }, now);
             }
         }
+    }
+
+    fn on_deadline(&mut self, now: Nanos) {
+        if self.linger.on_deadline(now) {
+            self.links.values_mut().for_each(Link::flush);
+        }
+        self.core.handle(Event::Deadline, now);
     }
 
     fn end_bootstrap(&mut self, result: Result<(), ConnectError>) {
@@ -496,7 +505,7 @@ async fn run_timer(guard: EndOfRuntime) {
     loop {
         let next = {
             let mut state = driver.lock();
-            let next = state.core.next_deadline();
+            let next = state.linger.deadline_or(state.core.next_deadline());
             state.armed = next.unwrap_or(Nanos(u64::MAX));
             next
         };
@@ -509,7 +518,7 @@ async fn run_timer(guard: EndOfRuntime) {
             or(driver.rearmed.notified(), sleep(pause)).await;
         }
         if driver.now() >= next {
-            driver.act(|state, now| state.core.handle(Event::Deadline, now));
+            driver.act(State::on_deadline);
         }
     }
 }
