@@ -285,8 +285,10 @@ impl Measurement {
         }
         let pacer = this.clone();
         let pacer = runtime::spawn(async move {
-            if let Some(arrivals) = &pacer.arrivals {
-                arrivals.pace().await;
+            match &pacer.arrivals {
+                Some(arrivals) => arrivals.pace().await,
+                // Only a schedule needs exact timers.
+                None => runtime::wait_directly().await,
             }
         });
         this.tick_until_the_end().await;

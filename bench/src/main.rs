@@ -47,6 +47,13 @@ use clap::{CommandFactory, Parser};
 use crate::cli::{Cli, Command, Plan};
 use crate::report::{Report, json, plot, table};
 
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+/// The allocator's options. Values are spread over a pool of megabytes, so each would miss the TLB without huge pages.
+#[unsafe(export_name = "malloc_conf")]
+static ALLOCATOR_OPTIONS: &[u8; 11] = b"thp:always\0";
+
 fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Measure(options) => measure(options.plan().unwrap_or_else(|error| {

@@ -9,10 +9,13 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use glommio::{LocalExecutorBuilder, Placement};
+use net::transport::{alarms, readiness};
 use tokio::runtime::LocalOptions;
 
 /// The executor does no disk I/O, so this is the least memory that glommio accepts.
 const EXECUTOR_IO_BYTES: usize = 64 * 1024;
+/// Time for which a busy executor may leave its timers unchecked.
+const PREEMPT: Duration = Duration::from_millis(10);
 /// glommio refuses to start with a lower limit on locked memory.
 const LOCKED_BYTES_MIN: libc::rlim_t = 512 * 1024;
 /// `IORING_OP_TEE`, the last operation that Linux 5.8 knows. glommio needs that version.
@@ -65,8 +68,10 @@ impl Runtime {
         CURRENT.set(self);
         match self {
             Self::Glommio => {
-                let builder = LocalExecutorBuilder::new(Placement::Unbound).io_memory(EXECUTOR_IO_BYTES);
-                Ok(builder.make().map_err(|error| io::Error::other(error.to_string()))?.run(work))
+                let builder = LocalExecutorBuilder::new(Placement::Unbound)
+                    .io_memory(EXECUTOR_IO_BYTES)
+                    .preempt_timer(PREEMPT);
+                alarms::run(&builder.make().map_err(|error| io::Error::other(error.to_string()))?, work)
             }
             Self::Tokio => {
                 // A `LocalSet` would have a queue of its own, and let the connections send before all places
@@ -115,6 +120,14 @@ pub async fn sleep(time: Duration) {
     match Runtime::current() {
         Runtime::Glommio => glommio::timer::sleep(time).await,
         Runtime::Tokio => tokio::time::sleep(time).await,
+    }
+}
+
+/// Lets a busy glommio executor sleep in epoll, as the nodes and tokio do. That saves CPU time, but delays timers.
+pub async fn wait_directly() {
+    if Runtime::current() == Runtime::Glommio {
+        // After an error, the executor sleeps in its usual way.
+        let _ = readiness::wait_directly(PREEMPT, || true).await;
     }
 }
 

@@ -1,4 +1,4 @@
-//! The cluster as the load uses it: writes, reads, and the kinds of failure. Only this file uses `net`.
+//! The cluster as the load uses it: writes, reads, and the kinds of failure.
 
 use std::time::Duration;
 

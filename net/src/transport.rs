@@ -2,6 +2,7 @@
 //!
 //! - [`listener`]: bind (a port in use is an error) and accept raw descriptors.
 //! - [`readiness`]: one epoll instance for the descriptors of an executor.
+//! - [`alarms`]: timers that keep an executor from oversleeping.
 //! - [`socket`]: one TCP connection, with or without TLS.
 //! - [`connection`]: frames over one TCP connection, with one receive per wake-up and one send per turn. A
 //!   connection can move to another core's executor, together with the data that it has already read.
@@ -12,6 +13,8 @@
 //! all clients share (`client::methods`). Drivers share the handling of connections in `link`, that of waiting
 //! requests in `slots`, that of batches in `linger`, and that of hosts with several addresses in `attempts`.
 
+#[cfg(feature = "glommio")]
+pub mod alarms;
 #[cfg(any(feature = "glommio", feature = "tokio"))]
 mod attempts;
 #[cfg(feature = "blocking")]

@@ -2,15 +2,12 @@
 
 use std::future::Future;
 use std::io;
-use std::os::unix::thread::JoinHandleExt;
-use std::pin::Pin;
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::task::{Context, Waker};
+use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use glommio::timer::Timer;
 use glommio::{Latency, LocalExecutorBuilder, Placement, Shares};
+use net::transport::alarms;
 
 use crate::host::IO_MEMORY_BYTES;
 
@@ -21,8 +18,6 @@ const RING_DEPTH: usize = 1024;
 pub(super) const PREEMPT: Duration = Duration::from_millis(2);
 /// The same for an executor that spins, and so checks them whenever it is idle.
 const SPINNING_PREEMPT: Duration = Duration::from_millis(5);
-/// The shortest of the [`Alarms`].
-const ALARM_MIN: Duration = Duration::from_millis(100);
 
 /// Starts the executor of a core, pinned to `cpu` if given. `spin` is the time for which it polls before it
 /// sleeps.
@@ -82,9 +77,6 @@ where
 }
 
 /// Starts an executor on a new thread, and returns once it has started `work`.
-///
-/// Only a task can set the [`Alarms`], but glommio may fall asleep before its first task. So this thread interrupts the
-/// executor's sleep with a signal until the alarms are set.
 fn spawn<F, W>(
     name: String,
     builder: LocalExecutorBuilder,
@@ -95,82 +87,16 @@ where
     W: Future + 'static,
     W::Output: Send + 'static,
 {
-    // Carries the result of creating the executor, and closes when the alarms are set.
     let (progress, reports) = mpsc::channel();
     let thread = thread::Builder::new().name(name).spawn(move || {
-        accept_interruptions();
-        let executor = builder.make();
-        let _ = progress.send(executor.as_ref().map(drop).map_err(ToString::to_string));
-        Some(executor.ok()?.run(async move {
-            let alarms = Alarms::set();
-            drop(progress);
-            awake(alarms, work()).await
-        }))
+        let work = async {
+            let _ = progress.send(Ok(()));
+            work().await
+        };
+        let executor = builder.make().map_err(|error| io::Error::other(error.to_string()));
+        let result = executor.and_then(|executor| alarms::run(&executor, work));
+        result.map_err(|error| progress.send(Err(error))).ok()
     })?;
-    reports.recv().map_err(io::Error::other)?.map_err(io::Error::other)?;
-    while reports.recv_timeout(ALARM_MIN) == Err(RecvTimeoutError::Timeout) {
-        // SAFETY: the thread is neither joined nor detached, so its id is valid.
-        unsafe { libc::pthread_kill(thread.as_pthread_t(), libc::SIGURG) };
-    }
+    reports.recv().map_err(io::Error::other)??;
     Ok(thread)
-}
-
-/// Makes SIGURG end a wait for io_uring, and do nothing else.
-fn accept_interruptions() {
-    extern "C" fn ignore(_: libc::c_int) {}
-    // SAFETY: the handler does nothing. With signal(3), the kernel restarts the other system calls.
-    unsafe { libc::signal(libc::SIGURG, ignore as *const () as libc::sighandler_t) };
-}
-
-/// Runs `work` on an executor that can never sleep forever.
-async fn awake<T>(mut alarms: Alarms, work: impl Future<Output = T>) -> T {
-    let keep = glommio::spawn_local(async move {
-        loop {
-            glommio::timer::sleep(ALARM_MIN / 4).await;
-            alarms.set_again();
-        }
-    });
-    let result = work.await;
-    keep.cancel().await;
-    result
-}
-
-/// Timers that always end in the future.
-///
-/// If the preemption timer expires before the first runnable task has run, because the thread or the whole
-/// host stood still at that moment, glommio assumes that nothing is runnable, and sleeps. Then only the next
-/// timer or earlier I/O wakes it. If all those have completed as well, it would sleep forever. At least one
-/// of these timers is longer than the standstill, so a core oversleeps at most by the length of the shortest
-/// such timer.
-struct Alarms(Vec<Alarm>);
-
-struct Alarm {
-    length: Duration,
-    set: Instant,
-    /// The timer is cancelled when it is dropped.
-    _timer: Timer,
-}
-
-impl Alarms {
-    /// Starts all timers.
-    fn set() -> Alarms {
-        let lengths = [1, 10, 100, 1_000, 10_000].map(|factor| factor * ALARM_MIN);
-        Alarms(lengths.into_iter().map(Alarm::set).collect())
-    }
-
-    /// Restarts the timers that have passed half of their time. Call this often.
-    fn set_again(&mut self) {
-        for alarm in self.0.iter_mut().filter(|alarm| alarm.set.elapsed() >= alarm.length / 2) {
-            *alarm = Alarm::set(alarm.length);
-        }
-    }
-}
-
-impl Alarm {
-    fn set(length: Duration) -> Alarm {
-        let mut timer = Timer::new(length);
-        // A timer starts with its first poll. No task waits for it: its only purpose is to wake the executor.
-        let _ = Pin::new(&mut timer).poll(&mut Context::from_waker(Waker::noop()));
-        Alarm { length, set: Instant::now(), _timer: timer }
-    }
 }

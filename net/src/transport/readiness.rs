@@ -2,7 +2,7 @@
 //!
 //! glommio would submit a poll to io_uring after every receive, and each completed poll interrupts the executor's CPU, even
 //! while it is busy. Here glommio polls only the epoll instance, so the data that arrive during a turn interrupt nothing.
-//! A server can also [wait there directly](wait_directly).
+//! A busy executor can also [wait there directly](wait_directly).
 //!
 //! **Invariant**: events are edge-triggered, so a descriptor counts as readable until its owner has emptied it.
 
