@@ -63,17 +63,16 @@ impl FrameDecoder {
 
     /// Frees a long buffer that contains no data, and starts again with a short one.
     pub fn shrink(&mut self) {
-        if self.buffered_bytes() == 0 && self.memory_bytes().max(self.buffer_bytes) > BUFFER_BYTES_MIN {
+        if self.buffered_bytes() == 0 && self.memory_bytes() > BUFFER_BYTES_MIN {
             (self.buffer, self.buffer_bytes) = (ReceiveBuffer::default(), BUFFER_BYTES_MIN);
         }
     }
 
-    /// Leaves an empty buffer to the thread's other connections, while it is still in the CPU's cache. The buffer of
-    /// a long frame stays for the next one.
+    /// Leaves an empty buffer to the thread's other connections, while it is still in the CPU's cache. A buffer that has
+    /// grown stays until [`FrameDecoder::shrink`].
     #[cfg(feature = "glommio")]
     pub(crate) fn rest(&mut self) {
-        if self.buffered_bytes() == 0 && self.memory_bytes() <= self.buffer_bytes_max && self.buffer.rewind()
-        {
+        if self.buffered_bytes() == 0 && self.memory_bytes() == BUFFER_BYTES_MIN && self.buffer.rewind() {
             std::mem::take(&mut self.buffer).retire();
         }
     }

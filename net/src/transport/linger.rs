@@ -18,9 +18,10 @@ use crate::types::{Nanos, RequestId};
 /// Number of unfinished requests from which rounds pay: in all, and for each connection.
 const DEPTH_MIN: usize = 16;
 const CONNECTION_DEPTH_MIN: usize = 4;
-/// The depth is steady after this many requests.
+/// The depth is steady after this many requests. Each overdue round doubles that, and each full one undoes a doubling.
 const STEADY_REQUESTS: usize = 32;
-/// It may fall by 1/N, because callers on other threads may be between two requests.
+const DOUBLINGS_MAX: u32 = 8;
+/// The depth may fall by 1/N, because callers on other threads may be between two requests.
 const SLACK_PARTS: usize = 8;
 /// A batch of this size on one connection is worth its cost.
 const BATCH_REQUESTS: usize = 32;
@@ -68,11 +69,14 @@ pub(super) struct Linger {
     /// The number of unfinished requests, and for how many requests it has been steady.
     depth: usize,
     steady_requests: usize,
+    doublings: u32,
     round: Option<Round>,
+    /// True if nothing was left to wait for after the last replies.
+    is_drained: bool,
     /// A request, and the time at which it was sent. The first answer to it or to a later one is a sample of the latency.
     probe: Option<(RequestId, Nanos)>,
-    /// The moving average of the samples, and the least one.
-    latency: Option<(Duration, Duration)>,
+    /// By kind: the moving average of the samples, and the least one.
+    latencies: [Option<(Duration, Duration)>; 3],
 }
 
 /// The requests that linger.
@@ -87,10 +91,9 @@ impl Linger {
     /// Notes a request that was appended to the queue of its connection.
     pub(super) fn on_request(&mut self, request: &Request, backlog: Backlog, now: Nanos) -> Flush {
         self.observe(&request.op, backlog.requests);
-        let lingering = self.round.as_ref().map_or(0, |round| round.requests);
-        let has_room = lingering + 1 < backlog.requests.min(BATCH_REQUESTS * backlog.connections)
+        let has_room = self.lingering() + 1 < backlog.requests.min(BATCH_REQUESTS * backlog.connections)
             && backlog.queued_bytes < BATCH_BYTES;
-        if has_room && self.is_steady(backlog.connections) {
+        if has_room && !self.is_drained && self.is_steady(backlog.connections) {
             if self.round.is_none() {
                 let round = |wait| Round { first: request.id, requests: 0, deadline: now.after(wait) };
                 self.round = self.longest_wait().map(round);
@@ -102,21 +105,39 @@ impl Linger {
         }
         let (first, flush) =
             self.round.take().map_or((request.id, Flush::Own), |round| (round.first, Flush::All));
+        self.doublings = self.doublings.saturating_sub((flush == Flush::All && !has_room).into());
         self.probe.get_or_insert((first, now));
         flush
     }
 
     /// Notes a reply.
     pub(super) fn on_reply(&mut self, reply: &Reply, now: Nanos) {
+        self.is_drained = false;
         // The ids of a client rise, and wrap around.
         let probe = self.probe.take_if(|(first, _)| reply.id.0.wrapping_sub(first.0).cast_signed() >= 0);
         // A refusal has not waited for a disk.
         if let (Some((_, sent_at)), Ok(_)) = (probe, &reply.result) {
             let last = now.since(sent_at);
-            self.latency = Some(self.latency.map_or((last, last), |(usual, least)| {
-                ((7 * usual + last) / 8, last.min(least + least / AGING_PARTS))
+            let latency = &mut self.latencies[self.kind as usize];
+            *latency = Some(latency.map_or((last, last), |(usual, least)| {
+                // One answer after an outage is no standing queue.
+                ((7 * usual + last.min(4 * usual + QUEUE_MIN)) / 8, last.min(least + least / AGING_PARTS))
             }));
         }
+    }
+
+    /// True if a round would have no answer to wait for. `unanswered` counts the requests on all connections, sent or not.
+    /// Ask after a batch of replies; if true, let their callers run, and then call [`Linger::after_callers`].
+    pub(super) fn runs_dry(&self, unanswered: impl FnOnce() -> usize) -> bool {
+        self.depth >= DEPTH_MIN && unanswered() <= self.lingering()
+    }
+
+    /// Returns true if the driver must send all queues, because the callers have not filled the round.
+    pub(super) fn after_callers(&mut self, unanswered: usize, now: Nanos) -> bool {
+        self.is_drained = self.runs_dry(|| unanswered);
+        let Some(round) = self.round.take_if(|_| self.is_drained) else { return false };
+        self.probe.get_or_insert((round.first, now));
+        true
     }
 
     /// Returns the earlier of `other` and the time at which to call [`Linger::on_deadline`].
@@ -128,9 +149,13 @@ impl Linger {
     pub(super) fn on_deadline(&mut self, now: Nanos) -> bool {
         let is_overdue = self.round.take_if(|round| round.deadline <= now).is_some();
         if is_overdue {
-            self.steady_requests = 0;
+            (self.steady_requests, self.doublings) = (0, DOUBLINGS_MAX.min(self.doublings + 1));
         }
         is_overdue
+    }
+
+    fn lingering(&self) -> usize {
+        self.round.as_ref().map_or(0, |round| round.requests)
     }
 
     fn observe(&mut self, op: &Op, depth: usize) {
@@ -140,7 +165,7 @@ impl Linger {
             _ => Kind::Other,
         };
         if kind != self.kind {
-            *self = Linger { kind, round: self.round.take(), ..Linger::default() };
+            (self.kind, self.steady_requests, self.probe) = (kind, 0, None);
         }
         if (self.depth - self.depth / SLACK_PARTS..=self.depth).contains(&depth) {
             self.steady_requests += 1;
@@ -151,13 +176,13 @@ impl Linger {
 
     fn is_steady(&self, connections: usize) -> bool {
         self.kind != Kind::Other
-            && self.steady_requests >= STEADY_REQUESTS
+            && self.steady_requests >= STEADY_REQUESTS << self.doublings
             && self.depth >= DEPTH_MIN.max(CONNECTION_DEPTH_MIN * connections)
     }
 
     /// Returns `None` unless requests spend at least half of their time in queues.
     fn longest_wait(&self) -> Option<Duration> {
-        let (usual, least) = self.latency?;
+        let (usual, least) = self.latencies[self.kind as usize]?;
         (usual >= least + least.max(QUEUE_MIN)).then(|| WAIT_MAX.min(WAIT_FACTOR * usual))
     }
 }

@@ -124,6 +124,12 @@ impl Connection {
 }
 
 impl ClientCore {
+    /// Returns the number of requests that the driver was told to send, and that still wait for their reply.
+    #[cfg(any(feature = "glommio", feature = "tokio"))]
+    pub(crate) fn unanswered(&self) -> usize {
+        self.connections.live.values().map(|connection| connection.in_flight).sum()
+    }
+
     /// Opens a connection. `replica` is the core that it is meant for.
     pub(super) fn open(
         &mut self,

@@ -299,6 +299,12 @@ impl Driver {
                     Err(error) => return Err(error.into()),
                 }
             }
+            if self.linger.borrow().runs_dry(|| self.core.borrow().unanswered()) {
+                future::yield_now().await;
+                if self.linger.borrow_mut().after_callers(self.core.borrow().unanswered(), self.now()) {
+                    self.flush();
+                }
+            }
             if reader.fill().await? == 0 {
                 return Err(LinkError::Closed);
             }

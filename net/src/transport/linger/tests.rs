@@ -141,7 +141,7 @@ fn refusals_and_answers_to_earlier_requests_are_no_samples() {
     let probe = client.send();
     client.answer(earlier, MS);
     client.answer(probe, MS);
-    assert_eq!(client.linger.latency, Some((2 * MS, 2 * MS)));
+    assert_eq!(client.linger.latencies[Kind::Get as usize], Some((2 * MS, 2 * MS)));
 }
 
 #[test]
@@ -154,4 +154,35 @@ fn an_unanswered_request_delays_others_only_until_the_deadline() {
     assert!(client.linger.on_deadline(deadline));
     assert_eq!(client.request(STEADY), Flush::Own);
     assert_eq!(Client::after(get(), MS, 100 * MS).linger.longest_wait(), Some(WAIT_MAX));
+}
+
+#[test]
+fn a_round_that_nobody_fills_leaves_after_the_last_answer() {
+    let mut client = Client::lingering(STEADY);
+    assert!(!client.linger.runs_dry(|| 2) && !client.linger.after_callers(2, client.now));
+    assert!(client.linger.runs_dry(|| 1) && client.linger.after_callers(1, client.now));
+    assert_eq!(client.request(STEADY), Flush::Own, "a caller that comes late has nothing to wait for");
+    client.answer(client.last, 3 * MS);
+    assert_eq!(client.request(STEADY), Flush::Nothing);
+}
+
+#[test]
+fn a_stuck_request_makes_rounds_rare() {
+    let mut client = Client::lingering(STEADY);
+    for doublings in 1..=4 {
+        assert!(client.linger.on_deadline(client.now.after(WAIT_MAX)));
+        assert_eq!(client.requests_until(Flush::Nothing, STEADY), Some(STEADY_REQUESTS << doublings));
+    }
+    assert_eq!(client.requests_until(Flush::All, STEADY), Some(31));
+    assert_eq!(client.linger.doublings, 3);
+}
+
+#[test]
+fn one_unusual_call_does_not_change_the_verdict() {
+    let mut busy = Client { op: Op::ClusterMap, ..Client::after(get(), MS, 3 * MS) };
+    busy.call(MS);
+    assert!(Client { op: get(), ..busy }.lingers(STEADY));
+    let mut idle = Client::after(get(), MS, MS);
+    idle.call(2000 * MS);
+    assert!(!idle.lingers(STEADY));
 }

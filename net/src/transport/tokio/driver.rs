@@ -306,6 +306,10 @@ impl Driver {
             if !events.is_empty() {
                 self.act(|state, now| state.receive(&mut events, now));
             }
+            if self.lock().runs_dry() {
+                yield_now().await;
+                self.act(State::after_callers);
+            }
             read?;
         }
     }
@@ -414,6 +418,16 @@ impl State {
             Err(FrameTooLong { length, limit }) => {
                 self.core.handle(Event::Unsendable { id, length, limit }, now);
             }
+        }
+    }
+
+    fn runs_dry(&self) -> bool {
+        self.linger.runs_dry(|| self.core.unanswered())
+    }
+
+    fn after_callers(&mut self, now: Nanos) {
+        if self.linger.after_callers(self.core.unanswered(), now) {
+            self.links.values_mut().for_each(Link::flush);
         }
     }
 
