@@ -269,7 +269,9 @@ impl FrameReader {
             if let Some(meter) = shared.meter.get() {
                 meter.before_read(decoder, cx.waker());
             }
-            let read = if shared.stream.borrow().poll_readable(cx).is_ready() {
+            // An unfinished frame gets its room at once, so that it counts against the owner's limit.
+            let read = if decoder.buffered_bytes() > 0 || shared.stream.borrow().poll_readable(cx).is_ready()
+            {
                 shared.stream.borrow_mut().poll_read(cx, decoder.unfilled())
             } else {
                 decoder.rest();
