@@ -41,7 +41,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 struct Link {
     /// Encoded data that the writing task has not taken yet.
     pending: SendBuffer,
-    /// True if that task has been notified of them.
+    /// True if the writing task has been woken for the pending data.
     is_due: bool,
     work: Arc<Notify>,
     /// Longest frame that the server accepts, once its hello has named it.
