@@ -14,7 +14,6 @@
 //! **Invariants**: a returned frame is complete and its checksums are valid; its `meta` and `payload` are
 //! slices of the read buffer; after a fatal [`FrameError`] the decoder returns no more frames.
 
-mod crc;
 mod decoder;
 mod receive_buffer;
 mod send_buffer;
@@ -26,7 +25,7 @@ use crate::generated::frame as wire;
 use crate::types::{RequestId, wide};
 use bytes::{BufMut, Bytes, BytesMut};
 use checksum::Checksum;
-use crc::crc;
+use checksum::crc;
 
 /// Length of a frame header.
 pub const HEADER_BYTES: usize = 32;
@@ -276,7 +275,7 @@ pub(crate) fn write_shared<'a>(
     let (mut payload_bytes, mut crc) = (0, crc(meta));
     for (piece, checksum) in payload.clone() {
         payload_bytes += piece.len();
-        crc = if checksum.is_known() { checksum.append_to(crc, piece) } else { crc::append(crc, piece) };
+        crc = checksum.append_to(crc, piece);
     }
     let header = OpenHeader::new(kind, id, meta.len(), payload_bytes, limit)?;
     out.tail().put_slice(&header.close(crc));

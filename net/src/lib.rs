@@ -31,7 +31,6 @@ pub mod client;
 pub mod credentials;
 pub mod map;
 pub mod peer;
-mod prefetch;
 pub mod protocol;
 #[doc(inline)]
 pub use resp;

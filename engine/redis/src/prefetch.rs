@@ -1,8 +1,6 @@
 //! Hints for the CPU's cache. A command on a large collection spends much of its time waiting for memory, and the misses of
 //! a search depend on each other. Prefetches overlap instead.
 
-use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-
 const LINE_BYTES: usize = 64;
 const MEMORY_PAGE_BYTES: usize = 4096;
 /// Usual size of the table of cells, with which a page begins.
@@ -11,8 +9,7 @@ const TABLE_BYTES: usize = 256;
 /// Starts to load the line in which a value begins.
 #[inline]
 pub(crate) fn load_line<T>(value: &T) {
-    // SAFETY: every x86-64 CPU has this instruction, and it changes no memory.
-    unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(value).cast()) };
+    cpu_cache::load_line(value);
 }
 
 /// Starts to load these bytes.

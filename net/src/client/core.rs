@@ -203,8 +203,6 @@ pub struct ClientCore {
 const REQUEST_META_BYTES: usize = 160;
 const MUTATION_META_BYTES: usize = 32;
 const PIECE_META_BYTES: usize = 16;
-/// The CPU itself prefetches the rest of a longer value.
-const PREFETCHED_BYTES_MAX: usize = 4096;
 /// Size of the session stamp of a program.
 const STAMP_BYTES: usize =
     crate::protocol::SESSION_ARGS as usize * PIECE_META_BYTES + crate::protocol::SESSION_BYTES;
@@ -303,7 +301,7 @@ impl ClientCore {
         ids.clone().for_each(|id| self.operations.prefetch(id));
         ids.filter_map(|id| self.operations.by_request(id)).map(|(_, operation)| {
             if let Op::Write { mutations, .. } = &operation.request.op {
-                mutations.first().into_iter().for_each(crate::prefetch::load);
+                mutations.first().into_iter().for_each(cpu_cache::load);
             }
             operation.token
         })
@@ -336,12 +334,6 @@ impl ClientCore {
         token: u64,
         now: Nanos,
     ) -> Result<OpId, ClientError> {
-        if let Op::Write { mutations, .. } = &op
-            && let [Mutation::Put { value, .. }] = &mutations[..]
-        {
-            // The checksum of the frame will read it.
-            crate::prefetch::load(&value[..value.len().min(PREFETCHED_BYTES_MAX)]);
-        }
         let route = self.route_of(target, &op)?;
         let size_bytes = self.checked_size(&op)?;
         let queued_bytes = self.operations.queued_bytes();

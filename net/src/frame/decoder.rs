@@ -4,10 +4,10 @@
 //! and double whenever a read fills one, so that a thousand idle connections do not cost as much as a thousand busy
 //! ones. Only the start of a frame that does not fit into the rest of its buffer is copied.
 
-use super::crc::crc;
 use super::receive_buffer::ReceiveBuffer;
 use super::{Frame, FrameError, HEADER_BYTES, Header};
 use bytes::Bytes;
+use checksum::crc;
 
 /// Lower limit on the room in a new buffer.
 const BUFFER_BYTES_MIN: usize = 16 * 1024;

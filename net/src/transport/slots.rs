@@ -69,9 +69,9 @@ impl Slots {
         // A waker usually points to the head of its task, and the future follows.
         const TASK_BYTES: usize = 512;
         let slots = slots.filter_map(|slot| self.slots.get(usize::try_from(slot).ok()?));
-        slots.clone().for_each(crate::prefetch::load);
+        slots.clone().for_each(cpu_cache::load);
         for waker in slots.filter_map(|slot| slot.waker.as_ref()) {
-            crate::prefetch::load_at(waker.data(), TASK_BYTES);
+            cpu_cache::load_at(waker.data(), TASK_BYTES);
         }
     }
 

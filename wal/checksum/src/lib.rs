@@ -3,6 +3,12 @@
 //! The checksums of frames and log records are derived from it without reading the data again. They have the same values
 //! as if the data had been read, so readers verify them as usual. They also reveal data that changed in memory meanwhile.
 
+mod crc;
+#[cfg(target_arch = "x86_64")]
+mod wide;
+
+pub use crc::{append, crc};
+
 /// For shorter data, reading is faster than deriving.
 const BYTES_MIN: usize = 1024;
 
@@ -19,11 +25,7 @@ impl Checksum {
     /// Computes the checksum of `data`. Returns [`Checksum::UNKNOWN`] if deriving would be slower than reading.
     #[must_use]
     pub fn of(data: &[u8]) -> Checksum {
-        if data.len() < BYTES_MIN || !can_shift() {
-            Checksum::UNKNOWN
-        } else {
-            Checksum(crc32c::crc32c(data))
-        }
+        if data.len() < BYTES_MIN || !can_shift() { Checksum::UNKNOWN } else { Checksum(crc(data)) }
     }
 
     /// False for [`Checksum::UNKNOWN`].
@@ -36,7 +38,7 @@ impl Checksum {
     #[must_use]
     pub fn append_to(self, crc: u32, data: &[u8]) -> u32 {
         if !self.is_known() {
-            return crc32c::crc32c_append(crc, data);
+            return append(crc, data);
         }
         #[cfg(target_arch = "x86_64")]
         if can_shift() {
@@ -87,16 +89,8 @@ fn can_shift() -> bool {
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2,pclmulqdq")]
 fn shift(crc: u32, bytes: usize) -> u32 {
-    use std::arch::x86_64::{
-        _mm_clmulepi64_si128, _mm_crc32_u8, _mm_crc32_u64, _mm_cvtsi64_si128, _mm_cvtsi128_si64,
-    };
+    use std::arch::x86_64::_mm_crc32_u8;
 
-    // Returns a · b · x^33. So each power below is stored divided by x^33.
-    let multiply = |a: u64, b: u64| {
-        let product =
-            _mm_clmulepi64_si128::<0>(_mm_cvtsi64_si128(a.cast_signed()), _mm_cvtsi64_si128(b.cast_signed()));
-        _mm_crc32_u64(0, _mm_cvtsi128_si64(product).cast_unsigned())
-    };
     let mut crc = u64::from((0..bytes % 8).fold(crc, |crc, _| _mm_crc32_u8(crc, 0)));
     // One word is x^64, stored as x^31, which is the lowest bit.
     let (mut words, mut power) = (bytes / 8, 1);
@@ -108,6 +102,18 @@ fn shift(crc: u32, bytes: usize) -> u32 {
         words /= 2;
     }
     u32::try_from(crc).expect("the instruction returns 32 bits")
+}
+
+/// Returns a · b · x^33, modulo the polynomial. So a factor is stored divided by x^33.
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "sse4.2,pclmulqdq")]
+#[inline]
+fn multiply(a: u64, b: u64) -> u64 {
+    use std::arch::x86_64::{_mm_clmulepi64_si128, _mm_crc32_u64, _mm_cvtsi64_si128, _mm_cvtsi128_si64};
+
+    let product =
+        _mm_clmulepi64_si128::<0>(_mm_cvtsi64_si128(a.cast_signed()), _mm_cvtsi64_si128(b.cast_signed()));
+    _mm_crc32_u64(0, _mm_cvtsi128_si64(product).cast_unsigned())
 }
 
 #[cfg(test)]

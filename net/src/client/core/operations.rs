@@ -221,7 +221,7 @@ impl Operations {
     /// Starts to load the operation that may have this id.
     #[cfg(any(feature = "glommio", feature = "tokio"))]
     pub(super) fn prefetch(&self, id: RequestId) {
-        self.entries.get(wide(place_of(id))).into_iter().for_each(crate::prefetch::load);
+        self.entries.get(wide(place_of(id))).into_iter().for_each(cpu_cache::load);
     }
 
     /// Returns the operation whose current attempt has this id.

@@ -1,27 +1,42 @@
-//! CRC32C of the short parts of frames.
-//!
-//! The `crc32c` crate is built for long data. For a header, its setup and its unaligned ends cost more than the
-//! checksum itself.
+//! Chooses the fastest way to a CRC32C, by the length of the data and the CPU.
+
+/// From this length on, computing several parts at once pays. For a header, the setup would cost more than the checksum.
+#[cfg(target_arch = "x86_64")]
+const LONG_BYTES_MIN: usize = 768;
 
 /// Returns the CRC32C of `data`.
 #[inline]
-pub(super) fn crc(data: &[u8]) -> u32 {
+#[must_use]
+pub fn crc(data: &[u8]) -> u32 {
     append(0, data)
 }
 
 /// Returns `crc32c::crc32c_append(crc, data)`.
 #[inline]
-pub(super) fn append(crc: u32, data: &[u8]) -> u32 {
-    // From 768 bytes on, the crate computes three parts at once.
+#[must_use]
+pub fn append(crc: u32, data: &[u8]) -> u32 {
     #[cfg(all(target_arch = "x86_64", target_feature = "sse4.2"))]
-    if data.len() < 768 {
+    if data.len() < LONG_BYTES_MIN {
         // SAFETY: the whole program is compiled for this feature.
         return unsafe { append_words(crc, data) };
+    }
+    append_any(crc, data)
+}
+
+fn append_any(crc: u32, data: &[u8]) -> u32 {
+    #[cfg(target_arch = "x86_64")]
+    if crate::wide::is_available() {
+        // SAFETY: the CPU has the features of `wide`, which include SSE 4.2.
+        return unsafe {
+            let (crc, rest) =
+                if data.len() < LONG_BYTES_MIN { (crc, data) } else { crate::wide::append(crc, data) };
+            append_words(crc, rest)
+        };
     }
     crc32c::crc32c_append(crc, data)
 }
 
-#[cfg(all(target_arch = "x86_64", target_feature = "sse4.2"))]
+#[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2")]
 #[inline]
 fn append_words(crc: u32, data: &[u8]) -> u32 {
@@ -37,9 +52,10 @@ fn append_words(crc: u32, data: &[u8]) -> u32 {
 mod tests {
     #[test]
     fn every_length_agrees_with_the_crate() {
-        let data: Vec<u8> = (0..=250).cycle().take(1000).collect();
+        // More than two of the longest blocks.
+        let data: Vec<u8> = (0..=250).cycle().take(13_010).collect();
         let mut crc = 0;
-        for length in 0..990 {
+        for length in 0..13_000 {
             let data = &data[length % 9..][..length];
             let expected = crc32c::crc32c_append(crc, data);
             assert_eq!(super::append(crc, data), expected, "{length} bytes");
