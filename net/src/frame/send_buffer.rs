@@ -1,9 +1,15 @@
 //! Outgoing frames that refer to large values, so that a value is not copied for each connection.
 
 use bytes::{Bytes, BytesMut};
+use checksum::{Checksum, crc};
+
+use super::{FrameKind, FrameTooLong, OpenHeader, write_shared};
+use crate::types::RequestId;
 
 /// A shorter piece is copied: that costs less than a separate element in a vectored write.
 const SHARED_BYTES_MIN: usize = 2048;
+/// The CPU itself prefetches the rest of a longer value.
+const PREFETCHED_BYTES_MAX: usize = 4096;
 /// Size beyond which a buffer gives its memory back after a burst.
 const KEPT_BYTES_MAX: usize = 1 << 20;
 
@@ -33,6 +39,8 @@ pub struct SendBuffer {
     /// Each shared piece, after the offset in `copied` at which it belongs.
     shared: Vec<(usize, Bytes)>,
     shared_bytes: usize,
+    /// The frames without checksums: their start in `copied`, and the position of their value in `shared`.
+    unsealed: Vec<(usize, usize)>,
 }
 
 impl SendBuffer {
@@ -54,8 +62,53 @@ impl SendBuffer {
         self.copied.capacity() + self.shared_bytes
     }
 
+    /// Appends a request whose payload is a key and a value. One with a long value needs [`SendBuffer::seal`].
+    pub(crate) fn push_request(
+        &mut self,
+        id: RequestId,
+        meta: &[u8],
+        key: &Bytes,
+        value: &Bytes,
+        limit: u32,
+    ) -> Result<(), FrameTooLong> {
+        if value.len() < SHARED_BYTES_MIN {
+            let payload = [(key, Checksum::UNKNOWN), (value, Checksum::UNKNOWN)].into_iter();
+            return write_shared(self, FrameKind::Request, id, meta, payload, limit);
+        }
+        let OpenHeader(header) =
+            OpenHeader::new(FrameKind::Request, id, meta.len(), key.len() + value.len(), limit)?;
+        self.unsealed.push((self.copied.len(), self.shared.len()));
+        [&header[..], meta, key].into_iter().for_each(|piece| self.copied.extend_from_slice(piece));
+        self.share(value);
+        Ok(())
+    }
+
+    /// Computes the checksums that [`Encoder::request_shared`](crate::protocol::Encoder::request_shared) has left out. Call
+    /// it just before sending: the values are then still in the CPU's cache when the kernel copies them.
+    pub fn seal(&mut self) {
+        let prefetch = |position: usize| {
+            self.shared
+                .get(position)
+                .inspect(|(_, value)| cpu_cache::load_start(value, PREFETCHED_BYTES_MAX));
+        };
+        let Some(&(start, first)) = self.unsealed.first() else { return };
+        cpu_cache::load_start(&self.copied[start..], PREFETCHED_BYTES_MAX);
+        prefetch(first);
+        for (start, position) in self.unsealed.drain(..) {
+            prefetch(position + 1);
+            let (end, value) = &self.shared[position];
+            let (header, body) =
+                self.copied[start..*end].split_first_chunk_mut().expect("a frame has a header");
+            *header = OpenHeader(*header).close(checksum::append(crc(body), value));
+        }
+    }
+
     /// Returns the content in order. No piece is empty.
+    ///
+    /// # Panics
+    /// If a request still needs [`SendBuffer::seal`].
     pub fn pieces(&self) -> impl Iterator<Item = &[u8]> {
+        assert!(self.unsealed.is_empty(), "seal the buffer before it is sent");
         let shared = self.shared.iter().map(|(offset, piece)| (*offset, &piece[..]));
         let mut start = 0;
         (shared.chain([(self.copied.len(), &[][..])]))
@@ -63,9 +116,10 @@ impl SendBuffer {
             .filter(|piece| !piece.is_empty())
     }
 
-    /// Returns the pieces for a vectored write.
+    /// Seals the buffer, and returns the pieces for a vectored write.
     #[cfg(any(feature = "glommio", feature = "tokio"))]
-    pub(crate) fn io_slices(&self) -> Vec<std::io::IoSlice<'_>> {
+    pub(crate) fn io_slices(&mut self) -> Vec<std::io::IoSlice<'_>> {
+        self.seal();
         let mut slices = Vec::with_capacity(2 * self.shared.len() + 1);
         self.pieces().for_each(|piece| slices.push(std::io::IoSlice::new(piece)));
         slices
@@ -78,6 +132,7 @@ impl SendBuffer {
         }
         self.copied.clear();
         self.shared.clear();
+        self.unsealed.clear();
         self.shared_bytes = 0;
     }
 }

@@ -59,21 +59,21 @@ impl Encoder {
     /// # Errors
     /// [`FrameTooLong`]; nothing was appended.
     pub fn request(&mut self, request: &Request, out: &mut BytesMut) -> Result<(), FrameTooLong> {
-        self.request_to(request, out)
+        let written = fixed::encode_request(request, |meta, key, value| {
+            let payload = [(key, Checksum::UNKNOWN), (value, Checksum::UNKNOWN)].into_iter();
+            write_shared(out, FrameKind::Request, request.id, meta, payload, self.frame_bytes_max)
+        });
+        written.unwrap_or_else(|| self.build_request(request, out))
     }
 
-    /// Like [`Encoder::request`], but `out` may refer to the value of a single put instead of copying it.
+    /// Like [`Encoder::request`], but `out` may refer to the value of a single put instead of copying it. Call
+    /// [`SendBuffer::seal`] before sending.
     ///
     /// # Errors
     /// [`FrameTooLong`]; nothing was appended.
     pub fn request_shared(&mut self, request: &Request, out: &mut SendBuffer) -> Result<(), FrameTooLong> {
-        self.request_to(request, out)
-    }
-
-    fn request_to(&mut self, request: &Request, out: &mut impl FrameSink) -> Result<(), FrameTooLong> {
         let written = fixed::encode_request(request, |meta, key, value| {
-            let payload = [(key, Checksum::UNKNOWN), (value, Checksum::UNKNOWN)].into_iter();
-            write_shared(out, FrameKind::Request, request.id, meta, payload, self.frame_bytes_max)
+            out.push_request(request.id, meta, key, value, self.frame_bytes_max)
         });
         written.unwrap_or_else(|| self.build_request(request, out.tail()))
     }

@@ -1,4 +1,4 @@
-//! Wakes tasks of one executor: no lock, no allocation in steady state.
+//! Wakes tasks of one executor: no lock, and no allocation for a single task.
 
 use std::cell::RefCell;
 use std::task::Waker;
@@ -7,29 +7,27 @@ use std::task::Waker;
 /// wake-up only means that the task should look again.
 #[derive(Debug, Default)]
 pub(super) struct Signal {
-    waiting: RefCell<Vec<Waker>>,
-    /// Kept so that `waiting` can reuse its memory.
-    spare: RefCell<Vec<Waker>>,
+    /// Usually only one task waits. It is stored inline, which spares a miss of the CPU's cache.
+    first: RefCell<Option<Waker>>,
+    others: RefCell<Vec<Waker>>,
 }
 
 impl Signal {
     pub(super) fn register(&self, waker: &Waker) {
-        let mut waiting = self.waiting.borrow_mut();
-        if !waiting.iter().any(|known| known.will_wake(waker)) {
-            waiting.push(waker.clone());
+        let (mut first, mut others) = (self.first.borrow_mut(), self.others.borrow_mut());
+        if first.is_none() {
+            *first = Some(waker.clone());
+        } else if !first.iter().chain(&*others).any(|known| known.will_wake(waker)) {
+            others.push(waker.clone());
         }
     }
 
     pub(super) fn notify(&self) {
-        if self.waiting.borrow().is_empty() {
-            return;
-        }
-        // Waking may run code that registers again, so the borrow must not be held meanwhile.
-        let mut woken = self.waiting.replace(self.spare.take());
-        for waker in woken.drain(..) {
-            waker.wake();
-        }
-        self.spare.replace(woken);
+        let Some(first) = self.first.take() else { return };
+        // Waking may run code that registers again, so no borrow may be held meanwhile.
+        let others = self.others.take();
+        first.wake();
+        others.into_iter().for_each(Waker::wake);
     }
 }
 

@@ -87,8 +87,34 @@ fn shared_request_refers_to_its_value() {
     let mut out = SendBuffer::default();
     assert!(Encoder::new(4096).request_shared(&request, &mut out).is_err() && out.is_empty());
     Encoder::new(u32::MAX).request_shared(&request, &mut out).unwrap();
+    out.seal();
     assert!(out.pieces().any(|piece| std::ptr::eq(piece, &value[..])));
     assert_eq!(decode_one(&out.pieces().collect::<Vec<_>>().concat()), request_frame(&request));
+}
+
+#[test]
+fn sealed_batches_equal_the_copied_frames() {
+    let mut request =
+        fixed::decode_request(&decode_one(&vectors::frame_named("put")), &Limits::DEFAULT).unwrap();
+    let (mut encoder, mut shared) = (Encoder::new(u32::MAX), SendBuffer::default());
+    // A broken connection drops a batch before it is sealed.
+    for is_sent in [true, false, true] {
+        let mut copied = BytesMut::new();
+        for (key, value) in [(3, 16), (3, 4096), (0, 2048), (3000, 2047), (3000, 9000), (3, 0)] {
+            let Op::Write { mutations, .. } = &mut request.op else { panic!("{request:?}") };
+            mutations[0] =
+                Mutation::Put { key: vec![1; key].into(), value: vec![2; value].into(), ttl_ms: None };
+            request.id.0 += 1;
+            encoder.build_request(&request, &mut copied).unwrap();
+            encoder.request_shared(&request, &mut shared).unwrap();
+        }
+        assert_eq!(shared.len(), copied.len());
+        if is_sent {
+            shared.seal();
+            assert!(shared.pieces().collect::<Vec<_>>().concat() == copied);
+        }
+        shared.clear();
+    }
 }
 
 proptest! {
@@ -99,6 +125,7 @@ proptest! {
         encoder.build_request(&request, &mut built).unwrap();
         encoder.request(&request, &mut copied).unwrap();
         encoder.request_shared(&request, &mut shared).unwrap();
+        shared.seal();
         prop_assert_eq!(&copied, &built);
         prop_assert_eq!(shared.pieces().collect::<Vec<_>>().concat(), built.to_vec());
     }
