@@ -306,6 +306,7 @@ impl Machine {
     ) -> Result<AppliedBatch, ApplyError> {
         let mut outcomes = BatchOutcomes::default();
         self.report = Report::default();
+        self.sessions.prefetch(entries.iter().flat_map(|entry| command::bundled_clients(&entry.payload)));
         let mut rest = entries;
         while let Some(first) = rest.first() {
             let swept = match self.sweep_time_before(first) {

@@ -130,7 +130,8 @@ impl Record {
         put_u64(buf, 16, self.stream.0);
         put_u64(buf, 24, a);
         put_u64(buf, 32, b);
-        buf[RECORD_HEADER_BYTES..].copy_from_slice(payload);
+        // Only the disk reads the copy.
+        cpu_cache::copy_uncached(&mut buf[RECORD_HEADER_BYTES..], payload);
         let checksum =
             if let Change::Append(entry) = &self.change { entry.checksum } else { Checksum::UNKNOWN };
         let crc = checksum.append_to(seed.crc(offset, &buf[4..RECORD_HEADER_BYTES]), payload);

@@ -45,8 +45,8 @@ use net::version::Level;
 pub(crate) use body::{COLLECTED_BODIES_MAX, decode_collect, encode_collect};
 pub(super) use body::{OWNER_TAG, Owner, body_of_row, owned_body, owner_key, row_key, row_of};
 pub(crate) use bundle::{
-    BUNDLED_BYTES_MAX, BUNDLED_OVERHEAD_BYTES, Bundle, BundledPut, NewPut, bundled_puts, decode_bundle,
-    encode_bundle,
+    BUNDLED_BYTES_MAX, BUNDLED_OVERHEAD_BYTES, Bundle, BundledPut, NewPut, bundled_clients, bundled_puts,
+    decode_bundle, encode_bundle, prefetch_puts,
 };
 pub use clock::ClockOffset;
 pub use decode::{DecodeError, Ops, decode, level_of, removal_time, time_of};

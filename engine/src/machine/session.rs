@@ -44,6 +44,7 @@ use std::ops::Range;
 
 use foldhash::HashMap;
 use raft::mutation::{self, Mutation};
+use smallvec::SmallVec;
 use thiserror::Error;
 
 use super::command::{META_TAG, SESSION_RANGE, Session, session_client, session_key};
@@ -280,6 +281,18 @@ impl SessionTable {
             }
             weight -= entry.iter().map(|(_, client)| self.sessions[client].weight).sum::<usize>();
             self.horizon.next = entry[0].0;
+        }
+    }
+
+    /// Starts to load the sessions of the first clients. Each loop is short, so that its misses overlap.
+    pub(super) fn prefetch(&self, clients: impl Iterator<Item = u64>) {
+        const CLIENTS_MAX: usize = 64;
+        let mut clients: SmallVec<[_; CLIENTS_MAX]> = clients.take(CLIENTS_MAX).collect();
+        clients.dedup();
+        let sessions = clients.iter().filter_map(|client| self.sessions.get(client));
+        sessions.clone().for_each(cpu_cache::load);
+        for ClientSession { outcomes, .. } in sessions {
+            outcomes.front().into_iter().chain(outcomes.back()).for_each(cpu_cache::load);
         }
     }
 

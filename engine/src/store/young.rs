@@ -181,7 +181,7 @@ impl Table {
                 } else if key.first() == Some(&ROW_TAG) {
                     // A short entry rewrites whole pages, and its head counts for it.
                     self.bytes -= old.counted_bytes(key).min(item.counted_bytes(key));
-                } else if let Some(old) = old.data().filter(|old| is_head(old) && item.extent().is_none()) {
+                } else if let Some(old) = old.data().filter(|old| item.extent().is_none() && is_head(old)) {
                     // The log has grown by about as much as the head has.
                     self.bytes -= old.len().min(item.data().map_or(0, <[u8]>::len));
                 }

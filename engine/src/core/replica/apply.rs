@@ -13,7 +13,7 @@ use super::retention::compaction_index;
 use super::{Clock, Outputs, Replica, ReplicaId, messages};
 use crate::cluster::level::{self, Level};
 use crate::cluster::topology::Change;
-use crate::machine::command::{Op, bundled_puts, decode};
+use crate::machine::command::{Op, bundled_puts, decode, prefetch_puts};
 use crate::machine::redis::Message;
 use crate::machine::{
     self, AppliedBatch, ApplyError, Domain, Machine, MachineEntry, Outcome, Place, Recall, Report, SplitPlan,
@@ -25,6 +25,8 @@ use crate::store::{Applied as Position, StorageEngine};
 const GATHER_TIME_MAX: Nanos = Nanos::from_millis(20);
 const GATHER_ENTRIES_MAX: usize = 256;
 const GATHER_PUTS_MAX: usize = 96;
+/// More entries would leave the CPU's cache again before they are applied.
+const PREFETCHED_ENTRIES: usize = 32;
 /// Time after a read in which a replica does not gather puts.
 const READ_PAUSE: Nanos = Nanos::from_millis(1_000);
 /// Time after a published message in which a follower does not gather.
@@ -87,6 +89,13 @@ impl ApplyQueue {
         let bytes = entries.iter().map(entry_bytes).sum();
         self.entries.extend(entries);
         bytes
+    }
+
+    /// Starts to load the next entries, which have left the CPU's cache while they waited.
+    fn prefetch(&self) {
+        let next = self.entries.iter().take(PREFETCHED_ENTRIES);
+        next.clone().for_each(|entry| cpu_cache::load_line(entry.data.as_ptr()));
+        next.for_each(|entry| prefetch_puts(&entry.data));
     }
 
     /// Drops the waiting entries, and returns their bytes. Entries that a task has taken are counted when the
@@ -332,6 +341,7 @@ impl Replica {
             split: None,
             digest: None,
         };
+        self.apply.prefetch();
         // A split entry is applied alone, and an entry whose digest is wanted last.
         while batch.bytes < bytes_max && batch.split.is_none() && batch.digest.is_none() {
             let Some(entry) = self.apply.entries.front() else { break };

@@ -149,6 +149,21 @@ pub(crate) fn bundled_puts(payload: &[u8]) -> Option<usize> {
         .then(|| length(u32_at(payload, 4)))
 }
 
+/// Starts to load the heads of the puts in a bundle. Each head leads to the next one, so this assumes puts of equal size.
+pub(crate) fn prefetch_puts(payload: &[u8]) {
+    const HEAD_BYTES: usize = 96;
+    let Some(count @ 1..) = bundled_puts(payload) else { return };
+    let puts = &payload[HEADER_BYTES..];
+    puts.chunks(HEAD_BYTES.max(puts.len() / count)).for_each(|put| cpu_cache::load_start(put, HEAD_BYTES));
+}
+
+/// Returns the clients of the sessions in a bundle. The payload is not checked, so they serve only as hints.
+pub(crate) fn bundled_clients(payload: &[u8]) -> impl Iterator<Item = u64> {
+    let mut cursor = Cursor { payload, at: HEADER_BYTES };
+    let puts = (0..bundled_puts(payload).unwrap_or(0)).map_while(move |op| take_put(&mut cursor, op).ok());
+    puts.filter_map(|put| Some(put.session?.client))
+}
+
 /// Decodes a payload, and checks all of it. Returns `None` for the payloads of other entries.
 pub(crate) fn decode_bundle(payload: &[u8]) -> Option<Result<Bundle<'_>, DecodeError>> {
     let (count, header) = (bundled_puts(payload)?, payload);
@@ -236,6 +251,7 @@ mod tests {
             prop_assert!(decode(&payload).is_err());
             let bundle = decode_bundle(&payload).expect("a bundle").expect("an encoder's payload");
             prop_assert_eq!((bundle.time_ms, bundle.version, bundle.puts().len()), (7, 9, puts.len()));
+            prop_assert!(bundled_clients(&payload).eq(puts.iter().filter_map(|put| Some(put.session?.client))));
             for (found, put) in bundle.puts().zip(&puts) {
                 prop_assert_eq!((found.session, found.key.user_key(), found.key.slot()), (put.session, put.key, 300));
                 prop_assert_eq!(found.record.as_bytes(), [&header(0, put.expiry_ms, 9), put.value].concat());
@@ -249,6 +265,11 @@ mod tests {
             let at = at.index(payload.len());
             prop_assert!(!matches!(decode_bundle(&payload[..at]), Some(Ok(_))));
             payload[at] ^= flip;
+            // The hints are taken before a payload is checked.
+            for unchecked in [&payload[..at], &payload] {
+                prefetch_puts(unchecked);
+                prop_assert!(bundled_clients(unchecked).count() <= unchecked.len() / SESSION_BYTES);
+            }
             if let Some(Ok(bundle)) = decode_bundle(&payload) {
                 prop_assert!(bundle.puts().all(|put| put.record.version() == bundle.version));
             }

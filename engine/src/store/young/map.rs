@@ -13,7 +13,7 @@
 //! - Of a map and its clones, only the one with the most keys gets new ones. So they agree on all ids.
 
 use std::hash::BuildHasher;
-use std::hint::{black_box, select_unpredictable};
+use std::hint::select_unpredictable;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{array, iter};
@@ -98,6 +98,14 @@ impl<V: Clone + Default> Map<V> {
         let (count, mut hashes, mut ids) = (keys.len(), [Hash::default(); PREPARED_KEYS], [0; PREPARED_KEYS]);
         hashes.iter_mut().zip(keys).for_each(|(hash, key)| *hash = self.hash(key));
         let Some(last) = self.len.checked_sub(1) else { return hashes };
+        for Hash(part, hash) in &hashes[..count] {
+            let slots = &self.parts[usize::from(*part)].slots;
+            prefetch_count(slots);
+            cpu_cache::load_line(slots.as_ptr().wrapping_add(usize_of(*hash) & (slots.len() - 1)));
+        }
+        // New keys get the entries behind the last one.
+        let (chunk, at) = self.chunk(last);
+        cpu_cache::load(&chunk[at..CHUNK_ENTRIES.min(at + count / 2)]);
         for (id, Hash(part, hash)) in ids.iter_mut().zip(&hashes[..count]) {
             let slots = &self.parts[usize::from(*part)].slots[..];
             // A mispredicted branch would wait for the load. Few keys are further from their first slot.
@@ -105,13 +113,9 @@ impl<V: Clone + Default> Map<V> {
             *id = near.fold(last, |id, slot| select_unpredictable(slot.hash == *hash, slot.id, id).min(last));
         }
         for id in &ids[..count] {
-            // An entry spans several cache lines; the last one is often that of the next key.
             let (chunk, at) = self.chunk(*id);
-            black_box((
-                Arc::strong_count(chunk),
-                chunk[at].0.spilled(),
-                chunk[(at + 1) % CHUNK_ENTRIES].0.spilled(),
-            ));
+            prefetch_count(chunk);
+            cpu_cache::load(&chunk[at]);
         }
         hashes
     }
@@ -219,6 +223,11 @@ impl Part {
         }
         place(Arc::make_mut(&mut self.slots), slot);
     }
+}
+
+/// Starts to load the reference count, which a write checks. It lies just before the value.
+fn prefetch_count<T: ?Sized>(shared: &Arc<T>) {
+    cpu_cache::load_line(Arc::as_ptr(shared).cast::<u8>().wrapping_sub(1));
 }
 
 fn class_of(key: &[u8]) -> usize {
