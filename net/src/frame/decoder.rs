@@ -72,7 +72,8 @@ impl FrameDecoder {
     /// grown stays until [`FrameDecoder::shrink`].
     #[cfg(feature = "glommio")]
     pub(crate) fn rest(&mut self) {
-        if self.buffered_bytes() == 0 && self.memory_bytes() == BUFFER_BYTES_MIN && self.buffer.rewind() {
+        let is_short = (BUFFER_BYTES_MIN..2 * BUFFER_BYTES_MIN).contains(&self.memory_bytes());
+        if self.buffered_bytes() == 0 && is_short && self.buffer.rewind() {
             std::mem::take(&mut self.buffer).retire();
         }
     }

@@ -21,6 +21,8 @@ const CONNECTION_DEPTH_MIN: usize = 4;
 /// The depth is steady after this many requests. Each overdue round doubles that, and each full one undoes a doubling.
 const STEADY_REQUESTS: usize = 32;
 const DOUBLINGS_MAX: u32 = 8;
+/// The doublings end after this time without an overdue round: some loads are never steady for long enough to undo them.
+const DOUBLINGS_TIME: Duration = Duration::from_secs(10);
 /// The depth may fall by 1/N, because callers on other threads may be between two requests.
 const SLACK_PARTS: usize = 8;
 /// A batch of this size on one connection is worth its cost.
@@ -70,6 +72,7 @@ pub(super) struct Linger {
     depth: usize,
     steady_requests: usize,
     doublings: u32,
+    doubled_until: Nanos,
     round: Option<Round>,
     /// True if nothing was left to wait for after the last replies.
     is_drained: bool,
@@ -91,6 +94,9 @@ impl Linger {
     /// Notes a request that was appended to the queue of its connection.
     pub(super) fn on_request(&mut self, request: &Request, backlog: Backlog, now: Nanos) -> Flush {
         self.observe(&request.op, backlog.requests);
+        if now >= self.doubled_until {
+            self.doublings = 0;
+        }
         let has_room = self.lingering() + 1 < backlog.requests.min(BATCH_REQUESTS * backlog.connections)
             && backlog.queued_bytes < BATCH_BYTES;
         if has_room && !self.is_drained && self.is_steady(backlog.connections) {
@@ -150,6 +156,7 @@ impl Linger {
         let is_overdue = self.round.take_if(|round| round.deadline <= now).is_some();
         if is_overdue {
             (self.steady_requests, self.doublings) = (0, DOUBLINGS_MAX.min(self.doublings + 1));
+            self.doubled_until = now.after(DOUBLINGS_TIME);
         }
         is_overdue
     }

@@ -178,6 +178,14 @@ fn a_stuck_request_makes_rounds_rare() {
 }
 
 #[test]
+fn rounds_return_some_time_after_the_trouble() {
+    let mut client = Client::lingering(STEADY);
+    assert!(client.linger.on_deadline(client.now.after(WAIT_MAX)));
+    client.now = client.now.after(WAIT_MAX + DOUBLINGS_TIME);
+    assert_eq!(client.requests_until(Flush::Nothing, STEADY), Some(STEADY_REQUESTS));
+}
+
+#[test]
 fn one_unusual_call_does_not_change_the_verdict() {
     let mut busy = Client { op: Op::ClusterMap, ..Client::after(get(), MS, 3 * MS) };
     busy.call(MS);
