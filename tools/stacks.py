@@ -29,8 +29,8 @@ KERNEL = [
 DEEDS = [
     ("allocation", r"^_?_?(libc_)?(malloc|free|cfree|calloc|realloc|memalign|posix_memalign)|^_int_|__rust_|__rdl_|_rjem_"
                    r"|^je_|^mi_|operator (new|delete)|^tcache|unlink_chunk|sysmalloc|malloc_consolidate"),
-    ("copying", r"mem(cpy|move|set|cmp|chr)"),
-    ("checksum", r"crc32|crc64|xxh|XXH"),
+    ("copying", r"mem(cpy|move|set|cmp|chr)|cpu_cache::stream"),
+    ("checksum", r"crc32|crc64|xxh|XXH|\bchecksum::"),
 ]
 
 OWNERS = [

@@ -54,8 +54,9 @@ pub fn copy_uncached(target: &mut [u8], source: &[u8]) {
     target.copy_from_slice(source);
 }
 
-/// Writes the whole lines of `target` past the cache, and its ends as usual.
+/// Writes the whole lines of `target` past the cache, and its ends as usual. `tools/profile` finds this function by its name.
 #[cfg(target_arch = "x86_64")]
+#[inline(never)]
 fn stream(target: &mut [u8], source: &[u8]) {
     use std::arch::x86_64::{_mm_loadu_si128, _mm_sfence, _mm_stream_si128};
 
