@@ -250,6 +250,22 @@ fn a_second_sigterm_does_not_interrupt_the_shutdown() {
     assert_eq!(cluster.node_mut(1).wait_exit(SOON).signal(), Some(libc::SIGQUIT));
 }
 
+#[test]
+fn sigquit_ends_a_background_job() {
+    let mut cluster = Cluster::start(alone());
+    cluster.node_mut(1).kill();
+    // SAFETY: the closure runs between fork and exec and makes one system call, which allocates nothing.
+    cluster.node_mut(1).start_with(|command| unsafe {
+        command.pre_exec(|| {
+            libc::signal(libc::SIGQUIT, libc::SIG_IGN);
+            Ok(())
+        });
+    });
+    wait_for(cluster.node(1).http, "/ready", 200, "true");
+    signal(cluster.node(1), libc::SIGQUIT);
+    assert_eq!(cluster.node_mut(1).wait_exit(SOON).signal(), Some(libc::SIGQUIT));
+}
+
 /// Sets the limit on open files of a process before it starts.
 fn limit_files(command: &mut Command, files: u64) {
     // SAFETY: the closure runs between fork and exec and makes one system call, which allocates nothing.
