@@ -65,7 +65,7 @@ pub enum Mismatch {
         found: u64,
     },
     /// The stamp is right, but the bytes after it are not.
-    #[error("the value is damaged")]
+    #[error("the value is damaged, or was written with another --values-from")]
     Damaged,
 }
 

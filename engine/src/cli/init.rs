@@ -127,7 +127,7 @@ impl Init {
         let others = config.cluster.nodes.iter().filter(|node| node.id != config.node.id);
         let others: Vec<String> = others.map(|node| node.id.to_string()).collect();
         if others.is_empty() {
-            return String::new();
+            return "To add this node to a running cluster, give `serve` the addresses of its nodes with --join.\n".to_owned();
         }
         let instead = match self.settings.nodes.is_empty() {
             true => {
