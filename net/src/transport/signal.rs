@@ -7,7 +7,7 @@ use std::task::Waker;
 /// wake-up only means that the task should look again.
 #[derive(Debug, Default)]
 pub(super) struct Signal {
-    /// Usually only one task waits. It is stored inline, which spares a miss of the CPU's cache.
+    /// Usually only one task waits. It is stored inline, which avoids a cache miss.
     first: RefCell<Option<Waker>>,
     others: RefCell<Vec<Waker>>,
 }

@@ -11,7 +11,7 @@ use std::arch::x86_64::{
 
 use crate::multiply;
 
-/// The number of streams, and of registers that fold: both instructions have a latency of about three of them.
+/// The number of streams, and of registers that fold: about three of each instruction can be in flight at once.
 const LANES: usize = 3;
 const LANE_BYTES: usize = 32;
 const STEP_BYTES: usize = 2 * LANES * LANE_BYTES;
@@ -19,7 +19,7 @@ const STEPS_MAX: usize = 32;
 
 /// The factors that move the low and the high word of 128 bits to the next step.
 const FOLD: [u32; 2] = [power(8 * LANES * LANE_BYTES + 31), power(8 * LANES * LANE_BYTES - 33)];
-/// By the number of steps less one: the factor that moves a CRC past one stream.
+/// Element n - 1 is the factor that moves a CRC past a stream of n steps.
 static SHIFTS: [u32; STEPS_MAX] = {
     let (mut shifts, mut steps) = ([0; STEPS_MAX], 1);
     while steps <= STEPS_MAX {
