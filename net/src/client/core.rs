@@ -397,6 +397,10 @@ impl ClientCore {
 
     /// Handles an event.
     pub fn handle(&mut self, event: Event, now: Nanos) {
+        // A driver's timer also fires for its rounds, every few milliseconds. That must not empty the cache of leaders.
+        if matches!(event, Event::Deadline) && self.next_deadline().is_none_or(|at| now < at) {
+            return;
+        }
         let is_plain_answer = matches!(&event, Event::Reply { reply: Reply { result: Ok(answer), .. }, .. }
             if !matches!(answer, Answer::ClusterMap(_)));
         if !is_plain_answer {

@@ -25,6 +25,11 @@ impl Leaders {
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }
+
+    #[cfg(test)]
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
 }
 
 impl ClientCore {

@@ -41,6 +41,19 @@ fn cached_connection_is_forgotten_when_it_closes() {
 }
 
 #[test]
+fn cached_leader_survives_an_early_timer() {
+    let (mut script, ..) = Script::connected(config());
+    read(&mut script);
+    let due = script.core.next_deadline().unwrap();
+    script.now = Nanos(due.0 - 1);
+    script.event(Event::Deadline);
+    assert!(!script.core.leaders.is_empty());
+    script.now = due;
+    script.event(Event::Deadline);
+    assert!(script.core.leaders.is_empty());
+}
+
+#[test]
 fn a_new_leader_is_found_within_one_pause() {
     for election_ms in (500..1500).step_by(7) {
         let (mut script, one, two) = Script::connected(config());
