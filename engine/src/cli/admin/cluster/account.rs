@@ -214,9 +214,7 @@ fn write_change(
     };
     let epoch = if dry_run { String::new() } else { format!("epoch {}: ", account.epoch) };
     let moves: Vec<&PlannedMove> = account.moving.iter().chain(&account.waiting).collect();
-    // A shard that is moving may also have a waiting move.
-    let shards: BTreeSet<u32> = moves.iter().map(|it| it.shard).collect();
-    let count = match (shards.len(), dry_run) {
+    let count = match (shards_to_move(account), dry_run) {
         (0, true) => "no shard would move".to_owned(),
         (0, false) => "no shard is moving".to_owned(),
         (1, true) => "1 shard would move".to_owned(),
@@ -233,6 +231,11 @@ fn write_change(
         writeln!(out, "  {placements} replicas to copy to other nodes")?;
     }
     Ok(())
+}
+
+/// Counts the shards that are not in place. A shard that is moving may also have a waiting move.
+pub fn shards_to_move(account: &ClusterAccount) -> usize {
+    account.moving.iter().chain(&account.waiting).map(|it| it.shard).collect::<BTreeSet<u32>>().len()
 }
 
 /// Formats one planned move as a line.

@@ -7,7 +7,7 @@ use net::protocol::{ClusterAccount, ClusterOp};
 
 use super::super::super::progress::{Unit, bar};
 use super::super::{GivenUp, LOOK_EVERY, Patience};
-use super::account::stuck_for;
+use super::account::{shards_to_move, stuck_for};
 use super::look;
 use crate::cli::{Client, executor};
 
@@ -173,7 +173,7 @@ fn obstacles(account: &ClusterAccount) -> Vec<String> {
 }
 
 fn left(account: &ClusterAccount) -> u64 {
-    u64::try_from(account.moving.len() + account.waiting.len()).unwrap_or(u64::MAX)
+    u64::try_from(shards_to_move(account)).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -194,6 +194,14 @@ mod tests {
         now.waiting.clear();
         assert!(goal.is_reached(&now));
         assert!(!goal.is_reached(&ClusterAccount { map: None, ..now }), "nothing is known");
+    }
+
+    #[test]
+    fn a_shard_with_two_moves_counts_once() {
+        let mut now = account();
+        assert_eq!(left(&now), 2);
+        now.waiting.push(now.moving[0].clone());
+        assert_eq!(left(&now), 2);
     }
 
     #[test]
