@@ -67,7 +67,11 @@ fn the_commands_of_the_documentation_work() {
     assert!(get("app.password").unwrap_err().contains("wrong user name or password"));
 
     cluster.run(renew);
-    assert!(cluster.run(add_node).contains("--join"));
+    let added = cluster.run(add_node);
+    assert!(
+        added.contains("--join") && added.contains("the running cluster keeps its own number"),
+        "{added}"
+    );
     cluster.start_node(4, &["--join", &cluster.nodes[0].binary.to_string()]);
     until("the new node to know the users", SOON, || cluster.try_run(&scrape.replace("0.2:", "0.4:")));
 }

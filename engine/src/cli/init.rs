@@ -101,7 +101,8 @@ impl Init {
             sharers: written.iter().map(on_host).max().unwrap_or(1),
             decides_for_all: self.out.is_some() || usize_of(base.nodes_on_host()) == listed().len(),
         };
-        (!self.no_sizing).then(|| sizing::size(base, &request))
+        let size = if running.is_empty() { sizing::size } else { sizing::size_added };
+        (!self.no_sizing).then(|| size(base, &request))
     }
 
     /// Returns the configuration of a node, or an error if the given values are invalid.

@@ -32,6 +32,7 @@ const PARTS: u64 = 16;
 const QUEUE_BYTES_MIN: u64 = 32 * MIB;
 const CACHE_STEP_BYTES: u64 = 64 * MIB;
 const FIXED: &str = "cannot be changed once the node has data";
+const KEPT_SHARDS: &str = "the running cluster keeps its own number";
 
 /// What a machine or container gives to all its nodes together.
 #[derive(Clone, Copy, Debug)]
@@ -119,6 +120,12 @@ pub fn size(base: &Config, request: &Request) -> Sizing {
     finish(with_cores(base, request, cores), request, &why_cores, &why_shards)
 }
 
+/// Sizes the nodes that `ringkv init --out` adds to a running cluster.
+pub fn size_added(base: &Config, request: &Request) -> Sizing {
+    let (cores, why_cores) = choose_cores(base, request);
+    finish(with_cores(base, request, cores), request, &why_cores, KEPT_SHARDS)
+}
+
 /// Sizes a node that lists only itself, and joins a running cluster.
 pub fn size_joining(base: &Config, request: &Request) -> Sizing {
     let request = &Request { decides_for_all: false, ..*request };
@@ -130,7 +137,7 @@ pub fn size_joining(base: &Config, request: &Request) -> Sizing {
             format!("of {cpus} CPUs; a node that joins takes half, up to {JOINING_CORES_MAX}; this {FIXED}"),
         ),
     };
-    finish(with_cores(base, request, cores), request, &why_cores, "the running cluster keeps its own number")
+    finish(with_cores(base, request, cores), request, &why_cores, KEPT_SHARDS)
 }
 
 /// Chooses the memory, and writes the report.
