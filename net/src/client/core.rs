@@ -111,7 +111,7 @@ pub enum Event {
         /// Limit on the bytes of a frame.
         limit: u32,
     },
-    /// The time of [`ClientCore::next_deadline`] was reached.
+    /// The time of [`ClientCore::next_deadline`] was reached. Before that time, the event is ignored.
     Deadline,
 }
 
