@@ -10,6 +10,7 @@
 //!
 //! **Invariant**: while requests linger, there is a deadline.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::protocol::{Op, Reply, Request, WriteConsistency};
@@ -32,6 +33,9 @@ const BATCH_BYTES: usize = 128 << 10;
 const QUEUE_MIN: Duration = Duration::from_micros(300);
 /// The least latency grows by 1/N with each sample, because a disk or a route may become permanently slower.
 const AGING_PARTS: u32 = 16_384;
+/// Limits on the number of timed departures: at once, and ever. Later, rare fast answers would be mistaken for a queue.
+const DEPARTURES_MAX: usize = 64;
+const DEPARTED_MAX: usize = 4096;
 /// Limits on the wait, so that a shard in trouble delays others only a little: a multiple of the latency, and a time.
 const WAIT_FACTOR: u32 = 4;
 const WAIT_MAX: Duration = Duration::from_millis(50);
@@ -78,6 +82,10 @@ pub(super) struct Linger {
     is_drained: bool,
     /// A request, and the time at which it was sent. The first answer to it or to a later one is a sample of the latency.
     probe: Option<(RequestId, Nanos)>,
+    /// The same for each of the first requests outside of rounds; they only lower the least latency. A busy cluster seldom
+    /// answers fast, so a new client would need seconds to see that with its probes.
+    departures: VecDeque<(RequestId, Nanos)>,
+    departed: usize,
     /// By kind: the moving average of the samples, and the least one.
     latencies: [Option<(Duration, Duration)>; 3],
 }
@@ -112,6 +120,14 @@ impl Linger {
         let (first, flush) =
             self.round.take().map_or((request.id, Flush::Own), |round| (round.first, Flush::All));
         self.doublings = self.doublings.saturating_sub((flush == Flush::All && !has_room).into());
+        if flush == Flush::Own
+            && self.depth >= DEPTH_MIN
+            && self.departures.len() < DEPARTURES_MAX
+            && self.departed < DEPARTED_MAX
+        {
+            self.departed += 1;
+            self.departures.push_back((first, now));
+        }
         self.probe.get_or_insert((first, now));
         flush
     }
@@ -120,11 +136,22 @@ impl Linger {
     pub(super) fn on_reply(&mut self, reply: &Reply, now: Nanos) {
         self.is_drained = false;
         // The ids of a client rise, and wrap around.
-        let probe = self.probe.take_if(|(first, _)| reply.id.0.wrapping_sub(first.0).cast_signed() >= 0);
+        let is_reached = |(id, _): &mut (RequestId, Nanos)| reply.id.0.wrapping_sub(id.0).cast_signed() >= 0;
+        let probe = self.probe.take_if(is_reached);
+        let mut departure = None;
+        while self.departures.front_mut().is_some_and(is_reached) {
+            departure = self.departures.pop_front();
+        }
         // A refusal has not waited for a disk.
-        if let (Some((_, sent_at)), Ok(_)) = (probe, &reply.result) {
+        if reply.result.is_err() {
+            return;
+        }
+        let latency = &mut self.latencies[self.kind as usize];
+        if let (Some((_, sent_at)), Some((_, least))) = (departure, &mut *latency) {
+            *least = now.since(sent_at).min(*least);
+        }
+        if let Some((_, sent_at)) = probe {
             let last = now.since(sent_at);
-            let latency = &mut self.latencies[self.kind as usize];
             *latency = Some(latency.map_or((last, last), |(usual, least)| {
                 // One answer after an outage is no standing queue.
                 ((7 * usual + last.min(4 * usual + QUEUE_MIN)) / 8, last.min(least + least / AGING_PARTS))
@@ -173,6 +200,7 @@ impl Linger {
         };
         if kind != self.kind {
             (self.kind, self.steady_requests, self.probe) = (kind, 0, None);
+            self.departures.clear();
         }
         if (self.depth - self.depth / SLACK_PARTS..=self.depth).contains(&depth) {
             self.steady_requests += 1;

@@ -194,3 +194,49 @@ fn one_unusual_call_does_not_change_the_verdict() {
     idle.call(2000 * MS);
     assert!(!idle.lingers(STEADY));
 }
+
+#[test]
+fn a_fast_answer_behind_the_probe_reveals_the_queue() {
+    for (latency, lingers) in [(MS, true), (6 * MS, false)] {
+        let mut client = Client::after(get(), 10 * MS, 10 * MS);
+        client.request(STEADY);
+        client.now = client.now.after(10 * MS - latency);
+        client.request(STEADY);
+        let answered = client.last;
+        client.now = client.now.after(latency);
+        client.request(STEADY);
+        client.answer(answered, Duration::ZERO);
+        assert_eq!(client.lingers(STEADY), lingers, "{latency:?}");
+    }
+}
+
+#[test]
+fn departures_are_bounded_and_of_one_kind() {
+    let mut client = Client::new(get());
+    assert_eq!(client.requests_until(Flush::Nothing, STEADY), None);
+    assert_eq!(client.linger.departures.len(), DEPARTURES_MAX);
+    client.op = write(WriteConsistency::Strong);
+    client.request(STEADY);
+    assert_eq!(client.linger.departures, [(client.last, client.now)]);
+}
+
+#[test]
+fn a_deep_pipeline_does_not_mistake_refusals_or_a_slow_node_for_a_queue() {
+    let mut client = Client::new(get());
+    for _ in 0..DEPARTED_MAX {
+        let [refused, slow, fast] = [(); 3].map(|()| {
+            assert_eq!(client.request(STEADY), Flush::Own);
+            client.last
+        });
+        client.linger.on_reply(&Reply { id: refused, result: Err(Refusal::SessionExpired) }, client.now);
+        client.answer(fast, 30 * MS);
+        client.answer(slow, 100 * MS);
+        client.request(STEADY);
+        client.answer(client.last, 40 * MS);
+    }
+    client.request(STEADY);
+    client.now = client.now.after(40 * MS);
+    client.request(STEADY);
+    client.answer(client.last, MS);
+    assert!(!client.lingers(STEADY), "an old client ignores a fast answer behind its probe");
+}
