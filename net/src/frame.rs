@@ -230,7 +230,7 @@ impl<'a> FrameWriter<'a> {
         let start = out.len();
         let total = HEADER_BYTES + meta.len() + payload_bytes;
         out.reserve(total);
-        out.put_slice(&header.0);
+        out.put_slice(&[0; HEADER_BYTES]);
         out.put_slice(meta);
         Ok(FrameWriter { out, start, end: start + total, header, finished: false })
     }
@@ -264,6 +264,7 @@ impl Drop for FrameWriter<'_> {
 }
 
 /// Writes a frame. It does not read pieces whose checksum is known, and `out` need not copy them.
+#[inline]
 pub(crate) fn write_shared<'a>(
     out: &mut impl FrameSink,
     kind: FrameKind,
@@ -284,11 +285,13 @@ pub(crate) fn write_shared<'a>(
     Ok(())
 }
 
-/// The header of an outgoing frame, without its checksums.
+/// The header of an outgoing frame, without its checksums. It is kept as words, because the CPU stalls when it reads a
+/// word that was just written in smaller pieces.
 #[derive(Clone, Copy, Debug)]
-struct OpenHeader([u8; HEADER_BYTES]);
+struct OpenHeader([u64; 3]);
 
 impl OpenHeader {
+    #[inline]
     fn new(
         kind: FrameKind,
         id: RequestId,
@@ -302,21 +305,16 @@ impl OpenHeader {
         else {
             return Err(FrameTooLong { length, limit });
         };
-        let mut header = [0; HEADER_BYTES];
-        header[0..2].copy_from_slice(&MAGIC);
-        header[2] = FRAME_VERSION;
-        header[3] = kind.code();
-        header[8..16].copy_from_slice(&id.0.to_le_bytes());
-        header[16..20].copy_from_slice(&meta_bytes.to_le_bytes());
-        header[20..24].copy_from_slice(&payload_bytes.to_le_bytes());
-        Ok(OpenHeader(header))
+        let start = u64::from_le_bytes([MAGIC[0], MAGIC[1], FRAME_VERSION, kind.code(), 0, 0, 0, 0]);
+        Ok(OpenHeader([start, id.0, u64::from(meta_bytes) | u64::from(payload_bytes) << 32]))
     }
 
+    #[inline]
     fn close(self, body_checksum: u32) -> [u8; HEADER_BYTES] {
-        let OpenHeader(mut header) = self;
-        header[24..28].copy_from_slice(&body_checksum.to_le_bytes());
-        let checksum = crc(&header[..HEADER_CHECKED_BYTES]);
-        header[HEADER_CHECKED_BYTES..].copy_from_slice(&checksum.to_le_bytes());
+        let (words, mut header) = (self.0.map(u64::to_le_bytes), [0; HEADER_BYTES]);
+        let checksum = checksum::append(crc(words.as_flattened()), &body_checksum.to_le_bytes());
+        header[..24].copy_from_slice(words.as_flattened());
+        header[24..].copy_from_slice(&(u64::from(body_checksum) | u64::from(checksum) << 32).to_le_bytes());
         header
     }
 }

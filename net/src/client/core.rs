@@ -2,8 +2,8 @@
 //!
 //! It is a pure function of (event, now): no clock, socket or ambient randomness. Call order:
 //! [`ClientCore::start`] once; then, whenever something happens, [`ClientCore::submit`],
-//! [`ClientCore::cancel`] or [`ClientCore::handle`], and after it take every [`ClientCore::poll_effect`] and
-//! check [`ClientCore::next_deadline`].
+//! [`ClientCore::cancel`] or [`ClientCore::handle`] (for a reply, also `on_reply`), and after it take every
+//! [`ClientCore::poll_effect`] and check [`ClientCore::next_deadline`].
 //!
 //! **Invariants**
 //! - Every submitted request ends in exactly one [`Effect::Complete`], unless cancelled, at the latest when
@@ -22,6 +22,8 @@ mod leaders;
 mod operations;
 mod outcome;
 mod positions;
+#[cfg(any(feature = "glommio", feature = "tokio"))]
+mod prefetch;
 mod routing;
 mod session;
 mod stalls;
@@ -292,21 +294,6 @@ impl ClientCore {
         self.operations.len()
     }
 
-    /// Brings the requests with these ids into the CPU's cache, and returns their tokens.
-    #[cfg(any(feature = "glommio", feature = "tokio"))]
-    pub(crate) fn prefetch(
-        &self,
-        ids: impl Iterator<Item = RequestId> + Clone,
-    ) -> impl Iterator<Item = u64> + Clone {
-        ids.clone().for_each(|id| self.operations.prefetch(id));
-        ids.filter_map(|id| self.operations.by_request(id)).map(|(_, operation)| {
-            if let Op::Write { mutations, .. } = &operation.request.op {
-                mutations.first().into_iter().for_each(cpu_cache::load);
-            }
-            operation.token
-        })
-    }
-
     // Inputs and commands.
 
     /// Starts to look for the cluster: [`Effect::Ready`] or [`Effect::Unreachable`] follows.
@@ -330,7 +317,7 @@ impl ClientCore {
         &mut self,
         target: Target,
         namespace: u8,
-        op: Op,
+        mut op: Op,
         token: u64,
         now: Nanos,
     ) -> Result<OpId, ClientError> {
@@ -340,33 +327,39 @@ impl ClientCore {
         if queued_bytes.saturating_add(size_bytes) > self.config.queued_bytes_max {
             return Err(ClientError::Overloaded { queued_bytes });
         }
-        let mut operation = Operation::new(route, namespace, op);
-        self.stamp(&mut operation);
-        (operation.token, operation.size_bytes) = (token, size_bytes);
-        let leader = self.address_to_leader(&mut operation);
-        let op = self.operations.insert(operation);
+        let doubtful = op.stamp().is_some_and(|stamp| stamp.retry);
+        let since_shard = if doubtful { self.shard_of(&route) } else { 0 };
+        if !doubtful {
+            self.stamp(&mut op);
+        }
+        let op = self.operations.insert(|| Operation {
+            token,
+            size_bytes,
+            doubtful,
+            since_shard,
+            ..Operation::new(route, namespace, op)
+        });
         self.deadlines.push_back((now.after(self.config.request_timeout), op));
-        match leader {
+        match self.address_to_leader(op) {
             Some(connection) => self.enqueue(op, connection, now),
             None => self.dispatch(op, now),
         }
         Ok(op)
     }
 
-    /// Gives a new write its session stamp.
-    fn stamp(&mut self, operation: &mut Operation) {
-        let op = &mut operation.request.op;
-        if op.stamp().is_some_and(|stamp| stamp.retry) {
-            operation.doubtful = true;
-            operation.since_shard = match operation.route {
-                Route::Slot(slot) => {
-                    self.table.as_ref().and_then(|it| it.shard_of_slot(slot)).map_or(0, |it| it.id)
-                }
-                Route::Shard(shard) => shard,
-                Route::AnyNode | Route::Endpoint(_) => 0,
-            };
-            return;
+    /// Returns the shard of a route in the last known map; 0 if there is none.
+    fn shard_of(&self, route: &Route) -> u32 {
+        match *route {
+            Route::Slot(slot) => {
+                self.table.as_ref().and_then(|it| it.shard_of_slot(slot)).map_or(0, |it| it.id)
+            }
+            Route::Shard(shard) => shard,
+            Route::AnyNode | Route::Endpoint(_) => 0,
         }
+    }
+
+    /// Gives a new write its session stamp.
+    fn stamp(&mut self, op: &mut Op) {
         match op {
             Op::Write { session, .. } if !self.config.sessions => return *session = None,
             Op::Write { .. } => {}
@@ -387,11 +380,8 @@ impl ClientCore {
 
     /// Cancels a request whose result is no longer needed. A write may still take effect.
     pub fn cancel(&mut self, op: OpId, now: Nanos) {
-        if let Some(operation) = self.detach(op) {
-            self.settle_session(&operation);
-            if let State::InFlight(connection) = operation.state {
-                self.pump(connection, now);
-            }
+        if let Some(State::InFlight(connection)) = self.detach(op).map(|ended| ended.state) {
+            self.pump(connection, now);
         }
     }
 
@@ -401,9 +391,7 @@ impl ClientCore {
         if matches!(event, Event::Deadline) && self.next_deadline().is_none_or(|at| now < at) {
             return;
         }
-        let is_plain_answer = matches!(&event, Event::Reply { reply: Reply { result: Ok(answer), .. }, .. }
-            if !matches!(answer, Answer::ClusterMap(_)));
-        if !is_plain_answer {
+        if !matches!(event, Event::Reply { .. }) {
             self.leaders.clear();
         }
         match event {
@@ -420,14 +408,13 @@ impl ClientCore {
     /// Ends every request and closes every connection.
     pub fn shut_down(&mut self) {
         for op in self.operations.ids() {
-            if let Some(operation) = self.detach(op) {
-                let doubtful = operation.may_have_executed();
-                let error = if doubtful {
+            if let Some(ended) = self.detach(op) {
+                let error = if ended.may_have_executed {
                     ClientError::Indeterminate { cause: "the client was closed".to_owned() }
                 } else {
                     ClientError::Closed
                 };
-                self.complete(op, operation, Err(error));
+                self.complete(op, ended, Err(error));
             }
         }
         for connection in self.connections.ids() {

@@ -3,13 +3,15 @@
 use bytes::{Bytes, BytesMut};
 use checksum::{Checksum, crc};
 
-use super::{FrameKind, FrameTooLong, OpenHeader, write_shared};
+use super::{FrameKind, FrameTooLong, HEADER_BYTES, OpenHeader, write_shared};
 use crate::types::RequestId;
 
 /// A shorter piece is copied: that costs less than a separate element in a vectored write.
 const SHARED_BYTES_MIN: usize = 2048;
 /// The CPU itself prefetches the rest of a longer value.
 const PREFETCHED_BYTES_MAX: usize = 4096;
+/// The usual size of a request without its value.
+const REQUEST_BYTES: usize = 256;
 /// Size beyond which a buffer gives its memory back after a burst.
 const KEPT_BYTES_MAX: usize = 1 << 20;
 
@@ -39,8 +41,8 @@ pub struct SendBuffer {
     /// Each shared piece, after the offset in `copied` at which it belongs.
     shared: Vec<(usize, Bytes)>,
     shared_bytes: usize,
-    /// The frames without checksums: their start in `copied`, and the position of their value in `shared`.
-    unsealed: Vec<(usize, usize)>,
+    /// The frames without checksums: their start in `copied`, the position of their value in `shared`, and their header.
+    unsealed: Vec<(usize, usize, OpenHeader)>,
 }
 
 impl SendBuffer {
@@ -63,6 +65,7 @@ impl SendBuffer {
     }
 
     /// Appends a request whose payload is a key and a value. One with a long value needs [`SendBuffer::seal`].
+    #[inline]
     pub(crate) fn push_request(
         &mut self,
         id: RequestId,
@@ -75,31 +78,49 @@ impl SendBuffer {
             let payload = [(key, Checksum::UNKNOWN), (value, Checksum::UNKNOWN)].into_iter();
             return write_shared(self, FrameKind::Request, id, meta, payload, limit);
         }
-        let OpenHeader(header) =
-            OpenHeader::new(FrameKind::Request, id, meta.len(), key.len() + value.len(), limit)?;
-        self.unsealed.push((self.copied.len(), self.shared.len()));
-        [&header[..], meta, key].into_iter().for_each(|piece| self.copied.extend_from_slice(piece));
+        let header = OpenHeader::new(FrameKind::Request, id, meta.len(), key.len() + value.len(), limit)?;
+        self.unsealed.push((self.copied.len(), self.shared.len(), header));
+        self.copied.extend_from_slice(&[0; HEADER_BYTES]);
+        self.copied.extend_from_slice(meta);
+        self.copied.extend_from_slice(key);
         self.share(value);
+        self.prefetch_room();
         Ok(())
+    }
+
+    /// Starts to load the memory that the next request will be written to.
+    #[inline]
+    pub(crate) fn prefetch_room(&self) {
+        cpu_cache::load_end(&self.copied, REQUEST_BYTES);
+        // A client without long values never allocates these two.
+        if self.unsealed.capacity() > 0 {
+            cpu_cache::load_end(&self.shared, 1);
+            cpu_cache::load_end(&self.unsealed, 1);
+        }
     }
 
     /// Computes the checksums that [`Encoder::request_shared`](crate::protocol::Encoder::request_shared) has left out. Call
     /// it just before sending: the values are then still in the CPU's cache when the kernel copies them.
     pub fn seal(&mut self) {
-        let prefetch = |position: usize| {
-            self.shared
-                .get(position)
-                .inspect(|(_, value)| cpu_cache::load_start(value, PREFETCHED_BYTES_MAX));
-        };
-        let Some(&(start, first)) = self.unsealed.first() else { return };
+        if self.unsealed.is_empty() {
+            return;
+        }
+        cpu_cache::load_table(&self.shared);
+        cpu_cache::load_table(&self.unsealed);
+        let (start, first, _) = self.unsealed[0];
         cpu_cache::load_start(&self.copied[start..], PREFETCHED_BYTES_MAX);
-        prefetch(first);
-        for (start, position) in self.unsealed.drain(..) {
-            prefetch(position + 1);
+        cpu_cache::load_start(&self.shared[first].1, PREFETCHED_BYTES_MAX);
+        for (start, position, open) in self.unsealed.drain(..) {
             let (end, value) = &self.shared[position];
             let (header, body) =
                 self.copied[start..*end].split_first_chunk_mut().expect("a frame has a header");
-            *header = OpenHeader(*header).close(checksum::append(crc(body), value));
+            // The CPU has room for only a few prefetches at once, so those of the next value are spread over this checksum.
+            let next = self.shared.get(position + 1).map_or(&[][..], |(_, next)| next);
+            let (lines, _) =
+                next[..next.len().min(PREFETCHED_BYTES_MAX)].as_chunks::<{ cpu_cache::LINE_BYTES }>();
+            let mut prefetches = lines.iter().map(|line| cpu_cache::load_line(line));
+            *header = open.close(checksum::append_with(crc(body), value, || prefetches.next().unwrap_or(())));
+            prefetches.for_each(drop);
         }
     }
 

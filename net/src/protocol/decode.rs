@@ -86,6 +86,7 @@ pub(super) fn verify_request(frame: &Frame, limits: &Limits) -> Result<Request, 
 ///
 /// # Errors
 /// [`DecodeError`]; the request `frame.id` has no usable answer, but the connection could continue.
+#[inline]
 pub fn decode_reply(frame: &Frame) -> Result<Reply, DecodeError> {
     expect_kind(frame, FrameKind::Reply)?;
     match fixed::decode_answer(frame) {

@@ -71,6 +71,7 @@ impl Encoder {
     ///
     /// # Errors
     /// [`FrameTooLong`]; nothing was appended.
+    #[inline]
     pub fn request_shared(&mut self, request: &Request, out: &mut SendBuffer) -> Result<(), FrameTooLong> {
         let written = fixed::encode_request(request, |meta, key, value| {
             out.push_request(request.id, meta, key, value, self.frame_bytes_max)

@@ -61,7 +61,7 @@ pub(super) fn decode_request(frame: &Frame, limits: &Limits) -> Option<Request> 
     let payload = &frame.payload;
     let (route, op) = if let Some(words) = words(&frame.meta) {
         let route = Route::of(&words);
-        if words != get(route) || payload.len() > wide(limits.key_bytes_max) {
+        if !same(words, get(route)) || payload.len() > wide(limits.key_bytes_max) {
             return None;
         }
         (route, Op::Get { key: payload.clone(), consistency: ReadConsistency::Linearizable })
@@ -71,7 +71,7 @@ pub(super) fn decode_request(frame: &Frame, limits: &Limits) -> Option<Request> 
         let stamp = SessionStamp { client, sequence, acked_below, retry: retry != 0, since: Some(since) };
         let (route, ttl_ms) = (Route::of(&words), (flags >> 56 != 0).then_some(ttl_ms));
         let (key_len, value_len) = (low(lengths), low(lengths >> 32));
-        let is_valid = words == put(route, &stamp, ttl_ms, key_len, value_len)?
+        let is_valid = same(words, put(route, &stamp, ttl_ms, key_len, value_len)?)
             && key_len <= limits.key_bytes_max
             && value_len <= limits.value_bytes_max
             && limits.mutations_max > 0
@@ -91,10 +91,10 @@ pub(super) fn decode_request(frame: &Frame, limits: &Limits) -> Option<Request> 
 pub(super) fn decode_answer(frame: &Frame) -> Option<Answer> {
     if let Some(words @ [.., version]) = words::<6>(&frame.meta) {
         let found = || Some(Value { data: frame.payload.clone(), version });
-        return (words == value(version)).then(|| Answer::Value { value: found(), freshness: None });
+        return same(words, value(version)).then(|| Answer::Value { value: found(), freshness: None });
     }
     let words @ [.., index, _, version, _] = words::<9>(&frame.meta)?;
-    (words == written(index, version) && frame.payload.is_empty())
+    (same(words, written(index, version)) && frame.payload.is_empty())
         .then(|| Answer::Written { index, outcomes: vec![MutationOutcome::Put { version }] })
 }
 
@@ -194,6 +194,12 @@ fn written(index: u64, version: u64) -> [u64; 9] {
 /// Returns the word whose bytes are written in the order of the wire, as in `vectors.json`.
 const fn bytes(in_order: u64) -> u64 {
     in_order.swap_bytes()
+}
+
+/// Compares in registers. `==` would store both arrays, and call `memcmp`.
+#[inline]
+fn same<const N: usize>(one: [u64; N], other: [u64; N]) -> bool {
+    one.iter().zip(other).fold(0, |bits, (one, other)| bits | (one ^ other)) == 0
 }
 
 fn low(word: u64) -> u32 {

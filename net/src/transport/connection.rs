@@ -12,6 +12,7 @@
 //! A broken pipe must be an error, not a signal: the Rust runtime ignores `SIGPIPE`, keep it so.
 
 mod meter;
+mod prefetch;
 
 use super::link::{self, LinkError};
 use super::listener::duplicate;

@@ -44,6 +44,7 @@ impl Slots {
     }
 
     /// Stores a result. Returns the waker to call.
+    #[inline]
     pub(super) fn fill(&mut self, slot: u64, result: Ending) -> Option<Waker> {
         let (_, entry) = self.entry(slot)?;
         entry.result = Some(result);
@@ -67,7 +68,7 @@ impl Slots {
     /// Brings these slots, and the tasks that wait for them, into the CPU's cache.
     pub(super) fn prefetch(&self, slots: impl Iterator<Item = u64> + Clone) {
         // A waker usually points to the head of its task, and the future follows.
-        const TASK_BYTES: usize = 512;
+        const TASK_BYTES: usize = 576;
         let slots = slots.filter_map(|slot| self.slots.get(usize::try_from(slot).ok()?));
         slots.clone().for_each(cpu_cache::load);
         for waker in slots.filter_map(|slot| slot.waker.as_ref()) {

@@ -24,15 +24,26 @@ pub fn append(crc: u32, data: &[u8]) -> u32 {
 }
 
 fn append_any(crc: u32, data: &[u8]) -> u32 {
+    append_with(crc, data, || {})
+}
+
+/// Like [`append`], and calls `meanwhile` at most once per 64 bytes: between its steps, or on older CPUs before them. Use it
+/// for prefetches.
+#[must_use]
+pub fn append_with(crc: u32, data: &[u8], mut meanwhile: impl FnMut()) -> u32 {
     #[cfg(target_arch = "x86_64")]
     if crate::wide::is_available() {
         // SAFETY: the CPU has the features of `wide`, which include SSE 4.2.
         return unsafe {
-            let (crc, rest) =
-                if data.len() < LONG_BYTES_MIN { (crc, data) } else { crate::wide::append(crc, data) };
+            let (crc, rest) = if data.len() < LONG_BYTES_MIN {
+                (crc, data)
+            } else {
+                crate::wide::append(crc, data, meanwhile)
+            };
             append_words(crc, rest)
         };
     }
+    (0..data.len() / 64).for_each(|_| meanwhile());
     crc32c::crc32c_append(crc, data)
 }
 
@@ -59,6 +70,9 @@ mod tests {
             let data = &data[length % 9..][..length];
             let expected = crc32c::crc32c_append(crc, data);
             assert_eq!(super::append(crc, data), expected, "{length} bytes");
+            let mut calls = 0;
+            assert_eq!(super::append_with(crc, data, || calls += 1), expected, "{length} bytes");
+            assert!((length / 1024..=length / 64).contains(&calls), "{calls} calls for {length} bytes");
             crc = expected;
         }
     }

@@ -7,7 +7,7 @@ mod crc;
 #[cfg(target_arch = "x86_64")]
 mod wide;
 
-pub use crc::{append, crc};
+pub use crc::{append, append_with, crc};
 
 /// For shorter data, reading is faster than deriving.
 const BYTES_MIN: usize = 1024;

@@ -35,13 +35,18 @@ pub(crate) fn is_available() -> bool {
 
 /// Appends all whole steps of `data` to a CRC. Returns the result and the remaining bytes.
 #[target_feature(enable = "avx2,vpclmulqdq")]
-pub(crate) fn append(crc: u32, data: &[u8]) -> (u32, &[u8]) {
+pub(crate) fn append(crc: u32, data: &[u8], mut meanwhile: impl FnMut()) -> (u32, &[u8]) {
     let (steps, rest) = data.split_at(data.len() / STEP_BYTES * STEP_BYTES);
-    (!steps.chunks(STEPS_MAX * STEP_BYTES).fold(!crc, |crc, block| append_block(crc, block)), rest)
+    (
+        !steps
+            .chunks(STEPS_MAX * STEP_BYTES)
+            .fold(!crc, |crc, block| append_block(crc, block, &mut meanwhile)),
+        rest,
+    )
 }
 
 #[target_feature(enable = "avx2,vpclmulqdq")]
-fn append_block(crc: u32, block: &[u8]) -> u32 {
+fn append_block(crc: u32, block: &[u8], meanwhile: &mut impl FnMut()) -> u32 {
     let steps = block.len() / STEP_BYTES;
     let (folded, streams) = block.as_chunks::<LANE_BYTES>().0.split_at(LANES * steps);
     let (folded, streams) =
@@ -53,6 +58,7 @@ fn append_block(crc: u32, block: &[u8]) -> u32 {
     let mut crcs = [words(0, &streams[0][0]), words(0, &streams[1][0]), words(0, &streams[2][0])];
     for step in 1..steps {
         for lane in 0..LANES {
+            meanwhile();
             let low = _mm256_clmulepi64_epi128::<0x00>(sums[lane], factors);
             let high = _mm256_clmulepi64_epi128::<0x11>(sums[lane], factors);
             sums[lane] = _mm256_xor_si256(_mm256_xor_si256(low, load(&folded[step][lane])), high);

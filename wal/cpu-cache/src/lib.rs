@@ -3,7 +3,8 @@
 //! The state of a request has usually left the cache when the request continues. Prefetches for a whole batch overlap, where
 //! the loads of one request after the other would not.
 
-const LINE_BYTES: usize = 64;
+/// The unit in which the CPU loads memory.
+pub const LINE_BYTES: usize = 64;
 /// A shorter copy is not worth its fence.
 #[cfg(any(target_arch = "x86_64", test))]
 const STREAMED_BYTES_MIN: usize = 2048;
@@ -18,6 +19,21 @@ pub fn load<T: ?Sized>(value: &T) {
 #[inline]
 pub fn load_start(data: &[u8], bytes_max: usize) {
     load(&data[..data.len().min(bytes_max)]);
+}
+
+/// Starts to load a table, unless it is so long that a batch would use little of it.
+#[inline]
+pub fn load_table<T>(table: &[T]) {
+    const BYTES_MAX: usize = 16 * LINE_BYTES;
+    if (1..=BYTES_MAX).contains(&size_of_val(table)) {
+        load(table);
+    }
+}
+
+/// Starts to load the room for `count` more elements behind `list`.
+#[inline]
+pub fn load_end<T>(list: &[T], count: usize) {
+    load_at(list.as_ptr_range().end.cast(), count * size_of::<T>());
 }
 
 /// Starts to load memory. The addresses need not be valid.

@@ -1,7 +1,7 @@
 //! The table of connections: the state of each, and how much is in flight on it.
 
 use super::operations::OpId;
-use super::{ClientCore, ConnectionId, Effect, State};
+use super::{ClientConfig, ClientCore, ConnectionId, Effect, State};
 use crate::map::ReplicaInfo;
 use crate::protocol::ClusterIdentity;
 use crate::types::Nanos;
@@ -107,10 +107,16 @@ impl Connection {
         self.silent_since = (self.in_flight > 0).then_some(now);
     }
 
-    fn sent(&mut self, size_bytes: usize, now: Nanos) {
+    /// Counts one more request in flight, or returns false if it must wait. One request always fits, however large.
+    fn admit(&mut self, size_bytes: usize, config: &ClientConfig, now: Nanos) -> bool {
+        let bytes = self.in_flight_bytes.saturating_add(size_bytes);
+        if self.phase != Phase::Ready || (self.in_flight > 0 && bytes > config.inflight_bytes_max) {
+            return false;
+        }
         self.in_flight += 1;
-        self.in_flight_bytes += size_bytes;
+        self.in_flight_bytes = bytes;
         self.silent_since.get_or_insert(now);
+        true
     }
 
     /// Notes that one request less is in flight.
@@ -158,44 +164,46 @@ impl ClientCore {
         id
     }
 
-    /// Queues an operation on a connection, and sends it at once if possible.
+    /// Sends an operation on a connection, or queues it there.
     pub(super) fn enqueue(&mut self, op: OpId, id: ConnectionId, now: Nanos) {
-        if let (Some(operation), Some(connection)) =
+        let (Some(operation), Some(connection)) =
             (self.operations.get_mut(op), self.connections.live.get_mut(&id))
-        {
-            operation.state = State::Queued(id);
-            if connection.queue.is_empty() {
-                // Rewinds the ring: it may have grown large while the connection was opened.
-                connection.queue.clear();
-            }
-            connection.queue.push_back(op);
-            self.pump(id, now);
+        else {
+            return;
+        };
+        if connection.queue.is_empty() && connection.admit(operation.size_bytes, &self.config, now) {
+            return self.send(op, id, now);
         }
+        operation.state = State::Queued(id);
+        connection.queue.push_back(op);
+        self.pump(id, now);
     }
 
-    /// Sends the operations that wait for the connection, as far as its window allows. One request may always
-    /// be in flight, however large.
+    /// Sends the operations that wait for the connection, as far as its window allows.
     pub(super) fn pump(&mut self, id: ConnectionId, now: Nanos) {
-        let Some(connection) = self.connections.live.get_mut(&id) else { return };
-        if connection.phase != Phase::Ready {
-            return;
-        }
-        while let Some(&op) = connection.queue.front() {
+        while let Some(connection) = self.connections.live.get_mut(&id)
+            && let Some(&op) = connection.queue.front()
+        {
             let waiting = self.operations.get_mut(op).filter(|it| it.state == State::Queued(id));
             let Some(operation) = waiting else {
                 connection.queue.pop_front();
                 continue;
             };
-            let bytes = connection.in_flight_bytes.saturating_add(operation.size_bytes);
-            if connection.in_flight > 0 && bytes > self.config.inflight_bytes_max {
+            if !connection.admit(operation.size_bytes, &self.config, now) {
                 return;
             }
             connection.queue.pop_front();
-            operation.state = State::InFlight(id);
-            operation.mark_attempt(self.positions.get(operation.request.shard, now));
-            connection.sent(operation.size_bytes, now);
-            let request = self.operations.begin_attempt(op);
-            self.effects.push_back(Effect::Send { connection: id, id: request });
+            self.send(op, id, now);
         }
+    }
+
+    /// Begins an attempt that the connection has admitted.
+    #[inline]
+    fn send(&mut self, op: OpId, id: ConnectionId, now: Nanos) {
+        let Some(operation) = self.operations.get_mut(op) else { return };
+        operation.state = State::InFlight(id);
+        operation.mark_attempt(self.positions.get(operation.request.shard, now));
+        let request = self.operations.begin_attempt(op);
+        self.effects.push_back(Effect::Send { connection: id, id: request });
     }
 }

@@ -6,7 +6,7 @@
 //! **Invariant**: only [`ClientCore::submit`] fills and uses the cache, and every input that can change the map, a
 //! leader or the connection to a core empties it.
 
-use super::operations::{Operation, Route};
+use super::operations::{OpId, Route};
 use super::{ClientCore, ConnectionId};
 use crate::map::SlotRange;
 
@@ -26,6 +26,11 @@ impl Leaders {
         self.0.clear();
     }
 
+    #[cfg(any(feature = "glommio", feature = "tokio"))]
+    pub(super) fn prefetch(&self) {
+        cpu_cache::load_table(&self.0);
+    }
+
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -35,7 +40,8 @@ impl Leaders {
 impl ClientCore {
     /// Addresses a new operation to the leader of its slot, and returns the connection. `None`: use
     /// [`ClientCore::dispatch`].
-    pub(super) fn address_to_leader(&mut self, operation: &mut Operation) -> Option<ConnectionId> {
+    pub(super) fn address_to_leader(&mut self, op: OpId) -> Option<ConnectionId> {
+        let operation = self.operations.get_mut(op)?;
         let (&Route::Slot(slot), true) = (&operation.route, operation.needs_leader()) else { return None };
         let (table, Leaders(leaders)) = (self.table.as_ref()?, &mut self.leaders);
         let place = leaders.partition_point(|leader| leader.slots.last < slot);

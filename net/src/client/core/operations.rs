@@ -172,8 +172,9 @@ impl Operations {
         live.map(|(_, place)| self.id_at(place)).collect()
     }
 
-    pub(super) fn insert(&mut self, operation: Operation) -> OpId {
-        self.queued_bytes += operation.size_bytes;
+    /// Creates an operation in its place: it is too large to be moved cheaply.
+    #[inline]
+    pub(super) fn insert(&mut self, create: impl FnOnce() -> Operation) -> OpId {
         let place = self.free.pop().unwrap_or_else(|| {
             // Each entry is larger than a byte, so 2^32 of them exceed the limit on queued bytes.
             let place = u32::try_from(self.entries.len()).expect("fewer than 2^32 unfinished requests");
@@ -181,7 +182,9 @@ impl Operations {
             self.generations.push(0);
             place
         });
-        self.entries[wide(place)] = Some(operation);
+        let entry = &mut self.entries[wide(place)];
+        assert!(entry.is_none(), "a free place is empty");
+        self.queued_bytes += entry.get_or_insert_with(create).size_bytes;
         self.id_at(place)
     }
 
@@ -197,15 +200,12 @@ impl Operations {
         self.generations.get(wide(op.place)) == Some(&op.generation)
     }
 
-    pub(super) fn remove(&mut self, op: OpId) -> Option<Operation> {
-        if !self.contains(op) {
-            return None;
-        }
-        let operation = self.entries[wide(op.place)].take()?;
+    pub(super) fn remove(&mut self, op: OpId) {
+        let Some(size_bytes) = self.get_mut(op).map(|operation| operation.size_bytes) else { return };
+        self.entries[wide(op.place)] = None;
         self.generations[wide(op.place)] = op.generation.wrapping_add(1);
         self.free.push(op.place);
-        self.queued_bytes -= operation.size_bytes;
-        Some(operation)
+        self.queued_bytes -= size_bytes;
     }
 
     /// Gives the operation the request id of a new attempt.
@@ -216,6 +216,12 @@ impl Operations {
             operation.request.id = id;
         }
         id
+    }
+
+    #[cfg(any(feature = "glommio", feature = "tokio"))]
+    pub(super) fn prefetch_tables(&self) {
+        cpu_cache::load_table(&self.generations);
+        cpu_cache::load_end(&self.free, 1);
     }
 
     /// Starts to load the operation that may have this id.

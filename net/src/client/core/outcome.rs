@@ -7,7 +7,7 @@
 //! ```
 
 use super::connections::Phase;
-use super::operations::{OpId, Operation, State};
+use super::operations::{OpId, State};
 use super::{ClientCore, ConnectionId, Effect};
 use crate::client::{ClientError, ConnectError};
 use crate::credentials::Login;
@@ -34,8 +34,22 @@ enum Pause {
 /// Time in which a requested map normally arrives.
 const MAP_PAUSE: Duration = Duration::from_millis(15);
 
+/// What is still needed of an operation after its removal.
+pub(super) struct Ended {
+    pub(super) state: State,
+    pub(super) may_have_executed: bool,
+    token: u64,
+    /// Reason why the last attempt failed.
+    last: Option<String>,
+}
+
 impl ClientCore {
-    pub(super) fn on_reply(&mut self, id: ConnectionId, reply: Reply, now: Nanos) {
+    /// Handles [`Event::Reply`](super::Event::Reply). A driver that calls this directly saves the copies of the event.
+    #[inline]
+    pub(crate) fn on_reply(&mut self, id: ConnectionId, reply: Reply, now: Nanos) {
+        if matches!(reply.result, Ok(Answer::ClusterMap(_)) | Err(_)) {
+            self.leaders.clear();
+        }
         let Some(op) = self.answered(id, reply.id, now) else { return };
         match reply.result {
             Ok(answer) => {
@@ -43,9 +57,9 @@ impl ClientCore {
                     let from = self.connections.get(id).and_then(|connection| connection.node);
                     self.install_map(map.clone(), from, now);
                 }
-                if let Some(operation) = self.detach(op) {
-                    self.learn_position(&operation, &answer, now);
-                    self.complete(op, operation, Ok(answer));
+                self.learn_position(op, &answer, now);
+                if let Some(ended) = self.detach(op) {
+                    self.complete(op, ended, Ok(answer));
                 }
             }
             Err(refusal) => self.on_refusal(op, id, refusal, now),
@@ -137,18 +151,22 @@ impl ClientCore {
     /// Ends an operation with this error, or with [`ClientError::Indeterminate`] if it may have been
     /// executed.
     pub(super) fn fail(&mut self, op: OpId, error: ClientError) {
-        let Some(operation) = self.detach(op) else { return };
-        let error = if operation.may_have_executed() {
+        let Some(ended) = self.detach(op) else { return };
+        let error = if ended.may_have_executed {
             ClientError::Indeterminate { cause: error.to_string() }
         } else {
             error
         };
-        self.complete(op, operation, Err(error));
+        self.complete(op, ended, Err(error));
     }
 
-    /// Removes an operation from everything that refers to it.
-    pub(super) fn detach(&mut self, op: OpId) -> Option<Operation> {
-        let operation = self.operations.remove(op)?;
+    /// Removes an operation from everything that refers to it, and tells the session that it will not be sent again.
+    #[inline]
+    pub(super) fn detach(&mut self, op: OpId) -> Option<Ended> {
+        let operation = self.operations.get_mut(op)?;
+        if let Some(stamp) = operation.request.op.stamp() {
+            self.session.settle(&stamp);
+        }
         match operation.state {
             State::InFlight(id) => {
                 if let Some(connection) = self.connections.get_mut(id) {
@@ -160,37 +178,37 @@ impl ClientCore {
             }
             State::Idle | State::Queued(_) => {}
         }
-        while let Some((_, ended)) = self.deadlines.front()
-            && !self.operations.contains(*ended)
+        let ended = Ended {
+            state: operation.state,
+            may_have_executed: operation.may_have_executed(),
+            token: operation.token,
+            last: operation.last.take(),
+        };
+        self.operations.remove(op);
+        while let Some((_, first)) = self.deadlines.front()
+            && !self.operations.contains(*first)
         {
             self.deadlines.pop_front();
         }
-        Some(operation)
+        Some(ended)
     }
 
     /// Reports the end of an operation that has been detached.
-    pub(super) fn complete(&mut self, op: OpId, operation: Operation, result: Result<Answer, ClientError>) {
-        self.settle_session(&operation);
+    #[inline]
+    pub(super) fn complete(&mut self, op: OpId, ended: Ended, result: Result<Answer, ClientError>) {
         if self.map_fetch != Some(op) {
-            self.effects.push_back(Effect::Complete { op, token: operation.token, result });
+            self.effects.push_back(Effect::Complete { op, token: ended.token, result });
             return;
         }
         self.map_fetch = None;
         if let (Err(error), None) = (result, &self.table) {
             let (_, rejection) = std::mem::take(&mut self.rejected);
-            let last = rejection.or(operation.last).unwrap_or_else(|| error.to_string());
+            let last = rejection.or(ended.last).unwrap_or_else(|| error.to_string());
             let error = match error {
                 ClientError::Refused(Refusal::Denied { .. }) => ConnectError::Rejected { last },
                 _ => ConnectError::Unreachable { last },
             };
             self.effects.push_back(Effect::Unreachable { error });
-        }
-    }
-
-    /// Tells the session that a write has ended and will not be sent again.
-    pub(super) fn settle_session(&mut self, operation: &Operation) {
-        if let Some(stamp) = operation.request.op.stamp() {
-            self.session.settle(&stamp);
         }
     }
 
@@ -298,7 +316,8 @@ impl ClientCore {
 
     /// Notes the log position of a `strong` write, which is committed when it is answered. Entries of other
     /// writes may still vanish from the log.
-    fn learn_position(&mut self, operation: &Operation, answer: &Answer, now: Nanos) {
+    fn learn_position(&mut self, op: OpId, answer: &Answer, now: Nanos) {
+        let Some(operation) = self.operations.get_mut(op) else { return };
         if let (Op::Write { consistency: WriteConsistency::Strong, .. }, Answer::Written { index, .. })
         | (Op::Execute { consistency: Access::Write(_), .. }, Answer::Executed { index, .. }) =
             (&operation.request.op, answer)

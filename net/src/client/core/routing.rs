@@ -79,7 +79,7 @@ impl ClientCore {
 
     /// Creates the request for a newer map, without routing it.
     pub(super) fn new_map_fetch(&mut self, now: Nanos) -> OpId {
-        let op = self.operations.insert(Operation::new(Route::AnyNode, 0, Op::ClusterMap));
+        let op = self.operations.insert(|| Operation::new(Route::AnyNode, 0, Op::ClusterMap));
         self.map_fetch = Some(op);
         self.deadlines.push_back((now.after(self.config.request_timeout), op));
         op

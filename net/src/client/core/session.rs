@@ -31,6 +31,11 @@ impl Session {
         self.client
     }
 
+    #[cfg(any(feature = "glommio", feature = "tokio"))]
+    pub(super) fn prefetch(&self) {
+        self.done.front().into_iter().for_each(cpu_cache::load);
+    }
+
     /// Creates the stamp of a new write.
     pub fn stamp(&mut self) -> SessionStamp {
         let sequence = self.next;

@@ -8,8 +8,11 @@
 use crate::client::core::{ClientCore, ConnectionId, Effect, Event, OpId, Target};
 use crate::client::{ClientConfig, ClientError, ConnectError};
 use crate::credentials::Credentials;
+use crate::frame::Frame;
 use crate::map::ClusterMap;
-use crate::protocol::{Answer, ClusterIdentity, Encoder, FrameTooLong, Op, decode_cluster_identity};
+use crate::protocol::{
+    Answer, ClusterIdentity, Encoder, FrameTooLong, Op, decode_cluster_identity, decode_reply,
+};
 use crate::transport::attempts::first_connected;
 use crate::transport::linger::{Backlog, Flush, Linger};
 use crate::transport::link::{self, LinkError};
@@ -144,6 +147,7 @@ impl Driver {
     }
 
     /// Submits a request, and returns the future of its result.
+    #[inline]
     pub(super) fn call(self: &Rc<Self>, target: Target, namespace: u8, op: Op) -> Waiting<'_> {
         let slot = self.slots.borrow_mut().occupy();
         let submitted = self.act(|core, now| core.submit(target, namespace, op, slot, now));
@@ -276,22 +280,39 @@ impl Driver {
         self.receive(id, &mut reader).await
     }
 
+    /// Starts to load what the received replies need, and the requests that will replace them.
+    fn prefetch(&self, reader: &FrameReader) {
+        cpu_cache::load(self);
+        let links = self.links.borrow();
+        // Fewer requests would leave most connections unused.
+        let is_batch = reader.peek_ids().nth(links.len()).is_some();
+        let senders = links.values().take_while(|_| is_batch).flatten().map(|link| &link.sender);
+        senders.clone().for_each(FrameSender::prefetch);
+        self.slots.borrow().prefetch(self.core.borrow().prefetch(reader.peek_ids()));
+        senders.for_each(FrameSender::prefetch_queue);
+    }
+
+    fn on_frame(&self, id: ConnectionId, frame: &Frame, now: Nanos) -> Result<(), LinkError> {
+        if let Ok(reply) = decode_reply(frame) {
+            self.linger.borrow_mut().on_reply(&reply, now);
+            self.core.borrow_mut().on_reply(id, reply, now);
+        } else if let Some(event) = link::event_of(id, frame)? {
+            self.core.borrow_mut().handle(event, now);
+        }
+        Ok(())
+    }
+
     async fn receive(self: &Rc<Self>, id: ConnectionId, reader: &mut FrameReader) -> Result<(), LinkError> {
         loop {
+            self.prefetch(reader);
             let now = self.now();
-            self.slots.borrow().prefetch(self.core.borrow().prefetch(reader.peek_ids()));
             loop {
                 match reader.next_frame() {
                     Ok(Some(frame)) => {
-                        if let Some(event) = link::event_of(id, &frame)? {
-                            if let Event::Reply { reply, .. } = &event {
-                                self.linger.borrow_mut().on_reply(reply, now);
-                            }
-                            self.core.borrow_mut().handle(event, now);
-                            // The woken callers run after this task, and the writers after them. So all
-                            // requests that follow from these replies are sent together.
-                            self.run_effects(now);
-                        }
+                        self.on_frame(id, &frame, now)?;
+                        // The woken callers run after this task, and the writers after them. So all
+                        // requests that follow from these replies are sent together.
+                        self.run_effects(now);
                     }
                     Ok(None) => break,
                     // This is a frame of a newer server that the client did not ask for.
@@ -364,6 +385,7 @@ pub(super) struct Waiting<'a> {
 impl Future for Waiting<'_> {
     type Output = Result<Answer, ClientError>;
 
+    #[inline]
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let slot = self.slot.expect("a future is not polled after its end");
         let Some(result) = self.driver.slots.borrow_mut().take(slot, cx.waker()) else {
