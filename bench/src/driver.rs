@@ -203,13 +203,12 @@ impl Worker {
 
     /// Sends one request. Returns the number of value bytes transferred.
     async fn perform(&self, target: &Target, action: Action) -> Result<u64, Failure> {
-        let key = self.keys.borrow_mut().key(action.key_number);
+        let key = move || self.keys.borrow_mut().key(action.key_number);
         match action.kind {
             Kind::Write => {
-                let value = self.value(action.key_number);
-                let bytes = value.len() as u64;
+                let value = move || self.value(action.key_number);
                 target.write(key, value).await.map_err(|error| self.failure(&error))?;
-                Ok(bytes)
+                Ok(self.plan.value_bytes as u64)
             }
             Kind::Read => {
                 let value = target.read(key).await.map_err(|error| self.failure(&error))?;

@@ -20,7 +20,7 @@ use crate::timeline::{Timeline, Totals};
 use crate::{cpu, interrupt, limits};
 
 /// Interval at which the main thread checks the clock and for a signal.
-const TURN: Duration = Duration::from_millis(20);
+const TURN: Duration = Duration::from_millis(100);
 /// Time between the readiness of the last thread and the start, so that all threads see the start in time.
 const START_DELAY: Duration = Duration::from_millis(20);
 
@@ -124,7 +124,7 @@ impl<'run> Collector<'run> {
     /// Handles the events of the threads until all threads have ended.
     fn collect(&mut self, inbox: &Receiver<Event>) {
         loop {
-            match inbox.recv_timeout(TURN) {
+            match inbox.recv_timeout(self.pause()) {
                 Ok(event) => self.on_event(event),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
@@ -155,6 +155,16 @@ impl<'run> Collector<'run> {
             // that ends after the end has done its work, and then stopping changes nothing.
             Event::Ended => self.control.stop(),
         }
+    }
+
+    /// Returns the time until the next turn. The CPU time is read at both ends of the window, so those turns must be punctual.
+    fn pause(&self) -> Duration {
+        let next = match self.control.start() {
+            Some(start) if self.cpu_at_start.is_none() => start.window,
+            Some(_) if self.cpu_at_end.is_none() => self.control.end(),
+            _ => return TURN,
+        };
+        next.since(self.control.now()).min(TURN)
     }
 
     fn on_turn(&mut self, now: Moment) {

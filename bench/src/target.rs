@@ -50,14 +50,18 @@ impl Target {
         Ok(Self { client, put: PutOptions { consistency, ..PutOptions::default() }, read })
     }
 
-    /// Writes one value.
+    /// Writes one value, and returns its version. The arguments are functions, because each level of a future keeps a copy of its arguments.
     ///
     /// # Errors
     /// The client's error.
-    pub async fn write(&self, key: Bytes, value: Bytes) -> Result<(), ClientError> {
+    pub async fn write(
+        &self,
+        key: impl FnOnce() -> Bytes,
+        value: impl FnOnce() -> Bytes,
+    ) -> Result<u64, ClientError> {
         match &self.client {
-            Client::Glommio(client) => client.put_with(key, value, self.put).await.map(drop),
-            Client::Tokio(client) => client.put_with(key, value, self.put).await.map(drop),
+            Client::Glommio(client) => client.put_with(key(), value(), self.put).await,
+            Client::Tokio(client) => client.put_with(key(), value(), self.put).await,
         }
     }
 
@@ -65,10 +69,10 @@ impl Target {
     ///
     /// # Errors
     /// The client's error.
-    pub async fn read(&self, key: Bytes) -> Result<Option<Bytes>, ClientError> {
+    pub async fn read(&self, key: impl FnOnce() -> Bytes) -> Result<Option<Bytes>, ClientError> {
         let value = match &self.client {
-            Client::Glommio(client) => client.get_with(key, self.read).await?,
-            Client::Tokio(client) => client.get_with(key, self.read).await?,
+            Client::Glommio(client) => client.get_with(key(), self.read).await?,
+            Client::Tokio(client) => client.get_with(key(), self.read).await?,
         };
         Ok(value.map(|value| value.data))
     }

@@ -76,10 +76,10 @@ impl Share {
     async fn write(&self, target: &Target, key_number: u64) -> Result<(), ThreadError> {
         let mut attempt = 1;
         loop {
-            let key = self.worker.keys.borrow_mut().key(key_number);
-            let value = self.worker.value(key_number);
+            let key = || self.worker.keys.borrow_mut().key(key_number);
+            let value = || self.worker.value(key_number);
             match target.write(key, value).await {
-                Ok(()) => return Ok(()),
+                Ok(_) => return Ok(()),
                 Err(source) if attempt == ATTEMPTS_MAX => {
                     return Err(ThreadError::Load { key_number, source });
                 }
