@@ -50,7 +50,8 @@ impl Target {
         Ok(Self { client, put: PutOptions { consistency, ..PutOptions::default() }, read })
     }
 
-    /// Writes one value, and returns its version. The arguments are functions, because each level of a future keeps a copy of its arguments.
+    /// Writes one value, and returns its version. The arguments are functions, because each nested future would keep
+    /// a copy of the key and the value.
     ///
     /// # Errors
     /// The client's error.

@@ -2,7 +2,7 @@
 //!
 //! It is a pure function of (event, now): no clock, socket or ambient randomness. Call order:
 //! [`ClientCore::start`] once; then, whenever something happens, [`ClientCore::submit`],
-//! [`ClientCore::cancel`] or [`ClientCore::handle`] (for a reply, also `on_reply`), and after it take every
+//! [`ClientCore::cancel`] or [`ClientCore::handle`] (or, for a reply, `on_reply`), and after it take every
 //! [`ClientCore::poll_effect`] and check [`ClientCore::next_deadline`].
 //!
 //! **Invariants**

@@ -33,7 +33,8 @@ const BATCH_BYTES: usize = 128 << 10;
 const QUEUE_MIN: Duration = Duration::from_micros(300);
 /// The least latency grows by 1/N with each sample, because a disk or a route may become permanently slower.
 const AGING_PARTS: u32 = 16_384;
-/// Limits on the number of timed departures: at once, and ever. Later, rare fast answers would be mistaken for a queue.
+/// Limits on the requests whose send time is recorded: at once, and in the life of a client. Without the second limit, rare
+/// fast answers would make the usual latency look like a queue.
 const DEPARTURES_MAX: usize = 64;
 const DEPARTED_MAX: usize = 4096;
 /// Limits on the wait, so that a shard in trouble delays others only a little: a multiple of the latency, and a time.
@@ -82,9 +83,10 @@ pub(super) struct Linger {
     is_drained: bool,
     /// A request, and the time at which it was sent. The first answer to it or to a later one is a sample of the latency.
     probe: Option<(RequestId, Nanos)>,
-    /// The same for each of the first requests outside of rounds; they only lower the least latency. A busy cluster seldom
+    /// The send times of the first requests outside of rounds. Their answers only lower the least latency. A busy cluster seldom
     /// answers fast, so a new client would need seconds to see that with its probes.
     departures: VecDeque<(RequestId, Nanos)>,
+    /// Number of send times that were ever recorded.
     departed: usize,
     /// By kind: the moving average of the samples, and the least one.
     latencies: [Option<(Duration, Duration)>; 3],

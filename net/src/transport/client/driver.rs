@@ -284,7 +284,7 @@ impl Driver {
     fn prefetch(&self, reader: &FrameReader) {
         cpu_cache::load(self);
         let links = self.links.borrow();
-        // Fewer requests would leave most connections unused.
+        // Prefetching every sender pays only if there are more replies than connections.
         let is_batch = reader.peek_ids().nth(links.len()).is_some();
         let senders = links.values().take_while(|_| is_batch).flatten().map(|link| &link.sender);
         senders.clone().for_each(FrameSender::prefetch);
