@@ -41,6 +41,11 @@ def medians(runs: list[Figures]) -> Figures:
     return {name: sum(each) if name == "errors" else statistics.median(each) for name, each in values.items()}
 
 
+def span(values: Collection[float]) -> str:
+    """Returns the range of the values, or one number if both ends look the same."""
+    return " to ".join(dict.fromkeys((shown(min(values, default=0)), shown(max(values, default=0)))))
+
+
 class Report:
     def __init__(self, options: argparse.Namespace) -> None:
         self.options = options
@@ -82,19 +87,29 @@ class Report:
             json.dump(document, file, indent=2)
             file.write("\n")
 
+    def cell(self, row: str, build: str, name: str) -> tuple[float | None, str]:
+        """Returns the median of a figure, and its text. The range of the runs shows whether two builds really differ."""
+        by_build = self.results[row]
+        runs = by_build.get(build, by_build.get(DISK, by_build.get(REDIS, [])))
+        median = medians(runs).get(name)
+        if median is None:
+            return None, "-"
+        text, spread = shown(median), span([run[name] for run in runs if name in run])
+        return median, text if name == "errors" or spread == text else f"{text} ({spread})"
+
     def print(self, title: str, details: Collection[str]) -> None:
         """Prints the medians, except for the figures that `details` names."""
         first, *others = builds = list(self.options.builds)
         lines = []
         for row, by_build in self.medians().items():
-            columns = [by_build.get(build, by_build.get(DISK, by_build.get(REDIS, {}))) for build in builds]
-            names = dict.fromkeys(name for column in columns for name in column if name not in details)
+            names = dict.fromkeys(name for column in by_build.values() for name in column if name not in details)
             for index, name in enumerate(names):
-                base, *rest = values = [column.get(name) for column in columns]
-                cells = ["-" if value is None else shown(value) for value in values]
+                (base, *rest), cells = zip(*(self.cell(row, build, name) for build in builds), strict=True)
                 ratios = [f"{value / base:.2f}" if base and value is not None else "-" for value in rest]
                 lines.append([row if index == 0 else "", name, *cells, *ratios])
-        print(f"\n{title}, medians of {self.options.runs}, {os.cpu_count()} CPUs ({cpu_model()})")
+        # After a failure or an interruption, some rows have fewer runs.
+        counts = [len(runs) for by_build in self.results.values() for runs in by_build.values()]
+        print(f"\n{title}, medians of {span(counts)}, {os.cpu_count()} CPUs ({cpu_model()})")
         print_table(["", "", *builds, *(f"{build}/{first}" for build in others)], lines)
         print(f"cpu_us, written_kb and read_kb are per request, for the whole machine\n{self.path}")
 
