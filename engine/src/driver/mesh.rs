@@ -11,9 +11,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::{mem, vec};
 
 use net::peer::{PeerHello, ShardReport};
-use net::protocol::{Reply, Request};
+use net::protocol::{Answer, Refusal, Reply, Request};
 use net::transport::Handoff;
 
+use super::gateway;
 use super::node_state::NodeState;
 use crate::access::Caller;
 use crate::config::Config;
@@ -21,6 +22,11 @@ use crate::core::{AddedStatus, ConnectionId, CoreStatus, MapNews, Origin, SplitM
 use crate::host::fatal::{self, Reason};
 use crate::store::StoreStats;
 use crate::width::usize_of;
+
+/// Size of the long answers on their way to a core, from which further ones are refused. A stalled core cannot do that itself.
+const ANSWERS_BYTES_MAX: usize = 32 << 20;
+/// The number of unanswered requests bounds answers up to this size.
+const SHORT_ANSWER_BYTES: usize = 1 << 10;
 
 /// A message between two cores of this node.
 pub enum MeshMessage {
@@ -52,6 +58,19 @@ pub enum MeshMessage {
 
 /// Messages for one core, in order.
 type Batch = Vec<MeshMessage>;
+
+/// Returns what a message counts against [`ANSWERS_BYTES_MAX`]. Redis and HTTP connections have few requests in flight, and
+/// their clients do not retry.
+fn answer_bytes(message: &MeshMessage) -> usize {
+    let MeshMessage::Reply(connection, Reply { result: Ok(answer), .. }) = message else { return 0 };
+    let bytes = match answer {
+        Answer::Value { value: Some(value), .. } => value.data.len(),
+        Answer::Scan { items, .. } => items.iter().map(|item| item.key.len() + item.value.data.len()).sum(),
+        Answer::Executed { replies: Some(replies), .. } => replies.len(),
+        _ => 0,
+    };
+    if bytes > SHORT_ANSWER_BYTES && *connection != gateway::CONNECTION { bytes } else { 0 }
+}
 
 /// The ports for other protocols.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -153,6 +172,8 @@ pub struct Mesh {
     pub core: u32,
     to: Vec<flume::Sender<Batch>>,
     connections: Arc<Counts>,
+    /// By receiver: the [`answer_bytes`] of the messages that it has not received yet.
+    answers: Arc<[AtomicUsize]>,
     /// By core number: the latest part of its status that [`MeshMessage::Status`] cannot carry.
     added_statuses: Arc<Mutex<BTreeMap<u32, AddedStatus>>>,
     /// The state of the node.
@@ -170,6 +191,7 @@ impl Mesh {
     pub fn all(cores: u32) -> Vec<Mesh> {
         let (to, from): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
         let connections = Arc::new(Counts::default());
+        let answers: Arc<[AtomicUsize]> = (0..cores).map(|_| AtomicUsize::new(0)).collect();
         let added_statuses = Arc::new(Mutex::new(BTreeMap::new()));
         let node = Arc::new(NodeState::default());
         (0..cores)
@@ -178,6 +200,7 @@ impl Mesh {
                 core,
                 to: to.clone(),
                 connections: connections.clone(),
+                answers: answers.clone(),
                 added_statuses: added_statuses.clone(),
                 node: node.clone(),
                 from,
@@ -221,7 +244,18 @@ impl Mesh {
     }
 
     /// Queues a message for a core. It leaves with the next [`Mesh::flush`], or the next [`Mesh::send`] to that core.
-    pub fn queue(&self, core: u32, message: MeshMessage) {
+    /// A long answer becomes a refusal while that core is far behind.
+    pub fn queue(&self, core: u32, mut message: MeshMessage) {
+        if answer_bytes(&message) > 0
+            && self.answers[usize_of(core)].load(Ordering::Relaxed) >= ANSWERS_BYTES_MAX
+            && let MeshMessage::Reply(_, reply) = &mut message
+        {
+            reply.result = Err(match reply.result {
+                // The program may have written, so its outcome is unknown.
+                Ok(Answer::Executed { .. }) => Refusal::Timeout,
+                _ => Refusal::Busy { retry_after_ms: 20 },
+            });
+        }
         lock(&self.queued)[usize_of(core)].push(message);
         self.has_queued.store(true, Ordering::Relaxed);
     }
@@ -245,6 +279,9 @@ impl Mesh {
 
     fn flush_to(&self, core: u32) {
         let batch = mem::take(&mut lock(&self.queued)[usize_of(core)]);
+        if let bytes @ 1.. = batch.iter().map(answer_bytes).sum::<usize>() {
+            self.answers[usize_of(core)].fetch_add(bytes, Ordering::Relaxed);
+        }
         if !batch.is_empty() {
             // A core ends only if it cannot start. Its error then ends the process; an abort here would hide that error.
             let _ = self.to[usize_of(core)].send(batch);
@@ -277,6 +314,9 @@ impl Mesh {
             let Ok(batch) = self.from.recv_async().await else {
                 fatal::abort(Reason::ThreadGone { thread: "core" })
             };
+            if let bytes @ 1.. = batch.iter().map(answer_bytes).sum::<usize>() {
+                self.answers[usize_of(self.core)].fetch_sub(bytes, Ordering::Relaxed);
+            }
             *lock(&self.received) = batch.into_iter();
         }
     }
@@ -290,6 +330,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 mod tests {
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
+
+    use bytes::Bytes;
+    use futures_lite::future::block_on;
+    use net::types::{RequestId, Value};
 
     use super::*;
 
@@ -329,6 +373,32 @@ mod tests {
         assert_eq!(arrived(&meshes[1]), [1, 2]);
         meshes[0].flush();
         assert_eq!([arrived(&meshes[1]), arrived(&meshes[2])], [[3], [9]]);
+    }
+
+    #[test]
+    fn long_answers_for_a_stalled_core_are_refused() {
+        let meshes = Mesh::all(3);
+        let (client, long) = (ConnectionId(1), Bytes::from(vec![0; ANSWERS_BYTES_MAX / 2]));
+        let value = |data| Answer::Value { value: Some(Value { data, version: 1 }), freshness: None };
+        let send = |from: usize, to, connection, answer| {
+            meshes[from]
+                .queue(to, MeshMessage::Reply(connection, Reply { id: RequestId(1), result: Ok(answer) }));
+            meshes[from].flush();
+        };
+        let refusal = |core: usize| match block_on(meshes[core].receive()) {
+            MeshMessage::Reply(_, reply) => reply.result.err(),
+            _ => panic!("another message"),
+        };
+        // The second pass shows that received answers no longer count.
+        for _ in 0..2 {
+            [1, 2, 1].into_iter().for_each(|from| send(from, 0, client, value(long.clone())));
+            send(1, 0, client, Answer::Executed { index: 1, replies: Some(long.clone()), freshness: None });
+            send(1, 0, client, value(long.slice(..SHORT_ANSWER_BYTES)));
+            send(1, 0, gateway::CONNECTION, value(long.clone()));
+            send(1, 2, client, value(long.clone()));
+            let (busy, unknown) = (Some(Refusal::Busy { retry_after_ms: 20 }), Some(Refusal::Timeout));
+            assert_eq!([0, 0, 0, 0, 0, 0, 2].map(refusal), [None, None, busy, unknown, None, None, None]);
+        }
     }
 
     #[test]

@@ -29,8 +29,9 @@ const BATCH_BYTES_MIN: usize = 12 + 2 * (BATCH_WRITE_BYTES + APPLIED_KEY.len() +
 
 /// A database without writes merges its flushes if it has this many.
 const RESTING_FLUSHES_MIN: u64 = 4;
-/// A smaller value may share its log entry with others, which the cache must not keep alive: it gets a copy.
-const OWN_ENTRY_BYTES_MIN: usize = 32 << 10;
+/// A smaller value may share its log entry with others, which the cache must not keep alive: it gets a copy. A bundle
+/// takes values below 32 KiB, and a stored value also has a header.
+const OWN_ENTRY_BYTES_MIN: usize = 33 << 10;
 /// Number of keys that a flush looks up, at most, to see whether it replaces pointers.
 const SAMPLED_KEYS: usize = 32;
 
