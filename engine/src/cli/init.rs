@@ -91,7 +91,7 @@ impl Init {
         let listed = || base.cluster.nodes.iter();
         let written = listed().filter(|node| self.out.is_some() || node.id == base.node.id);
         let written: Vec<Address> = written.filter_map(|node| node.binary.parse().ok()).collect();
-        let on_host = |own: &Address| own.count_on_host(listed().map(|node| &node.binary).chain(running));
+        let on_host = |own: &Address| sizing::sharers(own, listed().map(|node| &node.binary).chain(running));
         let request = Request {
             cores: self.settings.cores,
             shards: self.settings.shards,

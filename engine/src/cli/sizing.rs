@@ -31,6 +31,8 @@ const PARTS: u64 = 16;
 /// The queues of a core keep room for four values of the largest size.
 const QUEUE_BYTES_MIN: u64 = 32 * MIB;
 const CACHE_STEP_BYTES: u64 = 64 * MIB;
+/// The cores leave one such part of the open files to clients.
+const CLIENT_FILES_PART: u64 = 4;
 const FIXED: &str = "cannot be changed once the node has data";
 const KEPT_SHARDS: &str = "the running cluster keeps its own number";
 
@@ -92,6 +94,15 @@ pub fn is_here(address: &Address) -> bool {
     }
 }
 
+/// Returns how many of the nodes at `addresses` share the machine of `own`. A machine may have several names and addresses.
+pub fn sharers<'a>(own: &Address, addresses: impl Iterator<Item = &'a String>) -> u32 {
+    if !is_here(own) {
+        return own.count_on_host(addresses);
+    }
+    let here = addresses.filter(|address| address.parse().is_ok_and(|address| is_here(&address)));
+    u32::try_from(here.count()).unwrap_or(u32::MAX)
+}
+
 pub fn host_name() -> String {
     fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }
@@ -106,7 +117,10 @@ pub fn names_match(one: &str, other: &str) -> bool {
 pub fn size(base: &Config, request: &Request) -> Sizing {
     let (cores, why_cores) = choose_cores(base, request);
     let shards = shards_for(base, cores);
-    let why_shards = if request.shards.is_some() {
+    let all_cores = usize_of(cores) * base.cluster.nodes.len();
+    let why_shards = if request.shards.is_some_and(|shards| usize_of(shards) < all_cores) {
+        format!("as given, but the nodes have {all_cores} cores, so some of them will lead no shard")
+    } else if request.shards.is_some() {
         "as given".to_owned()
     } else if shards == base.cluster.shards {
         "the default for a new cluster".to_owned()
@@ -117,13 +131,13 @@ pub fn size(base: &Config, request: &Request) -> Sizing {
             "the default, because all nodes must agree on it; for a new cluster, consider --shards {shards} on every node"
         )
     };
-    finish(with_cores(base, request, cores), request, &why_cores, &why_shards)
+    finish(with_cores(base, request, cores), request, &why_cores, Some(&why_shards))
 }
 
 /// Sizes the nodes that `ringkv init --out` adds to a running cluster.
 pub fn size_added(base: &Config, request: &Request) -> Sizing {
     let (cores, why_cores) = choose_cores(base, request);
-    finish(with_cores(base, request, cores), request, &why_cores, KEPT_SHARDS)
+    finish(with_cores(base, request, cores), request, &why_cores, None)
 }
 
 /// Sizes a node that lists only itself, and joins a running cluster.
@@ -131,23 +145,28 @@ pub fn size_joining(base: &Config, request: &Request) -> Sizing {
     let request = &Request { decides_for_all: false, ..*request };
     let cpus = request.machine.map_or(1, |machine| machine.cpus);
     let (cores, why_cores) = match request.cores {
-        Some(cores) => (cores, "as given".to_owned()),
+        Some(cores) => (cores, format!("as given; this {FIXED}")),
         None => (
             (cpus / 2).clamp(1, JOINING_CORES_MAX),
             format!("of {cpus} CPUs; a node that joins takes half, up to {JOINING_CORES_MAX}; this {FIXED}"),
         ),
     };
-    finish(with_cores(base, request, cores), request, &why_cores, KEPT_SHARDS)
+    finish(with_cores(base, request, cores), request, &why_cores, None)
 }
 
-/// Chooses the memory, and writes the report.
-fn finish(config: Config, request: &Request, why_cores: &str, why_shards: &str) -> Sizing {
+/// Chooses the memory, and writes the report. Only a new cluster has `why_shards`.
+fn finish(config: Config, request: &Request, why_cores: &str, why_shards: Option<&str>) -> Sizing {
     let cores = config.node.cores;
-    let (config, why_memory) = fit_memory(config, request);
+    let shards = why_shards.map_or(KEPT_SHARDS.to_owned(), |why| format!("{}: {why}", config.cluster.shards));
+    let (config, mut why_memory) = fit_memory(config, request);
+    if let Some((given, usable)) = request.memory_bytes.zip(request.machine.and_then(|it| it.memory_bytes))
+        && given > usable / u64::from(request.sharers)
+    {
+        why_memory += &format!(", but the machine has only {} MiB{}", usable / MIB, request.shared());
+    }
     let report = format!(
-        "Sizes of a node (see docs/sizing.md):\n  cores   {cores}: {why_cores}\n  shards  {}: {why_shards}\n  \
+        "Sizes of a node (see docs/sizing.md):\n  cores   {cores}: {why_cores}\n  shards  {shards}\n  \
          memory  up to {} MiB{}: {why_memory}\n",
-        config.cluster.shards,
         examine::needed_memory_bytes(&config).div_ceil(MIB),
         match config.storage.engine {
             EngineKind::Rocksdb => format!(", with a cache of {} MiB", config.storage.cache_bytes / MIB),
@@ -172,15 +191,16 @@ impl Request {
 /// Returns the number of cores, and the reason for it.
 fn choose_cores(base: &Config, request: &Request) -> (u32, String) {
     let machine = match (request.cores, request.machine) {
-        (Some(cores), Some(Machine { cpus, .. })) if cores > cpus => {
+        (Some(cores), Some(Machine { cpus, .. })) if cores > (cpus / request.sharers).max(1) => {
             return (
                 cores,
                 format!(
-                    "as given, but the machine has only {cpus} CPUs, which makes them slow; this {FIXED}"
+                    "as given, but the machine has only {cpus} CPUs{}, which makes them slow; this {FIXED}",
+                    request.shared()
                 ),
             );
         }
-        (Some(cores), _) => return (cores, "as given".to_owned()),
+        (Some(cores), _) => return (cores, format!("as given; this {FIXED}")),
         (None, None) => {
             return (
                 1,
@@ -191,17 +211,7 @@ fn choose_cores(base: &Config, request: &Request) -> (u32, String) {
         }
         (None, Some(machine)) => machine,
     };
-    let by_memory = request.memory_bytes().map_or(u64::MAX, |bytes| bytes / CORE_BYTES);
-    let has_files =
-        |cores: &u32| !Share::of_config(&with_cores(base, request, *cores), machine.open_files).is_short;
-    let limits = [
-        (examine::cores_for(machine.cpus / request.sharers), "a quarter is left to background threads"),
-        (CORES_MAX, "no more are chosen without --cores"),
-        (u32::try_from(by_memory).unwrap_or(u32::MAX), "there is memory for no more"),
-        (machine.lockable_cores / request.sharers, "the limit on locked memory allows no more"),
-        ((1..=CORES_MAX).rev().find(has_files).unwrap_or(1), "the limit on open files allows no more"),
-    ];
-    let (cores, why) = limits.into_iter().min_by_key(|(cores, _)| (*cores).max(1)).expect("there are limits");
+    let (cores, why) = most_cores(base, request, &machine);
     if cores > 1 && !request.decides_for_all {
         let why = format!(
             "the default, because all nodes must agree on it; this machine could run {cores}, so consider --cores {cores} \
@@ -209,7 +219,43 @@ fn choose_cores(base: &Config, request: &Request) -> (u32, String) {
         );
         return (1, why);
     }
-    (cores.max(1), format!("of {} CPUs{}; {why}; this {FIXED}", machine.cpus, request.shared()))
+    (cores, format!("of {} CPUs{}; {why}; this {FIXED}", machine.cpus, request.shared()))
+}
+
+/// Returns the number of cores that the scarcest resource allows, and names that resource.
+fn most_cores(base: &Config, request: &Request, machine: &Machine) -> (u32, String) {
+    let scarcest = |limits: &[(u32, &'static str)]| {
+        let limits = limits.iter().map(|(cores, why)| ((*cores).max(1), *why));
+        limits.min_by_key(|(cores, _)| *cores).expect("there are limits")
+    };
+    let cpus = machine.cpus / request.sharers;
+    let by_memory = request.memory_bytes().map_or(u64::MAX, |bytes| bytes / CORE_BYTES);
+    let (of_machine, why) = scarcest(&[
+        (
+            examine::cores_for(cpus),
+            if cpus > 1 { "a quarter is left to background threads" } else { "a node needs one" },
+        ),
+        (CORES_MAX, "no more are chosen without --cores"),
+        (u32::try_from(by_memory).unwrap_or(u32::MAX), "there is memory for no more"),
+    ]);
+    let has_files = |cores: &u32| {
+        let share = Share::of_config(&with_cores(base, request, *cores), machine.open_files);
+        let wanted = share.connections_wanted.min(usize_of(machine.open_files / CLIENT_FILES_PART));
+        !share.is_short && share.connections >= wanted
+    };
+    let (of_process, limit) = scarcest(&[
+        (machine.lockable_cores / request.sharers, "locked memory"),
+        ((1..=CORES_MAX).rev().find(has_files).unwrap_or(1), "open files"),
+    ]);
+    if of_machine <= of_process {
+        return (of_machine, why.to_owned());
+    }
+    // A shell usually has lower limits than the service that will run the node.
+    let why = format!(
+        "the limit on {limit} allows no more; if the node will have a higher one, as the shipped service does, give \
+         --cores {of_machine}"
+    );
+    (of_process, why)
 }
 
 /// Returns the number of shards that suits a new cluster.
@@ -255,11 +301,15 @@ fn fit_memory(mut config: Config, request: &Request) -> (Config, String) {
     let needed = examine::needed_memory_bytes(&config);
     if needed > bytes {
         let fits = |config: &Config| examine::needed_memory_bytes(config) <= bytes;
+        let or_cores = if config.node.cores > 1 { ", or fewer cores with --cores" } else { "" };
         return match (1..PARTS).rev().map(|parts| shrunk(&config, parts)).find(fits) {
             Some(config) => (config, format!("caches, queues and connections are reduced to fit {there}")),
             None => (
                 shrunk(&config, 1),
-                format!("the least, but more than the node's {} MiB; give the node more memory", bytes / MIB),
+                format!(
+                    "the least, but more than the node's {} MiB; give the node more memory{or_cores}",
+                    bytes / MIB
+                ),
             ),
         };
     }

@@ -113,6 +113,10 @@ fn write_admin(setup: &SetupDir, cluster: &str, endpoints: &[String]) -> Result<
 
 /// Returns the name of the cluster from the configuration of one of its nodes.
 fn cluster_name(dir: &Path) -> Result<String> {
-    let found = fs::read_dir(dir)?.flatten().find_map(|entry| Config::load(&entry.path().join(CONFIG)).ok());
-    Ok(found.context("cannot find the name of the cluster; give it with --cluster")?.cluster.id)
+    const UNKNOWN: &str = "cannot find the name of the cluster; give it with --cluster";
+    let files =
+        fs::read_dir(dir)?.flatten().map(|entry| entry.path().join(CONFIG)).filter(|file| file.exists());
+    // If all files are invalid, the error of one says why.
+    let found = files.map(|file| Config::load(&file)).min_by_key(Result::is_err);
+    Ok(found.context(UNKNOWN)?.context(UNKNOWN)?.cluster.id)
 }

@@ -131,8 +131,45 @@ fn the_scarcest_resource_limits_the_cores() {
     ] {
         let (config, report) = sized(3, Request { machine: Some(machine), ..on(1, 1) });
         assert!((2..=16).contains(&config.cores()) && report.contains(why), "{report}");
-        assert!(!Share::of_config(&config, machine.open_files).is_short);
+        let share = Share::of_config(&config, machine.open_files);
+        assert!(!share.is_short && share.connections >= 1024, "{share}");
+        assert_eq!(
+            report.contains("give --cores 32"),
+            machine.memory_bytes == large.memory_bytes,
+            "{report}"
+        );
     }
+}
+
+#[test]
+fn unsuitable_options_are_pointed_out() {
+    let good = Request {
+        cores: Some(2),
+        shards: Some(6),
+        memory_bytes: Some(8 * GIB),
+        sharers: 3,
+        ..on(6, 24 * GIB)
+    };
+    assert!(!sized(3, good).1.contains("but"));
+    for (request, warning) in [
+        (Request { cores: Some(3), ..good }, "only 6 CPUs, divided among 3 nodes"),
+        (Request { shards: Some(5), ..good }, "6 cores, so some of them will lead no shard"),
+        (Request { memory_bytes: Some(9 * GIB), ..good }, "only 24576 MiB, divided among 3 nodes"),
+    ] {
+        let (_, report) = sized(3, request);
+        assert!(report.contains(warning), "{report}");
+    }
+    let (_, report) = sized_by(size_joining, 1, on(8, GIB));
+    assert!(
+        report.contains("fewer cores with --cores") && report.contains("shards  the running"),
+        "{report}"
+    );
+}
+
+#[test]
+fn all_names_of_this_machine_share_it() {
+    let all = [&format!("{}:1", host_name()), "127.0.0.1:2", "other.invalid:3"].map(str::to_owned);
+    assert_eq!(all.each_ref().map(|own| sharers(&own.parse().unwrap(), all.iter())), [2, 2, 1]);
 }
 
 #[test]
