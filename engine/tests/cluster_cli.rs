@@ -92,6 +92,7 @@ fn keys_by_hand() {
     let bytes = [0, 255, b'\n'];
     assert_eq!(ringkv_with(&cluster, &["set", "binary"], &bytes).code, Some(0));
     assert_eq!(ringkv(&cluster, &["get", "binary"]).out, [0, 255, b'\n', b'\n']);
+    assert_eq!(ringkv(&cluster, &["get", "binary", "--raw"]).out, [0, 255, b'\n']);
     let reported = json(&ringkv(&cluster, &["get", "binary", "--output", "json"]));
     assert_eq!(reported["value_hex"], "00ff0a");
 

@@ -26,6 +26,9 @@ pub struct Get {
     /// Which replica answers, and how fresh the result is.
     #[arg(long, value_enum, default_value = "linearizable")]
     consistency: ReadLevel,
+    /// Print exactly the bytes of the value, without a newline after them.
+    #[arg(long, conflicts_with = "output")]
+    raw: bool,
     #[command(flatten)]
     data: Data,
 }
@@ -33,6 +36,7 @@ pub struct Get {
 impl Get {
     pub(super) fn run(self) -> Result<ExitCode> {
         let (key, level, output) = (bytes(self.key), self.consistency, self.data.output);
+        let end: &[u8] = if self.raw { b"" } else { b"\n" };
         let database = self.data.database()?;
         self.data.with_client(async move |client| {
             let read = match (level, database.space) {
@@ -62,7 +66,7 @@ impl Get {
                 writeln!(out, "{}", serde_json::Value::from(object))?;
             } else if let Some(value) = value {
                 out.write_all(&value.data)?;
-                out.write_all(b"\n")?;
+                out.write_all(end)?;
             }
             Ok(ExitCode::from(u8::from(!found)))
         })
