@@ -32,7 +32,7 @@ const PARTS: u64 = 16;
 const QUEUE_BYTES_MIN: u64 = 32 * MIB;
 const CACHE_STEP_BYTES: u64 = 64 * MIB;
 /// The cores leave one such part of the open files to clients.
-const CLIENT_FILES_PART: u64 = 4;
+const CLIENT_FILES_PART: u64 = 8;
 const FIXED: &str = "cannot be changed once the node has data";
 const KEPT_SHARDS: &str = "the running cluster keeps its own number";
 
@@ -145,7 +145,7 @@ pub fn size_joining(base: &Config, request: &Request) -> Sizing {
     let request = &Request { decides_for_all: false, ..*request };
     let cpus = request.machine.map_or(1, |machine| machine.cpus);
     let (cores, why_cores) = match request.cores {
-        Some(cores) => (cores, format!("as given; this {FIXED}")),
+        Some(cores) => (cores, "as given".to_owned()),
         None => (
             (cpus / 2).clamp(1, JOINING_CORES_MAX),
             format!("of {cpus} CPUs; a node that joins takes half, up to {JOINING_CORES_MAX}; this {FIXED}"),
@@ -200,7 +200,7 @@ fn choose_cores(base: &Config, request: &Request) -> (u32, String) {
                 ),
             );
         }
-        (Some(cores), _) => return (cores, format!("as given; this {FIXED}")),
+        (Some(cores), _) => return (cores, "as given".to_owned()),
         (None, None) => {
             return (
                 1,

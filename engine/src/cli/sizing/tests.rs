@@ -132,7 +132,7 @@ fn the_scarcest_resource_limits_the_cores() {
         let (config, report) = sized(3, Request { machine: Some(machine), ..on(1, 1) });
         assert!((2..=16).contains(&config.cores()) && report.contains(why), "{report}");
         let share = Share::of_config(&config, machine.open_files);
-        assert!(!share.is_short && share.connections >= 1024, "{share}");
+        assert!(!share.is_short && share.connections >= 512, "{share}");
         assert_eq!(
             report.contains("give --cores 32"),
             machine.memory_bytes == large.memory_bytes,
