@@ -31,7 +31,7 @@ const PARTS: u64 = 16;
 /// The queues of a core keep room for four values of the largest size.
 const QUEUE_BYTES_MIN: u64 = 32 * MIB;
 const CACHE_STEP_BYTES: u64 = 64 * MIB;
-/// The cores leave one such part of the open files to clients.
+/// A node gets only so many cores that 1/N of its limit on open files is left for clients.
 const CLIENT_FILES_PART: u64 = 8;
 const FIXED: &str = "cannot be changed once the node has data";
 const KEPT_SHARDS: &str = "the running cluster keeps its own number";
@@ -89,7 +89,10 @@ impl Machine {
 /// True if an address is known to belong to this machine. Sends nothing, and asks no name server.
 pub fn is_here(address: &Address) -> bool {
     match address.host().parse::<IpAddr>() {
-        Ok(ip) => ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok(),
+        // With `net.ipv4.ip_nonlocal_bind`, a socket can bind any address, but only a local one has a route.
+        Ok(ip) => {
+            ip.is_loopback() || UdpSocket::bind((ip, 0)).and_then(|it| it.connect(it.local_addr()?)).is_ok()
+        }
         Err(_) => address.is_loopback() || names_match(address.host(), &host_name()),
     }
 }
@@ -253,7 +256,8 @@ fn most_cores(base: &Config, request: &Request, machine: &Machine) -> (u32, Stri
     // A shell usually has lower limits than the service that will run the node.
     let why = format!(
         "the limit on {limit} allows no more; if the node will have a higher one, as the shipped service does, give \
-         --cores {of_machine}"
+         --cores {of_machine}{}",
+        if request.decides_for_all { "" } else { " on every node" }
     );
     (of_process, why)
 }

@@ -23,9 +23,9 @@ use crate::host::fatal::{self, Reason};
 use crate::store::StoreStats;
 use crate::width::usize_of;
 
-/// Size of the long answers on their way to a core, from which further ones are refused. A stalled core cannot do that itself.
+/// Limit on the long answers that wait for one core. The senders enforce it, because the receiver may be stalled.
 const ANSWERS_BYTES_MAX: usize = 32 << 20;
-/// The number of unanswered requests bounds answers up to this size.
+/// Answers up to this size are not counted: the limit on a connection's unanswered requests bounds them.
 const SHORT_ANSWER_BYTES: usize = 1 << 10;
 
 /// A message between two cores of this node.
@@ -59,8 +59,8 @@ pub enum MeshMessage {
 /// Messages for one core, in order.
 type Batch = Vec<MeshMessage>;
 
-/// Returns what a message counts against [`ANSWERS_BYTES_MAX`]. Redis and HTTP connections have few requests in flight, and
-/// their clients do not retry.
+/// Returns what a message counts against [`ANSWERS_BYTES_MAX`]. Redis and HTTP connections are exempt: they have few
+/// requests in flight, and their clients do not retry.
 fn answer_bytes(message: &MeshMessage) -> usize {
     let MeshMessage::Reply(connection, Reply { result: Ok(answer), .. }) = message else { return 0 };
     let bytes = match answer {

@@ -79,6 +79,9 @@ fn founders_on_different_machines_agree() {
     }
     let (_, report) = sized(3, Request { decides_for_all: false, ..on(16, 64 * GIB) });
     assert!(report.contains("--cores 12 on every node"), "{report}");
+    let machine = machine(16, 64 * GIB).map(|machine| Machine { lockable_cores: 1, ..machine });
+    let (_, report) = sized(3, Request { decides_for_all: false, machine, ..on(1, 1) });
+    assert!(report.contains("--cores 12 on every node"), "{report}");
 }
 
 #[test]
