@@ -14,6 +14,7 @@
 //! | 4 | large values stay in log segments, so replicas and snapshots contain value files |
 //! | 5 | the puts of one turn share a log entry; values may be compressed |
 //! | 6 | Redis: sessions for programs, collections, databases in one shard, scripts, messages |
+//! | 7 | Redis: higher limits, which undo a whole transaction; more encodings for `RESTORE`; expiry keeps step with programs |
 //!
 //! To change the meaning of anything that replicas execute, raise [`NEWEST`], add a constant and a line to the table,
 //! and execute entries of lower levels as before: the log still contains them, and leaders still write them until all
@@ -51,7 +52,7 @@ impl fmt::Display for Level {
 }
 
 /// The highest level of this version.
-pub const NEWEST: Level = Level(6);
+pub const NEWEST: Level = Level(7);
 
 /// Replicas compare digests of their state.
 pub const DIGESTS: Level = Level(1);
@@ -78,6 +79,9 @@ pub const COMPRESSION: Level = BUNDLES;
 /// Programs have sessions and directives. Shards hold collections and one-shard databases, run scripts, and deliver
 /// messages.
 pub const REDIS_TYPES: Level = Level(6);
+
+/// Commands, transactions and scripts have higher limits, and a transaction that meets one has no effect.
+pub const REDIS_LIMITS: Level = Level(7);
 
 /// The level of a future version: it exists only in tests, for which `INCR` adds 2 since then. Nodes support it if
 /// `cluster.level_max` names it, and the feature `mutations` is compiled in.
