@@ -60,6 +60,7 @@ mod suspicion;
 mod turn;
 pub mod views;
 
+pub(crate) use apply::APPLY_PATIENCE;
 pub use effect::{Effect, Engine, MapNews, SnapshotOffer, SplitMessage, Transfer};
 pub use event::{Event, OpenedChild};
 pub(crate) use polls::is_long_poll;

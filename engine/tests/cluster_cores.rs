@@ -1,4 +1,5 @@
-//! Every core leads shards, and a node's number of cores changes as `docs/operations.md` describes it.
+//! Every core leads shards, which do not wait for each other, and a node's number of cores changes as
+//! `docs/operations.md` describes it.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -9,7 +10,7 @@ use std::time::Duration;
 use net::protocol::MemberRole;
 use serde_json::Value;
 
-use crate::harness::{Cluster, Groups, Load, LoadConfig, Settings, Signal, read_back, until};
+use crate::harness::{Cluster, Groups, Load, LoadConfig, Redis, Settings, Signal, read_back, until};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -118,4 +119,35 @@ fn cores_change_under_load_as_documented() {
     if let Err(violation) = result.history.check() {
         panic!("not linearizable: {violation}");
     }
+}
+
+#[test]
+fn long_command_delays_only_its_shard() {
+    use net::resp::Value::Integer;
+    const MEMBERS: i64 = 200_000;
+    let settings =
+        Settings { nodes: 1, shards: 2, cores: 1, request_timeout_ms: 60_000, ..Settings::default() };
+    let cluster = Cluster::start(settings);
+    // The tags `a` and `b` belong to different shards.
+    let [mut long, mut short] = [(); 2].map(|()| Redis::connect(cluster.node(1).resp));
+    until("the feature level of collections", SOON, || match long.ask("ZADD {a}all 0 member-0") {
+        Integer(_) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    for first in (0..MEMBERS).step_by(2_000) {
+        let members: String = (first..first + 2_000).map(|it| format!(" {it} member-{it}")).collect();
+        assert!(matches!(long.ask(&format!("ZADD {{a}}all{members}")), Integer(_)));
+    }
+    long.stream.set_read_timeout(Some(SOON)).expect("a socket");
+    long.send(&["ZUNIONSTORE {a}copy 1 {a}all"]);
+    thread::scope(|scope| {
+        let stored = scope.spawn(|| long.read());
+        // The long command has begun after the first few. It is thousands of times as much work as all of these.
+        for count in 1..=10 {
+            assert_eq!(short.ask("INCR {b}count"), Integer(count));
+            assert_eq!(short.ask("STRLEN {b}count"), Integer(1 + count / 10));
+        }
+        assert!(!stored.is_finished(), "the other shard has waited for the long command");
+        assert_eq!(stored.join().expect("a reply"), Some(Integer(MEMBERS)));
+    });
 }

@@ -1,8 +1,6 @@
-//! The apply lane: it passes committed entries to the core's apply thread, in tasks that contain the entries
-//! of many replicas. At most two tasks are in flight. Entries accumulate in the meantime, so the batches grow
-//! with the load, and each costs one wake-up.
-
-use std::collections::VecDeque;
+//! The apply lane: it passes committed entries to the core's apply threads, in tasks that contain the entries
+//! of many replicas. At most two short tasks are in flight. Entries accumulate in the meantime, so the batches grow
+//! with the load, and each costs one wake-up. The batches of a long task may complete one by one, in any order.
 
 use raft::Nanos;
 
@@ -17,14 +15,37 @@ pub(super) struct Lane {
     pub proposed_bytes: u64,
     /// Bytes of entries that are committed but not applied, over all replicas.
     pub queued_bytes: u64,
-    /// Start time of each task in flight, oldest first: tasks complete in order.
-    begun: VecDeque<Nanos>,
+    /// The tasks in flight, oldest first. Each has at least one replica of its own.
+    tasks: Vec<Task>,
     /// The duration of the task that is being completed, if the driver has measured it.
     took: Option<Nanos>,
     /// The shard at which the next task starts to collect entries, so that no replica starves.
     next_shard: u32,
 }
 
+#[derive(Debug)]
+struct Task {
+    number: u64,
+    begun: Nanos,
+    /// Number of batches that are not applied yet.
+    batches: usize,
+}
+
+impl Lane {
+    fn has_room(&self, now: Nanos) -> bool {
+        self.tasks.iter().rev().nth(TASKS_MAX - 1).is_none_or(|task| now.since(task.begun) >= APPLY_PATIENCE)
+    }
+
+    /// Counts a batch as applied. Returns the start of its task, if that is complete.
+    fn end_batch(&mut self, number: u64) -> Option<Nanos> {
+        let place = self.tasks.iter().position(|task| task.number == number).expect("a task was in progress");
+        self.tasks[place].batches -= 1;
+        (self.tasks[place].batches == 0).then(|| self.tasks.remove(place).begun)
+    }
+}
+
+/// Time after which the entries of other shards no longer wait for a task.
+pub(crate) const APPLY_PATIENCE: Nanos = Nanos::from_millis(20);
 const TASKS_MAX: usize = 2;
 const TASK_BYTES_MAX: u64 = 4 << 20;
 /// Limit on the puts that all replicas of a core gather.
@@ -36,12 +57,13 @@ impl Core {
     /// Passes tasks to the apply thread while there is room and work.
     pub(super) fn feed_lane(&mut self) {
         // An idle core must not check a thousand replicas in every turn.
-        while self.lane.queued_bytes > 0 && self.lane.begun.len() < TASKS_MAX {
+        while self.lane.queued_bytes > 0 && self.lane.has_room(self.now) {
             let batches = self.collect_batches();
             if batches.is_empty() {
                 return;
             }
-            self.lane.begun.push_back(self.now);
+            let number = self.counters.apply_tasks;
+            self.lane.tasks.push(Task { number, begun: self.now, batches: batches.len() });
             self.counters.apply_tasks += 1;
             self.effects.push(Effect::Apply(batches));
         }
@@ -74,6 +96,7 @@ impl Core {
             if let Some(mut batch) =
                 replica.take_batch(TASK_BYTES_MAX - bytes, self.config.level, large, self.now)
             {
+                batch.task = self.counters.apply_tasks;
                 batch.digest = batch.digest.filter(|_| self.comparison.begin_digest());
                 self.stages.queue.record(since, self.now);
                 bytes += batch.bytes;
@@ -99,13 +122,13 @@ impl Core {
         self.handle(event);
     }
 
-    /// Handles the completion of a task.
+    /// Handles the completion of a task, or of some of its batches.
     pub(super) fn on_applied(&mut self, done: Vec<Applied>) {
-        let begun = self.lane.begun.pop_front().expect("a task was in progress");
-        let ended = self.lane.took.take().map_or(self.now, |took| begun.saturating_add(took));
-        self.stages.apply.record(begun, ended);
-        let clock = self.clock();
+        let (took, clock) = (self.lane.took.take(), self.clock());
         for mut applied in done {
+            if let Some(begun) = self.lane.end_batch(applied.task) {
+                self.stages.apply.record(begun, took.map_or(self.now, |took| begun.saturating_add(took)));
+            }
             self.lane.queued_bytes -= applied.bytes;
             let shard = applied.replica.shard;
             if let Some((split, made)) = applied.has_split {

@@ -163,8 +163,8 @@ pub enum Effect {
         /// The location of the bytes.
         plan: ReadPlan,
     },
-    /// Apply committed entries; completes with [`Event::Applied`](super::Event::Applied). At most two of
-    /// these tasks are in flight.
+    /// Apply committed entries; completes with [`Event::Applied`](super::Event::Applied). A replica has entries
+    /// in at most one of the tasks in flight.
     Apply(Vec<ApplyBatch>),
     /// Compute the digest of a part of a replica's data, in the background; completes with
     /// [`Event::Digested`](super::Event::Digested).

@@ -1,6 +1,7 @@
 //! Tests of three cores in one thread, without a driver. The network and the disks carry out every request at
 //! once.
 
+mod apply;
 mod bundles;
 mod clocks;
 mod cluster;

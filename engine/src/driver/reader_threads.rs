@@ -29,12 +29,18 @@ impl ReaderThreads {
         Ok(ReaderThreads { jobs, results, count })
     }
 
-    /// Distributes tasks evenly over the threads.
-    pub fn read(&self, mut tasks: impl ExactSizeIterator<Item = Weighed<ReadTask>>) {
+    /// Distributes tasks evenly over the threads. A task that may take long shares its job only with its own shard.
+    pub fn read(&self, tasks: impl ExactSizeIterator<Item = Weighed<ReadTask>>) {
         let share = tasks.len().div_ceil(self.count);
-        while tasks.len() > 0 {
-            must_be_there(self.jobs.send(tasks.by_ref().take(share).collect()).is_ok(), "reader");
+        let group = |(task, _): &Weighed<ReadTask>| task.may_take_long().then_some(task.replica.shard);
+        let mut jobs: Vec<Vec<Weighed<ReadTask>>> = Vec::new();
+        for task in tasks {
+            match jobs.iter_mut().find(|job| job.len() < share && group(&job[0]) == group(&task)) {
+                Some(job) => job.push(task),
+                None => jobs.push(vec![task]),
+            }
         }
+        jobs.into_iter().for_each(|job| must_be_there(self.jobs.send(job).is_ok(), "reader"));
     }
 
     /// Waits for the next results.

@@ -130,6 +130,8 @@ pub struct ApplyBatch {
     /// The places of the large entries in the log; `None` if the cluster does not use value files yet.
     places: Option<Vec<Place>>,
     pub(crate) is_leader: bool,
+    /// The number of the lane's task.
+    pub(crate) task: u64,
     /// True if clients wait for keys of the shard.
     reports_writes: bool,
     pub(crate) bytes: u64,
@@ -220,6 +222,7 @@ impl ApplyBatch {
         report.messages.iter_mut().for_each(|(_, message)| messages::detach(message));
         Ok(Applied {
             replica: self.replica,
+            task: self.task,
             applied: Index(result.applied.index),
             times: machine.times(),
             recall: machine.recall(),
@@ -240,6 +243,7 @@ impl ApplyBatch {
 #[derive(Debug)]
 pub struct Applied {
     pub(crate) replica: ReplicaId,
+    pub(crate) task: u64,
     applied: Index,
     times: Times,
     recall: Recall,
@@ -335,6 +339,7 @@ impl Replica {
             entries: Vec::with_capacity(self.apply.entries.len().min(256)),
             places: (large != LargeValues::InEngine).then(Vec::new),
             is_leader: self.raft.is_leader(),
+            task: 0,
             reports_writes: !self.waiters.is_empty(),
             bytes: 0,
             compact_to: None,

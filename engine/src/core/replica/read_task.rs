@@ -228,6 +228,11 @@ impl ReadTask {
         Some(self.end(result))
     }
 
+    /// True if the task may walk a whole collection or shard.
+    pub(crate) fn may_take_long(&self) -> bool {
+        matches!(self.query, Query::Program { .. } | Query::Count { .. })
+    }
+
     /// False for the tasks of a replica itself.
     pub(crate) fn has_client(&self) -> bool {
         !matches!(self.query, Query::Versions(..) | Query::Garbage { .. })

@@ -1,0 +1,329 @@
+//! The apply threads of a core, and its state machines.
+//!
+//! Invariant: the changes of a state machine happen in the order that the core determined. The executor applies
+//! entries itself only to shards for which the threads have no job.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::time::Instant;
+
+use raft::{ConfState, Index, Term};
+
+use super::schedule::{Schedule, Step};
+use super::{Maintenance, must_be_there};
+use crate::cluster::placement;
+use crate::cluster::replica_id::FOUNDING;
+use crate::core::{Applied, ApplyBatch, Engine, Event, Installed, OpenedChild, ReceivedSnapshot, ReplicaId};
+use crate::data_dir::replica_dirs::ReplicaDirs;
+use crate::data_dir::snapshot::{InstallError, SnapshotStore};
+use crate::driver::give_way::GiveWay;
+use crate::driver::snapshot_stores::SnapshotStores;
+use crate::host::fatal::{self, Reason};
+use crate::host::{APPLY_THREADS, space};
+use crate::machine::{ApplyError, Machine, SplitPlan};
+use crate::store::{RocksShared, StorageEngine};
+
+/// Limit on the writes that an executor applies at once: about a millisecond of work.
+const AT_ONCE_WRITES_MAX: usize = 2048;
+const HOSTED: &str = "a machine for every replica of the core";
+const NO_PANIC: &str = "a panic ends the process";
+
+/// Jobs for one shard.
+pub(super) enum ApplyJob {
+    /// Apply entries. A task without entries of a leader gives way to other threads; `yields_since` is its start.
+    Entries { batch: ApplyBatch, yields_since: Option<Instant> },
+    /// Take over a new replica's state machine.
+    Host(Box<Machine>),
+    /// Open the state machine of a child shard's replica.
+    Open { replica: ReplicaId },
+    /// Replace a state machine's data with a snapshot.
+    Install { replica: ReplicaId, engine: Engine, snapshot: ReceivedSnapshot },
+    /// Flush the state machine, then drop the sender: the process is shutting down.
+    Flush(flume::Sender<()>),
+    /// Close a state machine and delete its data.
+    Remove { generation: u64, engine: Engine },
+}
+
+/// What the executor and the apply threads share.
+pub(super) struct ApplyThreads {
+    applier: Applier,
+    state: Mutex<State>,
+    wake: [Condvar; APPLY_THREADS],
+    /// True while a task has not begun. The running one then gives way to no other thread.
+    has_backlog: Arc<AtomicBool>,
+}
+
+struct State {
+    /// The state machines, except those that a thread has taken for its job.
+    machines: HashMap<u32, Box<Machine>>,
+    schedule: Schedule<ApplyJob, Applied>,
+    /// The threads that wait without a deadline.
+    asleep: [bool; APPLY_THREADS],
+}
+
+impl ApplyThreads {
+    pub fn new(applier: Applier, machines: HashMap<u32, Box<Machine>>) -> ApplyThreads {
+        let state = Mutex::new(State { machines, schedule: Schedule::new(), asleep: [false; APPLY_THREADS] });
+        ApplyThreads { applier, state, wake: Default::default(), has_backlog: Arc::default() }
+    }
+
+    /// Applies a task on this thread and returns the result, if that cannot block. Otherwise queues it.
+    pub fn apply(&self, batches: Vec<ApplyBatch>) -> Option<Event> {
+        let mut state = self.lock();
+        let in_memory = |batch: &ApplyBatch| {
+            let shard = batch.replica.shard;
+            state.schedule.shards().all(|busy| busy != shard)
+                && batch.applies_in_memory(&state.machines[&shard])
+        };
+        if batches.iter().map(ApplyBatch::writes).sum::<usize>() <= AT_ONCE_WRITES_MAX
+            && !self.applier.is_too_full()
+            && batches.iter().all(in_memory)
+        {
+            let apply = |batch: ApplyBatch| {
+                self.applier.apply(state.machines.get_mut(&batch.replica.shard).expect(HOSTED), &batch, false)
+            };
+            return Some(Event::Applied(batches.into_iter().map(apply).collect()));
+        }
+        let yields_since = batches.iter().all(|batch| !batch.is_leader).then(Instant::now);
+        let job = |batch: ApplyBatch| (batch.replica.shard, ApplyJob::Entries { batch, yields_since });
+        state.schedule.push(batches.into_iter().map(job));
+        self.unlock(state);
+        None
+    }
+
+    pub fn send(&self, shard: u32, job: ApplyJob) {
+        let mut state = self.lock();
+        state.schedule.push([(shard, job)]);
+        self.unlock(state);
+    }
+
+    /// Flushes each state machine after its earlier jobs.
+    pub fn flush(&self, done: &flume::Sender<()>) {
+        let mut state = self.lock();
+        let shards: BTreeSet<u32> = state.machines.keys().copied().chain(state.schedule.shards()).collect();
+        state.schedule.push(shards.into_iter().map(|shard| (shard, ApplyJob::Flush(done.clone()))));
+        self.unlock(state);
+    }
+
+    /// Runs one of the threads, until the executor is gone.
+    pub fn work(&self, thread: usize, done: &flume::Sender<Vec<Event>>) {
+        let mut state = self.lock();
+        loop {
+            let now = Instant::now();
+            match state.schedule.next(thread, now) {
+                Step::Wait(until) => {
+                    // A thread that has just ended a job may have left work for an earlier one.
+                    if let Some(other) = state.take_sleeper() {
+                        self.wake[other].notify_one();
+                    }
+                    state.asleep[thread] = until.is_none();
+                    state = match until {
+                        Some(until) => self.wake[thread].wait_timeout(state, until - now).expect(NO_PANIC).0,
+                        None => self.wake[thread].wait(state).expect(NO_PANIC),
+                    };
+                    state.asleep[thread] = false;
+                }
+                Step::Report(applied) => {
+                    drop(state);
+                    if done.send(vec![Event::Applied(applied)]).is_err() {
+                        return;
+                    }
+                    state = self.lock();
+                }
+                Step::Run(shard, job) => {
+                    let mut machine = state.machines.remove(&shard);
+                    self.unlock(state);
+                    let applied = self.run(shard, &mut machine, job, done);
+                    state = self.lock();
+                    state.machines.extend(machine.map(|machine| (shard, machine)));
+                    state.schedule.finish(thread, applied);
+                }
+            }
+        }
+    }
+
+    fn run(
+        &self,
+        shard: u32,
+        hosted: &mut Option<Box<Machine>>,
+        job: ApplyJob,
+        done: &flume::Sender<Vec<Event>>,
+    ) -> Option<Applied> {
+        let applier = &self.applier;
+        // The executor is gone if the process is ending.
+        let report = |event| drop(done.send(vec![event]));
+        match job {
+            ApplyJob::Entries { batch, yields_since } => {
+                let machine = hosted.as_mut().expect(HOSTED);
+                machine.before_program = yields_since.map(|begun| {
+                    let (mut way, has_backlog) = (GiveWay::since(begun), self.has_backlog.clone());
+                    Box::new(move || {
+                        if !has_backlog.load(Ordering::Relaxed) {
+                            way.yield_if_due();
+                        }
+                    }) as _
+                });
+                return Some(applier.apply(machine, &batch, applier.is_too_full()));
+            }
+            ApplyJob::Open { replica } => {
+                report(Event::ReplicaOpened { replica, opened: applier.open(shard, hosted) });
+            }
+            ApplyJob::Install { replica, engine, snapshot } => {
+                let result = applier.install(hosted, replica, engine, &snapshot);
+                report(Event::SnapshotInstalled { replica, result });
+            }
+            ApplyJob::Host(machine) => *hosted = Some(machine),
+            ApplyJob::Flush(_pending) => {
+                if let Err(error) = hosted.as_ref()?.engine().flush() {
+                    tracing::warn!(shard, %error,
+                        "cannot flush the state machine of a shard; the next start replays the log");
+                }
+            }
+            ApplyJob::Remove { generation, engine } => applier.remove(hosted, shard, generation, engine),
+        }
+        None
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect(NO_PANIC)
+    }
+
+    /// Ends a change of the schedule, and wakes the thread that it needs.
+    fn unlock(&self, mut state: MutexGuard<'_, State>) {
+        self.has_backlog.store(state.schedule.waiting_tasks() > 0, Ordering::Relaxed);
+        let sleeper = state.take_sleeper();
+        drop(state);
+        if let Some(thread) = sleeper {
+            self.wake[thread].notify_one();
+        }
+    }
+}
+
+impl State {
+    /// Returns the thread that the schedule needs, if the caller must wake it.
+    fn take_sleeper(&mut self) -> Option<usize> {
+        self.schedule.thread_needed().filter(|thread| std::mem::take(&mut self.asleep[*thread]))
+    }
+}
+
+/// The parts of a core that the jobs need, besides their state machine.
+pub(super) struct Applier {
+    pub replica_dirs: ReplicaDirs,
+    /// Number of cores of the node.
+    pub cores: u32,
+    pub snapshot_stores: SnapshotStores,
+    pub maintain: flume::Sender<Maintenance>,
+    pub memtables: Option<RocksShared>,
+}
+
+impl Applier {
+    fn is_too_full(&self) -> bool {
+        self.memtables.as_ref().is_some_and(RocksShared::is_over_budget)
+    }
+
+    fn apply(&self, machine: &mut Machine, batch: &ApplyBatch, too_full: bool) -> Applied {
+        let shard = batch.replica.shard;
+        // If flushing is too slow, applying waits for it, and admission control refuses further writes:
+        // memory stays bounded. Each replica flushes its own memtable, so that idle memtables cannot delay
+        // all others.
+        let room = match too_full {
+            true => machine.engine().flush_for_certain().map_err(ApplyError::from),
+            false => Ok(()),
+        };
+        let (replica_dirs, cores) = (&self.replica_dirs, self.cores);
+        let found = |parent: &dyn StorageEngine, plan: &SplitPlan, applied| {
+            let core = placement::core_of(plan.into, cores);
+            let found =
+                space::wait_for_room("splitting a shard", || replica_dirs.found(core, parent, plan, applied));
+            if let Err(error) = found {
+                let detail = format!("cannot create shard {} from it: {error}", plan.into);
+                fatal::abort(Reason::Apply { shard, detail });
+            }
+        };
+        match room.and_then(|()| batch.apply(machine, found)) {
+            Ok(applied) => applied,
+            Err(error) => fatal::abort(Reason::Apply { shard, detail: error.to_string() }),
+        }
+    }
+
+    /// Opens the state machine of a child shard's replica, whose directory was just created.
+    fn open(&self, shard: u32, hosted: &mut Option<Box<Machine>>) -> OpenedChild {
+        let open = || -> Result<(Machine, SnapshotStore), String> {
+            let machine = self
+                .replica_dirs
+                .open(shard, FOUNDING, ConfState::default())
+                .map_err(|error| error.to_string())?;
+            let snapshot_store =
+                self.replica_dirs.snapshot_store(shard, FOUNDING).map_err(|error| error.to_string())?;
+            Ok((machine, snapshot_store))
+        };
+        let (machine, snapshot_store) = match space::wait_for_room("opening a new shard", open) {
+            Ok(opened) => opened,
+            Err(detail) => fatal::abort(Reason::Apply { shard, detail }),
+        };
+        self.snapshot_stores.all().insert(shard, (FOUNDING, snapshot_store));
+        let applied = machine.applied();
+        let opened = OpenedChild {
+            engine: Engine(machine.engine().clone()),
+            applied: Index(applied.index),
+            applied_term: Term(applied.term),
+            conf_state: machine.conf_state().clone(),
+            domain: machine.domain(),
+        };
+        *hosted = Some(Box::new(machine));
+        opened
+    }
+
+    fn install(
+        &self,
+        hosted: &mut Option<Box<Machine>>,
+        replica: ReplicaId,
+        engine: Engine,
+        snapshot: &ReceivedSnapshot,
+    ) -> Result<Installed, ()> {
+        let shard = replica.shard;
+        let failed = |detail: String| -> ! { fatal::abort(Reason::Install { shard, detail }) };
+        let Some((_, snapshot_store)) = self.snapshot_stores.get(shard) else { return Err(()) };
+        let before = engine.0.applied().map(|applied| applied.index).ok();
+        let meta = match snapshot_store.install(engine.0.as_ref(), &snapshot.place) {
+            Ok(meta) => meta,
+            Err(error @ InstallError::Io { .. })
+                if space::is_lacking(&error)
+                    && before.is_some()
+                    && before == engine.0.applied().map(|applied| applied.index).ok() =>
+            {
+                tracing::error!(shard, %error,
+                    "cannot install a snapshot: no disk space; the shard keeps its old state; free some disk space");
+                return Err(());
+            }
+            Err(error @ InstallError::Io { .. }) => failed(error.to_string()),
+            Err(error) => {
+                tracing::error!(shard, %error, "cannot install a received snapshot");
+                return Err(());
+            }
+        };
+        match self.replica_dirs.machine(engine.0, meta.conf_state) {
+            Ok(machine) => {
+                let topology = machine.topology().cloned().map(Box::new);
+                let (times, domain) = (machine.times(), machine.domain());
+                let installed = Installed { applied: meta.index, times, topology, domain };
+                *hosted = Some(Box::new(machine));
+                tracing::info!(shard, index = meta.index.0, term = meta.term.0, "installed a snapshot");
+                Ok(installed)
+            }
+            Err(error) => failed(error.to_string()),
+        }
+    }
+
+    fn remove(&self, hosted: &mut Option<Box<Machine>>, shard: u32, generation: u64, engine: Engine) {
+        // The next replica of the shard may exist already.
+        if self.snapshot_stores.get(shard).is_some_and(|(held, _)| held == generation) {
+            *hosted = None;
+            self.snapshot_stores.all().remove(&shard);
+        }
+        // Deleting the data waits for running flushes and compactions, so another thread does it.
+        let job = Maintenance::Remove { shard, generation, engine };
+        must_be_there(self.maintain.send(job).is_ok(), "store");
+    }
+}

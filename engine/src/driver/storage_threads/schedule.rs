@@ -1,0 +1,168 @@
+//! Decides which apply thread of a core runs which job.
+//!
+//! The first thread does all the work while its jobs are short, so that one wake-up serves a whole task. A further thread steps
+//! in when the jobs of all threads before it have become long. So a long command delays only its own shard.
+//!
+//! Invariant: the jobs of a shard run one at a time, in their order.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use crate::core::APPLY_PATIENCE;
+use crate::host::APPLY_THREADS;
+
+const PATIENCE: Duration = Duration::from_nanos(APPLY_PATIENCE.0);
+
+/// The jobs `J` of a core's apply threads, and the results `R` that are not reported yet.
+pub(super) struct Schedule<J, R> {
+    waiting: VecDeque<Waiting<J>>,
+    /// The shard and the start of each thread's job.
+    running: [Option<(u32, Instant)>; APPLY_THREADS],
+    results: Vec<R>,
+    /// The start of the job that has the first of `results`.
+    results_since: Option<Instant>,
+}
+
+struct Waiting<J> {
+    shard: u32,
+    job: J,
+    /// True if the job is not the first of its task.
+    continues: bool,
+}
+
+/// The next step of a thread.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step<J, R> {
+    /// Run a job of this shard, then call [`Schedule::finish`].
+    Run(u32, J),
+    /// Pass results to the core.
+    Report(Vec<R>),
+    /// Ask again at this time, or when woken.
+    Wait(Option<Instant>),
+}
+
+impl<J, R> Schedule<J, R> {
+    pub fn new() -> Self {
+        Schedule {
+            waiting: VecDeque::new(),
+            running: [None; APPLY_THREADS],
+            results: Vec::new(),
+            results_since: None,
+        }
+    }
+
+    /// Returns the shards with a job that waits or runs.
+    pub fn shards(&self) -> impl Iterator<Item = u32> {
+        let running = self.running.iter().flatten().map(|(shard, _)| *shard);
+        self.waiting.iter().map(|waiting| waiting.shard).chain(running)
+    }
+
+    /// Returns the number of tasks that have not begun.
+    pub fn waiting_tasks(&self) -> usize {
+        self.waiting.iter().filter(|waiting| !waiting.continues).count()
+    }
+
+    /// Returns the thread that must be awake, if jobs or results wait.
+    pub fn thread_needed(&self) -> Option<usize> {
+        let has_work = !self.waiting.is_empty() || !self.results.is_empty();
+        self.running.iter().position(Option::is_none).filter(|_| has_work)
+    }
+
+    /// Adds a task: jobs whose results are reported together, unless that takes long.
+    pub fn push(&mut self, task: impl IntoIterator<Item = (u32, J)>) {
+        let jobs = task.into_iter().enumerate();
+        self.waiting.extend(jobs.map(|(place, (shard, job))| Waiting { shard, job, continues: place > 0 }));
+    }
+
+    /// Returns the next step of a thread that runs no job.
+    pub fn next(&mut self, thread: usize, now: Instant) -> Step<J, R> {
+        if self.thread_needed() != Some(thread) {
+            return Step::Wait(None);
+        }
+        let due = self.running[..thread].iter().flatten().map(|(_, begun)| *begun + PATIENCE).max();
+        if due.is_some_and(|due| due > now) {
+            return Step::Wait(due);
+        }
+        let is_running = |shard: u32| self.running.iter().flatten().any(|(running, _)| *running == shard);
+        let place = self.waiting.iter().position(|waiting| !is_running(waiting.shard));
+        let continues = place.is_some_and(|place| self.waiting[place].continues);
+        if self.results_since.take_if(|since| !continues || *since + PATIENCE <= now).is_some() {
+            return Step::Report(std::mem::take(&mut self.results));
+        }
+        let Some(Waiting { shard, job, .. }) = place.and_then(|place| self.waiting.remove(place)) else {
+            return Step::Wait(None);
+        };
+        self.running[thread] = Some((shard, now));
+        Step::Run(shard, job)
+    }
+
+    /// Ends the job of a thread.
+    pub fn finish(&mut self, thread: usize, result: Option<R>) {
+        let (_, begun) = self.running[thread].take().expect("the thread has a job");
+        if let Some(result) = result {
+            self.results.push(result);
+            self.results_since.get_or_insert(begun);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Step::{Report, Run, Wait};
+    use super::*;
+
+    #[test]
+    fn first_thread_runs_short_jobs_and_reports_once_per_task() {
+        let (mut schedule, now) = (Schedule::new(), Instant::now());
+        schedule.push([(1, 'a'), (2, 'b')]);
+        schedule.push([(3, 'c')]);
+        assert_eq!(schedule.next(1, now), Wait(None));
+        for (shard, job) in [(1, 'a'), (2, 'b')] {
+            assert_eq!(schedule.next(0, now), Run(shard, job));
+            assert_eq!(schedule.next(1, now), Wait(Some(now + PATIENCE)));
+            schedule.finish(0, Some(job));
+        }
+        assert_eq!(schedule.next(0, now), Report(vec!['a', 'b']));
+        assert_eq!(schedule.next(0, now), Run(3, 'c'));
+        assert_eq!(schedule.thread_needed(), None);
+    }
+
+    #[test]
+    fn long_job_delays_only_its_shard() {
+        let (mut schedule, now) = (Schedule::new(), Instant::now());
+        schedule.push([(1, "before"), (2, "long"), (3, "after")]);
+        schedule.push([(2, "same shard")]);
+        schedule.push([(4, "later")]);
+        assert_eq!(schedule.next(0, now), Run(1, "before"));
+        schedule.finish(0, Some(1));
+        assert_eq!(schedule.next(0, now), Run(2, "long"));
+
+        let now = now + PATIENCE;
+        assert_eq!(schedule.thread_needed(), Some(1));
+        assert_eq!(schedule.next(1, now), Report(vec![1]));
+        for (shard, job) in [(3, "after"), (4, "later")] {
+            assert_eq!(schedule.next(1, now), Run(shard, job));
+            schedule.finish(1, Some(shard));
+            assert_eq!(schedule.next(1, now), Report(vec![shard]));
+        }
+        assert_eq!(schedule.next(1, now), Wait(None));
+
+        schedule.finish(0, Some(2));
+        assert_eq!(schedule.next(0, now), Report(vec![2]));
+        assert_eq!(schedule.next(0, now), Run(2, "same shard"));
+    }
+
+    #[test]
+    fn first_thread_takes_over_when_it_is_free_again() {
+        let (mut schedule, now) = (Schedule::new(), Instant::now());
+        schedule.push([(1, ()), (2, ())]);
+        assert_eq!(schedule.next(0, now), Run(1, ()));
+        let now = now + PATIENCE;
+        assert_eq!(schedule.next(1, now), Run(2, ()));
+        schedule.finish(0, None);
+        assert_eq!(schedule.next(0, now), Wait(None));
+        schedule.finish(1, Some(2));
+        assert_eq!((schedule.next(1, now), schedule.thread_needed()), (Wait(None), Some(0)));
+        assert_eq!(schedule.next(0, now), Report(vec![2]));
+    }
+}
