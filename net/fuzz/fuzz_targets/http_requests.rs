@@ -7,5 +7,8 @@
 mod http;
 #[path = "../http_target.rs"]
 mod http_target;
+#[allow(dead_code)] // programs are not fuzzed
+#[path = "../machine_adapter.rs"]
+mod machine;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| http_target::http_requests(data));
