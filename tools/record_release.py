@@ -4,13 +4,16 @@ The result is a directory for engine/tests/cluster_releases.rs:
 
     interface.txt     commands, options, routes, metrics and Redis commands, one per line
     ringkv.toml       the output of `ringkv init`, which has every configuration key
-    ENGINE-END.tar.xz three nodes with their configurations and data, stopped or killed; keys.json lists their keys
+    ENGINE-END.tar.xz three nodes with their configurations and data, stopped or killed; keys.json lists their keys,
+                      and Redis commands that read the other data, with their replies
     dumps.tar.xz      dumps, each with the list of its keys
 """
 
+import base64
 import io
 import json
 import os
+import random
 import re
 import shutil
 import signal
@@ -28,6 +31,9 @@ from typing import Any
 NODES = (1, 2, 3)
 # The tests start the nodes at the same addresses, as an upgrade does. Their other nodes use ports from 10000 on.
 PORTS = {"binary": 9741, "peer": 9742, "resp": 9743, "resp_cluster": 9744, "http": 9745}
+ONE_SHARD_PORT = 9746
+# The namespace of the data that only Redis commands write and read.
+REDIS_NAMESPACE = 7
 NAMESPACES = (0, 1, 15, 16, 200, 255)
 # Empty, small, and large enough for the files of separated values.
 SIZES = (0, 1, 30, 900, 4096, 20_000, 150_000)
@@ -35,6 +41,8 @@ USER, PASSWORD = "reader", "password-of-the-recorded-user"
 WAIT_S = 120
 
 Key = dict[str, Any]
+# By name: the content of a file, the first name of a hard link, or None for a directory.
+Files = dict[str, bytes | str | None]
 
 
 def host(node: int) -> str:
@@ -62,13 +70,47 @@ def config(node: int, engine: str) -> str:
     replicas, cores = (3, 2) if engine == "rocksdb" else (2, 1)
     nodes = "".join(f"[[cluster.nodes]]\nid = {of}\n{addresses(of)}cores = {cores}\n\n" for of in NODES)
     return (
-        f'[node]\nid = {node}\ndata_dir = "data"\ncores = {cores}\n\n[listen]\n{addresses(node)}\n'
+        f'[node]\nid = {node}\ndata_dir = "data"\ncores = {cores}\n\n[listen]\n{addresses(node)}'
+        f'resp_one_shard = "{host(node)}:{ONE_SHARD_PORT}"\n\n'
         f'[cluster]\nid = "recorded"\nshards = 2\nreplicas = {replicas}\n\n{nodes}'
         "[wal]\nsegment_bytes = 1048576\nbatch_bytes_max = 524288\npool_min = 1\npool_max = 2\n"
         "cache_bytes = 16777216\nretain_bytes = 67108864\n\n"
         f'[storage]\nengine = "{engine}"\ncache_bytes = 33554432\nwrite_buffer_bytes = 33554432\n\n'
         "[limits]\nkey_bytes_max = 1024\nvalue_bytes_max = 200000\n"
     )
+
+
+def redis_changes(generation: int) -> Iterator[tuple[str, str]]:
+    """Yields writes of every type, each with a read of its result. Later generations change the same keys."""
+    rng = random.Random(generation)
+
+    def noise() -> str:
+        """Returns a value that does not compress, so that it is stored in a value file."""
+        return base64.b64encode(rng.randbytes(1200)).decode()
+
+    # The large collections have inner pages and patches.
+    for size, count in (("small", 2), ("large", 400)):
+        names = [f"member-{generation}-{number}" for number in range(count)]
+        words, pairs = " ".join(names), " ".join(f"{number} {name}" for number, name in enumerate(names))
+        yield f"RPUSH list-{size} {words}", f"LRANGE list-{size} 0 -1"
+        yield f"LPOP list-{size}", f"LLEN list-{size}"
+        yield f"SADD set-{size} {words}", f"SORT_RO set-{size} ALPHA"
+        yield f"SREM set-{size} {names[0]}", f"SCARD set-{size}"
+        yield f"ZADD zset-{size} {pairs}", f"ZRANGE zset-{size} 0 -1 WITHSCORES"
+        yield f"ZINCRBY zset-{size} 0.5 {names[1]}", f"ZSCORE zset-{size} {names[1]}"
+        yield f"HSET hash-{size} {' '.join(f'{name} of-{name}' for name in names)}", f"HMGET hash-{size} {words}"
+        yield f"HDEL hash-{size} {names[0]}", f"HLEN hash-{size}"
+    yield f"RPUSH list-long {noise()}", "LRANGE list-long 0 -1"
+    yield f"SET noise-{generation} {noise()}", f"GET noise-{generation}"
+    yield f"APPEND appended {noise()}", "GET appended"
+    yield f"PFADD visitors a{generation} b{generation}", "PFCOUNT visitors"
+    yield f"GEOADD places 13.{generation} 52.5 place-{generation}", f"GEOHASH places place-{generation}"
+    for number in range(1, 4):
+        yield f"XADD stream {generation}-{number} field value-{number}", "XRANGE stream - +"
+    yield f"XGROUP CREATE stream group-{generation} 0", "XLEN stream"
+    yield f"XREADGROUP GROUP group-{generation} worker COUNT 2 STREAMS stream >", f"XPENDING stream group-{generation}"
+    yield f"SADD gone-{generation} {' '.join(f'member-{number}' for number in range(400))}", f"EXISTS gone-{generation}"
+    yield f"DEL gone-{generation}", f"EXISTS gone-{generation}"
 
 
 class Cluster:
@@ -79,6 +121,8 @@ class Cluster:
         self.processes: list[subprocess.Popen[bytes]] = []
         self.keys: dict[tuple[int, bytes], Key] = {}
         self.users: list[dict[str, str]] = []
+        self.reads: set[tuple[int, str]] = set()
+        self.replies: list[dict[str, object]] = []
         for node in NODES:
             (root / f"node-{node}").mkdir(parents=True)
             (root / f"node-{node}" / "ringkv.toml").write_text(config(node, engine))
@@ -137,10 +181,10 @@ class Cluster:
         self.run("del", key, "--namespace", str(namespace))
         del self.keys[namespace, key]
 
-    def redis(self, namespace: int, *words: bytes) -> bytes:
+    def redis(self, namespace: int, *words: bytes, port: int = PORTS["resp"]) -> bytes:
         """Returns the reply to a Redis command as it was sent."""
         commands = [(b"SELECT", str(namespace).encode()), words, (b"QUIT",)]
-        with socket.create_connection((host(1), PORTS["resp"]), WAIT_S) as connection:
+        with socket.create_connection((host(1), port), WAIT_S) as connection:
             for command in commands:
                 arguments = b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in command)
                 connection.sendall(b"*%d\r\n%s" % (len(command), arguments))
@@ -167,6 +211,30 @@ class Cluster:
             self.put(namespace, f"expires-{generation}".encode(), size, ttl="36500d")
         self.run("set", f"expired-{generation}", "value", "--ttl", "100ms")
         wait("a key to expire", lambda: self.attempt("get", f"expired-{generation}").returncode == 1)
+        self.write_redis(generation)
+
+    def ask(self, port: int, *words: str) -> str:
+        reply = self.redis(REDIS_NAMESPACE, *(word.encode() for word in words), port=port).decode()
+        if reply.startswith("-"):
+            sys.exit(f"record-release: {words[0]} failed: {reply}")
+        return reply
+
+    def write_redis(self, generation: int) -> None:
+        """Writes collections and scripts, and notes the replies to all reads so far."""
+        for port in (PORTS["resp"], ONE_SHARD_PORT):
+            for write, read in redis_changes(generation):
+                self.ask(port, *write.split())
+                self.reads.add((port, read))
+        name = f"function_{generation}"
+        library = f"#!lua name={name}\nredis.register_function('{name}', function() return 1 end)"
+        self.ask(ONE_SHARD_PORT, "FUNCTION", "LOAD", library)
+        sha = self.ask(ONE_SHARD_PORT, "SCRIPT", "LOAD", "return redis.call('INCR', KEYS[1])").split()[1]
+        self.ask(ONE_SHARD_PORT, "EVALSHA", sha, "1", "counter")
+        self.reads |= {(ONE_SHARD_PORT, read) for read in (f"FCALL {name} 0", f"SCRIPT EXISTS {sha}", "GET counter")}
+        self.replies = [
+            {"one_shard": port == ONE_SHARD_PORT, "command": read, "reply": self.ask(port, *read.split()) + "\r\n"}
+            for port, read in sorted(self.reads)
+        ]
 
     def move_a_replica(self) -> None:
         members = json.loads(self.run("admin", "describe", "--output", "json"))[1]["members"]
@@ -187,23 +255,33 @@ class Cluster:
 
     def listing(self, is_included: Callable[[int], bool] = lambda _: True) -> bytes:
         keys = [key for (namespace, _), key in sorted(self.keys.items()) if is_included(namespace)]
-        return json.dumps({"keys": keys, "users": self.users}, indent=1).encode()
+        replies = self.replies if is_included(REDIS_NAMESPACE) else []
+        return json.dumps({"keys": keys, "users": self.users, "replies": replies}, indent=1).encode()
 
-    def files(self) -> dict[str, bytes | None]:
+    def files(self) -> Files:
         """Returns the directories and files of the nodes, without RocksDB's diagnostic logs and the reserve of disk space."""
         paths = [path for node in NODES for path in sorted((self.root / f"node-{node}").rglob("*"))]
         kept = (path for path in paths if not path.name.startswith("LOG") and path.name != "ballast")
-        found = {str(path.relative_to(self.root)): None if path.is_dir() else path.read_bytes() for path in kept}
+        found: Files = {}
+        first_names: dict[int, str] = {}
+        for path in kept:
+            name = str(path.relative_to(self.root))
+            first = first_names.setdefault(path.stat().st_ino, name)
+            found[name] = None if path.is_dir() else path.read_bytes() if first == name else first
         return {**found, "keys.json": self.listing()}
 
 
-def archive(path: Path, files: dict[str, bytes | None], private: list[bytes]) -> None:
+def archive(path: Path, files: Files, private: list[bytes]) -> None:
     """Writes an archive that says nothing about this machine."""
     with tarfile.open(path, "w:xz") as tar:
         for name, content in files.items():
             entry = tarfile.TarInfo(name)
             if content is None:
                 entry.type, entry.mode = tarfile.DIRTYPE, 0o700
+                tar.addfile(entry)
+                continue
+            if isinstance(content, str):
+                entry.type, entry.linkname = tarfile.LNKTYPE, content
                 tar.addfile(entry)
                 continue
             if any(text in content for text in private):
@@ -267,7 +345,7 @@ def served(cluster: Cluster) -> Iterator[str]:
         yield from (f"field {command} {field}" for field in fields(printed))
 
 
-def dumps(cluster: Cluster) -> dict[str, bytes | None]:
+def dumps(cluster: Cluster) -> Files:
     """Returns a dump of `--all`, which in some releases has namespaces 0 to 15 only, and one of a single namespace."""
     single = 200 if any(namespace == 200 for namespace, _ in cluster.keys) else 15
     everything = cluster.run("dump", "--all")
@@ -298,6 +376,8 @@ def record(binaries: Path, work: Path, out: Path, engine: str) -> None:
         cluster.admin("compact", 1)
         cluster.write(2)
         cluster.end(signal.SIGTERM)
+        if engine == "rocksdb" and not any(cluster.root.rglob("*.val")):
+            sys.exit("record-release: the nodes wrote no value file")
         archive(out / f"{engine}-stopped.tar.xz", cluster.files(), private)
 
         # The storage engines have not flushed this generation when the nodes are killed: only the logs have it.

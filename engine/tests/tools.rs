@@ -2,10 +2,19 @@
 
 use std::process::Command;
 
-#[test]
-fn request_cost_calculates_and_reports() {
+fn run(module: &str) {
     let mut python = Command::new("python3");
     python.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../tools")).env("PYTHONPATH", "tests");
-    let status = python.args(["-B", "-m", "unittest", "test_request_cost"]).status();
+    let status = python.args(["-B", "-m", "unittest", module]).status();
     assert!(status.expect("Python starts").success());
+}
+
+#[test]
+fn request_cost_calculates_and_reports() {
+    run("test_request_cost");
+}
+
+#[test]
+fn api_comparison_finds_breaks() {
+    run("test_public_api");
 }

@@ -117,24 +117,23 @@ fn recorded_routes_metrics_and_fields_are_served() {
     let commands = keys_of(&redis.ask("COMMAND LIST"));
     let mut http = Http::connect(cluster.node(1).http, Duration::from_secs(20));
     let document = http.get("/openapi.json").json();
-    let printed = ["status", "admin map", "admin describe"].map(|command| {
-        let out = super::ringkv(&cluster, &format!("{command} --output json")).out;
-        (command, serde_json::from_str::<Value>(&out).expect("one JSON document"))
-    });
-    let is_printed = |line: &str| {
-        let (command, path) = line.split_once(" /").expect("a command and a path");
-        let path: Vec<&str> = path.split('/').collect();
-        printed.iter().any(|(name, value)| *name == command && has_field(value, &path))
-    };
     let gone = [
         missing("route", |line| has_route(&document, line)),
         missing("redis", |name| commands.contains(name)),
-        missing("field", is_printed),
     ];
     assert!(gone.concat().is_empty(), "no longer served: {:#?}", gone.concat());
 
-    // The statistics of the storage engines are collected now and then.
-    until("all recorded metrics", Duration::from_secs(20), || {
+    // The statistics of the storage engines and the load are collected now and then.
+    until("all recorded metrics and fields", Duration::from_secs(20), || {
+        let printed = ["status", "admin map", "admin describe"].map(|command| {
+            let out = super::ringkv(&cluster, &format!("{command} --output json")).out;
+            (command, serde_json::from_str::<Value>(&out).expect("one JSON document"))
+        });
+        let is_printed = |line: &str| {
+            let (command, path) = line.split_once(" /").expect("a command and a path");
+            let path: Vec<&str> = path.split('/').collect();
+            printed.iter().any(|(name, value)| *name == command && has_field(value, &path))
+        };
         let metrics = String::from_utf8(http.get("/metrics").body).expect("a text");
         let has_label = |line: &str| {
             let (name, label) = line.split_once(' ').expect("a metric and a label");
@@ -143,7 +142,8 @@ fn recorded_routes_metrics_and_fields_are_served() {
             samples.any(|labels| labels.split(',').any(|pair| pair.starts_with(&format!("{label}="))))
         };
         let has_metric = |line: &str| metrics.contains(&format!("# TYPE {line}\n"));
-        let gone = [missing("metric", has_metric), missing("label", has_label)].concat();
+        let gone = [missing("metric", has_metric), missing("label", has_label), missing("field", is_printed)]
+            .concat();
         if gone.is_empty() { Ok(()) } else { Err(format!("{gone:#?}")) }
     });
 }

@@ -16,6 +16,8 @@ mod http_of_7c12e20;
 mod of_186ca53;
 #[path = "programs/of_7c12e20.rs"]
 mod of_7c12e20;
+#[path = "programs/of_b98f832.rs"]
+mod of_b98f832;
 #[path = "programs/status_and_sim_of_7c12e20.rs"]
 mod status_and_sim_of_7c12e20;
 #[path = "programs/tokio_example.rs"]
@@ -48,6 +50,13 @@ fn a_program_of_186ca53_runs() {
 fn a_program_of_7c12e20_runs() {
     let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
     of_7c12e20::main(cluster.endpoints()).expect("the program succeeds");
+}
+
+#[test]
+fn a_program_of_b98f832_runs() {
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    runtime.block_on(of_b98f832::main(&cluster.endpoints().join(","))).expect("the program succeeds");
 }
 
 #[test]

@@ -18,6 +18,7 @@ use serde::Deserialize;
 use super::{done, releases, run};
 use crate::harness::{Cluster, Redis, Settings, Topology, until};
 
+const SELECT_REDIS_NAMESPACE: &str = "SELECT 7";
 const SOON: Duration = Duration::from_secs(60);
 /// Limit on the change of an expiry time. A dump derives it from the time to live.
 const EXPIRY_ERROR_MAX_MS: u64 = 60_000;
@@ -27,6 +28,16 @@ const EXPIRY_ERROR_MAX_MS: u64 = 60_000;
 struct Listing {
     keys: Vec<Key>,
     users: Vec<User>,
+    #[serde(default)]
+    replies: Vec<Reply>,
+}
+
+/// A Redis command that reads a collection, a script or a value file, and the reply of the release.
+#[derive(Deserialize)]
+struct Reply {
+    one_shard: bool,
+    command: String,
+    reply: String,
 }
 
 #[derive(Deserialize)]
@@ -85,10 +96,14 @@ fn start(archive: &Path) -> (Cluster, Listing) {
     for id in 1..=3 {
         let dir = directory_of(&cluster, id);
         let node = cluster.node_mut(id);
-        let listen = Config::load(&node.config_path()).expect("a valid configuration").listen;
+        let config = Config::load(&node.config_path()).expect("a valid configuration");
+        let (one_shard, listen) = (config.added().resp_one_shard.clone(), config.listen);
         let mut addresses = node.addresses();
         addresses.binary = listen.binary.to_string().parse().expect("an IP address");
         addresses.resp = listen.resp.expect("a Redis port").to_string().parse().expect("an IP address");
+        if let Some(address) = one_shard {
+            addresses.resp_one_shard = address.to_string().parse().expect("an IP address");
+        }
         node.set_addresses(addresses);
         node.start_with(|command| {
             command.current_dir(dir);
@@ -149,6 +164,19 @@ fn check_keys(client: &Client, keys: &[Key]) -> Vec<u64> {
     versions
 }
 
+/// Checks that the first node gives the replies that the release gave.
+fn check_replies(cluster: &Cluster, replies: &[Reply]) {
+    if replies.is_empty() {
+        return;
+    }
+    let mut ports = [cluster.node(1).resp, cluster.node(1).resp_one_shard].map(Redis::connect);
+    for Reply { one_shard, command, reply } in replies {
+        let expected = net::resp::decode_value(&mut Bytes::from(reply.clone())).expect("a reply");
+        let found = ports[usize::from(*one_shard)].ask_all(&[SELECT_REDIS_NAMESPACE, command]).pop();
+        assert_eq!(found, expected, "{command}; on the one-shard port: {one_shard}");
+    }
+}
+
 /// Checks that every replica has opened its own data. The cluster would hide a loss by copying that of the others.
 fn check_replicas(cluster: &Cluster) {
     for node in cluster.nodes() {
@@ -180,9 +208,10 @@ fn open_all(name: &str) {
         fs::File::create(concat!(env!("CARGO_TARGET_TMPDIR"), "/stored.lock")).expect("it is writable");
     turn.lock().expect("a lock");
     for release in releases() {
-        let (cluster, Listing { keys, users }) = start(&release.join(format!("{name}.tar.xz")));
+        let (cluster, Listing { keys, users, replies }) = start(&release.join(format!("{name}.tar.xz")));
         let client = connect(&cluster);
         assert_eq!(check_keys(&client, &keys), keys.iter().map(|key| key.version).collect::<Vec<_>>());
+        check_replies(&cluster, &replies);
         for User { name, password } in users {
             let mut redis = Redis::connect(cluster.node(1).resp);
             let replies =
@@ -193,6 +222,7 @@ fn open_all(name: &str) {
             );
         }
         check_changes(&cluster, &client, &keys);
+        check_replies(&cluster, &replies);
         check_replicas(&cluster);
     }
 }
@@ -219,13 +249,15 @@ fn killed_nodes_open_with_the_memory_engine() {
 
 #[test]
 fn dumps_are_loaded() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, one_shard: true, ..Settings::default() });
     let (client, dir) = (connect(&cluster), directory_of(&cluster, 1));
     for release in releases() {
         unpack(&release.join("dumps.tar.xz"), &dir);
         for name in ["all", "single"] {
             done(&cluster, &format!("load {name}.dump"));
-            check_keys(&client, &listing(&dir.join(format!("{name}.json"))).keys);
+            let Listing { keys, replies, .. } = listing(&dir.join(format!("{name}.json")));
+            check_keys(&client, &keys);
+            check_replies(&cluster, &replies);
             Redis::connect(cluster.node(1).resp).ask("FLUSHALL");
         }
     }
