@@ -111,7 +111,7 @@ fn restore(context: &mut Context<'_>) -> Outcome {
         RdbError::Unsupported(_) if !has_types => refusal(RdbError::Format),
         error => refusal(error),
     };
-    match rdb::collection_kind(payload).filter(|_| has_types) {
+    match rdb::collection_kind(payload, context.keyspace.level()).filter(|_| has_types) {
         Some(kind) => collection = Some(build(context, kind, payload)?),
         None => data = rdb::decode(payload, context.keyspace.value_bytes_max()).map_err(refuse)?,
     }
@@ -154,7 +154,8 @@ fn build(context: &mut Context<'_>, kind: Kind, payload: &[u8]) -> Result<Collec
     let mut collection =
         if kind == Kind::Stream { Stream::new().into_collection() } else { Collection::new(kind) };
     let (mut budget, mut halt) = (Budget::default(), None);
-    let decoded = rdb::decode_collection(payload, context.keyspace.value_bytes_max(), &mut |piece| {
+    let (level, element_bytes_max) = (context.keyspace.level(), context.keyspace.value_bytes_max());
+    let decoded = rdb::decode_collection(payload, level, element_bytes_max, &mut |piece| {
         let counted = piece.args.iter().try_for_each(|arg| budget.take(context, arg.len()));
         let taken = std::mem::replace(&mut collection, Collection::new(kind));
         match counted.and_then(|()| add(context, taken, &piece)) {

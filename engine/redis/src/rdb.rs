@@ -11,7 +11,7 @@
 //! DUMP writes version 10 (Redis 7.0) without compression. Newer servers write other versions (Redis 7.2: 11,
 //! Valkey 9: 80); [`in_known_version`] changes that number before a payload gets to a shard, so that all replicas,
 //! also those of an older release, store the same. RESTORE runs in the state machine, so the set of encodings that
-//! it accepts belongs to the feature level.
+//! it accepts belongs to the feature level ([`Dialect`]).
 //!
 //! No input causes a panic, and memory is allocated only for bytes that have been read.
 
@@ -24,6 +24,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc, Table};
+use feature_level::{self as level, Level};
 
 use self::input::Input;
 pub use self::snapshot::{Item, SnapshotError, Unsupported, read_snapshot};
@@ -34,9 +35,26 @@ use crate::{Kind, REPLY_BYTES_MAX};
 static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 const TYPE_STRING: u8 = 0;
 const VERSION: u16 = 10;
+/// Valkey's own versions begin here. The lower ones are those of Redis.
+const VALKEY_VERSION_MIN: u16 = 80;
 const FOOTER_BYTES: usize = 10;
 /// Maximum length of a 32-bit integer's text.
 const INTEGER_TEXT_BYTES_MAX: usize = 11;
+
+/// The meaning of type numbers. Redis and Valkey agree only up to 21.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Dialect {
+    /// What RESTORE accepts at feature level 6: the types of Redis 7.4, and only streams whose counters are right.
+    Level6,
+    Redis,
+    Valkey,
+}
+
+impl Dialect {
+    fn of_payloads(level: Level) -> Dialect {
+        if level >= level::REDIS_LIMITS { Dialect::Redis } else { Dialect::Level6 }
+    }
+}
 
 /// Reason why a payload is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,10 +118,13 @@ pub(crate) fn put_length(out: &mut Vec<u8>, length: u64) {
     }
 }
 
-/// Converts a payload with a newer version. Returns every other payload unchanged.
+/// Converts a payload with a newer version. Returns every other payload unchanged, also one with a type that only Valkey has:
+/// without its version, it would be taken for a type of Redis.
 pub fn in_known_version(payload: Bytes) -> Bytes {
     let Some((body, version, checksum)) = parts(&payload) else { return payload };
-    if version <= VERSION || CHECKSUM.checksum(&payload[..body.len() + 2]) != checksum {
+    let is_valkeys_own = version >= VALKEY_VERSION_MIN
+        && body.first().is_some_and(|&code| code > value::HASH_TTL_VALKEY && code != snapshot::FUNCTION);
+    if version <= VERSION || is_valkeys_own || CHECKSUM.checksum(&payload[..body.len() + 2]) != checksum {
         return payload;
     }
     with_footer(body.to_vec())
@@ -135,8 +156,8 @@ fn checked(payload: &[u8]) -> Result<&[u8], RdbError> {
 }
 
 /// Returns the type that a payload claims to hold, unless that is a string.
-pub(crate) fn collection_kind(payload: &[u8]) -> Option<Kind> {
-    value::kind(*payload.first()?).filter(|&kind| kind != Kind::String)
+pub(crate) fn collection_kind(payload: &[u8], level: Level) -> Option<Kind> {
+    value::kind(*payload.first()?, Dialect::of_payloads(level)).filter(|&kind| kind != Kind::String)
 }
 
 /// Returns the string in a payload. Decompression stops at the limit, whatever length the payload states.
@@ -149,6 +170,7 @@ pub(crate) fn decode(payload: &[u8], value_bytes_max: usize) -> Result<Bytes, Rd
 /// Passes the pieces of the collection in a payload to `visit`. If that breaks, the result is an error.
 pub(crate) fn decode_collection(
     payload: &[u8],
+    level: Level,
     element_bytes_max: usize,
     visit: &mut dyn FnMut(Piece) -> ControlFlow<()>,
 ) -> Result<(), RdbError> {
@@ -158,7 +180,8 @@ pub(crate) fn decode_collection(
         // Redis and Valkey give this number to different encodings of such a hash, and the version that tells them apart
         // is gone.
         value::HASH_TTL_VALKEY => Some(Unsupported::FieldExpiry),
-        _ => value::read(&mut input, code, element_bytes_max, visit).map_err(|_| RdbError::Format)?,
+        _ => value::read(&mut input, code, Dialect::of_payloads(level), element_bytes_max, visit)
+            .map_err(|_| RdbError::Format)?,
     };
     problem.map(RdbError::Unsupported).map_or(Ok(()), Err)
 }

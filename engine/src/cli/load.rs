@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::UNIX_EPOCH;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use net::NodeInfo;
 use net::protocol::ClusterIdentity;
@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::database::{Database, Space};
-use super::dump::format::{Header, Reader};
+use super::dump::format::{FormatError, Header, Reader};
 use super::files::Place;
 use super::progress::{Unit, bar};
 use super::{Cluster, Output, WriteLevel, settings, text};
@@ -153,6 +153,10 @@ impl Load {
             );
         }
         if let Some(path) = path.as_ref().filter(|path| path.is_dir()) {
+            if holds_append_only_file(path) {
+                return Err(FormatError::AppendOnly)
+                    .with_context(|| format!("cannot load {}", path.display()));
+            }
             let name = if self.rdb { "the snapshot in it, usually dump.rdb" } else { "a file" };
             bail!("{} is a directory; give the name of {name}", path.display());
         }
@@ -187,7 +191,7 @@ impl Load {
             let writer = Writer::new(client, self.consistency, limits);
             let mut loading = Loading { writer, notes: Notes::none(), length: None };
             let Some(path) = path else {
-                loading.dump(Reader::new(std::io::stdin().lock())?, targets, false).await?;
+                loading.dump(open_dump(std::io::stdin().lock())?, targets, false).await?;
                 return Ok(self.report(loading.writer.done, 0));
             };
             let unreadable = || format!("cannot load {}", path.display());
@@ -204,7 +208,7 @@ impl Load {
                 loading.notes = notes(Header { created_ms: created_ms.try_into()?, keeps_expiry: true });
                 return self.import(loading, Snapshot { file, redirection, limits }, &path, node).await;
             }
-            let mut reader = Reader::new(BufReader::new(file)).with_context(unreadable)?;
+            let mut reader = open_dump(BufReader::new(file)).with_context(unreadable)?;
             loading.notes = notes(reader.header());
             if self.resume {
                 let Progress { offset, records, .. } = loading.notes.read()?;
@@ -285,6 +289,22 @@ impl Load {
         println!("{loaded} keys loaded, {expired} expired keys skipped{others}");
         ExitCode::SUCCESS
     }
+}
+
+/// True for the directory in which Redis 7 and later keep the parts of an append-only file.
+fn holds_append_only_file(directory: &Path) -> bool {
+    let mut entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.any(|entry| entry.path().extension().is_some_and(|it| it == "manifest"))
+}
+
+fn open_dump<R: Read>(input: R) -> Result<Reader<R>> {
+    Reader::new(input).map_err(|error| match error {
+        FormatError::NotADump => anyhow!(
+            "{error}; write one with `ringkv dump FILE`. The text and the JSON lines of `ringkv scan` are only for \
+             reading, and cannot be loaded"
+        ),
+        error => error.into(),
+    })
 }
 
 /// Says how to reach the keys of a snapshot through a node.
@@ -481,6 +501,21 @@ mod tests {
         assert_eq!(progress.keys_done(limits(10, 20)).unwrap(), 7);
         for raised in [limits(11, 20), limits(10, 21)] {
             assert!(progress.keys_done(raised).unwrap_err().to_string().contains("lower limits"));
+        }
+    }
+
+    #[test]
+    fn output_of_scan_is_refused_with_the_command_to_use() {
+        let Err(error) = open_dump(&br#"{"key":"color","value":"red","version":7}"#[..]) else { panic!() };
+        assert!(error.to_string().contains("`ringkv dump FILE`"), "{error}");
+    }
+
+    #[test]
+    fn directory_of_an_append_only_file_is_recognized() {
+        let folder = tempfile::tempdir().unwrap();
+        for (name, is_recognized) in [("dump.rdb", false), ("appendonly.aof.manifest", true)] {
+            std::fs::write(folder.path().join(name), "").unwrap();
+            assert_eq!(holds_append_only_file(folder.path()), is_recognized);
         }
     }
 

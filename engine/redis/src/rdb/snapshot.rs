@@ -7,10 +7,17 @@ use bytes::Bytes;
 
 use super::input::{Fault, Input};
 use super::value::{self, Piece};
+use super::{Dialect, VALKEY_VERSION_MIN};
 use crate::Kind;
 
 const MODULE_DRAFT: u8 = 6;
 const MODULE: u8 = 7;
+/// A type of Redis 8.8.
+const ARRAY: u8 = 28;
+/// Lower numbers are types of values, higher ones other records.
+const TYPES_END: u8 = 128;
+/// In Redis, data that modules have attached to the next key. In Valkey, a migration of slots.
+const KEY_DATA_OR_MIGRATION: u8 = 243;
 const SLOT_SIZES: u8 = 244;
 pub(super) const FUNCTION: u8 = 245;
 const MODULE_AUX: u8 = 247;
@@ -24,7 +31,7 @@ const DATABASE: u8 = 254;
 const END: u8 = 255;
 
 /// The first version with a checksum.
-const VERSION_WITH_CHECKSUM: u32 = 5;
+const VERSION_WITH_CHECKSUM: u16 = 5;
 /// Limit on a key, a library of functions or a property of the file.
 const NAME_BYTES_MAX: usize = 16 << 20;
 /// Number of hexadecimal digits that end a transfer to a replica. `redis-cli --rdb -` passes them on.
@@ -51,7 +58,7 @@ pub enum Item {
         database: u64,
         /// The key.
         key: Bytes,
-        /// The type; `None` for the value of a module.
+        /// The type; `None` for one that RingKV lacks.
         kind: Option<Kind>,
         /// The time of day of its expiry in milliseconds since the Unix epoch, which may have passed.
         expiry_ms: Option<i64>,
@@ -66,8 +73,8 @@ pub enum Item {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unsupported {
-    /// The value has the module type with this name.
-    #[error("the value belongs to the module type {0}")]
+    /// The value has a type that RingKV lacks, with this name; usually that of a module.
+    #[error("the value has the type {0}, which belongs to a module or to a newer Redis")]
     Module(String),
     /// A field of the hash expires.
     #[error("fields of the hash have an expiry time")]
@@ -87,7 +94,7 @@ pub enum SnapshotError {
     /// The reader failed.
     #[error("cannot read the snapshot: {0}")]
     Io(io::Error),
-    /// The data are damaged, or not of a known version.
+    /// The data are damaged, or have a record of an unknown type.
     #[error("cannot decode the snapshot at byte {offset}: {reason}")]
     Invalid {
         /// The number of bytes that were read.
@@ -105,8 +112,8 @@ pub enum SnapshotError {
     },
 }
 
-/// Reads a snapshot of Redis up to 7.4 (RDB versions 1 to 12) or of Valkey (also version 80), and passes its parts
-/// to `visit`, until that breaks. Memory use does not depend on the size of the file or of a collection.
+/// Reads a snapshot of Redis or Valkey, and passes its parts to `visit`, until that breaks. Any version is accepted, because
+/// a new encoding always gets a new type. Memory use does not depend on the size of the file or of a collection.
 ///
 /// The checksum is at the end, so read a file twice to know that it is whole before anything is written.
 pub fn read_snapshot(
@@ -137,8 +144,8 @@ struct File<'a> {
 
 impl File<'_> {
     fn read(&mut self) -> Result<(), Fault> {
-        let (version, is_valkey) = self.header()?;
-        let (mut database, mut expiry_ms) = (0, None);
+        let (version, dialect) = self.header()?;
+        let (mut database, mut expiry_ms, mut attached) = (0, None, None);
         loop {
             match self.input.byte()? {
                 END => break,
@@ -158,10 +165,17 @@ impl File<'_> {
                 MODULE_DRAFT => {
                     return Err(Fault::Damaged("the value of a module has a format that cannot be skipped"));
                 }
-                code if code == MODULE
-                    || (value::kind(code).is_some() && (is_valkey || code != value::HASH_TTL_VALKEY)) =>
-                {
-                    self.key(code, database, expiry_ms.take())?;
+                KEY_DATA_OR_MIGRATION if dialect == Dialect::Redis => attached = self.skip_key_data()?,
+                KEY_DATA_OR_MIGRATION => {
+                    return Err(Fault::Damaged(
+                        "the server was importing slots, so it had only some of their keys",
+                    ));
+                }
+                code @ ..TYPES_END => {
+                    let (key, kind) = (self.name()?, value::kind(code, dialect));
+                    self.emit(Item::Key { database, key, kind, expiry_ms: expiry_ms.take() })?;
+                    let problem = self.value(code, dialect)?;
+                    self.emit(Item::End(problem.or(attached.take().map(Unsupported::Module))))?;
                 }
                 _ => return Err(Fault::Damaged("a record has an unknown type")),
             }
@@ -176,40 +190,60 @@ impl File<'_> {
         Ok(())
     }
 
-    /// Returns the version, and whether it is one of Valkey's own.
-    fn header(&mut self) -> Result<(u32, bool), Fault> {
+    fn header(&mut self) -> Result<(u16, Dialect), Fault> {
         let header = self.input.array::<9>()?;
         let digits = header.strip_prefix(b"REDIS").or(header.strip_prefix(b"VALKEY"));
-        let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-        match (version, header.starts_with(b"VALKEY")) {
-            (Some(version @ 1..=12), false) => Ok((version, false)),
-            (Some(80), true) => Ok((80, true)),
-            (Some(_), _) => {
-                Err(Fault::Damaged("the RDB version is unknown; versions 1 to 12 and 80 are supported"))
-            }
-            (None, _) => Err(Fault::Damaged("this is not an RDB file")),
+        match digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok()) {
+            Some(version @ VALKEY_VERSION_MIN..) => Ok((version, Dialect::Valkey)),
+            Some(version @ 1..) if header.starts_with(b"REDIS") => Ok((version, Dialect::Redis)),
+            _ => Err(Fault::Damaged("this is not an RDB file")),
         }
     }
 
-    fn key(&mut self, code: u8, database: u64, expiry_ms: Option<i64>) -> Result<(), Fault> {
-        let key = self.name()?;
-        self.emit(Item::Key { database, key, kind: value::kind(code), expiry_ms })?;
-        let problem = if code == MODULE {
-            Some(Unsupported::Module(self.skip_module()?))
-        } else {
-            let visit = &mut |piece| (self.visit)(Item::Piece(piece));
-            value::read(&mut self.input, code, self.element_bytes_max, visit)?
+    /// Reads the value of a key, and returns the reason why it cannot be imported, if there is one.
+    fn value(&mut self, code: u8, dialect: Dialect) -> Result<Option<Unsupported>, Fault> {
+        let name = match code {
+            MODULE => self.skip_module()?,
+            ARRAY if dialect == Dialect::Redis => self.skip_array().map(|()| "array".to_owned())?,
+            _ => {
+                let visit = &mut |piece| (self.visit)(Item::Piece(piece));
+                return value::read(&mut self.input, code, dialect, self.element_bytes_max, visit);
+            }
         };
-        self.emit(Item::End(problem))
+        Ok(Some(Unsupported::Module(name)))
     }
 
-    /// Skips the tagged values that a module has written, and returns the name of its type.
+    fn skip_array(&mut self) -> Result<(), Fault> {
+        let (count, has_cursor) = (self.input.length()?, self.input.length()? != 0);
+        self.skip_lengths(has_cursor.into())?;
+        (0..count).try_for_each(|_| {
+            let _index = self.input.length()?;
+            match self.input.length()? {
+                0 | 3 => self.input.string(0).map(drop),
+                1 | 2 => self.input.array::<8>().map(drop),
+                _ => Err(Fault::Damaged("an element of an array has an unknown tag")),
+            }
+        })
+    }
+
+    /// Skips the data that modules have attached to a key, and returns the name of one of their types.
+    fn skip_key_data(&mut self) -> Result<Option<String>, Fault> {
+        (0..self.input.length()?).try_fold(None, |_, _| {
+            let id = u64::from(u32::from_le_bytes(self.input.array()?)) << 32;
+            self.skip_tagged().map(|()| Some(format!("META-{}", type_name(id, 4))))
+        })
+    }
+
+    /// Skips the data of a module, and returns the name of their type.
     fn skip_module(&mut self) -> Result<String, Fault> {
-        const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
         let id = self.input.length()?;
+        self.skip_tagged().map(|()| type_name(id, 9))
+    }
+
+    fn skip_tagged(&mut self) -> Result<(), Fault> {
         loop {
             match self.input.length()? {
-                0 => break,
+                0 => return Ok(()),
                 1 | 2 => self.skip_lengths(1)?,
                 3 => self.input.array::<4>().map(drop)?,
                 4 => self.input.array::<8>().map(drop)?,
@@ -217,7 +251,6 @@ impl File<'_> {
                 _ => return Err(Fault::Damaged("the data of a module have an unknown tag")),
             }
         }
-        Ok((0..9).map(|place| char::from(ALPHABET[(id >> (58 - 6 * place) & 63) as usize])).collect())
     }
 
     fn skip_lengths(&mut self, count: usize) -> Result<(), Fault> {
@@ -231,6 +264,12 @@ impl File<'_> {
     fn emit(&mut self, item: Item) -> Result<(), Fault> {
         if (self.visit)(item).is_break() { Err(Fault::Stopped) } else { Ok(()) }
     }
+}
+
+/// Returns the name in the highest bits of a module's id.
+fn type_name(id: u64, letters: u32) -> String {
+    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    (0..letters).map(|place| char::from(ALPHABET[(id >> (58 - 6 * place) & 63) as usize])).collect()
 }
 
 #[cfg(test)]

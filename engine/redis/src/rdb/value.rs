@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::input::{Fault, Input};
 use super::packed::{Format, Packed};
-use super::{TYPE_STRING, Unsupported};
+use super::{Dialect, TYPE_STRING, Unsupported};
 use crate::Kind;
 use crate::zset::score;
 
@@ -30,10 +30,17 @@ const LIST_QUICKLIST_2: u8 = 18;
 pub(super) const STREAM_2: u8 = 19;
 const SET_LISTPACK: u8 = 20;
 const STREAM_3: u8 = 21;
-/// In Valkey, a hash with expiring fields. Release candidates of Redis 7.4 used this number differently.
+/// In Valkey, a hash whose fields are followed by their expiry times.
 pub(super) const HASH_TTL_VALKEY: u8 = 22;
+/// In the release candidates of Redis 7.4, the next two types without the earliest expiry time.
+const HASH_TTL_DRAFT: u8 = 22;
+const HASH_TTL_LISTPACK_DRAFT: u8 = 23;
 const HASH_TTL: u8 = 24;
 const HASH_TTL_LISTPACK: u8 = 25;
+/// Since Redis 8.6: with the ids by which XADD recognizes a repeated entry.
+const STREAM_4: u8 = 26;
+/// Since Redis 8.8: also with the pending entries that XNACK has released.
+const STREAM_5: u8 = 27;
 
 /// Limit on a string that packs many elements. Redis' default settings keep them to a few KiB.
 const PACKED_BYTES_MAX: usize = 64 << 20;
@@ -60,8 +67,11 @@ impl Piece {
 }
 
 /// Returns the type of the values with this encoding.
-pub(super) fn kind(code: u8) -> Option<Kind> {
+pub(super) fn kind(code: u8, dialect: Dialect) -> Option<Kind> {
     Some(match code {
+        _ if dialect == Dialect::Valkey && code > HASH_TTL_VALKEY => return None,
+        HASH_TTL_LISTPACK_DRAFT if dialect == Dialect::Redis => Kind::Hash,
+        STREAM_4 | STREAM_5 if dialect == Dialect::Redis => Kind::Stream,
         TYPE_STRING => Kind::String,
         LIST | LIST_ZIPLIST | LIST_QUICKLIST | LIST_QUICKLIST_2 => Kind::List,
         SET | SET_INTSET | SET_LISTPACK => Kind::Set,
@@ -77,14 +87,16 @@ pub(super) fn kind(code: u8) -> Option<Kind> {
 pub(super) fn read(
     input: &mut Input<'_>,
     code: u8,
+    dialect: Dialect,
     element_bytes_max: usize,
     visit: &mut dyn FnMut(Piece) -> ControlFlow<()>,
 ) -> Result<Option<Unsupported>, Fault> {
-    let kind = kind(code).ok_or(Fault::Damaged("a value has an unknown type"))?;
+    let kind = kind(code, dialect).ok_or(Fault::Damaged("a value has an unknown type"))?;
     let name = ["SET", "HSET", "RPUSH", "SADD", "ZADD", "RINGKV.XRESTORE"][kind as usize];
     let mut decoder = Decoder {
         input,
         visit,
+        dialect,
         element_bytes_max,
         name,
         prefix: Vec::new(),
@@ -100,6 +112,7 @@ pub(super) fn read(
 struct Decoder<'a, 'b> {
     input: &'a mut Input<'b>,
     visit: &'a mut dyn FnMut(Piece) -> ControlFlow<()>,
+    dialect: Dialect,
     element_bytes_max: usize,
     name: &'static str,
     /// The arguments with which each piece begins.
@@ -116,14 +129,16 @@ impl Decoder<'_, '_> {
         match code {
             TYPE_STRING => self.element(code),
             LIST_ZIPLIST | ZSET_ZIPLIST | HASH_ZIPLIST => self.unpack(Format::Ziplist, code),
-            SET_LISTPACK | ZSET_LISTPACK | HASH_LISTPACK => self.unpack(Format::Listpack, code),
+            SET_LISTPACK | ZSET_LISTPACK | HASH_LISTPACK | HASH_TTL_LISTPACK_DRAFT => {
+                self.unpack(Format::Listpack, code)
+            }
             SET_INTSET => self.unpack(Format::Intset, code),
             HASH_ZIPMAP => self.unpack(Format::Zipmap, code),
             HASH_TTL_LISTPACK => {
                 let _earliest_expiry = self.input.time()?;
                 self.unpack(Format::Listpack, code)
             }
-            STREAM | STREAM_2 | STREAM_3 => self.stream(code),
+            STREAM | STREAM_2 | STREAM_3 | STREAM_4 | STREAM_5 => self.stream(code),
             _ => {
                 if code == HASH_TTL {
                     let _earliest_expiry = self.input.time()?;
@@ -151,10 +166,11 @@ impl Decoder<'_, '_> {
                 };
                 self.push_scored(member, score)
             }
-            HASH | HASH_TTL | HASH_TTL_VALKEY => {
-                let expires = code == HASH_TTL && self.input.length()? != 0;
+            HASH | HASH_TTL | HASH_TTL_DRAFT => {
+                let time_follows = code == HASH_TTL_VALKEY && self.dialect == Dialect::Valkey;
+                let expires = code != HASH && !time_follows && self.input.length()? != 0;
                 let pair = [self.string()?, self.string()?];
-                if expires || (code == HASH_TTL_VALKEY && self.input.time()? != -1) {
+                if expires || (time_follows && self.input.time()? != -1) {
                     self.problem = Some(Unsupported::FieldExpiry);
                 }
                 self.push(pair)
@@ -175,11 +191,11 @@ impl Decoder<'_, '_> {
     fn unpack(&mut self, format: Format, code: u8) -> Result<(), Fault> {
         let Some(mut packed) = self.packed(format)? else { return Ok(()) };
         while let Some(first) = packed.next()? {
-            match kind(code) {
+            match kind(code, self.dialect) {
                 Some(Kind::SortedSet) => self.push_scored(first, score::parse_loosely(&packed.element()?))?,
                 Some(Kind::Hash) => {
                     let value = packed.element()?;
-                    if code == HASH_TTL_LISTPACK && packed.integer()? != 0 {
+                    if matches!(code, HASH_TTL_LISTPACK | HASH_TTL_LISTPACK_DRAFT) && packed.integer()? != 0 {
                         self.problem = Some(Unsupported::FieldExpiry);
                     }
                     self.push([first, value])?;

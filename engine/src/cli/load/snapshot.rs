@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{Read, Seek};
 use std::ops::ControlFlow;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, bail};
 use bytes::Bytes;
 use engine::machine::redis::Kind;
 use engine::machine::redis::rdb::{self, Item, SnapshotError, Unsupported};
@@ -113,7 +113,8 @@ impl Snapshot {
             key: None,
             listed_databases: BTreeSet::new(),
         };
-        let mut is_log = false;
+        // The key that is being read, and its database.
+        let (mut is_log, mut open) = (false, None);
         let read = rdb::read_snapshot(reader, self.limits.value_bytes_max, |item| match item {
             Item::Property { name, value }
                 if (name == "aof-preamble" || name == "aof-base") && value == "1" =>
@@ -121,15 +122,28 @@ impl Snapshot {
                 is_log = true;
                 ControlFlow::Break(())
             }
-            item => converter.on_item(item),
+            item => {
+                match &item {
+                    Item::Key { key, database, .. } => open = Some((key.clone(), *database)),
+                    Item::End(_) => open = None,
+                    _ => {}
+                }
+                converter.on_item(item)
+            }
         });
         match read {
             Ok(()) if is_log => Err(FormatError::AppendOnly.into()),
             Ok(()) => Ok(()),
-            Err(error @ SnapshotError::Invalid { .. }) => Err(anyhow!(
-                "{error}; the file is damaged, incomplete or too new. Check it with `redis-check-rdb`, or write a new one \
-                 with `redis-cli --rdb FILE`"
-            )),
+            Err(error @ SnapshotError::Invalid { .. }) => {
+                let place =
+                    open.map(|(key, number)| format!(", in the key {} of database {number}", shown(&key)));
+                let cure = if place.is_some() { "delete or convert that key, and " } else { "" };
+                bail!(
+                    "{error}{}. If `redis-check-rdb` finds a fault, the file is damaged or incomplete; otherwise the \
+                     server has data that this version cannot read: {cure}write a new file with `redis-cli --rdb FILE`",
+                    place.unwrap_or_default()
+                )
+            }
             Err(error) => Err(error.into()),
         }
     }
@@ -252,6 +266,7 @@ impl Converter<'_> {
             Unsupported::TooLong => {
                 format!("; limits.value_bytes_max is {}", self.snapshot.limits.value_bytes_max)
             }
+            Unsupported::FieldExpiry => "; remove these times with HPERSIST".to_owned(),
             _ => String::new(),
         };
         self.list(format!("the key {} of database {number}: {problem}{advice}", shown(&key.name)))?;
@@ -351,7 +366,7 @@ mod tests {
 
     #[test]
     fn other_files_are_named() {
-        let cases: [(Snapshot, &str); 13] = [
+        let cases: [(Snapshot, &str); 14] = [
             (file(b""), "not a snapshot"),
             (file(b"RINGKVD1"), "without --rdb"),
             (file(b"\x1f\x8b"), "gunzip"),
@@ -364,6 +379,7 @@ mod tests {
             (file(b"*2\r\n$6\r\nSELECT\r\n"), "append-only"),
             (snapshot(&[b"\xfa\x08aof-base\xc0\x01"]), "append-only"),
             (file(b"REDIS0010\x00\x01k"), "end too early"),
+            (file(b"REDIS0099\x30\x01k"), "unknown type, in the key \"k\" of database 0"),
             (file(b"REDIS0010\x00\x01k\x81\x7f\xff\xff\xff\xff\xff\xff\xff"), "redis-check-rdb"),
         ];
         for (snapshot, words) in cases {

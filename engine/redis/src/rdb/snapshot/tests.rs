@@ -1,18 +1,22 @@
 //! Each fixture was saved by the server in its name, after the lines of `commands.txt`. The servers that can were
-//! also given a library of functions, and in database 1 two hashes with an expiring field.
+//! also given a library of functions, and in database 1 two hashes with an expiring field. `redis-8.8-own.rdb` is
+//! the result of `own-commands.txt`.
 
+use feature_level::{self as level, Level};
 use proptest::prelude::*;
 use resp::Value;
 
 use super::*;
 use crate::memory::Memory;
-use crate::rdb::{in_known_version, with_footer};
+use crate::rdb::{CHECKSUM, RdbError, collection_kind, decode_collection, in_known_version, with_footer};
 
 /// With the number of libraries and of hashes with an expiring field.
-const FIXTURES: [(&[u8], usize, usize); 4] = [
+const FIXTURES: [(&[u8], usize, usize); 6] = [
     (include_bytes!("../fixtures/redis-6.2.rdb"), 0, 0),
     (include_bytes!("../fixtures/redis-7.0.rdb"), 1, 0),
     (include_bytes!("../fixtures/redis-7.4.rdb"), 1, 2),
+    (include_bytes!("../fixtures/redis-8.6.rdb"), 1, 2),
+    (include_bytes!("../fixtures/redis-8.8.rdb"), 1, 2),
     (include_bytes!("../fixtures/valkey-9.1.rdb"), 1, 2),
 ];
 
@@ -92,6 +96,103 @@ fn old_encodings_and_modules_are_read() {
     assert_eq!(items.last(), Some(&Item::End(Some(Unsupported::Module("ReJSON-RL".into())))));
 }
 
+/// Returns a file with these records, and without a checksum.
+fn file_of(header: &str, records: &[u8]) -> Vec<u8> {
+    [header.as_bytes(), records, b"\xff\0\0\0\0\0\0\0\0"].concat()
+}
+
+/// Returns how each key of a file ends.
+fn ends(file: &[u8]) -> Vec<Option<Unsupported>> {
+    let end = |item| if let Item::End(problem) = item { Some(problem) } else { None };
+    items(file, 100).unwrap().into_iter().filter_map(end).collect()
+}
+
+#[test]
+fn additions_of_redis_8_are_imported_or_named() {
+    let file = include_bytes!("../fixtures/redis-8.8-own.rdb");
+    let mut problems: Vec<String> = ends(file).into_iter().flatten().map(|it| format!("{it:?}")).collect();
+    problems.sort();
+    assert_eq!(problems, [r#"Module("array")"#, r#"Module("array")"#, r#"Module("vectorset")"#]);
+    let mut memory = load(&items(file, 100).unwrap());
+    assert_eq!(memory.line("XLEN once"), Value::Integer(2));
+    memory.now_ms = 10_000;
+    // Only the released entry has been idle since 1970.
+    let Value::Array(claimed) = memory.line("XAUTOCLAIM released group alice 5000 0 JUSTID") else {
+        panic!()
+    };
+    assert_eq!(claimed[1], Value::Array(vec![Value::bulk("1-1")]));
+    assert_eq!(memory.line("XACK released group 1-1 2-1"), Value::Integer(2));
+}
+
+#[test]
+fn data_that_a_module_has_attached_to_a_key_are_named() {
+    let file = file_of("REDIS0013", b"\xf3\x01\x00\xf5\xc4\x28\x02\x07\0\0\x01a\x01v\0\x01b\x01v");
+    assert_eq!(ends(&file), [Some(Unsupported::Module("META-KMT1".into())), None]);
+}
+
+#[test]
+fn unknown_records_are_refused_but_no_versions() {
+    for header in ["REDIS0015", "REDIS0079", "VALKEY081", "VALKEY999"] {
+        assert_eq!(ends(&file_of(header, b"\0\x01k\x01v")), [None]);
+    }
+    let hash = b"\x18\x01k\0\0\0\0\0\0\0\0\x01\0\x01f\x01v";
+    assert_eq!(ends(&file_of("REDIS0015", hash)), [None]);
+    for (header, records, words) in [
+        ("VALKEY082", &hash[..], "a value has an unknown type"),
+        ("REDIS0015", b"\x1d\x01k", "a value has an unknown type"),
+        ("REDIS0015", b"\xf2", "a record has an unknown type"),
+        ("VALKEY080", b"\xf3", "importing slots"),
+    ] {
+        let error = items(&file_of(header, records), 100).unwrap_err().to_string();
+        assert!(error.contains(words), "{error}");
+    }
+}
+
+#[test]
+fn hashes_of_release_candidates_are_imported_unless_a_field_expires() {
+    for (time, expected) in [(0, None), (9, Some(Unsupported::FieldExpiry))] {
+        let plain = [&b"\x16\x01a\x01"[..], &[time], b"\x01f\x01v"].concat();
+        let packed = [&b"\x17\x01b\x0f\x0f\0\0\0\x03\0\x81f\x02\x81v\x02"[..], &[time], b"\x01\xff"].concat();
+        assert_eq!(ends(&file_of("REDIS0012", &[plain, packed].concat())), [expected.clone(), expected]);
+    }
+}
+
+/// Returns a stream of this type with the entry 1-1, and this stated length and last id.
+fn stream(code: u8, length: u8, last_ms: u8) -> Vec<u8> {
+    let node = b"\x01\x10\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x01\
+                 \x1c\x1c\0\0\0\x0a\0\x01\x01\0\x01\x01\x01\x81a\x02\0\x01\x02\x01\0\x01\0\x01\x01\x01\x04\x01\xff";
+    let producers: &[u8] = if code > 21 { b"\x40\x64\x40\x64\0\0\0" } else { b"" };
+    [&[code], &node[..], &[length, last_ms, 1, 1, 1, 0, 0, 1, 0], producers].concat()
+}
+
+#[test]
+fn new_streams_and_wrong_counters_are_restored_only_above_level_6() {
+    let at = |level: Level, payload: &[u8]| {
+        collection_kind(payload, level).ok_or(RdbError::Format)?;
+        decode_collection(payload, level, 100, &mut |_| ControlFlow::Continue(()))
+    };
+    assert_eq!(at(level::REDIS_TYPES, &with_footer(stream(21, 1, 1))), Ok(()));
+    for value in [stream(26, 1, 1), stream(27, 1, 1), stream(21, 3, 1), stream(21, 1, 0)] {
+        let file = file_of("REDIS0014", &[&value[..1], b"\x01k", &value[1..]].concat());
+        let (payload, mut restored) = (with_footer(value), Memory::new());
+        assert_eq!(at(level::REDIS_TYPES, &payload), Err(RdbError::Format));
+        assert_eq!(restore(&mut restored, &"k".into(), payload), Value::OK);
+        for mut memory in [restored, load(&items(&file, 100).unwrap())] {
+            assert_eq!(memory.line("XLEN k"), Value::Integer(1));
+            assert_eq!(memory.line("RINGKV.LASTID k"), Value::bulk("1-1"));
+        }
+    }
+}
+
+#[test]
+fn a_type_of_valkey_is_not_restored_as_one_of_redis() {
+    for (version, is_restored) in [(12_u16, true), (82, false)] {
+        let mut payload = [&b"\x18\0\0\0\0\0\0\0\0\x01\0\x01f\x01v"[..], &version.to_le_bytes()].concat();
+        payload.extend(CHECKSUM.checksum(&payload).to_le_bytes());
+        assert_eq!(restore(&mut Memory::new(), &"k".into(), payload.into()) == Value::OK, is_restored);
+    }
+}
+
 #[test]
 fn truncated_and_changed_files_are_refused() {
     let file = FIXTURES[1].0;
@@ -163,7 +264,7 @@ fn mutated(bytes: &[u8], changes: &[(prop::sample::Index, u8)]) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn pieces_of_a_mutated_file_are_valid(fixture in 0..4_usize, changes in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..4)) {
+    fn pieces_of_a_mutated_file_are_valid(fixture in 0..FIXTURES.len(), changes in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..4)) {
         let file = FIXTURES[fixture].0;
         let unchecked = [mutated(&file[..file.len() - 8], &changes), vec![0; 8]].concat();
         // Each key gets its own keyspace, because a mutation can make two keys equal.

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 
-use super::{Decoder, STREAM, STREAM_3};
+use super::{Decoder, STREAM, STREAM_3, STREAM_4, STREAM_5};
 use crate::arguments::decimal;
-use crate::rdb::Unsupported;
 use crate::rdb::input::Fault;
 use crate::rdb::packed::{Format, Packed};
+use crate::rdb::{Dialect, Unsupported};
 use crate::stream::id::Id;
 use crate::stream::transfer::{CONSUMERS, ENTRIES, ESTIMATE, GROUP, PENDING, STATE};
 
@@ -39,17 +39,33 @@ impl Decoder<'_, '_> {
             }
         }
         let (length, last) = (self.input.length()?, self.id()?);
-        let (mut deleted, mut added) = (Id::MIN, length);
+        let (mut deleted, mut added) = (Id::MIN, seen.count);
         if code != STREAM {
             let _first = self.id()?;
             (deleted, added) = (self.id()?, self.input.length()?);
         }
-        if self.problem.is_none() && (length != seen.count || last < seen.last) {
+        // Redis loads a stream with wrong counters, and some of its versions have written them.
+        let is_strict = self.dialect == Dialect::Level6 && self.problem.is_none();
+        if is_strict && (length != seen.count || last < seen.last) {
             return Err(Fault::Damaged("the length or last id of a stream does not match its entries"));
         }
         self.begin(STATE, None)?;
-        self.push([last.text(), decimal(added.cast_signed()), deleted.text()])?;
-        (0..self.input.length()?).try_for_each(|_| self.group(code))
+        self.push([last.max(seen.last).text(), decimal(added.cast_signed()), deleted.text()])?;
+        (0..self.input.length()?).try_for_each(|_| self.group(code))?;
+        if code >= STREAM_4 { self.skip_producers() } else { Ok(()) }
+    }
+
+    /// Skips the state of `XADD IDMP`, which RingKV does not have.
+    fn skip_producers(&mut self) -> Result<(), Fault> {
+        let _duration_and_size = (self.input.length()?, self.input.length()?);
+        for _ in 0..self.input.length()? {
+            let _producer = self.input.string(0)?;
+            for _ in 0..self.input.length()? {
+                let _name_and_id = (self.input.string(0)?, self.id()?);
+            }
+        }
+        let _added_and_repeated = (self.input.length()?, self.input.length()?);
+        Ok(())
     }
 
     /// Ends the current piece, and continues with another form.
@@ -121,7 +137,7 @@ impl Decoder<'_, '_> {
         let mut is_owned = vec![false; pending.len()];
         for _ in 0..self.input.length()? {
             let (consumer, seen_ms) = (self.string()?, self.input.time()?);
-            if code == STREAM_3 {
+            if code >= STREAM_3 {
                 let _active_ms = self.input.time()?;
             }
             self.begin(CONSUMERS, Some(&name))?;
@@ -136,15 +152,31 @@ impl Decoder<'_, '_> {
                 if std::mem::replace(&mut is_owned[place], true) {
                     return Err(MISMATCH);
                 }
-                let (_, time_ms, deliveries) = pending[place];
-                self.push([
-                    id.text(),
-                    consumer.clone(),
-                    decimal(time_ms),
-                    decimal(deliveries.cast_signed()),
-                ])?;
+                self.push_pending(pending[place], &consumer)?;
             }
         }
-        if self.problem.is_none() && is_owned.contains(&false) { Err(MISMATCH) } else { Ok(()) }
+        if code >= STREAM_5 {
+            for _ in 0..self.input.length()? {
+                let _released = self.input.array::<{ Id::BYTES }>()?;
+            }
+        }
+        if self.problem.is_some() || !is_owned.contains(&false) {
+            return Ok(());
+        }
+        if self.dialect == Dialect::Level6 {
+            return Err(MISMATCH);
+        }
+        // Redis shows an entry without an owner under the empty name too.
+        self.begin(PENDING, Some(&name))?;
+        let mut released = pending.into_iter().zip(is_owned).filter(|(_, is_owned)| !is_owned);
+        released.try_for_each(|(entry, _)| self.push_pending(entry, &Bytes::new()))
+    }
+
+    fn push_pending(
+        &mut self,
+        (id, time_ms, deliveries): (Id, i64, u64),
+        consumer: &Bytes,
+    ) -> Result<(), Fault> {
+        self.push([id.text(), consumer.clone(), decimal(time_ms), decimal(deliveries.cast_signed())])
     }
 }
