@@ -131,6 +131,28 @@ fn blocked_clients_are_served_in_order_and_can_be_interrupted() {
 }
 
 #[test]
+fn idle_consumers_cost_no_log_entries() {
+    let cluster = Cluster::start(Settings { nodes: 1, ..settings() });
+    let (node, shard) = (cluster.node(1), shard_of(&cluster.map(), b"s"));
+    let mut producer = connect(node.resp);
+    producer.ask("XGROUP CREATE s g $ MKSTREAM");
+    let consume =
+        |name| blocked(node.resp, &format!("XREADGROUP GROUP g {name} COUNT 1 BLOCK 0 STREAMS s >")).0;
+    let mut consumers: Vec<Redis> = (0..40).map(consume).collect();
+    let committed = || node.status().unwrap().shard(shard).unwrap().committed;
+    let before = committed();
+    for id in 1..=5 {
+        producer.ask(&format!("XADD s {id} f v"));
+        wait_for(&mut producer, "INFO clients", &format!("blocked_clients:{}\r", 40 - id));
+    }
+    // A consumer that renews its wait may try for an entry too.
+    assert!(committed() < before + 80, "{} entries", committed() - before);
+    producer.ask("XGROUP DESTROY s g");
+    let errors = consumers.iter_mut().map(read).filter(|reply| reply.starts_with("NOGROUP"));
+    assert_eq!(errors.count(), 35);
+}
+
+#[test]
 fn workers_and_subscribers_outlive_a_leader_and_a_split() {
     const JOBS: usize = 60;
     let mut cluster = Cluster::start(settings());
@@ -221,6 +243,24 @@ fn messages_and_counts_reach_all_nodes() {
     assert_eq!([read(&mut worker), read(&mut sharded)], ["closed"; 2]);
     assert!(cluster.node_mut(away).wait_exit(SOON).success() && begun.elapsed() < Duration::from_secs(15));
     wait_for(&mut publisher, "PUBSUB NUMSUB own", "own 0");
+}
+
+#[test]
+fn pipelined_subscriptions_take_effect_together() {
+    let cluster = Cluster::start(settings());
+    let (mut client, mut publisher) = (connect(cluster.node(1).resp), connect(cluster.node(2).resp));
+    let mut lines: Vec<String> = (0..400).map(|number| format!("SUBSCRIBE c{number}")).collect();
+    lines.extend(["UNSUBSCRIBE c0", "SUBSCRIBE last", "PING"].map(str::to_owned));
+    client.send(&lines.iter().map(String::as_str).collect::<Vec<_>>());
+    assert_eq!(read(&mut client), "subscribe c0 1");
+    publisher.ask_all(&["PUBLISH c0 no", "PUBLISH last yes"]);
+    for number in 1..400 {
+        assert_eq!(read(&mut client), format!("subscribe c{number} {}", number + 1));
+    }
+    assert_eq!([read(&mut client), read(&mut client)], ["unsubscribe c0 399", "subscribe last 400"]);
+    let mut rest = [read(&mut client), read(&mut client)];
+    rest.sort();
+    assert_eq!(rest, ["message last yes", "pong "]);
 }
 
 #[test]

@@ -70,6 +70,8 @@ pub use keyspace::{
 };
 pub use prefetch::prefetch_row;
 pub use rdb::{decode_libraries, encode_libraries, in_known_version};
+#[doc(hidden)]
+pub use stream::entries_added;
 pub use stream::stream_help;
 pub use tree::paths;
 

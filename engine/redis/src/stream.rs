@@ -16,6 +16,7 @@ mod info;
 mod read;
 pub(crate) mod transfer;
 mod trim;
+mod waiting;
 
 use std::ops::Range;
 
@@ -30,6 +31,8 @@ use self::read::read;
 pub(crate) use self::transfer::export;
 use self::transfer::restore;
 use self::trim::{Options, trim};
+pub use self::waiting::entries_added;
+use self::waiting::group_position;
 use crate::Kind;
 use crate::arguments::{Complaint, Halt, integer_argument, is_word, syntax, word};
 use crate::elements::{Budget, length};
@@ -56,6 +59,7 @@ commands! {
     "xinfo|groups" => describe_groups,
     "xinfo|consumers" => describe_consumers,
     "xgroup|help" | "xinfo|help" => help,
+    "ringkv.group" => group_position,
     "ringkv.lastid" => last_id,
     "ringkv.xrestore" => restore,
 }

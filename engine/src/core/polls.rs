@@ -13,7 +13,7 @@ use net::protocol::{Access, Op, Program, Refusal, Request};
 use raft::Nanos;
 
 use super::programs::invalid;
-use super::replica::{Messages, Poll, ReplicaId, Waiter};
+use super::replica::{Messages, Poll, ReplicaId, Waiter, Wants};
 use super::{Core, Origin};
 use crate::machine::History;
 use crate::machine::command::StoredKeyBuf;
@@ -77,12 +77,8 @@ impl Core {
         match &command.args[..] {
             [name, since_us, max_ms, mode] if name == WAIT && !program.watched.is_empty() => {
                 let (since_us, deadline) = (number(since_us)?, self.hold_until(max_ms)?);
-                let (keys, wants_all) = (seen_keys(program), wants_all(mode)?);
-                self.wait(
-                    shard,
-                    since_us,
-                    Waiter { origin, request: request.id, keys, wants_all, deadline },
-                )?;
+                let (keys, wants) = (seen_keys(program), wants(mode)?);
+                self.wait(shard, since_us, Waiter { origin, request: request.id, keys, wants, deadline })?;
             }
             [name, after, _] if name == MESSAGES && after == "$" => {
                 // Messages that this leader is still replaying are older than the subscription.
@@ -94,11 +90,14 @@ impl Core {
                 let position = Messages::position(replica.raft.applied().0);
                 self.answer(origin, request, Ok(position));
             }
-            [name, after, max_ms] if name == MESSAGES => {
+            [name, after, max_ms, rest @ ..]
+                if name == MESSAGES && (rest.is_empty() || rest == ["partial"]) =>
+            {
                 let (after, deadline) = (number(after)?, self.hold_until(max_ms)?);
                 self.admit_held(0)?;
                 let replica = self.shards.replica_mut(shard);
-                replica.messages.add_poll(Poll { origin, request: request.id, after, deadline });
+                let is_partial = !rest.is_empty();
+                replica.messages.add_poll(Poll { origin, request: request.id, after, is_partial, deadline });
                 replica.messages.answer(replica.raft.applied().0, self.now, &mut self.outputs);
             }
             _ => return Err(malformed()),
@@ -170,8 +169,10 @@ impl Core {
             let is_due = |oldest: &mut Kept| are_too_many || self.now.since(oldest.at) >= KEPT_FOR;
             let Some(oldest) = kept.pop_front_if(is_due) else { return };
             *kept_bytes -= oldest.bytes;
-            if let Some(replica) = self.shards.current_mut(oldest.replica) {
-                replica.messages.forget_through(oldest.last_index);
+            match self.shards.current_mut(oldest.replica) {
+                Some(replica) if are_too_many => replica.messages.thin_through(oldest.last_index),
+                Some(replica) => replica.messages.forget_through(oldest.last_index),
+                None => {}
             }
         }
     }
@@ -188,11 +189,11 @@ fn seen_keys(program: &Program) -> Vec<(Bytes, u64)> {
     keys.collect()
 }
 
-fn wants_all(mode: &[u8]) -> Result<bool, Refusal> {
+fn wants(mode: &[u8]) -> Result<Wants, Refusal> {
     match mode {
-        b"all" => Ok(true),
-        b"one" => Ok(false),
-        _ => Err(malformed()),
+        b"all" => Ok(Wants::Change),
+        b"one" => Ok(Wants::Element),
+        _ => number(mode.strip_prefix(b"group:").ok_or_else(malformed)?).map(Wants::Entry),
     }
 }
 
@@ -202,8 +203,8 @@ fn number(text: &[u8]) -> Result<u64, Refusal> {
 
 fn malformed() -> Refusal {
     invalid(
-        "expected 'RINGKV.WAIT since_us max_ms one|all' with watched keys, or 'RINGKV.MESSAGES after max_ms', as the only \
-         command of a read"
+        "expected 'RINGKV.WAIT since_us max_ms one|all|group:N' with watched keys, or 'RINGKV.MESSAGES after max_ms \
+         [partial]', as the only command of a read"
             .to_owned(),
     )
 }

@@ -67,7 +67,7 @@ pub use start::ReplicaSeed;
 pub(crate) use view::ShardView;
 pub(crate) use view::position::PageStart;
 pub use view::position::{Export, Position, opening};
-pub(crate) use waiters::Waiter;
+pub(crate) use waiters::{Waiter, Wants};
 pub(crate) use writes::{Admit, Change};
 
 use apply::ApplyQueue;

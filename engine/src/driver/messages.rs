@@ -251,6 +251,17 @@ impl Hub {
         }
     }
 
+    /// Closes the subscribers of a channel that has lost messages, and returns the number of those that were open.
+    fn close_subscribers(&self, channel: &[u8]) -> usize {
+        let state = self.read();
+        let found = state.local.matching(channel, false).chain(state.local.matching(channel, true));
+        let open = found.flat_map(|(_, subscribers)| subscribers.values()).filter(|it| !it.is_closed());
+        open.fold(0, |count, mailbox| {
+            mailbox.close();
+            count + 1
+        })
+    }
+
     /// Calls `act` for each subscriber of this node.
     fn each_subscriber(&self, act: impl Fn(&Mailbox)) {
         self.read().subscribers.values().for_each(|(mailbox, _)| act(mailbox));

@@ -28,6 +28,8 @@ pub(crate) struct Written {
     pub version: u64,
     /// The number of elements; 0 unless the value is a collection.
     pub length: u64,
+    /// The number of entries that were ever added; 0 unless the value is a stream.
+    pub added: u64,
 }
 
 impl Machine {
@@ -44,7 +46,7 @@ impl Machine {
 
 impl Written {
     /// Returns `None` for writes of other keys than those of users.
-    pub(super) fn of(write: &Write<'_>) -> Option<Written> {
+    pub(crate) fn of(write: &Write<'_>) -> Option<Written> {
         let (key, record) = match *write {
             Write::Put { key, value } => (key, Some(value)),
             Write::Delete { key } => (key, None),
@@ -52,7 +54,8 @@ impl Written {
         };
         let key = Bytes::copy_from_slice(StoredKey::parse(key).ok()?.as_bytes());
         let record = record.and_then(|record| Record::parse(record).ok());
-        let length = record.and_then(Record::head).map_or(0, |head| redis::head::length(&head));
-        Some(Written { key, version: record.map_or(0, Record::version), length })
+        let counts = |head| (redis::head::length(&head), redis::entries_added(&head));
+        let (length, added) = record.and_then(Record::head).map_or((0, 0), counts);
+        Some(Written { key, version: record.map_or(0, Record::version), length, added })
     }
 }

@@ -4,7 +4,11 @@
 //! Invariant: no wake-up is lost. A waiter is queued first, and its versions are checked afterwards. Each batch that
 //! is taken while there are waiters reports its writes. A batch that was taken before may be applied after the check,
 //! so all waiters are checked again when it ends.
+//!
+//! Each new entry of a stream wakes one consumer of each group. Any other write may concern a group too, such as one that
+//! destroys it. So after every write, ever more of its consumers are woken, until one has found nothing and waits again.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -16,7 +20,7 @@ use raft::mutation::AddedMutation;
 use super::read_task::Query;
 use super::{Clock, Origin, Output, Outputs, Replica};
 use crate::machine::{self, ReadError, Written};
-use crate::store::{Lookup, ReadTier, StorageEngine};
+use crate::store::{Lookup, ReadTier, StorageEngine, Write};
 use crate::width::u64_of;
 
 /// Time after which further waiters are woken if elements are left: a woken client may be gone.
@@ -27,6 +31,15 @@ const OVERHEAD_BYTES: usize = 512;
 /// The time since which a client waits, and a number that makes the id unique. Lower ids are woken first.
 pub(crate) type WaiterId = (u64, u64);
 
+/// What a waiter wants from its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Wants {
+    Element,
+    Change,
+    /// An entry for the consumer group whose name has this hash.
+    Entry(u64),
+}
+
 /// A request that waits.
 #[derive(Debug)]
 pub(crate) struct Waiter {
@@ -34,8 +47,7 @@ pub(crate) struct Waiter {
     pub request: RequestId,
     /// Stored keys, each with the version that the client saw; 0 for no value.
     pub keys: Vec<(Bytes, u64)>,
-    /// True if it is woken by any change; otherwise only if there is an element for it.
-    pub wants_all: bool,
+    pub wants: Wants,
     pub deadline: Nanos,
 }
 
@@ -49,12 +61,13 @@ impl Waiter {
 /// The waiters of one key.
 #[derive(Debug, Default)]
 struct Queue {
-    /// Those that want one element, and those that want any change; each with the version that it saw.
-    for_one: BTreeMap<WaiterId, u64>,
-    for_all: BTreeMap<WaiterId, u64>,
+    /// Each waiter with the version that it saw. No line is empty.
+    lines: BTreeMap<Wants, BTreeMap<WaiterId, u64>>,
     /// The key after its last reported write.
     version: u64,
     length: u64,
+    /// The entries that were ever added to the stream, if that is known.
+    added: Option<u64>,
     /// Number of woken waiters that have not taken their element yet, as far as the lengths show.
     woken: u64,
 }
@@ -65,8 +78,8 @@ pub(crate) struct Waiters {
     waiting: BTreeMap<WaiterId, Waiter>,
     deadlines: BTreeSet<(Nanos, WaiterId)>,
     queues: BTreeMap<Bytes, Queue>,
-    /// Keys with both elements and waiters: when to wake more of them, and how many.
-    offers: BTreeMap<Bytes, (Nanos, u64)>,
+    /// The lines for which there may be something: when to wake more of their waiters, and how many.
+    offers: BTreeMap<(Bytes, Wants), (Nanos, u64)>,
     last_number: u64,
     bytes: u64,
 }
@@ -86,7 +99,16 @@ impl Waiters {
         let id = (since_us, self.last_number);
         for (key, seen) in &waiter.keys {
             let queue = self.queues.entry(key.clone()).or_default();
-            if waiter.wants_all { &mut queue.for_all } else { &mut queue.for_one }.insert(id, *seen);
+            queue.lines.entry(waiter.wants).or_default().insert(id, *seen);
+            if matches!(waiter.wants, Wants::Entry(_))
+                && let Entry::Occupied(mut offer) = self.offers.entry((key.clone(), waiter.wants))
+            {
+                // The group has nothing to take, or had nothing a moment ago.
+                offer.get_mut().1 = 1;
+                if *seen == queue.version {
+                    offer.remove();
+                }
+            }
         }
         self.deadlines.insert((waiter.deadline, id));
         self.bytes += waiter.bytes();
@@ -102,11 +124,14 @@ impl Waiters {
         for (key, _) in &waiter.keys {
             // A waiter may name a key twice.
             let Some(queue) = self.queues.get_mut(key) else { continue };
-            queue.for_one.remove(&id);
-            queue.for_all.remove(&id);
-            if queue.for_one.is_empty() && queue.for_all.is_empty() {
+            let Some(line) = queue.lines.get_mut(&waiter.wants) else { continue };
+            line.remove(&id);
+            if line.is_empty() {
+                queue.lines.remove(&waiter.wants);
+                self.offers.remove(&(key.clone(), waiter.wants));
+            }
+            if queue.lines.is_empty() {
                 self.queues.remove(key);
-                self.offers.remove(key);
             }
         }
         outputs.push(Output::reply(waiter.origin, waiter.request, Ok(answer)));
@@ -123,61 +148,86 @@ impl Waiters {
     /// Wakes the waiters for whom a batch has written something.
     fn on_written(&mut self, written: &[Written], index: u64, now: Nanos, outputs: &mut Outputs) {
         // Elements may have come and gone within the batch, so only its last state wakes anyone.
-        let mut keys = BTreeSet::new();
-        for Written { key, version, length } in written {
+        let mut new_entries = BTreeMap::<&Bytes, u64>::new();
+        for Written { key, version, length, added } in written {
             let Some(queue) = self.queues.get_mut(key) else { continue };
             // A write that keeps the length may be a pop and a push.
             if *length <= queue.length {
                 queue.woken = queue.woken.saturating_sub((queue.length - length).max(1)).min(*length);
             }
             (queue.version, queue.length) = (*version, *length);
-            keys.insert(key);
+            let new = queue.added.replace(*added).map_or(1, |before| added.saturating_sub(before));
+            new_entries.entry(key).and_modify(|sum| *sum = sum.saturating_add(new)).or_insert(new);
         }
-        for key in keys {
+        for (key, new) in new_entries {
             let Some(queue) = self.queues.get(key) else { continue };
-            let count = queue.length.saturating_sub(queue.woken);
-            if queue.length == 0 {
-                self.offers.remove(key);
-            } else if count > 0 || !self.offers.contains_key(key) {
-                self.offers.insert(key.clone(), (now.saturating_add(OFFER_PAUSE), 1));
+            let (version, length, woken) = (queue.version, queue.length, queue.woken);
+            for wants in queue.lines.keys().copied().collect::<Vec<_>>() {
+                let (count, may_offer) = match wants {
+                    Wants::Element => (length.saturating_sub(woken), length > 0),
+                    Wants::Entry(_) if version != 0 => (new.min(length), true),
+                    Wants::Entry(_) | Wants::Change => (u64::MAX, false),
+                };
+                let line = (key.clone(), wants);
+                if !may_offer {
+                    self.offers.remove(&line);
+                } else if count > 0 || !self.offers.contains_key(&line) {
+                    self.offers.insert(line, (now.saturating_add(OFFER_PAUSE), 1));
+                }
+                self.wake_oldest(key, wants, count, index, outputs);
             }
-            for id in behind(&queue.for_all, queue.version, u64::MAX) {
-                self.end(id, changed(index), outputs);
-            }
-            self.wake_oldest(key, count, index, outputs);
         }
     }
 
-    /// Wakes up to `count` waiters that want an element of a key. Returns false if there was none.
-    fn wake_oldest(&mut self, key: &Bytes, count: u64, index: u64, outputs: &mut Outputs) -> bool {
+    /// Notes the entries that a consumer's streams have got so far, so that the next write shows how many are new.
+    fn count_entries(&mut self, id: WaiterId, engine: &dyn StorageEngine) {
+        for (key, seen) in &self.waiting[&id].keys {
+            if let Some(queue) = self.queues.get_mut(key).filter(|queue| queue.added.is_none())
+                && let Ok(Lookup::Found(value)) = engine.get(key, ReadTier::Memory)
+            {
+                let stored = Written::of(&Write::Put { key, value: &value });
+                queue.added = stored.filter(|stored| stored.version == *seen).map(|stored| stored.added);
+            }
+        }
+    }
+
+    /// Wakes the first `count` waiters of a line that have not seen the key's version. The others have no use for it: the key
+    /// may hold another type than they want. Returns true if it has woken any, and the line has more.
+    fn wake_oldest(
+        &mut self,
+        key: &Bytes,
+        wants: Wants,
+        count: u64,
+        index: u64,
+        outputs: &mut Outputs,
+    ) -> bool {
         let Some(queue) = self.queues.get_mut(key) else { return false };
-        let ids = behind(&queue.for_one, queue.version, count);
-        queue.woken += u64_of(ids.len());
+        let Some(line) = queue.lines.get(&wants) else { return false };
+        let behind = line.iter().filter(|(_, seen)| **seen != queue.version);
+        let ids: Vec<WaiterId> = (0..count).zip(behind).map(|(_, (id, _))| *id).collect();
+        let has_more = line.len() > ids.len();
+        if wants == Wants::Element {
+            queue.woken += u64_of(ids.len());
+        }
         ids.iter().for_each(|id| self.end(*id, changed(index), outputs));
-        !ids.is_empty()
+        has_more && !ids.is_empty()
     }
 
     /// Offers elements that nobody has taken to further waiters, and ends the waits whose time is over.
     pub fn on_time(&mut self, now: Nanos, index: u64, outputs: &mut Outputs) {
         let due: Vec<_> = self.offers.extract_if(.., |_, (at, _)| *at <= now).collect();
-        for (key, (_, count)) in due {
+        for ((key, wants), (_, count)) in due {
+            let list = self.queues.get(&key).filter(|_| wants == Wants::Element);
             // The count doubles, so that many clients that are gone delay a live one only a little.
-            let count = count.max(self.queues.get(&key).map_or(0, |queue| queue.length));
-            if self.wake_oldest(&key, count, index, outputs) && self.queues.contains_key(&key) {
-                self.offers.insert(key, (now.saturating_add(OFFER_PAUSE), count.saturating_mul(2)));
+            let count = count.max(list.map_or(0, |queue| queue.length));
+            if self.wake_oldest(&key, wants, count, index, outputs) {
+                self.offers.insert((key, wants), (now.saturating_add(OFFER_PAUSE), count.saturating_mul(2)));
             }
         }
         while let Some((_, id)) = self.deadlines.first().filter(|(deadline, _)| *deadline <= now) {
             self.end(*id, timed_out(index), outputs);
         }
     }
-}
-
-/// Returns the first `count` waiters that have not seen this version. The others have no use for it: the key may hold
-/// another type than they want.
-fn behind(waiters: &BTreeMap<WaiterId, u64>, version: u64, count: u64) -> Vec<WaiterId> {
-    let ids = waiters.iter().filter(|(_, seen)| **seen != version).map(|(id, _)| *id);
-    (0..count).zip(ids).map(|(_, id)| id).collect()
 }
 
 fn changed(index: u64) -> Answer {
@@ -213,7 +263,11 @@ pub(super) fn has_changed(
 impl Replica {
     /// Lets a request wait on this leader.
     pub fn wait(&mut self, since_us: u64, waiter: Waiter, clock: Clock, outputs: &mut Outputs) {
+        let is_consumer = matches!(waiter.wants, Wants::Entry(_));
         let id = self.waiters.add(since_us, waiter);
+        if is_consumer {
+            self.waiters.count_entries(id, self.engine.as_ref());
+        }
         if AddedMutation::LostWakeUp.is_active() {
             return;
         }

@@ -81,6 +81,35 @@ fn the_oldest_waiters_are_woken_one_per_element() {
     assert_eq!(woken(&mut cluster, waiters), [true, false, false, false], "the third has not popped");
 }
 
+/// Waits as a consumer of a group that has found nothing in the stream `q`.
+fn consume(cluster: &mut Cluster, since_us: u64, group: u64) -> Held {
+    let Value::Integer(version) = run(cluster, READ, "RINGKV.VERSION q") else { panic!("no version") };
+    hold(cluster, &format!("RINGKV.WAIT {since_us} 60000 group:{group}"), &[("q", version.cast_unsigned())])
+}
+
+#[test]
+fn an_entry_wakes_one_consumer_of_each_group() {
+    let mut cluster = cluster();
+    for line in ["XADD q 1 f v", "XADD q 2 f v", "XGROUP CREATE q g $"] {
+        run(&mut cluster, WRITE, line);
+    }
+    let first = [1, 2, 3, 4].map(|since_us| consume(&mut cluster, since_us, 7));
+    let second = [5, 6, 7].map(|since_us| consume(&mut cluster, since_us, 8));
+    let two = program(Space::OneShard, &["XADD q MAXLEN 2 3 f v", "XADD q MAXLEN 2 4 f v"]);
+    send(&mut cluster, two, WRITE).unwrap();
+    assert_eq!(woken(&mut cluster, first), [true, true, false, false]);
+    assert_eq!(woken(&mut cluster, second), [true, true, false]);
+    run(&mut cluster, WRITE, "XREADGROUP GROUP g c STREAMS q >");
+    assert_eq!((woken(&mut cluster, first), woken(&mut cluster, second)), ([false; 4], [false; 3]));
+    let back = consume(&mut cluster, 1, 7);
+    cluster.pass(500);
+    assert_eq!((woken(&mut cluster, first), woken(&mut cluster, [back])), ([false; 4], [false]));
+    assert_eq!(woken(&mut cluster, second), [false, false, true], "no consumer of this group has come back");
+    run(&mut cluster, WRITE, "XGROUP DESTROY q g");
+    cluster.pass(500);
+    assert_eq!(woken(&mut cluster, [back, first[2], first[3]]), [true; 3]);
+}
+
 #[test]
 fn a_wait_ends_at_once_if_a_version_differs() {
     let mut cluster = cluster();
@@ -206,6 +235,21 @@ fn messages_are_bounded_in_answers_and_in_memory() {
     assert_eq!((some.len(), messages(Some(poll(&mut cluster, next))).1.len()), (18, 12));
     (0..250).for_each(|_| drop(run(&mut cluster, WRITE, &publish)));
     assert_eq!(poll(&mut cluster, first), Value::error("GAP"));
+}
+
+#[test]
+fn a_burst_costs_only_the_messages_of_its_channel() {
+    let mut cluster = cluster();
+    let (first, publish) = (position(&mut cluster), format!("PUBLISH busy {}", "x".repeat(60 << 10)));
+    for round in 0..300 {
+        run(&mut cluster, WRITE, if round == 10 { "PUBLISH quiet news" } else { &publish });
+    }
+    let Value::Array(mut parts) = run(&mut cluster, READ, &format!("RINGKV.MESSAGES {first} 0 partial"))
+    else {
+        panic!("a gap")
+    };
+    assert_eq!(parts.pop(), Some(Value::Array(vec![Value::bulk("busy")])));
+    assert_eq!(messages(Some(Value::Array(parts))).1[0], Value::bulk("news"));
 }
 
 #[test]

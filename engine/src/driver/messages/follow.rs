@@ -14,6 +14,7 @@ use net::protocol::{Access, Answer, Op, Program, ReadConsistency};
 use net::resp::{Value, decode_value};
 
 use super::{Hub, Mailbox};
+use crate::cluster::level;
 use crate::driver::gateway::{Gateway, Mode};
 use crate::driver::{Driver, executor};
 use crate::machine::redis::Message;
@@ -42,8 +43,8 @@ struct Cursor {
 
 /// A leader's answer.
 enum Fetched {
-    /// All messages up to an index.
-    Messages(u64, Vec<Message>),
+    /// The messages up to an index, and the channels that have lost some.
+    Messages(u64, Vec<Message>, Vec<Bytes>),
     /// The leader no longer has all the messages that were asked for.
     Gap,
 }
@@ -141,13 +142,23 @@ impl Cursor {
         let mut has_gap = false;
         loop {
             match self.fetch(self.after.get(), HOLD_MS).await {
-                Fetched::Messages(through, messages) => {
+                Fetched::Messages(through, messages, lost) => {
                     if self.after.get().is_none() {
                         self.hub().demand.ring();
                     }
                     // Only now: a client that subscribes again must not fall into the same gap.
                     if std::mem::take(&mut has_gap) {
                         self.hub().each_subscriber(Mailbox::close);
+                    }
+                    let closed: usize =
+                        lost.iter().map(|channel| self.hub().close_subscribers(channel)).sum();
+                    if closed > 0 {
+                        tracing::warn!(
+                            shard = self.shard,
+                            closed,
+                            "closed the subscribers of busy channels: this node cannot fetch their messages as fast as they \
+                             are published; publish less, or use a stream"
+                        );
                     }
                     for message in &messages {
                         self.hub().deliver(message);
@@ -171,11 +182,11 @@ impl Cursor {
     async fn caught_up(&self) {
         let mut end = None;
         while let Some(after) = self.after.get()
-            && let Fetched::Messages(_, messages) = self.fetch(Some(after), 0).await
+            && let Fetched::Messages(_, messages, _) = self.fetch(Some(after), 0).await
             && !messages.is_empty()
         {
             if end.is_none()
-                && let Fetched::Messages(now, _) = self.fetch(None, 0).await
+                && let Fetched::Messages(now, ..) = self.fetch(None, 0).await
             {
                 end = Some(now);
             }
@@ -188,11 +199,13 @@ impl Cursor {
 
     /// Asks for the messages after an index, or for the present position, until a leader answers.
     async fn fetch(&self, after: Option<u64>, hold_ms: u64) -> Fetched {
+        let is_partial = after.is_some() && self.gateway.level() >= level::REDIS_LIMITS;
         let after = after.map_or_else(|| NOW.to_owned(), |index| index.to_string());
         let hold_ms = hold_ms.min(self.gateway.config().limits.request_timeout_ms / 2);
         let args = ["RINGKV.MESSAGES".to_owned(), after, hold_ms.to_string()].map(Bytes::from);
+        let args = args.into_iter().chain(is_partial.then(|| "partial".into())).collect();
         let consistency = Access::Read(ReadConsistency::Linearizable);
-        let op = Op::Execute { program: Program::single(self.slot, 0, args.into()), consistency };
+        let op = Op::Execute { program: Program::single(self.slot, 0, args), consistency };
         loop {
             if let Ok(Answer::Executed { replies: Some(mut reply), .. }) =
                 self.gateway.call(Mode::Proxy, 0, self.shard, op.clone()).await
@@ -218,12 +231,18 @@ impl Fetched {
             },
             _ => None,
         };
+        let name = |value: &Value| if let Value::Bulk(name) = value { Some(name.clone()) } else { None };
         match reply {
             Value::Error(text) if text.starts_with("GAP") => Some(Fetched::Gap),
             Value::Array(fields) => match &fields[..] {
-                [Value::Integer(through), Value::Array(messages)] => Some(Fetched::Messages(
+                [Value::Integer(through), Value::Array(messages), rest @ ..] => Some(Fetched::Messages(
                     u64::try_from(*through).ok()?,
                     messages.iter().map(message).collect::<Option<_>>()?,
+                    match rest {
+                        [] => Vec::new(),
+                        [Value::Array(lost)] => lost.iter().map(name).collect::<Option<_>>()?,
+                        _ => return None,
+                    },
                 )),
                 _ => None,
             },

@@ -71,6 +71,11 @@ impl Mailbox {
         Some(letter)
     }
 
+    /// Returns the number of unread letters.
+    pub fn count(&self) -> usize {
+        self.contents().letters.len()
+    }
+
     /// Returns the size of the unread letters.
     pub fn bytes(&self) -> usize {
         self.contents().bytes

@@ -108,3 +108,14 @@ fn a_pattern_that_takes_too_long_costs_only_its_own_subscriber() {
     hub.deliver(&Message { channel: "a".repeat(5000).into(), payload: Bytes::new(), is_sharded: false });
     assert!(slow.is_closed() && !other.is_closed() && other.take().is_some());
 }
+
+#[test]
+fn lost_messages_close_only_the_subscribers_of_their_channel() {
+    let hub = Hub::default();
+    let names =
+        [(Topic::Channel, "ab"), (Topic::Pattern, "a*"), (Topic::ShardChannel, "ab"), (Topic::Channel, "b")];
+    let all: Vec<_> =
+        (1..).zip(names).map(|(id, (topic, name))| subscriber(&hub, id, &[named(topic, name)])).collect();
+    assert_eq!([hub.close_subscribers(b"ab"), hub.close_subscribers(b"ab")], [3, 0]);
+    assert!(all.iter().map(|mailbox| mailbox.is_closed()).eq([true, true, true, false]));
+}

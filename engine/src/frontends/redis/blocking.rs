@@ -13,6 +13,7 @@ use net::resp::Value;
 
 use super::Step;
 use super::session::{NOT_AN_INTEGER, Node, Session, integer};
+use crate::cluster::level;
 use crate::machine::directive::Space;
 use crate::machine::redis::memory::Memory;
 use crate::machine::redis::table::CommandSpec;
@@ -30,6 +31,8 @@ pub(crate) struct Block {
     space: Space,
     pub namespace: u8,
     pub slot: u16,
+    /// True if all leaders can tell the consumer groups of a stream apart.
+    knows_groups: bool,
 }
 
 impl Block {
@@ -57,7 +60,7 @@ impl Block {
         // A command that waits must not keep the receive buffer, which may hold mostly data of other connections.
         let args = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
         let timeout = Some(timeout).filter(|timeout| !timeout.is_zero());
-        Ok(Some(Block { spec, args, keys, timeout, space, namespace, slot: 0 }))
+        Ok(Some(Block { spec, args, keys, timeout, space, namespace, slot: 0, knows_groups: true }))
     }
 
     /// Returns a number for the keys of a command that may take several elements; `None` for other commands.
@@ -83,8 +86,9 @@ impl Session {
             Ok(None) => return self.data(spec, args, node),
             Err(error) => return error.into(),
         };
+        let knows_groups = spec.name == "xreadgroup" && node.registry().has_level(node, level::REDIS_LIMITS);
         match self.slot_of_keys(spec.keys_at(&args).into_iter().flatten().map(|at| &args[at])) {
-            Ok(slot) => Step::Block(Block { slot: slot.unwrap_or(0), ..block }),
+            Ok(slot) => Step::Block(Block { slot: slot.unwrap_or(0), knows_groups, ..block }),
             Err(error) => error.into(),
         }
     }

@@ -13,6 +13,8 @@
 //! - Every wait of a command has the same `since_us`, so it keeps its place in the queue.
 //! - A pop is never abandoned: its result counts, whatever has interrupted the command meanwhile.
 
+use std::hash::{DefaultHasher, Hasher};
+
 use bytes::Bytes;
 use net::protocol::{Program, ProgramCommand, Watched};
 use net::resp::{Value, decode_value};
@@ -218,6 +220,10 @@ impl Waiter {
         &self.block.args[self.block.keys.clone()]
     }
 
+    fn group(&self) -> Option<&Bytes> {
+        group_of(&self.block.args[..self.block.keys.start]).filter(|_| self.kind == Kind::ReadGroup)
+    }
+
     fn program(&self, commands: impl IntoIterator<Item = Vec<Bytes>>) -> Program {
         let Block { space, namespace, slot, .. } = self.block;
         let commands = commands.into_iter().map(|args| ProgramCommand { namespace, args });
@@ -240,7 +246,14 @@ impl Waiter {
         let mut commands: Vec<Vec<Bytes>> = match self.kind {
             Kind::Pop(_) => self.of_each_key(&["TYPE"]).collect(),
             Kind::Read => vec![self.block.args.clone()],
-            Kind::ReadGroup => self.of_each_key(&["XINFO", "GROUPS"]).collect(),
+            Kind::ReadGroup => match self.group().filter(|_| self.block.knows_groups) {
+                Some(group) => self
+                    .keys()
+                    .iter()
+                    .map(|key| vec!["RINGKV.GROUP".into(), key.clone(), group.clone()])
+                    .collect(),
+                None => self.of_each_key(&["XINFO", "GROUPS"]).collect(),
+            },
         };
         if self.kind == Kind::ReadGroup || self.kind == Kind::Read && !self.has_blocked() {
             commands.extend(self.of_each_key(&["RINGKV.LASTID"]));
@@ -250,9 +263,16 @@ impl Waiter {
     }
 
     fn wait(&self, hold_ms: u64) -> Program {
-        let wakes = if matches!(self.kind, Kind::Pop(_)) { "one" } else { "all" };
-        let args =
-            ["RINGKV.WAIT".to_owned(), self.since_us.to_string(), hold_ms.to_string(), wakes.to_owned()];
+        let wakes = match (self.kind, self.group()) {
+            (Kind::Pop(_), _) => "one".to_owned(),
+            (_, Some(group)) if self.block.knows_groups => {
+                let mut hasher = DefaultHasher::new();
+                hasher.write(group);
+                format!("group:{}", hasher.finish())
+            }
+            _ => "all".to_owned(),
+        };
+        let args = ["RINGKV.WAIT".to_owned(), self.since_us.to_string(), hold_ms.to_string(), wakes];
         let namespace = self.block.namespace;
         let watched = |(key, &version): (&Bytes, &u64)| Watched { namespace, key: key.clone(), version };
         let watched = self.keys().iter().zip(&self.versions).map(watched).collect();
@@ -313,7 +333,7 @@ impl Waiter {
         let Value::Array(groups) = groups else {
             return Some(fail("UNBLOCKED the stream key no longer exists"));
         };
-        let name = group_of(&self.block.args[..self.block.keys.start]);
+        let name = self.group();
         let Some(group) = groups.iter().find(|group| field(group, "name") == name) else {
             return Some(fail("NOGROUP the consumer group this client was blocked on no longer exists"));
         };

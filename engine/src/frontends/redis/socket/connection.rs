@@ -243,10 +243,13 @@ impl Connection {
 
     /// True if another command may start.
     fn has_room(&self) -> bool {
+        self.is_within_limits() && !self.alone
+    }
+
+    fn is_within_limits(&self) -> bool {
         self.under_way.len() < UNDER_WAY_MAX
             && self.held_bytes < if self.is_scarce { SCARCE_BYTES_MAX } else { UNDER_WAY_BYTES_MAX }
             && self.output_room() > 0
-            && !self.alone
     }
 
     /// Returns the bytes of further replies that the client may leave unread.
@@ -276,7 +279,7 @@ impl Connection {
                 break;
             }
             if self.phase != Phase::Open || self.waiting.is_some() || !self.has_room() {
-                return (commands, true);
+                return (commands + if self.alone { self.join_changes(cx) } else { 0 }, true);
             }
             match self.receive(cx) {
                 Poll::Ready(Ok(())) => {}

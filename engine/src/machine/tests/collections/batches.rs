@@ -109,7 +109,10 @@ fn a_batch_writes_and_reports_a_hot_collection_once() {
     let entries: Vec<_> = (1..=50).map(|index| sharded(&push("k", 10)).entry(index)).collect();
     machine.apply(&entries).expect("apply");
     let key = Bytes::copy_from_slice(StoredKeyBuf::in_space(Space::Sharded, 0, b"k").as_bytes());
-    assert_eq!(machine.take_report().written, [Written { key: key.clone(), version: 50, length: 500 }]);
+    assert_eq!(
+        machine.take_report().written,
+        [Written { key: key.clone(), version: 50, length: 500, added: 0 }]
+    );
     machine.apply(&[sharded("LPOP k").entry(51), sharded("DEL k").entry(52)]).expect("apply");
-    assert_eq!(machine.take_report().written, [Written { key, version: 0, length: 0 }]);
+    assert_eq!(machine.take_report().written, [Written { key, version: 0, length: 0, added: 0 }]);
 }

@@ -1,18 +1,20 @@
 //! A connection with subscriptions: it changes them in the node's tables, and sends the messages of its mailbox.
 //!
 //! A subscription is confirmed when no later message can be missed, and the other nodes count it. Messages wait until
-//! then, so that none comes before its confirmation.
+//! then, so that none comes before its confirmation. The changes of a pipeline take effect as they arrive, and wait together.
 
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use flume::r#async::RecvFut;
 use futures_lite::future::BoxedLocal;
-use net::resp::{Value, encode};
+use net::resp::{Value, Version, encode};
 
-use super::{Connection, Phase, Step, Work};
+use super::{Connection, Phase, ROUNDS_MAX, Step, Work};
+use crate::driver::BatchTime;
 use crate::driver::executor::within;
 use crate::driver::messages::Mailbox;
 use crate::frontends::redis::pubsub::{Change, push_of};
@@ -29,8 +31,17 @@ pub(super) struct Subscribed {
     news: RecvFut<'static, ()>,
     /// The epoch of the users that allowed the subscriptions.
     epoch: u64,
-    /// The change in progress. It ends with its confirmations; `None` if the node cannot follow all shards.
-    change: Option<BoxedLocal<Option<Vec<Value>>>>,
+    /// The changes in progress. They are the last commands of the connection.
+    changes: VecDeque<Changing>,
+    /// The sum of their earlier letters.
+    earlier_letters: usize,
+}
+
+struct Changing {
+    /// `None` if the node cannot follow all shards.
+    confirmations: BoxedLocal<Option<Vec<Value>>>,
+    /// Number of messages that arrived between the change before and this one.
+    earlier_letters: usize,
 }
 
 impl Subscribed {
@@ -49,7 +60,13 @@ impl Connection {
         let subscribed = self.subscribed.get_or_insert_with(|| {
             let mailbox = Arc::new(Mailbox::new(self.session.row.id));
             self.session.row.set_mailbox(&mailbox);
-            Box::new(Subscribed { news: mailbox.news(), mailbox, epoch: 0, change: None })
+            Box::new(Subscribed {
+                news: mailbox.news(),
+                mailbox,
+                epoch: 0,
+                changes: VecDeque::new(),
+                earlier_letters: 0,
+            })
         });
         // The user may have lost a channel while the command waited for earlier ones.
         subscribed.epoch = 0;
@@ -60,35 +77,76 @@ impl Connection {
             return Some(Value::Simple("RESET".into()));
         }
         let limit = Duration::from_millis(self.server.gateway.config().limits.request_timeout_ms);
-        subscribed.change = Some(Box::pin(async move {
+        let begun = Instant::now();
+        let confirmations = Box::pin(async move {
+            // This begins only when the earlier changes have ended.
+            let left = ANNOUNCE_MAX.saturating_sub(begun.elapsed());
             if is_added {
                 within(limit, hub.following()).await?;
             }
-            within(ANNOUNCE_MAX, hub.announced(version)).await;
+            within(left, hub.announced(version)).await;
             Some(confirmations)
-        }));
-        if !is_added {
-            // No message of a channel may follow the confirmation of its end.
-            self.take_messages(usize::MAX);
-        }
+        });
+        // No message of a channel may follow the confirmation of its end.
+        let earlier_letters = subscribed.mailbox.count().saturating_sub(subscribed.earlier_letters);
+        subscribed.earlier_letters += earlier_letters;
+        subscribed.changes.push_back(Changing { confirmations, earlier_letters });
         None
     }
 
-    /// Sends the confirmations of a change when it has ended. They are sent even after `CLIENT REPLY OFF`.
-    pub(super) fn poll_change(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let Some(change) = self.subscribed.as_mut().map(|it| &mut it.change) else { return Poll::Ready(()) };
-        let Some(pending) = change else { return Poll::Ready(()) };
-        let confirmations = ready!(pending.as_mut().poll(cx));
-        *change = None;
-        let entry = self.under_way.front_mut().expect("a change of subscriptions runs alone");
-        entry.silent = confirmations.is_some();
-        if confirmations.is_none() {
-            entry.work =
-                Work::Reply(Value::error("CLUSTERDOWN cannot subscribe while a shard has no leader"));
-            self.phase = self.phase.max(Phase::Closing);
+    /// Begins the changes that follow one in progress, and returns their number. Any other command waits.
+    pub(super) fn join_changes(&mut self, cx: &mut Context<'_>) -> usize {
+        let (mut started, mut rounds) = (0, 0);
+        while self.subscribed.as_ref().is_some_and(|it| !it.changes.is_empty())
+            && self.waiting.is_none()
+            && self.phase <= Phase::Ended
+            && self.is_within_limits()
+        {
+            match self.decide() {
+                Some(next)
+                    if matches!(next.step, Step::PubSub(Change::Subscribe(..) | Change::Unsubscribe(..))) =>
+                {
+                    self.begin(cx, next, &BatchTime::default());
+                    started += 1;
+                }
+                Some(next) => self.waiting = Some(next),
+                None if self.phase != Phase::Open || rounds == ROUNDS_MAX => break,
+                None => match self.receive(cx) {
+                    Poll::Ready(Ok(())) => rounds += 1,
+                    Poll::Ready(Err(_)) => self.phase = Phase::Broken,
+                    Poll::Pending => break,
+                },
+            }
         }
-        for push in confirmations.iter().flatten() {
-            self.output.append(value_bytes(push), |output| encode(push, entry.version, output));
+        started
+    }
+
+    /// Sends the confirmations of the changes that have ended. They are sent even after `CLIENT REPLY OFF`.
+    pub(super) fn poll_change(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while let Some(subscribed) = &mut self.subscribed
+            && let Some(change) = subscribed.changes.front_mut()
+        {
+            let (confirmations, letters) =
+                (ready!(change.confirmations.as_mut().poll(cx)), change.earlier_letters);
+            let at = self.under_way.len() - subscribed.changes.len();
+            subscribed.changes.pop_front();
+            subscribed.earlier_letters -= letters;
+            let entry = &mut self.under_way[at];
+            entry.silent = confirmations.is_some();
+            let (Some(confirmations), version) = (confirmations, entry.version) else {
+                entry.work =
+                    Work::Reply(Value::error("CLUSTERDOWN cannot subscribe while a shard has no leader"));
+                subscribed.changes.clear();
+                self.under_way.range_mut(at + 1..).for_each(|later| later.silent = true);
+                (self.phase, self.waiting) = (self.phase.max(Phase::Closing), None);
+                break;
+            };
+            for _ in 0..letters {
+                self.take_message(version);
+            }
+            for push in &confirmations {
+                self.output.append(value_bytes(push), |output| encode(push, version, output));
+            }
         }
         Poll::Ready(())
     }
@@ -118,17 +176,21 @@ impl Connection {
                 );
             }
         }
-        subscribed.change.is_none() && self.phase <= Phase::Ended && self.take_messages(OUTPUT_BYTES_MAX)
+        if !subscribed.changes.is_empty() || self.phase > Phase::Ended {
+            return false;
+        }
+        while self.output.len() < OUTPUT_BYTES_MAX {
+            if !self.take_message(self.session.version()) {
+                return false;
+            }
+        }
+        true
     }
 
-    fn take_messages(&mut self, output_bytes_max: usize) -> bool {
-        while self.output.len() < output_bytes_max {
-            let Some(letter) = self.subscribed.as_ref().and_then(|it| it.mailbox.take()) else {
-                return false;
-            };
-            self.output
-                .append(letter.bytes(), |output| encode(&push_of(&letter), self.session.version(), output));
-        }
+    /// Moves one message to the output. Returns false if there is none.
+    fn take_message(&mut self, version: Version) -> bool {
+        let Some(letter) = self.subscribed.as_ref().and_then(|it| it.mailbox.take()) else { return false };
+        self.output.append(letter.bytes(), |output| encode(&push_of(&letter), version, output));
         true
     }
 }
