@@ -368,6 +368,7 @@ impl Machine {
         for Swept { key, version, body } in swept {
             self.report.garbage.extend(*body);
             if let Some(version) = *version {
+                self.report.expired += 1;
                 self.removals.note(self.engine.as_ref(), &mut overlay, arena, key, version)?;
             }
             overlay.push(Write::Delete { key });

@@ -319,6 +319,30 @@ fn commandstats_add_up_all_cores_until_a_reset() {
 }
 
 #[test]
+fn info_counts_hits_misses_expired_keys_and_rejected_connections() {
+    let settings = Settings { nodes: 1, shards: 2, cores: 2, one_shard: true, ..Settings::default() };
+    let cluster = Cluster::start(Settings { connections_max: 8, ..settings });
+    let mut client = redis(&cluster);
+    client.ask_all(&["SET a x", "SET b x PX 1", "SET foo x PX 1", "MGET a no none", "EXISTS a no"]);
+    assert_eq!([client.ask("GET a"), client.ask("GET no")], [Value::bulk("x"), Value::Null]);
+    let stats = until("the removal of two keys", SOON, || match text(&client.ask("INFO stats")) {
+        stats if stats.contains("expired_keys:2\r") => Ok(stats),
+        stats => Err(stats),
+    });
+    assert!(stats.contains("keyspace_hits:3\r\nkeyspace_misses:4\r"), "{stats}");
+    assert!(text(&client.ask("INFO server")).contains("ringkv_databases:sharded\r"));
+    let mut one_shard = Redis::connect(cluster.node(1).resp_one_shard);
+    assert!(text(&one_shard.ask("INFO server")).contains("ringkv_databases:one-shard\r"));
+    let _too_many = [(); 8].map(|()| Redis::connect(cluster.node(1).resp));
+    until("a refusal", SOON, || match text(&client.ask("INFO stats")) {
+        stats if stats.contains("rejected_connections:") && !stats.contains("rejected_connections:0") => {
+            Ok(())
+        }
+        stats => Err(stats),
+    });
+}
+
+#[test]
 fn client_kill_closes_connections_of_all_cores() {
     let cluster = one_node();
     let mut admin = redis(&cluster);

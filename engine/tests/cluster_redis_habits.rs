@@ -314,3 +314,18 @@ fn a_slow_pattern_lets_other_clients_go_on() {
     }
     assert!(text(slow.ask(&format!("KEYS {}", "*".repeat(200_000)))).contains("at most 131072 bytes"));
 }
+
+#[test]
+fn too_long_argument_gets_the_name_of_the_limit_from_every_node() {
+    let cluster = Cluster::start(Settings { shards: 1, request_timeout_ms: 15_000, ..Settings::default() });
+    let long = "x".repeat(usize::try_from(3 * MIB).expect("small"));
+    for node in cluster.nodes() {
+        let mut redis = Redis::connect(node.resp);
+        insist(&mut redis, "RPUSH list a");
+        for command in ["RESTORE k 0", "SET k", "GET", "PUBLISH c", "EVAL return 0", "SCRIPT LOAD"] {
+            let error = text(redis.ask(&format!("{command} {long}")));
+            assert!(error.starts_with("ERR") && error.contains("_bytes_max"), "{command}: {error}");
+        }
+        assert_eq!(redis.ask("EXISTS k"), Value::Integer(0));
+    }
+}

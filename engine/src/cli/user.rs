@@ -94,7 +94,7 @@ pub enum Ability {
     Read,
     /// Set and delete keys.
     Write,
-    /// Read the status and the metrics.
+    /// Read the status, the metrics, and the slow log without its arguments.
     Monitor,
     /// Run all commands, including changes to the cluster and to users.
     Admin,
@@ -189,7 +189,7 @@ fn rules_of(can: &[Ability], keys: &[String], namespaces: &[u8]) -> Vec<String> 
         // `@write` includes changes to the functions, which all users share.
         given(Ability::Write, "+@write -function"),
         BASIC_RULES,
-        given(Ability::Monitor, "+metrics"),
+        given(Ability::Monitor, "+metrics +slowlog|get +slowlog|len"),
         given(Ability::Admin, "+@all"),
     ];
     let mut rules = vec!["on".to_owned()];
@@ -248,6 +248,12 @@ mod tests {
         for rules in ["~a* &news:* &b db=1 -@all +get", "~* resetchannels +@all", "-@all"] {
             assert_eq!(permissions(&User::parse(&format!("on >secret {rules}")).unwrap()), rules);
         }
+    }
+
+    #[test]
+    fn the_ability_monitor_reads_the_slow_log() {
+        let user = User::parse(&rules_of(&[Ability::Monitor], &[], &[]).join(" ")).unwrap();
+        assert!(user.check("slowlog|get").is_ok() && user.check("slowlog|reset").is_err());
     }
 
     #[test]

@@ -15,6 +15,8 @@ pub(super) struct Lane {
     pub proposed_bytes: u64,
     /// Bytes of entries that are committed but not applied, over all replicas.
     pub queued_bytes: u64,
+    /// Number of expired keys that replicas have removed as leaders.
+    pub expired_keys: u64,
     /// The tasks in flight, oldest first. Each has at least one replica of its own.
     tasks: Vec<Task>,
     /// The duration of the task that is being completed, if the driver has measured it.
@@ -139,6 +141,9 @@ impl Core {
                 self.effects.push(Effect::Digest { replica: applied.replica, task });
             }
             let Some(replica) = self.shards.current_mut(applied.replica) else { continue };
+            if applied.expired_keys() > 0 && replica.raft.is_leader() {
+                self.lane.expired_keys += applied.expired_keys();
+            }
             let changes = std::mem::take(&mut applied.changes);
             let (id, messages) = (applied.replica, applied.take_messages());
             if !messages.is_empty() {

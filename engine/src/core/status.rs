@@ -47,6 +47,7 @@ pub(crate) struct AddedStatus {
     pub core: u32,
     /// The shards whose replicas are voters, as far as they know.
     voting_shards: BTreeSet<u32>,
+    expired_keys: u64,
     /// What the node has been waiting for since its start; `None` once it does its part for all shards.
     catching_up: Option<String>,
 }
@@ -55,7 +56,7 @@ impl AddedStatus {
     /// Returns a substitute for drivers outside of this crate, which pass only the released status. It lets the start end.
     fn assumed(status: &CoreStatus) -> AddedStatus {
         let voting_shards = status.shards.iter().map(|it| it.shard).collect();
-        AddedStatus { core: status.core, voting_shards, catching_up: None }
+        AddedStatus { core: status.core, voting_shards, expired_keys: 0, catching_up: None }
     }
 
     fn is_voter(&self, replica: &ShardStatus) -> bool {
@@ -218,6 +219,7 @@ impl Core {
     fn added_status(&self) -> AddedStatus {
         AddedStatus {
             core: self.config.core,
+            expired_keys: self.lane.expired_keys,
             voting_shards: self.shards.hosted().filter(|it| it.is_voter()).map(|it| it.id.shard).collect(),
             catching_up: self.startup.pending.map(|pending| pending.to_string()),
         }
@@ -229,6 +231,12 @@ impl Core {
         let all = self.siblings.statuses.values().map(|(_, added)| added).chain([&own]);
         let first = all.filter(|added| added.catching_up.is_some()).min_by_key(|added| added.core)?;
         first.catching_up.clone()
+    }
+
+    /// Returns the number of expired keys that the node's replicas have removed as leaders.
+    pub(crate) fn expired_keys(&self) -> u64 {
+        self.lane.expired_keys
+            + self.siblings.statuses.values().map(|(_, added)| added.expired_keys).sum::<u64>()
     }
 
     pub(super) fn publish_status(&mut self) {

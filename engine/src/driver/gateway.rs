@@ -315,6 +315,11 @@ impl Gateway {
         self.driver.core.borrow().catching_up()
     }
 
+    /// Returns the number of expired keys that the node's replicas have removed as leaders.
+    pub(crate) fn expired_keys(&self) -> u64 {
+        self.driver.core.borrow().expired_keys()
+    }
+
     /// Returns the status of the node, as in the binary protocol.
     pub fn status_json(&self) -> Bytes {
         let mut core = self.driver.core.borrow_mut();

@@ -6,6 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use net::transport::Listener;
 
@@ -127,6 +128,7 @@ async fn accept(serving: Rc<Serving>, kind: PortKind, listener: TcpListener) {
             }
         };
         let Some(slot) = take_slot(&serving, kind) else {
+            serving.registry.rejected.fetch_add(1, Ordering::Relaxed);
             refuse(kind, fd);
             continue;
         };

@@ -17,6 +17,8 @@ pub(crate) struct Report {
     /// Bodies that have lost their head, or that a collect entry has not finished. Those that a write replaces without
     /// reading the key are missing.
     pub garbage: Vec<BodyId>,
+    /// Number of expired keys that were removed.
+    pub expired: u64,
 }
 
 /// A user's key that was written or removed.

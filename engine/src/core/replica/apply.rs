@@ -267,6 +267,11 @@ impl Applied {
     pub(crate) fn take_messages(&mut self) -> Vec<(u64, Message)> {
         std::mem::take(&mut self.report.messages)
     }
+
+    /// Returns the number of expired keys that the entries have removed.
+    pub(crate) fn expired_keys(&self) -> u64 {
+        self.report.expired
+    }
 }
 
 /// Returns the first key of the part in a digest entry; `None` for any other entry.

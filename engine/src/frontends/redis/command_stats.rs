@@ -15,8 +15,21 @@ pub(super) struct Command {
     pub operation: Operation,
     /// True if the client may ask it to take its time. It is then not slow.
     pub may_wait: bool,
+    /// `None` unless the reply says whether the keys exist.
+    pub lookup: Option<Lookup>,
     /// The place of its counters.
     number: usize,
+}
+
+/// How a reply shows the keys that do not exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Lookup {
+    /// There is one key, and the reply is null, empty, or this number.
+    One { absent: i64 },
+    /// The reply has a value or null for each key.
+    Values,
+    /// The reply counts the keys that exist.
+    Count,
 }
 
 struct Commands {
@@ -35,6 +48,7 @@ static COMMANDS: LazyLock<Commands> = LazyLock::new(|| {
         name: &spec.name,
         operation: operation_of(spec),
         may_wait: spec.name == "wait" || spec.flags.contains(CommandFlags::BLOCKING),
+        lookup: lookup_of(&spec.name),
         number,
     };
     let all: Vec<Command> = specs.into_iter().enumerate().map(command).collect();
@@ -53,6 +67,17 @@ impl Command {
             _ => all.binary_search_by(|it| it.name.cmp(name)).ok()?,
         })
     }
+}
+
+fn lookup_of(name: &str) -> Option<Lookup> {
+    Some(match name {
+        "get" | "getdel" | "getex" | "getset" | "dump" | "type" | "hgetall" | "hkeys" | "hvals"
+        | "smembers" | "hlen" | "llen" | "scard" | "zcard" => Lookup::One { absent: 0 },
+        "ttl" | "pttl" | "expiretime" | "pexpiretime" => Lookup::One { absent: -2 },
+        "mget" => Lookup::Values,
+        "exists" | "touch" => Lookup::Count,
+        _ => return None,
+    })
 }
 
 fn operation_of(spec: &CommandSpec) -> Operation {
@@ -104,6 +129,9 @@ struct Figures<T> {
     us: T,
     rejected: T,
     failed: T,
+    /// Keys that were looked up, and the absent ones among them.
+    keys: T,
+    misses: T,
 }
 
 impl Default for Counts {
@@ -119,6 +147,13 @@ impl Counts {
         figures.calls.add(1);
         figures.us.add(us);
         figures.failed.add(has_failed.into());
+    }
+
+    /// Counts the keys that a command has looked up.
+    pub fn looked_up(&self, command: &Command, keys: u64, misses: u64) {
+        let figures = &self.0[command.number];
+        figures.keys.add(keys);
+        figures.misses.add(misses);
     }
 
     /// Counts a command that was refused before its execution.
@@ -170,6 +205,15 @@ impl CommandStats {
         text
     }
 
+    /// Returns the number of keys that were found, and that of the absent ones.
+    pub fn hits_and_misses(&self) -> (u64, u64) {
+        let sum =
+            |all: &[Figures<u64>]| all.iter().fold((0, 0), |sum, it| (sum.0 + it.keys, sum.1 + it.misses));
+        let at_reset = self.at_reset();
+        let (then, now) = (sum(&at_reset), sum(&self.totals()));
+        ((now.0 - then.0).saturating_sub(now.1 - then.1), now.1 - then.1)
+    }
+
     fn totals(&self) -> Vec<Figures<u64>> {
         let mut totals = vec![Figures::<u64>::default(); COMMANDS.all.len()];
         for core in self.cores.all() {
@@ -178,6 +222,8 @@ impl CommandStats {
                 total.us += own.us.get();
                 total.rejected += own.rejected.get();
                 total.failed += own.failed.get();
+                total.keys += own.keys.get();
+                total.misses += own.misses.get();
             }
         }
         totals

@@ -2,13 +2,15 @@
 
 use std::fmt::Write;
 use std::sync::LazyLock;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use net::credentials::random_bytes;
+use net::map::ShardInfo;
 use net::resp::Value;
 
 use super::action::Task;
-use super::registry::Waiting;
+use super::registry::{Registry, Waiting};
 use super::server_commands::{REDIS_VERSION, text};
 use super::session::Node;
 use super::step::Port;
@@ -78,7 +80,7 @@ pub(super) fn facts(port: Port, node: &dyn Node) -> Facts {
 
 /// Returns `INFO` without its last section.
 pub(super) fn info(args: &[Bytes], port: Port, node: &dyn Node) -> Value {
-    text(render(&args[1..], &facts(port, node), node))
+    text(render(&args[1..], port, node))
 }
 
 /// Returns the task for an `INFO` that includes the section about keys, because the shards must count them.
@@ -86,7 +88,7 @@ pub(super) fn keyspace_task(args: &[Bytes], port: Port, node: &dyn Node) -> Opti
     let sections = &args[1..];
     let wanted = sections.iter().any(|section| section.eq_ignore_ascii_case(b"keyspace"));
     (wanted || is_whole(sections)).then(|| {
-        let mut text = render(sections, &facts(port, node), node);
+        let mut text = render(sections, port, node);
         if !text.is_empty() {
             text.push_str("\r\n");
         }
@@ -114,16 +116,16 @@ fn is_whole(sections: &[Bytes]) -> bool {
     sections.is_empty() || sections.iter().any(|it| whole.iter().any(|name| it.eq_ignore_ascii_case(name)))
 }
 
-fn render(sections: &[Bytes], facts: &Facts, node: &dyn Node) -> String {
-    let registry = node.registry();
+fn render(sections: &[Bytes], port: Port, node: &dyn Node) -> String {
+    let (facts, registry) = (&facts(port, node), node.registry());
     let vitals = &registry.vitals;
     let all: [(&str, &dyn Fn() -> String); 11] = [
-        ("Server", &|| server(facts)),
+        ("Server", &|| server(facts) + &key_spaces(port, registry)),
         ("Clients", &|| clients(facts, &registry.waiting())),
         ("Memory", &|| memory(facts, vitals, node.cached_scripts())),
         ("Persistence", &persistence),
-        ("Stats", &|| stats(facts, vitals, &registry.waiting())),
-        ("Replication", &|| replication(facts, vitals)),
+        ("Stats", &|| stats(facts, registry)),
+        ("Replication", &|| replication(facts, vitals, replicas(node))),
         ("CPU", &|| cpu(facts)),
         ("Modules", &String::new),
         ("Commandstats", &|| registry.command_stats.lines()),
@@ -163,6 +165,13 @@ fn server(facts: &Facts) -> String {
     )
 }
 
+/// Says which keys this port has, and where the one-shard databases are.
+fn key_spaces(port: Port, registry: &Registry) -> String {
+    let own = if port == Port::OneShard { "one-shard" } else { "sharded" };
+    let one_shard = registry.settings.one_shard().map_or(0, |address| address.port());
+    format!("ringkv_databases:{own}\r\nringkv_one_shard_port:{one_shard}\r\n")
+}
+
 fn clients(facts: &Facts, waiting: &Waiting) -> String {
     format!(
         "connected_clients:{}\r\nmaxclients:{}\r\nblocked_clients:{}\r\npubsub_clients:{}\r\ntracking_clients:0\r\n",
@@ -190,14 +199,17 @@ fn persistence() -> String {
         .to_owned()
 }
 
-fn stats(facts: &Facts, vitals: &Vitals, waiting: &Waiting) -> String {
+fn stats(facts: &Facts, registry: &Registry) -> String {
+    let (waiting, (hits, misses)) = (registry.waiting(), registry.command_stats.hits_and_misses());
+    let [rejected, expired] = [&registry.rejected, &registry.expired].map(|it| it.load(Ordering::Relaxed));
     format!(
         "total_connections_received:{}\r\ntotal_commands_processed:{}\r\ninstantaneous_ops_per_sec:{}\r\n\
-         total_net_input_bytes:{}\r\ntotal_net_output_bytes:{}\r\nevicted_keys:0\r\npubsub_channels:{}\r\n\
+         total_net_input_bytes:{}\r\ntotal_net_output_bytes:{}\r\nrejected_connections:{rejected}\r\n\
+         expired_keys:{expired}\r\nevicted_keys:0\r\nkeyspace_hits:{hits}\r\nkeyspace_misses:{misses}\r\npubsub_channels:{}\r\n\
          pubsub_patterns:{}\r\npubsubshard_channels:{}\r\nlatest_fork_usec:0\r\ntotal_forks:0\r\ntotal_error_replies:{}\r\n",
         facts.received,
         facts.commands,
-        vitals.commands_per_s(),
+        registry.vitals.commands_per_s(),
         facts.bytes_in,
         facts.bytes_out,
         waiting.pubsub_channels,
@@ -207,13 +219,24 @@ fn stats(facts: &Facts, vitals: &Vitals, waiting: &Waiting) -> String {
     )
 }
 
-fn replication(facts: &Facts, vitals: &Vitals) -> String {
+/// Returns the number of replicas besides the leader that every shard has on reachable nodes. Clients pass it to `WAIT`.
+fn replicas(node: &dyn Node) -> usize {
+    let reachable = |shard: &ShardInfo| {
+        let linked = shard.replicas.iter().filter(|it| node.is_linked(it.node)).count();
+        // A shard that moves has one more replica, which is far behind.
+        Some(shard.plan.placed.len()).filter(|placed| (1..linked).contains(placed)).unwrap_or(linked)
+    };
+    let fewest = node.map().shards.iter().filter(|shard| shard.slots.is_some()).map(reachable).min();
+    fewest.unwrap_or(0).saturating_sub(1)
+}
+
+fn replication(facts: &Facts, vitals: &Vitals, replicas: usize) -> String {
     // Not `slave`: proxies would send reads here, and clients would remember that the node takes no writes.
     let role = if vitals.down().is_some() { "none" } else { "master" };
     format!(
-        "role:{role}\r\nconnected_slaves:{}\r\nmaster_failover_state:no-failover\r\nmaster_repl_offset:0\r\n\
+        "role:{role}\r\nconnected_slaves:{replicas}\r\nmaster_failover_state:no-failover\r\nmaster_repl_offset:0\r\n\
          ringkv_shards_led:{}\r\n",
-        facts.others, facts.led,
+        facts.led,
     )
 }
 

@@ -31,6 +31,10 @@ pub struct Registry {
     pub bytes_in: AtomicU64,
     /// Number of bytes sent since then.
     pub bytes_out: AtomicU64,
+    /// Number of connections since then that were refused at the limit.
+    pub(crate) rejected: AtomicU64,
+    /// Number of expired keys that the shards have removed since then, while this node led them.
+    pub(super) expired: AtomicU64,
     /// Number of keys in the whole cluster.
     pub all_keys: KeyCounts,
     /// Number of keys in the shards that this node leads.
@@ -285,7 +289,9 @@ impl Registry {
 
     /// Resets the statistics.
     pub fn reset(&self) {
-        for counter in [&self.received, &self.commands, &self.bytes_in, &self.bytes_out] {
+        for counter in
+            [&self.received, &self.commands, &self.bytes_in, &self.bytes_out, &self.rejected, &self.expired]
+        {
             counter.store(0, Ordering::Relaxed);
         }
         locked(&self.errors).clear();

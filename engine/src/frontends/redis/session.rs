@@ -223,7 +223,7 @@ impl Session {
     }
 
     /// Returns the step for a command that needs the table of commands.
-    fn look_up(&mut self, args: Vec<Bytes>, node: &dyn Node) -> Step {
+    fn look_up(&mut self, mut args: Vec<Bytes>, node: &dyn Node) -> Step {
         if is_of_a_browser(&args[0]) {
             // Only a debug message, because anyone could fill the log with it.
             tracing::debug!(
@@ -232,7 +232,7 @@ impl Session {
             );
             return Action::Cut.into();
         }
-        let resolved = table::resolve(&args);
+        let resolved = table::resolve(&args).or_else(|error| resolve_foreign(&mut args, error));
         let known = resolved.as_ref().ok().copied().or_else(|| table::lookup(&args[0])?.leaf(&args).ok());
         let command = known.and_then(|spec| Command::named(&spec.name));
         self.trace = Trace { command, stage: Stage::Rejected, ..Trace::default() };
@@ -417,6 +417,25 @@ pub(super) fn is_subscription(spec: &CommandSpec) -> bool {
 /// True for the commands that run scripts or manage them.
 pub(super) fn is_about_scripts(spec: &CommandSpec) -> bool {
     ["eval", "fcall", "script|", "function|"].iter().any(|start| spec.name.starts_with(start))
+}
+
+/// Resolves the commands with which Redis moves and saves data, or says what to use instead. Other commands keep their `error`.
+fn resolve_foreign(args: &mut [Bytes], error: String) -> Result<&'static CommandSpec, String> {
+    let is = |names: &[&str]| names.iter().any(|name| args[0].eq_ignore_ascii_case(name.as_bytes()));
+    let advice = if is(&["save", "bgsave", "bgrewriteaof", "lastsave", "sync", "psync"]) {
+        "RingKV has every write on disk, and writes no RDB file; for a backup, run `ringkv dump FILE --all`"
+    } else if is(&["replicaof", "slaveof"]) {
+        "RingKV cannot follow a Redis server; import its snapshot with `ringkv load --rdb FILE`"
+    } else if is(&["migrate"]) {
+        "to copy keys, use DUMP and RESTORE, or `ringkv dump` and `ringkv load`"
+    } else if is(&["restore-asking"]) {
+        // MIGRATE sends this from a Redis Cluster.
+        args[0] = Bytes::from_static(b"RESTORE");
+        return table::resolve(args);
+    } else {
+        return Err(error);
+    };
+    Err(format!("ERR unknown command '{}': {advice}", String::from_utf8_lossy(&args[0])))
 }
 
 /// Converts the payload of `RESTORE` to the version that every replica reads.

@@ -1,6 +1,7 @@
 //! `SLOWLOG`: the latest slow commands of a node, in the format of Redis.
 //!
-//! The log never contains a password. Keys and values are shown only to users who may read all keys of their database.
+//! The log never contains a password. Other arguments are shown only to users who may read everything that the command
+//! could have used.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,8 +11,10 @@ use bytes::Bytes;
 use net::resp::Value;
 
 use super::command_stats::Trace;
-use super::session::{Session, integer};
+use super::session::{Session, integer, is_about_scripts};
 use crate::access::User;
+use crate::machine::redis::NAMESPACES;
+use crate::machine::redis::table::{self, CommandFlags};
 use crate::width::{u64_of, usize_of};
 
 /// Limits on the arguments of an entry and on the length of each, as in Redis.
@@ -65,6 +68,7 @@ struct Entry {
     wall_s: u64,
     us: u64,
     namespace: u8,
+    command: &'static str,
     /// The words of the command's name, and its arguments.
     name: Vec<Bytes>,
     args: Vec<Bytes>,
@@ -98,6 +102,7 @@ impl SlowLog {
             wall_s,
             us,
             namespace: trace.namespace,
+            command: command.name,
             name,
             args,
             peer,
@@ -149,7 +154,7 @@ impl SlowLog {
 
     fn latest(&self, count: usize, user: Option<&User>) -> Value {
         let reply = |entry: &Entry| {
-            let may_read = user.is_some_and(|user| user.check_scan(entry.namespace, b"", true).is_ok());
+            let may_read = user.is_some_and(|user| entry.is_open_to(user));
             let args = entry.args.iter().map(|arg| if may_read { arg.clone() } else { REDACTED });
             Value::Array(vec![
                 number(entry.id),
@@ -179,6 +184,23 @@ impl State {
 }
 
 impl Entry {
+    /// True if a user may see the arguments.
+    fn is_open_to(&self, user: &User) -> bool {
+        let Some(spec) = table::named(self.command.as_bytes()) else { return false };
+        let reads = |database| user.check_scan(database, b"", true).is_ok();
+        let reads_messages = || user.has_channel(b"*", true) && user.check("subscribe").is_ok();
+        let may_run = || user.check(self.command).is_ok();
+        match spec.flags {
+            flags if flags.contains(CommandFlags::PUBSUB) => reads_messages() && reads(self.namespace),
+            // A script may select any database, and publish.
+            _ if is_about_scripts(spec) => {
+                (0..NAMESPACES).all(reads) && reads_messages() && (spec.has_keys() || may_run())
+            }
+            flags if flags.intersects(CommandFlags::READONLY | CommandFlags::WRITE) => reads(self.namespace),
+            _ => reads(self.namespace) && may_run(),
+        }
+    }
+
     fn bytes(&self) -> usize {
         let texts = self.name.iter().chain(&self.args).chain([&self.peer, &self.client_name]);
         OVERHEAD_BYTES + texts.map(|text| OVERHEAD_BYTES + text.len()).sum::<usize>()
@@ -226,4 +248,30 @@ fn may_be_secret(command: &str, args: &[Bytes], at: usize) -> bool {
 
 fn number(value: u64) -> Value {
     Value::Integer(i64::try_from(value).unwrap_or(i64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_are_open_only_to_users_who_may_read_what_they_concern() {
+        let commands = ["set", "publish", "ssubscribe", "evalsha", "function|load", "acl|deluser"];
+        for (rules, open) in [
+            ("~* db=0 resetchannels +@read +slowlog", &["set"][..]),
+            ("~* &news +@all", &["set", "acl|deluser"]),
+            ("~* &* db=0 +@read +@pubsub", &["set", "publish", "ssubscribe"]),
+            ("~* &* +@read +@pubsub", &["set", "publish", "ssubscribe", "evalsha"]),
+            ("~* &* +@all", &commands),
+            ("+metrics +slowlog", &[]),
+        ] {
+            let user = User::parse(rules).unwrap();
+            let is_open = |&command: &&'static str| {
+                let (name, args, peer, client_name) = Default::default();
+                Entry { id: 0, wall_s: 0, us: 0, namespace: 0, command, name, args, peer, client_name }
+                    .is_open_to(&user)
+            };
+            assert_eq!(commands.into_iter().filter(is_open).collect::<Vec<_>>(), open, "{rules}");
+        }
+    }
 }

@@ -7,6 +7,7 @@ mod answers;
 mod blocking;
 mod connection;
 mod lanes;
+mod lookups;
 mod record;
 mod tasks;
 mod wait;
@@ -37,6 +38,8 @@ pub(crate) use tasks::follow_readiness;
 
 /// Limit on the size of a request, unless two values need more.
 const REQUEST_BYTES_MAX: usize = 128 << 20;
+/// Redis takes a longer argument for a mistake in the protocol. A shorter one that exceeds a limit gets an error that names it.
+const BULK_BYTES_MAX: usize = 512 << 20;
 /// Size that every request may have in addition to two values.
 const REQUEST_ROOM_BYTES: usize = 16 << 20;
 
@@ -83,7 +86,7 @@ impl RedisServer {
         registry.use_messages(&gateway.node_state().messages);
         RedisServer {
             limits: DecoderLimits {
-                bulk_bytes_max,
+                bulk_bytes_max: bulk_bytes_max.max(BULK_BYTES_MAX),
                 request_bytes_max: request_bytes_max.max(2 * bulk_bytes_max + REQUEST_ROOM_BYTES),
                 ..DecoderLimits::default()
             },

@@ -96,7 +96,7 @@ impl Node for Fake {
     }
 
     fn facts(&self, on_cluster_port: bool) -> Facts {
-        Facts { on_cluster_port, ..Facts::default() }
+        Facts { on_cluster_port, others: 3, ..Facts::default() }
     }
 }
 

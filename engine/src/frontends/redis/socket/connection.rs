@@ -452,7 +452,12 @@ impl Connection {
         if !silent {
             self.output.append(reply.bytes(), |output| reply.append(version, output));
         }
-        self.server.note_read(std::mem::take(&mut self.session.trace), self.parsed_us.max(self.resumed_us));
+        let is_miss = matches!(reply, Answered::Value(Value::Null));
+        self.server.note_read(
+            std::mem::take(&mut self.session.trace),
+            self.parsed_us.max(self.resumed_us),
+            is_miss,
+        );
     }
 
     /// Queues the calls of a command, and returns their number.

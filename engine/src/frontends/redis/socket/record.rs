@@ -6,11 +6,12 @@ use std::sync::Arc;
 use net::resp::Value;
 
 use super::answers::Answered;
-use super::{RedisServer, wall_us};
+use super::{RedisServer, lookups, wall_us};
 use crate::driver::Protocol;
 use crate::driver::meter::{Operation, Reason, micros};
-use crate::frontends::redis::command_stats::{Counts, Stage, Trace};
+use crate::frontends::redis::command_stats::{Counts, Lookup, Stage, Trace};
 use crate::frontends::redis::{Registry, Session};
+use crate::width::u64_of;
 
 /// Number of commands per second that a core adds to the slow log. Under overload every command is slow, and logging all
 /// of them would make it worse.
@@ -36,9 +37,9 @@ pub(super) struct Recorder {
     counts: Arc<Counts>,
     /// A second since the start of the process, and the number of commands that were logged in it.
     logged: Cell<(u64, u32)>,
-    /// The successful reads that are not counted yet, each with the time at which it was parsed. They share one reading
-    /// of the clock. The list is empty between two wake-ups.
-    reads: RefCell<Vec<(Trace, u64)>>,
+    /// The successful reads that are not counted yet, each with the time at which it was parsed, and true for a miss. They
+    /// share one reading of the clock. The list is empty between two wake-ups.
+    reads: RefCell<Vec<(Trace, u64, bool)>>,
 }
 
 impl Recorder {
@@ -65,8 +66,8 @@ impl RedisServer {
     }
 
     /// Notes a successful read. [`Self::record_reads`] must follow before another task runs.
-    pub(super) fn note_read(&self, trace: Trace, begun_us: u64) {
-        self.recorder.reads.borrow_mut().push((trace, begun_us));
+    pub(super) fn note_read(&self, trace: Trace, begun_us: u64, is_miss: bool) {
+        self.recorder.reads.borrow_mut().push((trace, begun_us, is_miss));
     }
 
     /// Counts the noted reads, which are those of `session`.
@@ -75,9 +76,9 @@ impl RedisServer {
         if reads.is_empty() {
             return;
         }
-        let (now_us, success) = (self.now_us(), Answered::Value(Value::Null));
-        for (trace, begun_us) in reads.drain(..) {
-            self.record(&trace, begun_us, now_us, &success, session);
+        let (now_us, replies) = (self.now_us(), [Value::Boolean(true), Value::Null].map(Answered::Value));
+        for (trace, begun_us, is_miss) in reads.drain(..) {
+            self.record(&trace, begun_us, now_us, &replies[usize::from(is_miss)], session);
         }
     }
 
@@ -104,6 +105,10 @@ impl RedisServer {
         match is_rejected || trace.stage == Stage::Rejected {
             true => self.recorder.counts.rejected(command),
             false => self.recorder.counts.called(command, us, error.is_some()),
+        }
+        if let Some(lookup) = command.lookup.filter(|_| error.is_none() && trace.stage == Stage::Run) {
+            let keys = if matches!(lookup, Lookup::One { .. }) { 1 } else { u64_of(trace.arg_count - 1) };
+            self.recorder.counts.looked_up(command, keys, lookups::misses(lookup, keys, reply));
         }
         let slow_log = &self.registry.slow_log;
         if slow_log.is_slow(us)

@@ -65,3 +65,21 @@ fn a_node_that_is_down_fails_health_checks_but_not_logins() {
     assert!(matches!(client.reply("HELLO 3"), Value::Map(_)));
     assert_eq!(client.reply("SELECT 1"), Value::OK);
 }
+
+#[test]
+fn info_counts_reachable_replicas_and_not_nodes() {
+    assert!(Client::plain().text("INFO replication").contains("connected_slaves:0\r\n"));
+}
+
+#[test]
+fn commands_that_move_or_save_data_work_or_name_a_substitute() {
+    let mut client = Client::plain();
+    assert_eq!(
+        client.say("restore-asking foo 0 payload REPLACE"),
+        client.say("RESTORE foo 0 payload REPLACE")
+    );
+    for line in ["SAVE", "bgsave SCHEDULE", "SYNC", "PSYNC ? -1", "MIGRATE host 1 k 0 1"] {
+        let error = client.error(line);
+        assert!(error.starts_with("ERR unknown command") && error.contains("`ringkv dump"), "{error}");
+    }
+}

@@ -15,8 +15,11 @@ pub(crate) fn follow_readiness(gateway: &Gateway, registry: &Arc<Registry>) {
     }
     let (gateway, registry) = (gateway.clone(), registry.clone());
     glommio::spawn_local(async move {
+        let mut expired = 0;
         loop {
             glommio::timer::sleep(vitals::INTERVAL).await;
+            let before = std::mem::replace(&mut expired, gateway.expired_keys());
+            registry.expired.fetch_add(expired.saturating_sub(before), Ordering::Relaxed);
             registry.vitals.observe(Observation {
                 uptime: gateway.uptime(),
                 obstacle: crate::frontends::http::obstacle(&gateway),
