@@ -1,10 +1,11 @@
-//! The parts of Lua's standard library that Luau lacks, or that need a guard.
+//! The parts of Lua's standard library that Luau lacks, that differ from Lua 5.1, or that need a guard.
 
 use std::ffi::{CString, c_int};
 use std::hash::{BuildHasher, RandomState};
+use std::ops::RangeInclusive;
 
-use crate::compile;
 use crate::vm::{Error, FORWARD, Item, Lua};
+use crate::{compile, number};
 
 /// The largest product of the lengths of a pattern and its subject. Luau cannot be interrupted while it scans
 /// the subject for one item of the pattern, and an item such as `[abc]` can be as long as the pattern.
@@ -19,23 +20,75 @@ const ARGUMENT_BYTES_MAX: usize = 1 << 28;
 const UNPACK_VALUES_MAX: i64 = 8000;
 
 pub(crate) fn register(lua: Lua<'_>) {
-    lua.register(c"_G", &[(c"collectgarbage", collectgarbage), (c"unpack", unpack)]);
+    lua.register(
+        c"_G",
+        &[
+            (c"collectgarbage", collectgarbage),
+            (c"unpack", unpack),
+            (c"select", |lua| with_ints(lua, 1..=1)),
+            (c"tonumber", |lua| with_ints(lua, 2..=2)),
+        ],
+    );
     lua.register(
         c"math",
-        &[(c"random", random), (c"randomseed", randomseed), (c"max", numbers), (c"min", numbers)],
+        &[
+            (c"random", random),
+            (c"randomseed", randomseed),
+            (c"max", numbers),
+            (c"min", numbers),
+            (c"log", log),
+            (c"ldexp", |lua| with_ints(lua, 2..=2)),
+        ],
+    );
+    lua.register(
+        c"table",
+        &[
+            (c"insert", insert),
+            (c"remove", |lua| with_ints(lua, 2..=2)),
+            (c"concat", |lua| with_ints(lua, 3..=4)),
+        ],
     );
     lua.register(
         c"string",
         &[
             (c"find", find),
-            (c"match", pattern),
+            (c"match", |lua| with_positions(lua, 3..=3).and_then(|_| pattern(lua))),
             (c"gmatch", pattern),
             (c"gsub", gsub),
-            (c"char", numbers),
-            (c"format", numbers),
+            (c"char", |lua| numbers(lua).and_then(|_| with_ints(lua, 1..=lua.top()))),
+            (c"format", format),
+            (c"rep", rep),
+            (c"sub", |lua| with_positions(lua, 2..=3)),
+            (c"byte", |lua| with_positions(lua, 2..=3)),
         ],
     );
     lua.register(c"internal", &[(c"load", load), (c"locate", locate), (c"null", null)]);
+}
+
+/// Forwards a call whose arguments at `indexes` are C's `int`. Lua 5.1 takes the low bits of a 64-bit integer; Luau
+/// converts directly, with a result that depends on the processor if the number is out of range.
+fn with_ints(lua: Lua<'_>, indexes: RangeInclusive<c_int>) -> Result<c_int, Error> {
+    convert_integers(lua, indexes, |integer| (integer as c_int).into())
+}
+
+/// Forwards a call whose arguments at `indexes` are positions in its first one. They have 64 bits in Lua 5.1, and 32 in Luau.
+fn with_positions(lua: Lua<'_>, indexes: RangeInclusive<c_int>) -> Result<c_int, Error> {
+    let beyond = lua.string_argument(1)?.len() as i64 + 1;
+    convert_integers(lua, indexes, |position| position.clamp(-beyond, beyond))
+}
+
+fn convert_integers(
+    lua: Lua<'_>,
+    indexes: RangeInclusive<c_int>,
+    convert: impl Fn(i64) -> i64,
+) -> Result<c_int, Error> {
+    for index in indexes {
+        if let Some(given) = lua.number(index) {
+            lua.push_number(convert(number::truncate(given)) as f64);
+            lua.replace(index);
+        }
+    }
+    Ok(FORWARD)
 }
 
 fn null(lua: Lua<'_>) -> Result<c_int, Error> {
@@ -73,19 +126,43 @@ fn collectgarbage(lua: Lua<'_>) -> Result<c_int, Error> {
             lua.push_number(0.0);
         }
         b"step" => lua.push_boolean(false),
-        b"stop" | b"restart" | b"setpause" | b"setstepmul" => lua.push_number(0.0),
+        b"stop" | b"restart" => lua.push_number(0.0),
+        b"setpause" | b"setstepmul" => lua.push_number(200.0),
         _ => return Err(lua.bad_argument(1, "invalid option")),
     }
     Ok(1)
 }
 
 fn unpack(lua: Lua<'_>) -> Result<c_int, Error> {
+    with_ints(lua, 2..=3)?;
     if lua.get(1) == Item::Table {
         let (first, last) = (lua.optional_integer(2, 1)?, lua.optional_integer(3, lua.length(1).into())?);
         if last.saturating_sub(first) >= UNPACK_VALUES_MAX - i64::from(lua.top()) {
             return Err("too many results to unpack".into());
         }
     }
+    Ok(FORWARD)
+}
+
+/// Also moves the elements up for a position below 1, such as 0, which Luau only sets.
+fn insert(lua: Lua<'_>) -> Result<c_int, Error> {
+    if lua.top() != 3 || lua.get(1) != Item::Table || lua.is_read_only(1) {
+        return Ok(FORWARD);
+    }
+    let position = lua.integer_argument(2)? as c_int;
+    if position < 1 {
+        for from in (position..=lua.length(1)).rev() {
+            lua.reserve()?;
+            lua.push_element(1, from);
+            lua.set_element(1, from + 1);
+        }
+    }
+    with_ints(lua, 2..=2)
+}
+
+/// Ignores a base.
+fn log(lua: Lua<'_>) -> Result<c_int, Error> {
+    lua.set_top(lua.top().min(1));
     Ok(FORWARD)
 }
 
@@ -125,10 +202,65 @@ fn numbers(lua: Lua<'_>) -> Result<c_int, Error> {
     Ok(FORWARD)
 }
 
+/// Makes room for the result first, because Luau's own allocations cannot collect garbage.
+fn rep(lua: Lua<'_>) -> Result<c_int, Error> {
+    let (text, count) = (lua.string_argument(1)?, lua.integer_argument(2)? as c_int);
+    lua.check(text.len().saturating_mul(count.max(0) as usize))?;
+    with_ints(lua, 2..=2)
+}
+
+/// Rewrites the items that would yield a zero byte. In Lua 5.1, `%c` drops it, and `%s` ends there unless the string is long.
+fn format(lua: Lua<'_>) -> Result<c_int, Error> {
+    numbers(lua)?;
+    let text = lua.string_argument(1)?;
+    let (mut rewritten, mut copied, mut index) = (Vec::new(), 0, 1);
+    let mut bytes = text.iter().enumerate();
+    while let Some((at, _)) = bytes.find(|(_, byte)| **byte == b'%')
+        && let Some((_, letter)) = bytes.next()
+        && index < lua.top()
+    {
+        index += c_int::from(*letter != b'%');
+        let item = match (letter, lua.get(index)) {
+            (b's', Item::String(string)) if string.len() < 100 && string.contains(&0) => &b"%.99s"[..],
+            (b'c', _) if lua.number(index).is_some_and(|code| code as c_int as u8 == 0) => b"%.0s",
+            _ => continue,
+        };
+        lua.check(at + rewritten.len())?;
+        rewritten.extend(text[copied..at].iter().chain(item));
+        copied = at + 2;
+    }
+    if copied > 0 {
+        rewritten.extend(&text[copied..]);
+        lua.push_string(&rewritten)?;
+        lua.replace(1);
+    }
+    Ok(FORWARD)
+}
+
+/// Returns a pattern as Lua 5.1 sees it: it ends at a zero byte.
+fn until_zero(pattern: &[u8]) -> &[u8] {
+    pattern.split(|byte| *byte == 0).next().unwrap_or_default()
+}
+
+/// Checks the size of a pattern, and rewrites what Luau reads differently: a zero byte, and `%g`, which is no class in Lua 5.1.
 fn pattern(lua: Lua<'_>) -> Result<c_int, Error> {
-    let (subject, pattern) = (lua.string_argument(1)?, lua.string_argument(2)?);
+    let (subject, given) = (lua.string_argument(1)?, lua.string_argument(2)?);
+    let pattern = until_zero(given);
     if subject.len().saturating_mul(pattern.len()) > PATTERN_WORK_MAX {
         return Err("pattern is too long for a string of this length".into());
+    }
+    if pattern.len() < given.len() || pattern.windows(2).any(|two| two.eq_ignore_ascii_case(b"%g")) {
+        lua.check(pattern.len())?;
+        let (mut plain, mut bytes) = (Vec::with_capacity(pattern.len()), pattern.iter().copied());
+        while let Some(byte) = bytes.next() {
+            match (byte == b'%').then(|| bytes.next()).flatten() {
+                Some(letter @ (b'g' | b'G')) => plain.push(letter),
+                Some(b'b') => plain.extend([byte, b'b'].into_iter().chain(bytes.by_ref().take(2))),
+                escaped => plain.extend([byte].into_iter().chain(escaped)),
+            }
+        }
+        lua.push_string(&plain)?;
+        lua.replace(2);
     }
     Ok(FORWARD)
 }
@@ -152,6 +284,7 @@ fn gsub(lua: Lua<'_>) -> Result<c_int, Error> {
             lua.replace(3);
         }
     }
+    with_ints(lua, 4..=4)?;
     pattern(lua)
 }
 
@@ -162,7 +295,8 @@ fn find(lua: Lua<'_>) -> Result<c_int, Error> {
     let length = subject.len() as i64;
     let start = (if start < 0 { start + length } else { start - 1 }).clamp(0, length);
     let is_plain = !matches!(lua.get(4), Item::Nil | Item::Boolean(false));
-    if !is_plain && needle.iter().any(|byte| b"^$*+?.([%-".contains(byte)) {
+    if !is_plain && until_zero(needle).iter().any(|byte| b"^$*+?.([%-".contains(byte)) {
+        with_positions(lua, 3..=3)?;
         return pattern(lua);
     }
     let rest = &subject[start as usize..];

@@ -102,7 +102,7 @@ fn integer(
     setting: &mut i64,
     range: RangeInclusive<i64>,
 ) -> Result<c_int, Error> {
-    let value = lua.optional_integer(index, *setting)?;
+    let value = i64::from(lua.optional_integer(index, *setting)? as c_int);
     if !range.contains(&value) {
         return Err(
             lua.bad_argument(1, &format!("expected integer between {} and {}", range.start(), range.end()))

@@ -75,7 +75,8 @@ pub struct Abort;
 pub struct Limits {
     /// The longest run, including the time of its commands.
     pub time: Duration,
-    /// The memory of one run: its values, uncollected garbage, the buffers of libraries, and the reply.
+    /// The memory of one run: its values, the buffers of libraries, and the reply. Garbage is collected before it takes
+    /// a quarter of the rest.
     pub memory_bytes: usize,
     /// The size of all cached bytecode. Beyond it, the oldest scripts are dropped.
     pub cache_bytes: usize,

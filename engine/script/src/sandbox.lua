@@ -30,7 +30,7 @@ local function seal(globals)
 end
 
 local base = pick(_G, [[assert collectgarbage error gcinfo getmetatable ipairs next pairs rawequal rawget rawset
-    select setmetatable tonumber tostring type unpack xpcall bit cjson cmsgpack struct]])
+    select setmetatable tonumber tostring type unpack bit cjson cmsgpack struct]])
 base._VERSION = "Lua 5.1"
 base.coroutine = pick(coroutine, "create resume running status wrap yield")
 base.math = pick(math, [[abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log log10 max
@@ -42,20 +42,36 @@ base.table = pick(table, "concat getn insert maxn remove")
 getmetatable("").__index = base.string
 freeze(getmetatable(""))
 
+local function expect_function(value, name)
+    if type(value) ~= "function" then
+        error("bad argument #2 to '" .. name .. "' (function expected, got " .. type(value) .. ")", 3)
+    end
+end
+
 -- Limits are checked only in Lua code, so every loop that calls a function must pass through some.
 function base.table.sort(list, less)
+    if less ~= nil then expect_function(less, "sort") end
     sort(list, less and function(a, b) return less(a, b) end or function(a, b) return a < b end)
 end
 
-local function visitor(iterate)
+-- Unlike ipairs, it goes on after a nil.
+local function elements(list)
+    local length = rawlen(list)
+    return function(_, index)
+        if index < length then return index + 1, rawget(list, index + 1) end
+    end, nil, 0
+end
+
+local function visitor(iterate, name)
     return function(list, visit)
+        expect_function(visit, name)
         for key, value in iterate(list) do
             local result = visit(key, value)
             if result ~= nil then return result end
         end
     end
 end
-base.table.foreach, base.table.foreachi = visitor(pairs), visitor(ipairs)
+base.table.foreach, base.table.foreachi = visitor(pairs, "foreach"), visitor(elements, "foreachi")
 
 -- As in Redis, pcall returns the text of an error reply.
 local function unwrap(ok, ...)
@@ -70,6 +86,11 @@ end
 
 function base.pcall(...)
     return unwrap(protected(...))
+end
+
+-- Lua 5.1 passes no arguments.
+function base.xpcall(call, handler)
+    return xpcall(call, handler)
 end
 
 cjson.null, cjson._NAME, cjson._VERSION = internal.null(), "cjson", "2.1.0"

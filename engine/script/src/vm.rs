@@ -6,6 +6,9 @@
 //!   allocator refuses nothing; the code calls [`Lua::check`] instead.
 //! - A [`Native`] returns its error. `trampoline` raises it after all of the function's values are dropped.
 //!
+//! The allocator cannot collect garbage, and Luau's collector falls behind large allocations. So [`Lua::check`], which runs
+//! at each call and loop iteration, collects long before the limit.
+//!
 //! mlua's own wrapper is not used because it panics at some limits, and shows Rust errors to scripts as userdata.
 
 mod stack;
@@ -30,6 +33,11 @@ pub(crate) type Native = fn(Lua<'_>) -> Result<c_int, Error>;
 
 /// Passes the call on to the function of Luau that the native function has replaced.
 pub(crate) const FORWARD: c_int = -1;
+
+/// Garbage is collected when 1/N of the memory is used that was free after the last collection.
+const FREE_PART: usize = 4;
+/// Two collections are at least 1/N of the limit apart, so that a script near its limit does not spend its time on them.
+const STEP_PART: usize = 64;
 
 /// What a [`Native`] raises.
 pub(crate) enum Error {
@@ -71,6 +79,8 @@ struct Shared {
     used_bytes: Cell<usize>,
     /// The value of `used_bytes` at which the run stops.
     ceiling_bytes: Cell<usize>,
+    /// The value of `used_bytes` after the last full collection, or at the start of the run.
+    collected_bytes: Cell<usize>,
     deadline: Cell<Duration>,
     /// True while the innermost running code is Luau's. Only then may an allocation fail.
     is_in_lua: Cell<bool>,
@@ -131,6 +141,7 @@ impl Vm {
         let shared = &self.shared;
         shared.deadline.set(now().saturating_add(time));
         shared.ceiling_bytes.set(self.used_bytes().saturating_add(memory_bytes));
+        shared.collected_bytes.set(self.used_bytes());
         shared.kill.set(kill.map(NonNull::from));
         // SAFETY: only the lifetime changes, and the pointer is removed before this function returns.
         shared.host.set(host.map(|host| unsafe {
@@ -152,6 +163,18 @@ impl Drop for Vm {
 }
 
 impl Shared {
+    /// True if garbage should be collected before so many more bytes are allocated.
+    fn must_collect(&self, more_bytes: usize) -> bool {
+        let (used, ceiling, collected) =
+            (self.used_bytes.get(), self.ceiling_bytes.get(), self.collected_bytes.get());
+        let (grown, step) = (used.saturating_sub(collected), ceiling / STEP_PART);
+        let is_due = match used.saturating_add(more_bytes) > ceiling {
+            true => grown.saturating_add(more_bytes) >= step,
+            false => grown >= step.max(ceiling.saturating_sub(collected) / FREE_PART),
+        };
+        is_due && self.stop.get().is_none()
+    }
+
     fn check(&self, more_bytes: usize) -> Result<(), Stop> {
         // SAFETY: `Vm::run` borrows the flag for as long as the pointer is set.
         let is_killed = self.kill.get().is_some_and(|kill| unsafe { kill.as_ref() }.load(Ordering::Relaxed));
@@ -176,8 +199,11 @@ impl<'a> Lua<'a> {
         self.shared.used_bytes.get()
     }
 
-    /// Ends the run if it has reached a limit, or would with so many more bytes.
+    /// Ends the run if it has reached a limit, or would with so many more bytes. May collect garbage.
     pub(crate) fn check(self, more_bytes: usize) -> Result<(), Stop> {
+        if self.shared.must_collect(more_bytes) {
+            self.collect_garbage();
+        }
         self.shared.check(more_bytes)
     }
 
@@ -282,10 +308,10 @@ unsafe extern "C-unwind" fn trampoline(state: *mut lua_State) -> c_int {
 
 /// Runs at each call, return, loop iteration and step of a pattern.
 unsafe extern "C-unwind" fn interrupt(state: *mut lua_State, collector_state: c_int) {
-    // SAFETY: `Vm::new` has set the user data. Luau allows errors here, except from the collector.
+    // SAFETY: `Vm::new` has set the user data. Luau allows errors and collections here, except from the collector.
     unsafe {
         let shared = &*(*ffi::lua_callbacks(state)).userdata.cast::<Shared>();
-        if collector_state < 0 && shared.check(0).is_err() {
+        if collector_state < 0 && (Lua { state, shared }).check(0).is_err() {
             ffi::lua_rawcheckstack(state, 1);
             ffi::lua_pushnil(state);
             ffi::lua_error(state);

@@ -109,12 +109,13 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    /// Returns the largest key of the table on top if it is an array. An empty table is an object.
+    /// Returns the largest key of the table on top if it is an array. An empty table is an object, and so is one
+    /// with a key beyond 32 bits, such as a time in milliseconds.
     fn array_length(&self) -> Result<Option<c_int>, Error> {
         let (mut cursor, mut count, mut last) = (0, 0, 0);
         while self.lua.push_next(-1, &mut cursor) {
             let position = match self.lua.get(-2) {
-                Item::Number(key) if key >= 1.0 && key.fract() == 0.0 => Some(key as c_int),
+                Item::Number(key) if key >= 1.0 && f64::from(key as c_int) == key => Some(key as c_int),
                 _ => None,
             };
             self.lua.pop(2);

@@ -21,6 +21,7 @@ fn time_limit_cannot_be_escaped() {
         "while true do coroutine.resume(coroutine.create(function() while true do end end)) end",
         "return ('a'):rep(100):find(('a*'):rep(20) .. 'b')",
         "while true do loadstring('return 1') end",
+        "table.insert({}, -2^31, 1)",
         "local a, t = ('x'):rep(4e6), {} local b = a .. 'y' for i = 1, 1e5, 2 do t[i], t[i + 1] = a, b end table.sort(t)",
     ];
     assert_stopped(Limits { time: Duration::from_millis(100), ..Limits::default() }, Stop::Time, &scripts);
@@ -52,6 +53,28 @@ fn memory_limit_cannot_be_escaped() {
     for step in 0..16 {
         let memory_bytes = (1 << 20) + step * 37_000;
         assert_stopped(Limits { memory_bytes, ..limits }, Stop::Memory, &[shrinking]);
+    }
+}
+
+#[test]
+fn garbage_is_collected_before_the_memory_limit() {
+    let limits = Limits { memory_bytes: 8 << 20, time: Duration::from_secs(60), ..Limits::default() };
+    let small = "local t = {} for i = 1, 20000 do t[i] = {i} end";
+    let grow = "local s, row = '', ('x'):rep(5000) for i = 1, 200 do s = s .. row end return #s";
+    for script in [
+        format!("{small} {grow}"),
+        format!("{small} return coroutine.wrap(function() {grow} end)()"),
+        format!(
+            "{small} local s = ('x'):rep(1e6) for i = 1, 50 do s = s:reverse():gsub('^.', i % 10) end return #s"
+        ),
+        format!(
+            "{small} redis.call('set', 'k', ('x'):rep(1e6)) for i = 1, 50 do redis.call('getrange', 'k', i, -1) end return 1e6"
+        ),
+        // Most of the memory is in use, and then all of it is garbage.
+        "local t = {} for i = 1, 6 do t[i] = ('x'):rep(1e6 + i) end t = nil return #('y'):rep(5e6) / 5"
+            .to_owned(),
+    ] {
+        assert_eq!(Client::new(limits).run(&script, None), Ok(Value::Integer(1_000_000)), "{script}");
     }
 }
 

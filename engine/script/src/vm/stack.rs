@@ -230,6 +230,10 @@ impl<'a> Lua<'a> {
         Err(Error::Top)
     }
 
+    pub(crate) fn is_read_only(self, table: c_int) -> bool {
+        api!(self.lua_getreadonly(table)) != 0
+    }
+
     pub(crate) fn set_read_only(self, table: c_int, is_read_only: bool) {
         api!(self.lua_setreadonly(table, is_read_only.into()));
     }
@@ -254,7 +258,11 @@ impl<'a> Lua<'a> {
     }
 
     pub(crate) fn collect_garbage(self) {
+        // The collector allocates when it shrinks a table or a stack, and must not be refused.
+        let was_in_lua = self.shared.is_in_lua.replace(false);
         api!(self.lua_gc(ffi::LUA_GCCOLLECT, 0));
+        self.shared.is_in_lua.set(was_in_lua);
+        self.shared.collected_bytes.set(self.used_bytes());
     }
 }
 
