@@ -43,6 +43,7 @@ mod repair;
 mod report;
 mod session;
 pub(crate) mod split;
+pub(crate) mod staged;
 mod topology;
 
 use std::sync::Arc;
@@ -158,6 +159,8 @@ pub struct Machine {
     arena: Bump,
     /// True if this machine has written [`REDIS_TYPES_KEY`](crate::store::REDIS_TYPES_KEY).
     has_redis_types: bool,
+    /// Number of stored parts of a large script.
+    staged_parts: u32,
     report: Report,
     reports_writes: bool,
     /// The pages that the last run of entries read from the disk.
@@ -214,6 +217,7 @@ impl Machine {
         let removals = Removals::load(engine.as_ref())?;
         let topology = topology::load(engine.as_ref())??;
         Ok(Self {
+            staged_parts: staged::count_parts(engine.as_ref())?,
             engine,
             sessions,
             clock,
@@ -511,7 +515,8 @@ impl Machine {
             self.conf_state_stored = false;
             return Ok(Some(Outcome::empty()));
         }
-        if entry.payload.is_empty() {
+        if entry.payload.first().is_none_or(|tag| *tag == command::PART_TAG) {
+            self.stage(overlay, arena, entry);
             return Ok(Some(Outcome::empty()));
         }
         if let Some(change) = Change::decode(&entry.payload) {
@@ -532,7 +537,7 @@ impl Machine {
         let command = decode(&entry.payload).map_err(|source| ApplyError::Decode { index, source })?;
         self.begin_command(overlay, index, command.version, command.time_ms, command.level)?;
         if let Some(program) = &command.program {
-            let outcome = self.apply_program(overlay, arena, entry, program, command.session);
+            let outcome = self.apply_program_or_parts(overlay, arena, entry, program, command.session);
             return outcome.map(Some).map_err(|error| ApplyError::of_read(index, error));
         }
         // This check comes before the session check: a shard must not remember writes to keys that it does

@@ -9,18 +9,21 @@
 //!   runner     runs the programs of a task, one after the other
 //!   host       the commands of one program: permissions, limits, and what goes into the log
 //!   view       the stored state under the changes of earlier scripts; records what was read
+//!   permit     allows one script of a core to exceed the size of an entry
 //!   library    SCRIPT and FUNCTION, on the stored scripts and functions
 //!   texts      a bounded cache of source texts
 //! ```
 //!
 //! Invariants:
-//! - A task changes nothing but its overlay and the least next `TIME`, so it can be dropped or repeated at any point.
+//! - A task changes nothing but its overlay, its permit and the least next `TIME`, so it can be dropped or repeated at any
+//!   point.
 //! - Every key that a script read is watched. The rows of a collection are covered by its head. The set of keys (`KEYS`)
 //!   cannot be watched, so a script sees it only on an empty overlay, and relies on the latch of its slot.
 //! - The overlay may contain changes that never take effect. A script that read it gets its reply only from the log.
 
 mod host;
 pub mod library;
+mod permit;
 pub(crate) mod request;
 mod runner;
 pub(crate) mod texts;
@@ -35,11 +38,12 @@ use net::protocol::{Program, ProgramCommand, Watched};
 use net::resp::{self, Value, Version};
 use script::Stop;
 
+pub(crate) use permit::Permit;
 pub(crate) use request::has_scripts;
 pub use runner::{Receivers, Runner};
 pub(crate) use view::Overlay;
 
-use crate::cluster::level::Level;
+use crate::cluster::level::{self, Level};
 use crate::machine;
 use crate::machine::directive::{self, Space};
 use crate::store::StorageEngine;
@@ -60,6 +64,7 @@ pub struct Task {
     pub(crate) control: Arc<Control>,
     /// The least shard's time that `TIME` may use next. All tasks of one leadership share it.
     pub(crate) next_time_us: Arc<AtomicU64>,
+    pub(crate) permit: Permit,
 }
 
 impl Task {
@@ -84,10 +89,20 @@ pub(crate) struct Conditions {
     pub rest_us: u64,
     /// The state machine's clock. An expiry after it is not in the log yet.
     pub applied_ms: u64,
+    /// True if the time of the log stays at `now_ms` until the script is in it, so that no key expires.
+    pub is_time_stopped: bool,
     pub level: Level,
     pub key_bytes_max: usize,
     pub value_bytes_max: usize,
     pub entry_bytes_max: usize,
+}
+
+impl Conditions {
+    /// Returns the error for a program of this size, if it neither fits into an entry nor can be staged in parts.
+    fn check_entry(&self, bytes: usize) -> Result<(), Value> {
+        let fits = bytes <= self.entry_bytes_max || self.level >= level::REDIS_LIMITS;
+        if fits { Ok(()) } else { Err(too_large(self.entry_bytes_max)) }
+    }
 }
 
 /// What other threads can see and change of a running task.
@@ -132,13 +147,14 @@ pub struct Done {
     pub(crate) results: Vec<Ran>,
     /// The overlay with their changes; `None` if it is lost.
     pub(crate) overlay: Option<Overlay>,
+    pub(crate) permit: Permit,
 }
 
 impl Done {
     /// Returns the result of a task that was given up while its program at `position` ran.
     pub(crate) fn abandoned(shard: u32, first_version: u64, position: usize, error: Value) -> Done {
         let results = std::iter::repeat_with(|| Ran::Again).take(position).chain([Ran::Stopped(error)]);
-        Done { shard, first_version, results: results.collect(), overlay: None }
+        Done { shard, first_version, results: results.collect(), overlay: None, permit: Permit::default() }
     }
 
     /// Discards the effect of the last program if it has not noticed a kill, whose sender was told that it has none.
@@ -160,6 +176,8 @@ pub(crate) enum Ran {
     Stopped(Value),
     /// It must run again on an empty overlay.
     Again,
+    /// It must run again alone: a key that it has read expires too early, or it needs the permit, which is taken.
+    Alone,
     /// The state could not be read. That is no damage if a key that it read has expired meanwhile.
     Unreadable {
         why: String,
@@ -222,10 +240,10 @@ impl Executed {
     }
 }
 
-/// Returns the error for a script whose entry would exceed `bytes_max`.
+/// Returns the error for a script whose entry would exceed `bytes_max`, below feature level 7.
 pub(crate) fn too_large(bytes_max: usize) -> Value {
     Value::error(format!(
         "ERR the script had no effect: its writes, its reply and the names of its keys may have at most {bytes_max} \
-         bytes in total (limits.value_bytes_max)"
+         bytes in total (limits.value_bytes_max) until all nodes are upgraded"
     ))
 }

@@ -172,6 +172,28 @@ fn counting_script_takes_effect_once_when_its_leader_is_killed() {
 }
 
 #[test]
+fn script_moves_more_jobs_than_one_entry_holds() {
+    let settings = Settings { shards: 1, one_shard: true, request_timeout_ms: 30_000, ..Settings::default() };
+    let mut cluster = Cluster::start(settings);
+    let fill = "for i = 1, 3000 do redis.call('zadd', 'delayed', i, i .. ('x'):rep(4000)) end return 0";
+    let migrate = "local jobs = redis.call('zrangebyscore', 'delayed', '-inf', 1e9) \
+                   redis.call('zremrangebyrank', 'delayed', 0, #jobs - 1) \
+                   for i = 1, #jobs, 100 do redis.call('rpush', 'queue', unpack(jobs, i, i + 99)) end return #jobs";
+    let mut redis = connect(cluster.node(1).resp_one_shard);
+    assert_eq!(redis.ask(&format!("EVAL {} 0", lua(fill))), Value::Integer(0));
+    assert_eq!(redis.ask(&format!("EVAL {} 0", lua(migrate))), Value::Integer(3000));
+    cluster.kill_all();
+    cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
+    let replies =
+        connect(cluster.node(2).resp_one_shard).ask_all(&["EXISTS delayed", "LLEN queue", "RPOP queue"]);
+    assert_eq!(
+        replies,
+        [Value::Integer(0), Value::Integer(3000), Value::bulk(format!("3000{}", "x".repeat(4000)))]
+    );
+}
+
+#[test]
 fn endless_and_greedy_scripts_end_without_an_effect() {
     let cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
     let leader = cluster.wait_for_preferred_leaders()[&1];

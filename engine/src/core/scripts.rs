@@ -12,6 +12,11 @@
 //! are a *chain*. A chain ends when a plain write needs one of its slots, when its overlay is large, or when one of its
 //! entries fails. So plain writes wait for one batch at most, and scripts for one commit.
 //!
+//! A watch also fails if its key expires before the entry, which a latch does not prevent. So a script that keeps losing its
+//! runs runs *alone*: an entry brings the log to the present time, and the time of the log then stops until the script is in
+//! it. Meanwhile all writes of the shard are held, because their times to live would begin too early, and reads that find a
+//! key expired wait for the log, as always. Such a run cannot be lost.
+//!
 //! Invariants:
 //! - While a batch runs, every entry for the chain's slots is applied or belongs to the chain.
 //! - The plain writes of a slot enter the log in the order in which they arrived.
@@ -19,6 +24,7 @@
 
 mod latch;
 mod results;
+mod staging;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +46,7 @@ use crate::cluster::level;
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::{NAMESPACES, table};
 use crate::scripting::request::{self, NOT_BUSY};
-use crate::scripting::{self, Conditions, Done, PROVISIONAL, Task};
+use crate::scripting::{self, Conditions, Done, PROVISIONAL, Permit, Task};
 use crate::width::{u64_of, usize_of};
 use latch::{Job, Latch};
 
@@ -58,6 +64,7 @@ pub(super) struct Scripts {
     started: u64,
     /// For each shard, the last term with scripts and its [`Task::next_time_us`]. That outlasts an idle latch.
     next_times: BTreeMap<u32, (Term, Arc<AtomicU64>)>,
+    permit: Permit,
     tasks: Vec<Task>,
     done: Vec<Done>,
 }
@@ -84,7 +91,7 @@ impl Core {
         if !request.op.is_write() {
             return false;
         }
-        let mut is_latched = false;
+        let mut is_latched = latch.is_alone;
         for_each_slot(&request.op, |slot| is_latched |= latch.holds(slot));
         latch.has_other_writes |= !is_latched;
         is_latched
@@ -172,7 +179,8 @@ impl Core {
         let latch =
             self.scripts.latches.entry(shard).or_insert_with(|| Latch::new(replica.id, replica.raft.term()));
         let (stamp, log_end) = (program.stamp().filter(|_| may_write), replica.raft.last_index());
-        let job = Job { origin, id, program: Arc::new(program), may_write, stamp, log_end, deadline, bytes };
+        let program = Arc::new(program);
+        let job = Job { origin, id, program, may_write, stamp, log_end, deadline, bytes, lost_runs: 0 };
         if let Some((origin, id)) = latch.push(job) {
             self.reply_to_script(origin, id, Err(Refusal::Timeout));
         }
@@ -217,8 +225,9 @@ impl Core {
         if let Some((_, control)) = latch.running.take() {
             control.abandon();
         }
-        latch.end_chain();
+        self.end_chain(latch);
         latch.has_other_writes = true;
+        latch.queue.extend(latch.staging.take().map(|staging| staging.job));
         if let Some(replica) = self.shards.get(shard) {
             (latch.replica, latch.term) = (replica.id, replica.raft.term());
         }
@@ -233,11 +242,12 @@ impl Core {
             self.answer_job(latch, &job, Err(BUSY));
         }
         self.stop_late_script(latch);
-        if latch.running.is_some() {
+        self.continue_staging(latch);
+        if latch.running.is_some() || latch.staging.is_some() {
             return;
         }
         if latch.must_end_chain() {
-            latch.end_chain();
+            self.end_chain(latch);
             latch.held_slots.clear();
             for (origin, request, bytes) in std::mem::take(&mut latch.held) {
                 (latch.bytes, latch.has_other_writes) = (latch.bytes - bytes, true);
@@ -246,7 +256,9 @@ impl Core {
             }
         }
         let shard = latch.replica.shard;
-        if latch.fill_batch() {
+        if latch.batch.is_empty() && latch.is_next_alone() {
+            self.begin_alone(latch);
+        } else if latch.fill_batch() {
             self.propose_waiting(shard);
             let replica = self.shards.replica_mut(shard);
             (latch.barrier, replica.apply.read_at) = (replica.raft.last_index(), Some(self.now));
@@ -254,6 +266,30 @@ impl Core {
         if !latch.batch.is_empty() && self.shards.replica(shard).raft.applied() >= latch.barrier {
             self.start_batch(latch);
         }
+    }
+
+    /// Makes the next job a batch that runs alone, if the permit is free and the leader can propose.
+    fn begin_alone(&mut self, latch: &mut Latch) {
+        let (shard, clock, permit) = (latch.replica.shard, self.clock(), self.scripts.permit.handle());
+        if !permit.take() {
+            return;
+        }
+        self.propose_waiting(shard);
+        let Some(barrier) = self.shards.replica_mut(shard).stop_time(clock) else { return };
+        self.shards.note_activity(shard, self.now);
+        latch.batch.extend(latch.queue.pop_front());
+        (latch.barrier, latch.permit, latch.is_alone) = (barrier, Some(permit), true);
+    }
+
+    fn end_chain(&mut self, latch: &mut Latch) {
+        let clock = self.clock();
+        if latch.is_alone
+            && let Some(replica) = self.shards.current_mut(latch.replica)
+        {
+            replica.resume_time(clock);
+            self.shards.note_activity(latch.replica.shard, self.now);
+        }
+        latch.end_chain();
     }
 
     /// Stops a slow script that has waited for others before, while its client can still learn that it had no effect.
@@ -293,6 +329,7 @@ impl Core {
                 ahead_ms: replica.clock.ahead_ms,
                 rest_us: replica.clock.rest_us(clock.now),
                 applied_ms: replica.clock.applied_ms,
+                is_time_stopped: latch.is_alone,
                 level: clock.level,
                 key_bytes_max: usize_of(self.config.key_bytes_max),
                 value_bytes_max: usize_of(self.config.value_bytes_max),
@@ -300,6 +337,7 @@ impl Core {
             },
             control,
             next_time_us,
+            permit: latch.permit.take().unwrap_or_else(|| self.scripts.permit.handle()),
         });
     }
 

@@ -1,6 +1,6 @@
 //! The payload of a Raft entry: a command of one or more mutations, a bundle of puts (`bundle.rs`), a program of Redis
-//! commands ([`encode_program`]), or a split of the shard ([`SplitEntry`]). The leader stamps commands and programs with
-//! its time.
+//! commands ([`encode_program`]), a part of a large script (`parts.rs`), or a split of the shard ([`SplitEntry`]). The leader
+//! stamps commands and programs with its time.
 //!
 //! The leader encodes a command once ([`encode`]), and every replica reads it in place ([`decode`]). Applying
 //! copies nothing: keys already have their stored form, and values already have their stored header, so both
@@ -36,6 +36,7 @@ pub(crate) mod compress;
 mod decode;
 mod encode;
 mod key;
+mod parts;
 mod program;
 mod record;
 mod split;
@@ -58,6 +59,8 @@ pub(crate) use key::{
     session_key, slot_range_start, slot_start_in,
 };
 pub use key::{KeyError, META_TAG, STORED_KEY_PREFIX_BYTES, StoredKey, StoredKeyBuf, slot_range_end};
+pub(crate) use parts::{DISCARD_PARTS, Parts};
+pub(super) use parts::{PART_TAG, decode_part};
 #[cfg(test)]
 pub(crate) use program::encode_commands;
 pub use program::{NewCommand, NewWatched, Program, Watched, encode_program, program_bytes};

@@ -15,7 +15,8 @@ pub(crate) const ONE_SHARD: &[u8] = b"RINGKV.ONESHARD";
 /// `RINGKV.CALLER ...`: the user and the protocol version for which the program's scripts run. Only nodes may send it.
 pub(crate) const CALLER: &[u8] = b"RINGKV.CALLER";
 /// `RINGKV.SCRIPTED times replies`: the commands are the writes of a script that the leader ran. They are executed with
-/// its time and clock offset, and `replies` take the place of theirs. Only a leader adds it.
+/// its time and clock offset, and `replies` take the place of theirs. Only a leader adds it. With one argument, it
+/// stands for a program that was staged in parts (`command/parts.rs`).
 pub(crate) const SCRIPTED: &[u8] = b"RINGKV.SCRIPTED";
 /// `RINGKV.LIBRARY`: the program works on the stored scripts and functions. Only nodes may send it.
 pub(crate) const LIBRARY: &[u8] = b"RINGKV.LIBRARY";

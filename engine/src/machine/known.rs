@@ -14,6 +14,7 @@ pub(crate) fn is_known(payload: &[u8], supported: Level) -> bool {
             SplitEntry::decode(payload).is_some()
                 || ClockOffset::decode(payload).is_some()
                 || (supported >= level::REDIS_TYPES && command::decode_collect(payload).is_some())
+                || (supported >= level::REDIS_LIMITS && command::decode_part(payload).is_some())
                 || Change::decode(payload).is_some_and(|change| change.level() <= supported)
         }
     }
@@ -52,6 +53,7 @@ mod tests {
             program(Level(2)),
             raise(2),
             command::encode_collect(&[]),
+            command::DISCARD_PARTS.into(),
             [&[tag][..], &br#"{"epoch":2,"what":"merge"}"#[..]].concat().into(),
             [&[tag][..], &newer_field[..]].concat().into(),
             [&[1, 0x40, 0, 0][..], &[0; 20]].concat().into(),

@@ -9,8 +9,8 @@ use net::resp::Value;
 use net::slot::slot_of;
 use script::{Abort, Stop};
 
-use super::view::{READ_BYTES_MAX, Unseen, View};
-use super::{Conditions, Receivers, too_large};
+use super::view::{Unseen, View};
+use super::{Conditions, Receivers};
 use crate::access::{Denial, User};
 use crate::machine::directive::Space;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
@@ -20,6 +20,8 @@ use crate::machine::{Halt, Keys, ReadError};
 /// Upper bounds of what an entry needs for its header and directives, and for each command, argument and watch.
 pub(super) const ENTRY_HEAD_BYTES: usize = 512;
 pub(super) const PIECE_BYTES: usize = 24;
+/// What an argument takes in memory, beyond its size in an entry.
+const HELD_ARGUMENT_BYTES: usize = 48;
 
 const OUTSIDE: &str = "ERR Script attempted to access keys that do not hash to the same slot, and had no effect; pass \
                        all keys as KEYS with a common {hash tag}, or use the one-shard port (listen.resp_one_shard)";
@@ -38,6 +40,8 @@ pub(super) enum Cut {
     Stopped(Value),
     /// It must run on an empty overlay.
     Overlaid,
+    /// See [`Ran::Alone`](super::Ran::Alone).
+    NotAlone,
     Unreadable(ReadError),
 }
 
@@ -51,8 +55,10 @@ impl From<Unseen> for Cut {
     fn from(unseen: Unseen) -> Cut {
         match unseen {
             Unseen::Overlaid => Cut::Overlaid,
-            Unseen::TooManyKeys => Cut::error(format!(
-                "ERR the script had no effect: the names of the keys that it reads take more than {READ_BYTES_MAX} bytes"
+            Unseen::NotAlone => Cut::NotAlone,
+            Unseen::TooLarge(bytes_max) => Cut::error(format!(
+                "ERR the script had no effect: its writes and the names of its keys take more than {bytes_max} bytes; \
+                 let it work in steps, or raise limits.inflight_bytes_max"
             )),
             Unseen::Failed(error) => Cut::Unreadable(error),
         }
@@ -137,13 +143,23 @@ impl Host<'_> {
             Err(halt) => return Err(Cut::Stopped(self.keys.reply_to(halt)?)),
         };
         if self.keys.has_written() {
-            self.written_bytes += logged_bytes(args);
-            if self.written_bytes > self.conditions.entry_bytes_max {
-                return Err(Cut::Stopped(too_large(self.conditions.entry_bytes_max)));
-            }
+            let bytes = logged_bytes(args);
+            self.written_bytes += bytes;
+            self.conditions.check_entry(self.written_bytes).map_err(Cut::Stopped)?;
+            self.keys.source.hold(bytes + args.len() * HELD_ARGUMENT_BYTES)?;
             self.writes.push(ProgramCommand { namespace: self.namespace, args: args.to_vec() });
         }
-        Ok(reply)
+        self.check_expiry().map(|()| reply)
+    }
+
+    /// Ends the program as soon as it is clear that a key will expire before its watch is checked, so that time is left for
+    /// another run. The parts of a large program may need as long as the program itself.
+    fn check_expiry(&self) -> Result<(), Cut> {
+        let (view, Conditions { now_ms, is_time_stopped, .. }) = (&self.keys.source, self.conditions);
+        let left = Duration::from_millis(view.first_expiry_ms.saturating_sub(now_ms));
+        let staging = if view.is_large() { self.time_limit } else { Duration::ZERO };
+        let is_near = !is_time_stopped && left <= self.time_limit.saturating_add(staging);
+        if is_near && left <= (self.elapsed)().saturating_add(staging) { Err(Cut::NotAlone) } else { Ok(()) }
     }
 
     fn denial(&self, spec: &'static CommandSpec, args: &[Bytes]) -> Option<Denial> {

@@ -14,7 +14,7 @@ use super::host::{Cut, Host};
 use super::request::{self, Caller, LACKS_TEXT, NO_FUNCTION, NO_SCRIPT, Naming};
 use super::texts::Texts;
 use super::view::View;
-use super::{Conditions, Control, Done, Executed, PROVISIONAL, Ran, Task, library, too_large};
+use super::{Conditions, Control, Done, Executed, PROVISIONAL, Ran, Task, library};
 use crate::access::User;
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::directive::{self, Space};
@@ -39,6 +39,7 @@ pub struct Runner {
     interpreter: Interpreter,
     texts: Texts,
     time_limit: Duration,
+    memory_bytes: usize,
     receivers: Box<Receivers>,
 }
 
@@ -63,10 +64,17 @@ enum Failure {
 }
 
 impl Runner {
-    /// Creates a runner whose programs may each take `time_limit`, and whose scripts `memory_bytes`.
+    /// Creates a runner whose programs may each take `time_limit`, and whose scripts `memory_bytes`. Their writes and the
+    /// names of their keys may take as much again.
     pub fn new(time_limit: Duration, memory_bytes: usize, receivers: Box<Receivers>) -> Runner {
         let limits = Limits { time: time_limit, memory_bytes, ..Limits::default() };
-        Runner { interpreter: Interpreter::new(limits), texts: Texts::default(), time_limit, receivers }
+        Runner {
+            interpreter: Interpreter::new(limits),
+            texts: Texts::default(),
+            time_limit,
+            memory_bytes,
+            receivers,
+        }
     }
 
     /// Runs the first programs of a task, at least one. `elapsed` returns the time since the call. May block.
@@ -75,17 +83,21 @@ impl Runner {
         for position in 0..task.programs.len() {
             task.control.position.store(position, Ordering::Relaxed);
             let (ran, changes) = self.run_program(&task, position, elapsed);
-            if let Some(changes) = changes {
+            let entry_bytes = if let Ran::Executed(executed) = &ran { executed.entry_bytes() } else { 0 };
+            // No program builds on one that is staged in parts.
+            let goes_on =
+                !matches!(ran, Ran::Again | Ran::Alone) && entry_bytes <= task.conditions.entry_bytes_max;
+            if let Some(changes) = changes.filter(|_| goes_on) {
                 task.overlay.extend(changes.records());
             }
-            let goes_on = !matches!(ran, Ran::Again);
-            bytes += if let Ran::Executed(executed) = &ran { executed.entry_bytes() } else { 0 };
+            bytes += entry_bytes;
             results.push(ran);
             if !goes_on || bytes + task.overlay.bytes() > TASK_BYTES_MAX || elapsed() >= SLICE {
                 break;
             }
         }
-        Done { shard: task.shard, first_version: task.first_version, results, overlay: Some(task.overlay) }
+        let Task { shard, first_version, overlay, permit, .. } = task;
+        Done { shard, first_version, results, overlay: Some(overlay), permit }
     }
 
     fn run_program(
@@ -148,17 +160,18 @@ impl Runner {
         last: Option<&Value>,
     ) -> Result<(Executed, Changes), Failure> {
         let (begun, task) = ((run.elapsed)(), run.task);
-        let now_ms = task.conditions.now_ms + u64::try_from(begun.as_millis()).unwrap_or(0);
+        let passed = if task.conditions.is_time_stopped { Duration::ZERO } else { begun };
+        let now_ms = task.conditions.now_ms + u64::try_from(passed.as_millis()).unwrap_or(0);
         let conditions = Conditions { now_ms, ..task.conditions };
-        let Conditions { ahead_ms, applied_ms, level, value_bytes_max, .. } = conditions;
+        let Conditions { ahead_ms, level, value_bytes_max, .. } = conditions;
         let (space, slot) = (Space::of(run.program), run.program.slot);
         let slots = Some(SlotRange { first: slot, last: slot });
         let terms = Terms { space, slots, index: run.version, now_ms, ahead_ms, level, value_bytes_max };
         // Rules that cannot be read allow nothing.
         let parse = || std::str::from_utf8(run.caller.rules).ok().and_then(|rules| User::parse(rules).ok());
         let user = (!run.caller.rules.is_empty()).then(|| parse().unwrap_or_default());
-        let end_ms = now_ms.saturating_add(u64::try_from(self.time_limit.as_millis()).unwrap_or(u64::MAX));
-        let view = View::new(task.engine.as_ref(), &task.overlay, (now_ms, end_ms), applied_ms);
+        let time_limit_ms = u64::try_from(self.time_limit.as_millis()).unwrap_or(u64::MAX);
+        let view = View::new(task, conditions, time_limit_ms, self.memory_bytes);
         let mut host = Host {
             keys: Keys::new(view, terms),
             conditions,
@@ -186,6 +199,7 @@ impl Runner {
             Err(Cut::Unreadable(error)) if !view.has_read_overlay => {
                 return Err(Failure::Other(Ran::Unreadable { why: error.to_string(), valid_until_ms }));
             }
+            Err(Cut::NotAlone) => return Err(Failure::Other(Ran::Alone)),
             Err(Cut::Overlaid | Cut::Unreadable(_)) => return Err(Failure::Other(Ran::Again)),
         };
         let mut watched = run.program.watched.clone();
@@ -198,8 +212,10 @@ impl Runner {
         let (writes, adds_data) = (host.writes, host.adds_data);
         let executed =
             Executed { watched, writes, adds_data, time_ms: now_ms, ahead_ms, replies, valid_until_ms };
-        if !executed.writes.is_empty() && executed.entry_bytes() > conditions.entry_bytes_max {
-            return Err(Failure::Stopped(position, too_large(conditions.entry_bytes_max)));
+        if !executed.writes.is_empty() {
+            conditions
+                .check_entry(executed.entry_bytes())
+                .map_err(|error| Failure::Stopped(position, error))?;
         }
         Ok((executed, changes))
     }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use foldhash::quality::RandomState;
 use net::protocol::Watched;
 
+use super::{Conditions, Permit, Task};
 use crate::machine::command::{Record, STORED_KEY_PREFIX_BYTES, StoredKey};
 use crate::machine::{ReadError, Source};
 use crate::store::young::Key;
@@ -18,8 +19,6 @@ use crate::store::{KeyVisitor, Lookup, ReadTier, StorageEngine};
 
 /// Memory of a key in a map, in addition to its bytes.
 const OVERHEAD_BYTES: usize = 96;
-/// Limit on the memory of the keys that one program has read.
-pub(super) const READ_BYTES_MAX: usize = 32 << 20;
 
 /// The changes of scripts whose entries may not be applied yet: stored keys with their records.
 #[derive(Debug, Default)]
@@ -54,10 +53,12 @@ impl Overlay {
 /// Reasons why a view gives no answer.
 #[derive(Debug)]
 pub(super) enum Unseen {
-    /// The answer would depend on the overlay or on an expiry during the script, and no watch could check it.
+    /// The answer would depend on the overlay, and no watch could check it.
     Overlaid,
-    /// The program has exceeded [`READ_BYTES_MAX`].
-    TooManyKeys,
+    /// See [`Ran::Alone`](super::Ran::Alone).
+    NotAlone,
+    /// The program's keys and writes have exceeded this limit.
+    TooLarge(usize),
     Failed(ReadError),
 }
 
@@ -71,39 +72,67 @@ impl From<ReadError> for Unseen {
 pub(super) struct View<'a> {
     engine: &'a dyn StorageEngine,
     overlay: &'a Overlay,
-    now_ms: u64,
-    applied_ms: u64,
+    permit: &'a Permit,
+    conditions: Conditions,
     /// The stored keys that were read, with their versions; 0 for a key without a visible value.
     read: BTreeMap<Vec<u8>, u64>,
     /// The listed keys that expire until `end_ms`, when the script's time is over.
     expiring: BTreeSet<Vec<u8>>,
     end_ms: u64,
+    /// The first expiry of a value in `read`.
+    pub first_expiry_ms: u64,
     pub read_bytes: usize,
+    /// The memory of the noted keys and of the program's writes, and its limit.
+    held_bytes: usize,
+    held_bytes_max: usize,
     pub has_read_overlay: bool,
     /// See [`Executed::valid_until_ms`](super::Executed::valid_until_ms).
     pub valid_until_ms: u64,
 }
 
 impl<'a> View<'a> {
+    /// Returns the view of a program that may take `time_limit_ms`.
     pub fn new(
-        engine: &'a dyn StorageEngine,
-        overlay: &'a Overlay,
-        (now_ms, end_ms): (u64, u64),
-        applied_ms: u64,
+        task: &'a Task,
+        conditions: Conditions,
+        time_limit_ms: u64,
+        held_bytes_max: usize,
     ) -> View<'a> {
-        let read = BTreeMap::new();
+        let passing_ms = if conditions.is_time_stopped { 0 } else { time_limit_ms };
         View {
-            engine,
-            overlay,
-            now_ms,
-            applied_ms,
-            read,
+            engine: task.engine.as_ref(),
+            overlay: &task.overlay,
+            permit: &task.permit,
+            conditions,
+            read: BTreeMap::new(),
             expiring: BTreeSet::new(),
-            end_ms,
+            end_ms: conditions.now_ms.saturating_add(passing_ms),
+            first_expiry_ms: u64::MAX,
             read_bytes: 0,
+            held_bytes: 0,
+            held_bytes_max,
             has_read_overlay: false,
             valid_until_ms: u64::MAX,
         }
+    }
+
+    /// Counts memory that stays in use until the program is in the log.
+    pub fn hold(&mut self, bytes: usize) -> Result<(), Unseen> {
+        self.held_bytes += bytes;
+        if self.held_bytes > self.held_bytes_max {
+            return Err(Unseen::TooLarge(self.held_bytes_max));
+        }
+        if self.is_large() && !self.permit.take() { Err(Unseen::NotAlone) } else { Ok(()) }
+    }
+
+    /// True if the program probably exceeds one entry.
+    pub fn is_large(&self) -> bool {
+        self.held_bytes > self.conditions.entry_bytes_max
+    }
+
+    fn hold_key(&mut self, stored_key: &[u8]) -> Result<(), Unseen> {
+        self.read_bytes += stored_key.len() + OVERHEAD_BYTES;
+        self.hold(stored_key.len() + OVERHEAD_BYTES)
     }
 
     /// Returns the keys that were read.
@@ -118,10 +147,12 @@ impl<'a> View<'a> {
     /// Notes the first version that a key had. A later one differs only after an expiry, and then the watch fails.
     fn note(&mut self, stored_key: &[u8], stored: Option<&[u8]>) -> Result<(), Unseen> {
         let record = stored.map(Record::parse).transpose().map_err(ReadError::from)?;
-        let version = record.filter(|record| record.is_visible(self.now_ms)).map_or(0, Record::version);
-        self.read.insert(stored_key.to_vec(), version);
-        self.read_bytes += stored_key.len() + OVERHEAD_BYTES;
-        if self.read_bytes > READ_BYTES_MAX { Err(Unseen::TooManyKeys) } else { Ok(()) }
+        let record = record.filter(|record| record.is_visible(self.conditions.now_ms));
+        if let Some(expiry_ms @ 1..) = record.map(Record::expiry_ms) {
+            self.first_expiry_ms = self.first_expiry_ms.min(expiry_ms);
+        }
+        self.read.insert(stored_key.to_vec(), record.map_or(0, Record::version));
+        self.hold_key(stored_key)
     }
 }
 
@@ -143,7 +174,7 @@ impl Source for View<'_> {
             },
         };
         if stored.is_none() && self.expiring.contains(stored_key) {
-            return Err(Unseen::Overlaid);
+            return Err(Unseen::NotAlone);
         }
         if StoredKey::parse(stored_key).is_ok() && !self.read.contains_key(stored_key) {
             self.note(stored_key, stored.as_deref())?;
@@ -155,28 +186,30 @@ impl Source for View<'_> {
         if !self.overlay.is_empty() {
             return Err(Unseen::Overlaid);
         }
-        let (engine, mut found) = (self.engine, Vec::new());
+        let (engine, mut found, mut held) = (self.engine, Vec::new(), Ok(()));
         let mut noting = |key: &[u8], value: Option<&[u8]>| {
             let expiry_ms = value.and_then(|value| Record::parse(value).ok()).map_or(0, Record::expiry_ms);
-            if self.now_ms < expiry_ms && expiry_ms <= self.end_ms && !self.expiring.contains(key) {
+            if self.conditions.now_ms < expiry_ms && expiry_ms <= self.end_ms && !self.expiring.contains(key)
+            {
                 found.push(key.to_vec());
-                self.read_bytes += key.len() + OVERHEAD_BYTES;
+                held = self.hold_key(key);
             }
-            if self.read_bytes > READ_BYTES_MAX { ControlFlow::Break(()) } else { visit(key, value) }
+            if held.is_err() { ControlFlow::Break(()) } else { visit(key, value) }
         };
         engine.visit_keys(start, end, &mut noting).map_err(ReadError::from)?;
+        held?;
         for key in self.expiring.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end))) {
             if matches!(engine.get(key, ReadTier::All).map_err(ReadError::from)?, Lookup::Missing) {
-                return Err(Unseen::Overlaid);
+                return Err(Unseen::NotAlone);
             }
         }
         self.expiring.extend(found);
-        if self.read_bytes > READ_BYTES_MAX { Err(Unseen::TooManyKeys) } else { Ok(()) }
+        Ok(())
     }
 
     fn has_expired(&mut self, expiry_ms: u64, now_ms: u64) -> Result<bool, Unseen> {
         // If this time has passed, the reply must wait until the log says so.
-        if expiry_ms > self.applied_ms {
+        if expiry_ms > self.conditions.applied_ms {
             self.valid_until_ms = self.valid_until_ms.min(expiry_ms);
         }
         Ok(expiry_ms <= now_ms)

@@ -66,6 +66,8 @@ pub(crate) struct ShardClock {
     due_ms: u64,
     /// The actual difference, if it is another one, and the time since which it has been so.
     off: Option<(i64, Nanos)>,
+    /// The stamp of all entries while a script runs alone: see `core::scripts`.
+    pub stopped_ms: Option<u64>,
     /// The last entry that this replica stamped as a leader.
     stamped: Option<Stamped>,
     /// The last entry whose stamp is known only once it is applied.
@@ -207,7 +209,20 @@ impl Replica {
     pub fn stamp(&mut self, clock: Clock) -> Option<u64> {
         let knows_stamps = self.raft.applied() >= self.clock.unread_stamps;
         let may_stamp = self.knows_its_log() || (knows_stamps && self.clock.is_known());
-        may_stamp.then(|| self.clock.settle(clock))
+        may_stamp.then(|| self.clock.stopped_ms.unwrap_or_else(|| self.clock.settle(clock)))
+    }
+
+    /// Proposes an entry with the present time, and returns its index. No entry has a later time until [`Self::resume_time`].
+    pub fn stop_time(&mut self, clock: Clock) -> Option<Index> {
+        let index = self.propose_time(clock)?;
+        self.clock.stopped_ms = self.clock.stamped.map(|last| last.time_ms);
+        Some(index)
+    }
+
+    /// Lets the time of the log pass again, and proposes the entry for which reads may be waiting.
+    pub fn resume_time(&mut self, clock: Clock) {
+        self.clock.stopped_ms = None;
+        self.propose_time(clock);
     }
 
     /// Takes over the shard's time from a message, if it comes from the leader or this replica does not know the
@@ -252,13 +267,15 @@ impl Replica {
         let term = self.raft.term();
         match self.clock.stamped.filter(|last| last.term == term && last.time_ms >= time_ms) {
             Some(last) if self.raft.is_leader() => Some(last.index),
+            // The read is repeated after each entry, until the time passes again.
+            _ if self.clock.stopped_ms.is_some() => Some(self.raft.next_index()),
             _ => self.propose_time(clock),
         }
     }
 
     /// Proposes an entry that only advances the state machine's clock and removes expired values.
     pub fn propose_time(&mut self, clock: Clock) -> Option<Index> {
-        if !self.raft.is_leader() {
+        if !self.raft.is_leader() || self.clock.stopped_ms.is_some() {
             return None;
         }
         self.note_leadership();

@@ -7,14 +7,17 @@ use net::protocol::{Program, Request, SessionStamp};
 use net::types::RequestId;
 use raft::{Index, Nanos, Term};
 
+use super::staging::Staging;
 use crate::core::{Origin, ReplicaId};
-use crate::scripting::{Control, Overlay};
+use crate::scripting::{Control, Overlay, Permit};
 
 /// Limit on the programs of a batch.
 const BATCH_MAX: usize = 256;
 /// A chain ends at this size of its overlay, or at this number of entries.
 const OVERLAY_BYTES_MAX: usize = 4 << 20;
 const CHAIN_ENTRIES_MAX: usize = 16 << 10;
+/// After this many runs without a result, a job runs alone. The first is often lost through another job of the chain.
+const LOST_RUNS_MAX: u8 = 2;
 
 /// A request with scripts.
 pub(super) struct Job {
@@ -27,6 +30,18 @@ pub(super) struct Job {
     pub log_end: Index,
     pub deadline: Nanos,
     pub bytes: u64,
+    pub lost_runs: u8,
+}
+
+impl Job {
+    /// Counts a run without a result. If its cause `persists`, the next run is alone.
+    pub fn after_lost_run(self, persists: bool) -> Job {
+        Job { lost_runs: if persists { LOST_RUNS_MAX } else { self.lost_runs.saturating_add(1) }, ..self }
+    }
+
+    fn runs_alone(&self) -> bool {
+        self.lost_runs >= LOST_RUNS_MAX
+    }
 }
 
 /// A job whose entry is in the log. It runs again if a watch fails.
@@ -47,6 +62,11 @@ pub(super) struct Latch {
     pub barrier: Index,
     /// The first version of the batch's task, and its control.
     pub running: Option<(u64, Arc<Control>)>,
+    pub staging: Option<Staging>,
+    /// The core's permit, while a job needs it and no task has it.
+    pub permit: Option<Permit>,
+    /// True if the chain is one job that runs alone. All slots are latched, and the time of the log is stopped.
+    pub is_alone: bool,
     pub proposed: VecDeque<Proposed>,
     /// The slots of the chain.
     slots: BTreeSet<u16>,
@@ -74,6 +94,9 @@ impl Latch {
             batch: Vec::new(),
             barrier: Index::ZERO,
             running: None,
+            staging: None,
+            permit: None,
+            is_alone: false,
             proposed: VecDeque::new(),
             slots: BTreeSet::new(),
             overlay: Overlay::default(),
@@ -87,7 +110,8 @@ impl Latch {
     }
 
     pub fn is_idle(&self) -> bool {
-        self.queue.is_empty() && self.batch.is_empty() && self.proposed.is_empty() && self.held.is_empty()
+        let has_jobs = !self.queue.is_empty() || !self.batch.is_empty() || self.staging.is_some();
+        !has_jobs && self.proposed.is_empty() && self.held.is_empty()
     }
 
     /// True if a write of this slot must wait.
@@ -104,7 +128,8 @@ impl Latch {
                 self.batch.iter_mut().chain(&mut self.queue).find(|it| write(it) == write(&job))
         {
             let earlier = (known.origin, known.id);
-            *known = Job { program: known.program.clone(), bytes: known.bytes, ..job };
+            *known =
+                Job { program: known.program.clone(), bytes: known.bytes, lost_runs: known.lost_runs, ..job };
             return Some(earlier);
         }
         self.bytes += job.bytes;
@@ -131,8 +156,13 @@ impl Latch {
     /// True if the next batch must not continue the chain. A batch that waits already does not give way to held writes.
     pub fn must_end_chain(&self) -> bool {
         let is_long = self.overlay.bytes() > OVERLAY_BYTES_MAX || self.versions.len() > CHAIN_ENTRIES_MAX;
-        self.is_spoiled
-            || (self.batch.is_empty() && (is_long || self.proposed.is_empty() || !self.held.is_empty()))
+        let is_over = is_long || self.proposed.is_empty() || self.is_alone || self.is_next_alone();
+        self.is_spoiled || (self.batch.is_empty() && (is_over || !self.held.is_empty()))
+    }
+
+    /// True if the first job of the queue must run alone.
+    pub fn is_next_alone(&self) -> bool {
+        self.queue.front().is_some_and(Job::runs_alone)
     }
 
     /// Ends the chain, and returns its batch to the queue. No task may be running.
@@ -142,6 +172,7 @@ impl Latch {
         self.slots.clear();
         self.versions.clear();
         (self.overlay, self.is_spoiled) = (Overlay::default(), false);
+        (self.permit, self.is_alone) = (None, false);
     }
 
     /// Moves jobs from the queue to the batch, and latches their slots. Returns true if the barrier must move to the end
@@ -149,7 +180,7 @@ impl Latch {
     pub fn fill_batch(&mut self) -> bool {
         let (is_new, mut moves) = (self.batch.is_empty(), false);
         while self.batch.len() < BATCH_MAX
-            && let Some(job) = self.queue.front()
+            && let Some(job) = self.queue.front().filter(|job| !job.runs_alone() && !self.is_alone)
         {
             let slot = job.program.slot;
             if self.has_other_writes && !self.slots.contains(&slot) {

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use net::protocol::{Access, Answer, Op, Refusal, Request, WriteConsistency};
+use net::protocol::{Access, Answer, Op, Program, Refusal, Request, WriteConsistency};
 
 use super::latch::{Job, Latch, Proposed};
+use crate::cluster::level;
 use crate::core::{Core, Effect};
-use crate::scripting::{Done, Executed, PROVISIONAL, Ran, too_large};
+use crate::scripting::{Done, Executed, PROVISIONAL, Permit, Ran, too_large};
 
 impl Core {
     /// Takes back the replies of this turn that say that the watch of a script has failed, and queues the scripts again.
@@ -20,7 +21,7 @@ impl Core {
                 latches.values_mut().find_map(|latch| Some((latch.proposed.iter().position(is_its)?, latch)));
             if let Some((at, latch)) = failed {
                 let Proposed { job, .. } = latch.proposed.remove(at).expect("just found");
-                latch.queue.push_front(job);
+                latch.queue.push_front(job.after_lost_run(false));
                 latch.is_spoiled = true;
                 self.effects.remove(position);
             }
@@ -34,6 +35,7 @@ impl Core {
         done.heed_kill(&control);
         latch.is_spoiled |= done.overlay.is_none();
         latch.overlay = done.overlay.unwrap_or_default();
+        latch.permit = Some(done.permit);
         let (mut results, mut again) = (done.results.into_iter(), Vec::new());
         for (job, version) in std::mem::take(&mut latch.batch).into_iter().zip(done.first_version..) {
             match results.next() {
@@ -42,6 +44,7 @@ impl Core {
             }
         }
         again.into_iter().rev().for_each(|job| latch.queue.push_front(job));
+        latch.permit.take_if(|_| latch.staging.is_none());
     }
 
     /// Returns the job if it must run again.
@@ -54,7 +57,7 @@ impl Core {
             return None;
         }
         let replica = self.shards.replica_mut(shard);
-        let now_ms = replica.clock.read(clock);
+        let now_ms = replica.clock.stopped_ms.unwrap_or_else(|| replica.clock.read(clock));
         let is_stopped = matches!(ran, Ran::Stopped(_));
         let executed = match ran {
             Ran::Executed(executed) => executed,
@@ -64,9 +67,9 @@ impl Core {
                 self.answer_job(latch, &job, Err(Refusal::Internal { why }));
                 return None;
             }
-            Ran::Again | Ran::Unreadable { .. } => {
+            Ran::Again | Ran::Alone | Ran::Unreadable { .. } => {
                 latch.is_spoiled = true;
-                return Some(job);
+                return Some(job.after_lost_run(matches!(ran, Ran::Alone)));
             }
         };
         // Only the session knows whether an earlier attempt has written.
@@ -87,15 +90,21 @@ impl Core {
         if executed.entry_bytes() <= bytes_max {
             return self.propose_job(latch, job, version, executed);
         }
-        if is_retry {
+        latch.is_spoiled = true;
+        if executed.writes.is_empty() && !is_retry {
+            // A long reply should stay out of the log. After one more entry, it will need none.
+            self.shards.replica_mut(shard).propose_time(clock);
+            self.shards.note_activity(shard, self.now);
+            return Some(job.after_lost_run(false));
+        }
+        if clock.level < level::REDIS_LIMITS {
             let stopped = Executed::stopped(&job.program, &too_large(bytes_max));
             return self.propose_job(latch, job, version, stopped);
         }
-        // A long reply does not fit into the log. After one more entry, it will need none.
-        self.shards.replica_mut(shard).propose_time(clock);
-        self.shards.note_activity(shard, self.now);
-        latch.is_spoiled = true;
-        Some(job)
+        if !latch.permit.as_ref().is_some_and(Permit::take) {
+            return Some(job.after_lost_run(true));
+        }
+        self.propose_job(latch, job, version, executed)
     }
 
     /// Returns the job if it has read a change that is not in the log.
@@ -113,30 +122,58 @@ impl Core {
                     latch.versions.binary_search_by_key(&watched.version, |(version, _)| *version)
                 else {
                     latch.is_spoiled = true;
-                    return Some(job);
+                    return Some(job.after_lost_run(false));
                 };
                 watched.version = latch.versions[found].1.0;
             }
         }
         let (shard, may_run_again) = (latch.replica.shard, executed.replies.is_some());
-        let adds_data = executed.adds_data;
-        let mut program = executed.into_entry(&job.program);
-        job.stamp.into_iter().for_each(|stamp| program.set_stamp(stamp));
-        let op = Op::Execute { program, consistency: Access::Write(WriteConsistency::Strong) };
-        let request = Request { id: job.id, shard, epoch: self.map.epoch, namespace: 0, op };
+        let (adds_data, is_large) = (executed.adds_data, executed.entry_bytes() > self.entry_bytes_max());
+        let request = self.request_of(shard, &job, executed.into_entry(&job.program));
         let admitted = if adds_data { self.admit_data(&request) } else { Ok(()) };
-        if let Err(refusal) = admitted.and_then(|()| self.propose_scripted(job.origin, &request)) {
+        let Op::Execute { program, .. } = request.op else { unreachable!("a script becomes a program") };
+        let proposed = match admitted {
+            Ok(()) if is_large => {
+                self.begin_staging(latch, job, program, may_run_again);
+                return None;
+            }
+            admitted => admitted.and_then(|()| self.propose_entry(shard, &job, program)),
+        };
+        if let Err(refusal) = proposed {
             latch.is_spoiled = true;
             self.answer_job(latch, &job, Err(refusal));
             return None;
         }
-        let index = self.shards.replica(shard).raft.last_index();
         if may_run_again {
-            latch.versions.push((version, index));
+            latch.versions.push((version, self.shards.replica(shard).raft.last_index()));
+        }
+        self.note_proposed(latch, job, may_run_again);
+        None
+    }
+
+    pub(super) fn propose_entry(
+        &mut self,
+        shard: u32,
+        job: &Job,
+        mut program: Program,
+    ) -> Result<(), Refusal> {
+        job.stamp.into_iter().for_each(|stamp| program.set_stamp(stamp));
+        let request = self.request_of(shard, job, program);
+        self.propose_scripted(job.origin, &request)
+    }
+
+    /// Keeps the job of the last entry if it `may_run_again`.
+    pub(super) fn note_proposed(&mut self, latch: &mut Latch, job: Job, may_run_again: bool) {
+        if may_run_again {
+            let index = self.shards.replica(latch.replica.shard).raft.last_index();
             latch.proposed.push_back(Proposed { index, term: latch.term, job });
         } else {
             latch.bytes -= job.bytes;
         }
-        None
+    }
+
+    fn request_of(&self, shard: u32, job: &Job, program: Program) -> Request {
+        let op = Op::Execute { program, consistency: Access::Write(WriteConsistency::Strong) };
+        Request { id: job.id, shard, epoch: self.map.epoch, namespace: 0, op }
     }
 }

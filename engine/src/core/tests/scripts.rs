@@ -1,5 +1,8 @@
 //! Tests of scripts on a whole cluster. The tests run the tasks themselves, so they choose what happens in between.
 
+mod expiry;
+mod large;
+
 use std::time::Duration;
 
 use net::protocol::{Access, Program, ProgramCommand, SessionStamp, Watched};
@@ -44,20 +47,25 @@ fn eval(text: &str) -> Program {
     scripts(false, &[&["EVAL", text, "0"]])
 }
 
+fn key_of_other_slot() -> String {
+    (0..).map(|number| format!("k{number}")).find(|key| shard_of(key) == SHARD).expect("a key")
+}
+
 fn is_error(reply: &Value, words: &str) -> bool {
     matches!(reply, Value::Error(text) if text.contains(words))
 }
 
 impl Scene {
     fn new() -> Scene {
-        let mut cluster = Cluster::at_level(level::REDIS_TYPES);
+        let runner = Runner::new(Duration::from_millis(200), 32 << 20, Box::new(|_, _| 3));
+        Scene { runner, ..Scene::at_level(level::REDIS_TYPES) }
+    }
+
+    fn at_level(level: Level) -> Scene {
+        let mut cluster = Cluster::at_level(level);
         cluster.pass(20_000);
         let leader = cluster.leader(SHARD).expect("a leader");
-        Scene {
-            cluster,
-            leader,
-            runner: Runner::new(Duration::from_millis(200), 32 << 20, Box::new(|_, _| 3)),
-        }
+        Scene { cluster, leader, runner: Runner::new(Duration::from_secs(60), 32 << 20, Box::new(|_, _| 3)) }
     }
 
     fn ask(&mut self, program: Program) -> RequestId {
@@ -141,7 +149,7 @@ fn plain_write_waits_for_the_running_batch_only() {
     let first = scene.ask(eval(COUNT));
     let done = scene.run().expect("a task");
     let (later, held) = (scene.ask(eval(COUNT)), scene.ask(program(None, &[&["INCRBY", "n", "10"]])));
-    let other = (0..).map(|number| format!("k{number}")).find(|key| shard_of(key) == SHARD).expect("a key");
+    let other = key_of_other_slot();
     assert_eq!(
         replies(scene.cluster.do_at_shard(SHARD, execute(&other, WRITE, &[&["INCR", &other]]))).len(),
         1

@@ -25,7 +25,7 @@ use super::{
     FLAG_PROGRAM, FLAG_ROUTE, FLAG_SESSION, FLAG_SINCE, FLAG_WORK_BOUND, FORMAT, HEADER_BYTES, KeyPlace,
     SESSION_BYTES, SINCE_BYTES, Session,
 };
-use crate::cluster::level::REDIS_TYPES;
+use crate::cluster::level::{REDIS_LIMITS, REDIS_TYPES};
 use crate::machine::directive::{self, Space};
 
 const ROUTE_BYTES: usize = 6;
@@ -88,7 +88,7 @@ pub(in crate::machine) struct Route {
 
 /// The parts of a program that exist from level 6 on.
 #[derive(Clone, Copy, Debug, Default)]
-struct Extras {
+pub(super) struct Extras {
     space: Space,
     session: Option<Session>,
     route: Option<Route>,
@@ -135,6 +135,17 @@ impl<'a> Program<'a> {
     pub(in crate::machine) fn commands_in(&self, payload: &Bytes) -> impl Iterator<Item = (u8, Vec<Bytes>)> {
         let shared = |args: Vec<&[u8]>| args.into_iter().map(|arg| payload.slice_ref(arg)).collect();
         self.commands().map(move |(namespace, args)| (namespace, shared(args)))
+    }
+
+    /// Returns the length of the staged payload for which this program stands, if it is the last entry of a large script.
+    pub(in crate::machine) fn staged_bytes(&self) -> Option<usize> {
+        let mut cursor = Cursor { payload: self.payload, at: self.commands_at };
+        let is_last = self.level >= REDIS_LIMITS
+            && self.commands == 1
+            && cursor.take_command_header().ok()?.1 == 2
+            && cursor.take_arg().ok()?.0 == directive::SCRIPTED;
+        let length = is_last.then(|| cursor.take_arg())?.ok()?.0;
+        usize::try_from(u64::from_le_bytes(length.try_into().ok()?)).ok()
     }
 
     /// Returns the arguments that are compressed values, in the order of their addresses.
@@ -202,8 +213,16 @@ pub(crate) fn request_bytes(program: &net::protocol::Program) -> usize {
         version: it.version,
     });
     // The directive of a session is longer than the session in a header.
-    let commands = program.commands.iter().map(|it| NewCommand { namespace: it.namespace, args: &it.args });
-    ROUTE_BYTES + program_bytes(watched, commands)
+    ROUTE_BYTES + program_bytes(watched, program.commands.iter().map(new_command))
+}
+
+pub(super) fn new_watched(watched: &net::protocol::Watched) -> NewWatched<'_> {
+    let place = KeyPlace { namespace: watched.namespace, slot: slot_of(&watched.key) };
+    NewWatched { place, key: &watched.key, version: watched.version }
+}
+
+pub(super) fn new_command(command: &net::protocol::ProgramCommand) -> NewCommand<'_> {
+    NewCommand { namespace: command.namespace, args: &command.args }
 }
 
 /// Encodes a client's program for a shard with these `slots`. Its `session` and the slots are left out below level 6.
@@ -219,17 +238,11 @@ pub(crate) fn encode_request(
         }
         false => Extras::default(),
     };
-    let watched = program.watched.iter().map(|it| NewWatched {
-        place: KeyPlace { namespace: it.namespace, slot: slot_of(&it.key) },
-        key: &it.key,
-        version: it.version,
-    });
     let (directives, others) = directive::split(program);
     let is_logged = |name: &[u8]| name != directive::SESSION && name != directive::CALLER;
     let commands = directives.iter().filter(|it| is_logged(&it.args[0])).chain(others);
-    let commands: SmallVec<[_; 4]> =
-        commands.map(|it| NewCommand { namespace: it.namespace, args: &it.args }).collect();
-    encode_with(stamp, extras, watched, commands.iter().copied())
+    let commands: SmallVec<[_; 4]> = commands.map(new_command).collect();
+    encode_with(stamp, extras, program.watched.iter().map(new_watched), commands.iter().copied())
 }
 
 fn encode_with<'a>(
@@ -255,33 +268,28 @@ fn encode_with<'a>(
     }
     let mut packed = packed.into_iter().peekable();
     let mut payload = BytesMut::with_capacity(total);
-    put_header(&mut payload, stamp, extras, commands.len());
-    payload.put_u32_le(value_bytes_max);
-    payload.put_u32_le(length32(watched.len()));
-    for it in watched {
-        payload.put_u64_le(it.version);
-        payload.put_u32_le(length32(STORED_KEY_PREFIX_BYTES + it.key.len()));
-        payload.put_u32_le(0);
-        payload.put_slice(&slot_start_in(extras.space, it.place.namespace, it.place.slot));
-        payload.put_slice(it.key);
-    }
+    put_header(&mut payload, stamp, extras, watched.len(), commands.len());
+    watched.for_each(|it| put_watched(&mut payload, extras.space, it));
     for (number, command) in commands.enumerate() {
-        payload.put_u8(command.namespace);
-        payload.put_bytes(0, 3);
-        payload.put_u32_le(length32(command.args.len()));
+        put_command_header(&mut payload, command);
         for (position, arg) in command.args.iter().enumerate() {
             let stored = packed.next_if(|(at, _)| *at == (number, position));
-            let (mark, arg) = stored.as_ref().map_or((0, &arg[..]), |(_, stored)| (ARG_COMPRESSED, stored));
-            assert!(arg.len() < length(ARG_COMPRESSED), "limits are checked when a request is received");
-            payload.put_u32_le(mark | length32(arg.len()));
-            payload.put_slice(arg);
+            put_arg(&mut payload, stored.as_ref().map_or(&arg[..], |(_, stored)| stored), stored.is_some());
         }
     }
     assert_eq!(payload.len(), total, "the size of a payload was computed wrong");
     payload.freeze()
 }
 
-fn put_header(payload: &mut BytesMut, stamp: Stamp, Extras { session, route, .. }: Extras, commands: usize) {
+/// Appends everything before the watched keys, for these numbers of them and of commands.
+pub(super) fn put_header(
+    payload: &mut BytesMut,
+    stamp: Stamp,
+    extras: Extras,
+    watched: usize,
+    commands: usize,
+) {
+    let Extras { session, route, .. } = extras;
     let flags = session.map_or(0, |_| FLAG_SESSION | FLAG_SINCE) | route.map_or(0, |_| FLAG_ROUTE);
     payload.put_u8(FORMAT);
     payload.put_u8(FLAG_PROGRAM | FLAG_WORK_BOUND | flags);
@@ -299,6 +307,30 @@ fn put_header(payload: &mut BytesMut, stamp: Stamp, Extras { session, route, .. 
             payload.put_u16_le(slot);
         }
     }
+    payload.put_u32_le(stamp.value_bytes_max);
+    payload.put_u32_le(length32(watched));
+}
+
+pub(super) fn put_watched(payload: &mut BytesMut, space: Space, watched: NewWatched<'_>) {
+    payload.put_u64_le(watched.version);
+    payload.put_u32_le(length32(STORED_KEY_PREFIX_BYTES + watched.key.len()));
+    payload.put_u32_le(0);
+    payload.put_slice(&slot_start_in(space, watched.place.namespace, watched.place.slot));
+    payload.put_slice(watched.key);
+}
+
+#[inline]
+pub(super) fn put_command_header(payload: &mut BytesMut, command: NewCommand<'_>) {
+    payload.put_u8(command.namespace);
+    payload.put_bytes(0, 3);
+    payload.put_u32_le(length32(command.args.len()));
+}
+
+#[inline]
+pub(super) fn put_arg(payload: &mut BytesMut, arg: &[u8], is_compressed: bool) {
+    assert!(arg.len() < length(ARG_COMPRESSED), "limits are checked when a request is received");
+    payload.put_u32_le(length32(arg.len()) | if is_compressed { ARG_COMPRESSED } else { 0 });
+    payload.put_slice(arg);
 }
 
 /// Returns the positions of the arguments that a command passes on to `Keyspace::put` without looking at their bytes.

@@ -1,0 +1,96 @@
+//! Scripts whose keys expire while they run.
+
+use super::*;
+
+const KEYS: &str = "for i = 1, 200 do redis.call('set', 'p:' .. i, i, 'px', i * 25) end";
+const COUNT_KEYS: &str = "local n = 0 for i = 1, 200 do n = n + redis.call('exists', 'p:' .. i) end return n";
+const DELETE_KEYS: &str = "local n = 0
+    for _, key in ipairs(redis.call('keys', 'p:*')) do n = n + redis.call('del', key) end
+    return n";
+
+impl Scene {
+    /// Returns a scene in which a key expires every 25 ms, for five seconds.
+    fn with_expiring_keys(level: Level) -> Scene {
+        let mut scene = Scene::at_level(level);
+        scene.call(eval(KEYS));
+        scene
+    }
+
+    /// Lets a script lose a run, and returns the task in which it runs alone.
+    fn lose_a_run(&mut self, text: &str) -> (RequestId, Task) {
+        let id = self.ask(eval(text));
+        let (task, calls) = (self.task().expect("a task"), std::cell::Cell::new(0));
+        let done = self.runner.run(task, &|| Duration::from_millis(calls.replace(calls.get() + 5)));
+        assert!(calls.get() < 100, "it ends when the first key has expired");
+        self.finish(done);
+        (id, self.task().filter(|task| task.conditions.is_time_stopped).expect("a task that runs alone"))
+    }
+
+    fn ask_exists(&mut self, key: &str) -> RequestId {
+        let (program, consistency) =
+            (program(None, &[&["EXISTS", key]]), Access::Read(ReadConsistency::Linearizable));
+        let id = self.cluster.ask_shard(self.leader, Op::Execute { program, consistency }, SHARD);
+        self.cluster.settle();
+        id
+    }
+}
+
+#[test]
+fn script_over_expiring_keys_needs_three_runs_at_most() {
+    let large = format!("for i = 1, 9 do redis.call('set', i, ('x'):rep(5e4)) end {COUNT_KEYS}");
+    let (old, new) = (level::REDIS_TYPES, level::REDIS_LIMITS);
+    for (level, text) in [(old, COUNT_KEYS), (old, DELETE_KEYS), (new, DELETE_KEYS), (new, &large)] {
+        let mut scene = Scene::with_expiring_keys(level);
+        let (id, mut runs) = (scene.ask(eval(text)), 0);
+        while let Some(done) = scene.run() {
+            runs += 1;
+            scene.cluster.pass(100);
+            scene.finish(done);
+        }
+        assert!(runs <= 3, "{runs} runs of {text}");
+        assert_eq!(scene.replies(id), [Value::Integer(200 - 4 * (runs - 1))], "{text}");
+    }
+}
+
+#[test]
+fn no_client_sees_an_expiry_before_a_script_that_runs_alone() {
+    let mut scene = Scene::with_expiring_keys(level::REDIS_LIMITS);
+    let (id, task) = scene.lose_a_run(&format!("redis.call('set', 'n', 1) {COUNT_KEYS}"));
+    scene.cluster.pass(500);
+    let key = key_of_other_slot();
+    let lock =
+        scene.cluster.ask(scene.leader, execute(&key, WRITE, &[&["SET", &key, "1", "PX", "300"]]), &key);
+    let (expired, alive) = (scene.ask_exists("p:1"), scene.ask_exists("p:200"));
+    assert_eq!(scene.replies(alive), [Value::Integer(1)]);
+    assert!(scene.answer(expired).is_none() && scene.answer(lock).is_none());
+    let done = scene.runner.run(task, &|| Duration::ZERO);
+    scene.finish(done);
+    let expected = [Value::Integer(200), Value::Integer(0), Value::OK];
+    assert_eq!([id, expired, lock].map(|id| scene.replies(id).remove(0)), expected);
+    let left = replies(scene.cluster.do_at_shard(SHARD, execute(&key, WRITE, &[&["PTTL", &key]])));
+    assert_eq!(left, [Value::Integer(300)], "a held write gets its whole time to live");
+}
+
+#[test]
+fn time_passes_again_however_a_script_ends() {
+    let abandon = |scene: &mut Scene, task: Task| {
+        scene.finish(Done::abandoned(SHARD, task.first_version, 0, Value::error("ERR stuck")));
+    };
+    let depose = |scene: &mut Scene, _: Task| {
+        scene.cluster.cut.push(scene.leader);
+        scene.cluster.pass(3_000);
+        scene.cluster.cut.clear();
+        let leader = scene.leader;
+        scene.cluster.pass_until("it leads again", 60_000, |cluster| cluster.leader(SHARD) == Some(leader));
+        scene.cluster.pass(3_000);
+    };
+    for end in [abandon, depose] {
+        let mut scene = Scene::with_expiring_keys(level::REDIS_LIMITS);
+        let (_, task) = scene.lose_a_run(COUNT_KEYS);
+        end(&mut scene, task);
+        scene.plain(&["SET", "n", "1", "PX", "40"]);
+        scene.cluster.pass(50);
+        let id = scene.ask_exists("n");
+        assert_eq!(scene.replies(id), [Value::Integer(0)]);
+    }
+}
