@@ -185,8 +185,9 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
     let CoreParts { config, map, data, core, disk, store, mesh, listeners, transfers, space, guard, started } =
         parts;
     let inbox = Rc::new(Inbox::default());
-    let limits = wire_limits(&config);
-    let connection = |queue: u64, silence_max| ConnectionConfig {
+    crate::host::command_memory::set_limit(config.command_memory_bytes());
+    let limits = client_limits(&config);
+    let connection = |limits: Limits, queue: u64, silence_max| ConnectionConfig {
         frame_bytes_max: limits.frame_bytes_max,
         write_queue_bytes_max: usize_of(queue),
         silence_max,
@@ -202,7 +203,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
         store,
         clients: Rc::new(Clients::new(
             &mesh,
-            connection(config.limits.connection_bytes_max, CLIENT_SILENCE_MAX),
+            connection(limits, config.limits.connection_bytes_max, CLIENT_SILENCE_MAX),
             limits,
             guard,
             inbox.clone(),
@@ -214,7 +215,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
             map.clone(),
             convert::store_info(&data.dir_status()),
             vote_hold,
-            connection(config.limits.peer_bytes_max, PEER_SILENCE_MAX),
+            connection(wire_limits(&config), config.limits.peer_bytes_max, PEER_SILENCE_MAX),
             inbox.clone(),
         )),
         calls: gateway::Calls::default(),
@@ -245,6 +246,14 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
     let serve_frontend = start_frontends(Gateway::new(driver.clone()));
     driver.spawn_receiver(driver.clone().receive_from_cores(serve_frontend));
     driver.work().await;
+}
+
+/// Like [`wire_limits`], for the client port. A frame has room for the replies of a program, and for a short error in place of
+/// each further reply.
+fn client_limits(config: &Config) -> Limits {
+    let replies = config.command_memory_bytes() / crate::host::command_memory::REPLIES_PART + (16 << 20);
+    let (replies, limits) = (u32::try_from(replies).expect("below 1 GiB"), wire_limits(config));
+    Limits { frame_bytes_max: limits.frame_bytes_max.max(replies), ..limits }
 }
 
 /// Returns the limits of the configuration in the form used by the network protocol.

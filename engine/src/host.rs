@@ -13,6 +13,7 @@
 //!   ring         reads of files through io_uring, many at a time
 //!   background   threads that may take long
 //!   allocator    arenas for the cores
+//!   command_memory   shares the memory for Redis commands between threads
 //!   logging      the log lines of the process
 //!   signals      blocks signals, and waits for them
 //!   notify       reports the state of the service to systemd
@@ -23,6 +24,7 @@ pub mod allocator;
 pub mod background;
 pub mod certificates;
 mod cgroup;
+pub(crate) mod command_memory;
 #[cfg(target_arch = "x86_64")]
 pub mod cpu;
 pub mod descriptors;

@@ -47,6 +47,7 @@ mod cluster_redis_clients;
 mod cluster_redis_dump;
 mod cluster_redis_habits;
 mod cluster_redis_libraries;
+mod cluster_redis_limits;
 mod cluster_redis_once;
 mod cluster_redis_one_shard;
 mod cluster_redis_order;

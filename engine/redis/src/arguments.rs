@@ -10,6 +10,8 @@ use resp::Value;
 pub(crate) enum Halt {
     /// The client made a mistake. The reply is an error with this text.
     Complaint(Cow<'static, str>),
+    /// A value would be longer than RingKV allows, but Redis would accept it. The reply is an error with this text.
+    TooLong(&'static str),
     /// The keyspace returned an error, so there is no reply.
     Keyspace,
 }
@@ -44,6 +46,13 @@ pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wron
 pub(crate) const SYNTAX: &str = "ERR syntax error";
 pub(crate) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 pub(crate) const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
+
+/// Returns the error for a length above the limit on values.
+pub(crate) fn too_long(bytes: usize, text: &'static str) -> Halt {
+    /// Redis' default of `proto-max-bulk-len`.
+    const REDIS_BYTES_MAX: usize = 512 << 20;
+    if bytes <= REDIS_BYTES_MAX { Halt::TooLong(text) } else { Complaint::new(text).into() }
+}
 
 pub(crate) fn syntax() -> Complaint {
     Complaint::new(SYNTAX)

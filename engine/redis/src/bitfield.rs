@@ -63,7 +63,7 @@ fn bitfield(context: &mut Context<'_>) -> Outcome {
     Ok(Value::Array(values))
 }
 
-fn parse(context: &Context<'_>) -> Result<Vec<Operation>, Complaint> {
+fn parse(context: &Context<'_>) -> Result<Vec<Operation>, Halt> {
     let mut operations = Vec::new();
     let mut overflow = Overflow::Wrap;
     let mut rest = &context.args[2..];
@@ -85,7 +85,7 @@ fn parse(context: &Context<'_>) -> Result<Vec<Operation>, Complaint> {
                 overflow = overflow_kind(kind)?;
                 after
             }
-            _ => return Err(syntax()),
+            _ => return Err(syntax().into()),
         };
     }
     Ok(operations)
@@ -99,17 +99,17 @@ fn overflow_kind(kind: &Bytes) -> Result<Overflow, Complaint> {
 }
 
 impl Field {
-    fn parse(context: &Context<'_>, kind: &[u8], offset: &[u8]) -> Result<Field, Complaint> {
+    fn parse(context: &Context<'_>, kind: &[u8], offset: &[u8]) -> Result<Field, Halt> {
         let invalid = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.";
         let (signed, bits) = match word(kind) {
             [b'i', bits @ ..] => (true, bits),
             [b'u', bits @ ..] => (false, bits),
-            _ => return Err(Complaint::new(invalid)),
+            _ => return Err(Complaint::new(invalid).into()),
         };
         let bits = match integer(bits) {
             Some(bits @ 1..=63) => u32::try_from(bits).expect("in range"),
             Some(64) if signed => 64,
-            _ => return Err(Complaint::new(invalid)),
+            _ => return Err(Complaint::new(invalid).into()),
         };
         Ok(Field { signed, bits, offset: bit_offset(context, offset, Some(bits))? })
     }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use resp::Value;
 
-use crate::arguments::{Complaint, Halt, count, integer, integer_argument, is_word, syntax};
+use crate::arguments::{Complaint, Halt, count, integer, integer_argument, is_word, syntax, too_long};
 use crate::execute::{Context, Outcome, commands};
 use crate::keyspace::{ENCODING_RAW, Entry};
 use crate::strings::clamp;
@@ -18,20 +18,18 @@ commands! {
 
 /// Parses the position of a bit, which must lie within the size limit for values. With `field_bits`, `#n` is
 /// the position of the n-th field of that width.
-pub(crate) fn bit_offset(
-    context: &Context<'_>,
-    text: &[u8],
-    field_bits: Option<u32>,
-) -> Result<usize, Complaint> {
+pub(crate) fn bit_offset(context: &Context<'_>, text: &[u8], field_bits: Option<u32>) -> Result<usize, Halt> {
+    const OUT_OF_RANGE: &str = "ERR bit offset is not an integer or out of range";
     let (text, times) = match (text, field_bits) {
         ([b'#', rest @ ..], Some(bits)) => (rest, i64::from(bits)),
         _ => (text, 1),
     };
     let offset =
         integer(text).map(|offset| offset.wrapping_mul(times)).and_then(|at| usize::try_from(at).ok());
-    offset
-        .filter(|offset| offset / 8 < context.keyspace.value_bytes_max())
-        .ok_or(Complaint::new("ERR bit offset is not an integer or out of range"))
+    match offset.ok_or(Complaint::new(OUT_OF_RANGE))? {
+        offset if offset / 8 < context.keyspace.value_bytes_max() => Ok(offset),
+        offset => Err(too_long(offset / 8 + 1, OUT_OF_RANGE)),
+    }
 }
 
 /// Returns a copy of the value, extended with zeros to include the bit at `last_bit`.

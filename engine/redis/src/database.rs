@@ -7,6 +7,7 @@ use resp::Value;
 use crate::arguments::{Complaint, Halt, is_word, syntax};
 use crate::elements::{Budget, Scan, length, scan_reply};
 use crate::execute::{Context, Outcome};
+use crate::held::VALUE;
 use crate::table::wrong_arity;
 use crate::{KeyPage, Message};
 
@@ -74,8 +75,7 @@ fn keys(context: &mut Context<'_>) -> Outcome {
     let (mut found, mut budget) = (Vec::new(), Budget::default());
     each_key(context, scan.count, |context, key| {
         if scan.matches(context, &key)? {
-            budget.take(context, key.len())?;
-            found.push(Value::Bulk(key));
+            found.push(Value::Bulk(budget.keep(context, key, 2 * VALUE)?));
         }
         Ok(true)
     })?;

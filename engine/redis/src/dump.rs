@@ -25,6 +25,7 @@ fn dump(context: &mut Context<'_>) -> Outcome {
     let Some(entry) = context.get_any(&context.args[1])? else { return Ok(Value::Null) };
     context.work(entry.data.len())?;
     if entry.kind() == Kind::String {
+        context.hold(2 * entry.data.len())?;
         return Ok(Value::Bulk(rdb::encode(&entry.data)));
     }
     let mut collection = Collection::decode(context, &entry)?;
@@ -44,6 +45,7 @@ fn dump(context: &mut Context<'_>) -> Outcome {
         kind => {
             put_length(&mut out, collection.len());
             for element in all(context, &mut collection)? {
+                context.hold(2 * (element.key.len() + element.value.len()))?;
                 put_string(&mut out, &element.key);
                 if kind == Kind::Hash {
                     put_string(&mut out, &element.value);

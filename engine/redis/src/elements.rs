@@ -10,38 +10,17 @@ use resp::Value;
 
 use crate::Kind;
 use crate::arguments::{Complaint, Halt, integer, integer_argument, is_word, syntax, word};
-use crate::execute::{Context, Outcome, REPLY_BYTES_MAX};
+use crate::execute::{Context, Outcome};
 use crate::extended::{Extended, Parsed};
 use crate::glob::Matching;
 use crate::head::Collection;
+pub(crate) use crate::held::Budget;
+use crate::held::{ALLOCATION, ELEMENT, ELEMENT_BYTES, VALUE, detached, too_long};
 use crate::set;
 use crate::tree::{Body, Cursor, Element, HASH_BYTES, Tree, unhashed};
 
-/// What an element costs in addition to its bytes. It limits the number of short elements.
-const ELEMENT_BYTES: usize = 16;
-
 /// A page of a scan ends after this many bytes, whatever its COUNT.
 const SCAN_BYTES_MAX: usize = 4 << 20;
-
-/// Counts the bytes of a reply or of a temporary result.
-#[derive(Default)]
-pub(crate) struct Budget(usize);
-
-impl Budget {
-    /// Counts one element, and returns an error above [`REPLY_BYTES_MAX`]. The first element always fits.
-    pub(crate) fn take(&mut self, context: &mut Context<'_>, bytes: usize) -> Result<(), Halt> {
-        let is_first = self.0 == 0;
-        self.0 = self.0.saturating_add(bytes).saturating_add(ELEMENT_BYTES);
-        if self.0 > REPLY_BYTES_MAX && !is_first {
-            return Err(too_long().into());
-        }
-        context.work(ELEMENT_BYTES)
-    }
-}
-
-fn too_long() -> Complaint {
-    Complaint::new("ERR the values exceed the maximum length of a reply")
-}
 
 /// Returns a number of elements as a reply.
 pub(crate) fn length(count: u64) -> Value {
@@ -109,8 +88,9 @@ pub(crate) fn all(context: &mut Context<'_>, collection: &mut Collection) -> Res
 }
 
 /// Returns the keys as parts of a reply.
-pub(crate) fn keys(elements: Vec<Element>) -> Vec<Value> {
-    elements.into_iter().map(|element| Value::Bulk(element.key)).collect()
+pub(crate) fn keys(context: &mut Context<'_>, elements: Vec<Element>) -> Result<Vec<Value>, Halt> {
+    context.hold(elements.len() * VALUE)?;
+    Ok(elements.into_iter().map(|element| Value::Bulk(element.key)).collect())
 }
 
 /// The options of a scan.
@@ -197,15 +177,18 @@ pub(crate) fn hashed_page(
     let first = tree.rank(context, body, &cursor.to_be_bytes()[size_of::<u64>() - HASH_BYTES..])?;
     let mut rest = tree.iter(first..u64::MAX, false);
     let (mut page, mut budget, mut last) = (Vec::new(), Budget::default(), None);
-    while let Some(Element { key, value }) = rest.next(context, body)? {
+    while let Some(Element { key, value }) = rest.next_to_keep(context, body)? {
         let hash = key.iter().take(HASH_BYTES).fold(0, |hash, &byte| hash << 8 | u64::from(byte));
         let bytes = key.len() + value.len();
         // A cursor cannot point between members with the same hash.
-        if (page.len() >= count || budget.0 + bytes > bytes_max) && last.is_some_and(|last| last != hash) {
+        if (page.len() >= count || budget.bytes() + bytes > bytes_max)
+            && last.is_some_and(|last| last != hash)
+        {
             return Ok((hash, page));
         }
         last = Some(hash);
-        budget.take(context, bytes)?;
+        // The page and the reply grow by doubling, and a score becomes a text.
+        budget.take_with(context, bytes, 2 * (ELEMENT + 2 * VALUE + ALLOCATION))?;
         page.push(Element { key: unhashed(&key), value });
     }
     Ok((0, page))
@@ -249,45 +232,71 @@ pub(crate) fn seeded_ranks(
     len: u64,
     count: i64,
 ) -> Result<Vec<u64>, Halt> {
+    /// A rank in the result, and in the set of the chosen ones.
+    const RANK_BYTES: usize = 32;
     let wanted = if count < 0 && len > 0 { count.unsigned_abs() } else { count.unsigned_abs().min(len) };
-    if wanted > (REPLY_BYTES_MAX / ELEMENT_BYTES) as u64 {
+    if context.hold_each(wanted, RANK_BYTES)? as u64 != wanted {
         return Err(too_long().into());
     }
-    context.work(wanted as usize * ELEMENT_BYTES)?;
+    context.work((wanted as usize).saturating_mul(ELEMENT_BYTES))?;
     let mut random = SplitMix64::seed_from_u64(seed);
     let mut below = |bound: u64| random.next_u64() % bound;
     if count < 0 {
         return Ok((0..wanted).map(|_| below(len)).collect());
     }
     // Floyd's algorithm: every subset is equally likely.
-    let mut chosen = BTreeSet::new();
-    for highest in len - wanted..len {
-        if !chosen.insert(below(highest + 1)) {
-            chosen.insert(highest);
+    let mut choose = |insert: &mut dyn FnMut(u64) -> bool| {
+        for highest in len - wanted..len {
+            if !insert(below(highest + 1)) {
+                insert(highest);
+            }
         }
+    };
+    if wanted < len / 16 {
+        let mut chosen = BTreeSet::new();
+        choose(&mut |rank| chosen.insert(rank));
+        return Ok(chosen.into_iter().collect());
     }
-    Ok(chosen.into_iter().collect())
+    let mut is_chosen = vec![false; len as usize];
+    choose(&mut |rank| !std::mem::replace(&mut is_chosen[rank as usize], true));
+    let mut ranks = Vec::with_capacity(wanted as usize);
+    ranks.extend((0..len).filter(|&rank| is_chosen[rank as usize]));
+    Ok(ranks)
 }
 
-/// Returns the elements at some ranks, in the order of `ranks`. The keys of a sorted set keep their scores.
+/// Returns the elements at some ranks, in the order of `ranks`. The keys of a sorted set keep their scores. The values
+/// may be empty unless they are wanted.
 pub(crate) fn pick(
     context: &mut Context<'_>,
     collection: &mut Collection,
     ranks: &[u64],
+    wants_values: bool,
 ) -> Result<Vec<Element>, Halt> {
+    let Collection { trees, body, kind, is_large, .. } = collection;
+    context.hold(ranks.len() * (ELEMENT + size_of::<u64>()))?;
     // In ascending order, each leaf is read once.
     let mut order: Vec<usize> = (0..ranks.len()).collect();
     order.sort_unstable_by_key(|&index| ranks[index]);
     let (mut picked, mut budget) = (vec![Element::default(); ranks.len()], Budget::default());
+    let (mut cursor, is_economical) = (trees[0].iter(0..u64::MAX, false), context.is_economical());
     for same in order.chunk_by(|&a, &b| ranks[a] == ranks[b]) {
-        let element = collection.trees[0].at(context, &mut collection.body, ranks[same[0]])?;
-        let element = match collection.kind {
-            Kind::SortedSet => element,
-            kind => plain(element, kind, collection.is_large),
+        cursor.seek(ranks[same[0]]);
+        let element = match (is_economical, wants_values) {
+            (false, _) => trees[0].at(context, body, ranks[same[0]])?,
+            (true, true) => cursor.next(context, body)?.unwrap_or_default(),
+            (true, false) => {
+                Element { key: cursor.next_key(context, body)?.unwrap_or_default(), value: Bytes::new() }
+            }
         };
-        for &index in same {
-            budget.take(context, element.key.len() + element.value.len())?;
-            picked[index] = element.clone();
+        let Element { key, value } =
+            if *kind == Kind::SortedSet { element } else { plain(element, *kind, *is_large) };
+        let bytes = key.len() + value.len();
+        // Sharing a copy takes another allocation.
+        context.hold(bytes + 2 * ALLOCATION * (1 + usize::from(!value.is_empty())))?;
+        let copies = std::iter::repeat_n(Element { key: detached(key), value: detached(value) }, same.len());
+        for (&index, element) in same.iter().zip(copies) {
+            budget.take_with(context, bytes, 0)?;
+            picked[index] = element;
         }
     }
     Ok(picked)

@@ -60,6 +60,18 @@ impl<K: Keyspace> Keyspace for Erased<'_, K> {
         self.keep(|it| it.work(bytes))
     }
 
+    fn memory_bytes_max(&self) -> Option<usize> {
+        self.inner.memory_bytes_max()
+    }
+
+    fn reserve(&mut self, bytes: usize) -> Result<(), Stopped> {
+        self.keep(|it| it.reserve(bytes))
+    }
+
+    fn exceeds(&mut self, error: &str) -> Result<(), Stopped> {
+        self.keep(|it| it.exceeds(error))
+    }
+
     fn delete(&mut self, namespace: u8, key: &[u8]) -> Result<(), Stopped> {
         self.keep(|it| it.delete(namespace, key))
     }

@@ -5,17 +5,24 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use resp::Value;
 
-use crate::arguments::{Complaint, Halt, Stopped, TOO_LONG, WRONG_TYPE};
+use crate::arguments::{Complaint, Halt, Stopped, TOO_LONG, WRONG_TYPE, too_long};
 use crate::database;
 use crate::erased::Erased;
+use crate::held::{ALLOCATION, Held};
 use crate::table::{CommandSpec, lookup, resolve};
 use crate::{Collections, Entry, Keyspace, Kind};
 use crate::{bitfield, bits, dump, expiry, hash, keys, lcs, list, numbers, set, strings};
 use crate::{export, sort};
 
 /// Limit on the bytes of values in one reply. A command that exceeds it returns an error, instead of a reply
-/// that does not fit any buffer. A single value can always be read.
+/// that does not fit any buffer. A single value can always be read. From feature level 7 on, a shard limits the memory of
+/// commands instead.
 pub const REPLY_BYTES_MAX: usize = 64 << 20;
+
+/// The memory of an open collection, besides its head.
+const COLLECTION_BYTES: usize = 512;
+/// The beginning of the errors of RESTORE for payloads that Redis would accept.
+const CANNOT_RESTORE: &str = "ERR cannot restore the key";
 
 /// A command that is being executed.
 pub(crate) struct Context<'a> {
@@ -24,11 +31,27 @@ pub(crate) struct Context<'a> {
     /// The name and the arguments. Their number was checked.
     pub(crate) args: &'a [Bytes],
     pub(crate) spec: &'static CommandSpec,
+    pub(crate) held: Held,
 }
 
 pub(crate) type Outcome = Result<Value, Halt>;
 
-impl Context<'_> {
+impl<'a> Context<'a> {
+    pub(crate) fn new(
+        keyspace: &'a mut dyn Keyspace<Error = Stopped>,
+        namespace: u8,
+        args: &'a [Bytes],
+        spec: &'static CommandSpec,
+    ) -> Context<'a> {
+        Context { keyspace, namespace, args, spec, held: Held::of_arguments(args) }
+    }
+
+    /// True from feature level 7 on, where commands read less and build other rows. Below it, each read counts against a
+    /// limit, so an entry must read exactly what it did in earlier releases.
+    pub(crate) fn is_economical(&self) -> bool {
+        self.keyspace.level() >= feature_level::REDIS_LIMITS
+    }
+
     /// Returns a string. A key of another type is the client's mistake.
     pub(crate) fn get(&mut self, key: &[u8]) -> Result<Option<Entry>, Halt> {
         self.get_of_kind(key, Kind::String)
@@ -44,7 +67,12 @@ impl Context<'_> {
 
     /// Returns a value of any type.
     pub(crate) fn get_any(&mut self, key: &[u8]) -> Result<Option<Entry>, Halt> {
-        Ok(self.keyspace.get(self.namespace, key)?)
+        let found = self.keyspace.get(self.namespace, key)?;
+        if let Some(entry) = &found {
+            let overhead = if entry.kind() == Kind::String { ALLOCATION } else { COLLECTION_BYTES };
+            self.hold(entry.data.len() + overhead)?;
+        }
+        Ok(found)
     }
 
     /// Returns a value whose bytes will all be processed.
@@ -91,8 +119,8 @@ impl Context<'_> {
     }
 
     /// Returns an error if a value of this length exceeds the limit.
-    pub(crate) fn check_length(&self, bytes: usize) -> Result<(), Complaint> {
-        if bytes > self.keyspace.value_bytes_max() { Err(Complaint::new(TOO_LONG)) } else { Ok(()) }
+    pub(crate) fn check_length(&self, bytes: usize) -> Result<(), Halt> {
+        if bytes > self.keyspace.value_bytes_max() { Err(too_long(bytes, TOO_LONG)) } else { Ok(()) }
     }
 
     /// The current time, in milliseconds since the Unix epoch.
@@ -152,7 +180,7 @@ fn dispatch(
             "ERR {name} is available as soon as all nodes of the cluster are upgraded"
         )));
     }
-    let context = &mut Context { keyspace, namespace, args, spec };
+    let context = &mut Context::new(keyspace, namespace, args, spec);
     let files = [
         strings::run,
         list::run,
@@ -179,6 +207,10 @@ fn dispatch(
     };
     match files.into_iter().find_map(|run| run(context)).unwrap_or_else(unknown) {
         Ok(value) => Ok(value),
+        Err(Halt::TooLong(text)) => context.keyspace.exceeds(text).map(|()| Value::error(text)),
+        Err(Halt::Complaint(text)) if text.starts_with(CANNOT_RESTORE) => {
+            context.keyspace.exceeds(&text).map(|()| Value::error(text))
+        }
         Err(Halt::Complaint(text)) => Ok(Value::Error(Cow::into_owned(text))),
         Err(Halt::Keyspace) => Err(Stopped),
     }

@@ -10,6 +10,7 @@ use crate::arguments::{Complaint, Halt, WRONG_TYPE};
 use crate::elements::{self, Scan, hashed_page, length};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::Collection;
+use crate::held::{ALLOCATION, VALUE};
 use crate::tree::Element;
 use crate::{Kind, stream, zset};
 
@@ -40,6 +41,8 @@ fn export(context: &mut Context<'_>) -> Outcome {
     };
     let expiry_ms =
         if entry.expiry_ms == 0 { 0 } else { context.time_of(entry.expiry_ms.cast_signed()).max(1) };
+    // Each argument may have an allocation, and is in a growing vector and in the reply.
+    context.hold(commands.iter().map(Vec::len).sum::<usize>() * (ALLOCATION + 3 * VALUE))?;
     let command = |args: Vec<Bytes>| Value::Array(args.into_iter().map(Value::Bulk).collect());
     let commands = Value::Array(commands.into_iter().map(command).collect());
     Ok(Value::Array(vec![Value::Bulk(next), length(entry.version), Value::Integer(expiry_ms), commands]))
@@ -59,7 +62,7 @@ fn piece(
         };
     }
     let (mut rest, mut piece, mut bytes) = (tree.iter(cursor..u64::MAX, false), Vec::new(), 0);
-    while let Some(element) = rest.next(context, body)? {
+    while let Some(element) = rest.next_to_keep(context, body)? {
         bytes += element.key.len();
         if piece.len() == PIECE_ELEMENTS || (bytes > PIECE_BYTES && !piece.is_empty()) {
             return Ok((cursor + piece.len() as u64, piece));

@@ -10,8 +10,9 @@ use crate::elements::{self, Budget, keys, length_of, pick, random_count, random_
 use crate::execute::{Context, Outcome, commands};
 use crate::extended::{Extended, Parsed};
 use crate::head::Collection;
+use crate::held::{VALUE, detached};
 use crate::table::wrong_arity;
-use crate::tree::{Element, Shape, Tree, hashed_key};
+use crate::tree::{Element, Shape, Tree, hashed_key, unhashed};
 
 /// Redis' default limits for the encoding `listpack`.
 const SMALL_FIELDS_MAX: u64 = 512;
@@ -144,8 +145,9 @@ fn hmget(context: &mut Context<'_>) -> Outcome {
     let (mut hash, mut budget, mut values) = (open(context)?, Budget::default(), Vec::new());
     for field in &context.args[2..] {
         let value = get(context, &mut hash, field)?;
-        budget.take(context, value.as_ref().map_or(0, Bytes::len))?;
-        values.push(value.map_or(Value::Null, Value::Bulk));
+        let bytes = value.as_ref().map_or(0, Bytes::len);
+        budget.take_with(context, bytes, bytes)?;
+        values.push(value.map(detached).map_or(Value::Null, Value::Bulk));
     }
     Ok(Value::Array(values))
 }
@@ -186,12 +188,27 @@ fn hlen(context: &mut Context<'_>) -> Outcome {
 /// HGETALL, HKEYS and HVALS.
 fn hgetall(context: &mut Context<'_>) -> Outcome {
     let mut hash = open(context)?;
+    let name = context.spec.name.as_str();
+    if name == "hkeys" && hash.is_large && context.is_economical() {
+        return names(context, &mut hash);
+    }
     let fields = elements::all(context, &mut hash)?;
-    Ok(match context.spec.name.as_str() {
-        "hkeys" => Value::Array(keys(fields)),
+    context.hold(fields.len() * 2 * VALUE)?;
+    Ok(match name {
+        "hkeys" => Value::Array(fields.into_iter().map(|field| Value::Bulk(field.key)).collect()),
         "hvals" => Value::Array(fields.into_iter().map(|field| Value::Bulk(field.value)).collect()),
         _ => Value::Map(fields.into_iter().map(|it| (Value::Bulk(it.key), Value::Bulk(it.value))).collect()),
     })
+}
+
+/// Returns the fields of a large hash, without reading or keeping its values.
+fn names(context: &mut Context<'_>, hash: &mut Collection) -> Outcome {
+    let (mut cursor, mut budget) = (hash.trees[0].iter(0..u64::MAX, false), Budget::default());
+    let mut names = Vec::with_capacity(context.hold_each(hash.len(), VALUE)?);
+    while let Some(key) = cursor.next_key(context, &mut hash.body)? {
+        names.push(Value::Bulk(budget.keep(context, unhashed(&key), 0)?));
+    }
+    Ok(Value::Array(names))
 }
 
 fn hincrby(context: &mut Context<'_>) -> Outcome {
@@ -228,12 +245,15 @@ fn hrandfield(context: &mut Context<'_>) -> Outcome {
         if options.is_empty() { (1, false) } else { random_count(options, b"withvalues")? };
     let mut hash = open(context)?;
     let ranks = random_ranks(context, hash.len(), count)?;
-    let fields = pick(context, &mut hash, &ranks)?;
+    let fields = pick(context, &mut hash, &ranks, with_values)?;
     let pair = |field: Element| Value::Array(vec![Value::Bulk(field.key), Value::Bulk(field.value)]);
     Ok(match with_values {
-        true => Value::Array(fields.into_iter().map(pair).collect()),
-        false if options.is_empty() => keys(fields).pop().unwrap_or(Value::Null),
-        false => Value::Array(keys(fields)),
+        true => {
+            context.hold(fields.len() * 3 * VALUE)?;
+            Value::Array(fields.into_iter().map(pair).collect())
+        }
+        false if options.is_empty() => keys(context, fields)?.pop().unwrap_or(Value::Null),
+        false => Value::Array(keys(context, fields)?),
     })
 }
 

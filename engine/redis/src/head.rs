@@ -41,7 +41,7 @@ pub fn verify<K: Keyspace>(keyspace: &mut K, entry: &Entry) -> Result<u64, K::Er
     }
     Erased::run(keyspace, |keyspace| {
         let spec = table::lookup(b"exists").expect("the table has EXISTS");
-        let context = &mut Context { keyspace, namespace: 0, args: &[], spec };
+        let context = &mut Context::new(keyspace, 0, &[], spec);
         let mut rows = 0;
         let read = Collection::decode(context, entry).and_then(|mut collection| {
             collection.read_rows(context, |_, _, _| {

@@ -92,6 +92,7 @@ fn debug(context: &mut Context<'_>) -> Outcome {
     let (mut sketch, expiry_ms) =
         load(context, key)?.ok_or(Complaint::new("ERR The specified key does not exist"))?;
     let was_sparse = sketch.is_sparse();
+    context.hold(REGISTERS * crate::held::VALUE)?;
     let reply = if is_word(action, b"encoding") {
         return Ok(Value::Simple(if was_sparse { "sparse" } else { "dense" }.into()));
     } else if is_word(action, b"decode") {

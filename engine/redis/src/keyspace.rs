@@ -176,6 +176,25 @@ pub trait Keyspace {
         Ok(())
     }
 
+    /// Internal to RingKV. Returns the limit that [`Self::reserve`] enforces in place of
+    /// [`REPLY_BYTES_MAX`](crate::REPLY_BYTES_MAX), if it does.
+    #[doc(hidden)]
+    fn memory_bytes_max(&self) -> Option<usize> {
+        None
+    }
+
+    /// Internal to RingKV. Reports the memory that the current command needs now, apart from what it has stored.
+    #[doc(hidden)]
+    fn reserve(&mut self, _bytes: usize) -> Result<(), Self::Error> {
+        Ok(())
+    }
+
+    /// Internal to RingKV. Called before a command replies with this error because of a size that Redis would accept.
+    #[doc(hidden)]
+    fn exceeds(&mut self, _error: &str) -> Result<(), Self::Error> {
+        Ok(())
+    }
+
     /// Removes a key, if it exists.
     fn delete(&mut self, namespace: u8, key: &[u8]) -> Result<(), Self::Error>;
 

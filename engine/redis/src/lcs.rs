@@ -4,7 +4,7 @@ use bytes::Bytes;
 use resp::Value;
 
 use crate::Kind;
-use crate::arguments::{Complaint, Halt, count, integer_argument, is_word, syntax};
+use crate::arguments::{Complaint, Halt, count, integer_argument, is_word, syntax, too_long};
 use crate::execute::{Context, Outcome, commands};
 
 commands! {
@@ -62,9 +62,10 @@ fn lcs(context: &mut Context<'_>) -> Outcome {
     let bytes = cells.and_then(|cells| cells.checked_mul(size_of::<u32>() as u64)).unwrap_or(u64::MAX);
     if bytes > context.keyspace.value_bytes_max() as u64 {
         let text = "ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len";
-        return Err(Complaint::new(text).into());
+        return Err(too_long(usize::try_from(bytes).unwrap_or(usize::MAX), text));
     }
     context.work(bytes as usize)?;
+    context.hold(bytes as usize)?;
     let table = Table::new(&first, &second);
     let length = table.at(first.len(), second.len()) as usize;
     if options.length {

@@ -12,6 +12,7 @@
 //!     list  hash  set  zset  geo  stream  sort  export            on collections
 //!     keys  expiry  dump  database                                on any keys, or on none
 //!       arguments  elements  extended (80-bit floats)  rdb (the format of DUMP and of snapshots)
+//!   held       counts the memory of a command
 //!   head       the value under the key of a collection
 //!   tree       the counted B+tree that holds the elements of every collection; `prefetch` speeds it up
 //!   keyspace   the interface of commands to the shard; `memory` implements it without a disk
@@ -25,7 +26,8 @@
 //! - The last use of a key is not recorded, so OBJECT IDLETIME returns 0.
 //! - DUMP does not compress; RESTORE accepts compressed data.
 //! - [`Keyspace::value_bytes_max`] takes the place of `proto-max-bulk-len`. BITFIELD must not exceed it even
-//!   by the width of a field. A reply or a temporary result above [`REPLY_BYTES_MAX`] is an error.
+//!   by the width of a field. A reply or a temporary result above [`REPLY_BYTES_MAX`] is an error, unless the
+//!   keyspace limits the memory of commands itself, as that of a shard does.
 //! - Client bytes that are quoted in an error and are not UTF-8 become U+FFFD.
 
 mod arguments;
@@ -43,6 +45,7 @@ mod geo;
 pub mod glob;
 mod hash;
 pub mod head;
+mod held;
 mod hyperloglog;
 mod keys;
 mod keyspace;

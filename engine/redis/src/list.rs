@@ -8,6 +8,7 @@ use crate::arguments::{Complaint, Halt, integer_argument, is_word, syntax};
 use crate::elements::{self, Budget, keys, length, length_of, multi_pop, positive, ranks, timeout};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::Collection;
+use crate::held::VALUE;
 use crate::table::wrong_arity;
 
 commands! {
@@ -70,7 +71,7 @@ fn pop_many(context: &mut Context<'_>, key: &[u8], mut list: Collection, end: En
         list.trees[0].remove_range(context, &mut list.body, ranks)?;
         list.save(context, key)?;
     }
-    Ok(Value::Array(keys(popped)))
+    keys(context, popped).map(Value::Array)
 }
 
 /// Returns the list under the first argument.
@@ -212,7 +213,8 @@ fn lrange(context: &mut Context<'_>) -> Outcome {
     let (start, stop) = (integer_argument(&context.args[2])?, integer_argument(&context.args[3])?);
     let mut list = Collection::open_or_new(context, &context.args[1], Kind::List)?;
     let ranks = ranks(start, stop, list.len());
-    Ok(Value::Array(keys(elements::some(context, &mut list, ranks, false)?)))
+    let elements = elements::some(context, &mut list, ranks, false)?;
+    keys(context, elements).map(Value::Array)
 }
 
 fn ltrim(context: &mut Context<'_>) -> Outcome {
@@ -262,7 +264,7 @@ fn lrem(context: &mut Context<'_>) -> Outcome {
     while (count == 0 || (found.len() as u64) < count.unsigned_abs())
         && let Some(rank) = cursor.find(context, &mut list.body, &args[3])?
     {
-        budget.take(context, 0)?;
+        budget.take_with(context, 0, 2 * size_of::<u64>())?;
         found.push(rank);
     }
     found.sort_unstable();
@@ -306,7 +308,7 @@ fn lpos(context: &mut Context<'_>) -> Outcome {
     {
         matches += 1;
         if matches >= rank.unsigned_abs() {
-            budget.take(context, 0)?;
+            budget.take_with(context, 0, 2 * VALUE)?;
             found.push(length(index));
         }
     }

@@ -1,9 +1,29 @@
 //! The replies whose shape in RESP2 differs from that in RESP3, beyond the encoding of maps, sets, doubles and nulls.
 
+mod encoded;
+
 use bytes::Bytes;
 use resp::Value;
 
 use crate::table::lookup;
+
+#[doc(hidden)]
+pub use encoded::{Form, encoded_bytes};
+
+/// Commands whose pairs become one flat array.
+const WITH_PAIRS: [&str; 11] = [
+    "hrandfield",
+    "zrandmember",
+    "zpopmin",
+    "zpopmax",
+    "zrange",
+    "zrevrange",
+    "zrangebyscore",
+    "zrevrangebyscore",
+    "zunion",
+    "zinter",
+    "zdiff",
+];
 
 /// Returns the reply that a client of RESP2 expects, given the command and its reply in RESP3. A null may be of either
 /// kind, because RESP3 encodes both alike.
@@ -22,11 +42,9 @@ pub fn reshape(args: &[Bytes], reply: Value) -> Value {
             | "xreadgroup",
             Value::Null,
         ) => Value::NullArray,
-        (
-            "hrandfield" | "zrandmember" | "zpopmin" | "zpopmax" | "zrange" | "zrevrange" | "zrangebyscore"
-            | "zrevrangebyscore" | "zunion" | "zinter" | "zdiff",
-            Value::Array(pairs),
-        ) => Value::Array(pairs.into_iter().flat_map(items).collect()),
+        (name, Value::Array(pairs)) if WITH_PAIRS.contains(&name) => {
+            Value::Array(pairs.into_iter().flat_map(items).collect())
+        }
         ("geopos", Value::Array(positions)) => {
             crate::geo::reshape(Value::Array(positions.into_iter().map(null_array).collect()))
         }

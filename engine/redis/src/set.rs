@@ -1,6 +1,8 @@
 //! Sets. A small set of integers keeps them in ascending order, as Redis does. Any other is a hashed tree.
 
-use bytes::Bytes;
+use std::collections::BTreeSet;
+
+use bytes::{Buf, Bytes};
 use resp::Value;
 
 use crate::Kind;
@@ -9,7 +11,8 @@ use crate::elements::{self, Budget, Elements, above_zero, keys, length, length_o
 use crate::execute::{Context, Outcome, commands};
 use crate::hash::make_large;
 use crate::head::Collection;
-use crate::tree::{ShortBytes, hash, hashed_key};
+use crate::held::{ALLOCATION, VALUE};
+use crate::tree::{HASH_BYTES, Shape, ShortBytes, Tree, hash, hashed_key};
 
 /// Redis' default limit for the encoding `intset`.
 const SMALL_MEMBERS_MAX: u64 = 512;
@@ -73,7 +76,8 @@ fn open(context: &mut Context<'_>, key: &[u8]) -> Result<Collection, Halt> {
 }
 
 fn members(context: &mut Context<'_>, set: &mut Collection) -> Outcome {
-    Ok(Value::Set(keys(elements::all(context, set)?)))
+    let members = elements::all(context, set)?;
+    keys(context, members).map(Value::Set)
 }
 
 /// SADD and SREM.
@@ -138,11 +142,11 @@ fn spop(context: &mut Context<'_>) -> Outcome {
     // All replicas must choose the same members, and so must a script and its log entry.
     let seed = hash(key) ^ hash(&context.now_ms().to_le_bytes()) ^ set.len();
     let ranks = elements::seeded_ranks(context, seed, set.len(), count.unwrap_or(1).cast_signed())?;
-    let popped = pick(context, &mut set, &ranks)?;
+    let popped = pick(context, &mut set, &ranks, false)?;
     for member in &popped {
         remove(context, &mut set, &member.key)?;
     }
-    let mut popped = keys(popped);
+    let mut popped = keys(context, popped)?;
     if !ranks.is_empty() {
         set.save(context, key)?;
     }
@@ -157,7 +161,8 @@ fn srandmember(context: &mut Context<'_>) -> Outcome {
     };
     let mut set = open(context, &context.args[1])?;
     let ranks = elements::random_ranks(context, set.len(), count.unwrap_or(1))?;
-    let mut chosen = keys(pick(context, &mut set, &ranks)?);
+    let chosen = pick(context, &mut set, &ranks, false)?;
+    let mut chosen = keys(context, chosen)?;
     Ok(if count.is_some() { Value::Array(chosen) } else { chosen.pop().unwrap_or(Value::Null) })
 }
 
@@ -189,7 +194,7 @@ fn filter(
             break;
         }
     }
-    Ok(())
+    first.body.forget_pages(context)
 }
 
 /// SINTER, SUNION, SDIFF and their forms that store the result.
@@ -198,12 +203,17 @@ fn combine(context: &mut Context<'_>) -> Outcome {
     let stores = name.ends_with("store");
     let mut sets = open_all(context, &args[1 + usize::from(stores)..])?;
     let (mut result, mut listed, mut budget) = (Collection::new(Kind::Set), Vec::new(), Budget::default());
+    let (mut hashed, is_economical) = (BTreeSet::new(), context.is_economical());
     let mut add = |context: &mut Context<'_>, member: Bytes| {
         if name == "sinter" {
-            budget.take(context, member.len())?;
-            listed.push(Value::Bulk(member));
+            listed.push(Value::Bulk(budget.keep(context, member, 2 * VALUE)?));
+        } else if is_economical {
+            // Its place in the tree takes twice its size, and it may become a part of the reply.
+            if hashed.insert(Bytes::copy_from_slice(&hashed_key(&member))) {
+                budget.take_with(context, member.len(), member.len() + ALLOCATION + 3 * VALUE)?;
+            }
         } else if insert(context, &mut result, &member)? {
-            budget.take(context, member.len())?;
+            budget.take_with(context, member.len(), 0)?;
         }
         Ok(true)
     };
@@ -211,6 +221,18 @@ fn combine(context: &mut Context<'_>) -> Outcome {
         sets.chunks_mut(1).try_for_each(|set| filter(context, set, false, &mut add))?;
     } else {
         filter(context, &mut sets, name.starts_with("sinter"), add)?;
+    }
+    if hashed.len() as u64 <= SMALL_MEMBERS_MAX {
+        hashed.iter().try_for_each(|key| insert(context, &mut result, &key[HASH_BYTES..]).map(drop))?;
+    } else if stores {
+        (result.trees[0], result.is_large) = (Tree::new(Shape::Hashed), true);
+        result.trees[0].fill(context, &mut result.body, hashed.into_iter().map(|key| (key, b"")))?;
+    } else {
+        let member = |mut key: Bytes| {
+            key.advance(HASH_BYTES);
+            Value::Bulk(key)
+        };
+        return Ok(Value::Set(hashed.into_iter().map(member).collect()));
     }
     if !stores {
         return if name == "sinter" { Ok(Value::Set(listed)) } else { members(context, &mut result) };

@@ -1,6 +1,5 @@
 //! SORT and SORT_RO. Text is compared by its bytes, as in the C locale.
 
-use std::cmp::Ordering;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -10,7 +9,9 @@ use crate::arguments::{Complaint, Halt, WRONG_TYPE, integer_argument, is_word, s
 use crate::elements::{self, Budget, length};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::Collection;
+use crate::held::{ALLOCATION, VALUE, detached};
 use crate::list::{self, End};
+use crate::tree::Element;
 use crate::zset::score;
 use crate::{Kind, hash};
 
@@ -108,14 +109,18 @@ fn look_up(context: &mut Context<'_>, pattern: &[u8], element: &Bytes) -> Result
     let rest = &pattern[star + 1..];
     let arrow = word(rest).windows(3).position(|three| three.starts_with(b"->"));
     let key = [&pattern[..star], element, &rest[..arrow.unwrap_or(rest.len())]].concat();
-    match (context.get_any(&key)?, arrow) {
-        (Some(entry), None) if entry.kind() == Kind::String => Ok(Some(entry.data)),
+    let held = context.held();
+    let found = match (context.get_any(&key)?, arrow) {
+        (Some(entry), None) if entry.kind() == Kind::String => Some(entry.data),
         (Some(entry), Some(arrow)) if entry.kind() == Kind::Hash => {
             let mut fields = Collection::decode(context, &entry)?;
-            hash::get(context, &mut fields, &rest[arrow + 2..])
+            hash::get(context, &mut fields, &rest[arrow + 2..])?
         }
-        _ => Ok(None),
-    }
+        _ => None,
+    };
+    // Only the result stays in memory.
+    context.set_held(held + found.as_ref().map_or(0, |found| found.len() + ALLOCATION))?;
+    Ok(found.map(detached))
 }
 
 /// Parses a weight. Unlike a score, it may be empty or begin with spaces.
@@ -136,20 +141,38 @@ fn sorted(
         let ranks = if reverse { len - window.end..len - window.start } else { window };
         return Ok(elements::some(context, source, ranks, reverse)?.into_iter().map(|it| it.key).collect());
     }
-    let (mut rows, mut budget) = (Vec::new(), Budget::default());
-    for element in elements::all(context, source)? {
-        let text = look_up(context, options.by.map_or(b"#", |by| by), &element.key)?;
-        budget.take(context, text.as_ref().map_or(0, Bytes::len))?;
-        rows.push(match options.is_alphabetic {
-            true => (0.0, text, element.key),
-            false => (text.map_or(Ok(0.0), |text| weight(&text))?, Some(element.key.clone()), element.key),
-        });
+    // The value of each element becomes the text that decides between equal starts.
+    let (mut elements, mut budget) = (elements::all(context, source)?, Budget::default());
+    let mut starts = Vec::with_capacity(context.hold_each(len, 2 * VALUE)?);
+    for (position, Element { key, value }) in elements.iter_mut().enumerate() {
+        let held = context.held();
+        let text = look_up(context, options.by.map_or(b"#", |by| by), key)?;
+        budget.take_with(context, text.as_ref().map_or(0, Bytes::len), 0)?;
+        let start = if options.is_alphabetic {
+            let exists = [u8::from(text.is_some())];
+            *value = text.unwrap_or_default();
+            start_of(&exists, value)
+        } else {
+            let weight = text.map_or(Ok(0.0), |text| weight(&text))?;
+            context.set_held(held)?;
+            *value = key.clone();
+            start_of(&score::order(weight).to_be_bytes(), value)
+        };
+        starts.push((start, position));
     }
-    rows.sort_by(|a, b| {
-        let order = a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal).then_with(|| a.1.cmp(&b.1));
-        if options.descends { order.reverse() } else { order }
+    starts.sort_unstable_by(|a, b| {
+        let order = a.0.cmp(&b.0).then_with(|| elements[a.1].value.cmp(&elements[b.1].value));
+        (if options.descends { order.reverse() } else { order }).then(a.1.cmp(&b.1))
     });
-    Ok(rows.into_iter().take(window.end as usize).skip(window.start as usize).map(|row| row.2).collect())
+    let selected = starts.iter().take(window.end as usize).skip(window.start as usize);
+    Ok(selected.map(|&(_, position)| std::mem::take(&mut elements[position].key)).collect())
+}
+
+/// Returns the first bytes by which an element is sorted, as numbers. Most comparisons then read no other memory.
+fn start_of(first: &[u8], text: &[u8]) -> [u64; 3] {
+    let mut bytes = [[0; 8]; 3];
+    bytes.as_flattened_mut().iter_mut().zip(first.iter().chain(text)).for_each(|(to, from)| *to = *from);
+    bytes.map(u64::from_be_bytes)
 }
 
 fn sort(context: &mut Context<'_>) -> Outcome {
@@ -171,7 +194,7 @@ fn sort(context: &mut Context<'_>) -> Outcome {
     for element in sorted(context, &mut source, &options)? {
         for pattern in patterns {
             let value = look_up(context, pattern, &element)?;
-            budget.take(context, value.as_ref().map_or(0, Bytes::len))?;
+            budget.take_with(context, value.as_ref().map_or(0, Bytes::len), 3 * VALUE)?;
             values.push(value);
         }
     }

@@ -38,6 +38,7 @@ use crate::arguments::{Complaint, Halt, integer_argument, is_word, syntax, word}
 use crate::elements::{Budget, length};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::{Collection, damaged};
+use crate::held::{ALLOCATION, VALUE, detached};
 use crate::table::wrong_arity;
 use crate::tree::Element;
 
@@ -69,6 +70,8 @@ const GROUP_TREE: usize = 1;
 /// Redis' defaults of `stream-node-max-entries` and `stream-node-max-bytes`.
 const NODE_ENTRIES_MAX: u8 = 100;
 const NODE_BYTES_MAX: usize = 4096;
+/// The memory of an id as a text.
+const ID_BYTES: usize = 2 * ALLOCATION;
 const NO_SUCH_KEY: &str = "ERR no such key";
 
 /// The counters in the head.
@@ -120,28 +123,58 @@ impl Entry {
         Ok(Entry { id, node, encoded_fields: value })
     }
 
-    /// Returns fields and values in turn.
-    fn fields(&self, context: &mut Context<'_>, budget: &mut Budget) -> Result<Vec<Bytes>, Halt> {
-        let (mut rest, mut fields) = (self.encoded_fields.clone(), Vec::new());
-        while let Ok(short) = rest.try_get_u8() {
-            let bytes = if short == u8::MAX {
-                rest.try_get_u32().map_or(usize::MAX, |long| long as usize)
-            } else {
-                short.into()
+    /// Like [`Self::decode`], for an entry that keeps no page in memory.
+    fn decode_one(context: &mut Context<'_>, element: Element) -> Result<Entry, Halt> {
+        let entry = Entry::decode(context, element)?;
+        Ok(Entry { encoded_fields: detached(entry.encoded_fields), ..entry })
+    }
+
+    /// Returns the places of the fields and values in turn; `None` for a damaged one.
+    fn spans(&self) -> impl Iterator<Item = Option<Range<usize>>> {
+        let mut rest = &self.encoded_fields[..];
+        std::iter::from_fn(move || {
+            let bytes = match rest.try_get_u8().ok()? {
+                u8::MAX => rest.try_get_u32().map_or(usize::MAX, |long| long as usize),
+                short => short.into(),
             };
-            if bytes > rest.len() {
-                return Err(damaged(context, "the fields of an entry"));
-            }
-            budget.take(context, bytes)?;
-            fields.push(rest.split_to(bytes));
+            let start = self.encoded_fields.len() - rest.len();
+            Some(rest.split_off(..bytes).map(|_| start..start + bytes))
+        })
+    }
+
+    /// Returns fields and values in turn. `count` gets the length of each.
+    fn counted_fields<T>(
+        &self,
+        context: &mut Context<'_>,
+        convert: impl Fn(Bytes) -> T,
+        mut count: impl FnMut(&mut Context<'_>, usize) -> Result<(), Halt>,
+    ) -> Result<Vec<T>, Halt> {
+        let mut fields = Vec::with_capacity(self.spans().count());
+        for span in self.spans() {
+            let span = span.ok_or_else(|| damaged(context, "the fields of an entry"))?;
+            count(context, span.len())?;
+            fields.push(convert(self.encoded_fields.slice(span)));
         }
         Ok(fields)
     }
 
+    /// Returns fields and values in turn, for a command that copies them.
+    fn fields(&self, context: &mut Context<'_>, budget: &mut Budget) -> Result<Vec<Bytes>, Halt> {
+        self.counted_fields(context, |field| field, |context, bytes| budget.take(context, bytes))
+    }
+
+    /// The caller counts the memory of the entry itself.
     fn reply(&self, context: &mut Context<'_>, budget: &mut Budget) -> Outcome {
-        budget.take(context, 2 * Id::BYTES)?;
-        let fields = self.fields(context, budget)?.into_iter().map(Value::Bulk).collect();
+        budget.take_with(context, 2 * Id::BYTES, 3 * VALUE + ID_BYTES)?;
+        let fields = self
+            .counted_fields(context, Value::Bulk, |context, bytes| budget.take_with(context, bytes, VALUE))?;
         Ok(Value::Array(vec![self.id.reply(), Value::Array(fields)]))
+    }
+
+    /// Like [`Self::reply`], for an entry that was read alone, and whose reply goes into a growing vector.
+    fn single_reply(&self, context: &mut Context<'_>, budget: &mut Budget) -> Outcome {
+        context.hold(self.encoded_fields.len() + 2 * ALLOCATION + VALUE)?;
+        self.reply(context, budget)
     }
 }
 
@@ -183,7 +216,7 @@ impl Stream {
 
     fn at(&mut self, context: &mut Context<'_>, rank: u64) -> Result<Entry, Halt> {
         let element = self.collection.trees[ENTRY_TREE].at(context, &mut self.collection.body, rank)?;
-        Entry::decode(context, element)
+        Entry::decode_one(context, element)
     }
 
     /// Returns the first and the last entry.
@@ -200,7 +233,7 @@ impl Stream {
     fn get(&mut self, context: &mut Context<'_>, id: Id) -> Result<Option<Entry>, Halt> {
         let found = self.collection.trees[ENTRY_TREE].get(context, &mut self.collection.body, &id.key())?;
         found
-            .map(|value| Entry::decode(context, Element { key: id.key().to_vec().into(), value }))
+            .map(|value| Entry::decode_one(context, Element { key: id.key().to_vec().into(), value }))
             .transpose()
     }
 
@@ -280,7 +313,11 @@ impl Stream {
 }
 
 fn entries_reply(context: &mut Context<'_>, entries: &[Entry], budget: &mut Budget) -> Outcome {
-    entries.iter().map(|entry| entry.reply(context, budget)).collect::<Result<_, _>>().map(Value::Array)
+    let mut replies = Vec::with_capacity(entries.len());
+    for entry in entries {
+        replies.push(entry.reply(context, budget)?);
+    }
+    Ok(Value::Array(replies))
 }
 
 /// Returns the first `count` of these ranks, or with `reverse` the last.

@@ -202,8 +202,8 @@ fn mget(context: &mut Context<'_>) -> Outcome {
     for key in keys {
         let value = context.get_any(key)?.filter(|entry| entry.kind() == Kind::String);
         bytes += value.as_ref().map_or(0, |entry| entry.data.len());
-        if bytes > REPLY_BYTES_MAX && keys.len() > 1 {
-            return Err(Complaint::new("ERR the values exceed the maximum length of a reply").into());
+        if bytes > REPLY_BYTES_MAX && keys.len() > 1 && context.keyspace.memory_bytes_max().is_none() {
+            return Err(crate::held::too_long().into());
         }
         values.push(bulk_or_null(value));
     }

@@ -36,13 +36,14 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 pub(crate) use self::body::Body;
+use self::body::ROW_OVERHEAD_BYTES;
 pub(crate) use self::bundle::Bundle;
 use self::page::{Child, PAGE_BYTES_MAX, Page, Part};
 use self::patch::Patch;
 use crate::arguments::Halt;
-use crate::elements::Budget;
 use crate::execute::Context;
 use crate::head::damaged;
+use crate::held::{Budget, ELEMENT};
 use crate::prefetch::load_lines;
 
 /// Limits, in bytes unless stated.
@@ -177,7 +178,7 @@ impl Tree {
     /// Returns a cursor over those of the ranks that exist.
     pub(crate) fn iter(&self, ranks: Range<u64>, reverse: bool) -> Cursor<'_> {
         let ranks = ranks.start..ranks.end.min(self.len());
-        Cursor { tree: self, ranks, reverse, leaf: Page::default(), first: 0 }
+        Cursor { tree: self, ranks, reverse, leaf: Page::default(), first: 0, is_held: false }
     }
 
     /// Returns the elements at these ranks, or an error if they exceed the limit of a reply.
@@ -188,10 +189,11 @@ impl Tree {
         ranks: Range<u64>,
         reverse: bool,
     ) -> Result<Vec<Element>, Halt> {
-        let (mut cursor, mut budget, mut elements) =
-            (self.iter(ranks, reverse), Budget::default(), Vec::new());
-        while let Some(element) = cursor.next(context, body)? {
-            budget.take(context, element.key.len() + element.value.len())?;
+        let (mut cursor, mut budget) = (self.iter(ranks, reverse), Budget::default());
+        let count = cursor.ranks.end.saturating_sub(cursor.ranks.start);
+        let mut elements = Vec::with_capacity(context.hold_each(count, ELEMENT)?);
+        while let Some(element) = cursor.next_to_keep(context, body)? {
+            budget.take_with(context, element.key.len() + element.value.len(), 0)?;
             elements.push(element);
         }
         Ok(elements)
@@ -206,6 +208,8 @@ pub(crate) struct Cursor<'t> {
     leaf: Page,
     /// The rank of the first element of `leaf`.
     first: u64,
+    /// True if `leaf` counts as memory of the command.
+    is_held: bool,
 }
 
 impl Cursor<'_> {
@@ -215,6 +219,39 @@ impl Cursor<'_> {
         body: &mut Body,
     ) -> Result<Option<Element>, Halt> {
         self.step(context, body)?.map(|index| element(context, body, &self.leaf, index)).transpose()
+    }
+
+    /// Like [`Self::next`], for a command that keeps all elements. Counts the memory that they point to.
+    pub(crate) fn next_to_keep(
+        &mut self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+    ) -> Result<Option<Element>, Halt> {
+        let Some(element) = self.next(context, body)? else { return Ok(None) };
+        if !std::mem::replace(&mut self.is_held, true) {
+            context.hold(self.leaf.size() + ROW_OVERHEAD_BYTES)?;
+        }
+        let bytes = element.key.len() + element.value.len();
+        if bytes > sizes().element {
+            context.hold(bytes + ROW_OVERHEAD_BYTES)?;
+        }
+        Ok(Some(element))
+    }
+
+    /// Like [`Self::next`], but does not read the value.
+    pub(crate) fn next_key(
+        &mut self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+    ) -> Result<Option<Bytes>, Halt> {
+        let Some(index) = self.step(context, body)? else { return Ok(None) };
+        let [key, _] = parts(context, self.leaf.cell(index))?;
+        body.whole(context, self.leaf.bytes(), key).map(Some)
+    }
+
+    /// Makes a forward cursor continue at this rank.
+    pub(crate) fn seek(&mut self, rank: u64) {
+        self.ranks.start = rank;
     }
 
     /// Advances to the next element with this key, and returns its rank. The keys need not be in order.
@@ -239,6 +276,7 @@ impl Cursor<'_> {
         };
         if !(self.first..self.first + self.leaf.count() as u64).contains(&rank) {
             (self.leaf, self.first) = self.tree.leaf_at(context, body, rank)?;
+            self.is_held = false;
         }
         Ok(Some((rank - self.first) as usize))
     }

@@ -19,7 +19,8 @@ use crate::arguments::{Complaint, Halt, is_word, syntax};
 use crate::elements::{Scan, length, pick, random_count, random_ranks, scan_page, scan_reply};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::{Collection, damaged};
-use crate::tree::{Element, ShortBytes, hashed_key, joined};
+use crate::held::{ELEMENT, VALUE};
+use crate::tree::{Element, HASH_BYTES, ShortBytes, hash, hashed_key, joined, unhashed};
 use algebra::combine;
 use ranges::{count_range, pop, pop_first_of, pop_many, range, remove_range};
 
@@ -74,8 +75,15 @@ fn ordered_key(score: f64, member: &[u8]) -> ShortBytes {
     joined([&score::order(score).to_be_bytes(), member])
 }
 
-fn reply(members: Vec<Scored>, with_scores: bool) -> Value {
-    Value::Array(members.into_iter().map(|scored| scored.reply(with_scores)).collect())
+fn reply(context: &mut Context<'_>, members: Vec<Scored>, with_scores: bool) -> Outcome {
+    context.hold(members.len() * if with_scores { 3 * VALUE } else { VALUE })?;
+    Ok(Value::Array(members.into_iter().map(|scored| scored.reply(with_scores)).collect()))
+}
+
+/// Puts distinct members into the order of a sorted set.
+fn sort(members: &mut [Scored]) {
+    members
+        .sort_unstable_by(|a, b| (score::order(a.score), &a.member).cmp(&(score::order(b.score), &b.member)));
 }
 
 /// An open sorted set. Changes take effect when its collection is saved.
@@ -150,6 +158,43 @@ impl SortedSet {
         Ok(())
     }
 
+    /// Like [`Self::walk`] over all members, in the order of their hashes. Lookups of these members in other sets then
+    /// read each page once.
+    fn walk_by_hash(
+        &mut self,
+        context: &mut Context<'_>,
+        mut visit: impl FnMut(&mut Context<'_>, Scored) -> Result<bool, Halt>,
+    ) -> Result<(), Halt> {
+        let mut elements = self.0.trees[BY_MEMBER].iter(0..u64::MAX, false);
+        while let Some(Element { key, value }) = elements.next(context, &mut self.0.body)? {
+            let scored = Scored { member: unhashed(&key), score: stored_score(context, &value)? };
+            if !visit(context, scored)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fills an empty set with distinct members.
+    fn fill(&mut self, context: &mut Context<'_>, mut members: Vec<Scored>) -> Result<(), Halt> {
+        let Collection { trees, body, is_large, .. } = &mut self.0;
+        *is_large = members.len() as u64 > SMALL_MEMBERS_MAX
+            || members.iter().any(|it| it.member.len() > SMALL_MEMBER_BYTES_MAX);
+        sort(&mut members);
+        trees[BY_SCORE].fill(
+            context,
+            body,
+            members.iter().map(|it| (ordered_key(it.score, &it.member), b"")),
+        )?;
+        context.hold(members.len() * 2 * size_of::<u64>())?;
+        let stored_hash = |member: &[u8]| hash(member) >> (8 * (size_of::<u64>() - HASH_BYTES));
+        let mut by_hash: Vec<_> = members.iter().map(|it| (stored_hash(&it.member), it)).collect();
+        by_hash.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| a.1.member.cmp(&b.1.member)));
+        let element =
+            |(_, it): (u64, &Scored)| (hashed_key(&it.member), score::order(it.score).to_be_bytes());
+        trees[BY_MEMBER].fill(context, body, by_hash.into_iter().map(element))
+    }
+
     fn range(
         &mut self,
         context: &mut Context<'_>,
@@ -157,7 +202,11 @@ impl SortedSet {
         reverse: bool,
     ) -> Result<Vec<Scored>, Halt> {
         let elements = self.0.trees[BY_SCORE].range(context, &mut self.0.body, ranks, reverse)?;
-        elements.into_iter().map(|element| Scored::decode(context, element)).collect()
+        let mut members = Vec::with_capacity(context.hold_each(elements.len() as u64, VALUE)?);
+        for element in elements {
+            members.push(Scored::decode(context, element)?);
+        }
+        context.release(members.len() * ELEMENT).map(|()| members)
     }
 
     /// Removes a range, and saves the set under its key.
@@ -184,12 +233,16 @@ impl SortedSet {
     }
 }
 
-/// Replaces a key with a sorted set of these members, and replies with their number.
+/// Replaces a key with a sorted set of these distinct members, and replies with their number.
 pub(crate) fn store(context: &mut Context<'_>, key: &[u8], members: Vec<Scored>) -> Outcome {
     let mut set = SortedSet(Collection::new(Kind::SortedSet));
-    for Scored { member, score } in members {
-        let former = set.score(context, &member)?;
-        set.set(context, &member, score, former)?;
+    if context.is_economical() {
+        set.fill(context, members)?;
+    } else {
+        for Scored { member, score } in members {
+            let former = set.score(context, &member)?;
+            set.set(context, &member, score, former)?;
+        }
     }
     let stored = length(set.len());
     set.0.save(context, key)?;
@@ -372,14 +425,15 @@ fn random(context: &mut Context<'_>) -> Outcome {
         members = set.range(context, 0..set.len(), true)?;
     } else if set.len() > 0 {
         let ranks = random_ranks(context, set.len(), count)?;
-        for element in pick(context, &mut set.0, &ranks)? {
+        members.reserve_exact(context.hold_each(ranks.len() as u64, VALUE)?);
+        for element in pick(context, &mut set.0, &ranks, false)? {
             members.push(Scored::decode(context, element)?);
         }
     }
     if options.is_empty() {
         return Ok(members.pop().map_or(Value::Null, |scored| scored.reply(false)));
     }
-    Ok(reply(members, with_scores))
+    reply(context, members, with_scores)
 }
 
 #[cfg(test)]

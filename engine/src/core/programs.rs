@@ -9,6 +9,8 @@ use super::requests::{check_session, len64};
 use super::{Core, Origin};
 use crate::cluster::level::{self, Level};
 use crate::convert::SEVERAL_SHARDS;
+use crate::host::command_memory;
+use crate::machine::StampedLimits;
 use crate::machine::command::request_bytes;
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::NAMESPACES;
@@ -72,8 +74,13 @@ impl Core {
     }
 
     fn write_program(&mut self, origin: Origin, request: &Request, program: &Program) -> Result<(), Refusal> {
+        self.write(origin, request, Change::Program { program, value_bytes_max: self.stamped_limits() })
+    }
+
+    /// Returns the limits that this leader writes into the entry of a program.
+    pub(super) fn stamped_limits(&self) -> u32 {
         let value_bytes_max = u32::try_from(self.config.value_bytes_max).unwrap_or(u32::MAX);
-        self.write(origin, request, Change::Program { program, value_bytes_max })
+        StampedLimits { value_bytes_max, memory_bytes_max: command_memory::limit() }.encode(self.map.level)
     }
 
     /// Checks that every key of a program is in the shard, that all its commands match the requested access,

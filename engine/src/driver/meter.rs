@@ -23,7 +23,7 @@ const OPERATIONS: [(Operation, &str); 7] = [
     (Operation::Scan, "scan"),
     (Operation::Other, "other"),
 ];
-const REASONS: [(Reason, &str); 9] = [
+const REASONS: [(Reason, &str); 10] = [
     (Reason::Busy, "busy"),
     (Reason::Unavailable, "unavailable"),
     (Reason::Timeout, "timeout"),
@@ -33,6 +33,7 @@ const REASONS: [(Reason, &str); 9] = [
     (Reason::Invalid, "invalid"),
     (Reason::Conflict, "conflict"),
     (Reason::Redirected, "redirected"),
+    (Reason::Limit, "limit"),
 ];
 
 /// What a request does, in the same terms for all protocols.
@@ -81,6 +82,7 @@ pub(crate) enum Reason {
     Invalid,
     Conflict,
     Redirected,
+    Limit,
 }
 
 impl Reason {

@@ -3,6 +3,7 @@
 //!
 //! Invariants:
 //! - A command that is halted leaves no change.
+//! - The memory that a program counts is leased from the node, at every level.
 //! - Replies, changes and budgets depend only on the records of the [`Source`], not on where it keeps them.
 //! - A value stays compressed if a command stores the very bytes that it got, as an argument (`SET`) or from a key
 //!   (`EXPIRE`, `RENAME`). A value that a command computes (`APPEND`) is stored plain.
@@ -22,6 +23,7 @@ use super::read::{LazyValue, visible};
 use super::redis::{self, Collections, Entry, Keyspace};
 use super::removals::History;
 use crate::cluster::level::{self, Level};
+use crate::host::command_memory::Lease;
 use crate::store::KeyVisitor;
 use crate::store::young::Key;
 
@@ -60,6 +62,11 @@ pub(crate) trait Source {
         Ok(())
     }
 
+    /// Called before the program needs so much memory that its thread may have to wait for it.
+    fn may_wait(&mut self) -> Result<(), Self::Error> {
+        Ok(())
+    }
+
     /// See [`StorageEngine::prefetch`](crate::store::StorageEngine::prefetch).
     fn prefetch(&mut self, _keys: &mut dyn Iterator<Item = Vec<u8>>) {}
 }
@@ -91,6 +98,7 @@ pub(crate) struct Keys<S: Source> {
     /// The program's compressed arguments, in the order of their addresses.
     pub(super) compressed_args: Vec<Bytes>,
     changes: Changes,
+    lease: Lease,
     /// The last stored value that was looked up, expired or not. Consecutive commands often use the same key.
     last: Option<(Key, Option<LazyValue>)>,
     /// The last compressed value that a command got.
@@ -106,12 +114,13 @@ impl<S: Source> Keys<S> {
         Keys {
             source,
             terms,
-            budget: Budget::new(terms.value_bytes_max),
+            budget: Budget::new(&terms),
             recorded_slots: None,
             went_outside: false,
             records_removals: false,
             compressed_args: Vec::new(),
             changes: Changes::default(),
+            lease: Lease::new(),
             last: None,
             expanded: None,
             bodies: 0,
@@ -128,6 +137,7 @@ impl<S: Source> Keys<S> {
     pub(crate) fn try_run(&mut self, namespace: u8, args: &[Bytes]) -> Result<Value, Halt<S::Error>> {
         self.changes.begin_command();
         self.budget.begin_command()?;
+        self.count_memory()?;
         redis::execute(self, namespace, args).inspect_err(|_| self.undo_command())
     }
 
@@ -140,6 +150,40 @@ impl<S: Source> Keys<S> {
     pub(crate) fn undo_command(&mut self) {
         self.changes.undo_command();
         self.budget.undo_command();
+    }
+
+    /// Undoes all commands.
+    pub(super) fn undo_all(&mut self) {
+        self.changes = Changes::default();
+    }
+
+    /// Counts the replies so far, which the last command would extend to this length.
+    pub(super) fn hold_replies(&mut self, bytes: usize) -> Result<(), Halt<S::Error>> {
+        if self.budget.is_enforced() && bytes > self.budget.replies_max() {
+            return Err(Halt::RepliesTooMuch);
+        }
+        let before = std::mem::replace(&mut self.budget.reply_bytes, bytes);
+        self.count_memory().inspect_err(|_| self.budget.reply_bytes = before)
+    }
+
+    /// Checks the program's memory against its limits, and adjusts the lease.
+    #[inline]
+    fn count_memory(&mut self) -> Result<(), Halt<S::Error>> {
+        self.count_memory_with(0)
+    }
+
+    /// Like [`Self::count_memory`], while a value is in memory that the command does not get.
+    #[inline]
+    fn count_memory_with(&mut self, value_bytes: usize) -> Result<(), Halt<S::Error>> {
+        let bytes =
+            self.budget.memory(self.changes.memory_bytes(), self.changes.replaced_bytes + value_bytes)?;
+        #[cfg(test)]
+        tests::note_counted(bytes);
+        if !self.lease.suits(bytes) {
+            self.source.may_wait().map_err(Halt::Failed)?;
+            self.lease.resize(bytes);
+        }
+        Ok(())
     }
 
     /// True if the last command has changed something, or published a message.
@@ -298,9 +342,11 @@ impl<S: Source> Keyspace for Keys<S> {
     fn exists(&mut self, namespace: u8, key: &[u8]) -> Result<bool, Self::Error> {
         let key = self.stored_key(namespace, key)?;
         let (found, bytes) = self.find_version(key.as_bytes()).map_err(Halt::Failed)?;
-        // The command continues beyond the budget, as it does in earlier versions.
-        self.budget.look_up(bytes);
-        Ok(found.is_some())
+        // Below level 7, the command continues beyond the budget.
+        if !self.budget.look_up(bytes) && self.budget.is_enforced() {
+            return Err(Halt::WorksTooMuch);
+        }
+        self.count_memory_with(bytes).map(|()| found.is_some())
     }
 
     fn prefetch(&mut self, namespace: u8, keys: &[Bytes]) {
@@ -321,16 +367,16 @@ impl<S: Source> Keyspace for Keys<S> {
         }
         let value = LazyValue { body, flags, expiry_ms, version: self.terms.index };
         self.change(stored.as_bytes(), Some(value), None);
-        if is_string {
-            self.budget.write_string(bytes);
-            return Ok(());
+        match is_string {
+            true => self.budget.write_string(bytes)?,
+            false => self.budget.write_collection(bytes, self.changes.collection_bytes)?,
         }
-        self.budget.write_collection(bytes, self.changes.collection_bytes)
+        self.count_memory()
     }
 
     fn delete(&mut self, namespace: u8, key: &[u8]) -> Result<(), Self::Error> {
         let stored = self.stored_key(namespace, key)?;
-        self.budget.write_string(key.len());
+        self.budget.write_string(key.len())?;
         let mut removed = None;
         if self.records_removals {
             // A command deletes a key without a visible value if it writes a value that has already expired.
@@ -338,7 +384,20 @@ impl<S: Source> Keyspace for Keys<S> {
             removed = Some(version.unwrap_or(self.terms.index));
         }
         self.change(stored.as_bytes(), None, removed);
-        Ok(())
+        self.count_memory()
+    }
+
+    fn memory_bytes_max(&self) -> Option<usize> {
+        self.budget.memory_max()
+    }
+
+    fn reserve(&mut self, bytes: usize) -> Result<(), Self::Error> {
+        self.budget.command_bytes = bytes;
+        self.count_memory()
+    }
+
+    fn exceeds(&mut self, error: &str) -> Result<(), Self::Error> {
+        if self.budget.is_enforced() { Err(Halt::Exceeds(error.to_owned())) } else { Ok(()) }
     }
 
     fn absence(&mut self, namespace: u8, key: &[u8]) -> Result<u64, Self::Error> {
@@ -370,3 +429,6 @@ impl<S: Source> Keyspace for Keys<S> {
         Some(self)
     }
 }
+
+#[cfg(test)]
+mod tests;

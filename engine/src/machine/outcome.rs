@@ -81,7 +81,8 @@ impl Outcome {
     }
 }
 
-/// Limit on the bytes of replies that one batch returns; beyond it, only short replies are returned.
+/// Limit on the bytes of replies that one batch returns; beyond it, only short replies are returned. Replies of
+/// more than half of it may exceed it once.
 const REPLIES_BYTES_MAX: usize = 32 << 20;
 /// Replies up to this size are always returned.
 const SHORT_REPLIES_BYTES: usize = 1 << 10;
@@ -99,7 +100,8 @@ impl BatchOutcomes {
             Outcome::Executed(Some(replies)) => replies.len(),
             _ => 0,
         };
-        let is_too_much = bytes > SHORT_REPLIES_BYTES && self.bytes + bytes > REPLIES_BYTES_MAX;
+        let counted = if bytes > REPLIES_BYTES_MAX / 2 { 0 } else { bytes };
+        let is_too_much = bytes > SHORT_REPLIES_BYTES && self.bytes + counted > REPLIES_BYTES_MAX;
         if is_too_much {
             self.outcomes.push((index, Outcome::RepliesDropped));
         } else {

@@ -5,15 +5,18 @@
 //!   it, the machine's clock, and the limits that the leader stamped.
 //! - If a watched key has changed, or a split has given a key away, the program has no effect, and its session does not
 //!   remember it.
-//! - A program is bounded: see `keys::budget`. Its replies take at most [`REPLIES_MAX`] times the value size limit. From
-//!   level 6 on, a command whose reply does not fit is undone, so that no popped element is lost.
+//! - A program is bounded: see `keys::budget`. From level 6 on, a command whose reply does not fit is undone, so that no
+//!   popped element is lost. From level 7 on, a transaction that meets a limit has no effect at all.
+
+mod limits;
+mod replies;
 
 use std::iter::Peekable;
 
 use bumpalo::Bump;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use net::protocol::ProgramCommand;
-use net::resp::{self, Value, Version};
+use net::resp::Value;
 use raft::mutation::AddedMutation;
 
 use super::command::{Program, Session};
@@ -25,12 +28,18 @@ use super::redis::Kind;
 use super::session::Admission;
 use super::{Machine, MachineEntry, Outcome, ReadError};
 use crate::cluster::level;
+use crate::host::command_memory::REPLIES_PART;
 use crate::store::{KeyVisitor, REDIS_TYPES_KEY, StorageEngine, StoreError, Write};
 use crate::width::usize_of;
 
-/// Limit on the bytes of a program's replies, as a multiple of the value size limit. A frame has room for two
-/// such values.
-const REPLIES_MAX: usize = 2;
+pub(crate) use limits::StampedLimits;
+pub(crate) use replies::Replies;
+use replies::payload_bytes;
+
+/// The first command of a program that is a part of a pipeline.
+const BATCH: &str = "RINGKV.BATCH";
+/// Limit on the bytes of a program's replies below level 7, as a multiple of the value size limit.
+const EARLIER_REPLIES_MAX: usize = 2;
 /// Room that the reply of one command of a batch needs in addition to one value.
 const BATCH_MARGIN_BYTES: usize = 512;
 
@@ -81,7 +90,10 @@ impl Machine {
         if let Outcome::Executed(Some(replies)) = &outcome {
             self.add_changes(overlay, arena, entry.index, changes)?;
             if let Some(stamp) = session {
-                self.sessions.remember_replies(stamp, replies);
+                // Long replies must not displace each other before their clients can ask again.
+                let has_long = program.level >= level::REDIS_LIMITS;
+                let room = if has_long { 2 * (program.memory_bytes_max / REPLIES_PART) } else { 0 };
+                self.sessions.remember_replies(stamp, replies, room);
             }
         }
         Ok(outcome)
@@ -98,6 +110,7 @@ impl Machine {
         let (space, script) = directives_of(program, &mut commands);
         let terms = self.terms(entry, program, space);
         let mut keys = Keys::new(Batch { engine: self.engine.as_ref(), overlay }, terms);
+        keys.budget.limit_memory(program.memory_bytes_max);
         keys.recorded_slots = self.slots();
         keys.records_removals = self.removals.is_recording();
         keys.compressed_args =
@@ -126,7 +139,8 @@ impl Machine {
                 // The session must not keep the whole entry alive.
                 Some(Bytes::copy_from_slice(&replies))
             }
-            None => Some(run_commands(&mut keys, commands, entry.want_outcome)?),
+            None if program.level >= level::REDIS_LIMITS => Some(run_commands(&mut keys, commands)?),
+            None => Some(run_earlier_commands(&mut keys, commands, entry.want_outcome)?),
         };
         let outcome = if keys.went_outside { Outcome::WrongShard } else { Outcome::Executed(replies) };
         Ok((outcome, keys.finish().1))
@@ -210,7 +224,7 @@ pub(super) fn directives_of(
     (space, script)
 }
 
-/// Runs the commands of a program, and returns their replies. Below level 6 these are empty unless they are `wanted`.
+/// Runs the commands of a program, and returns their replies.
 ///
 /// A program that begins with `RINGKV.BATCH` is a part of a pipeline, not a transaction. It ends early if the reply of its next
 /// command may not fit or a budget is used up, and its sender passes the rest again. At least one command after the mark is
@@ -218,13 +232,42 @@ pub(super) fn directives_of(
 fn run_commands(
     keys: &mut Keys<Batch<'_, '_>>,
     commands: impl Iterator<Item = (u8, Vec<Bytes>)>,
+) -> Result<Bytes, ReadError> {
+    let (mut commands, mut replies, mut is_batch) =
+        (commands.enumerate().peekable(), Replies::default(), false);
+    while let Some((position, (namespace, args))) = commands.next() {
+        is_batch |= position == 0 && args[0] == BATCH;
+        let may_end = is_batch && position > 1;
+        if may_end && replies.bytes() + BATCH_MARGIN_BYTES > keys.terms.value_bytes_max {
+            break;
+        }
+        let Err(halt) = replies.run(keys, namespace, &args) else { continue };
+        let error = keys.reply_to(halt)?;
+        if may_end {
+            break;
+        }
+        if !is_batch && (position > 0 || commands.peek().is_some()) {
+            keys.undo_all();
+            return Ok(Replies::of_discarded(&args[0], &error, position + 1 + commands.count()));
+        }
+        replies.push(&error);
+    }
+    Ok(replies.finish())
+}
+
+/// Like [`run_commands`], below level 7: a limit fails only its command. Below level 6, the replies are empty unless they
+/// are `wanted`.
+fn run_earlier_commands(
+    keys: &mut Keys<Batch<'_, '_>>,
+    commands: impl Iterator<Item = (u8, Vec<Bytes>)>,
     wanted: bool,
 ) -> Result<Bytes, ReadError> {
     let Terms { level, value_bytes_max, .. } = keys.terms;
-    let (mut replies, undoes) = (Replies::new(value_bytes_max), level >= level::REDIS_TYPES);
+    let (mut replies, undoes) = (Replies::default(), level >= level::REDIS_TYPES);
+    let bytes_max = value_bytes_max.saturating_mul(EARLIER_REPLIES_MAX);
     let (mut is_batch, mut reply_bytes) = (false, 0_usize);
     for (position, (namespace, args)) in commands.enumerate() {
-        is_batch |= position == 0 && level >= level::BATCHES && args[0] == "RINGKV.BATCH";
+        is_batch |= position == 0 && level >= level::BATCHES && args[0] == BATCH;
         let may_end = is_batch && position > 1;
         if may_end && reply_bytes + BATCH_MARGIN_BYTES > value_bytes_max {
             break;
@@ -234,7 +277,8 @@ fn run_commands(
             Err(Halt::WritesTooMuch | Halt::WorksTooMuch) if may_end && undoes => break,
             Err(halt) => keys.reply_to(halt)?,
         };
-        if undoes && !replies.has_room_for(&reply) {
+        let fits = replies.bytes().saturating_add(payload_bytes(&reply)) <= bytes_max;
+        if undoes && !fits {
             keys.undo_command();
             if may_end {
                 break;
@@ -244,8 +288,11 @@ fn run_commands(
         if is_batch {
             reply_bytes = reply_bytes.saturating_add(payload_bytes(&reply));
         }
-        if wanted || undoes {
-            replies.push(&reply);
+        if (wanted || undoes) && fits {
+            replies.add(keys, &reply).or_else(|halt| keys.reply_to(halt).map(drop))?;
+        } else if wanted || undoes {
+            replies
+                .push(&Value::Error(format!("ERR the replies are longer than {bytes_max} bytes in total")));
         }
     }
     Ok(replies.finish())
@@ -291,53 +338,4 @@ impl Source for Batch<'_, '_> {
     fn prefetch(&mut self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
         self.engine.prefetch(keys);
     }
-}
-
-/// The replies of a program's commands, encoded one after the other.
-#[derive(Debug)]
-pub(crate) struct Replies {
-    encoded: BytesMut,
-    bytes_max: usize,
-}
-
-impl Replies {
-    pub(crate) fn new(value_bytes_max: usize) -> Self {
-        Self { encoded: BytesMut::new(), bytes_max: value_bytes_max.saturating_mul(REPLIES_MAX) }
-    }
-
-    fn has_room_for(&self, reply: &Value) -> bool {
-        self.encoded.len().saturating_add(payload_bytes(reply)) <= self.bytes_max
-    }
-
-    /// Appends the reply of one command, or an error if the replies become too long.
-    pub(crate) fn push(&mut self, reply: &Value) {
-        if self.has_room_for(reply) {
-            resp::encode(reply, Version::Resp3, &mut self.encoded);
-        } else {
-            let why = format!("ERR the replies are longer than {} bytes in total", self.bytes_max);
-            resp::encode(&Value::Error(why), Version::Resp3, &mut self.encoded);
-        }
-    }
-
-    pub(crate) fn finish(self) -> Bytes {
-        self.encoded.freeze()
-    }
-}
-
-/// Estimates the encoded size of a reply.
-fn payload_bytes(reply: &Value) -> usize {
-    const OVERHEAD: usize = 16;
-    let all = |values: &[Value]| values.iter().map(payload_bytes).fold(0, usize::saturating_add);
-    let own = match reply {
-        Value::Bulk(bytes) | Value::Verbatim { text: bytes, .. } => bytes.len(),
-        Value::Simple(text) => text.len(),
-        Value::Error(text) | Value::BigNumber(text) => text.len(),
-        Value::Array(values) | Value::Set(values) | Value::Push(values) => all(values),
-        Value::Map(pairs) => pairs
-            .iter()
-            .map(|(key, value)| payload_bytes(key).saturating_add(payload_bytes(value)))
-            .fold(0, usize::saturating_add),
-        Value::Null | Value::NullArray | Value::Integer(_) | Value::Double(_) | Value::Boolean(_) => 0,
-    };
-    own.saturating_add(OVERHEAD)
 }

@@ -79,7 +79,7 @@ impl Machine {
         let Some(mut whole) = whole.and_then(|command| command.program) else {
             return Ok(Outcome::Executed(None));
         };
-        whole.route = program.route;
+        (whole.route, whole.memory_bytes_max) = (program.route, program.memory_bytes_max);
         self.apply_program(overlay, arena, &entry, &whole, session)
     }
 

@@ -117,7 +117,7 @@ class Methods(unittest.TestCase):
     def test_limits(self):
         self.assertRaisesRegex(ringkv.TooLargeError, "1048576 bytes", self.client.put, "k", bytes(1048577))
         self.assertRaisesRegex(ringkv.TooLargeError, "a key", self.client.get, bytes(65537))
-        self.assertRaisesRegex(ringkv.TooLargeError, "the request", self.client.put, "k", bytes(40 << 20))
+        self.assertRaisesRegex(ringkv.TooLargeError, "the request", self.client.put, "k", bytes(200 << 20))
         self.assertIsNone(self.client.get("k"))
 
     def test_pipeline_keeps_order_of_each_key(self):

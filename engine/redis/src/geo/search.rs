@@ -8,10 +8,13 @@ use super::{distance_reply, parse_point, parse_unit, point_reply, position};
 use crate::arguments::{Complaint, Halt, integer_argument, syntax, word};
 use crate::elements::Budget;
 use crate::execute::{Context, Outcome};
+use crate::held::{ALLOCATION, VALUE, detached};
 use crate::zset::{Scored, SortedSet, score, store};
 
 /// The work of testing one point, in bytes.
 const POINT_WORK: usize = 128;
+/// The memory of a found point in a vector. While the vector grows and is sorted, it takes three times as much.
+const FOUND_BYTES: usize = 48;
 
 #[derive(Default)]
 struct Query<'a> {
@@ -156,11 +159,24 @@ impl<'a> Query<'a> {
         self.with_distance || self.with_hash || self.with_point
     }
 
+    /// Returns the number of values in the array for a point.
+    fn parts(&self) -> usize {
+        1 + [self.with_distance, self.with_hash, self.with_point].into_iter().filter(|with| *with).count()
+    }
+
+    /// Returns the memory of one result of [`Self::reply`], besides its member.
+    fn reply_bytes(&self) -> usize {
+        let details =
+            usize::from(self.with_distance) * 2 * ALLOCATION + usize::from(self.with_point) * 2 * VALUE;
+        VALUE + if self.has_details() { self.parts() * VALUE + details } else { 0 }
+    }
+
     fn reply(&self, Scored { member, score }: Scored, distance: f64) -> Value {
         if !self.has_details() {
             return Value::Bulk(member);
         }
-        let mut parts = vec![Value::Bulk(member)];
+        let mut parts = Vec::with_capacity(self.parts());
+        parts.push(Value::Bulk(member));
         parts.extend(self.with_distance.then(|| distance_reply(distance)));
         parts.extend(self.with_hash.then_some(Value::Integer(score as i64)));
         parts.extend(self.with_point.then(|| point_reply(Point::of_score(score))));
@@ -186,9 +202,9 @@ pub(super) fn search(context: &mut Context<'_>) -> Outcome {
         set.walk(context, ranks, |context, scored| {
             context.work(POINT_WORK)?;
             if let Some(distance_m) = area.distance_inside(Point::of_score(scored.score)) {
-                budget
-                    .take(context, scored.member.len() + if query.has_details() { POINT_WORK } else { 0 })?;
-                found.push((scored, distance_m));
+                let (bytes, details) = (scored.member.len(), usize::from(query.has_details()) * POINT_WORK);
+                budget.take_with(context, bytes + details, bytes + ALLOCATION + 3 * FOUND_BYTES)?;
+                found.push((Scored { member: detached(scored.member), ..scored }, distance_m));
             }
             Ok(found.len() < enough)
         })?;
@@ -199,6 +215,9 @@ pub(super) fn search(context: &mut Context<'_>) -> Outcome {
         Some(true) => found.sort_by(|a, b| b.1.total_cmp(&a.1)),
         None => {}
     }
+    found.shrink_to_fit();
+    context.release(found.len() * 2 * FOUND_BYTES)?;
+    context.hold(found.len().min(count) * query.reply_bytes())?;
     let found = found.into_iter().take(count).map(|(scored, distance_m)| (scored, distance_m / unit_m));
     let Some(destination) = query.destination else {
         return Ok(Value::Array(found.map(|(scored, distance)| query.reply(scored, distance)).collect()));

@@ -5,10 +5,11 @@ use resp::Value;
 
 use super::group::{Group, Pending};
 use super::id::Id;
-use super::{Entry, Stream, parse_ids, quoted};
+use super::{Entry, ID_BYTES, Stream, parse_ids, quoted};
 use crate::arguments::{Complaint, Halt, integer, integer_argument, is_word, syntax};
 use crate::elements::{Budget, length};
 use crate::execute::{Context, Outcome};
+use crate::held::{ALLOCATION, VALUE};
 
 /// XAUTOCLAIM looks at this many pending entries for each one that it may claim.
 const ATTEMPTS_PER_CLAIM: i64 = 10;
@@ -63,7 +64,8 @@ pub(super) fn pending(context: &mut Context<'_>) -> Outcome {
         let pending = group.pending_at(context, stream.body(), consumer.is_some(), rank)?;
         let idle = pending.idle_ms(context);
         if idle >= idle_ms {
-            budget.take(context, 128 + pending.consumer.len())?;
+            let bytes = pending.consumer.len();
+            budget.take_with(context, 128 + bytes, 6 * VALUE + ID_BYTES + ALLOCATION + bytes)?;
             let (id, consumer) = (pending.id.reply(), Value::Bulk(pending.consumer));
             replies.push(Value::Array(vec![
                 id,
@@ -89,7 +91,7 @@ fn summary(context: &mut Context<'_>) -> Outcome {
         let name = group.consumer_at(context, body, rank)?.name;
         let owned = group.owned_ranks(context, body, &name)?;
         if !owned.is_empty() {
-            budget.take(context, 64 + name.len())?;
+            budget.take_with(context, 64 + name.len(), 4 * VALUE + 3 * ALLOCATION + name.len())?;
             consumers.push(Value::Array(vec![
                 Value::Bulk(name),
                 Value::bulk((owned.end - owned.start).to_string()),
@@ -148,11 +150,11 @@ impl Claim {
             Pending { id: entry.id, consumer: context.args[3].clone(), time_ms: self.time_ms, deliveries };
         self.group.put_pending(context, self.stream.body(), &pending)?;
         self.is_changed = true;
-        self.budget.take(context, Id::BYTES)?;
+        self.budget.take_with(context, Id::BYTES, usize::from(self.only_ids) * (2 * VALUE + ID_BYTES))?;
         self.replies.push(if self.only_ids {
             entry.id.reply()
         } else {
-            entry.reply(context, &mut self.budget)?
+            entry.single_reply(context, &mut self.budget)?
         });
         Ok(())
     }
@@ -253,7 +255,7 @@ pub(super) fn auto_claim(context: &mut Context<'_>) -> Outcome {
         }
         attempts -= 1;
         let Some(entry) = claim.entry(context, pending.id)? else {
-            claim.budget.take(context, Id::BYTES)?;
+            claim.budget.take_with(context, Id::BYTES, 2 * VALUE + ID_BYTES)?;
             deleted.push(pending.id.reply());
             count -= 1;
             continue;

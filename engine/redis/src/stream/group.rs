@@ -18,14 +18,17 @@ use super::{GROUP_TREE, Stream};
 use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
+use crate::held::detached;
 use crate::tree::{Body, Bundle, Element, Shape, Tree};
 
 const BY_ID: usize = 0;
 const BY_CONSUMER: usize = 1;
 const CONSUMERS: usize = 2;
-/// Work for each byte of a consumer's name that is stored. The copies stay in memory until the command ends, and only
-/// the limit on work bounds them.
+/// Work for each byte of a consumer's name that is stored. The copies stay in memory until the command ends, and below
+/// feature level 7 only the limit on work bounds them.
 const NAME_WORK: usize = 4;
+/// The memory of an open group besides its value: its trees, and the leaf that they point to.
+const GROUP_BYTES: usize = 4608;
 /// The number of entries read, if it is not known.
 pub(super) const UNKNOWN: i64 = -1;
 
@@ -139,7 +142,8 @@ impl Group {
             Some(id) => Some(Pending::decode(context, id, value)?),
             None => None,
         };
-        found.ok_or_else(|| damaged(context, "the pending entries of a consumer"))
+        let found = found.ok_or_else(|| damaged(context, "the pending entries of a consumer"))?;
+        Ok(Pending { consumer: detached(found.consumer), ..found })
     }
 
     /// Stores a pending entry, which may have belonged to another consumer. Its consumer must exist.
@@ -191,7 +195,8 @@ impl Group {
     ) -> Result<Consumer, Halt> {
         let Element { key, mut value } = self.trees[CONSUMERS].at(context, body, rank)?;
         context.work(64 + key.len())?;
-        Ok(Consumer { name: key, seen_ms: value.try_get_i64().map_err(|_| damaged(context, "a consumer"))? })
+        let seen_ms = value.try_get_i64().map_err(|_| damaged(context, "a consumer"))?;
+        Ok(Consumer { name: detached(key), seen_ms })
     }
 
     /// Creates a consumer, or records when it was last seen.
@@ -239,12 +244,13 @@ impl Stream {
 
     pub(super) fn group(&mut self, context: &mut Context<'_>, name: &Bytes) -> Result<Option<Group>, Halt> {
         let found = self.collection.trees[GROUP_TREE].get(context, &mut self.collection.body, name)?;
+        context.hold(found.as_ref().map_or(0, |value| value.len() + GROUP_BYTES))?;
         found.map(|value| Group::decode(context, name.clone(), &value)).transpose()
     }
 
     pub(super) fn group_at(&mut self, context: &mut Context<'_>, rank: u64) -> Result<Group, Halt> {
         let element = self.collection.trees[GROUP_TREE].at(context, &mut self.collection.body, rank)?;
-        Group::decode(context, element.key, &element.value)
+        Group::decode(context, detached(element.key), &element.value)
     }
 
     pub(super) fn put_group(&mut self, context: &mut Context<'_>, group: Group) -> Result<(), Halt> {

@@ -179,7 +179,9 @@ pub(super) fn describe_stream(context: &mut Context<'_>) -> Outcome {
             .extend(map([("entries", entries), ("groups", Value::Array(groups.collect::<Result<_, _>>()?))]));
     } else {
         let (first, last) = match ends {
-            Some((first, last)) => (first.reply(context, budget)?, last.reply(context, budget)?),
+            Some((first, last)) => {
+                (first.single_reply(context, budget)?, last.single_reply(context, budget)?)
+            }
             None => (Value::Null, Value::Null),
         };
         pairs.extend(map([

@@ -1,19 +1,27 @@
 //! XREAD and XREADGROUP. They never wait here: the front end repeats them when a key has changed.
 //!
 //! An XREADGROUP that finds no new entry writes nothing, so it does not wake the other waiting consumers.
+//!
+//! If the keyspace limits memory, both return only the first entries of a long backlog, as if they had a lower COUNT. A
+//! consumer could otherwise never go on.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+use std::collections::btree_map;
+use std::ops::Range;
 
 use bytes::Bytes;
 use resp::Value;
 
 use super::group::{Group, Pending, UNKNOWN};
 use super::id::Id;
-use super::{Stream, entries_reply, limited, quoted};
+use super::{ENTRY_TREE, Entry, ID_BYTES, Stream, entries_reply, limited, quoted};
 use crate::arguments::{Complaint, Halt, integer, integer_argument, is_word, syntax, word};
 use crate::elements::Budget;
 use crate::execute::{Context, Outcome};
+use crate::held::{ELEMENT, ELEMENT_BYTES, VALUE};
+
+/// One read returns entries of up to the limit on memory divided by this. They take up to nine times their size there.
+const READ_PART: usize = 16;
 
 struct Request<'a> {
     count: u64,
@@ -91,6 +99,57 @@ impl<'a> Request<'a> {
     }
 }
 
+/// What the reply has taken so far.
+struct Room {
+    budget: Budget,
+    /// `None` for no limit but that of the budget.
+    bytes_max: Option<usize>,
+    bytes: usize,
+    /// What each entry counts for its id, and for its records in the group.
+    entry_bytes: usize,
+}
+
+impl Room {
+    fn new(context: &Context<'_>, request: &Request<'_>) -> Room {
+        let bytes_max = context.keyspace.memory_bytes_max().map(|bytes| bytes / READ_PART);
+        let entry_bytes = 3 * Id::BYTES + request.reader.map_or(0, |(_, consumer)| consumer.len());
+        Room { budget: Budget::default(), bytes_max, bytes: 0, entry_bytes }
+    }
+
+    /// Counts an entry, or one that was deleted, if it fits. The first one does.
+    fn admits(&mut self, entry: Option<&Entry>) -> bool {
+        let of_fields = |entry: &Entry| entry.encoded_fields.len() + entry.spans().count() * ELEMENT_BYTES;
+        let bytes = self.bytes + self.entry_bytes + entry.map_or(0, of_fields);
+        let fits = self.bytes == 0 || self.bytes_max.is_none_or(|max| bytes <= max);
+        if fits {
+            self.bytes = bytes;
+        }
+        fits
+    }
+
+    /// Returns the first entries at these ranks that fit.
+    fn entries(
+        &mut self,
+        context: &mut Context<'_>,
+        stream: &mut Stream,
+        ranks: Range<u64>,
+    ) -> Result<Vec<Entry>, Halt> {
+        if self.bytes_max.is_none() {
+            return stream.entries(context, ranks, false);
+        }
+        let (mut cursor, mut entries) = (stream.collection.trees[ENTRY_TREE].iter(ranks, false), Vec::new());
+        while let Some(element) = cursor.next_to_keep(context, &mut stream.collection.body)? {
+            let entry = Entry::decode(context, element)?;
+            if !self.admits(Some(&entry)) {
+                break;
+            }
+            context.hold(2 * ELEMENT)?;
+            entries.push(entry);
+        }
+        Ok(entries)
+    }
+}
+
 /// A key of the command. A key that is named twice is opened once.
 struct Source {
     stream: Option<Stream>,
@@ -120,14 +179,14 @@ impl Source {
         context: &mut Context<'_>,
         request: &Request<'_>,
         after: Id,
-        budget: &mut Budget,
+        room: &mut Room,
     ) -> Result<Option<Value>, Halt> {
         let Some(stream) = &mut self.stream else { return Ok(None) };
         let reader = self.group.as_mut().zip(request.reader.map(|(_, consumer)| consumer));
         let after = match reader {
             Some((group, consumer)) if after != Id::MAX => {
                 self.is_changed = true;
-                return history(context, stream, (group, consumer), after, request.count, budget).map(Some);
+                return history(context, stream, (group, consumer), after, request.count, room).map(Some);
             }
             Some((ref group, _)) => group.last,
             None => after,
@@ -136,8 +195,11 @@ impl Source {
         if ranks.is_empty() {
             return Ok(None);
         }
-        let entries = stream.entries(context, ranks, false)?;
-        let reply = entries_reply(context, &entries, budget)?;
+        let entries = room.entries(context, stream, ranks)?;
+        if entries.is_empty() {
+            return Ok(None);
+        }
+        let reply = entries_reply(context, &entries, &mut room.budget)?;
         if let Some((group, consumer)) = reader {
             self.is_changed = true;
             let (time_ms, first) = (context.now_ms(), stream.first_id(context)?);
@@ -166,7 +228,7 @@ fn history(
     (group, consumer): (&mut Group, &Bytes),
     after: Id,
     count: u64,
-    budget: &mut Budget,
+    room: &mut Room,
 ) -> Outcome {
     let time_ms = context.now_ms();
     group.see(context, stream.body(), consumer, time_ms)?;
@@ -179,12 +241,17 @@ fn history(
     let mut replies = Vec::new();
     for rank in limited(ranks, count, false) {
         let pending = group.pending_at(context, stream.body(), true, rank)?;
-        let Some(entry) = stream.get(context, pending.id)? else {
-            budget.take(context, 2 * Id::BYTES)?;
+        let entry = stream.get(context, pending.id)?;
+        // An empty history would tell the consumer that nothing is pending.
+        if !room.admits(entry.as_ref()) && !replies.is_empty() {
+            break;
+        }
+        let Some(entry) = entry else {
+            room.budget.take_with(context, 2 * Id::BYTES, 4 * VALUE + ID_BYTES)?;
             replies.push(Value::Array(vec![pending.id.reply(), Value::NullArray]));
             continue;
         };
-        replies.push(entry.reply(context, budget)?);
+        replies.push(entry.single_reply(context, &mut room.budget)?);
         let deliveries = pending.deliveries.wrapping_add(1);
         group.put_pending(context, stream.body(), &Pending { time_ms, deliveries, ..pending })?;
     }
@@ -196,15 +263,15 @@ pub(super) fn read(context: &mut Context<'_>) -> Outcome {
     let (mut sources, mut ids) = (BTreeMap::new(), Vec::new());
     for (key, id) in request.keys.iter().zip(request.ids) {
         let source = match sources.entry(key) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(Source::open(context, &request, key)?),
+            btree_map::Entry::Occupied(known) => known.into_mut(),
+            btree_map::Entry::Vacant(new) => new.insert(Source::open(context, &request, key)?),
         };
         ids.push(request.parse_id(id, source.stream.as_ref())?);
     }
-    let (mut replies, mut budget) = (Vec::new(), Budget::default());
+    let (mut replies, mut room) = (Vec::new(), Room::new(context, &request));
     for (key, after) in request.keys.iter().zip(ids) {
         let source = sources.get_mut(key).expect("all keys were opened");
-        let entries = source.read(context, &request, after, &mut budget)?;
+        let entries = source.read(context, &request, after, &mut room)?;
         replies.extend(entries.map(|entries| (Value::Bulk(key.clone()), entries)));
     }
     // Nothing is saved before all keys were read, because a reply that is too long must change nothing.

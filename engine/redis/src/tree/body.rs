@@ -17,6 +17,8 @@ use crate::{BodyId, ROW_FORMAT};
 const RECENT_BYTES_MAX: usize = 4 << 20;
 /// A command does not keep the first pages that it reads. Most commands read only one path, and that only once.
 const UNKEPT_PAGES: usize = 6;
+/// The memory of a kept or changed row, besides its bytes.
+pub(super) const ROW_OVERHEAD_BYTES: usize = 128;
 
 /// The rows of a collection. Their numbers begin at 1 and are not used again.
 #[derive(Debug, Default)]
@@ -31,6 +33,9 @@ pub(crate) struct Body {
     recent: BTreeMap<u64, Page>,
     recent_bytes: usize,
     pages_read: usize,
+    /// The memory of `changes`, and what the command has counted for this body.
+    changed_bytes: usize,
+    held_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -38,6 +43,17 @@ enum Change {
     Page(Page),
     Long(Bytes),
     Deleted,
+}
+
+impl Change {
+    fn memory_bytes(&self) -> usize {
+        ROW_OVERHEAD_BYTES
+            + match self {
+                Change::Page(page) => page.size(),
+                Change::Long(bytes) => bytes.len(),
+                Change::Deleted => 0,
+            }
+    }
 }
 
 impl Body {
@@ -75,7 +91,21 @@ impl Body {
         }
         self.recent_bytes += page.size();
         self.recent.insert(row, page.clone());
-        Ok(page)
+        self.count_memory(context).map(|()| page)
+    }
+
+    /// Counts the kept and the changed rows as memory of the command.
+    #[inline]
+    pub(super) fn count_memory(&mut self, context: &mut Context<'_>) -> Result<(), Halt> {
+        let bytes = self.changed_bytes + self.recent_bytes + self.recent.len() * ROW_OVERHEAD_BYTES;
+        let before = std::mem::replace(&mut self.held_bytes, bytes);
+        context.set_held(context.held().saturating_add(bytes).saturating_sub(before))
+    }
+
+    /// Frees the kept pages of a collection that the command will not read again.
+    pub(crate) fn forget_pages(&mut self, context: &mut Context<'_>) -> Result<(), Halt> {
+        (self.recent, self.recent_bytes) = Default::default();
+        self.count_memory(context)
     }
 
     /// Returns all bytes of a key or a value that lies in `page`.
@@ -101,22 +131,27 @@ impl Body {
     }
 
     pub(super) fn put_page(&mut self, row: u64, page: Page) {
-        self.changes.insert(row, Change::Page(page));
+        self.change(row, Change::Page(page));
     }
 
     /// Stores a long key or value, and returns its row.
     pub(super) fn put_long(&mut self, bytes: &[u8]) -> u64 {
         let row = self.new_row();
-        self.changes.insert(row, Change::Long([&[ROW_FORMAT], bytes].concat().into()));
+        self.change(row, Change::Long([&[ROW_FORMAT], bytes].concat().into()));
         row
     }
 
     pub(super) fn delete(&mut self, row: u64) {
         if row > self.last_stored_row {
-            self.changes.remove(&row);
+            self.changed_bytes -= self.changes.remove(&row).map_or(0, |old| old.memory_bytes());
         } else {
-            self.changes.insert(row, Change::Deleted);
+            self.change(row, Change::Deleted);
         }
+    }
+
+    fn change(&mut self, row: u64, change: Change) {
+        self.changed_bytes += change.memory_bytes();
+        self.changed_bytes -= self.changes.insert(row, change).map_or(0, |old| old.memory_bytes());
     }
 
     /// Writes the changes. `key` owns the body if it is new.
@@ -125,12 +160,15 @@ impl Body {
             return Ok(());
         }
         let namespace = context.namespace;
-        let rows = context.collections()?;
         let id = match self.id {
             Some(id) => id,
-            None => *self.id.insert(rows.new_body(namespace, key)?),
+            None => *self.id.insert(context.collections()?.new_body(namespace, key)?),
         };
         for (row, change) in std::mem::take(&mut self.changes) {
+            // From here on, the keyspace counts the row.
+            self.changed_bytes -= change.memory_bytes();
+            self.count_memory(context)?;
+            let rows = context.collections()?;
             match change {
                 Change::Page(page) => rows.put_row(id, row, page.into_bytes())?,
                 Change::Long(bytes) => rows.put_row(id, row, bytes)?,

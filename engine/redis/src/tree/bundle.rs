@@ -95,9 +95,9 @@ impl Tree {
 
     /// Removes all elements, and deletes all rows, also those of nested trees.
     pub(crate) fn clear(&mut self, context: &mut Context<'_>, body: &mut Body) -> Result<(), Halt> {
-        self.visit_rows(context, body, &mut |_, body, row| {
+        self.visit_rows(context, body, &mut |context, body, row| {
             body.delete(row);
-            Ok(())
+            body.count_memory(context)
         })?;
         *self = Tree::new(self.shape);
         Ok(())

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use super::body::ROW_OVERHEAD_BYTES;
 use super::page::{LONG_KEY, LONG_VALUE, Slack, leaf_header, put_number};
 use super::patch::Patch;
 use super::rewrite::{Rewrite, is_due};
@@ -23,6 +24,31 @@ impl Tree {
         self.write(context, body, rank..rank, key, value)
     }
 
+    /// Fills an empty tree with these keys and values, in their order. That is several times faster than inserting them.
+    pub(crate) fn fill(
+        &mut self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        elements: impl Iterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
+    ) -> Result<(), Halt> {
+        const LEAVES_AT_ONCE: usize = 8;
+        assert!(self.is_empty(), "the elements would come before those in `back`");
+        let (mut elements, mut cells, mut bytes) = (elements.peekable(), Vec::new(), 0);
+        while let Some((key, value)) = elements.next() {
+            let cell = self.new_cell(body, key.as_ref(), value.as_ref());
+            body.count_memory(context)?;
+            bytes += cell.len() + size_of::<u16>();
+            cells.push(cell);
+            if bytes >= LEAVES_AT_ONCE * sizes().leaf || elements.peek().is_none() {
+                let new: Vec<_> = cells.iter().map(Vec::as_slice).collect();
+                self.splice(context, body, self.middle..self.middle, &new)?;
+                cells.clear();
+                bytes = 0;
+            }
+        }
+        Ok(())
+    }
+
     /// Replaces the element at a rank below the length.
     pub(crate) fn replace_at(
         &mut self,
@@ -34,8 +60,7 @@ impl Tree {
     ) -> Result<(), Halt> {
         let long = self.long_rows(context, body, rank..rank + 1)?;
         self.write(context, body, rank..rank + 1, key, value)?;
-        long.into_iter().for_each(|row| body.delete(row));
-        Ok(())
+        delete_rows(context, body, long)
     }
 
     /// Removes those of the ranks that exist. The trees in the values of a nested tree must be cleared before.
@@ -64,8 +89,7 @@ impl Tree {
         if !inside.is_empty() {
             self.splice(context, body, inside, &[])?;
         }
-        long.into_iter().for_each(|row| body.delete(row));
-        Ok(())
+        delete_rows(context, body, long)
     }
 
     fn uses_ends(&self) -> bool {
@@ -86,6 +110,7 @@ impl Tree {
             return Err(damaged(context, WRONG_COUNT));
         }
         let cell = self.new_cell(body, key, value);
+        body.count_memory(context)?;
         let is_front = ranks.start < middle.start || (self.uses_ends() && ranks.end == 0);
         let is_back = ranks.end > middle.end || (self.uses_ends() && ranks.start == len);
         let (end, part, spill_at) = match (is_front, is_back) {
@@ -136,7 +161,10 @@ impl Tree {
         while self.has_long
             && let Some(index) = cursor.step(context, body)?
         {
-            rows.extend(parts(context, cursor.leaf.cell(index))?.iter().filter_map(|part| part.row));
+            for row in parts(context, cursor.leaf.cell(index))?.iter().filter_map(|part| part.row) {
+                context.hold(ROW_OVERHEAD_BYTES)?;
+                rows.push(row);
+            }
         }
         Ok(rows)
     }
@@ -186,7 +214,7 @@ impl Tree {
         let pages = rewrite.splice(&self.root, self.height, ranks, new)?;
         (self.root, self.height) = rewrite.root(pages, self.height)?;
         self.middle = self.root.elements(self.height);
-        Ok(())
+        body.count_memory(context)
     }
 
     /// Adds changes to the patches of the root, which must be an inner page.
@@ -201,10 +229,20 @@ impl Tree {
             let mut rewrite = Rewrite { context, body, shape: self.shape, slack: Slack::Shared };
             let pages = rewrite.settle(self.root.clone(), self.height, Slack::Last)?;
             (self.root, self.height) = rewrite.root(pages, self.height)?;
+            body.count_memory(context)?;
         }
         self.middle = self.root.elements(self.height);
         Ok(())
     }
+}
+
+/// Deletes the rows that [`Tree::long_rows`] has returned and counted.
+fn delete_rows(context: &mut Context<'_>, body: &mut Body, rows: Vec<u64>) -> Result<(), Halt> {
+    rows.into_iter().try_for_each(|row| {
+        context.release(ROW_OVERHEAD_BYTES)?;
+        body.delete(row);
+        body.count_memory(context)
+    })
 }
 
 /// Returns the ranks that lie in a part, counted from its start.

@@ -40,9 +40,8 @@ pub(crate) fn use_tiny_pages() {
 /// Runs `work` as a command, which must succeed.
 fn command<T>(memory: &mut Memory, work: impl FnOnce(&mut Context<'_>) -> Result<T, Halt>) -> T {
     let spec = table::lookup(b"exists").unwrap();
-    let result = Erased::run(memory, |keyspace| {
-        work(&mut Context { keyspace, namespace: 0, args: &[], spec }).map_err(|_| Stopped)
-    });
+    let result =
+        Erased::run(memory, |keyspace| work(&mut Context::new(keyspace, 0, &[], spec)).map_err(|_| Stopped));
     memory.commit();
     result.unwrap()
 }

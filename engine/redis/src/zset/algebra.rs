@@ -1,15 +1,16 @@
 //! Unions, intersections and differences of sorted sets. The members of a plain set have the score 1.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 
-use super::{Scored, SortedSet, reply, score, store};
+use super::{Scored, SortedSet, reply, score, sort, store};
 use crate::arguments::{Complaint, Halt, WRONG_TYPE, integer_argument, is_word, syntax};
 use crate::elements::{Budget, Elements, length, positive};
 use crate::execute::{Context, Outcome};
 use crate::head::Collection;
+use crate::held::VALUE;
+use crate::tree::hash;
 use crate::{Kind, set};
 
 /// The work of looking a member up in a source, in bytes.
@@ -70,15 +71,17 @@ impl Source {
             visit(context, Scored { member, score: zero_if_nan(score * weight) })
         };
         match &mut self.members {
-            Members::Sorted(sorted) => sorted.walk(context, 0..sorted.len(), visit),
+            Members::Sorted(sorted) if context.is_economical() => sorted.walk_by_hash(context, visit)?,
+            Members::Sorted(sorted) => sorted.walk(context, 0..sorted.len(), visit)?,
             Members::Plain(plain) => {
                 let mut elements = Elements::new(&plain.trees[0], plain.kind, plain.is_large);
                 while let Some(element) = elements.next(context, &mut plain.body)?
                     && visit(context, Scored { member: element.key, score: 1.0 })?
                 {}
-                Ok(())
             }
         }
+        let (Members::Sorted(SortedSet(collection)) | Members::Plain(collection)) = &mut self.members;
+        collection.body.forget_pages(context)
     }
 }
 
@@ -157,13 +160,16 @@ pub(super) fn combine(context: &mut Context<'_>) -> Outcome {
         members = union(context, &mut sources, options.aggregate)?;
     } else {
         filter(context, &mut sources, (!is_difference).then_some(options.aggregate), |context, scored| {
-            budget.take(context, scored.member.len())?;
-            members.push(scored);
+            members.push(Scored { member: budget.keep(context, scored.member, 2 * VALUE)?, ..scored });
             Ok(true)
         })?;
     }
-    members.sort_by(|a, b| (score::order(a.score), &a.member).cmp(&(score::order(b.score), &b.member)));
-    if stores { store(context, &context.args[1], members) } else { Ok(reply(members, options.with_scores)) }
+    sort(&mut members);
+    if stores {
+        store(context, &context.args[1], members)
+    } else {
+        reply(context, members, options.with_scores)
+    }
 }
 
 /// Visits the members of the first source that are in all others, or without `aggregate` in none of them.
@@ -194,15 +200,15 @@ fn union(
     let (mut scores, mut budget) = (BTreeMap::new(), Budget::default());
     for source in sources {
         source.walk(context, |context, Scored { member, score }| {
-            match scores.entry(member) {
-                Entry::Occupied(mut known) => *known.get_mut() = aggregate(*known.get(), score),
-                Entry::Vacant(new) => {
-                    budget.take(context, new.key().len())?;
-                    new.insert(score);
-                }
+            // In the order of the walk, consecutive members are in the same nodes of the map.
+            let key = (hash(&member), member);
+            match scores.get_mut(&key) {
+                Some(known) => *known = aggregate(*known, score),
+                // Its place in the map takes twice its size, and it needs one in the result.
+                None => _ = scores.insert((key.0, budget.keep(context, key.1, 4 * VALUE)?), score),
             }
             Ok(true)
         })?;
     }
-    Ok(scores.into_iter().map(|(member, score)| Scored { member, score }).collect())
+    Ok(scores.into_iter().map(|((_, member), score)| Scored { member, score }).collect())
 }

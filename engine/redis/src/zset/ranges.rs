@@ -184,7 +184,11 @@ pub(super) fn range(context: &mut Context<'_>) -> Outcome {
         (_, true) => end - skipped - taken..end - skipped,
     };
     let members = set.range(context, ranks, options.reverse)?;
-    if stores { store(context, &context.args[1], members) } else { Ok(reply(members, options.with_scores)) }
+    if stores {
+        store(context, &context.args[1], members)
+    } else {
+        reply(context, members, options.with_scores)
+    }
 }
 
 /// Pops from the first of the keys that exists, and returns that key too.
@@ -216,7 +220,7 @@ pub(super) fn pop(context: &mut Context<'_>) -> Outcome {
     let taken = take(context, &context.args[1..2], context.spec.name == "zpopmax", count.unwrap_or(1))?;
     Ok(match taken {
         Some((_, mut members)) if count.is_none() => members.remove(0).reply(true),
-        Some((_, members)) => reply(members, true),
+        Some((_, members)) => reply(context, members, true)?,
         None => Value::Array(Vec::new()),
     })
 }
@@ -239,6 +243,6 @@ pub(super) fn pop_many(context: &mut Context<'_>) -> Outcome {
     if blocks {
         timeout(context, &context.args[1])?;
     }
-    let taken = take(context, keys, is_highest, count)?;
-    Ok(taken.map_or(Value::NullArray, |(key, members)| Value::Array(vec![key, reply(members, true)])))
+    let Some((key, members)) = take(context, keys, is_highest, count)? else { return Ok(Value::NullArray) };
+    Ok(Value::Array(vec![key, reply(context, members, true)?]))
 }

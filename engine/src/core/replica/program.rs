@@ -111,14 +111,14 @@ fn keyspace(task: &ProgramTask<'_>, space: Space, command: &ProgramCommand) -> R
             Value::Array(all.into_iter().flat_map(figures).map(integer).collect())
         }
     };
-    // The reply has at most 256 rows, whatever the limit on values.
-    let mut replies = Replies::new(usize::MAX);
+    // The reply has at most 256 rows.
+    let mut replies = Replies::default();
     replies.push(&reply);
     Ok(replies.finish())
 }
 
 fn run_over(stored: Stored<'_>, program: &Program) -> Result<Option<Bytes>, ReadHalt> {
-    let (space, mut replies) = (Space::of(program), Replies::new(stored.task.value_bytes_max));
+    let (space, mut replies) = (Space::of(program), Replies::default());
     let mut keys = stored.into_keys(space);
     for watched in &program.watched {
         let key = StoredKeyBuf::in_space(space, watched.namespace, &watched.key);
@@ -127,7 +127,9 @@ fn run_over(stored: Stored<'_>, program: &Program) -> Result<Option<Bytes>, Read
         }
     }
     for command in directive::split(program).1 {
-        replies.push(&keys.run(command.namespace, &command.args)?);
+        if let Err(halt) = replies.run(&mut keys, command.namespace, &command.args) {
+            replies.push(&keys.reply_to(halt)?);
+        }
         if keys.has_written() {
             return Err(ReadHalt::Writes);
         }
@@ -165,6 +167,7 @@ impl<'e> Stored<'e> {
     /// Returns the keyspace of one program. The slots of its keys are checked by [`super::ReadTask`].
     pub fn into_keys(self, space: Space) -> Keys<Self> {
         let ProgramTask { now_ms, ahead_ms, value_bytes_max, seed, .. } = *self.task;
+        // No other replica repeats a read, so it need not wait for the level of the cluster.
         let level = level::NEWEST;
         Keys::new(self, Terms { space, slots: None, index: seed, now_ms, ahead_ms, level, value_bytes_max })
     }
@@ -215,6 +218,10 @@ impl Source for Stored<'_> {
             // For a single record, any moment of the state is consistent.
             _ => Ok(!self.is_single && expiry_ms <= self.viewed_ms()?),
         }
+    }
+
+    fn may_wait(&mut self) -> Result<(), ReadHalt> {
+        if self.task.tier == ReadTier::Memory { Err(ReadHalt::NotInMemory) } else { Ok(()) }
     }
 
     fn expands(&mut self, bytes: usize) -> Result<(), ReadHalt> {

@@ -9,6 +9,7 @@ mod connection;
 mod lanes;
 mod lookups;
 mod record;
+mod refusals;
 mod tasks;
 mod wait;
 mod work;

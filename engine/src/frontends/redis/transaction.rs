@@ -15,6 +15,7 @@ use super::step::{Amendment, Finish, Step};
 use crate::access::User;
 use crate::access::permission::Checked;
 use crate::cluster::level;
+use crate::machine::Replies;
 use crate::machine::directive::Space;
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::CommandSpec;
@@ -234,6 +235,10 @@ impl Session {
                 parts.push(Some(own.build(spec, || self.local(spec, &args, node))));
             }
         }
+        if let Some(error) = own.exceeded.filter(|_| write || has_script) {
+            self.namespace = namespace;
+            return error.into();
+        }
         let Some(slot) = slot else { return Action::Execute(None, parts).into() };
         self.namespace_before_exec = (namespace != self.namespace).then_some(namespace);
         if program.is_empty() {
@@ -270,7 +275,7 @@ impl Session {
             return None;
         }
         let mut programs: Vec<ShardProgram> = Vec::new();
-        let mut own = OwnReplies::new(node);
+        let (mut own, namespace) = (OwnReplies::new(node), self.namespace);
         let mut parts = Vec::with_capacity(transaction.commands.len());
         let mut amendments = Vec::new();
         for (spec, args) in transaction.commands {
@@ -315,6 +320,10 @@ impl Session {
             }
             parts.push(Part::Next(calls, merge));
         }
+        if let Some(error) = own.exceeded.filter(|_| programs.iter().any(|it| it.write)) {
+            self.namespace = namespace;
+            return Some(error.into());
+        }
         let calls = programs.into_iter().map(|it| {
             let slot = it.slots[0];
             self.program(it.commands, Vec::new(), it.write, slot, Slots::Many(SlotSet::new(it.slots)), node)
@@ -331,12 +340,14 @@ fn amended(action: Action, amendments: Vec<(usize, Amendment)>) -> Step {
 struct OwnReplies {
     bytes_left: usize,
     bytes_max: usize,
+    /// The error of a transaction with writes, once a reply has not fit.
+    exceeded: Option<Value>,
 }
 
 impl OwnReplies {
     fn new(node: &dyn Node) -> OwnReplies {
         let bytes_max = OWN_REPLIES_BYTES_MAX.max(2 * node.value_bytes_max());
-        OwnReplies { bytes_left: bytes_max, bytes_max }
+        OwnReplies { bytes_left: bytes_max, bytes_max, exceeded: None }
     }
 
     /// Returns the reply of a command, or an error if it exceeds the budget. Reports are then no longer executed; all other
@@ -356,7 +367,9 @@ impl OwnReplies {
                 return reply;
             }
         }
-        Value::error(format!("ERR the replies are longer than {} bytes in total", self.bytes_max))
+        let why = format!("the replies are longer than {} bytes in total", self.bytes_max);
+        self.exceeded.get_or_insert_with(|| Replies::discarded(&spec.name, &why));
+        Value::error(format!("ERR {why}"))
     }
 }
 

@@ -4,8 +4,9 @@ use std::fs;
 
 use super::{Finding, Limits, MIB};
 use crate::config::{Config, EngineKind};
-use crate::host::{IO_MEMORY_BYTES, SCRIPTS_RUNNING_MAX, ring};
-use crate::width::u64_of;
+use crate::host::command_memory::{FREE_BYTES, POOL_PART, STEP_BYTES, STEPS_MAX};
+use crate::host::{APPLY_THREADS, IO_MEMORY_BYTES, SCRIPTS_RUNNING_MAX, ring};
+use crate::width::{u64_of, usize_of};
 
 /// Code, libraries, stacks, the queue of log lines, and the buffers of flushes and compactions.
 const PROCESS_BYTES: u64 = 96 * MIB;
@@ -22,6 +23,13 @@ const SCRIPT_THREAD_BYTES: u64 = 16 * MIB;
 const MESSAGES_BYTES: u64 = 16 * MIB;
 
 impl Config {
+    /// Returns the limit on the memory of one Redis command or transaction. Its reply may take a quarter of that, which
+    /// must hold two values.
+    pub(crate) fn command_memory_bytes(&self) -> usize {
+        let least = usize_of(8 * self.limits.value_bytes_max.max(8 * MIB)).div_ceil(STEP_BYTES);
+        (usize_of(self.added().client_bytes_max) / STEP_BYTES).max(least).min(STEPS_MAX) * STEP_BYTES
+    }
+
     /// Returns the limit on the memory of one running script. It shrinks with the queues of a small node.
     pub(crate) fn script_bytes_max(&self) -> u64 {
         self.limits.inflight_bytes_max.saturating_mul(2).clamp(32 * MIB, 256 * MIB)
@@ -32,7 +40,7 @@ impl Config {
 struct Needs {
     /// Caches and the write buffer. They fill up in normal use.
     caches: u64,
-    /// Requests, answers, messages and scripts. They fill up only under overload, or if a client or node is slow.
+    /// Requests, answers, messages, commands and scripts. They fill up only under overload, or if a client or node is slow.
     queues: u64,
     /// The rest of the process.
     process: u64,
@@ -64,11 +72,13 @@ impl Needs {
         let scripts = u64_of(SCRIPTS_RUNNING_MAX) * (config.script_bytes_max() + SCRIPT_THREAD_BYTES);
         let of_a_core = of_a_core.saturating_add(scripts + MESSAGES_BYTES);
         let queues = cores.saturating_mul(of_a_core).saturating_add(client_bytes(config));
+        // Commands count the overhead of their allocations themselves.
+        let allocator = caches.saturating_add(queues) / ALLOCATOR_PART;
         let fixed = PROCESS_BYTES + cores * u64_of(IO_MEMORY_BYTES) + working;
         Needs {
             caches,
-            queues,
-            process: fixed.saturating_add(caches.saturating_add(queues) / ALLOCATOR_PART),
+            queues: queues.saturating_add(command_bytes(config)),
+            process: fixed.saturating_add(allocator),
         }
     }
 
@@ -80,12 +90,24 @@ impl Needs {
 /// Returns the memory that the clients of a node may use in total.
 fn client_bytes(config: &Config) -> u64 {
     let connections = u64_of(config.limits.connections_max).saturating_mul(CONNECTION_BYTES);
-    // An answer is counted when it reaches its connection. Until then it exists in up to two copies, and
-    // that of a program may contain two values.
-    let in_transit = u64::from(config.cores()) * (4 * config.limits.value_bytes_max + 8 * MIB);
     // The allocator rounds sizes up by as much as a quarter.
     let counted = config.added().client_bytes_max;
-    counted.saturating_add(counted / 4).saturating_add(connections).saturating_add(in_transit)
+    counted.saturating_add(counted / 4).saturating_add(connections).saturating_add(in_transit_bytes(config))
+}
+
+/// Returns the memory of ordinary answers that have not reached their connection, where they are counted. Each exists in up
+/// to two copies, and that of a program may contain two values.
+fn in_transit_bytes(config: &Config) -> u64 {
+    u64::from(config.cores()) * (4 * config.limits.value_bytes_max + 8 * MIB)
+}
+
+/// Returns the memory of the Redis commands that are running: see `command_memory`.
+fn command_bytes(config: &Config) -> u64 {
+    let limit = u64_of(config.command_memory_bytes());
+    let threads = u64_of(APPLY_THREADS + SCRIPTS_RUNNING_MAX) + u64::from(config.storage.reader_threads);
+    // While one command is large, the changes of the previous one, or three copies of its reply, may be on their way.
+    let results = (limit / 4 * 3).saturating_sub(in_transit_bytes(config));
+    limit + limit / u64_of(POOL_PART) + results + u64::from(config.cores()) * threads * u64_of(FREE_BYTES)
 }
 
 fn listed_peers(config: &Config) -> u64 {
@@ -163,6 +185,21 @@ mod tests {
         assert_eq!(judge(&config, large, Some(256 * MIB)).verdict, Fault);
         assert_eq!(judge(&config, total, Some(large)).verdict, Advice);
         assert_eq!(total_bytes("MemTotal:       16 kB\nMemFree: 1 kB"), Some(16 * 1024));
+    }
+
+    #[test]
+    fn memory_of_commands_follows_that_of_clients() {
+        let mut config =
+            Config::parse(include_str!("../../../../ringkv.toml"), "ringkv.toml".as_ref()).unwrap();
+        assert_eq!(config.command_memory_bytes(), crate::host::command_memory::DEFAULT_BYTES);
+        for (client, value, expected) in
+            [(32, 8, 64), (32, 1, 64), (300, 8, 288), (256, 64, 512), (9000, 8, 992)]
+        {
+            (config.added_mut().client_bytes_max, config.limits.value_bytes_max) =
+                (client * MIB, value * MIB);
+            assert_eq!(u64_of(config.command_memory_bytes()), expected * MIB);
+            assert!(command_bytes(&config) > expected * MIB);
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! route   = first slot u16 | last slot u16 | slot u16                          only with its flag
-//! program = value_bytes_max u32 | watched count u32 | watched* | command*      command count: in the header
+//! program = limits u32 | watched count u32 | watched* | command*               command count: in the header
 //! watched = version u64 | stored key length u32 | reserved u32 | stored key
 //! command = namespace u8 | reserved u8 × 3 | argument count u32 | (length u32 | bytes)*
 //! ```
@@ -27,6 +27,7 @@ use super::{
 };
 use crate::cluster::level::{REDIS_LIMITS, REDIS_TYPES};
 use crate::machine::directive::{self, Space};
+use crate::machine::program::StampedLimits;
 
 const ROUTE_BYTES: usize = 6;
 const PROGRAM_HEADER_BYTES: usize = 8;
@@ -74,6 +75,7 @@ pub(crate) struct Stamp {
     pub level: Level,
     /// True to compress the values that gain from it.
     pub compresses: bool,
+    /// From level 7 on, the encoded [`StampedLimits`].
     pub value_bytes_max: u32,
 }
 
@@ -100,6 +102,8 @@ pub struct Program<'a> {
     /// Size limit for values that the commands store. It is the leader's limit, because limits may differ
     /// between nodes.
     pub value_bytes_max: u32,
+    /// Likewise, the limit on the memory of the commands.
+    pub(in crate::machine) memory_bytes_max: usize,
     /// The feature level that determines the meaning of the commands.
     pub level: Level,
     /// True if the total work of the commands is limited.
@@ -201,6 +205,7 @@ pub(crate) fn encode_commands<'a>(
     watched: impl ExactSizeIterator<Item = NewWatched<'a>> + Clone,
     commands: impl ExactSizeIterator<Item = NewCommand<'a>> + Clone,
 ) -> Bytes {
+    let value_bytes_max = StampedLimits { value_bytes_max, memory_bytes_max: 0 }.encode(level);
     let stamp = Stamp { time_ms, version, level, compresses, value_bytes_max };
     encode_with(stamp, Extras::default(), watched, commands)
 }
@@ -252,6 +257,7 @@ fn encode_with<'a>(
     commands: impl ExactSizeIterator<Item = NewCommand<'a>> + Clone,
 ) -> Bytes {
     let Stamp { compresses, value_bytes_max, .. } = stamp;
+    let longest = length(StampedLimits::decode(value_bytes_max, stamp.level).value_bytes_max);
     let mut total = program_bytes(watched.clone(), commands.clone())
         + extras.session.map_or(0, |_| SESSION_BYTES + SINCE_BYTES)
         + extras.route.map_or(0, |_| ROUTE_BYTES);
@@ -259,7 +265,7 @@ fn encode_with<'a>(
     let mut packed = Vec::new();
     for (number, NewCommand { args, .. }) in commands.clone().enumerate().filter(|_| compresses) {
         // A command must still refuse a value that is too long.
-        for position in value_positions(args).filter(|at| args[*at].len() <= length(value_bytes_max)) {
+        for position in value_positions(args).filter(|at| args[*at].len() <= longest) {
             if let Some(stored) = compressed(&args[position]) {
                 total -= args[position].len() - stored.len();
                 packed.push(((number, position), stored));
@@ -371,8 +377,11 @@ impl<'a> Cursor<'a> {
         let payload = self.payload;
         let has_work_bound = payload[1] & FLAG_WORK_BOUND != 0;
         let level = Level(u16::from_le_bytes([payload[2], payload[3]]));
+        let StampedLimits { value_bytes_max, memory_bytes_max } =
+            StampedLimits::decode(value_bytes_max, level);
         Ok(Program {
             value_bytes_max,
+            memory_bytes_max,
             level,
             has_work_bound,
             route,

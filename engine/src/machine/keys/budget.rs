@@ -1,16 +1,29 @@
 //! The limits of a program. They are counted the same on every replica, so a change needs a new feature level.
 //!
+//! From level 7 on, they follow from the limit on memory that the leader has stamped:
+//!
+//! | what | limit |
+//! |---|---|
+//! | the memory of the changes, the replies and the current command | that limit |
+//! | the changes | three quarters of it |
+//! | the replies | a quarter of it |
+//!
+//! Below level 7, they follow from the value size limit:
+//!
 //! | what | of strings | of collections |
 //! |---|---|---|
 //! | one command reads | 8 times the value size limit | 4 times what a program may write |
 //! | a program writes | 8 times that limit, checked between commands | as much, at least 64 MiB; overwritten rows do not count |
 //!
-//! All commands together read and process at most [`WORK_BYTES_MAX`], because they delay all other entries on the apply
-//! thread, and again when the log is replayed. Budgets count the original size of a value, so a program does the same
-//! whether its values are compressed or not.
+//! All commands together read and process at most [`WORK_BYTES_MAX`], because they delay all other entries of their shard,
+//! and again when the log is replayed. Budgets count the original size of a value, so a program does the same whether its
+//! values are compressed or not.
 
 use net::resp::Value;
 
+use super::Terms;
+use crate::cluster::level;
+use crate::host::command_memory::{self, REPLIES_PART};
 use crate::width::u64_of;
 
 /// Limit on the strings that a program writes and that one command reads, as a multiple of the value size limit. All of
@@ -19,11 +32,15 @@ const VALUES_MAX: u64 = 8;
 /// A small value size limit must not keep commands from working on large collections.
 const COLLECTION_BYTES_MIN: u64 = 64 << 20;
 const COLLECTION_READS: u64 = 4;
-/// Limit on the bytes that the commands of a program read and process together. That takes some tenths of a second;
-/// storing a million elements of a collection takes several seconds.
+/// Limit on the bytes that the commands of a program read and process together. That takes up to some seconds.
 const WORK_BYTES_MAX: u64 = 1 << 30;
 /// Minimum cost of a lookup, because it may be a disk read.
 const LOOKUP_BYTES: usize = 4 << 10;
+/// From level 7 on, bytes that are only fetched or copied count this many times less than those that are processed. A
+/// stored value counts more, because it may have to be expanded.
+const COPY_DISCOUNT: usize = 16;
+const VALUE_DISCOUNT: usize = 4;
+const RAISE: &str = "or raise limits.client_bytes_max";
 
 /// Reason why a command was aborted.
 #[derive(Debug)]
@@ -34,6 +51,12 @@ pub(crate) enum Halt<E> {
     WorksTooMuch,
     /// The program exceeded a write limit.
     WritesTooMuch,
+    /// The program exceeded its limit on memory, on the size of its changes, or on that of its replies.
+    HoldsTooMuch,
+    ChangesTooMuch,
+    RepliesTooMuch,
+    /// The command has this error because of a size that Redis would accept.
+    Exceeds(String),
     /// The command used a key of another shard.
     Outside,
     /// The state cannot be read.
@@ -52,11 +75,22 @@ pub(in crate::machine) struct Budget {
     strings_written: u64,
     strings_written_before: u64,
     work_left: u64,
+    /// True from level 7 on.
+    limits_memory: bool,
+    /// False for commands that have already run within the limits.
+    is_enforced: bool,
+    memory_max: usize,
+    /// The memory of the current command, and of the replies so far.
+    pub(super) command_bytes: usize,
+    pub(super) reply_bytes: usize,
 }
 
 impl Budget {
-    pub(super) fn new(value_bytes_max: usize) -> Budget {
-        let strings_max = u64_of(value_bytes_max).saturating_mul(VALUES_MAX);
+    /// Returns a budget with this node's limit on memory.
+    pub(super) fn new(terms: &Terms) -> Budget {
+        let limits_memory = terms.level >= level::REDIS_LIMITS;
+        let strings_max =
+            if limits_memory { u64::MAX } else { u64_of(terms.value_bytes_max).saturating_mul(VALUES_MAX) };
         Budget {
             strings_max,
             collections_max: strings_max.max(COLLECTION_BYTES_MIN),
@@ -65,7 +99,45 @@ impl Budget {
             strings_written: 0,
             strings_written_before: 0,
             work_left: WORK_BYTES_MAX,
+            limits_memory,
+            is_enforced: limits_memory,
+            memory_max: command_memory::limit(),
+            command_bytes: 0,
+            reply_bytes: 0,
         }
+    }
+
+    /// Replaces the limit on memory with that of a log entry.
+    pub(in crate::machine) fn limit_memory(&mut self, bytes: usize) {
+        self.memory_max = bytes;
+    }
+
+    /// Returns the limit on memory, if the level has one.
+    pub(super) fn memory_max(&self) -> Option<usize> {
+        self.limits_memory.then_some(self.memory_max)
+    }
+
+    pub(super) fn is_enforced(&self) -> bool {
+        self.is_enforced
+    }
+
+    /// Returns the memory of the program. Its changes take `changed_bytes`, and what the keyspace holds for the current
+    /// command `other_bytes`.
+    pub(super) fn memory<E>(&self, changed_bytes: usize, other_bytes: usize) -> Result<usize, Halt<E>> {
+        let bytes = (changed_bytes + other_bytes + self.reply_bytes).saturating_add(self.command_bytes);
+        match self.is_enforced {
+            true if bytes > self.memory_max => Err(Halt::HoldsTooMuch),
+            true if changed_bytes > self.changes_max() => Err(Halt::ChangesTooMuch),
+            _ => Ok(bytes),
+        }
+    }
+
+    fn changes_max(&self) -> usize {
+        self.memory_max - self.replies_max()
+    }
+
+    pub(super) fn replies_max(&self) -> usize {
+        self.memory_max / REPLIES_PART
     }
 
     /// Removes the limit on work, for programs in the log of an older version.
@@ -76,6 +148,7 @@ impl Budget {
     /// Removes all limits, for commands that have already run within them.
     pub(in crate::machine) fn allow_all(&mut self) {
         (self.strings_max, self.collections_max, self.work_left) = (u64::MAX, u64::MAX, u64::MAX);
+        self.is_enforced = false;
     }
 
     pub(super) fn is_worked_out(&self) -> bool {
@@ -83,7 +156,7 @@ impl Budget {
     }
 
     pub(super) fn begin_command<E>(&mut self) -> Result<(), Halt<E>> {
-        (self.strings_read, self.collections_read) = (0, 0);
+        (self.strings_read, self.collections_read, self.command_bytes) = (0, 0, 0);
         self.strings_written_before = self.strings_written;
         if self.strings_written >= self.strings_max {
             return Err(Halt::WritesTooMuch);
@@ -104,8 +177,9 @@ impl Budget {
         if *read > max { Err(Halt::ReadsTooMuch) } else { Ok(()) }
     }
 
-    pub(super) fn write_string(&mut self, bytes: usize) {
+    pub(super) fn write_string<E>(&mut self, bytes: usize) -> Result<(), Halt<E>> {
         self.strings_written += u64_of(bytes);
+        if !self.limits_memory || self.copy(bytes) { Ok(()) } else { Err(Halt::WorksTooMuch) }
     }
 
     /// Counts a write of `bytes`, after which the program's changes of collections take `held_bytes`.
@@ -113,7 +187,7 @@ impl Budget {
         if u64_of(held_bytes) > self.collections_max {
             return Err(Halt::WritesTooMuch);
         }
-        if self.work(bytes) { Ok(()) } else { Err(Halt::WorksTooMuch) }
+        if self.copy(bytes) { Ok(()) } else { Err(Halt::WorksTooMuch) }
     }
 
     /// Subtracts processed bytes from the work budget. Returns false if the budget is exceeded; later
@@ -124,9 +198,20 @@ impl Budget {
         left.is_some()
     }
 
-    /// Like [`Self::work`], for a lookup that read `bytes`.
+    /// Like [`Self::work`], for bytes that are only fetched or copied.
+    fn copy(&mut self, bytes: usize) -> bool {
+        self.work(if self.limits_memory { bytes / COPY_DISCOUNT } else { bytes })
+    }
+
+    /// Like [`Self::work`], for a lookup of a row that read `bytes`.
+    pub(super) fn look_up_row(&mut self, bytes: usize) -> bool {
+        self.copy(bytes.max(LOOKUP_BYTES))
+    }
+
+    /// Like [`Self::work`], for a lookup of keys that read `bytes`.
     pub(super) fn look_up(&mut self, bytes: usize) -> bool {
-        self.work(bytes.max(LOOKUP_BYTES))
+        let weight = if self.limits_memory { COPY_DISCOUNT / VALUE_DISCOUNT } else { 1 };
+        self.look_up_row(bytes * weight)
     }
 
     pub(super) fn reply_to<E>(&self, halt: Halt<E>) -> Result<Value, E> {
@@ -143,6 +228,23 @@ impl Budget {
             Halt::WritesTooMuch => format!(
                 "OOM a command or transaction may write at most {} bytes of collections and messages",
                 self.collections_max
+            ),
+            Halt::HoldsTooMuch => format!(
+                "ERR a command or transaction may use at most {} bytes of memory; use smaller ranges, {RAISE}",
+                self.memory_max
+            ),
+            Halt::ChangesTooMuch => format!(
+                "ERR a command or transaction may change at most {} bytes; split it, {RAISE}",
+                self.changes_max()
+            ),
+            Halt::RepliesTooMuch => format!(
+                "ERR the replies are longer than {} bytes in total; use smaller ranges or scans, {RAISE}",
+                self.replies_max()
+            ),
+            Halt::Exceeds(error) => error,
+            Halt::WorksTooMuch if self.limits_memory => format!(
+                "ERR a command or transaction may process at most {WORK_BYTES_MAX} bytes, or read and write \
+                 {COPY_DISCOUNT} times as many; split it"
             ),
             Halt::WorksTooMuch => format!(
                 "ERR the commands of a transaction may read and process at most {WORK_BYTES_MAX} bytes in total; split \

@@ -13,6 +13,10 @@ use crate::store::young::Key;
 
 /// Memory that a changed head or row, or a message, takes besides its bytes.
 const OVERHEAD_BYTES: usize = 128;
+/// Further memory of a changed row and of a changed key, for the trees and the undo log here, and later for the batch. The
+/// limits below level 7 leave it out.
+const ROW_BYTES: usize = 256;
+const KEY_BYTES: usize = 512;
 
 /// The last write of a key.
 #[derive(Debug)]
@@ -35,15 +39,14 @@ pub(crate) struct Changes {
     pub(in crate::machine) garbage: Vec<BodyId>,
     /// The memory of the heads, rows and messages.
     pub(super) collection_bytes: usize,
-    undo: SmallVec<[Undo; 1]>,
+    /// The further memory of the keys: their names and strings.
+    key_bytes: usize,
+    /// What the current command has replaced; `None` if the program had not changed that key or row.
+    undo_keys: SmallVec<[(Key, Option<Change>); 1]>,
+    undo_rows: Vec<(Key, Option<Option<Bytes>>)>,
+    /// The memory of those.
+    pub(super) replaced_bytes: usize,
     before: Before,
-}
-
-/// What the current command has replaced; `None` if the program had not changed that key.
-#[derive(Debug)]
-enum Undo {
-    Key(Key, Option<Change>),
-    Row(Key, Option<Option<Bytes>>),
 }
 
 /// Sizes before the current command.
@@ -52,6 +55,7 @@ struct Before {
     messages: usize,
     garbage: usize,
     collection_bytes: usize,
+    key_bytes: usize,
 }
 
 impl Changes {
@@ -61,53 +65,71 @@ impl Changes {
         keys.chain(self.rows)
     }
 
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.collection_bytes + self.key_bytes + self.rows.len() * ROW_BYTES
+    }
+
     pub(super) fn begin_command(&mut self) {
-        self.undo.clear();
+        self.undo_keys.clear();
+        self.undo_rows.clear();
+        self.replaced_bytes = 0;
         let (messages, garbage) = (self.messages.len(), self.garbage.len());
-        self.before = Before { messages, garbage, collection_bytes: self.collection_bytes };
+        self.before =
+            Before { messages, garbage, collection_bytes: self.collection_bytes, key_bytes: self.key_bytes };
     }
 
     pub(super) fn has_written(&self) -> bool {
-        !self.undo.is_empty() || self.messages.len() > self.before.messages
+        !self.undo_keys.is_empty() || !self.undo_rows.is_empty() || self.messages.len() > self.before.messages
     }
 
     pub(super) fn undo_command(&mut self) {
-        while let Some(undo) = self.undo.pop() {
-            match undo {
-                Undo::Key(key, Some(old)) => _ = self.keys.insert(key, old),
-                Undo::Key(key, None) => _ = self.keys.remove(&key),
-                Undo::Row(key, Some(old)) => _ = self.rows.insert(key, old),
-                Undo::Row(key, None) => _ = self.rows.remove(&key),
-            }
-        }
+        self.undo_keys.drain(..).rev().for_each(|(key, old)| restore(&mut self.keys, key, old));
+        self.undo_rows.drain(..).rev().for_each(|(key, old)| restore(&mut self.rows, key, old));
+        (self.key_bytes, self.replaced_bytes) = (self.before.key_bytes, 0);
         self.messages.truncate(self.before.messages);
         self.garbage.truncate(self.before.garbage);
         self.collection_bytes = self.before.collection_bytes;
     }
 
     pub(super) fn set_key(&mut self, key: &[u8], change: Change) {
+        // Returns the parts of `collection_bytes` and of `key_bytes`.
         let bytes = |change: &Change| {
-            let head = change.value.as_ref().filter(|value| value.kind() != Kind::String);
-            head.map_or(0, |head| OVERHEAD_BYTES + key.len() + head.body.original_bytes())
+            let (name, data) = (KEY_BYTES + 2 * key.len(), |value: &LazyValue| value.body.original_bytes());
+            match &change.value {
+                Some(head) if head.kind() != Kind::String => (OVERHEAD_BYTES + key.len() + data(head), name),
+                string => (0, name + string.as_ref().map_or(0, data)),
+            }
         };
-        self.collection_bytes += bytes(&change);
+        let added = bytes(&change);
         let old = self.keys.insert(Key::from_slice(key), change);
-        self.collection_bytes -= old.as_ref().map_or(0, bytes);
-        self.undo.push(Undo::Key(Key::from_slice(key), old));
+        let replaced = old.as_ref().map_or((0, 0), bytes);
+        self.collection_bytes = self.collection_bytes + added.0 - replaced.0;
+        self.key_bytes = self.key_bytes + added.1 - replaced.1;
+        self.replaced_bytes += replaced.0 + replaced.1;
+        self.undo_keys.push((Key::from_slice(key), old));
     }
 
     pub(super) fn set_row(&mut self, key: &[u8], record: Option<Bytes>) {
         let bytes = |record: &Option<Bytes>| OVERHEAD_BYTES + record.as_ref().map_or(0, Bytes::len);
         self.collection_bytes += bytes(&record);
         let old = self.rows.insert(Key::from_slice(key), record);
-        self.collection_bytes -= old.as_ref().map_or(0, bytes);
-        self.undo.push(Undo::Row(Key::from_slice(key), old));
+        let replaced = old.as_ref().map_or(0, bytes);
+        self.collection_bytes -= replaced;
+        self.replaced_bytes += replaced;
+        self.undo_rows.push((Key::from_slice(key), old));
     }
 
     pub(super) fn publish(&mut self, message: Message) {
         self.collection_bytes += OVERHEAD_BYTES + message.channel.len() + message.payload.len();
         self.messages.push(message);
     }
+}
+
+fn restore<V>(map: &mut BTreeMap<Key, V>, key: Key, old: Option<V>) {
+    match old {
+        Some(old) => map.insert(key, old),
+        None => map.remove(&key),
+    };
 }
 
 /// Calls `visit` with the keys of an `older` walk and the `newer` writes, in order, until it breaks. `newer` is sorted; a

@@ -20,7 +20,8 @@ impl<S: Source> Keys<S> {
     fn set_row(&mut self, key: &[u8], record: Option<Bytes>) -> Result<(), Halt<S::Error>> {
         let bytes = key.len() + record.as_ref().map_or(0, Bytes::len);
         self.changes.set_row(key, record);
-        self.budget.write_collection(bytes, self.changes.collection_bytes)
+        self.budget.write_collection(bytes, self.changes.collection_bytes)?;
+        self.count_memory()
     }
 
     /// Returns the visible ones of the keys that a scan has chosen. Which values the walk has seen differs between replicas,
@@ -81,7 +82,7 @@ impl<S: Source> Collections for Keys<S> {
             Some(changed) => (changed.clone(), self.budget.work(IN_MEMORY_BYTES)),
             None => {
                 let stored = self.source.get(&key).map_err(Halt::Failed)?;
-                let has_budget = self.budget.look_up(stored.as_ref().map_or(0, Bytes::len));
+                let has_budget = self.budget.look_up_row(stored.as_ref().map_or(0, Bytes::len));
                 (stored, has_budget)
             }
         };
@@ -112,7 +113,8 @@ impl<S: Source> Collections for Keys<S> {
 
     fn publish(&mut self, message: Message) -> Result<(), Self::Error> {
         self.changes.publish(message);
-        self.budget.write_collection(0, self.changes.collection_bytes)
+        self.budget.write_collection(0, self.changes.collection_bytes)?;
+        self.count_memory()
     }
 
     fn scan(&mut self, namespace: u8, cursor: u64, count: usize) -> Result<Option<KeyPage>, Self::Error> {
@@ -136,7 +138,12 @@ impl<S: Source> Collections for Keys<S> {
         };
         // At time 0 nothing has expired, so the page does not depend on which values the walk sees.
         let (chosen, next) = hash_order::choose(from, SLOT_LAST, 0, count, walk).map_err(Halt::Failed)?;
-        if !self.budget.look_up(bytes) {
+        // The keys are processed, so they get no discount.
+        let has_budget = match self.budget.memory_max() {
+            Some(_) => self.budget.look_up(0) && self.budget.work(bytes),
+            None => self.budget.look_up(bytes),
+        };
+        if !has_budget {
             return Err(Halt::WorksTooMuch);
         }
         self.page_of(chosen, next).map(Some)

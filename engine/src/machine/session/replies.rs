@@ -61,8 +61,8 @@ impl ReplyRecords {
 }
 
 impl SessionTable {
-    /// Remembers the replies of a program that was admitted as fresh.
-    pub(in crate::machine) fn remember_replies(&mut self, stamp: Session, replies: &Bytes) {
+    /// Remembers the replies of a program that was admitted as fresh. The shard may store `room` bytes more than usual.
+    pub(in crate::machine) fn remember_replies(&mut self, stamp: Session, replies: &Bytes, room: usize) {
         if replies.len() <= INLINE_BYTES_MAX {
             return self.remember(stamp, &Outcome::Executed(Some(replies.clone())));
         }
@@ -75,8 +75,9 @@ impl SessionTable {
         self.replies.pending_bytes += record.len();
         self.replies.pending.insert(key(client, sequence), Some(record.into()));
         self.remember(stamp, &Outcome::RepliesDropped);
-        if self.replies.bytes > STORED_BYTES_MAX {
-            self.drop_oldest_replies(reply.index);
+        let bytes_max = STORED_BYTES_MAX + u64_of(room);
+        if self.replies.bytes > bytes_max {
+            self.drop_oldest_replies(reply.index, bytes_max);
         }
     }
 
@@ -105,7 +106,7 @@ impl SessionTable {
         (!self.replies.pending.is_empty()).then(|| std::mem::take(&mut self.replies.pending))
     }
 
-    fn drop_oldest_replies(&mut self, index: u64) {
+    fn drop_oldest_replies(&mut self, index: u64, bytes_max: u64) {
         let mut all = Vec::new();
         for (client, session) in &self.sessions {
             all.extend(session.stored.iter().filter(|it| it.index < index).map(|reply| (*client, *reply)));
@@ -113,7 +114,7 @@ impl SessionTable {
         // An entry has one program, so the order does not depend on the hash table.
         all.sort_unstable_by_key(|(_, reply)| reply.index);
         for (client, reply) in all {
-            if self.replies.bytes <= STORED_BYTES_MAX / 4 * 3 {
+            if self.replies.bytes <= bytes_max / 4 * 3 {
                 break;
             }
             self.sessions.get_mut(&client).expect("just listed").stored.retain(|other| *other != reply);

@@ -1,6 +1,7 @@
 //! Programs of level 6: collections, their garbage, spaces and scripts.
 
 mod batches;
+mod limits;
 mod retries;
 
 mod look_ahead;
@@ -25,6 +26,7 @@ struct Request {
     slots: SlotRange,
     time_ms: u64,
     value_bytes_max: u32,
+    level: Level,
 }
 
 impl Request {
@@ -38,13 +40,19 @@ impl Request {
         let slot = space.owner_slot(namespace, commands[0].args.get(1).map_or(&[], |key| key));
         let commands = space.directive().into_iter().chain(commands).collect();
         let program = Program { slot, watched: Vec::new(), commands };
-        Request { program, session: None, slots: ALL_SLOTS, time_ms: 1, value_bytes_max: 1 << 20 }
+        Request {
+            program,
+            session: None,
+            slots: ALL_SLOTS,
+            time_ms: 1,
+            value_bytes_max: 1 << 20,
+            level: level::REDIS_TYPES,
+        }
     }
 
     fn entry(&self, index: u64) -> MachineEntry {
-        let Request { time_ms, value_bytes_max, .. } = *self;
-        let stamp =
-            Stamp { time_ms, version: index, level: level::REDIS_TYPES, compresses: true, value_bytes_max };
+        let Request { time_ms, value_bytes_max, level, .. } = *self;
+        let stamp = Stamp { time_ms, version: index, level, compresses: true, value_bytes_max };
         normal(index, encode_request(stamp, self.session, self.slots, &self.program))
     }
 

@@ -2,6 +2,7 @@
 //! understand.
 
 use std::collections::VecDeque;
+use std::fmt::Write;
 
 use bytes::{Bytes, BytesMut};
 use net::protocol::{Answer, MutationOutcome, Oversize, Refusal};
@@ -13,13 +14,21 @@ use crate::driver::gateway::{GatewayError, SLICED_BYTES_MAX};
 use crate::frontends::redis::batch::Longest;
 use crate::frontends::redis::step::Amendment;
 use crate::frontends::redis::{Finish, Merge, Shape, moved};
-use crate::machine::redis::resp2;
+use crate::machine::Replies;
+use crate::machine::redis::resp2::{self, Form};
+
+/// Longer replies are not decoded for RESP2, because that would take several times their memory.
+const DECODED_BYTES_MAX: usize = 16 << 10;
 
 /// A reply, either decoded or as encoded by a state machine.
 pub(super) enum Answered {
     Value(Value),
     /// An encoded RESP3 value.
     Written(Bytes),
+    /// A long one, which the client gets in this form of RESP2.
+    Reshaped(Form, Bytes),
+    /// The replies of the commands of a transaction.
+    Each(Vec<Answered>),
 }
 
 impl Answered {
@@ -27,7 +36,10 @@ impl Answered {
     pub fn bytes(&self) -> usize {
         match self {
             Answered::Value(value) => value_bytes(value),
-            Answered::Written(bytes) => bytes.len(),
+            Answered::Written(bytes) | Answered::Reshaped(_, bytes) => bytes.len(),
+            Answered::Each(replies) => {
+                replies.iter().map(|reply| size_of::<Answered>() + reply.bytes()).sum()
+            }
         }
     }
 
@@ -41,7 +53,12 @@ impl Answered {
             {
                 out.extend_from_slice(bytes);
             }
-            Answered::Written(bytes) => encode(&read(bytes), version, out),
+            Answered::Written(bytes) => convert(Form::Plain, bytes, out),
+            Answered::Reshaped(form, bytes) => convert(*form, bytes, out),
+            Answered::Each(replies) => {
+                let _ = write!(out, "*{}\r\n", replies.len());
+                replies.iter().for_each(|reply| reply.append(version, out));
+            }
         }
     }
 
@@ -61,7 +78,7 @@ impl Answered {
         match self {
             Answered::Value(Value::Error(text)) => Some(text.as_bytes()),
             Answered::Written(bytes) => bytes.strip_prefix(b"-"),
-            Answered::Value(_) => None,
+            _ => None,
         }
     }
 
@@ -74,7 +91,8 @@ impl Answered {
     pub fn into_value(self) -> Value {
         match self {
             Answered::Value(value) => value,
-            Answered::Written(bytes) => read(&bytes),
+            Answered::Written(bytes) | Answered::Reshaped(_, bytes) => read(&bytes),
+            Answered::Each(replies) => Value::Array(replies.into_iter().map(Answered::into_value).collect()),
         }
     }
 }
@@ -92,6 +110,12 @@ pub(super) fn value_bytes(value: &Value) -> usize {
             Value::Map(pairs) => pairs.iter().map(|(key, value)| value_bytes(key) + value_bytes(value)).sum(),
             Value::Null | Value::NullArray | Value::Integer(_) | Value::Double(_) | Value::Boolean(_) => 0,
         }
+}
+
+fn convert(form: Form, bytes: &[u8], out: &mut BytesMut) {
+    if !form.convert(bytes, out) {
+        encode(&unexpected(), Version::Resp2, out);
+    }
 }
 
 fn read(bytes: &Bytes) -> Value {
@@ -114,6 +138,11 @@ pub(super) fn answered(shape: Shape, answer: Answer) -> Answered {
         },
         (Shape::Exists, Answer::Exists { exists, .. }) => Value::Integer(exists.into()),
         (Shape::Count, Answer::Counted { count }) => Value::Integer(i64::try_from(count).unwrap_or(i64::MAX)),
+        (Shape::Program, Answer::Executed { replies: Some(replies), .. })
+            if Replies::are_discarded(&replies) =>
+        {
+            read(&replies)
+        }
         (Shape::Program, Answer::Executed { replies: Some(replies), .. }) => {
             return Answered::Written(replies);
         }
@@ -130,6 +159,9 @@ pub(super) fn unexpected() -> Value {
 pub(super) fn reshaped(args: &[Bytes], reply: Answered) -> Answered {
     match reply {
         Answered::Written(ref bytes) if matches!(bytes.first(), Some(b'$' | b':' | b'+' | b'-')) => reply,
+        Answered::Written(bytes) if bytes.len() > DECODED_BYTES_MAX => {
+            Answered::Reshaped(Form::of(&args[0]), bytes)
+        }
         reply => Answered::Value(resp2::reshape(args, reply.into_value())),
     }
 }
@@ -138,14 +170,13 @@ pub(super) fn reshaped(args: &[Bytes], reply: Answered) -> Answered {
 pub(super) fn finished(finish: &Finish, reply: Answered) -> Answered {
     match (finish, reply) {
         (Finish::One(amendment), reply) => amended(amendment, reply),
-        (Finish::Each(amendments), Answered::Value(Value::Array(mut replies))) => {
+        (Finish::Each(amendments), Answered::Each(mut replies)) => {
             for (position, amendment) in amendments {
                 if let Some(reply) = replies.get_mut(*position) {
-                    *reply = amended(amendment, Answered::Value(std::mem::replace(reply, Value::Null)))
-                        .into_value();
+                    *reply = amended(amendment, std::mem::replace(reply, Answered::Value(Value::Null)));
                 }
             }
-            Answered::Value(Value::Array(replies))
+            Answered::Each(replies)
         }
         // The transaction was not executed.
         (Finish::Each(_), reply) => reply,
@@ -180,30 +211,30 @@ pub(super) fn each(answer: Answer) -> VecDeque<Answered> {
 pub(super) fn split(mut written: Bytes) -> VecDeque<Answered> {
     let mut replies = VecDeque::new();
     while !written.is_empty() {
-        let mut rest = written.clone();
-        if !matches!(decode_value(&mut rest), Ok(Some(_))) {
+        let Some(bytes) = resp2::encoded_bytes(&written) else {
             replies.push_back(Answered::Value(unexpected()));
             break;
-        }
-        replies.push_back(Answered::Written(written.split_to(written.len() - rest.len())));
+        };
+        replies.push_back(Answered::Written(written.split_to(bytes)));
     }
     replies
 }
 
 /// Returns the reply of a transaction: the replies of its commands in order, from this node or from the
 /// shard.
-pub(super) fn executed(parts: Vec<Option<Value>>, program: Option<Answered>) -> Value {
-    let mut written = match program {
-        None => Bytes::new(),
-        Some(Answered::Written(replies)) => replies,
+pub(super) fn executed(parts: Vec<Option<Value>>, program: Option<Answered>) -> Answered {
+    let mut replies = match program {
+        None => VecDeque::new(),
+        Some(Answered::Written(replies)) => split(replies),
         // The program was not executed: an error, or null because a watched key has changed.
-        Some(Answered::Value(value)) => return value,
+        Some(other) => return other,
     };
-    let next = |part: Option<Value>| match part {
-        Some(value) => value,
-        None => decode_value(&mut written).ok().flatten().unwrap_or_else(unexpected),
+    let next = |part: Option<Value>| {
+        part.map(Answered::Value)
+            .or_else(|| replies.pop_front())
+            .unwrap_or_else(|| Answered::Value(unexpected()))
     };
-    Value::Array(parts.into_iter().map(next).collect())
+    Answered::Each(parts.into_iter().map(next).collect())
 }
 
 /// Combines several replies into one.

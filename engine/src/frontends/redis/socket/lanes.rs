@@ -374,6 +374,12 @@ impl Lane {
         self.sent = None;
         match result {
             Ok(answer) if count == 1 => self.answer(replies, |call| answered(call.shape, answer)),
+            // One command has met a limit, and the shard took the unmarked batch for a transaction.
+            Ok(Answer::Executed { replies: Some(all), .. })
+                if form == Form::Whole && crate::machine::Replies::are_discarded(&all) =>
+            {
+                self.alone = count;
+            }
             Ok(answer) => self.answer_batch(replies, count, form, answer),
             // The calls behind the request have waited just as long. Each batch must not wait again.
             Err(error) if error.follows_a_wait() => self.fail(replies, waiting, &error, server),

@@ -18,6 +18,7 @@ pub(super) fn misses(lookup: Lookup, keys: u64, reply: &Answered) -> u64 {
             in_value(lookup, keys, &Answered::Written(bytes.clone()).into_value())
         }
         (_, Answered::Value(value)) => in_value(lookup, keys, value),
+        (_, Answered::Reshaped(..) | Answered::Each(_)) => 0,
     }
 }
 

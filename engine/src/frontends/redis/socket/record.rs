@@ -6,6 +6,7 @@ use std::sync::Arc;
 use net::resp::Value;
 
 use super::answers::Answered;
+use super::refusals::{RefusalLog, is_limit};
 use super::{RedisServer, lookups, wall_us};
 use crate::driver::Protocol;
 use crate::driver::meter::{Operation, Reason, micros};
@@ -35,6 +36,7 @@ const REASONS: [(&str, Reason); 10] = [
 /// The state of one core.
 pub(super) struct Recorder {
     counts: Arc<Counts>,
+    refusals: RefusalLog,
     /// A second since the start of the process, and the number of commands that were logged in it.
     logged: Cell<(u64, u32)>,
     /// The successful reads that are not counted yet, each with the time at which it was parsed, and true for a miss. They
@@ -46,6 +48,7 @@ impl Recorder {
     pub fn new(registry: &Registry) -> Recorder {
         Recorder {
             counts: registry.command_stats.add_core(),
+            refusals: RefusalLog::default(),
             logged: Cell::new((0, 0)),
             reads: RefCell::default(),
         }
@@ -94,11 +97,15 @@ impl RedisServer {
         let (us, error) = (now_us.saturating_sub(begun_us), reply.error());
         // The work of a queued command is done by `EXEC`.
         let operation = trace.command.filter(|_| trace.stage != Stage::Queued).map(|it| it.operation);
-        let failed = match error {
-            Some(error) => Some(reason_of(error).unwrap_or(Reason::Invalid)),
+        let failure = match error {
             None if operation == Some(Operation::Write) => failed_part(reply),
-            None => None,
+            error => error,
         };
+        let failed = failure.map(|error| reason_of(error).unwrap_or(Reason::Invalid));
+        if let (Some(error), Some(Reason::Limit)) = (failure, failed) {
+            let name = trace.command.map_or("", |command| command.name);
+            self.recorder.refusals.note(now_us, &session.row.peer, name, error);
+        }
         self.gateway.meter().record(Protocol::Redis, operation.unwrap_or(Operation::Other), us, failed);
         let Some(command) = trace.command else { return };
         let is_rejected = error.is_some_and(|error| REJECTIONS.into_iter().any(|start| begins(error, start)));
@@ -126,15 +133,17 @@ fn begins(error: &[u8], start: &str) -> bool {
 }
 
 fn reason_of(error: &[u8]) -> Option<Reason> {
+    if is_limit(error) {
+        return Some(Reason::Limit);
+    }
     REASONS.into_iter().find(|(start, _)| begins(error, start)).map(|(_, reason)| reason)
 }
 
-/// Returns why a shard did not execute its part of a transaction over several shards.
-fn failed_part(reply: &Answered) -> Option<Reason> {
-    let Answered::Value(Value::Array(replies)) = reply else { return None };
-    replies
-        .iter()
-        .find_map(|reply| if let Value::Error(text) = reply { reason_of(text.as_bytes()) } else { None })
+/// Returns the first error in the reply of a transaction that is no mistake of the client: a shard did not execute its part, or
+/// a read has met a limit.
+fn failed_part(reply: &Answered) -> Option<&[u8]> {
+    let Answered::Each(replies) = reply else { return None };
+    replies.iter().filter_map(Answered::error).find(|error| reason_of(error).is_some())
 }
 
 #[cfg(test)]
@@ -143,7 +152,10 @@ mod tests {
 
     #[test]
     fn split_transaction_fails_only_with_its_shard() {
-        let reply = |error: &str| Answered::Value(Value::Array(vec![Value::OK, Value::error(error)]));
+        let reply =
+            |error: &str| Answered::Each([Value::OK, Value::error(error)].map(Answered::Value).into());
+        let failed_part = |reply: &Answered| failed_part(reply).and_then(reason_of);
+        assert_eq!(failed_part(&reply("OOM a transaction may write at most 1 bytes")), Some(Reason::Limit));
         assert_eq!(failed_part(&reply("ERR value is not an integer or out of range")), None);
         assert_eq!(failed_part(&reply("CLUSTERDOWN Hash slot not served")), Some(Reason::Unavailable));
         assert_eq!(failed_part(&reply("CLUSTERDOWN no answer in time: x")), Some(Reason::Timeout));

@@ -70,15 +70,15 @@ impl Work {
             Work::Watch(keys) => {
                 watched(replies.map(Answered::into_value).collect(), std::mem::take(keys), session)
             }
-            Work::Execute(parts) => executed(std::mem::take(parts), replies.next()),
+            Work::Execute(parts) => return Poll::Ready(executed(std::mem::take(parts), replies.next())),
             Work::Selecting(parts, former) => {
                 let program = replies.next();
                 if matches!(program, Some(Answered::Value(_))) {
                     session.namespace = *former;
                 }
-                executed(std::mem::take(parts), program)
+                return Poll::Ready(executed(std::mem::take(parts), program));
             }
-            Work::ExecuteEach(parts) => executed_each(replies, std::mem::take(parts)),
+            Work::ExecuteEach(parts) => return Poll::Ready(executed_each(replies, std::mem::take(parts))),
             Work::Task(task) => return task.as_mut().poll(cx).map(Answered::Value),
             Work::Job(job) => return job.as_mut().poll(cx),
             Work::Finished(work, finish) => {
@@ -91,21 +91,24 @@ impl Work {
 
 /// Returns the reply of a transaction over several shards. If a shard did not execute its part, each of its
 /// commands has the error.
-fn executed_each(programs: impl Iterator<Item = Answered>, parts: Vec<Part>) -> Value {
+fn executed_each(programs: impl Iterator<Item = Answered>, parts: Vec<Part>) -> Answered {
     let replies_of = |program| match program {
         Answered::Written(written) => Ok(split(written)),
-        Answered::Value(error) => Err(error),
+        error => Err(error.into_value()),
     };
     let mut programs: Vec<Result<VecDeque<Answered>, Value>> = programs.map(replies_of).collect();
     let mut take = |program: &usize| match &mut programs[*program] {
-        Ok(replies) => replies.pop_front().map_or_else(unexpected, Answered::into_value),
-        Err(error) => error.clone(),
+        Ok(replies) => replies.pop_front().unwrap_or_else(|| Answered::Value(unexpected())),
+        Err(error) => Answered::Value(error.clone()),
     };
     let reply = |part| match part {
-        Part::Known(value) => value,
-        Part::Next(from, merge) => merged(&merge, from.iter().map(&mut take).collect()),
+        Part::Known(value) => Answered::Value(value),
+        Part::Next(from, Merge::Single) if from.len() == 1 => take(&from[0]),
+        Part::Next(from, merge) => {
+            Answered::Value(merged(&merge, from.iter().map(&mut take).map(Answered::into_value).collect()))
+        }
     };
-    Value::Array(parts.into_iter().map(reply).collect())
+    Answered::Each(parts.into_iter().map(reply).collect())
 }
 
 /// Handles the versions of the watched keys.
