@@ -68,6 +68,10 @@ impl<K: Keyspace> Keyspace for Erased<'_, K> {
         self.keep(|it| it.reserve(bytes))
     }
 
+    fn expect_reply(&mut self, bytes: usize) -> Result<(), Stopped> {
+        self.keep(|it| it.expect_reply(bytes))
+    }
+
     fn exceeds(&mut self, error: &str) -> Result<(), Stopped> {
         self.keep(|it| it.exceeds(error))
     }

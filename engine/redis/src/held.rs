@@ -63,6 +63,16 @@ impl Context<'_> {
         self.set_held(self.held.bytes.saturating_sub(bytes))
     }
 
+    /// Ends a command early whose reply would be too long, given the least size of a range that it reads.
+    pub(crate) fn expect_range(&mut self, bytes: usize) -> Result<(), Halt> {
+        let name = &self.spec.name;
+        // These return only a part of what they read.
+        if bytes < STEP_BYTES || name.ends_with("store") || name.starts_with("sort") || name == "hvals" {
+            return Ok(());
+        }
+        Ok(self.keyspace.expect_reply(bytes)?)
+    }
+
     /// Counts `bytes` for each of a number of elements, and returns the number for which to allocate. A count far beyond
     /// the limit is thus refused before anything is read.
     pub(crate) fn hold_each(&mut self, count: u64, bytes: usize) -> Result<usize, Halt> {

@@ -189,6 +189,12 @@ pub trait Keyspace {
         Ok(())
     }
 
+    /// Internal to RingKV. Reports that the reply of the current command will have at least this size.
+    #[doc(hidden)]
+    fn expect_reply(&mut self, _bytes: usize) -> Result<(), Self::Error> {
+        Ok(())
+    }
+
     /// Internal to RingKV. Called before a command replies with this error because of a size that Redis would accept.
     #[doc(hidden)]
     fn exceeds(&mut self, _error: &str) -> Result<(), Self::Error> {

@@ -95,6 +95,11 @@ const _: () = assert!((SIZES.hashed_cells + 8) * (SIZES.patch + SIZES.separator 
 const _: () =
     assert!((SIZES.cells + 16) * (SIZES.patch_of(Shape::Ordered) + SIZES.separator + 16) <= PAGE_BYTES_MAX);
 
+/// A range of fewer elements is read quickly in any case.
+const LONG_RANGE: u64 = 16 << 10;
+/// The bytes of an element that its reply may lack, such as a hash or a score.
+const UNSENT_BYTES_MAX: usize = 32;
+
 #[cfg(not(test))]
 const fn sizes() -> Sizes {
     SIZES
@@ -192,11 +197,32 @@ impl Tree {
         let (mut cursor, mut budget) = (self.iter(ranks, reverse), Budget::default());
         let count = cursor.ranks.end.saturating_sub(cursor.ranks.start);
         let mut elements = Vec::with_capacity(context.hold_each(count, ELEMENT)?);
+        if self.has_long && count >= LONG_RANGE && context.is_economical() {
+            self.expect_long(context, body, cursor.ranks.clone())?;
+        }
+        let mut long_bytes = 0;
         while let Some(element) = cursor.next_to_keep(context, body)? {
-            budget.take_with(context, element.key.len() + element.value.len(), 0)?;
+            let bytes = element.key.len() + element.value.len();
+            budget.take_with(context, bytes, 0)?;
+            if bytes > 2 * UNSENT_BYTES_MAX {
+                long_bytes += bytes - UNSENT_BYTES_MAX;
+                context.expect_range(long_bytes)?;
+            }
             elements.push(element);
         }
         Ok(elements)
+    }
+
+    /// Finds out from the leaves alone whether a range has too many long elements for a reply. Each would cost a lookup.
+    fn expect_long(&self, context: &mut Context<'_>, body: &mut Body, ranks: Range<u64>) -> Result<(), Halt> {
+        let (mut cursor, mut bytes) = (self.iter(ranks, false), 0);
+        while let Some(index) = cursor.step(context, body)? {
+            if parts(context, cursor.leaf.cell(index))?.iter().any(|part| part.row.is_some()) {
+                bytes += sizes().element.saturating_sub(UNSENT_BYTES_MAX);
+                context.expect_range(bytes)?;
+            }
+        }
+        Ok(())
     }
 }
 

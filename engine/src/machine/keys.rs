@@ -159,9 +159,7 @@ impl<S: Source> Keys<S> {
 
     /// Counts the replies so far, which the last command would extend to this length.
     pub(super) fn hold_replies(&mut self, bytes: usize) -> Result<(), Halt<S::Error>> {
-        if self.budget.is_enforced() && bytes > self.budget.replies_max() {
-            return Err(Halt::RepliesTooMuch);
-        }
+        self.budget.check_replies(bytes)?;
         let before = std::mem::replace(&mut self.budget.reply_bytes, bytes);
         self.count_memory().inspect_err(|_| self.budget.reply_bytes = before)
     }
@@ -394,6 +392,10 @@ impl<S: Source> Keyspace for Keys<S> {
     fn reserve(&mut self, bytes: usize) -> Result<(), Self::Error> {
         self.budget.command_bytes = bytes;
         self.count_memory()
+    }
+
+    fn expect_reply(&mut self, bytes: usize) -> Result<(), Self::Error> {
+        self.budget.check_replies(self.budget.reply_bytes + bytes)
     }
 
     fn exceeds(&mut self, error: &str) -> Result<(), Self::Error> {

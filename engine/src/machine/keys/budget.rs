@@ -83,6 +83,8 @@ pub(in crate::machine) struct Budget {
     /// The memory of the current command, and of the replies so far.
     pub(super) command_bytes: usize,
     pub(super) reply_bytes: usize,
+    /// False for a script, whose commands reply to the interpreter.
+    pub(in crate::machine) limits_replies: bool,
 }
 
 impl Budget {
@@ -104,6 +106,7 @@ impl Budget {
             memory_max: command_memory::limit(),
             command_bytes: 0,
             reply_bytes: 0,
+            limits_replies: false,
         }
     }
 
@@ -136,7 +139,13 @@ impl Budget {
         self.memory_max - self.replies_max()
     }
 
-    pub(super) fn replies_max(&self) -> usize {
+    /// Checks the size that the replies would have.
+    pub(super) fn check_replies<E>(&self, bytes: usize) -> Result<(), Halt<E>> {
+        let is_too_much = self.is_enforced && self.limits_replies && bytes > self.replies_max();
+        if is_too_much { Err(Halt::RepliesTooMuch) } else { Ok(()) }
+    }
+
+    fn replies_max(&self) -> usize {
         self.memory_max / REPLIES_PART
     }
 

@@ -70,12 +70,14 @@ unsafe impl GlobalAlloc for Counting {
 struct Disk {
     records: BTreeMap<Vec<u8>, Bytes>,
     entries: u64,
+    reads: Cell<usize>,
 }
 
 impl Source for &Disk {
     type Error = ReadError;
 
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+        self.reads.update(|reads| reads + 1);
         Ok(self.records.get(key).map(|record| Bytes::copy_from_slice(record)))
     }
 
@@ -95,10 +97,16 @@ struct Ran {
 }
 
 impl Disk {
-    fn run(&self, level: Level, args: &[Bytes]) -> Ran {
+    fn keys(&self, level: Level) -> Keys<&Disk> {
         let (space, index, value_bytes_max) = (Space::OneShard, self.entries + 1, 8 << 20);
-        let terms = Terms { space, slots: None, index, now_ms: 1000, ahead_ms: 0, level, value_bytes_max };
-        let (mut keys, mut replies) = (Keys::new(self, terms), Replies::default());
+        Keys::new(
+            self,
+            Terms { space, slots: None, index, now_ms: 1000, ahead_ms: 0, level, value_bytes_max },
+        )
+    }
+
+    fn run(&self, level: Level, args: &[Bytes]) -> Ran {
+        let (mut keys, mut replies) = (self.keys(level), Replies::default());
         let before = ALLOCATED.get();
         ALLOCATED_MAX.set(before);
         COUNTED_MAX.set(0);
@@ -307,5 +315,21 @@ fn collections_that_are_built_at_once_equal_those_of_level_6() {
             reads.map(|read| disk.run(level::NEWEST, &words(read)).reply).collect::<Vec<_>>()
         });
         assert!(replies[0] == replies[1], "{store}");
+    }
+}
+
+#[test]
+fn a_reply_far_beyond_the_limit_is_refused_early() {
+    let mut disk = Disk::default();
+    for (key, count, bytes) in [("many", 20_000, 1100), ("long", 1000, 40_000)] {
+        disk.write(&format!("RPUSH {key}{}", format!(" {}", "x".repeat(bytes)).repeat(count)));
+    }
+    for (line, reads_max) in [("LRANGE many 0 -1", 1000), ("RPOP long 1000", 500)] {
+        let mut keys = disk.keys(level::NEWEST);
+        keys.budget.limit_memory(64 << 20);
+        disk.reads.set(0);
+        let result = Replies::default().run(&mut keys, 0, &words(line));
+        assert!(matches!(result, Err(Halt::RepliesTooMuch)), "{line}: {result:?}");
+        assert!(disk.reads.get() <= reads_max, "{line}: {} reads", disk.reads.get());
     }
 }

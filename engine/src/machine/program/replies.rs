@@ -51,6 +51,7 @@ impl Replies {
         namespace: u8,
         args: &[Bytes],
     ) -> Result<(), Halt<S::Error>> {
+        keys.budget.limits_replies = true;
         let reply = keys.try_run(namespace, args)?;
         self.add(keys, &reply).inspect_err(|_| keys.undo_command())
     }
