@@ -12,8 +12,11 @@ mod folder;
 pub mod real;
 pub mod sim;
 pub mod spares;
+mod transfer;
 mod unfinished;
 
 pub use folder::OpenError;
 pub use real::{Io, RealDisk};
+#[doc(hidden)]
+pub use transfer::Transfer;
 pub use unfinished::Fill;

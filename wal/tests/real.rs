@@ -180,6 +180,26 @@ fn a_folder_admits_one_process_and_only_its_own_node(io: Io) {
 }
 
 #[test]
+fn direct_io_is_never_polled() {
+    let dir = folder();
+    executor().run(async {
+        let mut model = Model::default();
+        for index in 1..=2 {
+            let mut rig = Rig::open(dir.path(), &small(), Io::Direct).await.expect("a sound folder");
+            model.give(&mut rig.wal.borrow_mut(), StreamId(1), entry(1, index, 5000));
+            rig.settle().await;
+        }
+        let stats = glommio::executor().io_stats();
+        let [main, polled] =
+            [stats.main_ring, stats.poll_ring].map(|it| (it.file_reads().0, it.file_writes().0));
+        assert!(
+            main.0 > 0 && main.1 > 0 && polled == (0, 0),
+            "reads and writes: {main:?}, polled: {polled:?}"
+        );
+    });
+}
+
+#[test]
 fn both_ways_of_writing_can_continue_the_same_log() {
     let dir = folder();
     executor().run(async {

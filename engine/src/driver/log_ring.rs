@@ -13,7 +13,7 @@ use foldhash::HashMap;
 use glommio::io::DmaBuffer;
 use io_uring::{IoUring, opcode, types};
 use net::transport::readiness::Notifier;
-use wal::BLOCK_BYTES;
+use wal::disk::Transfer;
 
 use crate::host::{self, ring};
 use crate::width::u64_of;
@@ -79,31 +79,24 @@ impl LogRing {
         let mut buffer =
             spare.unwrap_or_else(|| Buffer { memory: glommio::allocate_dma_buffer(bytes), index: None });
         fill(&mut buffer.memory.as_bytes_mut()[..bytes]);
-        let mut done = 0;
-        while done < bytes {
+        let mut transfer = Transfer::new(bytes);
+        while let Some(part) = transfer.next_part() {
             let count;
-            (buffer, count) = self.write_part(file, offset + u64_of(done), buffer, done..bytes).await?;
-            if count < BLOCK_BYTES {
-                return Err(io::Error::new(
-                    io::ErrorKind::WriteZero,
-                    "the disk accepted only a part of the write",
-                ));
-            }
-            // Direct I/O continues at a block boundary.
-            done += count / BLOCK_BYTES * BLOCK_BYTES;
+            (buffer, count) = self.write_part(file, offset + u64_of(part.start), buffer, part).await?;
+            transfer.advance(count).await?;
         }
         self.spares.borrow_mut().extend(buffer.index.map(|_| buffer));
-        Ok(())
+        transfer.finish_write()
     }
 
-    /// Makes one request. Returns the buffer, and the number of bytes written.
+    /// Makes one request. Returns the buffer, and the kernel's answer: the number of bytes written.
     async fn write_part(
         &self,
         file: &impl AsRawFd,
         offset: u64,
         buffer: Buffer,
         part: std::ops::Range<usize>,
-    ) -> io::Result<(Buffer, usize)> {
+    ) -> io::Result<(Buffer, io::Result<usize>)> {
         let length = u32::try_from(part.len()).map_err(io::Error::other)?;
         let (file, start) = (types::Fd(file.as_raw_fd()), buffer.memory.as_bytes()[part].as_ptr());
         let entry = match buffer.index {
@@ -119,7 +112,7 @@ impl LogRing {
             glommio::timer::sleep(BUSY_PAUSE).await;
         }
         let (buffer, count) = result.recv_async().await.map_err(io::Error::other)?;
-        Ok((buffer, usize::try_from(count).map_err(|_| io::Error::from_raw_os_error(-count))?))
+        Ok((buffer, usize::try_from(count).map_err(|_| io::Error::from_raw_os_error(-count))))
     }
 
     /// Returns true if the kernel has taken all writes.
@@ -157,6 +150,8 @@ fn register(uring: &IoUring) -> Vec<Buffer> {
 #[cfg(test)]
 mod tests {
     use std::fs::File;
+
+    use wal::BLOCK_BYTES;
 
     use super::*;
     use crate::driver::executor::{run_client, together};

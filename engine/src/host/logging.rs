@@ -27,8 +27,8 @@ const AUDIT_BYTES: usize = 1 << 20;
 const LAST_WORDS_BYTES: usize = AUDIT_BYTES + (64 << 10);
 /// Capacity that the empty queue keeps.
 const QUEUE_BYTES_KEPT: usize = 64 << 10;
-/// Messages of the runtime that mislead. One is an error about polling, whenever the first disk of a kind has smaller
-/// sectors than the disk of the log. The other is about locked memory, which a node explains itself at its start.
+/// Messages of the runtime that mislead. One is an error about polling, which the log provokes in order to turn polling
+/// off. The other is about locked memory, which a node explains itself at its start.
 const QUIET_TARGETS: [&str; 2] = ["glommio::reactor=off", "glommio::sys::uring=off"];
 
 static LOGGING: OnceLock<Logging> = OnceLock::new();

@@ -20,7 +20,7 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 use std::time::Duration;
 
-use io_uring::{IoUring, opcode, types};
+use io_uring::{IoUring, opcode, squeue, types};
 
 use crate::width::{u64_of, usize_of};
 
@@ -236,6 +236,7 @@ impl Ring {
         let (at, room, length) = read.rest();
         let length = u32::try_from(length).expect("at most REQUEST_BYTES_MAX");
         let entry = opcode::Read::new(types::Fd(read.file.as_raw_fd()), room, length).offset(at).build();
+        let entry = if read.is_repeated { entry.flags(squeue::Flags::ASYNC) } else { entry };
         // SAFETY: the slot keeps the buffer and the file until the completion of this entry is reaped; see also `drop`.
         unsafe { self.uring.submission().push(&entry.user_data(u64_of(slot))) }
             .expect("an entry for each slot");
@@ -309,6 +310,9 @@ struct Read {
     end: usize,
     /// Bytes at the start of the buffer that are read. Aligned, until they include `end`.
     filled: usize,
+    /// True after the first request. That one does not wait for room in the disk's queue, so it may read little or nothing,
+    /// and the same request would do so again. The others go to a thread of the kernel, which waits.
+    is_repeated: bool,
     retries: u8,
     buffer: Buffer,
 }
@@ -320,7 +324,8 @@ impl Read {
         let skip = usize_of(offset % u64_of(alignment));
         let end = skip.checked_add(bytes).expect("a read fits into memory");
         let buffer = buffer(end.next_multiple_of(alignment));
-        Read { file, alignment, start: offset - u64_of(skip), skip, end, filled: 0, retries: 0, buffer }
+        let start = offset - u64_of(skip);
+        Read { file, alignment, start, skip, end, filled: 0, is_repeated: false, retries: 0, buffer }
     }
 
     /// Returns the next request: the position in the file, the place in the buffer, and the length.
@@ -333,13 +338,16 @@ impl Read {
 
     /// Takes the number of bytes that a request has read. Returns `None` if another request is needed.
     fn advance(&mut self, count: io::Result<usize>) -> Option<io::Result<()>> {
+        let has_waited = std::mem::replace(&mut self.is_repeated, true);
         match count {
             Ok(count) if self.filled + count >= self.end => {
                 self.filled += count;
                 Some(Ok(()))
             }
-            // Only the end of the file stops a direct read within a block.
-            Ok(count) if count < self.alignment => Some(Err(io::ErrorKind::UnexpectedEof.into())),
+            // Only the end of the file stops a waiting read within a block.
+            Ok(count) if count < self.alignment && has_waited => {
+                Some(Err(io::ErrorKind::UnexpectedEof.into()))
+            }
             Ok(count) => {
                 self.filled += count - count % self.alignment;
                 None
@@ -481,6 +489,15 @@ mod tests {
         let mut rest = String::new();
         pipe.read_to_string(&mut rest).unwrap();
         assert_eq!(rest, "strest");
+    }
+
+    #[test]
+    fn only_a_request_that_has_waited_finds_the_end_of_a_file() {
+        let file = OpenFile { file: Arc::new(tempfile::tempfile().unwrap()), alignment: 4096 };
+        let mut read = Read::new(&file, 0, 4096, Buffer::new);
+        assert!(read.advance(Ok(1024)).is_none());
+        assert!(read.is_repeated && matches!(read.rest(), (0, _, 4096)));
+        assert_eq!(read.advance(Ok(1024)).unwrap().unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     }
 
     #[test]

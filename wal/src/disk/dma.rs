@@ -11,6 +11,9 @@
 //! predecessor is still in progress. The kernel finishes a write that the device received before the process
 //! died. Until then the write holds the file open, with the file's lock. So each segment is locked, and
 //! opening a segment waits for its lock: otherwise an old write could land in a segment that is in use again.
+//!
+//! Invariant: no read or write uses glommio's polled ring. A polled request may not wait, so the kernel repeats one that the
+//! disk cannot take whole: on Linux 6.1, forever.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -25,6 +28,7 @@ use glommio::GlommioError;
 use glommio::io::{DmaFile, OpenOptions, ReadResult};
 
 use super::folder::{self, OpenError};
+use super::transfer::Transfer;
 use super::unfinished::{self, Fill};
 use crate::batch::WriteBatch;
 use crate::config::WalConfig;
@@ -61,25 +65,36 @@ struct Inner {
 
 /// The data of one extent of a plan.
 #[derive(Debug, Clone)]
-pub struct DmaRead(ReadResult);
+pub struct DmaRead(Parts);
+
+#[derive(Debug, Clone)]
+enum Parts {
+    One(ReadResult),
+    /// A copy of the data of several requests.
+    Joined(Vec<u8>),
+}
 
 impl AsRef<[u8]> for DmaRead {
     fn as_ref(&self) -> &[u8] {
-        &self.0
+        match &self.0 {
+            Parts::One(read) => read,
+            Parts::Joined(bytes) => bytes,
+        }
     }
 }
 
 impl DmaDisk {
-    /// Opens a folder, creates it if it does not exist, and recovers the log in it.
+    /// Opens a folder, creates it if it does not exist, and recovers the log in it. Call this before the executor opens any
+    /// other `DmaFile` on that device: glommio decides with the first one whether to poll.
     pub async fn open(dir: &Path, config: &WalConfig) -> Result<(Self, Recovered), OpenError> {
         config.validate().map_err(crate::error::RecoveryError::from)?;
         let (dir, lock) = folder::claim(dir)?;
         folder::check_direct_io(&dir)?;
         let disk = Self { inner: Rc::new(Inner { dir, files: RefCell::new(BTreeMap::new()), _lock: lock }) };
-        // glommio finds out whether a device can be polled with a read of the first file that it opens there.
-        // Reading an empty file, or a hole, would not reach the device, and every later read would fail.
-        let probed = open_durable(&disk.path(folder::LOCK_NAME)).await;
-        drop(probed.map_err(|source| disk.folder_failed(source))?);
+        // glommio polls a device unless its trial read of the first file there fails, and has no other switch. The kernel
+        // refuses to read a file that is open only for writing.
+        let unreadable = OpenOptions::new().write(true).dma_open(disk.path(folder::LOCK_NAME)).await;
+        drop(unreadable.map_err(|source| disk.folder_failed(plain(source)))?);
         let files = disk.open_segments().await?;
         let mut recovery = Recovery::new(config, files)?;
         let mut ahead = ReadAhead::new();
@@ -163,7 +178,20 @@ impl DmaDisk {
 
     async fn read_extent(&self, extent: ReadExtent) -> io::Result<DmaRead> {
         let file = self.file(extent.segment)?;
-        file.read_at_aligned(extent.offset_bytes, extent.len_bytes).await.map(DmaRead).map_err(plain)
+        let (mut transfer, mut joined) = (Transfer::new(extent.len_bytes), Vec::new());
+        while let Some(part) = transfer.next_part() {
+            let count = match file.read_at_aligned(extent.offset_bytes + to_u64(part.start), part.len()).await
+            {
+                Ok(read) if read.len() == extent.len_bytes => return Ok(DmaRead(Parts::One(read))),
+                Ok(read) => {
+                    joined.extend_from_slice(&read);
+                    Ok(read.len())
+                }
+                Err(err) => Err(plain(err)),
+            };
+            transfer.advance(count).await?;
+        }
+        Ok(DmaRead(Parts::Joined(joined)))
     }
 
     /// Reads an extent for recovery, and starts to read the following ones.
@@ -351,25 +379,21 @@ fn lock(file: &DmaFile, how: libc::c_int) -> io::Result<bool> {
     }
 }
 
-/// Writes the whole buffer, continuing after short writes.
+/// Writes the whole buffer, with as many requests as it takes.
 async fn write_all(file: &DmaFile, buffer: Rc<glommio::io::DmaBuffer>, offset: u64) -> io::Result<()> {
-    let mut written = file.write_rc_at(Rc::clone(&buffer), offset).await.map_err(plain)?;
-    while written < buffer.len() {
-        // Direct I/O continues at a block boundary, so the start of a partly written block is written again,
-        // unchanged.
-        let done = written / BLOCK_BYTES * BLOCK_BYTES;
-        let mut rest = file.alloc_dma_buffer(buffer.len() - done);
-        rest.as_bytes_mut().copy_from_slice(&buffer.as_bytes()[done..]);
-        let more = file.write_at(rest, offset + to_u64(done)).await.map_err(plain)?;
-        if done + more <= written {
-            return Err(io::Error::new(
-                io::ErrorKind::WriteZero,
-                "the disk accepted only a part of the write",
-            ));
-        }
-        written = done + more;
+    let mut transfer = Transfer::new(buffer.len());
+    while let Some(part) = transfer.next_part() {
+        let at = offset + to_u64(part.start);
+        let count = if part.len() == buffer.len() {
+            file.write_rc_at(Rc::clone(&buffer), at).await
+        } else {
+            let mut copy = file.alloc_dma_buffer(part.len());
+            copy.as_bytes_mut().copy_from_slice(&buffer.as_bytes()[part]);
+            file.write_at(copy, at).await
+        };
+        transfer.advance(count.map_err(plain)).await?;
     }
-    Ok(())
+    transfer.finish_write()
 }
 
 /// Converts glommio's error to a system error with the same errno.

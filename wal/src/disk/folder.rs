@@ -2,13 +2,12 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
 use crate::error::RecoveryError;
-use crate::types::BLOCK_BYTES;
 
 /// Reasons why a WAL could not be opened.
 #[derive(Debug, Error)]
@@ -91,10 +90,6 @@ pub(super) fn claim(dir: &Path) -> Result<(PathBuf, File), OpenError> {
         Err(TryLockError::WouldBlock) => return Err(OpenError::Locked { path: dir }),
         Err(TryLockError::Error(source)) => return Err(OpenError::of(&path, source)),
     }
-    // The file needs a whole block on the disk, so that a direct read of it reaches the device: see
-    // `DmaDisk::open`.
-    let filled = lock.write_all_at(&[b'\n'; BLOCK_BYTES], 0).and_then(|()| lock.sync_all());
-    filled.map_err(|source| OpenError::of(&path, source))?;
     // The folder itself must survive a crash, and so must its name.
     for folder in [Some(dir.as_path()), dir.parent()].into_iter().flatten() {
         sync(folder).map_err(|source| OpenError::of(folder, source))?;
