@@ -21,6 +21,7 @@ mod ports;
 pub mod recover;
 mod reload;
 mod signals;
+mod waits;
 
 use crate::access::Guard;
 use crate::cluster::level::{self, Level};
@@ -41,6 +42,7 @@ use crate::width::{u64_of, usize_of};
 use open::Opened;
 use reload::Reload;
 use signals::Signals;
+use waits::Waits;
 
 /// Reasons why a node does not start, or stops.
 #[derive(Debug, Error)]
@@ -210,13 +212,18 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
     config.remarks().iter().for_each(|remark| tracing::warn!("{remark}"));
     host::raise_limits();
     host::check(config.cores(), &config.node.cpus)?;
+    let waits = Waits::watch().map_err(|error| start_failed("a thread", &error))?;
+    let step = waits.begin(format!("the data directory {}", config.node.data_dir.display()), waits::DISK);
     host::examine::warn_of_limits(&config);
     let data = Arc::new(DataDir::claim(&config)?);
     // Before anything is opened: that may need the disk space reserved for it.
     let space = Space::watch(&config).map_err(|error| start_failed("watching the disk", &error))?;
+    drop(step);
     let guard = Arc::new(Guard::new(config.security.protection()));
     credentials::watch(&config, guard.clone()).map_err(|error| start_failed("a thread", &error))?;
+    let step = waits.begin("the addresses of [listen]".to_owned(), "the name server");
     let (listeners, ports) = ports::bind_all(&config, &data)?;
+    drop(step);
     let meshes = Mesh::all(config.cores());
     let (state, cores) = (meshes[0].node.clone(), meshes[0].all_cores());
     state.set_connections_max(config.limits.connections_max);
@@ -252,11 +259,12 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
             transfers: transfers.clone(),
             space: space.clone(),
             guard: guard.clone(),
+            waits: waits.clone(),
             started,
         };
         setup.start(news.clone())?;
     }
-    drop(news);
+    drop((news, waits));
     attend(&config, &data, &all_news, &state, started)
 }
 
@@ -425,6 +433,7 @@ struct CoreSetup {
     transfers: Transfers,
     space: Space,
     guard: Arc<Guard>,
+    waits: Waits,
     started: Instant,
 }
 
@@ -476,6 +485,7 @@ impl CoreSetup {
             transfers: self.transfers.clone(),
         })
         .map_err(|error| ServeError::Start { what: "the storage threads", detail: error.to_string() })?;
+        drop(self.waits);
         let _ = news.send(Ok(News::Serves));
         let CoreSetup {
             config, map, data, mesh, listeners, frontends, transfers, space, guard, started, ..

@@ -255,3 +255,22 @@ fn data_that_all_nodes_consider_damaged_are_used_again_after_the_cause_is_fixed(
         said => Err(said),
     });
 }
+
+#[test]
+fn a_start_that_hangs_says_what_it_waits_for() {
+    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    stop(&mut cluster, &[1]);
+    // A write that the disk never finishes holds this lock on its segment.
+    let log = cluster.node(1).wal_dir(0);
+    let mut files = fs::read_dir(&log).expect("the log exists").flatten().map(|entry| entry.path());
+    let segment = files.find(|path| path.extension().is_some_and(|it| it == "wal")).expect("a segment");
+    let held = fs::File::open(segment).expect("it can be read");
+    held.lock_shared().expect("the file system has locks");
+    cluster.node_mut(1).start();
+    let words = format!(" s for reading the log in {}", log.display());
+    until("a message", 2 * SOON, || {
+        (cluster.node(1).says(&words) > 0).then_some(()).ok_or(String::from("none"))
+    });
+    drop(held);
+    cluster.wait_until_all_shards_have_leaders();
+}

@@ -12,6 +12,7 @@ use raft::{Index, NodeId, Term};
 use wal::disk::RealDisk;
 use wal::{Recovered, StreamId, StreamState, Wal};
 
+use super::waits::DISK;
 use super::{CoreSetup, ServeError, random_seed};
 use crate::cluster::{placement, replica_id};
 use crate::convert;
@@ -41,12 +42,17 @@ impl CoreSetup {
     pub(super) async fn open(&self) -> Result<Opened, ServeError> {
         let core = self.mesh.core;
         let begin = |source| ServeError::Begin { core, source };
+        let log = self.data.wal(core);
+        let step = self.waits.begin(format!("reading the log in {}", log.display()), DISK);
         let replaces_lost = self.examine_log()?;
         let io = convert::wal_io(self.config.wal.io);
-        let (disk, recovered) = RealDisk::open(&self.data.wal(core), &self.wal_config(), io)
+        let (disk, recovered) = RealDisk::open(&log, &self.wal_config(), io)
             .await
             .map_err(|source| ServeError::Wal { core, source })?;
         self.own_log(replaces_lost).map_err(begin)?;
+        drop(step);
+        let step =
+            self.waits.begin(format!("opening the replicas in {}", self.data.core(core).display()), DISK);
         let mut found = self.found(&recovered, replaces_lost)?;
         self.report(&recovered, &found);
         let mut wal = Wal::new(self.wal_config(), recovered);
@@ -77,6 +83,8 @@ impl CoreSetup {
         for (shard, generation) in plan.forgotten {
             wal.remove(StreamId(replica_id::stream_id(shard, generation)));
         }
+        drop(step);
+        let _step = self.waits.begin(format!("writing the log in {}", log.display()), DISK);
         flush(&mut wal, &disk).await.map_err(begin)?;
         // Before the first vote or acknowledgement: from now on, the node refuses to start without this log.
         self.own_log(false).map_err(begin)?;
@@ -309,9 +317,10 @@ impl CoreSetup {
 
     /// Opens state machines side by side, because each one mostly waits for its syncs. Returns them in the given order.
     fn open_machines(&self, held: BTreeMap<u32, u64>) -> Vec<(Held, Result<Machine, ReplicaDirError>)> {
-        let (dirs, map) = (&self.replica_dirs, &*self.map);
+        let (dirs, map, waits) = (&self.replica_dirs, &*self.map, &self.waits);
         let mut results: Vec<_> = held.into_iter().map(|held| (held, None)).collect();
         background::for_each(OPENING_THREADS, results.iter_mut().collect(), |(held, result)| {
+            let _step = waits.begin(format!("opening the database of shard {}", held.0), DISK);
             *result = Some(open_machine(dirs, map, *held));
         });
         results.into_iter().map(|(held, result)| (held, result.expect("all were opened"))).collect()
