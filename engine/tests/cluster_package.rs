@@ -1,6 +1,7 @@
 //! The packages of `tools/package`, the files for containers, and `--version`. The scripts in `package/` install and run
 //! them in namespaces, so that the host does not change.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
@@ -9,6 +10,7 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use net::resp::Value;
+use serde_json::Value as Json;
 
 use crate::harness::{Cluster, Redis, Settings, Signal};
 
@@ -108,6 +110,70 @@ fn container_commands_form_clusters() {
     if has_namespaces() {
         run_script("containers", &[scratch().path().to_str().expect("the path is text")]);
     }
+}
+
+#[test]
+fn licenses_include_code_that_a_build_dependency_brings() {
+    let script = "cargo metadata --quiet --locked --format-version 1 --filter-platform \"$(rustc --print host-tuple)\" \
+        | python3 tools/packaging/licenses.py";
+    let licenses = printed(Command::new("sh").args(["-c", script]).current_dir(repository()));
+    for holder in ["Roblox Corporation", "Lua.org"] {
+        assert!(
+            licenses.lines().any(|line| line.starts_with("Copyright") && line.contains(holder)),
+            "{holder}"
+        );
+    }
+    assert!(packaging_file("debian/copyright").contains("Luau"));
+}
+
+fn packaging_file(name: &str) -> String {
+    fs::read_to_string(repository().join("tools/packaging").join(name)).expect("the file exists")
+}
+
+/// Returns the `spec` of an object in `kubernetes.yaml`.
+fn kubernetes(kind: &str) -> Json {
+    let convert = "puts JSON.generate(YAML.load_stream(ARGV[0]))";
+    let mut ruby = Command::new("ruby");
+    let json = printed(ruby.args(["-ryaml", "-rjson", "-e", convert]).arg(packaging_file("kubernetes.yaml")));
+    let objects: Vec<Json> = serde_json::from_str(&json).expect("a list");
+    let object = objects.iter().find(|it| it["kind"] == kind && it["metadata"]["name"] == "ringkv");
+    object.expect(kind)["spec"].clone()
+}
+
+/// Returns a field of all elements of a list.
+fn each(list: &Json, field: &str) -> BTreeSet<String> {
+    list.as_array().expect("a list").iter().map(|it| it[field].to_string()).collect()
+}
+
+#[test]
+fn containers_offer_and_admit_every_client_port() {
+    let (set, service) = (kubernetes("StatefulSet"), kubernetes("Service"));
+    let ports = &set["template"]["spec"]["containers"][0]["ports"];
+    let mut for_clients = ports.clone();
+    for_clients.as_array_mut().expect("a list").retain(|port| port["name"] != "peer");
+    assert_eq!(each(&service["ports"], "port"), each(&for_clients, "containerPort"));
+    assert_eq!(each(&kubernetes("NetworkPolicy")["ingress"][1]["ports"], "port"), each(&for_clients, "name"));
+    let image = packaging_file("Dockerfile");
+    let exposed = image.lines().find_map(|line| line.strip_prefix("EXPOSE ")).expect("it exposes ports");
+    assert_eq!(each(ports, "containerPort"), exposed.split(' ').map(String::from).collect());
+}
+
+#[test]
+fn kubernetes_never_takes_two_nodes_at_once() {
+    let set = kubernetes("StatefulSet");
+    assert_eq!(set["updateStrategy"]["type"], "OnDelete");
+    assert_eq!(kubernetes("PodDisruptionBudget")["maxUnavailable"], 1);
+    let rules = &set["template"]["spec"]["affinity"]["podAntiAffinity"];
+    let apart = &rules["requiredDuringSchedulingIgnoredDuringExecution"][0];
+    assert_eq!(apart["topologyKey"], "kubernetes.io/hostname");
+    assert_eq!(apart["labelSelector"]["matchLabels"], set["template"]["metadata"]["labels"]);
+}
+
+#[test]
+fn seccomp_profile_suffices_for_tools_on_the_volume() {
+    let (folder, volume) = (scratch(), scratch());
+    let script = confined(folder.path(), &repository().join("engine/tests/package/tools"));
+    printed(Command::new("sh").arg(script).current_dir(&volume));
 }
 
 /// Returns a script that runs a program under the seccomp profile.

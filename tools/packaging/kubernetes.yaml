@@ -44,9 +44,11 @@ spec:
   serviceName: ringkv-nodes
   # Do not scale this set: its nodes are those of the --node options.
   replicas: 3
-  # The first pod is not ready before the others run. Updates still replace one pod at a time.
+  # The first pod is not ready before the others run.
   podManagementPolicy: Parallel
-  minReadySeconds: 10
+  # A rolling update of parallel pods would stop a node while another is down, despite the disruption budget. So a change of
+  # this template takes effect when you delete the pods, one after the other: see docs/install.md.
+  updateStrategy: { type: OnDelete }
   selector:
     matchLabels: *labels
   template:
@@ -64,13 +66,13 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         # RuntimeDefault forbids io_uring.
         seccompProfile: { type: Localhost, localhostProfile: ringkv.json }
-      topologySpreadConstraints:
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: DoNotSchedule
-          nodeTaintsPolicy: Honor
-          labelSelector:
-            matchLabels: *labels
+      # The loss of a machine with two nodes would stop the cluster.
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: *labels
       containers:
         - name: ringkv
           image: ringkv
@@ -166,4 +168,5 @@ spec:
         - port: binary
         - port: redis
         - port: redis-cluster
+        - port: redis-one-shard
         - port: http

@@ -25,8 +25,9 @@ INTRODUCTION = """\
 Licenses of the libraries in ringkv and ringkv-bench
 
 The first part lists each Rust crate with its license and the address of its source code. C and C++ libraries, such as
-RocksDB, jemalloc, AWS-LC, LZ4, Zstandard and liburing, are part of the crates that build them. The second part has each
-text once, after the names of the files that contain it. Where a library offers a choice of licenses, it has all texts.
+RocksDB, jemalloc, AWS-LC, LZ4, Zstandard, liburing and Luau, are part of the crates that build them. Some crates only take
+part in the build. The second part has each text once, after the names of the files that contain it. Where a library offers
+a choice of licenses, it has all texts.
 """
 
 MIT = """\
@@ -46,16 +47,19 @@ ARISING FROM, OUT OF OR IN CONNECTION WITH THE SOFTWARE OR THE USE OR OTHER DEAL
 
 
 def linked_crates(metadata: dict[str, Any]) -> list[Package]:
-    """Returns the crates of others that the programs depend on, without those that only run during the build."""
+    """Returns the crates of others that the programs are built from.
+
+    Those that run during the build count too: they may bring source code, as that of Luau, or generate some.
+    """
     packages = {package["id"]: package for package in metadata["packages"]}
     dependencies = {node["id"]: node["deps"] for node in metadata["resolve"]["nodes"]}
     pending = [next(key for key, package in packages.items() if package["name"] == name) for name in PROGRAMS]
     linked: set[str] = set()
     while pending:
         key = pending.pop()
-        if key not in linked and not any("proc-macro" in target["kind"] for target in packages[key]["targets"]):
+        if key not in linked:
             linked.add(key)
-            pending += [it["pkg"] for it in dependencies[key] if any(use["kind"] is None for use in it["dep_kinds"])]
+            pending += [it["pkg"] for it in dependencies[key] if any(use["kind"] != "dev" for use in it["dep_kinds"])]
     return sorted((packages[key] for key in linked if packages[key]["source"]), key=lambda it: (it["name"], it["version"]))
 
 
