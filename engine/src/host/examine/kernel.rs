@@ -7,6 +7,8 @@ use super::Finding;
 
 /// Minimum version for the io_uring runtime.
 const NEEDED: (u32, u32) = (5, 8);
+/// The oldest version that `tools/kernels` tests.
+const TESTED: (u32, u32) = (5, 10);
 /// From this version on, rings do not count towards the limit on locked memory.
 const BETTER: (u32, u32) = (5, 12);
 
@@ -34,6 +36,13 @@ fn judge_version(release: &str) -> Finding {
             "kernel",
             found,
             "install Linux 5.8 or newer, which has the required io_uring features",
+        );
+    }
+    if (major, minor) < TESTED {
+        return Finding::advice(
+            "kernel",
+            found,
+            "install Linux 5.10 or newer; older versions are not tested",
         );
     }
     if (major, minor) < BETTER {
@@ -168,6 +177,8 @@ mod tests {
         ] {
             assert_eq!(judge_version(release).verdict, verdict, "{release}");
         }
+        let is_untested = |release| judge_version(release).remedy.is_some_and(|it| it.contains("not tested"));
+        assert!(is_untested("5.9.16") && !is_untested("5.10.0"));
     }
 
     #[test]
