@@ -5,7 +5,7 @@ import math
 import os
 import time
 import unittest
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from importlib import resources
 from unittest import mock
 
@@ -113,6 +113,68 @@ class Methods(unittest.TestCase):
         )
         self.assertEqual((type(failed), replies), (ringkv.CommandError, [b"0.5", [b"text", None]]))
         self.assertEqual(client.transaction(["bitop", "OR", "{t}c", "{t}a"], ["GET", "{t}c"]), [4, b"text"])
+
+    def test_sets_and_scripts(self):
+        run = self.client.execute_command
+        self.assertEqual((run("SADD", "s", "a"), run("SMEMBERS", "s")), (1, [b"a"]))
+        self.assertEqual(run("EVAL", "return {redis.call('INCRBY', KEYS[1], ARGV[1]), 'x'}", 1, "n", 5), [5, b"x"])
+        self.assertEqual(run("EVAL_RO", "return redis.call('GET', KEYS[1])", 1, "n", read_only=True), b"5")
+        self.assertRaisesRegex(ringkv.CommandError, "wrong", run, "EVAL", "error('wrong')", 0)
+
+    def test_blocking_commands_wait(self):
+        run = self.client.execute_command
+        run("XADD", "s", "1", "old", "1")
+        for waits, adds in ("BLPOP q 30", "RPUSH q new"), ("XREAD BLOCK 30000 STREAMS s $", "XADD s * new 1"):
+            with ThreadPoolExecutor(1) as threads:
+                waiting = threads.submit(run, *waits.split())
+                while not wait([waiting], 0.2).done:
+                    run(*adds.split())
+            self.assertRegex(repr(waiting.result()), "^(?!.*old).*new")
+        self.assertIsNone(run("BZMPOP", 0.05, 1, "z", "MIN"))
+        pipeline = self.client.pipeline().execute_command("BLPOP", "empty", 1)
+        self.assertRaisesRegex(ringkv.PipelineError, "cannot wait", pipeline.execute)
+
+    def test_lock_has_time_to_live_and_version(self):
+        client = self.client
+        with replies_get_lost(2):
+            version = client.put_if_absent("lock", "me", ttl=100)
+        self.assertEqual((client.get_item("lock"), client.put_if_absent("lock", "you", ttl=1)), ((b"lock", b"me", version), None))
+        self.assertTrue(0 < client.ttl("lock") <= 100)
+        renewed = client.put_if("lock", "me", version=version, ttl=1000)
+        self.assertTrue(renewed > version and client.ttl("lock") > 100)
+        self.assertEqual([client.put_if(key, "", version=old, ttl=1) for key, old in (("lock", version), ("x", 0))], [None, None])
+        self.assertRaisesRegex(ValueError, "needs a version", client.put_if, "lock", "me", equals="me", ttl=1)
+
+    def test_one_shard_database(self):
+        with connect(namespace=3, one_shard=True) as client, connect(namespace=3) as sharded:
+            version = client.put("a", "1", ttl=1000)
+            self.assertEqual((client.get_item("a"), client.get("b"), sharded.get("a")), ((b"a", b"1", version), None, None))
+            self.assertTrue(client.write(ringkv.Batch().put_if_absent("b", "2").put("c", "3")))
+            self.assertFalse(client.write(ringkv.Batch().delete("a").put_if_absent("b", "x")))
+            self.assertEqual(client.transaction(["MGET", "a", "b"], ["DBSIZE"]), [[b"1", b"2"], 3])
+            self.assertEqual(client.execute_command("EVAL", "return redis.call('GET', 'c')", 0), b"3")
+            with mock.patch("ringkv._client._PAGE_ITEMS", 1):
+                self.assertEqual(sorted(item.value for item in client.scan()), [b"1", b"2", b"3"])
+            self.assertEqual((list(client.scan_keys("b")), client.count(), client.ttl("a") > 0), ([b"b"], 3, True))
+            self.assertEqual(client.pipeline().delete("b").delete("b").exists("b").execute(), [True, False, False])
+            self.assertTrue(client.delete_if("a", version=version))
+            self.assertIsNone(client.execute_command("BLPOP", "a", "b", 0.05))
+
+    def test_slow_client_is_no_silent_node(self):
+        send = Driver._send
+
+        def slow_send(*arguments):
+            nonlocal lost_s
+            send(*arguments)
+            lost_s += 30
+
+        # By the client's clock, encoding one request takes longer than socket_timeout.
+        lost_s = 0
+        clock = mock.Mock(side_effect=lambda: time.monotonic() + lost_s)
+        with connect(namespace=self.namespace, timeout=3600) as client, mock.patch.object(Driver, "_send", slow_send):
+            with mock.patch("ringkv._driver.monotonic", clock), mock.patch("ringkv._connection.monotonic", clock, create=True):
+                with mock.patch.object(Driver, "_drop", side_effect=AssertionError("a connection was dropped")):
+                    self.assertEqual(len(client.pipeline().put("a", "1").put("b", "2").put("c", "3").execute()), 3)
 
     def test_limits(self):
         self.assertRaisesRegex(ringkv.TooLargeError, "1048576 bytes", self.client.put, "k", bytes(1048577))

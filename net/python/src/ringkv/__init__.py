@@ -4,6 +4,8 @@ The modules, from the user to the socket:
 
     _client      Client and Pipeline
     _commands    checks arguments, and converts answers to results
+    _programs    requests that need Redis commands, such as those for one-shard databases
+    _blocking    commands that wait, such as BLPOP
     _scan        the positions of a scan
     _pool        lends a driver to each calling thread
     _driver      runs calls until they end: deadlines and connections
@@ -13,7 +15,7 @@ The modules, from the user to the socket:
     _connection  one non-blocking socket, with TLS and the hello
     _messages    the tables of the protocol, by means of _tables (FlatBuffers) and _frames
 
-Only _driver and _connection use clocks and sockets. docs/protocol.md of RingKV specifies the protocol.
+Only _driver and _connection use sockets; they and _blocking use clocks. docs/protocol.md of RingKV specifies the protocol.
 """
 
 from ._client import Client, Pipeline

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import secrets
+import struct
 
 from ._errors import (
     DiskFullError,
@@ -85,6 +86,7 @@ class Call:
             isinstance(op.consistency, WriteConsistency) or op.consistency is ReadConsistency.LINEARIZABLE
         )
         self.prefers_leader = self._needs_leader
+        self._has_session = isinstance(op, Write) or (isinstance(op, Execute) and op.has_session)
         self.deadline = math.inf
         self.not_before = 0.0
         self.retries = 0
@@ -107,24 +109,27 @@ class Call:
         if isinstance(self.op, Count) and shard is not None:
             # A replica that lags behind a split would also count the slots that it has given away.
             return self.op._replace(last_slot=min(self.op.last_slot, shard.last_slot))
-        if not isinstance(self.op, Write):
+        if not self._has_session:
             return self.op
-        assert shard is not None
+        assert shard is not None and isinstance(self.op, (Write, Execute))
         self._number = self._number or self._session.begin()
         if not self._in_doubt:
             self._since = self._view.position(shard.id, now)
         elif previous is None or previous.id != shard.id:
             self._since = 0
+        if isinstance(self.op, Execute):
+            stamp = struct.pack("<5Q", *self._number, self._since, self._in_doubt)
+            return self.op._replace(directives=([b"RINGKV.SESSION", stamp], *self.op.directives))
         return self.op._replace(session=(*self._number, self._in_doubt), since=self._since)
 
     def on_lost(self, problem: str, now: float) -> None:
         """The attempt may have been executed, and its answer will not arrive."""
         self.problem = problem
-        if isinstance(self.op, Execute) and self.op.is_write:
+        if isinstance(self.op, Execute) and self.op.is_write and not self._has_session:
             self._in_doubt = True
             self.fail(UnavailableError(problem))
             return
-        if isinstance(self.op, Write):
+        if self._has_session:
             # An attempt without a position is never executed, except by the nodes of a cluster at level 0.
             self._in_doubt |= self._since != 0
             self._was_lost_at_level_0 |= self._view.map.level == 0

@@ -9,13 +9,15 @@ import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar, Union
 
+from . import _blocking as blocking
 from . import _commands as commands
 from ._commands import Argument, Batch, Command, Data, Duration
 from ._connection import split_address
 from ._driver import Settings
-from ._errors import Error, PipelineError
-from ._messages import Count, Item, MapQuery, Op, ReadConsistency, Scan, WriteConsistency
+from ._errors import Error, InvalidRequestError, PipelineError
+from ._messages import Count, Execute, Item, MapQuery, Op, ReadConsistency, Scan, WriteConsistency
 from ._pool import Pool
+from ._programs import adapt, checked
 from ._routing import SLOTS
 from ._scan import Cursor
 from ._window import Request
@@ -27,6 +29,7 @@ _LINEARIZABLE = ReadConsistency.LINEARIZABLE
 _STRONG = WriteConsistency.STRONG
 _PAGE_ITEMS = 2000
 _VALUES_AT_ONCE = 64
+_ONE_SHARD_DATABASES = 16
 _SLOTS_PER_COUNT = 128
 """A node counts by reading every key. With a whole large shard, it would be silent for longer than `socket_timeout`."""
 
@@ -49,8 +52,9 @@ class Client:
         key_file: File | None = None,
         ssl_context: ssl.SSLContext | None = None,
         namespace: int = 0,
-        timeout: float = 10.0,
-        socket_timeout: float = 2.0,
+        one_shard: bool = False,
+        timeout: Duration = 10.0,
+        socket_timeout: Duration = 2.0,
     ) -> None:
         """Connects to the cluster, and waits for at most `timeout` until a node answers.
 
@@ -61,10 +65,12 @@ class Client:
             cert_file, key_file: A client certificate and its key.
             ssl_context: Your own TLS settings, in place of the three files.
             namespace: One of 256 separate key spaces. 0 to 15 are also the Redis databases.
+            one_shard: Use the one-shard database with the number `namespace`: that of the one-shard Redis port.
             timeout: Seconds for one request, with all its retries.
             socket_timeout: Seconds after which a node that does not answer counts as down.
         """
-        addresses = tuple(address.strip() for address in (endpoints.split(",") if isinstance(endpoints, str) else endpoints))
+        listed = endpoints if isinstance(endpoints, str) else ",".join(endpoints)
+        addresses = tuple(filter(None, map(str.strip, listed.split(","))))
         if not addresses:
             raise ValueError("endpoints needs the address of at least one node")
         for address in addresses:
@@ -75,9 +81,15 @@ class Client:
             raise TypeError("username and password must be str")
         if not isinstance(namespace, int) or not 0 <= namespace <= 255:
             raise ValueError(f"namespace must be a number from 0 to 255, not {namespace!r}")
+        if one_shard and namespace >= _ONE_SHARD_DATABASES:
+            raise ValueError(f"with one_shard, namespace must be a number from 0 to 15, not {namespace}")
+        timeout, socket_timeout = commands.to_seconds(timeout), commands.to_seconds(socket_timeout)
         if not all(isinstance(it, (int, float)) and 0 < it < math.inf for it in (timeout, socket_timeout)):
             raise ValueError("timeout and socket_timeout must be positive, finite numbers of seconds")
         tls = _tls_context(ca_file, cert_file, key_file, ssl_context)
+        self._one_shard = one_shard
+        self._slot = namespace * (SLOTS // _ONE_SHARD_DATABASES) if one_shard else None
+        self._wait_step_s = min(timeout / 2, socket_timeout / 2, 1.0)
         self._pool = Pool(Settings(addresses, tls, username, password, namespace, timeout, socket_timeout))
         weakref.finalize(self, self._pool.close).atexit = False
         try:
@@ -120,16 +132,19 @@ class Client:
         """Deletes the key. True if it existed."""
         return self._run(commands.write(Batch().delete(key), commands.existed))
 
-    def put_if_absent(self, key: Data, value: Data) -> int | None:
+    def put_if_absent(self, key: Data, value: Data, *, ttl: Duration | None = None) -> int | None:
         """Stores the value, and returns its version. Returns None, and changes nothing, if the key exists."""
-        return self._run(commands.write(Batch().put_if_absent(key, value), commands.version_if_applied))
+        return self._run(commands.write(Batch().put_if_absent(key, value, ttl=ttl), commands.version_if_applied))
 
-    def put_if(self, key: Data, value: Data, *, version: int | None = None, equals: Data | None = None) -> int | None:
+    def put_if(
+        self, key: Data, value: Data, *, version: int | None = None, equals: Data | None = None, ttl: Duration | None = None
+    ) -> int | None:
         """Stores the value if the key has this `version`, or the value `equals`. Returns the new version, or else None.
 
-        The new value never expires.
+        The new value expires after `ttl` seconds, or never. A `ttl` needs `version`.
         """
-        return self._run(commands.write(Batch().put_if(key, value, version=version, equals=equals), commands.version_if_applied))
+        batch = Batch().put_if(key, value, version=version, equals=equals, ttl=ttl)
+        return self._run(commands.write(batch, commands.version_if_applied))
 
     def delete_if(self, key: Data, *, version: int | None = None, equals: Data | None = None) -> bool:
         """Deletes the key if it has this `version`, or the value `equals`. True if it did."""
@@ -137,7 +152,7 @@ class Client:
 
     def write(self, batch: Batch) -> bool:
         """Applies all writes of the batch atomically. Returns False, and changes nothing, if a condition fails."""
-        return self._run(commands.write(batch, commands.was_applied))
+        return self._run(commands.write(batch, commands.was_applied, one_shard=self._one_shard))
 
     def ttl(self, key: Data) -> float | None:
         """Returns the seconds until the key expires: `math.inf` if it never does, None if it does not exist."""
@@ -151,8 +166,12 @@ class Client:
         """Runs a Redis command that has a key, and returns its reply. An error reply raises `CommandError`.
 
         A shard cannot recognize a repeated command. Unless it is `read_only`, a lost reply raises `OutcomeUnknownError` at once.
+        A command such as BLPOP waits for its own timeout.
         """
-        return self._run(commands.execute_command(arguments, read_only, lambda reply: reply))
+        reply = self._run(commands.execute_command(arguments, read_only, lambda reply: reply, one_shard=self._one_shard))
+        if reply is None and (wait := blocking.wait_of(command := commands.to_arguments(arguments))):
+            return blocking.repeat(self._run, command, wait, read_only, self._wait_step_s, self._one_shard)
+        return reply
 
     def transaction(
         self, *redis_commands: Sequence[Argument], watch: Mapping[Any, int] | None = None, read_only: bool = False
@@ -162,7 +181,7 @@ class Client:
         Returns their replies, with a `CommandError` in place of each command that failed; the others still take effect. Returns
         None, and changes nothing, unless each key in `watch` has the given version (0: it does not exist).
         """
-        return self._run(commands.transaction(redis_commands, watch or {}, read_only))
+        return self._run(commands.transaction(redis_commands, watch or {}, read_only, one_shard=self._one_shard))
 
     def scan_keys(self, prefix: Data = b"", *, consistency: ReadConsistency = _LINEARIZABLE) -> Iterator[bytes]:
         """Yields the keys that begin with the prefix, from all shards and not sorted.
@@ -177,12 +196,12 @@ class Client:
         start = commands.to_bytes(prefix)
         # Nodes do not filter: pages with values would carry the values of all keys, and need the permission to read them.
         for page in self._pages(start, consistency, keys_only=bool(start)):
-            if not start:
+            if not start and not self._one_shard:
                 yield from page
                 continue
             for first in range(0, len(page), _VALUES_AT_ONCE):
                 reads = [commands.get_item(it.key, consistency) for it in page[first : first + _VALUES_AT_ONCE]]
-                for item in self._run_all(reads):
+                for item in self._run_all([adapt(read, self._slot) for read in reads]):
                     if isinstance(item, Error):
                         raise item
                     if item is not None:
@@ -190,6 +209,8 @@ class Client:
 
     def count(self, *, consistency: ReadConsistency = _LINEARIZABLE) -> int:
         """Returns the number of keys in the namespace, including expired ones that are not removed yet."""
+        if self._one_shard:
+            return int(self._ask_database([b"DBSIZE"], consistency))
         total = slot = 0
         while slot < SLOTS:
             last = min(slot + _SLOTS_PER_COUNT, SLOTS) - 1
@@ -202,11 +223,28 @@ class Client:
         return Pipeline(self)
 
     def _pages(self, prefix: bytes, consistency: ReadConsistency, keys_only: bool) -> Iterator[list[Item]]:
+        if self._one_shard:
+            yield from self._one_shard_pages(prefix, consistency)
+            return
         cursor = Cursor(prefix)
         while cursor.start is not None:
             op = Scan(cursor.start, cursor.end, _PAGE_ITEMS, ReadConsistency(consistency), keys_only)
             page, shard = self._ask(op, int.from_bytes(cursor.start[:2], "big"))
             yield cursor.advance(page, shard.last_slot)
+
+    def _one_shard_pages(self, prefix: bytes, consistency: ReadConsistency) -> Iterator[list[Item]]:
+        """Yields items that have only their keys."""
+        cursor = b"0"
+        while True:
+            cursor, keys = self._ask_database([b"SCAN", cursor, b"COUNT", b"%d" % _PAGE_ITEMS], consistency)
+            yield [Item(key, b"", 0) for key in keys if key.startswith(prefix)]
+            if cursor == b"0":
+                return
+
+    def _ask_database(self, command: list[bytes], consistency: ReadConsistency) -> Any:
+        """Returns the reply of a command that reads the whole one-shard database."""
+        request = Request(Execute([command], {}, 0, False, ReadConsistency(consistency)), 0)
+        return self._run(Command(request, lambda answer: checked(answer.replies)[0]))
 
     def _ask(self, op: Op, slot: int | None) -> tuple[Any, Any]:
         """Returns the answer, and the shard that it is from."""
@@ -216,6 +254,7 @@ class Client:
         return call.result, call.shard
 
     def _run(self, command: Command[T]) -> T:
+        command = adapt(command, self._slot)
         (call,) = self._pool.run([command.request])
         if isinstance(call.result, Error):
             raise call.result
@@ -276,17 +315,20 @@ class Pipeline:
     def delete(self, key: Data) -> Pipeline:
         return self._add(commands.write(Batch().delete(key), commands.existed))
 
-    def put_if_absent(self, key: Data, value: Data) -> Pipeline:
-        return self._add(commands.write(Batch().put_if_absent(key, value), commands.version_if_applied))
+    def put_if_absent(self, key: Data, value: Data, *, ttl: Duration | None = None) -> Pipeline:
+        return self._add(commands.write(Batch().put_if_absent(key, value, ttl=ttl), commands.version_if_applied))
 
-    def put_if(self, key: Data, value: Data, *, version: int | None = None, equals: Data | None = None) -> Pipeline:
-        return self._add(commands.write(Batch().put_if(key, value, version=version, equals=equals), commands.version_if_applied))
+    def put_if(
+        self, key: Data, value: Data, *, version: int | None = None, equals: Data | None = None, ttl: Duration | None = None
+    ) -> Pipeline:
+        batch = Batch().put_if(key, value, version=version, equals=equals, ttl=ttl)
+        return self._add(commands.write(batch, commands.version_if_applied))
 
     def delete_if(self, key: Data, *, version: int | None = None, equals: Data | None = None) -> Pipeline:
         return self._add(commands.write(Batch().delete_if(key, version=version, equals=equals), commands.was_applied))
 
     def write(self, batch: Batch) -> Pipeline:
-        return self._add(commands.write(batch, commands.was_applied))
+        return self._add(commands.write(batch, commands.was_applied, one_shard=self._client._one_shard))
 
     def ttl(self, key: Data) -> Pipeline:
         return self._add(commands.ttl(key))
@@ -295,10 +337,15 @@ class Pipeline:
         return self._add(commands.expire(key, ttl))
 
     def execute_command(self, *arguments: Argument, read_only: bool = False) -> Pipeline:
-        return self._add(commands.execute_command(arguments, read_only, lambda reply: reply))
+        def unless_waiting(reply: Any) -> Any:
+            if reply is None and blocking.wait_of(commands.to_arguments(arguments)):
+                raise InvalidRequestError("the command found nothing, and cannot wait in a pipeline; use Client.execute_command")
+            return reply
+
+        return self._add(commands.execute_command(arguments, read_only, unless_waiting, one_shard=self._client._one_shard))
 
     def _add(self, command: Command[Any]) -> Pipeline:
-        self._queued.append(command)
+        self._queued.append(adapt(command, self._client._slot))
         return self
 
 

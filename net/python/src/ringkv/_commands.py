@@ -68,8 +68,16 @@ def _first_key(name: bytes, command: Sequence[bytes]) -> int:
     return 2 if name in _KEY_IS_SECOND else 3 if name in _KEY_IS_THIRD else 1
 
 
+def to_seconds(time: Duration) -> float:
+    return time.total_seconds() if isinstance(time, timedelta) else time
+
+
+def to_arguments(command: Sequence[Argument]) -> list[bytes]:
+    return [repr(it).encode() if type(it) in (int, float) else to_bytes(it) for it in command]  # type: ignore[arg-type]
+
+
 def _to_ms(ttl: Duration) -> int:
-    seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+    seconds = to_seconds(ttl)
     if not 0 < seconds < 1e15:
         raise ValueError(f"a time to live must be a positive, finite number of seconds, not {ttl!r}")
     return max(round(seconds * 1000), 1)
@@ -100,38 +108,47 @@ class Batch:
         self._mutations: list[Mutation] = []
 
     def put(self, key: Data, value: Data, *, ttl: Duration | None = None) -> Batch:
-        return self._add(Mutation(MutationKind.PUT, to_bytes(key), to_bytes(value), None if ttl is None else _to_ms(ttl)))
+        return self._add(Mutation(MutationKind.PUT, to_bytes(key), to_bytes(value)), ttl)
 
     def delete(self, key: Data) -> Batch:
         return self._add(Mutation(MutationKind.DELETE, to_bytes(key)))
 
-    def put_if_absent(self, key: Data, value: Data) -> Batch:
-        return self._add(Mutation(MutationKind.COMPARE_AND_SWAP, to_bytes(key), to_bytes(value)))
+    def put_if_absent(self, key: Data, value: Data, *, ttl: Duration | None = None) -> Batch:
+        return self._add(Mutation(MutationKind.COMPARE_AND_SWAP, to_bytes(key), to_bytes(value)), ttl)
 
-    def put_if(self, key: Data, value: Data, *, version: int | None = None, equals: Data | None = None) -> Batch:
-        return self._add_if(key, to_bytes(value), version, equals)
+    def put_if(
+        self, key: Data, value: Data, *, version: int | None = None, equals: Data | None = None, ttl: Duration | None = None
+    ) -> Batch:
+        return self._add_if(key, to_bytes(value), version, equals, ttl)
 
     def delete_if(self, key: Data, *, version: int | None = None, equals: Data | None = None) -> Batch:
-        return self._add_if(key, None, version, equals)
+        return self._add_if(key, None, version, equals, None)
 
-    def _add_if(self, key: Data, value: bytes | None, version: int | None, equals: Data | None) -> Batch:
+    def _add_if(self, key: Data, value: bytes | None, version: int | None, equals: Data | None, ttl: Duration | None) -> Batch:
         swap = Mutation(MutationKind.COMPARE_AND_SWAP, to_bytes(key), value)
         if version is not None and equals is None:
-            return self._add(swap._replace(expected=Expectation.VERSION, expected_version=_check_version(version)))
+            return self._add(swap._replace(expected=Expectation.VERSION, expected_version=_check_version(version)), ttl)
         if equals is not None and version is None:
-            return self._add(swap._replace(expected=Expectation.VALUE, expected_value=to_bytes(equals)))
+            return self._add(swap._replace(expected=Expectation.VALUE, expected_value=to_bytes(equals)), ttl)
         raise ValueError("give either version or equals; put_if_absent is for a key that must not exist")
 
-    def _add(self, mutation: Mutation) -> Batch:
-        self._mutations.append(mutation)
+    def _add(self, mutation: Mutation, ttl: Duration | None = None) -> Batch:
+        self._mutations.append(mutation if ttl is None else mutation._replace(ttl_ms=_to_ms(ttl)))
         return self
 
 
-def write(batch: Batch, convert: Callable[[Written], T], consistency: WriteConsistency = WriteConsistency.STRONG) -> Command[T]:
+def write(
+    batch: Batch,
+    convert: Callable[[Written], T],
+    consistency: WriteConsistency = WriteConsistency.STRONG,
+    *,
+    one_shard: bool = False,
+) -> Command[T]:
     mutations = tuple(batch._mutations)
     keys = frozenset(mutation.key for mutation in mutations)
     size = sum(len(it.key) + len(it.value or b"") + len(it.expected_value) for it in mutations)
-    return Command(Request(Write(mutations, WriteConsistency(consistency)), _common_slot(keys), keys, size), convert)
+    slot = 0 if one_shard and keys else _common_slot(keys)
+    return Command(Request(Write(mutations, WriteConsistency(consistency)), slot, keys, size), convert)
 
 
 def new_version(answer: Written) -> int:
@@ -174,30 +191,38 @@ def _keys_of(command: list[bytes]) -> list[bytes]:
     return arguments[:1] if name in _HAS_ONE_KEY else arguments
 
 
-def transaction(commands: Iterable[Sequence[Argument]], watch: Mapping[Any, int], read_only: bool) -> Command[list[Any] | None]:
+def transaction(
+    commands: Iterable[Sequence[Argument]], watch: Mapping[Any, int], read_only: bool, *, one_shard: bool = False
+) -> Command[list[Any] | None]:
     program = []
     for command in commands:
-        if isinstance(command, (str, bytes)) or len(command) < 2:
+        if isinstance(command, (str, bytes)) or len(command) < (1 if one_shard else 2):
             raise ValueError('a command is a list of its name, its key and further arguments, such as ["INCRBY", "hits", 2]')
-        program.append([repr(it).encode() if type(it) in (int, float) else to_bytes(it) for it in command])  # type: ignore[arg-type]
+        program.append(to_arguments(command))
     if not program:
         raise ValueError("a transaction needs at least one command")
     watched = {to_bytes(key): _check_version(version) for key, version in watch.items()}
     keys = [_keys_of(command) for command in program]
-    slot = _common_slot([*watched, *(of_command[0] for of_command in keys)])
-    op = Execute(program, watched, slot, not read_only, ReadConsistency.LINEARIZABLE if read_only else WriteConsistency.STRONG)
+    slot = 0 if one_shard else _common_slot([*watched, *(of_command[0] for of_command in keys)])
+    # The node refuses EVALSHA and FCALL without the directive. Only the Redis ports know stored scripts.
+    has_scripts = any(command[0].upper() in (b"EVAL", b"EVAL_RO") for command in program)
+    directives = ([b"RINGKV.CALLER", b"", b"3", b"multi"],) if has_scripts else ()
+    consistency = ReadConsistency.LINEARIZABLE if read_only else WriteConsistency.STRONG
+    op = Execute(program, watched, slot, not read_only, consistency, directives)
     size = sum(len(argument) for command in program for argument in command)
     return Command(Request(op, slot, frozenset(watched).union(*keys), size), lambda answer: answer.replies)
 
 
-def execute_command(arguments: Sequence[Argument], read_only: bool, convert: Callable[[Any], T]) -> Command[T]:
+def execute_command(
+    arguments: Sequence[Argument], read_only: bool, convert: Callable[[Any], T], *, one_shard: bool = False
+) -> Command[T]:
     def only_reply(answer: Executed) -> T:
         assert answer.replies is not None
         if isinstance(answer.replies[0], CommandError):
             raise answer.replies[0]
         return convert(answer.replies[0])
 
-    return Command(transaction([arguments], {}, read_only).request, only_reply)
+    return Command(transaction([arguments], {}, read_only, one_shard=one_shard).request, only_reply)
 
 
 def ttl(key: Data) -> Command[float | None]:

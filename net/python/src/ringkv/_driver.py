@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import re
 import secrets
 import selectors
 import ssl
@@ -13,7 +14,7 @@ from time import monotonic, sleep
 from typing import NamedTuple
 
 from ._call import Call, Session, pause_s
-from ._connection import Connection
+from ._connection import Connection, Lookup
 from ._errors import AuthenticationError, Error, ProtocolError, TooLargeError, UnavailableError, WrongClusterError
 from ._frames import Frame, FrameKind
 from ._messages import (
@@ -36,6 +37,8 @@ _PATIENCE_S = 0.25
 _POLL_S = 0.005
 """How often a request without a connection looks for one."""
 _WAIT_MAX_S = 60.0
+_LOOKUP_PENDING = "the lookup of the host name has not ended; check the name servers, or allow more time"
+_VARIABLE = re.compile(r"\$\{[\w.]+(:.*)?\}|\$\([\w.]+\)|\{\{ *[\w.]+ *\}\}|\$[A-Z_][A-Z0-9_]*")
 
 # Unlike epoll, these keep no state in the kernel, which a forked process would share.
 _Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
@@ -75,6 +78,7 @@ class Driver:
         """The attempts that wait for a reply, by connection and request id."""
         self._target_of: dict[Call, Target] = {}
         self._failures: dict[Target, _Failure] = {}
+        self._lookups: dict[str, Lookup] = {}
         self._ids = itertools.count(1)
         self._turn = secrets.randbits(16)
         self._map_query: Call | None = None
@@ -165,8 +169,11 @@ class Driver:
         return None
 
     def _dial(self, target: Target, failures: int, now: float) -> None:
-        connection = Connection(target.address, self._settings.tls, failures, now)
-        connection.send(encode_hello(self._settings.username, self._settings.password))
+        self._lookups = {address: lookup for address, lookup in self._lookups.items() if now < lookup.good_until}
+        if target.address not in self._lookups:
+            self._lookups[target.address] = Lookup(target.address)
+        connection = Connection(self._lookups[target.address], self._settings.tls, failures, now)
+        connection.send(encode_hello(self._settings.username, self._settings.password), is_first=True)
         self._connections[target], self._sent[target] = connection, {}
 
     def _send(self, call: Call, shard: Shard | None, target: Target, now: float) -> None:
@@ -177,9 +184,7 @@ class Driver:
             return
         if isinstance(op, MapQuery):
             self._turn += 1
-        if not self._sent[target]:
-            connection.silent_since = now
-        connection.send(frame)
+        connection.send(frame, is_first=not self._sent[target])
         self._sent[target][frame.id], self._target_of[call] = call, target
 
     def _poll(self, wait_s: float) -> None:
@@ -200,12 +205,14 @@ class Driver:
             else:
                 events = []
                 sleep(max(wait_s, 0))
-        now = monotonic()
+        # Only what was overdue before the sockets were examined is silence. Afterwards, this process may have stood still.
+        examined, now = now, monotonic()
         for key, _ in events:
             self._advance(key.data, now, is_ready=True)
         for target, connection in list(self._connections.items()):
-            if (connection.hello is None or self._sent[target]) and now >= connection.silent_since + limit_s:
-                self._drop(target, UnavailableError(f"no answer for {limit_s:g} s"), now)
+            if (connection.hello is None or self._sent[target]) and examined >= connection.silent_since + limit_s:
+                why = f"no answer for {limit_s:g} s" if connection.socket else _LOOKUP_PENDING
+                self._drop(target, UnavailableError(why), now)
 
     def _advance(self, target: Target, now: float, is_ready: bool) -> None:
         connection = self._connections.get(target)
@@ -214,7 +221,7 @@ class Driver:
         try:
             for frame in connection.advance(now) if is_ready else ():
                 self._on_frame(target, connection, frame, now)
-            connection.flush(now)
+            connection.flush()
         except Error as error:
             self._drop(target, error, now)
         except ssl.SSLError as error:
@@ -274,7 +281,8 @@ class Driver:
             failure = self._failures.get(target)
             if failure is None or failure.at < begun or isinstance(failure.error, UnavailableError):
                 return None
-        return self._connect_error("every node refuses the connection (check endpoints, ca_file and the login)")
+        remark = "; the password looks like a variable" if _VARIABLE.fullmatch(self._settings.password or "") else ""
+        return self._connect_error(f"every node refuses the connection (check endpoints, ca_file and the login{remark})")
 
     def _timeout_error(self, call: Call) -> Error:
         summary = f"no result within {self._settings.timeout:g} s" + (f"; {call.problem}" if call.problem else "")
@@ -283,7 +291,9 @@ class Driver:
     def _connect_error(self, summary: str) -> Error:
         """Returns an error that says what is wrong with each address."""
         errors: dict[str, Error] = {
-            target.address: UnavailableError("no answer yet") for target, it in self._connections.items() if it.hello is None
+            target.address: UnavailableError("no answer yet" if it.socket else _LOOKUP_PENDING)
+            for target, it in self._connections.items()
+            if it.hello is None
         }
         errors.update({it.address: self._failures[it].error for it in self.view.targets() if it in self._failures})
         kinds = {type(error) for error in errors.values()} if not self._ready else set()

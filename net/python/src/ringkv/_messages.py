@@ -135,6 +135,10 @@ class Execute(NamedTuple):
     slot: int
     is_write: bool
     consistency: ReadConsistency | WriteConsistency
+    directives: tuple[list[bytes], ...] = ()
+    """Commands before the others that say how they run. They have no replies."""
+    has_session: bool = False
+    """True if each attempt gets the directive of a session, so that the write may be repeated."""
 
 
 class MapQuery(NamedTuple):
@@ -273,9 +277,10 @@ def _encode_op(op: Scan | Count | Write | Execute | MapQuery, namespace: int) ->
         payload = [part for it in op.mutations for part in (it.key, it.value or b"", it.expected_value)]
         return 4, [(U8, op.consistency), session, mutations, since], payload
     if isinstance(op, Execute):
-        arguments = [argument for command in op.commands for argument in command]
+        program = [*op.directives, *op.commands]
+        arguments = [argument for command in program for argument in command]
         watched = Vector(_WATCHED_KEY, [(version, len(key), namespace) for key, version in op.watched.items()])
-        commands = Vector(_COMMAND, [(len(command), namespace) for command in op.commands])
+        commands = Vector(_COMMAND, [(len(command), namespace) for command in program])
         lengths = Vector(U32, [(len(argument),) for argument in arguments])
         payload = [*op.watched, *arguments]
         return 13, [(U8, op.is_write), (U8, op.consistency), (U16, op.slot), watched, commands, lengths], payload
@@ -382,15 +387,19 @@ def _decode_resp(line: bytes, rest: io.BytesIO) -> Any:
         return text
     if kind == b"-":
         return CommandError(text.decode(errors="replace"))
-    if kind == b":":
+    if kind in (b":", b"("):
         return int(text)
+    if kind == b"#":
+        return text == b"t"
     if kind == b",":
         return float(text)
     if kind == b"_":
         return None
     if kind == b"$":
         return _take(rest, int(text) + 2)[:-2]
-    if kind == b"*":
+    if kind == b"=":
+        return _take(rest, int(text) + 2)[4:-2]
+    if kind in (b"*", b"~"):
         return [_decode_resp(rest.readline(), rest) for _ in range(int(text))]
     if kind == b"%":
         return {_decode_resp(rest.readline(), rest): _decode_resp(rest.readline(), rest) for _ in range(int(text))}
