@@ -278,3 +278,27 @@ fn client_logs_in_over_tls() {
         assert!(matches!(Client::connect("").await, Err(Error::Config(_))));
     });
 }
+
+#[test]
+fn blocking_commands_wait_and_scripts_run() {
+    let (cluster, runtime) =
+        (Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() }), runtime());
+    let client = connect(&runtime, &cluster);
+    runtime.block_on(async {
+        client.execute::<()>(command("XADD s 1 old 1")).await.unwrap();
+        for (waits, adds) in [("BLPOP q 0", "RPUSH q new"), ("XREAD BLOCK 0 STREAMS s $", "XADD s * new 1")] {
+            let other = client.clone();
+            let waiting = tokio::spawn(async move { other.execute::<Reply>(command(waits)).await });
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            while !waiting.is_finished() {
+                client.execute::<()>(command(adds)).await.unwrap();
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            let reply = format!("{:?}", waiting.await.unwrap().unwrap());
+            assert!(reply.contains("new") && !reply.contains("old"), "{waits}: {reply}");
+        }
+        assert_eq!(client.execute::<Option<Reply>>(command("BZPOPMIN z 0.05")).await, Ok(None));
+        let script = Command::new("EVAL").args(["return redis.call('INCRBY', KEYS[1], 5)", "1", "n"]);
+        assert_eq!(client.execute::<i64>(script).await, Ok(5));
+    });
+}

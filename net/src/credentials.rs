@@ -46,6 +46,9 @@ impl Login {
         if password.trim() != password {
             return Some("the password begins or ends with a blank, which counts as a part of it");
         }
+        if crate::notation::variable(password).is_some() {
+            return Some("the password looks like a variable, which is not expanded");
+        }
         password
             .contains(['\r', '\n'])
             .then_some("the password has several lines, which all count as a part of it")

@@ -30,6 +30,8 @@ mod generated;
 pub mod client;
 pub mod credentials;
 pub mod map;
+#[doc(hidden)]
+pub mod notation;
 pub mod peer;
 pub mod protocol;
 #[doc(inline)]

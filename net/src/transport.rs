@@ -29,7 +29,7 @@ mod linger;
 mod link;
 #[cfg(feature = "glommio")]
 pub mod listener;
-#[cfg(feature = "glommio")]
+#[cfg(any(feature = "glommio", feature = "tokio"))]
 pub mod names;
 #[cfg(feature = "glommio")]
 pub mod readiness;

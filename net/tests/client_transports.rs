@@ -247,6 +247,24 @@ fn an_unreachable_server_is_an_error_in_time() {
 }
 
 #[test]
+fn a_pause_of_the_client_is_no_silence_of_the_server() {
+    let running = Server::start_on_thread();
+    let silence_timeout = Duration::from_secs(1);
+    let config = ClientConfig { silence_timeout, ..ClientConfig::new(running.server.endpoints()) };
+    Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+        let client = on_tokio::Client::connect(config).await.unwrap();
+        client.put("a", "1").await.unwrap();
+        let before = running.server.connections();
+        let mut put = pin!(client.put("a", "2"));
+        assert_eq!(futures_lite::future::poll_once(&mut put).await, None);
+        // The request has not left yet, and no task of the client can run.
+        std::thread::sleep(silence_timeout);
+        put.await.unwrap();
+        assert_eq!(running.server.connections(), before);
+    });
+}
+
+#[test]
 fn a_silent_server_is_an_error_until_it_answers() {
     let running = Server::start_on_thread();
     let config = ClientConfig {

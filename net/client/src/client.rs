@@ -124,14 +124,12 @@ impl Client {
         Scan::new(self.0.clone(), prefix.into_bytes())
     }
 
-    /// Runs a Redis command, and converts its reply into `T`.
+    /// Runs a Redis command, and converts its reply into `T`. A command such as `BLPOP` waits for its own timeout.
     ///
     /// Unlike other writes, a command that writes is not repeated if its answer is lost. It fails with
     /// [`Indeterminate`](crate::Error::Indeterminate).
     pub async fn execute<T: FromReply>(&self, command: Command) -> Result<T> {
-        let replies = self.transaction(Transaction::new().command(command)).await?;
-        let (reply,) = replies.ok_or(ClientError::UnexpectedAnswer)?;
-        Ok(reply)
+        T::from_reply(crate::blocking::execute(self, command).await?)
     }
 
     /// Runs Redis commands as one atomic step, and converts their replies into a tuple, a `Vec` or `()`. Returns `None` if a

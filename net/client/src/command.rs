@@ -10,7 +10,7 @@ use crate::IntoBytes;
 const READ_ONLY: &str = "bitcount bitfield_ro bitpos dump eval_ro evalsha_ro exists expiretime fcall_ro geodist geohash \
     geopos georadius_ro georadiusbymember_ro geosearch get getbit getrange hexists hget hgetall hkeys \
     hlen hmget hrandfield hscan hstrlen hvals lcs lindex llen lpos lrange memory mget object pexpiretime \
-    pfcount pttl scard sdiff sinter sintercard sismember smembers smismember sort_ro srandmember sscan \
+    pfcount pttl ringkv.version ringkv.wait scard sdiff sinter sintercard sismember smembers smismember sort_ro srandmember sscan \
     strlen substr sunion touch ttl type xinfo xlen xpending xrange xread xrevrange zcard zcount zdiff \
     zinter zintercard zlexcount zmscore zrandmember zrange zrangebylex zrangebyscore zrank zrevrange \
     zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion";
@@ -24,7 +24,7 @@ const KEY_IS_THIRD: &str = "blmpop bzmpop eval eval_ro evalsha evalsha_ro fcall 
 #[must_use]
 pub struct Command {
     /// The name, then the arguments.
-    args: Vec<Bytes>,
+    pub(crate) args: Vec<Bytes>,
 }
 
 impl Command {
@@ -69,7 +69,7 @@ impl Command {
         self.is_one_of(READ_ONLY)
     }
 
-    fn is_one_of(&self, names: &str) -> bool {
+    pub(crate) fn is_one_of(&self, names: &str) -> bool {
         names.split(' ').any(|name| self.args[0].eq_ignore_ascii_case(name.as_bytes()))
     }
 }
@@ -107,12 +107,21 @@ impl Transaction {
             false => Access::Write(WriteConsistency::Strong),
         };
         // Any shard refuses a program without a key, and says why.
-        let slot = self.commands.first().and_then(Command::key).map_or(0, |key| slot_of(key));
+        let key = match self.commands.first() {
+            Some(wait) if wait.is_one_of("ringkv.wait") => self.watched.first().map(|(key, _)| key),
+            first => first.and_then(Command::key),
+        };
+        let slot = key.map_or(0, |key| slot_of(key));
+        let has_scripts = self.commands.iter().any(|command| command.is_one_of("eval eval_ro"));
+        let caller = has_scripts.then(|| Command::new("RINGKV.CALLER").args(["", "3", "multi"]));
         let watched = (self.watched.into_iter())
             .map(|(key, version)| Watched { namespace, key, version: version.unwrap_or(0) })
             .collect();
-        let commands =
-            self.commands.into_iter().map(|Command { args }| ProgramCommand { namespace, args }).collect();
+        let commands = caller
+            .into_iter()
+            .chain(self.commands)
+            .map(|Command { args }| ProgramCommand { namespace, args })
+            .collect();
         (Program { slot, watched, commands }, access)
     }
 }

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use net::ClientConfig;
 use net::credentials::{Login, Profile, Tls};
+use net::{ClientConfig, notation};
 
 use crate::{Error, Result};
 
@@ -15,12 +15,11 @@ use crate::{Error, Result};
 pub struct Config(ClientConfig);
 
 impl Config {
-    /// Returns the defaults for the client ports of one or more nodes: `host:port`, separated by commas. The client learns
-    /// the other nodes from the first that answers.
+    /// Returns the defaults for the client ports of one or more nodes: `host` or `host:port`, separated by commas. The client
+    /// learns the other nodes from the first that answers.
     #[must_use]
     pub fn new(endpoints: &str) -> Config {
-        let endpoints = endpoints.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty());
-        Config(ClientConfig::new(endpoints.map(str::to_owned).collect()))
+        Config(ClientConfig::new(notation::endpoint_list(&[endpoints.to_owned()])))
     }
 
     /// Reads the addresses and credentials from the directory of a profile, as `ringkv user add` writes it.
@@ -54,17 +53,9 @@ impl Config {
 
     /// Returns the settings, unless an address can never work. The client would try it until its time limit.
     pub(crate) fn checked(self) -> Result<ClientConfig> {
-        let is_address = |endpoint: &str| {
-            endpoint.rsplit_once(':').is_some_and(|(host, port)| {
-                !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok()
-            })
-        };
-        match self.0.endpoints.iter().find(|endpoint| !is_address(endpoint)) {
-            Some(wrong) => Err(Error::Config(format!(
-                "`{wrong}` is not an address; write host:port, such as 127.0.0.1:7051"
-            ))),
-            None => Ok(self.0),
-        }
+        let endpoints = notation::endpoint_list(&self.0.endpoints);
+        let endpoints: Result<_, _> = endpoints.iter().map(|it| notation::endpoint(it)).collect();
+        Ok(ClientConfig { endpoints: endpoints.map_err(Error::Config)?, ..self.0 })
     }
 }
 
@@ -103,10 +94,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_need_host_and_port() {
-        let config = Config::new("a:1, [::1]:7051,").checked().unwrap();
-        assert_eq!(config.endpoints, ["a:1", "[::1]:7051"]);
-        for wrong in ["localhost", ":7051", "a:70000", "ringkv://a:7051", "a:1,b"] {
+    fn addresses_need_a_host() {
+        let config = Config::new("a:1, [::1]:7051,b,").checked().unwrap();
+        assert_eq!(config.endpoints, ["a:1", "[::1]:7051", "b:7051"]);
+        for wrong in [":7051", "a:70000", "ringkv://a:7051", "a:1,b/"] {
             assert!(matches!(Config::new(wrong).checked(), Err(Error::Config(_))), "{wrong}");
         }
     }

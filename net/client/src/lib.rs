@@ -14,6 +14,7 @@
 //! Connections, routing and sessions are those of [`net`], which also has clients for glommio and for programs without a
 //! runtime.
 
+mod blocking;
 mod client;
 mod command;
 mod config;

@@ -43,11 +43,15 @@ use positions::Positions;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 pub use session::Session;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use operations::OpId;
+
+/// The failure of a connection whose host name has no address yet.
+pub(crate) const LOOKUP_PENDING: &str =
+    "the lookup of the host name has not ended; check the name servers, or allow more time";
 
 /// The destination of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -166,6 +170,8 @@ pub struct ClientCore {
     endpoints: Vec<Arc<str>>,
     /// The endpoints at which authentication failed during the search for the cluster, and the last reason.
     rejected: (BTreeSet<Arc<str>>, Option<String>),
+    /// The last failure of each endpoint during that search.
+    unreached: BTreeMap<Arc<str>, String>,
     table: Option<RoutingTable>,
     /// The cluster of this client; `None` until a server has named it.
     identity: Option<ClusterIdentity>,
@@ -223,6 +229,7 @@ impl ClientCore {
         Ok(ClientCore {
             endpoints,
             rejected: Default::default(),
+            unreached: BTreeMap::new(),
             table: None,
             identity: None,
             follows_recoveries: true,

@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use super::{Credentials, FileError, Login, Secret, Tls, TlsFiles, existing_path, read_secret, read_text};
 use crate::client::ClientConfig;
+use crate::notation::endpoint_list;
 
 /// The addresses of a cluster and the credentials for it.
 #[derive(Clone, Debug, Default)]
@@ -115,6 +116,7 @@ impl Settings {
         // The whole error would quote the line, which may contain a password by mistake.
         let mut settings: Settings =
             toml::from_str(&text).map_err(|error| FileError::new(&path, error.message()))?;
+        settings.endpoints = endpoint_list(&settings.endpoints);
         let Settings { ca_file, certificate_file, key_file, secret_file, password_file, .. } = &mut settings;
         if certificate_file.is_some() != key_file.is_some() || (key_file.is_some() && ca_file.is_none()) {
             return Err(FileError::new(&path, "a certificate needs certificate_file, key_file and ca_file"));
@@ -129,10 +131,10 @@ impl Settings {
         let entries =
             Profile::home().and_then(|home| fs::read_dir(home).ok()).into_iter().flatten().flatten();
         let (mut names, mut found) = (Vec::new(), Settings::default());
+        let wanted = endpoint_list(endpoints);
         for entry in entries.filter(|entry| entry.path().join(Profile::FILE).exists()) {
             let settings = Settings::read(&entry.path())?;
-            if endpoints.is_empty() || endpoints.iter().any(|endpoint| settings.endpoints.contains(endpoint))
-            {
+            if endpoints.is_empty() || wanted.iter().any(|endpoint| settings.endpoints.contains(endpoint)) {
                 names.push(entry.file_name().to_string_lossy().into_owned());
                 found = settings;
             }

@@ -1,7 +1,8 @@
 //! Certificates and keys from PEM files, as configurations of rustls.
 //!
 //! The common name of a certificate says who its owner is: `node 3` is a node, and any other name is a user. User
-//! names have no spaces, so no user can be mistaken for a node.
+//! names have no spaces, so no user can be mistaken for a node. If an authority does not sign such names, the operator
+//! assigns an alternative name to each node instead (`NodeNames`).
 //!
 //! Sessions are never resumed: each connection is verified against the authorities that are trusted at that time.
 
@@ -97,12 +98,30 @@ impl Certificate {
     }
 }
 
+/// The ids of nodes, each with an alternative name that only its certificate has.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeNames(Arc<[(u64, String)]>);
+
+impl NodeNames {
+    /// Returns the owner of a certificate. Names must be equal, so a wildcard matches none. A certificate with the names
+    /// of several nodes belongs to none of them.
+    pub(crate) fn owner(&self, certificate: &Certificate) -> Subject {
+        let has = |name: &str| certificate.hosts.iter().any(|host| host.eq_ignore_ascii_case(name));
+        let mut nodes = self.0.iter().filter(|(_, name)| has(name)).map(|(id, _)| *id);
+        match (&certificate.subject, nodes.next()) {
+            (Subject::User(_), Some(id)) if nodes.all(|other| other == id) => Subject::Node(id),
+            (subject, _) => subject.clone(),
+        }
+    }
+}
+
 /// The current certificates of a client or node. Clones share them.
 #[derive(Clone)]
 pub struct Tls {
     files: Arc<TlsFiles>,
     /// The addresses at which this end is a server.
     addresses: Arc<[String]>,
+    pub(crate) node_names: NodeNames,
     current: Arc<Mutex<Arc<Loaded>>>,
 }
 
@@ -142,8 +161,16 @@ impl Tls {
         Ok(Tls {
             files: Arc::new(files),
             addresses: Arc::new([]),
+            node_names: NodeNames::default(),
             current: Arc::new(Mutex::new(Arc::new(loaded))),
         })
+    }
+
+    /// Internal: takes a certificate with one of these alternative names for that of the node with the id.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_node_names(self, names: Vec<(u64, String)>) -> Tls {
+        Tls { node_names: NodeNames(names.into()), ..self }
     }
 
     /// Checks that clients accept this end as the server at these addresses (`host:port`). [`Tls::reload`] then checks that
@@ -169,12 +196,9 @@ impl Tls {
         }
         let loaded = Loaded::new(&self.files, chains)?;
         if let (Some((path, _)), Some(own), Some(old)) = (&self.files.identity, &loaded.own, &former.own) {
-            let (new, old) = (&own.certificate, &old.certificate);
-            if new.subject != old.subject {
-                return Err(FileError::new(
-                    path,
-                    format!("it belongs to `{}`, not to `{}`", new.subject, old.subject),
-                ));
+            let [new, old] = [own, old].map(|it| self.node_names.owner(&it.certificate));
+            if new != old {
+                return Err(FileError::new(path, format!("it belongs to `{new}`, not to `{old}`")));
             }
             if !own.valid_s.contains(&UnixTime::now().as_secs()) {
                 let [start, end] = [own.valid_s.start, own.valid_s.end].map(|it| refusal::date(time_of(it)));
@@ -207,7 +231,8 @@ impl Tls {
     /// Returns the certificate of this end.
     #[must_use]
     pub fn certificate(&self) -> Option<Certificate> {
-        self.current().own.as_ref().map(|own| own.certificate.clone())
+        let own = self.current().own.as_ref()?.certificate.clone();
+        Some(Certificate { subject: self.node_names.owner(&own), ..own })
     }
 
     /// Returns the time in which the certificate of this end and the intermediate ones that it needs are all valid, in seconds
@@ -225,7 +250,8 @@ impl Tls {
         own.zip(server_name(address).ok()).is_some_and(|(own, name)| verify_server_name(&own, &name).is_ok())
     }
 
-    /// Returns when the first of the trusted authorities expires, in seconds since 1970.
+    /// Returns when the authority of this end's certificate expires, in seconds since 1970. Without a certificate, it is
+    /// the trusted authority that expires first.
     #[must_use]
     pub fn authority_not_after_s(&self) -> u64 {
         self.current().authority_not_after_s
@@ -268,6 +294,7 @@ impl Loaded {
                     let why = refusal::reason_of(&error, chain);
                     FileError::new(path, format!("it cannot be verified with {}: {why}", files.ca.display()))
                 })?;
+                authority_not_after_s = anchored_until_s(authorities, chain, &valid_s);
                 let key = read_key(key_path)?;
                 let mismatch = |error| match error {
                     rustls::Error::InconsistentKeys(_) => FileError::new(
@@ -355,6 +382,21 @@ fn validity_s(
     Ok(start.unwrap_or(own.not_before_s)..end.unwrap_or(own.not_after_s))
 }
 
+/// Returns until when one of the authorities is valid that accept a chain now, or when it was valid. The others do not
+/// concern it: a file of authorities often has expired ones, or an old and a renewed certificate of the same key.
+fn anchored_until_s(authorities: &Chain, chain: &Chain, valid_s: &Range<u64>) -> u64 {
+    let at_s = UnixTime::now().as_secs().max(valid_s.start).min(valid_s.end);
+    let end_s = |authority: &CertificateDer<'static>| {
+        let mut roots = RootCertStore::empty();
+        roots.add(authority.clone()).ok()?;
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build().ok()?;
+        verifier.verify_client_cert(&chain[0], &chain[1..], time_of(at_s)).ok()?;
+        Some(Certificate::parse(authority)?.not_after_s)
+    };
+    authorities.iter().filter_map(end_s).max().unwrap_or(valid_s.end)
+}
+
 /// Returns the algorithms, with the fastest cipher first.
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = aws_lc_rs::default_provider();
@@ -405,5 +447,28 @@ fn host_of(name: &GeneralName<'_>) -> Option<String> {
             Some(v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok()?.to_string())
         }
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_assigned_name_identifies_exactly_one_node() {
+        let names = [(1, "a.corp"), (1, "old.corp"), (2, "b.corp")].map(|(id, name)| (id, name.to_owned()));
+        let owner = |subject: &Subject, hosts: &[&str]| {
+            let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
+            let certificate =
+                Certificate { subject: subject.clone(), hosts, not_before_s: 0, not_after_s: 0 };
+            NodeNames(names.clone().into()).owner(&certificate)
+        };
+        let user = Subject::User("a.corp".to_owned());
+        assert_eq!(owner(&user, &["kv.corp", "B.corp"]), Subject::Node(2));
+        assert_eq!(owner(&user, &["a.corp", "old.corp"]), Subject::Node(1));
+        assert_eq!(owner(&Subject::Node(3), &["a.corp"]), Subject::Node(3));
+        for hosts in [&[][..], &["*.corp"], &["a.corp.example"], &["a.corp", "b.corp"]] {
+            assert_eq!(owner(&user, hosts), user, "{hosts:?}");
+        }
     }
 }

@@ -1,8 +1,8 @@
 //! The part of connection handling that the clients of all runtimes share: the meaning of frames, the reasons
 //! for an end, and the detection of silence.
 
-use crate::client::ClientConfig;
 use crate::client::core::{ConnectionId, Event};
+use crate::client::{ClientConfig, ConnectError};
 use crate::credentials::secret::WrongSecret;
 use crate::credentials::{Credentials, tls};
 use crate::frame::{Frame, FrameError, FrameKind, FrameTooLong};
@@ -114,6 +114,15 @@ pub(super) fn event_of(id: ConnectionId, frame: &Frame) -> Result<Option<Event>,
             Ok(None)
         }
     }
+}
+
+/// Returns the settings with their usable endpoints. The client would try the others until its time limit.
+pub(super) fn checked(config: ClientConfig) -> Result<ClientConfig, ConnectError> {
+    if config.endpoints.is_empty() {
+        return Err(ConnectError::NoEndpoints);
+    }
+    let endpoints = crate::notation::usable_endpoints(&config.endpoints, |why| tracing::warn!("{why}"));
+    Ok(ClientConfig { endpoints: endpoints.map_err(|last| ConnectError::Unreachable { last })?, ..config })
 }
 
 /// Returns the seed of a client's random choices.

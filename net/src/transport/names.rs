@@ -1,10 +1,14 @@
 //! Host names on an executor that must not block.
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
+
+use crate::client::core::LOOKUP_PENDING;
+#[cfg(test)]
+use tests::system;
 
 /// Time for which a result is used after its first use. Afterwards the name is looked up again, because its
 /// addresses may have changed.
@@ -44,7 +48,17 @@ static LOOKUPS: Lookups = Mutex::new(BTreeMap::new());
 ///
 /// # Errors
 /// The reason why there is no address, as text.
+#[cfg(feature = "glommio")]
 pub async fn resolve(address: &str, patience: Duration) -> Result<Vec<SocketAddr>, String> {
+    resolve_with(address, patience, glommio::timer::sleep).await.map_err(|why| format!("{address}: {why}"))
+}
+
+/// Like `resolve`, with the timer of any runtime. An error does not repeat the address.
+pub(super) async fn resolve_with<S: Future>(
+    address: &str,
+    patience: Duration,
+    sleep: impl Fn(Duration) -> S,
+) -> Found {
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }
@@ -55,17 +69,18 @@ pub async fn resolve(address: &str, patience: Duration) -> Result<Vec<SocketAddr
             return found;
         }
         if begun.elapsed() >= patience {
-            return Err(format!("{address}: the resolver has not answered yet"));
+            return Err(LOOKUP_PENDING.to_owned());
         }
-        glommio::timer::sleep(pause).await;
+        sleep(pause).await;
         pause = (pause * 2).min(CHECK_PAUSE_MAX);
     }
 }
 
+#[cfg(not(test))]
 fn system(address: &str) -> Found {
-    let found: Vec<SocketAddr> =
-        address.to_socket_addrs().map_err(|error| format!("{address}: {error}"))?.collect();
-    if found.is_empty() { Err(format!("{address}: the host name has no address")) } else { Ok(found) }
+    let found = std::net::ToSocketAddrs::to_socket_addrs(address).map_err(|error| error.to_string())?;
+    let found: Vec<SocketAddr> = found.collect();
+    if found.is_empty() { Err("the lookup of the host name found no address".to_owned()) } else { Ok(found) }
 }
 
 /// Returns a recent result of the resolver; otherwise starts a lookup, unless one is in progress.
@@ -79,6 +94,7 @@ fn look_up(address: &str, resolver: fn(&str) -> Found) -> Option<Found> {
         }
         Some(Some(_)) | None => {}
     }
+    lookups.retain(|_, lookup| lookup.as_ref().is_none_or(Lookup::is_recent));
     let name = address.to_owned();
     let run = move || {
         let found = resolver(&name);
@@ -90,15 +106,63 @@ fn look_up(address: &str, resolver: fn(&str) -> Found) -> Option<Found> {
             lookups.insert(address.to_owned(), None);
             None
         }
-        Err(error) => {
-            Some(Err(format!("{address}: cannot start a thread to resolve the host name: {error}")))
-        }
+        Err(error) => Some(Err(format!("cannot start a thread for the lookup of the host name: {error}"))),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{ClientConfig, ConnectError};
+
+    /// Replaces the system's resolver: `slow` is a name of the loopback address, and other lookups never end.
+    pub(super) fn system(address: &str) -> Found {
+        let Some(port) = address.strip_prefix("slow:") else {
+            loop {
+                thread::park();
+            }
+        };
+        thread::sleep(Duration::from_millis(400));
+        Ok(vec![SocketAddr::from(([127, 0, 0, 1], port.parse().unwrap()))])
+    }
+
+    /// Checks a client with that resolver. One of its attempts is shorter than a lookup.
+    fn check_client(connect: impl Fn(ClientConfig) -> ConnectError) {
+        let config = |endpoint: String, request_ms| ClientConfig {
+            connect_timeout: Duration::from_millis(200),
+            request_timeout: Duration::from_millis(request_ms),
+            ..ClientConfig::new(vec![endpoint])
+        };
+        // The first search ends during its first attempt.
+        for request_ms in [100, 500] {
+            let error = connect(config("silent".to_owned(), request_ms)).to_string();
+            assert!(error.ends_with(&format!("silent:7051: {LOOKUP_PENDING}")), "{error}");
+        }
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let endpoint = format!("slow:{}", listener.local_addr().unwrap().port());
+        let is_reached = (0..20).any(|_| {
+            connect(config(endpoint.clone(), 600));
+            listener.accept().is_ok()
+        });
+        assert!(is_reached, "each attempt has discarded the lookup of the one before");
+        let error = connect(config("http://a:1".to_owned(), 3_600_000)).to_string();
+        assert!(error.contains("a URL"), "{error}");
+    }
+
+    #[test]
+    #[cfg(feature = "glommio")]
+    fn the_glommio_client_outwaits_a_slow_resolver() {
+        let executor = glommio::LocalExecutor::default();
+        check_client(|config| executor.run(crate::Client::connect(config)).unwrap_err());
+    }
+
+    /// The blocking client runs the one for tokio.
+    #[test]
+    #[cfg(feature = "blocking")]
+    fn the_tokio_client_outwaits_a_slow_resolver() {
+        check_client(|config| crate::blocking::Client::connect(config).unwrap_err());
+    }
 
     fn slow(_: &str) -> Found {
         thread::sleep(Duration::from_millis(300));

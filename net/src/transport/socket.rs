@@ -19,7 +19,7 @@ use futures_lite::future::poll_fn;
 use super::link::{self, detect_silence};
 use super::listener::duplicate;
 use super::readiness::Watched;
-use crate::credentials::tls::{FIRST_BYTE, server_name};
+use crate::credentials::tls::{FIRST_BYTE, NodeNames, server_name};
 use crate::credentials::{Certificate, Subject, Tls};
 
 /// Limit on the bytes that are encrypted, or received, for one system call.
@@ -65,6 +65,7 @@ enum Layer {
 #[derive(Debug)]
 struct Session {
     tls: rustls::Connection,
+    node_names: NodeNames,
     /// Encrypted data for which the last read had no room.
     unread: Vec<u8>,
     /// Bytes of the caller's data that are encrypted, but not completely sent.
@@ -95,7 +96,7 @@ impl Socket {
     /// Performs the TLS handshake as the client of the server at `host:port`.
     pub(super) async fn start_tls(&mut self, tls: &Tls, address: &str) -> io::Result<()> {
         let client = rustls::ClientConnection::new(tls.client(), server_name(address)?);
-        let mut session = Session::new(client.map_err(io::Error::other)?.into(), &[]);
+        let mut session = Session::new(client.map_err(io::Error::other)?.into(), tls, &[]);
         // The server sends no data before the client does.
         poll_fn(|cx| match session.poll_read(&self.stream, cx, &mut [0]) {
             Poll::Pending if session.tls.is_handshaking() => Poll::Pending,
@@ -148,7 +149,7 @@ impl Socket {
     pub fn subject(&self) -> Option<Subject> {
         let Layer::Tls(session) = &self.layer else { return None };
         let chain = session.tls.peer_certificates().filter(|_| !session.tls.is_handshaking())?;
-        Some(Certificate::parse(chain.first()?)?.subject)
+        Some(session.node_names.owner(&Certificate::parse(chain.first()?)?))
     }
 
     /// Returns the address of the other end; empty if the connection is gone.
@@ -184,7 +185,7 @@ impl Socket {
                     return Poll::Ready(Ok(count));
                 }
                 let server = rustls::ServerConnection::new(tls.server()).map_err(io::Error::other)?;
-                self.layer = Layer::Tls(Session::new(server.into(), &room[..count]));
+                self.layer = Layer::Tls(Session::new(server.into(), tls, &room[..count]));
                 self.poll_read(cx, room)
             }
         }
@@ -252,9 +253,9 @@ impl AsRawFd for Socket {
 }
 
 impl Session {
-    fn new(mut tls: rustls::Connection, received: &[u8]) -> Box<Session> {
+    fn new(mut tls: rustls::Connection, own: &Tls, received: &[u8]) -> Box<Session> {
         tls.set_buffer_limit(Some(BATCH_BYTES_MAX));
-        Box::new(Session { tls, unread: received.to_vec(), writing: 0 })
+        Box::new(Session { tls, node_names: own.node_names.clone(), unread: received.to_vec(), writing: 0 })
     }
 
     fn poll_read(

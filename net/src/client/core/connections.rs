@@ -1,7 +1,7 @@
 //! The table of connections: the state of each, and how much is in flight on it.
 
 use super::operations::OpId;
-use super::{ClientConfig, ClientCore, ConnectionId, Effect, State};
+use super::{ClientConfig, ClientCore, ConnectionId, Effect, LOOKUP_PENDING, State};
 use crate::map::ReplicaInfo;
 use crate::protocol::ClusterIdentity;
 use crate::types::Nanos;
@@ -24,6 +24,8 @@ pub(super) struct Connection {
     /// The cluster that the server has named, until its hello is handled.
     pub(super) identity: Option<ClusterIdentity>,
     pub(super) phase: Phase,
+    /// True while the driver waits for the addresses of the host name.
+    pub(super) is_looking_up: bool,
     /// Operations that wait for the connection; may include ended ones.
     queue: VecDeque<OpId>,
     in_flight: usize,
@@ -87,6 +89,7 @@ impl Connections {
         let overdue = self.live.iter().filter(|(_, it)| it.deadline(silence).is_some_and(|at| at <= now));
         overdue
             .map(|(&id, it)| match it.phase {
+                Phase::Connecting(_) if it.is_looking_up => (id, LOOKUP_PENDING),
                 Phase::Connecting(_) => (id, "connecting timed out"),
                 Phase::Ready => (id, "the server stopped responding"),
             })
@@ -129,13 +132,45 @@ impl Connection {
     }
 }
 
+#[cfg(any(feature = "glommio", feature = "tokio"))]
 impl ClientCore {
     /// Returns the number of requests that the driver was told to send, and that still wait for their reply.
-    #[cfg(any(feature = "glommio", feature = "tokio"))]
     pub(crate) fn unanswered(&self) -> usize {
         self.connections.live.values().map(|connection| connection.in_flight).sum()
     }
 
+    /// Notes that the driver looks up a connection's host name, if it has one, so that a failure names the cause.
+    pub(crate) fn on_lookup_begun(&mut self, id: ConnectionId) {
+        if let Some(connection) = self.connections.get_mut(id) {
+            connection.is_looking_up = connection.address.parse::<std::net::SocketAddr>().is_err();
+        }
+    }
+
+    /// Gives a connection its whole time to connect, however long the lookup took.
+    pub(crate) fn on_lookup_ended(&mut self, id: ConnectionId, now: Nanos) {
+        if let Some(connection) = self.connections.get_mut(id) {
+            connection.is_looking_up = false;
+            connection.phase = Phase::Connecting(now.after(self.config.connect_timeout));
+        }
+    }
+
+    /// Handles a timer that was `due` earlier. If it is very late, the client did not run: it has neither sent nor
+    /// received, so that time is no silence of the nodes.
+    pub(crate) fn on_timer_delay(&mut self, due: Nanos, now: Nanos) {
+        let delay = now.since(due);
+        if delay < super::stalls::stall_after(&self.config) {
+            return;
+        }
+        for connection in self.connections.live.values_mut() {
+            connection.silent_since = connection.silent_since.map(|since| since.after(delay).min(now));
+            if let Phase::Connecting(until) = &mut connection.phase {
+                *until = until.after(delay).min(now.after(self.config.connect_timeout));
+            }
+        }
+    }
+}
+
+impl ClientCore {
     /// Opens a connection. `replica` is the core that it is meant for.
     pub(super) fn open(
         &mut self,
@@ -150,6 +185,7 @@ impl ClientCore {
             node: replica.map(|replica| replica.node),
             identity: None,
             phase: Phase::Connecting(now.after(self.config.connect_timeout)),
+            is_looking_up: false,
             queue: VecDeque::new(),
             in_flight: 0,
             in_flight_bytes: 0,

@@ -8,7 +8,7 @@
 
 use super::connections::Phase;
 use super::operations::{OpId, State};
-use super::{ClientCore, ConnectionId, Effect};
+use super::{ClientCore, ConnectionId, Effect, LOOKUP_PENDING};
 use crate::client::{ClientError, ConnectError};
 use crate::credentials::Login;
 use crate::protocol::{Access, Answer, Op, Oversize, Refusal, Reply, WriteConsistency};
@@ -92,6 +92,9 @@ impl ClientCore {
         let Some(connection) = self.connections.remove(id) else { return };
         self.health.failed(&connection.address, now, &mut self.random);
         let why = format!("{}: {why}", connection.address);
+        if self.table.is_none() && self.endpoints.contains(&connection.address) {
+            self.unreached.insert(connection.address, why.clone());
+        }
         for op in self.operations.ids() {
             let Some(operation) = self.operations.get_mut(op) else { continue };
             let sent = operation.state == State::InFlight(id);
@@ -203,13 +206,25 @@ impl ClientCore {
         self.map_fetch = None;
         if let (Err(error), None) = (result, &self.table) {
             let (_, rejection) = std::mem::take(&mut self.rejected);
-            let last = rejection.or(ended.last).unwrap_or_else(|| error.to_string());
+            let last =
+                rejection.or(self.take_unreached()).or(ended.last).unwrap_or_else(|| error.to_string());
             let error = match error {
                 ClientError::Refused(Refusal::Denied { .. }) => ConnectError::Rejected { last },
                 _ => ConnectError::Unreachable { last },
             };
             self.effects.push_back(Effect::Unreachable { error });
         }
+    }
+
+    /// Returns what went wrong at each endpoint during the search for the cluster.
+    fn take_unreached(&mut self) -> Option<String> {
+        let mut failures = std::mem::take(&mut self.unreached);
+        for (_, connection) in self.connections.iter() {
+            let why = if connection.is_looking_up { LOOKUP_PENDING } else { "no answer" };
+            let address = &connection.address;
+            failures.entry(address.clone()).or_insert_with(|| format!("{address}: {why}"));
+        }
+        failures.into_values().reduce(|all, next| format!("{all}; {next}"))
     }
 
     /// Returns the operation in flight on this connection under this id, and removes it from the connection.

@@ -245,7 +245,7 @@ fn no_endpoint_in_time_is_an_error_that_says_why() {
         script.pass(at.since(script.now));
     }
     let [ConnectError::Unreachable { last }] = &script.unreachable[..] else { panic!("it gave up once") };
-    assert!(last.ends_with("gone"), "{last}");
+    assert_eq!(last, "n1:7050: gone; n2:7050: gone");
     assert_eq!(script.now, Nanos(0).after(config().request_timeout));
     assert_eq!(ClientCore::new(ClientConfig::new(vec![]), 1).err(), Some(ConnectError::NoEndpoints));
 }

@@ -16,7 +16,7 @@ use crate::protocol::{
 use crate::transport::attempts::first_connected;
 use crate::transport::linger::{Backlog, Flush, Linger};
 use crate::transport::link::{self, LinkError};
-use crate::transport::names::resolve;
+use crate::transport::names::resolve_with;
 use crate::transport::signal::Signal;
 use crate::transport::slots::Slots;
 use crate::transport::{Connection, ConnectionConfig, FrameReader, FrameSender};
@@ -92,6 +92,7 @@ impl Driver {
         config: ClientConfig,
         only: Option<ClusterIdentity>,
     ) -> Result<Rc<Driver>, ConnectError> {
+        let config = link::checked(config)?;
         let seed = link::seed(&config);
         let driver = Rc::new(Driver {
             encoder: RefCell::new(Encoder::new(config.frame_bytes_max)),
@@ -177,6 +178,7 @@ impl Driver {
             let Some(effect) = self.core.borrow_mut().poll_effect() else { break };
             match effect {
                 Effect::Connect { connection, address, wants_core } => {
+                    self.core.borrow_mut().on_lookup_begun(connection);
                     self.links.borrow_mut().insert(connection, None);
                     let task = run_link(Rc::clone(self), connection, address, wants_core);
                     glommio::spawn_local(task).detach();
@@ -253,7 +255,9 @@ impl Driver {
         address: &str,
         wants_core: Option<u32>,
     ) -> Result<(), LinkError> {
-        let addresses = resolve(address, self.connect_timeout).await.map_err(LinkError::Unresolved)?;
+        let addresses = resolve_with(address, self.connect_timeout, glommio::timer::sleep).await;
+        self.core.borrow_mut().on_lookup_ended(id, self.now());
+        let addresses = addresses.map_err(LinkError::Unresolved)?;
         let config = ConnectionConfig { frame_bytes_max: self.frame_bytes_max, ..Default::default() };
         let connect = |address| Connection::connect(address, self.connect_timeout, config);
         let connection = first_connected(addresses, connect, glommio::timer::sleep).await?;
@@ -368,6 +372,7 @@ async fn run_timer(driver: Rc<Driver>) {
             if driver.linger.borrow_mut().on_deadline(driver.now()) {
                 driver.flush();
             }
+            driver.core.borrow_mut().on_timer_delay(next, driver.now());
             driver.handle(Event::Deadline);
         }
     }

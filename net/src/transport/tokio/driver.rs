@@ -13,10 +13,11 @@ use crate::protocol::{Answer, ClusterIdentity, Encoder, FrameTooLong, Op, decode
 use crate::transport::attempts::first_connected;
 use crate::transport::linger::{Backlog, Flush, Linger};
 use crate::transport::link::{self, LinkError};
+use crate::transport::names::resolve_with;
 use crate::transport::slots::Slots;
 use crate::types::{Nanos, RequestId};
 use ::tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use ::tokio::net::{TcpStream, lookup_host};
+use ::tokio::net::TcpStream;
 use ::tokio::runtime::Handle;
 use ::tokio::sync::{Notify, oneshot};
 use ::tokio::task::AbortHandle;
@@ -112,6 +113,7 @@ impl Driver {
         runtime: Handle,
         config: ClientConfig,
     ) -> Result<(Arc<Driver>, Bootstrapped), ConnectError> {
+        let config = link::checked(config)?;
         let (bootstrap, bootstrapped) = oneshot::channel();
         let (connect_timeout, frame_bytes_max) = (config.connect_timeout, config.frame_bytes_max);
         let credentials = config.credentials.clone();
@@ -207,6 +209,7 @@ impl Driver {
     fn perform(self: &Arc<Self>, state: &mut State, effect: Effect, now: Nanos) -> Option<Waker> {
         match effect {
             Effect::Connect { connection, address, wants_core } => {
+                state.core.on_lookup_begun(connection);
                 let work = Arc::new(Notify::new());
                 let dial = run_link(Arc::clone(self), connection, address, wants_core, Arc::clone(&work));
                 let task = self.runtime.spawn(dial).abort_handle();
@@ -243,13 +246,9 @@ impl Driver {
         wants_core: Option<u32>,
         work: &Notify,
     ) -> Result<(), LinkError> {
-        let connect = async {
-            let addresses: Vec<_> = lookup_host(address).await?.collect();
-            if addresses.is_empty() {
-                return Err(io::Error::other("the host name has no address"));
-            }
-            first_connected(addresses, TcpStream::connect, sleep).await
-        };
+        let addresses = resolve_with(address, self.connect_timeout, sleep).await;
+        self.lock().core.on_lookup_ended(id, self.now());
+        let connect = first_connected(addresses.map_err(LinkError::Unresolved)?, TcpStream::connect, sleep);
         let stream = timeout(self.connect_timeout, connect)
             .await
             .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
@@ -532,7 +531,10 @@ async fn run_timer(guard: EndOfRuntime) {
             or(driver.rearmed.notified(), sleep(pause)).await;
         }
         if driver.now() >= next {
-            driver.act(State::on_deadline);
+            driver.act(|state, now| {
+                state.core.on_timer_delay(next, now);
+                state.on_deadline(now);
+            });
         }
     }
 }
