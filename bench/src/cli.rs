@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use net::credentials::{Credentials, Profile, ProfileError};
+use net::notation;
 use thiserror::Error;
 
 use crate::runtime::Runtime;
@@ -38,6 +39,8 @@ pub struct Cli {
 pub enum Command {
     #[command(flatten)]
     Measure(Box<Measure>),
+    /// Delete the keys that runs have written: all of the form key:000000000585 in one namespace.
+    Clean(Cluster),
     /// Print a completion script for a shell.
     Completions {
         /// The shell.
@@ -84,19 +87,29 @@ pub struct ReadOptions {
     allow_missing: bool,
 }
 
+/// The place of the keys.
 #[derive(Debug, Args)]
-pub struct Options {
-    /// Client addresses (host:port) of the cluster, separated by commas. Default: those of --profile, or else of
+pub struct Cluster {
+    /// Client addresses (HOST or HOST:PORT) of the cluster, separated by commas. Default: those of --profile, or else of
     /// RINGKV_ENDPOINTS, or else 127.0.0.1:7051.
-    #[arg(long, value_name = "A,B,C", value_delimiter = ',', value_parser = parse_endpoint)]
+    #[arg(long, value_name = "A,B,C", value_parser = parse_endpoints)]
     endpoints: Vec<String>,
     /// The addresses and credentials to use: a profile in ~/.config/ringkv, a directory, or `none`. Default: the installed
     /// profile that lists the endpoints.
     #[arg(long, env = "RINGKV_PROFILE", value_name = "NAME|DIR")]
     profile: Option<PathBuf>,
-    /// The size of each value in bytes.
-    #[arg(long, value_name = "BYTES", default_value_t = 4096,
-          value_parser = clap::value_parser!(u32).range(0..=i64::from(VALUE_BYTES_MAX)))]
+    /// The namespace of the keys. Applications use 0 by default, and Redis clients reach up to 15, so give one from 16 to 255
+    /// in a cluster with other data.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub namespace: u8,
+}
+
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(flatten)]
+    cluster: Cluster,
+    /// The size of each value in bytes, or with a unit, such as 4KiB.
+    #[arg(long, value_name = "BYTES", default_value_t = 4096, value_parser = parse_value_size)]
     value_size: u32,
     /// Take each value from a random position in this file. Repeat the option for several files; the first 64 MiB are
     /// used. Default: random bytes, which do not compress.
@@ -108,7 +121,7 @@ pub struct Options {
     /// The number of requests that each client keeps in flight.
     #[arg(long, value_name = "P", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pipeline: u32,
-    /// The length of the measurement in seconds.
+    /// The length of the measurement in seconds, or with a unit, such as 5m.
     #[arg(long, value_name = "S", default_value = "10", value_parser = parse_seconds)]
     seconds: Duration,
     /// The length of the warm-up before the measurement in seconds.
@@ -145,7 +158,7 @@ pub struct Options {
     #[arg(long, value_enum)]
     runtime: Option<Runtime>,
     /// The timeout of a request in milliseconds.
-    #[arg(long, value_name = "MS", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=600_000))]
+    #[arg(long, value_name = "MS", default_value_t = 10_000, value_parser = parse_timeout_ms)]
     timeout_ms: u64,
     /// Write the result to this file as JSON.
     #[arg(long, value_name = "FILE")]
@@ -265,6 +278,8 @@ pub struct Plan {
     pub load: Load,
     /// host:port of some nodes of the cluster, at least one.
     pub endpoints: Vec<String>,
+    /// The namespace of the keys.
+    pub namespace: u8,
     /// TLS, and the identity of the clients.
     pub credentials: Credentials,
     /// The size of each value in bytes.
@@ -320,8 +335,8 @@ pub enum PlanError {
     #[error(transparent)]
     Profile(#[from] ProfileError),
     /// Neither the options nor the profile name a node.
-    #[error("give the addresses of the cluster with --endpoints")]
-    NoEndpoints,
+    #[error("{0}; give the addresses of the cluster with --endpoints")]
+    NoEndpoints(String),
     /// The variable with the addresses has an invalid one.
     #[error("RINGKV_ENDPOINTS: {0}")]
     Variable(String),
@@ -360,6 +375,21 @@ pub enum PlanError {
     },
 }
 
+impl Cluster {
+    /// Returns the addresses, which are valid and at least one, and the credentials.
+    ///
+    /// # Errors
+    /// If the profile or the variable cannot be used.
+    pub fn profile(&self) -> Result<Profile, PlanError> {
+        let (name, variable) = (self.profile.as_deref(), std::env::var("RINGKV_ENDPOINTS").ok());
+        let given = or_default(notation::endpoint_list(&self.endpoints), name, variable.as_deref())?;
+        let profile = Profile::find(name, given)?;
+        let usable =
+            notation::usable_endpoints(&profile.endpoints, |why| crate::say(&format!("warning: {why}")));
+        Ok(Profile { endpoints: usable.map_err(PlanError::NoEndpoints)?, ..profile })
+    }
+}
+
 impl Measure {
     /// Checks the options against each other.
     ///
@@ -393,15 +423,11 @@ impl Measure {
         let content = (!options.values_from.is_empty())
             .then(|| values::read_content(&options.values_from, value_bytes));
         let content = content.transpose().map_err(PlanError::Content)?;
-        let variable = std::env::var("RINGKV_ENDPOINTS").ok();
-        let endpoints = or_default(options.endpoints, options.profile.as_deref(), variable.as_deref())?;
-        let Profile { endpoints, credentials } = Profile::find(options.profile.as_deref(), endpoints)?;
-        if endpoints.is_empty() {
-            return Err(PlanError::NoEndpoints);
-        }
+        let Profile { endpoints, credentials } = options.cluster.profile()?;
         Ok(Plan {
             load,
             endpoints,
+            namespace: options.cluster.namespace,
             credentials,
             value_bytes,
             values_from: options.values_from,
@@ -440,7 +466,7 @@ fn or_default(
         return Ok(given);
     }
     let list = variable.filter(|list| !list.is_empty()).unwrap_or(DEFAULT_ENDPOINT);
-    list.split(',').map(|endpoint| parse_endpoint(endpoint).map_err(PlanError::Variable)).collect()
+    Ok(notation::endpoint_list(&[parse_endpoints(list).map_err(PlanError::Variable)?]))
 }
 
 fn levels(load: Load, given: &[Consistency]) -> Result<(WriteLevel, ReadLevel), PlanError> {
@@ -467,16 +493,11 @@ fn levels(load: Load, given: &[Consistency]) -> Result<(WriteLevel, ReadLevel), 
     Ok((write.unwrap_or(WriteLevel::Strong), read.unwrap_or(ReadLevel::Linearizable)))
 }
 
-fn parse_endpoint(text: &str) -> Result<String, String> {
-    let text = text.trim();
-    let (host, port) = text.rsplit_once(':').ok_or("not in the form host:port")?;
-    if host.is_empty() {
-        return Err("the host is missing before the colon".into());
-    }
-    match port.parse::<u16>() {
-        Ok(port) if port > 0 => Ok(text.to_owned()),
-        _ => Err(format!("{port:?} is not a port")),
-    }
+/// Checks that a list has addresses, and nothing else.
+fn parse_endpoints(list: &str) -> Result<String, String> {
+    let entries = notation::endpoint_list(&[list.to_owned()]);
+    entries.iter().try_for_each(|entry| notation::endpoint(entry).map(drop))?;
+    Ok(notation::usable_endpoints(&entries, |_| {})?.join(","))
 }
 
 fn parse_number(text: &str) -> Result<f64, String> {
@@ -484,23 +505,36 @@ fn parse_number(text: &str) -> Result<f64, String> {
 }
 
 fn parse_seconds(text: &str) -> Result<Duration, String> {
-    parse_between(text, 0.001, SECONDS_MAX).map(Duration::from_secs_f64)
+    parse_time(text, 0.001)
 }
 
 fn parse_warmup(text: &str) -> Result<Duration, String> {
-    parse_between(text, 0.0, SECONDS_MAX).map(Duration::from_secs_f64)
+    parse_time(text, 0.0)
+}
+
+/// Parses seconds, which may be a fraction, or a time with a unit.
+fn parse_time(text: &str, low_s: f64) -> Result<Duration, String> {
+    let with_unit = |_| notation::duration(text, Duration::from_secs(1)).map(|time| time.as_secs_f64());
+    between(parse_number(text).or_else(with_unit)?, low_s, SECONDS_MAX).map(Duration::from_secs_f64)
+}
+
+fn parse_timeout_ms(text: &str) -> Result<u64, String> {
+    between(notation::time_in(text, Duration::from_millis(1))?, 1, 600_000)
+}
+
+fn parse_value_size(text: &str) -> Result<u32, String> {
+    between(u32::try_from(notation::size_bytes(text)?).unwrap_or(u32::MAX), 0, VALUE_BYTES_MAX)
 }
 
 fn parse_ratio(text: &str) -> Result<f64, String> {
-    parse_between(text, 0.0, 1.0)
+    between(parse_number(text)?, 0.0, 1.0)
 }
 
 fn parse_exponent(text: &str) -> Result<f64, String> {
-    parse_between(text, 0.0, 10.0)
+    between(parse_number(text)?, 0.0, 10.0)
 }
 
-fn parse_between(text: &str, low: f64, high: f64) -> Result<f64, String> {
-    let number = parse_number(text)?;
+fn between<T: Copy + PartialOrd + std::fmt::Display>(number: T, low: T, high: T) -> Result<T, String> {
     if (low..=high).contains(&number) { Ok(number) } else { Err(format!("must be from {low} to {high}")) }
 }
 

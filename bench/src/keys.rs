@@ -29,6 +29,11 @@ impl Keys {
     }
 }
 
+/// True if a key has the form of those that runs write.
+pub fn is_own(key: &[u8]) -> bool {
+    key.strip_prefix(PREFIX).is_some_and(|rest| rest.len() == DIGITS && rest.iter().all(u8::is_ascii_digit))
+}
+
 fn format_key(number: u64) -> [u8; KEY_BYTES] {
     let mut key = *b"key:000000000000";
     let mut rest = number;

@@ -11,6 +11,7 @@
 //! Exit code 0 if requests were made and all succeeded, 1 if not, 2 for bad arguments. `bench/README.md`
 //! explains how to get meaningful results.
 
+mod clean;
 mod cli;
 mod run;
 
@@ -44,8 +45,9 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{CommandFactory, Parser};
 
-use crate::cli::{Cli, Command, Plan};
+use crate::cli::{Cli, Cluster, Command, Plan};
 use crate::report::{Report, json, plot, table};
+use crate::runtime::Runtime;
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -59,6 +61,7 @@ fn main() -> ExitCode {
         Command::Measure(options) => measure(options.plan().unwrap_or_else(|error| {
             Cli::command().error(clap::error::ErrorKind::ArgumentConflict, error).exit()
         })),
+        Command::Clean(cluster) => clean(&cluster).map(|()| true),
         Command::Completions { shell } => print_completions(shell).map(|()| true),
         Command::ManualPages { dir } => write_manual_pages(&dir).map(|()| true),
     };
@@ -66,11 +69,21 @@ fn main() -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            // Standard error may be closed, too.
-            drop(writeln!(io::stderr(), "ringkv-bench: {error:#}"));
+            say(&format!("{error:#}"));
             ExitCode::FAILURE
         }
     }
+}
+
+/// Writes a message to standard error, which may be closed.
+fn say(message: &str) {
+    drop(writeln!(io::stderr(), "ringkv-bench: {message}"));
+}
+
+fn clean(cluster: &Cluster) -> anyhow::Result<()> {
+    let deleted = Runtime::Tokio.block_on(clean::clean(cluster.profile()?, cluster.namespace))??;
+    say(&format!("deleted {deleted} keys from namespace {}", cluster.namespace));
+    Ok(())
 }
 
 /// Runs the plan and writes the reports. Returns true if everything succeeded.
@@ -82,6 +95,10 @@ fn measure(plan: Plan) -> anyhow::Result<bool> {
     let report = Report::of(run::run(plan)?);
     // A closed stdout (`| head`) must not keep the files from being written.
     let printed = io::stdout().write_all(table::render(&report).as_bytes());
+    let namespace = report.plan.namespace;
+    say(&format!(
+        "the keys stay in namespace {namespace}; `ringkv-bench clean --namespace {namespace}` deletes them"
+    ));
     if let Some(file) = &report.plan.json {
         fs::write(file, json::render(&report)).with_context(|| format!("cannot write {}", file.display()))?;
     }

@@ -34,8 +34,12 @@ impl Target {
     pub async fn connect(plan: &Plan, index: u32) -> Result<Self, ConnectError> {
         let config = config(plan, index);
         let client = match Runtime::current() {
-            Runtime::Glommio => Client::Glommio(net::Client::connect(config).await?),
-            Runtime::Tokio => Client::Tokio(net::tokio::Client::connect(config).await?),
+            Runtime::Glommio => {
+                Client::Glommio(net::Client::connect(config).await?.with_namespace(plan.namespace))
+            }
+            Runtime::Tokio => {
+                Client::Tokio(net::tokio::Client::connect(config).await?.with_namespace(plan.namespace))
+            }
         };
         let consistency = match plan.write_level {
             WriteLevel::Strong => WriteConsistency::Strong,

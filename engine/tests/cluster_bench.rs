@@ -104,6 +104,25 @@ fn the_load_generator_measures_without_errors() {
 }
 
 #[test]
+fn the_load_generator_cleans_only_its_keys_in_its_namespace() {
+    let Some(bench) = bench_binary() else { return eprintln!("SKIPPED: ringkv-bench has not been built") };
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    let run = |line: &str| {
+        let mut command = Command::new(&bench);
+        let output = command.args(line.split(' ')).arg("--endpoints").args(cluster.endpoints()).output();
+        assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
+    };
+    let load = "read --seconds 0.2 --warmup 0 --clients 1 --value-size 1";
+    run(&format!("{load} --keys 1"));
+    run(&format!("{load} --keys 2500 --namespace 20"));
+    answer(&cluster, &["set", "key:1", "v", "--namespace", "20"]);
+    assert_eq!(answer(&cluster, &["scan", "--namespace", "20"]).1.lines().count(), 2501);
+    run("clean --namespace 20");
+    assert_eq!(answer(&cluster, &["scan", "--namespace", "20"]).1, "key:1\n");
+    assert_eq!(answer(&cluster, &["scan"]).1, "key:000000000000\n");
+}
+
+#[test]
 fn the_load_generator_needs_no_io_uring() {
     let Some(bench) = bench_binary() else { return eprintln!("SKIPPED: ringkv-bench has not been built") };
     if let Some(why) = Strace::missing() {

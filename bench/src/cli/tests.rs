@@ -45,7 +45,7 @@ fn endpoints_default_to_the_variable_then_to_loopback() {
     assert_eq!(or_default(Vec::new(), none, Some("a:1,b:2")).unwrap(), ["a:1", "b:2"]);
     assert_eq!(or_default(vec!["c:3".to_owned()], None, Some("a:1")).unwrap(), ["c:3"]);
     assert!(or_default(Vec::new(), shop, Some("a:1")).unwrap().is_empty(), "the profile decides");
-    assert!(or_default(Vec::new(), None, Some("a")).unwrap_err().to_string().contains("RINGKV_ENDPOINTS"));
+    assert!(or_default(Vec::new(), None, Some("a:b")).unwrap_err().to_string().contains("RINGKV_ENDPOINTS"));
 }
 
 #[test]
@@ -81,10 +81,21 @@ fn numbers_out_of_range_are_refused_by_name() {
 
 #[test]
 fn endpoints_are_host_and_port() {
-    for endpoint in ["a", ":1", "a:", "a:0", "a:65536", "a:b", "a:1,,b:2"] {
+    assert_eq!(plan("write --endpoints a,b:2,").endpoints, ["a:7051", "b:2"]);
+    for endpoint in [",", ":1", "a:", "a:0", "a:65536", "a:b", "a:1,http://b:2"] {
         let message = parse_failure(&format!("write --endpoints {endpoint}"));
         assert!(message.contains("--endpoints"), "{endpoint}: {message}");
     }
+}
+
+#[test]
+fn sizes_and_times_take_units() {
+    let plan = plan("write --endpoints a:1 --value-size 1KiB --seconds 2m --warmup 500ms --timeout-ms 3s");
+    assert_eq!(plan.value_bytes, 1024);
+    assert_eq!(
+        [plan.window, plan.warmup, plan.request_timeout],
+        [120_000, 500, 3000].map(Duration::from_millis)
+    );
 }
 
 #[test]

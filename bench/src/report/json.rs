@@ -78,6 +78,7 @@ struct Generator {
 #[derive(Serialize)]
 struct Workload<'a> {
     endpoints: &'a [String],
+    namespace: u8,
     clients: u32,
     pipeline: u32,
     value_size: usize,
@@ -140,6 +141,7 @@ impl<'a> Document<'a> {
             },
             workload: Workload {
                 endpoints: &plan.endpoints,
+                namespace: plan.namespace,
                 clients: plan.clients,
                 pipeline: plan.pipeline,
                 value_size: plan.value_bytes,

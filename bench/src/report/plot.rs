@@ -1,4 +1,4 @@
-//! The plot: throughput and latency percentiles over time, as two panels of one SVG.
+//! The plot: throughput and latency percentiles over time, as two panels of one SVG below a description of the run.
 //!
 //! Texts are SVG text with estimated sizes, so no font of this machine is needed.
 
@@ -7,17 +7,23 @@ use std::time::Duration;
 use plotters::backend::SVGBackend;
 use plotters::chart::ChartBuilder;
 use plotters::drawing::{DrawingArea, DrawingAreaErrorKind, IntoDrawingArea};
-use plotters::prelude::{IntoLogRange, PathElement, SeriesLabelPosition};
+use plotters::prelude::{IntoLogRange, PathElement, Text};
 use plotters::series::LineSeries;
-use plotters::style::{BLACK, Color, IntoFont, RGBColor, WHITE};
+use plotters::style::{Color, IntoFont, RGBColor, WHITE};
 use thiserror::Error;
 
-use super::Report;
+use super::{Report, table};
+use crate::cli::Load;
 use crate::histogram::Percentiles;
 use crate::progress::millis;
 use crate::timeline::Row;
 
-const SIZE: (u32, u32) = (960, 720);
+const SIZE: (u32, u32) = (960, 780);
+const HEAD_HEIGHT: u32 = 60;
+/// The right margin of a panel has its legend, which so covers no point.
+const LEGEND_WIDTH: i32 = 110;
+const ACHIEVED: RGBColor = RGBColor(44, 160, 44);
+const REQUESTED: RGBColor = RGBColor(127, 127, 127);
 const THROUGHPUT_HEIGHT: u32 = 330;
 /// Minimum length of a row. A shorter one, at the cut-off end of a window, gives no meaningful rate.
 const ROW_MIN: Duration = Duration::from_millis(250);
@@ -56,7 +62,11 @@ pub fn render(report: &Report) -> Result<String, PlotError> {
     {
         let root = SVGBackend::with_string(&mut document, SIZE).into_drawing_area();
         root.fill(&WHITE)?;
-        let (upper, lower) = root.split_vertically(THROUGHPUT_HEIGHT);
+        let (head, panels) = root.split_vertically(HEAD_HEIGHT);
+        for (line, y) in [(table::workload(report), 14), (guarantees(report), 36)] {
+            head.draw(&Text::new(line, (12, y), ("sans-serif", 15).into_font()))?;
+        }
+        let (upper, lower) = panels.split_vertically(THROUGHPUT_HEIGHT);
         let rows: Vec<&Row> = report.rows.iter().filter(|row| row.length(report.window) >= ROW_MIN).collect();
         throughput(&upper, report, &rows)?;
         latency(&lower, report, &rows)?;
@@ -65,14 +75,41 @@ pub fn render(report: &Report) -> Result<String, PlotError> {
     Ok(document)
 }
 
+/// Describes what the requests waited for, and how many failed.
+fn guarantees(report: &Report) -> String {
+    let (write, read) = (report.plan.write_level, report.plan.read_level);
+    let levels = match report.plan.load {
+        Load::Write => format!("{write:?} writes"),
+        Load::Read => format!("{read:?} reads"),
+        Load::Mixed { read_ratio } => format!("{:.0} % {read:?} reads, {write:?} writes", read_ratio * 100.0),
+    };
+    let (requests, errors) = (report.all.requests, report.all.errors());
+    format!(
+        "{}; {requests} requests, {errors} failed, {} due but not sent",
+        levels.to_lowercase(),
+        report.unsent
+    )
+}
+
+fn legend(area: &Area<'_>, curves: impl Iterator<Item = (&'static str, RGBColor)>) -> Result<(), PlotError> {
+    let x = SIZE.0.cast_signed() - LEGEND_WIDTH + 12;
+    for ((name, color), y) in curves.zip((50..).step_by(20)) {
+        area.draw(&PathElement::new([(x, y), (x + 16, y)], color.stroke_width(2)))?;
+        area.draw(&Text::new(name, (x + 22, y - 5), ("sans-serif", 14).into_font()))?;
+    }
+    Ok(())
+}
+
 fn throughput(area: &Area<'_>, report: &Report, rows: &[&Row]) -> Result<(), PlotError> {
     let rate = |row: &Row| row.completed as f64 / row.length(report.window).as_secs_f64();
     let points: Vec<(f64, f64)> = rows.iter().map(|row| (middle(row, report.window), rate(row))).collect();
-    let top = points.iter().map(|point| point.1).fold(1.0, f64::max) * 1.1;
+    let requested = report.plan.rate.map(|rate| rate.get() as f64);
+    let top = points.iter().map(|point| point.1).chain(requested).fold(1.0, f64::max) * 1.1;
     let caption = format!("{}: {:.0} requests/s", report.plan.load.name(), report.all.qps);
     let mut chart = ChartBuilder::on(area)
         .caption(caption, ("sans-serif", 20).into_font())
         .margin(12)
+        .margin_right(LEGEND_WIDTH)
         .x_label_area_size(36)
         .y_label_area_size(72)
         .build_cartesian_2d(0.0..report.window.as_secs_f64(), 0.0..top)?;
@@ -82,8 +119,11 @@ fn throughput(area: &Area<'_>, report: &Report, rows: &[&Row]) -> Result<(), Plo
         .y_desc("requests/s")
         .y_label_formatter(&|value| format!("{value:.0}"))
         .draw()?;
-    chart.draw_series(LineSeries::new(points, RGBColor(44, 160, 44).stroke_width(2)).point_size(2))?;
-    Ok(())
+    if let Some(rate) = requested {
+        chart.draw_series(LineSeries::new([(0.0, rate), (report.window.as_secs_f64(), rate)], REQUESTED))?;
+    }
+    chart.draw_series(LineSeries::new(points, ACHIEVED.stroke_width(2)).point_size(2))?;
+    legend(area, [("achieved", ACHIEVED)].into_iter().chain(requested.map(|_| ("requested", REQUESTED))))
 }
 
 fn latency(area: &Area<'_>, report: &Report, rows: &[&Row]) -> Result<(), PlotError> {
@@ -97,27 +137,19 @@ fn latency(area: &Area<'_>, report: &Report, rows: &[&Row]) -> Result<(), PlotEr
     let mut chart = ChartBuilder::on(area)
         .caption("latency per second", ("sans-serif", 20).into_font())
         .margin(12)
+        .margin_right(LEGEND_WIDTH)
         .x_label_area_size(36)
         .y_label_area_size(72)
         .build_cartesian_2d(0.0..report.window.as_secs_f64(), (bottom..top).log_scale())?;
     chart.configure_mesh().x_desc("seconds").y_desc("milliseconds").draw()?;
-    for (name, color, pick) in PERCENTILES {
+    for (_, color, pick) in PERCENTILES {
         let points: Vec<(f64, f64)> = rows
             .iter()
             .map(|row| (middle(row, report.window), millis(pick(&row.latency)).max(bottom)))
             .collect();
-        chart
-            .draw_series(LineSeries::new(points, color.stroke_width(2)).point_size(2))?
-            .label(name)
-            .legend(move |(x, y)| PathElement::new([(x, y), (x + 16, y)], color.stroke_width(2)));
+        chart.draw_series(LineSeries::new(points, color.stroke_width(2)).point_size(2))?;
     }
-    chart
-        .configure_series_labels()
-        .position(SeriesLabelPosition::UpperRight)
-        .background_style(WHITE.mix(0.8))
-        .border_style(BLACK)
-        .draw()?;
-    Ok(())
+    legend(area, PERCENTILES.into_iter().map(|(name, color, _)| (name, color)))
 }
 
 /// Returns the position of a row on the time axis: the middle of its second.

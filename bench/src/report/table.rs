@@ -5,17 +5,14 @@ use std::fmt::Write as _;
 use super::{Figures, Report};
 use crate::progress::millis;
 
-/// Returns the report as several lines of text, with a final line feed.
-pub fn render(report: &Report) -> String {
-    let mut text = String::new();
+/// Describes the load in one line.
+pub(super) fn workload(report: &Report) -> String {
     let plan = &report.plan;
     let pace = match plan.rate {
         Some(rate) => format!("{} requests/s requested", rate.get()),
         None => "closed loop".to_owned(),
     };
-    // Writing to a String cannot fail.
-    let _ = writeln!(
-        text,
+    format!(
         "{}: {} clients x {} in flight, {}, {} B values{}, {} keys {}, {:.3} s, seed {}",
         plan.load.name(),
         plan.clients,
@@ -27,7 +24,13 @@ pub fn render(report: &Report) -> String {
         plan.distribution.name(),
         report.window.as_secs_f64(),
         plan.seed
-    );
+    )
+}
+
+/// Returns the report as several lines of text, with a final line feed.
+pub fn render(report: &Report) -> String {
+    let (mut text, plan) = (workload(report) + "\n", &report.plan);
+    // Writing to a String cannot fail.
     let _ = writeln!(
         text,
         "{:<6} {:>10} {:>8} {:>10} {:>9} {:>10} {:>10} {:>10} {:>10} {:>10}",

@@ -147,6 +147,21 @@ fn the_plot_is_well_formed_and_complete() {
 }
 
 #[test]
+fn the_plot_describes_its_load_and_its_legend_covers_no_point() {
+    let text = plot::render(&report(&format!("{MIXED} --rate 900"))).expect("draws");
+    let document = roxmltree::Document::parse(&text).expect("well-formed XML");
+    for words in ["900 requests/s requested", "4096 B values", "50 % linearizable reads", "1 failed"] {
+        assert!(text.contains(words), "{words}");
+    }
+    let x = |node: roxmltree::Node<'_, '_>, name| node.attribute(name)?.parse::<u32>().ok();
+    let last_point = document.descendants().filter_map(|node| x(node, "cx")).max().expect("points");
+    for name in ["requested", "P50"] {
+        let label = document.descendants().find(|node| node.text().is_some_and(|it| it.trim() == name));
+        assert!(label.and_then(|label| x(label, "x")).expect("a label") > last_point + 22, "{name}");
+    }
+}
+
+#[test]
 fn a_plot_of_nothing_is_still_a_plot() {
     let mut empty = report("write --endpoints a:1 --seconds 2.5");
     empty.rows.clear();
