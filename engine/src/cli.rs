@@ -5,6 +5,7 @@
 //! in time.
 
 use std::ffi::OsString;
+use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -13,10 +14,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use clap::builder::{PathBufValueParser, TypedValueParser};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use net::protocol::NAMESPACES;
 use net::tokio::Client;
-use net::{ClientConfig, ClientError, ConnectError, Profile};
+use net::{ClientConfig, ClientError, ConnectError, Profile, notation};
 
 use crate::output::Stdout;
 use database::{Database, Space};
@@ -56,6 +58,14 @@ const USAGE: u8 = 2;
 const UNKNOWN: u8 = 4;
 /// Default of `--timeout`.
 const TIMEOUT_S: u64 = 10;
+/// Commands of other programs, and ours for the same job. By spelling, `restore` would lead to `recover`.
+const MEANT: [(&[&str], &str); 5] = [
+    (&["restore", "import"], "load"),
+    (&["backup", "export", "save", "snapshot"], "dump"),
+    (&["put"], "set"),
+    (&["delete", "remove", "rm"], "del"),
+    (&["keys", "list", "ls"], "scan"),
+];
 
 /// RingKV: a sharded, replicated, strongly consistent key-value store.
 ///
@@ -66,6 +76,20 @@ const TIMEOUT_S: u64 = 10;
 pub struct Arguments {
     #[command(subcommand)]
     command: Command,
+}
+
+impl Arguments {
+    /// Parses the arguments of the process, or ends it.
+    pub fn of_process() -> Arguments {
+        Arguments::try_parse().unwrap_or_else(|mut error| {
+            let typed = std::env::args_os().nth(1).unwrap_or_default();
+            let meant = MEANT.iter().find(|(others, _)| others.iter().any(|other| typed == *other));
+            if let Some((_, meant)) = meant.filter(|_| error.kind() == ErrorKind::InvalidSubcommand) {
+                error.insert(ContextKind::SuggestedSubcommand, ContextValue::String((*meant).to_owned()));
+            }
+            error.exit()
+        })
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -144,15 +168,15 @@ enum Shell {
 /// Options for connecting to the cluster.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Cluster {
-    /// Client addresses (host:port) of some or all nodes. Default: those of the profile, or 127.0.0.1:7051.
+    /// Client addresses (HOST or HOST:PORT) of some or all nodes. Default: those of the profile, or 127.0.0.1:7051.
     #[arg(long, value_delimiter = ',', env = "RINGKV_ENDPOINTS")]
     endpoints: Vec<String>,
     /// The addresses and credentials to use: a profile in ~/.config/ringkv, a directory, or `none`. Default: the installed
     /// profile of the cluster. To log in with a password, set RINGKV_USER, RINGKV_PASSWORD and RINGKV_CA_FILE.
     #[arg(long, env = "RINGKV_PROFILE", value_name = "NAME|DIR")]
     profile: Option<PathBuf>,
-    /// Seconds to wait for an answer.
-    #[arg(long, default_value_t = TIMEOUT_S, value_parser = clap::value_parser!(u64).range(1..))]
+    /// Seconds to wait for an answer, or a time with a unit, such as 2m.
+    #[arg(long, default_value_t = TIMEOUT_S, value_parser = seconds(1..=u64::MAX))]
     timeout: u64,
 }
 
@@ -276,6 +300,15 @@ fn namespace() -> clap::builder::RangedI64ValueParser<u8> {
     clap::value_parser!(u8).range(..i64::from(NAMESPACES))
 }
 
+/// Returns the parser of a number of seconds, which may have another unit.
+fn seconds(range: RangeInclusive<u64>) -> impl TypedValueParser<Value = u64> {
+    move |text: &str| match notation::time_in(text, Duration::from_secs(1))? {
+        seconds if seconds < *range.start() => Err(format!("give at least {} s", range.start())),
+        seconds if seconds > *range.end() => Err(format!("give at most {} s", range.end())),
+        seconds => Ok(seconds),
+    }
+}
+
 /// Returns the parser of a path. A shell does not expand the `~` in `--out=~/shop`, or in quotes.
 fn path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|typed| match typed.starts_with("~") {
@@ -300,6 +333,8 @@ impl Cluster {
         if profile.endpoints.is_empty() {
             profile.endpoints.push("127.0.0.1:7051".to_owned());
         }
+        let warn = |why: &str| eprintln!("ringkv: warning: {why}");
+        profile.endpoints = notation::usable_endpoints(&profile.endpoints, warn).map_err(Usage)?;
         Ok(ClientConfig {
             request_timeout: timeout,
             connect_timeout: timeout.min(Duration::from_secs(2)),
@@ -309,10 +344,12 @@ impl Cluster {
 }
 
 /// Adds which port the command line needs, because a Redis or HTTP port looks like a node that does not answer. A
-/// refused connection cannot be such a port.
+/// refused connection, or a name without an address, cannot be such a port.
 fn with_port_advice(error: ConnectError) -> ConnectError {
     match error {
-        ConnectError::Unreachable { last } if !last.contains("Connection refused") => {
+        ConnectError::Unreachable { last }
+            if !last.contains("Connection refused") && !last.contains("lookup") =>
+        {
             let advice = "--endpoints takes the addresses of `listen.binary`, not those for Redis or HTTP";
             ConnectError::Unreachable { last: format!("{last}; {advice}") }
         }
@@ -354,6 +391,30 @@ mod tests {
     #[test]
     fn the_definition_of_the_command_line_is_sound() {
         Arguments::command().debug_assert();
+    }
+
+    #[test]
+    fn a_failed_lookup_is_not_blamed_on_the_port() {
+        let error =
+            ConnectError::Unreachable { last: "a:1: the lookup of the host name has not ended".into() };
+        assert_eq!(with_port_advice(error.clone()), error);
+    }
+
+    #[test]
+    fn times_take_units() {
+        for (line, is_valid) in [
+            ("get k --timeout 2m", true),
+            ("get k --timeout 0", false),
+            ("get k --timeout 500ms", false),
+            ("status --wait 10m", true),
+            ("watch-status --interval 5s", true),
+            ("debug-bundle --interval 1h", true),
+            ("debug-bundle --interval 2h", false),
+            ("cert renew shop --days 90d", true),
+        ] {
+            let parsed = Arguments::try_parse_from(["ringkv"].into_iter().chain(line.split(' ')));
+            assert_eq!(parsed.is_ok(), is_valid, "{line}");
+        }
     }
 
     #[test]

@@ -1,12 +1,11 @@
 //! The configuration file. It is TOML; the shipped `ringkv.toml` documents every key.
 //!
 //! Unknown keys and invalid or contradicting values are rejected with an error that names the key and says
-//! what to write instead. Sizes are in bytes. Times are in milliseconds unless the name of the key ends with
-//! another unit.
+//! what to write instead. The name of a size or a time has its unit, but a text such as `"1GiB"` may give another.
 
 use std::path::{Path, PathBuf};
 
-use net::credentials::{existing_path, read_text};
+use net::credentials::{existing_path, read_secret, read_text};
 use serde::Deserialize;
 use thiserror::Error;
 
@@ -21,6 +20,8 @@ mod file;
 mod sections;
 mod security;
 mod storage;
+mod units;
+mod variables;
 
 pub use added::AddedKeys;
 pub use address::Address;
@@ -118,7 +119,9 @@ impl Config {
         let (dir, remark) = data_dir::find(&config.node.data_dir, base, &working)
             .or_else(|why| invalid("node.data_dir", why))?;
         config.node.data_dir = dir;
-        config.origin.remarks.extend(remark);
+        let has_data = data_dir::has_data(&config.node.data_dir);
+        let variables = variables::check(&config, has_data, |name| std::env::var_os(name).is_some())?;
+        config.origin.remarks.extend(remark.into_iter().chain(variables));
         Ok(config)
     }
 
@@ -138,10 +141,24 @@ impl Config {
         config.origin.table = text.parse().map_err(syntax)?;
         // All nodes must have the same order, because it determines the preferred leaders.
         config.cluster.nodes.sort_by_key(|node| node.id);
+        config.cluster.nodes.iter_mut().for_each(ClusterNode::trim);
+        let dir = path.parent().unwrap_or(path);
+        config.read_password(dir)?;
         config.validate()?;
         let node = config.this_node().clone();
-        config.security.load(path.parent().unwrap_or(path), &node)?;
+        config.security.load(dir, &node, &config.origin.added.node_names)?;
         Ok(config)
+    }
+
+    fn read_password(&mut self, dir: &Path) -> Result<(), ConfigError> {
+        const KEY: &str = "resp.password_file";
+        let Some(file) = &self.origin.added.password_file else { return Ok(()) };
+        if self.resp.password.reveal().is_some() {
+            return invalid(KEY, "resp.password is set too; remove one of them");
+        }
+        let file = existing_path(dir, file).or_else(|why| invalid(KEY, why))?;
+        self.resp.password = Password(read_secret(&file).or_else(|error| invalid(KEY, error.to_string()))?);
+        Ok(())
     }
 
     /// The entry of this node in `cluster.nodes`. Exists after validation.

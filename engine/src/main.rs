@@ -6,7 +6,6 @@ use std::panic::PanicHookInfo;
 use std::process::ExitCode;
 use std::ptr::null_mut;
 
-use clap::Parser;
 use engine::host::{fatal, logging};
 
 #[macro_use]
@@ -48,10 +47,10 @@ fn main() -> ExitCode {
     std::panic::set_hook(Box::new(|info| fatal::abort_with(&describe(info))));
     engine::driver::client_memory::set_purge(purge);
     engine::host::allocator::set_take_arena(take_arena);
-    match cli::run(cli::Arguments::parse()) {
+    match cli::run(cli::Arguments::of_process()) {
         Ok(code) => code,
         Err(error) => {
-            logging::say_last(&format!("ringkv: {error:#}\n"), fatal::LAST_WORDS_MAX);
+            logging::say_last(&output::visible(format!("ringkv: {error:#}\n")), fatal::LAST_WORDS_MAX);
             cli::exit_code(&error)
         }
     }

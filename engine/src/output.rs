@@ -2,13 +2,15 @@
 //!
 //! The macros of the standard library panic when a write fails. The ones defined here end the process as
 //! callers expect: silently if the reader of a pipe has closed it (`ringkv status | head -1`), otherwise with
-//! a message and exit code 3.
+//! a message and exit code 3. They also escape the characters with which a key or a name could disguise the output.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::mem::ManuallyDrop;
 use std::os::fd::FromRawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+use engine::host::logging::is_invisible;
 
 /// Like the macro of the standard library, but a failed write ends the process.
 macro_rules! print {
@@ -21,7 +23,7 @@ macro_rules! println {
 /// Like the macro of the standard library, but a failed write is ignored, because it cannot be reported
 /// anywhere.
 macro_rules! eprintln {
-    ($($argument:tt)*) => { drop(std::io::Write::write_all(&mut std::io::stderr(), (format!($($argument)*) + "\n").as_bytes())) };
+    ($($argument:tt)*) => { drop(std::io::Write::write_all(&mut std::io::stderr(), $crate::output::visible(format!($($argument)*) + "\n").as_bytes())) };
 }
 
 /// Exit code if standard output cannot be written.
@@ -43,7 +45,24 @@ static LOOK: extern "C" fn() = {
 
 pub(crate) fn print(text: String) {
     // A failed write does not return.
-    drop(Stdout.write_all(text.as_bytes()));
+    drop(Stdout.write_all(visible(text).as_bytes()));
+}
+
+/// Escapes the characters that reverse or hide text. `\uXXXX` has the same meaning in JSON, whose encoder leaves them.
+pub(crate) fn visible(text: String) -> String {
+    if !text.contains(is_invisible) {
+        return text;
+    }
+    let mut shown = String::with_capacity(text.len());
+    for character in text.chars() {
+        match is_invisible(character) {
+            true => {
+                shown.extend(character.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")))
+            }
+            false => shown.push(character),
+        }
+    }
+    shown
 }
 
 /// Standard output, unbuffered. A failed write ends the process.

@@ -277,6 +277,38 @@ fn old_kernel_is_refused_with_advice() {
 }
 
 #[test]
+fn commands_of_other_programs_get_the_right_tip() {
+    for (typed, tip) in [("restore", "'load'"), ("backup", "'dump'"), ("stauts", "'status'")] {
+        let output = ringkv(Path::new("/"), &[typed, "file"]);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.code() == Some(2) && error.contains(tip) && !error.contains("recover"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn endpoints_are_tidied_and_all_named_in_an_error() {
+    let silent = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
+    let [one, two] = silent.each_ref().map(|it| it.local_addr().expect("it is bound").to_string());
+    let get = |endpoints: String| {
+        let output = ringkv(
+            Path::new("/"),
+            &["get", "k", "--profile=none", "--timeout=3s", "--endpoints", &endpoints],
+        );
+        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    let (code, error) = get(format!("{one}, {two},"));
+    assert!(
+        code == Some(3) && error.contains(&one) && error.contains(&two) && !error.contains("lookup"),
+        "{error}"
+    );
+    let (code, error) = get(format!("http://{one}"));
+    assert!(code == Some(2) && error.contains("a URL"), "{error}");
+}
+
+#[test]
 fn version_names_the_commit() {
     let output = ringkv(Path::new("/"), &["--version"]);
     let text = String::from_utf8_lossy(&output.stdout);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::client::Http;
 use crate::harness;
 use crate::harness::{Cluster, Settings, until};
 
@@ -64,6 +65,33 @@ fn expect(cluster: &Cluster, arguments: &[&str], code: i32, out: &str) {
 
 fn json(said: &Said) -> Value {
     serde_json::from_slice(&said.out).expect("one JSON document")
+}
+
+#[test]
+fn a_key_in_the_other_key_space_gets_a_hint() {
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, one_shard: true, ..Settings::default() });
+    let hint = |arguments: &[&str]| ringkv(&cluster, arguments).error;
+    assert_eq!([hint(&["get", "color"]), hint(&["scan"])], ["", ""]);
+    expect(&cluster, &["set", "color", "red", "--one-shard"], 0, "OK\n");
+    for arguments in [&["get", "color"][..], &["scan"]] {
+        assert!(hint(arguments).contains("add --one-shard"), "{arguments:?}");
+    }
+    let mut http = Http::connect(cluster.node(1).http, Duration::from_secs(20));
+    for (target, has_hint) in
+        [("/v1/kv/color", true), ("/v1/scan", true), ("/get?key=a&one_shard=true", false)]
+    {
+        assert_eq!(
+            String::from_utf8_lossy(&http.get(target).body).contains("one_shard=true"),
+            has_hint,
+            "{target}"
+        );
+    }
+    expect(&cluster, &["set", "a\u{202e}", "v"], 0, "OK\n");
+    assert!(hint(&["get", "a\u{202e}", "--one-shard"]).contains("leave out --one-shard"));
+    for line in ["scan", "scan --output json", "get a\u{202e} --output json", "del a\u{202e} --output json"] {
+        let said = ringkv(&cluster, &line.split(' ').collect::<Vec<_>>());
+        assert!(said.code == Some(0) && said.out.is_ascii() && said.error.is_empty(), "{line}");
+    }
 }
 
 #[test]

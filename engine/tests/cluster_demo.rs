@@ -124,6 +124,7 @@ fn demo_serves_its_printed_commands() {
     let [set, get, redis, curl, status, bench, kill] = commands[..] else { panic!("{said}") };
     let url = said.split_whitespace().find(|word| word.starts_with("redis://")).expect("a one-shard port");
     assert_eq!(home.run(&format!("redis-cli -u {url} msetnx a 1 b 2")), "1");
+    assert!(said.contains("separate keys"), "{said}");
     let megabytes = home.run("du -sm tmp | cut -f1").parse::<u32>().expect("a number");
     assert!(megabytes <= 4 * 180, "the demo takes {megabytes} MiB, more than it requires to be free");
     assert_eq!([set, get, redis, curl].map(|command| home.run(command)), ["OK", "hello", "hello", "hello"]);

@@ -2,12 +2,14 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use clap::{Args, Subcommand};
 use engine::access::authority::CERTIFICATE_DAYS;
 use engine::access::users;
 use net::credentials::Subject;
+use net::notation;
 
 use super::setup_dir::SetupDir;
 
@@ -18,7 +20,7 @@ pub enum Cert {
         #[command(flatten)]
         issue: Issue,
         /// Make the certificates of the nodes valid for this host name or IP address too.
-        #[arg(long = "host", value_name = "HOST")]
+        #[arg(long = "host", value_name = "HOST", value_parser = notation::host)]
         hosts: Vec<String>,
     },
     /// Write a profile with a certificate for a user. `ringkv user add` gives the user its permissions.
@@ -48,8 +50,13 @@ pub struct Issue {
     #[arg(value_parser = super::path())]
     dir: PathBuf,
     /// The number of days for which the certificates are valid.
-    #[arg(long, default_value_t = CERTIFICATE_DAYS, value_parser = clap::value_parser!(u32).range(1..=3650))]
+    #[arg(long, default_value_t = CERTIFICATE_DAYS, value_parser = days)]
     days: u32,
+}
+
+fn days(argument: &str) -> Result<u32, String> {
+    let days = u32::try_from(notation::time_in(argument, Duration::from_secs(24 * 60 * 60))?);
+    days.ok().filter(|days| (1..=3650).contains(days)).ok_or_else(|| "give 1 to 3650 days".to_owned())
 }
 
 impl Cert {

@@ -1,6 +1,7 @@
 //! Databases, and Redis commands on them. Only commands reach collections and the one-shard databases.
 
 use std::fmt;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
@@ -10,7 +11,10 @@ use net::protocol::{
 use net::resp::{self, Value};
 use net::slot::{SLOT_COUNT, slot_of};
 
-use super::{Client, Usage};
+use super::{Client, Usage, executor};
+
+/// Time for which a command waits to give a hint.
+const HINT_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// A command and its arguments.
 pub(super) type Command = Vec<Bytes>;
@@ -116,6 +120,42 @@ impl Database {
         match self.run(client, key, commands, Access::Read(consistency)).await? {
             [Value::Bulk(data), version] => Ok(Some(net::Value { data, version: number(&version)? })),
             _ => Ok(None),
+        }
+    }
+
+    /// Prints a hint if the other database with this number has the key. Without a key, only a one-shard database is
+    /// examined, for any key. The questions need no other permission than `get` and `scan` do.
+    pub(super) async fn point_to_twin(
+        self,
+        client: &Client,
+        key: Option<&Bytes>,
+        consistency: ReadConsistency,
+    ) {
+        let (space, advice) = match self.space {
+            Space::Sharded => (Space::OneShard, "add --one-shard for the keys of the one-shard Redis port"),
+            _ => (Space::Sharded, "leave out --one-shard"),
+        };
+        let (twin, access) = (Database { space, ..self }, Access::Read(consistency));
+        let question = match key {
+            _ if self.namespace >= NAMESPACES
+                || client.cluster_map().level < engine::cluster::level::REDIS_TYPES =>
+            {
+                return;
+            }
+            Some(key) => command("GET", [key.clone()]),
+            None if space == Space::OneShard => command("SCAN", ["0".into(), "COUNT".into(), "1".into()]),
+            None => return,
+        };
+        let asked = twin.run(client, key.map_or(&[][..], |key| key), [question], access);
+        let has_it = match executor::within(HINT_WAIT_MAX, asked).await {
+            Some(Ok([Value::Bulk(_)])) => true,
+            Some(Ok([Value::Array(page)])) => page != [Value::bulk("0"), Value::Array(Vec::new())],
+            Some(Err(error)) => is_wrong_type(&error),
+            _ => false,
+        };
+        if has_it {
+            let what = if key.is_some() { "this key" } else { "keys" };
+            eprintln!("ringkv: hint: {twin} is separate from {self}, and has {what}; {advice}");
         }
     }
 }

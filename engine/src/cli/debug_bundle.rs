@@ -40,7 +40,7 @@ pub struct DebugBundle {
     #[arg(long, value_parser = super::path())]
     config: Option<PathBuf>,
     /// Seconds between the two samples of the metrics. Their difference shows the rates.
-    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = super::seconds(1..=3600))]
     interval: u64,
     /// Replace an existing file.
     #[arg(long)]

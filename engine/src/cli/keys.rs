@@ -14,7 +14,7 @@ use serde_json::{Map, json};
 
 use super::database::{self, ErrorReply, Space, WRITE, command, is_wrong_type};
 use super::{Data, Output, ReadLevel, WriteLevel, bytes, text};
-use crate::output::Stdout;
+use crate::output::{Stdout, visible};
 
 /// Limit on the value read from standard input. The servers' own limit is lower.
 const STDIN_BYTES_MAX: u64 = 1 << 30;
@@ -51,6 +51,9 @@ impl Get {
                 false => error,
             })?;
             let found = value.is_some();
+            if !found {
+                database.point_to_twin(&client, Some(&key), level.into()).await;
+            }
             let mut out = BufWriter::new(Stdout);
             if output == Output::Json {
                 let mut object = Map::new();
@@ -63,7 +66,7 @@ impl Get {
                 if let Some(freshness) = freshness {
                     object.insert("lag_ms".to_owned(), freshness.lag_ms.into());
                 }
-                writeln!(out, "{}", serde_json::Value::from(object))?;
+                writeln!(out, "{}", visible(serde_json::Value::from(object).to_string()))?;
             } else if let Some(value) = value {
                 out.write_all(&value.data)?;
                 out.write_all(end)?;
@@ -217,22 +220,11 @@ impl Incr {
 
 /// Parses a duration such as `500ms`, `30` or `5m`.
 fn duration(argument: &str) -> Result<Duration, String> {
-    let digits = argument.find(|c: char| !c.is_ascii_digit()).unwrap_or(argument.len());
-    let (number, unit) = argument.split_at(digits);
-    let factor_ms: u64 = match unit {
-        "ms" => 1,
-        "" | "s" => 1000,
-        "m" => 60 * 1000,
-        "h" => 60 * 60 * 1000,
-        "d" => 24 * 60 * 60 * 1000,
-        _ => return Err(format!("`{unit}` is not a unit of time; use ms, s, m, h or d")),
-    };
-    let number: u64 =
-        number.parse().map_err(|_| "write a whole number and a unit, such as 30s".to_owned())?;
-    match number.checked_mul(factor_ms) {
-        None => Err("the time is too long".to_owned()),
-        Some(0) => Err("a key must live for at least 1ms".to_owned()),
-        Some(ms) => Ok(Duration::from_millis(ms)),
+    let ttl = net::notation::duration(argument, Duration::from_secs(1))?;
+    match u64::try_from(ttl.as_millis()) {
+        Err(_) => Err("the time is too long".to_owned()),
+        Ok(0) => Err("a key must live for at least 1ms".to_owned()),
+        Ok(_) => Ok(ttl),
     }
 }
 

@@ -9,6 +9,7 @@ use engine::host::files;
 use net::Profile;
 use net::credentials::{existing_path, read_text};
 use net::map::ClusterMap;
+use net::notation::endpoint_list;
 use toml_edit::{DocumentMut, Value};
 
 use super::Cluster;
@@ -54,7 +55,8 @@ pub fn change<'a>(dir: &Path, gone: Option<&String>, added: impl Iterator<Item =
 fn endpoints(dir: &Path) -> Vec<String> {
     let document = read_text(&dir.join(Profile::FILE)).ok().and_then(|text| text.parse::<DocumentMut>().ok());
     let listed = document.as_ref().and_then(|document| document.get("endpoints")?.as_array());
-    listed.into_iter().flatten().filter_map(|address| Some(address.as_str()?.to_owned())).collect()
+    let listed = listed.into_iter().flatten().filter_map(|address| Some(address.as_str()?.to_owned()));
+    endpoint_list(&listed.collect::<Vec<_>>())
 }
 
 /// Returns the directory of the profile that [`Profile::find`] has chosen.
@@ -62,9 +64,8 @@ fn in_use(cluster: &Cluster) -> Option<PathBuf> {
     let has_profile = |dir: &PathBuf| dir.join(Profile::FILE).exists();
     let Some(name) = &cluster.profile else {
         let installed = fs::read_dir(Profile::home()?).ok()?.flatten().map(|entry| entry.path());
-        let is_meant = |dir: &PathBuf| {
-            cluster.endpoints.is_empty() || endpoints(dir).iter().any(|it| cluster.endpoints.contains(it))
-        };
+        let given = endpoint_list(&cluster.endpoints);
+        let is_meant = |dir: &PathBuf| given.is_empty() || endpoints(dir).iter().any(|it| given.contains(it));
         return installed.filter(has_profile).find(is_meant);
     };
     if name == Path::new("none") {

@@ -1,7 +1,7 @@
 //! `ringkv scan`, and the iteration over all keys, which `dump` uses too.
 
 use std::ffi::OsString;
-use std::io::{BufWriter, Write};
+use std::io::{BufWriter, IsTerminal, Write};
 use std::ops::Range;
 use std::process::ExitCode;
 
@@ -19,7 +19,7 @@ use serde_json::Map;
 use super::database::{self, Database, Space, command, is_wrong_type};
 use super::progress::{Unit, bar};
 use super::{Client, Data, Output, ReadLevel, bytes, executor, text};
-use crate::output::Stdout;
+use crate::output::{Stdout, visible};
 
 /// Number of items to request at once. The servers may return fewer, and limit the bytes.
 pub(super) const PAGE_ITEMS: u32 = 1000;
@@ -64,6 +64,11 @@ impl Scan {
                 _ => listing.one_shard().await?,
             }
             listing.bar.finish_and_clear();
+            // A person may miss a key among others, but the log of a script needs no hint after a result.
+            let is_empty = listing.left == limit.unwrap_or(u64::MAX);
+            if listing.left > 0 && (is_empty || std::io::stdout().is_terminal()) {
+                database.point_to_twin(&client, None, listing.consistency).await;
+            }
             Ok(ExitCode::SUCCESS)
         })
     }
@@ -193,7 +198,7 @@ impl Listing {
                     text::insert(&mut object, if is_collection { "type" } else { "value" }, &value.data);
                 }
                 object.insert("version".to_owned(), value.version.into());
-                writeln!(out, "{}", serde_json::Value::from(object))
+                writeln!(out, "{}", visible(serde_json::Value::from(object).to_string()))
             }
         }
     }

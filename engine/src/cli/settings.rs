@@ -6,6 +6,8 @@ use std::net::{IpAddr, Ipv6Addr};
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use engine::config::{Address, Config};
+use net::notation;
+pub use net::notation::PORT;
 use toml_edit::{DocumentMut, Item, Table, Value, value};
 
 /// The shipped configuration, for three nodes on one machine.
@@ -28,7 +30,7 @@ pub struct Settings {
     #[arg(long)]
     pub bind: Option<IpAddr>,
     /// Another host name or IP address under which clients reach the nodes, such as that of a load balancer.
-    #[arg(long = "host", value_name = "HOST")]
+    #[arg(long = "host", value_name = "HOST", value_parser = notation::host)]
     pub hosts: Vec<String>,
     /// The name of the cluster. Default: local.
     #[arg(long)]
@@ -64,8 +66,6 @@ pub struct Node {
     pub address: Address,
 }
 
-/// The usual port of the binary protocol.
-pub const PORT: u16 = 7051;
 /// The listeners of a node, and the distance of their ports from the port of the binary protocol.
 const PORTS: [(&str, u16); 5] =
     [("binary", 0), ("peer", 10), ("resp", 56_740), ("resp_cluster", 57_740), ("http", 1_030)];
@@ -74,6 +74,7 @@ pub(super) const ONE_SHARD: (&str, u16) = ("resp_one_shard", 55_740);
 
 fn node(argument: &str) -> Result<Node, String> {
     let (id, place) = argument.split_once('=').ok_or("write ID=HOST or ID=HOST:PORT, such as 1=10.0.0.1")?;
+    let (id, place) = (id.trim(), place.trim());
     let id = id.parse().map_err(|_| format!("`{id}` is not a node id"))?;
     // A bare IPv6 address has no port, although it has colons.
     let with_port = match place.parse::<Ipv6Addr>() {
@@ -271,6 +272,11 @@ fn put(table: &mut Table, key: &str, new: impl Into<Value>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn blanks_in_a_node_are_ignored() {
+        assert_eq!(node("1 = 127.0.0.1 "), Ok(Node::local(1, PORT)));
+    }
 
     #[test]
     fn invalid_nodes_are_refused() {

@@ -375,15 +375,10 @@ impl Sizing {
 
 /// Parses the argument of `--memory`.
 pub fn memory_bytes(argument: &str) -> Result<u64, String> {
-    let digits = argument.trim_end_matches(char::is_alphabetic);
-    let unit = match &argument[digits.len()..] {
-        "M" | "Mi" | "MiB" => Some(MIB),
-        "G" | "Gi" | "GiB" => Some(1024 * MIB),
-        _ => None,
-    };
-    let number = digits.parse::<u32>().ok().filter(|number| *number > 0);
-    let bytes = number.zip(unit).map(|(number, unit)| u64::from(number) * unit);
-    bytes.ok_or_else(|| "write a whole number with MiB or GiB, such as 16GiB".to_owned())
+    match net::notation::size_bytes(argument)? {
+        ..MIB => Err("write a whole number with MiB or GiB, such as 16GiB".to_owned()),
+        bytes => Ok(bytes),
+    }
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ pub struct Status {
     #[arg(long, value_name = "NODE")]
     can_stop: Option<u64>,
     /// Repeat the check for up to this many seconds, until it succeeds.
-    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 0, value_parser = super::seconds(0..=u64::MAX))]
     wait: u64,
     #[command(flatten)]
     common: Common,
@@ -153,7 +153,7 @@ fn denied(why: &str) -> anyhow::Error {
 #[derive(Debug, Args)]
 pub struct Watch {
     /// Seconds between two updates.
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 2, value_parser = super::seconds(1..=u64::MAX))]
     interval: u64,
     /// The number of updates after which the command stops.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]

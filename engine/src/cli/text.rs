@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use engine::host::logging::is_invisible;
 use serde_json::{Map, Value};
 
 /// Formats bytes on one line. Backslashes and characters that cannot be printed are escaped.
@@ -14,7 +15,7 @@ pub(super) fn printable(bytes: &[u8]) -> String {
                 '\n' => line.push_str("\\n"),
                 '\r' => line.push_str("\\r"),
                 '\t' => line.push_str("\\t"),
-                control if control.is_control() => {
+                control if control.is_control() || is_invisible(control) => {
                     for byte in control.encode_utf8(&mut [0; 4]).bytes() {
                         escape(&mut line, byte);
                     }
@@ -75,6 +76,17 @@ mod tests {
         assert_eq!(printable("naïve ✓".as_bytes()), "naïve ✓");
         assert_eq!(printable(b"a\tb\nc\\d\x00\xffe"), "a\\tb\\nc\\\\d\\x00\\xffe");
         assert_eq!(printable("\u{85}".as_bytes()), "\\xc2\\x85");
+    }
+
+    #[test]
+    fn invisible_characters_are_escaped() {
+        assert_eq!(printable("a\u{202e}b".as_bytes()), "a\\xe2\\x80\\xaeb");
+        let hidden = "\u{9b}\u{61c}\u{200b}\u{200f}\u{2028}\u{202a}\u{2066}\u{feff}\u{e0041}";
+        let json = crate::output::visible(Value::from(hidden).to_string());
+        assert!(printable(hidden.as_bytes()).is_ascii() && json.is_ascii(), "{json}");
+        assert_eq!(serde_json::from_str::<String>(&json).unwrap(), hidden);
+        let joined = "می\u{200c}رود 👩\u{200d}💻";
+        assert_eq!(printable(joined.as_bytes()), joined);
     }
 
     #[test]

@@ -3,6 +3,8 @@
 //! A new field in such a struct would break programs that name all its fields. So these keys are in their sections
 //! only in the file; a program finds them in [`AddedKeys`].
 
+use std::path::PathBuf;
+
 use super::{Address, Config, ConfigError, Limits, Listen, invalid};
 
 const MIB: u64 = 1 << 20;
@@ -25,6 +27,10 @@ pub struct AddedKeys {
     /// `listen.resp_one_shard`: address for Redis clients of the databases that are in one shard each; disabled if
     /// absent.
     pub resp_one_shard: Option<Address>,
+    /// `security.node_names`: entries `ID=NAME`. A certificate with that alternative name belongs to the node.
+    pub(super) node_names: Vec<String>,
+    /// `resp.password_file`: a file with the password, which is read into `resp.password`.
+    pub(super) password_file: Option<PathBuf>,
 }
 
 impl Default for AddedKeys {
@@ -35,6 +41,8 @@ impl Default for AddedKeys {
             compression: true,
             client_bytes_max: 512 * MIB,
             resp_one_shard: None,
+            node_names: Vec::new(),
+            password_file: None,
         }
     }
 }

@@ -56,6 +56,7 @@ impl FromStr for Address {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Address, String> {
+        let text = text.trim();
         let is_name = |host: &str| {
             let fits = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
             !host.is_empty() && host.len() <= 255 && host.bytes().all(fits)
@@ -67,9 +68,8 @@ impl FromStr for Address {
         if is_known {
             return Ok(Address(text.to_owned()));
         }
-        Err(format!(
-            "`{text}` is not an address; write HOST:PORT, such as 10.0.0.1:7051, [::1]:7051 or node-1.example:7051"
-        ))
+        let form = "HOST:PORT, such as 10.0.0.1:7051, [::1]:7051 or node-1.example:7051";
+        Err(net::notation::refusal(text, "an address", form))
     }
 }
 

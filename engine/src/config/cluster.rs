@@ -3,7 +3,7 @@
 use serde::Deserialize;
 
 use super::sections::one;
-use super::{Address, ConfigError, NODE_ID_MAX, invalid};
+use super::{Address, ConfigError, NODE_ID_MAX, invalid, units};
 
 /// `[cluster]`: the nodes of the cluster, and its shards.
 #[derive(Clone, Debug, Deserialize)]
@@ -19,7 +19,7 @@ pub struct Cluster {
     pub replicas: u32,
     /// Time without contact to a node after which its replicas are replaced on other nodes, in seconds; 0 to
     /// never replace them.
-    #[serde(default = "default_replace_after_s")]
+    #[serde(default = "default_replace_after_s", deserialize_with = "units::s")]
     pub replace_after_s: u64,
     /// Maximum number of shards that move to other nodes at the same time.
     #[serde(default = "default_moves_max")]
@@ -89,6 +89,14 @@ impl Cluster {
 }
 
 impl ClusterNode {
+    /// Removes the blanks around the addresses.
+    pub(super) fn trim(&mut self) {
+        let optional = [&mut self.resp, &mut self.resp_cluster, &mut self.http].into_iter().flatten();
+        for address in optional.chain([&mut self.binary, &mut self.peer]) {
+            *address = address.trim().to_owned();
+        }
+    }
+
     fn validate(&self, before: &[ClusterNode]) -> Result<(), ConfigError> {
         if self.id == 0 {
             return invalid("cluster.nodes.id", "0 is reserved; number the nodes from 1");

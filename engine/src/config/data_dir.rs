@@ -78,7 +78,7 @@ pub(super) fn find(typed: &Path, base: &Path, working: &Path) -> Result<Found, S
 }
 
 /// True if a node has used the directory.
-fn has_data(dir: &Path) -> bool {
+pub(super) fn has_data(dir: &Path) -> bool {
     ["LOCK", "IDENTITY", "core-0"].iter().any(|name| dir.join(name).exists())
 }
 

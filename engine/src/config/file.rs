@@ -3,21 +3,27 @@
 //! The structs have the names of the public ones, because the parser's errors show them. They list every key:
 //! with `#[serde(flatten)]`, an error would lose its line and the list of valid keys.
 
+use std::path::PathBuf;
+
+use net::Credentials;
 use serde::Deserialize;
 
 use super::{
-    AddedKeys, Address, Cluster, EngineKind, Log, Node, Origin, RaftSection, Resp, Security, Snapshot,
-    WalSection,
+    AddedKeys, Address, Cluster, EngineKind, Log, Node, Origin, Password, RaftSection, Snapshot, WalSection,
+    units,
 };
 
 /// Declares a section with the fields of its public struct, and some of [`AddedKeys`]. The defaults are theirs.
 macro_rules! section {
-    ($name:ident { $($key:ident: $type:ty,)* } added { $($added:ident: $added_type:ty,)* }) => {
+    (
+        $name:ident { $($(#[$how:meta])* $key:ident: $type:ty,)* }
+        added { $($(#[$added_how:meta])* $added:ident: $added_type:ty,)* }
+    ) => {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields, default)]
         struct $name {
-            $($key: $type,)*
-            $($added: $added_type,)*
+            $($(#[$how])* $key: $type,)*
+            $($(#[$added_how])* $added: $added_type,)*
         }
 
         impl Default for $name {
@@ -40,14 +46,19 @@ macro_rules! section {
 section! {
     Storage {
         engine: EngineKind,
+        #[serde(deserialize_with = "units::bytes")]
         cache_bytes: u64,
+        #[serde(deserialize_with = "units::bytes")]
         write_buffer_bytes: u64,
+        #[serde(deserialize_with = "units::bytes")]
         free_bytes_min: u64,
         background_threads: u32,
         reader_threads: u32,
+        #[serde(deserialize_with = "units::s")]
         compare_interval_s: u64,
     }
     added {
+        #[serde(deserialize_with = "units::bytes")]
         replay_bytes: u64,
         space_percent: u64,
         compression: bool,
@@ -56,16 +67,50 @@ section! {
 
 section! {
     Limits {
+        #[serde(deserialize_with = "units::bytes")]
         key_bytes_max: u64,
+        #[serde(deserialize_with = "units::bytes")]
         value_bytes_max: u64,
+        #[serde(deserialize_with = "units::bytes")]
         inflight_bytes_max: u64,
+        #[serde(deserialize_with = "units::bytes")]
         connection_bytes_max: u64,
+        #[serde(deserialize_with = "units::bytes")]
         peer_bytes_max: u64,
         connections_max: usize,
+        #[serde(deserialize_with = "units::ms")]
         request_timeout_ms: u64,
     }
     added {
+        #[serde(deserialize_with = "units::bytes")]
         client_bytes_max: u64,
+    }
+}
+
+section! {
+    Security {
+        open: bool,
+        http_hosts: Vec<String>,
+        ca_file: Option<PathBuf>,
+        certificate_file: Option<PathBuf>,
+        key_file: Option<PathBuf>,
+        secret_file: Option<PathBuf>,
+        #[serde(skip)]
+        credentials: Credentials,
+    }
+    added {
+        node_names: Vec<String>,
+    }
+}
+
+section! {
+    Resp {
+        password: Password,
+        debug_commands: bool,
+        split_transactions: bool,
+    }
+    added {
+        password_file: Option<PathBuf>,
     }
 }
 
@@ -120,6 +165,7 @@ impl From<Config> for super::Config {
         let mut origin = Origin::default();
         let listen = listen.split(&mut origin.added);
         let (storage, limits) = (storage.split(&mut origin.added), limits.split(&mut origin.added));
+        let (security, resp) = (security.split(&mut origin.added), resp.split(&mut origin.added));
         Self { node, listen, cluster, security, resp, raft, wal, storage, snapshot, limits, log, origin }
     }
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 
-use super::{Address, ConfigError, invalid};
+use super::{Address, ConfigError, invalid, units};
 
 const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;
@@ -25,11 +25,11 @@ pub struct Node {
     #[serde(default)]
     pub cpus: Vec<usize>,
     /// Time that an idle executor spins before it sleeps, in microseconds; 0 to sleep at once.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "units::us")]
     pub spin_us: u64,
     /// Time that a stopping node continues to serve requests while `/ready` reports that it is stopping, so
     /// that load balancers switch to other nodes.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "units::ms")]
     pub drain_ms: u64,
 }
 
@@ -91,7 +91,7 @@ pub struct Resp {
 /// A password. It is never shown.
 #[derive(Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(transparent)]
-pub struct Password(String);
+pub struct Password(pub(super) String);
 
 impl Password {
     /// Returns the password, or `None` if none is required.
@@ -111,10 +111,13 @@ impl std::fmt::Debug for Password {
 #[serde(deny_unknown_fields, default)]
 pub struct RaftSection {
     /// Length of one tick.
+    #[serde(deserialize_with = "units::ms")]
     pub tick_ms: u64,
     /// Minimum election timeout; the actual one is a random value between this and twice this.
+    #[serde(deserialize_with = "units::ms")]
     pub election_timeout_ms: u64,
     /// Time between heartbeats.
+    #[serde(deserialize_with = "units::ms")]
     pub heartbeat_ms: u64,
     /// Leaders answer linearizable reads with a lease, which assumes bounded clock drift, instead of
     /// contacting a quorum.
@@ -122,21 +125,26 @@ pub struct RaftSection {
     /// Maximum difference of the clock rates of two nodes for which leases are safe, in parts per million.
     pub clock_drift_ppm: u32,
     /// Maximum size of an AppendEntries message.
+    #[serde(deserialize_with = "units::bytes")]
     pub append_bytes_max: u64,
     /// Maximum number of AppendEntries messages in flight per follower and shard.
     pub inflight_messages_max: usize,
     /// Maximum bytes of entries in flight per follower and shard.
+    #[serde(deserialize_with = "units::bytes")]
     pub inflight_bytes_max: u64,
     /// Maximum log size of a shard that is kept for slow replicas. A replica that needs older entries gets a
     /// snapshot.
+    #[serde(deserialize_with = "units::bytes")]
     pub log_bytes_max: u64,
     /// Groups without requests stop their heartbeats.
     pub hibernate: bool,
     /// Duration of a log write above which this node transfers its leaderships to other nodes; 0 to disable
     /// this.
+    #[serde(deserialize_with = "units::ms")]
     pub slow_write_ms: u64,
     /// Difference between this node's wall clock and those of the other nodes above which it transfers its
     /// leaderships; 0 to disable this.
+    #[serde(deserialize_with = "units::ms")]
     pub clock_skew_max_ms: u64,
 }
 
@@ -208,8 +216,10 @@ pub struct WalSection {
     /// Method of writing the log files.
     pub io: WalIo,
     /// Size of a segment file.
+    #[serde(deserialize_with = "units::bytes")]
     pub segment_bytes: u64,
     /// Size at which a batch is written. A single larger record is written alone.
+    #[serde(deserialize_with = "units::bytes")]
     pub batch_bytes_max: u64,
     /// Maximum number of concurrent batch writes.
     pub inflight_max: usize,
@@ -218,8 +228,10 @@ pub struct WalSection {
     /// Number of unused segments that are kept for reuse instead of being deleted.
     pub pool_max: usize,
     /// Size of the cache of recent entries, for followers and for applying.
+    #[serde(deserialize_with = "units::bytes")]
     pub cache_bytes: u64,
     /// Log size at which the state machine is flushed so that the log can be purged.
+    #[serde(deserialize_with = "units::bytes")]
     pub retain_bytes: u64,
 }
 
@@ -277,14 +289,18 @@ impl WalSection {
 #[serde(deny_unknown_fields, default)]
 pub struct Snapshot {
     /// Time between two snapshots of a shard with changes, in seconds; 0 to disable periodic snapshots.
+    #[serde(deserialize_with = "units::s")]
     pub interval_s: u64,
     /// Amount of new log entries of a shard that triggers a snapshot, in bytes; 0 to disable this.
+    #[serde(deserialize_with = "units::bytes")]
     pub threshold_bytes: u64,
     /// Number of snapshots to keep per shard; 0 to keep none.
     pub keep: u32,
     /// Limit on the rate at which the node sends snapshots, in bytes per second; 0 for no limit.
+    #[serde(deserialize_with = "units::bytes")]
     pub send_bytes_per_s: u64,
     /// Limit on the rate at which the node receives snapshots, in bytes per second; 0 for no limit.
+    #[serde(deserialize_with = "units::bytes")]
     pub receive_bytes_per_s: u64,
     /// Maximum number of snapshots that the node sends at the same time, and of those that it receives.
     pub concurrent_max: u32,
@@ -330,18 +346,24 @@ impl Snapshot {
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
     /// Maximum size of a key.
+    #[serde(deserialize_with = "units::bytes")]
     pub key_bytes_max: u64,
     /// Maximum size of a value.
+    #[serde(deserialize_with = "units::bytes")]
     pub value_bytes_max: u64,
     /// Maximum bytes of writes that a core has accepted and not yet applied.
+    #[serde(deserialize_with = "units::bytes")]
     pub inflight_bytes_max: u64,
     /// Maximum bytes of replies queued for a connection. At this limit, its further requests wait.
+    #[serde(deserialize_with = "units::bytes")]
     pub connection_bytes_max: u64,
     /// Maximum bytes of messages queued for a peer. Further messages are dropped, and Raft sends them again.
+    #[serde(deserialize_with = "units::bytes")]
     pub peer_bytes_max: u64,
     /// Maximum number of client connections.
     pub connections_max: usize,
     /// Time after which the server answers a waiting request with a timeout.
+    #[serde(deserialize_with = "units::ms")]
     pub request_timeout_ms: u64,
 }
 

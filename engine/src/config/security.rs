@@ -1,8 +1,10 @@
 //! `[security]`: the credentials of the node, and which machines and web pages may reach its ports.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use net::credentials::{Credentials, FileError, Secret, Subject, Tls, TlsFiles, existing_path};
+use net::notation;
 use serde::Deserialize;
 
 use super::{ClusterNode, ConfigError, invalid};
@@ -59,7 +61,13 @@ impl Security {
     }
 
     /// Reads the credentials of `node`. Relative paths begin at `dir`, so that a node's directory can be copied anywhere.
-    pub(super) fn load(&mut self, dir: &Path, node: &ClusterNode) -> Result<(), ConfigError> {
+    pub(super) fn load(
+        &mut self,
+        dir: &Path,
+        node: &ClusterNode,
+        names: &[String],
+    ) -> Result<(), ConfigError> {
+        let names = node_names(names).or_else(|why| invalid("security.node_names", why))?;
         let mut files =
             [&mut self.ca_file, &mut self.certificate_file, &mut self.key_file, &mut self.secret_file];
         for file in files.iter_mut().filter_map(|file| file.as_mut()) {
@@ -73,10 +81,13 @@ impl Security {
             }
             [Some(ca), Some(certificate), Some(key), None] => {
                 let tls = Tls::load(TlsFiles { ca, identity: Some((certificate, key)) }).map_err(unusable)?;
+                let tls = tls.with_node_names(names);
                 let owner = tls.certificate().expect("it was given").subject;
                 if owner != Subject::Node(node.id) {
                     let why = format!(
-                        "the certificate belongs to `{owner}`; use one with the common name `node {}`",
+                        "the certificate belongs to `{owner}`; use one with the common name `node {0}`, or on every node add \
+                         \"{0}=NAME\" to security.node_names, with an alternative name of this certificate that no other \
+                         has; it must not have the name of another node",
                         node.id
                     );
                     return invalid("security.certificate_file", why);
@@ -104,4 +115,24 @@ impl Security {
             None => Ok(()),
         }
     }
+}
+
+/// Parses entries of the form `ID=NAME`.
+fn node_names(entries: &[String]) -> Result<Vec<(u64, String)>, String> {
+    let mut names: Vec<(u64, String)> = Vec::new();
+    for entry in entries {
+        let parts = entry.split_once('=').and_then(|(id, name)| Some((id.trim().parse().ok()?, name)));
+        let (id, name) =
+            parts.ok_or_else(|| format!("`{entry}` is not ID=NAME, such as 1=kv-1.example.com"))?;
+        let name = notation::host(name)?;
+        // Certificates give IPv6 addresses in their shortest form.
+        let name = name.parse::<IpAddr>().map_or(name, |ip| ip.to_string());
+        if name.starts_with('*') || names.iter().any(|(_, other)| other.eq_ignore_ascii_case(&name)) {
+            return Err(format!(
+                "`{name}` is a wildcard or is listed twice; each node needs a name of its own"
+            ));
+        }
+        names.push((id, name));
+    }
+    Ok(names)
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ConfigError, invalid};
+use super::{ConfigError, invalid, units};
 
 const MIB: u64 = 1 << 20;
 
@@ -13,17 +13,21 @@ pub struct Storage {
     /// The storage engine.
     pub engine: EngineKind,
     /// Size of the node's cache of blocks and values, shared by its shards.
+    #[serde(deserialize_with = "units::bytes")]
     pub cache_bytes: u64,
     /// Limit on the node's writes that are only in memory and in the log, shared by its shards.
+    #[serde(deserialize_with = "units::bytes")]
     pub write_buffer_bytes: u64,
     /// Free disk space below which writes that add data are refused; 0 for a size that depends on the file
     /// system.
+    #[serde(deserialize_with = "units::bytes")]
     pub free_bytes_min: u64,
     /// Number of background threads for flushes and compactions.
     pub background_threads: u32,
     /// Number of threads per core for reads that need the disk, except those that the core does itself.
     pub reader_threads: u32,
     /// Time between two comparisons of the data of a shard's replicas, in seconds; 0 for never.
+    #[serde(deserialize_with = "units::s")]
     pub compare_interval_s: u64,
 }
 

@@ -198,6 +198,83 @@ fn a_password_is_not_shown() {
 }
 
 #[test]
+fn every_size_and_time_takes_a_unit() {
+    let with_unit = |line: &str| {
+        let (key, rest) = line.split_once(" = ")?;
+        let number: u64 = rest.split(' ').next()?.parse().ok()?;
+        let text = match key.trim_end_matches("_max").rsplit('_').next()? {
+            _ if key.contains("_bytes") && number.is_multiple_of(1024) => format!("{}KiB", number / 1024),
+            _ if key.contains("_bytes") => format!("{number} B"),
+            "us" => format!("{number}us"),
+            "ms" => format!("{}us", number * 1000),
+            "s" => format!("{}ms", number * 1000),
+            _ => return None,
+        };
+        Some(format!("{key} = \"{text}\""))
+    };
+    let lines: Vec<String> = EXAMPLE.lines().map(|line| with_unit(line).unwrap_or(line.to_owned())).collect();
+    assert!(lines.contains(&"cache_bytes = \"655360KiB\"".to_owned()));
+    assert_eq!(format!("{:?}", parse(&lines.join("\n")).unwrap()), format!("{:?}", parse(EXAMPLE).unwrap()));
+    for (value, advice) in [("\"1GB\"", "write 1GiB"), ("-1", "\"512MiB\""), ("\"${CACHE}\"", "not expanded")]
+    {
+        let error = refusal(&format!("{SMALLEST}[storage]\ncache_bytes = {value}\n"));
+        assert!(error.contains("line 15") && error.contains(advice), "{error}");
+    }
+}
+
+#[test]
+fn blanks_around_addresses_are_ignored() {
+    let config = parse(&SMALLEST.replace("\"127.0.0.1:7061\"", "\" 127.0.0.1:7061 \"")).unwrap();
+    assert_eq!([&config.listen.peer.to_string(), &config.this_node().peer], ["127.0.0.1:7061"; 2]);
+}
+
+#[test]
+fn a_variable_is_no_password() {
+    // The number of warnings, or `None` for a refusal.
+    let outcome = |password: &str, has_data| {
+        let config = parse(&format!("{SMALLEST}[resp]\npassword = \"{password}\"\n")).unwrap();
+        super::variables::check(&config, has_data, |name| name == "SET").ok().map(|remarks| remarks.len())
+    };
+    for (password, when_new, with_data) in [
+        ("${SET}", None, None),
+        ("$SET", None, None),
+        ("${UNSET}", None, Some(1)),
+        ("$UNSET", Some(1), Some(1)),
+        ("pa$$word", Some(0), Some(0)),
+        ("x${SET}", Some(0), Some(0)),
+    ] {
+        assert_eq!([outcome(password, false), outcome(password, true)], [when_new, with_data], "{password}");
+    }
+}
+
+#[test]
+fn loading_reads_the_password_file_and_reports_variables() {
+    let dir = tempfile::tempdir().unwrap();
+    let load = |resp: &str| {
+        let text = SMALLEST.replace("\"d\"", "\"/no/such\"").replace("\"local\"", "\"${CLUSTER}\"");
+        std::fs::write(dir.path().join("node.toml"), format!("{text}[resp]\n{resp}\n")).unwrap();
+        Config::load(&dir.path().join("node.toml"))
+    };
+    std::fs::write(dir.path().join("password"), "open sesame\r\n").unwrap();
+    let config = load("password_file = \"password\"").unwrap();
+    assert_eq!(config.resp.password.reveal(), Some("open sesame"));
+    assert!(matches!(config.remarks(), [only] if only.starts_with("cluster.id looks like a variable")));
+    for wrong in
+        ["password = \"${X}\"", "password_file = \"none\"", "password = \"a\"\npassword_file = \"password\""]
+    {
+        assert!(load(wrong).unwrap_err().to_string().contains("resp.password_file"), "{wrong}");
+    }
+}
+
+#[test]
+fn node_names_are_distinct_hosts() {
+    for wrong in ["\"a\"", "\"1=*.a\"", "\"1=a:7051\"", "\"1=a\", \"2=A\""] {
+        let error = refusal(&format!("{SMALLEST}[security]\nnode_names = [{wrong}]\n"));
+        assert!(error.contains("security.node_names"), "{error}");
+    }
+}
+
+#[test]
 fn the_error_for_a_missing_file_contains_advice() {
     let error = Config::load(Path::new("/nonexistent/ringkv.toml")).unwrap_err().to_string();
     assert!(error.contains("/nonexistent/ringkv.toml") && error.contains("--config"), "{error}");

@@ -76,7 +76,8 @@ impl Proof {
             Proof::Secret => Ok(()),
             Proof::Certificate(subject) if *subject == Subject::Node(node) => Ok(()),
             Proof::Certificate(subject) => Err(unauthenticated(format!(
-                "expected the certificate of node {node}, got one for `{subject}`"
+                "expected the certificate of node {node}, got one for `{subject}`; check its common name, or \
+                 security.node_names"
             ))),
             Proof::Nothing if own.tls.is_none() && own.secret.is_none() => Ok(()),
             Proof::Nothing => Err(unauthenticated(

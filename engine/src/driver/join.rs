@@ -239,6 +239,8 @@ impl Applicant {
 }
 
 async fn connect(ours: &Config, endpoints: Vec<String>) -> Result<Client, Trouble> {
+    // No later attempt would succeed.
+    net::notation::usable_endpoints(&endpoints, |_| {}).map_err(Trouble::Refused)?;
     let credentials = ours.security.credentials.clone();
     let config = ClientConfig { request_timeout: ANSWER_MAX, credentials, ..ClientConfig::new(endpoints) };
     Client::connect(config).await.map_err(|error| match error {

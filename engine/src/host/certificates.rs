@@ -20,7 +20,7 @@ pub struct Expiry {
     pub remedy: Option<&'static str>,
 }
 
-/// Returns the state of the node's certificate or, if that expires first, of an intermediate one; and of the authority that expires first.
+/// Returns the state of the node's certificate or, if that expires first, of an intermediate one; and of its authority.
 pub fn expiries(tls: &Tls) -> Vec<Expiry> {
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let expiry = |what: &str, valid: std::ops::Range<u64>, warning_s: u64, remedy| {

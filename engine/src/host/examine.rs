@@ -79,8 +79,10 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     findings.extend(resources(config));
     findings.push(cores(config, usable_cpus(), config.node.data_dir.join("core-0").exists()));
     findings.extend(kernel::settings());
-    let remarks = config.remarks().iter();
-    findings.extend(remarks.map(|remark| Finding::advice("data_dir", remark, "write an absolute path")));
+    findings.extend(config.remarks().iter().map(|remark| match remark.starts_with("node.data_dir") {
+        true => Finding::advice("data_dir", remark, "write an absolute path"),
+        false => Finding::advice("configuration", remark, "if it is meant as a variable, write its value"),
+    }));
     findings.extend(disk(config));
     findings.extend(ports(config));
     findings.extend(config.security.credentials.tls.iter().flat_map(expiries).map(certificate));

@@ -113,14 +113,24 @@ pub fn write_audit(line: &str) {
 fn escaped(line: &str) -> String {
     let mut text = String::with_capacity(line.len());
     for character in line.strip_suffix('\n').unwrap_or(line).chars() {
-        // Line separators, and marks that reverse the direction of text.
-        let changes_layout = matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        match character.is_control() || changes_layout {
-            true => text.push_str(&format!("\\u{:04x}", u32::from(character))),
+        match character.is_control() || is_invisible(character) {
+            true => {
+                text.extend(character.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")))
+            }
             false => text.push(character),
         }
     }
     text + "\n"
+}
+
+/// Internal: true for the characters above the controls of ASCII that control a terminal, begin a line, reverse the direction of
+/// text, or hide in it. The joiners U+200C and U+200D are not among them, because words and emoji need them.
+#[doc(hidden)]
+pub fn is_invisible(character: char) -> bool {
+    matches!(
+        u32::from(character),
+        0x7f..=0x9f | 0xad | 0x61c | 0x180e | 0x200b | 0x200e | 0x200f | 0x2028..=0x202e | 0x2060..=0x206f | 0xfeff | 0xfff9..=0xfffb | 0xe0000..=0xe007f
+    )
 }
 
 /// Writes `text` to standard error after all log lines, whatever the log level, and waits for that up to

@@ -137,3 +137,44 @@ fn a_byte_order_mark_does_not_hide_the_first_authority() {
         run(&cluster, r"printf '\xef\xbb\xbf' | cat - root.pem shop/ca.pem > shop/node-1/ca.pem; doctor");
     assert!(doctor.contains("certificate of this node expires in"), "{doctor}");
 }
+
+#[test]
+fn an_authority_that_nothing_uses_raises_no_alarm() {
+    let cluster = prepare();
+    let expired = "issue old root 0 Old $authority; cat old.pem root.pem > shop/node-1/ca.pem";
+    let doctor = run(&cluster, &format!("{expired}; doctor"));
+    assert!(doctor.contains("the certificate of the authority expires in 3649 days"), "{doctor}");
+    let doctor = run(&cluster, "cat root.pem middle.pem > shop/node-1/ca.pem; install node; doctor");
+    assert!(doctor.contains("the certificate of the authority expires in 2 days"), "{doctor}");
+}
+
+#[test]
+fn assigned_names_identify_nodes() {
+    let mut cluster = Secured::prepare();
+    cluster.run(&format!(
+        r#"{OPENSSL}
+        ringkv init --out shop --tls --no-sizing --shards 2 --node 1=10.0.0.1 --node 2=10.0.0.2
+        new root -x509 -subj /CN=Root -days 3650 -out root.pem
+        for dir in node-1 node-2 admin; do cat root.pem >> shop/$dir/ca.pem; done
+        company() {{
+            new $1 -subj "$2" | openssl x509 -req -CA root.pem -CAkey root.key -days 90 -out $1.pem \
+                -extfile <(printf "subjectAltName=$3\n$usage") 2>/dev/null
+            mkdir -p shop/$1; cp $1.pem shop/$1/cert.pem; cp $1.key shop/$1/key.pem
+        }}
+        company node-1 /CN=a.corp DNS:a.corp,IP:10.0.0.1
+        company node-2 /O=Corp DNS:b.corp,IP:10.0.0.2
+        company other /CN=a.corp 'DNS:*.corp,IP:10.0.0.1'; cp shop/admin/{{ca.pem,profile.toml}} shop/other"#
+    ));
+    assert!(run(&cluster, "doctor").contains("\"1=NAME\" to security.node_names"));
+    let assign = |names: &str| {
+        format!("sed -i 's/^.*node_names = .*/node_names = [{names}]/' shop/node-?/ringkv.toml")
+    };
+    let doctor = run(&cluster, &format!("{}; doctor", assign(r#""2=a.corp""#)));
+    assert!(doctor.contains("belongs to `node 2`"), "{doctor}");
+    cluster.run(&assign(r#""1=a.corp", "2=b.corp""#));
+    (1..=2).for_each(|id| cluster.start_node(id, &[]));
+    cluster.wait_until_healthy();
+    cluster.run("ringkv set k v --profile shop/node-2");
+    let output = run(&cluster, "ringkv get k --profile shop/other");
+    assert!(output.contains("belongs to user a.corp, who does not exist"), "{output}");
+}

@@ -12,7 +12,7 @@ use net::credentials::read_text;
 use toml::{Table, Value};
 
 /// The keys whose text is no secret.
-const PUBLIC: [&str; 14] = [
+const PUBLIC: [&str; 15] = [
     "binary",
     "data_dir",
     "engine",
@@ -22,6 +22,7 @@ const PUBLIC: [&str; 14] = [
     "id",
     "io",
     "level",
+    "node_names",
     "peer",
     "resp",
     "resp_cluster",
@@ -74,6 +75,8 @@ fn remove_secrets(key: &str, value: &mut Value) {
     match value {
         Value::Table(table) => table.iter_mut().for_each(|(key, value)| remove_secrets(key, value)),
         Value::Array(values) => values.iter_mut().for_each(|value| remove_secrets(key, value)),
+        // The parser has accepted the text as a size or a time.
+        Value::String(_) if key.split('_').any(|word| ["bytes", "us", "ms", "s"].contains(&word)) => {}
         Value::String(text) if !text.is_empty() && !PUBLIC.contains(&key) => *text = "(removed)".to_owned(),
         _ => {}
     }
@@ -92,7 +95,8 @@ mod tests {
 
     #[test]
     fn copy_keeps_all_public_keys() {
-        assert_eq!(copy(SHIPPED).unwrap().parse::<Table>().unwrap(), SHIPPED.parse::<Table>().unwrap());
+        let text = SHIPPED.replace("671088640", "\"1GiB\"").replace("tick_ms = 50", "tick_ms = \"50ms\"");
+        assert_eq!(copy(&text).unwrap().parse::<Table>().unwrap(), text.parse::<Table>().unwrap());
     }
 
     #[test]

@@ -34,7 +34,12 @@ pub fn text(nodes: &[(&Config, u32)], keeps_data: bool) -> String {
     let one_shard = nodes.iter().filter_map(|(config, _)| config.added().resp_one_shard.as_ref());
     let urls: Vec<String> = one_shard.map(|address| format!("redis://{address}")).collect();
     if !urls.is_empty() {
-        lines.push(format!("\nRedis for job queues, locks and scripts over any keys: {}", urls.join(" ")));
+        lines.push(format!(
+            "\nAll these ports have the same keys, spread over the shards. Job queues, locks and scripts over any keys need \
+             the\none-shard Redis ports: {}\nThose have separate keys, which `ringkv` shows with --one-shard, and HTTP with \
+             one_shard=true.",
+            urls.join(" ")
+        ));
     }
     let (options, http) = (options(&first.listen.binary), shown(&first.listen.http));
     let (ringkv, bench) = (program("ringkv"), program("ringkv-bench"));
@@ -45,7 +50,7 @@ pub fn text(nodes: &[(&Config, u32)], keeps_data: bool) -> String {
         format!("    redis-cli -p {} get greeting", first.listen.resp.as_ref().map_or(0, Address::port)),
         format!("    curl http://{http}/v1/kv/greeting"),
         format!("    {ringkv} status{options}"),
-        format!("    {bench} write --seconds 5 --keys 10000{options}"),
+        format!("    {bench} write --seconds 5 --keys 10000 --namespace 100{options}"),
     ]);
     if nodes.len() >= 3 {
         let id = last.node.id;

@@ -94,7 +94,7 @@ pub(super) async fn handle(
         Route::DeleteRaw(key, options) => {
             match write(database(options.namespace), &key, None, options).await? {
                 Done::Removed(true) | Done::Stored(_) => Ok(Reply::empty(204)),
-                Done::Removed(false) => Err(Problem::no_key()),
+                Done::Removed(false) => Err(database(options.namespace).no_key()),
                 Done::Accepted => Ok(Reply::json(202, &json!({ "accepted": true }))),
             }
         }
@@ -150,7 +150,7 @@ pub(super) fn unexpected() -> Problem {
 
 async fn get_json(database: Database<'_>, read: Read) -> Result<Reply, Problem> {
     let (value, freshness) = database.get(&read).await?;
-    let value = value.ok_or_else(Problem::no_key)?;
+    let value = value.ok_or_else(|| database.no_key())?;
     let mut fields = Map::new();
     scan::put_bytes(&mut fields, "key", &read.key);
     scan::put_bytes(&mut fields, "value", &value.data);
@@ -164,7 +164,7 @@ async fn get_json(database: Database<'_>, read: Read) -> Result<Reply, Problem> 
 
 async fn get_raw(database: Database<'_>, read: Read, known: Known) -> Result<Reply, Problem> {
     let (value, freshness) = database.get(&read).await?;
-    let value = value.ok_or_else(Problem::no_key)?;
+    let value = value.ok_or_else(|| database.no_key())?;
     let reply = match known.includes(value.version) {
         true => Reply::empty(304),
         false if value.data.len() < SLICED_BYTES_MAX => {

@@ -33,7 +33,11 @@ pub(super) async fn scan(database: Database<'_>, wanted: Scan) -> Result<Reply, 
         _ => page.one_shard().await?,
     };
     let cursor = next.map(|position| scan::cursor_of(&position));
-    Ok(Reply::json(200, &json!({ "items": page.items, "cursor": cursor })))
+    let mut reply = json!({ "items": page.items, "cursor": cursor });
+    if let Some(hint) = database.hint().filter(|_| page.items.is_empty() && cursor.is_none()) {
+        reply["hint"] = hint.into();
+    }
+    Ok(Reply::json(200, &reply))
 }
 
 struct Page<'a> {

@@ -22,6 +22,20 @@ pub(super) struct Database<'a> {
 }
 
 impl Database<'_> {
+    /// Returns where else a client may have written the keys that it does not find here.
+    pub fn hint(self) -> Option<&'static str> {
+        let has_twin = self.space == Space::Sharded
+            && self.namespace < net::protocol::NAMESPACES
+            && self.gateway.config().added().resp_one_shard.is_some();
+        has_twin.then_some("the keys of the one-shard Redis port are separate, and need one_shard=true")
+    }
+
+    /// Returns the problem that a key does not exist.
+    pub fn no_key(self) -> Problem {
+        let with_hint = |hint| Problem::new(404, "no_key", format!("the key does not exist; {hint}"));
+        self.hint().map_or_else(Problem::no_key, with_hint)
+    }
+
     /// Returns a string; a collection is a conflict.
     pub async fn get(self, read: &Read) -> Result<(Option<net::Value>, Option<Freshness>), Problem> {
         let (key, consistency) = (read.key.clone(), read.consistency);
