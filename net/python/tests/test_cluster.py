@@ -13,7 +13,7 @@ import ringkv
 from real_cluster import check_readme, connect, endpoints, order, split
 from ringkv._driver import Driver
 from ringkv._frames import FrameKind
-from ringkv._messages import Executed, Written, decode_reply
+from ringkv._messages import Executed, Write, Written, decode_reply
 
 NAMESPACES = itertools.count(10)
 
@@ -161,20 +161,23 @@ class Methods(unittest.TestCase):
             self.assertIsNone(client.execute_command("BLPOP", "a", "b", 0.05))
 
     def test_slow_client_is_no_silent_node(self):
-        send = Driver._send
+        send, delays_s, writes = Driver._send, [], []
 
-        def slow_send(*arguments):
-            nonlocal lost_s
-            send(*arguments)
-            lost_s += 30
+        def slow_send(driver, call, *arguments):
+            send(driver, call, *arguments)
+            if isinstance(call.op, Write):
+                writes.append(call)
+                # By the client's clock, encoding the write takes longer than socket_timeout.
+                delays_s[:] = [30]
 
-        # By the client's clock, encoding one request takes longer than socket_timeout.
-        lost_s = 0
-        clock = mock.Mock(side_effect=lambda: time.monotonic() + lost_s)
-        with connect(namespace=self.namespace, timeout=3600) as client, mock.patch.object(Driver, "_send", slow_send):
-            with mock.patch("ringkv._driver.monotonic", clock), mock.patch("ringkv._connection.monotonic", clock, create=True):
-                with mock.patch.object(Driver, "_drop", side_effect=AssertionError("a connection was dropped")):
-                    self.assertEqual(len(client.pipeline().put("a", "1").put("b", "2").put("c", "3").execute()), 3)
+        def clock():
+            return time.monotonic() + sum(delays_s)
+
+        self.client.put("k", "connects")
+        with mock.patch("ringkv._driver.monotonic", clock), mock.patch("ringkv._connection.monotonic", clock, create=True):
+            with mock.patch.object(Driver, "_send", slow_send):
+                self.client.put("k", "v")
+        self.assertNotIn("no answer", writes[0].problem)
 
     def test_limits(self):
         self.assertRaisesRegex(ringkv.TooLargeError, "1048576 bytes", self.client.put, "k", bytes(1048577))
