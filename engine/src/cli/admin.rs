@@ -75,7 +75,7 @@ pub enum Admin {
         #[command(flatten)]
         change: Change,
     },
-    /// Move a shard to the given nodes and pin it there.
+    /// Move a shard to the given nodes and pin it there. It gets one replica on each of them, and loses all others.
     Move {
         /// The shard.
         shard: u32,
@@ -86,6 +86,8 @@ pub enum Admin {
         change: Change,
     },
     /// Spread all shards evenly over the nodes, including shards pinned by `move`.
+    ///
+    /// No shard loses a replica: a shard to which `move` has added replicas stays pinned, and only its leader may change.
     Rebalance {
         #[command(flatten)]
         change: Change,

@@ -13,7 +13,7 @@
 //! Invariants:
 //! - at most `moves_max` shards move at a time, not counting stuck ones, and no shard moves to a node where
 //!   another shard is stuck;
-//! - only an operator can reduce the number of a shard's nodes;
+//! - only an operator who lists the nodes of a shard can reduce their number;
 //! - a shard whose group sends no reports or has no majority gets no new placement: it could not move;
 //! - a node is removed from the map only if no shard is placed on it, every group has reported, and no group
 //!   has a member there.
@@ -29,6 +29,7 @@ use raft::Nanos;
 
 use super::placement::{copies, planned};
 use super::topology::{ChangeKind, Place};
+use crate::width::usize_of;
 
 /// Inputs of the controller.
 #[derive(Clone, Copy, Debug)]
@@ -259,12 +260,40 @@ impl Goal {
     }
 }
 
-/// Fills up the nodes of a shard if too few are available: it keeps silent nodes, which may come back.
+/// Returns the change that an operator's `rebalance` makes; `None` if it has no effect.
+///
+/// A shard that is pinned to more nodes than its `copies` keeps its pin, because it would lose replicas without it. Only
+/// its leader may change.
+pub(crate) fn rebalance(map: &ClusterMap) -> Option<ChangeKind> {
+    let is_grown = |plan: &ShardPlan| plan.pinned && plan.placed.len() > usize_of(plan.copies);
+    if !map.shards.iter().any(|shard| is_grown(&shard.plan)) {
+        return map.shards.iter().any(|shard| shard.plan.pinned).then_some(ChangeKind::Unpin);
+    }
+    let mut free = map.clone();
+    for ShardInfo { plan, .. } in &mut free.shards {
+        plan.copies =
+            plan.copies.max(u32::try_from(plan.placed.len()).expect("nodes are numbered in 20 bits"));
+        plan.pinned = false;
+    }
+    let place = |(ShardInfo { id, plan, .. }, even): (&ShardInfo, Vec<u64>)| {
+        let pinned = is_grown(plan);
+        let is_order = even.len() == plan.placed.len() && even.iter().all(|node| plan.placed.contains(node));
+        let nodes = if pinned && is_order { even } else { plan.placed.clone() };
+        (pinned != plan.pinned || nodes != plan.placed).then_some(Place { shard: *id, nodes, pinned })
+    };
+    let places: Vec<Place> =
+        map.shards.iter().zip(planned(&free, |node| !node.leaving)).filter_map(place).collect();
+    (!places.is_empty()).then_some(ChangeKind::Place(places))
+}
+
+/// Fills up the nodes of a shard if too few are available: it keeps leaving nodes, which have a current copy, and then
+/// dead ones, which may come back.
 fn filled(view: &View<'_>, mut nodes: Vec<u64>, plan: &ShardPlan) -> Vec<u64> {
     let missing = copies(plan).min(plan.placed.len()).saturating_sub(nodes.len());
     let stays = |id: &&u64| !nodes.contains(id) && view.map.node(**id).is_some();
-    let kept: Vec<u64> = plan.placed.iter().filter(stays).take(missing).copied().collect();
-    nodes.extend(kept);
+    let mut kept: Vec<u64> = plan.placed.iter().filter(stays).copied().collect();
+    kept.sort_by_key(|node| view.is_dead(*node));
+    nodes.extend(kept.into_iter().take(missing));
     nodes
 }
 

@@ -13,7 +13,7 @@ mod summary;
 
 use super::{Core, Effect, Origin, usize_of};
 use crate::access::users;
-use crate::cluster::controller::{Controller, View};
+use crate::cluster::controller::{self, Controller, View};
 use crate::cluster::topology::{Change, ChangeKind, Place, Topology, sound};
 use summary::summary;
 
@@ -330,7 +330,7 @@ impl Core {
             ChangeKind::SetLeaving { node, leaving } => {
                 self.map.node(*node).is_some_and(|known| known.leaving == *leaving)
             }
-            ChangeKind::Unpin => !self.map.shards.iter().any(|shard| shard.plan.pinned),
+            ChangeKind::Place(places) => places.is_empty(),
             _ => false,
         }
     }
@@ -362,7 +362,9 @@ impl Core {
                 users::set(&self.map, self.config.protection, name, rules, *exists)
             }
             ClusterOp::RemoveUser { name } => users::remove(&self.map, self.config.protection, name),
-            ClusterOp::Rebalance { .. } => Ok(ChangeKind::Unpin),
+            ClusterOp::Rebalance { .. } => {
+                Ok(controller::rebalance(&self.map).unwrap_or(ChangeKind::Place(Vec::new())))
+            }
             ClusterOp::Split { shard, at, .. } => {
                 let Some(slots) = self.map.shard(*shard).and_then(|shard| shard.slots) else {
                     return conflict(format!("the cluster has no shard {shard} with slots"));

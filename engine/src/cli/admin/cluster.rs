@@ -75,10 +75,14 @@ pub async fn would_join(node: &NodeInfo, Access { cluster, output }: Access) -> 
 pub async fn run(op: ClusterOp, change: Change) -> Result<ExitCode> {
     let (output, patience) = (change.access.output, Patience::of(&change));
     let client = aliases::connect(&change, change.watch).await?;
-    let account = match client.cluster(op.clone()).await {
+    let before = client.cluster_map();
+    let account = match submit(&client, &op).await {
         Ok(account) => account,
         Err(error) => return refused(META_SHARD, &error, CHECK),
     };
+    if let Some(warning) = account::lost_replicas(&op, &before) {
+        eprintln!("ringkv: warning: {warning}");
+    }
     if let ClusterOp::Leave { node, stay: false, dry_run: false } = op {
         crate::cli::profiles::forget(&change.access.cluster, &client.cluster_map(), node);
     }
@@ -97,6 +101,22 @@ pub async fn run(op: ClusterOp, change: Change) -> Result<ExitCode> {
         }
         Err(why) => Ok(given_up(why, CHECK)),
     }
+}
+
+/// Sends a change. A leader of an earlier release would remove replicas in a `rebalance`, so that is tried first.
+async fn submit(client: &Client, op: &ClusterOp) -> Result<ClusterAccount, ClientError> {
+    if *op == (ClusterOp::Rebalance { dry_run: false }) {
+        let tried = client.cluster(ClusterOp::Rebalance { dry_run: true }).await?;
+        if let Some(shrinks) = tried.waiting.iter().find(|it| it.to.len() < it.from.len()) {
+            let why = format!(
+                "this cluster would remove replicas of shard {}; upgrade all nodes first, or place the shards with \
+                 `ringkv admin move`",
+                shrinks.shard
+            );
+            return Err(ClientError::Refused(Refusal::Conflict { why }));
+        }
+    }
+    client.cluster(op.clone()).await
 }
 
 fn report(op: &ClusterOp, account: &ClusterAccount, dry_run: bool, output: Output) {

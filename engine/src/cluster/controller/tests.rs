@@ -486,7 +486,7 @@ fn a_lost_member_is_replaced_even_where_a_shard_is_to_be_cut() {
 }
 
 #[test]
-fn a_shard_has_as_many_copies_after_a_pin_as_before() {
+fn an_unpinned_shard_has_its_planned_copies() {
     let mut world = World::new(3, 4);
     (4..=5).for_each(|id| world.change(ChangeKind::PutNode(node(id))));
     world.settle();
@@ -498,4 +498,61 @@ fn a_shard_has_as_many_copies_after_a_pin_as_before() {
         world.settle();
         assert_eq!(world.reports[&2].voters.len(), 3);
     }
+}
+
+/// Creates a cluster that began with one node, and whose shards were all moved to nodes 1, 2 and 3.
+fn grown(nodes: u64) -> World {
+    let mut world = World::new(1, 8);
+    (2..=nodes).for_each(|id| world.change(ChangeKind::PutNode(node(id))));
+    let pin = |shard| Place { shard, nodes: vec![1, 2, 3], pinned: true };
+    world.change(ChangeKind::Place((0..=8).map(pin).collect()));
+    world.settle();
+    world
+}
+
+#[test]
+fn rebalance_spreads_the_leaders_of_shards_that_keep_their_pins() {
+    let mut world = grown(3);
+    world.change(rebalance(world.topology.map()).expect("node 1 leads all shards"));
+    world.settle();
+    let map = world.topology.map();
+    assert!(map.shards.iter().all(|shard| shard.plan.pinned && shard.plan.placed.len() == 3));
+    for id in 1..=3 {
+        let leads = map.shards[1..].iter().filter(|shard| shard.plan.placed[0] == id).count();
+        assert!((2..=3).contains(&leads), "node {id} leads {leads} of 8 shards");
+    }
+    assert_eq!(rebalance(map), None);
+}
+
+#[test]
+fn no_sequence_of_commands_and_failures_lowers_the_copies() {
+    let steps: [fn(&mut World); 5] = [
+        |world| rebalance(world.topology.map()).into_iter().for_each(|change| world.change(change)),
+        |world| world.change(ChangeKind::SetLeaving { node: 2, leaving: true }),
+        |world| world.silent.extend([(1, FOR_EVER)]),
+        |world| world.change(ChangeKind::PutNode(node(5))),
+        |world| {
+            world.change(ChangeKind::BeginSplit { shard: 1, split: Split { at: 100, into: 9 } });
+            world.change(ChangeKind::EndSplit { shard: 1, nodes: Vec::new() });
+            world.report(9, world.reports[&1].voters.clone());
+        },
+    ];
+    for (first, stride) in (0..5).flat_map(|first| (1..5).map(move |stride| (first, stride))) {
+        let mut world = grown(4);
+        for step in (0..5).map(|turn| (first + turn * stride) % 5) {
+            steps[step](&mut world);
+            world.settle();
+            let copies: Vec<usize> = world.reports.values().map(|report| report.voters.len()).collect();
+            assert!(copies.iter().all(|count| *count == 3), "step {step} of ({first}, {stride}): {copies:?}");
+        }
+    }
+}
+
+#[test]
+fn a_leaving_node_keeps_its_copy_while_a_dead_one_is_not_replaced() {
+    let mut world = grown(4);
+    world.silent.insert(1, FOR_EVER);
+    world.change(ChangeKind::SetLeaving { node: 2, leaving: true });
+    world.settle();
+    assert_eq!([1, 2, 3, 4].map(|id| world.held(id)), [0, 9, 9, 9]);
 }

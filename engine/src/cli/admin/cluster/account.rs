@@ -189,6 +189,7 @@ fn write_change(
     let would = if dry_run { "would " } else { "" };
     let s = if dry_run { "" } else { "s" };
     let split = |shard| account.map.as_ref().and_then(|map| map.shard(shard)?.plan.split);
+    let pinned = account.map.iter().flat_map(|map| &map.shards).filter(|shard| shard.plan.pinned).count();
     let what = match op {
         ClusterOp::Users | ClusterOp::SetUser { .. } | ClusterOp::RemoveUser { .. } => "the users".to_owned(),
         ClusterOp::Map { .. } => "the cluster map".to_owned(),
@@ -199,6 +200,9 @@ fn write_change(
         }
         ClusterOp::Move { shard, nodes: to, .. } => {
             format!("shard {shard} {would}belong{s} on nodes {}", nodes(to.clone()))
+        }
+        ClusterOp::Rebalance { .. } if pinned > 0 => {
+            format!("the shards {would}spread evenly, except pinned ones")
         }
         ClusterOp::Rebalance { .. } => format!("the shards {would}spread evenly"),
         ClusterOp::Split { shard, .. } => match split(*shard) {
@@ -223,6 +227,12 @@ fn write_change(
         (count, false) => format!("{count} shards will move"),
     };
     writeln!(out, "{epoch}{what}; {count}")?;
+    if matches!(op, ClusterOp::Rebalance { .. }) && pinned > 0 {
+        writeln!(
+            out,
+            "  shards that stay pinned, so that they keep the replicas that `admin move` has added: {pinned}"
+        )?;
+    }
     for it in &moves {
         writeln!(out, "{}", planned(it))?;
     }
@@ -231,6 +241,20 @@ fn write_change(
         writeln!(out, "  {placements} replicas to copy to other nodes")?;
     }
     Ok(())
+}
+
+/// Describes the loss of replicas, if the operation lists fewer nodes for a shard than it had in the map `before`.
+pub fn lost_replicas(op: &ClusterOp, before: &ClusterMap) -> Option<String> {
+    let ClusterOp::Move { shard, nodes: to, .. } = op else { return None };
+    let from = &before.shard(*shard)?.plan.placed;
+    (to.len() < from.len()).then(|| {
+        format!(
+            "this lowers the replicas of shard {shard} from {} to {}; to keep them, run `ringkv admin move {shard} {}`",
+            from.len(),
+            to.len(),
+            nodes(from.clone())
+        )
+    })
 }
 
 /// Counts the shards that are not in place. A shard that is moving may also have a waiting move.
@@ -377,6 +401,9 @@ node 2 would move its replicas to other nodes and would leave; 2 shards would mo
         quiet.moving.clear();
         quiet.waiting.clear();
         let said = change_text(&ClusterOp::Rebalance { dry_run: false }, &quiet, false);
+        assert!(said.contains("evenly, except pinned ones;") && said.ends_with("has added: 1\n"), "{said}");
+        quiet.map.as_mut().unwrap().shards[1].plan.pinned = false;
+        let said = change_text(&ClusterOp::Rebalance { dry_run: false }, &quiet, false);
         assert_eq!(said, "epoch 12: the shards spread evenly; no shard is moving\n");
         quiet.map.as_mut().unwrap().shards[2].plan.split = Some(Split { at: 9000, into: 3 });
         let split = ClusterOp::Split { shard: 2, at: None, dry_run: true };
@@ -385,6 +412,16 @@ node 2 would move its replicas to other nodes and would leave; 2 shards would mo
             said,
             "shard 2 would be split at slot 9000; the slots from there on become shard 3; no shard would move\n"
         );
+    }
+
+    #[test]
+    fn a_move_to_fewer_nodes_says_how_to_undo_it() {
+        let map = account().map.unwrap();
+        let warning = |nodes| lost_replicas(&ClusterOp::Move { shard: 1, nodes, dry_run: false }, &map);
+        assert!(
+            warning(vec![2]).unwrap().ends_with("from 3 to 1; to keep them, run `ringkv admin move 1 4,3,1`")
+        );
+        assert_eq!(warning(vec![1, 2, 3]), None);
     }
 
     #[test]
