@@ -45,6 +45,7 @@ mod membership;
 mod peers;
 mod polls;
 mod programs;
+mod reach;
 pub(crate) mod replica;
 mod replicas;
 mod requests;
@@ -64,6 +65,7 @@ pub(crate) use apply::APPLY_PATIENCE;
 pub use effect::{Effect, Engine, MapNews, SnapshotOffer, SplitMessage, Transfer};
 pub use event::{Event, OpenedChild};
 pub(crate) use polls::is_long_poll;
+pub(crate) use reach::Reach;
 #[cfg(test)]
 pub(crate) use replica::End;
 pub use replica::{

@@ -27,6 +27,7 @@ mod authenticate;
 pub mod client_memory;
 mod clients;
 mod clock;
+pub(crate) mod cpu;
 mod current_map;
 mod disk;
 pub mod executor;
@@ -34,7 +35,7 @@ pub mod founding;
 pub(crate) mod gateway;
 mod give_way;
 mod handshake;
-mod hot_keys;
+pub(crate) mod hot_keys;
 mod inbox;
 pub mod join;
 pub(crate) mod listeners;
@@ -44,6 +45,7 @@ mod mesh;
 pub(crate) mod messages;
 pub(crate) mod meter;
 mod node_state;
+pub(crate) mod overview;
 mod peers;
 pub(crate) mod pending_connections;
 mod presence;
@@ -309,6 +311,7 @@ impl Driver {
             glommio::spawn_local(self.clone().follow_messages()).detach();
             glommio::spawn_local(self.clone().save_founders()).detach();
             glommio::spawn_local(self.clone().look_for_newer_map()).detach();
+            glommio::spawn_local(self.clone().keep_history()).detach();
         }
     }
 
@@ -508,7 +511,9 @@ impl Driver {
         let pause = Duration::from_millis(self.config.raft.tick_ms) / 2;
         let (mut was_full, mut was_ample) = (false, false);
         loop {
+            let due = Instant::now() + pause;
             glommio::timer::sleep(pause).await;
+            self.load.borrow_mut().event_loop.record(due.elapsed());
             let is_full = self.space.is_full();
             if std::mem::replace(&mut was_full, is_full) != is_full {
                 self.inbox.push(Event::DiskFull(is_full));

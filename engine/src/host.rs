@@ -43,6 +43,8 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 use thiserror::Error;
 
+pub(crate) use cgroup::throttled_us;
+
 /// Reasons why a node cannot run on this host.
 #[derive(Debug, Error)]
 pub enum HostError {
@@ -219,6 +221,29 @@ pub fn resident_bytes() -> u64 {
     let text = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages: u64 = text.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
     pages * 4096
+}
+
+/// Returns the CPU time of this process in user mode and in the kernel, in microseconds.
+pub(crate) fn cpu_us() -> (u64, u64) {
+    usage_us(libc::RUSAGE_SELF)
+}
+
+/// Like [`cpu_us`], for the calling thread.
+pub(crate) fn thread_cpu_us() -> (u64, u64) {
+    usage_us(libc::RUSAGE_THREAD)
+}
+
+fn usage_us(of: libc::c_int) -> (u64, u64) {
+    // SAFETY: getrusage(2) fills the given structure, for which zeroes are valid initial values.
+    let usage = unsafe {
+        let mut usage: libc::rusage = std::mem::zeroed();
+        libc::getrusage(of, &raw mut usage);
+        usage
+    };
+    let us = |time: libc::timeval| {
+        u64::try_from(time.tv_sec).unwrap_or(0) * 1_000_000 + u64::try_from(time.tv_usec).unwrap_or(0)
+    };
+    (us(usage.ru_utime), us(usage.ru_stime))
 }
 
 #[cfg(test)]

@@ -36,6 +36,7 @@ mod operators;
 mod oracle;
 mod perform;
 mod plan;
+mod probes;
 mod queues;
 mod reads;
 mod rng;

@@ -64,6 +64,8 @@ fn every_route_matches_the_openapi_document() {
     assert_eq!(deleted, json!({ "deleted": false }));
     expect(&checked.request(&mut http, "GET", "/v1/cluster", &[], b""), 200, "\"cluster\":\"tested\"");
     expect(&checked.request(&mut http, "GET", "/v1/hot-keys", &[], b""), 200, "\"hidden\":0");
+    expect(&checked.request(&mut http, "GET", "/v1/overview?seconds=300", &[], b""), 200, "\"history\"");
+    expect(&checked.request(&mut http, "GET", "/v1/overview?seconds=301", &[], b""), 400, "from 0 to 300");
     expect(&checked.request(&mut http, "GET", "/health", &[], b""), 200, "\"node\":2");
     expect(&checked.request(&mut http, "GET", "/status", &[], b""), 200, "\"cores\"");
     expect(&checked.request(&mut http, "GET", "/", &[], b""), 200, "<!doctype html>");

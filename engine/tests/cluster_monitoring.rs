@@ -19,7 +19,7 @@ use serde_json::Value;
 
 use crate::client::Http;
 use crate::harness::{
-    Cluster, Load, LoadConfig, MIB, Redis, Secured, Settings, SmallDisk, Strace, key_in, until,
+    Cluster, Load, LoadConfig, MIB, Redis, Relay, Secured, Settings, SmallDisk, Strace, key_in, until,
 };
 use browser::Browser;
 use prometheus::Prometheus;
@@ -203,6 +203,7 @@ fn has_figures(
 fn status_page_shows_the_cluster() {
     const NAME: &str = "<b id=injected>shop</b> & co";
     const KEY: &str = "<img/id=injected/src=x/onerror=alert(1)>&amp;";
+    const REVERSED: &str = "invoice\u{202e}fdp.exe";
     let Some(program) = find_program("chromium") else { return };
     let mut cluster = Cluster::prepare(Settings { shards: 2, ..Settings::default() });
     for node in cluster.nodes() {
@@ -216,10 +217,12 @@ fn status_page_shows_the_cluster() {
         let response = Http::try_connect(address, SOON).and_then(|mut http| http.try_get("/"));
         if response.as_ref().is_ok_and(|it| it.status == 200) { Ok(()) } else { Err(format!("{response:?}")) }
     });
-    let mut page = Browser::open(&program, &format!("http://{address}/"));
+    // As through `ssh -L`: the page has another origin than the nodes, which would not let it read their answers.
+    let forwarded = Relay::before(address);
+    let mut page = Browser::open(&program, &format!("http://{}/", forwarded.address));
     let load = light_load(&cluster);
     let mut redis = Redis::connect(cluster.node(1).resp);
-    let reads = vec![format!("GET {KEY}"); 100];
+    let reads = Vec::from_iter([KEY, REVERSED].repeat(50).into_iter().map(|key| format!("GET {key}")));
     let reads = Vec::from_iter(reads.iter().map(String::as_str));
     until("the page to show the load", SOON, || {
         redis.send(&reads);
@@ -229,8 +232,10 @@ fn status_page_shows_the_cluster() {
         has_figures(&mut page, ("shards", "requests/s"), 2, &["", "k"])?;
         has_figures(&mut page, ("nodes", "free disk"), 3, &["MiB", "GiB", "TiB"])?;
         has_figures(&mut page, ("clients", "p99"), 3, &["µs", "ms", "s"])?;
+        has_figures(&mut page, ("cpu", "loop delay, p99"), 3, &["µs", "ms", "s"])?;
         let keys = page.column("hotkeys", "key");
-        keys.iter().any(|key| key == KEY).then_some(()).ok_or(format!("the busiest keys are {keys:?}"))
+        let has_keys = [KEY, r"invoice\u{202e}fdp.exe"].iter().all(|key| keys.iter().any(|it| it == key));
+        has_keys.then_some(()).ok_or(format!("the busiest keys are {keys:?}"))
     });
     load.finish();
     assert_eq!(page.column("shards", "slots")[1..], ["0–8191", "8192–16383"]);
@@ -245,4 +250,30 @@ fn status_page_shows_the_cluster() {
         is_shown.then_some(()).ok_or(format!("{alerts}: {states:?}"))
     });
     assert!(page.exceptions.is_empty(), "{:?}", page.exceptions);
+}
+
+#[test]
+fn overview_shows_the_keys_of_other_nodes_only_to_users_who_may_list_them() {
+    let cluster = Cluster::start(Settings { shards: 2, engine: "memory", ..Settings::default() });
+    let leader = cluster.wait_until_all_shards_have_leaders()[&1];
+    let key = String::from_utf8(key_in(&cluster.map(), 1, "secret").to_vec()).expect("text");
+    let other = cluster.node(leader % 3 + 1);
+    let mut redis = Redis::connect(other.resp);
+    for rules in ["monitor ~* +metrics", "owner ~* +metrics +scan"] {
+        assert_eq!(redis.ask(&format!("ACL SETUSER {rules} on >password")), net::resp::Value::OK);
+    }
+    let mut http = Http::try_connect(other.http, SOON).expect("the node serves");
+    let mut overview = |user: &str| {
+        redis.ask_all(&[format!("INCR {key}").as_str(); 20]);
+        let login = format!("Bearer {user}:password");
+        let answer =
+            http.request("GET", "/v1/overview?seconds=300", &[("authorization", login.as_str())], b"");
+        String::from_utf8_lossy(&answer.body).into_owned()
+    };
+    until("the key, and the requests from before", SOON, || {
+        let seen = overview("owner");
+        if seen.contains(&key) && seen.contains("request redis write") { Ok(()) } else { Err(seen) }
+    });
+    let seen = overview("monitor");
+    assert!(!seen.contains(&key) && seen.contains("\"hidden\":1"), "{seen}");
 }

@@ -66,8 +66,8 @@ fn the_status_page_shows_no_markup_from_other_nodes() {
     assert!(policy.contains("script-src 'self';"), "{policy}");
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/http/status_page.js");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/src/frontends/http/page.js");
-    let [own, other] = [1, 2].map(|node| cluster.node(node).http.to_string());
-    let run = Command::new("node").args([folder, script, &own, &other]).output().expect("node (tools/setup)");
+    let own = cluster.node(1).http.to_string();
+    let run = Command::new("node").args([folder, script, &own, "2"]).output().expect("node (tools/setup)");
     let (shown, errors) = (String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
     assert!(run.status.success(), "{errors}");
     assert!(

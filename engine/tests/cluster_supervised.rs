@@ -92,13 +92,13 @@ fn a_node_that_waits_for_its_peers_is_healthy_but_not_ready() {
 
 #[test]
 fn a_shard_without_a_leader_does_not_make_nodes_unready() {
-    let settings = Settings { nodes: 4, shards: 8, replicas: 2, engine: "memory", ..Settings::default() };
+    let settings = Settings { nodes: 5, shards: 5, replicas: 2, engine: "memory", ..Settings::default() };
     let mut cluster = Cluster::prepare(settings);
     cluster.start_all();
     for node in cluster.nodes() {
         wait_for(node.http, "/ready", 200, "\"shards_without_leader\":[]");
     }
-    // The shards of this node have one replica left, on one of the other nodes, and so no majority.
+    // The two shards of this node have one replica left, on one of the other nodes, and so no majority.
     cluster.node_mut(4).kill();
     let others: Vec<SocketAddr> = cluster.nodes()[..3].iter().map(|node| node.http).collect();
     until("a node to miss a leader", SOON, || {

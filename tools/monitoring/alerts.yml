@@ -146,6 +146,14 @@ groups:
           summary: Node {{ $labels.instance }} writes its log slowly.
           runbook: docs/monitoring.md#ringkvdiskslow
 
+      - alert: RingKVLacksCPU
+        expr: max without (core) (histogram_quantile(0.99, rate(ringkv_loop_delay_seconds_bucket[2m]))) > 0.25
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The event loops of node {{ $labels.instance }} run late.
+          runbook: docs/monitoring.md#ringkvlackscpu
+
       - alert: RingKVStorageStalled
         expr: max without (shard) (avg_over_time(ringkv_store_write_stopped[2m])) > 0.25
         for: 5m

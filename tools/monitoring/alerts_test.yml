@@ -240,6 +240,24 @@ tests:
 
   - interval: 1m
     input_series:
+      # Many long delays; a few.
+      - { series: 'ringkv_loop_delay_seconds_bucket{instance="a", core="1", le="0.1"}', values: 0+950x15 }
+      - { series: 'ringkv_loop_delay_seconds_bucket{instance="a", core="1", le="4"}', values: 0+1000x15 }
+      - { series: 'ringkv_loop_delay_seconds_bucket{instance="a", core="1", le="+Inf"}', values: 0+1000x15 }
+      - { series: 'ringkv_loop_delay_seconds_bucket{instance="b", core="0", le="0.1"}', values: 0+999x15 }
+      - { series: 'ringkv_loop_delay_seconds_bucket{instance="b", core="0", le="4"}', values: 0+1000x15 }
+      - { series: 'ringkv_loop_delay_seconds_bucket{instance="b", core="0", le="+Inf"}', values: 0+1000x15 }
+    alert_rule_test:
+      - alertname: RingKVLacksCPU
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a }
+            exp_annotations:
+              summary: The event loops of node a run late.
+              runbook: docs/monitoring.md#ringkvlackscpu
+
+  - interval: 1m
+    input_series:
       - { series: 'ringkv_store_write_stopped{instance="a", shard="1"}', values: 1 0 1 1 0 1 1 0 1 }
       - { series: 'ringkv_store_write_stopped{instance="b", shard="1"}', values: 0x6 1 0 }
     alert_rule_test:

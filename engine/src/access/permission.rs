@@ -116,13 +116,23 @@ pub(super) fn exists(name: &str) -> bool {
     is_own || is_of_module || FOREIGN_NAMES.split_whitespace().any(|foreign| foreign == name)
 }
 
+/// The command with which a node asks another one for what its status page shows.
+pub(crate) const OVERVIEW: &[u8] = b"RINGKV.OVERVIEW";
+
+/// Returns the argument of a program that consists of [`OVERVIEW`].
+pub(crate) fn overview_seconds(program: &Program) -> Option<u32> {
+    let [command] = &program.commands[..] else { return None };
+    let [name, seconds] = &command.args[..] else { return None };
+    str::from_utf8((name == OVERVIEW).then_some(seconds)?).ok()?.parse().ok()
+}
+
 /// Checks the commands of a program that are not for clients, whatever their user may do.
 pub(super) fn check_internal(program: &Program, is_node: bool) -> Checked {
     let names = program.commands.iter().filter_map(|command| command.args.first());
     names.filter(|name| name.len() > "ringkv.".len() && name[6] == b'.').try_for_each(|name| {
         let is = |internal: &&str| name.eq_ignore_ascii_case(internal.as_bytes());
         // Only a leader adds the first one, when it has run a script.
-        let refused = ["ringkv.scripted", "ringkv.messages", "ringkv.subscribers"];
+        let refused = ["ringkv.scripted", "ringkv.messages", "ringkv.subscribers", "ringkv.overview"];
         refused
             .into_iter()
             .take(if is_node { 1 } else { refused.len() })
@@ -218,6 +228,7 @@ impl User {
             Op::Write { mutations, .. } => {
                 mutations.iter().try_for_each(|it| self.check_mutation(it, database))
             }
+            Op::Execute { program, .. } if overview_seconds(program).is_some() => self.check(METRICS),
             Op::Execute { program, .. } => self.check_program(program),
             // Every client needs the map to route its requests.
             Op::ClusterMap => Ok(()),

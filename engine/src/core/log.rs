@@ -27,6 +27,8 @@ const IDLE_BYTES_MAX: u64 = 16 << 10;
 /// Time after a restart in which the log does not count as idle. It writes nothing until there are leaders, but replays
 /// and elections need the disk, and the load is about to return.
 const RESTART_PAUSE: Nanos = Nanos::from_millis(10_000);
+/// Number of stalls that are remembered. A write that outlasts more of them is slow in any case.
+const STALLS_MAX: usize = 64;
 
 /// The log of one core.
 pub(super) struct Log {
@@ -41,6 +43,8 @@ pub(super) struct Log {
     watch: WriteWatch,
     /// True if writes were slow, or the log could not grow, at the last check.
     pub is_slow: bool,
+    /// True if that was so even without the time in which the core did not run.
+    pub is_disk_slow: bool,
     /// True if no further segment can be created.
     pub is_confined: bool,
     /// Time of the next segment task after a failure.
@@ -74,6 +78,7 @@ impl Log {
             sealed: Lsn::default(),
             watch: WriteWatch::default(),
             is_slow: false,
+            is_disk_slow: false,
             is_confined: false,
             segments_due: Nanos::ZERO,
             accepted_bytes: 0,
@@ -110,7 +115,15 @@ impl Log {
         }
     }
 
-    /// Notes that a batch is on disk. Returns the time at which its write began.
+    /// Notes that the core has not run for `length`, until `now`. It cannot know when writes ended meanwhile.
+    pub fn note_stall(&mut self, length: Nanos, now: Nanos) {
+        if self.watch.stalls.len() == STALLS_MAX {
+            self.watch.stalls.pop_front();
+        }
+        self.watch.stalls.push_back((now, length));
+    }
+
+    /// Notes that a batch is on disk. Returns the time that the disk took.
     pub fn on_written(&mut self, batch: BatchId, now: Nanos) -> Option<Nanos> {
         self.wal.borrow_mut().on_written(batch);
         self.watch.end(batch, now)
@@ -190,30 +203,41 @@ impl Log {
         // A disk may complete each write in time, and still fall further and further behind. On a full disk, records wait
         // for another reason.
         let oldest = self.unflushed.front().filter(|_| !self.is_confined && self.watch.stuck_since.is_none());
-        let backlog = oldest.map_or(Nanos::ZERO, |(_, waiting)| now.since(waiting.since));
+        let waiting_since = oldest.map(|(_, waiting)| waiting.since);
+        let backlog = waiting_since.map_or(Nanos::ZERO, |since| now.since(since));
         let (slowest, stuck) = (self.watch.slowest(now).max(backlog), self.watch.stuck_for(now));
         let over = |time: Nanos| limit > Nanos::ZERO && time >= limit;
         let found = Slowness { is_slow: over(slowest), is_stuck: over(stuck) };
         let was_slow = replace(&mut self.is_slow, found.is_slow || found.is_stuck);
-        if self.is_slow && !was_slow {
-            let millis = slowest.max(stuck).0 / 1_000_000;
-            match found.is_stuck {
-                true if !self.is_confined => tracing::warn!(
-                    millis,
-                    "creating a log segment is slow; transferring leaderships to other nodes; check the disk of the log"
-                ),
-                true => tracing::error!(
-                    millis,
-                    "the log cannot grow because its disk is full; transferring leaderships to other nodes; free space \
-                     on the disk of the log"
-                ),
-                false => tracing::warn!(
-                    millis,
-                    "writes to the log are slow; transferring leaderships to other nodes; check the disk of the log"
-                ),
-            }
+        let is_disk_slow = over(self.watch.slowest_of_disk(waiting_since, now)) && self.is_slow;
+        let was_disk_slow = replace(&mut self.is_disk_slow, is_disk_slow);
+        if (self.is_slow && !was_slow) || (is_disk_slow && !was_disk_slow) {
+            self.warn(found, slowest.max(stuck).0 / 1_000_000);
         }
         found
+    }
+
+    fn warn(&self, found: Slowness, millis: u64) {
+        match found.is_stuck {
+            true if self.is_confined => tracing::error!(
+                millis,
+                "the log cannot grow because its disk is full; transferring leaderships to other nodes; free space \
+                 on the disk of the log"
+            ),
+            _ if !self.is_disk_slow => tracing::warn!(
+                millis,
+                "writes wait because this core did not run; transferring leaderships to other nodes; check the free \
+                 CPU time of the host, the CPU limit of the process, and swapping"
+            ),
+            true => tracing::warn!(
+                millis,
+                "creating a log segment is slow; transferring leaderships to other nodes; check the disk of the log"
+            ),
+            false => tracing::warn!(
+                millis,
+                "writes to the log are slow; transferring leaderships to other nodes; check the disk of the log"
+            ),
+        }
     }
 
     // ---- Full disks ----------------------------------------------------------------------------------------------
@@ -274,6 +298,10 @@ struct WriteWatch {
     under_way: VecDeque<(BatchId, Nanos)>,
     /// The longest write that completed since the last check.
     slowest: Nanos,
+    /// The same without the stalls.
+    slowest_of_disk: Nanos,
+    /// The latest times in which the core did not run, oldest first: their end and length.
+    stalls: VecDeque<(Nanos, Nanos)>,
     /// Start of the time for which the log has had no segment to write to.
     stuck_since: Option<Nanos>,
 }
@@ -283,13 +311,30 @@ impl WriteWatch {
         self.under_way.push_back((batch, now));
     }
 
-    /// Removes a write, and returns its start time.
+    /// Removes a write, and returns the time that the disk took.
     fn end(&mut self, batch: BatchId, now: Nanos) -> Option<Nanos> {
         // Batches complete nearly in order, so this checks only the first few.
         let position = self.under_way.iter().position(|(id, _)| *id == batch)?;
         let (_, begun) = self.under_way.remove(position)?;
         self.slowest = self.slowest.max(now.since(begun));
-        Some(begun)
+        let took = self.without_stalls(begun, now);
+        self.slowest_of_disk = self.slowest_of_disk.max(took);
+        Some(took)
+    }
+
+    /// Returns the time since `begun` in which the core has run.
+    fn without_stalls(&self, begun: Nanos, now: Nanos) -> Nanos {
+        let stalls = self.stalls.iter().rev().take_while(|(end, _)| *end > begun);
+        stalls.fold(now.since(begun), |rest, (_, length)| rest.since(*length))
+    }
+
+    /// Returns the longest wait for the disk since the last check, without the stalls. `waiting_since` is the start of the
+    /// oldest wait for a record.
+    fn slowest_of_disk(&mut self, waiting_since: Option<Nanos>, now: Nanos) -> Nanos {
+        let starts = [waiting_since, self.under_way.front().map(|(_, begun)| *begun), self.stuck_since];
+        let waiting =
+            starts.into_iter().flatten().min().map_or(Nanos::ZERO, |at| self.without_stalls(at, now));
+        take(&mut self.slowest_of_disk).max(waiting)
     }
 
     /// Notes whether the log has a segment to write to.

@@ -89,6 +89,11 @@ impl MapSync {
         }
     }
 
+    /// Returns the last epoch that a node has reported; 0 if there was none.
+    pub fn epoch_of(&self, node: u64) -> u64 {
+        self.reports.get(&node).map_or(0, |report| report.epoch)
+    }
+
     /// Notes the epoch that a node has reported.
     fn note_epoch(&mut self, node: u64, epoch: u64) {
         let report = self.reports.entry(node).or_default();
@@ -160,8 +165,7 @@ impl Core {
             self.shards.wake(shard, self.now);
         }
         // Reports may have arrived for shards that this core did not know before.
-        let known: Vec<ShardReport> = self.shard_reports.reports.values().cloned().collect();
-        known.iter().for_each(|report| self.note_report(report));
+        self.shards.numbers().for_each(|shard| self.follow_group(shard));
         self.publish_map(MapNews::Whole(map.clone()));
     }
 
@@ -226,9 +230,7 @@ impl Core {
                 self.follow_membership(shard);
                 self.shards.wake(shard, self.now);
             }
-            if let Some(report) = self.shard_reports.reports.get(&shard).cloned() {
-                self.note_report(&report);
-            }
+            self.follow_group(shard);
         }
     }
 

@@ -33,9 +33,8 @@ impl Core {
         replica.slots = replica.slots.or(listed);
         replica.follow_membership(placed(&self.map, shard));
         self.shard_reports.due |= replica.raft.is_leader();
-        let members = replica.members.nodes();
         self.follow_priority(shard);
-        self.list_replicas(shard, &members);
+        self.follow_group(shard);
         self.siblings.need_status = true;
     }
 

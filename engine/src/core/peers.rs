@@ -229,6 +229,14 @@ impl Peers {
         Some((link.heard, link.silent))
     }
 
+    /// True if no core of a node sends its signs of life any more.
+    pub fn is_silent(&self, node: u64) -> bool {
+        let Some((_, cores, first)) = self.nodes.iter().find(|(id, ..)| *id == node) else { return true };
+        let mut watched =
+            self.links[*first..first + usize_of(*cores)].iter().filter(|link| link.shares_shards);
+        watched.next().is_some_and(|link| link.silent) && watched.all(|link| link.silent)
+    }
+
     /// Extends the time limits of all other cores by a pause of this core, during which it could not hear
     /// them.
     pub fn excuse(&mut self, pause: Nanos) {

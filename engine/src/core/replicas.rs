@@ -176,6 +176,7 @@ impl Core {
         if let Some(info) = self.map.shards.get_mut(usize_of(shard)) {
             info.replicas.retain(|replica| replica.node != node);
         }
+        self.follow_group(shard);
         self.siblings.need_status = true;
         if self.lost.contains(&shard) {
             self.forget_lost(shard);

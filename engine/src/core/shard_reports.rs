@@ -15,9 +15,12 @@ use raft::{Index, Nanos};
 
 use super::replica::Replica;
 use super::{Core, Effect, usize_of};
+use crate::cluster::replica_id;
 
 /// Time after which an unchanged report is repeated, because messages may be lost.
 pub(super) const REPORT_PAUSE: Nanos = Nanos::from_millis(10_000);
+/// Number of entries by which a voter may lag before its leader reports more often.
+const BEHIND_MAX: u64 = 1024;
 /// Time after which a report that its leader has not repeated is replaced by any other.
 const REPORT_LASTS: Nanos = Nanos::from_millis(35_000);
 /// Shards beyond those in the map that may be reported: they are new children of splits.
@@ -39,6 +42,26 @@ pub(super) struct ShardReports {
     next: Nanos,
     /// By shard: the end of the log at the start of the process, for replicas that have not applied that much yet.
     replaying: BTreeMap<u32, Index>,
+}
+
+/// What this node's replica of a shard knows of its group.
+pub(super) struct Own {
+    /// The leading node; 0: none.
+    leader: u64,
+    /// The term and the commit index.
+    pub position: (u64, u64),
+    pub applied: u64,
+    pub is_voter: bool,
+    members: Vec<u64>,
+}
+
+impl Own {
+    /// True if the replica, which is on `node`, knows better than a report. One that is not added yet, or was removed,
+    /// hears from no leader.
+    fn outweighs(&self, report: &ShardReport, node: u64) -> bool {
+        let takes_part = self.is_voter && report.voters.contains(&node);
+        takes_part || (self.leader != 0 && self.position > (report.term, report.index))
+    }
 }
 
 impl ShardReports {
@@ -95,27 +118,53 @@ impl Core {
         if new.is_empty() {
             return;
         }
-        new.iter().for_each(|report| self.note_report(report));
+        new.iter().for_each(|report| self.follow_group(report.shard));
         self.note_reports();
         if self.config.core == 0 && self.config.cores > 1 {
             self.effects.push(Effect::Report(new));
         }
     }
 
-    /// Updates the leader and the members of a shard from a report, unless a replica of this node knows
-    /// better.
-    pub(super) fn note_report(&mut self, report: &ShardReport) {
-        let shard = report.shard;
-        let Some(info) = self.map.shards.get(usize_of(shard)) else { return };
-        let here = self.shards.get(shard).is_some();
-        if here || (info.replica_on(self.config.node).is_some() && report.voters.contains(&self.config.node))
-        {
+    /// Updates the leader and the members of a shard: from this node's replica if it takes part in the group, and
+    /// otherwise from the leader's report. Call it whenever one of the two has changed.
+    pub(super) fn follow_group(&mut self, shard: u32) {
+        if !self.shards.numbers().contains(&shard) {
             return;
         }
-        self.shards.set_leader(shard, report.leader);
-        let members: Vec<u64> = report.voters.iter().chain(&report.learners).copied().collect();
+        let node = self.config.node;
+        let (leader, members) = match (self.own_replica(shard), self.shard_reports.reports.get(&shard)) {
+            (Some(own), None) => (own.leader, own.members),
+            (Some(own), Some(report)) if own.outweighs(report, node) => (own.leader, own.members),
+            // This node's own report is outdated if its replica does not confirm it.
+            (_, Some(report)) => (
+                if report.leader == node { 0 } else { report.leader },
+                report.voters.iter().chain(&report.learners).copied().collect(),
+            ),
+            (None, None) => return,
+        };
+        self.shards.set_leader(shard, leader);
         self.list_replicas(shard, &members);
-        self.siblings.need_status = true;
+    }
+
+    pub(super) fn own_replica(&self, shard: u32) -> Option<Own> {
+        if let Some(replica @ Replica { raft, .. }) = self.shards.get(shard) {
+            return Some(Own {
+                leader: raft.leader().map_or(0, |leader| replica_id::node_of(leader.0)),
+                position: (raft.term().0, raft.committed().0),
+                applied: raft.applied().0,
+                is_voter: replica.is_voter(),
+                members: replica.members.nodes(),
+            });
+        }
+        let (status, is_voter) = self.siblings.shard(shard, self.config.cores)?;
+        let position = (status.term, status.committed);
+        Some(Own {
+            leader: status.leader,
+            position,
+            applied: status.applied,
+            is_voter,
+            members: status.members.clone(),
+        })
     }
 
     /// Sends the map epoch to a newly connected node, and reports to all: earlier messages to it may be lost.
@@ -145,18 +194,31 @@ impl Core {
         });
     }
 
+    /// True if a voter of a group that this core leads is running, but lags. Its node may be starting, and must not take an
+    /// old report for the present state.
+    fn has_lagging_voter(&self) -> bool {
+        self.shards.awake().into_iter().map(|shard| self.shards.replica(shard)).any(|replica| {
+            let mut voters =
+                replica.raft.peers().filter(|peer| replica.members.conf.voters.contains(&peer.node));
+            voters.any(|peer| peer.active && !replica.is_healthy(peer.node, BEHIND_MAX))
+        })
+    }
+
     /// Reports the groups that this core leads, at once after a change, and otherwise at regular intervals.
     pub(super) fn tick_reports(&mut self) {
         self.ask_if_behind();
         self.follow_replay();
+        if self.clocks.every(self.config.raft.election_ticks) && self.has_lagging_voter() {
+            self.shard_reports.due = true;
+        }
         if !self.shard_reports.due && self.now < self.shard_reports.next {
             return;
         }
         if self.now >= self.shard_reports.next {
             self.send_epoch_to_all();
+            self.shard_reports.next = self.now.saturating_add(REPORT_PAUSE);
         }
         self.shard_reports.due = false;
-        self.shard_reports.next = self.now.saturating_add(REPORT_PAUSE);
         let replaying = &self.shard_reports.replaying;
         let led =
             self.shards.hosted().filter(|it| it.raft.is_leader() && !replaying.contains_key(&it.id.shard));

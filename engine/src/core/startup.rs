@@ -2,32 +2,45 @@
 //!
 //! The reports of leaders are the measure. A leader reports only when it has replayed its log, and its report has the
 //! voters and a commit index. The start ends once: replicas that the node gets later, or that fall behind later, do not
-//! take it out of service.
+//! take it out of service. So it must not end in a moment at which the node hears no leader.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use net::map::ShardInfo;
 use net::peer::ShardReport;
 use raft::Nanos;
 
-use super::Core;
+use super::{Core, usize_of};
+use crate::cluster::level::Level;
 
-/// Election timeouts for which a shard without a leader delays the start, counted from the first report of any leader.
-/// After that, the shard has probably lost its majority, and the others must not wait for it.
+/// Election timeouts for which a shard without a leader delays the start, counted while the node reaches most other shards.
+/// After that, the shard has probably lost its majority, and the others must not wait for it. The wait for the feature
+/// level has the same limit.
 const ELECTION_TIMEOUTS: u32 = 10;
 
 /// The progress of the node's start, as one core sees it.
 pub(super) struct Startup {
     /// What the node waits for; `None` once the start has ended.
     pub pending: Option<Pending>,
-    /// Time at which the first leader reported.
-    first_report_at: Option<Nanos>,
+    /// By shard: the time since which it has had no reachable leader.
+    leaderless_since: BTreeMap<u32, Nanos>,
+    /// The feature level of the map at the first tick.
+    first_level: Option<Level>,
+    /// The first epoch that this core saw with a higher level.
+    raised_epoch: Option<u64>,
+    /// Time since which only the feature level has been missing.
+    level_awaited_since: Option<Nanos>,
 }
 
 impl Default for Startup {
     fn default() -> Startup {
-        Startup { pending: Some(Pending::Election(0)), first_report_at: None }
+        Startup {
+            pending: Some(Pending::Election(0)),
+            leaderless_since: BTreeMap::new(),
+            first_level: None,
+            raised_epoch: None,
+            level_awaited_since: None,
+        }
     }
 }
 
@@ -42,6 +55,8 @@ pub(super) enum Pending {
     Replay(u32),
     /// The shard has no leader.
     Election(u32),
+    /// The feature level is about to rise. Until then, the nodes refuse the commands of the new level.
+    Level,
 }
 
 impl fmt::Display for Pending {
@@ -51,6 +66,7 @@ impl fmt::Display for Pending {
             Pending::Apply(shard) => write!(f, "the node is still applying the log of shard {shard}"),
             Pending::Replay(shard) => write!(f, "the leader of shard {shard} is still applying its log"),
             Pending::Election(shard) => write!(f, "shard {shard} has not elected a leader yet"),
+            Pending::Level => write!(f, "the cluster is still raising its feature level"),
         }
     }
 }
@@ -60,20 +76,24 @@ impl fmt::Display for Pending {
 struct Evidence<'a> {
     report: Option<&'a ShardReport>,
     has_leader: bool,
-    /// The applied index of this node's replica, if that is a voter.
-    voter_applied: Option<u64>,
+    /// The term and the applied index of this node's replica, if that is a voter.
+    voter: Option<(u64, u64)>,
 }
 
 impl Evidence<'_> {
-    fn pending(self, shard: &ShardInfo, node: u64) -> Option<Pending> {
+    fn pending(self, shard: u32, node: u64) -> Option<Pending> {
         // Without a report, the shard has no leader that could give the node a vote.
         let is_needed = self.report.is_some_and(|report| report.voters.contains(&node));
-        match (self.report, self.voter_applied) {
-            (_, None) if is_needed => Some(Pending::Vote(shard.id)),
-            _ if !self.has_leader => Some(Pending::Election(shard.id)),
-            (None, _) => Some(Pending::Replay(shard.id)),
-            (Some(report), Some(applied)) if is_needed && applied < report.index => {
-                Some(Pending::Apply(shard.id))
+        match (self.report, self.voter) {
+            (_, None) if is_needed => Some(Pending::Vote(shard)),
+            _ if !self.has_leader => Some(Pending::Election(shard)),
+            (None, _) => Some(Pending::Replay(shard)),
+            // The report is that of an earlier leader.
+            (Some(report), Some((term, _))) if is_needed && report.term < term => {
+                Some(Pending::Replay(shard))
+            }
+            (Some(report), Some((_, applied))) if is_needed && applied < report.index => {
+                Some(Pending::Apply(shard))
             }
             _ => None,
         }
@@ -83,33 +103,69 @@ impl Evidence<'_> {
 impl Core {
     /// Checks what the node still waits for, until its start has ended.
     pub(super) fn tick_startup(&mut self) {
-        if self.startup.pending.is_none() || self.shard_reports.reports.is_empty() {
+        if self.startup.pending.is_none() {
             return;
+        }
+        if *self.startup.first_level.get_or_insert(self.map.level) < self.map.level {
+            self.startup.raised_epoch.get_or_insert(self.map.epoch);
         }
         // The other cores judge the whole node too.
         self.siblings.need_status = true;
-        let patience = self.config.raft.election_timeout().times(ELECTION_TIMEOUTS);
-        let elections_are_over =
-            self.now.since(*self.startup.first_report_at.get_or_insert(self.now)) >= patience;
-        let own = self.shards.hosted().map(|it| (it.id.shard, it.is_voter(), it.raft.applied().0));
-        let others = self.siblings.shards().map(|(it, votes)| (it.shard, votes, it.applied));
-        let voters: BTreeMap<u32, u64> = own
-            .chain(others)
-            .filter_map(|(shard, votes, applied)| votes.then_some((shard, applied)))
-            .collect();
-        let pending = self.map.shards.iter().filter_map(|shard| {
-            let evidence = Evidence {
-                report: self.shard_reports.reports.get(&shard.id),
-                has_leader: self.shards.leader(shard.id).is_some(),
-                voter_applied: voters.get(&shard.id).copied(),
-            };
-            evidence.pending(shard, self.config.node)
-        });
-        self.startup.pending =
-            pending.filter(|pending| !(elections_are_over && matches!(pending, Pending::Election(_)))).min();
+        if self.shard_reports.reports.is_empty() || self.siblings.heard() + 1 < usize_of(self.config.cores) {
+            return;
+        }
+        self.startup.pending = self.pending_shard().or_else(|| self.pending_level());
         if self.startup.pending.is_none() && self.config.core == 0 {
             tracing::info!("the node has caught up with the cluster");
         }
+    }
+
+    fn is_overdue(&self, since: Nanos) -> bool {
+        self.now.since(since) >= self.config.raft.election_timeout().times(ELECTION_TIMEOUTS)
+    }
+
+    fn pending_shard(&mut self) -> Option<Pending> {
+        let reach = self.reach(|_| true);
+        // A node that misses many leaders is probably cut off itself, and learns nothing about the shards meanwhile.
+        let before = std::mem::take(&mut self.startup.leaderless_since);
+        let is_in_contact = reach.obstacle().is_none();
+        let since = |shard: &u32| before.get(shard).copied().filter(|_| is_in_contact).unwrap_or(self.now);
+        let leaderless: BTreeMap<u32, Nanos> =
+            reach.unserved.iter().map(|shard| (*shard, since(shard))).collect();
+        let is_awaited = |shard: &u32| !leaderless.get(shard).is_some_and(|since| self.is_overdue(*since));
+        let pending = self.map.shards.iter().map(|shard| shard.id).filter(is_awaited).filter_map(|shard| {
+            let evidence = Evidence {
+                report: self.shard_reports.reports.get(&shard),
+                has_leader: !leaderless.contains_key(&shard),
+                voter: self
+                    .own_replica(shard)
+                    .filter(|own| own.is_voter)
+                    .map(|own| (own.position.0, own.applied)),
+            };
+            evidence.pending(shard, self.config.node)
+        });
+        let pending = pending.min();
+        self.startup.leaderless_since = leaderless;
+        pending
+    }
+
+    /// Waits for a rise of the feature level, and until the other nodes know of it. Only the first core has the evidence.
+    fn pending_level(&mut self) -> Option<Pending> {
+        if self.config.core != 0 {
+            return None;
+        }
+        let levels = self.levels();
+        // The founders of a new cluster may not all be connected yet.
+        let is_new = self.map.level.is_lowest() && levels.values().all(|level| !level.is_lowest());
+        let is_unknown_to = |node: &u64| {
+            let raised = self.startup.raised_epoch;
+            *node != self.config.node && raised.is_some_and(|epoch| self.map_sync.epoch_of(*node) < epoch)
+        };
+        if !is_new && self.next_level().is_none() && !levels.keys().any(is_unknown_to) {
+            return None;
+        }
+        let since = *self.startup.level_awaited_since.get_or_insert(self.now);
+        (!self.is_overdue(since)).then_some(Pending::Level)
     }
 }
 
@@ -119,7 +175,6 @@ mod tests {
 
     #[test]
     fn a_start_waits_for_what_the_shard_needs_of_the_node() {
-        let shard = ShardInfo { id: 5, ..ShardInfo::default() };
         let (voters, learners) = (vec![1, 2, 3], vec![4]);
         let report = ShardReport {
             shard: 5,
@@ -131,23 +186,20 @@ mod tests {
             joint: false,
             slots: None,
         };
-        let well = Evidence { report: Some(&report), has_leader: true, voter_applied: Some(90) };
+        let well = Evidence { report: Some(&report), has_leader: true, voter: Some((2, 90)) };
         let cases = [
             (3, well, None),
-            (3, Evidence { voter_applied: Some(89), ..well }, Some(Pending::Apply(5))),
-            (3, Evidence { voter_applied: None, ..well }, Some(Pending::Vote(5))),
-            (
-                3,
-                Evidence { report: None, has_leader: false, voter_applied: None },
-                Some(Pending::Election(5)),
-            ),
+            (3, Evidence { voter: Some((2, 89)), ..well }, Some(Pending::Apply(5))),
+            (3, Evidence { voter: Some((3, 90)), ..well }, Some(Pending::Replay(5))),
+            (3, Evidence { voter: None, ..well }, Some(Pending::Vote(5))),
+            (3, Evidence { report: None, has_leader: false, voter: None }, Some(Pending::Election(5))),
             (3, Evidence { report: None, ..well }, Some(Pending::Replay(5))),
             (3, Evidence { has_leader: false, ..well }, Some(Pending::Election(5))),
             // The shard moves to node 4, and does not need it yet.
-            (4, Evidence { voter_applied: None, ..well }, None),
+            (4, Evidence { voter: None, ..well }, None),
         ];
         for (number, (node, evidence, pending)) in cases.into_iter().enumerate() {
-            assert_eq!(evidence.pending(&shard, node), pending, "case {number}");
+            assert_eq!(evidence.pending(5, node), pending, "case {number}");
         }
     }
 }

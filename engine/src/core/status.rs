@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::replica::Replica;
 use super::{Core, Effect, ShardStatus, Stages, usize_of};
 use crate::cluster::level::Level;
+use crate::cluster::placement::core_of;
 
 /// Status of one core.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -28,7 +29,7 @@ pub struct CoreStatus {
     pub wal_disk_bytes: u64,
     /// Bytes that wait for the log.
     pub wal_queued_bytes: u64,
-    /// True if writes to the log take longer than the configuration allows for a leader.
+    /// True if the disk takes longer for writes to the log than the configuration allows for a leader.
     pub log_is_slow: bool,
     /// True if the node's disks are nearly full. If that is so on a majority, writes that add data are
     /// refused.
@@ -132,11 +133,16 @@ pub(super) struct Siblings {
 }
 
 impl Siblings {
-    /// Returns their replicas, and whether each is a voter.
-    pub fn shards(&self) -> impl Iterator<Item = (&ShardStatus, bool)> {
-        self.statuses
-            .values()
-            .flat_map(|(status, added)| status.shards.iter().map(move |it| (it, added.is_voter(it))))
+    /// Returns their replica of a shard, and whether it is a voter. `cores` is the number of cores of the node.
+    pub fn shard(&self, shard: u32, cores: u32) -> Option<(&ShardStatus, bool)> {
+        let (status, added) = self.statuses.get(&core_of(shard, cores))?;
+        let replica = &status.shards[status.shards.binary_search_by_key(&shard, |it| it.shard).ok()?];
+        Some((replica, added.is_voter(replica)))
+    }
+
+    /// Returns the number of those that have sent their status.
+    pub fn heard(&self) -> usize {
+        self.statuses.len()
     }
 }
 
@@ -210,7 +216,7 @@ impl Core {
             apply_queue_bytes: self.lane.queued_bytes,
             wal_disk_bytes: wal.disk_bytes(),
             wal_queued_bytes: wal.queued_bytes(),
-            log_is_slow: self.log.is_slow,
+            log_is_slow: self.log.is_disk_slow,
             disk_is_full: self.has_no_room(),
             clock_skew_ms: self.clocks.skew_ms(),
         }
@@ -256,14 +262,16 @@ impl Core {
     }
 
     pub(super) fn on_sibling(&mut self, status: CoreStatus) {
-        for shard in &status.shards {
-            self.shards.grow_to(usize_of(shard.shard) + 1);
-            self.shards.set_leader(shard.shard, shard.leader);
-            self.list_replicas(shard.shard, &shard.members);
-        }
+        let mut shards: BTreeSet<u32> = status.shards.iter().map(|it| it.shard).collect();
         let added = self.siblings.incoming.get_mut(&status.core).and_then(VecDeque::pop_front);
         let added = added.unwrap_or_else(|| AddedStatus::assumed(&status));
-        self.siblings.statuses.insert(status.core, (status, added));
+        if let Some((before, _)) = self.siblings.statuses.insert(status.core, (status, added)) {
+            shards.extend(before.shards.iter().map(|it| it.shard));
+        }
+        for shard in shards {
+            self.shards.grow_to(usize_of(shard) + 1);
+            self.follow_group(shard);
+        }
     }
 
     /// Returns the status of all cores of the node, in order; that of the siblings as last received.

@@ -18,6 +18,7 @@ mod operators;
 mod polls;
 mod programs;
 mod quiet;
+mod readiness;
 mod scripts;
 mod snapshots;
 mod split;

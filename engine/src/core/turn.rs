@@ -21,10 +21,9 @@ impl Core {
     /// ticks are not made up for, because the pause would look like a silent leader.
     pub(super) fn on_time(&mut self, now: Nanos, wall_ms: u64) {
         let pause = now.since(self.now);
-        // Messages that arrived during the pause are handled only after this, so the peers must not look
-        // silent.
-        if pause >= self.config.raft.election_timeout() {
-            self.peers.excuse(pause);
+        // A core that runs has two turns per tick.
+        if pause > self.config.raft.tick {
+            self.on_stall(pause, now);
         }
         self.now = self.now.max(now);
         // The two clocks are compared as they were read together, even if `now` is older than the time before.
@@ -61,6 +60,15 @@ impl Core {
         self.tick_status();
     }
 
+    /// Handles a time in which the core did not run. Neither the disk nor the other nodes are at fault.
+    fn on_stall(&mut self, length: Nanos, now: Nanos) {
+        self.log.note_stall(length, now);
+        // Messages that arrived meanwhile are handled only after this, so the peers must not look silent.
+        if length >= self.config.raft.election_timeout() {
+            self.peers.excuse(length);
+        }
+    }
+
     /// Sends the status of this core to the other cores of the node.
     fn tick_status(&mut self) {
         if self.config.cores > 1 && (self.siblings.need_status || self.clocks.every(STATUS_TICKS)) {
@@ -71,8 +79,8 @@ impl Core {
 
     /// Continues the work that waited for a batch of the log, which is now on disk.
     pub(super) fn on_wal_written(&mut self, batch: BatchId) {
-        if let Some(begun) = self.log.on_written(batch, self.now) {
-            self.stages.wal.record(begun, self.now);
+        if let Some(took) = self.log.on_written(batch, self.now) {
+            self.stages.wal.record(Nanos::ZERO, took);
         }
         self.counters.wal_batches += 1;
         while let Some(waiting) = self.log.pop_flushed() {
@@ -166,7 +174,7 @@ impl Core {
         self.send(shard, ready.messages);
         if let Some(soft_state) = ready.soft_state {
             let leader = soft_state.leader.map_or(0, |leader| replica_id::node_of(leader.0));
-            self.shards.set_leader(shard, leader);
+            self.follow_group(shard);
             self.siblings.need_status = true;
             self.shard_reports.due |= soft_state.role == Role::Leader;
             tracing::info!(shard, role = ?soft_state.role, term = soft_state.term.0, leader, "the Raft role of this replica changed");

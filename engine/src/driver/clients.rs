@@ -28,9 +28,8 @@ use self::long_polls::LongPolls;
 use super::client_memory::{Account, Budget, SCARCE_BYTES_MAX};
 use super::inbox::Inbox;
 use super::mesh::Mesh;
-use super::messages::Hub;
 use super::meter::{Meter, Operation, Reason, micros};
-use super::{BatchTime, Protocol};
+use super::{BatchTime, NodeState, Protocol};
 use crate::access::{Caller, Guard};
 use crate::cluster::placement::core_of;
 use crate::core::{ConnectionId, Event, Origin, ReadStart, is_long_poll};
@@ -66,7 +65,7 @@ pub(super) struct Clients {
     pub guard: Arc<Guard>,
     /// Latency and errors of this core's requests, on all ports.
     pub meter: Arc<Meter>,
-    messages: Arc<Hub>,
+    node: Arc<NodeState>,
     connection: ConnectionConfig,
     limits: Limits,
     inbox: Rc<Inbox>,
@@ -143,7 +142,7 @@ impl Clients {
             cores: mesh.cores(),
             guard,
             meter: mesh.node.meters.add(),
-            messages: mesh.node.messages.clone(),
+            node: mesh.node.clone(),
             connection,
             limits,
             inbox,
@@ -418,7 +417,8 @@ impl Clients {
             return self.refuse(client, request.id, operation, Refusal::Denied { why: denial.to_string() });
         }
         if let Op::Execute { program, .. } = &request.op
-            && let Some(answer) = self.messages.on_program(program)
+            && let Some(answer) =
+                self.node.messages.on_program(program).or_else(|| self.node.answer_overview(program))
         {
             return self.send(client, &Reply { id: request.id, result: Ok(answer) });
         }

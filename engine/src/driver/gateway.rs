@@ -38,7 +38,7 @@ use super::{BatchTime, Driver, Mesh, NodeState};
 use crate::access::Guard;
 use crate::cluster::level::Level;
 use crate::config::Config;
-use crate::core::{ConnectionId, CoreStatus, Event, Origin, ReadStart};
+use crate::core::{ConnectionId, CoreStatus, Event, Origin, Reach, ReadStart};
 use crate::store::StoreStats;
 use crate::width::u64_of;
 pub(crate) use call::Call;
@@ -235,9 +235,22 @@ impl Gateway {
         (space.data_free_bytes(), space.log_free_bytes(), space.reserve_bytes())
     }
 
-    /// Returns a copy of the cluster map, with the leaders that this node knows.
+    /// Returns a copy of the cluster map, with the leaders of the shards that this node reaches.
     pub fn map(&self) -> ClusterMap {
-        self.driver.core.borrow().map()
+        let (mut map, unserved) = (self.driver.core.borrow().map(), self.reach().unserved);
+        let lost = map.shards.iter_mut().filter(|shard| unserved.binary_search(&shard.id).is_ok());
+        lost.for_each(|shard| shard.leader = None);
+        map
+    }
+
+    /// Returns the part of the cluster that this core reaches.
+    pub fn reach(&self) -> Reach {
+        self.driver.core.borrow().reach(|node| self.is_linked(node))
+    }
+
+    /// True if the users of this node are current. Otherwise it answers only stale reads.
+    pub fn has_current_users(&self) -> bool {
+        self.driver.has_current_users()
     }
 
     /// Returns the epoch of the cluster map that this node uses.

@@ -12,6 +12,7 @@ use net::map::META_SHARD;
 use net::protocol::{Access, Op, ProgramCommand};
 
 use super::Driver;
+use super::cpu::Loop;
 use super::hot_keys::{HotKey, Sampler, busiest, per_second};
 use super::store_stats::Size;
 use crate::core::ShardLoad;
@@ -60,6 +61,8 @@ pub(super) struct Load {
     sampler: Sampler,
     /// By shard; they are read with the statistics of the storage engines.
     pub sizes: BTreeMap<u32, Size>,
+    /// The delays of the core's event loop.
+    pub event_loop: Loop,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -72,7 +75,13 @@ impl Load {
     /// Creates the counters; `now` is the time since the start of the process.
     pub fn new(now: Duration) -> Load {
         let earlier = VecDeque::from([(now, Vec::new())]);
-        Load { counts: Vec::new(), earlier, sampler: Sampler::new(now), sizes: BTreeMap::new() }
+        Load {
+            counts: Vec::new(),
+            earlier,
+            sampler: Sampler::new(now),
+            sizes: BTreeMap::new(),
+            event_loop: Loop::default(),
+        }
     }
 
     /// Counts a request for a shard that exists. Each command of a batch counts as a request.
@@ -163,6 +172,7 @@ impl Driver {
     /// Publishes the load of this core's shards at intervals.
     pub(super) async fn publish_load(self: Rc<Self>) {
         loop {
+            self.mesh.node.loops.publish(self.mesh.core, &self.load.borrow().event_loop);
             glommio::timer::sleep(INTERVAL).await;
             let shards = self.core.borrow().engines().into_iter().map(|(shard, _)| shard);
             let shards = shards.filter(|shard| *shard != META_SHARD);

@@ -6,9 +6,11 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use super::anonymous::Anonymous;
 use super::client_memory::ClientMemory;
+use super::cpu::Loops;
 use super::load::Loads;
 use super::messages::Hub;
 use super::meter::{Meter, PerCore};
+use super::overview::History;
 use crate::host::descriptors::Share;
 use crate::store::{RocksShared, ValueFileStats};
 
@@ -31,6 +33,10 @@ pub struct NodeState {
     pub(crate) meters: PerCore<Meter>,
     /// The load of the shards, and the busiest keys.
     pub(crate) loads: Loads,
+    /// The CPU time and the delays of the event loops.
+    pub(crate) loops: Loops,
+    /// The last minutes, for the status page.
+    pub(super) history: History,
     /// The subscriptions of all Redis connections.
     pub(crate) messages: Arc<Hub>,
     /// The texts of scripts and functions that this node has seen.

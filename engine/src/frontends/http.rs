@@ -36,7 +36,7 @@ pub(crate) mod socket;
 
 pub(crate) use health::obstacle;
 
-/// The status page. It loads data only from the nodes of the cluster.
+/// The status page. It loads data only from the node that serves it.
 pub const PAGE: &str = include_str!("http/page.html");
 /// The script of the status page.
 pub const PAGE_SCRIPT: &str = include_str!("http/page.js");

@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 /// The lowest limits of the process's groups and their ancestors. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,6 +53,48 @@ impl Limits {
     }
 }
 
+/// Returns the microseconds for which a CPU limit has stopped the process's group, or one of its ancestors.
+pub(crate) fn throttled_us() -> u64 {
+    static FILES: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
+        cpu_stat_files(
+            Path::new("/sys/fs/cgroup"),
+            &fs::read_to_string("/proc/self/cgroup").unwrap_or_default(),
+        )
+    });
+    throttled_us_in(&FILES)
+}
+
+/// Returns the statistics of the groups that can have a CPU limit.
+fn cpu_stat_files(root: &Path, groups: &str) -> Vec<PathBuf> {
+    let of_line = |line: &str| {
+        let [_, controllers, path] = line.splitn(3, ':').collect::<Vec<_>>()[..] else { return None };
+        let controller = controllers.split(',').find(|name| ["", "cpu"].contains(name))?;
+        Some(group_and_ancestors(&root.join(controller), path))
+    };
+    let has_limit =
+        |group: &PathBuf| ["cpu.max", "cpu.cfs_quota_us"].iter().any(|file| group.join(file).exists());
+    groups
+        .lines()
+        .filter_map(of_line)
+        .flatten()
+        .filter(has_limit)
+        .map(|group| group.join("cpu.stat"))
+        .collect()
+}
+
+fn throttled_us_in(files: &[PathBuf]) -> u64 {
+    let of_line = |line: &str| match line.split_once(' ')? {
+        ("throttled_usec", us) => us.parse::<u64>().ok(),
+        ("throttled_time", ns) => Some(ns.parse::<u64>().ok()? / 1000),
+        _ => None,
+    };
+    files
+        .iter()
+        .filter_map(|file| fs::read_to_string(file).ok()?.lines().find_map(of_line))
+        .max()
+        .unwrap_or(0)
+}
+
 /// Returns the directories of a group and its ancestors. A container may have only a part of the hierarchy at `mount`,
 /// although `path` begins at the top; then only an end of the path exists there.
 fn group_and_ancestors(mount: &Path, path: &str) -> Vec<PathBuf> {
@@ -65,15 +108,33 @@ fn group_and_ancestors(mount: &Path, path: &str) -> Vec<PathBuf> {
 mod tests {
     use super::*;
 
-    fn limits(groups: &str, files: &[(&str, &str)]) -> (Option<u64>, Option<u64>) {
+    fn hierarchy(files: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         for (name, text) in files {
             let path = root.path().join(name);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, format!("{text}\n")).unwrap();
         }
-        let limits = Limits::read_in(root.path(), groups);
+        root
+    }
+
+    fn limits(groups: &str, files: &[(&str, &str)]) -> (Option<u64>, Option<u64>) {
+        let limits = Limits::read_in(hierarchy(files).path(), groups);
         (limits.memory_bytes, limits.cpu_millis)
+    }
+
+    #[test]
+    fn throttling_is_found_in_both_versions() {
+        let root = hierarchy(&[
+            ("a/cpu.max", "50000 100000"),
+            ("a/cpu.stat", "nr_throttled 3\nthrottled_usec 7000"),
+            ("a/b/cpu.max", "max 100000"),
+            ("a/b/cpu.stat", "throttled_usec 0"),
+            ("cpu/cpu.cfs_quota_us", "50000"),
+            ("cpu/cpu.stat", "nr_throttled 3\nthrottled_time 9000000"),
+        ]);
+        let throttled = |groups| throttled_us_in(&cpu_stat_files(root.path(), groups));
+        assert_eq!(["0::/a/b\n", "3:cpu,cpuacct:/docker/abc\n", "0::/\n"].map(throttled), [7000, 9000, 0]);
     }
 
     #[test]

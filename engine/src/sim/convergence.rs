@@ -18,6 +18,17 @@ impl World {
     pub(super) fn converge(&mut self) -> Verdict {
         note!(self.now, 0, 0, "heal");
         self.heal()?;
+        self.recover()?;
+        if self.streams.crash.below(4) == 0 {
+            self.check_probes()?;
+            self.recover()?;
+        }
+        self.workload.check_history()?;
+        self.await_empty_bodies()?;
+        self.await_collection()
+    }
+
+    fn recover(&mut self) -> Verdict {
         let deadline = self.now + BOUND;
         self.workload.rest(true);
         self.queues.is_ending = true;
@@ -27,16 +38,13 @@ impl World {
             self.run_until(self.now + 250 * MS)?;
             let problem = self.find_problem();
             match problem {
-                None => break,
+                None => return Ok(()),
                 Some(detail) if self.now >= deadline => {
                     return violated("a repaired cluster recovers", detail);
                 }
                 Some(_) => {}
             }
         }
-        self.workload.check_history()?;
-        self.await_empty_bodies()?;
-        self.await_collection()
     }
 
     /// Waits until no node has more value files than an idle one may have.
@@ -94,7 +102,8 @@ impl World {
         if !self.queues.are_empty() {
             return Some("applications still have keys".to_owned());
         }
-        (0..self.oracle.shards()).find_map(|shard| self.problem_of_shard(shard)).or_else(|| self.misplaced())
+        let of_shard = (0..self.oracle.shards()).find_map(|shard| self.problem_of_shard(shard));
+        of_shard.or_else(|| self.misplaced()).or_else(|| self.wrong_probe())
     }
 
     fn problem_of_shard(&self, shard: u32) -> Option<String> {

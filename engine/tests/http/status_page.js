@@ -1,7 +1,7 @@
 // Runs the script of the status page without a browser, against a real node. Another node of the cluster sends markup in
 // every field of its status. Prints all markup that the page would show.
 //
-// usage: node status_page.js SCRIPT NODE LYING_NODE        (the nodes are HOST:PORT)
+// usage: node status_page.js SCRIPT HOST:PORT ID_OF_THE_LYING_NODE
 "use strict";
 const [script, node, liar] = process.argv.slice(2);
 const evil = `"'><img src=x onerror=alert(1)>`;
@@ -10,18 +10,17 @@ const element = () => ({ style: {}, innerHTML: "", textContent: "", addEventList
 globalThis.document = {
   getElementById: id => elements.get(id) || elements.set(id, element()).get(id),
 };
-globalThis.location = { protocol: "http:" };
 
 // Roles and terms stay, because the page shows most fields of leaders only. Ids select the row of a table.
-const lie = (key, value) => typeof value === "object" || ["role", "term", "shard", "core"].includes(key) ? value : evil;
+const lie = (key, value) => typeof value === "object" || ["role", "term", "shard", "core", "id"].includes(key) ? value : evil;
 const real = globalThis.fetch;
 globalThis.fetch = async (address, options) => {
   const url = new URL(address, `http://${node}`);
   const answer = await real(url, options);
-  if (url.host !== liar) return answer;
-  const text = await answer.text();
-  const told = url.pathname === "/status" ? JSON.stringify(JSON.parse(text, lie)) : text.replace(/="[^"]*"/g, `="${evil.slice(1)}"`);
-  return new Response(told, { status: answer.status });
+  if (url.pathname !== "/v1/overview") return answer;
+  const { nodes } = await answer.json();
+  const told = nodes.map(it => it.id === Number(liar) ? JSON.parse(JSON.stringify(it), lie) : it);
+  return new Response(JSON.stringify({ nodes: told }), { status: answer.status });
 };
 
 process.on("unhandledRejection", error => { console.error(error); process.exit(1); });

@@ -196,3 +196,24 @@ fn spare_segments_are_prepared_only_when_idle_and_with_ample_space() {
     cluster.pass(70_000);
     assert_eq!(spares(&mut cluster), config.pool_min);
 }
+
+#[test]
+fn the_disk_is_not_blamed_while_the_core_does_not_run() {
+    let mut cluster = Cluster::with(Settings { slow_write: Nanos::from_millis(300), ..Settings::default() });
+    cluster.pass(20_000);
+    let leader = cluster.leader_of("k");
+    let mut write_for_400_ms = |stands_still: bool| {
+        let before_us = cluster.node(leader).core.status().stages.wal.sum_us;
+        cluster.node(leader).disk_works = false;
+        assert!(cluster.do_at_leader("k", put("k", "v")).is_ok());
+        cluster.node(leader).asleep = stands_still;
+        cluster.pass(350);
+        cluster.node(leader).asleep = false;
+        cluster.node(leader).release_writes();
+        cluster.pass(50);
+        let status = cluster.node(leader).core.status();
+        cluster.pass(20_000);
+        (status.log_is_slow, status.stages.wal.sum_us - before_us >= 400_000)
+    };
+    assert_eq!([write_for_400_ms(true), write_for_400_ms(false)], [(false, false), (true, true)]);
+}

@@ -2,34 +2,35 @@
 
 use net::protocol::{AdminOp, Answer, Op};
 
-use super::cluster;
-use super::probes::{self, Outlook};
+use super::probes;
 use super::reply::Reply;
 use crate::cluster::stop_check::{self, StopCheck};
-use crate::driver::executor;
+use crate::core::Reach;
 use crate::driver::gateway::{Gateway, Mode};
+use crate::driver::{State, executor};
 
 /// Returns the reason why requests to this node will fail, if there is one. Unlike `/ready`, this does not wait for the
 /// node's own replicas: the node forwards requests in the meantime.
 pub(crate) fn obstacle(gateway: &Gateway) -> Option<String> {
-    with_outlook(gateway, |outlook| outlook.obstacle())
+    obstacle_within(gateway, &gateway.reach())
 }
 
 /// Returns the reply to `/ready`.
 pub(super) fn ready(gateway: &Gateway) -> Reply {
-    with_outlook(gateway, |outlook| outlook.reply_while(gateway.catching_up()))
+    let reach = gateway.reach();
+    probes::ready(
+        obstacle_within(gateway, &reach).or_else(|| gateway.catching_up()),
+        reach.unserved_with_keys(),
+    )
 }
 
-fn with_outlook<T>(gateway: &Gateway, judge: impl FnOnce(&Outlook<'_>) -> T) -> T {
-    let map = gateway.map();
-    let leaderless = cluster::leaderless(&map);
-    judge(&Outlook {
-        state: gateway.node_state().get(),
-        nodes: map.nodes.len(),
-        linked: gateway.linked_nodes(),
-        shards: map.shards.iter().filter(|shard| shard.slots.is_some()).count(),
-        leaderless: &leaderless,
-    })
+fn obstacle_within(gateway: &Gateway, reach: &Reach) -> Option<String> {
+    let state = gateway.node_state().get();
+    if state != State::Serving {
+        return Some(format!("the node is {}", state.word()));
+    }
+    let unconfirmed = || "the node does not know yet whether its users are current".to_owned();
+    reach.obstacle().or_else(|| (!gateway.has_current_users()).then(unconfirmed))
 }
 
 /// Asks the leaders of all shards, and returns the reply to `/can-stop`.

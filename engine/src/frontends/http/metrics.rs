@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::requests::Requests;
 use crate::core::{CoreStatus, Durations, ShardLoad, ShardStatus, Stages};
+use crate::driver::cpu::Cpu;
 use crate::driver::meter::Totals;
 use crate::machine::command::compress;
 use crate::store::{StoreStats, ValueFileStats};
@@ -94,7 +95,7 @@ const CORE_GAUGES: &[Metric<CoreStatus>] = &[
     ("disk_full", "1 while the disk is too full for writes that add data.", |core| {
         u64::from(core.disk_is_full)
     }),
-    ("wal_slow", "1 while writes to the log take longer than raft.slow_write_ms.", |core| {
+    ("wal_slow", "1 while the disk takes longer than raft.slow_write_ms for writes to the log.", |core| {
         u64::from(core.log_is_slow)
     }),
     ("clock_skew_ms", "The same as ringkv_clock_skew_seconds, in milliseconds.", |core| {
@@ -333,6 +334,31 @@ pub(super) fn render_clients(totals: &[Totals], loads: &[ShardLoad]) -> String {
         for load in loads {
             text.sample(name, format_args!("shard=\"{}\"", load.shard), value(load));
         }
+    }
+    text.0
+}
+
+/// Returns the families of the CPU and of the event loops.
+pub(super) fn render_cpu(cpu: &Cpu) -> String {
+    let (mut text, seconds) = (Text::default(), |us| Duration::from_micros(us).as_secs_f64());
+    text.family("cpu_seconds_total", "counter", "CPU time of the process.");
+    text.sample("cpu_seconds_total", "mode=\"user\"", seconds(cpu.user_us));
+    text.sample("cpu_seconds_total", "mode=\"system\"", seconds(cpu.system_us));
+    let help =
+        "Time for which the CPU limit of its container or service has stopped the process, summed over CPUs.";
+    text.family("cpu_throttled_seconds_total", "counter", help);
+    text.sample("cpu_throttled_seconds_total", "", seconds(cpu.throttled_us));
+    text.family("loop_cpu_seconds_total", "counter", "CPU time of the core's event loop.");
+    for (core, it) in &cpu.loops {
+        text.sample("loop_cpu_seconds_total", format_args!("core=\"{core}\""), seconds(it.cpu_us));
+    }
+    text.family(
+        "loop_delay_seconds",
+        "histogram",
+        "Time by which a regular timer of the core's event loop was late.",
+    );
+    for (core, it) in &cpu.loops {
+        histogram(&mut text, "loop_delay_seconds", &format!("core=\"{core}\""), &it.delays);
     }
     text.0
 }

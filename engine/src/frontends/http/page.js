@@ -1,16 +1,19 @@
 // The script of the status page. It is a file of its own, because the page allows no other scripts: markup that comes
 // from another node can never run as a script.
 "use strict";
-const SLOTS = 16384, SAMPLES = 120, PAUSE_MS = 1000, PATIENCE_MS = 2500;
-const LAG_ENTRIES = 500, LAG_LOOKS = 3, SLOW_SECONDS = 0.1, CHANGES_MAX = 4096, HOT_KEYS = 10;
+const SLOTS = 16384, PAUSE_MS = 1000, PATIENCE_MS = 6000;
+const HISTORY_MS = 300_000, STEP_MS = 2000, NOW_SAMPLES = 3; // the plots; the samples of a node that make its present figures
+const LAG_ENTRIES = 500, LAG_LOOKS = 3, SLOW_SECONDS = 0.1, THROTTLED_SHARE = 0.05, CHANGES_MAX = 4096, HOT_KEYS = 10;
 const READS = ["get", "read"], WRITES = ["set", "delete", "write"];
 const FAULTS = ["busy", "unavailable", "timeout", "disk_full", "internal"]; // the errors that no client has caused
 const $ = id => document.getElementById(id);
-const escape = text => String(text).replace(/[&<>"']/g, c => `&#${c.charCodeAt(0)};`);
+// Characters that are invisible, or that reorder the text around them (U+202E), are shown by their numbers.
+const visible = text => String(text).replace(/(?![\n\t])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, c => `\\u{${c.codePointAt(0).toString(16)}}`);
+const escape = text => visible(text).replace(/[&<>"']/g, c => `&#${c.charCodeAt(0)};`);
 const color = node => `var(--n${(node - 1) % 9 + 1})`;
 const nodes = new Map();      // id -> state of the node
 const lagging = new Map();    // "shard/node" -> number of consecutive refreshes in which the replica lagged
-const history = [];           // one sample per refresh
+let history = [];             // the points of the plots
 let cluster = null;
 
 function short(value) {
@@ -31,10 +34,10 @@ function time(seconds) {
 }
 
 // Text from other nodes becomes part of this page, so it must not contain markup.
-const plain = text => text.replace(/[&<>"'`]/g, "");
+const plain = text => visible(text).replace(/[&<>"'`]/g, "");
 const parse = text => JSON.parse(text, (_, value) => typeof value === "string" ? plain(value) : value);
 
-// The page sends the credentials itself, because a browser would send its own only to the node that served the page.
+// The page has a form of its own, because the dialog of a browser would return at every refresh.
 const headers = {};
 $("login").addEventListener("submit", event => {
   event.preventDefault();
@@ -42,55 +45,35 @@ $("login").addEventListener("submit", event => {
   headers.authorization = `Basic ${btoa(String.fromCharCode(...bytes))}`;
 });
 
-async function ask(base, path) {
-  const answer = await fetch(base + path, { headers, signal: AbortSignal.timeout(PATIENCE_MS), cache: "no-store" });
+async function ask(path) {
+  const answer = await fetch(path, { headers, signal: AbortSignal.timeout(PATIENCE_MS), cache: "no-store" });
   if (answer.status === 401 || answer.status === 403) $("login").hidden = false;
   if (!answer.ok) throw new Error(`${path}: ${answer.status}`, { cause: answer.status });
   return answer;
 }
 
-// Parses metrics in Prometheus format -> [{name, labels, value}].
-function samples(text) {
-  const found = [];
-  for (const line of text.split("\n")) {
-    const match = /^ringkv_(\w+)(?:\{(.*)\})? (\S+)$/.exec(line);
-    if (!match) continue;
-    const labels = {};
-    for (const [, key, value] of (match[2] || "").matchAll(/(\w+)="([^"]*)"/g)) labels[key] = plain(value);
-    found.push({ name: match[1], labels, value: Number(match[3]) });
-  }
-  return found;
+// Takes over a node's part of /v1/overview, which has arrived at `now`.
+function follow(told, now) {
+  const info = cluster.nodes.find(node => node.id === told.id);
+  if (!info) return;
+  const known = nodes.get(told.id) || { id: told.id, samples: [] };
+  nodes.set(told.id, known);
+  const { error, status, figures, history } = parse(JSON.stringify({ ...told, hot_keys: null }));
+  if (history && known.info && !known.figures) collectedAt = null; // the node has samples that the page has missed
+  // Keys keep all their characters, and are escaped when they are drawn.
+  Object.assign(known, { info, error, status, figures, hot: told.hot_keys });
+  const fresh = items(history).map(sample => ({ ...sample, end: now - number(sample.age_ms), ms: number(sample.ms) }));
+  const until = fresh.length ? fresh[0].end - fresh[0].ms / 2 : now;
+  known.samples = known.samples.filter(sample => sample.end > now - HISTORY_MS && sample.end < until).concat(fresh);
+  known.now = summary(figures ? [known.samples.slice(-NOW_SAMPLES)] : []);
 }
 
-async function look(info) {
-  const own = info.id === cluster.node;
-  const known = nodes.get(info.id) || { id: info.id };
-  nodes.set(info.id, known);
-  known.info = info;
-  if (!own && !info.http) { known.error = "it has no HTTP port"; known.closed = true; return; }
-  const base = own ? "" : `${location.protocol}//${info.http}`;
-  try {
-    const [status, metrics, hot] = await Promise.all([
-      ask(base, "/status").then(a => a.text()).then(parse),
-      ask(base, "/metrics").then(a => a.text()),
-      // Keys keep all their characters, and are escaped when they are drawn. Earlier releases lack this route.
-      ask(base, "/v1/hot-keys").then(a => a.json()).catch(() => null),
-    ]);
-    known.hot = hot;
-    known.status = status;
-    known.metrics = samples(metrics);
-    known.error = null;
-  } catch (error) {
-    known.error = error.message || "no answer";
-    known.status = null;
-    known.metrics = null;
-    known.hot = null;
-  }
-}
-
-const total = (node, name) => (node.metrics || []).filter(s => s.name === name).reduce((sum, s) => sum + s.value, 0);
 const number = value => Number(value) || 0;
 const items = value => Array.isArray(value) ? value.filter(Boolean) : [];
+const sum = values => values.reduce((all, value) => all + number(value), 0);
+const percent = share => share == null ? "–" : `${Math.round(100 * share)} %`;
+// Every "requests/s" on the page is a sum of these rates, which the replicas report.
+const rateOf = (node, kind) => sum(items(node.status?.load).map(replica => replica[kind]));
 const replicas = node => node.status ? node.status.cores.flatMap(core => core.shards) : [];
 
 // Returns shard -> {leader, replicas: [{node, replica}]}. If several nodes claim to lead, the newest term wins.
@@ -101,13 +84,6 @@ function shardView() {
     if (!entry) continue;
     entry.replicas.push({ node: node.id, replica });
     if (replica.role === "leader" && replica.term > entry.term) Object.assign(entry, { leader: node.id, term: replica.term, committed: replica.committed });
-  }
-  for (const entry of view.values()) {
-    const asks = [...nodes.values()].some(node => node.error);
-    if (entry.leader == null && asks) { // its leader may be a node that this page cannot reach
-      const led = entry.replicas.map(r => r.replica.leader).find(id => id && nodes.get(id)?.closed);
-      if (led) { entry.leader = led; entry.committed = Math.max(...entry.replicas.map(r => r.replica.committed)); }
-    }
   }
   return view;
 }
@@ -121,19 +97,23 @@ function watchLag(view) {
 }
 const isLagging = (shard, node) => (lagging.get(`${shard}/${node}`) || 0) >= LAG_LOOKS;
 
+const isSlow = durations => durations?.count >= 20 && durations.p99 > SLOW_SECONDS;
+
 function list(ids) { return ids.length > 8 ? ids.slice(0, 8).join(", ") + " …" : ids.join(", "); }
 
 function alerts(view, sample) {
   const found = [];
   for (const node of nodes.values()) {
-    if (node.closed) { found.push(["warn", `Node ${node.id} cannot be monitored: ${node.error}`]); continue; }
     if (node.error) { found.push(["bad", `Node ${node.id} does not answer (${node.error})`]); continue; }
     if (node.status.cores.some(core => core.disk_is_full)) found.push(["bad", `Disk of node ${node.id} is nearly full. A shard refuses writes that add data when the disks of a majority of its nodes are nearly full. Delete keys, free disk space, or add nodes`]);
     const slow = node.status.cores.filter(core => core.log_is_slow).map(core => core.core);
     if (slow.length) found.push(["bad", `Slow disk on node ${node.id}: writes to the log of core ${list(slow)} take longer than raft.slow_write_ms`]);
-    else if (node.wal99 > SLOW_SECONDS) found.push(["warn", `Slow disk on node ${node.id}: 1 % of the log writes take ${time(node.wal99)} or more`]);
-    if (total(node, "store_background_errors")) found.push(["bad", `Node ${node.id}: the storage engine had background errors; check the log of the node`]);
-    if (total(node, "store_write_stopped")) found.push(["bad", `Node ${node.id}: the storage engine has stopped writes`]);
+    else if (isSlow(node.now.stages.wal) && node.now.stages.wal.p99 > 2 * node.now.delay.p99) found.push(["warn", `Slow disk on node ${node.id}: 1 % of the log writes take ${time(node.now.stages.wal.p99)} or more`]);
+    if (node.now.throttled > THROTTLED_SHARE) found.push(["warn", `Node ${node.id} is throttled by the CPU limit of its container or service`]);
+    if (node.now.delay.p99 > SLOW_SECONDS) found.push(["warn", `Node ${node.id} lacks CPU time: its event loops are up to ${time(node.now.delay.p99)} late`]);
+    if (node.figures?.store_background_errors) found.push(["bad", `Node ${node.id}: the storage engine had background errors; check the log of the node`]);
+    if (node.figures?.store_write_stopped) found.push(["bad", `Node ${node.id}: the storage engine has stopped writes`]);
+    if (!node.figures) found.push(["warn", `Node ${node.id} reports only its status; it may run an earlier version`]);
     const starting = node.status.cores.find(core => core.catching_up);
     if (starting) found.push(["warn", `Node ${node.id} is not ready: ${starting.catching_up}`]);
     const late = [...view.values()].filter(entry => isLagging(entry.shard.id, node.id)).map(entry => entry.shard.id);
@@ -170,7 +150,7 @@ function drawRing(view) {
       const radius = 166 - place * (width + 2);
       const holds = shard.replicas.includes(id), node = nodes.get(id);
       const late = isLagging(shard.id, id);
-      const paint = !holds ? "var(--grid)" : node.error && !node.closed ? "var(--line)" : late ? "var(--bad)" : color(id);
+      const paint = !holds ? "var(--grid)" : node.error ? "var(--line)" : late ? "var(--bad)" : color(id);
       const shine = !holds ? .5 : id === leader ? 1 : late ? .9 : .34;
       parts.push(`<path d="${arc(radius - width / 2, first + span, last - span)}" fill="none" stroke="${paint}" stroke-opacity="${shine}" stroke-width="${width}" data-tip="${escape(tip)}"/>`);
     });
@@ -190,19 +170,27 @@ function drawRing(view) {
 }
 
 function drawNodes(view) {
-  const head = `<tr><th>node</th><th>state</th><th>HTTP</th><th class="r">leads</th><th class="r">requests/s</th><th class="r">connections</th><th class="r">memory</th><th class="r">log</th><th class="r">tables</th><th class="r">in flight</th><th class="r">free disk</th></tr>`;
-  $("nodes").innerHTML = head + [...nodes.values()].sort((a, b) => a.id - b.id).map(node => {
-    const led = [...view.values()].filter(entry => entry.shard.slots && entry.leader === node.id).length;
+  const inCores = (node, field) => bytes(sum(node.status.cores.map(core => core[field])));
+  const figure = (field, show) => node => node.figures ? show(number(node.figures[field])) : "–";
+  const columns = Object.entries({
+    leads: node => [...view.values()].filter(entry => entry.shard.slots && entry.leader === node.id).length,
+    "requests/s": node => short(rateOf(node, "reads_per_s") + rateOf(node, "writes_per_s")),
+    connections: figure("connections", short),
+    memory: figure("resident_bytes", bytes),
+    log: node => inCores(node, "wal_disk_bytes"),
+    tables: figure("store_bytes", bytes),
+    "in flight": node => inCores(node, "inflight_bytes"),
+    "free disk": figure("disk_free_bytes", bytes),
+  });
+  const sorted = [...nodes.values()].sort((a, b) => a.id - b.id);
+  const head = `<tr><th>node</th><th>state</th><th>HTTP</th>${columns.map(([name]) => `<th class="r">${name}</th>`).join("")}</tr>`;
+  $("nodes").innerHTML = head + sorted.map(node => {
     const up = !node.error;
-    const cells = up ? [led, short(node.rate || 0), total(node, "connections"), bytes(total(node, "resident_bytes")), bytes(total(node, "wal_disk_bytes")), bytes(total(node, "store_table_bytes") + total(node, "store_blob_bytes")), bytes(total(node, "inflight_bytes")), freeDisk(node)] : Array(8).fill("–");
-    return `<tr><td><span class="key" style="background:${color(node.id)}"></span>${node.id}</td><td class="${up ? "good" : "bad"}">${up ? "up" : node.closed ? "unknown" : "down"}</td><td>${escape(node.info.http || "–")}</td>${cells.map(cell => `<td class="r">${cell}</td>`).join("")}</tr>`;
+    return `<tr><td><span class="key" style="background:${color(node.id)}"></span>${node.id}</td><td class="${up ? "good" : "bad"}">${up ? "up" : "down"}</td><td>${escape(node.info.http || "–")}</td>${columns.map(([, of]) => `<td class="r">${up ? of(node) : "–"}</td>`).join("")}</tr>`;
   }).join("");
-}
-
-// The data and the log may be on two file systems; the fuller one counts.
-function freeDisk(node) {
-  const free = (node.metrics || []).filter(s => s.name === "disk_free_bytes").map(s => s.value);
-  return free.length ? bytes(Math.min(...free)) : "–";
+  drawTable("cpu", ["node", "process", "busiest event loop", "throttled", "loop delay, p99"], 1,
+    sorted.map(({ id, now }) => [id, percent(now.cpu), percent(now.busiest), percent(now.throttled), time(now.delay.p99)]), "no nodes");
+  plot("delays", "delaykeys", sorted.map(({ id }) => ({ name: `node ${id}, p99`, color: color(id), of: point => point.delays.get(id) })), time);
 }
 
 // Returns shard -> {keys, bytes, rate, hasLeader}: the size on the leader or else on any replica, and the requests of all
@@ -232,10 +220,11 @@ function drawClients(sample) {
     { name: `${kind} p50`, color: `var(--n${place + 1})`, dash: true, of: s => s.clients[kind].p50 },
   ]), time);
   const sorted = map => [...map.keys()].sort().map(key => map.get(key));
-  drawTable("clients", ["protocol", "operation", "requests/s", "p50", "p99", "errors/s"], 2,
-    sorted(sample.operations).map(it => [it.protocol, it.operation, short(it.rate), time(quantile(it.buckets, .5)), time(quantile(it.buckets, .99)), short(it.failed)]), "no requests yet");
-  drawTable("errors", ["protocol", "reason", "per second", "since start"], 2,
-    sorted(sample.errors).filter(it => it.count > 0).map(it => [it.protocol, it.reason, short(it.rate), short(it.count)]), "no errors");
+  drawTable("clients", ["protocol", "operation", "replies/s", "p50", "p99", "errors/s"], 2,
+    sorted(sample.operations).map(it => [it.protocol, it.operation, short(it.rate), time(quantile(it.buckets, .5)), time(quantile(it.buckets, .99)), short(it.failed)]), "no requests in the last seconds");
+  const totals = [...nodes.values()].map(node => node.figures?.errors ?? {});
+  drawTable("errors", ["protocol", "reason", "per second", "since start"], 2, [...new Set(totals.flatMap(Object.keys))].sort().map(name =>
+    [...name.split(" ", 2), short(sample.errors.get(name)?.rate ?? 0), short(sum(totals.map(counts => counts[name])))]), "no errors");
 }
 
 function drawHotKeys() {
@@ -269,25 +258,25 @@ function drawShards(view) {
   $("shards").innerHTML = `<tr><th>shard</th><th>slots</th><th>leader</th><th class="r">keys</th><th class="r">size</th><th class="r">requests/s</th><th class="r">term</th><th class="r">committed</th>${ids.map(id => `<th>node ${id}</th>`).join("")}</tr>` + rows.join("");
 }
 
-// Draws lines for the last two minutes; series: [{name, color, of: sample => number or null}].
+// Draws lines for the last minutes; series: [{name, color, of: point => number or null}].
 function plot(id, keys, series, show) {
   const box = { left: 52, right: 628, top: 10, bottom: 192 };
   const values = series.flatMap(line => history.map(line.of)).filter(value => value != null && isFinite(value));
   const top = nice(Math.max(...values, 0)) || 1;
-  const x = place => box.right - (history.length - 1 - place) / (SAMPLES - 1) * (box.right - box.left);
+  const x = age => box.right - age / HISTORY_MS * (box.right - box.left);
   const y = value => box.bottom - value / top * (box.bottom - box.top);
   const parts = [];
   for (let step = 0; step <= 4; step++) {
     const value = top * step / 4;
     parts.push(`<line x1="${box.left}" x2="${box.right}" y1="${y(value)}" y2="${y(value)}" stroke="var(--grid)"/><text x="${box.left - 8}" y="${y(value) + 4}" text-anchor="end">${show(value)}</text>`);
   }
-  for (const seconds of [0, 30, 60, 90, 120]) parts.push(`<text x="${box.right - seconds / 120 * (box.right - box.left)}" y="${box.bottom + 18}" text-anchor="middle">${seconds ? `−${seconds} s` : "now"}</text>`);
+  for (let age = 0; age <= HISTORY_MS; age += 60_000) parts.push(`<text x="${x(age)}" y="${box.bottom + 18}" text-anchor="middle">${age ? `−${age / 60_000} min` : "now"}</text>`);
   for (const line of series) {
     let path = "", pen = false;
-    history.forEach((sample, place) => {
+    history.forEach(sample => {
       const value = line.of(sample);
       if (value == null || !isFinite(value)) { pen = false; return; }
-      path += `${pen ? "L" : "M"}${x(place).toFixed(1)} ${y(value).toFixed(1)}`;
+      path += `${pen ? "L" : "M"}${x(sample.age).toFixed(1)} ${y(value).toFixed(1)}`;
       pen = true;
     });
     parts.push(`<path d="${path}" fill="none" stroke="${line.color}" stroke-width="2" stroke-linejoin="round"${line.dash ? ' stroke-dasharray="5 4"' : ""}/>`);
@@ -297,8 +286,8 @@ function plot(id, keys, series, show) {
   svg.onmousemove = event => {
     const frame = svg.getBoundingClientRect();
     const at = (event.clientX - frame.left) / frame.width * 640;
-    const place = Math.round(history.length - 1 - (box.right - at) / (box.right - box.left) * (SAMPLES - 1));
-    const sample = history[place];
+    const age = (box.right - at) / (box.right - box.left) * HISTORY_MS;
+    const sample = history.find(point => Math.abs(point.age - age) <= STEP_MS / 2);
     if (sample) tip(event, series.map(line => `${line.name}: ${line.of(sample) == null ? "–" : show(line.of(sample))}`).join("\n")); else hide();
   };
   svg.onmouseleave = hide;
@@ -322,113 +311,91 @@ $("ring").addEventListener("mouseleave", hide);
 
 // ---- figures over time ----
 
-// Returns the value below which `share` of the samples since the previous refresh lie, from cumulative buckets.
+// Returns the seconds below which `share` of a histogram lies. Bucket i ends at 2^i µs.
 function quantile(buckets, share) {
-  const bounds = [...buckets.keys()].sort((a, b) => a - b);
-  const all = buckets.get(Infinity) || 0;
-  if (all <= 0) return null;
-  let [below, floor] = [0, 0];
-  for (const bound of bounds) {
-    const here = buckets.get(bound);
-    if (here >= share * all) return isFinite(bound) ? floor + (bound - floor) * (share * all - below) / Math.max(here - below, 1e-9) : floor;
-    [below, floor] = [here, bound];
+  let rest = share * sum(buckets);
+  for (const [place, count] of buckets.entries()) {
+    const top = 2 ** place / 1e6, floor = place ? top / 2 : 0;
+    if (count > 0 && count >= rest) return floor + (top - floor) * rest / count;
+    rest -= count;
   }
-  return floor;
+  return null;
 }
 
-// Returns the requests of clients since the previous refresh, on all nodes: by protocol and operation, the errors by protocol
-// and reason, and the latency of reads and of writes.
-function clientSample(seconds) {
-  const operations = new Map(), errors = new Map(), kinds = { reads: new Map(), writes: new Map() };
-  const add = (buckets, bound, count) => buckets.set(bound, (buckets.get(bound) || 0) + count);
+// Adds up the samples of several nodes; each node has a list of consecutive ones. Rates are per second.
+function summary(lists) {
+  const operations = new Map(), errors = new Map(), stages = new Map(), reads = [], writes = [], delay = [];
+  const cpu = lists.some(samples => samples.length) ? { cpu: 0, throttled: 0, busiest: 0 } : {};
+  const add = (buckets, counts) => counts.forEach((count, place) => buckets[place] = (buckets[place] || 0) + number(count));
   const entry = (map, key, first) => map.get(key) || map.set(key, first).get(key);
-  for (const node of nodes.values()) {
-    const restarted = total(node, "uptime_seconds") < node.uptime;
-    const before = restarted ? null : node.counts;
-    node.uptime = total(node, "uptime_seconds");
-    node.counts = node.metrics && new Map();
-    for (const { name, labels: { protocol, operation, reason, le }, value } of node.metrics || []) {
-      if (name !== "request_seconds_bucket" && name !== "request_errors_total") continue;
-      const series = `${protocol}|${operation}|${reason ?? le}`;
-      const added = before ? value - (before.get(series) || 0) : 0;
-      node.counts.set(series, value);
-      const own = entry(operations, `${protocol}|${operation}`, { protocol, operation, rate: 0, failed: 0, buckets: new Map() });
-      if (name === "request_errors_total") {
-        const error = entry(errors, `${protocol}|${reason}`, { protocol, reason, rate: 0, rateOnKeys: 0, count: 0 });
-        error.rate += added / seconds;
-        if (operation !== "other") error.rateOnKeys += added / seconds; // an operator's change that must wait is routine
-        error.count += value;
-        if (reason !== "redirected") own.failed += added / seconds;
-        continue;
+  for (const samples of lists) {
+    const seconds = Math.max(sum(samples.map(sample => sample.ms)), 1) / 1000, loops = new Map();
+    for (const [name, counts] of samples.flatMap(sample => Object.entries(sample.counts ?? {}))) {
+      if (!Array.isArray(counts)) continue;
+      const [kind, protocol, operation, reason] = name.split(" "), rate = sum(counts) / seconds;
+      const own = () => entry(operations, `${protocol} ${operation}`, { protocol, operation, rate: 0, failed: 0, buckets: [] });
+      if (kind === "cpu_us") cpu.cpu += rate / 1e6;
+      if (kind === "throttled_us") cpu.throttled += rate / 1e6;
+      if (kind === "loop_cpu_us") cpu.busiest = Math.max(cpu.busiest, entry(loops, name, { share: 0 }).share += rate / 1e6);
+      if (kind === "loop_delay") add(delay, counts);
+      if (kind === "stage") add(entry(stages, name.slice(kind.length + 1), []), counts);
+      if (kind === "request") {
+        own().rate += rate;
+        add(own().buckets, counts);
+        if (READS.includes(operation)) add(reads, counts);
+        if (WRITES.includes(operation)) add(writes, counts);
       }
-      const bound = le === "+Inf" ? Infinity : Number(le);
-      add(own.buckets, bound, added);
-      if (bound === Infinity) own.rate += added / seconds;
-      if (READS.includes(operation)) add(kinds.reads, bound, added);
-      if (WRITES.includes(operation)) add(kinds.writes, bound, added);
+      if (kind === "error") {
+        const error = entry(errors, `${protocol} ${reason}`, { protocol, reason, rate: 0, rateOnKeys: 0 });
+        error.rate += rate;
+        if (operation !== "other") error.rateOnKeys += rate; // an operator's change that must wait is routine
+        if (reason !== "redirected") own().failed += rate;
+      }
     }
   }
-  const latency = buckets => ({ p50: quantile(buckets, .5), p99: quantile(buckets, .99) });
-  return { operations, errors, clients: { reads: latency(kinds.reads), writes: latency(kinds.writes) } };
+  const latency = buckets => ({ count: sum(buckets), p50: quantile(buckets, .5), p99: quantile(buckets, .99) });
+  return { ...cpu, operations, errors, delay: latency(delay), clients: { reads: latency(reads), writes: latency(writes) },
+    stages: Object.fromEntries([...stages].map(([stage, buckets]) => [stage, latency(buckets)])) };
 }
 
-function takeSample(seconds) {
-  const sample = { requests: 0, writes: 0, stages: {}, ...clientSample(seconds) };
-  const merged = {};
-  for (const node of nodes.values()) {
-    if (!node.metrics) { node.before = null; continue; }
-    const now = { requests: total(node, "requests_total"), committed: 0, buckets: new Map() };
-    for (const replica of replicas(node)) if (replica.role === "leader") now.committed += replica.committed;
-    now.led = replicas(node).filter(replica => replica.role === "leader").map(replica => `${replica.shard}.${replica.term}`).join();
-    for (const { name, labels, value } of node.metrics) if (name === "stage_seconds_bucket") {
-      const key = `${labels.stage}|${labels.le === "+Inf" ? Infinity : Number(labels.le)}`;
-      now.buckets.set(key, (now.buckets.get(key) || 0) + value);
-    }
-    const before = node.before;
-    node.before = now;
-    node.wal99 = null;
-    if (!before || now.requests < before.requests) continue;
-    node.rate = (now.requests - before.requests) / seconds;
-    sample.requests += node.rate;
-    if (now.led === before.led) sample.writes += Math.max(0, now.committed - before.committed) / seconds;
-    const own = new Map();
-    for (const [key, value] of now.buckets) {
-      const [stage, bound] = key.split("|");
-      const delta = value - (before.buckets.get(key) || 0);
-      const all = merged[stage] ||= new Map();
-      all.set(Number(bound), (all.get(Number(bound)) || 0) + delta);
-      if (stage === "wal") own.set(Number(bound), delta);
-    }
-    node.wal99 = (own.get(Infinity) || 0) >= 20 ? quantile(own, .99) : null;
+// Returns the points of the plots. Each has from each node the sample that covers its time.
+function points(now) {
+  const found = [];
+  for (let at = Math.ceil((now - HISTORY_MS) / STEP_MS) * STEP_MS; at <= now; at += STEP_MS) {
+    // The next sample of a node is not complete yet, and samples of different refreshes do not join exactly.
+    const covering = node => node.samples.find(it => it.end - it.ms < at && at <= it.end) ?? node.samples.findLast(it => it.end < at && at <= it.end + 2 * STEP_MS);
+    const samples = [...nodes.values()].map(node => [node.id, covering(node)]).filter(([, sample]) => sample);
+    const rate = kind => samples.length ? sum(samples.map(([, sample]) => sample[kind])) : null;
+    found.push({ ...summary(samples.map(([, sample]) => [sample])), age: now - at, reads: rate("reads_per_s"), writes: rate("writes_per_s"),
+      delays: new Map(samples.map(([id, sample]) => [id, quantile(Array.from(sample.counts?.loop_delay ?? [], number), .99)])) });
   }
-  for (const [stage, buckets] of Object.entries(merged)) sample.stages[stage] = { p50: quantile(buckets, .5), p99: quantile(buckets, .99) };
-  history.push(sample);
-  if (history.length > SAMPLES) history.shift();
-  return sample;
+  return found;
 }
 
 function drawPlots(sample) {
-  $("ratenow").innerHTML = `<div><b>${short(sample.requests)}</b><span>requests/s</span></div><div><b>${short(sample.writes)}</b><span>log entries/s</span></div>`;
+  const [reads, writes] = ["reads_per_s", "writes_per_s"].map(kind => sum([...nodes.values()].map(node => rateOf(node, kind))));
+  $("ratenow").innerHTML = [[reads + writes, "requests/s"], [reads, "reads/s"], [writes, "writes/s"]].map(([rate, name]) => `<div><b>${short(rate)}</b><span>${name}</span></div>`).join("");
   plot("rates", "ratekeys", [
-    { name: "requests/s", color: "var(--n1)", of: s => s.requests },
-    { name: "log entries committed/s (a batch of writes is one)", color: "var(--n2)", of: s => s.writes },
+    { name: "reads/s", color: "var(--n1)", of: s => s.reads },
+    { name: "writes/s", color: "var(--n2)", of: s => s.writes },
   ], short);
-  const names = [...new Set(history.flatMap(s => Object.keys(s.stages)))];
-  const order = ["queue", "wal", "replicate", "apply"];
-  names.sort((a, b) => order.indexOf(a) - order.indexOf(b));
-  $("latnow").innerHTML = names.map(stage => `<div><b>${time(sample.stages[stage]?.p99)}</b><span>${escape(stage)}, p99</span></div>`).join("") || `<div><span>no data yet</span></div>`;
+  const names = ["queue", "wal", "replicate", "apply"];
+  $("latnow").innerHTML = names.map(stage => `<div><b>${time(sample.stages[stage]?.p99)}</b><span>${stage}, p99</span></div>`).join("");
   plot("lats", "latkeys", names.flatMap((stage, place) => [
-    { name: `${escape(stage)} p99`, color: `var(--n${place + 1})`, of: s => s.stages[stage]?.p99 },
-    { name: `${escape(stage)} p50`, color: `var(--n${place + 1})`, dash: true, of: s => s.stages[stage]?.p50 },
+    { name: `${stage} p99`, color: `var(--n${place + 1})`, of: s => s.stages[stage]?.p99 },
+    { name: `${stage} p50`, color: `var(--n${place + 1})`, dash: true, of: s => s.stages[stage]?.p50 },
   ]), time);
 }
 
-let lookedAt = null;
+let collectedAt = null;
 let loginPrompt = "log in to see the cluster";
 async function round() {
+  let overview;
   try {
-    const text = await ask("", "/v1/cluster").then(answer => answer.text());
+    const text = await ask("/v1/cluster").then(answer => answer.text());
     cluster = { ...parse(text), cluster: JSON.parse(text).cluster }; // the name is shown only as text
+    const missed = collectedAt == null ? HISTORY_MS : Math.abs(Date.now() - collectedAt) + PATIENCE_MS;
+    overview = await ask(`/v1/overview?seconds=${Math.ceil(Math.min(missed, HISTORY_MS) / 1000)}`).then(answer => answer.json());
   } catch (error) {
     if (error.cause === 401 && headers.authorization) {
       delete headers.authorization; // every attempt is a line in the audit log
@@ -439,20 +406,20 @@ async function round() {
     $("state").className = "bad";
     return;
   }
-  await Promise.all(cluster.nodes.map(look));
+  const now = collectedAt = Date.now();
+  overview.nodes.forEach(told => follow(told, now));
   if (headers.authorization) $("login").hidden = true;
   for (const id of nodes.keys()) if (!cluster.nodes.some(node => node.id === id)) nodes.delete(id);
-  const now = performance.now();
-  const sample = takeSample(lookedAt == null ? 1 : (now - lookedAt) / 1000);
-  lookedAt = now;
+  history = points(now);
+  const sample = summary([...nodes.values()].filter(node => node.figures).map(node => node.samples.slice(-NOW_SAMPLES)));
   const view = shardView();
   watchLag(view);
   const found = alerts(view, sample);
-  $("name").textContent = `cluster ${cluster.cluster}, seen from node ${cluster.node} · ${[...nodes.values()].find(n => n.status)?.status.version || ""}`;
+  $("name").textContent = `cluster ${visible(cluster.cluster)}, seen from node ${cluster.node} · ${[...nodes.values()].find(n => n.status)?.status.version || ""}`;
   const worst = found.some(([kind]) => kind === "bad") ? "bad" : found.length ? "warn" : "good";
   $("state").textContent = worst === "good" ? "✓ no alerts" : `${worst === "bad" ? "✗" : "!"} ${found.length} alert${found.length > 1 ? "s" : ""}`;
   $("state").className = worst;
-  $("alerts").innerHTML = found.map(([kind, text]) => `<li class="${kind}box">${kind === "bad" ? "✗" : "!"} ${escape(text)}</li>`).join("") || `<li class="good" style="padding-left:0">✓ none: all nodes respond, all shards have leaders, no replica lags, no disk is slow</li>`;
+  $("alerts").innerHTML = found.map(([kind, text]) => `<li class="${kind}box">${kind === "bad" ? "✗" : "!"} ${escape(text)}</li>`).join("") || `<li class="good" style="padding-left:0">✓ none: all nodes respond, all shards have leaders, no replica lags, no disk is slow, no node lacks CPU time</li>`;
   drawRing(view);
   drawNodes(view);
   drawPlots(sample);

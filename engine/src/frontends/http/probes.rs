@@ -9,7 +9,7 @@ use super::reply::{Problem, Reply};
 use super::route::{self, Head, Route};
 use crate::driver::State;
 
-/// The inputs of `/ready`.
+/// A summary of a node's state, for programs that judge its readiness by counts. The node's own `/ready` judges each shard.
 #[derive(Clone, Copy, Debug)]
 pub struct Outlook<'a> {
     /// The phase of the node.
@@ -47,15 +47,15 @@ impl Outlook<'_> {
 
     /// Returns the reply to `/ready`.
     pub fn reply(&self) -> Reply {
-        self.reply_while(None)
+        ready(self.obstacle(), self.leaderless)
     }
+}
 
-    /// Like [`Outlook::reply`]. `catching_up` is what the node has been waiting for since its start.
-    pub(super) fn reply_while(&self, catching_up: Option<String>) -> Reply {
-        match self.obstacle().or(catching_up) {
-            None => Reply::json(200, &json!({ "ready": true, "shards_without_leader": self.leaderless })),
-            Some(why) => not_ready(&why, self.leaderless),
-        }
+/// Returns the reply to `/ready`. `obstacle` is the reason why requests should go to other nodes, if there is one.
+pub(super) fn ready(obstacle: Option<String>, leaderless: &[u32]) -> Reply {
+    match obstacle {
+        None => Reply::json(200, &json!({ "ready": true, "shards_without_leader": leaderless })),
+        Some(why) => not_ready(&why, leaderless),
     }
 }
 
@@ -139,7 +139,7 @@ mod tests {
             Outlook { shards: 4, leaderless: &[1, 2], ..well },
         ];
         assert!(unready.iter().all(|outlook| outlook.obstacle().is_some()), "{unready:?}");
-        let reply = well.reply_while(Some("the node is still applying the log of shard 1".to_owned()));
+        let reply = ready(Some("the node is still applying the log of shard 1".to_owned()), &[]);
         assert!(reply.status == 503 && String::from_utf8_lossy(&reply.body).contains("shard 1"), "{reply:?}");
         let reply = Outlook { leaderless: &[5], ..well }.reply();
         assert!(reply.status == 200 && String::from_utf8_lossy(&reply.body).contains("[5]"), "{reply:?}");

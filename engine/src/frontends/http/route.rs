@@ -51,6 +51,7 @@ const ENTRIES: &[Entry] = &[
     Entry { path: "/metrics", methods: &["GET"], shared: true },
     Entry { path: "/v1/cluster", methods: &["GET"], shared: true },
     Entry { path: HOT_KEYS, methods: &["GET"], shared: true },
+    Entry { path: OVERVIEW, methods: &["GET"], shared: false },
     Entry { path: "/get", methods: &["GET"], shared: false },
     Entry { path: "/set", methods: &["POST"], shared: false },
     Entry { path: "/delete", methods: &["DELETE"], shared: false },
@@ -62,6 +63,7 @@ const ENTRIES: &[Entry] = &[
 
 const CAN_STOP: &str = "/can-stop";
 const HOT_KEYS: &str = "/v1/hot-keys";
+const OVERVIEW: &str = "/v1/overview";
 /// The parameter that selects the one-shard databases.
 const ONE_SHARD: &str = "one_shard";
 /// Prefix of paths that end with a key.
@@ -174,8 +176,8 @@ pub enum Route {
     Health,
     /// `/ready`
     Ready,
-    /// `/status`, `/can-stop` and `/v1/hot-keys`: reports about this node. [`is_can_stop`] and [`is_hot_keys`] tell
-    /// them apart.
+    /// `/status`, `/can-stop`, `/v1/hot-keys` and `/v1/overview`: reports about nodes. Their paths tell them apart; see
+    /// [`is_can_stop`] and [`is_hot_keys`].
     Status,
     /// `/metrics`
     Metrics,
@@ -316,7 +318,7 @@ fn routed(path: &'static str, method: &str, head: &Head<'_>) -> Result<Route, Pr
         "/ready" => Ok(Route::Ready),
         "/metrics" => Ok(Route::Metrics),
         "/openapi.json" => Ok(Route::OpenApi),
-        "/status" => Ok(Route::Status),
+        "/status" | OVERVIEW => Ok(Route::Status),
         CAN_STOP | HOT_KEYS => nothing(Route::Status),
         "/v1/cluster" => Ok(Route::Cluster),
         // An invalid condition is refused before the body is read.
@@ -495,6 +497,11 @@ pub fn is_can_stop(path: &str) -> bool {
 /// True if a request's path is that of the busiest keys.
 pub fn is_hot_keys(path: &str) -> bool {
     plain(path) == HOT_KEYS
+}
+
+/// True if a request's path is that of the overview of all nodes.
+pub(super) fn is_overview(path: &str) -> bool {
+    plain(path) == OVERVIEW
 }
 
 /// Returns the paths of all routes, which have separate metrics.

@@ -9,6 +9,7 @@
 //!   programs  the calls that need Redis commands, such as those for one-shard databases
 //!   pages     the calls for a page of a scan
 //!   hot_keys  the busiest keys, as far as the user may see them
+//!   overview  the state of all nodes, for the status page
 //!   record    the operation of a request and the reason of its error, for the metrics
 //!   redirect  redirects clients that ask for it to the leader of their key
 //! ```
@@ -39,6 +40,7 @@ mod authorize;
 mod handle;
 mod hot_keys;
 mod memory;
+mod overview;
 mod pages;
 mod payload;
 mod programs;

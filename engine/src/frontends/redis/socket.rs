@@ -226,21 +226,7 @@ impl Node for RedisServer {
             errors: registry.errors(),
             led: map.shards.iter().filter(|shard| shard.leader == Some(config.node.id)).count(),
             others: self.gateway.linked_nodes() - 1,
-            cpu_us: cpu_us(),
+            cpu_us: crate::host::cpu_us(),
         }
     }
-}
-
-/// Returns the CPU time used in user mode and in the kernel.
-fn cpu_us() -> (u64, u64) {
-    // SAFETY: getrusage(2) fills the given structure, for which zeroes are valid initial values.
-    let usage = unsafe {
-        let mut usage: libc::rusage = std::mem::zeroed();
-        libc::getrusage(libc::RUSAGE_SELF, &raw mut usage);
-        usage
-    };
-    let us = |time: libc::timeval| {
-        u64::try_from(time.tv_sec).unwrap_or(0) * 1_000_000 + u64::try_from(time.tv_usec).unwrap_or(0)
-    };
-    (us(usage.ru_utime), us(usage.ru_stime))
 }

@@ -34,6 +34,7 @@ fn everything() -> String {
     requests.record("/get", 200, Duration::ZERO);
     meters.add().record(Protocol::Redis, Operation::Get, 1, None);
     render(&facts, &[core], &[(1, StoreStats::default())].into(), &requests)
+        + &render_cpu(&Cpu { loops: [(0, Default::default())].into(), ..Cpu::default() })
         + &render_client_memory(0, 0)
         + &render_values(&ValueFileStats::default())
         + &render_clients(&meters.totals(), &[ShardLoad::default()])

@@ -13,14 +13,14 @@ use super::HttpServer;
 use super::authorize::authorize_set;
 use super::programs::Database;
 use super::redirect::RedirectRequest;
-use super::{pages, payload};
+use super::{overview, pages, payload};
 use crate::access::Caller;
 use crate::driver::gateway::{Gateway, GatewayError, Mode, SLICED_BYTES_MAX};
 use crate::frontends::http::body::{self, Set};
 use crate::frontends::http::metrics::{self, NodeFacts};
 use crate::frontends::http::reply::{self, Problem, Reply, etag};
 use crate::frontends::http::route::{
-    Condition, Head, Known, Read, Route, WriteOptions, condition_of, is_can_stop,
+    Condition, Head, Known, Read, Route, WriteOptions, condition_of, is_can_stop, is_overview,
 };
 use crate::frontends::http::{OPENAPI, PAGE, PAGE_SCRIPT, cluster, health, obstacle, probes, scan};
 use crate::host;
@@ -57,6 +57,7 @@ pub(super) async fn handle(
         Route::Health => Ok(probes::health(gateway.config().node.id, gateway.node_state().get(), None)),
         Route::Ready => Ok(health::ready(gateway)),
         Route::Status if is_can_stop(head.path) => Ok(health::can_stop(gateway).await),
+        Route::Status if is_overview(head.path) => overview::answer(gateway, caller, head.query).await,
         Route::Status => Ok(Reply::new(200, reply::JSON, gateway.status_json())),
         Route::Metrics => Ok(Reply::new(200, metrics::CONTENT_TYPE, metrics_of(gateway, server))),
         Route::Cluster => {
@@ -102,9 +103,9 @@ pub(super) async fn handle(
     }
 }
 
-/// The page runs only the script of this node, loads no other resources, and connects only to nodes for their status.
+/// The page runs only the script of this node, loads no other resources, and connects only to this node.
 const PAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'self'; img-src data:; \
-    connect-src http: https:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
     let tls = gateway.config().security.credentials.tls.as_ref();
@@ -122,6 +123,7 @@ fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
     };
     let node = gateway.node_state();
     metrics::render(&facts, &gateway.statuses(), &gateway.store_stats(), &server.requests)
+        + &metrics::render_cpu(&node.loops.cpu())
         + &metrics::render_client_memory(node.client_memory.bytes(), node.client_memory.closed())
         + &metrics::render_values(&node.value_stats())
         + &metrics::render_clients(&node.meters.totals(), &node.loads.shards())

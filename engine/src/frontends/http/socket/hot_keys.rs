@@ -6,16 +6,22 @@ use serde_json::{Map, Value, json};
 use crate::access::Caller;
 use crate::access::rules::KeyUse;
 use crate::driver::gateway::Gateway;
+use crate::driver::hot_keys::HotKey;
 use crate::frontends::http::reply::Reply;
 use crate::frontends::http::scan::put_bytes;
 use crate::machine::directive::Space;
 
+pub(super) fn answer(gateway: &Gateway, mut caller: Caller) -> Reply {
+    let hot_keys = gateway.node_state().loads.hot_keys().into_iter();
+    Reply::json(200, &visible(gateway.config().node.id, hot_keys, &mut caller))
+}
+
 /// Lists the keys that the user could find with a scan, and that match one of its patterns. The others are only counted. That
 /// is no denial, because the status page asks every second.
-pub(super) fn answer(gateway: &Gateway, mut caller: Caller) -> Reply {
+pub(super) fn visible(node: u64, hot_keys: impl Iterator<Item = HotKey>, caller: &mut Caller) -> Value {
     let user = caller.user();
     let (mut keys, mut hidden) = (Vec::new(), 0_u32);
-    for hot in gateway.node_state().loads.hot_keys() {
+    for hot in hot_keys {
         let key = Bytes::from(hot.key);
         if user.is_none_or(|user| user.check_key("scan", hot.namespace, &key, KeyUse::NONE).is_err()) {
             hidden += 1;
@@ -30,5 +36,5 @@ pub(super) fn answer(gateway: &Gateway, mut caller: Caller) -> Reply {
         fields.insert("requests_per_s".to_owned(), hot.requests_per_s.into());
         keys.push(Value::Object(fields));
     }
-    Reply::json(200, &json!({ "node": gateway.config().node.id, "keys": keys, "hidden": hidden }))
+    json!({ "node": node, "keys": keys, "hidden": hidden })
 }

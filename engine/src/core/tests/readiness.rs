@@ -1,0 +1,105 @@
+//! Tests of what a node knows about its readiness.
+
+use net::protocol::ClusterOp;
+use raft::Nanos;
+
+use super::cluster::{Cluster, SHARDS, Settings};
+use super::operators::operate;
+use super::put;
+use crate::cluster::level::Level;
+use crate::core::Reach;
+use crate::core::startup::Startup;
+
+fn reach(cluster: &mut Cluster, node: u64) -> Reach {
+    cluster.node(node).core.reach(|_| true)
+}
+
+/// Moves all shards to these nodes. `look` runs after each tick.
+fn move_all(cluster: &mut Cluster, nodes: &[u64], mut look: impl FnMut(&mut Cluster, u32)) {
+    for shard in (0..=SHARDS).rev() {
+        operate(cluster, &ClusterOp::Move { shard, nodes: nodes.to_vec(), dry_run: false })
+            .expect("accepted");
+        for _ in 0..300 {
+            cluster.pass(50);
+            look(cluster, shard);
+        }
+    }
+}
+
+#[test]
+fn a_node_knows_the_leaders_of_shards_that_come_and_go() {
+    let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
+    cluster.pass(2_000);
+    for to in [1, 2] {
+        let mut unserved_ticks = 0;
+        move_all(&mut cluster, &[to], |cluster, shard| {
+            let is_served = (1..=3).all(|node| reach(cluster, node).unserved.is_empty());
+            unserved_ticks = if is_served { 0 } else { unserved_ticks + 1 };
+            assert!(unserved_ticks <= 2, "shard {shard} moves to node {to}");
+        });
+        for node in 1..=3 {
+            let map = cluster.node(node).core.map();
+            assert!(map.shards.iter().all(|shard| shard.leader == Some(to)), "node {node}: {map:?}");
+        }
+    }
+}
+
+#[test]
+fn only_nodes_with_votes_count() {
+    let mut cluster =
+        Cluster::with(Settings { nodes: 5, replicas: 3, hibernate: true, ..Settings::default() });
+    move_all(&mut cluster, &[1, 2, 3], |_, _| {});
+    cluster.cut.extend([3, 4, 5]);
+    cluster.pass(5_000);
+    assert!(reach(&mut cluster, 1).unserved.is_empty(), "two of five nodes serve all shards");
+    // Node 1 hibernates as the leader, and node 4 has only its reports.
+    cluster.cut = vec![2, 3];
+    cluster.pass(5_000);
+    for node in [1, 4] {
+        let why = reach(&mut cluster, node).obstacle().expect("three of five nodes serve no shard");
+        assert!(why.starts_with("4 of 4 shards") && why.ends_with("no contact with node 2, 3"), "{why}");
+    }
+}
+
+#[test]
+fn a_start_does_not_end_while_the_node_hears_no_leader() {
+    let mut cluster = Cluster::with(Settings { log_bytes_max: 16 << 10, ..Settings::default() });
+    cluster.cut.push(3);
+    cluster.pass(20_000);
+    for _ in 0..100 {
+        assert!(cluster.do_at_leader("k", put("k", &"x".repeat(1000))).is_ok());
+        cluster.pass(50);
+    }
+    cluster.holds_offers = true;
+    cluster.cut.clear();
+    cluster.pass(12_000);
+    cluster.node(3).core.startup = Startup::default();
+    for cut in [vec![], vec![3], vec![]] {
+        cluster.cut = cut;
+        cluster.pass(15_000);
+        assert!(cluster.node(3).core.catching_up().is_some(), "the node still needs a snapshot");
+    }
+    cluster.holds_offers = false;
+    for (from, replica, offer) in std::mem::take(&mut cluster.held_offers) {
+        cluster.send_snapshot(from, replica, offer);
+    }
+    cluster.pass_until("the start ends", 15_000, |cluster| cluster.node(3).core.catching_up().is_none());
+}
+
+/// Founds a cluster whose nodes support these levels. Returns the lowest level of any node when the first one is ready.
+fn level_when_ready(supported: [Level; 3]) -> Level {
+    let mut cluster = Cluster::idle(Settings::default());
+    (1..).zip(supported).for_each(|(node, level)| cluster.support(node, level));
+    cluster.pass_until("a node is ready", 10_000, |cluster| {
+        cluster.nodes.iter().any(|node| node.core.catching_up().is_none())
+    });
+    assert!(cluster.now < Nanos::from_millis(4_000), "the node has waited for a level that does not come");
+    cluster.nodes.iter().map(|node| node.core.known_map().level).min().expect("three nodes")
+}
+
+#[test]
+fn a_new_cluster_is_ready_when_it_has_the_level_that_all_nodes_support() {
+    for lowest in [6, 2, 0].map(Level) {
+        assert_eq!(level_when_ready([Level(6), lowest, Level(6)]), lowest);
+    }
+}
