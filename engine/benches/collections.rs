@@ -20,8 +20,8 @@ const LARGE: u64 = 1_000_000;
 const GROWTH_MAX: f64 = 15.0;
 /// The growth of shorter times is mostly noise.
 const JUDGED_MIN: Duration = Duration::from_millis(20);
-/// The small collections get the median of this many runs.
-const SMALL_RUNS: usize = 3;
+/// The shortest of this many runs counts. The first one may read from the disk what the others find in the cache.
+const RUNS: usize = 2;
 
 /// `N` is the number of elements, and `HALF` half of it. A key with `~` stands for a fresh copy.
 const COMMANDS: &[&str] = &[
@@ -150,7 +150,12 @@ impl Shard {
         }
     }
 
+    /// Returns the time of a command, and the size of its reply.
     fn measure(&mut self, command: &str) -> Result<(Duration, usize), String> {
+        (0..RUNS).try_fold((Duration::MAX, 0), |best, _| Ok(best.min(self.run(command)?)))
+    }
+
+    fn run(&mut self, command: &str) -> Result<(Duration, usize), String> {
         self.must("DEL to copy");
         let mut words = Vec::new();
         for word in command.split(' ') {
@@ -182,10 +187,8 @@ fn main() -> ExitCode {
     let (mut small, mut large, mut code) = (Shard::filled(SMALL), Shard::filled(LARGE), ExitCode::SUCCESS);
     println!("| command | {SMALL}, ms | {LARGE}, ms | growth | reply, MB |\n|---|---|---|---|---|");
     for command in COMMANDS.iter().filter(is_wanted) {
-        let runs: Result<Vec<_>, _> = (0..SMALL_RUNS).map(|_| small.measure(command)).collect();
-        let row = runs.and_then(|mut runs| {
-            runs.sort_unstable();
-            let (short, (long, bytes)) = (runs[SMALL_RUNS / 2].0, large.measure(command)?);
+        let row = small.measure(command).and_then(|(short, _)| {
+            let (long, bytes) = large.measure(command)?;
             let growth = long.div_duration_f64(short);
             let [short_ms, long_ms] = [short, long].map(|time| time.as_secs_f64() * 1000.0);
             let row = format!("{short_ms:.1} | {long_ms:.0} | {growth:.1} | {}", bytes / 1_000_000);

@@ -210,5 +210,6 @@ fn union(
             Ok(true)
         })?;
     }
-    Ok(scores.into_iter().map(|((_, member), score)| Scored { member, score }).collect())
+    let members: Vec<_> = scores.into_iter().map(|((_, member), score)| Scored { member, score }).collect();
+    context.release(members.len() * 3 * VALUE).map(|()| members)
 }
