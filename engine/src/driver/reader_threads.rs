@@ -56,8 +56,15 @@ fn read_loop(jobs: &flume::Receiver<Vec<Weighed<ReadTask>>>, done: &flume::Sende
         (task.run(ReadTier::All).expect("reading everything always answers"), *bytes)
     };
     while let Ok(tasks) = jobs.recv() {
-        if done.send(tasks.iter().map(run).collect()).is_err() {
-            return;
+        // A long reply does not wait for the rest of its job, because it is counted only when it reaches its connection.
+        let mut results = Vec::with_capacity(tasks.len());
+        for (position, task) in tasks.iter().enumerate() {
+            let result = run(task);
+            let leaves = result.0.has_long_replies() || position + 1 == tasks.len();
+            results.push(result);
+            if leaves && done.send(std::mem::take(&mut results)).is_err() {
+                return;
+            }
         }
     }
 }

@@ -177,6 +177,15 @@ impl std::fmt::Debug for ReadTask {
 #[derive(Debug)]
 pub struct ReadDone(pub(crate) End);
 
+impl ReadDone {
+    /// True if this is the answer of a program, and needs much memory.
+    pub(crate) fn has_long_replies(&self) -> bool {
+        const SHORT_BYTES_MAX: usize = 64 << 10;
+        let End::Answered { reply, .. } = &self.0 else { return false };
+        matches!(&reply.result, Ok(Answer::Executed { replies: Some(all), .. }) if all.len() > SHORT_BYTES_MAX)
+    }
+}
+
 /// Results of a read.
 #[derive(Debug)]
 pub(crate) enum End {
