@@ -44,6 +44,7 @@ pub use runner::{Receivers, Runner};
 pub(crate) use view::Overlay;
 
 use crate::cluster::level::{self, Level};
+use crate::host::command_memory;
 use crate::machine;
 use crate::machine::directive::{self, Space};
 use crate::store::StorageEngine;
@@ -98,6 +99,19 @@ pub(crate) struct Conditions {
 }
 
 impl Conditions {
+    /// Returns the length of replies for which a node plans as for any answer.
+    fn usual_replies_bytes(&self) -> usize {
+        2 * self.value_bytes_max
+    }
+
+    /// Returns the limit on the replies of a program. Below level 7, other nodes may refuse a longer frame.
+    fn replies_bytes_max(&self) -> usize {
+        match self.level >= level::REDIS_LIMITS {
+            true => command_memory::limit() / command_memory::REPLIES_PART,
+            false => self.usual_replies_bytes(),
+        }
+    }
+
     /// Returns the error for a program of this size, if it neither fits into an entry nor can be staged in parts.
     fn check_entry(&self, bytes: usize) -> Result<(), Value> {
         let fits = bytes <= self.entry_bytes_max || self.level >= level::REDIS_LIMITS;

@@ -243,7 +243,7 @@ fn run_commands(
             return Ok(None);
         }
     }
-    let (mut replies, replies_bytes_max) = (BytesMut::new(), 2 * host.conditions.value_bytes_max);
+    let (mut replies, replies_bytes_max) = (BytesMut::new(), host.conditions.replies_bytes_max());
     for (next, (command, source)) in commands.iter().zip(&run.sources).enumerate() {
         let bytes = host.written_bytes + host.keys.source.read_bytes + replies.len();
         // Without its error, a command that was killed would be sent again.
@@ -272,6 +272,7 @@ fn run_commands(
         }
     }
     last.into_iter().for_each(|last| resp::encode(last, Version::Resp3, &mut replies));
+    host.keys.source.hold(replies.len().saturating_sub(host.conditions.usual_replies_bytes()))?;
     Ok(Some(replies.freeze()))
 }
 

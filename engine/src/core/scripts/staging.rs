@@ -38,9 +38,8 @@ impl Core {
         program: Program,
         may_run_again: bool,
     ) {
-        let value_bytes_max = u32::try_from(self.config.value_bytes_max).unwrap_or(u32::MAX);
         let part_bytes = PART_BYTES_MAX.min(self.entry_bytes_max() - DISCARD_PARTS.len());
-        let (parts, last) = Parts::of(program, self.map.level, value_bytes_max, part_bytes);
+        let (parts, last) = Parts::of(program, self.map.level, self.stamped_limits(), part_bytes);
         let (parts, in_flight, stalls_at) = (parts.peekable(), VecDeque::new(), self.deadline());
         latch.staging = Some(Staging { job, parts, last, may_run_again, in_flight, stalls_at });
     }

@@ -77,7 +77,7 @@ impl Needs {
         let fixed = PROCESS_BYTES + cores * u64_of(IO_MEMORY_BYTES) + working;
         Needs {
             caches,
-            queues: queues.saturating_add(command_bytes(config)),
+            queues: queues.saturating_add(command_bytes(config) + script_writes_bytes(config)),
             process: fixed.saturating_add(allocator),
         }
     }
@@ -108,6 +108,14 @@ fn command_bytes(config: &Config) -> u64 {
     // While one command is large, the changes of the previous one, or three copies of its reply, may be on their way.
     let results = (limit / 4 * 3).saturating_sub(in_transit_bytes(config));
     limit + limit / u64_of(POOL_PART) + results + u64::from(config.cores()) * threads * u64_of(FREE_BYTES)
+}
+
+/// Returns the memory of the writes of scripts: one entry for each thread, one large script for each core
+/// (`scripting/permit.rs`), and the one that the node executes (`machine/staged.rs`).
+fn script_writes_bytes(config: &Config) -> u64 {
+    let (cores, entries) =
+        (u64::from(config.cores()), u64_of(SCRIPTS_RUNNING_MAX) * config.limits.value_bytes_max);
+    cores * entries + (cores + 1) * config.script_bytes_max()
 }
 
 fn listed_peers(config: &Config) -> u64 {

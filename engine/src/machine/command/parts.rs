@@ -47,16 +47,11 @@ pub(crate) struct Parts {
 
 impl Parts {
     /// Returns the parts of a program without a session, with up to `part_bytes` of it each, and the program of the last entry.
-    pub(crate) fn of(
-        program: Program,
-        level: Level,
-        value_bytes_max: u32,
-        part_bytes: usize,
-    ) -> (Parts, Program) {
+    pub(crate) fn of(program: Program, level: Level, limits: u32, part_bytes: usize) -> (Parts, Program) {
         let length =
             program_bytes(program.watched.iter().map(new_watched), program.commands.iter().map(new_command));
         let last = directive::new(directive::SCRIPTED, [u64_of(length).to_le_bytes().to_vec().into()]);
-        let stamp = Stamp { time_ms: 0, version: 0, level, compresses: false, value_bytes_max };
+        let stamp = Stamp { time_ms: 0, version: 0, level, compresses: false, value_bytes_max: limits };
         let mut encoded = BytesMut::new();
         put_header(&mut encoded, stamp, Extras::default(), program.watched.len(), program.commands.len());
         let parts = Parts {

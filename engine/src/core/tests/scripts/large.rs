@@ -112,14 +112,14 @@ fn large_script_may_have_many_keys_one_long_command_and_a_long_reply() {
     let drain =
         "local n = 0 for i = 1, 2000 do n = n + redis.call('del', 'job:' .. i, 'logs:' .. i) end return n";
     let long = "local s = ('x'):rep(6e4) return redis.call('rpush', 'list', s, s, s)";
-    let pop = "return redis.call('lpop', 'list', 2)";
+    let pop = "return redis.call('lpop', 'list', 3)";
     let (first, retry) = scene.stamped(add);
     assert_eq!(scene.call(first), [Value::Null]);
     assert_eq!([drain, long].map(|text| scene.call(eval(text)).remove(0)), [2000, 3].map(Value::Integer));
-    assert_eq!(scene.call(eval(pop)), [Value::Array(vec![Value::bulk("x".repeat(60_000)); 2])]);
+    assert_eq!(scene.call(eval(pop)), [Value::Array(vec![Value::bulk("x".repeat(60_000)); 3])]);
     assert_eq!(scene.call(retry), [Value::Null]);
     scene.cluster.pass(200);
-    assert_eq!((scene.plain(&["DBSIZE"]), scene.stored_parts()), (Value::Integer(1), 0));
+    assert_eq!((scene.plain(&["DBSIZE"]), scene.stored_parts()), (Value::Integer(0), 0));
 }
 
 #[test]
