@@ -346,6 +346,10 @@ fn shrunk(config: &Config, parts: u64) -> Config {
     for bytes in [&mut limits.inflight_bytes_max, &mut limits.peer_bytes_max] {
         *bytes = (*bytes / PARTS * parts).max(QUEUE_BYTES_MIN);
     }
+    if parts == 1 {
+        // The last resort is the least valid limit. It also halves the memory of scripts.
+        limits.inflight_bytes_max = 2 * limits.value_bytes_max;
+    }
     limits.connections_max = usize_of(u64_of(limits.connections_max) / PARTS * parts);
     config
 }

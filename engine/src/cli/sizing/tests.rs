@@ -61,7 +61,7 @@ fn nodes_on_one_host_divide_it() {
 #[test]
 fn small_and_unknown_machines_get_the_shipped_file() {
     let base = Config::parse(SHIPPED, Path::new("test")).unwrap();
-    for request in [Request { sharers: 3, ..on(2, 12 * GIB) }, Request { machine: None, ..on(1, 1) }] {
+    for request in [Request { sharers: 3, ..on(2, 15 * GIB) }, Request { machine: None, ..on(1, 1) }] {
         let mut document = settings::shipped();
         size(&base, &request).fill(&mut document);
         assert_eq!(document.to_string(), SHIPPED);
