@@ -21,6 +21,7 @@ use super::start_plan::{Found, Plan};
 use crate::cluster::replica_id;
 use crate::config::Config;
 use crate::host::files;
+use crate::host::space::occupied_bytes;
 
 /// A replica directory that was set aside.
 #[derive(Clone, Debug, Serialize)]
@@ -216,12 +217,12 @@ fn wal_config(config: &Config, core: u32) -> WalConfig {
     WalConfig { recovery_mode: RecoveryMode::Quarantine, ..WalConfig::new(config.node.id, core) }
 }
 
-/// Returns the total size of the files in a directory. A file with several names counts once: `seen` are the devices and
+/// Returns the disk space of the files in a directory. A file with several names counts once: `seen` are the devices and
 /// inodes so far.
 fn size(path: &Path, seen: &mut HashSet<(u64, u64)>) -> io::Result<u64> {
     let about = std::fs::symlink_metadata(path)?;
     if !about.is_dir() {
-        return Ok(if seen.insert((about.dev(), about.ino())) { about.len() } else { 0 });
+        return Ok(if seen.insert((about.dev(), about.ino())) { occupied_bytes(&about) } else { 0 });
     }
     let mut bytes = 0;
     for entry in std::fs::read_dir(path)? {
@@ -250,6 +251,7 @@ mod tests {
             .and_then(|()| std::fs::write(path("b"), [0; 10]))
             .expect("written");
         std::fs::hard_link(path("a"), path("snapshot/a")).expect("linked");
+        std::fs::File::create(path("hole")).and_then(|file| file.set_len(1 << 20)).expect("created");
         assert_eq!(size(dir.path(), &mut HashSet::new()).expect("readable"), 110);
     }
 

@@ -15,6 +15,7 @@ use std::fmt::Display;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -37,6 +38,8 @@ const RESERVE_PART_MAX: u64 = 5;
 /// `COMPACTION_BYTES_MAX`.
 const COMPACTION_PART: u64 = 100;
 const COMPACTION_BYTES_MAX: u64 = 16 << 30;
+/// Writes are accepted again when the room exceeds the reserve by this part of it.
+const MARGIN_PART: u64 = 16;
 /// Space for reopening every database at a start. The ballast holds this, some log segments and the write buffer.
 const START_BYTES: u64 = 64 << 20;
 
@@ -92,7 +95,7 @@ impl Gauge {
 
     /// Room at which writes are accepted again. More than the reserve, to avoid flapping.
     fn enough(&self) -> u64 {
-        self.reserve + self.reserve / 4
+        self.reserve + self.reserve / MARGIN_PART
     }
 
     fn look(&mut self, free: u64, ballast: u64) -> Ballast {
@@ -120,6 +123,7 @@ struct Seen {
     data_free: AtomicU64,
     log_free: AtomicU64,
     reserve: AtomicU64,
+    ballast: AtomicU64,
 }
 
 impl Space {
@@ -136,6 +140,7 @@ impl Space {
             space: space.clone(),
         };
         watch.space.seen.reserve.store(watch.gauge.reserve, Ordering::Relaxed);
+        watch.remove_hollow_ballast();
         watch.look();
         background::spawn("space".to_owned(), move || {
             loop {
@@ -172,6 +177,16 @@ impl Space {
     /// Returns how many bytes must stay free.
     pub fn reserve_bytes(&self) -> u64 {
         self.seen.reserve.load(Ordering::Relaxed)
+    }
+
+    /// Returns the free bytes below which writes are refused: the part of the reserve that the ballast does not occupy.
+    pub(crate) fn free_bytes_min(&self) -> u64 {
+        self.reserve_bytes().saturating_sub(self.seen.ballast.load(Ordering::Relaxed))
+    }
+
+    /// Returns the bytes that writes may still take.
+    pub(crate) fn room_bytes(&self) -> u64 {
+        self.data_free_bytes().saturating_sub(self.free_bytes_min())
     }
 }
 
@@ -242,6 +257,16 @@ impl Watch {
         if is_close { CLOSE_LOOK_PAUSE } else { LOOK_PAUSE }
     }
 
+    /// Deletes a ballast with holes, so that it is made again. A copy has them in place of blocks that were never written.
+    fn remove_hollow_ballast(&self) {
+        if fs::metadata(&self.ballast).is_ok_and(|file| occupied_bytes(&file) < file.len())
+            && let Err(error) = files::remove_file(&self.ballast)
+        {
+            let path = self.ballast.display();
+            tracing::warn!(%path, %error, "the file reserves no disk space, and cannot be replaced; delete it");
+        }
+    }
+
     fn look(&mut self) {
         // If the file system cannot be queried, keep the last values.
         let Ok(space) = files::space(&self.data) else { return };
@@ -250,7 +275,8 @@ impl Watch {
         let logs = self.logs.iter().filter_map(|log| Some(files::space(log).ok()?.free));
         seen.log_free.store(logs.min().unwrap_or(space.free), Ordering::Relaxed);
         let was_full = self.gauge.is_full;
-        let ballast = fs::metadata(&self.ballast).map_or(0, |file| file.len());
+        let ballast = fs::metadata(&self.ballast).map_or(0, |file| occupied_bytes(&file));
+        seen.ballast.store(ballast, Ordering::Relaxed);
         let order = self.gauge.look(space.free, ballast);
         // A leader that cannot apply must hand over its leadership, just as if the disk were reported full.
         let is_waiting = WAITING.load(Ordering::Relaxed) > 0;
@@ -294,6 +320,11 @@ impl Watch {
     }
 }
 
+/// Returns the disk space of a file. It is less than its length if the file has holes.
+pub(crate) fn occupied_bytes(file: &fs::Metadata) -> u64 {
+    (file.blocks() * 512).min(file.len())
+}
+
 /// Creates a file that occupies `bytes` of disk space.
 fn make(path: &Path, bytes: u64) -> io::Result<()> {
     let draft = path.with_extension("draft");
@@ -303,6 +334,9 @@ fn make(path: &Path, bytes: u64) -> io::Result<()> {
         // SAFETY: the file is open for the whole call, which touches no memory.
         if unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, length) } != 0 {
             return Err(io::Error::last_os_error());
+        }
+        if occupied_bytes(&file.metadata()?) < bytes {
+            return Err(io::Error::other("the file system does not allocate space in advance"));
         }
         fs::rename(&draft, path)
     };
@@ -330,11 +364,11 @@ mod tests {
         assert_eq!(gauge.look(9 * MIB, 40 * MIB), Ballast::Remove);
         assert_eq!(gauge.look(49 * MIB, 0), Ballast::Leave);
         assert!(gauge.is_full, "the space of the ballast is no room for data");
-        gauge.look(99 * MIB, 0);
+        gauge.look(84 * MIB, 0);
         assert!(gauge.is_full);
-        assert_eq!(gauge.look(100 * MIB, 0), Ballast::Make);
+        assert_eq!(gauge.look(85 * MIB, 0), Ballast::Make);
         assert!(!gauge.is_full);
-        assert_eq!(gauge.look(60 * MIB, 40 * MIB), Ballast::Leave);
+        assert_eq!(gauge.look(45 * MIB, 40 * MIB), Ballast::Leave);
         assert!(!gauge.is_full, "making the ballast changes nothing");
     }
 
@@ -362,8 +396,19 @@ mod tests {
     }
 
     #[test]
+    fn a_ballast_with_holes_is_allocated_again() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut config =
+            Config::parse(include_str!("../../../ringkv.toml"), Path::new("ringkv.toml")).unwrap();
+        (config.node.data_dir, config.storage.free_bytes_min) = (folder.path().to_owned(), 2 * MIB);
+        let path = folder.path().join(BALLAST);
+        File::create(&path).unwrap().set_len(MIB).unwrap();
+        Space::watch(&config).unwrap();
+        assert!(fs::metadata(&path).unwrap().blocks() * 512 >= MIB);
+    }
+
+    #[test]
     fn the_ballast_takes_up_space() {
-        use std::os::unix::fs::MetadataExt;
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join(BALLAST);
         make(&path, MIB).unwrap();

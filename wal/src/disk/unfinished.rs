@@ -77,12 +77,26 @@ pub(super) fn delete(dir: &Path, id: SegmentId) -> io::Result<()> {
     folder::sync(dir)
 }
 
-/// Returns true if `path` is the only name of a file. Otherwise removes that name.
+/// Returns true if `path` is the only name of a file, and the file has its disk space. Otherwise removes that name.
 fn keep_if_unshared(path: &Path) -> io::Result<bool> {
     match name_count(path)? {
         0 => Ok(false),
-        1 => Ok(true),
+        1 if allocate_holes(path)? => Ok(true),
         _ => folder::remove(path).map(|()| false),
+    }
+}
+
+/// Allocates the holes that a copy has left in a file: on a full disk, a write to one would end the process. Returns
+/// false if there is no room for them.
+fn allocate_holes(path: &Path) -> io::Result<bool> {
+    let about = fs::metadata(path)?;
+    if about.blocks() * 512 >= about.len() {
+        return Ok(true);
+    }
+    match fallocate(&File::options().write(true).open(path)?, 0, about.len()) {
+        Err(err) if matches!(err.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT)) => Ok(false),
+        Err(err) if err.raw_os_error() != Some(libc::EOPNOTSUPP) => Err(err),
+        _ => Ok(true),
     }
 }
 
@@ -90,12 +104,26 @@ fn name_count(path: &Path) -> io::Result<u64> {
     Ok(if_found(fs::metadata(path))?.map_or(0, |about| about.nlink()))
 }
 
-/// Allocates the first `bytes` of an empty file, and makes that its size.
+/// Allocates the first `bytes` of a file, and makes a shorter one that long.
 fn fallocate(file: &File, mode: libc::c_int, bytes: u64) -> io::Result<()> {
     let bytes = libc::off_t::try_from(bytes).map_err(io::Error::other)?;
     // SAFETY: the descriptor is open for the whole call, which takes no pointer.
     match unsafe { libc::fallocate(file.as_raw_fd(), mode, 0, bytes) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recycled_file_has_no_holes() {
+        let (dir, bytes) = (tempfile::tempdir().unwrap(), 1 << 20);
+        File::create(dir.path().join(file_name(SegmentId(1)))).unwrap().set_len(bytes).unwrap();
+        assert!(recycle(dir.path(), SegmentId(1), SegmentId(2)).unwrap());
+        let about = fs::metadata(dir.path().join(unfinished_name(SegmentId(2)))).unwrap();
+        assert!(about.blocks() * 512 >= bytes, "{about:?}");
     }
 }
