@@ -90,7 +90,7 @@ pub use split::{Domain, SlotsCorrupt, SplitPlan};
 pub use topology::TopologyCorrupt;
 
 use clock::Clock;
-use expiry::{Expiries, Swept};
+use expiry::{Expiries, Swept, writes_in};
 use logged::Sources;
 use look_ahead::Misses;
 use outcome::BatchOutcomes;
@@ -259,6 +259,11 @@ impl Machine {
         Times { clock_ms: ms, ahead_ms, due_ms: self.expiries.next_ms() }
     }
 
+    /// Returns by how many values the removal of expired ones has fallen behind the writes.
+    pub(crate) fn expiry_excess(&self) -> u64 {
+        self.expiries.excess()
+    }
+
     /// The members of the group as of [`Machine::applied`].
     pub fn conf_state(&self) -> &ConfState {
         &self.conf_state
@@ -315,7 +320,7 @@ impl Machine {
         while let Some(first) = rest.first() {
             let swept = match self.sweep_time_before(first) {
                 Some(clock_ms) => {
-                    self.expiries.sweep(self.engine.as_ref(), first.index, clock_ms, puts_in(first))?
+                    self.expiries.sweep(self.engine.as_ref(), first.index, clock_ms, writes_in(first))?
                 }
                 None => Vec::new(),
             };
@@ -327,17 +332,16 @@ impl Machine {
     }
 
     /// Returns the time up to which expired values are removed just before `entry`, or `None` if no removal
-    /// happens there. The result depends only on the log: on the entry's index and puts, on whether it is a removal
+    /// happens there. The result depends only on the log: on the entry's index and writes, on whether it is a removal
     /// entry, and on the values that are due.
     fn sweep_time_before(&self, entry: &MachineEntry) -> Option<u64> {
-        // A bundle counts as its puts, or values would be written faster than they are removed.
-        let every = (self.sweep_every / u64_of(puts_in(entry))).max(1);
-        let clock_ms = match removal_time(&entry.payload) {
-            Some(time_ms) => Some(self.clock.ms.max(time_ms)),
-            None if self.applied.index / every != entry.index / every => Some(self.clock.ms),
-            None => None,
+        let removal_ms = removal_time(&entry.payload);
+        let clock_ms = self.clock.ms.max(removal_ms.unwrap_or(0));
+        let is_its_turn = || {
+            let every = (self.sweep_every / u64_of(writes_in(entry))).max(1);
+            removal_ms.is_some() || self.applied.index / every != entry.index / every
         };
-        clock_ms.filter(|clock_ms| self.expiries.is_due(*clock_ms))
+        (self.expiries.is_due(clock_ms) && is_its_turn()).then_some(clock_ms)
     }
 
     /// Deletes the `swept` keys and applies entries in one atomic write. Stops before the next sweep, which

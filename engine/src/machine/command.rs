@@ -50,6 +50,7 @@ pub(crate) use bundle::{
     decode_bundle, encode_bundle, prefetch_puts,
 };
 pub use clock::ClockOffset;
+pub(crate) use decode::count_of;
 pub use decode::{DecodeError, Ops, decode, level_of, removal_time, time_of};
 pub(crate) use encode::encode_mutations;
 pub use encode::{encode, encode_at_level, encode_removal};

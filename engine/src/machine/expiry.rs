@@ -8,7 +8,7 @@
 //! due record = meta tag | 'e' | due_ms u64 big-endian | stored key        (no value)
 //! ```
 //!
-//! The machine sweeps at regular entry intervals, and at removal entries
+//! The machine sweeps at regular intervals of [writes](writes_in), and at removal entries
 //! ([`crate::machine::command::encode_removal`]), which a leader adds when there are no other writes. A sweep takes up
 //! to [`SWEPT_MAX`] records that are due by the machine's clock. It removes each record, and the value under
 //! its key if that value has expired. A value written later has a due record of its own. Commands cannot
@@ -26,14 +26,19 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use raft::EntryKind;
 
-use super::ApplyError;
-use super::command::{META_TAG, Record};
+use super::command::{self, META_TAG, Record};
 use super::redis::BodyId;
+use super::{ApplyError, MachineEntry, puts_in};
+use crate::cluster::level;
 use crate::store::{Lookup, ReadTier, StorageEngine, StoreError};
+use crate::width::u64_of;
 
-/// Limit on the due records of one sweep; two per put before a large bundle. Each may cost a disk read on the apply thread.
+/// Limit on the due records of one sweep; two per write before a large entry. Each may cost a disk read on the apply thread.
 const SWEPT_MAX: usize = 128;
+/// An entry counts as at most this many writes, which limits the time and the memory of its sweep.
+const WRITES_MAX: usize = 8192;
 /// Limit on the bytes of due records that one sweep reads.
 const SWEPT_BYTES_MAX: usize = 1 << 20;
 const KIND: u8 = b'e';
@@ -52,6 +57,8 @@ pub(super) struct Expiries {
     /// Due records of the current batch, as ranges of `keys`.
     pending: Vec<Range<usize>>,
     keys: Vec<u8>,
+    /// See [`Self::excess`]; `None` if the last sweep has left nothing. Not part of the state.
+    excess: Option<u64>,
 }
 
 /// A key that a sweep removes.
@@ -79,12 +86,24 @@ impl Expiries {
 
     /// Takes `next_ms` as the lowest due time.
     pub(super) fn starting_at(next_ms: u64) -> Self {
-        Self { next_ms, lowest: prefix(next_ms).to_vec(), pending: Vec::new(), keys: Vec::new() }
+        Self {
+            next_ms,
+            lowest: prefix(next_ms).to_vec(),
+            pending: Vec::new(),
+            keys: Vec::new(),
+            excess: None,
+        }
     }
 
     /// The next due time; `u64::MAX` for never.
     pub(super) fn next_ms(&self) -> u64 {
         self.next_ms
+    }
+
+    /// Returns how many more due records were written than removed while sweeps have left some. Many values that expire
+    /// at once do not raise it: only writes do.
+    pub(super) fn excess(&self) -> u64 {
+        self.excess.unwrap_or(0)
     }
 
     /// True if a value is due at `clock_ms`.
@@ -131,23 +150,27 @@ impl Expiries {
 
     /// Clears the pending records after the batch was written.
     pub(super) fn written(&mut self) {
+        if let Some(excess) = &mut self.excess {
+            *excess += u64_of(self.pending.len());
+        }
         self.pending.clear();
         self.keys.clear();
     }
 
     /// Returns the keys to remove at entry `index` and time `clock_ms`: due records, and the expired values
-    /// that they refer to. The entry has this many `puts`. Nothing may be pending. The caller must remove all of these keys in its next
+    /// that they refer to. The entry has this many `writes`. Nothing may be pending. The caller must remove all of these keys in its next
     /// batch.
     pub(super) fn sweep(
         &mut self,
         engine: &dyn StorageEngine,
         index: u64,
         clock_ms: u64,
-        puts: usize,
+        writes: usize,
     ) -> Result<Vec<Swept>, ApplyError> {
         assert!(self.pending.is_empty(), "a sweep sees what is written only");
         let end = prefix(clock_ms.saturating_add(1));
-        let page = engine.scan(&self.lowest, &end, SWEPT_MAX.max(2 * puts), SWEPT_BYTES_MAX)?;
+        let page = engine.scan(&self.lowest, &end, SWEPT_MAX.max(2 * writes), SWEPT_BYTES_MAX)?;
+        self.excess = page.more.then(|| self.excess().saturating_sub(u64_of(page.items.len())));
         let mut keys = Vec::with_capacity(2 * page.items.len());
         for (due, _) in &page.items {
             let key = due.slice(PREFIX_BYTES..);
@@ -172,6 +195,15 @@ impl Expiries {
             }
         };
         Ok(keys)
+    }
+}
+
+/// Returns the number of writes that an entry counts as, so that values are removed faster than they are written: its
+/// mutations, puts or Redis commands. Below level 7, only the puts of a bundle count. Part of the state machine.
+pub(super) fn writes_in(entry: &MachineEntry) -> usize {
+    match command::count_of(&entry.payload).filter(|_| entry.kind == EntryKind::Normal) {
+        Some((level, count)) if level >= level::REDIS_LIMITS => count.clamp(1, WRITES_MAX),
+        _ => puts_in(entry),
     }
 }
 

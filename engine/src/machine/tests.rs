@@ -3,6 +3,7 @@
 mod bundles;
 mod collections;
 mod compression;
+mod expiry;
 mod programs;
 mod reference;
 mod removals;

@@ -68,7 +68,8 @@ impl Replica {
         }
     }
 
-    /// Proposes a collect entry, if there are candidates and none is in flight. Returns true if it did.
+    /// Proposes collect entries for all candidates, unless some are in flight. With only one at a time, pipelines would
+    /// leave bodies faster than they are deleted. Returns true if it did.
     pub fn propose_collection(&mut self, clock: Clock) -> bool {
         let Garbage { candidates, asked: (term, asked), .. } = &mut self.garbage;
         if !self.raft.is_leader() {
@@ -78,14 +79,18 @@ impl Replica {
         if candidates.is_empty() || is_under_way || clock.level < level::REDIS_TYPES {
             return false;
         }
-        let bodies: Vec<BodyId> = candidates.iter().take(command::COLLECTED_BODIES_MAX).copied().collect();
-        // After a refusal, the next tick tries again.
-        let Ok(proposed) = self.raft.propose(command::encode_collect(&bodies)) else { return false };
-        for body in &bodies {
-            candidates.remove(body);
+        let before = candidates.len();
+        while !candidates.is_empty() {
+            let bodies: Vec<BodyId> =
+                candidates.iter().take(command::COLLECTED_BODIES_MAX).copied().collect();
+            // After a refusal, the next tick tries again.
+            let Ok(proposed) = self.raft.propose(command::encode_collect(&bodies)) else { break };
+            for body in &bodies {
+                candidates.remove(body);
+            }
+            (*term, *asked) = proposed;
         }
-        (*term, *asked) = proposed;
-        true
+        candidates.len() < before
     }
 
     /// Returns the next step of a walk, if one is due. A leader walks at the start of its term, and `pause` after the

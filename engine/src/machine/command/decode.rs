@@ -50,6 +50,11 @@ pub fn level_of(payload: &[u8]) -> Option<Option<Level>> {
     }
 }
 
+/// Returns the level of a payload, and its number of mutations, puts or Redis commands. Reads only the header.
+pub(crate) fn count_of(payload: &[u8]) -> Option<(Level, usize)> {
+    level_of(payload)?.map(|level| (level, length(u32_at(payload, 4))))
+}
+
 /// Reason why a payload is not a command. The log is checksummed, so this is a bug or an entry of a newer
 /// version. The replica must stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
