@@ -58,6 +58,7 @@ mod stages;
 mod startup;
 mod status;
 mod suspicion;
+mod throttle;
 mod turn;
 pub mod views;
 
@@ -76,6 +77,7 @@ pub(crate) use replica::{is_known, machine_entry};
 pub use stages::{BUCKETS, Durations, Stages};
 pub(crate) use status::{AddedStatus, ShardLoad};
 pub use status::{CoreStatus, Counters};
+pub(crate) use throttle::{Cause, Pressure};
 
 use crate::cluster::level::Level;
 use crate::config::Protection;
@@ -174,6 +176,7 @@ pub struct Core {
     lost: BTreeSet<u32>,
     sending: snapshots::Sending,
     disks: condition::Disks,
+    throttle: throttle::Throttle,
     comparison: digests::Comparison,
     views: views::Views,
     polls: polls::Polls,
@@ -219,6 +222,7 @@ impl Core {
             lost: BTreeSet::new(),
             sending: snapshots::Sending::default(),
             disks: condition::Disks::default(),
+            throttle: throttle::Throttle::default(),
             comparison: digests::Comparison::default(),
             views: views::Views::default(),
             polls: polls::Polls::default(),
@@ -255,6 +259,9 @@ impl Core {
     pub fn handle(&mut self, event: Event) {
         match event {
             Event::Tick { now, wall_ms } => self.on_time(now, wall_ms),
+            Event::Request { origin, request } if self.throttle.is_active() => {
+                self.slow_down(origin, request)
+            }
             Event::Request { origin, request } => self.on_request(origin, request),
             Event::Forwarded { connection, reply } => {
                 let origin = Origin { core: self.config.core, connection };

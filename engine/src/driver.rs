@@ -49,6 +49,7 @@ pub(crate) mod overview;
 mod peers;
 pub(crate) mod pending_connections;
 mod presence;
+pub(crate) mod pressure;
 mod reader_threads;
 mod script_calls;
 mod script_threads;
@@ -522,6 +523,7 @@ impl Driver {
             if std::mem::replace(&mut was_ample, is_ample) != is_ample {
                 self.inbox.push(Event::AmpleSpace(is_ample));
             }
+            self.pass_pressure();
             self.inbox.tick();
         }
     }

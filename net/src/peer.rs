@@ -249,7 +249,8 @@ pub enum GroupBody {
         map: Bytes,
     },
     /// The problems of the sending core. They travel in a separate frame, which older nodes treat as a sign
-    /// of life, and are repeated as long as they last.
+    /// of life, and are repeated as long as they last. The `term` of this message says how much the core wants writes
+    /// to be slowed down: from 0, not at all, to 63.
     Condition(Condition),
     /// The digest of a part of the shard's data, for the leader. Nodes below feature level 1 do not know it.
     Digest {
@@ -277,6 +278,8 @@ pub struct Condition {
 impl Condition {
     const LOG_IS_SLOW: u8 = 1;
     const DISK_IS_FULL: u8 = 2;
+    /// The bits above these two are the sender's pressure.
+    pub(super) const PRESSURE_SHIFT: u8 = 2;
 
     /// True if there is any problem.
     #[must_use]

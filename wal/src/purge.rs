@@ -65,6 +65,22 @@ impl Wal {
         pins.max_by_key(|pin| pin.last_index_pinned - pin.first_index)
     }
 
+    /// Returns the last entry of a stream in the oldest segments that must go for the log to be smaller than `bytes`, or
+    /// at least in the oldest one. The segment being written does not count. O(segments and entries of the stream).
+    ///
+    /// Internal to RingKV; it may change in any release.
+    #[doc(hidden)]
+    pub fn last_index_beyond(&self, stream: StreamId, bytes: u64) -> Option<u64> {
+        let (mut left, mut last) = (self.ledger.bytes(), None);
+        for segment in self.ledger.iter().filter(|segment| Some(segment.id) != self.active_segment()) {
+            (left, last) = (left - segment.bytes, Some(segment.id));
+            if left < bytes {
+                break;
+            }
+        }
+        Some(self.streams.get(&stream)?.range_in(last?)?.1)
+    }
+
     /// Frees what can be freed. Cheap when there is nothing to do. Called after every change that may help.
     pub(crate) fn maintain(&mut self) {
         if !self.quarantine.is_over() {

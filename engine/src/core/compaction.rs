@@ -7,10 +7,10 @@
 //!   limit is kept, and a replica that needs more gets a snapshot. While a snapshot is being sent, and until
 //!   the follower continues from the log, the limit is higher. Otherwise the follower would need one snapshot
 //!   after the other.
-//! - If a core's log exceeds `wal_retain_bytes`, its oldest segment is released: the state machine whose
-//!   entries keep it is flushed, and the entries are dropped on this node, without agreement of the group. On
-//!   a full disk, and for nearly idle shards, this begins earlier.
-//! - A restart reads the whole log. So a shard that keeps the oldest segment is flushed when the log has grown to what
+//! - If a core's log exceeds `wal_retain_bytes`, its oldest segments are released: the entries in them are
+//!   dropped on this node, without agreement of the group. On a full disk, and for nearly idle shards, this begins
+//!   earlier. The state machines are flushed before that.
+//! - A restart reads the whole log. So the shards that keep the oldest segments are flushed when the log has grown to what
 //!   [`Core::set_replay_bytes`] allows.
 //!
 //! While a shard is being split, nothing is dropped, even over the limits (`super::split` explains why).
@@ -21,8 +21,7 @@
 use raft::Index;
 
 use super::replica::COMPACTION_ENTRIES_MIN;
-use super::{Core, Effect, Engine, ReplicaId, Tuning};
-use crate::cluster::replica_id;
+use super::{Core, Effect, Engine, Pressure, ReplicaId, Tuning};
 
 /// Ticks between two rounds.
 const ROUND_TICKS: u32 = 5;
@@ -37,6 +36,8 @@ const LONG_LOG_ENTRIES_MIN: u64 = 8;
 const IDLE_PART: u64 = 1024;
 /// Factor by which the limits grow while a follower needs a snapshot.
 const SENDING_FACTOR: u64 = 4;
+/// While the collector slows writes down, a log of this many segments is long: it keeps files that could be freed.
+const PRESSED_SEGMENTS: u64 = 4;
 
 impl Core {
     /// Sets how many bytes of entries a restart should replay. The log keeps about twice as many.
@@ -47,12 +48,13 @@ impl Core {
     pub(super) fn tick_compaction(&mut self) {
         let is_round = self.clocks.every(ROUND_TICKS);
         if is_round || self.log.is_confined {
-            self.release_oldest_segment();
+            self.release_oldest_segments();
         }
         if !is_round {
             return;
         }
-        let is_log_long = self.log.wal.borrow().used_bytes() > self.replay_bytes;
+        let is_log_long =
+            self.log.wal.borrow().used_bytes() > self.replay_bytes.min(self.pressed_log_bytes());
         for shard in self.shards.numbers() {
             let Some(replica) = self.shards.get(shard) else { continue };
             let is_splitting = self.is_splitting(shard);
@@ -104,6 +106,14 @@ impl Core {
         self.shards.replica(shard).retention.target()
     }
 
+    /// Returns the size from which the collector wants the log to be shortened.
+    fn pressed_log_bytes(&self) -> u64 {
+        match self.throttle.own {
+            Pressure::NONE => u64::MAX,
+            _ => PRESSED_SEGMENTS * self.log.wal.borrow().config().segment_bytes,
+        }
+    }
+
     fn sending_factor(&self, replica: ReplicaId) -> u64 {
         if self.sending.is_awaited(replica, self.now) { SENDING_FACTOR } else { 1 }
     }
@@ -118,9 +128,8 @@ impl Core {
         }
     }
 
-    /// Releases the oldest segment if the log exceeds its limit: the stream that keeps the segment drops its
-    /// entries in it.
-    fn release_oldest_segment(&mut self) {
+    /// Releases the oldest segments if the log exceeds its limit: all streams that keep them drop their entries there.
+    fn release_oldest_segments(&mut self) {
         let wal = self.log.wal.borrow();
         // Spare segments count only on a full disk: a released segment becomes one, so the sum does not shrink.
         let bytes = if self.has_no_room() { wal.disk_bytes() } else { wal.used_bytes() };
@@ -128,26 +137,27 @@ impl Core {
         // The storage engines flush at twice the bytes by themselves. The first and the last segment are partly unused.
         let restart_bytes = self.replay_bytes.saturating_add(wal.config().segment_bytes).saturating_mul(2);
         let early = (wanted / 3 * 2).min(restart_bytes);
-        if bytes < early {
-            return;
-        }
-        let Some(pin) = wal.pinned_by() else { return };
         drop(wal);
-        let (shard, generation) = replica_id::of_stream(pin.stream.0);
-        let Some(replica) = self.shards.get(shard) else { return };
-        // Nothing else flushes a nearly idle shard. If it waited for the limit, every busy log would grow to it.
-        let is_idle = replica.log().bytes() < wanted / IDLE_PART;
-        let most = if is_idle { early } else { wanted }.saturating_mul(self.sending_factor(replica.id));
-        if replica_id::generation_of(replica.raft.id().0) != generation || bytes < most.min(restart_bytes) {
+        let flushed_from = early.min(self.pressed_log_bytes());
+        if bytes < flushed_from {
             return;
         }
-        let pinned = Index(pin.last_index_pinned);
-        let durable = replica.retention.durable;
-        if durable < pinned {
-            self.query_durable(shard, true);
-        }
-        if bytes >= most && !self.is_splitting(shard) {
-            self.shards.replica_mut(shard).compact_to(pinned.min(durable));
+        for shard in self.shards.numbers() {
+            let Some(replica) = self.shards.get(shard) else { continue };
+            let beyond =
+                |bytes| self.log.wal.borrow().last_index_beyond(replica.log().stream(), bytes).map(Index);
+            let Some(pinned) = beyond(flushed_from) else { continue };
+            // Nothing else shortens the log of a nearly idle shard. If it waited for the limit, every busy log would grow to it.
+            let is_idle = replica.log().bytes() < wanted / IDLE_PART;
+            let most = if is_idle { early } else { wanted }.saturating_mul(self.sending_factor(replica.id));
+            let dropped = (bytes >= most && !self.is_splitting(shard)).then(|| beyond(most)).flatten();
+            let durable = replica.retention.durable;
+            if durable < pinned {
+                self.query_durable(shard, true);
+            }
+            if let Some(dropped) = dropped {
+                self.shards.replica_mut(shard).compact_to(dropped.min(durable));
+            }
         }
     }
 

@@ -16,8 +16,8 @@ use net::protocol::{Access, Mutation, Op, Refusal, Request};
 use raft::NodeId;
 use raft::mutation::{self, Mutation as Fault};
 
-use super::Core;
 use super::replica::Replica;
+use super::{Core, Pressure};
 use crate::cluster::replica_id;
 use crate::machine::directive;
 use crate::machine::redis::table;
@@ -44,6 +44,8 @@ pub(super) struct Disks {
     pub some_are_full: bool,
     /// Number of ticks for which the log could not grow or this node was full.
     pub full_ticks: u32,
+    /// The pressure of this core at the last tick.
+    pressure: Pressure,
 }
 
 impl Core {
@@ -84,13 +86,18 @@ impl Core {
         let condition = self.condition();
         self.disks.some_are_full = condition.disk_is_full || self.peers.is_some_disk_full(self.now);
         let due = self.disks.full_ticks == 1 || self.clocks.every(self.config.raft.heartbeat_ticks);
-        if condition.is_troubled() && due {
-            self.peers.send_condition(condition, self.now, &mut self.effects);
+        let pressure = self.throttle.own;
+        let has_changed = std::mem::replace(&mut self.disks.pressure, pressure) != pressure;
+        if has_changed || (due && (condition.is_troubled() || pressure > Pressure::NONE)) {
+            // A report of nothing cannot be sent, so the end of a pressure is reported as the least one.
+            let pressure = if has_changed { pressure.max(Pressure::LEAST) } else { pressure };
+            self.peers.send_condition(condition, pressure, self.now, &mut self.effects);
         }
+        self.tick_throttle();
     }
 
     /// Returns the last known condition of the core that hosts a replica.
-    fn condition_of(&self, id: NodeId, shard: u32) -> Condition {
+    pub(super) fn condition_of(&self, id: NodeId, shard: u32) -> Condition {
         match replica_id::node_of(id.0) {
             node if node == self.config.node => self.condition(),
             node => self.peers.condition_of(node, shard, self.now),
@@ -150,7 +157,7 @@ impl Core {
 }
 
 /// True if a request may store data: a value, or a command that Redis refuses when its memory is full.
-fn adds_data(op: &Op) -> bool {
+pub(super) fn adds_data(op: &Op) -> bool {
     let stores = |mutation: &Mutation| match mutation {
         Mutation::Put { .. } => true,
         Mutation::Delete { .. } => false,

@@ -9,7 +9,7 @@ use net::map::{ClusterMap, META_SHARD, ShardInfo};
 use net::peer::{Condition, GroupBody, GroupMessage};
 use raft::{Entry, Message, MessageBody, Nanos, NodeId};
 
-use super::{Core, Effect, usize_of};
+use super::{Core, Effect, Pressure, usize_of};
 use crate::cluster::level::Level;
 use crate::cluster::{placement, replica_id};
 use crate::convert;
@@ -30,6 +30,8 @@ struct Link {
     silent: bool,
     /// The condition that it last reported, and the time at which the report expires.
     condition: (Condition, Nanos),
+    /// The pressure in that report.
+    pressure: Pressure,
 }
 
 /// Time for which a reported condition is valid.
@@ -101,6 +103,7 @@ impl Peers {
                     heard: now,
                     silent: false,
                     condition: (Condition::default(), zero),
+                    pressure: Pressure::NONE,
                 };
                 let link = former.remove(&(node.id, core)).unwrap_or(new);
                 self.links.push(Link { shares_shards, ..link });
@@ -189,27 +192,47 @@ impl Peers {
         }
     }
 
-    /// Sends this core's condition to every core that shares shards with this one.
-    pub fn send_condition(&mut self, condition: Condition, now: Nanos, effects: &mut Vec<Effect>) {
+    /// Sends this core's condition and pressure to every core that shares shards with this one.
+    pub fn send_condition(
+        &mut self,
+        condition: Condition,
+        pressure: Pressure,
+        now: Nanos,
+        effects: &mut Vec<Effect>,
+    ) {
         for link in self.links.iter_mut().filter(|link| link.shares_shards) {
             link.sent = now;
-            let body = GroupBody::Condition(condition);
-            let messages = vec![GroupMessage { group: 0, from: 0, to: 0, term: 0, body, time_ms: None }];
+            let (body, term) = (GroupBody::Condition(condition), pressure.level());
+            let messages = vec![GroupMessage { group: 0, from: 0, to: 0, term, body, time_ms: None }];
             effects.push(Effect::Send { node: link.node, core: link.core, messages });
         }
     }
 
-    fn note_condition(&mut self, node: u64, core: u32, condition: Condition, now: Nanos) {
+    fn note_condition(&mut self, node: u64, core: u32, condition: Condition, pressure: Pressure, now: Nanos) {
         let Some((_, cores, first)) = self.nodes.iter().find(|(id, ..)| *id == node) else { return };
         if core < *cores {
-            let until = now.saturating_add(CONDITION_STAYS);
-            self.links[first + usize_of(core)].condition = (condition, until);
+            let link = &mut self.links[first + usize_of(core)];
+            (link.condition, link.pressure) = ((condition, now.saturating_add(CONDITION_STAYS)), pressure);
         }
     }
 
     /// True if a core has recently reported a full disk.
     pub fn is_some_disk_full(&self, now: Nanos) -> bool {
         self.links.iter().any(|link| link.condition.0.disk_is_full && now < link.condition.1)
+    }
+
+    /// True if a core has recently reported pressure.
+    pub fn has_some_pressure(&self, now: Nanos) -> bool {
+        self.links.iter().any(|link| link.pressure > Pressure::NONE && now < link.condition.1)
+    }
+
+    /// Returns the last reported pressure of the core of a node that hosts the shard.
+    pub fn pressure_of(&self, node: u64, shard: u32, now: Nanos) -> Pressure {
+        let Some((_, cores, first)) = self.nodes.iter().find(|(id, ..)| *id == node) else {
+            return Pressure::NONE;
+        };
+        let link = &self.links[first + usize_of(placement::core_of(shard, *cores))];
+        if now < link.condition.1 { link.pressure } else { Pressure::NONE }
     }
 
     /// Returns the last reported condition of the core of a node that hosts the shard.
@@ -268,7 +291,7 @@ impl Core {
         for message in messages {
             let shard = message.group;
             if let GroupBody::Condition(condition) = message.body {
-                self.peers.note_condition(node, core, condition, self.now);
+                self.peers.note_condition(node, core, condition, Pressure::of_level(message.term), self.now);
                 continue;
             }
             // A node may send messages only for its own replicas.

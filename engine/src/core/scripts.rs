@@ -374,7 +374,7 @@ fn for_each_slot(op: &Op, mut visit: impl FnMut(u16)) {
 }
 
 /// Returns the memory of a request that waits.
-fn bytes_of(op: &Op) -> u64 {
+pub(super) fn bytes_of(op: &Op) -> u64 {
     let of_mutation = |mutation: &Mutation| match mutation {
         Mutation::Put { value, .. } => value.len(),
         Mutation::Delete { .. } => 0,

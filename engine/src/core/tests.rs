@@ -22,6 +22,7 @@ mod readiness;
 mod scripts;
 mod snapshots;
 mod split;
+mod throttle;
 mod value_reads;
 mod views;
 

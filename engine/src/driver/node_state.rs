@@ -41,8 +41,10 @@ pub struct NodeState {
     pub(crate) messages: Arc<Hub>,
     /// The texts of scripts and functions that this node has seen.
     pub(super) scripts: super::script_calls::Known,
+    /// The writes that were slowed down.
+    pub(crate) slowed_writes: super::pressure::SlowedWrites,
     /// Unset with an engine other than RocksDB.
-    stores: OnceLock<RocksShared>,
+    pub(super) stores: OnceLock<RocksShared>,
 }
 
 impl NodeState {

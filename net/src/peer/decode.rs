@@ -96,12 +96,13 @@ fn store_info(
 pub fn decode_messages(frame: &Frame, messages: &mut Vec<GroupMessage>) -> Result<usize, DecodeError> {
     expect_kind(frame, FrameKind::PeerMessages)?;
     let root = verified::<wire::Messages<'_>>(&frame.meta)?;
-    let (list, condition) = (root.messages(), Condition::of_bits(root.condition()));
+    let (list, bits) = (root.messages(), root.condition());
     let mut payload = Payload::new(frame.payload.clone());
     let before = messages.len();
-    if condition.is_troubled() {
-        let body = GroupBody::Condition(condition);
-        messages.push(GroupMessage { group: 0, from: 0, to: 0, term: 0, body, time_ms: None });
+    if bits != 0 {
+        let body = GroupBody::Condition(Condition::of_bits(bits));
+        let term = u64::from(bits >> Condition::PRESSURE_SHIFT);
+        messages.push(GroupMessage { group: 0, from: 0, to: 0, term, body, time_ms: None });
     }
     let result =
         decode_list(list, &mut payload, messages).and_then(|refused| payload.finish().map(|()| refused));

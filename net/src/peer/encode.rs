@@ -153,7 +153,10 @@ impl PeerEncoder {
         let mut condition = 0;
         for message in messages {
             match message.body {
-                GroupBody::Condition(sent) => condition = sent.bits(),
+                GroupBody::Condition(sent) => {
+                    let pressure = u8::try_from(message.term.min(63)).unwrap_or(u8::MAX);
+                    condition = sent.bits() | (pressure << super::Condition::PRESSURE_SHIFT);
+                }
                 _ => self.offsets.push(group_message(&mut self.builder, message)),
             }
         }

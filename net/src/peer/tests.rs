@@ -230,9 +230,11 @@ fn a_condition_has_a_separate_frame_which_older_nodes_treat_as_empty() {
     };
     let slow = message(Condition { log_is_slow: true, disk_is_full: false });
     let full = message(Condition { log_is_slow: false, disk_is_full: true });
-    let list = [append(1, 0, &[b"one"]), slow, full, append(2, 0, &[b"two"]), append(3, 0, &[])];
+    let (full, pressed) =
+        (GroupMessage { term: 63, ..full }, GroupMessage { term: 1, ..message(Condition::default()) });
+    let list = [append(1, 0, &[b"one"]), slow, full, pressed, append(2, 0, &[b"two"]), append(3, 0, &[])];
     let mut out = BytesMut::new();
-    assert_eq!(PeerEncoder::new(1 << 20, u32::MAX).messages(&list, &mut out), Ok(4));
+    assert_eq!(PeerEncoder::new(1 << 20, u32::MAX).messages(&list, &mut out), Ok(5));
     assert_eq!(decoded(&out), list);
     let of_an_older_node = frames(&out).remove(1);
     assert_eq!(verified::<wire::Messages<'_>>(&of_an_older_node.meta).unwrap().messages().len(), 0);

@@ -225,6 +225,7 @@ impl ApplyBatch {
             task: self.task,
             applied: Index(result.applied.index),
             times: machine.times(),
+            expiry_excess: machine.expiry_excess(),
             recall: machine.recall(),
             domain: machine.domain(),
             outcomes: result.outcomes,
@@ -246,6 +247,7 @@ pub struct Applied {
     pub(crate) task: u64,
     applied: Index,
     times: Times,
+    expiry_excess: u64,
     recall: Recall,
     /// The shard's slots as the state machine has recorded them.
     domain: Option<Domain>,
@@ -392,6 +394,7 @@ impl Replica {
         self.snapshots.note_applied(done.bytes);
         self.raft.on_applied(done.applied);
         self.clock.applied(done.times);
+        self.clock.expiry_excess = done.expiry_excess;
         // Many values may have expired at once: the removal of the rest does not wait for the next tick.
         self.continue_removal(clock);
         let slots = self.slots;

@@ -64,6 +64,8 @@ pub(crate) struct ShardClock {
     pub ahead_ms: i64,
     /// Time of the next possible removal of expired values, as of the last entry applied.
     due_ms: u64,
+    /// Number of values by which that removal has fallen behind the writes, likewise.
+    pub expiry_excess: u64,
     /// The actual difference, if it is another one, and the time since which it has been so.
     off: Option<(i64, Nanos)>,
     /// The stamp of all entries while a script runs alone: see `core::scripts`.
@@ -72,12 +74,12 @@ pub(crate) struct ShardClock {
     stamped: Option<Stamped>,
     /// The last entry whose stamp is known only once it is applied.
     unread_stamps: Index,
-    /// Term and index of the last entry by which this leader has requested the removal of expired values.
-    removal_asked: (Term, Index),
+    /// The last entry by which this leader has requested the removal of expired values.
+    removal: Stamped,
 }
 
 /// An entry and its stamp.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Stamped {
     term: Term,
     index: Index,
@@ -241,21 +243,21 @@ impl Replica {
 
     /// Proposes the removal of expired values, if it is due and none is in flight. Returns true if it did.
     pub fn propose_removal(&mut self, clock: Clock) -> bool {
-        let (term, asked) = self.clock.removal_asked;
+        let Stamped { term, index: asked, .. } = self.clock.removal;
         let under_way = term == self.raft.term() && asked > self.raft.applied();
         // Entries that are not applied yet may change the difference between the shard's time and the wall
         // clocks.
         if under_way || !self.knows_its_log() || self.clock.due_ms > self.clock.read(clock) {
             return false;
         }
-        let Some(index) = self.propose_time(clock) else { return false };
-        self.clock.removal_asked = (self.raft.term(), index);
+        let Some(removal) = self.propose_time(clock).and(self.clock.stamped) else { return false };
+        self.clock.removal = removal;
         true
     }
 
-    /// Calls [`Self::propose_removal`] if the last applied entry was such a removal.
+    /// Calls [`Self::propose_removal`] if the last such removal has left values that were due at its time.
     pub fn continue_removal(&mut self, clock: Clock) {
-        if self.clock.removal_asked.1 == self.raft.applied() {
+        if self.clock.due_ms <= self.clock.removal.time_ms {
             self.propose_removal(clock);
         }
     }

@@ -8,6 +8,7 @@ use super::requests::Requests;
 use crate::core::{CoreStatus, Durations, ShardLoad, ShardStatus, Stages};
 use crate::driver::cpu::Cpu;
 use crate::driver::meter::Totals;
+use crate::driver::pressure::SlowedWrites;
 use crate::machine::command::compress;
 use crate::store::{StoreStats, ValueFileStats};
 use crate::width::u64_of;
@@ -213,6 +214,30 @@ pub fn render_client_memory(bytes: usize, closed: u64) -> String {
         "Connections closed at limits.client_bytes_max, or for unread messages.",
     );
     text.sample("client_memory_closed_total", "", closed);
+    text.0
+}
+
+/// Returns the families of the writes that were slowed down.
+pub(super) fn render_slowed(slowed: &SlowedWrites) -> String {
+    let mut text = Text::default();
+    let families = [
+        (
+            "slowed_writes_total",
+            "Writes that had to wait, because the collector or expiry was behind.",
+            &slowed.waited,
+        ),
+        (
+            "slowed_writes_refused_total",
+            "Writes that were refused as busy, because they could not wait any longer.",
+            &slowed.refused,
+        ),
+    ];
+    for (name, help, counts) in families {
+        text.family(name, "counter", help);
+        for (cause, count) in counts.read() {
+            text.sample(name, format_args!("cause=\"{cause}\""), count);
+        }
+    }
     text.0
 }
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
@@ -17,8 +17,9 @@ use crate::host::space::Space;
 use crate::host::{background, files};
 use crate::store::StoreError;
 use crate::store::values::pass::{Pass, Stride};
-use crate::store::values::plan::{self, FileUse, Plan, Situation};
+use crate::store::values::plan::{self, FileUse, Outlook, Plan, Situation};
 use crate::store::values::{self, FileId, ValueStore};
+use crate::store::young::Young;
 use crate::width::{u64_of, usize_of};
 
 /// The least and the longest time between two surveys, and that time as a multiple of what a survey takes.
@@ -37,6 +38,8 @@ const STRIDE: Stride = Stride { keys: 32 << 10, bytes: 4 << 20, pointers: 512 };
 /// Bytes of a deleted file that are freed at once, and the pause after that as a multiple of the time it took.
 const FREED_BYTES: u64 = 4 << 20;
 const FREEING_PAUSE_FACTOR: u32 = 2;
+/// Writes are never slowed down while they have room for this many times the reserve.
+const AMPLE_RESERVES: u64 = 2;
 
 /// The collector of a node.
 pub(super) struct Collector {
@@ -57,6 +60,9 @@ pub(super) struct Collector {
     /// The state of the node's disks, if it is watched.
     pub(super) space: OnceLock<Space>,
     stats: Mutex<ValueFileStats>,
+    outlook: Mutex<Outlook>,
+    /// See [`Survey::has_copies`].
+    has_copies: AtomicBool,
 }
 
 /// What the next round must know of the time before.
@@ -66,6 +72,8 @@ struct History {
     round: (Instant, Duration, u64),
     /// The number of writes of all databases, and when it last changed.
     writes: (u64, Instant),
+    /// The last time at which the young values were stored for a count.
+    young_stored: Instant,
 }
 
 /// The reasons for a round.
@@ -91,14 +99,18 @@ struct Surveyed {
 #[derive(Default)]
 struct Survey {
     databases: Vec<Surveyed>,
+    /// All copies of a file count as one large file, so the collector empties them as it does any sparse file.
     files: BTreeMap<FileId, FileUse>,
+    /// The inodes of the value files, and whether each was examined.
+    inodes: BTreeMap<(FileId, u64), bool>,
     /// The inodes of the files in the logs.
     in_logs: BTreeSet<u64>,
     logs: BTreeSet<PathBuf>,
     /// For each file, the number of its users besides the present state of the databases: snapshots, views, sealed replicas.
     other_users: BTreeMap<FileId, u64>,
     space: Option<files::Space>,
-    writes: u64,
+    /// Size of the young values that stay in the log.
+    logged_bytes: u64,
     /// The time that grows with the number of files, without waits for flushes and deletions.
     took: Duration,
 }
@@ -127,12 +139,19 @@ impl Collector {
             members,
             threads,
             releasing: Mutex::default(),
-            history: Mutex::new(History { started: now, round: (now, Duration::ZERO, 0), writes: (0, now) }),
+            history: Mutex::new(History {
+                started: now,
+                round: (now, Duration::ZERO, 0),
+                writes: (0, now),
+                young_stored: now,
+            }),
             waiting: AtomicUsize::new(0),
             stored_bytes: AtomicU64::new(0),
             spares_max: AtomicUsize::new(1),
             space: OnceLock::new(),
             stats: Mutex::default(),
+            outlook: Mutex::default(),
+            has_copies: AtomicBool::new(false),
         });
         let weak = Arc::downgrade(&collector);
         thread::Builder::new().name("store-collect".to_owned()).spawn(move || {
@@ -169,6 +188,16 @@ impl Collector {
         *lock(&self.stats)
     }
 
+    /// True if the last survey has found a file in several copies.
+    pub(super) fn has_copies(&self) -> bool {
+        self.has_copies.load(Ordering::Relaxed)
+    }
+
+    /// See [`Outlook::write_bytes_per_s`].
+    pub(super) fn write_bytes_per_s(&self) -> Option<u64> {
+        lock(&self.outlook).write_bytes_per_s(self.space.get()?.room_bytes())
+    }
+
     /// Counts and collects on the calling thread, without pauses.
     pub(super) fn collect(&self, occasion: Occasion) -> Result<(), StoreError> {
         self.waiting.fetch_add(1, Ordering::Relaxed);
@@ -184,35 +213,28 @@ impl Collector {
         let members = self.members.all();
         // Reads may have kept files at the end of the last pass.
         members.iter().for_each(|member| self.release(member));
+        let writes = members
+            .iter()
+            .filter_map(|member| member.with(|live| live.log().map(|_| live.writes())))
+            .flatten()
+            .sum();
+        if history.writes.0 != writes {
+            history.writes = (writes, Instant::now());
+        }
+        let is_behind = self.write_bytes_per_s().is_some();
+        store_young(&members, &mut history, is_behind);
         let (begun, mut survey) = (Instant::now(), Survey::of(members));
         let pause = survey.took.saturating_mul(LOOK_PAUSE_FACTOR).clamp(LOOK_PAUSE.0, LOOK_PAUSE.1);
-        if history.writes.0 != survey.writes {
-            history.writes = (survey.writes, begun);
-        }
-        let (is_routine, space) = (occasion == Occasion::Routine, survey.space);
-        let is_full = occasion == Occasion::FullDisk || self.space.get().is_some_and(Space::is_full);
-        let situation = Situation {
-            space_percent: self.config.space_percent,
-            segment_bytes: self.config.segment_bytes,
-            is_idle: !is_routine || is_full || history.writes.1.elapsed() >= IDLE_AFTER,
-            is_full,
-            reserve_bytes: self.space.get().map_or(0, Space::reserve_bytes),
-            disk_free_bytes: space.map_or(u64::MAX, |space| space.free),
-            disk_bytes: space.map_or(u64::MAX, |space| space.total),
-        };
-        // While half of the reserve is left, a round may make copies that free nothing yet: the next snapshot will not
-        // need the old files.
-        let half_reserve = self.space.get().map_or(u64::MAX, |space| space.reserve_bytes() / 2);
-        if is_full && situation.disk_free_bytes <= half_reserve {
-            survey.hold_shared_files();
-        }
-        let uses: Vec<FileUse> = survey.files.values().copied().collect();
-        self.publish(&uses);
-        let plan = Plan::of(&uses, &situation);
+        let (is_routine, situation) =
+            (occasion == Occasion::Routine, self.situation(occasion, &survey, &history));
+        let plan = self.plan(&mut survey, &situation, history.round.1);
+        let is_behind = is_behind || self.write_bytes_per_s().is_some();
+        let is_urgent = (is_behind || situation.is_full) && !plan.victims.is_empty();
         self.limit_spares(&survey, usize_of(situation.spares_max(&plan)).div_ceil(survey.logs.len().max(1)));
         let ((ended, worked, stored_before), stored_bytes) =
             (history.round, self.stored_bytes.load(Ordering::Relaxed));
         let counts = !is_routine
+            || is_behind
             || !plan.victims.is_empty()
             || plan.is_count_due(situation.is_idle, stored_bytes - stored_before, ended.elapsed(), worked);
         let has_started = !is_routine || history.started.elapsed() >= START_PAUSE;
@@ -229,9 +251,9 @@ impl Collector {
             let is_due = if database.is_unknown { has_started } else { counts && database.is_outdated };
             (is_due || !victims.is_empty()).then_some((&database.member, victims))
         });
-        let result = Mutex::new(Ok(pause));
+        let result = Mutex::new(Ok(if is_urgent { PACE_PAUSE } else { pause }));
         // Each pass needs room for a new file before it frees any.
-        let threads = if is_full { 1 } else { self.threads };
+        let threads = if situation.is_full { 1 } else { self.threads };
         background::for_each(threads, due.collect(), |(member, victims)| {
             match self.pass(member, victims, &round) {
                 Ok(()) | Err(StoreError::Destroyed { .. }) => {}
@@ -245,6 +267,47 @@ impl Collector {
             lock(&self.stats).rounds += 1;
         }
         result.into_inner().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn situation(&self, occasion: Occasion, survey: &Survey, history: &History) -> Situation {
+        let is_full = occasion == Occasion::FullDisk || self.space.get().is_some_and(Space::is_full);
+        Situation {
+            space_percent: self.config.space_percent,
+            segment_bytes: self.config.segment_bytes,
+            is_idle: occasion != Occasion::Routine || is_full || history.writes.1.elapsed() >= IDLE_AFTER,
+            is_full,
+            reserve_bytes: self.space.get().map_or(0, Space::free_bytes_min),
+            disk_free_bytes: survey.space.map_or(u64::MAX, |space| space.free),
+            disk_bytes: survey.space.map_or(u64::MAX, |space| space.total),
+        }
+    }
+
+    /// Plans a round, and publishes what the survey has shown. The last round worked for `took`.
+    fn plan(&self, survey: &mut Survey, situation: &Situation, took: Duration) -> Plan {
+        // While half of the reserve is left, a round may make copies that free nothing yet: the next snapshot will not
+        // need the old files.
+        let half_reserve = self.space.get().map_or(u64::MAX, |space| space.reserve_bytes() / 2);
+        if situation.is_full && situation.disk_free_bytes <= half_reserve {
+            survey.hold_shared_files();
+        }
+        let uses: Vec<FileUse> = survey.files.values().copied().collect();
+        self.publish(&uses);
+        let has_copies = survey.has_copies();
+        if !self.has_copies.swap(has_copies, Ordering::Relaxed) && has_copies {
+            tracing::warn!(
+                "value files take too much space, because the data directory was copied without its hard links; the \
+                 copies count as garbage, and are collected; next time use `cp -a` or `rsync -aH`"
+            );
+        }
+        let plan = Plan::of(&uses, situation);
+        let garbage_bytes = plan.garbage_bytes + survey.logged_bytes;
+        let outlook = |space: &Space| {
+            let (room_bytes, ample_bytes) = (space.room_bytes(), AMPLE_RESERVES * space.reserve_bytes());
+            Outlook { garbage_bytes, room_bytes, ample_bytes, segment_bytes: situation.segment_bytes, took }
+        };
+        let has_values = garbage_bytes > 0 || !uses.is_empty();
+        *lock(&self.outlook) = self.space.get().filter(|_| has_values).map(outlook).unwrap_or_default();
+        plan
     }
 
     /// Returns the files that a database must empty.
@@ -290,7 +353,7 @@ impl Collector {
 
     /// Pauses while the round is ahead of the writes. Without writes, it leaves half of the time to reads.
     fn pace(&self, round: &Mutex<Round<'_>>, step: Duration) {
-        while self.waiting.load(Ordering::Relaxed) == 0 {
+        while self.waiting.load(Ordering::Relaxed) == 0 && self.write_bytes_per_s().is_none() {
             let mut round = lock(round);
             let stored_bytes = self.stored_bytes.load(Ordering::Relaxed);
             if round.last_stored.0 != stored_bytes {
@@ -362,6 +425,25 @@ impl Collector {
     }
 }
 
+/// Stores young values, so that a count finds the values that they have replaced: from time to time, and the large ones at
+/// once while the collector `is_behind`.
+fn store_young(members: &[Arc<Member>], history: &mut History, is_behind: bool) {
+    let is_due =
+        plan::are_young_due(history.writes.1.elapsed(), history.young_stored.elapsed(), history.round.1);
+    if is_due {
+        history.young_stored = Instant::now();
+    }
+    let may_hide_garbage = |live: &Live| {
+        (is_due && live.value_bytes() > 0 && live.young_bytes(Young::bytes) > 0)
+            || (is_behind && live.young_bytes(Young::logged_bytes) > 0)
+    };
+    for member in members {
+        // After an error the values stay young, and the next flush reports it.
+        let _ =
+            member.with(|live| (live.log().is_some() && may_hide_garbage(live)).then(|| live.store_young()));
+    }
+}
+
 impl Survey {
     fn of(mut members: Vec<Arc<Member>>) -> Survey {
         members.sort_unstable_by_key(|member| member.phase);
@@ -373,6 +455,11 @@ impl Survey {
             member.with(|live| live.log().map(|_| survey.add(member, live)));
         }
         survey
+    }
+
+    /// True if replicas have copies of a file instead of links to it.
+    fn has_copies(&self) -> bool {
+        self.inodes.keys().zip(self.inodes.keys().skip(1)).any(|(one, next)| one.0 == next.0)
     }
 
     /// Marks the files as held that emptying would not free now.
@@ -390,7 +477,7 @@ impl Survey {
     }
 
     fn add(&mut self, member: &Arc<Member>, live: &Live) {
-        self.writes += live.writes();
+        self.logged_bytes += u64_of(live.young_bytes(Young::logged_bytes));
         if !live.has_pointers() {
             return;
         }
@@ -401,21 +488,18 @@ impl Survey {
         let pinned = BTreeSet::from_iter(ledger.pinned());
         drop(ledger);
         let begun = Instant::now();
+        let inodes = live.inodes();
+        inodes.iter().for_each(|(id, inode)| _ = self.inodes.entry((*id, *inode)).or_default());
         for &(id, need) in &needs {
-            let file = self.files.entry(id).or_insert_with(|| {
-                let found = live.examine(id);
-                self.other_users.insert(id, found.as_ref().map_or(0, MetadataExt::nlink));
-                let is_held = found
-                    .as_ref()
-                    .is_some_and(|found| found.nlink() > 1 && self.in_logs.contains(&found.ino()));
-                FileUse {
-                    id,
-                    bytes: found.map_or(0, |found| found.len()),
-                    counted_bytes: 0,
-                    added_bytes: 0,
-                    is_held,
-                }
-            });
+            let unused = FileUse { id, bytes: 0, counted_bytes: 0, added_bytes: 0, is_held: false };
+            let file = self.files.entry(id).or_insert(unused);
+            let is_new =
+                inodes.get(&id).is_some_and(|inode| self.inodes.insert((id, *inode), true) != Some(true));
+            if is_new && let Some(found) = live.examine(id) {
+                *self.other_users.entry(id).or_default() += found.nlink();
+                file.bytes += found.len();
+                file.is_held |= found.nlink() > 1 && self.in_logs.contains(&found.ino());
+            }
             if !pinned.contains(&id) {
                 self.other_users.entry(id).and_modify(|users| *users = users.saturating_sub(1));
             }

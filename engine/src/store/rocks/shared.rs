@@ -141,6 +141,11 @@ impl RocksShared {
         ValueFileStats { cache_bytes: self.parts.value_cache.used_bytes(), ..self.parts.collector.stats() }
     }
 
+    /// Returns the rate to which the node's writes must slow down for the collector, if they must. Cheap.
+    pub(crate) fn write_bytes_per_s(&self) -> Option<u64> {
+        self.parts.collector.write_bytes_per_s()
+    }
+
     /// Makes the databases call `guard` before they link a log segment. If it returns false, they copy the values instead.
     /// Only the first call has an effect.
     pub fn guard_links(&self, guard: impl Fn() -> bool + Send + Sync + 'static) {

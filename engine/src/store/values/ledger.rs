@@ -71,8 +71,6 @@ pub(crate) struct Ledger {
     /// The number of changes of the stored state, and that number when the last count began.
     changes: u64,
     counted_changes: u64,
-    /// The changes from `counted_changes` up to this number seem to have replaced no pointer.
-    grown_changes: u64,
 }
 
 impl Ledger {
@@ -82,12 +80,9 @@ impl Ledger {
         Ledger { is_unknown: !files.is_empty(), files, ..Ledger::default() }
     }
 
-    /// Returns the files in use. While the replica has only grown, new pointers are as good as counted.
+    /// Returns the files in use.
     pub fn files(&self) -> impl ExactSizeIterator<Item = (FileId, Need)> + '_ {
-        self.files.iter().map(|(file, need)| match self.has_only_grown() {
-            true => (*file, Need { counted: need.counted + need.added, added: 0 }),
-            false => (*file, *need),
-        })
+        self.files.iter().map(|(file, need)| (*file, *need))
     }
 
     /// Returns all files for which the replica has a name.
@@ -112,28 +107,12 @@ impl Ledger {
 
     /// True if a count may find garbage that the last one has not.
     pub fn is_outdated(&self) -> bool {
-        self.is_unknown || (!self.has_only_grown() && !self.files.is_empty())
+        self.is_unknown || (self.changes != self.counted_changes && !self.files.is_empty())
     }
 
     /// Notes a change of the stored state, which may have replaced pointers.
     pub fn note_change(&mut self) {
         self.changes += 1;
-    }
-
-    /// True if no change since the last count began seems to have replaced a pointer. That only saves counts: a file is
-    /// never emptied without one.
-    pub fn has_only_grown(&self) -> bool {
-        self.grown_changes == self.changes
-    }
-
-    /// Notes that the changes since the last count began seem to have replaced no pointer.
-    pub fn note_growth(&mut self) {
-        self.grown_changes = self.changes;
-    }
-
-    /// Withdraws [`Self::note_growth`], which rests on samples, so that the replica is counted.
-    pub fn doubt_growth(&mut self) {
-        self.grown_changes = self.counted_changes;
     }
 
     /// Returns the number of changes. While it stays the same, only the collector replaces pointers.
@@ -164,7 +143,7 @@ impl Ledger {
         for need in self.files.values_mut() {
             need.counted += std::mem::take(&mut need.added);
         }
-        (self.counted_changes, self.grown_changes) = (self.changes, self.changes);
+        self.counted_changes = self.changes;
     }
 
     /// Ends a count with the bytes that it has found in each file. The state that it saw must be durable.
@@ -223,18 +202,6 @@ mod tests {
         count(&mut ledger, &leases, &[(1, 5)]);
         assert_eq!((ledger.pop_released(&leases), ledger.pop_released(&leases)), (Some(file(3)), None));
         assert_eq!((ledger.live_bytes(), ledger.is_outdated()), (12, false));
-    }
-
-    #[test]
-    fn growth_needs_no_count_until_it_is_doubted() {
-        let mut ledger = Ledger::default();
-        let state = |ledger: &Ledger| (ledger.files().next().unwrap().1, ledger.is_outdated());
-        ledger.note_change();
-        ledger.add(file(1), 7);
-        ledger.note_growth();
-        assert_eq!(state(&ledger), (Need { counted: 7, added: 0 }, false));
-        ledger.doubt_growth();
-        assert_eq!(state(&ledger), (Need { counted: 0, added: 7 }, true));
     }
 
     #[test]

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! A round frees as much as the headroom, and is spread over the time in which the writes use the headroom up. So
-//! under constant writes the collector works at a constant rate.
+//! under constant writes the collector works at a constant rate. If it falls behind on a nearly full disk, the writes
+//! slow down ([`Outlook`]).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,8 +27,8 @@ const SLACK_SEGMENTS: u64 = 16;
 const SLACK_DISK_PART: u64 = 20;
 /// Space is tight if less than this many times that garbage fits above the reserve.
 const TIGHT_FACTOR: u64 = 2;
-/// The limit if the disk is full.
-const FULL_PERCENT: u64 = 110;
+/// The limit if the disk is full. Copying a hundred bytes to free one is slow, but better than refusing writes.
+const FULL_PERCENT: u64 = 101;
 /// The least and the greatest limit on spare files.
 const SPARES: (u64, u64) = (4, 256);
 /// A file is small if it has less than this part of a segment. A replica merges its small files when it has this many.
@@ -38,6 +39,12 @@ const BYTES_PER_S_MIN: u64 = 4 << 20;
 /// The least pause between two counts, and that pause as a multiple of the time that the last one took.
 const IDLE_REST: (Duration, u32) = (Duration::from_secs(1), 10);
 const BUSY_REST: (Duration, u32) = (Duration::from_secs(20), 100);
+/// The least time without writes after which young values are stored for a count.
+const YOUNG_IDLE_MIN: Duration = Duration::from_secs(5);
+/// Writes that are slowed down may use the remaining room in this time, plus that of two rounds.
+const ROOM_TIME: Duration = Duration::from_secs(4);
+/// They aim to leave room for this many segments, which the log and the collector allocate at once.
+const MARGIN_SEGMENTS: u64 = 4;
 
 /// A value file, as all replicas of a node use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,9 +87,13 @@ impl Situation {
         (SLACK_SEGMENTS * self.segment_bytes).min(self.disk_bytes / SLACK_DISK_PART)
     }
 
+    /// Returns the bytes that writes may still take.
+    pub fn room_bytes(&self) -> u64 {
+        self.disk_free_bytes.saturating_sub(self.reserve_bytes)
+    }
+
     fn is_tight(&self) -> bool {
-        self.is_full
-            || self.disk_free_bytes.saturating_sub(self.reserve_bytes) < TIGHT_FACTOR * self.slack_bytes()
+        self.is_full || self.room_bytes() < TIGHT_FACTOR * self.slack_bytes()
     }
 
     /// Returns the limit in percent of the live data, and the garbage that it allows.
@@ -116,6 +127,8 @@ pub(crate) struct Plan {
     pub headroom_bytes: u64,
     /// The bytes by which the files exceed the size at which a round begins.
     pub excess_bytes: u64,
+    /// The bytes that rounds could free on a full disk, if all new pointers have replaced others.
+    pub garbage_bytes: u64,
 }
 
 impl Plan {
@@ -128,22 +141,27 @@ impl Plan {
         let (percent, garbage_max) = situation.limit(live_bytes, bytes.saturating_sub(live_bytes));
         let headroom_bytes = if situation.is_idle { 0 } else { garbage_max / HEADROOM_PART };
         let begin_at = live_bytes.saturating_add(garbage_max) - headroom_bytes - headroom_bytes / 4;
-        let mut plan =
-            Plan { headroom_bytes, excess_bytes: bytes.saturating_sub(begin_at), ..Plan::default() };
+        // A file that is as dense as the limit demands of all files is not the cause.
+        let gain_min = GAIN_BYTES_MIN.min(situation.segment_bytes / 2);
+        let is_sparse = |file: &FileUse, live_bytes: u64, percent: u64| {
+            live_bytes.saturating_mul(percent) < file.bytes * 100 && file.bytes - live_bytes >= gain_min
+        };
+        let sparse = own.iter().filter(|file| is_sparse(file, file.counted_bytes, FULL_PERCENT));
+        let garbage_bytes = sparse.map(|file| file.bytes - file.counted_bytes).sum();
+        let excess_bytes = bytes.saturating_sub(begin_at);
+        let mut plan = Plan { headroom_bytes, excess_bytes, garbage_bytes, ..Plan::default() };
         if plan.excess_bytes == 0 {
             return plan;
         }
-        // A file that is as dense as the limit demands of all files is not the cause.
-        let gain_min = GAIN_BYTES_MIN.min(situation.segment_bytes / 2);
-        own.retain(|file| {
-            file.live_bytes().saturating_mul(percent) < file.bytes * 100
-                && file.bytes - file.live_bytes() >= gain_min
-        });
+        own.retain(|file| is_sparse(file, file.live_bytes(), percent));
         own.sort_by_key(|file| (file.live_bytes() * 1024 / file.bytes, file.id));
         let mut wanted = plan.excess_bytes + headroom_bytes;
         for file in own {
-            // The other half of the free space is for flushes and the log.
-            if wanted == 0 || plan.move_bytes + file.live_bytes() > situation.disk_free_bytes / 2 {
+            // The other half is for writes, flushes and the log. Copies that use the reserve cause refusals until the round
+            // ends, so only those of its first file may.
+            let uses_reserve = situation.is_full || plan.victims.is_empty();
+            let room = if uses_reserve { situation.disk_free_bytes } else { situation.room_bytes() };
+            if wanted == 0 || plan.move_bytes + file.live_bytes() > room / 2 {
                 break;
             }
             plan.victims.insert(file.id);
@@ -170,6 +188,41 @@ impl Plan {
         let (least, factor) = if is_idle { IDLE_REST } else { BUSY_REST };
         (self.excess_bytes > 0 && !is_idle && written_bytes > self.headroom_bytes)
             || since >= least.max(took * factor)
+    }
+}
+
+/// True if the young values should be stored, so that a count finds the values that they have replaced. Few or small ones
+/// cause no flush for days. The node has had no write for `idle`, they were last stored for this reason `since` ago, and
+/// the last round worked for `took`.
+pub(crate) fn are_young_due(idle: Duration, since: Duration, took: Duration) -> bool {
+    idle >= YOUNG_IDLE_MIN.max(took * IDLE_REST.1) || since >= BUSY_REST.0.max(took * BUSY_REST.1)
+}
+
+/// What the collector could do for a disk that fills up, as of its last survey.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Outlook {
+    /// The bytes that it may be able to free, and those that writes could still take.
+    pub garbage_bytes: u64,
+    pub room_bytes: u64,
+    /// With this much room, the collector has time to catch up by itself.
+    pub ample_bytes: u64,
+    pub segment_bytes: u64,
+    /// The time that its last round worked.
+    pub took: Duration,
+}
+
+impl Outlook {
+    /// Returns the rate to which the node's writes must slow down, now that they may still take `room_bytes`. The rate
+    /// falls with the room, until it matches that of the collector.
+    ///
+    /// Returns `None` while the collector keeps up: it leaves no more garbage than room. Also if it has nothing to free,
+    /// because waiting would only delay the refusal.
+    pub fn write_bytes_per_s(&self, room_bytes: u64) -> Option<u64> {
+        // The writes since the survey may all be overwrites.
+        let garbage_bytes = self.garbage_bytes.saturating_add(self.room_bytes.saturating_sub(room_bytes));
+        let is_behind = room_bytes < self.ample_bytes.min(garbage_bytes / 3 * 2);
+        let margin_bytes = (MARGIN_SEGMENTS * self.segment_bytes).min(garbage_bytes / 4);
+        is_behind.then(|| room_bytes.saturating_sub(margin_bytes) / (ROOM_TIME + 2 * self.took).as_secs())
     }
 }
 
@@ -240,7 +293,8 @@ mod tests {
     fn a_full_disk_allows_less_garbage_and_limits_a_round() {
         let all = files(&[70, 75, 80]);
         let full = |free_mib| Situation { is_full: true, disk_free_bytes: free_mib * MIB, ..IDLE };
-        assert_eq!((victims(&all, IDLE), victims(&all, full(1000))), (vec![], vec![1, 2]));
+        assert_eq!((victims(&all, IDLE), victims(&all, full(1000))), (vec![], vec![1, 2, 3]));
+        assert_eq!(victims(&files(&[100, 96, 97, 100]), full(1000)), [2], "a few deletes suffice");
         assert_eq!((victims(&all, full(200)), victims(&all, full(100))), (vec![1], vec![]));
     }
 
@@ -249,7 +303,27 @@ mod tests {
         let all = files(&[70, 75, 80, 95]);
         let tight =
             |reserve_mib| Situation { disk_free_bytes: 400 * MIB, reserve_bytes: reserve_mib * MIB, ..BUSY };
-        assert_eq!((victims(&all, tight(0)), victims(&all, tight(390))), (vec![], vec![1, 2]));
+        assert_eq!((victims(&all, tight(0)), victims(&all, tight(390))), (vec![], vec![1]));
+        let sparse = files(&[5, 10, 20, 20]);
+        assert_eq!(victims(&sparse, tight(340)), [1, 2], "the copies leave room for writes");
+    }
+
+    #[test]
+    fn writes_slow_down_only_for_garbage_that_takes_the_last_room() {
+        let rate = |garbage_mib: u64, surveyed_mib: u64, room_mib: u64| {
+            let (garbage_bytes, room_bytes) = (garbage_mib * MIB, surveyed_mib * MIB);
+            let (ample_bytes, took) = (1000 * MIB, Duration::from_secs(3));
+            let outlook = Outlook { garbage_bytes, room_bytes, ample_bytes, segment_bytes: 5 * MIB, took };
+            outlook.write_bytes_per_s(room_mib * MIB).map(|bytes| bytes / MIB)
+        };
+        assert_eq!(rate(500, 500, 400), None, "the collector keeps up");
+        assert_eq!(rate(100_000, 1000, 1000), None, "a mass deletion on an ample disk");
+        assert_eq!(rate(0, 1, 1), None, "nothing can be freed");
+        assert_eq!(
+            [rate(500, 200, 200), rate(500, 200, 20), rate(0, 500, 100)],
+            [Some(18), Some(0), Some(8)]
+        );
+        assert_eq!(Plan::of(&files(&[100, 100, 90]), &BUSY).garbage_bytes, 10 * MIB);
     }
 
     #[test]
@@ -265,6 +339,16 @@ mod tests {
             late(900 * MIB).is_ahead(99 * MIB, MIB, Duration::ZERO),
             "a mass deletion does not end the pauses"
         );
+    }
+
+    #[test]
+    fn young_values_are_stored_also_under_a_trickle_of_writes() {
+        let is_due = |idle, since, took| {
+            let [idle, since, took] = [idle, since, took].map(Duration::from_secs);
+            are_young_due(idle, since, took)
+        };
+        assert!(is_due(5, 0, 0) && is_due(0, 20, 0) && is_due(0, 300, 3));
+        assert!(!is_due(4, 19, 0) && !is_due(29, 299, 3), "counts take a small part of the time");
     }
 
     #[test]

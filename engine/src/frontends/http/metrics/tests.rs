@@ -36,6 +36,7 @@ fn everything() -> String {
     render(&facts, &[core], &[(1, StoreStats::default())].into(), &requests)
         + &render_cpu(&Cpu { loops: [(0, Default::default())].into(), ..Cpu::default() })
         + &render_client_memory(0, 0)
+        + &render_slowed(&SlowedWrites::default())
         + &render_values(&ValueFileStats::default())
         + &render_clients(&meters.totals(), &[ShardLoad::default()])
 }

@@ -125,6 +125,7 @@ fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
     metrics::render(&facts, &gateway.statuses(), &gateway.store_stats(), &server.requests)
         + &metrics::render_cpu(&node.loops.cpu())
         + &metrics::render_client_memory(node.client_memory.bytes(), node.client_memory.closed())
+        + &metrics::render_slowed(&node.slowed_writes)
         + &metrics::render_values(&node.value_stats())
         + &metrics::render_clients(&node.meters.totals(), &node.loads.shards())
 }

@@ -10,7 +10,6 @@ use super::Live;
 use crate::store::StoreError;
 use crate::store::rocks::collector::Occasion;
 use crate::store::rocks::garbage::{BlobFile, Gain};
-use crate::store::values::ValueStore;
 
 /// Limit on the compactions of one garbage collection. It needs several only if there is little disk space.
 const STEPS_MAX: usize = 16;
@@ -44,7 +43,6 @@ impl Live {
 
     /// Collects the value files of the whole node, because the database shares them with others.
     fn collect_values(&self, occasion: Occasion) -> Result<(), StoreError> {
-        self.ledger().doubt_growth();
         if self.has_pointers() { self.shared.collector().collect(occasion) } else { Ok(()) }
     }
 

@@ -1,7 +1,7 @@
 //! A database and its directory as a [`ValueStore`].
 
-use std::collections::BTreeSet;
-use std::os::unix::fs::MetadataExt;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
@@ -44,6 +44,14 @@ impl Live {
 
     pub fn examine(&self, file: FileId) -> Option<fs::Metadata> {
         fs::metadata(self.files.path(file)).ok()
+    }
+
+    /// Returns the inode of each value file in the directory.
+    pub fn inodes(&self) -> BTreeMap<FileId, u64> {
+        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        entries
+            .filter_map(|entry| Some((FileId::of_name(entry.file_name().to_str()?)?, entry.ino())))
+            .collect()
     }
 
     /// True if damage keeps the database from emptying a file. Each round would try again, in place of other files.
@@ -181,8 +189,10 @@ impl ValueStore for Live {
     }
 
     fn unlink(&self, file: FileId) {
-        // In a directory that was copied without its links, another replica may be reading this replica's copy.
-        let is_read = self.files.close(file).is_some_and(|open| Arc::strong_count(&open) > 1);
+        // In a directory that was copied without its links, another replica may be reading this replica's copy, even if
+        // the cache of open files no longer has it.
+        let is_read = self.files.close(file).is_some_and(|open| Arc::strong_count(&open) > 1)
+            || self.shared.collector().has_copies();
         if !is_read && self.offer(file) {
             return;
         }

@@ -32,8 +32,6 @@ const RESTING_FLUSHES_MIN: u64 = 4;
 /// A smaller value may share its log entry with others, which the cache must not keep alive: it gets a copy. A bundle
 /// takes values below 32 KiB, and a stored value also has a header.
 const OWN_ENTRY_BYTES_MIN: usize = 33 << 10;
-/// Number of keys that a flush looks up, at most, to see whether it replaces pointers.
-const SAMPLED_KEYS: usize = 32;
 
 impl Live {
     /// Applies a write set. With `logged`, large values go into value files from now on.
@@ -97,17 +95,12 @@ impl Live {
     /// Writes a table to the memtable, with pointers in place of its large values, and moves these into the cache.
     fn store(&self, table: &Table, applied: Applied, ledger: &mut Ledger) -> Result<(), StoreError> {
         skip_perf_counts();
-        let separates = self.separates.load(Ordering::Relaxed);
-        let is_growth = separates && ledger.has_only_grown() && !self.seems_to_replace_pointers(table);
-        let separated = match separates {
+        let separated = match self.separates.load(Ordering::Relaxed) {
             true => Separated::of(table, self, ledger, usize_of(self.shared.config().blob_min_bytes))?,
             false => Separated::unchanged(table),
         };
         self.has_pointers.fetch_or(separated.has_pointers(), Ordering::SeqCst);
         let bytes = self.write(|| separated.writes(), applied)?;
-        if is_growth {
-            ledger.note_growth();
-        }
         if ledger.files().len() == 0 {
             return Ok(());
         }
@@ -158,28 +151,8 @@ impl Live {
         }
     }
 
-    /// True if the table removes a key, or if one in a sample of its keys has a pointer already. One sample goes by
-    /// the size of the new values, and one by position, because a small value may replace a large one.
-    fn seems_to_replace_pointers(&self, table: &Table) -> bool {
-        let (step, mut bytes) = (table.bytes() / SAMPLED_KEYS + 1, 0);
-        let keys_step = table.items().count() / SAMPLED_KEYS + 1;
-        let has_pointer = |key| match self.database().get_pinned_opt(key, &self.read_all) {
-            Ok(stored) => stored.is_some_and(|stored| self.pointer(key, &stored).is_some()),
-            Err(_) => true,
-        };
-        self.has_pointers()
-            && table.items().filter(|(key, _)| pointer::may_point(key)).enumerate().any(
-                |(position, (key, item))| {
-                    bytes = bytes % step + item.counted_bytes(key);
-                    item.data().is_none()
-                        || ((bytes >= step || position % keys_step == 0) && has_pointer(key))
-                },
-            )
-    }
-
-    /// Lets the collector count, and small levels merge their flushes, because there are no writes.
+    /// Lets small levels merge their flushes, because there are no writes.
     pub fn rest(&self) -> Result<(), StoreError> {
-        self.ledger().doubt_growth();
         if self.level0_files()? >= RESTING_FLUSHES_MIN {
             self.change_levels(|now| (now == Some(Levels::Small)).then_some(Levels::Resting));
         }

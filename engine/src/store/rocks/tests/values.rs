@@ -1,5 +1,7 @@
 //! The RocksDB engine with value files, beside a log that reuses their files as a node's log does.
 
+mod space;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -242,34 +244,6 @@ fn the_cache_keeps_no_bundle_alive() {
     engine.flush().expect("flush");
     assert_eq!(engine.get(&key, ReadTier::Memory).expect("get"), Lookup::Found(value(0, 1).into()));
     assert!(bundle.is_unique());
-}
-
-#[test]
-fn only_replaced_pointers_and_rest_make_a_count_due() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    // Without a log and without its turn, no background thread changes the ledger.
-    let engine = RocksEngine::open(folder.path(), &shared(0)).expect("open");
-    let live = engine.live().expect("open");
-    let turn = live.turn();
-    let _turn = tidy::lock(&turn);
-    let is_due_after = |numbers: std::ops::Range<u64>, value: Option<&[u8]>| {
-        let keys = Vec::from_iter(numbers.map(key));
-        let write = |key| value.map_or(Write::Delete { key }, |value| Write::Put { key, value });
-        let writes = Vec::from_iter(keys.iter().map(|key| write(&key[..])));
-        let applied = Applied { index: live.applied().index + 1, term: 1 };
-        engine.apply_logged(&WriteSet { shared: &[], applied, writes: &writes }, &[]).expect("apply");
-        engine.flush().expect("flush");
-        live.ledger().is_outdated()
-    };
-    let large = Some(&[7; 2000][..]);
-    assert!(!is_due_after(0..100, large) && !is_due_after(100..200, large));
-    live.rest().expect("rest");
-    assert!(live.ledger().is_outdated());
-    for (numbers, value) in [(190..290, large), (0..1, Some(&b"small"[..])), (1..2, None)] {
-        live.ledger().note_growth();
-        assert!(is_due_after(numbers, value));
-        assert!(is_due_after(1000..1001, Some(b"small")), "growth does not hide earlier garbage");
-    }
 }
 
 #[test]

@@ -1,0 +1,48 @@
+//! Passes the pressure of the collector to a core, and counts the writes that the node's cores have slowed down.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::Driver;
+use crate::core::{Cause, Pressure};
+use crate::store::RocksShared;
+
+/// The writes of a node that had to wait, and those that were refused because they could not.
+#[derive(Default)]
+pub(crate) struct SlowedWrites {
+    pub waited: ByCause,
+    pub refused: ByCause,
+}
+
+/// A counter for each of [`Cause::ALL`].
+#[derive(Default)]
+pub(crate) struct ByCause([AtomicU64; Cause::ALL.len()]);
+
+impl ByCause {
+    /// Returns the name of each cause, and its count.
+    pub fn read(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        Cause::ALL
+            .into_iter()
+            .zip(&self.0)
+            .map(|(cause, count)| (cause.name(), count.load(Ordering::Relaxed)))
+    }
+
+    fn add(&self, counts: [u64; Cause::ALL.len()]) {
+        for (sum, count) in self.0.iter().zip(counts).filter(|(_, count)| *count > 0) {
+            sum.fetch_add(count, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Driver {
+    /// Gives the core its share of the rate that the collector allows, and takes its counts.
+    pub(super) fn pass_pressure(&self) {
+        let (node, mut core) = (&self.mesh.node, self.core.borrow_mut());
+        let of_a_core = |bytes_per_s: u64| Pressure::allowing(bytes_per_s / u64::from(self.mesh.cores()));
+        core.set_pressure(
+            node.stores.get().and_then(RocksShared::write_bytes_per_s).map_or(Pressure::NONE, of_a_core),
+        );
+        let slowed = core.take_slowed();
+        node.slowed_writes.waited.add(slowed.waited);
+        node.slowed_writes.refused.add(slowed.refused);
+    }
+}

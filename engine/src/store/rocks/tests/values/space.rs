@@ -1,0 +1,60 @@
+//! Garbage that is easy to miss: behind small values, and in copies of files.
+
+use super::*;
+
+#[test]
+fn a_small_value_among_many_makes_a_count_due() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    // Without a log, the collector leaves the ledger alone.
+    let engine = RocksEngine::open(folder.path(), &shared(0)).expect("open");
+    for (index, numbers, value) in [(1, 501..502, &[7; 2000][..]), (2, 0..1000, b"small")] {
+        let keys = Vec::from_iter(numbers.map(key));
+        let writes = Vec::from_iter(keys.iter().map(|key| Write::Put { key, value }));
+        let set = WriteSet { shared: &[], applied: Applied { index, term: 1 }, writes: &writes };
+        engine.apply_logged(&set, &[]).expect("apply");
+        engine.flush().expect("flush");
+    }
+    assert!(engine.live().expect("open").ledger().is_outdated());
+}
+
+#[test]
+fn young_values_do_not_hide_the_garbage_of_an_idle_node() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(0));
+    let store = Logging::open(folder.path(), &shared);
+    store.put(0..100, 1);
+    store.empty_log();
+    (0..100).for_each(|number| store.write(&[Write::Put { key: &key(number), value: b"done" }]));
+    let begun = Instant::now();
+    while store.file_bytes() > 0 || shared.value_stats().live_bytes > 0 {
+        assert!(begun.elapsed() < Duration::from_secs(120), "{:?}", shared.value_stats());
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+#[test]
+fn copies_of_a_file_are_collected() {
+    const COPIES: u64 = 4;
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(0));
+    let root = |copy: u64| folder.path().join(copy.to_string());
+    let store = Logging::open(&root(COPIES), &shared);
+    store.put(0..320, 1);
+    store.empty_log();
+    drop(store);
+    // Together, the replicas need all bytes of each file.
+    let stores = Vec::from_iter((0..COPIES).map(|copy| {
+        assert!(
+            Command::new("cp").arg("-r").args([root(COPIES), root(copy)]).status().expect("cp").success()
+        );
+        Logging::open(&root(copy), &shared)
+    }));
+    for (copy, store) in (0..).zip(&stores) {
+        store.delete((0..320).filter(|number| number % COPIES != copy));
+        store.empty_log();
+    }
+    stores[0].reclaim().expect("reclaim");
+    let bytes: usize = stores.iter().map(Logging::file_bytes).sum();
+    assert!(bytes <= 2 * 320 * VALUE_BYTES, "{bytes} bytes");
+    for (copy, store) in (0..).zip(&stores) {
+        assert!(contents(store) == model((copy..320).step_by(usize_of(COPIES)), 1));
+    }
+}
