@@ -155,6 +155,8 @@ struct NodeStatus<'a> {
     /// The feature level of the cluster, and the highest that this node supports.
     level: Level,
     level_supported: Level,
+    /// Tells other nodes that they may ask for the figures of the status page, whatever `cluster.level_max` is.
+    has_overview: bool,
     cores: Vec<CoreJson<'a>>,
     load: Vec<ShardLoad>,
 }
@@ -300,6 +302,7 @@ impl Core {
             version: env!("CARGO_PKG_VERSION"),
             level: self.map.level,
             level_supported: self.config.level,
+            has_overview: true,
             cores,
             load: self.load.clone(),
         };

@@ -23,7 +23,6 @@ use super::gateway::Gateway;
 use super::hot_keys::HotKey;
 use super::{Driver, NodeState, executor};
 use crate::access::permission::{OVERVIEW, overview_seconds};
-use crate::cluster::level;
 use crate::core::{Durations, Stages};
 use crate::host;
 use crate::machine::directive::Space;
@@ -156,7 +155,7 @@ impl Gateway {
             Some(Err(error)) => return Err(error.to_string()),
             _ => return Err(format!("no status within {} s", ANSWER_MAX.as_secs())),
         };
-        if status["level_supported"].as_u64() < Some(u64::from(level::REDIS_LIMITS.0)) {
+        if status["has_overview"] != true {
             return Ok((status, None));
         }
         let program = Program::single(0, 0, vec![Bytes::from_static(OVERVIEW), seconds.to_string().into()]);
