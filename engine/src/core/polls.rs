@@ -6,7 +6,7 @@
 //!
 //! Invariant: the held requests of a core are bounded in bytes, apart from all others; so are its kept messages.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use net::protocol::{Access, Op, Program, Refusal, Request};
@@ -40,6 +40,8 @@ pub(super) struct Polls {
     /// The batches whose messages are kept, oldest first.
     kept: VecDeque<Kept>,
     kept_bytes: u64,
+    /// The last thinned batch of each shard, until the messages that were spared are too old.
+    thinned: BTreeMap<u32, Kept>,
 }
 
 #[derive(Debug)]
@@ -163,14 +165,22 @@ impl Core {
 
     /// Drops the messages that exceed the limits.
     pub(super) fn forget_messages(&mut self) {
-        let Polls { kept, kept_bytes, .. } = &mut self.polls;
+        let Polls { kept, kept_bytes, thinned, .. } = &mut self.polls;
+        for (_, batch) in thinned.extract_if(.., |_, batch| self.now.since(batch.at) >= KEPT_FOR) {
+            if let Some(replica) = self.shards.current_mut(batch.replica) {
+                replica.messages.forget_through(batch.last_index);
+            }
+        }
         loop {
             let are_too_many = *kept_bytes > KEPT_BYTES_MAX && kept.len() > 1;
             let is_due = |oldest: &mut Kept| are_too_many || self.now.since(oldest.at) >= KEPT_FOR;
             let Some(oldest) = kept.pop_front_if(is_due) else { return };
             *kept_bytes -= oldest.bytes;
             match self.shards.current_mut(oldest.replica) {
-                Some(replica) if are_too_many => replica.messages.thin_through(oldest.last_index),
+                Some(replica) if are_too_many => {
+                    replica.messages.thin_through(oldest.last_index);
+                    thinned.insert(oldest.replica.shard, oldest);
+                }
                 Some(replica) => replica.messages.forget_through(oldest.last_index),
                 None => {}
             }

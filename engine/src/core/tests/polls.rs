@@ -253,6 +253,21 @@ fn a_burst_costs_only_the_messages_of_its_channel() {
 }
 
 #[test]
+fn messages_that_outlast_a_burst_in_another_shard_still_expire() {
+    let mut cluster = cluster();
+    let poll = format!("RINGKV.MESSAGES {} 0", position(&mut cluster));
+    run(&mut cluster, WRITE, "PUBLISH quiet news");
+    let mut burst = program(Space::Sharded, &[&format!("PUBLISH busy {}", "x".repeat(60 << 10))]);
+    burst.slot = 0;
+    for _ in 0..300 {
+        send(&mut cluster, burst.clone(), WRITE).unwrap();
+    }
+    assert_eq!(messages(Some(run(&mut cluster, READ, &poll))).1, [Value::bulk("news")]);
+    cluster.pass(31_000);
+    assert_eq!(run(&mut cluster, READ, &poll), Value::error("GAP"));
+}
+
+#[test]
 fn a_split_ends_waits_and_its_child_has_the_later_messages() {
     let mut cluster = cluster();
     run(&mut cluster, WRITE, "PUBLISH c parent");

@@ -400,7 +400,7 @@ pub(super) struct Piece {
 /// are too many or too long for that. `slots` are those of the keys.
 ///
 /// # Errors
-/// The error for the client if a key has no value. It concerns the whole command, not one of its parts.
+/// The error for the client if a key has no value, or a too long one. It concerns the whole command, not one of its parts.
 pub(super) fn pieces(
     kind: Split,
     args: &[Bytes],
@@ -412,6 +412,10 @@ pub(super) fn pieces(
     }
     let step = if kind == Split::Stores { 2 } else { 1 };
     let bytes_max = node.value_bytes_max();
+    if kind == Split::Stores && args.iter().skip(2).step_by(2).any(|value| value.len() > bytes_max) {
+        let text = format!("ERR a value may have at most {bytes_max} bytes (limits.value_bytes_max)");
+        return Err(Value::Error(text));
+    }
     let mut pieces: Vec<Piece> = Vec::new();
     for (position, slot) in slots.iter().enumerate() {
         let shard = node.shard_of_slot(*slot);

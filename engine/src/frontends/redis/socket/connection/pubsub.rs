@@ -40,7 +40,7 @@ pub(super) struct Subscribed {
 struct Changing {
     /// `None` if the node cannot follow all shards.
     confirmations: BoxedLocal<Option<Vec<Value>>>,
-    /// Number of messages that arrived between the change before and this one.
+    /// Number of messages that are sent between the change before and this one.
     earlier_letters: usize,
 }
 
@@ -87,8 +87,10 @@ impl Connection {
             within(left, hub.announced(version)).await;
             Some(confirmations)
         });
-        // No message of a channel may follow the confirmation of its end.
-        let earlier_letters = subscribed.mailbox.count().saturating_sub(subscribed.earlier_letters);
+        // No message of a channel may follow the confirmation of its end. None may precede that of its start either, and
+        // another core may have delivered one already.
+        let letters = if is_added { 0 } else { subscribed.mailbox.count() };
+        let earlier_letters = letters.saturating_sub(subscribed.earlier_letters);
         subscribed.earlier_letters += earlier_letters;
         subscribed.changes.push_back(Changing { confirmations, earlier_letters });
         None
