@@ -74,7 +74,7 @@ pub(crate) use known::is_known;
 pub use logged::Place;
 pub use membership::ConfStateCorrupt;
 pub use outcome::{MutationOutcome, Outcome};
-pub(crate) use program::{Replies, StampedLimits, scripted};
+pub(crate) use program::{BATCH, Replies, StampedLimits, scripted};
 pub(crate) use read::visible;
 pub use read::{
     ReadError, ReadValue, ScanItem, ScanPosition, ScanValues, StoredValue, count_stored, read_value,

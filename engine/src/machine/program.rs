@@ -37,7 +37,7 @@ pub(crate) use replies::Replies;
 use replies::payload_bytes;
 
 /// The first command of a program that is a part of a pipeline.
-const BATCH: &str = "RINGKV.BATCH";
+pub(crate) const BATCH: &str = "RINGKV.BATCH";
 /// Limit on the bytes of a program's replies below level 7, as a multiple of the value size limit.
 const EARLIER_REPLIES_MAX: usize = 2;
 /// Room that the reply of one command of a batch needs in addition to one value.

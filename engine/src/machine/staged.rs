@@ -11,6 +11,7 @@
 //! - The stored parts are those of one script, numbered from 0 without a gap.
 //! - The last entry removes them, whatever its outcome. So do the first part of another script, and the first entry of a
 //!   leader: no later leader continues a script. That also removes the copy in the child of a split.
+//! - So does the empty entry after a change of the members. The script then runs again.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -75,7 +76,7 @@ impl Machine {
         self.discard_parts(overlay, arena);
         let entry = MachineEntry { payload: payload.into(), ..*entry };
         let whole = decode(&entry.payload).ok().filter(|_| entry.payload.len() == length);
-        // Only a recovery from damage loses parts. The script then has no effect, as after a failed watch.
+        // An empty entry or damage has removed parts. The script then has no effect, as after a failed watch.
         let Some(mut whole) = whole.and_then(|command| command.program) else {
             return Ok(Outcome::Executed(None));
         };

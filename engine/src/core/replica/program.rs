@@ -117,7 +117,9 @@ fn keyspace(task: &ProgramTask<'_>, space: Space, command: &ProgramCommand) -> R
     Ok(replies.finish())
 }
 
+/// A marked batch ends early once its replies exceed one value, or at a limit. Its sender passes the rest again.
 fn run_over(stored: Stored<'_>, program: &Program) -> Result<Option<Bytes>, ReadHalt> {
+    let (commands, value_bytes_max) = (directive::split(program).1, stored.task.value_bytes_max);
     let (space, mut replies) = (Space::of(program), Replies::default());
     let mut keys = stored.into_keys(space);
     for watched in &program.watched {
@@ -126,9 +128,17 @@ fn run_over(stored: Stored<'_>, program: &Program) -> Result<Option<Bytes>, Read
             return Ok(None);
         }
     }
-    for command in directive::split(program).1 {
+    for (position, command) in commands.iter().enumerate() {
+        let may_end = || position > 1 && commands[0].args[0] == machine::BATCH;
+        if replies.bytes() > value_bytes_max && may_end() {
+            break;
+        }
         if let Err(halt) = replies.run(&mut keys, command.namespace, &command.args) {
-            replies.push(&keys.reply_to(halt)?);
+            let error = keys.reply_to(halt)?;
+            if may_end() {
+                break;
+            }
+            replies.push(&error);
         }
         if keys.has_written() {
             return Err(ReadHalt::Writes);
@@ -236,6 +246,39 @@ mod tests {
     use crate::machine::command::Body;
     use crate::machine::command::compress::compressed;
     use crate::store::{Applied, MemEngine, Write, WriteSet};
+
+    #[test]
+    fn a_batch_of_reads_ends_after_long_replies_and_a_transaction_does_not() {
+        let body = Body::Plain(vec![b'x'; 600].into());
+        let (header, data) = body.record(0, 0, 1);
+        let (engine, record) = (MemEngine::new(), [&header, data].concat());
+        let key = StoredKeyBuf::new(0, slot_of(b"a"), b"a");
+        let writes = [Write::Put { key: key.as_bytes(), value: &record }];
+        let applied = Applied { index: 1, term: 1 };
+        engine.apply(&WriteSet { applied, writes: &writes, shared: &[] }).expect("written");
+        let task = ProgramTask {
+            engine: &engine,
+            tier: ReadTier::All,
+            located: None,
+            now_ms: 1,
+            ahead_ms: 0,
+            seen_ms: 1,
+            value_bytes_max: 1000,
+            seed: 0,
+        };
+        let replies = |first: &'static str| {
+            let command = |name: &'static str| ProgramCommand {
+                namespace: 0,
+                args: vec![Bytes::from(name), Bytes::from("a")],
+            };
+            let commands = [first, "GET", "GET", "GET"].map(command).into();
+            let program = Program { slot: 0, watched: Vec::new(), commands };
+            run(&task, &program).expect("readable").expect("nothing is watched")
+        };
+        let value = format!("$600\r\n{}\r\n", "x".repeat(600));
+        assert_eq!(replies(machine::BATCH), format!("+OK\r\n{}", value.repeat(2)));
+        assert_eq!(replies("GET"), value.repeat(4));
+    }
 
     #[test]
     fn executor_leaves_long_expansions_to_a_reader_thread() {

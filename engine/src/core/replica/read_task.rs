@@ -109,7 +109,9 @@ impl Query {
 /// Returns the keys of a program that was checked when it arrived, with their namespaces.
 pub(super) fn program_keys(program: &Program) -> impl Iterator<Item = (u8, &[u8])> {
     let watched = program.watched.iter().map(|watched| (watched.namespace, &watched.key[..]));
-    let keys = directive::split(program).1.iter().flat_map(|command| {
+    // The mark of a batch does not read its key.
+    let commands = directive::split(program).1.iter().filter(|it| it.args[0] != crate::machine::BATCH);
+    let keys = commands.flat_map(|command| {
         let spec = table::lookup(&command.args[0]).expect("a command that was checked");
         table::keys(spec, &command.args).into_iter().flatten().map(|key| (command.namespace, &key[..]))
     });

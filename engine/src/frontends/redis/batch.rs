@@ -9,7 +9,7 @@
 //! whose cost has no known limit. A batch of reads needs no such care, because reads that fail can be sent again.
 //! A *marked* batch may contain many commands that return a value: the shard ends it before the first reply that may not fit.
 //! From feature level 6 on, the shard undoes a command that exceeds a limit and ends the batch there, so a marked batch may
-//! contain any command.
+//! contain any command. From level 7 on, a batch of more than two reads is marked too, which keeps its replies short.
 
 mod aliases;
 

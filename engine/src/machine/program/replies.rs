@@ -40,7 +40,7 @@ impl Replies {
         encoded.strip_prefix(b"-").is_some_and(|error| error.starts_with(Replies::DISCARDED.as_bytes()))
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.encoded.len()
     }
 

@@ -146,7 +146,8 @@ fn machine_entry(entry: Entry, members: &mut ConfState) -> MachineEntry {
     let has_effect = match entry.kind {
         EntryKind::Normal => SplitEntry::decode(&entry.payload) != Some(SplitEntry::Trim),
         EntryKind::ConfChange => changed(members, &entry.payload).map(|next| *members = next).is_ok(),
-        EntryKind::Noop => false,
+        // It discards the parts of a large script.
+        EntryKind::Noop => true,
     };
     if !has_effect {
         (entry.kind, entry.payload) = (EntryKind::Normal, Bytes::new());
@@ -438,6 +439,22 @@ mod tests {
         }
         let slots = SlotRange { first: 0, last: 99 };
         assert_eq!(machine.domain(), Some(Domain { slots, is_trimmed: false }));
+    }
+
+    #[test]
+    fn a_replay_discards_the_parts_that_the_replicas_have_discarded() {
+        let mut members = ConfState { voters: vec![raft::NodeId(1)], ..ConfState::default() };
+        let engine = std::sync::Arc::new(crate::store::MemEngine::new());
+        let mut machine = Machine::open(engine, members.clone()).expect("a machine");
+        let part = Bytes::from([crate::machine::command::DISCARD_PARTS, &b"part"[..]].concat());
+        let entries = [(1, EntryKind::Normal, part, 1), (2, EntryKind::Noop, Bytes::new(), 0)];
+        for (index, kind, payload, parts) in entries {
+            let (kind, checksum) = (kind.into(), Checksum::UNKNOWN);
+            let entry = wal::Entry { term: 1, index, kind, payload, checksum };
+            machine.apply(&[machine_entry(convert::raft_entry(entry), &mut members)]).expect("applied");
+            let stored = crate::machine::staged::count_parts(machine.engine().as_ref());
+            assert_eq!(stored.expect("readable"), parts);
+        }
     }
 
     #[test]

@@ -319,8 +319,13 @@ impl Lane {
             return (scripts::count(calls), Form::Scripts);
         }
         let plain = batch::count(calls.clone(), server.longest, reads_max);
+        let only_reads = !self.queue.range(..plain).any(|(_, call)| call.touches.write);
+        // Their replies may be far longer than expected, and must not get the room of a transaction.
+        if only_reads && plain > 2 && server.gateway.level() >= level::REDIS_LIMITS {
+            return (plain, Form::Marked);
+        }
         // Reads at the start need not go through the log if the shard answers them in a request of their own.
-        if plain == self.queue.len() || !self.queue.range(..plain).any(|(_, call)| call.touches.write) {
+        if plain == self.queue.len() || only_reads {
             return (plain, Form::Whole);
         }
         let marked = match server.gateway.level() >= level::REDIS_TYPES {
