@@ -40,6 +40,8 @@ const FREED_BYTES: u64 = 4 << 20;
 const FREEING_PAUSE_FACTOR: u32 = 2;
 /// Writes are never slowed down while they have room for this many times the reserve.
 const AMPLE_RESERVES: u64 = 2;
+/// The budget does not see young values that were stored for a count, so this many bytes of them cause a flush.
+const UNFLUSHED_BYTES_MAX: usize = 1 << 20;
 
 /// The collector of a node.
 pub(super) struct Collector {
@@ -438,9 +440,15 @@ fn store_young(members: &[Arc<Member>], history: &mut History, is_behind: bool) 
             || (is_behind && live.young_bytes(Young::logged_bytes) > 0)
     };
     for member in members {
-        // After an error the values stay young, and the next flush reports it.
-        let _ =
-            member.with(|live| (live.log().is_some() && may_hide_garbage(live)).then(|| live.store_young()));
+        let store = |live: &Live| {
+            let bytes = live.young_bytes(Young::bytes).max(live.young_bytes(Young::backlog_bytes));
+            if member.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes < UNFLUSHED_BYTES_MAX {
+                return live.store_young();
+            }
+            live.begin_flush().map(|()| member.unflushed_bytes.store(0, Ordering::Relaxed))
+        };
+        // After an error the values stay in memory, and the next flush reports it.
+        let _ = member.with(|live| (live.log().is_some() && may_hide_garbage(live)).then(|| store(live)));
     }
 }
 

@@ -1,5 +1,6 @@
 //! The open databases of a node, for its background threads.
 
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 
 use super::live::Live;
@@ -13,6 +14,8 @@ pub(super) struct Member {
     is_member: RwLock<bool>,
     /// A random number. Replicas of a shard see the same writes; this makes them work at different times.
     pub phase: u64,
+    /// Size of the young values that the collector has stored since it last began a flush.
+    pub unflushed_bytes: AtomicUsize,
 }
 
 impl Member {
@@ -32,7 +35,8 @@ impl Members {
         let mut members = lock(&self.0);
         members.retain(|known| known.live.strong_count() > 0);
         let (live, phase) = (Arc::downgrade(live), value_files::random());
-        members.push(Arc::new(Member { live, is_member: RwLock::new(true), phase }));
+        let (is_member, unflushed_bytes) = (RwLock::new(true), AtomicUsize::new(0));
+        members.push(Arc::new(Member { live, is_member, phase, unflushed_bytes }));
     }
 
     /// Removes a database. Afterwards no thread has a reference that would keep it open.

@@ -147,7 +147,11 @@ impl Plan {
             live_bytes.saturating_mul(percent) < file.bytes * 100 && file.bytes - live_bytes >= gain_min
         };
         let sparse = own.iter().filter(|file| is_sparse(file, file.counted_bytes, FULL_PERCENT));
-        let garbage_bytes = sparse.map(|file| file.bytes - file.counted_bytes).sum();
+        // Within the lowest limit, no round would free even the sparse files.
+        let garbage_bytes = match live_bytes.saturating_mul(FULL_PERCENT) < bytes.saturating_mul(100) {
+            true => sparse.map(|file| file.bytes - file.counted_bytes).sum(),
+            false => 0,
+        };
         let excess_bytes = bytes.saturating_sub(begin_at);
         let mut plan = Plan { headroom_bytes, excess_bytes, garbage_bytes, ..Plan::default() };
         if plan.excess_bytes == 0 {
@@ -324,6 +328,8 @@ mod tests {
             [Some(18), Some(0), Some(8)]
         );
         assert_eq!(Plan::of(&files(&[100, 100, 90]), &BUSY).garbage_bytes, 10 * MIB);
+        let kept = Plan::of(&files(&[100, 100, 100, 97]), &Situation { is_full: true, ..IDLE });
+        assert_eq!((kept.victims.len(), kept.garbage_bytes), (0, 0), "no round frees it");
     }
 
     #[test]

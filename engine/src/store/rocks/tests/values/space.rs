@@ -32,6 +32,24 @@ fn young_values_do_not_hide_the_garbage_of_an_idle_node() {
 }
 
 #[test]
+fn many_young_values_that_are_stored_for_a_count_are_also_flushed() {
+    // With these limits, the budget flushes nothing.
+    let values = ValuesConfig { segment_bytes: SEGMENT_BYTES.into(), ..ValuesConfig::default() };
+    let shared = RocksShared::with_values(RocksConfig::default(), values).expect("the shared parts");
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let store = Logging::open(folder.path(), &shared);
+    store.put(0..1, 1);
+    store.empty_log();
+    let keys = Vec::from_iter((1..2000).map(key));
+    store.write(&Vec::from_iter(keys.iter().map(|key| Write::Put { key, value: &[7; 900] })));
+    let begun = Instant::now();
+    while store.applied_durable().expect("durable").index < store.applied().expect("applied").index {
+        assert!(begun.elapsed() < Duration::from_secs(120), "the values are only in the memtable");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+#[test]
 fn copies_of_a_file_are_collected() {
     const COPIES: u64 = 4;
     let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(0));
