@@ -291,4 +291,5 @@ fn status_and_profile_follow_a_lost_node() {
     cluster.nodes[..2].iter_mut().for_each(|node| node.kill());
     let error = cluster.try_run("timeout 9 ringkv status").expect_err("all nodes are down");
     assert!(error.contains("cannot connect to any node") && error.contains("Connection refused"), "{error}");
+    assert_eq!(error.matches("Connection refused").count(), 2, "each address of the profile: {error}");
 }

@@ -316,7 +316,8 @@ fn new_command_without_a_majority_gets_the_reason() {
     wait_for(&mut client, "PING", "no majority");
     for command in ["BLPOP q 0.1", "LPUSH q a"] {
         let reply = ask(&mut client, command);
-        assert!(reply.starts_with("CLUSTERDOWN") && reply.contains("which is no majority"), "{reply}");
+        let reason = "no majority; no contact with node 2, 3";
+        assert!(reply.starts_with("CLUSTERDOWN") && reply.contains(reason), "{reply}");
     }
 }
 

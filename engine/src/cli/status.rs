@@ -91,20 +91,20 @@ async fn reach(cluster: Cluster) -> Result<Client> {
     Ok(future::or(Client::connect(config), refused).await.map_err(with_port_advice)?)
 }
 
-/// Returns the last error if all addresses refuse a connection after `patience`. Otherwise it never returns. The client
+/// Returns the errors if all addresses refuse a connection after `patience`. Otherwise it never returns. The client
 /// library would try again until its timeout, which is right for requests, but delays a status that is already known.
 async fn refusal(addresses: &[String], patience: Duration) -> String {
     executor::pause(patience).await;
-    let mut last = String::new();
+    let mut errors = Vec::new();
     for address in addresses {
         match tokio::net::TcpStream::connect(address.as_str()).await.map(drop) {
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
-                last = format!("{address}: {error}")
+                errors.push(format!("{address}: {error}"));
             }
             _ => return future::pending().await,
         }
     }
-    last
+    errors.join("; ")
 }
 
 /// Repeats a check until its result is good, or `wait` has passed. Returns the last result.

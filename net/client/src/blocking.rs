@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use crate::{Client, Command, FromReply, Reply, Result, Transaction};
+use crate::{Client, Command, Error, FromReply, Reply, Result, Transaction};
 
 /// Length of one wait. A longer one would look like a node that has stopped responding.
 const WAIT_MAX: Duration = Duration::from_millis(400);
@@ -82,8 +82,13 @@ pub(crate) async fn execute(client: &Client, mut command: Command) -> Result<Rep
             }
             let max_ms = left.min(WAIT_MAX).as_millis().max(1).to_string();
             let wait = Command::new("RINGKV.WAIT").args(["0", &max_ms, "all"]);
-            if client.transaction::<()>(unchanged.clone().command(wait)).await?.is_none() {
-                break;
+            let sent = Instant::now();
+            match client.transaction::<()>(unchanged.clone().command(wait)).await {
+                Ok(Some(())) => {}
+                Ok(None) => break,
+                // The client's time limit is shorter than a wait. If the shard is down, the next attempt fails too.
+                Err(Error::TimedOut(_)) if sent.elapsed() < 2 * WAIT_MAX => break,
+                Err(error) => return Err(error),
             }
         }
     }

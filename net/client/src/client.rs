@@ -13,7 +13,7 @@ use crate::{
 ///
 /// Clone it into any task: all clones share their connections, and concurrent calls are pipelined. Every call ends
 /// within the [time limit](Config::timeout), or fails with an [`Error`](crate::Error). A write whose future is dropped may
-/// still take effect.
+/// still take effect. Only a command such as `BLPOP` waits longer, for its own timeout.
 #[derive(Clone, Debug)]
 pub struct Client(net::tokio::Client);
 
