@@ -236,8 +236,8 @@ fn a_variable_is_no_password() {
         super::variables::check(&config, has_data, |name| name == "SET").ok().map(|remarks| remarks.len())
     };
     for (password, when_new, with_data) in [
-        ("${SET}", None, None),
-        ("$SET", None, None),
+        ("${SET}", None, Some(1)),
+        ("$SET", None, Some(1)),
         ("${UNSET}", None, Some(1)),
         ("$UNSET", Some(1), Some(1)),
         ("pa$$word", Some(0), Some(0)),

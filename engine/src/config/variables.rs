@@ -1,7 +1,7 @@
 //! Texts in the file that look like variables, such as `${REDIS_PASSWORD}`. None is expanded.
 //!
 //! Paths, addresses, sizes and times refuse them by their form. Any text is a valid name or secret, and a running cluster
-//! may depend on it, so those get a warning. Only a password that is certainly not meant literally is refused.
+//! may depend on it, so those get a warning. Only a new node refuses a password that is certainly not meant literally.
 
 use net::credentials::read_text;
 use net::notation::variable;
@@ -20,7 +20,8 @@ pub(super) fn check(
     if let Some(text) = password.filter(|_| config.added().password_file.is_none())
         && let Some(name) = variable(text)
         // `$NAME` may well be a password, and the clients of a running node may use any text.
-        && (is_set(name) || (!has_data && text.contains(['{', '('])))
+        && !has_data
+        && (is_set(name) || text.contains(['{', '(']))
     {
         return invalid(
             "resp.password",
