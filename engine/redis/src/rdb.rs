@@ -11,7 +11,7 @@
 //! DUMP writes version 10 (Redis 7.0) without compression. Newer servers write other versions (Redis 7.2: 11,
 //! Valkey 9: 80); [`in_known_version`] changes that number before a payload gets to a shard, so that all replicas,
 //! also those of an older release, store the same. RESTORE runs in the state machine, so the set of encodings that
-//! it accepts belongs to the feature level ([`Dialect`]).
+//! it accepts belongs to the feature level (`Dialect`).
 //!
 //! No input causes a panic, and memory is allocated only for bytes that have been read.
 

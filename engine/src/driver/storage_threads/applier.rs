@@ -54,6 +54,9 @@ pub(super) struct ApplyThreads {
     has_backlog: Arc<AtomicBool>,
 }
 
+// A panic ends the process. Programs written against a release may rely on this trait of `Store`.
+impl std::panic::RefUnwindSafe for ApplyThreads {}
+
 struct State {
     /// The state machines, except those that a thread has taken for its job.
     machines: HashMap<u32, Box<Machine>>,
