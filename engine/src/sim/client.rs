@@ -420,7 +420,8 @@ impl World {
             }
             Refusal::SessionExpired => {
                 of.positions[shard_index(asked.shard)] = 0;
-                1
+                // Each attempt is an entry, and so makes the shard forget more. The client library backs off as far.
+                if pending.attempts < ATTEMPTS_MAX { 1 } else { 250 * MS }
             }
             // A scan with values has met a collection.
             Refusal::Conflict { why }
