@@ -39,7 +39,7 @@ pub struct Cli {
 pub enum Command {
     #[command(flatten)]
     Measure(Box<Measure>),
-    /// Delete the keys that runs have written: all of the form key:000000000585 in one namespace.
+    /// Delete all keys of the form key:000000000585 in the given namespace, also if no run has written them.
     Clean(Cluster),
     /// Print a completion script for a shell.
     Completions {
@@ -99,9 +99,9 @@ pub struct Cluster {
     #[arg(long, env = "RINGKV_PROFILE", value_name = "NAME|DIR")]
     profile: Option<PathBuf>,
     /// The namespace of the keys. Applications use 0 by default, and Redis clients reach up to 15, so give one from 16 to 255
-    /// in a cluster with other data.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    pub namespace: u8,
+    /// in a cluster with other data. Runs use 0 by default; `clean` has no default.
+    #[arg(long, value_name = "N")]
+    pub namespace: Option<u8>,
 }
 
 #[derive(Debug, Args)]
@@ -427,7 +427,7 @@ impl Measure {
         Ok(Plan {
             load,
             endpoints,
-            namespace: options.cluster.namespace,
+            namespace: options.cluster.namespace.unwrap_or(0),
             credentials,
             value_bytes,
             values_from: options.values_from,

@@ -81,8 +81,10 @@ fn say(message: &str) {
 }
 
 fn clean(cluster: &Cluster) -> anyhow::Result<()> {
-    let deleted = Runtime::Tokio.block_on(clean::clean(cluster.profile()?, cluster.namespace))??;
-    say(&format!("deleted {deleted} keys from namespace {}", cluster.namespace));
+    let namespace =
+        cluster.namespace.context("give --namespace: applications may have keys of the same form")?;
+    let deleted = Runtime::Tokio.block_on(clean::clean(cluster.profile()?, namespace))??;
+    say(&format!("deleted {deleted} keys from namespace {namespace}"));
     Ok(())
 }
 

@@ -117,6 +117,8 @@ fn the_load_generator_cleans_only_its_keys_in_its_namespace() {
     run(&format!("{load} --keys 2500 --namespace 20"));
     answer(&cluster, &["set", "key:1", "v", "--namespace", "20"]);
     assert_eq!(answer(&cluster, &["scan", "--namespace", "20"]).1.lines().count(), 2501);
+    let unnamed = Command::new(&bench).args(["clean", "--endpoints"]).args(cluster.endpoints()).output();
+    assert!(!unnamed.expect("it starts").status.success(), "no namespace is cleaned by default");
     run("clean --namespace 20");
     assert_eq!(answer(&cluster, &["scan", "--namespace", "20"]).1, "key:1\n");
     assert_eq!(answer(&cluster, &["scan"]).1, "key:000000000000\n");

@@ -80,7 +80,7 @@ pub enum Admin {
         /// The shard.
         shard: u32,
         /// The nodes, the preferred leader first, such as 2,3,4.
-        #[arg(value_delimiter = ',', num_args = 1, required = true)]
+        #[arg(value_delimiter = ',', num_args = 1, required = true, value_parser = |id: &str| id.trim().parse::<u64>())]
         nodes: Vec<u64>,
         #[command(flatten)]
         change: Change,

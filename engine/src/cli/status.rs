@@ -309,7 +309,7 @@ impl Report {
         match newest <= level || behind.is_empty() {
             true => format!("feature level {level}"),
             false => format!(
-                "feature level {level}; it rises to {newest} when these nodes are upgraded and running: {}",
+                "feature level {level}; it rises to {newest} when these nodes are upgraded, running, and not limited by cluster.level_max: {}",
                 behind.join(", ")
             ),
         }

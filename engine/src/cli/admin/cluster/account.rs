@@ -230,7 +230,7 @@ fn write_change(
     if matches!(op, ClusterOp::Rebalance { .. }) && pinned > 0 {
         writeln!(
             out,
-            "  shards that stay pinned, so that they keep the replicas that `admin move` has added: {pinned}"
+            "  number of shards that stay pinned, so that they keep the replicas that `admin move` has added: {pinned}"
         )?;
     }
     for it in &moves {
