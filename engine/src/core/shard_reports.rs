@@ -56,8 +56,8 @@ pub(super) struct Own {
 }
 
 impl Own {
-    /// True if the replica, which is on `node`, knows better than a report. One that is not added yet, or was removed,
-    /// hears from no leader.
+    /// True if the replica, which is on `node`, knows better than a report. A replica outside of the group does not,
+    /// because no leader sends it messages.
     fn outweighs(&self, report: &ShardReport, node: u64) -> bool {
         let takes_part = self.is_voter && report.voters.contains(&node);
         takes_part || (self.leader != 0 && self.position > (report.term, report.index))

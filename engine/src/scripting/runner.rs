@@ -84,7 +84,7 @@ impl Runner {
             task.control.position.store(position, Ordering::Relaxed);
             let (ran, changes) = self.run_program(&task, position, elapsed);
             let entry_bytes = if let Ran::Executed(executed) = &ran { executed.entry_bytes() } else { 0 };
-            // No program builds on one that is staged in parts.
+            // A program that is staged in parts ends the batch.
             let goes_on =
                 !matches!(ran, Ran::Again | Ran::Alone) && entry_bytes <= task.conditions.entry_bytes_max;
             if let Some(changes) = changes.filter(|_| goes_on) {

@@ -116,7 +116,7 @@ impl Room {
         Room { budget: Budget::default(), bytes_max, bytes: 0, entry_bytes }
     }
 
-    /// Counts an entry, or one that was deleted, if it fits. The first one does.
+    /// Counts an entry if it fits; `None` is a deleted entry. The first entry always fits.
     fn admits(&mut self, entry: Option<&Entry>) -> bool {
         let of_fields = |entry: &Entry| entry.encoded_fields.len() + entry.spans().count() * ELEMENT_BYTES;
         let bytes = self.bytes + self.entry_bytes + entry.map_or(0, of_fields);
