@@ -1,27 +1,28 @@
 //! Authentication and authorization, the same for all ports.
-//!
-//! ```text
-//!   rules         a user as Redis ACL rules
-//!   permission    what each request needs, and whether a user has it
-//!   users         the users of the cluster map, and changes to them
-//!   guard         the users of a running node, and the identity of each connection
-//!   audit         the audit log, and ACL LOG
-//!   authority     issues certificates
-//! ```
-//!
-//! Invariant: a request is checked once, at the port where it enters the cluster. A node forwards it under the node's own
-//! identity, which has all permissions.
 
-pub mod audit;
-pub mod authority;
-mod guard;
-pub mod permission;
-pub mod rules;
-pub mod users;
+pub use engine_node::access::{Caller, Denial, Guard, User};
 
-pub use guard::{Caller, Guard};
-pub use permission::Denial;
-pub use rules::User;
+/// The audit log, and the recent denials for `ACL LOG`.
+pub mod audit {
+    pub use engine_node::access::audit::{Audit, Incident, Source, UNKNOWN, action_of_command, action_of_op};
+}
 
-#[cfg(test)]
-mod tests;
+/// The certificate authority of a cluster.
+pub mod authority {
+    pub use engine_node::access::authority::{CERTIFICATE_DAYS, Issued, create, issue};
+}
+
+/// What each request needs, and whether a user has it.
+pub mod permission {
+    pub use engine_node::access::permission::{CATEGORIES, Checked, Denial, MANAGE, METRICS, in_category};
+}
+
+/// A user, and the rules of `ACL SETUSER` that describe it.
+pub mod rules {
+    pub use engine_node::access::rules::{KeyUse, User, hide_password, password_rule, shown};
+}
+
+/// The users of a cluster, and changes to them.
+pub mod users {
+    pub use engine_node::access::users::{ADMIN, DEFAULT, USER_BYTES_MAX, all, check_name, remove, set};
+}

@@ -380,7 +380,7 @@ fn on_executor<F>(work: F) -> Result<ExitCode>
 where
     F: AsyncFnOnce() -> Result<ExitCode> + Send + 'static,
 {
-    engine::host::raise_limits();
+    engine_node::host::raise_limits();
     executor::run(work()).context("cannot start the client")?
 }
 

@@ -1,30 +1,72 @@
 //! The data directory of a node, and what is decided from it at a start.
-//!
-//! ```text
-//!   IDENTITY             identity       whose data it is; claimed by one process at a time
-//!                        founding       whether a new directory takes part in founding its cluster
-//!   cluster.map          map_file       the newest cluster map that the node knows
-//!   replaced-…           contents       former contents, kept when they were replaced as a whole
-//!   UNDONE               undone         recoveries that were undone
-//!   USERS_UNKNOWN        users_mark     the saved map may have outdated users
-//!   core-0/              replica_dirs   the folders of a core's replicas, and those that were set aside
-//!     wal/OWNER          log_owner      whether the log is the one that this core wrote
-//!     shard-3/snapshots  snapshot       snapshots taken here, and being received
-//!     draft-shard-7/     split_copy     a replica that is being made from that of the shard it is split from
-//! ```
-//!
-//! `start_plan` decides which replicas a core starts with; `offline` is for operators, while the node is stopped.
 
-pub mod contents;
-pub mod founding;
-pub mod identity;
-pub mod lineage;
-pub mod log_owner;
-pub mod map_file;
-pub mod offline;
-pub mod replica_dirs;
-pub mod snapshot;
-pub mod split_copy;
-pub(crate) mod start_plan;
-pub mod undone;
-pub(crate) mod users_mark;
+/// Replaces everything in a data directory at once, and keeps the former contents.
+pub mod contents {
+    pub use engine_node::data_dir::contents::{
+        DRAFT, free_name, is_kept, is_underway, kept, kept_name, labels, lock, remove, remove_spares,
+        replace, resume,
+    };
+}
+
+/// Decides whether a node with a new data directory may help to found its cluster.
+pub mod founding {
+    pub use engine_node::data_dir::founding::{Decision, decide, members};
+}
+
+/// Identity of a data directory.
+pub mod identity {
+    pub use engine_node::data_dir::identity::{
+        DataDir, DataDirError, DirStatus, Stage, StoreId, check, lock, stage_of, write_recovered,
+        write_recovered_from,
+    };
+}
+
+/// The identity of a node's cluster, by which clients and gateways recognize it.
+pub mod lineage {
+    pub use engine_node::data_dir::lineage::identity;
+}
+
+/// Checks that a core's log directory belongs to this core.
+pub mod log_owner {
+    pub use engine_node::data_dir::log_owner::{
+        Evidence, Owner, Verdict, examine, has_segments, judge, read, write,
+    };
+}
+
+/// The cluster map in a node's data directory.
+pub mod map_file {
+    pub use engine_node::data_dir::map_file::{MapFileError, missing, read, write};
+}
+
+/// Operations on the data directory of a stopped node.
+pub mod offline {
+    pub use engine_node::data_dir::offline::{Aside, Loss, OfflineError, accept_loss, list, remove, restore};
+}
+
+/// Replica directories of one core.
+pub mod replica_dirs {
+    pub use engine_node::data_dir::replica_dirs::{ReplicaDirError, ReplicaDirs, engine_kind};
+
+    /// Directories set aside.
+    pub mod aside {
+        pub use engine_node::data_dir::replica_dirs::aside::{name, of_name};
+    }
+}
+
+/// Snapshots of a replica on disk.
+pub mod snapshot {
+    pub use engine_node::data_dir::snapshot::{
+        FileReader, Incoming, InstallError, Manifest, ManifestError, PinnedSnapshot, ReceiveError,
+        SnapshotFile, SnapshotStore, TakeError, TakenTo,
+    };
+}
+
+/// Creates the engine of a child shard's replica from a copy of the parent's engine.
+pub mod split_copy {
+    pub use engine_node::data_dir::split_copy::{Open, SplitCopyError, clear, make};
+}
+
+/// Recoveries that were undone.
+pub mod undone {
+    pub use engine_node::data_dir::undone::{add, contains};
+}

@@ -1,269 +1,82 @@
 //! The process of a node, and the host that it runs on.
-//!
-//! This module itself checks the host before anything is opened, so that an error names the missing piece and its remedy.
-//!
-//! ```text
-//!   examine      a detailed examination, for `ringkv doctor`
-//!   cpu          refuses a CPU that lacks instructions of this build
-//!   cgroup       the limits of the container or service
-//!   ports        binds the addresses of a host name
-//!   descriptors  divides the open files between the engine and clients
-//!   space        free disk space, and how much of it must stay free
-//!   files        durable operations on files; tests can stop at each of them
-//!   ring         reads of files through io_uring, many at a time
-//!   background   threads that may take long
-//!   allocator    arenas for the cores
-//!   command_memory   shares the memory for Redis commands between threads
-//!   logging      the log lines of the process
-//!   signals      blocks signals, and waits for them
-//!   notify       reports the state of the service to systemd
-//!   fatal        everything that ends the process on purpose
-//! ```
 
-pub mod allocator;
-pub mod background;
-pub mod certificates;
-mod cgroup;
-pub(crate) mod command_memory;
-#[cfg(target_arch = "x86_64")]
-pub mod cpu;
-pub mod descriptors;
-pub mod examine;
-pub mod fatal;
-pub mod files;
-pub mod logging;
-pub mod notify;
-pub mod ports;
-pub mod ring;
-pub mod signals;
-pub mod space;
+pub use engine_node::host::{
+    HostError, check, has_memory_limit, lockable_cores, raise_limits, resident_bytes,
+};
 
-use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-
-use thiserror::Error;
-
-pub(crate) use cgroup::throttled_us;
-
-/// Reasons why a node cannot run on this host.
-#[derive(Debug, Error)]
-pub enum HostError {
-    /// The kernel has no io_uring.
-    #[error(
-        "this kernel has no io_uring ({0}); RingKV needs Linux 5.8 or newer with io_uring enabled; see `sysctl kernel.io_uring_disabled`, and allow io_uring_setup, io_uring_enter and io_uring_register in the container's seccomp profile; docs/install.md has one for Docker and Kubernetes"
-    )]
-    NoIoUring(io::Error),
-    /// io_uring is forbidden to this process.
-    #[error(
-        "this process is not allowed to use io_uring ({0}); set `sysctl kernel.io_uring_disabled=0`, or allow io_uring_setup, io_uring_enter and io_uring_register in the container's seccomp profile; docs/install.md has one for Docker and Kubernetes"
-    )]
-    IoUringForbidden(io::Error),
-    /// The limit on locked memory is too low for the io_uring rings.
-    #[error(
-        "the limit on locked memory is {limit_kib} KiB, and {cores} core(s) need {needed_kib} KiB for io_uring; \
-         raise it with `ulimit -l unlimited`, `LimitMEMLOCK=infinity` in the systemd unit, \
-         or linux-tuning/limits.conf"
-    )]
-    LockedMemory {
-        /// Current limit.
-        limit_kib: u64,
-        /// Required limit.
-        needed_kib: u64,
-        /// Number of executors.
-        cores: u32,
-    },
-    /// A CPU in `node.cpus` does not exist, or this process may not use it.
-    #[error(
-        "node.cpus contains CPU {cpu}, but this process may only use the CPUs {allowed:?}; correct node.cpus"
-    )]
-    NoSuchCpu {
-        /// The CPU.
-        cpu: usize,
-        /// CPUs that the process may use.
-        allowed: Vec<usize>,
-    },
+/// The allocator belongs to the program, not to this library.
+pub mod allocator {
+    pub use engine_node::host::allocator::set_take_arena;
 }
 
-/// Locked memory for the rings of one executor; the runtime refuses to start with less.
-const LOCKED_KIB_PER_CORE: u64 = 512;
-
-/// Memory that a core's executor registers with the kernel for direct I/O.
-pub(crate) const IO_MEMORY_BYTES: usize = 32 << 20;
-/// Number of threads that apply the entries of a core. All but the first work only beside a long job.
-pub(crate) const APPLY_THREADS: usize = 3;
-/// Limit on the scripts that a core runs at the same time.
-pub(crate) const SCRIPTS_RUNNING_MAX: usize = 2;
-
-/// Checks the kernel, the limits and the CPUs.
-pub fn check(cores: u32, cpus: &[usize]) -> Result<(), HostError> {
-    examine::check_kernel()?;
-    check_io_uring()?;
-    check_locked_memory(cores)?;
-    let allowed: Vec<usize> =
-        core_affinity::get_core_ids().unwrap_or_default().iter().map(|core| core.id).collect();
-    match cpus.iter().find(|cpu| !allowed.contains(cpu)) {
-        Some(&cpu) => Err(HostError::NoSuchCpu { cpu, allowed }),
-        None => Ok(()),
-    }
+/// Threads for background work.
+pub mod background {
+    pub use engine_node::host::background::{COMPACTION_NICER, give_way, spawn};
 }
 
-/// Makes all three system calls of io_uring: a seccomp profile may allow only some of them.
-fn check_io_uring() -> Result<(), HostError> {
-    const REGISTER_PROBE: libc::c_uint = 8;
-    // The kernel's `struct io_uring_params`: 120 bytes, zero for the defaults.
-    let mut params = [0u64; 15];
-    // SAFETY: io_uring_setup reads and writes only the structure it is given, which is as long as the kernel's.
-    let fd = unsafe { libc::syscall(libc::SYS_io_uring_setup, 2, params.as_mut_ptr()) };
-    let Ok(fd @ 0..) = libc::c_int::try_from(fd) else { return Err(io_uring_error("io_uring_setup", false)) };
-    // SAFETY: the descriptor was just opened and has no other owner.
-    let ring = unsafe { OwnedFd::from_raw_fd(fd) };
-    let no_signals = std::ptr::null::<libc::sigset_t>();
-    // SAFETY: the call submits nothing, waits for nothing, and gets no memory.
-    if unsafe { libc::syscall(libc::SYS_io_uring_enter, ring.as_raw_fd(), 0, 0, 0, no_signals, 0usize) } < 0 {
-        return Err(io_uring_error("io_uring_enter", true));
-    }
-    // The kernel's `struct io_uring_probe`, with room for one operation.
-    let mut probe = [0u64; 3];
-    // SAFETY: the call reads and writes only that structure.
-    if unsafe {
-        libc::syscall(libc::SYS_io_uring_register, ring.as_raw_fd(), REGISTER_PROBE, probe.as_mut_ptr(), 1)
-    } < 0
-    {
-        return Err(io_uring_error("io_uring_register", true));
-    }
-    Ok(())
+/// The expiry of the node's certificates, for the log and for `ringkv doctor`.
+pub mod certificates {
+    pub use engine_node::host::certificates::{Expiry, expiries};
 }
 
-/// Explains why the last system call, `call`, has failed.
-fn io_uring_error(call: &str, has_ring: bool) -> HostError {
-    let error = io::Error::last_os_error();
-    let named = io::Error::new(error.kind(), format!("{call}: {error}"));
-    match error.raw_os_error() {
-        Some(libc::EPERM | libc::EACCES) => HostError::IoUringForbidden(named),
-        // A kernel has all three calls or none, but some seccomp profiles answer like this.
-        Some(libc::ENOSYS) if has_ring => HostError::IoUringForbidden(named),
-        Some(libc::ENOMEM) => HostError::LockedMemory {
-            limit_kib: locked_limit_kib(),
-            needed_kib: LOCKED_KIB_PER_CORE,
-            cores: 1,
-        },
-        _ => HostError::NoIoUring(named),
-    }
+/// Refuses a CPU that lacks instructions that the program was compiled for.
+pub mod cpu {
+    pub use engine_node::host::cpu::require_features;
 }
 
-fn check_locked_memory(cores: u32) -> Result<(), HostError> {
-    let limit_kib = locked_limit_kib();
-    let needed_kib = LOCKED_KIB_PER_CORE * u64::from(cores.max(1));
-    if limit_kib < needed_kib {
-        return Err(HostError::LockedMemory { limit_kib, needed_kib, cores });
-    }
-    Ok(())
+/// Divides the open files that the host allows between the engine and client connections.
+pub mod descriptors {
+    pub use engine_node::host::descriptors::{Share, limit, shards_of};
 }
 
-/// Returns the number of cores that the limit on locked memory allows. Half of it is left to the rings of other threads.
-#[must_use]
-pub fn lockable_cores() -> u32 {
-    u32::try_from(locked_limit_kib() / (2 * LOCKED_KIB_PER_CORE)).unwrap_or(u32::MAX)
-}
-
-/// Returns the locked memory that cores need to register their buffers. glommio does so with three rings, and the kernel
-/// counts them each time. The rest is for the rings themselves, and for the buffers of the log's ring.
-fn registered_kib(cores: u64) -> u64 {
-    cores * (3 * crate::width::u64_of(IO_MEMORY_BYTES) / 1024 + 4096)
-}
-
-/// True if the limit on locked memory has room for the registered buffers of all cores.
-pub(crate) fn may_register_buffers(cores: u32) -> bool {
-    locked_limit_kib() >= registered_kib(cores.into()) || may_lock_memory()
-}
-
-/// True if the control group of this process limits it to less memory than the host has.
-#[must_use]
-pub fn has_memory_limit() -> bool {
-    cgroup::Limits::read().memory_bytes.is_some_and(|limit| examine::usable_memory_bytes() == Some(limit))
-}
-
-fn locked_limit_kib() -> u64 {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: getrlimit writes only the structure it is given.
-    let result = unsafe { libc::getrlimit(libc::RLIMIT_MEMLOCK, &mut limit) };
-    if result == 0 { limit.rlim_cur / 1024 } else { 0 }
-}
-
-/// True if the process has the capability `CAP_IPC_LOCK`, so that the kernel ignores its limit on locked memory.
-fn may_lock_memory() -> bool {
-    const CAP_IPC_LOCK: u64 = 1 << 14;
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let capabilities = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    capabilities
-        .and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok())
-        .is_some_and(|set| set & CAP_IPC_LOCK != 0)
-}
-
-/// Raises the soft limits on open files and locked memory as far as the hard limits allow: a node has many
-/// connections and many table files.
-pub fn raise_limits() {
-    for resource in [libc::RLIMIT_NOFILE, libc::RLIMIT_MEMLOCK] {
-        let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-        // SAFETY: both calls touch only the structure they are given.
-        unsafe {
-            if libc::getrlimit(resource, &mut limit) == 0 && limit.rlim_cur < limit.rlim_max {
-                limit.rlim_cur = limit.rlim_max;
-                libc::setrlimit(resource, &limit);
-            }
-        }
-    }
-}
-
-/// Returns the resident memory of this process; 0 if it is unknown.
-pub fn resident_bytes() -> u64 {
-    // Does not block: the kernel has this file in memory.
-    let text = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let pages: u64 = text.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
-    pages * 4096
-}
-
-/// Returns the CPU time of this process in user mode and in the kernel, in microseconds.
-pub(crate) fn cpu_us() -> (u64, u64) {
-    usage_us(libc::RUSAGE_SELF)
-}
-
-/// Like [`cpu_us`], for the calling thread.
-pub(crate) fn thread_cpu_us() -> (u64, u64) {
-    usage_us(libc::RUSAGE_THREAD)
-}
-
-fn usage_us(of: libc::c_int) -> (u64, u64) {
-    // SAFETY: getrusage(2) fills the given structure, for which zeroes are valid initial values.
-    let usage = unsafe {
-        let mut usage: libc::rusage = std::mem::zeroed();
-        libc::getrusage(of, &raw mut usage);
-        usage
+/// Detailed examination of the host.
+pub mod examine {
+    pub use engine_node::host::examine::{
+        Finding, Verdict, cores_for, examine, has_direct_io, needed_memory_bytes, usable_cpus,
+        usable_memory_bytes,
     };
-    let us = |time: libc::timeval| {
-        u64::try_from(time.tv_sec).unwrap_or(0) * 1_000_000 + u64::try_from(time.tv_usec).unwrap_or(0)
-    };
-    (us(usage.ru_utime), us(usage.ru_stime))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// All deliberate exits of the process.
+pub mod fatal {
+    pub use engine_node::host::fatal::{
+        IS_SIMULATED, LAST_WORDS_MAX, Reason, abort, abort_with, fail_with, leave,
+    };
+}
 
-    #[test]
-    fn a_host_that_runs_the_tests_runs_a_node() {
-        check(1, &[]).expect("the test host has io_uring");
-    }
+/// File operations for snapshots and replica directories.
+pub mod files {
+    pub use engine_node::host::files::{Space, create, forget_pages, replace, space};
+}
 
-    #[test]
-    fn a_cpu_that_is_not_there_is_named() {
-        let error = check(1, &[100_000]).unwrap_err().to_string();
-        assert!(error.contains("CPU 100000"), "{error}");
-    }
+/// The log of a node.
+pub mod logging {
+    pub use engine_node::host::logging::{dropped_lines, flush, say_last, set_level, start, write_audit};
+}
 
-    #[test]
-    fn the_error_for_locked_memory_contains_the_needed_amount() {
-        let error = HostError::LockedMemory { limit_kib: 64, needed_kib: 512, cores: 1 }.to_string();
-        assert!(error.contains("512 KiB") && error.contains("ulimit -l"), "{error}");
-    }
+/// Reports the state of the service to systemd (sd_notify(3)).
+pub mod notify {
+    pub use engine_node::host::notify::{READY, STOPPING, notify};
+}
+
+/// Binds the addresses of a host name, for a start of the node and for `ringkv doctor`.
+pub mod ports {
+    pub use engine_node::host::ports::{bind_each, is_exposed};
+}
+
+/// Reads of files through io_uring.
+pub mod ring {
+    pub use engine_node::host::ring::{CORE_MEMORY_BYTES, OpenFile};
+}
+
+/// Receives signals by waiting for them, so that they interrupt no thread and need no handler.
+pub mod signals {
+    pub use engine_node::host::signals::{Blocked, is_ignored};
+}
+
+/// Watches the free disk space of a node and manages the reserve and the ballast file.
+pub mod space {
+    pub use engine_node::host::space::{
+        Space, is_lacking, pause_for_room, release_reserve, reserve_bytes, wait_for_room, write_buffer_bytes,
+    };
 }

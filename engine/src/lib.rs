@@ -19,6 +19,11 @@
 //! ```
 //!
 //! A module uses only modules below it in this list; `tests/tidy.rs` checks that.
+//!
+//! This crate is the released API. It exports items of the internal crates by name, so that nothing else becomes public.
+
+#[cfg(feature = "conformance")]
+pub use engine_base::conformance_tests;
 
 pub mod access;
 pub mod cluster;

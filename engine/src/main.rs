@@ -6,7 +6,7 @@ use std::panic::PanicHookInfo;
 use std::process::ExitCode;
 use std::ptr::null_mut;
 
-use engine::host::{fatal, logging};
+use engine_node::host::{fatal, logging};
 
 #[macro_use]
 mod output;
@@ -36,7 +36,7 @@ static MALLOC_CONF: Option<&'static c_char> =
 #[unsafe(link_section = ".preinit_array")]
 static CHECK_CPU: extern "C" fn() = {
     extern "C" fn check() {
-        engine::host::cpu::require_features(cli::FAILURE);
+        engine_node::host::cpu::require_features(cli::FAILURE);
     }
     check
 };
@@ -45,8 +45,8 @@ fn main() -> ExitCode {
     // After a panic in one task the node must not continue with the others, even in builds without
     // `panic = "abort"`.
     std::panic::set_hook(Box::new(|info| fatal::abort_with(&describe(info))));
-    engine::driver::client_memory::set_purge(purge);
-    engine::host::allocator::set_take_arena(take_arena);
+    engine_node::driver::client_memory::set_purge(purge);
+    engine_node::host::allocator::set_take_arena(take_arena);
     match cli::run(cli::Arguments::of_process()) {
         Ok(code) => code,
         Err(error) => {

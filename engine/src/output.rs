@@ -10,7 +10,7 @@ use std::mem::ManuallyDrop;
 use std::os::fd::FromRawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use engine::host::logging::is_invisible;
+use engine_node::host::logging::is_invisible;
 
 /// Like the macro of the standard library, but a failed write ends the process.
 macro_rules! print {

@@ -119,10 +119,10 @@ fn file_purpose(file: &SourceFile) -> Vec<String> {
 /// Only these directories may use the io_uring runtime, so that it can be replaced one day.
 fn runtime_in_drivers_only(file: &SourceFile) -> Vec<String> {
     let addresses = [
-        "engine/src/driver",
-        "engine/src/frontends/serve",
-        "engine/src/frontends/http/socket",
-        "engine/src/frontends/redis/socket",
+        "engine/node/src/driver",
+        "engine/node/src/frontends/serve",
+        "engine/node/src/frontends/http/socket",
+        "engine/node/src/frontends/redis/socket",
         "wal/src/disk",
         "net/src/transport",
         "bench/src",
@@ -135,13 +135,13 @@ fn runtime_in_drivers_only(file: &SourceFile) -> Vec<String> {
         file,
         &code,
         &["glommio"],
-        "belongs in engine/src/driver, a `socket` of engine/src/frontends, wal/src/disk or net/src/transport",
+        "belongs in `driver`, a `socket` of `frontends`, wal/src/disk or net/src/transport",
     )
 }
 
 /// Pure cores are functions of (state, event): they use no clock, file, socket, thread or ambient randomness.
 fn pure_cores(file: &SourceFile) -> Vec<String> {
-    let cores = ["raft/src", "engine/src/core", "wal/src"];
+    let cores = ["raft/src", "engine/core/src/core", "wal/src"];
     let pure = cores.iter().any(|core| file.is_under(core)) && !file.is_under("wal/src/disk");
     if !pure || file.is_outside_driver() {
         return Vec::new();
@@ -525,12 +525,17 @@ fn a_file_without_a_purpose_is_seen() {
 #[test]
 fn the_runtime_is_detected_outside_of_drivers() {
     let text = "use glommio::LocalExecutor;";
-    for path in ["engine/src/core.rs", "engine/src/driverless.rs", "wal/src/wal.rs", "net/src/client.rs"] {
+    for path in
+        ["engine/core/src/core.rs", "engine/node/src/driverless.rs", "wal/src/wal.rs", "net/src/client.rs"]
+    {
         rejects(runtime_in_drivers_only, path, text);
     }
-    for path in
-        ["engine/src/driver.rs", "engine/src/driver/peers.rs", "wal/src/disk/dma.rs", "wal/benches/w.rs"]
-    {
+    for path in [
+        "engine/node/src/driver.rs",
+        "engine/node/src/driver/peers.rs",
+        "wal/src/disk/dma.rs",
+        "wal/benches/w.rs",
+    ] {
         accepts(runtime_in_drivers_only, path, text);
     }
     accepts(
@@ -547,14 +552,14 @@ fn impurity_is_seen_in_cores_only() {
     for text in impure {
         for path in [
             "raft/src/raft/timers.rs",
-            "engine/src/core.rs",
-            "engine/src/core/replica/reads.rs",
+            "engine/core/src/core.rs",
+            "engine/core/src/core/replica/reads.rs",
             "wal/src/wal.rs",
         ] {
             rejects(pure_cores, path, text);
         }
         for path in [
-            "engine/src/driver/disk.rs",
+            "engine/node/src/driver/disk.rs",
             "wal/src/disk/dma.rs",
             "wal/src/bin/waldump.rs",
             "raft/tests/paper.rs",

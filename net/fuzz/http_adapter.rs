@@ -2,13 +2,13 @@
 //! built with the fuzzer's flags. The parsers do not need the rest of that crate, so their files are compiled
 //! here.
 
-#[path = "../../engine/src/frontends/http/body.rs"]
+#[path = "../../engine/node/src/frontends/http/body.rs"]
 pub mod body;
-#[path = "../../engine/src/frontends/http/query.rs"]
+#[path = "../../engine/node/src/frontends/http/query.rs"]
 pub mod query;
-#[path = "../../engine/src/frontends/http/reply.rs"]
+#[path = "../../engine/node/src/frontends/http/reply.rs"]
 pub mod reply;
-#[path = "../../engine/src/frontends/http/route.rs"]
+#[path = "../../engine/node/src/frontends/http/route.rs"]
 pub mod route;
-#[path = "../../engine/src/frontends/http/scan.rs"]
+#[path = "../../engine/node/src/frontends/http/scan.rs"]
 pub mod scan;

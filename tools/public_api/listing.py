@@ -11,6 +11,8 @@ from signatures import Json, bounds, generics, path, signature, type_of, variant
 
 # Traits that only the compiler can name.
 UNSTABLE = {"Freeze", "StructuralPartialEq", "TrivialClone", "UnsafeUnpin"}
+# The libraries of the packages ringkv-internal-*. Only what `engine` exports of them is released.
+INTERNAL = "engine_"
 
 
 def can_grow(item: Json) -> bool:
@@ -117,4 +119,5 @@ def list_api(documents: list[Json]) -> set[str]:
     for document in documents:
         crate = Crate(document, crates)
         crates[crate.root["name"]] = crate
-    return {fact for name, crate in crates.items() for fact in crate.facts(name, crate.root)}
+    released = {name: crate for name, crate in crates.items() if not name.startswith(INTERNAL)}
+    return {fact for name, crate in released.items() for fact in crate.facts(name, crate.root)}

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use clap::{Args, Subcommand};
-use engine::access::authority::CERTIFICATE_DAYS;
-use engine::access::users;
+use engine_node::access::authority::CERTIFICATE_DAYS;
+use engine_node::access::users;
 use net::credentials::Subject;
 use net::notation;
 

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use engine::config::Config;
-use engine::data_dir::offline::{self, Aside, Loss};
+use engine_node::config::Config;
+use engine_node::data_dir::offline::{self, Aside, Loss};
 use serde_json::json;
 
 use super::Output;

@@ -22,7 +22,7 @@ pub(super) type Command = Vec<Bytes>;
 /// The access of all commands that write: they are answered only after their commit.
 pub(super) const WRITE: Access = Access::Write(WriteConsistency::Strong);
 
-/// A set of databases. The numbers are those of dumps and of [`engine::core::views::Export`].
+/// A set of databases. The numbers are those of dumps and of [`engine_node::core::views::Export`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Space {
     /// Each key belongs to its hash slot.
@@ -138,7 +138,7 @@ impl Database {
         let (twin, access) = (Database { space, ..self }, Access::Read(consistency));
         let question = match key {
             _ if self.namespace >= NAMESPACES
-                || client.cluster_map().level < engine::cluster::level::REDIS_TYPES =>
+                || client.cluster_map().level < engine_node::cluster::level::REDIS_TYPES =>
             {
                 return;
             }

@@ -16,8 +16,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
-use engine::cluster::placement;
-use engine::width::u64_of;
+use engine_node::cluster::placement;
+use engine_node::width::u64_of;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_lite::future::zip;

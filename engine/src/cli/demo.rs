@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use engine::config::{Address, Config};
-use engine::data_dir::map_file;
-use engine::host::signals::{self, Blocked};
-use engine::host::{self, examine, files};
+use engine_node::config::{Address, Config};
+use engine_node::data_dir::map_file;
+use engine_node::host::signals::{self, Blocked};
+use engine_node::host::{self, examine, files};
 use toml_edit::DocumentMut;
 
 use super::node_dir::NodeDir;

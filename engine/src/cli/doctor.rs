@@ -5,9 +5,9 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
-use engine::config::Config;
-use engine::host::examine::{Finding, Verdict, examine};
-use engine::store::rocks::RocksLibrary;
+use engine_node::config::Config;
+use engine_node::host::examine::{Finding, Verdict, examine};
+use engine_node::store::rocks::RocksLibrary;
 use serde_json::json;
 
 use super::{Output, settings};
@@ -35,10 +35,10 @@ impl Doctor {
         if let Some(data_dir) = self.data_dir {
             config.node.data_dir = data_dir;
         }
-        engine::host::raise_limits();
+        engine_node::host::raise_limits();
         let mut findings = examine(&config);
         findings.insert(2, rocksdb(RocksLibrary::find()));
-        if is_own_dir && let Err(error) = engine::data_dir::identity::check(&config) {
+        if is_own_dir && let Err(error) = engine_node::data_dir::identity::check(&config) {
             findings.push(Finding {
                 subject: "data_dir",
                 verdict: Verdict::Fault,

@@ -15,7 +15,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use engine::core::views::Export;
+use engine_node::core::views::Export;
 use indicatif::ProgressBar;
 use net::ClientError;
 use net::protocol::{NAMESPACES, ReadConsistency, Refusal, ScanItem};

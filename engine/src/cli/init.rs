@@ -9,8 +9,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use engine::config::{Address, Config};
-use engine::width::usize_of;
+use engine_node::config::{Address, Config};
+use engine_node::width::usize_of;
 
 use super::files::Place;
 use super::settings::{self, Settings, set};

@@ -10,9 +10,9 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use engine::config::Config;
-use engine::data_dir::identity;
-use engine::host::files;
+use engine_node::config::Config;
+use engine_node::data_dir::identity;
+use engine_node::host::files;
 use net::credentials::read_text;
 use toml_edit::DocumentMut;
 

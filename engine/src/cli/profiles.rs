@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use engine::host::files;
+use engine_node::host::files;
 use net::Profile;
 use net::credentials::{existing_path, read_text};
 use net::map::ClusterMap;

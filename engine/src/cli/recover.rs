@@ -7,10 +7,10 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use engine::cluster::recovery::{Loss, Plan, PlanError, RecoveredShard, Report, list};
-use engine::config::{Config, Log};
-use engine::host::logging;
-use engine::server::recover::{self, RecoverError, Recovery, RemovedKey, Resumed};
+use engine_node::cluster::recovery::{Loss, Plan, PlanError, RecoveredShard, Report, list};
+use engine_node::config::{Config, Log};
+use engine_node::host::logging;
+use engine_node::server::recover::{self, RecoverError, Recovery, RemovedKey, Resumed};
 use net::map::META_SHARD;
 use serde_json::json;
 
@@ -49,7 +49,7 @@ impl Recover {
         let config = Config::load(&self.config)?;
         // For warnings such as that of a full disk.
         logging::start(&Log { level: "warn".to_owned(), ..config.log.clone() })?;
-        engine::host::raise_limits();
+        engine_node::host::raise_limits();
         match recover::resume(&config)? {
             Some(Resumed::Recovery) if !self.undo && !self.delete_former && self.report.is_none() => {
                 self.show(&json!({ "resumed": "recovery" }), || {
@@ -72,7 +72,7 @@ impl Recover {
             Recovery::examine(config, &|shard| eprintln!("ringkv: reading the data of shard {shard}"))?;
         if let Some(path) = &self.report {
             // Only the owner may read the report: its cluster map contains password hashes.
-            engine::host::files::create(path)
+            engine_node::host::files::create(path)
                 .and_then(|file| Ok(serde_json::to_writer_pretty(file, recovery.report())?))
                 .with_context(|| format!("cannot write {}", path.display()))?;
             let node = recovery.report().node;

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use engine::config::Config;
-use engine::data_dir::identity::DataDirError;
-use engine::host::{self, fatal};
-use engine::server::ServeError;
+use engine_node::config::Config;
+use engine_node::data_dir::identity::DataDirError;
+use engine_node::host::{self, fatal};
+use engine_node::server::ServeError;
 
 use super::node_dir::{Earlier, NodeDir};
 use super::settings::{self, Node, PORT, Settings};
@@ -39,12 +39,12 @@ impl Serve {
     pub(super) fn run(self) -> Result<ExitCode> {
         let Some(dir) = &self.data else {
             let path = self.config.expect("clap requires it without --data");
-            return Ok(end(engine::server::serve(Config::load(&path)?, self.join)));
+            return Ok(end(engine_node::server::serve(Config::load(&path)?, self.join)));
         };
         let dir = NodeDir::new(dir)?;
         let earlier = dir.read()?;
         self.configure(&dir, earlier.as_ref())?;
-        let result = engine::server::serve(Config::load(&dir.config())?, self.join);
+        let result = engine_node::server::serve(Config::load(&dir.config())?, self.join);
         // Options that the node refuses must not stay in force at the next start.
         if let Err(
             ServeError::Open { .. }

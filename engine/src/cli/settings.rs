@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
-use engine::config::{Address, Config};
+use engine_node::config::{Address, Config};
 use net::notation;
 pub use net::notation::PORT;
 use toml_edit::{DocumentMut, Item, Table, Value, value};

@@ -14,8 +14,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use engine::access::authority::{self, Issued};
-use engine::host::files;
+use engine_node::access::authority::{self, Issued};
+use engine_node::host::files;
 use net::Profile;
 use net::credentials::{Certificate, Subject, Tls, TlsFiles, random_bytes, read_text};
 

@@ -7,10 +7,10 @@
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
 
-use engine::config::{Address, Config, EngineKind};
-use engine::host::descriptors::{self, Share};
-use engine::host::{self, examine};
-use engine::width::{u64_of, usize_of};
+use engine_node::config::{Address, Config, EngineKind};
+use engine_node::host::descriptors::{self, Share};
+use engine_node::host::{self, examine};
+use engine_node::width::{u64_of, usize_of};
 use toml_edit::DocumentMut;
 
 use super::settings::{set, set_cores};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use clap::Args;
-use engine::cluster::stop_check::{self, StopCheck};
+use engine_node::cluster::stop_check::{self, StopCheck};
 use futures_lite::future;
 use net::map::META_SHARD;
 use net::protocol::Refusal;

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use engine::host::logging::is_invisible;
+use engine_node::host::logging::is_invisible;
 use serde_json::{Map, Value};
 
 /// Formats bytes on one line. Backslashes and characters that cannot be printed are escaped.

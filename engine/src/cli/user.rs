@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use anyhow::{Result, anyhow};
 use clap::{Args, Subcommand, ValueEnum};
-use engine::access::User;
-use engine::access::rules::password_rule;
+use engine_node::access::User;
+use engine_node::access::rules::password_rule;
 use net::ClientError;
 use net::credentials::{random_bytes, read_secret};
 use net::protocol::{ClusterOp, Refusal};

@@ -1,4 +1,4 @@
-//! Status report of a node, as far as tests need it. The document is defined in `engine/src/core/status.rs`.
+//! Status report of a node, as far as tests need it. The document is defined in `engine/core/src/core/status.rs`.
 
 use serde::Deserialize;
 

@@ -6,7 +6,10 @@ use std::path::Path;
 use super::workspace_root;
 
 /// Directories in which the page's relative paths are looked up.
-const PLACES: [&str; 4] = [".", "engine/src", "wal/src", "raft/src"];
+fn places() -> impl Iterator<Item = String> {
+    let internal = super::layers::CRATES.map(|package| format!("engine/{package}/src"));
+    [".", "engine/src", "wal/src", "raft/src"].map(str::to_owned).into_iter().chain(internal)
+}
 
 /// Returns the text in backticks, for example `core/turn.rs: Core::settle`.
 fn quoted(page: &str) -> impl Iterator<Item = &str> {
@@ -23,8 +26,7 @@ fn complaint(root: &Path, reference: &str) -> Option<String> {
     if file.contains(['*', ' ']) {
         return None;
     }
-    let texts: Vec<String> = PLACES
-        .iter()
+    let texts: Vec<String> = places()
         .filter_map(|place| fs::read_to_string(root.join(place).join(format!("{file}.rs"))).ok())
         .collect();
     let Some(function) = function else {

@@ -26,9 +26,13 @@ const LAYERS: [&str; 15] = [
     "width",
 ];
 
+/// The internal crates that have these modules.
+pub const CRATES: [&str; 6] = ["base", "core", "machine", "node", "rocks", "sim"];
+
 /// The module of the engine's library that a file belongs to, as its place in [`LAYERS`].
 fn layer_of(path: &str) -> Option<usize> {
-    let module = path.strip_prefix("engine/src/")?.split(['/', '.']).next()?;
+    let (package, file) = path.strip_prefix("engine/")?.split_once("/src/")?;
+    let module = file.split(['/', '.']).next().filter(|_| CRATES.contains(&package))?;
     LAYERS.iter().position(|layer| *layer == module)
 }
 
@@ -36,7 +40,7 @@ fn imports_go_down(file: &SourceFile) -> Vec<String> {
     let Some(own) = layer_of(&file.path).filter(|_| !file.is_outside_driver()) else { return Vec::new() };
     let code = without_test_modules(&file.code);
     // From a file, so many `super` lead to the root of the crate.
-    let depth = file.path.matches('/').count() - 1;
+    let depth = file.path.matches('/').count() - 2;
     let mut complaints = Vec::new();
     for root in ["crate::".to_owned(), "super::".repeat(depth)] {
         for (position, _) in code.match_indices(&root) {
@@ -73,7 +77,7 @@ fn first_names(path: &str) -> Vec<&str> {
 
 /// A replica uses nothing of the core that hosts it.
 fn replicas_know_no_core(file: &SourceFile) -> Vec<String> {
-    if !file.is_under("engine/src/core/replica") || file.is_outside_driver() {
+    if !file.is_under("engine/core/src/core/replica") || file.is_outside_driver() {
         return Vec::new();
     }
     let code = without_test_modules(&file.code);
@@ -84,12 +88,12 @@ fn replicas_know_no_core(file: &SourceFile) -> Vec<String> {
 #[test]
 fn replicas_stand_below_the_core() {
     assert_workspace_keeps(replicas_know_no_core);
-    let (file, deep) = ("engine/src/core/replica.rs", "engine/src/core/replica/reads.rs");
+    let (file, deep) = ("engine/core/src/core/replica.rs", "engine/core/src/core/replica/reads.rs");
     rejects(replicas_know_no_core, file, "use super::Effect;");
     rejects(replicas_know_no_core, deep, "use crate::core::Effect;");
     rejects(replicas_know_no_core, deep, "use super::super::Effect;");
     accepts(replicas_know_no_core, deep, "use super::Replica;");
-    accepts(replicas_know_no_core, "engine/src/core/turn.rs", "use super::replica::Replica;");
+    accepts(replicas_know_no_core, "engine/core/src/core/turn.rs", "use super::replica::Replica;");
 }
 
 #[test]
@@ -106,8 +110,27 @@ fn the_engine_has_layers() {
 }
 
 #[test]
+fn the_simulator_and_the_crates_below_it_need_no_rocksdb() {
+    for package in ["base", "machine", "core", "sim"] {
+        let manifest = workspace_root().join("engine").join(package).join("Cargo.toml");
+        let manifest = fs::read_to_string(manifest).expect("every crate has a manifest");
+        assert!(!manifest.contains("rocks") && !manifest.contains("engine_node"), "{package}");
+    }
+}
+
+/// A glob would release whatever an internal crate adds.
+#[test]
+fn the_released_api_exports_by_name() {
+    assert_workspace_keeps(|file| {
+        let is_export = |line: &str| line.trim_start().starts_with("pub use") && line.contains('*');
+        let is_facade = file.is_under("engine/src") && !file.is_under("engine/src/cli");
+        file.code.lines().filter(|line| is_facade && is_export(line)).map(str::to_owned).collect()
+    });
+}
+
+#[test]
 fn an_upward_import_is_seen() {
-    let (file, deep) = ("engine/src/core.rs", "engine/src/core/replica/reads.rs");
+    let (file, deep) = ("engine/core/src/core.rs", "engine/core/src/core/replica/reads.rs");
     rejects(imports_go_down, file, "use crate::driver::Mesh;");
     rejects(imports_go_down, file, "use crate::{config, store::{self, Write}, driver::{Mesh, State}};");
     rejects(imports_go_down, file, "use super::server;");
@@ -117,11 +140,11 @@ fn an_upward_import_is_seen() {
     accepts(imports_go_down, file, "pub(crate) mod driver;\nuse crate::core::driver;\nuse driver::Mesh;");
     accepts(imports_go_down, deep, "use super::super::driver::Mesh;");
     accepts(imports_go_down, file, "#[cfg(test)]\nmod tests {\n use crate::sim::Plan;\n}\n");
-    accepts(imports_go_down, "engine/src/core/tests.rs", "use crate::sim::Plan;");
+    accepts(imports_go_down, "engine/core/src/core/tests.rs", "use crate::sim::Plan;");
     accepts(imports_go_down, "engine/src/main.rs", "use crate::cli;");
     for pair in LAYERS.windows(2) {
         let import = |module: &str| format!("use crate::{module}::X;");
-        rejects(imports_go_down, &format!("engine/src/{}.rs", pair[1]), &import(pair[0]));
-        accepts(imports_go_down, &format!("engine/src/{}/x.rs", pair[0]), &import(pair[1]));
+        rejects(imports_go_down, &format!("engine/node/src/{}.rs", pair[1]), &import(pair[0]));
+        accepts(imports_go_down, &format!("engine/node/src/{}/x.rs", pair[0]), &import(pair[1]));
     }
 }

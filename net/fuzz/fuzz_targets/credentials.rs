@@ -4,10 +4,10 @@
 
 #[path = "../credentials_target.rs"]
 mod credentials_target;
-#[path = "../../../engine/src/frontends/http/login.rs"]
+#[path = "../../../engine/node/src/frontends/http/login.rs"]
 mod login;
 #[allow(dead_code)] // permissions are not checked here
-#[path = "../../../engine/src/access/rules.rs"]
+#[path = "../../../engine/machine/src/access/rules.rs"]
 mod rules;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| credentials_target::credentials(data));

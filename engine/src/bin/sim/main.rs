@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use engine::sim::{self, AddedCounts, Counts, Options, Report, trace};
+use engine_sim::sim::{self, AddedCounts, Counts, Options, Report, trace};
 
 #[cfg(feature = "mutations")]
 mod mutations;

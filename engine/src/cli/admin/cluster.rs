@@ -11,8 +11,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use engine::cluster::placement;
-use engine::config::Config;
+use engine_node::cluster::placement;
+use engine_node::config::Config;
 use net::ClientError;
 use net::map::{META_SHARD, NodeInfo};
 use net::protocol::{ClusterAccount, ClusterOp, Refusal};

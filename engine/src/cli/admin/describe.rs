@@ -4,8 +4,8 @@ use std::fmt::Write;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use engine::cluster::replica_id::{FOUNDING, generation_of};
-use engine::cluster::stop_check;
+use engine_node::cluster::replica_id::{FOUNDING, generation_of};
+use engine_node::cluster::stop_check;
 use net::ClientError;
 use net::protocol::{MemberDescription, MemberProgress, MemberRole, ShardDescription};
 use serde_json::{Value, json};
@@ -195,7 +195,7 @@ fn mebibytes(bytes: u64) -> String {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use engine::cluster::replica_id::raft_id;
+    use engine_node::cluster::replica_id::raft_id;
     use net::protocol::SnapshotDescription;
 
     pub fn member(node: u64, role: MemberRole) -> MemberDescription {

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use engine::config::{ClusterNode, Config};
+use engine_node::config::{ClusterNode, Config};
 use net::Credentials;
 use net::credentials::read_text;
 use toml::{Table, Value};

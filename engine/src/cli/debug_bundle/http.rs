@@ -7,7 +7,7 @@ use std::io;
 use anyhow::{Context, Result, anyhow, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use engine::width::u64_of;
+use engine_node::width::u64_of;
 use net::credentials::tls;
 use net::{ClientConfig, Login};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

@@ -3,7 +3,7 @@
 use std::env;
 use std::path::PathBuf;
 
-use engine::config::{Address, Config, WalIo};
+use engine_node::config::{Address, Config, WalIo};
 use net::Profile;
 
 use super::nodes::RESTART_PAUSE;

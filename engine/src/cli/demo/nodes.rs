@@ -9,9 +9,9 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use engine::config::{ClusterNode, Config};
-use engine::data_dir::map_file;
-use engine::host::signals::Blocked;
+use engine_node::config::{ClusterNode, Config};
+use engine_node::data_dir::map_file;
+use engine_node::host::signals::Blocked;
 use serde_json::Value;
 
 use super::say;

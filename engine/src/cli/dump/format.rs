@@ -22,8 +22,8 @@
 use std::io::{self, Read, Write};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use engine::core::views::Export;
-use engine::machine::redis::Kind;
+use engine_node::core::views::Export;
+use engine_node::machine::redis::Kind;
 use net::resp::{self, Value};
 use thiserror::Error;
 

@@ -1,12 +1,12 @@
-//! Reads one state of a shard through a view that one of its nodes holds. [`engine::core::views`] describes the requests.
+//! Reads one state of a shard through a view that one of its nodes holds. [`engine_node::core::views`] describes the requests.
 
 use std::ops::RangeInclusive;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use engine::cluster::level;
-use engine::core::views::{self, Export, Position};
-use engine::machine::redis::Kind;
+use engine_node::cluster::level;
+use engine_node::core::views::{self, Export, Position};
+use engine_node::machine::redis::Kind;
 use net::ClientError;
 use net::client::Target;
 use net::protocol::{Answer, Op, ReadConsistency, Refusal, ScanItem};

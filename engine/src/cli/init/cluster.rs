@@ -4,9 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use engine::access::authority::CERTIFICATE_DAYS;
-use engine::access::users;
-use engine::config::{Address, Config};
+use engine_node::access::authority::CERTIFICATE_DAYS;
+use engine_node::access::users;
+use engine_node::config::{Address, Config};
 use net::credentials::Subject;
 
 use super::{Init, replica_advice};

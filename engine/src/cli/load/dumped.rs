@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io::Read;
 
 use anyhow::{Context, Result, bail};
-use engine::core::views::Export;
-use engine::machine::redis::Kind;
+use engine_node::core::views::Export;
+use engine_node::machine::redis::Kind;
 
 use super::part::{Block, Key, Part, Redirection};
 use crate::cli::database::{Database, Space};

@@ -7,8 +7,8 @@ use std::ops::ControlFlow;
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
-use engine::machine::redis::Kind;
-use engine::machine::redis::rdb::{self, Item, SnapshotError, Unsupported};
+use engine_node::machine::redis::Kind;
+use engine_node::machine::redis::rdb::{self, Item, SnapshotError, Unsupported};
 use net::protocol::NAMESPACES;
 
 use super::part::{Block, Key, Limits, Part, Redirection, size};

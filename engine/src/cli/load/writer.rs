@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
-use engine::cluster::level;
-use engine::scripting::library;
+use engine_node::cluster::level;
+use engine_node::scripting::library;
 use net::protocol::{Oversize, Refusal};
 use net::resp::Value;
 use net::slot::slot_of;

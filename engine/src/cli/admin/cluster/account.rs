@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
-use engine::cluster::topology::{Change, ChangeKind};
+use engine_node::cluster::topology::{Change, ChangeKind};
 use net::map::{ClusterMap, NodeInfo, ShardInfo};
 use net::protocol::{ClusterAccount, ClusterOp, PlannedMove, StuckShard};
 use serde_json::{Value, json};

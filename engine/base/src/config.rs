@@ -1,0 +1,261 @@
+//! The configuration file. It is TOML; the shipped `ringkv.toml` documents every key.
+//!
+//! Unknown keys and invalid or contradicting values are rejected with an error that names the key and says
+//! what to write instead. The name of a size or a time has its unit, but a text such as `"1GiB"` may give another.
+
+use std::path::{Path, PathBuf};
+
+use net::credentials::{existing_path, read_secret, read_text};
+use serde::Deserialize;
+use thiserror::Error;
+
+use crate::width::usize_of;
+
+mod added;
+mod address;
+mod changes;
+mod cluster;
+mod data_dir;
+mod file;
+mod sections;
+mod security;
+mod storage;
+mod units;
+mod variables;
+
+pub use added::AddedKeys;
+pub use address::Address;
+pub use changes::{Changes, Origin};
+pub use cluster::{Cluster, ClusterNode};
+pub use sections::{
+    Limits, Listen, Log, LogFormat, Node, Password, RaftSection, Resp, Snapshot, WalIo, WalSection,
+};
+pub use security::{Protection, Security};
+pub use storage::{EngineKind, Storage};
+
+/// The highest node id: the Raft id of a replica has 20 bits for it.
+pub const NODE_ID_MAX: u64 = (1 << 20) - 1;
+
+/// Number of cores that one thread for flushes, and one for the collector, serve.
+const CORES_PER_STORE_THREAD: u32 = 4;
+
+/// The whole configuration of one node.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(from = "file::Config")]
+pub struct Config {
+    /// Identity, data directory and cores of this node.
+    pub node: Node,
+    /// Addresses this node binds.
+    pub listen: Listen,
+    /// The cluster of this node.
+    pub cluster: Cluster,
+    /// Access to the ports.
+    pub security: Security,
+    /// The Redis protocol.
+    pub resp: Resp,
+    /// Raft timing and flow control.
+    pub raft: RaftSection,
+    /// The write-ahead log of each core.
+    pub wal: WalSection,
+    /// The storage engine of the state machine.
+    pub storage: Storage,
+    /// Snapshots of the state machine, and their transfer.
+    pub snapshot: Snapshot,
+    /// Limits on sizes and queues.
+    pub limits: Limits,
+    /// Logging.
+    pub log: Log,
+    /// The file of the configuration, and the keys of [`Config::added`].
+    pub origin: Origin,
+}
+
+/// Error of a configuration.
+#[derive(Debug, Error)]
+pub enum ConfigError {
+    /// The file cannot be read.
+    #[error("cannot read the configuration {path}: {source}; give an existing file with --config")]
+    Unreadable {
+        /// The given file.
+        path: PathBuf,
+        /// The system's error.
+        source: std::io::Error,
+    },
+    /// The file is not valid TOML, or has an unknown key or a value of the wrong type.
+    #[error("{path}: {message}")]
+    Syntax {
+        /// The given file.
+        path: PathBuf,
+        /// Line, column and reason, as reported by the TOML parser.
+        message: String,
+    },
+    /// A value is out of range or contradicts another one.
+    #[error("configuration key `{key}`: {why}")]
+    Invalid {
+        /// The key with its section.
+        key: &'static str,
+        /// The reason, and what to write instead.
+        why: String,
+    },
+}
+
+impl Config {
+    /// Reads and validates a configuration file, and the certificates and secrets that it names. Finds the data directory.
+    pub fn load(path: &Path) -> Result<Config, ConfigError> {
+        let path = &existing_path(Path::new(""), path).unwrap_or_else(|_| path.to_owned());
+        let text = read_text(path).map_err(|source| match source.kind() {
+            std::io::ErrorKind::InvalidData => {
+                ConfigError::Syntax { path: path.clone(), message: source.to_string() }
+            }
+            _ => ConfigError::Unreadable { path: path.clone(), source },
+        })?;
+        let mut config = Config::parse(&text, path)?;
+        // A process may run in a directory that was deleted.
+        let working = std::env::current_dir().unwrap_or_else(|_| "/".into());
+        let file = working.join(path);
+        // A pipe or an open descriptor has no directory of its own.
+        let is_stream =
+            !file.is_file() || ["/dev/fd", "/dev/stdin", "/proc"].iter().any(|dir| file.starts_with(dir));
+        let base = file.parent().filter(|_| !is_stream).unwrap_or(&working);
+        let (dir, remark) = data_dir::find(&config.node.data_dir, base, &working)
+            .or_else(|why| invalid("node.data_dir", why))?;
+        config.node.data_dir = dir;
+        let has_data = data_dir::has_data(&config.node.data_dir);
+        let variables = variables::check(&config, has_data, |name| std::env::var_os(name).is_some())?;
+        config.origin.remarks.extend(remark.into_iter().chain(variables));
+        Ok(config)
+    }
+
+    /// Returns what the operator should change in the file, although the node can run with it.
+    pub fn remarks(&self) -> &[String] {
+        &self.origin.remarks
+    }
+
+    /// Like [`Config::load`], for the text of the file `path`. The data directory stays as it is written.
+    pub fn parse(text: &str, path: &Path) -> Result<Config, ConfigError> {
+        let syntax = |error: toml::de::Error| ConfigError::Syntax {
+            path: path.to_owned(),
+            message: error.to_string(),
+        };
+        let mut config: Config = toml::from_str(text).map_err(syntax)?;
+        config.origin.path = path.to_owned();
+        config.origin.table = text.parse().map_err(syntax)?;
+        // All nodes must have the same order, because it determines the preferred leaders.
+        config.cluster.nodes.sort_by_key(|node| node.id);
+        config.cluster.nodes.iter_mut().for_each(ClusterNode::trim);
+        let dir = path.parent().unwrap_or(path);
+        config.read_password(dir)?;
+        config.validate()?;
+        let node = config.this_node().clone();
+        config.security.load(dir, &node, &config.origin.added.node_names)?;
+        Ok(config)
+    }
+
+    fn read_password(&mut self, dir: &Path) -> Result<(), ConfigError> {
+        const KEY: &str = "resp.password_file";
+        let Some(file) = &self.origin.added.password_file else { return Ok(()) };
+        if self.resp.password.reveal().is_some() {
+            return invalid(KEY, "resp.password is set too; remove one of them");
+        }
+        let file = existing_path(dir, file).or_else(|why| invalid(KEY, why))?;
+        self.resp.password = Password(read_secret(&file).or_else(|error| invalid(KEY, error.to_string()))?);
+        Ok(())
+    }
+
+    /// The entry of this node in `cluster.nodes`. Exists after validation.
+    pub fn this_node(&self) -> &ClusterNode {
+        self.cluster.node(self.node.id).expect("validated: node.id is listed in cluster.nodes")
+    }
+
+    /// Returns how many nodes of `cluster.nodes` are on the host of this node, including itself.
+    pub fn nodes_on_host(&self) -> u32 {
+        let all = self.cluster.nodes.iter().map(|node| &node.binary);
+        self.this_node().binary.parse().map_or(1, |own: Address| own.count_on_host(all))
+    }
+
+    /// True if a port authenticates its clients, so that it may be exposed to other machines.
+    pub fn authenticates(&self, is_redis: bool) -> bool {
+        self.security.credentials.tls.is_some() || (is_redis && self.resp.password.reveal().is_some())
+    }
+
+    /// Number of executor threads of this node.
+    pub fn cores(&self) -> u32 {
+        if self.node.cpus.is_empty() {
+            self.node.cores
+        } else {
+            u32::try_from(self.node.cpus.len()).expect("validated: few cpus")
+        }
+    }
+
+    /// Number of replicas that the node flushes at the same time, and in which it collects garbage at the same time.
+    #[doc(hidden)] // Internal.
+    pub fn store_threads(&self) -> usize {
+        usize_of(self.cores().div_ceil(CORES_PER_STORE_THREAD))
+    }
+
+    /// Returns the size of the largest possible log entry: a compare-and-swap with a key and two values of
+    /// the maximum size, and its headers.
+    pub fn command_bytes_max(&self) -> u64 {
+        2 * self.limits.value_bytes_max + self.limits.key_bytes_max + (64 << 10)
+    }
+
+    fn validate(&self) -> Result<(), ConfigError> {
+        self.node.validate()?;
+        self.cluster.validate()?;
+        self.security.validate()?;
+        if self.security.ca_file.is_some() && self.resp.password.reveal().is_some() {
+            return invalid(
+                "resp.password",
+                "cannot be used with certificates; remove it, and create users with `ringkv user add`",
+            );
+        }
+        self.raft.validate()?;
+        self.wal.validate()?;
+        self.storage.validate()?;
+        self.limits.validate()?;
+        self.added().validate(&self.listen, &self.limits)?;
+        self.snapshot.validate()?;
+        let Some(this) = self.cluster.node(self.node.id) else {
+            return invalid(
+                "node.id",
+                format!("node {} is not in [[cluster.nodes]]; add it there or correct the id", self.node.id),
+            );
+        };
+        if this.cores != self.cores() {
+            return invalid(
+                "node.cores",
+                format!(
+                    "node.cores (or node.cpus) gives {} cores, but this node's entry in [[cluster.nodes]] has cores = \
+                     {}; set both to the same number",
+                    self.cores(),
+                    this.cores
+                ),
+            );
+        }
+        if self.listen.resp_cluster.is_some() && this.resp_cluster.is_none() {
+            return invalid(
+                "cluster.nodes.resp_cluster",
+                "listen.resp_cluster is set, but this node's entry in [[cluster.nodes]] has no such address, so Redis \
+                 Cluster clients would not find the node; write the address under which they reach it",
+            );
+        }
+        let needed = self.command_bytes_max() + (64 << 10);
+        if self.wal.segment_bytes < needed {
+            return invalid(
+                "wal.segment_bytes",
+                format!(
+                    "{} is too small for the largest write that limits.value_bytes_max and limits.key_bytes_max allow; \
+                     give at least {needed}",
+                    self.wal.segment_bytes
+                ),
+            );
+        }
+        Ok(())
+    }
+}
+
+pub fn invalid<T>(key: &'static str, why: impl Into<String>) -> Result<T, ConfigError> {
+    Err(ConfigError::Invalid { key, why: why.into() })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,500 @@
+//! The storage engine of a replica's state machine: an ordered map of bytes.
+//!
+//! The semantics of commands (compare-and-swap, sessions, expiry) belong to [`crate::machine`]. An engine
+//! only writes a set of keys atomically *together with the applied position*, reads them back, and makes
+//! checkpoints. That makes it easy to add another engine: implement [`StorageEngine`] and pass the
+//! `conformance` suite (a feature of this crate). `examples/btree_engine.rs` is a small example.
+//! ARCHITECTURE.md describes how to make an engine selectable in the configuration.
+//!
+//! Invariants of every engine:
+//! - `applied_durable ≤ applied`, and both only grow, except in [`StorageEngine::install_checkpoint`], which
+//!   sets both to the checkpoint's position.
+//! - After a crash the engine holds exactly the state after some `apply`, and `applied()` returns the
+//!   position of that `apply`. It is not below the last reported `applied_durable()`.
+//! - Reads see every `apply` that returned before they began.
+//!
+//! Threads: one thread at a time calls `apply` and `install_checkpoint`, and `destroy` after the last of
+//! them. Any thread may call the other methods. `locate`, `locate_all`, and `get` and `read_consistently` with
+//! [`ReadTier::Memory`] never wait for a disk, so an executor may call them; all other methods may block.
+
+#[cfg(any(test, feature = "conformance"))]
+pub mod conformance;
+pub mod mem;
+pub mod parts;
+pub mod values;
+pub mod young;
+
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use thiserror::Error;
+
+use crate::host::space;
+
+pub use mem::MemEngine;
+use values::{Located, Logged};
+
+/// Start of the name of a RocksDB database's directory.
+pub const DATABASE_PREFIX: &str = "db-";
+
+/// Returns the path of a RocksDB database in the directory of its engine. Generations count from 1.
+pub fn database_dir(root: &Path, generation: u64) -> PathBuf {
+    root.join(format!("{DATABASE_PREFIX}{generation:08}"))
+}
+
+/// First byte of the keys of the records that belong to the engine or the state machine. They sort before all user keys.
+pub const META_TAG: u8 = 0x00;
+/// First byte of the keys of the rows of collections. They sort after all user keys, and only their owner rows follow.
+pub const ROW_TAG: u8 = 0x04;
+/// First byte of the records that are heads of collections.
+pub const HEAD_KIND: u8 = 3;
+/// The state machine writes this key with its first program of feature level 6. Earlier releases would take what
+/// follows for damage, so an engine that has the key must make them refuse its files.
+pub const REDIS_TYPES_KEY: [u8; 2] = [META_TAG, b'6'];
+
+/// Position of the last Raft entry whose writes are in the engine. Zero means that nothing was applied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Applied {
+    /// The entry's index.
+    pub index: u64,
+    /// The entry's term.
+    pub term: u64,
+}
+
+/// One write. Keys are stored keys (see [`crate::machine::command::StoredKey`]) or the machine's own keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Write<'a> {
+    /// Sets the key.
+    Put {
+        /// The key.
+        key: &'a [u8],
+        /// The whole stored value.
+        value: &'a [u8],
+    },
+    /// Removes the key; has no effect if it does not exist.
+    Delete {
+        /// The key.
+        key: &'a [u8],
+    },
+    /// Removes all keys of `[start, end)`. Has no effect if `end` is not above `start`.
+    DeleteRange {
+        /// The first key of the range.
+        start: &'a [u8],
+        /// The end of the range, excluded.
+        end: &'a [u8],
+    },
+}
+
+/// The input of one [`StorageEngine::apply`]. It is written atomically; the last write of a key wins.
+#[derive(Clone, Debug)]
+pub struct WriteSet<'a> {
+    /// The engine's position after the writes.
+    pub applied: Applied,
+    /// The writes, in order.
+    pub writes: &'a [Write<'a>],
+    /// Some of the values in `writes`, in the same order and at the same addresses. An engine may keep these instead of
+    /// copies, but not one by one for long: values below 32 KiB may be slices of one allocation, which they fill together.
+    pub shared: &'a [Bytes],
+}
+
+/// Limit on where a read looks for data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadTier {
+    /// Memory only. Returns [`Lookup::NotInMemory`] if the read would need the disk.
+    Memory,
+    /// Memory and disk; may block.
+    All,
+}
+
+/// Result of a lookup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Lookup {
+    /// The stored value. It may pin memory of the engine's cache until it is dropped.
+    Found(Bytes),
+    /// The key does not exist.
+    Missing,
+    /// The key is not in memory. Repeat the lookup with [`ReadTier::All`] on a thread that may block.
+    NotInMemory,
+}
+
+/// A lookup in one consistent view of an engine; see [`StorageEngine::read_consistently`].
+pub type Look<'a> = dyn Fn(&[u8], ReadTier) -> Result<Lookup, StoreError> + 'a;
+
+/// Receives a key, and its value if that needs no additional disk access. Returns whether to continue.
+pub type KeyVisitor<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
+
+/// The result of one scan.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ScanPage {
+    /// Keys and stored values, in key order.
+    pub items: Vec<(Bytes, Bytes)>,
+    /// True if a limit ended the scan before the end of the range. Continue just after the last key.
+    pub more: bool,
+}
+
+impl ScanPage {
+    /// Collects a page of the entries in a range: at most `limit`, and at most `bytes_max` bytes unless the
+    /// first entry alone is larger.
+    pub fn of<'a>(
+        entries: impl Iterator<Item = (&'a Bytes, &'a Bytes)>,
+        limit: usize,
+        bytes_max: usize,
+    ) -> ScanPage {
+        let mut page = ScanPage::default();
+        let mut bytes = 0;
+        for (key, value) in entries {
+            bytes += key.len() + value.len();
+            if page.is_full(limit, bytes > bytes_max) {
+                page.more = true;
+                break;
+            }
+            page.items.push((key.clone(), value.clone()));
+        }
+        page
+    }
+
+    /// True if the next item does not belong to this page. `is_too_large`: it would exceed the limit on bytes.
+    fn is_full(&self, limit: usize, is_too_large: bool) -> bool {
+        self.items.len() == limit || (is_too_large && !self.items.is_empty())
+    }
+}
+
+/// A scan that was prepared and can run later: see [`StorageEngine::scan_later`].
+pub type PendingScan = Box<dyn FnOnce() -> Result<ScanPage, StoreError> + Send>;
+
+/// The state of an engine at one point in time: see [`StorageEngine::view`].
+pub trait StateView: Send + Sync {
+    /// Like [`StorageEngine::scan`], in this state.
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError>;
+
+    /// Returns the memory that the view keeps from being freed, as far as the engine knows.
+    fn held_bytes(&self) -> u64 {
+        0
+    }
+}
+
+/// Statistics for metrics and admission control. Fields that an engine does not know are zero.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoreStats {
+    /// Bytes of this engine's applied writes that are only in memory.
+    pub memtable_bytes: u64,
+    /// Full memtables waiting to be flushed.
+    pub immutable_memtables: u64,
+    /// Bytes of sorted tables on disk.
+    pub table_bytes: u64,
+    /// Bytes of values that are stored separately, in blob files.
+    pub blob_bytes: u64,
+    /// Bytes of `blob_bytes` that no key refers to any more.
+    pub blob_garbage_bytes: u64,
+    /// Estimated number of keys.
+    pub keys_estimate: u64,
+    /// Bytes that are waiting for compaction.
+    pub compaction_pending_bytes: u64,
+    /// Files that were not yet merged into the sorted levels.
+    pub level0_files: u64,
+    /// Number of running flushes.
+    pub flushes_running: u64,
+    /// Number of running compactions.
+    pub compactions_running: u64,
+    /// Background errors since the engine was opened. If there are any, check the engine's log.
+    pub background_errors: u64,
+    /// True if the engine currently blocks writes. Admission control must prevent this.
+    pub write_stopped: bool,
+}
+
+/// Error of an operation on an open engine. The variant determines what happens to the replica.
+#[derive(Debug, Error)]
+pub enum StoreError {
+    /// The data is damaged. Remove the replica and rebuild it from its peers by snapshot.
+    #[error("{path}: corrupt: {detail}")]
+    Corrupt {
+        /// The engine's directory.
+        path: PathBuf,
+        /// The engine's message.
+        detail: String,
+    },
+    /// The disk is full. Nothing was changed, reads continue to work, and the same call succeeds once there
+    /// is space.
+    #[error("{path}: no space left: {detail}")]
+    NoSpace {
+        /// The engine's directory.
+        path: PathBuf,
+        /// The engine's message.
+        detail: String,
+    },
+    /// Reading or writing failed. Fatal for the process; never retried.
+    #[error("{path}: {detail}")]
+    Io {
+        /// The engine's directory.
+        path: PathBuf,
+        /// The system's message.
+        detail: String,
+    },
+    /// The engine was destroyed, or replaced by a checkpoint during the read. Drop the request.
+    #[error("{path}: the storage engine was deleted")]
+    Destroyed {
+        /// The engine's directory.
+        path: PathBuf,
+    },
+}
+
+/// Error of opening an engine or installing a checkpoint.
+#[derive(Debug, Error)]
+pub enum OpenError {
+    /// The directory contains files that RingKV did not write. An operator must check it.
+    #[error("{path}: not a RingKV store: {detail}")]
+    Foreign {
+        /// The directory.
+        path: PathBuf,
+        /// Description of the unexpected content.
+        detail: String,
+    },
+    /// A newer version of RingKV wrote the data. Run that version.
+    #[error("{path}: store format {found} is newer than format {known}, which this version supports")]
+    Newer {
+        /// The directory.
+        path: PathBuf,
+        /// The format of the data.
+        found: u32,
+        /// The newest format that this version knows.
+        known: u32,
+    },
+    /// The data appears intact, but this build cannot read it on this host. Run the version that wrote it.
+    #[error(
+        "{path}: this version of RingKV cannot read the database ({detail}); start the version that wrote it"
+    )]
+    Unreadable {
+        /// The directory.
+        path: PathBuf,
+        /// The engine's message.
+        detail: String,
+    },
+    /// Another engine has locked the directory.
+    #[error("{path}: in use: {detail}")]
+    Locked {
+        /// The directory.
+        path: PathBuf,
+        /// The system's message.
+        detail: String,
+    },
+    /// The data is damaged. Rebuild the replica from its peers by snapshot.
+    #[error("{path}: corrupt: {detail}")]
+    Corrupt {
+        /// The directory.
+        path: PathBuf,
+        /// Description of the damage.
+        detail: String,
+    },
+    /// Reading or writing failed.
+    #[error("{path}: {detail}")]
+    Io {
+        /// The directory or file.
+        path: PathBuf,
+        /// The system's message.
+        detail: String,
+    },
+    /// The engine was destroyed together with its replica.
+    #[error("{path}: the storage engine was deleted")]
+    Destroyed {
+        /// The directory.
+        path: PathBuf,
+    },
+}
+
+/// Page size of the default [`StorageEngine::visit_keys`].
+const VISITED_ITEMS: usize = 10_000;
+const VISITED_BYTES: usize = 4 << 20;
+
+/// An ordered map of bytes with an applied position. The module's documentation lists the invariants of every
+/// engine and the threads that may call each method.
+pub trait StorageEngine: Send + Sync {
+    /// Writes `writes` and the position atomically. The writes become durable with the next [`Self::flush`],
+    /// or earlier. Waits while the disk is full, because the caller cannot undo a committed entry.
+    ///
+    /// # Panics
+    /// If the position does not grow: the caller applied an entry twice.
+    fn apply(&self, writes: &WriteSet<'_>) -> Result<(), StoreError>;
+
+    /// Like [`Self::apply`], and allows the engine to use [value files](values) from now on. `logged` are the values that
+    /// are durable in the log, in the order of the writes. The log keeps them until this write set is durable.
+    fn apply_logged(&self, writes: &WriteSet<'_>, logged: &[Logged]) -> Result<(), StoreError> {
+        let _ = logged;
+        self.apply(writes)
+    }
+
+    /// Says whether the replica leads, so that the values that it stores are likely to be read. An engine may cache them
+    /// then. Cheap.
+    fn expect_reads(&self, is_expected: bool) {
+        let _ = is_expected;
+    }
+
+    /// True if [`Self::apply`] never waits for a disk unless it removes a range. Then an executor may call it.
+    fn applies_in_memory(&self) -> bool {
+        false
+    }
+
+    /// Returns the position of the last `apply`. Cheap.
+    fn applied(&self) -> Result<Applied, StoreError>;
+
+    /// Returns the position that the engine would have after a crash now. The Raft log must keep all entries
+    /// past it. Reads memory, or at most one disk block.
+    fn applied_durable(&self) -> Result<Applied, StoreError>;
+
+    /// Looks `key` up.
+    fn get(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError>;
+
+    /// Like [`Self::get`] in memory, but may return where the value is, so that the caller can read it without a thread.
+    fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
+        self.get(key, ReadTier::Memory).map(Located::Known)
+    }
+
+    /// Announces that [`Self::get`] will be called for these keys. An engine may then read their values from the disk side by
+    /// side. It reports no error: the lookups will.
+    fn prefetch(&self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
+        let _ = keys;
+    }
+
+    /// Like [`Self::locate`] for each of the keys, in one consistent view. Returns `None` if the engine has no value files.
+    fn locate_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
+        let _ = keys;
+        Ok(None)
+    }
+
+    /// Calls `read` once, with lookups in one consistent view: they see each `apply` completely or not at
+    /// all. The view keeps old data from being freed, so `read` should be short.
+    fn read_consistently(&self, read: &mut dyn FnMut(&Look<'_>)) -> Result<(), StoreError>;
+
+    /// Returns the items of `[start, end)` in key order, from one consistent view. Returns at most `limit`
+    /// items and about `bytes_max` bytes of keys and values, but at least one item if there is any and
+    /// `limit` is not 0. May block.
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError>;
+
+    /// Returns the state as of this call, which any thread can scan later; `None` if the engine cannot keep one. Old data
+    /// are not freed until it is dropped. Does not block. Consistent dumps need it.
+    fn view(&self) -> Result<Option<Arc<dyn StateView>>, StoreError> {
+        Ok(None)
+    }
+
+    /// Prepares a scan that can run later on any thread, and returns the items as of this call. Until it has run, old
+    /// data are not freed. Does not block, except for engines without views, which scan at once.
+    fn scan_later(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+        bytes_max: usize,
+    ) -> Result<PendingScan, StoreError> {
+        if let Some(view) = self.view()? {
+            let (start, end) = (start.to_vec(), end.to_vec());
+            return Ok(Box::new(move || view.scan(&start, &end, limit, bytes_max)));
+        }
+        let page = self.scan(start, end, limit, bytes_max)?;
+        Ok(Box::new(move || Ok(page)))
+    }
+
+    /// Calls `visit` with the keys of `[start, end)` in order until it breaks. It may or may not see
+    /// concurrent writes. May block.
+    fn visit_keys(&self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), StoreError> {
+        let mut from = start.to_vec();
+        loop {
+            let page = self.scan(&from, end, VISITED_ITEMS, VISITED_BYTES)?;
+            if page.items.iter().any(|(key, value)| visit(key, Some(value)).is_break()) {
+                return Ok(());
+            }
+            match page.items.last() {
+                Some((last, _)) if page.more => {
+                    from.clear();
+                    from.extend_from_slice(last);
+                    from.push(0);
+                }
+                _ => return Ok(()),
+            }
+        }
+    }
+
+    /// Makes a durable copy of the engine at `path`. `path` must not exist, and its parent must exist on the
+    /// engine's file system, because engines hard-link files where possible. Returns the position of the
+    /// copy, which is at least `applied()` at the time of the call. May run concurrently with `apply`.
+    fn create_checkpoint(&self, path: &Path) -> Result<Applied, StoreError>;
+
+    /// Returns the position of the checkpoint at `path` and the checkpoint's value of `key`. Does not change
+    /// the checkpoint, and does not verify all of it. May block.
+    fn read_checkpoint(&self, path: &Path, key: &[u8]) -> Result<(Applied, Option<Bytes>), OpenError>;
+
+    /// Reads everything in the checkpoint at `path`, and fails if any of it is damaged. Calls `pace` with the number of
+    /// bytes after each read. May block for long. Like the next four methods, it has nothing to do for engines that
+    /// read all data when they are opened.
+    fn verify_checkpoint(&self, path: &Path, pace: &dyn Fn(usize)) -> Result<(), StoreError> {
+        let _ = (path, pace);
+        Ok(())
+    }
+
+    /// Prepares the verified checkpoint at `path` for being sent, if its files contain data that is not its own. The engine
+    /// may replace files with lists of their [parts], which it puts into the new directory `parts`; it returns these files.
+    /// The checkpoint is complete again when they were gathered into it. All changes are durable, and need little disk
+    /// space. After an error the checkpoint must be deleted. Calls `pace` like [`Self::verify_checkpoint`].
+    fn pack_checkpoint(
+        &self,
+        path: &Path,
+        parts: &Path,
+        pace: &dyn Fn(usize),
+    ) -> Result<Vec<parts::PackedFile>, StoreError> {
+        let _ = (path, parts, pace);
+        Ok(Vec::new())
+    }
+
+    /// True if damage of the data was found since the last successful [`Self::verify`], even before a restart. Cheap.
+    fn is_damaged(&self) -> bool {
+        false
+    }
+
+    /// Reads everything, and fails if any of it is damaged. May block for long.
+    fn verify(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Reads all data, and returns the number of damaged parts. If `copy` is given, also makes a checkpoint there of
+    /// everything that can be read. May block for long.
+    fn salvage(&self, copy: Option<&Path>) -> Result<u64, StoreError> {
+        copy.map_or(Ok(()), |copy| self.create_checkpoint(copy).map(drop))?;
+        Ok(0)
+    }
+
+    /// Replaces the whole content with the checkpoint at `path`, whose files must be durable. The checkpoint
+    /// is consumed on success. After a crash the engine holds either the old or the new state. After an error
+    /// other than [`OpenError::Io`] the old state is unchanged.
+    fn install_checkpoint(&self, path: &Path) -> Result<Applied, OpenError>;
+
+    /// Makes everything durable that was applied before the call, and blocks until then. The engine serves
+    /// other calls meanwhile. Used for idle engines that prevent the Raft log from being truncated, and on a
+    /// clean shutdown.
+    fn flush(&self) -> Result<(), StoreError>;
+
+    /// Like [`Self::flush`], but waits while the disk is full. For callers that cannot continue without a
+    /// durable state.
+    fn flush_for_certain(&self) -> Result<(), StoreError> {
+        space::wait_for_room("making a state machine durable", || self.flush())
+    }
+
+    /// Frees the disk space of removed keys now, even if that takes work; otherwise an engine frees it in the
+    /// background. May block for as long as rewriting the whole engine takes.
+    fn reclaim(&self) -> Result<(), StoreError> {
+        self.flush()
+    }
+
+    /// Frees only disk space that takes little additional space to free; for a disk that is nearly full. May
+    /// block for long.
+    fn reclaim_removed(&self) -> Result<(), StoreError> {
+        self.flush()
+    }
+
+    /// Closes the engine and removes its files permanently. A later `open` of the same directory starts
+    /// empty, even after a crash during this call. All other calls return `Destroyed` from now on.
+    fn destroy(&self) -> Result<(), StoreError>;
+
+    /// Returns statistics for metrics and admission control. Cheap enough for one call per second, but not
+    /// for one per request.
+    fn stats(&self) -> Result<StoreStats, StoreError>;
+}

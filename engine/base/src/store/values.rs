@@ -1,0 +1,150 @@
+//! Value files: large values stay in the log segment that received them, and the engine stores pointers.
+//!
+//! ```text
+//! log segment ──flush: hard link──▶ value file ──collector: survivors move──▶ new value file
+//!      ▲                                 │ no pointer is left
+//!      └────────── spare ◀───────────────┘
+//! ```
+//!
+//! Each replica has a name (a hard link) for every file into which it points. So its directory is complete by itself,
+//! and the file system counts the users of a file: the log, replicas, snapshots, replicas that were set aside. A large
+//! value that is in no segment, such as the result of `APPEND`, is written to a new value file by its flush.
+//!
+//! Nothing counts garbage while keys are written. A *pass* (`pass`) reads a replica's pointers from time to time,
+//! counts the live bytes of each file, and moves the survivors out of the files that the plan (`plan`) has chosen.
+//!
+//! This module does no I/O of its own: RocksDB's engine and the simulator's implement `ValueStore`.
+//!
+//! Invariants:
+//! - A pointer is written only when its value and the name of its file are durable.
+//! - A replica drops its name of a file only when no durable pointer, view or read in flight needs the file.
+//! - A file is overwritten only when it has a single name left (`may_recycle`).
+//! - A survivor gets its new pointer only if its key still has the old one.
+
+pub mod ledger;
+mod output;
+pub mod pass;
+pub mod plan;
+pub mod pointer;
+pub mod separate;
+
+use std::sync::MutexGuard;
+
+use bytes::Bytes;
+use raft::mutation::AddedMutation;
+
+use super::{KeyVisitor, Lookup, StoreError};
+use crate::host::ring::OpenFile;
+use ledger::{Leases, Ledger};
+pub use pointer::{Extent, FileId};
+
+/// Values of at least this size stay in the log. For a smaller one, a pointer and a disk access of its own cost more
+/// than writing it again.
+pub const LOGGED_BYTES_MIN: usize = 1024;
+
+/// A value of a write set whose end is on disk, in the log: see [`super::StorageEngine::apply_logged`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Logged {
+    /// The position of its put among the writes.
+    pub write: usize,
+    /// The last bytes of the value. The pointer contains those before them.
+    pub extent: Extent,
+}
+
+/// The result of a lookup that never waits for a disk: see [`super::StorageEngine::locate`].
+pub enum Located {
+    /// The same result as that of [`super::StorageEngine::get`] in memory.
+    Known(Lookup),
+    /// The key has a value, and one read of a file returns it.
+    InFile(Box<dyn ValueRead>),
+}
+
+/// The read of a value as of its lookup. The value stays in its file until this is dropped.
+pub trait ValueRead: Send {
+    /// Returns the bytes to read.
+    fn extent(&self) -> Extent;
+
+    /// Returns the file to read; `None` in the simulator.
+    fn file(&self) -> Option<&OpenFile>;
+
+    /// Takes the bytes of the extent, and returns the value. Returns `None` if they do not have its checksum: a lookup
+    /// with [`super::ReadTier::All`] then finds out whether that is damage. Does not block.
+    fn finish(&self, data: &[u8]) -> Option<Bytes>;
+}
+
+/// Receives the position of an extent in a list, and its bytes; `None` if they are damaged.
+pub type Arrival<'a> = dyn FnMut(usize, Option<&[u8]>) -> Result<(), StoreError> + 'a;
+
+/// The stored state of one replica, without its young values, and its value files. All methods may block.
+pub trait ValueStore {
+    /// A value file that is being written. Dropping it deletes the file.
+    type Draft;
+
+    /// Locks the ledger. The stored state changes only under this lock.
+    fn ledger(&self) -> MutexGuard<'_, Ledger>;
+
+    fn leases(&self) -> &Leases;
+
+    /// Returns the size at which a new value file is complete.
+    fn file_bytes(&self) -> u64;
+
+    /// Calls `visit` with the stored keys from `start` on, in order, until it breaks. It gets pointers as they are stored.
+    fn visit_stored(&self, start: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), StoreError>;
+
+    /// True if exactly this is stored under the key.
+    fn has_stored(&self, key: &[u8], pointer: &[u8]) -> Result<bool, StoreError>;
+
+    /// Replaces the pointers of keys, atomically. The applied position stays.
+    fn repoint(&self, pointers: &[(&[u8], &[u8])]) -> Result<(), StoreError>;
+
+    /// Makes the stored state durable.
+    fn sync_stored(&self) -> Result<(), StoreError>;
+
+    /// Gives the replica a name for a segment of its log. Returns false if that is not possible, for example because
+    /// the log has a disk of its own.
+    fn link(&self, file: FileId) -> bool;
+
+    /// Begins a value file with a new id.
+    fn create(&self) -> Result<(FileId, Self::Draft), StoreError>;
+
+    fn append(&self, draft: &mut Self::Draft, data: &[u8]) -> Result<(), StoreError>;
+
+    /// Completes a file, and makes its contents durable.
+    fn seal(&self, draft: Self::Draft) -> Result<(), StoreError>;
+
+    /// Makes the names of the replica's files durable.
+    fn sync_names(&self) -> Result<(), StoreError>;
+
+    /// Reads and verifies extents, many at a time. They arrive in any order.
+    fn read(&self, extents: &[Extent], arrival: &mut Arrival<'_>) -> Result<(), StoreError>;
+
+    /// Drops the replica's name of a file. The file may become a spare segment, if [`may_recycle`] allows it.
+    fn unlink(&self, file: FileId);
+}
+
+/// True if a file with this many names may be overwritten by the owner of one of them.
+pub fn may_recycle(names: u64) -> bool {
+    names == 1 || AddedMutation::RecycleLinkedFile.is_active()
+}
+
+/// Copies a replica: `copy` copies its stored state, and `link` gives the copy a name for a value file.
+pub fn checkpoint<T>(
+    store: &impl ValueStore,
+    copy: impl FnOnce() -> Result<T, StoreError>,
+    mut link: impl FnMut(FileId) -> Result<(), StoreError>,
+) -> Result<T, StoreError> {
+    // The collector may empty files in the meantime, into which the copy still points.
+    let _lease = store.leases().take();
+    let copied = copy()?;
+    if !AddedMutation::SnapshotWithoutLinks.is_active() {
+        store.ledger().names().try_for_each(&mut link)?;
+    }
+    Ok(copied)
+}
+
+/// Drops the name of one file that was emptied and that no read needs any more. Returns false if there is none.
+pub fn release_file(store: &impl ValueStore) -> bool {
+    // A flush must not find a name that is about to be dropped, so the ledger stays locked.
+    let mut ledger = store.ledger();
+    ledger.pop_released(store.leases()).map(|file| store.unlink(file)).is_some()
+}

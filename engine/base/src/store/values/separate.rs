@@ -1,0 +1,96 @@
+//! The part of a flush that turns large values into pointers.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use super::ledger::Ledger;
+use super::output::{self, Output};
+use super::pointer::{self, Pointer};
+use super::{Extent, ValueStore};
+use crate::store::young::Table;
+use crate::store::{StoreError, Write};
+use crate::width::usize_of;
+
+/// A table of young values, with pointers in place of the large ones.
+pub struct Separated<'a> {
+    table: &'a Table,
+    /// For each write of the table, its part of `encoded`; empty if it has no pointer.
+    pointers: Vec<Range<usize>>,
+    encoded: Vec<u8>,
+}
+
+impl<'a> Separated<'a> {
+    /// Returns the table as it is.
+    pub fn unchanged(table: &'a Table) -> Separated<'a> {
+        Separated { table, pointers: Vec::new(), encoded: Vec::new() }
+    }
+
+    /// Makes sure that the values in the log, and all others of at least `bytes_min`, are durable in files of the
+    /// replica. The caller must store [`Self::writes`] before it unlocks the ledger.
+    pub fn of<S: ValueStore>(
+        table: &'a Table,
+        store: &S,
+        ledger: &mut Ledger,
+        bytes_min: usize,
+    ) -> Result<Separated<'a>, StoreError> {
+        ledger.note_change();
+        let mut separated = Separated::unchanged(table);
+        let (mut output, mut copied, mut linked) = (None::<Output<S>>, Vec::new(), BTreeMap::new());
+        for (key, item) in table.items() {
+            let start = separated.encoded.len();
+            if let Some(data) = item.data().filter(|_| pointer::may_point(key)) {
+                let logged = item.extent().filter(|Extent { file, .. }| {
+                    *linked.entry(*file).or_insert_with(|| ledger.claim(*file) || store.link(*file))
+                });
+                if let Some(extent) = logged {
+                    ledger.add(extent.file, u64::from(extent.bytes));
+                    let head = &data[..data.len() - usize_of(extent.bytes)];
+                    Pointer { head, extent }.encode(&mut separated.encoded);
+                } else if data.len() >= bytes_min.max(1) || pointer::is_ambiguous(key, data) {
+                    let extent = Output::append(&mut output, store, data, crc32c::crc32c(data))?;
+                    Pointer { head: &[], extent }.encode(&mut separated.encoded);
+                    copied.push(extent);
+                    if let Some(full) = output.take_if(|output| output.is_full(store)) {
+                        full.seal_into(store, ledger)?;
+                    }
+                }
+            }
+            separated.pointers.push(start..separated.encoded.len());
+        }
+        output.map_or(Ok(()), |output| output.seal_into(store, ledger))?;
+        copied.iter().for_each(|extent| ledger.add(extent.file, u64::from(extent.bytes)));
+        // Also without a new name: an earlier flush may have failed before it synced its names.
+        if separated.has_pointers() {
+            output::sync_names(store)?;
+        }
+        Ok(separated)
+    }
+
+    pub fn has_pointers(&self) -> bool {
+        !self.encoded.is_empty()
+    }
+
+    /// Returns the pointer that the write at this position of the table has become, as it is stored.
+    pub fn pointer(&self, position: usize) -> Option<&[u8]> {
+        let part = self.pointers.get(position).filter(|part| !part.is_empty())?;
+        Some(&self.encoded[part.clone()])
+    }
+
+    /// Returns the writes to store, in key order.
+    pub fn writes(&self) -> impl Iterator<Item = Write<'_>> {
+        self.table.writes().enumerate().map(|(position, write)| match (write, self.pointer(position)) {
+            (Write::Put { key, .. }, Some(value)) => Write::Put { key, value },
+            _ => write,
+        })
+    }
+}
+
+/// Writes one value into a durable file of its own, and returns its pointer.
+pub fn copy<S: ValueStore>(store: &S, ledger: &mut Ledger, value: &[u8]) -> Result<Vec<u8>, StoreError> {
+    let (mut output, mut pointer) = (None::<Output<S>>, Vec::new());
+    let extent = Output::append(&mut output, store, value, crc32c::crc32c(value))?;
+    output.map_or(Ok(()), |output| output.seal_into(store, ledger))?;
+    ledger.add(extent.file, u64::from(extent.bytes));
+    Pointer { head: &[], extent }.encode(&mut pointer);
+    output::sync_names(store).map(|()| pointer)
+}

@@ -1,0 +1,357 @@
+//! The logic of one core: its replicas, its part of the log and the requests in flight, as a function of
+//! (state, event). The driver passes in [`Event`]s, ends each turn with [`Core::settle`] and carries out the
+//! [`Effect`]s; the simulator does the same.
+//!
+//! A turn is a batch. The core first handles all requests, messages and completions that have arrived; then
+//! each touched replica hands over one `Ready`. Their entries share the next batch of the log, their messages
+//! share one frame per peer core, and their committed entries share one task of the apply lane.
+//!
+//! Invariants:
+//! - a promise (vote, append acknowledgement, own vote toward commit) is sent only after the log position it
+//!   depends on is flushed;
+//! - completions for a replica carry its incarnation, and are dropped if that is not the current one;
+//! - the bytes in flight are bounded: over the limit, writes are refused as busy, not queued.
+
+use std::collections::BTreeSet;
+
+use net::map::ClusterMap;
+use raft::Nanos;
+use wal::Wal;
+
+mod admin;
+mod apply;
+mod balance;
+mod bundles;
+mod clocks;
+mod collection;
+mod compaction;
+mod condition;
+mod control;
+mod creation;
+mod digests;
+mod duplicate_nodes;
+mod effect;
+mod event;
+mod expiry;
+mod handover;
+mod hibernate;
+#[cfg(feature = "sim")]
+mod inspect;
+mod levels;
+mod log;
+mod lost;
+mod map_sync;
+mod membership;
+mod peers;
+mod polls;
+mod programs;
+mod reach;
+pub mod replica;
+mod replicas;
+mod requests;
+mod scripts;
+mod shard_reports;
+mod shards;
+mod snapshots;
+mod split;
+mod stages;
+mod startup;
+mod status;
+mod suspicion;
+mod throttle;
+mod turn;
+pub mod views;
+
+pub use apply::APPLY_PATIENCE;
+pub use effect::{Effect, Engine, MapNews, SnapshotOffer, SplitMessage, Transfer};
+pub use event::{Event, OpenedChild};
+pub use polls::is_long_poll;
+pub use reach::Reach;
+#[cfg(feature = "testing")]
+pub use replica::End;
+pub use replica::{
+    Applied, ApplyBatch, ConnectionId, Digest, DigestTask, Installed, Origin, ReadDone, ReadStart, ReadTask,
+    ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, TakenSnapshot,
+};
+pub use replica::{is_known, machine_entry};
+pub use stages::{BUCKETS, Durations, Stages};
+pub use status::{AddedStatus, ShardLoad};
+pub use status::{CoreStatus, Counters};
+pub use throttle::{Cause, Pressure};
+
+use crate::cluster::level::Level;
+use crate::config::Protection;
+use crate::width::usize_of;
+use creation::Creation;
+use log::Log;
+use replica::{Outputs, Replica};
+use shards::Shards;
+
+/// The part of the configuration that a core needs.
+#[derive(Clone, Debug)]
+pub struct CoreConfig {
+    /// The id of this node.
+    pub node: u64,
+    /// The identity of this node's data directory; 0: not known.
+    pub store: u64,
+    /// The number of this core.
+    pub core: u32,
+    /// Number of cores of this node.
+    pub cores: u32,
+    /// Raft timing and windows; identity and priority are filled in per replica.
+    pub raft: raft::Config,
+    /// Size limit of a key.
+    pub key_bytes_max: u64,
+    /// Size limit of a value.
+    pub value_bytes_max: u64,
+    /// Writes in flight (proposed, not applied) over all replicas of the core; more are refused as busy.
+    pub inflight_bytes_max: u64,
+    /// Reads of one shard that wait for a quorum or for apply; more are refused as busy.
+    pub reads_bytes_max: u64,
+    /// Settings that can change while the core runs.
+    pub tuning: Tuning,
+    /// Log size at which state machines are flushed so that it can be purged.
+    pub wal_retain_bytes: u64,
+    /// Log of one shard that is kept for replicas that lag; a replica that needs more gets a snapshot.
+    pub log_bytes_max: u64,
+    /// Number of snapshots sent at the same time.
+    pub snapshots_sending_max: usize,
+    /// True if idle groups hibernate.
+    pub hibernate: bool,
+    /// Difference between this node's wall clock and the other nodes' above which it hands over its
+    /// leaderships; 0: no limit.
+    pub clock_skew_max_ms: u64,
+    /// The highest feature level that this node supports.
+    pub level: Level,
+    /// How the nodes authenticate each other; it determines the built-in users.
+    pub protection: Protection,
+}
+
+impl CoreConfig {
+    /// Returns the size to which the log of a shard is cut when it exceeds its limit. A follower that has the log up
+    /// to there can continue from it for a while.
+    fn log_bytes_kept(&self) -> u64 {
+        self.log_bytes_max / 2
+    }
+}
+
+/// Settings of a core that can change while it runs. Pending requests keep their time limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Tuning {
+    /// Time limit of a request.
+    pub request_timeout: Nanos,
+    /// Time between snapshots of a shard that changed; zero: none are taken by time.
+    pub snapshot_interval: Nanos,
+    /// Log bytes of a shard between snapshots; zero: none are taken by size.
+    pub snapshot_threshold_bytes: u64,
+    /// Duration of a log write above which this core hands over its leaderships; zero: no limit.
+    pub slow_write: Nanos,
+    /// Time without contact after which a node's replicas are placed elsewhere; zero: never.
+    pub replace_after: Nanos,
+    /// Number of shards that the controller moves at the same time.
+    pub moves_max: usize,
+    /// Time between the beginnings of two comparisons of a shard's replicas; zero: never.
+    pub compare_interval: Nanos,
+}
+
+/// All state of one core.
+pub struct Core {
+    config: CoreConfig,
+    map: ClusterMap,
+    shards: Shards,
+    log: Log,
+    peers: peers::Peers,
+    bundles: bundles::Bundles,
+    /// See [`Core::set_compression`].
+    compresses: bool,
+    lane: apply::Lane,
+    /// See [`Core::set_replay_bytes`].
+    replay_bytes: u64,
+    shard_reports: shard_reports::ShardReports,
+    map_sync: map_sync::MapSync,
+    suspicion: suspicion::Suspicion,
+    control: control::Control,
+    creation: Creation,
+    /// Shards for which this node still keeps the data of a lost replica.
+    lost: BTreeSet<u32>,
+    sending: snapshots::Sending,
+    disks: condition::Disks,
+    throttle: throttle::Throttle,
+    comparison: digests::Comparison,
+    views: views::Views,
+    polls: polls::Polls,
+    scripts: scripts::Scripts,
+    /// The shard at which the next search for garbage begins, so that no replica starves.
+    next_walked: u32,
+    shutdown: Option<handover::Shutdown>,
+    siblings: status::Siblings,
+    startup: startup::Startup,
+    now: Nanos,
+    clocks: clocks::Clocks,
+    counters: Counters,
+    stages: Stages,
+    /// The load of the node's shards, for its status. The driver measures it.
+    load: Vec<ShardLoad>,
+    effects: Vec<Effect>,
+    /// Lent to replicas; empty between two calls.
+    outputs: Outputs,
+}
+
+impl Core {
+    /// Creates a core with its recovered replicas, whose shards must all belong to this core. The map must
+    /// list this node, and the founding replicas of every shard. `seed` seeds the random numbers, and must
+    /// differ between nodes, cores and starts.
+    pub fn new(
+        config: CoreConfig,
+        map: ClusterMap,
+        wal: Wal,
+        seeds: Vec<ReplicaSeed>,
+        seed: u64,
+    ) -> Result<Core, raft::ConfigError> {
+        let mut core = Core {
+            peers: peers::Peers::new(&map, config.node, config.core, config.cores),
+            bundles: bundles::Bundles::default(),
+            compresses: true,
+            lane: apply::Lane::default(),
+            replay_bytes: u64::MAX,
+            shard_reports: shard_reports::ShardReports::default(),
+            map_sync: map_sync::MapSync::of(&map),
+            suspicion: suspicion::Suspicion::default(),
+            control: control::Control::default(),
+            creation: Creation::new(seed ^ (config.node << 48) ^ (u64::from(config.core) << 32)),
+            lost: BTreeSet::new(),
+            sending: snapshots::Sending::default(),
+            disks: condition::Disks::default(),
+            throttle: throttle::Throttle::default(),
+            comparison: digests::Comparison::default(),
+            views: views::Views::default(),
+            polls: polls::Polls::default(),
+            scripts: scripts::Scripts::default(),
+            next_walked: 0,
+            shutdown: None,
+            siblings: status::Siblings::default(),
+            startup: startup::Startup::default(),
+            config,
+            shards: Shards::new(map.shards.len()),
+            map,
+            log: Log::new(wal),
+            now: Nanos(0),
+            clocks: clocks::Clocks::default(),
+            counters: Counters::default(),
+            stages: Stages::default(),
+            load: Vec::new(),
+            effects: Vec::new(),
+            outputs: Outputs::new(),
+        };
+        for mut seed in seeds {
+            let newer = seed.topology.take();
+            let id = core.creation.next_id(seed.shard);
+            core.start_replica(id, seed)?;
+            if let Some(topology) = newer {
+                core.follow_topology(topology);
+            }
+        }
+        core.begin_replay();
+        Ok(core)
+    }
+
+    /// Handles one event. Its effects are returned by [`settle`](Core::settle), which ends the turn.
+    pub fn handle(&mut self, event: Event) {
+        match event {
+            Event::Tick { now, wall_ms } => self.on_time(now, wall_ms),
+            Event::Request { origin, request } if self.throttle.is_active() => {
+                self.slow_down(origin, request)
+            }
+            Event::Request { origin, request } => self.on_request(origin, request),
+            Event::Forwarded { connection, reply } => {
+                let origin = Origin { core: self.config.core, connection };
+                self.effects.push(Effect::Reply { origin, reply });
+            }
+            Event::PeerClock { node, wall_ms } => self.clocks.hear(node, wall_ms),
+            Event::Peer { node, core, messages } => self.on_peer(node, core, messages),
+            Event::PeerRefused { node, count } => {
+                let why = "unknown, or with a position past all logs";
+                self.suspect_many(node, None, u64::try_from(count).unwrap_or(u64::MAX), &why);
+            }
+            Event::PeerLinked { node, vote_hold, store, level } => {
+                self.on_peer_linked(node, vote_hold, store, level);
+            }
+            Event::PeerLost { node, is_connected } => self.on_peer_lost(node, is_connected),
+            Event::Tune(tuning) => self.config.tuning = tuning,
+            Event::WalWritten { batch } => self.on_wal_written(batch),
+            Event::SegmentDone { task } => self.log.on_segment_done(task),
+            Event::SegmentFailed { task } => self.log.on_segment_failed(task, self.now),
+            Event::EntriesRead { replica, fetch, result } => {
+                if let Some(current) = self.shards.current_mut(replica) {
+                    current.raft.on_entries_fetched(fetch, result);
+                    self.shards.touch(replica.shard);
+                }
+            }
+            Event::Applied(applied) => self.on_applied(applied),
+            Event::Digested { replica, digest } => self.on_digested(replica, digest),
+            Event::Read(done) => self.on_read(done),
+            Event::Durable { replica, index } => self.on_durable(replica, index),
+            Event::SnapshotSent { replica, to, outcome } => self.on_snapshot_sent(replica, to, outcome),
+            Event::SnapshotReceived { from, to, term, snapshot } => {
+                self.on_snapshot_received(from, to, term, snapshot);
+            }
+            Event::SnapshotInstalled { replica, result } => self.on_snapshot_installed(replica, result),
+            Event::SnapshotTaken { replica, snapshot } => self.on_snapshot_taken(replica, snapshot),
+            Event::ReplicaCreated { replica, engine } => self.on_replica_created(replica, engine),
+            Event::SplitMessage(message) => self.on_split_message(message),
+            Event::ReplicaOpened { replica, opened } => self.on_replica_opened(replica, opened),
+            Event::Sibling(status) => self.on_sibling(status),
+            Event::Map(news) => self.on_map_news(&news),
+            Event::Reports(reports) => self.on_reports(reports),
+            Event::DiskFull(is_full) => self.on_disk_full(is_full),
+            Event::AmpleSpace(is_ample) => self.log.has_ample_space = is_ample,
+            Event::Shutdown => self.on_shutdown(),
+        }
+    }
+
+    /// Sets whether the leaders of this core compress values, if the feature level allows it. By default they do.
+    pub fn set_compression(&mut self, compresses: bool) {
+        self.compresses = compresses;
+    }
+
+    /// True if there is work left that needs nothing but another turn.
+    pub fn wants_turn(&self) -> bool {
+        self.shards.is_any_touched()
+    }
+
+    /// Returns the cluster map with the members of the groups, but without their leaders.
+    pub fn known_map(&self) -> &ClusterMap {
+        &self.map
+    }
+
+    /// Returns the cluster map with the leaders that this core knows.
+    pub fn map(&self) -> ClusterMap {
+        let mut map = self.map.clone();
+        for shard in &mut map.shards {
+            // The last known leader may have been removed from the group.
+            let leader = self.shards.leader(shard.id).filter(|node| shard.replica_on(*node).is_some());
+            shard.leader = leader;
+        }
+        map
+    }
+
+    /// Returns the node that leads a shard, as far as this node knows.
+    pub fn leader_of(&self, shard: u32) -> Option<u64> {
+        self.shards.leader(shard)
+    }
+
+    /// True if this node has a replica of a shard that is a member of its group.
+    pub fn hosts(&self, shard: u32) -> bool {
+        let info = self.map.shards.get(usize_of(shard));
+        info.is_some_and(|info| info.replica_on(self.config.node).is_some())
+    }
+
+    /// Returns the storage engines of this core's replicas, by shard.
+    pub fn engines(&self) -> Vec<(u32, Engine)> {
+        let engine = |replica: &Replica| (replica.id.shard, Engine(replica.engine.clone()));
+        self.shards.hosted().map(engine).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,170 @@
+//! The apply lane: it passes committed entries to the core's apply threads, in tasks that contain the entries
+//! of many replicas. At most two short tasks are in flight. Entries accumulate in the meantime, so the batches grow
+//! with the load, and each costs one wake-up. The batches of a long task may complete one by one, in any order.
+
+use raft::Nanos;
+
+use super::replica::LargeValues;
+use super::{Applied, ApplyBatch, Core, Effect, Engine, Event};
+use crate::cluster::level;
+
+/// The state of the apply lane.
+#[derive(Debug, Default)]
+pub(super) struct Lane {
+    /// Bytes of entries that were proposed here and are not applied, over all replicas.
+    pub proposed_bytes: u64,
+    /// Bytes of entries that are committed but not applied, over all replicas.
+    pub queued_bytes: u64,
+    /// Number of expired keys that replicas have removed as leaders.
+    pub expired_keys: u64,
+    /// The tasks in flight, oldest first. Each has at least one replica of its own.
+    tasks: Vec<Task>,
+    /// The duration of the task that is being completed, if the driver has measured it.
+    took: Option<Nanos>,
+    /// The shard at which the next task starts to collect entries, so that no replica starves.
+    next_shard: u32,
+}
+
+#[derive(Debug)]
+struct Task {
+    number: u64,
+    begun: Nanos,
+    /// Number of batches that are not applied yet.
+    batches: usize,
+}
+
+impl Lane {
+    fn has_room(&self, now: Nanos) -> bool {
+        self.tasks.iter().rev().nth(TASKS_MAX - 1).is_none_or(|task| now.since(task.begun) >= APPLY_PATIENCE)
+    }
+
+    /// Counts a batch as applied. Returns the start of its task, if that is complete.
+    fn end_batch(&mut self, number: u64) -> Option<Nanos> {
+        let place = self.tasks.iter().position(|task| task.number == number).expect("a task was in progress");
+        self.tasks[place].batches -= 1;
+        (self.tasks[place].batches == 0).then(|| self.tasks.remove(place).begun)
+    }
+}
+
+/// Time after which the entries of other shards no longer wait for a task.
+pub const APPLY_PATIENCE: Nanos = Nanos::from_millis(20);
+const TASKS_MAX: usize = 2;
+const TASK_BYTES_MAX: u64 = 4 << 20;
+/// Limit on the puts that all replicas of a core gather.
+const GATHERED_BYTES_MAX: u64 = 2 << 20;
+/// Gathered puts count as writes in flight, so they may use only 1/N of that limit.
+const GATHERED_PART: u64 = 16;
+
+impl Core {
+    /// Passes tasks to the apply thread while there is room and work.
+    pub(super) fn feed_lane(&mut self) {
+        // An idle core must not check a thousand replicas in every turn.
+        while self.lane.queued_bytes > 0 && self.lane.has_room(self.now) {
+            let batches = self.collect_batches();
+            if batches.is_empty() {
+                return;
+            }
+            let number = self.counters.apply_tasks;
+            self.lane.tasks.push(Task { number, begun: self.now, batches: batches.len() });
+            self.counters.apply_tasks += 1;
+            self.effects.push(Effect::Apply(batches));
+        }
+    }
+
+    fn collect_batches(&mut self) -> Vec<ApplyBatch> {
+        let mut batches = Vec::new();
+        let mut bytes = 0;
+        let shards = self.shards.numbers();
+        let first = self.lane.next_shard;
+        let large = match self.map.level >= level::VALUE_FILES {
+            false => LargeValues::InEngine,
+            true if self.log.is_confined || self.has_no_room() => LargeValues::Copied,
+            true => LargeValues::InLog,
+        };
+        let may_gather = self.may_gather_puts();
+        for shard in (first..shards.end).chain(0..first) {
+            let Some(replica) = self.shards.get_mut(shard) else { continue };
+            if !replica.apply.is_ready()
+                || (may_gather && replica.gathers_puts(self.now))
+                || replica.gathers_programs(self.now)
+            {
+                continue;
+            }
+            if bytes >= TASK_BYTES_MAX {
+                self.lane.next_shard = shard;
+                break;
+            }
+            let since = replica.apply.since;
+            if let Some(mut batch) =
+                replica.take_batch(TASK_BYTES_MAX - bytes, self.config.level, large, self.now)
+            {
+                batch.task = self.counters.apply_tasks;
+                batch.digest = batch.digest.filter(|_| self.comparison.begin_digest());
+                self.stages.queue.record(since, self.now);
+                bytes += batch.bytes;
+                batches.push(batch);
+            } else if replica.apply.is_halted() {
+                self.halt(shard);
+            }
+        }
+        batches
+    }
+
+    /// True if there is room, and an uncommitted entry makes another turn likely. Otherwise puts are applied at once.
+    fn may_gather_puts(&self) -> bool {
+        self.lane.queued_bytes < GATHERED_BYTES_MAX.min(self.config.inflight_bytes_max / GATHERED_PART)
+            && self.shutdown.is_none()
+            && self.shards.hosted().any(|replica| replica.raft.last_index() > replica.raft.committed())
+    }
+
+    /// Handles the completion of a task that the driver has run itself. The core's time stands still during a turn, so
+    /// the core cannot measure such a task.
+    #[doc(hidden)] // Internal.
+    pub fn handle_applied(&mut self, event: Event, took: Nanos) {
+        self.lane.took = Some(took);
+        self.handle(event);
+    }
+
+    /// Handles the completion of a task, or of some of its batches.
+    pub(super) fn on_applied(&mut self, done: Vec<Applied>) {
+        let (took, clock) = (self.lane.took.take(), self.clock());
+        for mut applied in done {
+            if let Some(begun) = self.lane.end_batch(applied.task) {
+                self.stages.apply.record(begun, took.map_or(self.now, |took| begun.saturating_add(took)));
+            }
+            self.lane.queued_bytes -= applied.bytes;
+            let shard = applied.replica.shard;
+            if let Some((split, made)) = applied.has_split {
+                tracing::info!(shard, into = split.into, made, "split the shard");
+                self.on_split(shard, split.into, split.make, made);
+            }
+            if let Some(task) = applied.digest.take() {
+                self.effects.push(Effect::Digest { replica: applied.replica, task });
+            }
+            let Some(replica) = self.shards.current_mut(applied.replica) else { continue };
+            if applied.expired_keys() > 0 && replica.raft.is_leader() {
+                self.lane.expired_keys += applied.expired_keys();
+            }
+            let changes = std::mem::take(&mut applied.changes);
+            let (id, messages) = (applied.replica, applied.take_messages());
+            if !messages.is_empty() {
+                replica.apply.published_at = Some(self.now);
+            }
+            let (slots, was_untrimmed) = (replica.slots, replica.splits.is_untrimmed);
+            self.lane.proposed_bytes -= replica.on_applied(applied, clock, &mut self.outputs);
+            self.shard_reports.due |= replica.slots != slots;
+            if was_untrimmed && !replica.splits.is_untrimmed {
+                tracing::info!(shard, "deleted the keys that moved to the new shard");
+                self.effects.push(Effect::Reclaim { shard, engine: Engine(replica.engine.clone()) });
+            }
+            if !messages.is_empty() {
+                self.keep_messages(id, messages);
+            }
+            self.pass_outputs();
+            if !changes.is_empty() {
+                self.on_changes(&changes);
+            }
+            self.shards.touch(shard);
+        }
+    }
+}

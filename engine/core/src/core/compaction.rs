@@ -1,0 +1,171 @@
+//! Durability queries to state machines, periodic snapshots, and log compaction.
+//!
+//! A replica keeps the entries that a restart must replay and, within limits, those that other replicas may
+//! still lack (`replica::retention`):
+//!
+//! - If a shard's log exceeds `log_bytes_max`, it no longer waits for lagging replicas: about half of the
+//!   limit is kept, and a replica that needs more gets a snapshot. While a snapshot is being sent, and until
+//!   the follower continues from the log, the limit is higher. Otherwise the follower would need one snapshot
+//!   after the other.
+//! - If a core's log exceeds `wal_retain_bytes`, its oldest segments are released: the entries in them are
+//!   dropped on this node, without agreement of the group. On a full disk, and for nearly idle shards, this begins
+//!   earlier. The state machines are flushed before that.
+//! - A restart reads the whole log. So the shards that keep the oldest segments are flushed when the log has grown to what
+//!   [`Core::set_replay_bytes`] allows.
+//!
+//! While a shard is being split, nothing is dropped, even over the limits (`super::split` explains why).
+//! This ends when the child has a leader, some tenths of a second after the split. It lasts longer only if
+//! the parent has no leader either. Then its log gets no writes, but it may keep the core's oldest segment,
+//! and those after it.
+
+use raft::Index;
+
+use super::replica::COMPACTION_ENTRIES_MIN;
+use super::{Core, Effect, Engine, Pressure, ReplicaId, Tuning};
+
+/// Ticks between two rounds.
+const ROUND_TICKS: u32 = 5;
+/// For a small `log_bytes_max` the minimum is lower: the number of entries of this size that the log may
+/// contain.
+const ENTRY_BYTES: u64 = 512;
+/// With bundles, `COMPACTION_ENTRIES_MIN` entries may be 64 MiB, which a restart would read. So while the core's log is long, a
+/// shard with this much log is compacted after fewer entries. With a minimum of 1, each compaction entry would cause another.
+const LONG_LOG_BYTES: u64 = 1 << 20;
+const LONG_LOG_ENTRIES_MIN: u64 = 8;
+/// A shard is nearly idle if its log is smaller than the limit on the core's log divided by this.
+const IDLE_PART: u64 = 1024;
+/// Factor by which the limits grow while a follower needs a snapshot.
+const SENDING_FACTOR: u64 = 4;
+/// While the collector slows writes down, a log of this many segments is long: it keeps files that could be freed.
+const PRESSED_SEGMENTS: u64 = 4;
+
+impl Core {
+    /// Sets how many bytes of entries a restart should replay. The log keeps about twice as many.
+    #[doc(hidden)] // Internal.
+    pub fn set_replay_bytes(&mut self, bytes: u64) {
+        self.replay_bytes = bytes;
+    }
+
+    pub(super) fn tick_compaction(&mut self) {
+        let is_round = self.clocks.every(ROUND_TICKS);
+        if is_round || self.log.is_confined {
+            self.release_oldest_segments();
+        }
+        if !is_round {
+            return;
+        }
+        let is_log_long =
+            self.log.wal.borrow().used_bytes() > self.replay_bytes.min(self.pressed_log_bytes());
+        for shard in self.shards.numbers() {
+            let Some(replica) = self.shards.get(shard) else { continue };
+            let is_splitting = self.is_splitting(shard);
+            let is_long = is_log_long && replica.log().bytes() > LONG_LOG_BYTES;
+            if replica.is_awake && replica.raft.is_leader() && !is_splitting {
+                let entries_min = if is_long { LONG_LOG_ENTRIES_MIN } else { COMPACTION_ENTRIES_MIN };
+                self.propose_compaction(shard, entries_min.min(self.config.log_bytes_max / ENTRY_BYTES));
+            }
+            let replica = self.shards.replica_mut(shard);
+            if !is_splitting {
+                replica.compact();
+            }
+            // The pause between two queries grows until the next flush. The log would grow for as long after that.
+            if is_long {
+                replica.retention.query_soon(self.now);
+            }
+            // Entries that are agreed to be dropped but not durable also count toward the shard's limit.
+            if replica.keeps_unflushed(self.config.log_bytes_max) {
+                self.query_durable(shard, true);
+            }
+            let Tuning { snapshot_interval, snapshot_threshold_bytes, .. } = self.config.tuning;
+            let replica = self.shards.replica(shard);
+            if replica.is_snapshot_due(snapshot_interval, snapshot_threshold_bytes, self.now) {
+                self.take_snapshot(shard);
+            }
+            self.query_durable(shard, false);
+        }
+    }
+
+    /// Proposes to drop the entries that no replica needs, if these are at least `entries_min`.
+    fn propose_compaction(&mut self, shard: u32, entries_min: u64) {
+        let replica = self.shards.replica(shard);
+        // A log over its limit does not wait for other replicas.
+        let limit = self.config.log_bytes_max * self.sending_factor(replica.id);
+        let expendable = match replica.log().bytes() > limit {
+            true => replica.log().index_beyond(self.config.log_bytes_kept()),
+            false => Index::ZERO,
+        };
+        if self.shards.replica_mut(shard).propose_compaction(expendable, entries_min) {
+            self.shards.touch(shard);
+        }
+    }
+
+    /// Compacts the log at the request of an operator. Returns the index up to which all replicas will drop
+    /// it.
+    pub(super) fn compact_on_demand(&mut self, shard: u32) -> Index {
+        self.propose_compaction(shard, 1);
+        self.query_durable(shard, true);
+        self.shards.replica(shard).retention.target()
+    }
+
+    /// Returns the size from which the collector wants the log to be shortened.
+    fn pressed_log_bytes(&self) -> u64 {
+        match self.throttle.own {
+            Pressure::NONE => u64::MAX,
+            _ => PRESSED_SEGMENTS * self.log.wal.borrow().config().segment_bytes,
+        }
+    }
+
+    fn sending_factor(&self, replica: ReplicaId) -> u64 {
+        if self.sending.is_awaited(replica, self.now) { SENDING_FACTOR } else { 1 }
+    }
+
+    /// Queries the durable position of a state machine, if it may have changed. If `flush` is set, the state
+    /// machine is first flushed up to its applied index.
+    fn query_durable(&mut self, shard: u32, flush: bool) {
+        let replica = self.shards.replica_mut(shard);
+        if replica.begin_durable_query(flush, self.now) {
+            let engine = Engine(replica.engine.clone());
+            self.effects.push(Effect::QueryDurable { replica: replica.id, engine, flush });
+        }
+    }
+
+    /// Releases the oldest segments if the log exceeds its limit: all streams that keep them drop their entries there.
+    fn release_oldest_segments(&mut self) {
+        let wal = self.log.wal.borrow();
+        // Spare segments count only on a full disk: a released segment becomes one, so the sum does not shrink.
+        let bytes = if self.has_no_room() { wal.disk_bytes() } else { wal.used_bytes() };
+        let wanted = self.log_bytes_wanted();
+        // The storage engines flush at twice the bytes by themselves. The first and the last segment are partly unused.
+        let restart_bytes = self.replay_bytes.saturating_add(wal.config().segment_bytes).saturating_mul(2);
+        let early = (wanted / 3 * 2).min(restart_bytes);
+        drop(wal);
+        let flushed_from = early.min(self.pressed_log_bytes());
+        if bytes < flushed_from {
+            return;
+        }
+        for shard in self.shards.numbers() {
+            let Some(replica) = self.shards.get(shard) else { continue };
+            let beyond =
+                |bytes| self.log.wal.borrow().last_index_beyond(replica.log().stream(), bytes).map(Index);
+            let Some(pinned) = beyond(flushed_from) else { continue };
+            // Nothing else shortens the log of a nearly idle shard. If it waited for the limit, every busy log would grow to it.
+            let is_idle = replica.log().bytes() < wanted / IDLE_PART;
+            let most = if is_idle { early } else { wanted }.saturating_mul(self.sending_factor(replica.id));
+            let dropped = (bytes >= most && !self.is_splitting(shard)).then(|| beyond(most)).flatten();
+            let durable = replica.retention.durable;
+            if durable < pinned {
+                self.query_durable(shard, true);
+            }
+            if let Some(dropped) = dropped {
+                self.shards.replica_mut(shard).compact_to(dropped.min(durable));
+            }
+        }
+    }
+
+    /// Handles the answer to a durability query.
+    pub(super) fn on_durable(&mut self, id: ReplicaId, index: Index) {
+        if let Some(replica) = self.shards.current_mut(id) {
+            replica.retention.on_durable(index, self.now);
+        }
+    }
+}

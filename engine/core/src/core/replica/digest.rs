@@ -1,0 +1,361 @@
+//! Comparison of the data of a shard's replicas, one part at a time.
+//!
+//! The leader proposes an entry that names the first key of a part. Each replica has the same state when it applies
+//! that entry, so each gets the same digest of the part, and the same end. The replicas compute it in the background,
+//! from a view of that state, and send it to the leader, which compares. The next part begins where the last one ended.
+//!
+//! ```text
+//! digest entry = 0xC4 | first stored key of the part          no command begins with this byte
+//! ```
+//!
+//! Only the keys of users and the rows of their collections are compared. Versions may store the records of the state machine itself in different ways.
+//!
+//! All replicas must use the same size of a part and the same hash: a change of [`PART_BYTES`], [`PART_KEYS`] or
+//! [`hash`] needs a new feature level.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use raft::{Index, Nanos, Term};
+
+use super::Replica;
+use crate::cluster::replica_id;
+use crate::machine::command::COMPARED_RANGE;
+use crate::store::{PendingScan, ScanPage, StorageEngine, StoreError};
+use crate::width::u64_of;
+
+const TAG: u8 = 0xC4;
+/// Size of a part, unless a single value is larger. It limits the disk access, the memory and the time for which old
+/// data cannot be freed. All replicas must use the same values: a change needs a new feature level.
+const PART_BYTES: usize = 1 << 20;
+const PART_KEYS: usize = 10_000;
+/// Time for which a leader waits for the digests of other replicas. A replica may be down, or far behind.
+const ANSWER_MAX: Nanos = Nanos::from_millis(20_000);
+
+/// Returns the first key of the part in a digest entry; `None` for any other payload.
+pub(super) fn part_in(payload: &Bytes) -> Option<Bytes> {
+    (*payload.first()? == TAG).then(|| payload.slice(1..))
+}
+
+fn encode(first: &[u8]) -> Bytes {
+    [&[TAG], first].concat().into()
+}
+
+/// The digest of a part, which can be computed on any thread.
+pub struct DigestTask {
+    /// The entry after which the state was as seen here.
+    pub index: Index,
+    scan: PendingScan,
+}
+
+impl std::fmt::Debug for DigestTask {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("DigestTask").field("index", &self.index).finish_non_exhaustive()
+    }
+}
+
+impl DigestTask {
+    /// Prepares the digest of the part that begins with `first`, in the current state of the engine.
+    pub(super) fn new(engine: &dyn StorageEngine, index: Index, first: &[u8]) -> Result<Self, StoreError> {
+        let (start, end) = COMPARED_RANGE;
+        let scan = engine.scan_later(first.max(&start[..]), &end, PART_KEYS, PART_BYTES)?;
+        Ok(DigestTask { index, scan })
+    }
+
+    /// Reads the part. May block.
+    pub fn run(self) -> Result<Digest, StoreError> {
+        let page = (self.scan)()?;
+        Ok(Digest { index: self.index, hash: hash(&page), next: next(&page) })
+    }
+}
+
+/// The digest of a part.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Digest {
+    /// The entry after which the state was as described.
+    pub index: Index,
+    /// The hash of its keys and stored values, which include expiry times and versions.
+    pub hash: u64,
+    /// The first key of the next part; `None` after the last part.
+    next: Option<Bytes>,
+}
+
+/// Returns the hash of a part. All replicas must use the same function: a change needs a new feature level.
+fn hash(page: &ScanPage) -> u64 {
+    let add = |crc, bytes: &Bytes| {
+        let crc = crc32c::crc32c_append(crc, &u64_of(bytes.len()).to_le_bytes());
+        crc32c::crc32c_append(crc, bytes)
+    };
+    let crc = page.items.iter().fold(0, |crc, (key, value)| add(add(crc, key), value));
+    (u64::from(crc) << 32) | u64_of(page.items.len())
+}
+
+fn next(page: &ScanPage) -> Option<Bytes> {
+    let (last, _) = page.items.last().filter(|_| page.more)?;
+    Some([last, &[0][..]].concat().into())
+}
+
+/// The comparisons of one shard.
+#[derive(Debug, Default)]
+pub struct Digests {
+    /// True if there may be entries whose effects were not compared yet.
+    pub(super) is_due: bool,
+    /// The term in which this replica compares as leader, and the time from which on the next round may begin.
+    led: Option<Term>,
+    next_round: Nanos,
+    /// The first key of the next part; `None` if no round is in progress.
+    next: Option<Bytes>,
+    /// The part that is being compared.
+    part: Option<Part>,
+    /// The members that have not answered in time, by Raft id. The leader does not wait for them until a digest of them
+    /// arrives.
+    unanswered: BTreeSet<u64>,
+    /// The nodes whose data differed in the current round, and in the last complete one.
+    found: BTreeSet<u64>,
+    found_before: BTreeSet<u64>,
+}
+
+/// A part that is being compared.
+#[derive(Debug)]
+struct Part {
+    /// The entry after which the replicas are compared.
+    index: Index,
+    first: Bytes,
+    since: Nanos,
+    /// The digests, by Raft id of the replica.
+    hashes: BTreeMap<u64, u64>,
+    own: Option<Digest>,
+}
+
+/// A difference between replicas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Difference {
+    /// The entry after which the replicas differed.
+    pub index: Index,
+    /// The hash on each node.
+    pub hashes: BTreeMap<u64, u64>,
+    /// The nodes that differ from the majority; all nodes if there is none.
+    pub nodes: Vec<u64>,
+}
+
+impl Replica {
+    /// Returns the nodes with replicas whose data differ from those of the others, as far as this leader knows.
+    pub fn differing(&self) -> Vec<u64> {
+        match self.raft.is_leader() && self.has_others() {
+            true => self.digests.found.union(&self.digests.found_before).copied().collect(),
+            false => Vec::new(),
+        }
+    }
+
+    fn has_others(&self) -> bool {
+        self.members.iter().any(|id| id != self.raft.id())
+    }
+
+    /// True if the digest after an entry is of use: as far as this replica can tell, the leader waits for it. A replica
+    /// that catches up, or replays its log, applies many entries whose parts were compared long ago.
+    pub fn wants_digest(&self, index: Index) -> bool {
+        if self.raft.is_leader() {
+            return self.digests.part.as_ref().is_some_and(|part| part.index == index);
+        }
+        // The leader proposes a part when it no longer waits for the one before.
+        self.raft.leader().is_some() && !self.apply.has_digest_entry()
+    }
+
+    /// Returns the first key of the part that this leader should propose now; `None` if it is not time for one.
+    pub fn next_part(&self, now: Nanos) -> Option<Bytes> {
+        let digests = &self.digests;
+        if !self.has_others() {
+            return None;
+        }
+        if digests.led != Some(self.raft.term()) {
+            return Some(Bytes::new());
+        }
+        let begins = digests.is_due && now >= digests.next_round;
+        let next = digests.next.clone().or_else(|| begins.then(Bytes::new));
+        next.filter(|_| digests.part.is_none())
+    }
+
+    /// Proposes the part that begins with `first`. `interval` is the time between the beginnings of two rounds. Returns
+    /// false if that failed: the leadership is about to end, or the leader is busy.
+    pub fn propose_digest(&mut self, first: Bytes, interval: Nanos, now: Nanos) -> bool {
+        let term = self.raft.term();
+        if self.digests.led != Some(term) {
+            self.digests = Digests { is_due: true, led: Some(term), ..Digests::default() };
+        }
+        let Ok((_, index)) = self.raft.propose(encode(&first)) else { return false };
+        let digests = &mut self.digests;
+        if first.is_empty() {
+            (digests.is_due, digests.next_round) = (false, now.saturating_add(interval));
+        }
+        digests.next = None;
+        digests.part = Some(Part { index, first, since: now, hashes: BTreeMap::new(), own: None });
+        true
+    }
+
+    /// Takes note of this replica's digest.
+    pub fn on_own_digest(&mut self, digest: Digest) {
+        let id = self.raft.id().0;
+        if let Some(part) = self.digests.part.as_mut().filter(|part| part.index == digest.index) {
+            part.hashes.insert(id, digest.hash);
+            part.own = Some(digest);
+        }
+    }
+
+    /// Takes note of another replica's digest.
+    pub fn on_digest(&mut self, from: u64, index: u64, hash: u64) {
+        self.digests.unanswered.remove(&from);
+        if let Some(part) = self.digests.part.as_mut().filter(|part| part.index.0 == index) {
+            part.hashes.insert(from, hash);
+        }
+    }
+
+    /// Compares the digests of the current part, if all that this leader waits for have arrived or the time for that is
+    /// over. Returns the number of digests, and the difference if there is one.
+    pub fn compare_digests(&mut self, now: Nanos) -> Option<(usize, Option<Difference>)> {
+        self.digests.compare(self.members.iter().map(|id| id.0), now)
+    }
+}
+
+impl Digests {
+    fn compare(
+        &mut self,
+        members: impl Iterator<Item = u64>,
+        now: Nanos,
+    ) -> Option<(usize, Option<Difference>)> {
+        let part = self.part.as_ref()?;
+        let missing: BTreeSet<u64> = members.filter(|id| !part.hashes.contains_key(id)).collect();
+        let is_complete = part.own.is_some() && missing.is_subset(&self.unanswered);
+        if !is_complete && now.since(part.since) < ANSWER_MAX {
+            return None;
+        }
+        let part = self.part.take().expect("just seen");
+        let difference = difference(&part);
+        self.found.extend(difference.iter().flat_map(|it| &it.nodes));
+        match part.own.filter(|_| part.hashes.len() > 1 || missing.is_empty()) {
+            Some(Digest { next, .. }) => {
+                if next.is_none() {
+                    self.found_before = std::mem::take(&mut self.found);
+                }
+                (self.next, self.unanswered) = (next, missing);
+            }
+            // The end of the part is not known: this replica has not applied the entry in time, or dropped the digest.
+            // Or no other replica has answered, so nothing was compared. The round continues with the same part.
+            None => self.next = Some(part.first),
+        }
+        Some((part.hashes.len(), difference))
+    }
+}
+
+fn difference(part: &Part) -> Option<Difference> {
+    let count = |hash: &u64| part.hashes.values().filter(|other| *other == hash).count();
+    let common = part.hashes.values().copied().max_by_key(count)?;
+    if count(&common) == part.hashes.len() {
+        return None;
+    }
+    let is_majority = 2 * count(&common) > part.hashes.len();
+    let differs = |(_, hash): &(&u64, &u64)| **hash != common || !is_majority;
+    let node = |id: &u64| replica_id::node_of(*id);
+    Some(Difference {
+        index: part.index,
+        hashes: part.hashes.iter().map(|(id, hash)| (node(id), *hash)).collect(),
+        nodes: part.hashes.iter().filter(differs).map(|(id, _)| node(id)).collect(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::command::{KeyPlace, NewValue, encode as command};
+    use crate::store::{Applied, MemEngine, Write, WriteSet};
+
+    fn put(engine: &MemEngine, index: u64, key: &[u8], value: &[u8]) {
+        let stored = crate::machine::command::StoredKeyBuf::new(0, 7, key);
+        let writes = [Write::Put { key: stored.as_bytes(), value }];
+        engine
+            .apply(&WriteSet { shared: &[], applied: Applied { index, term: 1 }, writes: &writes })
+            .unwrap();
+    }
+
+    #[test]
+    fn parts_cover_all_keys_and_see_the_state_of_their_entry() {
+        let engine = MemEngine::new();
+        for index in 1..=30u8 {
+            put(&engine, u64::from(index), &[index], &vec![index; 100_000]);
+        }
+        let digest_all = || {
+            let (mut first, mut hashes) = (Bytes::new(), Vec::new());
+            loop {
+                let task = DigestTask::new(&engine, Index(30), &first).unwrap();
+                let digest = task.run().unwrap();
+                hashes.push(digest.hash);
+                match digest.next {
+                    Some(next) => first = next,
+                    None => return hashes,
+                }
+            }
+        };
+        let before = digest_all();
+        assert_eq!(before.iter().map(|hash| hash & 0xffff_ffff).collect::<Vec<u64>>(), [10, 10, 10]);
+        let task = DigestTask::new(&engine, Index(30), &[]).unwrap();
+        put(&engine, 31, &[3], b"other");
+        assert_eq!(task.run().unwrap().hash, before[0], "a later write is not visible");
+        let after = digest_all();
+        assert!(after[0] != before[0] && after.len() == 3, "{after:?}");
+    }
+
+    /// Compares a part at a time in seconds, with digests of these replicas; replica 1 leads.
+    fn compare(digests: &mut Digests, answered: &[u64], seconds: u64) -> Option<usize> {
+        let (index, first) = (Index(9), Bytes::from_static(b"m"));
+        let own = Digest { index, hash: 7, next: Some(Bytes::from_static(b"n")) };
+        let own = answered.contains(&1).then_some(own);
+        let hashes = answered.iter().map(|id| (*id, 7)).collect();
+        digests.part = Some(Part { index, first, since: Nanos(0), hashes, own });
+        digests.compare(1..=3, Nanos::from_millis(1_000 * seconds)).map(|(count, _)| count)
+    }
+
+    #[test]
+    fn a_member_that_has_not_answered_is_not_waited_for_again() {
+        let mut digests = Digests::default();
+        assert_eq!(compare(&mut digests, &[1, 2], 19), None);
+        assert_eq!(compare(&mut digests, &[1, 2], 20), Some(2));
+        assert_eq!(compare(&mut digests, &[1, 2], 1), Some(2), "replica 3 has not answered before");
+        assert_eq!(compare(&mut digests, &[1, 3], 1), None, "replica 2 has");
+        assert_eq!(compare(&mut digests, &[1, 2, 3], 1), Some(3));
+        assert_eq!(compare(&mut digests, &[1, 2], 1), None, "replica 3 answers again");
+    }
+
+    #[test]
+    fn a_round_continues_with_the_same_part_if_the_leader_was_too_slow() {
+        let mut digests = Digests::default();
+        assert_eq!(compare(&mut digests, &[2, 3], 19), None);
+        assert_eq!(compare(&mut digests, &[2, 3], 20), Some(2));
+        assert_eq!((digests.next.as_deref(), digests.is_due), (Some(&b"m"[..]), false));
+        assert_eq!(compare(&mut digests, &[1, 2, 3], 1), Some(3));
+        assert_eq!(digests.next.as_deref(), Some(&b"n"[..]));
+    }
+
+    #[test]
+    fn digest_entries_are_distinguished_from_others() {
+        assert_eq!(part_in(&encode(b"key")), Some(Bytes::from_static(b"key")));
+        assert_eq!(part_in(&encode(b"")), Some(Bytes::new()));
+        assert_eq!(part_in(&Bytes::new()), None);
+        let place = KeyPlace { namespace: 0, slot: 7 };
+        let value = NewValue::plain(b"v");
+        let put = crate::machine::command::Mutation::Put { place, key: b"k", value };
+        assert_eq!(part_in(&command(1, 2, None, &[put])), None);
+    }
+
+    #[test]
+    fn the_minority_is_named() {
+        let compare = |hashes: &[u64]| {
+            let hashes = (1..).zip(hashes.iter().copied()).collect();
+            difference(&Part { index: Index(9), first: Bytes::new(), since: Nanos::ZERO, hashes, own: None })
+                .map(|it| it.nodes)
+        };
+        assert_eq!(compare(&[5, 5, 5]), None);
+        assert_eq!(compare(&[]), None);
+        assert_eq!(compare(&[5, 6, 5]), Some(vec![2]));
+        assert_eq!(compare(&[5, 6]), Some(vec![1, 2]));
+        assert_eq!(compare(&[5, 6, 7]), Some(vec![1, 2, 3]));
+    }
+}

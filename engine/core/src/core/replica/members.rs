@@ -1,0 +1,368 @@
+//! Members of the group: what this replica knows of them, and the changes that a leader makes by itself.
+//!
+//! A leader derives the next step from the configuration alone, in each round, so a new leader continues
+//! where the old one stopped. A learner that has caught up becomes a voter, in one change that also removes
+//! the other replica of its node (the one it replaces). A node is invited to create a replica if its own is
+//! silent for long, or if one is wanted there. One change is in flight at a time.
+
+use raft::{ConfChange, ConfChangeStep, ConfState, Index, Nanos, NodeId, PeerState};
+
+use super::Replica;
+use crate::cluster::{placement, replica_id};
+
+/// Time between two invitations of one node.
+const INVITE_PAUSE: Nanos = Nanos::from_millis(1_000);
+/// Silence of a member after which its node is invited to create a new replica; a node that still has its
+/// replica ignores that.
+const SILENT_BEFORE_INVITED: Nanos = Nanos::from_millis(10_000);
+/// Number of entries by which the successor of a leader that is to be removed may lag.
+const SUCCESSOR_BEHIND_MAX: u64 = 1024;
+/// A voter that lacks more than a few entries and this many bytes does not follow closely.
+const BEHIND_BYTES_MAX: u64 = 16 << 20;
+/// Time between two requests to join.
+const JOIN_PAUSE: Nanos = Nanos::from_millis(1_000);
+/// Additional time that a voter waits without a leader before it asks.
+const VOTER_PAUSE: Nanos = Nanos::from_millis(4_000);
+/// Time for which leaders must keep answering that a replica was removed, and no leader send entries, before
+/// it is destroyed.
+const GONE_AFTER: Nanos = Nanos::from_millis(2_500);
+
+/// The members of the group, as one replica knows them.
+#[derive(Debug, Default)]
+pub struct Members {
+    /// The configuration, as of `index`.
+    pub conf: ConfState,
+    /// The last entry whose effect on the configuration is known here.
+    pub index: Index,
+    /// The voter that should lead the shard when all voters are healthy.
+    pub preferred_leader: Option<NodeId>,
+    /// Nodes where the group is placed, but which have no replica yet.
+    pub invited: Vec<u64>,
+    /// Time of the next invitations.
+    invites_at: Nanos,
+    /// Index up to which a learner must have the log to count as caught up: the end of the log one round ago.
+    catch_up_target: Option<Index>,
+    /// Silent members, and the start of their silence.
+    silent: Vec<(NodeId, Nanos)>,
+    /// Time of the next request to join, if this replica is not a member.
+    joins_at: Nanos,
+    /// Time since which leaders have answered that this replica was removed, and none has sent it entries.
+    gone_since: Option<Nanos>,
+}
+
+impl Members {
+    /// Returns the members as of entry `index`, for a replica that starts at `now`.
+    pub fn new(conf: ConfState, index: Index, now: Nanos) -> Members {
+        Members { conf, index, joins_at: now, ..Members::default() }
+    }
+
+    /// Returns all members: voters, voters of an outgoing configuration, learners. A voter of both
+    /// configurations is returned twice.
+    pub fn iter(&self) -> impl Iterator<Item = NodeId> {
+        let conf = &self.conf;
+        conf.voters.iter().chain(&conf.voters_outgoing).chain(&conf.learners).copied()
+    }
+
+    /// Returns the members on a node: at most two, a lost replica and its replacement.
+    pub fn on_node(&self, node: u64) -> impl Iterator<Item = NodeId> {
+        self.iter().filter(move |id| node_of(*id) == node)
+    }
+
+    /// Returns the nodes of the members, without duplicates.
+    pub fn nodes(&self) -> Vec<u64> {
+        nodes_of(self.iter())
+    }
+
+    /// True while the group changes from one configuration to another.
+    pub fn is_joint(&self) -> bool {
+        !self.conf.voters_outgoing.is_empty()
+    }
+
+    /// True if each of these nodes has a voter.
+    fn vote_on(&self, nodes: &[u64]) -> bool {
+        let voters = placement::voter_nodes(&self.conf);
+        nodes.iter().all(|node| voters.contains(node))
+    }
+
+    /// True if no change is in progress or wanted: there are only voters, on the nodes where the group is
+    /// placed.
+    pub fn are_settled(&self, placed: &[u64]) -> bool {
+        let voters = placement::voter_nodes(&self.conf);
+        let are_placed = placed.is_empty()
+            || (voters.len() == placed.len() && placed.iter().all(|node| voters.contains(node)));
+        are_placed && self.conf.learners.is_empty() && !self.is_joint() && self.invited.is_empty()
+    }
+
+    /// True if a member is on a node where the group is not placed, and is no longer needed there.
+    pub fn is_surplus(&self, id: NodeId, placed: &[u64]) -> bool {
+        !placed.is_empty() && !placed.contains(&node_of(id)) && self.vote_on(placed)
+    }
+
+    /// Invites the nodes where the group is placed but has no member, and no others.
+    fn invite_missing(&mut self, placed: &[u64]) {
+        let members = self.nodes();
+        self.invited = placed.iter().filter(|node| !members.contains(node)).copied().collect();
+    }
+
+    /// Moves to an installed snapshot, whose members Raft knows.
+    pub fn follow_snapshot(&mut self, index: Index) {
+        (self.index, self.gone_since) = (index, None);
+    }
+
+    /// Notes that the leader has sent entries or a heartbeat: this replica is a member.
+    pub fn note_leader(&mut self, now: Nanos) {
+        self.gone_since = None;
+        self.joins_at = now.saturating_add(JOIN_PAUSE);
+    }
+
+    /// Notes that a leader has answered that this replica was removed. Returns true if this is certain.
+    pub fn note_removal(&mut self, now: Nanos) -> bool {
+        // A delayed message must not end a replica that has joined since, nor may a message from a broken
+        // node end any replica. If the group has a leader, that one answers when the replica wakes, and
+        // nothing is lost.
+        let since = *self.gone_since.get_or_insert(now);
+        now.since(since) >= GONE_AFTER
+    }
+
+    /// Returns the nodes that are to be invited now: those where a replica is wanted, or lost.
+    fn invite(&mut self, now: Nanos) -> Vec<u64> {
+        if now < self.invites_at {
+            return Vec::new();
+        }
+        self.invites_at = now.saturating_add(INVITE_PAUSE);
+        let silent = self.silent(now).map(node_of);
+        self.invited.iter().copied().chain(silent).collect()
+    }
+
+    /// Returns the members that have been silent for long.
+    fn silent(&self, now: Nanos) -> impl Iterator<Item = NodeId> {
+        let is_long = move |since: &Nanos| now.since(*since) >= SILENT_BEFORE_INVITED;
+        self.silent.iter().filter(move |(_, since)| is_long(since)).map(|(id, _)| *id)
+    }
+}
+
+impl Replica {
+    /// True if this replica is a member of its group, as far as it knows.
+    pub fn is_member(&self) -> bool {
+        self.members.iter().any(|id| id == self.raft.id())
+    }
+
+    /// True if this replica is a voter of its group, as far as it knows.
+    pub fn is_voter(&self) -> bool {
+        let conf = &self.members.conf;
+        conf.voters.iter().chain(&conf.voters_outgoing).any(|id| *id == self.raft.id())
+    }
+
+    /// Takes over the present configuration of the group, whose placement is `placed`.
+    pub fn follow_membership(&mut self, placed: &[u64]) {
+        let members = &mut self.members;
+        members.conf = self.raft.conf_state();
+        if let Some(node) = placement::ranked(self.id.shard, &members.conf, placed).first() {
+            members.preferred_leader = members.conf.voters.iter().copied().find(|id| node_of(*id) == *node);
+        }
+    }
+
+    /// Brings the members of this leader's group one step closer to the wanted ones. Returns the nodes that
+    /// are to be invited to create a replica.
+    pub fn reconcile_members(&mut self, placed: &[u64], now: Nanos) -> Vec<u64> {
+        self.members.invite_missing(placed);
+        // Raft leaves a joint configuration by itself.
+        if let Some(steps) = self.promotion(placed).or_else(|| self.surplus(placed)) {
+            // Raft refuses a change that silent members would have to confirm. Their nodes must then be invited,
+            // or the change would never be possible.
+            if self.change_members(steps) {
+                return Vec::new();
+            }
+        } else if let Some(successor) = self.successor(placed) {
+            if self.raft.transfer_leader(successor).is_ok() {
+                tracing::info!(
+                    shard = self.id.shard,
+                    to = successor.0,
+                    "transferring the leadership before this replica is removed"
+                );
+            }
+            return Vec::new();
+        }
+        self.note_silence(now);
+        if let Some(steps) = self.abandoned_learners(now) {
+            self.change_members(steps);
+            return Vec::new();
+        }
+        self.members.invite(now)
+    }
+
+    /// Adds a replica to the group, as a learner. In exchange, silent learners of the same node are removed.
+    /// Returns false if another replica of the node is active: only one of two can be running, so this request
+    /// is an old one.
+    pub fn add_learner(&mut self, id: NodeId) -> bool {
+        let neighbours: Vec<NodeId> = self.members.on_node(node_of(id)).collect();
+        if self.raft.peers().any(|peer| peer.active && neighbours.contains(&peer.node)) {
+            return false;
+        }
+        let mut steps = vec![ConfChangeStep::AddLearner(id)];
+        let learners = neighbours.iter().filter(|other| self.members.conf.learners.contains(other));
+        steps.extend(learners.map(|other| ConfChangeStep::Remove(*other)));
+        self.change_members(steps);
+        true
+    }
+
+    /// Proposes a configuration change. Returns false if Raft refuses it; the next round decides again.
+    fn change_members(&mut self, steps: Vec<ConfChangeStep>) -> bool {
+        let (shard, change) = (self.id.shard, ConfChange { steps });
+        match self.raft.propose_conf_change(&change) {
+            Ok((_, index)) => {
+                tracing::info!(
+                    shard,
+                    index = index.0,
+                    change = summary(&change),
+                    "changing the membership of the shard"
+                );
+                true
+            }
+            Err(error) => {
+                tracing::debug!(shard, change = summary(&change), %error, "cannot change the membership of the shard now");
+                false
+            }
+        }
+    }
+
+    /// Returns the steps that make a voter of a learner that has caught up, and remove the other replicas of
+    /// its node. If the group then has a voter on every node where it is placed, the steps also remove the
+    /// members on other nodes.
+    fn promotion(&mut self, placed: &[u64]) -> Option<Vec<ConfChangeStep>> {
+        let members = &mut self.members;
+        let target = members.catch_up_target;
+        let learner = members.conf.learners.iter().copied().find(|learner| {
+            self.raft.peers().any(|peer| {
+                peer.node == *learner
+                    && peer.active
+                    && peer.state == PeerState::Replicate
+                    && target.is_some_and(|target| peer.match_index >= target)
+            })
+        });
+        // The learner must now have on disk the entries that the log had in the previous round: this is the
+        // last round of thesis §4.2.1.
+        let learns = !members.conf.learners.is_empty();
+        members.catch_up_target = learns.then(|| self.raft.last_index());
+        let learner = learner?;
+        let node = node_of(learner);
+        let voters = placement::voter_nodes(&members.conf);
+        let complete = !placed.is_empty() && placed.iter().all(|it| *it == node || voters.contains(it));
+        let goes = |id: NodeId| {
+            let at = node_of(id);
+            at == node || (complete && id != self.raft.id() && !placed.contains(&at))
+        };
+        let others = members.iter().filter(|id| *id != learner && goes(*id)).map(ConfChangeStep::Remove);
+        Some([ConfChangeStep::AddVoter(learner)].into_iter().chain(others).collect())
+    }
+
+    /// Returns the removal of the other members on nodes where the group is not placed. Voters stay until
+    /// every node where it is placed has one; learners can be removed at once.
+    fn surplus(&self, placed: &[u64]) -> Option<Vec<ConfChangeStep>> {
+        if placed.is_empty() || self.members.is_joint() {
+            return None;
+        }
+        let Members { conf, .. } = &self.members;
+        let is_surplus = |id: &NodeId| !placed.contains(&node_of(*id));
+        removal(conf.learners.iter().copied().filter(is_surplus)).or_else(|| {
+            let others = conf.voters.iter().copied().filter(|id| is_surplus(id) && *id != self.raft.id());
+            if self.members.vote_on(placed) { removal(others) } else { None }
+        })
+    }
+
+    /// Returns the replica that removes this one, if this leader is the last member on a node where the group
+    /// is not placed. A leader that is to be removed must not count itself.
+    fn successor(&self, placed: &[u64]) -> Option<NodeId> {
+        let is_placed = placed.is_empty() || placed.contains(&node_of(self.raft.id()));
+        if is_placed || self.members.is_joint() || !self.members.vote_on(placed) {
+            return None;
+        }
+        let voters = &self.members.conf.voters;
+        let is_fit =
+            |id: &NodeId, node: u64| node_of(*id) == node && self.is_healthy(*id, SUCCESSOR_BEHIND_MAX);
+        placed.iter().find_map(|node| voters.iter().copied().find(|id| is_fit(id, *node)))
+    }
+
+    /// Returns the removal of silent learners whose node has another, active member. They were to replace
+    /// that member, but their node restored it instead.
+    fn abandoned_learners(&self, now: Nanos) -> Option<Vec<ConfChangeStep>> {
+        let silent: Vec<NodeId> = self.members.silent(now).collect();
+        let lives = |node: u64| {
+            let peers = self.raft.peers().filter(|peer| peer.active).map(|peer| peer.node);
+            peers.chain([self.raft.id()]).any(|id| node_of(id) == node)
+        };
+        let learners = self.members.conf.learners.iter().copied();
+        removal(learners.filter(|id| silent.contains(id) && lives(node_of(*id))))
+    }
+
+    /// Updates the list of silent members, with the start of their silence.
+    fn note_silence(&mut self, now: Nanos) {
+        let (raft, silent) = (&self.raft, &mut self.members.silent);
+        silent.retain(|(id, _)| raft.peers().any(|peer| peer.node == *id && !peer.active));
+        for peer in raft.peers().filter(|peer| !peer.active) {
+            if silent.iter().all(|(id, _)| *id != peer.node) {
+                silent.push((peer.node, now));
+            }
+        }
+    }
+
+    /// True if the leader sees that this voter is active and follows closely.
+    pub fn is_healthy(&self, id: NodeId, behind_max: u64) -> bool {
+        self.raft.peers().any(|peer| {
+            let behind = self.raft.last_index().distance_from(peer.match_index);
+            // The entries may be bundles.
+            let is_near =
+                || behind <= behind_max / 16 || peer.match_index >= self.log().index_beyond(BEHIND_BYTES_MAX);
+            peer.node == id
+                && peer.active
+                && peer.state == PeerState::Replicate
+                && behind <= behind_max
+                && is_near()
+        })
+    }
+
+    /// True if it is time to ask for membership, or whether this replica is still a member.
+    pub fn is_join_due(&mut self, now: Nanos) -> bool {
+        // A replica that was removed without being notified must ask. A learner never becomes a candidate, and
+        // a voter that does may know only followers among the present members. So a voter waits longer, in
+        // order to elect a leader or to hear from one.
+        let pause = if self.is_voter() { VOTER_PAUSE } else { Nanos::ZERO };
+        let is_due = now >= self.members.joins_at.saturating_add(pause);
+        if is_due {
+            self.members.joins_at = now.saturating_add(JOIN_PAUSE);
+        }
+        is_due
+    }
+}
+
+/// Returns the steps that remove members; `None` if there are none.
+fn removal(members: impl Iterator<Item = NodeId>) -> Option<Vec<ConfChangeStep>> {
+    let steps: Vec<ConfChangeStep> = members.map(ConfChangeStep::Remove).collect();
+    (!steps.is_empty()).then_some(steps)
+}
+
+/// Returns the node of a replica.
+fn node_of(id: NodeId) -> u64 {
+    replica_id::node_of(id.0)
+}
+
+/// Describes a configuration change for the log.
+fn summary(change: &ConfChange) -> String {
+    let step = |step: &ConfChangeStep| match *step {
+        ConfChangeStep::AddLearner(id) => format!("add a learner on node {}", node_of(id)),
+        ConfChangeStep::AddVoter(id) => format!("add a voter on node {}", node_of(id)),
+        ConfChangeStep::Remove(id) => format!("remove a replica on node {}", node_of(id)),
+    };
+    match change.steps.is_empty() {
+        true => "end the joint configuration".to_owned(),
+        false => change.steps.iter().map(step).collect::<Vec<_>>().join(", "),
+    }
+}
+
+/// Returns the nodes of replicas, in order and without duplicates.
+pub(super) fn nodes_of(ids: impl Iterator<Item = NodeId>) -> Vec<u64> {
+    let mut nodes: Vec<u64> = ids.map(node_of).collect();
+    nodes.sort_unstable();
+    nodes.dedup();
+    nodes
+}

@@ -1,0 +1,195 @@
+//! Snapshots of a replica: those it receives from its leader and installs, and those that are taken to be
+//! kept.
+//!
+//! ```text
+//!   received ─▶ offered to Raft ─▶ wanted ─▶ all earlier entries applied ─▶ installing ─▶ the log continues from it
+//!                     └─▶ not needed: deleted
+//! ```
+//!
+//! Invariant: while a snapshot is being installed, nothing of the replica is being applied, and no read is
+//! served.
+
+use std::path::PathBuf;
+
+use raft::mutation::{self, Mutation};
+use raft::{Index, Nanos, SnapshotMeta, Term};
+
+use super::Replica;
+use crate::cluster::topology::Topology;
+use crate::machine::{Domain, Times};
+
+/// A snapshot from a leader, complete and verified on this node's disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReceivedSnapshot {
+    /// The shard.
+    pub shard: u32,
+    /// The position and the members as of the snapshot.
+    pub meta: SnapshotMeta,
+    /// Its directory.
+    pub place: PathBuf,
+}
+
+/// The position of a state machine after a snapshot was installed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Installed {
+    /// The last entry in its state; durable.
+    pub applied: Index,
+    /// Its clock, and the time of its next expiry.
+    pub times: Times,
+    /// The cluster map in it, if this is the meta shard.
+    pub topology: Option<Box<Topology>>,
+    /// The shard's slots as recorded in it.
+    pub domain: Option<Domain>,
+}
+
+/// A snapshot that was taken and is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TakenSnapshot {
+    /// The last entry in it.
+    pub index: Index,
+    /// That entry's term.
+    pub term: Term,
+    /// Total size of its files.
+    pub bytes: u64,
+}
+
+/// Stages of a received snapshot.
+#[derive(Debug)]
+enum Incoming {
+    /// Raft has not yet decided whether it needs the snapshot.
+    Offered(ReceivedSnapshot),
+    /// Raft waits for the snapshot, but earlier committed entries are still being applied.
+    Wanted(ReceivedSnapshot),
+    /// The state machine's data are being replaced.
+    Installing(SnapshotMeta),
+}
+
+/// The snapshots of one replica.
+#[derive(Debug, Default)]
+pub struct Snapshots {
+    /// A received snapshot that is not installed yet.
+    incoming: Option<Incoming>,
+    /// True while a snapshot is being taken.
+    pub is_taking: bool,
+    /// The newest snapshot taken by this process.
+    pub newest: Option<TakenSnapshot>,
+    /// Applied index and time of the last snapshot.
+    last: (Index, Nanos),
+    /// Bytes applied since the last snapshot.
+    bytes_since: u64,
+}
+
+impl Snapshots {
+    /// True from the arrival of a snapshot until it is installed or deleted.
+    pub fn is_receiving(&self) -> bool {
+        self.incoming.is_some()
+    }
+
+    /// True while a snapshot is being installed.
+    pub fn is_installing(&self) -> bool {
+        matches!(self.incoming, Some(Incoming::Installing(_)))
+    }
+
+    /// Keeps a received snapshot until Raft has decided about it.
+    pub fn offer(&mut self, snapshot: ReceivedSnapshot) {
+        self.incoming = Some(Incoming::Offered(snapshot));
+    }
+
+    /// Notes that Raft waits for the snapshot that it was offered.
+    pub fn want(&mut self, meta: &SnapshotMeta) {
+        self.incoming = match self.incoming.take() {
+            Some(Incoming::Offered(snapshot)) if snapshot.meta == *meta => Some(Incoming::Wanted(snapshot)),
+            other => panic!("raft requests a snapshot {meta:?} that was not offered: {other:?}"),
+        };
+    }
+
+    /// Takes a snapshot that Raft does not want: it has seen the offer by now.
+    pub fn take_refused(&mut self) -> Option<ReceivedSnapshot> {
+        self.incoming
+            .take_if(|incoming| matches!(incoming, Incoming::Offered(_)))
+            .and_then(Incoming::received)
+    }
+
+    /// Takes the snapshot that waits to be installed. A snapshot that is being installed is deleted together
+    /// with the state machine.
+    pub fn take_waiting(&mut self) -> Option<ReceivedSnapshot> {
+        self.incoming.take().and_then(Incoming::received)
+    }
+
+    /// Counts bytes that the state machine has applied.
+    pub fn note_applied(&mut self, bytes: u64) {
+        self.bytes_since += bytes;
+    }
+
+    /// Notes the end of taking a snapshot; `None` if it failed.
+    pub fn on_taken(&mut self, snapshot: Option<TakenSnapshot>) {
+        self.is_taking = false;
+        self.newest = snapshot.or(self.newest);
+    }
+}
+
+impl Incoming {
+    /// Returns the snapshot, unless the state machine has it.
+    fn received(self) -> Option<ReceivedSnapshot> {
+        match self {
+            Incoming::Offered(snapshot) | Incoming::Wanted(snapshot) => Some(snapshot),
+            Incoming::Installing(_) => None,
+        }
+    }
+}
+
+impl Replica {
+    /// Returns the received snapshot when it is time to install it.
+    pub fn begin_install(&mut self) -> Option<ReceivedSnapshot> {
+        let is_next = |incoming: &mut Incoming| matches!(incoming, Incoming::Wanted(_));
+        let snapshot = match self.apply.is_drained() {
+            true => self.snapshots.incoming.take_if(is_next)?.received()?,
+            false => return None,
+        };
+        self.snapshots.incoming = Some(Incoming::Installing(snapshot.meta.clone()));
+        Some(snapshot)
+    }
+
+    /// Handles the result of installing a snapshot: the state machine's data were replaced, or nothing
+    /// changed.
+    pub fn on_snapshot_installed(&mut self, result: Result<Installed, ()>, now: Nanos) {
+        let shard = self.id.shard;
+        let Some(Incoming::Installing(meta)) = self.snapshots.incoming.take() else {
+            panic!("shard {shard} installed an unknown snapshot")
+        };
+        let Ok(installed) = result else { return self.raft.on_snapshot_failed() };
+        let index = installed.applied;
+        assert_eq!(index, meta.index, "the installed snapshot matches its metadata");
+        assert!(self.apply.is_drained(), "entries are applied over a snapshot");
+        if !mutation::active(Mutation::SkipStreamReset) {
+            self.log().reset(index, meta.term);
+        }
+        self.retention.follow_snapshot(index);
+        self.members.follow_snapshot(index);
+        self.messages.forget_through(index.0);
+        (self.snapshots.last, self.snapshots.bytes_since) = ((index, now), 0);
+        self.clock.applied(installed.times);
+        self.clock.forget_stamps_after(index);
+        self.follow_domain(installed.domain);
+        self.raft.on_snapshot_installed(&meta);
+    }
+
+    /// True if the state machine has changed, and its last snapshot is older than `interval` or was taken
+    /// more than `bytes` ago; zero: no such limit.
+    pub fn is_snapshot_due(&self, interval: Nanos, bytes: u64, now: Nanos) -> bool {
+        let (index, time) = self.snapshots.last;
+        let by_time = interval > Nanos::ZERO && now.since(time) >= interval;
+        let by_size = bytes > 0 && self.snapshots.bytes_since >= bytes;
+        self.raft.applied() > index && (by_time || by_size) && !self.snapshots.is_receiving()
+    }
+
+    /// Notes that a snapshot is being taken. Returns false if that is so already.
+    pub fn begin_snapshot(&mut self, now: Nanos) -> bool {
+        if self.snapshots.is_taking {
+            return false;
+        }
+        self.snapshots.is_taking = true;
+        (self.snapshots.last, self.snapshots.bytes_since) = ((self.raft.applied(), now), 0);
+        true
+    }
+}

@@ -1,0 +1,168 @@
+//! The part of a split that concerns one replica of the parent: see `core::split`.
+
+use net::map::SlotRange;
+use raft::{Entry, EntryKind, Index, Nanos, Term};
+
+use super::Replica;
+use crate::machine::Domain;
+use crate::machine::command::SplitEntry;
+
+/// Number of entries by which a voter may lag when its shard is to be split.
+const FOUNDER_BEHIND_MAX: u64 = 1024;
+
+/// A split entry that was committed and is not applied yet.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PendingSplit {
+    index: Index,
+    /// The child.
+    pub into: u32,
+    /// True to make a replica of the child; `None`: not known yet.
+    pub make: Option<bool>,
+}
+
+/// A split entry that a leader has proposed.
+#[derive(Clone, Copy, Debug)]
+struct SplitProposal {
+    term: Term,
+    index: Index,
+    at: u16,
+}
+
+/// The splits of one shard.
+#[derive(Debug, Default)]
+pub struct Splits {
+    /// Committed split entries that are not applied yet, oldest first.
+    pending: Vec<PendingSplit>,
+    /// The last split entry that this replica proposed as leader.
+    proposed: Option<SplitProposal>,
+    /// True if the state machine still has the keys that moved to a child shard.
+    pub is_untrimmed: bool,
+    /// Time since which the map has listed that child shard, as far as this leader knows.
+    listed_since: Option<Nanos>,
+    /// Time until which the replica campaigns repeatedly as long as it knows no leader.
+    campaigns_until: Nanos,
+}
+
+impl Splits {
+    /// Notes the splits among committed entries, and returns the child shards.
+    pub fn expect(&mut self, committed: &[Entry]) -> Vec<u32> {
+        let mut children = Vec::new();
+        for entry in committed.iter().filter(|entry| entry.kind == EntryKind::Normal) {
+            if let Some(SplitEntry::Split { into, .. }) = SplitEntry::decode(&entry.data) {
+                self.pending.push(PendingSplit { index: entry.index, into, make: None });
+                children.push(into);
+            }
+        }
+        children
+    }
+
+    /// Notes whether a replica of a child is to be made. Returns false if no split waits for that.
+    pub fn prepare(&mut self, into: u32, make: bool) -> bool {
+        let waits = |pending: &&mut PendingSplit| pending.into == into && pending.make.is_none();
+        let pending = self.pending.iter_mut().find(waits);
+        pending.map(|pending| pending.make = Some(make)).is_some()
+    }
+
+    /// Returns the split in an entry that is not applied yet.
+    pub(super) fn pending_at(&self, index: Index) -> Option<PendingSplit> {
+        self.pending.iter().copied().find(|pending| pending.index == index)
+    }
+
+    /// Forgets the splits that are applied.
+    pub(super) fn on_applied(&mut self, applied: Index) {
+        self.pending.retain(|pending| pending.index > applied);
+    }
+
+    /// Lets this replica of a child campaign repeatedly until a time, as long as it knows no leader.
+    pub fn campaign_until(&mut self, until: Nanos) {
+        self.campaigns_until = until;
+    }
+}
+
+impl Replica {
+    /// Takes over the slots that the state machine has recorded, if any.
+    pub fn follow_domain(&mut self, domain: Option<Domain>) {
+        if let Some(domain) = domain {
+            self.slots = Some(domain.slots);
+            self.splits.is_untrimmed = !domain.is_trimmed;
+        }
+    }
+
+    /// True if this leader may propose a split at a slot: no other split is in progress, and the leader has
+    /// applied all entries that its log had when it was elected.
+    pub fn may_split(&self, at: u16) -> bool {
+        let fits = self.slots.is_some_and(|slots| slots.first < at && at <= slots.last);
+        fits && self.raft.is_leader()
+            && self.given_from().is_none()
+            && self.knows_its_log()
+            && !self.raft.is_changing()
+            && self.voters_follow()
+    }
+
+    /// True if every voter follows closely, and can get all it lacks from this leader's log. A voter that
+    /// needs dropped entries would get a snapshot from after the split, which creates no replica of the
+    /// child.
+    fn voters_follow(&self) -> bool {
+        let (own, compacted) = (self.raft.id(), self.retention.compacted);
+        let fed = |id| self.raft.peers().any(|peer| peer.node == id && peer.match_index >= compacted);
+        let mut others = self.members.conf.voters.iter().copied().filter(|id| *id != own);
+        others.all(|id| fed(id) && self.is_healthy(id, FOUNDER_BEHIND_MAX))
+    }
+
+    pub fn propose_split(&mut self, at: u16, into: u32) -> bool {
+        let Some(slots) = self.slots else { return false };
+        // A refused proposal is repeated in the next round.
+        let proposed = self.raft.propose(SplitEntry::Split { at, into, slots }.encode());
+        self.splits.proposed = proposed.ok().map(|(term, index)| SplitProposal { term, index, at });
+        self.splits.proposed.is_some()
+    }
+
+    /// Returns the first slot that this leader gives to a child by an entry that is not applied yet.
+    pub fn given_from(&self) -> Option<u16> {
+        let leads = self.raft.is_leader().then(|| self.raft.term());
+        let proposal = self.splits.proposed.filter(|split| Some(split.term) == leads)?;
+        (proposal.index > self.raft.applied()).then_some(proposal.at)
+    }
+
+    /// True if this replica knows of a split that it has not applied yet.
+    pub fn expects_split(&self) -> bool {
+        !self.splits.pending.is_empty() || self.given_from().is_some()
+    }
+
+    /// Returns the children whose replicas were to be made by entries that this replica will not apply,
+    /// because it is being destroyed.
+    pub fn abandoned_children(&self) -> Vec<u32> {
+        let pending = self.splits.pending.iter().filter(|pending| pending.make == Some(true));
+        pending.filter(|pending| self.apply.holds(pending.index)).map(|pending| pending.into).collect()
+    }
+
+    /// Proposes to delete the keys that moved to a child shard, once the map has listed the child for
+    /// `pause`. `listed` are the slots of this shard according to the map. Returns true if it did.
+    pub fn propose_trim(&mut self, listed: Option<SlotRange>, pause: Nanos, now: Nanos) -> bool {
+        if !self.splits.is_untrimmed {
+            return false;
+        }
+        // Behind another split entry, the trim would also delete the keys of that split, without a pause.
+        if listed != self.slots || !self.raft.is_leader() || self.expects_split() {
+            self.splits.listed_since = None;
+            return false;
+        }
+        let since = *self.splits.listed_since.get_or_insert(now);
+        if now.since(since) < pause || !self.knows_its_log() {
+            return false;
+        }
+        // If the proposal is refused or lost, it is repeated.
+        self.splits.listed_since = Some(now);
+        let _ = self.raft.propose(SplitEntry::Trim.encode());
+        true
+    }
+
+    /// Campaigns if this new replica should become the leader and knows none. Returns true if it did.
+    pub fn campaign_for_child(&mut self, now: Nanos) -> bool {
+        let campaigns = self.splits.campaigns_until > now && self.raft.leader().is_none();
+        if campaigns {
+            self.raft.campaign();
+        }
+        campaigns
+    }
+}

@@ -1,0 +1,210 @@
+//! Paces the writes of shards under pressure. It knows neither the writes nor the reasons for the pressure.
+//!
+//! Each such shard has a **gate** with a credit of bytes, which grows at the rate that the pressure allows. A write passes
+//! while the credit is not negative, so a write of any size can pass. The others wait in the order of their arrival.
+//!
+//! Invariant: the waiting writes are bounded in bytes and in time.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use raft::Nanos;
+
+use crate::width::u64_of;
+
+/// The rate at the highest pressure. Writes never stop entirely, so a source that is stuck causes no outage.
+const BYTES_PER_S_MIN: u64 = 256 << 10;
+/// Number of levels of pressure that halve the rate.
+const LEVELS_PER_HALF: u64 = 4;
+
+/// How much writes must slow down: a limit on their bytes per second and core, on a logarithmic scale. It has six bits,
+/// so that it fits into the condition that cores report.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Pressure(u64);
+
+impl Pressure {
+    pub const NONE: Pressure = Pressure(0);
+    /// Allows more than any core can write.
+    pub const LEAST: Pressure = Pressure(1);
+    const MOST: Pressure = Pressure(63);
+
+    /// Returns the lowest pressure that allows at most this rate, or the highest one.
+    pub fn allowing(bytes_per_s: u64) -> Pressure {
+        let mut all = (Self::LEAST.0..Self::MOST.0).map(Pressure);
+        all.find(|pressure| pressure.bytes_per_s() <= bytes_per_s).unwrap_or(Self::MOST)
+    }
+
+    /// Decodes a [level](Self::level) that another node has sent.
+    pub fn of_level(level: u64) -> Pressure {
+        Pressure(level).min(Self::MOST)
+    }
+
+    pub fn level(self) -> u64 {
+        self.0
+    }
+
+    pub fn bytes_per_s(self) -> u64 {
+        let below = Self::MOST.0 - self.0;
+        (BYTES_PER_S_MIN << (below / LEVELS_PER_HALF)) / LEVELS_PER_HALF
+            * (LEVELS_PER_HALF + below % LEVELS_PER_HALF)
+    }
+}
+
+/// The decision on a write.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Verdict<T> {
+    Pass(T),
+    Refuse(T),
+}
+
+/// The gates of one core, for writes of type `T`.
+///
+/// Call order: [`Self::offer`] for each write; in each tick [`Self::follow`], then [`Self::poll`] for each of
+/// [`Self::shards`] until it returns `None`.
+pub(super) struct Gates<T> {
+    gates: BTreeMap<u32, Gate<T>>,
+    waiting_bytes: u64,
+}
+
+struct Gate<T> {
+    pressure: Pressure,
+    credit_bytes: i128,
+    /// True if a write was offered since the last tick.
+    is_used: bool,
+    /// The waiting writes with their sizes and deadlines.
+    queue: VecDeque<(T, u64, Nanos)>,
+}
+
+impl<T> Default for Gates<T> {
+    fn default() -> Self {
+        Gates { gates: BTreeMap::new(), waiting_bytes: 0 }
+    }
+}
+
+impl<T> Gates<T> {
+    /// True if no shard has pressure or waiting writes.
+    pub fn is_empty(&self) -> bool {
+        self.gates.is_empty()
+    }
+
+    pub fn shards(&self) -> Vec<u32> {
+        self.gates.keys().copied().collect()
+    }
+
+    pub fn waiting_bytes(&self) -> u64 {
+        self.waiting_bytes
+    }
+
+    /// Takes the present pressures, and adds the credit for a tick of this length. Shards that are not listed have none.
+    pub fn follow(&mut self, pressures: impl Iterator<Item = (u32, Pressure)>, tick: Nanos) {
+        self.gates.values_mut().for_each(|gate| gate.pressure = Pressure::NONE);
+        for (shard, pressure) in pressures {
+            let new = || Gate { pressure, credit_bytes: 0, is_used: false, queue: VecDeque::new() };
+            self.gates.entry(shard).or_insert_with(new).pressure = pressure;
+        }
+        self.gates.retain(|_, gate| gate.pressure > Pressure::NONE || !gate.queue.is_empty());
+        // The shards that get writes share the rate of the core.
+        let users = self.gates.values().filter(|gate| gate.is_used || !gate.queue.is_empty()).count().max(1);
+        for gate in self.gates.values_mut() {
+            let bytes_per_s = gate.pressure.bytes_per_s() / u64_of(users);
+            let bytes = i128::from(bytes_per_s) * i128::from(tick.0) / 1_000_000_000;
+            (gate.credit_bytes, gate.is_used) = (gate.credit_bytes.min(0) + bytes, false);
+        }
+    }
+
+    /// Decides on a write of this size. Returns `None` if it waits, at most until `deadline`. It is refused if `bytes_max`
+    /// are waiting already.
+    pub fn offer(
+        &mut self,
+        shard: u32,
+        write: T,
+        bytes: u64,
+        deadline: Nanos,
+        bytes_max: u64,
+    ) -> Option<Verdict<T>> {
+        let Some(gate) = self.gates.get_mut(&shard) else { return Some(Verdict::Pass(write)) };
+        gate.is_used = true;
+        if gate.queue.is_empty() && gate.takes(bytes) {
+            return Some(Verdict::Pass(write));
+        }
+        if self.waiting_bytes >= bytes_max {
+            return Some(Verdict::Refuse(write));
+        }
+        self.waiting_bytes += bytes;
+        gate.queue.push_back((write, bytes, deadline));
+        None
+    }
+
+    /// Returns the next write of a shard whose wait has ended.
+    pub fn poll(&mut self, shard: u32, now: Nanos) -> Option<Verdict<T>> {
+        let gate = self.gates.get_mut(&shard)?;
+        let &(_, bytes, deadline) = gate.queue.front()?;
+        let passes = gate.takes(bytes);
+        let (write, ..) = gate.queue.pop_front_if(|_| passes || deadline <= now)?;
+        self.waiting_bytes -= bytes;
+        Some(if passes { Verdict::Pass(write) } else { Verdict::Refuse(write) })
+    }
+}
+
+impl<T> Gate<T> {
+    /// True if a write of this size may pass. It then uses its credit.
+    fn takes(&mut self, bytes: u64) -> bool {
+        if self.pressure == Pressure::NONE {
+            return true;
+        }
+        let passes = self.credit_bytes >= 0;
+        self.credit_bytes -= if passes { i128::from(bytes) } else { 0 };
+        passes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+    const TICK: Nanos = Nanos::from_millis(50);
+    const NEVER: Nanos = Nanos(u64::MAX);
+
+    #[test]
+    fn a_pressure_allows_about_the_wanted_rate() {
+        for rate in [BYTES_PER_S_MIN, MIB + 1, 77 * MIB, 4000 * MIB] {
+            let allowed = Pressure::allowing(rate).bytes_per_s();
+            assert!(allowed <= rate && allowed * 5 >= rate * 4, "{allowed} for {rate}");
+        }
+        assert_eq!((Pressure::allowing(0), Pressure::allowing(u64::MAX)), (Pressure::MOST, Pressure::LEAST));
+        assert_eq!(Pressure::of_level(u64::MAX), Pressure::MOST);
+    }
+
+    #[test]
+    fn busy_shards_share_the_rate_whatever_the_size_of_their_writes() {
+        let (mut gates, mut passed) = (Gates::default(), [0, 0]);
+        let pressures = || (0..100).map(|shard| (shard, Pressure::allowing(2 * MIB)));
+        gates.follow(pressures(), TICK);
+        for (shard, bytes) in [(0, 1000), (1, MIB)] {
+            (0..30 * MIB / bytes).for_each(|_| _ = gates.offer(shard, bytes, bytes, NEVER, u64::MAX));
+        }
+        for _ in 0..400 {
+            gates.follow(pressures(), TICK);
+            for (shard, sum) in (0..).zip(&mut passed) {
+                while let Some(Verdict::Pass(bytes)) = gates.poll(shard, Nanos::ZERO) {
+                    *sum += bytes;
+                }
+            }
+        }
+        assert!(passed.iter().all(|bytes| (19 * MIB..=21 * MIB).contains(bytes)), "{passed:?} in 20 s");
+    }
+
+    #[test]
+    fn waiting_is_bounded_and_ends_with_the_pressure() {
+        let mut gates = Gates::default();
+        gates.follow([(1, Pressure::MOST)].into_iter(), TICK);
+        let verdicts = [1, 2, 3, 4].map(|write| gates.offer(1, write, MIB, Nanos(write), 2 * MIB));
+        assert_eq!(verdicts, [Some(Verdict::Pass(1)), None, None, Some(Verdict::Refuse(4))]);
+        assert_eq!(gates.offer(2, 5, MIB, NEVER, 0), Some(Verdict::Pass(5)), "another shard");
+        assert_eq!([1, 2, 2].map(|now| gates.poll(1, Nanos(now))), [None, Some(Verdict::Refuse(2)), None]);
+        gates.follow([].into_iter(), TICK);
+        assert_eq!((gates.poll(1, Nanos(2)), gates.waiting_bytes()), (Some(Verdict::Pass(3)), 0));
+        gates.follow([].into_iter(), TICK);
+        assert!(gates.is_empty());
+    }
+}

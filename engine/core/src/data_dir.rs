@@ -1,0 +1,30 @@
+//! The data directory of a node, and what is decided from it at a start.
+//!
+//! ```text
+//!   IDENTITY             identity       whose data it is; claimed by one process at a time
+//!                        founding       whether a new directory takes part in founding its cluster
+//!   cluster.map          map_file       the newest cluster map that the node knows
+//!   replaced-…           contents       former contents, kept when they were replaced as a whole
+//!   UNDONE               undone         recoveries that were undone
+//!   USERS_UNKNOWN        users_mark     the saved map may have outdated users
+//!   core-0/              replica_dirs   the folders of a core's replicas, and those that were set aside
+//!     wal/OWNER          log_owner      whether the log is the one that this core wrote
+//!     shard-3/snapshots  snapshot       snapshots taken here, and being received
+//!     draft-shard-7/     split_copy     a replica that is being made from that of the shard it is split from
+//! ```
+//!
+//! `start_plan` decides which replicas a core starts with; `offline` is for operators, while the node is stopped.
+//! `replica_dirs` and `offline` open storage engines, so they are in the crate of the node.
+
+pub mod contents;
+pub mod founding;
+pub mod identity;
+pub mod lineage;
+pub mod listing;
+pub mod log_owner;
+pub mod map_file;
+pub mod snapshot;
+pub mod split_copy;
+pub mod start_plan;
+pub mod undone;
+pub mod users_mark;

@@ -1,0 +1,346 @@
+//! What each request needs, and whether a user has it.
+//!
+//! Permissions are named after Redis commands. A request of the binary protocol or HTTP needs the command that does the
+//! same. Two more permissions cover what Redis does not have: [`METRICS`] and [`MANAGE`].
+
+use std::fmt;
+
+use bytes::Bytes;
+use net::protocol::{AdminOp, ClusterOp, Mutation, NAMESPACES, Op, Program};
+
+use super::rules::{KeyUse, User};
+use crate::machine::directive;
+use crate::machine::redis::glob;
+use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
+
+/// The permission to read the status and the metrics of nodes and shards.
+pub const METRICS: &str = "metrics";
+/// The permission to change nodes, shards and replicas.
+pub const MANAGE: &str = "manage";
+/// The categories of these two.
+const OWN_CATEGORIES: [&str; 3] = ["@admin", "@slow", "@dangerous"];
+
+/// The first bytes of the scan positions that export the stored scripts and functions (`core::views::Export`).
+const LIBRARY_EXPORT: [u8; 3] = [0x40, 0x02, 2];
+
+/// The categories of Redis. Some have no commands here, but rules that name them are valid.
+pub const CATEGORIES: [&str; 21] = [
+    "keyspace",
+    "read",
+    "write",
+    "set",
+    "sortedset",
+    "list",
+    "hash",
+    "string",
+    "bitmap",
+    "hyperloglog",
+    "geo",
+    "stream",
+    "pubsub",
+    "admin",
+    "fast",
+    "slow",
+    "blocking",
+    "dangerous",
+    "connection",
+    "transaction",
+    "scripting",
+];
+
+/// The permission that a user lacks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Denial {
+    /// The client has not logged in, or its user was removed or disabled.
+    Login,
+    /// For this command.
+    Command(&'static str),
+    /// For this key.
+    Key(Bytes),
+    /// For all keys that the request may use.
+    AllKeys,
+    /// For this database.
+    Database(u8),
+    /// To add a node.
+    Join,
+}
+
+impl Denial {
+    /// For a channel. This enum is public and cannot grow, so it is the denial of a name that no command has.
+    #[doc(hidden)] // Internal.
+    pub const CHANNEL: Denial = Denial::Command("(channel)");
+}
+
+impl fmt::Display for Denial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lacks = "this user has no permissions to";
+        match self {
+            Denial::Login => f.write_str("the user was removed or disabled, or has not logged in"),
+            _ if *self == Denial::CHANNEL => write!(f, "{lacks} access one of the channels used as arguments"),
+            Denial::Command(name) => write!(f, "{lacks} run the '{name}' command"),
+            Denial::Key(_) => write!(f, "{lacks} access one of the keys used as arguments"),
+            Denial::AllKeys => write!(f, "{lacks} access all keys, which this request needs"),
+            Denial::Database(number) => write!(f, "{lacks} access database {number}"),
+            Denial::Join => f.write_str(
+                "adding a node needs a node certificate or the cluster secret; `ringkv init --out DIR` writes the files of a new \
+                 node, and `ringkv admin join` uses them with --profile DIR/admin",
+            ),
+        }
+    }
+}
+
+/// The result of a check.
+pub type Checked = Result<(), Denial>;
+
+/// Returns the names of all permissions in a category, which is given with its `@`.
+pub fn in_category(category: &str) -> Vec<&'static str> {
+    let commands = table::all().iter().filter(|spec| !spec.flags.contains(CommandFlags::INTERNAL));
+    let commands = commands.flat_map(|spec| std::iter::once(spec).chain(&spec.subcommands));
+    let commands = commands.filter(|spec| spec.acl_categories.iter().any(|own| own == category));
+    let own = [METRICS, MANAGE].into_iter().filter(|_| OWN_CATEGORIES.contains(&category));
+    commands.map(|spec| spec.name.as_str()).chain(own).collect()
+}
+
+/// The commands and categories of Redis and Valkey that RingKV lacks. Users are often copied from there.
+const FOREIGN_NAMES: &str = include_str!("foreign_names.txt");
+/// The commands of their modules begin with one of these and a dot. RingKV has none of them.
+const MODULE_PREFIXES: [&str; 8] = ["bf", "cf", "cms", "ft", "json", "tdigest", "topk", "ts"];
+
+/// True if a rule may name this command or `@category`, which is in lower case. Any other name is a typing error, which
+/// must not pass: `-flushal` would leave `FLUSHALL` allowed.
+pub fn exists(name: &str) -> bool {
+    let is_own = match name.strip_prefix('@') {
+        Some(category) => category == "all" || CATEGORIES.contains(&category),
+        None => [METRICS, MANAGE].contains(&name) || table::named(name.as_bytes()).is_some(),
+    };
+    let is_of_module = name.split_once('.').is_some_and(|(prefix, _)| MODULE_PREFIXES.contains(&prefix));
+    is_own || is_of_module || FOREIGN_NAMES.split_whitespace().any(|foreign| foreign == name)
+}
+
+/// The command with which a node asks another one for what its status page shows.
+pub const OVERVIEW: &[u8] = b"RINGKV.OVERVIEW";
+
+/// Returns the argument of a program that consists of [`OVERVIEW`].
+pub fn overview_seconds(program: &Program) -> Option<u32> {
+    let [command] = &program.commands[..] else { return None };
+    let [name, seconds] = &command.args[..] else { return None };
+    str::from_utf8((name == OVERVIEW).then_some(seconds)?).ok()?.parse().ok()
+}
+
+/// Checks the commands of a program that are not for clients, whatever their user may do.
+pub(super) fn check_internal(program: &Program, is_node: bool) -> Checked {
+    let names = program.commands.iter().filter_map(|command| command.args.first());
+    names.filter(|name| name.len() > "ringkv.".len() && name[6] == b'.').try_for_each(|name| {
+        let is = |internal: &&str| name.eq_ignore_ascii_case(internal.as_bytes());
+        // Only a leader adds the first one, when it has run a script.
+        let refused = ["ringkv.scripted", "ringkv.messages", "ringkv.subscribers", "ringkv.overview"];
+        refused
+            .into_iter()
+            .take(if is_node { 1 } else { refused.len() })
+            .find(is)
+            .map_or(Ok(()), |it| Err(Denial::Command(it)))
+    })
+}
+
+/// True if SORT reads keys that a pattern of BY or GET names.
+fn sorts_with_other_keys(args: &[Bytes]) -> bool {
+    let is_option = |word: &Bytes| word.eq_ignore_ascii_case(b"by") || word.eq_ignore_ascii_case(b"get");
+    args[2..].windows(2).any(|pair| is_option(&pair[0]) && pair[1].contains(&b'*'))
+}
+
+impl User {
+    /// Checks a Redis command with a valid number of arguments.
+    pub fn check_command(&self, spec: &'static CommandSpec, args: &[Bytes], database: u8) -> Checked {
+        if spec.flags.contains(CommandFlags::NO_AUTH) {
+            return Ok(());
+        }
+        self.check_name(&spec.name, &spec.acl_categories)?;
+        // The command itself refuses an invalid number.
+        let check_number = |number: &Bytes| match std::str::from_utf8(number).map(str::parse) {
+            Ok(Ok(number)) if number < NAMESPACES => self.check_database(number),
+            _ => Ok(()),
+        };
+        match spec.name.as_str() {
+            "select" => return check_number(&args[1]),
+            // Functions belong to no database, and neither do channels.
+            name if name.starts_with("function|") => return Ok(()),
+            name if spec.flags.contains(CommandFlags::PUBSUB) => {
+                return self.denied_channel(name, args).map_or(Ok(()), |_| Err(Denial::CHANNEL));
+            }
+            "move" => check_number(&args[2])?,
+            "swapdb" => {
+                self.check_prefix(b"", KeyUse::BOTH)?;
+                args[1..].iter().try_for_each(check_number)?;
+            }
+            "sort" | "sort_ro" if sorts_with_other_keys(args) => self.check_prefix(b"", KeyUse::READ)?,
+            "copy" => args[3..].iter().try_for_each(check_number)?,
+            "flushdb" => self.check_prefix(b"", KeyUse::WRITE)?,
+            "flushall" => {
+                self.check_prefix(b"", KeyUse::WRITE)?;
+                (0..NAMESPACES).try_for_each(|database| self.check_database(database))?;
+            }
+            "cluster|getkeysinslot" | "cluster|countkeysinslot" => {
+                return self.check_database(0).and_then(|()| self.check_database(database));
+            }
+            _ => {}
+        }
+        if spec.has_keys() || spec.flags.intersects(CommandFlags::READONLY | CommandFlags::WRITE) {
+            self.check_database(database)?;
+        }
+        for position in spec.keys_at(args).map_err(|_| Denial::Command(&spec.name))? {
+            self.check_pattern(&args[position], || {
+                let flags = table::key_flags(spec, position, args);
+                let write = ["insert", "update", "delete"].iter().any(|flag| flags.contains(flag));
+                KeyUse { read: flags.contains(&"access"), write }
+            })?;
+        }
+        Ok(())
+    }
+
+    /// True if the user may use a channel, or subscribe to a pattern. A pattern must equal one of the user's.
+    #[doc(hidden)] // Internal.
+    pub fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
+        let allows = |own: &String| match is_pattern {
+            true => own.as_bytes() == name,
+            false => glob::matches(own.as_bytes(), name, false),
+        };
+        self.has_all_channels() || self.channels.iter().flatten().any(allows)
+    }
+
+    /// Returns the first channel or pattern of a command that the user may not use.
+    #[doc(hidden)] // Internal.
+    pub fn denied_channel<'a>(&self, command: &str, args: &'a [Bytes]) -> Option<&'a Bytes> {
+        let names = match command {
+            "publish" | "spublish" => args.get(1..2)?,
+            "subscribe" | "ssubscribe" | "psubscribe" => &args[1..],
+            _ => return None,
+        };
+        names.iter().find(|name| !self.has_channel(name, command == "psubscribe"))
+    }
+
+    /// Checks a request of the binary protocol.
+    pub fn check_op(&self, op: &Op, database: u8) -> Checked {
+        match op {
+            Op::Get { key, .. } => self.check_key("get", database, key, KeyUse::READ),
+            Op::Exists { key, .. } => self.check_key("exists", database, key, KeyUse::NONE),
+            Op::Scan { start, .. } if start.starts_with(&LIBRARY_EXPORT) => {
+                self.check("function|dump").and_then(|()| self.check_scan(database, b"", true))
+            }
+            Op::Scan { keys_only, .. } => self.check_scan(database, b"", !keys_only),
+            Op::Count { .. } => self.check("dbsize").and_then(|()| self.check_database(database)),
+            Op::Write { mutations, .. } => {
+                mutations.iter().try_for_each(|it| self.check_mutation(it, database))
+            }
+            Op::Execute { program, .. } if overview_seconds(program).is_some() => self.check(METRICS),
+            Op::Execute { program, .. } => self.check_program(program),
+            // Every client needs the map to route its requests.
+            Op::ClusterMap => Ok(()),
+            Op::Status | Op::Admin(AdminOp::Describe) | Op::Cluster(ClusterOp::Map { .. }) => {
+                self.check(METRICS)
+            }
+            Op::Cluster(ClusterOp::Users) => self.check("acl|list"),
+            Op::Cluster(ClusterOp::SetUser { .. }) => self.check("acl|setuser"),
+            Op::Cluster(ClusterOp::RemoveUser { .. }) => self.check("acl|deluser"),
+            Op::Admin(_) | Op::Cluster(_) => self.check(MANAGE),
+        }
+    }
+
+    /// Checks one permission by its name.
+    pub fn check(&self, name: &'static str) -> Checked {
+        match table::named(name.as_bytes()) {
+            Some(spec) => self.check_name(name, &spec.acl_categories),
+            None => self.check_name(name, &OWN_CATEGORIES),
+        }
+    }
+
+    /// Checks a request for one key that does the same as this command.
+    pub fn check_key(&self, command: &'static str, database: u8, key: &Bytes, needed: KeyUse) -> Checked {
+        self.check(command)?;
+        self.check_database(database)?;
+        self.check_pattern(key, || needed)
+    }
+
+    /// Checks a scan of the keys with a prefix. As in Redis, patterns do not hide the names of keys.
+    pub fn check_scan(&self, database: u8, prefix: &[u8], with_values: bool) -> Checked {
+        self.check("scan")?;
+        if with_values {
+            self.check("get")?;
+            self.check_prefix(prefix, KeyUse::READ)?;
+        }
+        self.check_database(database)
+    }
+
+    fn check_mutation(&self, mutation: &Mutation, database: u8) -> Checked {
+        match mutation {
+            Mutation::Put { key, .. } => self.check_key("set", database, key, KeyUse::WRITE),
+            Mutation::Delete { key } => self.check_key("del", database, key, KeyUse::WRITE),
+            // The outcome of the comparison reveals the value.
+            Mutation::CompareAndSwap { key, new, .. } => {
+                self.check_key(if new.is_some() { "set" } else { "del" }, database, key, KeyUse::BOTH)
+            }
+        }
+    }
+
+    fn check_program(&self, program: &Program) -> Checked {
+        let commands = directive::split(program).1;
+        if commands.is_empty() {
+            return Err(Denial::Command("exec"));
+        }
+        // `dump` and `load` use these. A user that may do everything gains nothing by naming another one.
+        for (directive, name) in
+            [(directive::LIBRARY, "ringkv.library"), (directive::CALLER, "ringkv.caller")]
+        {
+            if directive::find(program, directive).is_some() && !self.is_unrestricted() {
+                return Err(Denial::Command(name));
+            }
+        }
+        for watched in &program.watched {
+            self.check_key("watch", watched.namespace, &watched.key, KeyUse::NONE)?;
+        }
+        commands.iter().try_for_each(|command| {
+            let spec = command.args.first().and_then(|name| table::lookup(name)?.leaf(&command.args).ok());
+            let spec = spec.filter(|spec| spec.check_arity(command.args.len()));
+            let spec = spec.ok_or(Denial::Command("(invalid)"))?;
+            // Scripts of this port run with all permissions.
+            if spec.acl_categories.iter().any(|it| it == "@scripting") && !self.is_unrestricted() {
+                return Err(Denial::Command(&spec.name));
+            }
+            match &spec.name[..] {
+                "ringkv.export" => self.check("dump")?,
+                "ringkv.xrestore" => self.check("restore")?,
+                _ => {}
+            }
+            self.check_command(spec, &command.args, command.namespace)
+        })
+    }
+
+    fn check_name(&self, name: &'static str, categories: &[impl AsRef<str>]) -> Checked {
+        let parent = name.split_once('|').map_or(name, |(parent, _)| parent);
+        let matches =
+            |rule: &str| rule == name || rule == parent || categories.iter().any(|it| it.as_ref() == rule);
+        let last = self.commands.iter().rfind(|(rule, _)| matches(rule));
+        last.map_or(self.all_commands, |(_, allowed)| *allowed).then_some(()).ok_or(Denial::Command(name))
+    }
+
+    fn check_database(&self, database: u8) -> Checked {
+        self.has_database(database).then_some(()).ok_or(Denial::Database(database))
+    }
+
+    /// `needed` is called only for patterns that do not allow everything, because it may be slow.
+    fn check_pattern(&self, key: &Bytes, needed: impl Fn() -> KeyUse) -> Checked {
+        let allows = |(pattern, usage): &(String, KeyUse)| {
+            glob::matches(pattern.as_bytes(), key, false)
+                && (*usage == KeyUse::BOTH || usage.covers(needed()))
+        };
+        self.keys.iter().any(allows).then_some(()).ok_or_else(|| Denial::Key(key.clone()))
+    }
+
+    /// Checks that one pattern matches all keys with this prefix.
+    fn check_prefix(&self, prefix: &[u8], needed: KeyUse) -> Checked {
+        let allows = |(pattern, usage): &(String, KeyUse)| {
+            let literal = pattern.strip_suffix('*').filter(|rest| !rest.contains(['*', '?', '[', '\\']));
+            usage.covers(needed) && literal.is_some_and(|literal| prefix.starts_with(literal.as_bytes()))
+        };
+        self.keys.iter().any(allows).then_some(()).ok_or(Denial::AllKeys)
+    }
+}

@@ -1,0 +1,23 @@
+//! The cluster map, and who changes it.
+//!
+//! ```text
+//!   topology     the map as replicated state: the changes it may go through, each an epoch
+//!   level        what all nodes of the cluster understand
+//!   controller   decides the next change, on the node that leads the meta shard
+//!   placement    where shards belong: slots, nodes, cores, preferred leaders
+//!   recovery     how the cluster continues after a majority of its disks was lost
+//!   replica_id   the names of a replica, by node, shard and generation
+//!   stop_check   whether a node may stop without costing a shard its majority
+//!   timeline     which history of the cluster's data a node has
+//! ```
+//!
+//! How the map reaches the other nodes is in [`crate::core`], the file that keeps it in [`crate::data_dir`].
+
+pub mod controller;
+pub mod level;
+pub mod placement;
+pub mod recovery;
+pub mod replica_id;
+pub mod stop_check;
+pub mod timeline;
+pub mod topology;

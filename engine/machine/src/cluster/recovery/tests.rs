@@ -1,0 +1,214 @@
+use super::*;
+use crate::cluster::topology::samples::founding;
+
+const NODES: [u64; 3] = [1, 2, 3];
+
+fn range(first: u16, last: u16) -> SlotRange {
+    SlotRange { first, last }
+}
+
+/// Returns a founding replica with its log up to `last`, in a group on all nodes.
+fn replica(map: &ClusterMap, shard: u32, last: (u64, u64)) -> ReplicaReport {
+    ReplicaReport {
+        shard,
+        generation: 0,
+        last,
+        last_write: last,
+        written_ms: last.1,
+        voters: [NODES.to_vec(), Vec::new()],
+        slots: map.shard(shard).and_then(|info| info.slots),
+        held_slots: map.shard(shard).and_then(|info| info.slots),
+        is_intact: true,
+        damaged_parts: 0,
+    }
+}
+
+/// Returns the report of a node whose replicas all end at `last`.
+fn report(node: u64, map: &ClusterMap, last: (u64, u64)) -> Report {
+    Report {
+        format: FORMAT,
+        nonce: node << 8,
+        cluster: "c".to_owned(),
+        node,
+        timeline: Timeline::FIRST,
+        map: map.clone(),
+        replicas: map.shards.iter().map(|info| replica(map, info.id, last)).collect(),
+        problems: Vec::new(),
+    }
+}
+
+fn plan_of(reports: &[Report]) -> Result<Plan, PlanError> {
+    Plan::of(reports, false)
+}
+
+fn later(nodes: &[u64]) -> Loss {
+    Loss::LaterWrites { nodes: nodes.iter().copied().collect() }
+}
+
+#[test]
+fn a_single_node_continues_with_what_it_has() {
+    let map = founding();
+    let plan = plan_of(&[report(3, &map, (4, 70))]).expect("a plan");
+    assert_eq!((plan.known_epoch, plan.lost_nodes()), (map.epoch, [1, 2].into()));
+    assert!(plan.start.0 > 4 && plan.start.1 > 70 + (1 << 39) && plan.map.epoch > map.epoch + 1000);
+    assert_eq!(plan.timeline.recoveries(), 1);
+    for (shard, info) in plan.shards.iter().zip(&plan.map.shards) {
+        assert_eq!((shard.node, &shard.loss), (3, &later(&[1, 2])));
+        assert_eq!(shard.source.is_some(), shard.shard != META_SHARD);
+        assert_eq!((&info.plan.founders[..], info.replicas.len()), (&[3][..], 1));
+        let placed: BTreeSet<u64> = info.plan.placed.iter().copied().collect();
+        assert_eq!((placed, info.plan.copies), (NODES.into(), 3), "the lost replicas will be replaced");
+    }
+    assert_eq!(crate::cluster::topology::sound::check(&plan.map), Ok(()));
+}
+
+#[test]
+fn the_most_advanced_log_is_used_as_in_an_election() {
+    let map = founding();
+    let (mut one, mut two) = (report(1, &map, (4, 70)), report(2, &map, (4, 70)));
+    // A later term counts more than a longer log.
+    (one.replicas[1].last, two.replicas[1].last) = ((3, 900), (4, 10));
+    (one.replicas[1].last_write, two.replicas[1].last_write) = ((3, 900), (4, 10));
+    (one.replicas[2].last, two.replicas[2].last) = ((4, 71), (4, 70));
+    one.replicas[2].last_write = (4, 71);
+    one.replicas
+        .iter_mut()
+        .chain(&mut two.replicas)
+        .for_each(|replica| replica.voters[0] = vec![1, 2, 3, 4, 5]);
+    let plan = plan_of(&[one.clone(), two.clone()]).expect("a plan");
+    assert_eq!((plan.shards[1].node, plan.shards[2].node), (2, 1));
+    assert_eq!(plan.shards[1].loss, later(&[3, 4, 5]));
+    let homes: BTreeSet<u64> = plan.shards.iter().map(|shard| shard.node).collect();
+    assert_eq!(homes, [1, 2].into(), "equal shards are spread");
+    assert_eq!(plan_of(&[two, one]), Ok(plan), "the order of the reports does not matter");
+}
+
+#[test]
+fn damaged_and_missing_replicas_do_not_count_for_the_majority() {
+    let map = founding();
+    let all = [report(1, &map, (4, 70)), report(2, &map, (4, 70))];
+    assert_eq!(plan_of(&all), Err(PlanError::NothingLost([1, 2].into())));
+    let mut damaged = all.clone();
+    damaged[0].problems.push("IDENTITY is damaged".to_owned());
+    let plan = plan_of(&damaged).expect("node 1 cannot start");
+    assert!(plan.shards.iter().all(|shard| shard.loss == Loss::Nothing));
+    let mut damaged = all.clone();
+    damaged[1].replicas[1].is_intact = false;
+    damaged[1].replicas[1].last = (4, 90);
+    damaged[1].replicas[1].last_write = (4, 90);
+    damaged[0].replicas.remove(2);
+    damaged[1].replicas.remove(2);
+    let plan = plan_of(&damaged).expect("a plan");
+    assert_eq!((plan.shards[1].node, &plan.shards[1].loss), (2, &later(&[2, 3])));
+    assert_eq!(plan.shards[2].loss, Loss::Everything { nodes: NODES.into() });
+    assert!(plan.shards[2].source.is_none() && plan.map.shards[2].plan.founders == [plan.shards[2].node]);
+    let rest = plan.shards.iter().filter(|shard| ![1, 2].contains(&shard.shard));
+    assert!(rest.clone().count() > 0 && rest.clone().all(|shard| shard.loss == Loss::Nothing));
+    // During a membership change, both configurations need a majority.
+    let mut joint = all;
+    joint.iter_mut().for_each(|report| report.replicas[1].voters[1] = vec![3, 4, 5]);
+    assert_eq!(plan_of(&joint).expect("a plan").shards[1].loss, later(&[3, 4, 5]));
+}
+
+#[test]
+fn intact_data_are_preferred_and_damage_is_never_hidden() {
+    let map = founding();
+    let mut all = [report(1, &map, (4, 70)), report(2, &map, (4, 70))];
+    all[0].problems.push("the data of shard 1 has damaged parts".to_owned());
+    all[0].replicas[1].damaged_parts = 3;
+    let plan = plan_of(&all).expect("a plan");
+    let chosen = |plan: &Plan| (plan.shards[1].node, plan.shards[1].loss.clone());
+    assert_eq!(chosen(&plan), (2, Loss::Nothing), "the logs end at the same entry");
+
+    all[0].replicas[1].last = (5, 71);
+    assert_eq!(
+        chosen(&plan_of(&all).expect("a plan")),
+        (2, Loss::Nothing),
+        "a new leader's entry has no data"
+    );
+
+    // Each choice loses something.
+    all[0].replicas[1].last_write = (5, 71);
+    let plan = plan_of(&all).expect("a plan");
+    assert_eq!(chosen(&plan), (1, Loss::DamagedParts { parts: 3, nodes: BTreeSet::new() }));
+    assert_eq!(plan.shards[1].intact, Some((2, all[1].replicas[1].clone())));
+    let other = Plan::of(&all, true).expect("a plan");
+    assert_eq!((chosen(&other), &other.shards[1].intact), ((2, later(&[1])), &None));
+    assert_ne!(plan.timeline, other.timeline, "nodes with different plans do not join");
+
+    let plan = Plan::of(&all[..1], true).expect("a plan");
+    assert_eq!(chosen(&plan), (1, Loss::DamagedParts { parts: 3, nodes: [2, 3].into() }));
+    assert_eq!(plan.shards[1].intact, None);
+}
+
+#[test]
+fn splits_are_completed_or_cancelled_as_the_replicas_have_it() {
+    let mut map = founding();
+    let shards = u32::try_from(map.shards.len()).expect("few");
+    let slots = map.shards[1].slots.expect("a user shard");
+    let middle = slots.first + 100;
+    map.shards[1].plan.split = Some(net::map::Split { at: middle, into: shards });
+    let waiting = report(1, &map, (4, 70));
+    let plan = plan_of(std::slice::from_ref(&waiting)).expect("a plan");
+    assert!(plan.map.shards.len() == map.shards.len() && plan.map.shards[1].plan.split.is_none());
+
+    let mut applied = waiting.clone();
+    applied.replicas[1].slots = Some(range(slots.first, middle - 1));
+    let upper = Some(range(middle, slots.last));
+    let child = ReplicaReport { slots: upper, held_slots: upper, ..replica(&map, shards, (4, 71)) };
+    // The split is only in the log yet, so there is no child.
+    let plan = plan_of(std::slice::from_ref(&applied)).expect("a plan");
+    let made = plan.shards.last().expect("the child");
+    assert_eq!((made.shard, made.source.as_ref()), (shards, Some(&applied.replicas[1])));
+    applied.replicas.push(child.clone());
+    let plan = plan_of(&[applied]).expect("a plan");
+    assert_eq!(crate::cluster::topology::sound::check(&plan.map), Ok(()));
+    assert_eq!(plan.map.shards.last().and_then(|info| info.slots), child.slots);
+    assert_eq!(plan.shards.last().and_then(|shard| shard.source.clone()), Some(child));
+}
+
+#[test]
+fn a_lost_child_is_recovered_from_an_older_replica_of_its_parent() {
+    let map = founding();
+    // Node 1 was down when shard 1 was split, and nobody has the child.
+    let old = report(1, &map, (4, 70));
+    let mut split = map.clone();
+    split.epoch += 2;
+    let slots = split.shards[1].slots.expect("a user shard");
+    split.shards[1].slots = Some(range(slots.first, slots.last - 1));
+    let id = u32::try_from(map.shards.len()).expect("few");
+    split.shards.push(ShardInfo {
+        id,
+        slots: Some(range(slots.last, slots.last)),
+        ..split.shards[1].clone()
+    });
+    let mut new = report(2, &split, (5, 90));
+    new.replicas.pop();
+    new.replicas.iter_mut().for_each(|replica| replica.voters[0] = vec![2, 3, 4]);
+    let plan = plan_of(&[old.clone(), new]).expect("a plan");
+    assert_eq!((plan.shards[1].node, plan.shards.len()), (2, split.shards.len()));
+    let child = plan.shards.last().expect("the child");
+    assert_eq!((child.node, child.source.as_ref()), (1, Some(&old.replicas[1])));
+    assert_eq!(child.loss, later(&NODES));
+
+    // Node 1 has the new map, and an empty replica of the child that waits for a snapshot.
+    let mut returned = Report { map: split.clone(), ..old.clone() };
+    returned.replicas.push(replica(&split, id, (0, 0)));
+    let plan = plan_of(&[returned]).expect("a plan");
+    assert_eq!(plan.shards.last().expect("the child").source.as_ref(), Some(&old.replicas[1]));
+}
+
+#[test]
+fn reports_that_do_not_belong_together_are_refused() {
+    let map = founding();
+    let good = report(1, &map, (4, 70));
+    assert_eq!(plan_of(&[]), Err(PlanError::Nothing));
+    assert_eq!(plan_of(&[report(1, &map, (0, 0))]), Err(PlanError::NoData([1].into())));
+    assert_eq!(plan_of(&[good.clone(), good.clone()]), Err(PlanError::Twice(1)));
+    let other = report(2, &map, (4, 70));
+    let refused = |other: Report| plan_of(&[good.clone(), other]).expect_err("they differ");
+    assert_eq!(refused(Report { format: 9, ..other.clone() }), PlanError::Format(2));
+    assert!(matches!(refused(Report { cluster: "d".to_owned(), ..other.clone() }), PlanError::Clusters(..)));
+    let recovered = Report { timeline: Timeline::FIRST.next(5), ..other };
+    assert!(matches!(refused(recovered), PlanError::Timelines(1, 2)));
+}

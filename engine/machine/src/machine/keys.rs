@@ -1,0 +1,436 @@
+//! The keyspace in which Redis commands run: a stored state, and the changes of one program on top of it. Log entries,
+//! reads and scripts all use it, so a command does the same in each.
+//!
+//! Invariants:
+//! - A command that is halted leaves no change.
+//! - The memory that a program counts is leased from the node, at every level.
+//! - Replies, changes and budgets depend only on the records of the [`Source`], not on where it keeps them.
+//! - A value stays compressed if a command stores the very bytes that it got, as an argument (`SET`) or from a key
+//!   (`EXPIRE`, `RENAME`). A value that a command computes (`APPEND`) is stored plain.
+
+mod budget;
+mod changes;
+mod collections;
+
+use bytes::Bytes;
+use net::map::SlotRange;
+use net::resp::Value;
+
+use super::ReadError;
+use super::command::{Body, RecordError, StoredKey, StoredKeyBuf};
+use super::directive::Space;
+use super::read::{LazyValue, visible};
+use super::redis::{self, Collections, Entry, Keyspace};
+use super::removals::History;
+use crate::cluster::level::{self, Level};
+use crate::host::command_memory::Lease;
+use crate::store::KeyVisitor;
+use crate::store::young::Key;
+
+use budget::Budget;
+pub(crate) use budget::Halt;
+use changes::Change;
+pub(crate) use changes::Changes;
+pub(super) use changes::visit_over;
+
+/// The stored state below the changes of a program.
+pub trait Source {
+    /// Reason why the state cannot be read.
+    type Error: From<ReadError>;
+
+    /// False if the state may change between two reads. A missing row is then no proof of damage.
+    const IS_STABLE: bool = true;
+
+    /// Returns the record under a stored key.
+    fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Self::Error>;
+
+    /// Returns the value in the record of [`Self::get`], if the source has it in this form.
+    fn decoded(&mut self, _key: &[u8]) -> Option<LazyValue> {
+        None
+    }
+
+    /// See [`StorageEngine::visit_keys`](crate::store::StorageEngine::visit_keys).
+    fn visit(&mut self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), Self::Error>;
+
+    /// True if a stored value with this expiry, which is not 0, is no longer visible.
+    fn has_expired(&mut self, expiry_ms: u64, now_ms: u64) -> Result<bool, Self::Error> {
+        Ok(expiry_ms <= now_ms)
+    }
+
+    /// Called before a compressed value is expanded to this size.
+    fn expands(&mut self, _bytes: usize) -> Result<(), Self::Error> {
+        Ok(())
+    }
+
+    /// Called before the program needs so much memory that its thread may have to wait for it.
+    fn may_wait(&mut self) -> Result<(), Self::Error> {
+        Ok(())
+    }
+
+    /// See [`StorageEngine::prefetch`](crate::store::StorageEngine::prefetch).
+    fn prefetch(&mut self, _keys: &mut dyn Iterator<Item = Vec<u8>>) {}
+}
+
+/// The conditions under which a program runs.
+#[derive(Clone, Copy, Debug)]
+pub struct Terms {
+    pub space: Space,
+    /// A command that uses a key of another owner slot is halted.
+    pub slots: Option<SlotRange>,
+    /// The version of written values, and the source of body ids and entropy.
+    pub index: u64,
+    pub now_ms: u64,
+    pub ahead_ms: i64,
+    pub level: Level,
+    pub value_bytes_max: usize,
+}
+
+/// The keys as one program sees them. Dropping it discards the program's changes.
+pub struct Keys<S: Source> {
+    pub source: S,
+    pub(super) terms: Terms,
+    pub(super) budget: Budget,
+    /// The slots that the state machine has recorded, and whether the program used a key outside of them.
+    pub(super) recorded_slots: Option<SlotRange>,
+    pub(super) went_outside: bool,
+    /// True to note the versions of deleted values.
+    pub(super) records_removals: bool,
+    /// The program's compressed arguments, in the order of their addresses.
+    pub(super) compressed_args: Vec<Bytes>,
+    changes: Changes,
+    lease: Lease,
+    /// The last stored value that was looked up, expired or not. Consecutive commands often use the same key.
+    last: Option<(Key, Option<LazyValue>)>,
+    /// The last compressed value that a command got.
+    expanded: Option<Body>,
+    /// Number of bodies created, and of random numbers drawn.
+    bodies: u32,
+    draws: u64,
+}
+
+impl<S: Source> Keys<S> {
+    /// Returns a keyspace with the budgets of one program.
+    pub fn new(source: S, terms: Terms) -> Keys<S> {
+        Keys {
+            source,
+            terms,
+            budget: Budget::new(&terms),
+            recorded_slots: None,
+            went_outside: false,
+            records_removals: false,
+            compressed_args: Vec::new(),
+            changes: Changes::default(),
+            lease: Lease::new(),
+            last: None,
+            expanded: None,
+            bodies: 0,
+            draws: 0,
+        }
+    }
+
+    /// Runs one command. If it exceeds a limit, it changes nothing and its reply is an error.
+    pub fn run(&mut self, namespace: u8, args: &[Bytes]) -> Result<Value, S::Error> {
+        self.try_run(namespace, args).or_else(|halt| self.reply_to(halt))
+    }
+
+    /// Like [`Self::run`], but returns why a command was halted.
+    pub(crate) fn try_run(&mut self, namespace: u8, args: &[Bytes]) -> Result<Value, Halt<S::Error>> {
+        self.changes.begin_command();
+        self.budget.begin_command()?;
+        self.count_memory()?;
+        redis::execute(self, namespace, args).inspect_err(|_| self.undo_command())
+    }
+
+    /// Returns the reply of a halted command.
+    pub fn reply_to(&self, halt: Halt<S::Error>) -> Result<Value, S::Error> {
+        self.budget.reply_to(halt)
+    }
+
+    /// Undoes the last command.
+    pub(crate) fn undo_command(&mut self) {
+        self.changes.undo_command();
+        self.budget.undo_command();
+    }
+
+    /// Undoes all commands.
+    pub(super) fn undo_all(&mut self) {
+        self.changes = Changes::default();
+    }
+
+    /// Counts the replies so far, which the last command would extend to this length.
+    pub(super) fn hold_replies(&mut self, bytes: usize) -> Result<(), Halt<S::Error>> {
+        self.budget.check_replies(bytes)?;
+        let before = std::mem::replace(&mut self.budget.reply_bytes, bytes);
+        self.count_memory().inspect_err(|_| self.budget.reply_bytes = before)
+    }
+
+    /// Checks the program's memory against its limits, and adjusts the lease.
+    #[inline]
+    fn count_memory(&mut self) -> Result<(), Halt<S::Error>> {
+        self.count_memory_with(0)
+    }
+
+    /// Like [`Self::count_memory`], while a value is in memory that the command does not get.
+    #[inline]
+    fn count_memory_with(&mut self, value_bytes: usize) -> Result<(), Halt<S::Error>> {
+        let bytes =
+            self.budget.memory(self.changes.memory_bytes(), self.changes.replaced_bytes + value_bytes)?;
+        #[cfg(test)]
+        tests::note_counted(bytes);
+        if !self.lease.suits(bytes) {
+            self.source.may_wait().map_err(Halt::Failed)?;
+            self.lease.resize(bytes);
+        }
+        Ok(())
+    }
+
+    /// True if the last command has changed something, or published a message.
+    pub fn has_written(&self) -> bool {
+        self.changes.has_written()
+    }
+
+    /// True if a watched key still has its version, or its mark. Also true if this check exceeds the work budget: then
+    /// every command returns an error.
+    pub fn is_as_watched(&mut self, key: &[u8], version: u64) -> Result<bool, S::Error> {
+        let slot = StoredKey::parse(key).map_err(ReadError::from)?.owner_slot();
+        if self.budget.is_worked_out() {
+            return Ok(true);
+        }
+        self.note_slot(slot);
+        let (found, bytes) = self.find_version(key)?;
+        if !self.budget.look_up(bytes) {
+            return Ok(true);
+        }
+        Ok(match found {
+            None if self.terms.level >= level::REMOVALS && History::is_mark(version) => {
+                self.history(key)?.is_unchanged_since(version)
+            }
+            found => found.unwrap_or(0) == version,
+        })
+    }
+
+    /// Ends the program.
+    pub fn finish(self) -> (S, Changes) {
+        (self.source, self.changes)
+    }
+
+    fn note_slot(&mut self, slot: u16) {
+        self.went_outside |= self.recorded_slots.is_some_and(|slots| !slots.contains(slot));
+    }
+
+    fn check_slot(&mut self, slot: u16) -> Result<(), Halt<S::Error>> {
+        if self.terms.slots.is_some_and(|slots| !slots.contains(slot)) {
+            return Err(Halt::Outside);
+        }
+        self.note_slot(slot);
+        Ok(())
+    }
+
+    /// Returns the stored form of a key that a command uses.
+    fn stored_key(&mut self, namespace: u8, key: &[u8]) -> Result<StoredKeyBuf, Halt<S::Error>> {
+        let stored = StoredKeyBuf::in_space(self.terms.space, namespace, key);
+        self.check_slot(stored.owner_slot())?;
+        Ok(stored)
+    }
+
+    /// Makes `last` that of this key. Returns true if that took a read.
+    fn load(&mut self, key: &[u8]) -> Result<bool, S::Error> {
+        if self.last.as_ref().is_some_and(|(last, _)| last[..] == *key) {
+            return Ok(false);
+        }
+        let mut found = self.source.decoded(key);
+        if found.is_none()
+            && let Some(record) = self.source.get(key)?
+        {
+            found = visible(record, 0).map_err(ReadError::from)?;
+        }
+        self.last = Some((Key::from_slice(key), found));
+        Ok(true)
+    }
+
+    /// Returns the visible value of a stored key before the program, and the number of bytes read to get it.
+    fn find_stored(&mut self, key: &[u8]) -> Result<(Option<&mut LazyValue>, usize), S::Error> {
+        let was_read = self.load(key)?;
+        let Some((_, Some(value))) = &mut self.last else { return Ok((None, 0)) };
+        if value.expiry_ms != 0 && self.source.has_expired(value.expiry_ms, self.terms.now_ms)? {
+            return Ok((None, 0));
+        }
+        let bytes = if was_read { value.body.original_bytes() } else { 0 };
+        Ok((Some(value), bytes))
+    }
+
+    /// Like [`Self::find_stored`], with the program's changes.
+    fn find(&mut self, key: &[u8]) -> Result<(Option<&mut LazyValue>, usize), S::Error> {
+        if !self.changes.keys.contains_key(key) {
+            return self.find_stored(key);
+        }
+        let now_ms = self.terms.now_ms;
+        let value = self.changes.keys.get_mut(key).and_then(|change| change.value.as_mut());
+        Ok((value.filter(|value| value.expiry_ms == 0 || now_ms < value.expiry_ms), 0))
+    }
+
+    fn find_version(&mut self, key: &[u8]) -> Result<(Option<u64>, usize), S::Error> {
+        self.find(key).map(|(found, bytes)| (found.map(|value| value.version), bytes))
+    }
+
+    /// Returns the history of a stored key before the program.
+    fn history(&mut self, key: &[u8]) -> Result<History, S::Error> {
+        History::read(key, |key| self.source.get(key))
+    }
+
+    /// Returns the form in which to store bytes. Addresses decide, not contents: a client's plain value may look like a
+    /// compressed one. Both kinds of bytes are alive here, so no others can have their address.
+    fn body_of(&self, data: Bytes) -> Result<Body, RecordError> {
+        let argument = self.compressed_args.binary_search_by_key(&data.as_ptr(), |arg| arg.as_ptr());
+        if argument.is_ok_and(|found| self.compressed_args[found].len() == data.len()) {
+            return Body::compressed(data);
+        }
+        Ok(match &self.expanded {
+            Some(body @ Body::Compressed { original: Some(got), .. })
+                if std::ptr::eq(&got[..], &data[..]) =>
+            {
+                body.clone()
+            }
+            _ => Body::Plain(data),
+        })
+    }
+
+    /// Stores or deletes a value. If the old one is at hand and had another body, that body may be garbage now.
+    fn change(&mut self, key: &[u8], value: Option<LazyValue>, removed: Option<u64>) {
+        let (old, removed) = match (self.changes.keys.get(key), &self.last) {
+            (Some(old), _) => (old.value.as_ref(), removed.or(old.removed)),
+            (None, Some((last, old))) if last[..] == *key => (old.as_ref(), removed),
+            (None, _) => (None, removed),
+        };
+        if let Some(old) = old.and_then(LazyValue::body_id)
+            && Some(old) != value.as_ref().and_then(LazyValue::body_id)
+        {
+            self.changes.garbage.push(old);
+        }
+        self.changes.set_key(key, Change { value, removed });
+    }
+}
+
+fn damaged<E: From<ReadError>>(error: RecordError) -> Halt<E> {
+    Halt::Failed(ReadError::from(error).into())
+}
+
+impl<S: Source> Keyspace for Keys<S> {
+    type Error = Halt<S::Error>;
+
+    fn get(&mut self, namespace: u8, key: &[u8]) -> Result<Option<Entry>, Self::Error> {
+        let key = self.stored_key(namespace, key)?;
+        let (mut value, bytes) = self.find(key.as_bytes()).map_err(Halt::Failed)?;
+        if let Some(body) = value.as_ref().map(|it| &it.body).filter(|body| body.needs_expanding()) {
+            let original_bytes = body.original_bytes();
+            self.source.expands(original_bytes).map_err(Halt::Failed)?;
+            value = self.find(key.as_bytes()).map_err(Halt::Failed)?.0;
+        }
+        let found = value.as_mut().map(|value| value.entry()).transpose().map_err(damaged)?;
+        self.expanded = value.map(|it| &it.body).filter(|body| !matches!(body, Body::Plain(_))).cloned();
+        if !self.budget.look_up(bytes) {
+            return Err(Halt::WorksTooMuch);
+        }
+        if let Some(entry) = &found {
+            self.budget.read(entry.kind() != redis::Kind::String, entry.data.len())?;
+        }
+        Ok(found)
+    }
+
+    fn exists(&mut self, namespace: u8, key: &[u8]) -> Result<bool, Self::Error> {
+        let key = self.stored_key(namespace, key)?;
+        let (found, bytes) = self.find_version(key.as_bytes()).map_err(Halt::Failed)?;
+        // Below level 7, the command continues beyond the budget.
+        if !self.budget.look_up(bytes) && self.budget.is_enforced() {
+            return Err(Halt::WorksTooMuch);
+        }
+        self.count_memory_with(bytes).map(|()| found.is_some())
+    }
+
+    fn prefetch(&mut self, namespace: u8, keys: &[Bytes]) {
+        let space = self.terms.space;
+        let stored = |key: &Bytes| StoredKeyBuf::in_space(space, namespace, key).as_bytes().to_vec();
+        self.source.prefetch(&mut keys.iter().map(stored));
+    }
+
+    fn put(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Self::Error> {
+        let stored = self.stored_key(namespace, key)?;
+        let is_string = value.kind() == redis::Kind::String;
+        let Entry { data, flags, expiry_ms, .. } = value;
+        let body = if is_string { self.body_of(data).map_err(damaged)? } else { Body::Plain(data) };
+        let bytes = key.len() + body.original_bytes();
+        if !is_string && !self.changes.keys.contains_key(stored.as_bytes()) {
+            // Commands such as SUNIONSTORE replace a collection without reading it.
+            self.load(stored.as_bytes()).map_err(Halt::Failed)?;
+        }
+        let value = LazyValue { body, flags, expiry_ms, version: self.terms.index };
+        self.change(stored.as_bytes(), Some(value), None);
+        match is_string {
+            true => self.budget.write_string(bytes)?,
+            false => self.budget.write_collection(bytes, self.changes.collection_bytes)?,
+        }
+        self.count_memory()
+    }
+
+    fn delete(&mut self, namespace: u8, key: &[u8]) -> Result<(), Self::Error> {
+        let stored = self.stored_key(namespace, key)?;
+        self.budget.write_string(key.len())?;
+        let mut removed = None;
+        if self.records_removals {
+            // A command deletes a key without a visible value if it writes a value that has already expired.
+            let version = self.find_version(stored.as_bytes()).map_err(Halt::Failed)?.0;
+            removed = Some(version.unwrap_or(self.terms.index));
+        }
+        self.change(stored.as_bytes(), None, removed);
+        self.count_memory()
+    }
+
+    fn memory_bytes_max(&self) -> Option<usize> {
+        self.budget.memory_max()
+    }
+
+    fn reserve(&mut self, bytes: usize) -> Result<(), Self::Error> {
+        self.budget.command_bytes = bytes;
+        self.count_memory()
+    }
+
+    fn expect_reply(&mut self, bytes: usize) -> Result<(), Self::Error> {
+        self.budget.check_replies(self.budget.reply_bytes + bytes)
+    }
+
+    fn exceeds(&mut self, error: &str) -> Result<(), Self::Error> {
+        if self.budget.is_enforced() { Err(Halt::Exceeds(error.to_owned())) } else { Ok(()) }
+    }
+
+    fn absence(&mut self, namespace: u8, key: &[u8]) -> Result<u64, Self::Error> {
+        let key = self.stored_key(namespace, key)?;
+        self.history(key.as_bytes()).map(History::mark).map_err(Halt::Failed)
+    }
+
+    fn work(&mut self, bytes: usize) -> Result<(), Self::Error> {
+        if self.budget.work(bytes) { Ok(()) } else { Err(Halt::WorksTooMuch) }
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.terms.now_ms
+    }
+
+    fn ahead_ms(&self) -> i64 {
+        self.terms.ahead_ms
+    }
+
+    fn level(&self) -> Level {
+        self.terms.level
+    }
+
+    fn value_bytes_max(&self) -> usize {
+        self.terms.value_bytes_max
+    }
+
+    fn collections(&mut self) -> Option<&mut dyn Collections<Error = Self::Error>> {
+        Some(self)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,341 @@
+//! Programs: Redis commands that the state machine executes on top of the current batch.
+//!
+//! Invariants:
+//! - The changes and replies of a program are a function of the log: of the program's bytes, the state before
+//!   it, the machine's clock, and the limits that the leader stamped.
+//! - If a watched key has changed, or a split has given a key away, the program has no effect, and its session does not
+//!   remember it.
+//! - A program is bounded: see `keys::budget`. From level 6 on, a command whose reply does not fit is undone, so that no
+//!   popped element is lost. From level 7 on, a transaction that meets a limit has no effect at all.
+
+mod limits;
+mod replies;
+
+use std::iter::Peekable;
+
+use bumpalo::Bump;
+use bytes::Bytes;
+use net::protocol::ProgramCommand;
+use net::resp::Value;
+use raft::mutation::AddedMutation;
+
+use super::command::{Program, Session};
+use super::directive::{self, Space};
+use super::keys::{Changes, Halt, Keys, Source, Terms};
+use super::overlay::Overlay;
+use super::read::LazyValue;
+use super::redis::Kind;
+use super::session::Admission;
+use super::{Machine, MachineEntry, Outcome, ReadError};
+use crate::cluster::level;
+use crate::host::command_memory::REPLIES_PART;
+use crate::store::{KeyVisitor, REDIS_TYPES_KEY, StorageEngine, StoreError, Write};
+use crate::width::usize_of;
+
+pub use limits::StampedLimits;
+pub use replies::Replies;
+use replies::payload_bytes;
+
+/// The first command of a program that is a part of a pipeline.
+pub const BATCH: &str = "RINGKV.BATCH";
+/// Limit on the bytes of a program's replies below level 7, as a multiple of the value size limit.
+const EARLIER_REPLIES_MAX: usize = 2;
+/// Room that the reply of one command of a batch needs in addition to one value.
+const BATCH_MARGIN_BYTES: usize = 512;
+
+/// The time at which a script ran, the offset of the wall clock then, and its replies.
+type Script = (u64, i64, Bytes);
+
+/// Returns the directive for the writes of a script.
+pub fn scripted((time_ms, ahead_ms, replies): Script) -> ProgramCommand {
+    directive::new(
+        directive::SCRIPTED,
+        [[time_ms.to_le_bytes(), ahead_ms.to_le_bytes()].concat().into(), replies],
+    )
+}
+
+impl Machine {
+    /// Executes a program, unless its session has seen it before.
+    pub(super) fn apply_program<'a>(
+        &mut self,
+        overlay: &mut Overlay<'a>,
+        arena: &'a Bump,
+        entry: &MachineEntry,
+        program: &Program<'_>,
+        mut session: Option<Session>,
+    ) -> Result<Outcome, ReadError> {
+        if let Some(call) = &mut self.before_program {
+            call();
+        }
+        if program.level >= level::REDIS_TYPES && !self.has_redis_types {
+            self.has_redis_types = true;
+            overlay.push(Write::Put { key: &REDIS_TYPES_KEY, value: &[] });
+        }
+        if let Some(stamp) = session {
+            // After a split, only one half may execute a program, even if it has no keys.
+            if self.slots().zip(program.route).is_some_and(|(slots, route)| !slots.contains(route.slot)) {
+                return Ok(Outcome::WrongShard);
+            }
+            match self.sessions.admit(entry.index, stamp) {
+                Admission::Fresh => {}
+                Admission::Expired => return Ok(Outcome::SessionExpired),
+                Admission::Duplicate(_) if AddedMutation::RetryPopsTwice.is_active() => session = None,
+                Admission::Duplicate(Outcome::RepliesDropped) if entry.want_outcome => {
+                    return Ok(self.sessions.recall_replies(self.engine.as_ref(), stamp)?);
+                }
+                Admission::Duplicate(remembered) => return Ok(remembered),
+            }
+        }
+        let (outcome, changes) = self.run_program(overlay, entry, program)?;
+        if let Outcome::Executed(Some(replies)) = &outcome {
+            self.add_changes(overlay, arena, entry.index, changes)?;
+            if let Some(stamp) = session {
+                // Long replies must not displace each other before their clients can ask again.
+                let has_long = program.level >= level::REDIS_LIMITS;
+                let room = if has_long { 2 * (program.memory_bytes_max / REPLIES_PART) } else { 0 };
+                self.sessions.remember_replies(stamp, replies, room);
+            }
+        }
+        Ok(outcome)
+    }
+
+    /// Runs a program. Its changes count only if the outcome has replies.
+    fn run_program(
+        &self,
+        overlay: &mut Overlay<'_>,
+        entry: &MachineEntry,
+        program: &Program<'_>,
+    ) -> Result<(Outcome, Changes), ReadError> {
+        let mut commands = program.commands_in(&entry.payload).peekable();
+        let (space, script) = directives_of(program, &mut commands);
+        let terms = self.terms(entry, program, space);
+        let mut keys = Keys::new(Batch { engine: self.engine.as_ref(), overlay }, terms);
+        keys.budget.limit_memory(program.memory_bytes_max);
+        keys.recorded_slots = self.slots();
+        keys.records_removals = self.removals.is_recording();
+        keys.compressed_args =
+            program.compressed_args().iter().map(|arg| entry.payload.slice_ref(arg)).collect();
+        if script.is_some() {
+            keys.budget.allow_all();
+        } else if !program.has_work_bound {
+            keys.budget.allow_any_work();
+        }
+        let mut is_as_watched = true;
+        for watched in program.watched() {
+            is_as_watched = is_as_watched && keys.is_as_watched(watched.key.as_bytes(), watched.version)?;
+        }
+        if let Some((time_ms, ahead_ms, _)) = script {
+            (keys.terms.now_ms, keys.terms.ahead_ms) = (time_ms, ahead_ms);
+            // A value that has expired since the script ran is visible again now. The script has missed it if an earlier
+            // script deleted it in the overlay, and then failed.
+            for watched in program.watched().filter(|watched| watched.version == 0) {
+                is_as_watched = is_as_watched && keys.is_as_watched(watched.key.as_bytes(), 0)?;
+            }
+        }
+        let replies = match script {
+            _ if !is_as_watched || keys.went_outside => None,
+            Some((_, _, replies)) => {
+                run_script(&mut keys, commands)?;
+                // The session must not keep the whole entry alive.
+                Some(Bytes::copy_from_slice(&replies))
+            }
+            None if program.level >= level::REDIS_LIMITS => Some(run_commands(&mut keys, commands)?),
+            None => Some(run_earlier_commands(&mut keys, commands, entry.want_outcome)?),
+        };
+        let outcome = if keys.went_outside { Outcome::WrongShard } else { Outcome::Executed(replies) };
+        Ok((outcome, keys.finish().1))
+    }
+
+    pub(super) fn terms(&self, entry: &MachineEntry, program: &Program<'_>, space: Space) -> Terms {
+        Terms {
+            space,
+            slots: program.route.map(|route| route.slots),
+            index: entry.index,
+            now_ms: self.clock.ms,
+            ahead_ms: self.clock.ahead_ms,
+            level: program.level,
+            value_bytes_max: usize_of(program.value_bytes_max),
+        }
+    }
+
+    /// Adds a program's changes to the batch.
+    fn add_changes<'a>(
+        &mut self,
+        overlay: &mut Overlay<'a>,
+        arena: &'a Bump,
+        index: u64,
+        changes: Changes,
+    ) -> Result<(), StoreError> {
+        let Changes { keys, rows, messages, mut garbage, .. } = changes;
+        overlay.begin_command();
+        for (key, version) in keys.iter().filter_map(|(key, change)| Some((key, change.removed?))) {
+            self.removals.note(self.engine.as_ref(), overlay, arena, key, version)?;
+        }
+        if !garbage.is_empty() {
+            // RENAME gives a body another head.
+            let mut kept: Vec<_> = keys.values().filter_map(|it| it.value.as_ref()?.body_id()).collect();
+            kept.sort_unstable();
+            garbage.retain(|body| {
+                kept.binary_search(body).is_err() || AddedMutation::CollectUnchecked.is_active()
+            });
+            self.report.garbage.append(&mut garbage);
+        }
+        for (key, change) in keys {
+            let Some(value) = change.value else {
+                overlay.push(Write::Delete { key: arena.alloc_slice_copy(&key) });
+                continue;
+            };
+            self.expiries.note(&key, value.expiry_ms, self.clock.ms);
+            if value.kind() != Kind::String {
+                overlay.hold_head(key, value);
+                continue;
+            }
+            let (header, data) = value.body.record(value.flags, value.expiry_ms, index);
+            let mut record = bumpalo::collections::Vec::with_capacity_in(header.len() + data.len(), arena);
+            record.extend_from_slice_copy(&header);
+            record.extend_from_slice_copy(data);
+            overlay.push(Write::Put { key: arena.alloc_slice_copy(&key), value: record.into_bump_slice() });
+        }
+        rows.into_iter().for_each(|(key, record)| overlay.hold(key, record));
+        self.report.messages.extend(messages.into_iter().map(|message| (index, message)));
+        Ok(())
+    }
+}
+
+/// Takes the directives from the start of a program's commands. Returns its space and its script.
+pub(super) fn directives_of(
+    program: &Program<'_>,
+    commands: &mut Peekable<impl Iterator<Item = (u8, Vec<Bytes>)>>,
+) -> (Space, Option<Script>) {
+    let (mut space, mut script) = (Space::Sharded, None);
+    let leads = |(_, args): &(u8, Vec<Bytes>)| {
+        program.level >= level::REDIS_TYPES && directive::is_directive(&args[0])
+    };
+    while let Some((_, args)) = commands.next_if(leads) {
+        space = Space::named(&args[0]).unwrap_or(space);
+        if let [name, times, replies] = &args[..]
+            && name == directive::SCRIPTED
+        {
+            let times = times.as_chunks().0;
+            let ahead_ms = times.get(1).copied().map_or(0, i64::from_le_bytes);
+            script = times.first().map(|time_ms| (u64::from_le_bytes(*time_ms), ahead_ms, replies.clone()));
+        }
+    }
+    (space, script)
+}
+
+/// Runs the commands of a program, and returns their replies.
+///
+/// A program that begins with `RINGKV.BATCH` is a part of a pipeline, not a transaction. It ends early if the reply of its next
+/// command may not fit or a budget is used up, and its sender passes the rest again. At least one command after the mark is
+/// executed.
+fn run_commands(
+    keys: &mut Keys<Batch<'_, '_>>,
+    commands: impl Iterator<Item = (u8, Vec<Bytes>)>,
+) -> Result<Bytes, ReadError> {
+    let (mut commands, mut replies, mut is_batch) =
+        (commands.enumerate().peekable(), Replies::default(), false);
+    while let Some((position, (namespace, args))) = commands.next() {
+        is_batch |= position == 0 && args[0] == BATCH;
+        let may_end = is_batch && position > 1;
+        if may_end && replies.bytes() + BATCH_MARGIN_BYTES > keys.terms.value_bytes_max {
+            break;
+        }
+        let Err(halt) = replies.run(keys, namespace, &args) else { continue };
+        let error = keys.reply_to(halt)?;
+        if may_end {
+            break;
+        }
+        if !is_batch && (position > 0 || commands.peek().is_some()) {
+            keys.undo_all();
+            return Ok(Replies::of_discarded(&args[0], &error, position + 1 + commands.count()));
+        }
+        replies.push(&error);
+    }
+    Ok(replies.finish())
+}
+
+/// Like [`run_commands`], below level 7: a limit fails only its command. Below level 6, the replies are empty unless they
+/// are `wanted`.
+fn run_earlier_commands(
+    keys: &mut Keys<Batch<'_, '_>>,
+    commands: impl Iterator<Item = (u8, Vec<Bytes>)>,
+    wanted: bool,
+) -> Result<Bytes, ReadError> {
+    let Terms { level, value_bytes_max, .. } = keys.terms;
+    let (mut replies, undoes) = (Replies::default(), level >= level::REDIS_TYPES);
+    let bytes_max = value_bytes_max.saturating_mul(EARLIER_REPLIES_MAX);
+    let (mut is_batch, mut reply_bytes) = (false, 0_usize);
+    for (position, (namespace, args)) in commands.enumerate() {
+        is_batch |= position == 0 && level >= level::BATCHES && args[0] == BATCH;
+        let may_end = is_batch && position > 1;
+        if may_end && reply_bytes + BATCH_MARGIN_BYTES > value_bytes_max {
+            break;
+        }
+        let reply = match keys.try_run(namespace, &args) {
+            Ok(reply) => reply,
+            Err(Halt::WritesTooMuch | Halt::WorksTooMuch) if may_end && undoes => break,
+            Err(halt) => keys.reply_to(halt)?,
+        };
+        let fits = replies.bytes().saturating_add(payload_bytes(&reply)) <= bytes_max;
+        if undoes && !fits {
+            keys.undo_command();
+            if may_end {
+                break;
+            }
+        }
+        // Replicas that keep no replies must end at the same command.
+        if is_batch {
+            reply_bytes = reply_bytes.saturating_add(payload_bytes(&reply));
+        }
+        if (wanted || undoes) && fits {
+            replies.add(keys, &reply).or_else(|halt| keys.reply_to(halt).map(drop))?;
+        } else if wanted || undoes {
+            replies
+                .push(&Value::Error(format!("ERR the replies are longer than {bytes_max} bytes in total")));
+        }
+    }
+    Ok(replies.finish())
+}
+
+/// Runs the writes of a script. Its replies are fixed, so it takes effect completely or not at all.
+fn run_script(
+    keys: &mut Keys<Batch<'_, '_>>,
+    commands: impl Iterator<Item = (u8, Vec<Bytes>)>,
+) -> Result<(), ReadError> {
+    for (namespace, args) in commands {
+        match keys.try_run(namespace, &args) {
+            Ok(_) => {}
+            Err(Halt::Failed(error)) => return Err(error),
+            // Without budgets, only a key that has left the shard since the script ran halts a command.
+            Err(_) => keys.went_outside = true,
+        }
+    }
+    Ok(())
+}
+
+/// The state as of one point in the current batch.
+struct Batch<'b, 'a> {
+    engine: &'b dyn StorageEngine,
+    overlay: &'b mut Overlay<'a>,
+}
+
+impl Source for Batch<'_, '_> {
+    type Error = ReadError;
+
+    fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+        Ok(self.overlay.get(self.engine, key)?)
+    }
+
+    fn decoded(&mut self, key: &[u8]) -> Option<LazyValue> {
+        self.overlay.find_head(key)
+    }
+
+    fn visit(&mut self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), ReadError> {
+        Ok(self.overlay.visit(self.engine, start, end, visit)?)
+    }
+
+    fn prefetch(&mut self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
+        self.engine.prefetch(keys);
+    }
+}

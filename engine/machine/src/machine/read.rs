@@ -1,0 +1,250 @@
+//! Reads of user values, by the executor (from memory only) and by the reader threads (from memory and disk).
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use net::map::SlotRange;
+use thiserror::Error;
+
+use super::command::{
+    Body, KeyError, RECORD_HEADER_BYTES, Record, RecordError, STORED_KEY_PREFIX_BYTES, StoredKey,
+    StoredKeyBuf, slot_range_end, slot_range_start,
+};
+use super::redis::{self, BodyId, Entry, Kind};
+use crate::store::{Lookup, ReadTier, ScanPage, StorageEngine, StoreError};
+
+/// A user's value, as returned by a read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredValue {
+    /// The value. It may pin memory of the engine's cache until it is dropped.
+    pub data: Bytes,
+    /// The lower four bits of the client's flags, and the type: see [`Kind::of_flags`]. The `data` of other types than
+    /// strings are internal.
+    pub flags: u8,
+    /// Expiry time in milliseconds since the Unix epoch; 0 for never.
+    pub expiry_ms: u64,
+    /// Index of the entry that wrote the value.
+    pub version: u64,
+}
+
+impl StoredValue {
+    #[doc(hidden)] // Internal.
+    pub fn kind(&self) -> Kind {
+        Kind::of_flags(self.flags)
+    }
+}
+
+impl From<StoredValue> for Entry {
+    fn from(value: StoredValue) -> Self {
+        let StoredValue { data, flags, expiry_ms, version } = value;
+        Self { data, flags, expiry_ms, version }
+    }
+}
+
+/// A visible value that may still be compressed.
+#[derive(Clone, Debug)]
+pub struct LazyValue {
+    pub body: Body,
+    pub flags: u8,
+    pub expiry_ms: u64,
+    pub version: u64,
+}
+
+impl LazyValue {
+    pub(crate) fn kind(&self) -> Kind {
+        Kind::of_flags(self.flags)
+    }
+
+    /// Returns the body of a collection that has one.
+    pub(super) fn body_id(&self) -> Option<BodyId> {
+        match &self.body {
+            Body::Plain(data) if self.kind() != Kind::String => redis::head::body_in(data),
+            _ => None,
+        }
+    }
+
+    /// Returns the header of the stored form.
+    pub(super) fn header(&self) -> [u8; RECORD_HEADER_BYTES] {
+        self.body.record(self.flags, self.expiry_ms, self.version).0
+    }
+
+    /// Returns the stored form.
+    pub(super) fn record(&self) -> Bytes {
+        let (header, data) = self.body.record(self.flags, self.expiry_ms, self.version);
+        [&header[..], data].concat().into()
+    }
+
+    pub fn expand(self) -> Result<StoredValue, RecordError> {
+        let LazyValue { body, flags, expiry_ms, version } = self;
+        Ok(StoredValue { data: body.into_original()?, flags, expiry_ms, version })
+    }
+
+    /// Returns the value for a command, and keeps it expanded for the next one.
+    pub fn entry(&mut self) -> Result<Entry, RecordError> {
+        let LazyValue { flags, expiry_ms, version, .. } = *self;
+        Ok(Entry { data: self.body.original()?, flags, expiry_ms, version })
+    }
+}
+
+/// Result of a read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReadValue {
+    /// A visible value.
+    Found(StoredValue),
+    /// No value, or an expired one.
+    Missing,
+    /// The value is not in memory. Repeat the read with [`ReadTier::All`] on a thread that may block.
+    NotInMemory,
+}
+
+/// Reason why a read failed.
+#[derive(Debug, Error)]
+pub enum ReadError {
+    /// A stored record is damaged. Rebuild the replica from its peers by snapshot.
+    #[error("a damaged record: {0}")]
+    Record(#[from] RecordError),
+    /// A stored key is damaged. Rebuild the replica from its peers by snapshot.
+    #[error("a damaged key: {0}")]
+    Key(#[from] KeyError),
+    /// The engine failed; its error says what to do.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// Start or end of a scan: a position in the order (slot, key) of one namespace.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ScanPosition {
+    /// The hash slot.
+    pub slot: u16,
+    /// The user's key; empty for the start of the slot.
+    pub key: Bytes,
+}
+
+/// One visible item of a scan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScanItem {
+    /// The hash slot.
+    pub slot: u16,
+    /// The user's key.
+    pub key: Bytes,
+    /// The value.
+    pub value: StoredValue,
+}
+
+/// Result of a scan.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ScanValues {
+    /// The visible items, in the order (slot, key).
+    pub items: Vec<ScanItem>,
+    /// Start of the next page, if a limit ended the scan. There may be no visible items after it.
+    pub next: Option<ScanPosition>,
+}
+
+/// Reads the value of `key` that is visible at `now_ms` (milliseconds since the Unix epoch).
+pub fn read_value(
+    engine: &dyn StorageEngine,
+    namespace: u8,
+    slot: u16,
+    key: &[u8],
+    now_ms: u64,
+    tier: ReadTier,
+) -> Result<ReadValue, ReadError> {
+    let key = StoredKeyBuf::new(namespace, slot, key);
+    Ok(ReadValue::of(engine.get(key.as_bytes(), tier)?, now_ms)?)
+}
+
+impl ReadValue {
+    /// Returns what is visible at `now_ms` in the result of a lookup.
+    #[doc(hidden)] // Internal.
+    pub fn of(lookup: Lookup, now_ms: u64) -> Result<ReadValue, RecordError> {
+        Ok(match lookup {
+            Lookup::Found(record) => match visible(record, now_ms)? {
+                Some(value) => ReadValue::Found(value.expand()?),
+                None => ReadValue::Missing,
+            },
+            Lookup::Missing => ReadValue::Missing,
+            Lookup::NotInMemory => ReadValue::NotInMemory,
+        })
+    }
+}
+
+/// Reads the items of `namespace` from `start` (included) up to and including slot `last_slot`, in the order
+/// (slot, key), as visible at `now_ms`. Reads at most `limit` stored items and about `bytes_max` bytes.
+/// Expired items count toward both limits, so a page with few items may still have a `next`. May block.
+pub fn scan_values(
+    engine: &dyn StorageEngine,
+    namespace: u8,
+    start: &ScanPosition,
+    last_slot: u16,
+    now_ms: u64,
+    limit: usize,
+    bytes_max: usize,
+) -> Result<ScanValues, ReadError> {
+    let end = slot_range_end(namespace, last_slot);
+    let from = StoredKeyBuf::new(namespace, start.slot, &start.key);
+    ScanValues::of(engine.scan(from.as_bytes(), &end, limit, bytes_max)?, start, now_ms, bytes_max)
+}
+
+impl ScanValues {
+    /// Returns the items that are visible at `now_ms` in a page of stored items that begins at `start`. The engine
+    /// has counted values as they are stored, so the result ends earlier if their original size exceeds `bytes_max`.
+    #[doc(hidden)] // Internal.
+    pub fn of(
+        page: ScanPage,
+        start: &ScanPosition,
+        now_ms: u64,
+        bytes_max: usize,
+    ) -> Result<ScanValues, ReadError> {
+        let mut next = match (page.more, page.items.last()) {
+            (true, Some((key, _))) => Some(successor(StoredKey::parse(key)?)),
+            (true, None) => Some(start.clone()),
+            (false, _) => None,
+        };
+        let mut items = Vec::with_capacity(page.items.len());
+        let mut bytes = 0;
+        for (key, record) in page.items {
+            let (slot, key) = (StoredKey::parse(&key)?.slot(), key.slice(STORED_KEY_PREFIX_BYTES..));
+            if bytes > bytes_max {
+                next = Some(ScanPosition { slot, key });
+                break;
+            }
+            if let Some(value) = visible(record, now_ms)? {
+                bytes += value.body.original_bytes();
+                items.push(ScanItem { slot, key, value: value.expand()? });
+            }
+        }
+        Ok(ScanValues { items, next })
+    }
+}
+
+/// Counts the stored items of `namespace` in `slots`. Expired items
+/// count; concurrent writes may or may not. May block and read all keys.
+pub fn count_stored(engine: &dyn StorageEngine, namespace: u8, slots: SlotRange) -> Result<u64, StoreError> {
+    let mut count = 0;
+    let (start, end) = (slot_range_start(namespace, slots.first), slot_range_end(namespace, slots.last));
+    engine.visit_keys(&start, &end, &mut |_, _| {
+        count += 1;
+        ControlFlow::Continue(())
+    })?;
+    Ok(count)
+}
+
+/// Returns the first position after `key`: the key with a zero byte appended.
+fn successor(key: StoredKey<'_>) -> ScanPosition {
+    let mut next = Vec::with_capacity(key.user_key().len() + 1);
+    next.extend_from_slice(key.user_key());
+    next.push(0);
+    ScanPosition { slot: key.slot(), key: next.into() }
+}
+
+pub fn visible(stored: Bytes, now_ms: u64) -> Result<Option<LazyValue>, RecordError> {
+    let record = Record::parse(&stored)?;
+    if !record.is_visible(now_ms) {
+        return Ok(None);
+    }
+    let flags = if record.is_head() { record.flags() } else { record.flags() & 0x0F };
+    let (expiry_ms, version) = (record.expiry_ms(), record.version());
+    let data = stored.slice(RECORD_HEADER_BYTES..);
+    let body = if record.is_compressed() { Body::compressed(data)? } else { Body::Plain(data) };
+    Ok(Some(LazyValue { body, flags, expiry_ms, version }))
+}

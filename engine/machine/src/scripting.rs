@@ -1,0 +1,279 @@
+//! Runs Lua scripts on the state of a leader, and turns them into ordinary programs.
+//!
+//! Lua never enters the log: an endless script would stop all replicas, and a script may depend on its node. The leader
+//! runs a [`Task`] with a [`Runner`], and proposes for each script the keys that it read as watches, the commands that
+//! wrote, its time and its reply. `core::scripts` decides when. This module has no thread and reads no clock.
+//!
+//! ```text
+//!   request    the form of a program with scripts
+//!   runner     runs the programs of a task, one after the other
+//!   host       the commands of one program: permissions, limits, and what goes into the log
+//!   view       the stored state under the changes of earlier scripts; records what was read
+//!   permit     allows one script of a core to exceed the size of an entry
+//!   library    SCRIPT and FUNCTION, on the stored scripts and functions
+//!   texts      a bounded cache of source texts
+//! ```
+//!
+//! Invariants:
+//! - A task changes nothing but its overlay, its permit and the least next `TIME`, so it can be dropped or repeated at any
+//!   point.
+//! - Every key that a script read is watched. The rows of a collection are covered by its head. The set of keys (`KEYS`)
+//!   cannot be watched, so a script sees it only on an empty overlay, and relies on the latch of its slot.
+//! - The overlay may contain changes that never take effect. A script that read it gets its reply only from the log.
+
+mod host;
+pub mod library;
+mod permit;
+pub mod request;
+mod runner;
+pub mod texts;
+mod view;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use net::protocol::{Program, ProgramCommand, Watched};
+use net::resp::{self, Value, Version};
+use script::Stop;
+
+pub use permit::Permit;
+pub use request::has_scripts;
+pub use runner::{Receivers, Runner};
+pub use view::Overlay;
+
+use crate::cluster::level::{self, Level};
+use crate::host::command_memory;
+use crate::machine;
+use crate::machine::directive::{self, Space};
+use crate::store::StorageEngine;
+
+/// The bit of the versions that values have in an overlay, until the index of their entry is known.
+pub const PROVISIONAL: u64 = 1 << 61;
+
+/// Programs of one shard that a script thread is to run.
+pub struct Task {
+    #[doc(hidden)] // Internal.
+    pub shard: u32,
+    #[doc(hidden)] // Internal.
+    pub engine: Arc<dyn StorageEngine>,
+    /// The programs, and whether each may write.
+    #[doc(hidden)] // Internal.
+    pub programs: Vec<(Arc<Program>, bool)>,
+    /// The version of what the first program writes; the next ones count on. It also identifies the task.
+    #[doc(hidden)] // Internal.
+    pub first_version: u64,
+    #[doc(hidden)] // Internal.
+    pub overlay: Overlay,
+    #[doc(hidden)] // Internal.
+    pub conditions: Conditions,
+    #[doc(hidden)] // Internal.
+    pub control: Arc<Control>,
+    /// The least shard's time that `TIME` may use next. All tasks of one leadership share it.
+    #[doc(hidden)] // Internal.
+    pub next_time_us: Arc<AtomicU64>,
+    #[doc(hidden)] // Internal.
+    pub permit: Permit,
+}
+
+impl Task {
+    /// Returns the time of day for `TIME`, `elapsed` after the task began. It rises with each call, because scripts use
+    /// it as a unique name.
+    fn time_us(&self, elapsed: Duration) -> u64 {
+        let Conditions { now_ms, rest_us, ahead_ms, .. } = self.conditions;
+        let passed_us = rest_us + u64::try_from(elapsed.as_micros()).unwrap_or(0);
+        self.next_time_us.fetch_max(now_ms.saturating_mul(1000).saturating_add(passed_us), Ordering::Relaxed);
+        let time_us = self.next_time_us.fetch_add(1, Ordering::Relaxed);
+        time_us.saturating_add_signed(ahead_ms.saturating_mul(-1000))
+    }
+}
+
+/// The times and limits of a task.
+#[derive(Clone, Copy, Debug)]
+pub struct Conditions {
+    /// The shard's time, and its lead over the wall clocks.
+    pub now_ms: u64,
+    pub ahead_ms: i64,
+    /// The microseconds by which the task begins after `now_ms`.
+    pub rest_us: u64,
+    /// The state machine's clock. An expiry after it is not in the log yet.
+    pub applied_ms: u64,
+    /// True if the time of the log stays at `now_ms` until the script is in it, so that no key expires.
+    pub is_time_stopped: bool,
+    pub level: Level,
+    pub key_bytes_max: usize,
+    pub value_bytes_max: usize,
+    pub entry_bytes_max: usize,
+}
+
+impl Conditions {
+    /// Returns the length of replies for which a node plans as for any answer.
+    fn usual_replies_bytes(&self) -> usize {
+        2 * self.value_bytes_max
+    }
+
+    /// Returns the limit on the replies of a program. Below level 7, other nodes may refuse a longer frame.
+    fn replies_bytes_max(&self) -> usize {
+        match self.level >= level::REDIS_LIMITS {
+            true => command_memory::limit() / command_memory::REPLIES_PART,
+            false => self.usual_replies_bytes(),
+        }
+    }
+
+    /// Returns the error for a program of this size, if it neither fits into an entry nor can be staged in parts.
+    fn check_entry(&self, bytes: usize) -> Result<(), Value> {
+        let fits = bytes <= self.entry_bytes_max || self.level >= level::REDIS_LIMITS;
+        if fits { Ok(()) } else { Err(too_large(self.entry_bytes_max)) }
+    }
+}
+
+/// What other threads can see and change of a running task.
+#[derive(Debug, Default)]
+pub struct Control {
+    /// The position of the program that runs now.
+    position: AtomicUsize,
+    is_slow: AtomicBool,
+    is_killed: AtomicBool,
+}
+
+impl Control {
+    /// Allows [`Self::kill_if_slow`]. A slow task starts no further program, so a kill hits the slow one.
+    pub fn note_slow(&self) {
+        self.is_slow.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the position of the program that runs now, if it is slow.
+    pub fn slow_position(&self) -> Option<usize> {
+        self.is_slow.load(Ordering::Relaxed).then(|| self.position.load(Ordering::Relaxed))
+    }
+
+    /// Stops the script that runs now, if it is slow. Returns true if it is.
+    pub fn kill_if_slow(&self) -> bool {
+        let is_slow = self.is_slow.load(Ordering::Relaxed);
+        self.is_killed.fetch_or(is_slow, Ordering::Relaxed);
+        is_slow
+    }
+
+    /// Stops the task as soon as it looks, and returns the position of its present program.
+    pub fn abandon(&self) -> usize {
+        self.is_killed.store(true, Ordering::Relaxed);
+        self.position.load(Ordering::Relaxed)
+    }
+}
+
+/// The result of a [`Task`].
+pub struct Done {
+    #[doc(hidden)] // Internal.
+    pub shard: u32,
+    #[doc(hidden)] // Internal.
+    pub first_version: u64,
+    /// The results of the first programs. The others have not run.
+    #[doc(hidden)] // Internal.
+    pub results: Vec<Ran>,
+    /// The overlay with their changes; `None` if it is lost.
+    #[doc(hidden)] // Internal.
+    pub overlay: Option<Overlay>,
+    #[doc(hidden)] // Internal.
+    pub permit: Permit,
+}
+
+impl Done {
+    /// Returns the result of a task that was given up while its program at `position` ran.
+    #[doc(hidden)] // Internal.
+    pub fn abandoned(shard: u32, first_version: u64, position: usize, error: Value) -> Done {
+        let results = std::iter::repeat_with(|| Ran::Again).take(position).chain([Ran::Stopped(error)]);
+        Done { shard, first_version, results: results.collect(), overlay: None, permit: Permit::default() }
+    }
+
+    /// Discards the effect of the last program if it has not noticed a kill, whose sender was told that it has none.
+    #[doc(hidden)] // Internal.
+    pub fn heed_kill(&mut self, control: &Control) {
+        // The runner takes the kill back when it has stopped a command of a pipeline.
+        if control.is_killed.load(Ordering::Relaxed)
+            && let Some(last) = self.results.last_mut().filter(|last| !matches!(last, Ran::Stopped(_)))
+        {
+            (*last, self.overlay) = (Ran::Stopped(Stop::Killed.reply()), None);
+        }
+    }
+}
+
+/// The result of one program.
+#[derive(Debug)]
+pub enum Ran {
+    Executed(Executed),
+    /// It has no effect, and each of its commands gets this error.
+    Stopped(Value),
+    /// It must run again on an empty overlay.
+    Again,
+    /// It must run again alone: a key that it has read expires too early, or it needs the permit, which is taken.
+    Alone,
+    /// The state could not be read. That is no damage if a key that it read has expired meanwhile.
+    Unreadable {
+        why: String,
+        valid_until_ms: u64,
+    },
+}
+
+/// What a program has done.
+#[derive(Debug)]
+pub struct Executed {
+    /// The keys that it read. Their versions may be [`PROVISIONAL`].
+    pub watched: Vec<Watched>,
+    /// The commands that wrote.
+    pub writes: Vec<ProgramCommand>,
+    /// True if a plain command, or the first write of a script, adds data. As in Redis, later writes of a script do not
+    /// count: it may delete a job, and store its result.
+    pub adds_data: bool,
+    pub time_ms: u64,
+    pub ahead_ms: i64,
+    /// `None` if a key has changed that the client watches.
+    pub replies: Option<Bytes>,
+    /// The shard's time until which what it read is certainly the applied state; 0 if only the log can tell.
+    pub valid_until_ms: u64,
+}
+
+impl Executed {
+    /// Returns the result of a program that has read and written nothing.
+    pub fn with_replies(replies: Bytes) -> Executed {
+        let (watched, writes) = (Vec::new(), Vec::new());
+        Executed {
+            watched,
+            writes,
+            adds_data: false,
+            time_ms: 0,
+            ahead_ms: 0,
+            replies: Some(replies),
+            valid_until_ms: u64::MAX,
+        }
+    }
+
+    /// Returns the result of a program without an effect, all of whose commands fail.
+    pub fn stopped(program: &Program, error: &Value) -> Executed {
+        let mut replies = BytesMut::new();
+        directive::split(program).1.iter().for_each(|_| resp::encode(error, Version::Resp3, &mut replies));
+        Executed::with_replies(replies.freeze())
+    }
+
+    /// Returns the program for the log, without a session.
+    pub fn into_entry(self, original: &Program) -> Program {
+        let scripted = machine::scripted((self.time_ms, self.ahead_ms, self.replies.unwrap_or_default()));
+        let commands = Space::of(original).directive().into_iter().chain([scripted]).chain(self.writes);
+        Program { slot: original.slot, watched: self.watched, commands: commands.collect() }
+    }
+
+    /// Returns an upper bound of the size of its entry.
+    pub fn entry_bytes(&self) -> usize {
+        let watched = self.watched.iter().map(|it| it.key.len() + host::PIECE_BYTES).sum::<usize>();
+        let writes = self.writes.iter().map(|it| host::logged_bytes(&it.args)).sum::<usize>();
+        host::ENTRY_HEAD_BYTES + watched + writes + self.replies.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+/// Returns the error for a script whose entry would exceed `bytes_max`, below feature level 7.
+pub fn too_large(bytes_max: usize) -> Value {
+    Value::error(format!(
+        "ERR the script had no effect: its writes, its reply and the names of its keys may have at most {bytes_max} \
+         bytes in total (limits.value_bytes_max) until all nodes are upgraded"
+    ))
+}

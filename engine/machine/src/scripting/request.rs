@@ -1,0 +1,128 @@
+//! The form of a program with scripts.
+//!
+//! ```text
+//!   RINGKV.CALLER [rules 2|3 multi|pipeline text...]     rules: those of the user, empty for all rights
+//!   EVAL text numkeys ...
+//!   EVALSHA sha numkeys ...                              the texts of the directive fill the leader's cache
+//!   FCALL <sha of the library><function> numkeys ...
+//!   any other command of a transaction
+//! ```
+//!
+//! The gateway decides whether a script or function exists, and leaves its name empty if not. The leader only knows texts
+//! by their hashes. A transaction is executed completely or not at all; a pipeline may end after any command.
+
+use bytes::Bytes;
+use net::protocol::{Op, Program, ProgramCommand};
+use net::resp::{Value, Version};
+use script::Sha;
+
+use crate::access::User;
+use crate::machine::directive::{self, CALLER};
+
+/// The replies of a program that was not executed because the leader lacks a text. No script can return them: they are
+/// not RESP.
+pub const LACKS_TEXT: &[u8] = b"?";
+pub const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
+pub const NO_FUNCTION: &str = "ERR Function not found";
+pub const NOT_BUSY: &str = "NOTBUSY No scripts in execution right now.";
+/// Length of a hash in hexadecimal.
+const SHA_DIGITS: usize = 40;
+const PIPELINE: &[u8] = b"pipeline";
+
+/// True if the operation is a program with scripts.
+#[inline]
+pub fn has_scripts(op: &Op) -> bool {
+    matches!(op, Op::Execute { program, .. } if directive::find(program, CALLER).is_some())
+}
+
+/// True if the program is `SCRIPT KILL` or `FUNCTION KILL`.
+pub fn is_kill(program: &Program) -> bool {
+    let [command] = directive::split(program).1 else { return false };
+    let is = |position: usize, word: &[u8]| command.args[position].eq_ignore_ascii_case(word);
+    command.args.len() == 2 && is(1, b"kill") && (is(0, b"script") || is(0, b"function"))
+}
+
+/// The arguments of the directive.
+#[derive(Clone, Copy, Debug)]
+pub struct Caller<'a> {
+    pub rules: &'a [u8],
+    pub version: Version,
+    pub is_pipeline: bool,
+    pub texts: &'a [Bytes],
+}
+
+impl<'a> Caller<'a> {
+    pub fn of(program: &'a Program) -> Caller<'a> {
+        let args = directive::find(program, CALLER).unwrap_or_default();
+        let arg = |position: usize| args.get(position).map_or(&[][..], |arg| arg);
+        Caller {
+            rules: arg(0),
+            version: if arg(1) == b"3" { Version::Resp3 } else { Version::Resp2 },
+            is_pipeline: arg(2) == PIPELINE,
+            texts: args.get(3..).unwrap_or_default(),
+        }
+    }
+}
+
+/// Returns the directive. Without a user, the scripts have all rights.
+pub fn caller(user: Option<&User>, version: Version, is_pipeline: bool) -> ProgramCommand {
+    let rules = user.filter(|user| !user.is_unrestricted()).map_or_else(Bytes::new, |user| {
+        let is_password = |rule: &str| rule.starts_with('#');
+        user.to_string().split(' ').filter(|rule| !is_password(rule)).collect::<Vec<_>>().join(" ").into()
+    });
+    let version = Bytes::from_static(if version == Version::Resp3 { b"3" } else { b"2" });
+    let mode = Bytes::from_static(if is_pipeline { PIPELINE } else { b"multi" });
+    directive::new(CALLER, [rules, version, mode])
+}
+
+/// Adds texts to the directive that [`caller`] has made.
+pub fn add_texts(program: &mut Program, texts: impl IntoIterator<Item = Bytes>) {
+    let is_caller = |command: &&mut ProgramCommand| command.args.first().is_some_and(|name| name == CALLER);
+    program.commands.iter_mut().find(is_caller).expect("a program with scripts").args.extend(texts);
+}
+
+/// How a command names its script.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Naming {
+    Text,
+    Hash,
+    Function,
+}
+
+/// Returns how a command names its script, and whether it only reads; `None` if it runs no script.
+pub fn naming(args: &[Bytes]) -> Option<(Naming, bool)> {
+    let [name, _, _, ..] = args else { return None };
+    let (stem, is_read_only) = match name.split_last_chunk::<3>() {
+        Some((stem, suffix)) if suffix.eq_ignore_ascii_case(b"_ro") => (stem, true),
+        _ => (&name[..], false),
+    };
+    let names = [(&b"evalsha"[..], Naming::Hash), (b"eval", Naming::Text), (b"fcall", Naming::Function)];
+    names.into_iter().find(|(known, _)| stem.eq_ignore_ascii_case(known)).map(|(_, it)| (it, is_read_only))
+}
+
+/// Returns the name by which the leader finds a function.
+pub fn qualified(library: Sha, function: &[u8]) -> Bytes {
+    [library.to_string().as_bytes(), function].concat().into()
+}
+
+/// Splits the name of a script or function into the hash of its text and the rest.
+pub(super) fn split_name(name: &[u8]) -> Option<(Sha, &[u8])> {
+    let (sha, rest) = name.split_at_checked(SHA_DIGITS)?;
+    Some((Sha::parse(sha)?, rest))
+}
+
+/// Returns the keys of a command that runs a script, or the error for its client.
+pub fn keys_of(args: &[Bytes]) -> Result<&[Bytes], Value> {
+    let text = args.get(2).and_then(|count| std::str::from_utf8(count).ok()).unwrap_or_default();
+    let is_canonical = !text.starts_with(['+', '0']) && !text.starts_with("-0") || text == "0";
+    let Some(count) = text.parse::<i64>().ok().filter(|_| is_canonical) else {
+        return Err(Value::error(match naming(args) {
+            Some((Naming::Function, _)) => "ERR Bad number of keys provided",
+            _ => "ERR value is not an integer or out of range",
+        }));
+    };
+    let count = usize::try_from(count).map_err(|_| Value::error("ERR Number of keys can't be negative"))?;
+    args[3..]
+        .get(..count)
+        .ok_or_else(|| Value::error("ERR Number of keys can't be greater than number of args"))
+}

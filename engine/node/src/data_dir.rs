@@ -1,0 +1,9 @@
+//! The data directory: [`engine_core::data_dir`], and its parts that open storage engines.
+
+pub mod offline;
+pub mod replica_dirs;
+
+pub use engine_core::data_dir::*;
+
+#[cfg(test)]
+mod tests;

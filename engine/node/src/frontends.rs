@@ -1,0 +1,16 @@
+//! The front ends: Redis and HTTP, served through the driver's gateway.
+//!
+//! ```text
+//!   redis   commands, transactions, cluster mode
+//!   http    routes, metrics, probes
+//!   serve   accepts connections on the first core, and spreads them over all
+//! ```
+//!
+//! The driver does not know them: it passes each connection to the function that `Frontends::start` returns. Only `serve`
+//! and the two `socket` modules do I/O, and `http::early`, which answers while the node starts.
+
+pub mod http;
+pub mod redis;
+mod serve;
+
+pub use serve::{Frontends, Ports};

@@ -1,0 +1,43 @@
+//! A session's part of the commands that wait for an element; [`crate::blocking`] has their decisions.
+
+use bytes::Bytes;
+use net::resp::Value;
+
+use super::Step;
+use super::session::{NOT_AN_INTEGER, Node, Session, integer};
+use crate::blocking::{Block, Interruption};
+use crate::cluster::level;
+use crate::machine::redis::table::CommandSpec;
+
+impl Session {
+    /// Returns the step for a command with the flag `BLOCKING`, outside of a transaction.
+    pub(super) fn block(&mut self, spec: &'static CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Step {
+        let block = match Block::parse(spec, &args, self.space, self.namespace) {
+            Ok(Some(block)) => block,
+            Ok(None) => return self.data(spec, args, node),
+            Err(error) => return error.into(),
+        };
+        let knows_groups = spec.name == "xreadgroup" && node.registry().has_level(node, level::REDIS_LIMITS);
+        match self.slot_of_keys(spec.keys_at(&args).into_iter().flatten().map(|at| &args[at])) {
+            Ok(slot) => Step::Block(block.at(slot.unwrap_or(0), knows_groups)),
+            Err(error) => error.into(),
+        }
+    }
+
+    /// Answers `CLIENT UNBLOCK`, given the arguments after these words.
+    pub(super) fn unblock(&self, args: &[Bytes], node: &dyn Node) -> Value {
+        let (id, why) = match args {
+            [id] => (id, Interruption::Timeout),
+            [id, why] if why.eq_ignore_ascii_case(b"timeout") => (id, Interruption::Timeout),
+            [id, why] if why.eq_ignore_ascii_case(b"error") => (id, Interruption::Unblocked),
+            [_, _] => return Value::error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR"),
+            _ => {
+                return Value::error(
+                    "ERR unknown subcommand or wrong number of arguments for 'unblock'. Try CLIENT HELP.",
+                );
+            }
+        };
+        let Some(id) = integer(id) else { return Value::error(NOT_AN_INTEGER) };
+        Value::Integer(u64::try_from(id).is_ok_and(|id| node.registry().unblock(id, why)).into())
+    }
+}

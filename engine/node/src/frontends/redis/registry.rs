@@ -1,0 +1,395 @@
+//! The Redis connections of all cores of a node, for `CLIENT` and `INFO`. Not on the hot path: a
+//! connection updates its row once per wake-up.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write;
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::time::Instant;
+
+use net::version::Level;
+
+use super::command_stats::CommandStats;
+use super::config::Settings;
+use super::key_counts::KeyCounts;
+use super::session::Node;
+use super::slow_log::SlowLog;
+use super::vitals::Vitals;
+use crate::blocking::Interruption;
+use crate::driver::messages::{Hub, Mailbox};
+
+/// All Redis connections, and their total statistics.
+#[derive(Debug, Default)]
+pub struct Registry {
+    next_id: AtomicU64,
+    rows: Mutex<BTreeMap<u64, Arc<Row>>>,
+    /// Number of connections since the start or the last `CONFIG RESETSTAT`.
+    pub received: AtomicU64,
+    /// Number of commands since then.
+    pub commands: AtomicU64,
+    /// Number of bytes received since then.
+    pub bytes_in: AtomicU64,
+    /// Number of bytes sent since then.
+    pub bytes_out: AtomicU64,
+    /// Number of connections since then that were refused at the limit.
+    pub(crate) rejected: AtomicU64,
+    /// Number of expired keys that the shards have removed since then, while this node led them.
+    pub(super) expired: AtomicU64,
+    /// Number of keys in the whole cluster.
+    pub all_keys: KeyCounts,
+    /// Number of keys in the shards that this node leads.
+    pub led_keys: KeyCounts,
+    /// Number of keys in the one-shard databases.
+    pub(super) one_shard_keys: KeyCounts,
+    /// The parameters of Redis that clients have set.
+    pub(super) settings: Settings,
+    /// The health and the load of the node.
+    pub vitals: Vitals,
+    pub(super) command_stats: CommandStats,
+    pub(super) slow_log: SlowLog,
+    /// The highest feature level that the cluster map was seen at. Levels never fall.
+    level: AtomicU16,
+    /// Number of error replies since then, by the first word of the error.
+    errors: Mutex<BTreeMap<String, u64>>,
+    /// Number of connections whose command waits for an element.
+    blocked: AtomicUsize,
+    /// The blocked commands that may take several elements.
+    lines: Mutex<BTreeSet<Place>>,
+    messages: OnceLock<Arc<Hub>>,
+}
+
+/// A place among the commands that wait for the same keys: their line, the time of arrival, and the connection.
+pub(super) type Place = (u64, Instant, u64);
+
+/// The clients of this node that wait, and the names to which they have subscribed.
+pub(crate) struct Waiting {
+    pub blocked_clients: usize,
+    pub pubsub_clients: usize,
+    pub pubsub_channels: usize,
+    pub pubsub_patterns: usize,
+    pub pubsubshard_channels: usize,
+}
+
+/// Limit on the number of different errors that are counted separately.
+const ERRORS_MAX: usize = 128;
+
+/// One connection.
+#[derive(Debug)]
+pub struct Row {
+    /// The connection's id.
+    pub id: u64,
+    /// The client's address.
+    pub peer: String,
+    /// The local address.
+    pub local: String,
+    /// The file descriptor.
+    pub fd: i32,
+    /// Start of the connection, in milliseconds since the Unix epoch.
+    pub since_ms: u64,
+    detail: Mutex<Detail>,
+    /// True after `CLIENT KILL` from another connection.
+    is_killed: AtomicBool,
+    waits: Mutex<Waits>,
+}
+
+/// What a connection waits for.
+#[derive(Clone, Debug, Default)]
+struct Waits {
+    /// Ends the blocked command, if there is one.
+    unblock: Option<flume::Sender<Interruption>>,
+    /// Number of channels, patterns and shard channels.
+    subscriptions: [usize; 3],
+    /// The messages that wait for room in the output.
+    mailbox: Weak<Mailbox>,
+}
+
+/// The variable state of a connection.
+#[derive(Clone, Debug, Default)]
+pub struct Detail {
+    /// The name set by the client.
+    pub name: String,
+    /// The user.
+    pub user: String,
+    /// The client library, as stated by the client.
+    pub library: String,
+    /// The version of the client library.
+    pub library_version: String,
+    /// The selected namespace.
+    pub namespace: u8,
+    /// Number of commands queued in the transaction; `None` without a transaction.
+    pub queued: Option<usize>,
+    /// True if the client asked to be excluded from eviction.
+    pub no_evict: bool,
+    /// True if the client reads from followers.
+    pub follower: bool,
+    /// The version of the RESP protocol.
+    pub version: u8,
+    /// The last command.
+    pub command: &'static str,
+    /// True after the client has sent a command, and the password if one is required.
+    pub served: bool,
+    /// Time of the last activity, in milliseconds since the Unix epoch.
+    pub active_ms: u64,
+    /// Bytes received and not yet processed.
+    pub unread_bytes: usize,
+    /// Bytes not yet sent.
+    pub unsent_bytes: usize,
+}
+
+impl Registry {
+    /// True if the cluster has reached a feature level. The answer is kept, because the map is copied for each look at it.
+    pub(super) fn has_level(&self, node: &dyn Node, level: Level) -> bool {
+        if self.level.load(Ordering::Relaxed) < level.0 {
+            self.level.fetch_max(node.map().level.0, Ordering::Relaxed);
+        }
+        self.level.load(Ordering::Relaxed) >= level.0
+    }
+
+    /// Adds a connection.
+    pub fn enter(&self, peer: String, local: String, fd: i32, now_ms: u64) -> Arc<Row> {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed) + 1;
+        self.received.fetch_add(1, Ordering::Relaxed);
+        let detail = Detail { version: 2, command: "NULL", active_ms: now_ms, ..Detail::default() };
+        let (detail, is_killed) = (Mutex::new(detail), AtomicBool::new(false));
+        let row = Arc::new(Row {
+            id,
+            peer,
+            local,
+            fd,
+            since_ms: now_ms,
+            detail,
+            is_killed,
+            waits: Mutex::default(),
+        });
+        locked(&self.rows).insert(id, row.clone());
+        row
+    }
+
+    /// Removes a connection.
+    pub fn leave(&self, id: u64) {
+        locked(&self.rows).remove(&id);
+    }
+
+    /// Removes the oldest connection that started before `before_ms` and was never served, and closes it.
+    /// Returns false if there is none.
+    pub fn disconnect_silent(&self, before_ms: u64, close: impl FnOnce(i32)) -> bool {
+        let mut rows = locked(&self.rows);
+        let came = rows.iter().take_while(|(_, row)| row.since_ms <= before_ms);
+        let silent = came.filter(|(_, row)| !row.detail().served).map(|(id, _)| *id).next();
+        let Some(row) = silent.and_then(|id| rows.remove(&id)) else { return false };
+        close(row.fd);
+        true
+    }
+
+    /// Removes the connections that `wanted` selects, closes them, and returns their number. The lock is held meanwhile: a
+    /// connection needs it to leave, so its descriptor cannot be that of another one by now.
+    pub(super) fn kill(&self, wanted: impl Fn(&Row) -> bool, close: impl Fn(i32)) -> usize {
+        let mut rows = locked(&self.rows);
+        let before = rows.len();
+        rows.retain(|_, row| {
+            let is_wanted = wanted(row);
+            if is_wanted {
+                row.is_killed.store(true, Ordering::SeqCst);
+                close(row.fd);
+            }
+            !is_wanted
+        });
+        before - rows.len()
+    }
+
+    /// Number of connections.
+    pub fn count(&self) -> usize {
+        locked(&self.rows).len()
+    }
+
+    /// Returns one line for each connection that `wanted` selects.
+    pub fn list(&self, now_ms: u64, wanted: impl Fn(u64) -> bool) -> String {
+        self.lines(now_ms, |row| wanted(row.id))
+    }
+
+    /// Returns one line for each connection with subscriptions, or for each without.
+    pub(super) fn list_subscribers(&self, now_ms: u64, subscribed: bool) -> String {
+        self.lines(now_ms, |row| row.is_subscriber() == subscribed)
+    }
+
+    fn lines(&self, now_ms: u64, wanted: impl Fn(&Row) -> bool) -> String {
+        let rows: Vec<Arc<Row>> = locked(&self.rows).values().filter(|row| wanted(row)).cloned().collect();
+        rows.iter().fold(String::new(), |mut text, row| {
+            text.push_str(&row.line(now_ms));
+            text.push('\n');
+            text
+        })
+    }
+
+    /// Notes that a connection's command has blocked, with the way to end it; or that it has ended.
+    pub(super) fn set_blocked(&self, row: &Row, unblock: Option<flume::Sender<Interruption>>) {
+        let is_blocked = unblock.is_some();
+        match (std::mem::replace(&mut locked(&row.waits).unblock, unblock), is_blocked) {
+            (None, true) => drop(self.blocked.fetch_add(1, Ordering::Relaxed)),
+            (Some(_), false) => drop(self.blocked.fetch_sub(1, Ordering::Relaxed)),
+            _ => {}
+        }
+    }
+
+    /// Takes a place in a line, or gives it up.
+    pub(super) fn set_in_line(&self, place: Place, is_in_line: bool) {
+        let mut lines = locked(&self.lines);
+        if is_in_line {
+            lines.insert(place)
+        } else {
+            lines.remove(&place)
+        };
+    }
+
+    /// True if no earlier command is in the same line.
+    pub(super) fn is_first(&self, place: Place) -> bool {
+        locked(&self.lines).range(..place).next_back().is_none_or(|earlier| earlier.0 != place.0)
+    }
+
+    /// Ends the blocked command of a connection. Returns false if it has none.
+    pub(super) fn unblock(&self, id: u64, why: Interruption) -> bool {
+        let Some(row) = locked(&self.rows).get(&id).cloned() else { return false };
+        let Some(unblock) = locked(&row.waits).unblock.take() else { return false };
+        self.blocked.fetch_sub(1, Ordering::Relaxed);
+        unblock.send(why).is_ok()
+    }
+
+    /// Connects the registry with the subscriptions of its node.
+    pub(super) fn use_messages(&self, hub: &Arc<Hub>) {
+        self.messages.get_or_init(|| hub.clone());
+    }
+
+    /// Returns the subscriptions of the cluster.
+    pub(super) fn messages(&self) -> &Hub {
+        self.messages.get_or_init(Arc::default)
+    }
+
+    /// Counts the clients that wait.
+    pub(crate) fn waiting(&self) -> Waiting {
+        let (pubsub_clients, [pubsub_channels, pubsub_patterns, pubsubshard_channels]) =
+            self.messages().local_counts();
+        let blocked_clients = self.blocked.load(Ordering::Relaxed);
+        Waiting { blocked_clients, pubsub_clients, pubsub_channels, pubsub_patterns, pubsubshard_channels }
+    }
+
+    /// Counts an error reply by the first word of its text.
+    pub fn note_error(&self, word: &str) {
+        let mut errors = locked(&self.errors);
+        if let Some(count) = errors.get_mut(word) {
+            *count += 1;
+        } else if errors.len() < ERRORS_MAX {
+            errors.insert(word.to_owned(), 1);
+        }
+    }
+
+    /// Returns the number of error replies by the first word of their text.
+    pub fn errors(&self) -> Vec<(String, u64)> {
+        locked(&self.errors).iter().map(|(word, count)| (word.clone(), *count)).collect()
+    }
+
+    /// Resets the statistics.
+    pub fn reset(&self) {
+        for counter in
+            [&self.received, &self.commands, &self.bytes_in, &self.bytes_out, &self.rejected, &self.expired]
+        {
+            counter.store(0, Ordering::Relaxed);
+        }
+        locked(&self.errors).clear();
+        self.command_stats.reset();
+    }
+}
+
+impl Row {
+    /// True if the connection must start no further command.
+    pub(super) fn is_killed(&self) -> bool {
+        self.is_killed.load(Ordering::SeqCst)
+    }
+
+    /// Publishes the number of the connection's channels, patterns and shard channels.
+    pub(super) fn set_subscriptions(&self, counts: [usize; 3]) {
+        locked(&self.waits).subscriptions = counts;
+    }
+
+    /// Lets the unread messages count as output of the connection, as long as the mailbox exists.
+    pub(super) fn set_mailbox(&self, mailbox: &Arc<Mailbox>) {
+        locked(&self.waits).mailbox = Arc::downgrade(mailbox);
+    }
+
+    pub(super) fn is_subscriber(&self) -> bool {
+        locked(&self.waits).subscriptions != [0; 3]
+    }
+
+    /// Locks the variable state.
+    pub fn detail(&self) -> MutexGuard<'_, Detail> {
+        locked(&self.detail)
+    }
+
+    /// Returns the connection's line of `CLIENT LIST`.
+    pub fn line(&self, now_ms: u64) -> String {
+        let detail = self.detail().clone();
+        let seconds = |since: u64| now_ms.saturating_sub(since) / 1000;
+        let Waits { unblock, subscriptions: [sub, psub, ssub], mailbox } = locked(&self.waits).clone();
+        let mut flags = String::new();
+        for (set, flag) in [
+            (sub + psub + ssub > 0, 'P'),
+            (detail.queued.is_some(), 'x'),
+            (unblock.is_some(), 'b'),
+            (detail.follower, 'r'),
+            (detail.no_evict, 'e'),
+        ] {
+            if set {
+                flags.push(flag);
+            }
+        }
+        if flags.is_empty() {
+            flags.push('N');
+        }
+        let multi = detail.queued.map_or(-1, |queued| i64::try_from(queued).unwrap_or(i64::MAX));
+        let mut line = format!("id={} addr={} laddr={} fd={} ", self.id, self.peer, self.local, self.fd);
+        let output = detail.unsent_bytes + mailbox.upgrade().map_or(0, |mailbox| mailbox.bytes());
+        let total = detail.unread_bytes + output;
+        write!(
+            line,
+            "name={} age={} idle={} flags={flags} db={} sub={sub} psub={psub} ssub={ssub} multi={multi} qbuf={} \
+             qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl={} oll=0 omem={output} tot-mem={total} events=r cmd={} user={} redir=-1 resp={} \
+             lib-name={} lib-ver={}",
+            detail.name,
+            seconds(self.since_ms),
+            seconds(detail.active_ms),
+            detail.namespace,
+            detail.unread_bytes,
+            detail.unsent_bytes,
+            detail.command,
+            if detail.user.is_empty() { "default" } else { &detail.user },
+            detail.version,
+            detail.library,
+            detail.library_version,
+        )
+        .expect("writing to a string");
+        line
+    }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("the process ends when a thread panics")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_connection_without_a_command_is_closed() {
+        let registry = Registry::default();
+        let enter = |fd, since_ms| registry.enter(String::new(), String::new(), fd, since_ms);
+        enter(3, 10).detail().served = true;
+        enter(4, 20);
+        enter(5, 30);
+        enter(6, 90);
+        let mut closed = Vec::new();
+        for _ in 0..3 {
+            registry.disconnect_silent(50, |fd| closed.push(fd));
+        }
+        assert_eq!((closed, registry.count()), (vec![4, 5], 2));
+    }
+}

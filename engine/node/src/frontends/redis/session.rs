@@ -1,0 +1,458 @@
+//! The state of a client connection, and the interpretation of its commands.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use net::credentials::Subject;
+use net::map::ClusterMap;
+use net::protocol::ReadConsistency;
+use net::resp::{Value, Version};
+
+use super::action::Action;
+use super::command_stats::{Command, Stage, Trace};
+use super::info::Facts;
+use super::registry::{Registry, Row};
+use super::step::{Port, Step};
+use super::transaction::Transaction;
+use super::{config, pubsub, slow_log};
+use crate::access::{Caller, Denial, Guard, User, audit};
+use crate::cluster::level;
+use crate::config::Address;
+use crate::machine::directive::Space;
+use crate::machine::redis::in_known_version;
+pub(super) use crate::machine::redis::integer;
+use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
+
+/// The session's access to its node.
+pub trait Node {
+    /// The node id.
+    fn id(&self) -> u64;
+    /// The wall clock, in microseconds since the Unix epoch.
+    fn wall_us(&self) -> u64;
+    /// The shard that owns a slot.
+    fn shard_of_slot(&self, slot: u16) -> u32;
+    /// The node that leads a shard, as far as this node knows.
+    fn leader_of(&self, shard: u32) -> Option<u64>;
+    /// True if this node has a replica of the shard.
+    fn hosts(&self, shard: u32) -> bool;
+    /// The address of another node's Redis Cluster port.
+    fn cluster_address(&self, node: u64) -> Option<String>;
+    /// True for this node, and for nodes to which it has a connection.
+    fn is_linked(&self, node: u64) -> bool;
+    /// The cluster map, including leaders.
+    fn map(&self) -> ClusterMap;
+    /// The users of the node.
+    fn guard(&self) -> &Arc<Guard>;
+    /// `resp.password`: the password of the user `default` at the Redis ports, unless that user has its own.
+    fn password(&self) -> Option<&str>;
+    /// True if DEBUG is allowed.
+    fn allows_debug(&self) -> bool;
+    /// Limit on the size of a value. The keys and values of a program may take as much together.
+    fn value_bytes_max(&self) -> usize;
+    /// True if a transaction on the plain port may use keys of several shards.
+    fn splits_transactions(&self) -> bool;
+    /// The Redis connections of the node.
+    fn registry(&self) -> &Registry;
+    /// Statistics of the node, for a client on the Redis Cluster port or on the plain port.
+    fn facts(&self, on_cluster_port: bool) -> Facts;
+    /// Ends both directions of the socket of a killed connection. Without this, it ends when its client next sends data.
+    fn shut_down(&self, _fd: i32) {}
+    /// Number of scripts whose text the node has in memory.
+    fn cached_scripts(&self) -> usize {
+        0
+    }
+}
+
+/// The replies that the client wants to receive.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Replies {
+    #[default]
+    All,
+    /// No replies until the client enables them.
+    Off,
+    /// No reply to this command and the next one.
+    SkipThisAndNext,
+    /// No reply to this command.
+    Skip,
+}
+
+/// The session of one client. For each command call [`Session::command`], then read [`Session::is_silent`]
+/// and [`Session::version`].
+#[derive(Debug)]
+pub struct Session {
+    pub(super) cluster: bool,
+    /// The databases that the connection uses.
+    pub(super) space: Space,
+    /// The number of the node's one-shard port, if it is open.
+    pub(super) one_shard_port: Option<u16>,
+    pub(super) subscriber: pubsub::Subscriber,
+    pub(super) row: Arc<Row>,
+    pub(super) version: Version,
+    pub(super) namespace: u8,
+    /// The namespace to return to if the shard does not execute the last transaction.
+    pub(super) namespace_before_exec: Option<u8>,
+    pub(super) caller: Caller,
+    /// The owner of the client's certificate.
+    subject: Option<Subject>,
+    pub(super) follower: bool,
+    pub(super) no_evict: bool,
+    pub(super) replies: Replies,
+    pub(super) name: String,
+    pub(super) library: (String, String),
+    pub(super) transaction: Option<Transaction>,
+    /// Namespace, key and version of the watched keys.
+    pub(super) watched: Vec<(u8, Bytes, u64)>,
+    last_command: &'static str,
+    /// The last command, until the connection takes it.
+    pub(super) trace: Trace,
+    /// True if the connection must be closed after the reply to the last command.
+    pub(super) is_ending: bool,
+}
+
+impl Session {
+    /// Creates a session on the Redis Cluster port, which redirects clients, if `cluster` is true; otherwise
+    /// on the plain Redis port.
+    pub fn new(cluster: bool, row: Arc<Row>, node: &dyn Node) -> Session {
+        Session::on_port(if cluster { Port::Cluster } else { Port::Plain }, row, node)
+    }
+
+    pub(crate) fn on_port(port: Port, row: Arc<Row>, node: &dyn Node) -> Session {
+        let mut caller = Caller::new(node.guard(), "redis", row.peer.clone());
+        if node.password().is_none() {
+            caller.identify(None);
+        }
+        Session {
+            cluster: port == Port::Cluster,
+            space: if port == Port::OneShard { Space::OneShard } else { Space::Sharded },
+            one_shard_port: node.registry().settings.one_shard().map(Address::port),
+            subscriber: pubsub::Subscriber::default(),
+            row,
+            version: Version::Resp2,
+            namespace: 0,
+            namespace_before_exec: None,
+            caller,
+            subject: None,
+            follower: false,
+            no_evict: false,
+            replies: Replies::All,
+            name: String::new(),
+            library: (String::new(), String::new()),
+            transaction: None,
+            watched: Vec::new(),
+            last_command: "NULL",
+            trace: Trace::default(),
+            is_ending: false,
+        }
+    }
+
+    /// True for a session on the Redis Cluster port.
+    pub fn is_cluster(&self) -> bool {
+        self.cluster
+    }
+
+    pub(crate) fn port(&self) -> Port {
+        match self.space {
+            Space::OneShard => Port::OneShard,
+            _ if self.cluster => Port::Cluster,
+            _ => Port::Plain,
+        }
+    }
+
+    /// The protocol version of the next reply.
+    pub fn version(&self) -> Version {
+        self.version
+    }
+
+    /// True if the client has logged in, or needs no login.
+    pub fn is_authenticated(&self) -> bool {
+        self.caller.name().is_some()
+    }
+
+    /// Logs in as the owner of the client's certificate, if there is one.
+    pub fn use_certificate(&mut self, subject: Option<Subject>) {
+        if subject.is_some() {
+            self.caller.identify(subject.as_ref());
+        }
+        self.subject = subject;
+        self.publish_user();
+    }
+
+    /// Publishes the user before the client can know of its login, so that `CLIENT KILL USER` finds the connection.
+    pub(super) fn publish_user(&self) {
+        self.caller.name().unwrap_or_default().clone_into(&mut self.row.detail().user);
+    }
+
+    /// Writes a failed TLS handshake to the audit log.
+    pub fn note_failed_handshake(&self) {
+        self.caller.note_failed_login(audit::UNKNOWN);
+    }
+
+    /// True if the client does not want the reply to the last command.
+    pub fn is_silent(&self) -> bool {
+        self.replies != Replies::All
+    }
+
+    /// Returns the action for a command; `args` must not be empty. Scripts, subscriptions and commands that block
+    /// have no action, and get an error. Replies of shards have the shapes of RESP3.
+    pub fn command(&mut self, args: Vec<Bytes>, node: &dyn Node) -> Action {
+        match self.step(args, node) {
+            Step::Action(action) | Step::Finished(action, _) => action,
+            _ => Action::Reply(Value::error("ERR the command is not supported on this connection")),
+        }
+    }
+
+    /// Returns the step for a command; `args` must not be empty.
+    pub(crate) fn step(&mut self, args: Vec<Bytes>, node: &dyn Node) -> Step {
+        self.replies = match self.replies {
+            Replies::SkipThisAndNext => Replies::Skip,
+            Replies::Skip => Replies::All,
+            other => other,
+        };
+        let was_authenticated = self.is_authenticated();
+        let is_unrestricted = self.caller.user().is_some_and(User::is_unrestricted);
+        if was_authenticated && !self.is_authenticated() {
+            return Action::Close(Value::error("NOAUTH The user was removed or disabled.")).into();
+        }
+        if is_unrestricted
+            && self.transaction.is_none()
+            && let Some(action) = self.simple(&args, node)
+        {
+            self.trace = self.trace_of(Command::named(self.last_command), args.len(), args);
+            return action.into();
+        }
+        self.look_up(args, node)
+    }
+
+    /// Returns the step for a command that needs the table of commands.
+    fn look_up(&mut self, mut args: Vec<Bytes>, node: &dyn Node) -> Step {
+        if is_of_a_browser(&args[0]) {
+            // Only a debug message, because anyone could fill the log with it.
+            tracing::debug!(
+                client = self.row.id,
+                "HTTP request on the Redis port (possible cross-protocol attack); connection closed"
+            );
+            return Action::Cut.into();
+        }
+        let resolved = table::resolve(&args).or_else(|error| resolve_foreign(&mut args, error));
+        let known = resolved.as_ref().ok().copied().or_else(|| table::lookup(&args[0])?.leaf(&args).ok());
+        let command = known.and_then(|spec| Command::named(&spec.name));
+        self.trace = Trace { command, stage: Stage::Rejected, ..Trace::default() };
+        let spec = match resolved {
+            Ok(spec) => spec,
+            Err(error) if args[0].eq_ignore_ascii_case(b"exec") => {
+                (self.transaction, self.watched) = (None, Vec::new());
+                let why = error.strip_prefix("ERR ").unwrap_or(&error);
+                let text = format!("EXECABORT Transaction discarded because of: {why}");
+                return Value::Error(text).into();
+            }
+            Err(error) => return self.reject(error).into(),
+        };
+        self.last_command = &spec.name;
+        if spec.name.starts_with("debug") && !node.allows_debug() {
+            return self.reject(DEBUG_REFUSED.to_owned()).into();
+        }
+        if !spec.flags.contains(CommandFlags::NO_AUTH)
+            && let Err(error) = self.authorize(spec, &args)
+        {
+            return self.reject(error).into();
+        }
+        if let Some(error) = self.lacks_level(spec, node) {
+            return self.reject(error).into();
+        }
+        let args = if spec.name == "restore" { restorable(args) } else { args };
+        if self.transaction.is_some() {
+            match &spec.name[..] {
+                "exec" | "discard" | "multi" | "watch" | "quit" | "reset" => {}
+                _ => return self.queue(spec, args, node).into(),
+            }
+        }
+        self.run_traced(command, spec, args, node)
+    }
+
+    /// Returns the error for a command that not all nodes can execute yet.
+    fn lacks_level(&self, spec: &CommandSpec, node: &dyn Node) -> Option<String> {
+        let uses_keys =
+            spec.has_keys() || spec.flags.intersects(CommandFlags::WRITE | CommandFlags::READONLY);
+        let is_new = spec.level >= level::REDIS_TYPES;
+        let needs_level = is_new || (self.space == Space::OneShard && uses_keys);
+        (needs_level && !node.registry().has_level(node, level::REDIS_TYPES)).then(|| {
+            let what =
+                if is_new { spec.name.replace('|', " ").to_uppercase() } else { "this port".to_owned() };
+            format!("ERR {what} is available as soon as all nodes of the cluster are upgraded")
+        })
+    }
+
+    fn run_traced(
+        &mut self,
+        command: Option<&'static Command>,
+        spec: &'static CommandSpec,
+        args: Vec<Bytes>,
+        node: &dyn Node,
+    ) -> Step {
+        if let Some(action) = self.simple(&args, node) {
+            self.trace = self.trace_of(command, args.len(), args);
+            return action.into();
+        }
+        let shown = args.iter().take(slow_log::ARGS_MAX).cloned().collect();
+        let trace = self.trace_of(command, args.len(), shown);
+        // `RESET` replaces the whole session.
+        let step = self.run(spec, args, node);
+        self.trace = trace;
+        step
+    }
+
+    /// Returns the trace of a command that is run now.
+    fn trace_of(&self, command: Option<&'static Command>, arg_count: usize, args: Vec<Bytes>) -> Trace {
+        Trace { command, stage: Stage::Run, namespace: self.namespace, args, arg_count }
+    }
+
+    /// Checks the user's permissions for a command, and writes it to the audit log if it is administrative.
+    fn authorize(&mut self, spec: &'static CommandSpec, args: &[Bytes]) -> Result<(), String> {
+        self.caller.note_refused_certificate(self.subject.as_ref());
+        let namespace = self.transaction.as_ref().and_then(|it| it.selected).unwrap_or(self.namespace);
+        let checked = self.caller.check(|user| user.check_command(spec, args, namespace));
+        if let Some(action) = audit::action_of_command(&spec.name, args, self.namespace) {
+            self.caller.audit(&action, &checked);
+        }
+        checked.map_err(|denial| match denial {
+            Denial::Login => "NOAUTH Authentication required.".to_owned(),
+            denial => format!("NOPERM {denial}"),
+        })
+    }
+
+    fn run(&mut self, spec: &'static CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Step {
+        if (self.subscriber.is_active() || is_subscription(spec))
+            && let Some(step) = self.subscription(spec, &args, node)
+        {
+            return step;
+        }
+        match &spec.name[..] {
+            "multi" => self.multi().into(),
+            "exec" => self.exec(node),
+            "discard" => self.discard().into(),
+            "watch" => self.watch(&args, node).into(),
+            "unwatch" => {
+                self.watched.clear();
+                Value::OK.into()
+            }
+            "quit" => Action::Close(Value::OK).into(),
+            "acl|setuser" | "acl|deluser" => super::acl::change(&spec.name, &args).into(),
+            // Below this level, there are no functions.
+            "function|flush" if !node.registry().has_level(node, level::REDIS_TYPES) => Value::OK.into(),
+            _ if is_about_scripts(spec) => self.script(spec, args, node),
+            _ if spec.has_keys() && spec.flags.contains(CommandFlags::BLOCKING) => {
+                self.block(spec, args, node)
+            }
+            _ if spec.has_keys() => self.data(spec, args, node),
+            _ => match self.whole(spec, &args, node) {
+                Some(step) => step,
+                None if self.is_for_shard(spec) => self.data(spec, args, node),
+                None => self.local(spec, &args, node).into(),
+            },
+        }
+    }
+
+    /// Refuses a command before its arguments are processed. An open transaction fails.
+    pub(super) fn reject(&mut self, error: String) -> Action {
+        if let Some(transaction) = &mut self.transaction {
+            transaction.abort();
+        }
+        Action::Reply(Value::Error(error))
+    }
+
+    /// Resets the session, for `RESET`. The connection ends the subscriptions.
+    pub(super) fn reset(&mut self, node: &dyn Node) {
+        let (subject, subscriber) = (self.subject.take(), std::mem::take(&mut self.subscriber));
+        *self = Session::on_port(self.port(), self.row.clone(), node);
+        self.subscriber = subscriber;
+        self.use_certificate(subject);
+    }
+
+    /// The consistency of reads.
+    pub(super) fn consistency(&self) -> ReadConsistency {
+        if self.follower { ReadConsistency::Follower } else { ReadConsistency::Linearizable }
+    }
+
+    /// Publishes the session's state to the node's list of connections.
+    pub fn publish(&self, now_ms: u64, unread_bytes: usize, unsent_bytes: usize) {
+        let mut detail = self.row.detail();
+        detail.name.clone_from(&self.name);
+        self.caller.name().unwrap_or_default().clone_into(&mut detail.user);
+        detail.library.clone_from(&self.library.0);
+        detail.library_version.clone_from(&self.library.1);
+        detail.namespace = self.namespace;
+        detail.queued = self.transaction.as_ref().map(Transaction::len);
+        detail.no_evict = self.no_evict;
+        detail.follower = self.follower;
+        detail.version = if self.version == Version::Resp3 { 3 } else { 2 };
+        detail.command = self.last_command;
+        detail.served = self.is_authenticated() && self.last_command != "NULL";
+        detail.active_ms = now_ms;
+        detail.unread_bytes = unread_bytes;
+        detail.unsent_bytes = unsent_bytes;
+    }
+
+    pub(super) fn set_last_command(&mut self, name: &'static str) {
+        self.last_command = name;
+    }
+
+    /// Adds the versions of keys that were requested by [`Action::Watch`].
+    pub fn watch_versions(&mut self, watched: impl IntoIterator<Item = (u8, Bytes, u64)>) {
+        self.watched.extend(watched);
+    }
+
+    pub(super) fn config(&self, args: &[Bytes], node: &dyn Node) -> Value {
+        config::config(args, self.port(), node)
+    }
+}
+
+const DEBUG_REFUSED: &str = "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you \
+                             can run it from a local connection, otherwise you need to set this option in the \
+                             configuration file, and then restart the server.";
+
+/// True for the commands that begin and end subscriptions.
+pub(super) fn is_subscription(spec: &CommandSpec) -> bool {
+    spec.flags.contains(CommandFlags::PUBSUB) && spec.name.ends_with("subscribe")
+}
+
+/// True for the commands that run scripts or manage them.
+pub(super) fn is_about_scripts(spec: &CommandSpec) -> bool {
+    ["eval", "fcall", "script|", "function|"].iter().any(|start| spec.name.starts_with(start))
+}
+
+/// Resolves the commands with which Redis moves and saves data, or says what to use instead. Other commands keep their `error`.
+fn resolve_foreign(args: &mut [Bytes], error: String) -> Result<&'static CommandSpec, String> {
+    let is = |names: &[&str]| names.iter().any(|name| args[0].eq_ignore_ascii_case(name.as_bytes()));
+    let advice = if is(&["save", "bgsave", "bgrewriteaof", "lastsave", "sync", "psync"]) {
+        "RingKV has every write on disk, and writes no RDB file; for a backup, run `ringkv dump FILE --all`"
+    } else if is(&["replicaof", "slaveof"]) {
+        "RingKV cannot follow a Redis server; import its snapshot with `ringkv load --rdb FILE`"
+    } else if is(&["migrate"]) {
+        "to copy keys, use DUMP and RESTORE, or `ringkv dump` and `ringkv load`"
+    } else if is(&["restore-asking"]) {
+        // MIGRATE sends this from a Redis Cluster.
+        args[0] = Bytes::from_static(b"RESTORE");
+        return table::resolve(args);
+    } else {
+        return Err(error);
+    };
+    Err(format!("ERR unknown command '{}': {advice}", String::from_utf8_lossy(&args[0])))
+}
+
+/// Converts the payload of `RESTORE` to the version that every replica reads.
+fn restorable(mut args: Vec<Bytes>) -> Vec<Bytes> {
+    args[3] = in_known_version(std::mem::take(&mut args[3]));
+    args
+}
+
+/// True for `POST` and `Host:`, which begin lines of an HTTP request. A malicious web page can make a browser
+/// send one to this port, so the commands in its body must not be executed.
+fn is_of_a_browser(name: &[u8]) -> bool {
+    name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:")
+}
+
+pub(super) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
+pub(super) const SYNTAX: &str = "ERR syntax error";
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,544 @@
+//! One Redis connection.
+//!
+//! **Order.** Replies are sent in the order of the commands. The commands of one shard take effect in their
+//! order (`lanes`). A command with several steps waits for all earlier ones, and all later ones wait for it.
+//!
+//! A `GET` with no earlier command in progress is answered as it is parsed, if its value is in this core's memory.
+//!
+//! **Limits.** The node starts commands only while the connection has few of them in progress and few unread
+//! replies. Everything that the connection holds counts against the limit of the node
+//! (`driver/client_memory`).
+
+mod blocking;
+pub(super) mod lifetime;
+mod pubsub;
+mod queue;
+mod receive;
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::os::fd::AsRawFd;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use net::protocol::Op;
+use net::resp::{RequestDecoder, Value, Version};
+use net::transport::Socket;
+
+use super::answers::Answered;
+use super::lanes::{KEPT_ENTRIES, Lanes};
+use super::wait::{self, Written};
+use super::work::Work;
+use super::{RedisServer, tasks, wall_us};
+use crate::blocking::Habit;
+use crate::driver::BatchTime;
+use crate::driver::client_memory::{Account, SCARCE_BYTES_MAX};
+use crate::frontends::redis::command_stats::Trace;
+use crate::frontends::redis::{Action, Call, Node, Port, Row, Session, Step, Task};
+use crate::width::u64_of;
+use queue::Queue;
+use receive::Reader;
+
+/// Limit on the commands in progress on one connection.
+const UNDER_WAY_MAX: usize = 1024;
+/// Limit on their memory.
+const UNDER_WAY_BYTES_MAX: usize = 4 << 20;
+/// Memory of a command in progress, and of each argument, in addition to the bytes of the arguments.
+const COMMAND_BYTES: usize = 256;
+const ARGUMENT_BYTES: usize = 48;
+/// Number of commands that one wake-up may start before other tasks run.
+const STARTED_MAX: usize = 128;
+/// Number of reads from the socket in one wake-up.
+const ROUNDS_MAX: usize = 4;
+/// The smallest buffer that is worth a system call.
+const READ_BYTES_MIN: usize = 16 << 10;
+/// Limit on the unread replies of a client that has not logged in.
+const ANONYMOUS_OUTPUT_BYTES_MAX: usize = 4 << 10;
+
+struct Connection {
+    server: Rc<RedisServer>,
+    stream: Socket,
+    session: Session,
+    decoder: RequestDecoder,
+    memory: Rc<Account>,
+    /// True if the node was short of memory at the start of this wake-up.
+    is_scarce: bool,
+    /// The time of this wake-up, once a command has needed it. All commands of a wake-up share it.
+    woken_us: Option<u64>,
+    /// Received data that are not decoded yet, and the size of the buffer that contains them.
+    input: BytesMut,
+    input_bytes: usize,
+    /// Received data that come after `input`.
+    ahead: Queue,
+    /// True if `input` contains no complete request.
+    drained: bool,
+    /// Replies that must still be sent.
+    output: Queue,
+    reader: Reader,
+    under_way: VecDeque<Entry>,
+    /// Memory of the commands in progress.
+    held_bytes: usize,
+    /// Size of the reply that a task has built so far.
+    built_bytes: Rc<Cell<usize>>,
+    lanes: Lanes,
+    written: Written,
+    /// The next command, which waits for earlier ones.
+    waiting: Option<Decided>,
+    /// The time at which the last command was parsed.
+    parsed_us: u64,
+    /// True while commands wait until the client reads, and the time at which it last did so again. That wait is not counted
+    /// as their time: a slow client must not look like a slow node.
+    waits_for_client: bool,
+    resumed_us: u64,
+    /// True if the last command in progress must be answered before the next one is read.
+    alone: bool,
+    /// True after the QUIT of a client that has logged in. It may take its time to read the replies.
+    has_quit: bool,
+    /// The blocking command in progress, and what is known from the last one.
+    blocking: Option<blocking::Running>,
+    habit: Habit,
+    subscribed: Option<Box<pubsub::Subscribed>>,
+    phase: Phase,
+}
+
+/// The phases of a connection, in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    Open,
+    /// The client sends no more data, but still gets its answers.
+    Ended,
+    /// Nothing more is read, because the client sent QUIT or invalid data.
+    Closing,
+    /// The connection is gone.
+    Broken,
+}
+
+/// A parsed command and the format of its reply.
+struct Decided {
+    step: Step,
+    silent: bool,
+    version: Version,
+    bytes: usize,
+}
+
+struct Entry {
+    work: Work,
+    /// Number of its calls in the lanes.
+    calls: usize,
+    silent: bool,
+    version: Version,
+    bytes: usize,
+    trace: Trace,
+    begun_us: u64,
+}
+
+impl Connection {
+    fn new(server: Rc<RedisServer>, port: Port, stream: Socket, row: Arc<Row>) -> Connection {
+        let session = Session::on_port(port, row, &*server);
+        let mut decoder = RequestDecoder::new(server.limits);
+        decoder.set_authenticated(session.is_authenticated());
+        Connection {
+            session,
+            decoder,
+            memory: Rc::new(server.budget.open("redis", stream.peer_address())),
+            is_scarce: false,
+            woken_us: None,
+            lanes: Lanes::new(server.clone(), RedisServer::mode(port == Port::Cluster)),
+            server,
+            stream,
+            input: BytesMut::new(),
+            input_bytes: 0,
+            ahead: Queue::default(),
+            drained: true,
+            output: Queue::default(),
+            reader: Reader::Reading,
+            under_way: VecDeque::new(),
+            held_bytes: 0,
+            built_bytes: Rc::default(),
+            written: Written::default(),
+            waiting: None,
+            parsed_us: 0,
+            waits_for_client: false,
+            resumed_us: 0,
+            alone: false,
+            has_quit: false,
+            blocking: None,
+            habit: Habit::default(),
+            subscribed: None,
+            phase: Phase::Open,
+        }
+    }
+
+    /// Handles one wake-up. Returns ready when nothing more will be answered.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.phase == Phase::Open && self.server.gateway.is_draining() {
+            self.phase = Phase::Ended;
+        }
+        if self.session.row.is_killed() {
+            self.phase = Phase::Broken;
+        }
+        self.is_scarce = self.memory.is_scarce();
+        self.woken_us = None;
+        self.lanes.receive(cx);
+        self.collect(cx);
+        // All commands that have arrived are queued first, so that they share their requests.
+        let (commands, is_blocked) = self.take_commands(cx);
+        let room = self.output_room();
+        let needed = self.under_way.front().filter(|_| room > 0).map_or(0, |entry| entry.calls);
+        self.lanes.send(cx, room, needed);
+        let has_collected = self.collect(cx);
+        self.watch_client(cx);
+        let was_full = self.poll_messages(cx) || self.output_room() == 0;
+        let has_sent = self.flush(cx);
+        let waited_for_room = is_blocked || was_full || self.lanes.lacks_room();
+        if waited_for_room && (has_collected || has_sent) {
+            cx.waker().wake_by_ref();
+        }
+        let may_send_more = matches!(self.phase, Phase::Open | Phase::Closing);
+        let has_last_replies = self.has_quit && !self.output.is_empty();
+        if (self.output_room() == 0 || has_last_replies) && may_send_more && self.session.is_authenticated() {
+            self.read_ahead(cx);
+        }
+        self.account(commands);
+        let is_answered = self.under_way.is_empty() && self.waiting.is_none();
+        let over = match self.phase {
+            Phase::Open => false,
+            Phase::Ended => is_answered && self.drained && self.output.is_empty(),
+            Phase::Closing => is_answered && !has_last_replies,
+            Phase::Broken => true,
+        };
+        if over { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Frees the memory that is not needed until the next wake-up, and reports the rest.
+    fn account(&mut self, commands: usize) {
+        self.release_input();
+        if self.under_way.is_empty() {
+            self.under_way.shrink_to(KEPT_ENTRIES);
+            self.lanes.shrink();
+        }
+        // Replies wait for a slow client, or behind a command whose shard has no leader.
+        if self.output_room() == 0 || self.lanes.reply_bytes() > SCARCE_BYTES_MAX {
+            self.lanes.detach_replies();
+        }
+        let received = self.input_bytes + self.ahead.memory_bytes() + self.decoder.memory_bytes();
+        let waiting = self.waiting.as_ref().map_or(0, |decided| decided.bytes);
+        let started = self.held_bytes + self.session.held_bytes();
+        let replies = self.built_bytes.get() + self.lanes.reply_bytes() + self.output.memory_bytes();
+        let messages = self.subscribed.as_ref().map_or(0, |it| it.bytes() + self.session.subscriber.bytes());
+        self.memory.set(received + waiting + started + replies + messages + self.stream.memory_bytes());
+        if commands > 0 {
+            self.server.registry().commands.fetch_add(u64_of(commands), Ordering::Relaxed);
+        }
+        // A command that was started earlier may add to the unread replies.
+        if commands > 0 || !self.output.is_empty() {
+            self.session.publish(wall_us() / 1000, self.input.len() + self.ahead.len(), self.output.len());
+        }
+    }
+
+    /// True if another command may start.
+    fn has_room(&self) -> bool {
+        self.is_within_limits() && !self.alone
+    }
+
+    fn is_within_limits(&self) -> bool {
+        self.under_way.len() < UNDER_WAY_MAX
+            && self.held_bytes < if self.is_scarce { SCARCE_BYTES_MAX } else { UNDER_WAY_BYTES_MAX }
+            && self.output_room() > 0
+    }
+
+    /// Returns the bytes of further replies that the client may leave unread.
+    fn output_room(&self) -> usize {
+        let most = match (self.session.is_authenticated(), self.is_scarce) {
+            (false, _) => ANONYMOUS_OUTPUT_BYTES_MAX,
+            (true, true) => SCARCE_BYTES_MAX,
+            (true, false) => self.server.output_bytes_max,
+        };
+        // The node must keep either the commands of a client that does not read, or their replies. This
+        // executes them as long as the replies are the shorter ones.
+        (most + self.ahead.len()).saturating_sub(self.output.len())
+    }
+
+    // ---- Commands
+    // ---------------------------------------------------------------------------------------------
+
+    /// Receives and starts commands. Returns their number, and true if further ones wait for earlier ones or for
+    /// room.
+    fn take_commands(&mut self, cx: &mut Context<'_>) -> (usize, bool) {
+        let mut commands = 0;
+        for round in 0.. {
+            commands += self.start(cx, STARTED_MAX - commands);
+            if commands >= STARTED_MAX || round >= ROUNDS_MAX {
+                // Let other tasks run first.
+                cx.waker().wake_by_ref();
+                break;
+            }
+            if self.phase != Phase::Open || self.waiting.is_some() || !self.has_room() {
+                return (commands + if self.alone { self.join_changes(cx) } else { 0 }, true);
+            }
+            match self.receive(cx) {
+                Poll::Ready(Ok(())) => {}
+                Poll::Ready(Err(_)) => self.phase = Phase::Broken,
+                Poll::Pending => break,
+            }
+        }
+        (commands, false)
+    }
+
+    /// Starts commands that have arrived, and returns their number.
+    fn start(&mut self, cx: &mut Context<'_>, most: usize) -> usize {
+        // Nothing is received meanwhile, so all reads can check their lease against the same time.
+        let (mut started, time) = (0, BatchTime::default());
+        while started < most && self.has_room() && matches!(self.phase, Phase::Open | Phase::Ended) {
+            let Some(decided) = self.waiting.take().or_else(|| self.decide()) else { break };
+            if !self.may_start(&decided.step) {
+                self.waiting = Some(decided);
+                break;
+            }
+            self.begin(cx, decided, &time);
+            started += 1;
+        }
+        self.server.record_reads(&self.session);
+        started
+    }
+
+    /// Parses the next command from the received data.
+    fn decide(&mut self) -> Option<Decided> {
+        if self.input.is_empty() {
+            self.drained = true;
+            return None;
+        }
+        self.parsed_us = *self.woken_us.get_or_insert_with(|| self.server.now_us());
+        if self.stream.lacks_tls() {
+            let error = Value::error("ERR this port requires TLS; for redis-cli, use --tls --cacert FILE");
+            return Some(Decided {
+                step: Action::Close(error).into(),
+                silent: false,
+                version: Version::Resp2,
+                bytes: 0,
+            });
+        }
+        match self.decoder.decode(&mut self.input) {
+            Ok(Some(args)) => {
+                let own: usize = args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
+                let queued = self.session.held_bytes();
+                let step = self.session.step(args, &*self.server);
+                // `EXEC` takes over the commands of its transaction.
+                let bytes = own + queued.saturating_sub(self.session.held_bytes());
+                self.decoder.set_authenticated(self.session.is_authenticated());
+                Some(Decided {
+                    step,
+                    silent: self.session.is_silent(),
+                    version: self.session.version(),
+                    bytes,
+                })
+            }
+            Ok(None) => {
+                self.drained = true;
+                None
+            }
+            Err(error) => {
+                let step = Action::Close(Value::Error(format!("ERR {error}"))).into();
+                Some(Decided { step, silent: false, version: self.session.version(), bytes: 0 })
+            }
+        }
+    }
+
+    fn may_start(&self, step: &Step) -> bool {
+        let (Step::Action(action) | Step::Finished(action, _)) = step else {
+            return self.under_way.is_empty();
+        };
+        match action {
+            Action::Execute(Some(_), _) if self.session.namespace_before_exec.is_some() => {
+                self.under_way.is_empty()
+            }
+            Action::Reply(_) | Action::Close(_) | Action::Cut | Action::Execute(None, _) => true,
+            Action::Call(_) | Action::Calls(..) | Action::Execute(Some(_), _) | Action::ExecuteEach(..) => {
+                self.lanes.admits()
+            }
+            Action::Watch(..) | Action::Task(_) => self.under_way.is_empty(),
+        }
+    }
+
+    fn begin(&mut self, cx: &mut Context<'_>, decided: Decided, time: &BatchTime) {
+        let Decided { step, mut silent, version, bytes } = decided;
+        let (work, calls) = match step {
+            Step::Action(Action::Call(call))
+                if self.under_way.is_empty() && matches!(call.op, Op::Get { .. }) =>
+            {
+                match self.lanes.read_or_push(cx, time, call) {
+                    Some(reply) => return self.answer_read(&reply, silent, version),
+                    None => (Work::Call, 1),
+                }
+            }
+            Step::Action(action) => {
+                silent |= matches!(action, Action::Cut);
+                self.begin_action(action)
+            }
+            Step::Finished(action, finish) => {
+                let (work, calls) = self.begin_action(action);
+                (work.finished(finish), calls)
+            }
+            Step::Job(job) => {
+                self.alone = true;
+                if job.writes() {
+                    self.written.note_all();
+                }
+                (Work::job(self.server.clone(), self.session.port(), job, self.built_bytes.clone()), 0)
+            }
+            // These two get their replies in `collect`.
+            Step::Block(block) => {
+                self.alone = true;
+                self.begin_blocking(block);
+                (Work::Reply(Value::Null), 0)
+            }
+            Step::PubSub(change) => {
+                self.alone = true;
+                (Work::Reply(self.begin_change(change).unwrap_or(Value::Null)), 0)
+            }
+        };
+        let bytes = COMMAND_BYTES + bytes + work.bytes();
+        self.held_bytes += bytes;
+        if self.session.is_ending {
+            self.phase = Phase::Closing;
+        }
+        // No command is parsed while another one waits, so the session still has the trace of this one.
+        let (trace, begun_us) = (std::mem::take(&mut self.session.trace), self.parsed_us);
+        self.under_way.push_back(Entry { work, calls, silent, version, bytes, trace, begun_us });
+    }
+
+    /// Starts an action. Returns its work, and the number of its calls.
+    #[inline]
+    fn begin_action(&mut self, action: Action) -> (Work, usize) {
+        match action {
+            Action::Reply(value) => (Work::Reply(value), 0),
+            Action::Close(value) => {
+                self.has_quit = !matches!(value, Value::Error(_)) && self.session.is_authenticated();
+                self.phase = Phase::Closing;
+                (Work::Reply(value), 0)
+            }
+            Action::Cut => {
+                self.phase = Phase::Closing;
+                (Work::Reply(Value::Null), 0)
+            }
+            Action::Call(call) => (Work::Call, self.push([call])),
+            Action::Calls(calls, merge) => (Work::Calls(merge), self.push(calls)),
+            Action::Watch(calls, keys) => {
+                self.alone = true;
+                (Work::Watch(keys), self.push(calls))
+            }
+            Action::Execute(call, parts) => match self.session.namespace_before_exec.take() {
+                Some(former) => {
+                    self.alone = true;
+                    (Work::Selecting(parts, former), self.push(call))
+                }
+                None => (Work::Execute(parts), self.push(call)),
+            },
+            Action::ExecuteEach(calls, parts) => (Work::ExecuteEach(parts), self.push(calls)),
+            Action::Task(task) => {
+                self.alone = true;
+                (Work::Task(self.task(task)), 0)
+            }
+        }
+    }
+
+    /// Ends a `GET` that was answered at once.
+    fn answer_read(&mut self, reply: &Answered, silent: bool, version: Version) {
+        if !silent {
+            self.output.append(reply.bytes(), |output| reply.append(version, output));
+        }
+        let is_miss = matches!(reply, Answered::Value(Value::Null));
+        self.server.note_read(
+            std::mem::take(&mut self.session.trace),
+            self.parsed_us.max(self.resumed_us),
+            is_miss,
+        );
+    }
+
+    /// Queues the calls of a command, and returns their number.
+    fn push(&mut self, calls: impl IntoIterator<Item = Call>) -> usize {
+        let mut count = 0;
+        for call in calls {
+            self.written.note(&call.touches);
+            self.lanes.push(call);
+            count += 1;
+        }
+        count
+    }
+
+    fn task(&mut self, task: Task) -> Pin<Box<dyn Future<Output = Value>>> {
+        let server = self.server.clone();
+        match task {
+            Task::Wait { replicas, timeout_ms } => {
+                let (written, client) = (self.written.clone(), self.stream.as_raw_fd());
+                Box::pin(wait::run(server, written, client, replicas, timeout_ms.map(Duration::from_millis)))
+            }
+            task => {
+                if matches!(task, Task::Flush { .. }) {
+                    self.written.note_all();
+                }
+                let user = self.session.caller.name().map(str::to_owned);
+                Box::pin(tasks::run(server, self.session.is_cluster(), task, user, self.built_bytes.clone()))
+            }
+        }
+    }
+
+    // ---- Replies
+    // ----------------------------------------------------------------------------------------------
+
+    /// Appends the available replies to the output, up to the first command without one. Returns true if there
+    /// were any.
+    fn collect(&mut self, cx: &mut Context<'_>) -> bool {
+        let (before, mut now_us) = (self.under_way.len(), None);
+        if self.waits_for_client {
+            self.resumed_us = self.server.now_us();
+        }
+        if self.alone && (self.poll_blocking(cx).is_pending() || self.poll_change(cx).is_pending()) {
+            return false;
+        }
+        while self.output_room() > 0
+            && let Some(entry) = self.under_way.front_mut()
+        {
+            let Some(replies) = self.lanes.take(entry.calls) else { break };
+            let Poll::Ready(reply) = entry.work.poll(cx, replies, &mut self.session) else { break };
+            let entry = self.under_way.pop_front().expect("just looked at");
+            self.held_bytes -= entry.bytes;
+            self.alone = false;
+            self.built_bytes.set(0);
+            if let Some(word) = reply.error_word() {
+                self.server.registry().note_error(word);
+            }
+            let now_us = *now_us.get_or_insert_with(|| self.server.now_us());
+            let begun_us = entry.begun_us.max(self.resumed_us);
+            self.server.record(&entry.trace, begun_us, now_us, &reply, &self.session);
+            if !entry.silent {
+                self.output.append(reply.bytes(), |output| reply.append(entry.version, output));
+            }
+        }
+        self.waits_for_client = !self.under_way.is_empty() && self.output_room() == 0;
+        self.under_way.len() < before
+    }
+
+    /// Sends as much of the output as the kernel accepts. Returns true if it accepted any.
+    fn flush(&mut self, cx: &mut Context<'_>) -> bool {
+        let before = self.output.len();
+        while !self.output.is_empty() && self.phase != Phase::Broken {
+            match self.stream.poll_write(cx, self.output.front()) {
+                Poll::Ready(Ok(count)) if count > 0 => self.output.advance(count),
+                Poll::Ready(_) => self.phase = Phase::Broken,
+                Poll::Pending => break,
+            }
+        }
+        let sent = before - self.output.len();
+        if sent > 0 {
+            self.reader = Reader::Reading;
+            self.server.registry().bytes_out.fetch_add(u64_of(sent), Ordering::Relaxed);
+        }
+        sent > 0
+    }
+}

@@ -1,0 +1,85 @@
+//! A connection while its blocking command runs. It starts no other command, but must notice when its client leaves.
+
+use std::os::fd::AsRawFd;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use glommio::task::JoinHandle;
+use net::resp::{Value, Version};
+
+use super::{Connection, Phase, RedisServer, Work, wall_us};
+use crate::blocking::{Block, Interruption, Waiter};
+use crate::frontends::redis::Touches;
+use crate::frontends::redis::action::Slots;
+use crate::frontends::redis::socket::blocking::Blocked;
+use crate::machine::redis::resp2;
+use crate::machine::redis::table::CommandFlags;
+
+/// Limit on the data that are read behind a blocking command. Beyond it, the end of the connection is noticed only at the
+/// command's next step.
+const AHEAD_BYTES_MAX: usize = 1 << 20;
+
+/// The task of a blocking command. Dropping this tells it that the client is gone.
+pub(super) struct Running {
+    task: JoinHandle<(Waiter, Option<Value>)>,
+    interruptions: flume::Sender<Interruption>,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.interruptions.send(Interruption::Gone);
+    }
+}
+
+impl Connection {
+    pub(super) fn begin_blocking(&mut self, block: Block) {
+        let write = block.spec.flags.contains(CommandFlags::WRITE);
+        self.written.note(&Touches { write, slots: Slots::One(block.slot) });
+        let (sender, receiver) = flume::unbounded();
+        let blocked = Blocked {
+            server: self.server.clone(),
+            waiter: Waiter::new(block, self.habit, wall_us()),
+            mode: RedisServer::mode(self.session.is_cluster()),
+            caller: self.session.caller.clone(),
+            row: self.session.row.clone(),
+            fd: self.stream.as_raw_fd(),
+            interruptions: (sender.clone(), receiver),
+        };
+        self.blocking =
+            Some(Running { task: glommio::spawn_local(blocked.run()).detach(), interruptions: sender });
+    }
+
+    /// Gives the blocking command its reply when it has ended.
+    pub(super) fn poll_blocking(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(running) = &mut self.blocking else { return Poll::Ready(()) };
+        let ended = ready!(Pin::new(&mut running.task).poll(cx));
+        self.blocking = None;
+        let entry = self.under_way.front_mut().expect("a blocking command runs alone");
+        let Some((waiter, Some(reply))) = ended else {
+            (entry.silent, self.phase) = (true, self.phase.max(Phase::Closing));
+            return Poll::Ready(());
+        };
+        self.habit = waiter.habit();
+        // The client has asked for the wait, which must not look like a slow node.
+        if waiter.has_blocked() {
+            entry.begun_us = self.server.now_us();
+        }
+        entry.work = Work::Reply(match entry.version {
+            Version::Resp2 => resp2::reshape(&waiter.block().args, reply),
+            Version::Resp3 => reply,
+        });
+        Poll::Ready(())
+    }
+
+    /// Reads on while a command blocks, to find the end of the stream.
+    pub(super) fn watch_client(&mut self, cx: &mut Context<'_>) {
+        if self.blocking.is_some()
+            && self.ahead.len() < AHEAD_BYTES_MAX
+            && self.fill_ahead(cx)
+            && let Some(running) = &self.blocking
+            && running.interruptions.is_empty()
+        {
+            let _ = running.interruptions.send(Interruption::Gone);
+        }
+    }
+}

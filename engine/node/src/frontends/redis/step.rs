@@ -1,0 +1,125 @@
+//! What a connection does for one command. [`Action`] is public and cannot grow, so [`Step`] adds to it.
+
+use bytes::Bytes;
+use net::protocol::ReadConsistency;
+use net::resp::Value;
+
+use super::action::{Action, Task};
+use super::{pubsub, scripts};
+use crate::blocking;
+
+/// The Redis ports of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Port {
+    /// Serves the sharded databases, and forwards requests.
+    Plain,
+    /// Serves the sharded databases, and redirects clients.
+    Cluster,
+    /// Serves the databases that are in one shard each, and forwards requests.
+    OneShard,
+}
+
+/// The step for one command.
+#[derive(Debug)]
+pub(crate) enum Step {
+    Action(Action),
+    /// An action whose reply is changed before it is sent.
+    Finished(Action, Finish),
+    /// No earlier or later command of the connection may run at the same time.
+    Job(Job),
+    /// A command that may wait for elements.
+    Block(blocking::Block),
+    /// A command about the subscriptions of the connection.
+    PubSub(pubsub::Change),
+}
+
+impl From<Action> for Step {
+    fn from(action: Action) -> Step {
+        Step::Action(action)
+    }
+}
+
+impl From<Value> for Step {
+    fn from(reply: Value) -> Step {
+        Step::Action(Action::Reply(reply))
+    }
+}
+
+impl From<Task> for Step {
+    fn from(task: Task) -> Step {
+        Step::Action(Action::Task(task))
+    }
+}
+
+/// The changes to a reply.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Finish {
+    One(Amendment),
+    /// For the replies at these positions of a transaction.
+    Each(Vec<(usize, Amendment)>),
+}
+
+/// A change to the reply of a shard, for something that the shard does not know.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Amendment {
+    /// The client uses RESP2, in which the reply to these arguments may have another shape.
+    Reshape(Vec<Bytes>),
+    /// A published message has this many subscribers.
+    Receivers(i64),
+}
+
+/// An operation with several steps, like a [`Task`].
+#[derive(Debug)]
+pub(crate) enum Job {
+    /// `SCRIPT` or `FUNCTION`.
+    Script(scripts::Task),
+    /// `SCAN` over the sharded databases, for keys of one type.
+    ScanKind(Scan),
+    /// A command over all keys of one-shard databases.
+    Database(DatabaseTask),
+}
+
+impl Job {
+    /// True if the job may change keys.
+    pub fn writes(&self) -> bool {
+        match self {
+            Job::Script(task) => task.writes(),
+            Job::ScanKind(_) => false,
+            Job::Database(task) => matches!(task, DatabaseTask::Flush { .. }),
+        }
+    }
+}
+
+/// The arguments of `SCAN`.
+#[derive(Debug)]
+pub(crate) struct Scan {
+    pub namespace: u8,
+    pub cursor: u64,
+    pub pattern: Option<Bytes>,
+    pub count: u32,
+    /// The name of a type, in lower case.
+    pub kind: Option<Bytes>,
+    pub consistency: ReadConsistency,
+}
+
+/// Commands over one-shard databases that may be too large for one program.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum DatabaseTask {
+    Keys {
+        database: u8,
+        pattern: Bytes,
+        consistency: ReadConsistency,
+    },
+    Size {
+        database: u8,
+        consistency: ReadConsistency,
+    },
+    /// Empties one database, or all.
+    Flush {
+        database: Option<u8>,
+    },
+    /// Appends the section about keys to the other sections of `INFO`.
+    Keyspace {
+        text: String,
+    },
+}

@@ -1,0 +1,19 @@
+//! A running node: drivers, front ends and the server. The command line reaches all lower layers through this crate.
+//!
+//! **Internal:** any release may change this crate. Programs use `ringkv-engine`, which has the released API.
+
+// Items that are public only for the neighbouring crates need no documentation.
+#![allow(missing_docs)]
+
+pub mod data_dir;
+pub mod driver;
+pub mod frontends;
+pub mod server;
+
+pub use engine_base::{config, host, width};
+pub use engine_core::{blocking, convert, core};
+pub use engine_machine::{access, cluster, machine, scripting};
+pub use engine_rocks::store;
+
+#[cfg(test)]
+mod tests;

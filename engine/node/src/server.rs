@@ -1,0 +1,585 @@
+//! Starts a node: checks the host, claims the data directory and the ports, recovers every core, and runs.
+//!
+//! The order matters: each check runs before anything that a mistake could damage, and each error says what
+//! to fix.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use net::map::{ClusterMap, META_SHARD};
+use raft::Nanos;
+use thiserror::Error;
+use wal::disk::OpenError;
+use wal::{RecoveryMode, WalConfig};
+
+mod credentials;
+pub(crate) mod join;
+mod open;
+mod ports;
+pub mod recover;
+mod reload;
+mod signals;
+mod waits;
+
+use crate::access::Guard;
+use crate::cluster::level::{self, Level};
+use crate::config::{Address, Config, ConfigError, EngineKind, WalIo};
+use crate::core::{Core, CoreConfig};
+use crate::data_dir::identity::{DataDir, DataDirError, StoreId};
+use crate::data_dir::map_file::MapFileError;
+use crate::data_dir::replica_dirs::ReplicaDirs;
+use crate::driver::{
+    self, CoreParts, Cores, Listeners, Mesh, NodeState, State, Store, StoreParams, Transfers, executor,
+};
+use crate::frontends::Frontends;
+use crate::host::descriptors::{self, Division};
+use crate::host::space::{self, Space};
+use crate::host::{self, HostError, fatal, files, logging, notify};
+use crate::store::{RocksConfig, RocksShared, ValuesConfig};
+use crate::width::{u64_of, usize_of};
+use open::Opened;
+use reload::Reload;
+use signals::Signals;
+use waits::Waits;
+
+/// Reasons why a node does not start, or stops.
+#[derive(Debug, Error)]
+pub enum ServeError {
+    /// A configuration value is invalid.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// The host does not meet a requirement.
+    #[error(transparent)]
+    Host(#[from] HostError),
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// The saved cluster map cannot be used.
+    #[error(transparent)]
+    Map(#[from] MapFileError),
+    /// The cluster rejects the node's request to join.
+    #[error("the cluster refused to add node {node}: {why}")]
+    NotAdded {
+        /// The node.
+        node: u64,
+        /// Reason given by the cluster.
+        why: String,
+    },
+    /// The configuration asks for more replicas than there are nodes, and names no cluster to join.
+    #[error(
+        "cluster.replicas = {replicas}, but [[cluster.nodes]] lists only this node; list all initial nodes of the cluster, or join an existing cluster with --join"
+    )]
+    TooFewNodes {
+        /// Number of replicas in the configuration.
+        replicas: u32,
+    },
+    /// The node was removed from its cluster.
+    #[error(
+        "node {node} was removed from the cluster; delete its data directory, or add the node again by starting it with --join and the client address of another node"
+    )]
+    Left {
+        /// The node.
+        node: u64,
+    },
+    /// The cluster has a feature level that this node does not support.
+    #[error(
+        "the cluster uses feature level {level}, but this node supports levels up to {supported} only; start a newer version of RingKV, or remove cluster.level_max from the configuration"
+    )]
+    Level {
+        /// The level of the cluster.
+        level: Level,
+        /// The highest level of this node.
+        supported: Level,
+    },
+    /// The node founded a cluster alone, so it cannot join another.
+    #[error(
+        "the data directory {path} belongs to a cluster that this node created alone, so it cannot join another cluster; use an empty node.data_dir, and --join at the first start"
+    )]
+    Alone {
+        /// The directory.
+        path: PathBuf,
+    },
+    /// An address cannot be bound.
+    #[error("cannot listen on {address} ({key}): {source}{remedy}")]
+    Listen {
+        /// The address.
+        address: Address,
+        /// Its key in the configuration.
+        key: &'static str,
+        /// Error from the operating system.
+        source: io::Error,
+        /// Advice for this kind of error.
+        remedy: &'static str,
+    },
+    /// Other machines could use ports without authentication.
+    #[error(
+        "other machines could read and change all data through {ports}, because these ports need no authentication; set up certificates with `ringkv init --out DIR --node 1=HOST ...` (see docs/security.md), or let only trusted machines reach the ports and write `open = true` under [security] (with `serve --data`: give --open)"
+    )]
+    Open {
+        /// The addresses.
+        ports: String,
+    },
+    /// A core's log cannot be opened.
+    #[error("core {core}: {source}")]
+    Wal {
+        /// The core.
+        core: u32,
+        /// Cause.
+        source: OpenError,
+    },
+    /// A core had a log, but its log directory has none.
+    #[error(
+        "core {core}: its log is missing from {path}, and starting without it could lose acknowledged writes. Check that the disk of the log is mounted and that the directory was not moved, then start again: nothing was changed. If the log is lost for good, run `ringkv data accept-loss` with this configuration: the replicas of the core are then rebuilt from the other nodes"
+    )]
+    LogMissing {
+        /// The core.
+        core: u32,
+        /// Expected directory of the log.
+        path: PathBuf,
+    },
+    /// A core's log directory holds the log of another core or data directory.
+    #[error(
+        "core {core}: {path} holds the log of {owner}, but this data directory has store = {store}: directories or mounts were swapped. Correct them and start again: nothing was changed"
+    )]
+    LogForeign {
+        /// The core.
+        core: u32,
+        /// Path of the directory.
+        path: PathBuf,
+        /// Owner of the log found there.
+        owner: String,
+        /// Id of this data directory.
+        store: StoreId,
+    },
+    /// A replica's directory is gone, and its log alone does not contain all its data.
+    #[error(
+        "core {core}: the data of shard {shard} is missing from {path}. Check that its disk is mounted, then start again: nothing was changed. If the data is lost for good, run `ringkv data accept-loss` with this configuration: the node then gets it from the other nodes"
+    )]
+    ReplicaMissing {
+        /// The core.
+        core: u32,
+        /// The shard.
+        shard: u32,
+        /// Expected path of its directory.
+        path: PathBuf,
+    },
+    /// A core's directory cannot be read, or its log cannot be created.
+    #[error("core {core}: {source}; check the disk and the owner of the data directory")]
+    Begin {
+        /// The core.
+        core: u32,
+        /// Error from the operating system.
+        source: io::Error,
+    },
+    /// A state machine cannot be opened.
+    #[error("shard {shard}: {detail}")]
+    Store {
+        /// The shard.
+        shard: u32,
+        /// Cause.
+        detail: String,
+    },
+    /// A replica's recovered state is inconsistent.
+    #[error(
+        "core {core}: {source}; the data directory is damaged or belongs to another node: restore the right one"
+    )]
+    Replica {
+        /// The core.
+        core: u32,
+        /// Cause.
+        source: raft::ConfigError,
+    },
+    /// A thread or executor cannot be started.
+    #[error("cannot start {what}: {detail}")]
+    Start {
+        /// The thread or executor.
+        what: &'static str,
+        /// Cause.
+        detail: String,
+    },
+}
+
+/// Runs a node. `join` are the binary addresses of a cluster to join at the first start; if there are none,
+/// the node founds the cluster of its configuration. Returns only on an error: after an orderly stop, the
+/// process exits with code 0.
+pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
+    let started = Instant::now();
+    let config = Arc::new(config);
+    let signals = signals::block();
+    logging::start(&config.log)?;
+    config.remarks().iter().for_each(|remark| tracing::warn!("{remark}"));
+    host::raise_limits();
+    host::check(config.cores(), &config.node.cpus)?;
+    let waits = Waits::watch().map_err(|error| start_failed("a thread", &error))?;
+    let step = waits.begin(format!("the data directory {}", config.node.data_dir.display()), waits::DISK);
+    host::examine::warn_of_limits(&config);
+    let data = Arc::new(DataDir::claim(&config)?);
+    // Before anything is opened: that may need the disk space reserved for it.
+    let space = Space::watch(&config).map_err(|error| start_failed("watching the disk", &error))?;
+    drop(step);
+    let guard = Arc::new(Guard::new(config.security.protection()));
+    credentials::watch(&config, guard.clone()).map_err(|error| start_failed("a thread", &error))?;
+    let step = waits.begin("the addresses of [listen]".to_owned(), "the name server");
+    let (listeners, ports) = ports::bind_all(&config, &data)?;
+    drop(step);
+    let meshes = Mesh::all(config.cores());
+    let (state, cores) = (meshes[0].node.clone(), meshes[0].all_cores());
+    state.set_connections_max(config.limits.connections_max);
+    watch_signals(signals, &config, &state, cores)?;
+    notify::notify(notify::READY);
+    let map = Arc::new(join::enter(&config, &data, &listeners, join)?);
+    check_level(&config, map.level)?;
+    if credentials::knows_users(&config, &data, &map)? {
+        guard.follow(&map);
+    }
+    listeners.progress.set("reading the log and opening the shards");
+    let files = share_files(&config, &map);
+    state.afford(&files.share);
+    let shared = open_shared(&config, Some(&files))?;
+    if let Some(shared) = &shared {
+        guard_links(shared, data.clone());
+        shared.watch_space(&space);
+        state.set_stores(shared.clone());
+    }
+    let transfers = Transfers::new(&config.snapshot, disk_reserve(&config));
+    let (news, all_news) = flume::unbounded();
+    let mut listeners = Some(listeners);
+    for (mesh, frontends) in meshes.into_iter().zip(Frontends::all(config.cores(), ports)) {
+        let setup = CoreSetup {
+            replica_dirs: ReplicaDirs::new(data.core(mesh.core), shared.clone()),
+            config: config.clone(),
+            map: map.clone(),
+            data: data.clone(),
+            shared: shared.clone(),
+            mesh,
+            listeners: listeners.take(),
+            frontends,
+            transfers: transfers.clone(),
+            space: space.clone(),
+            guard: guard.clone(),
+            waits: waits.clone(),
+            started,
+        };
+        setup.start(news.clone())?;
+    }
+    drop((news, waits));
+    attend(&config, &data, &all_news, &state, started)
+}
+
+/// Refuses to serve in a cluster with a feature level that this node does not support.
+fn check_level(config: &Config, level: Level) -> Result<(), ServeError> {
+    let supported = level::supported(config);
+    if level <= supported { Ok(()) } else { Err(ServeError::Level { level, supported }) }
+}
+
+/// Starts to handle signals.
+fn watch_signals(
+    signals: Signals,
+    config: &Arc<Config>,
+    state: &Arc<NodeState>,
+    cores: Cores,
+) -> Result<(), ServeError> {
+    let mut reload = Reload::new(config.clone(), state.clone(), cores.clone());
+    let drain = Duration::from_millis(config.node.drain_ms);
+    let state = state.clone();
+    let stop = move || {
+        // Before the node serves, it has nothing to hand over and no clients to inform.
+        if state.get() == State::Starting {
+            fatal::leave();
+        }
+        state.stop();
+        notify::notify(notify::STOPPING);
+        cores.stop();
+        drain + STOP_MAX
+    };
+    signals.watch(stop, move || reload.run()).map_err(|error| start_failed("a thread", &error))
+}
+
+/// Waits until all cores have stopped. A node cannot serve without one of its cores, so the first error of a
+/// core ends the node.
+fn attend(
+    config: &Config,
+    data: &DataDir,
+    all_news: &flume::Receiver<Result<News, ServeError>>,
+    state: &NodeState,
+    started: Instant,
+) -> Result<(), ServeError> {
+    let (mut opening, mut serving) = (config.cores(), config.cores());
+    for news in all_news {
+        match news? {
+            News::Serves => opening -= 1,
+            News::Stopped => serving -= 1,
+        }
+        if opening == 0 && serving == config.cores() {
+            data.begun()?;
+            state.serve();
+            tracing::info!(node = config.node.id, cores = config.cores(), binary = %config.listen.binary,
+                peer = %config.listen.peer, ports = ?others_of(config), seconds = started.elapsed().as_secs_f64(), "the node is serving");
+        }
+        if serving == 0 {
+            break;
+        }
+    }
+    tracing::info!(node = config.node.id, "the node has stopped");
+    fatal::leave()
+}
+
+/// Returns the listen addresses of the optional protocols.
+fn others_of(config: &Config) -> Vec<&Address> {
+    let listen = &config.listen;
+    [&listen.resp, &listen.resp_cluster, &config.added().resp_one_shard, &listen.http]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+fn start_failed(what: &'static str, error: &io::Error) -> ServeError {
+    ServeError::Start { what, detail: error.to_string() }
+}
+
+/// Limit on the time an orderly stop takes beyond `node.drain_ms`.
+const STOP_MAX: Duration = Duration::from_secs(15);
+/// Status message of a core.
+enum News {
+    /// The core has recovered and serves.
+    Serves,
+    /// The core has stopped, as requested.
+    Stopped,
+}
+
+/// Channel for the status messages of the cores, and for the errors that end them.
+type NewsSender = flume::Sender<Result<News, ServeError>>;
+
+/// Divides the open files that the host allows between the engine and clients.
+fn share_files(config: &Config, map: &ClusterMap) -> Division {
+    let (shards, nodes) = (map.shards.len().saturating_sub(1), map.nodes.len());
+    let files =
+        Division::new(config, descriptors::shards_of(config, shards, nodes), nodes, descriptors::limit());
+    if files.share.is_short {
+        tracing::error!(
+            "the limit on open files is too low ({files}); raise nofile (LimitNOFILE in the systemd unit)"
+        );
+    } else if files.share.is_limited() {
+        tracing::warn!(
+            "the limit on open files reduces the number of client connections or open tables ({files}); to allow more, \
+             raise nofile (LimitNOFILE in the systemd unit)"
+        );
+    }
+    files
+}
+
+/// Keeps earlier releases out of the data directory before the first log segment becomes a value file.
+fn guard_links(shared: &RocksShared, data: Arc<DataDir>) {
+    shared.guard_links(move || {
+        let noted = data.note_links();
+        noted
+            .inspect_err(|error| tracing::warn!(%error, "large values are written twice; check the disk"))
+            .is_ok()
+    });
+}
+
+/// Creates the state that the databases share. Without `files`, they keep any number of tables open.
+fn open_shared(config: &Config, files: Option<&Division>) -> Result<Option<RocksShared>, ServeError> {
+    if config.storage.engine != EngineKind::Rocksdb {
+        return Ok(None);
+    }
+    let memtables_bytes = usize_of(space::write_buffer_bytes(config, disk_bytes(config)));
+    let rocks = RocksConfig {
+        // If the file system does not support O_DIRECT for the log, tables cannot use it either.
+        direct_writes: config.wal.io == WalIo::Direct,
+        block_cache_bytes: usize_of(config.storage.cache_bytes / 4),
+        blob_cache_bytes: usize_of(config.storage.cache_bytes / 4 * 3),
+        memtables_bytes,
+        // With a fixed limit per shard, a node with few shards could not use a larger buffer.
+        memtable_bytes: RocksConfig::default().memtable_bytes.max(memtables_bytes / 8),
+        background_jobs: u16::try_from(config.storage.background_threads).expect("validated: at most 256"),
+        open_tables_max: files.and_then(|files| files.share.tables),
+        ..RocksConfig::default()
+    };
+    let values = ValuesConfig {
+        space_percent: config.added().space_percent,
+        segment_bytes: config.wal.segment_bytes,
+        logged_bytes: usize_of(config.added().replay_bytes.saturating_mul(u64::from(config.cores()))),
+        open_files_max: files.map_or(ValuesConfig::default().open_files_max, |files| files.value_files),
+    };
+    let shared = RocksShared::with_threads(rocks, values, config.store_threads());
+    shared.map(Some).map_err(|error| ServeError::Store { shard: META_SHARD, detail: error.to_string() })
+}
+
+/// Returns the disk space that incoming snapshots must leave free: the limit on the logs' size, but at most a
+/// tenth of the disk.
+fn disk_reserve(config: &Config) -> u64 {
+    let logs = config.wal.retain_bytes.saturating_mul(u64::from(config.cores()));
+    logs.min(disk_bytes(config) / 10)
+}
+
+/// Returns the size of the data directory's file system.
+fn disk_bytes(config: &Config) -> u64 {
+    files::space(&config.node.data_dir).map_or(u64::MAX, |space| space.total)
+}
+
+/// Inputs for starting one core.
+struct CoreSetup {
+    config: Arc<Config>,
+    map: Arc<ClusterMap>,
+    data: Arc<DataDir>,
+    replica_dirs: ReplicaDirs,
+    shared: Option<RocksShared>,
+    mesh: Mesh,
+    listeners: Option<Listeners>,
+    frontends: Frontends,
+    transfers: Transfers,
+    space: Space,
+    guard: Arc<Guard>,
+    waits: Waits,
+    started: Instant,
+}
+
+impl CoreSetup {
+    fn start(self, news: NewsSender) -> Result<(), ServeError> {
+        let spin = Duration::from_micros(self.config.node.spin_us);
+        let (core, cpu) = (self.mesh.core, self.cpu());
+        executor::start_core(core, cpu, spin, move || self.run_and_report(news))
+            .map_err(|error| ServeError::Start { what: "an executor", detail: error.to_string() })
+    }
+
+    async fn run_and_report(self, news: NewsSender) {
+        if self.config.cores() > 1 {
+            // Otherwise the executors would wait for each other in the allocator.
+            host::allocator::take_arena();
+        }
+        if let Err(error) = self.run(&news).await {
+            // Sending fails only if the node is already stopping.
+            let _ = news.send(Err(error));
+        }
+    }
+
+    fn cpu(&self) -> Option<usize> {
+        self.config.node.cpus.get(usize_of(self.mesh.core)).copied()
+    }
+
+    async fn run(self, news: &NewsSender) -> Result<(), ServeError> {
+        let core = self.mesh.core;
+        let Opened { disk, wal, seeds, hosted, lost } = self.open().await?;
+        // The log may be ahead of the saved map.
+        let newest = seeds.iter().filter_map(|seed| Some(seed.topology.as_ref()?.map().level)).max();
+        check_level(&self.config, newest.unwrap_or_default())?;
+        let mut machine = Core::new(self.core_config(), (*self.map).clone(), wal, seeds, random_seed())
+            .map_err(|source| ServeError::Replica { core, source })?;
+        machine.keep_lost(lost);
+        machine.set_compression(self.config.added().compression);
+        if self.shared.is_some() {
+            machine.set_replay_bytes(self.config.added().replay_bytes);
+        }
+        let store = Store::start(StoreParams {
+            core,
+            cores: self.config.cores(),
+            cpu: self.cpu(),
+            replica_dirs: self.replica_dirs.clone(),
+            hosted,
+            memtables: self.shared.clone(),
+            reader_threads: self.config.storage.reader_threads,
+            snapshots_kept: usize_of(self.config.snapshot.keep),
+            transfers: self.transfers.clone(),
+        })
+        .map_err(|error| ServeError::Start { what: "the storage threads", detail: error.to_string() })?;
+        drop(self.waits);
+        let _ = news.send(Ok(News::Serves));
+        let CoreSetup {
+            config, map, data, mesh, listeners, frontends, transfers, space, guard, started, ..
+        } = self;
+        let parts = CoreParts {
+            config,
+            map,
+            data,
+            core: machine,
+            disk,
+            store,
+            mesh,
+            listeners,
+            transfers,
+            space,
+            guard,
+            started,
+        };
+        driver::run(parts, |gateway| frontends.start(gateway)).await;
+        let _ = news.send(Ok(News::Stopped));
+        // The other cores may still send messages to this one; the process ends when all have stopped.
+        std::future::pending().await
+    }
+
+    fn wal_config(&self) -> WalConfig {
+        let section = &self.config.wal;
+        WalConfig {
+            segment_bytes: section.segment_bytes,
+            batch_bytes_max: usize_of(section.batch_bytes_max),
+            inflight_max: section.inflight_max,
+            pool_min: section.pool_min,
+            pool_max: section.pool_max,
+            cache_bytes_max: section.cache_bytes,
+            replay_bytes_max: self.config.storage.write_buffer_bytes / u64::from(self.config.cores()),
+            // Derived from the segment size, not from the current limits: entries written before the limits
+            // were lowered must still fit.
+            payload_bytes_max: usize_of(section.segment_bytes - (16 << 10)),
+            // In a cluster of one node, no other node could restore lost records.
+            recovery_mode: match self.map.nodes.len() {
+                1 => RecoveryMode::Refuse,
+                _ => RecoveryMode::Quarantine,
+            },
+            ..WalConfig::new(
+                self.config.node.id,
+                u16::try_from(self.mesh.core).expect("validated: at most 512"),
+            )
+        }
+    }
+
+    fn core_config(&self) -> CoreConfig {
+        let (raft, limits) = (&self.config.raft, &self.config.limits);
+        let shards = self.map.shards.len().div_ceil(usize_of(self.config.cores()));
+        let shards = u64_of(shards).max(1);
+        let ticks =
+            |ms: u64| u32::try_from(ms / raft.tick_ms).expect("validated: at most ten minutes").max(1);
+        CoreConfig {
+            node: self.config.node.id,
+            store: self.data.dir_status().store.0,
+            core: self.mesh.core,
+            cores: self.config.cores(),
+            raft: raft::Config {
+                tick: Nanos::from_millis(raft.tick_ms),
+                election_ticks: ticks(raft.election_timeout_ms),
+                heartbeat_ticks: ticks(raft.heartbeat_ms),
+                lease: raft.lease,
+                clock_drift_max_ppm: raft.clock_drift_ppm,
+                append_bytes_max: raft.append_bytes_max,
+                inflight_messages_max: raft.inflight_messages_max,
+                inflight_bytes_max: raft.inflight_bytes_max,
+                uncommitted_bytes_max: limits.inflight_bytes_max,
+                ..raft::Config::new(raft::NodeId(self.config.node.id))
+            },
+            key_bytes_max: limits.key_bytes_max,
+            value_bytes_max: limits.value_bytes_max,
+            inflight_bytes_max: limits.inflight_bytes_max,
+            reads_bytes_max: (limits.inflight_bytes_max / shards).max(READS_BYTES_MIN),
+            tuning: driver::tuning(&self.config),
+            wal_retain_bytes: self.config.wal.retain_bytes,
+            log_bytes_max: raft.log_bytes_max,
+            snapshots_sending_max: usize_of(self.config.snapshot.concurrent_max),
+            hibernate: raft.hibernate,
+            clock_skew_max_ms: raft.clock_skew_max_ms,
+            level: level::supported(&self.config),
+            protection: self.config.security.protection(),
+        }
+    }
+}
+
+/// Minimum memory for a shard's waiting reads, however many shards share a core's limit.
+const READS_BYTES_MIN: u64 = 256 << 10;
+
+/// Returns a seed for election timeouts. Seeds must differ between nodes and starts, but need not be
+/// unpredictable.
+fn random_seed() -> u64 {
+    use std::hash::{BuildHasher, Hasher};
+    std::collections::hash_map::RandomState::new().build_hasher().finish()
+}

@@ -1,0 +1,372 @@
+//! RocksDB as the storage engine: one database per replica. The databases of a node share caches and threads.
+//!
+//! RocksDB's own log is disabled, because the Raft log takes its place. Writes stay in memory as
+//! young values (`store::young`). A flush passes them to RocksDB in one write batch, together with the applied
+//! position, so they become durable as a whole. Large values are not passed: the database points into
+//! [value files](super::values) in its directory. Before the first `apply_logged`, they go into RocksDB's blob files.
+//!
+//! A replica's directory holds one database per *generation*; installing a checkpoint adds the next:
+//!
+//! ```text
+//! <replica>/db-00000007     the database; the highest number is current, lower ones are leftovers
+//! <replica>/new-00000008    a database being created               removed at the next open
+//! <replica>/dead-00000006   a destroyed database                   removed at the next open
+//! ```
+//!
+//! Invariants:
+//! - A generation gets its `db-` name by rename, when it is complete and durable. So a crash leaves the old
+//!   state or the new one.
+//! - The directory is locked while its engine is open; there is one engine per directory.
+//! - A returned value pins its database. The database closes when the last value and reader are dropped, on
+//!   the reaper thread if it was replaced or destroyed.
+//! - Every database holds an identity record, written before it got its name. A database without one was not
+//!   written by RingKV.
+
+mod budget;
+mod collector;
+mod config;
+mod damage;
+mod folder;
+mod garbage;
+mod keys;
+mod levels;
+mod library;
+mod live;
+#[cfg(any(test, feature = "testing"))]
+pub mod logging;
+mod members;
+mod pack;
+mod pinned;
+mod retired;
+mod row_index;
+mod salvage;
+mod shared;
+mod tidy;
+mod value_cache;
+mod value_files;
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use bytes::Bytes;
+
+pub use config::{BlobCompression, RocksConfig, ValueFileStats, ValuesConfig};
+pub use library::RocksLibrary;
+pub use shared::RocksShared;
+
+use super::values::{Located, Logged};
+use super::{
+    Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, StateView, StorageEngine, StoreError,
+    StoreStats, WriteSet,
+};
+use crate::host::space;
+use folder::Folder;
+use keys::View;
+use live::Live;
+
+/// The storage engine of one replica.
+pub struct RocksEngine {
+    root: PathBuf,
+    /// The directory of the replica's log.
+    log: Option<PathBuf>,
+    shared: RocksShared,
+    /// `None` after the engine was destroyed. Write-locked only to swap the database, so readers never wait
+    /// for a disk here.
+    state: RwLock<Option<State>>,
+}
+
+struct State {
+    live: Arc<Live>,
+    /// Keeps the directory locked.
+    folder: Folder,
+}
+
+impl RocksEngine {
+    /// Writes records, or deletes those without a value, in the copy that `salvage` has written to `folder`. Its position
+    /// stays the same.
+    #[doc(hidden)] // Internal.
+    pub fn change_copy(
+        folder: &Path,
+        shared: &RocksShared,
+        records: &[(Bytes, Option<Bytes>)],
+    ) -> Result<(), StoreError> {
+        salvage::change(folder, shared, records)
+    }
+
+    /// Opens the engine in directory `root`, and creates both if necessary. Returns [`OpenError::Locked`]
+    /// while values of a dropped (not destroyed) engine in this directory are still in use.
+    pub fn open(root: &Path, shared: &RocksShared) -> Result<Self, OpenError> {
+        Self::open_in(root, shared, None)
+    }
+
+    /// Like [`Self::open`], for a replica that serves: large values stay in the segments in the directory `log`, and the
+    /// garbage in its value files is collected.
+    pub fn open_with_log(root: &Path, shared: &RocksShared, log: &Path) -> Result<Self, OpenError> {
+        Self::open_in(root, shared, Some(log))
+    }
+
+    fn open_in(root: &Path, shared: &RocksShared, log: Option<&Path>) -> Result<Self, OpenError> {
+        let folder = Folder::lock(root)?;
+        // Computed before destroyed databases are removed: a value in use may keep one of them open under its
+        // old path.
+        let next = folder.next_generation()?;
+        let generation = match folder.clean()? {
+            Some(generation) => generation,
+            None => create(&folder, next, shared)?,
+        };
+        let live = Live::open(&folder.database(generation), generation, log, shared)?;
+        let live = Arc::new(live);
+        shared.enter(&live);
+        let state = State { live, folder };
+        Ok(Self {
+            root: root.to_owned(),
+            log: log.map(Path::to_owned),
+            shared: shared.clone(),
+            state: RwLock::new(Some(state)),
+        })
+    }
+
+    /// Returns the path of an engine's first database. A checkpoint created there becomes the engine's
+    /// content.
+    pub fn first_database(root: &Path) -> PathBuf {
+        folder::database(root, 1)
+    }
+
+    /// Withdraws a generation that cannot be opened, so that the previous one is current again.
+    fn withdraw(&self, generation: u64, error: OpenError) -> OpenError {
+        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let Some(state) = state.as_ref() else { return OpenError::Destroyed { path: self.root.clone() } };
+        match state.folder.retire(generation) {
+            Ok(remains) => {
+                // It has the size of a whole snapshot, and every further attempt on a full disk would add
+                // another one.
+                if let Err(error) = folder::remove(&remains) {
+                    tracing::warn!(%error, "cannot delete a database that cannot be opened");
+                }
+                error
+            }
+            Err(error) => OpenError::Io { path: self.root.clone(), detail: error.to_string() },
+        }
+    }
+
+    /// Returns the current database.
+    fn live(&self) -> Result<Arc<Live>, StoreError> {
+        self.with_live(|live| Ok(Arc::clone(live)))
+    }
+
+    /// Calls `work` with the current database, which cannot be replaced meanwhile. So `work` must not wait for a disk,
+    /// except on the thread that applies, which is the only one that replaces it.
+    fn with_live<T>(&self, work: impl FnOnce(&Arc<Live>) -> Result<T, StoreError>) -> Result<T, StoreError> {
+        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        work(&state.as_ref().ok_or_else(|| StoreError::Destroyed { path: self.root.clone() })?.live)
+    }
+}
+
+impl Drop for RocksEngine {
+    fn drop(&mut self) {
+        let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(State { live, folder }) = state {
+            self.shared.leave(&live);
+            tidy::close(live);
+            // The directory stays locked until the database is closed.
+            drop(folder);
+        }
+    }
+}
+
+/// Creates the first database of a directory, first under a provisional name.
+fn create(folder: &Folder, generation: u64, shared: &RocksShared) -> Result<u64, OpenError> {
+    let provisional = folder.provisional(generation);
+    Live::create(&provisional, shared)?;
+    folder.promote(&provisional, generation)?;
+    Ok(generation)
+}
+
+impl StorageEngine for RocksEngine {
+    fn apply(&self, writes: &WriteSet<'_>) -> Result<(), StoreError> {
+        // RocksDB rejects the whole batch while it cannot flush, and recovers some seconds after there is
+        // space again.
+        space::wait_for_room("applying entries", || self.with_live(|live| live.apply(writes, None)))
+    }
+
+    fn apply_logged(&self, writes: &WriteSet<'_>, logged: &[Logged]) -> Result<(), StoreError> {
+        space::wait_for_room("applying entries", || self.with_live(|live| live.apply(writes, Some(logged))))
+    }
+
+    fn expect_reads(&self, is_expected: bool) {
+        // A database that is gone caches nothing.
+        let _ = self.with_live(|live| {
+            live.expect_reads(is_expected);
+            Ok(())
+        });
+    }
+
+    fn applies_in_memory(&self) -> bool {
+        true
+    }
+
+    fn applied(&self) -> Result<Applied, StoreError> {
+        self.with_live(|live| Ok(live.applied()))
+    }
+
+    fn applied_durable(&self) -> Result<Applied, StoreError> {
+        self.live()?.applied_durable()
+    }
+
+    fn get(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError> {
+        match tier {
+            ReadTier::Memory => self.with_live(|live| Live::get(live, key, tier)),
+            ReadTier::All => Live::get(&self.live()?, key, tier),
+        }
+    }
+
+    fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
+        self.with_live(|live| Live::locate(live, key))
+    }
+
+    fn prefetch(&self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
+        if let Some(live) = self.live().ok().filter(|live| live.has_pointers()) {
+            let _ = Live::prefetch(&live, keys);
+        }
+    }
+
+    fn locate_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
+        let live = self.live()?;
+        live.has_pointers().then(|| Live::locate_all(&live, keys)).transpose()
+    }
+
+    fn read_consistently(&self, read: &mut dyn FnMut(&Look<'_>)) -> Result<(), StoreError> {
+        Live::read_consistently(&self.live()?, read);
+        Ok(())
+    }
+
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
+        View::new(&self.live()?).scan(start, end, limit, bytes_max)
+    }
+
+    fn view(&self) -> Result<Option<Arc<dyn StateView>>, StoreError> {
+        Ok(Some(Arc::new(View::lasting(&self.live()?))))
+    }
+
+    fn visit_keys(&self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), StoreError> {
+        self.live()?.visit_keys(start, end, visit)
+    }
+
+    fn create_checkpoint(&self, path: &Path) -> Result<Applied, StoreError> {
+        let live = self.live()?;
+        live.create_checkpoint(path)?;
+        // The position is read from the copy, because `apply` may have continued. This also verifies that the
+        // copy can be opened.
+        let peeked = Live::peek(path, &[], &self.shared).map_err(|error| match error {
+            OpenError::Io { path, detail } => StoreError::Io { path, detail },
+            error => StoreError::Corrupt { path: path.to_owned(), detail: error.to_string() },
+        });
+        peeked.map(|(applied, _)| applied)
+    }
+
+    fn read_checkpoint(&self, path: &Path, key: &[u8]) -> Result<(Applied, Option<Bytes>), OpenError> {
+        Live::peek(path, key, &self.shared)
+    }
+
+    fn verify_checkpoint(&self, path: &Path, pace: &dyn Fn(usize)) -> Result<(), StoreError> {
+        self.live()?.verify_checkpoint(path, pace)
+    }
+
+    fn pack_checkpoint(
+        &self,
+        path: &Path,
+        parts: &Path,
+        pace: &dyn Fn(usize),
+    ) -> Result<Vec<super::parts::PackedFile>, StoreError> {
+        let live = self.live()?;
+        pack::pack(path, parts, &self.shared, pack::FILE_BYTES, pace).map_err(|detail| live.failure(detail))
+    }
+
+    fn is_damaged(&self) -> bool {
+        self.live().is_ok_and(|live| live.is_damaged.load(Ordering::Relaxed))
+    }
+
+    fn verify(&self) -> Result<(), StoreError> {
+        self.live()?.verify()
+    }
+
+    fn salvage(&self, copy: Option<&Path>) -> Result<u64, StoreError> {
+        let live = self.live()?;
+        live.store_young()?;
+        match copy {
+            Some(copy) => salvage::copy(&live, copy, &self.shared),
+            None => salvage::read(&live, &self.shared, &mut |_, _| Ok(())),
+        }
+    }
+
+    fn install_checkpoint(&self, path: &Path) -> Result<Applied, OpenError> {
+        let destroyed = || OpenError::Destroyed { path: self.root.clone() };
+        self.live().map_err(|_| destroyed())?;
+        if !Live::is_at(path) {
+            return Err(OpenError::Foreign {
+                path: path.to_owned(),
+                detail: "the directory contains no database".to_owned(),
+            });
+        }
+        // Only the apply thread installs and destroys, so nothing changes between the two locks.
+        let (database, generation) = {
+            let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+            let folder = &state.as_ref().ok_or_else(destroyed)?.folder;
+            let generation = folder.next_generation()?;
+            folder.promote(path, generation)?;
+            (folder.database(generation), generation)
+        };
+        let fresh = Live::open(&database, generation, self.log.as_deref(), &self.shared)
+            .map_err(|error| self.withdraw(generation, error))?;
+        let applied = fresh.applied();
+        let fresh = Arc::new(fresh);
+        self.shared.enter(&fresh);
+        let replaced = {
+            let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+            std::mem::replace(&mut state.as_mut().ok_or_else(destroyed)?.live, fresh)
+        };
+        replaced.mark_retired();
+        // The replaced database is renamed at once. Otherwise it would become current again if the new one
+        // were destroyed before its files are removed.
+        let remains = {
+            let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+            state.as_ref().ok_or_else(destroyed)?.folder.retire(replaced.generation())
+        };
+        let remains =
+            remains.map_err(|error| OpenError::Io { path: self.root.clone(), detail: error.to_string() })?;
+        Live::retire(replaced, remains);
+        Ok(applied)
+    }
+
+    fn flush(&self) -> Result<(), StoreError> {
+        self.live()?.flush()
+    }
+
+    fn reclaim(&self) -> Result<(), StoreError> {
+        self.live()?.reclaim()
+    }
+
+    fn reclaim_removed(&self) -> Result<(), StoreError> {
+        self.live()?.reclaim_removed()
+    }
+
+    fn destroy(&self) -> Result<(), StoreError> {
+        let state = self.state.write().unwrap_or_else(PoisonError::into_inner).take();
+        let Some(State { live, folder }) = state else {
+            return Err(StoreError::Destroyed { path: self.root.clone() });
+        };
+        live.mark_retired();
+        live.stop_background_work();
+        let remains = folder.retire(live.generation())?;
+        Live::retire(live, remains);
+        Ok(())
+    }
+
+    fn stats(&self) -> Result<StoreStats, StoreError> {
+        self.live()?.stats()
+    }
+}
+
+#[cfg(test)]
+mod tests;

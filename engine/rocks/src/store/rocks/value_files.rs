@@ -1,0 +1,191 @@
+//! Reading and writing the [value files](crate::store::values) in a database's directory.
+
+use std::fs::{File, OpenOptions};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, Write};
+use std::ops::ControlFlow;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use quick_cache::sync::Cache;
+
+use super::shared::RocksShared;
+use crate::host::files;
+use crate::host::ring::{self, OpenFile};
+use crate::store::StoreError;
+use crate::store::values::{Arrival, Extent, FileId};
+use crate::width::usize_of;
+
+/// Open value files. A file has the same contents under each of its names, so the databases of a node share them.
+pub(super) type OpenFiles = Cache<FileId, Arc<OpenFile>>;
+
+/// Number of files that a reader of a copy keeps open, and that one batch of reads has open in addition.
+const COPY_FILES_MAX: usize = 16;
+const BATCH_FILES_MAX: usize = 16;
+/// Size of each write to a new file.
+const WRITE_BYTES: usize = 1 << 20;
+
+/// Returns a number that no other process or call returns.
+pub(super) fn random() -> u64 {
+    RandomState::new().hash_one(0)
+}
+
+/// Reads the value files of one directory.
+pub struct Reader {
+    folder: PathBuf,
+    direct: bool,
+    open: Arc<OpenFiles>,
+}
+
+impl Reader {
+    /// Returns a reader for a copy of a database. It closes its files when it is dropped.
+    pub fn new(folder: &Path, shared: &RocksShared) -> Reader {
+        Reader::sharing(folder, shared, Arc::new(OpenFiles::new(COPY_FILES_MAX)))
+    }
+
+    /// Returns a reader whose files stay open in `open`, until it [closes](Self::close) them.
+    pub(super) fn sharing(folder: &Path, shared: &RocksShared, open: Arc<OpenFiles>) -> Reader {
+        Reader { folder: folder.to_owned(), direct: shared.config().direct_writes, open }
+    }
+
+    pub fn path(&self, file: FileId) -> PathBuf {
+        self.folder.join(file.name())
+    }
+
+    /// Returns a file if it is open. Does not block.
+    pub(super) fn if_open(&self, file: FileId) -> Option<Arc<OpenFile>> {
+        self.open.get(&file)
+    }
+
+    /// Closes a file as soon as the result is dropped, and no read uses it. An open file would keep its disk space.
+    pub(super) fn close(&self, file: FileId) -> Option<Arc<OpenFile>> {
+        self.open.remove(&file).map(|(_, open)| open)
+    }
+
+    /// Returns an open file; `None` if the disk has lost it.
+    fn open(&self, file: FileId) -> Result<Option<Arc<OpenFile>>, StoreError> {
+        if let Some(open) = self.if_open(file) {
+            return Ok(Some(open));
+        }
+        let open = self.unless_damaged(file, OpenFile::open(&self.path(file), self.direct))?.map(Arc::new);
+        Ok(open.inspect(|open| self.open.insert(file, Arc::clone(open))))
+    }
+
+    /// Separates errors that mean lost data from those of the host, such as a lack of descriptors.
+    fn unless_damaged<T>(&self, file: FileId, result: io::Result<T>) -> Result<Option<T>, StoreError> {
+        match result {
+            Ok(done) => Ok(Some(done)),
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof) => {
+                Ok(None)
+            }
+            Err(error) if files::is_damage(&error) => Ok(None),
+            Err(error) => Err(StoreError::Io { path: self.path(file), detail: error.to_string() }),
+        }
+    }
+
+    /// Reads and verifies one extent. Returns `None` if it is damaged.
+    pub(super) fn read_one(&self, extent: Extent) -> Result<Option<impl AsRef<[u8]> + use<>>, StoreError> {
+        let Some(open) = self.open(extent.file)? else { return Ok(None) };
+        let read =
+            self.unless_damaged(extent.file, open.read(extent.offset.into(), usize_of(extent.bytes)))?;
+        Ok(read.filter(|data| extent.is_intact(data.as_ref())))
+    }
+
+    /// Reads and verifies extents, many at a time. They arrive in any order.
+    pub fn read(&self, extents: &[Extent], arrival: &mut Arrival<'_>) -> Result<(), StoreError> {
+        let mut order: Vec<usize> = (0..extents.len()).collect();
+        order.sort_unstable_by_key(|position| (extents[*position].file, extents[*position].offset));
+        let by_file: Vec<&[usize]> =
+            order.chunk_by(|one, next| extents[*one].file == extents[*next].file).collect();
+        for batch in by_file.chunks(BATCH_FILES_MAX) {
+            let opened = batch.iter().map(|positions| self.open(extents[positions[0]].file));
+            let opened = opened.collect::<Result<Vec<_>, _>>()?;
+            let (mut reads, mut wanted) = (Vec::new(), Vec::new());
+            for (open, positions) in opened.iter().zip(batch) {
+                for &position in *positions {
+                    let Some(open) = open else {
+                        arrival(position, None)?;
+                        continue;
+                    };
+                    reads.push((
+                        &**open,
+                        u64::from(extents[position].offset),
+                        usize_of(extents[position].bytes),
+                    ));
+                    wanted.push(position);
+                }
+            }
+            let mut result = Ok(());
+            ring::read_all(&reads, &mut |read, data| {
+                let (position, extent) = (wanted[read], extents[wanted[read]]);
+                let data = self.unless_damaged(extent.file, data);
+                result = data.and_then(|data| arrival(position, data.filter(|data| extent.is_intact(data))));
+                if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            });
+            result?;
+        }
+        Ok(())
+    }
+}
+
+/// A value file that is being written. Dropping it deletes the file, unless it was sealed.
+pub(crate) struct Draft {
+    /// `None` after the file was sealed.
+    path: Option<PathBuf>,
+    file: File,
+    /// The bytes that are not written yet begin at `start`, which is aligned for direct I/O. Never reallocated.
+    buffer: Vec<u8>,
+    start: usize,
+}
+
+impl Draft {
+    pub(super) fn create(path: PathBuf, direct: bool) -> io::Result<Draft> {
+        let mut options = OpenOptions::new();
+        options.write(true).create_new(true).mode(0o600).custom_flags(if direct {
+            libc::O_DIRECT
+        } else {
+            0
+        });
+        let file = options.open(&path)?;
+        let mut buffer = Vec::<u8>::with_capacity(WRITE_BYTES + wal::BLOCK_BYTES);
+        let start = buffer.as_ptr().addr().wrapping_neg() % wal::BLOCK_BYTES;
+        buffer.resize(start, 0);
+        Ok(Draft { path: Some(path), file, buffer, start })
+    }
+
+    pub(super) fn append(&mut self, mut data: &[u8]) -> io::Result<()> {
+        while !data.is_empty() {
+            let (part, rest) = data.split_at(data.len().min(self.start + WRITE_BYTES - self.buffer.len()));
+            self.buffer.extend_from_slice(part);
+            if self.buffer.len() == self.start + WRITE_BYTES {
+                self.write()?;
+            }
+            data = rest;
+        }
+        Ok(())
+    }
+
+    fn write(&mut self) -> io::Result<()> {
+        let blocks = (self.buffer.len() - self.start).next_multiple_of(wal::BLOCK_BYTES);
+        self.buffer.resize(self.start + blocks, 0);
+        self.file.write_all(&self.buffer[self.start..])?;
+        self.buffer.truncate(self.start);
+        Ok(())
+    }
+
+    /// Writes the rest, and makes the contents durable.
+    pub(super) fn seal(mut self) -> io::Result<()> {
+        self.write()?;
+        files::sync_file(&self.file)?;
+        self.path = None;
+        Ok(())
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        // If this fails, the first count after the next start finds the file.
+        let _ = self.path.take().map(|path| files::remove_file(&path));
+    }
+}

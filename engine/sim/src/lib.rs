@@ -1,0 +1,12 @@
+//! The simulator of whole clusters.
+//!
+//! **Internal:** any release may change this crate. Programs use `ringkv-engine`, which has the released API.
+
+// Items that are public only for the neighbouring crates need no documentation.
+#![allow(missing_docs)]
+
+pub mod sim;
+
+use engine_base::{config, host, store, width};
+use engine_core::{blocking, convert, core, data_dir};
+use engine_machine::{cluster, machine, scripting};

@@ -1,0 +1,218 @@
+//! Simulates whole clusters in one thread and on simulated time: the production machines
+//! ([`Core`](crate::core::Core) with its log, and the state machines) run on disks, networks and clocks that
+//! fail according to a seed, and checkers run after every turn. `README.md` of this crate explains how to
+//! run it and what it has found.
+//!
+//! ```text
+//!   plan       parameters drawn from the seed: shape of the cluster, faults and their strength
+//!   world      the event queue; node, perform, network and chaos replace the production drivers
+//!   store      the engine of a replica; files and collector are its value files and their collection
+//!   workload   clients with sessions, retries and a history; bursts make their puts share entries
+//!   queues     clients that use collections, scripts and blocking pops, and their checkers
+//!   oracle     one checker per property, called with the changes of each turn
+//!   history    linearizability of the clients' history, also used by tests of real clusters
+//! ```
+//!
+//! Invariant: a run depends only on its seed and options. Nothing here reads a clock, and nothing iterates
+//! over a hash table in an order that could matter.
+
+mod bursts;
+mod chaos;
+mod client;
+mod clock;
+mod collector;
+mod confusion;
+mod contents;
+mod convergence;
+mod expiring;
+mod files;
+mod folders;
+mod full_disks;
+mod harm;
+pub mod history;
+mod network;
+mod node;
+mod operators;
+mod oracle;
+mod perform;
+mod plan;
+mod probes;
+mod queues;
+mod reads;
+mod rng;
+mod scripts;
+mod snapshots;
+mod store;
+#[doc(hidden)]
+pub mod trace;
+mod workload;
+mod world;
+
+use std::sync::Arc;
+
+use raft::ConfState;
+use raft::testing::checker::Violation;
+
+use crate::machine::{Machine, SessionLimits};
+use crate::store::StorageEngine;
+
+pub use plan::{Plan, SECOND};
+
+/// Options of one run.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The seed, which determines the whole run.
+    pub seed: u64,
+    /// Simulated seconds with faults, before all faults are repaired.
+    pub seconds: u64,
+    /// True to print every event.
+    pub trace: bool,
+    /// Command that repeats the run, for the report of a failure.
+    pub rerun: String,
+}
+
+impl Options {
+    /// Returns the default options for a seed.
+    pub fn new(seed: u64) -> Options {
+        Options { seed, seconds: SECONDS, trace: false, rerun: format!("tools/sim --seed {seed} --trace") }
+    }
+}
+
+/// Default number of simulated seconds with faults.
+pub const SECONDS: u64 = 30;
+
+/// Result of a run.
+#[derive(Clone, Debug)]
+pub struct Report {
+    /// Hash of all events.
+    pub hash: u64,
+    /// Simulated time in nanoseconds.
+    pub simulated_ns: u64,
+    /// Number of client operations that were answered.
+    pub operations: u64,
+    /// Numbers of interesting events.
+    pub counts: Counts,
+    /// The failed property, if any, with the information needed to investigate it.
+    pub failure: Option<Failure>,
+}
+
+/// A property that was violated.
+#[derive(Clone, Debug)]
+pub struct Failure {
+    /// The property and the contradiction.
+    pub violation: Violation,
+    /// Report for people: the last events and the command that repeats the run.
+    pub text: String,
+}
+
+/// Numbers of interesting events: a simulator that never produces them proves nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// Turns of all cores.
+    pub turns: u64,
+    /// Entries committed in all shards.
+    pub committed: u64,
+    /// Processes crashed.
+    pub crashes: u64,
+    /// Partitions.
+    pub partitions: u64,
+    /// Snapshots installed.
+    pub snapshots_installed: u64,
+    /// Nodes whose disks were erased.
+    pub wiped: u64,
+    /// Disks with damage in flushed data.
+    pub damaged: u64,
+    /// Refused starts, because a log or a replica was missing or misplaced.
+    pub refused: u64,
+    /// Membership changes that were requested and started.
+    pub member_changes: u64,
+    /// Nodes that joined the running cluster.
+    pub joined: u64,
+    /// Shards that were split.
+    pub cut: u64,
+    /// Complete cluster maps that arrived at other nodes.
+    pub maps: u64,
+    /// Changes of the cluster map that arrived at other nodes.
+    pub map_changes: u64,
+    /// Messages that no correct node sends.
+    pub absurd: u64,
+}
+
+impl Counts {
+    /// Adds the numbers of another run.
+    pub fn add(&mut self, other: &Counts) {
+        self.turns += other.turns;
+        self.committed += other.committed;
+        self.crashes += other.crashes;
+        self.partitions += other.partitions;
+        self.snapshots_installed += other.snapshots_installed;
+        self.wiped += other.wiped;
+        self.damaged += other.damaged;
+        self.refused += other.refused;
+        self.member_changes += other.member_changes;
+        self.joined += other.joined;
+        self.cut += other.cut;
+        self.maps += other.maps;
+        self.map_changes += other.map_changes;
+        self.absurd += other.absurd;
+    }
+}
+
+/// Numbers of interesting events that were added after [`Counts`] was released.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AddedCounts {
+    /// Values that were applied with their place in the log.
+    pub values_logged: u64,
+    /// Reads from value files that were in flight while other events happened.
+    pub values_read: u64,
+    /// Bytes of values that collectors have copied.
+    pub moved_bytes: u64,
+    /// Bundles that were committed.
+    pub bundles: u64,
+    /// Puts in these bundles.
+    pub bundled_puts: u64,
+    /// Compressed values in committed entries.
+    pub compressed: u64,
+}
+
+impl AddedCounts {
+    /// Adds the numbers of another run.
+    pub fn add(&mut self, other: &AddedCounts) {
+        self.values_logged += other.values_logged;
+        self.values_read += other.values_read;
+        self.moved_bytes += other.moved_bytes;
+        self.bundles += other.bundles;
+        self.bundled_puts += other.bundled_puts;
+        self.compressed += other.compressed;
+    }
+}
+
+/// Runs one simulated cluster to the end.
+pub fn run(options: &Options) -> Report {
+    run_with_counts(options).0
+}
+
+/// Like [`run`], and also returns the numbers that are not in the report.
+pub fn run_with_counts(options: &Options) -> (Report, AddedCounts) {
+    trace::begin(options.seed, options.rerun.clone(), options.trace);
+    let plan = Plan::new(options.seed, options.seconds.saturating_mul(SECOND));
+    let mut world = world::World::new(options.seed, plan);
+    let verdict = world.run();
+    // What an engine has reported is the cause of anything that followed in the same event.
+    let verdict = oracle::value_files::verdict().and(verdict);
+    let failure = verdict.err().map(|violation| {
+        let text = trace::report(&violation.to_string()).unwrap_or_default();
+        Failure { violation, text }
+    });
+    let (simulated_ns, operations, counts, added) = world.account();
+    // Drop the cluster before the trace ends, so that a panic in a destructor is also reported with its seed.
+    drop(world);
+    (Report { hash: trace::end(), simulated_ns, operations, counts, failure }, added)
+}
+
+/// Opens a state machine in the same way as a starting node.
+fn open_machine(engine: Arc<dyn StorageEngine>, founders: &ConfState, limits: SessionLimits) -> Machine {
+    let machine = Machine::open_with_limits(engine, founders.clone(), limits);
+    machine.expect("a simulated engine holds what a machine wrote")
+}

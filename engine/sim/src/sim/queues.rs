@@ -1,0 +1,242 @@
+//! Applications that use queues: collections, scripts and blocking pops, from feature level 6 on.
+//!
+//! An application has a few keys in one slot, sharded or in a one-shard database. Its *workers* push, pop, rename, delete
+//! and run scripts. Its *consumers* block, with the code of the Redis port. Both are clients of `client.rs`, so they have
+//! its sessions and retries. At the end the workers take all elements and delete all keys.
+
+mod jobs;
+mod model;
+mod rows;
+mod wake_ups;
+
+use std::collections::{BTreeMap, HashMap};
+
+use bytes::Bytes;
+use net::protocol::{Access, Answer, Op, ReadConsistency, WriteConsistency};
+use net::resp::Value;
+
+use super::client::Client;
+use super::oracle::{Verdict, violated};
+use super::plan::{MS, Plan};
+use super::rng::Rng;
+use super::trace::note;
+use super::workload::{Kind, Operation};
+use super::world::World;
+use crate::blocking::{Habit, Interruption, Next, Waiter};
+use crate::cluster::level;
+use jobs::{Application, Job};
+
+/// Share of the runs with queues, in parts per million.
+const RUNS: u64 = 600_000;
+/// Number of workers of an application.
+const WORKERS: usize = 3;
+/// Time for which a leader holds a wait.
+pub const HOLD_MS: u64 = 2_000;
+
+/// A session and a sequence number.
+type Stamp = (u64, u64);
+
+/// A client of an application.
+struct Member {
+    application: usize,
+    /// `None` for a worker.
+    consumer: Option<Consumer>,
+    /// The write in progress, until it has a stamp.
+    job: Option<Job>,
+}
+
+#[derive(Default)]
+struct Consumer {
+    waiter: Option<Waiter>,
+    habit: Habit,
+    /// True while the waiter's last program has no answer.
+    is_asking: bool,
+}
+
+/// The applications of a run.
+pub struct Queues {
+    rng: Rng,
+    applications: Vec<Application>,
+    /// By the number of their client.
+    members: BTreeMap<usize, Member>,
+    /// Workers send at multiples of this time, so that their scripts meet in one chain.
+    beat: u64,
+    /// Chance that a client misses the answer to a write.
+    misses: u64,
+    /// True once the applications only remove what they have.
+    pub is_ending: bool,
+    /// The writes that have not been executed, each with its application. An abandoned write may still be executed.
+    open: HashMap<Stamp, (usize, Job)>,
+    /// The replies of the others.
+    executed: HashMap<Stamp, Bytes>,
+    held: wake_ups::Held,
+}
+
+impl Queues {
+    /// Draws the applications, and adds their clients to `clients`.
+    pub fn new(plan: &Plan, mut rng: Rng, clients: &mut Vec<Client>) -> Queues {
+        let count = if rng.chance(RUNS) { rng.between(1, 2) } else { 0 };
+        let applications: Vec<_> =
+            (0..count).map(|number| Application::new(number, plan, &mut rng)).collect();
+        let mut members = BTreeMap::new();
+        for application in 0..applications.len() {
+            for position in 0..WORKERS + *rng.pick(&[1, 1, 2]) {
+                let consumer = (position >= WORKERS).then(Consumer::default);
+                members.insert(clients.len(), Member { application, consumer, job: None });
+                clients.push(Client::new(&mut rng, 1, plan.shards + 1, plan.sessions.writes_max));
+            }
+        }
+        Queues {
+            applications,
+            members,
+            beat: *rng.pick(&[150 * MS, 300 * MS]) * count,
+            misses: *rng.pick(&[0, 100_000, 250_000]),
+            is_ending: false,
+            open: HashMap::new(),
+            executed: HashMap::new(),
+            held: wake_ups::Held::default(),
+            rng,
+        }
+    }
+
+    /// True if a client belongs to an application.
+    pub fn has(&self, client: usize) -> bool {
+        self.members.contains_key(&client)
+    }
+
+    /// True if no application has a key.
+    pub fn are_empty(&self) -> bool {
+        self.applications.iter().all(|application| application.model.is_empty())
+    }
+
+    /// Returns the pause before a client's next request; `None` if it belongs to no application.
+    pub fn pause(&mut self, client: usize, now: u64) -> Option<u64> {
+        let member = self.members.get(&client)?;
+        let is_busy = match &member.consumer {
+            Some(consumer) => consumer.is_asking || consumer.waiter.is_some(),
+            None => self.is_ending && !self.applications[member.application].model.is_empty(),
+        };
+        // A slow consumer lets a push come between its look and its wait.
+        let is_quick = is_busy && !self.rng.chance(300_000);
+        Some(if is_quick { MS } else { self.beat - now % self.beat + self.rng.below(2 * MS) })
+    }
+
+    /// Sometimes makes a client miss the answer to a write. Returns the pause before its retry.
+    pub fn misses_answer(&mut self, client: usize, now: u64) -> Option<u64> {
+        let misses = self.has(client) && !self.is_ending && self.rng.chance(self.misses);
+        misses.then(|| self.beat - now % self.beat)
+    }
+
+    /// Returns the next operation of a client, if it has one now.
+    fn next_operation(&mut self, client: usize, now: u64) -> Option<Operation> {
+        let Queues { rng, applications, members, is_ending, .. } = self;
+        let member = members.get_mut(&client)?;
+        let application = &mut applications[member.application];
+        let job = match &mut member.consumer {
+            None if *is_ending => application.cleaning_job()?,
+            None => application.job(rng),
+            Some(consumer) => match consumer.next(application, *is_ending, now, rng)? {
+                Next::Read(program) => {
+                    let consistency = Access::Read(ReadConsistency::Linearizable);
+                    return Some(operation(Op::Execute { program, consistency }, Kind::Other));
+                }
+                Next::Write(program) => Job::plain(program),
+                Next::Reply(_) | Next::Leave => return None,
+            },
+        };
+        // A script that writes nothing may be answered without an entry.
+        let kind = if job.is_script() { Kind::Other } else { Kind::Program };
+        let op = Op::Execute {
+            program: job.program.clone(),
+            consistency: Access::Write(WriteConsistency::Strong),
+        };
+        member.job = Some(job);
+        Some(operation(op, kind))
+    }
+
+    /// Takes note of the stamp of a client's new write.
+    pub fn on_stamp(&mut self, client: usize, stamp: Stamp) {
+        let Some(member) = self.members.get_mut(&client) else { return };
+        self.open.extend(member.job.take().map(|job| (stamp, (member.application, job))));
+    }
+
+    /// Checks the answer to an operation that began at `invoked`. Only writes have a stamp.
+    pub fn on_answer(
+        &mut self,
+        client: usize,
+        stamp: Option<Stamp>,
+        invoked: u64,
+        answer: &Answer,
+    ) -> Verdict {
+        let (Some(member), Answer::Executed { replies, .. }) = (self.members.get_mut(&client), answer) else {
+            return Ok(());
+        };
+        if let Some(Consumer { waiter: Some(waiter), is_asking, .. }) = &mut member.consumer {
+            waiter.on_replies(replies.clone());
+            *is_asking = false;
+        }
+        let Some(stamp) = stamp else { return Ok(()) };
+        let (executed, application) = (self.executed.get(&stamp), &self.applications[member.application]);
+        let is_true = match (self.open.get(&stamp), replies) {
+            (Some((_, job)), Some(replies)) => application.may_answer_unlogged(job, invoked, replies),
+            _ => replies.is_some() && replies.as_ref() == executed,
+        };
+        if is_true {
+            return Ok(());
+        }
+        let detail =
+            format!("{stamp:?} is answered with {replies:?}, but its entry has replied {executed:?}");
+        violated("an acknowledged program has taken effect", detail)
+    }
+}
+
+impl Consumer {
+    /// Returns the next step of the blocking command, and begins a new one if there is none.
+    fn next(&mut self, application: &Application, is_ending: bool, now: u64, rng: &mut Rng) -> Option<Next> {
+        if self.waiter.is_none() && !is_ending {
+            self.waiter = Some(Waiter::new(application.block(rng), self.habit, now / 1_000));
+        }
+        let waiter = self.waiter.as_mut()?;
+        if self.is_asking {
+            waiter.on_failure(Value::error("ERR the client has given up"), true);
+        }
+        if is_ending {
+            waiter.interrupt(Interruption::Stopping);
+        }
+        let next = waiter.next(HOLD_MS);
+        self.is_asking = matches!(next, Next::Read(_) | Next::Write(_));
+        if !self.is_asking {
+            self.habit = waiter.habit();
+            self.waiter = None;
+        }
+        Some(next)
+    }
+}
+
+/// Returns an operation outside of the history. Each attempt finds its shard.
+fn operation(op: Op, kind: Kind) -> Operation {
+    Operation { shard: 1, has_session: op.is_write(), op, actions: Vec::new(), kind }
+}
+
+impl World {
+    /// Returns the next operation of an application's client, if it has one now.
+    pub(super) fn next_of_queues(&mut self, client: usize) -> Option<Operation> {
+        let rests = self.workload.resting && !self.queues.is_ending;
+        if rests || self.newest_map().level < level::REDIS_TYPES {
+            return None;
+        }
+        self.queues.next_operation(client, self.now)
+    }
+
+    /// Checks the programs that were committed since the last call against the models.
+    pub(super) fn follow_executions(&mut self) -> Verdict {
+        for execution in self.oracle.take_executions() {
+            // Retries are left to the checker of sessions.
+            let Some((application, job)) = self.queues.open.remove(&execution.stamp) else { continue };
+            note!(self.now, 0, 0, "job executed", index = execution.index, is_script = job.is_script());
+            self.queues.applications[application].execute(&job, &execution, self.now)?;
+            self.queues.executed.insert(execution.stamp, execution.replies);
+        }
+        Ok(())
+    }
+}
