@@ -6,13 +6,14 @@
 //! each touched replica hands over one `Ready`. Their entries share the next batch of the log, their messages
 //! share one frame per peer core, and their committed entries share one task of the apply lane.
 //!
+//! [`Core`] routes events to its parts. A part owns its state, never sees the core, and gets what else it reads or changes
+//! as arguments.
+//!
 //! Invariants:
 //! - a promise (vote, append acknowledgement, own vote toward commit) is sent only after the log position it
 //!   depends on is flushed;
 //! - completions for a replica carry its incarnation, and are dropped if that is not the current one;
 //! - the bytes in flight are bounded: over the limit, writes are refused as busy, not queued.
-
-use std::collections::BTreeSet;
 
 use net::map::ClusterMap;
 use raft::Nanos;
@@ -33,6 +34,7 @@ mod duplicate_nodes;
 mod effect;
 mod event;
 mod expiry;
+mod facts;
 mod handover;
 mod hibernate;
 #[cfg(feature = "sim")]
@@ -172,8 +174,7 @@ pub struct Core {
     suspicion: suspicion::Suspicion,
     control: control::Control,
     creation: Creation,
-    /// Shards for which this node still keeps the data of a lost replica.
-    lost: BTreeSet<u32>,
+    lost: lost::Lost,
     sending: snapshots::Sending,
     disks: condition::Disks,
     throttle: throttle::Throttle,
@@ -181,8 +182,7 @@ pub struct Core {
     views: views::Views,
     polls: polls::Polls,
     scripts: scripts::Scripts,
-    /// The shard at which the next search for garbage begins, so that no replica starves.
-    next_walked: u32,
+    collection: collection::Collection,
     shutdown: Option<handover::Shutdown>,
     siblings: status::Siblings,
     startup: startup::Startup,
@@ -219,7 +219,7 @@ impl Core {
             suspicion: suspicion::Suspicion::default(),
             control: control::Control::default(),
             creation: Creation::new(seed ^ (config.node << 48) ^ (u64::from(config.core) << 32)),
-            lost: BTreeSet::new(),
+            lost: lost::Lost::default(),
             sending: snapshots::Sending::default(),
             disks: condition::Disks::default(),
             throttle: throttle::Throttle::default(),
@@ -227,7 +227,7 @@ impl Core {
             views: views::Views::default(),
             polls: polls::Polls::default(),
             scripts: scripts::Scripts::default(),
-            next_walked: 0,
+            collection: collection::Collection::default(),
             shutdown: None,
             siblings: status::Siblings::default(),
             startup: startup::Startup::default(),
@@ -251,7 +251,7 @@ impl Core {
                 core.follow_topology(topology);
             }
         }
-        core.begin_replay();
+        core.shard_reports.begin_replay(&core.shards);
         Ok(core)
     }
 
@@ -288,9 +288,15 @@ impl Core {
                 }
             }
             Event::Applied(applied) => self.on_applied(applied),
-            Event::Digested { replica, digest } => self.on_digested(replica, digest),
+            Event::Digested { replica, digest } => {
+                self.comparison.on_digested(self.shards.current_mut(replica), digest, &mut self.peers);
+            }
             Event::Read(done) => self.on_read(done),
-            Event::Durable { replica, index } => self.on_durable(replica, index),
+            Event::Durable { replica, index } => {
+                if let Some(current) = self.shards.current_mut(replica) {
+                    current.retention.on_durable(index, self.now);
+                }
+            }
             Event::SnapshotSent { replica, to, outcome } => self.on_snapshot_sent(replica, to, outcome),
             Event::SnapshotReceived { from, to, term, snapshot } => {
                 self.on_snapshot_received(from, to, term, snapshot);
@@ -303,7 +309,7 @@ impl Core {
             Event::Sibling(status) => self.on_sibling(status),
             Event::Map(news) => self.on_map_news(&news),
             Event::Reports(reports) => self.on_reports(reports),
-            Event::DiskFull(is_full) => self.on_disk_full(is_full),
+            Event::DiskFull(is_full) => self.disks.are_full = is_full,
             Event::AmpleSpace(is_ample) => self.log.has_ample_space = is_ample,
             Event::Shutdown => self.on_shutdown(),
         }
@@ -326,13 +332,7 @@ impl Core {
 
     /// Returns the cluster map with the leaders that this core knows.
     pub fn map(&self) -> ClusterMap {
-        let mut map = self.map.clone();
-        for shard in &mut map.shards {
-            // The last known leader may have been removed from the group.
-            let leader = self.shards.leader(shard.id).filter(|node| shard.replica_on(*node).is_some());
-            shard.leader = leader;
-        }
-        map
+        self.shards.with_leaders(&self.map)
     }
 
     /// Returns the node that leads a shard, as far as this node knows.

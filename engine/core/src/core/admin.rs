@@ -4,7 +4,9 @@
 use net::protocol::{AdminAccepted, AdminOp, Answer, Refusal};
 use raft::{NodeId, TransferError};
 
-use super::Core;
+use super::control::conflict;
+use super::replica::Replica;
+use super::{Core, compaction, snapshots};
 use crate::cluster::replica_id;
 
 impl Core {
@@ -20,52 +22,47 @@ impl Core {
             self.shards.wake(shard, self.now);
             return Err(Refusal::Busy { retry_after_ms: 100 });
         }
-        self.shards.wake(shard, self.now);
-        self.shards.touch(shard);
+        self.shards.activate(shard, self.now);
+        let replica = self.shards.replica_mut(shard);
         let accepted = match op {
-            AdminOp::TransferLeader { node } => self.transfer(shard, node)?,
+            AdminOp::TransferLeader { node } => transfer(replica, node)?,
             AdminOp::TakeSnapshot => {
-                let index = self.take_snapshot(shard);
+                let index = snapshots::take_snapshot(replica, self.now, &mut self.effects);
                 AdminAccepted { index: Some(index.0), node: None }
             }
             AdminOp::Compact => {
-                let index = self.compact_on_demand(shard);
-                AdminAccepted { index: Some(index.0), node: None }
+                compaction::propose(replica, 1, &self.config, &self.sending, self.now);
+                compaction::query_durable(replica, true, self.now, &mut self.effects);
+                // All replicas will drop the log up to this index.
+                AdminAccepted { index: Some(replica.retention.target().0), node: None }
             }
-            AdminOp::Describe => return Ok(Answer::Shard(self.shards.replica(shard).describe())),
+            AdminOp::Describe => return Ok(Answer::Shard(replica.describe())),
         };
         Ok(Answer::AdminAccepted(accepted))
     }
-
-    fn transfer(&mut self, shard: u32, node: Option<u64>) -> Result<AdminAccepted, Refusal> {
-        let replica = self.shards.replica_mut(shard);
-        let to = match node {
-            Some(node) => {
-                let on_node = |id: &&NodeId| replica_id::node_of(id.0) == node;
-                replica.members.conf.voters.iter().find(on_node).copied()
-            }
-            None => replica.raft.best_successor(),
-        };
-        let Some(to) = to else {
-            return conflict(match node {
-                Some(node) => format!("node {node} has no voting replica of the shard"),
-                None => "no other voter is able to lead the shard; check the other nodes".to_owned(),
-            });
-        };
-        let node = replica_id::node_of(to.0);
-        if replica.raft.peers().any(|peer| peer.node == to && !peer.active) {
-            return conflict(format!(
-                "no contact with node {node}; start the node first, or choose another one"
-            ));
-        }
-        match replica.raft.transfer_leader(to) {
-            Ok(()) | Err(TransferError::AlreadyLeader) => Ok(AdminAccepted { index: None, node: Some(node) }),
-            Err(TransferError::InProgress { .. }) => Err(Refusal::Busy { retry_after_ms: 100 }),
-            Err(error) => conflict(error.to_string()),
-        }
-    }
 }
 
-fn conflict<T>(why: String) -> Result<T, Refusal> {
-    Err(Refusal::Conflict { why })
+fn transfer(replica: &mut Replica, node: Option<u64>) -> Result<AdminAccepted, Refusal> {
+    let to = match node {
+        Some(node) => {
+            let on_node = |id: &&NodeId| replica_id::node_of(id.0) == node;
+            replica.members.conf.voters.iter().find(on_node).copied()
+        }
+        None => replica.raft.best_successor(),
+    };
+    let Some(to) = to else {
+        return conflict(match node {
+            Some(node) => format!("node {node} has no voting replica of the shard"),
+            None => "no other voter is able to lead the shard; check the other nodes".to_owned(),
+        });
+    };
+    let node = replica_id::node_of(to.0);
+    if replica.raft.peers().any(|peer| peer.node == to && !peer.active) {
+        return conflict(format!("no contact with node {node}; start the node first, or choose another one"));
+    }
+    match replica.raft.transfer_leader(to) {
+        Ok(()) | Err(TransferError::AlreadyLeader) => Ok(AdminAccepted { index: None, node: Some(node) }),
+        Err(TransferError::InProgress { .. }) => Err(Refusal::Busy { retry_after_ms: 100 }),
+        Err(error) => conflict(error.to_string()),
+    }
 }

@@ -158,7 +158,7 @@ impl Core {
                 self.effects.push(Effect::Reclaim { shard, engine: Engine(replica.engine.clone()) });
             }
             if !messages.is_empty() {
-                self.keep_messages(id, messages);
+                self.polls.keep_messages(id, messages, &mut self.shards, self.now, &mut self.outputs);
             }
             self.pass_outputs();
             if !changes.is_empty() {

@@ -2,6 +2,7 @@
 //! has caught up, the current one hands over (thesis §3.10). So a restarted node takes its share of the work.
 
 use super::Core;
+use super::condition::Conditions;
 use super::replica::Replica;
 
 /// Ticks between two checks, and so between two transfers by one core: each pauses the writes of its shard
@@ -18,11 +19,15 @@ impl Core {
             return;
         }
         let mut handed_over = self.shutdown.is_some() || self.has_bad_disk();
-        self.wake_led_elsewhere();
+        let conditions = self.conditions();
+        for shard in self.shards.matching(|replica| hibernates_misplaced(replica, &conditions)) {
+            self.shards.wake(shard, self.now);
+        }
         for shard in self.shards.awake() {
             let replica = self.shards.replica(shard);
             let Some(preferred) = replica.members.preferred_leader else { continue };
-            let is_healthy = replica.is_healthy(preferred, BEHIND_MAX) && self.is_fit(preferred, shard);
+            let is_healthy =
+                replica.is_healthy(preferred, BEHIND_MAX) && self.conditions().is_fit(preferred, replica);
             let checks = self.shards.healthy_checks(shard);
             *checks = if is_healthy { *checks + 1 } else { 0 };
             if *checks < HEALTHY_CHECKS || handed_over {
@@ -37,19 +42,12 @@ impl Core {
             }
         }
     }
+}
 
-    /// Wakes groups that hibernated under this node because their preferred leader was unfit, if it
-    /// is fit again.
-    fn wake_led_elsewhere(&mut self) {
-        let has_fit_preferred = |replica: &Replica| {
-            let preferred =
-                replica.members.preferred_leader.filter(|preferred| *preferred != replica.raft.id());
-            preferred.is_some_and(|preferred| self.is_fit(preferred, replica.id.shard))
-        };
-        let is_misplaced =
-            |replica: &Replica| !replica.is_awake && replica.raft.is_leader() && has_fit_preferred(replica);
-        for shard in self.shards.matching(is_misplaced) {
-            self.shards.wake(shard, self.now);
-        }
-    }
+/// True if a group hibernates under this node because its preferred leader was unfit, and that is fit again.
+fn hibernates_misplaced(replica: &Replica, conditions: &Conditions<'_>) -> bool {
+    let preferred = replica.members.preferred_leader.filter(|preferred| *preferred != replica.raft.id());
+    !replica.is_awake
+        && replica.raft.is_leader()
+        && preferred.is_some_and(|id| conditions.is_fit(id, replica))
 }

@@ -14,10 +14,10 @@
 
 use std::collections::BTreeMap;
 
-use raft::{Nanos, NodeId};
+use raft::Nanos;
 
 use super::Core;
-use crate::cluster::{placement, replica_id};
+use crate::cluster::placement;
 
 /// Difference between the wall clock and the boot clock above which leases are given up. Leases are shortened
 /// by more than this to allow for clock drift, unless the configured drift is tiny.
@@ -169,7 +169,7 @@ impl Clocks {
 
     /// True if another node's wall clock differs from the agreed time by more than the limit, as far as this
     /// node knows.
-    fn is_wrong_at(&self, node: u64, skew_max_ms: u64) -> bool {
+    pub fn is_wrong_at(&self, node: u64, skew_max_ms: u64) -> bool {
         let peer = self.peers.get(&node).map(PeerClock::zero_ms);
         skew_max_ms > 0
             && peer.zip(self.agreed_zero_ms).is_some_and(|(it, all)| it.abs_diff(all) > skew_max_ms)
@@ -186,13 +186,6 @@ fn signed(ms: u64) -> i64 {
 }
 
 impl Core {
-    /// Updates the time from this node's clocks.
-    pub(super) fn read_clocks(&mut self, now: Nanos, wall_ms: u64) {
-        if self.clocks.observe(now, wall_ms) {
-            self.shards.hosted_mut().for_each(|replica| replica.raft.renew_lease());
-        }
-    }
-
     /// Compares the clocks of the nodes. A node whose clock is wrong leads no group that another node could
     /// lead.
     pub(super) fn tick_clocks(&mut self) {
@@ -221,15 +214,12 @@ impl Core {
         replica.raft.set_priority(priority);
     }
 
-    /// True if a replica's node has a correct clock, as far as this node knows.
-    pub(super) fn has_right_clock(&self, id: NodeId) -> bool {
-        !self.clocks.is_wrong_at(replica_id::node_of(id.0), self.config.clock_skew_max_ms)
-    }
-
     fn hand_over_for_skew(&mut self) {
         for shard in self.shards.led() {
-            let raft = &self.shards.replica(shard).raft;
-            let Some(successor) = raft.best_successor_of(|id| self.is_fit(id, shard)) else { continue };
+            let (replica, conditions) = (self.shards.replica(shard), self.conditions());
+            let Some(successor) = replica.raft.best_successor_of(|id| conditions.is_fit(id, replica)) else {
+                continue;
+            };
             // If Raft refuses, a later attempt follows.
             if self.shards.replica_mut(shard).raft.transfer_leader(successor).is_ok() {
                 tracing::info!(

@@ -4,7 +4,9 @@
 use net::map::META_SHARD;
 use raft::Nanos;
 
-use super::{Core, Effect};
+use super::Effect;
+use super::replica::Clock;
+use super::shards::Shards;
 use crate::cluster::level;
 
 /// Time between the starts of two walks of a shard, and that time while a disk is nearly full.
@@ -13,23 +15,35 @@ const WALK_PAUSE_WHEN_FULL: Nanos = Nanos::from_millis(2_000);
 /// Steps of walks that a core starts in a tick.
 const STEPS_PER_TICK: u32 = 2;
 
-impl Core {
-    pub(super) fn tick_collection(&mut self) {
-        if self.map.level < level::REDIS_TYPES {
+#[derive(Default)]
+pub(super) struct Collection {
+    /// The shard at which the next search for garbage begins, so that no replica starves.
+    next_walked: u32,
+}
+
+impl Collection {
+    pub fn tick(
+        &mut self,
+        shards: &mut Shards,
+        clock: Clock,
+        is_some_disk_full: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        if clock.level < level::REDIS_TYPES {
             return;
         }
-        let pause = if self.disks.some_are_full { WALK_PAUSE_WHEN_FULL } else { WALK_PAUSE };
-        let (clock, first, mut steps) = (self.clock(), self.next_walked, 0);
-        for shard in (first..self.shards.numbers().end).chain(0..first).filter(|shard| *shard != META_SHARD) {
-            let Some(replica) = self.shards.get_mut(shard) else { continue };
+        let pause = if is_some_disk_full { WALK_PAUSE_WHEN_FULL } else { WALK_PAUSE };
+        let (first, mut steps) = (self.next_walked, 0);
+        for shard in (first..shards.numbers().end).chain(0..first).filter(|shard| *shard != META_SHARD) {
+            let Some(replica) = shards.get_mut(shard) else { continue };
             if steps < STEPS_PER_TICK
                 && let Some(task) = replica.walk_step(pause, clock)
             {
                 (steps, self.next_walked) = (steps + 1, shard + 1);
-                self.effects.push(Effect::Read(task));
+                effects.push(Effect::Read(task));
             }
             if replica.propose_collection(clock) {
-                self.shards.note_activity(shard, self.now);
+                shards.note_activity(shard, clock.now);
             }
         }
     }

@@ -18,10 +18,11 @@
 //! the parent has no leader either. Then its log gets no writes, but it may keep the core's oldest segment,
 //! and those after it.
 
-use raft::Index;
+use raft::{Index, Nanos};
 
-use super::replica::COMPACTION_ENTRIES_MIN;
-use super::{Core, Effect, Engine, Pressure, ReplicaId, Tuning};
+use super::replica::{COMPACTION_ENTRIES_MIN, Replica};
+use super::snapshots::{self, Sending};
+use super::{Core, CoreConfig, Effect, Engine, Pressure, ReplicaId, Tuning};
 
 /// Ticks between two rounds.
 const ROUND_TICKS: u32 = 5;
@@ -38,6 +39,8 @@ const IDLE_PART: u64 = 1024;
 const SENDING_FACTOR: u64 = 4;
 /// While the collector slows writes down, a log of this many segments is long: it keeps files that could be freed.
 const PRESSED_SEGMENTS: u64 = 4;
+/// A log on a nearly full disk keeps about so many segments.
+const SEGMENTS_WHEN_FULL: u64 = 4;
 
 impl Core {
     /// Sets how many bytes of entries a restart should replay. The log keeps about twice as many.
@@ -47,24 +50,28 @@ impl Core {
     }
 
     pub(super) fn tick_compaction(&mut self) {
+        let pressed_bytes = match self.throttle.own {
+            Pressure::NONE => u64::MAX,
+            _ => PRESSED_SEGMENTS * self.log.wal.borrow().config().segment_bytes,
+        };
         let is_round = self.clocks.every(ROUND_TICKS);
         if is_round || self.log.is_confined {
-            self.release_oldest_segments();
+            self.release_oldest_segments(pressed_bytes);
         }
         if !is_round {
             return;
         }
-        let is_log_long =
-            self.log.wal.borrow().used_bytes() > self.replay_bytes.min(self.pressed_log_bytes());
+        let is_log_long = self.log.wal.borrow().used_bytes() > self.replay_bytes.min(pressed_bytes);
+        let Tuning { snapshot_interval, snapshot_threshold_bytes, .. } = self.config.tuning;
         for shard in self.shards.numbers() {
-            let Some(replica) = self.shards.get(shard) else { continue };
-            let is_splitting = self.is_splitting(shard);
+            let Some(replica) = self.shards.get_mut(shard) else { continue };
+            let is_splitting = self.shard_reports.is_splitting(replica, &self.map);
             let is_long = is_log_long && replica.log().bytes() > LONG_LOG_BYTES;
-            if replica.is_awake && replica.raft.is_leader() && !is_splitting {
-                let entries_min = if is_long { LONG_LOG_ENTRIES_MIN } else { COMPACTION_ENTRIES_MIN };
-                self.propose_compaction(shard, entries_min.min(self.config.log_bytes_max / ENTRY_BYTES));
-            }
-            let replica = self.shards.replica_mut(shard);
+            let entries_min = if is_long { LONG_LOG_ENTRIES_MIN } else { COMPACTION_ENTRIES_MIN };
+            let entries_min = entries_min.min(self.config.log_bytes_max / ENTRY_BYTES);
+            let may_propose = replica.is_awake && replica.raft.is_leader() && !is_splitting;
+            let has_proposed =
+                may_propose && propose(replica, entries_min, &self.config, &self.sending, self.now);
             if !is_splitting {
                 replica.compact();
             }
@@ -74,98 +81,93 @@ impl Core {
             }
             // Entries that are agreed to be dropped but not durable also count toward the shard's limit.
             if replica.keeps_unflushed(self.config.log_bytes_max) {
-                self.query_durable(shard, true);
+                query_durable(replica, true, self.now, &mut self.effects);
             }
-            let Tuning { snapshot_interval, snapshot_threshold_bytes, .. } = self.config.tuning;
-            let replica = self.shards.replica(shard);
             if replica.is_snapshot_due(snapshot_interval, snapshot_threshold_bytes, self.now) {
-                self.take_snapshot(shard);
+                snapshots::take_snapshot(replica, self.now, &mut self.effects);
             }
-            self.query_durable(shard, false);
-        }
-    }
-
-    /// Proposes to drop the entries that no replica needs, if these are at least `entries_min`.
-    fn propose_compaction(&mut self, shard: u32, entries_min: u64) {
-        let replica = self.shards.replica(shard);
-        // A log over its limit does not wait for other replicas.
-        let limit = self.config.log_bytes_max * self.sending_factor(replica.id);
-        let expendable = match replica.log().bytes() > limit {
-            true => replica.log().index_beyond(self.config.log_bytes_kept()),
-            false => Index::ZERO,
-        };
-        if self.shards.replica_mut(shard).propose_compaction(expendable, entries_min) {
-            self.shards.touch(shard);
-        }
-    }
-
-    /// Compacts the log at the request of an operator. Returns the index up to which all replicas will drop
-    /// it.
-    pub(super) fn compact_on_demand(&mut self, shard: u32) -> Index {
-        self.propose_compaction(shard, 1);
-        self.query_durable(shard, true);
-        self.shards.replica(shard).retention.target()
-    }
-
-    /// Returns the size from which the collector wants the log to be shortened.
-    fn pressed_log_bytes(&self) -> u64 {
-        match self.throttle.own {
-            Pressure::NONE => u64::MAX,
-            _ => PRESSED_SEGMENTS * self.log.wal.borrow().config().segment_bytes,
-        }
-    }
-
-    fn sending_factor(&self, replica: ReplicaId) -> u64 {
-        if self.sending.is_awaited(replica, self.now) { SENDING_FACTOR } else { 1 }
-    }
-
-    /// Queries the durable position of a state machine, if it may have changed. If `flush` is set, the state
-    /// machine is first flushed up to its applied index.
-    fn query_durable(&mut self, shard: u32, flush: bool) {
-        let replica = self.shards.replica_mut(shard);
-        if replica.begin_durable_query(flush, self.now) {
-            let engine = Engine(replica.engine.clone());
-            self.effects.push(Effect::QueryDurable { replica: replica.id, engine, flush });
+            query_durable(replica, false, self.now, &mut self.effects);
+            if has_proposed {
+                self.shards.touch(shard);
+            }
         }
     }
 
     /// Releases the oldest segments if the log exceeds its limit: all streams that keep them drop their entries there.
-    fn release_oldest_segments(&mut self) {
+    /// From `pressed_bytes` on, the collector wants the log to be shortened.
+    fn release_oldest_segments(&mut self, pressed_bytes: u64) {
         let wal = self.log.wal.borrow();
         // Spare segments count only on a full disk: a released segment becomes one, so the sum does not shrink.
         let bytes = if self.has_no_room() { wal.disk_bytes() } else { wal.used_bytes() };
-        let wanted = self.log_bytes_wanted();
+        let wanted = match (self.log.is_confined, self.disks.are_full) {
+            (true, _) => 0,
+            (false, true) => {
+                self.config.wal_retain_bytes.min(SEGMENTS_WHEN_FULL * wal.config().segment_bytes)
+            }
+            (false, false) => self.config.wal_retain_bytes,
+        };
         // The storage engines flush at twice the bytes by themselves. The first and the last segment are partly unused.
         let restart_bytes = self.replay_bytes.saturating_add(wal.config().segment_bytes).saturating_mul(2);
         let early = (wanted / 3 * 2).min(restart_bytes);
         drop(wal);
-        let flushed_from = early.min(self.pressed_log_bytes());
+        let flushed_from = early.min(pressed_bytes);
         if bytes < flushed_from {
             return;
         }
         for shard in self.shards.numbers() {
-            let Some(replica) = self.shards.get(shard) else { continue };
-            let beyond =
-                |bytes| self.log.wal.borrow().last_index_beyond(replica.log().stream(), bytes).map(Index);
+            let Some(replica) = self.shards.get_mut(shard) else { continue };
+            let stream = replica.log().stream();
+            let beyond = |bytes| self.log.wal.borrow().last_index_beyond(stream, bytes).map(Index);
             let Some(pinned) = beyond(flushed_from) else { continue };
             // Nothing else shortens the log of a nearly idle shard. If it waited for the limit, every busy log would grow to it.
             let is_idle = replica.log().bytes() < wanted / IDLE_PART;
-            let most = if is_idle { early } else { wanted }.saturating_mul(self.sending_factor(replica.id));
-            let dropped = (bytes >= most && !self.is_splitting(shard)).then(|| beyond(most)).flatten();
+            let most = if is_idle { early } else { wanted }.saturating_mul(sending_factor(
+                &self.sending,
+                replica.id,
+                self.now,
+            ));
+            let may_drop = bytes >= most && !self.shard_reports.is_splitting(replica, &self.map);
+            let dropped = may_drop.then(|| beyond(most)).flatten();
             let durable = replica.retention.durable;
             if durable < pinned {
-                self.query_durable(shard, true);
+                query_durable(replica, true, self.now, &mut self.effects);
             }
             if let Some(dropped) = dropped {
-                self.shards.replica_mut(shard).compact_to(dropped.min(durable));
+                replica.compact_to(dropped.min(durable));
             }
         }
     }
+}
 
-    /// Handles the answer to a durability query.
-    pub(super) fn on_durable(&mut self, id: ReplicaId, index: Index) {
-        if let Some(replica) = self.shards.current_mut(id) {
-            replica.retention.on_durable(index, self.now);
-        }
+/// Proposes to drop the entries that no replica needs, if these are at least `entries_min`. Returns true if it did.
+pub(super) fn propose(
+    replica: &mut Replica,
+    entries_min: u64,
+    config: &CoreConfig,
+    sending: &Sending,
+    now: Nanos,
+) -> bool {
+    // A log over its limit does not wait for other replicas.
+    let expendable =
+        match replica.log().bytes() > config.log_bytes_max * sending_factor(sending, replica.id, now) {
+            true => replica.log().index_beyond(config.log_bytes_kept()),
+            false => Index::ZERO,
+        };
+    replica.propose_compaction(expendable, entries_min)
+}
+
+fn sending_factor(sending: &Sending, replica: ReplicaId, now: Nanos) -> u64 {
+    if sending.is_awaited(replica, now) { SENDING_FACTOR } else { 1 }
+}
+
+/// Queries the durable position of a state machine, if it may have changed. If `flush` is set, the state
+/// machine is first flushed up to its applied index.
+pub(super) fn query_durable(replica: &mut Replica, flush: bool, now: Nanos, effects: &mut Vec<Effect>) {
+    if replica.begin_durable_query(flush, now) {
+        effects.push(Effect::QueryDurable {
+            replica: replica.id,
+            engine: Engine(replica.engine.clone()),
+            flush,
+        });
     }
 }

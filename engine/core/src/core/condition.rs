@@ -16,6 +16,9 @@ use net::protocol::{Access, Mutation, Op, Refusal, Request};
 use raft::NodeId;
 use raft::mutation::{self, Mutation as Fault};
 
+use super::clocks::Clocks;
+use super::facts::Facts;
+use super::membership::placed;
 use super::replica::Replica;
 use super::{Core, Pressure};
 use crate::cluster::replica_id;
@@ -26,9 +29,6 @@ use crate::machine::redis::table;
 pub(crate) const DISK_FULL: &str = "the disks of the shard's replicas are nearly full; delete keys, free disk space on the \
      nodes, or add nodes (reads and deletes still work)";
 
-/// A log on a nearly full disk keeps about so many segments.
-const SEGMENTS_WHEN_FULL: u64 = 4;
-
 /// Ticks between two checks for damaged data: a second by default.
 const DAMAGE_TICKS: u32 = 10;
 
@@ -36,7 +36,7 @@ const DAMAGE_TICKS: u32 = 10;
 #[derive(Default)]
 pub(super) struct Disks {
     /// True if the file systems of this node are nearly full.
-    are_full: bool,
+    pub are_full: bool,
     /// True if a state machine of this core has found damage in its data. The node should not lead then: it cannot read
     /// all keys, or send snapshots.
     are_damaged: bool,
@@ -49,11 +49,6 @@ pub(super) struct Disks {
 }
 
 impl Core {
-    /// Notes whether the node's file systems are nearly full.
-    pub(super) fn on_disk_full(&mut self, is_full: bool) {
-        self.disks.are_full = is_full;
-    }
-
     /// True if this core's log is slow, or its data is damaged.
     pub(super) fn has_bad_disk(&self) -> bool {
         self.log.is_slow || self.disks.are_damaged
@@ -64,26 +59,18 @@ impl Core {
         self.disks.are_full || self.log.is_full()
     }
 
-    /// Returns the size of the log above which its oldest segment is released.
-    pub(super) fn log_bytes_wanted(&self) -> u64 {
-        let retained = self.config.wal_retain_bytes;
-        match (self.log.is_confined, self.disks.are_full) {
-            (true, _) => 0,
-            (false, true) => retained.min(SEGMENTS_WHEN_FULL * self.log.wal.borrow().config().segment_bytes),
-            (false, false) => retained,
-        }
-    }
-
-    /// Returns this core's condition, as reported to other cores.
-    fn condition(&self) -> Condition {
-        Condition { log_is_slow: self.has_bad_disk(), disk_is_full: self.has_no_room() }
+    /// Returns the last known conditions of this core and of the others.
+    pub(super) fn conditions(&self) -> Conditions<'_> {
+        let own = Condition { log_is_slow: self.has_bad_disk(), disk_is_full: self.has_no_room() };
+        let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
+        Conditions { own, clocks: &self.clocks, facts }
     }
 
     pub(super) fn tick_condition(&mut self) {
         if self.clocks.every(DAMAGE_TICKS) {
             self.disks.are_damaged = self.shards.hosted().any(|replica| replica.engine.is_damaged());
         }
-        let condition = self.condition();
+        let condition = self.conditions().own;
         self.disks.some_are_full = condition.disk_is_full || self.peers.is_some_disk_full(self.now);
         let due = self.disks.full_ticks == 1 || self.clocks.every(self.config.raft.heartbeat_ticks);
         let pressure = self.throttle.own;
@@ -94,43 +81,6 @@ impl Core {
             self.peers.send_condition(condition, pressure, self.now, &mut self.effects);
         }
         self.tick_throttle();
-    }
-
-    /// Returns the last known condition of the core that hosts a replica.
-    pub(super) fn condition_of(&self, id: NodeId, shard: u32) -> Condition {
-        match replica_id::node_of(id.0) {
-            node if node == self.config.node => self.condition(),
-            node => self.peers.condition_of(node, shard, self.now),
-        }
-    }
-
-    /// True if a replica may get the leadership when there is a choice.
-    pub(super) fn is_fit(&self, id: NodeId, shard: u32) -> bool {
-        !self.condition_of(id, shard).is_troubled() && self.has_right_clock(id) && !self.is_surplus(id, shard)
-    }
-
-    /// True if a replica on another node is in better condition than this core. A working log is more important than
-    /// room for data.
-    fn is_better_off(&self, id: NodeId, shard: u32) -> bool {
-        let other = self.condition_of(id, shard);
-        let is_better = if self.has_bad_disk() { !other.log_is_slow } else { !other.is_troubled() };
-        is_better && !self.is_surplus(id, shard)
-    }
-
-    /// True if any voter is in better condition than this core, as far as the other cores have reported.
-    pub(super) fn is_another_node_better(&self, replica: &Replica) -> bool {
-        let shard = replica.id.shard;
-        replica.members.conf.voters.iter().any(|id| self.is_better_off(*id, shard))
-    }
-
-    /// Returns the replica to which this core transfers the leadership of a group: a replica in better condition,
-    /// or during shutdown any replica.
-    pub(super) fn successor(&self, replica: &Replica) -> Option<NodeId> {
-        let shard = replica.id.shard;
-        let sound = || replica.raft.best_successor_of(|id| self.is_fit(id, shard));
-        let better = || replica.raft.best_successor_of(|id| self.is_better_off(id, shard));
-        let any = || replica.raft.best_successor().filter(|_| self.shutdown.is_some());
-        sound().or_else(better).or_else(any)
     }
 
     /// Refuses a write that adds data while fewer than a majority of the voters have room.
@@ -144,15 +94,83 @@ impl Core {
         if !replica.raft.is_leader() || !adds_data(&request.op) || mutation::active(Fault::FillDisks) {
             return Ok(());
         }
-        let members = &replica.members.conf;
+        let (members, conditions) = (&replica.members.conf, self.conditions());
         let has_majority = |voters: &[NodeId]| {
-            let full = voters.iter().filter(|id| self.condition_of(**id, shard).disk_is_full).count();
+            let full = voters.iter().filter(|id| conditions.of(**id, shard).disk_is_full).count();
             2 * full < voters.len() || voters.is_empty()
         };
         if has_majority(&members.voters) && has_majority(&members.voters_outgoing) {
             return Ok(());
         }
         Err(Refusal::DiskFull { why: DISK_FULL.to_owned() })
+    }
+}
+
+/// The basis on which a core chooses among the replicas of a group.
+pub(super) struct Conditions<'a> {
+    /// This core's condition, as reported to other cores.
+    own: Condition,
+    clocks: &'a Clocks,
+    facts: Facts<'a>,
+}
+
+impl Conditions<'_> {
+    /// Returns the last known condition of the core that hosts a replica.
+    fn of(&self, id: NodeId, shard: u32) -> Condition {
+        match replica_id::node_of(id.0) {
+            node if node == self.facts.config.node => self.own,
+            node => self.facts.peers.condition_of(node, shard, self.facts.now),
+        }
+    }
+
+    /// True if a member is about to be removed from its group. It must not get the leadership, which it would
+    /// transfer back.
+    fn is_surplus(&self, id: NodeId, group: &Replica) -> bool {
+        group.members.is_surplus(id, placed(self.facts.map, group.id.shard))
+    }
+
+    /// True if a member may get the leadership when there is a choice.
+    pub fn is_fit(&self, id: NodeId, group: &Replica) -> bool {
+        !self.of(id, group.id.shard).is_troubled()
+            && !self.clocks.is_wrong_at(replica_id::node_of(id.0), self.facts.config.clock_skew_max_ms)
+            && !self.is_surplus(id, group)
+    }
+
+    /// True if a member on another node is in better condition than this core. A working log is more important than
+    /// room for data.
+    fn is_better_off(&self, id: NodeId, group: &Replica) -> bool {
+        let other = self.of(id, group.id.shard);
+        let is_better = if self.own.log_is_slow { !other.log_is_slow } else { !other.is_troubled() };
+        is_better && !self.is_surplus(id, group)
+    }
+
+    /// True if any voter is in better condition than this core, as far as the other cores have reported.
+    pub fn is_another_node_better(&self, replica: &Replica) -> bool {
+        replica.members.conf.voters.iter().any(|id| self.is_better_off(*id, replica))
+    }
+
+    /// Returns the replica to which this core transfers the leadership of a group: a replica in better condition,
+    /// or during shutdown any replica.
+    pub fn successor(&self, replica: &Replica, is_stopping: bool) -> Option<NodeId> {
+        let sound = || replica.raft.best_successor_of(|id| self.is_fit(id, replica));
+        let better = || replica.raft.best_successor_of(|id| self.is_better_off(id, replica));
+        let any = || replica.raft.best_successor().filter(|_| is_stopping);
+        sound().or_else(better).or_else(any)
+    }
+
+    /// Returns the highest pressure in the fastest majority of a shard's voters, given this core's `own`. One slow node
+    /// slows no shard, as one full disk stops none.
+    pub fn pressure_of_majority(&self, replica: &Replica, own: Pressure) -> Pressure {
+        let (shard, voters) = (replica.id.shard, &replica.members.conf.voters);
+        let pressure_of = |id: NodeId| match replica_id::node_of(id.0) {
+            node if node == self.facts.config.node => own,
+            node => self.facts.peers.pressure_of(node, shard, self.facts.now),
+        };
+        let with_room = voters.iter().filter(|id| !self.of(**id, shard).disk_is_full);
+        let mut pressures: Vec<Pressure> = with_room.map(|id| pressure_of(*id)).collect();
+        pressures.sort_unstable();
+        // Without a majority that has room, writes are refused.
+        pressures.get(voters.len() / 2).copied().unwrap_or(Pressure::NONE)
     }
 }
 

@@ -11,6 +11,9 @@ use raft::{Index, Nanos, Term};
 mod confirm;
 mod summary;
 
+use super::clocks::Clocks;
+use super::facts::Facts;
+use super::shards::Shards;
 use super::{Core, Effect, Origin, usize_of};
 use crate::access::users;
 use crate::cluster::controller::{self, Controller, View};
@@ -42,16 +45,11 @@ pub(super) struct Control {
 struct Proposed {
     index: Index,
     epoch: u64,
-    /// The request to answer.
-    waiter: Option<(Origin, RequestId)>,
+    waiter: Option<Asker>,
 }
 
-impl Control {
-    /// Returns the time for which this core has led the meta shard.
-    fn led_for(&self, now: Nanos) -> Nanos {
-        self.led.map_or(Nanos::ZERO, |(.., since)| now.since(since))
-    }
-}
+/// A request to answer.
+type Asker = (Origin, RequestId);
 
 impl Core {
     /// Takes over the map of the meta shard's state machine.
@@ -75,157 +73,6 @@ impl Core {
         }
     }
 
-    /// Runs the controller if this core leads the meta shard.
-    pub(super) fn tick_control(&mut self) {
-        if !self.leads_the_map() {
-            return self.reset_control();
-        }
-        self.settle_change();
-        self.confirm_answers();
-        // A new cluster begins at level 0, and its first writes should have all features.
-        let is_new = self.map.level.is_lowest() && self.next_level().is_some();
-        let due = self.control.due || is_new || self.clocks.every(LOOK_TICKS);
-        if !due || self.control.under_way.is_some() || self.shutdown.is_some() {
-            return;
-        }
-        self.control.due = false;
-        let what = match &self.control.topology {
-            // The first leader founds the cluster with the map from its configuration.
-            None => Some(ChangeKind::Found(Box::new(self.map.clone()))),
-            Some(_) => self.next_level().or_else(|| self.with_view(|controller, view| controller.next(view))),
-        };
-        if let Some(what) = what {
-            tracing::info!(change = summary(&what), "the controller is changing the cluster map");
-            self.propose_change(what, None);
-        }
-    }
-
-    /// Lets the controller run soon after reports have arrived if a shard is being split: no replica serves
-    /// the upper half until the map lists the child.
-    pub(super) fn note_reports(&mut self) {
-        self.control.due |= self.map.shards.iter().any(|shard| shard.plan.split.is_some());
-    }
-
-    /// True if this core leads the meta shard and has applied all entries that its log had when it was
-    /// elected.
-    fn leads_the_map(&mut self) -> bool {
-        let meta = self.shards.get(META_SHARD).filter(|replica| replica.raft.is_leader());
-        let Some(raft) = meta.map(|replica| &replica.raft) else { return false };
-        let (term, last, applied) = (raft.term(), raft.last_index(), raft.applied());
-        if self.control.led.is_none_or(|(led, ..)| led != term) {
-            self.reset_control();
-            self.control.led = Some((term, last, self.now));
-        }
-        self.control.led.is_some_and(|(_, last, _)| applied >= last)
-    }
-
-    fn reset_control(&mut self) {
-        // The change may have been applied since the last tick, before or after the leadership ended.
-        if let (Some((term, ..)), Some(proposed)) = (self.control.led, &self.control.under_way)
-            && self.shards.get(META_SHARD).is_some_and(|meta| meta.raft.has_entry(proposed.index, term))
-        {
-            self.settle_change();
-        }
-        self.control.controller = Controller::default();
-        self.control.led = None;
-        self.refuse_unconfirmed();
-        // Another leader may still apply the change.
-        if let Some((origin, id)) = self.control.under_way.take().and_then(|proposed| proposed.waiter) {
-            let reply = Reply { id, result: Err(Refusal::Timeout) };
-            self.effects.push(Effect::Reply { origin, reply });
-        }
-    }
-
-    /// Answers the request for the change in progress if that is applied by now.
-    fn settle_change(&mut self) {
-        let applied = self.shards.replica(META_SHARD).raft.applied();
-        let Some(proposed) = self.control.under_way.take_if(|proposed| proposed.index <= applied) else {
-            return;
-        };
-        let Some((origin, id)) = proposed.waiter else { return };
-        let result = if self.map.epoch >= proposed.epoch {
-            Ok(Answer::Cluster(Box::new(self.account())))
-        } else {
-            // Only one change is in progress at a time, so another leader has changed the map.
-            Err(Refusal::Busy { retry_after_ms: 50 })
-        };
-        self.effects.push(Effect::Reply { origin, reply: Reply { id, result } });
-    }
-
-    fn propose_change(&mut self, what: ChangeKind, waiter: Option<(Origin, RequestId)>) -> bool {
-        let epoch = match &self.control.topology {
-            Some(topology) => topology.map().epoch + 1,
-            None => self.map.epoch,
-        };
-        let payload = Change { epoch, what }.encode();
-        let Ok((_, index)) = self.shards.replica_mut(META_SHARD).raft.propose(payload) else { return false };
-        self.control.under_way = Some(Proposed { index, epoch, waiter });
-        self.shards.wake(META_SHARD, self.now);
-        self.shards.touch(META_SHARD);
-        true
-    }
-
-    /// Calls the controller with the current state of the cluster.
-    fn with_view<T>(&mut self, look: impl FnOnce(&mut Controller, &View<'_>) -> T) -> T {
-        let silent = self.silent_nodes();
-        let mut controller = std::mem::take(&mut self.control.controller);
-        let result = look(&mut controller, &self.view(&self.map, &silent));
-        self.control.controller = controller;
-        result
-    }
-
-    /// Returns the state of the cluster as it would be with another map.
-    fn view<'a>(&'a self, map: &'a ClusterMap, silent: &'a BTreeMap<u64, Nanos>) -> View<'a> {
-        View {
-            map,
-            reports: &self.shard_reports.reports,
-            silent,
-            replace_after: self.config.tuning.replace_after,
-            moves_max: self.config.tuning.moves_max,
-            led_for: self.control.led_for(self.now),
-            now: self.now,
-        }
-    }
-
-    /// Returns the time since the last message from each of the other nodes. It is also valid on a new
-    /// leader, because all nodes listen all the time.
-    pub(super) fn silent_nodes(&self) -> BTreeMap<u64, Nanos> {
-        let heard = self.map.nodes.iter().filter(|node| node.id != self.config.node);
-        let silent = |node: &NodeInfo| {
-            let (heard, _) = self.peers.heard_at(node.id, META_SHARD)?;
-            Some((node.id, self.now.since(heard)))
-        };
-        heard.filter_map(silent).collect()
-    }
-
-    /// Returns the state of the cluster.
-    fn account(&mut self) -> ClusterAccount {
-        let ((moving, waiting), stuck) =
-            self.with_view(|controller, view| (controller.progress(view), controller.stuck(view)));
-        let reports = &self.shard_reports.reports;
-        let ids = self.map.shards.iter().map(|shard| shard.id);
-        let unheard = ids.filter(|shard| !reports.contains_key(shard)).collect();
-        let mut account = ClusterAccount {
-            epoch: self.map.epoch,
-            map: Some(self.map()),
-            moving,
-            waiting,
-            stuck,
-            unheard,
-            ..ClusterAccount::default()
-        };
-        for report in self.shard_reports.reports.values().filter(|report| report.shard != META_SHARD) {
-            for node in report.voters.iter().chain(&report.learners) {
-                *account.replicas.entry(*node).or_default() += 1;
-            }
-            *account.leaders.entry(report.leader).or_default() += 1;
-        }
-        let timeout = self.config.raft.election_timeout();
-        let silent = self.silent_nodes().into_iter().filter(|(_, silent)| *silent >= timeout);
-        account.silent_ms = silent.map(|(node, silent)| (node, silent.0 / 1_000_000)).collect();
-        account
-    }
-
     /// Handles a cluster operation. Unless it is refused here, its answer is an effect, now or later.
     pub(super) fn administer_cluster(
         &mut self,
@@ -238,21 +85,175 @@ impl Core {
                 why: "cluster operations must be sent to the meta shard".to_owned(),
             });
         }
-        let epoch = self.map.epoch;
-        let replica = self.shards.replica(META_SHARD);
-        if !replica.raft.is_leader() {
-            return Err(replica.not_leader(epoch));
+        let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
+        self.control.administer((origin, request.id), op, facts, &mut self.shards, &mut self.effects)
+    }
+}
+
+impl Control {
+    /// Runs the controller if this core leads the meta shard. A core that shuts down begins no change.
+    pub fn tick(
+        &mut self,
+        facts: Facts<'_>,
+        clocks: &Clocks,
+        is_stopping: bool,
+        shards: &mut Shards,
+        effects: &mut Vec<Effect>,
+    ) {
+        if !self.leads_the_map(facts, shards, effects) {
+            return self.reset(facts, shards, effects);
         }
-        self.shards.wake(META_SHARD, self.now);
-        self.shards.touch(META_SHARD);
-        if !self.leads_the_map() || self.control.topology.is_none() {
+        effects.extend(self.settle_change(facts, shards));
+        self.confirm_answers(facts, shards, effects);
+        // A new cluster begins at level 0, and its first writes should have all features.
+        let is_new = facts.map.level.is_lowest() && facts.next_level().is_some();
+        let due = self.due || is_new || clocks.every(LOOK_TICKS);
+        if !due || self.under_way.is_some() || is_stopping {
+            return;
+        }
+        self.due = false;
+        let what = match &self.topology {
+            // The first leader founds the cluster with the map from its configuration.
+            None => Some(ChangeKind::Found(Box::new(facts.map.clone()))),
+            Some(_) => {
+                facts.next_level().or_else(|| self.controller.next(&self.view(facts, &facts.silent_nodes())))
+            }
+        };
+        if let Some(what) = what {
+            tracing::info!(change = summary(&what), "the controller is changing the cluster map");
+            self.propose_change(what, None, facts, shards);
+        }
+    }
+
+    /// Lets the controller run soon after reports have arrived if a shard is being split: no replica serves
+    /// the upper half until the map lists the child.
+    pub fn note_reports(&mut self, map: &ClusterMap) {
+        self.due |= map.shards.iter().any(|shard| shard.plan.split.is_some());
+    }
+
+    /// True if this core leads the meta shard and has applied all entries that its log had when it was
+    /// elected.
+    fn leads_the_map(&mut self, facts: Facts<'_>, shards: &Shards, effects: &mut Vec<Effect>) -> bool {
+        let meta = shards.get(META_SHARD).filter(|replica| replica.raft.is_leader());
+        let Some(raft) = meta.map(|replica| &replica.raft) else { return false };
+        if self.led.is_none_or(|(led, ..)| led != raft.term()) {
+            self.reset(facts, shards, effects);
+            self.led = Some((raft.term(), raft.last_index(), facts.now));
+        }
+        self.led.is_some_and(|(_, last, _)| raft.applied() >= last)
+    }
+
+    fn reset(&mut self, facts: Facts<'_>, shards: &Shards, effects: &mut Vec<Effect>) {
+        // The change may have been applied since the last tick, before or after the leadership ended.
+        if let (Some((term, ..)), Some(proposed)) = (self.led, &self.under_way)
+            && shards.get(META_SHARD).is_some_and(|meta| meta.raft.has_entry(proposed.index, term))
+        {
+            effects.extend(self.settle_change(facts, shards));
+        }
+        self.controller = Controller::default();
+        self.led = None;
+        self.refuse_unconfirmed(facts.map.epoch, effects);
+        // Another leader may still apply the change.
+        if let Some((origin, id)) = self.under_way.take().and_then(|proposed| proposed.waiter) {
+            effects.push(Effect::Reply { origin, reply: Reply { id, result: Err(Refusal::Timeout) } });
+        }
+    }
+
+    /// Ends the change in progress if it is applied by now. Returns the answer to its request.
+    fn settle_change(&mut self, facts: Facts<'_>, shards: &Shards) -> Option<Effect> {
+        let applied = shards.replica(META_SHARD).raft.applied();
+        let proposed = self.under_way.take_if(|proposed| proposed.index <= applied)?;
+        let (origin, id) = proposed.waiter?;
+        let result = if facts.map.epoch >= proposed.epoch {
+            Ok(Answer::Cluster(Box::new(self.account(facts, shards))))
+        } else {
+            // Only one change is in progress at a time, so another leader has changed the map.
+            Err(Refusal::Busy { retry_after_ms: 50 })
+        };
+        Some(Effect::Reply { origin, reply: Reply { id, result } })
+    }
+
+    fn propose_change(
+        &mut self,
+        what: ChangeKind,
+        waiter: Option<Asker>,
+        facts: Facts<'_>,
+        shards: &mut Shards,
+    ) -> bool {
+        assert!(self.under_way.is_none(), "only one change of the map is in progress at a time");
+        let epoch = self.topology.as_ref().map_or(facts.map.epoch, |topology| topology.map().epoch + 1);
+        let payload = Change { epoch, what }.encode();
+        let Ok((_, index)) = shards.replica_mut(META_SHARD).raft.propose(payload) else { return false };
+        self.under_way = Some(Proposed { index, epoch, waiter });
+        shards.activate(META_SHARD, facts.now);
+        true
+    }
+
+    /// Returns the state of the cluster, as the controller needs it.
+    fn view<'a>(&self, facts: Facts<'a>, silent: &'a BTreeMap<u64, Nanos>) -> View<'a> {
+        View {
+            map: facts.map,
+            reports: &facts.reports.reports,
+            silent,
+            replace_after: facts.config.tuning.replace_after,
+            moves_max: facts.config.tuning.moves_max,
+            led_for: self.led.map_or(Nanos::ZERO, |(.., since)| facts.now.since(since)),
+            now: facts.now,
+        }
+    }
+
+    /// Returns the state of the cluster, as operators see it.
+    fn account(&mut self, facts: Facts<'_>, shards: &Shards) -> ClusterAccount {
+        let silent = facts.silent_nodes();
+        let view = self.view(facts, &silent);
+        let ((moving, waiting), stuck) = (self.controller.progress(&view), self.controller.stuck(&view));
+        let ids = facts.map.shards.iter().map(|shard| shard.id);
+        let mut account = ClusterAccount {
+            epoch: facts.map.epoch,
+            map: Some(shards.with_leaders(facts.map)),
+            moving,
+            waiting,
+            stuck,
+            unheard: ids.filter(|shard| !view.reports.contains_key(shard)).collect(),
+            ..ClusterAccount::default()
+        };
+        for report in view.reports.values().filter(|report| report.shard != META_SHARD) {
+            for node in report.voters.iter().chain(&report.learners) {
+                *account.replicas.entry(*node).or_default() += 1;
+            }
+            *account.leaders.entry(report.leader).or_default() += 1;
+        }
+        let timeout = facts.config.raft.election_timeout();
+        let silent = silent.into_iter().filter(|(_, silent)| *silent >= timeout);
+        account.silent_ms = silent.map(|(node, silent)| (node, silent.0 / 1_000_000)).collect();
+        account
+    }
+
+    fn administer(
+        &mut self,
+        asker: Asker,
+        op: &ClusterOp,
+        facts: Facts<'_>,
+        shards: &mut Shards,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        let replica = shards.replica(META_SHARD);
+        if !replica.raft.is_leader() {
+            return Err(replica.not_leader(facts.map.epoch));
+        }
+        shards.activate(META_SHARD, facts.now);
+        if !self.leads_the_map(facts, shards, effects) || self.topology.is_none() {
             return Err(Refusal::Busy { retry_after_ms: 50 });
         }
-        self.settle_change();
-        match self.decide(origin, request, op).transpose() {
+        effects.extend(self.settle_change(facts, shards));
+        match self.decide(asker, op, facts, shards).transpose() {
             None => Ok(()),
             Some(Err(busy @ Refusal::Busy { .. })) => Err(busy),
-            Some(result) => self.answer_when_confirmed(origin, Reply { id: request.id, result }),
+            Some(result) => {
+                let reply =
+                    Reply { id: asker.1, result: result.map(|account| Answer::Cluster(Box::new(account))) };
+                self.answer_when_confirmed(asker.0, reply, facts.now, shards, effects)
+            }
         }
     }
 
@@ -260,69 +261,68 @@ impl Core {
     /// applied.
     fn decide(
         &mut self,
-        origin: Origin,
-        request: &Request,
+        asker: Asker,
         op: &ClusterOp,
-    ) -> Result<Option<Answer>, Refusal> {
-        let epoch = self.map.epoch;
+        facts: Facts<'_>,
+        shards: &mut Shards,
+    ) -> Result<Option<ClusterAccount>, Refusal> {
+        let epoch = facts.map.epoch;
         if let ClusterOp::Map { epoch } = op {
-            return self.map_of(*epoch).map(|account| Some(Answer::Cluster(Box::new(account))));
+            let account = self.account(facts, shards);
+            let Some(epoch) = epoch else { return Ok(Some(account)) };
+            return Ok(Some(ClusterAccount { map: Some(self.map_at(*epoch)?), ..account }));
         }
         if *op == ClusterOp::Users {
-            let users = users::all(&self.map, self.config.protection);
-            return Ok(Some(Answer::Cluster(Box::new(ClusterAccount {
-                epoch,
-                users,
-                ..ClusterAccount::default()
-            }))));
+            let users = users::all(facts.map, facts.config.protection);
+            return Ok(Some(ClusterAccount { epoch, users, ..ClusterAccount::default() }));
         }
-        let what = self.wanted(op)?;
-        if self.has_no_effect(&what) {
-            return Ok(Some(Answer::Cluster(Box::new(self.account()))));
+        let what = facts.wanted(op)?;
+        if facts.has_no_effect(&what) {
+            return Ok(Some(self.account(facts, shards)));
         }
-        let mut changed = self.map.clone();
+        let mut changed = facts.map.clone();
         let change = Change { epoch: epoch + 1, what };
         change.apply(&mut changed).map_err(|error| Refusal::Conflict { why: error.to_string() })?;
         sound::check(&changed).map_err(|why| Refusal::Invalid {
             why: format!("the change would make the cluster map invalid: {why}"),
         })?;
         if !op.is_change() {
-            return Ok(Some(Answer::Cluster(Box::new(self.dry_run(changed)))));
+            return Ok(Some(self.dry_run(changed, facts)));
         }
-        if self.control.under_way.is_some() {
+        if self.under_way.is_some() {
             return Err(Refusal::Busy { retry_after_ms: 20 });
         }
         tracing::info!(change = summary(&change.what), "changing the cluster map on request of an operator");
-        match self.propose_change(change.what, Some((origin, request.id))) {
+        match self.propose_change(change.what, Some(asker), facts, shards) {
             true => Ok(None),
             false => Err(Refusal::Busy { retry_after_ms: 50 }),
         }
     }
 
-    fn map_of(&mut self, epoch: Option<u64>) -> Result<ClusterAccount, Refusal> {
-        let mut account = self.account();
-        if let Some(epoch) = epoch {
-            let topology = self.control.topology.as_ref().expect("checked by the caller");
-            let Some(map) = topology.at(epoch) else {
-                let (oldest, newest) = (topology.base().epoch, topology.map().epoch);
-                let why = format!(
-                    "the cluster map of epoch {epoch} is not available; epochs {oldest} to {newest} are"
-                );
-                return Err(Refusal::Conflict { why });
-            };
-            account.map = Some(map);
-        }
-        Ok(account)
+    fn map_at(&self, epoch: u64) -> Result<ClusterMap, Refusal> {
+        let topology = self.topology.as_ref().expect("checked by the caller");
+        let (oldest, newest) = (topology.base().epoch, topology.map().epoch);
+        topology.at(epoch).ok_or_else(|| Refusal::Conflict {
+            why: format!(
+                "the cluster map of epoch {epoch} is not available; epochs {oldest} to {newest} are"
+            ),
+        })
     }
 
     /// Returns the moves that would follow from this map.
-    fn dry_run(&mut self, map: ClusterMap) -> ClusterAccount {
-        let silent = self.silent_nodes();
-        let view = self.view(&map, &silent);
-        let (moving, waiting) = Controller::default().progress(&view);
+    fn dry_run(&self, map: ClusterMap, facts: Facts<'_>) -> ClusterAccount {
+        let silent = facts.silent_nodes();
+        let (moving, waiting) =
+            Controller::default().progress(&View { map: &map, ..self.view(facts, &silent) });
         ClusterAccount { epoch: map.epoch, moving, waiting, map: Some(map), ..ClusterAccount::default() }
     }
+}
 
+pub(super) fn conflict<T>(why: String) -> Result<T, Refusal> {
+    Err(Refusal::Conflict { why })
+}
+
+impl Facts<'_> {
     /// True if a change would have no effect.
     fn has_no_effect(&self, what: &ChangeKind) -> bool {
         match what {
@@ -337,7 +337,6 @@ impl Core {
 
     /// Returns the change that an operation requires.
     fn wanted(&self, op: &ClusterOp) -> Result<ChangeKind, Refusal> {
-        let conflict = |why: String| Err(Refusal::Conflict { why });
         match op {
             ClusterOp::Map { .. } | ClusterOp::Users => unreachable!("answered before"),
             ClusterOp::Join { node } => {
@@ -359,11 +358,11 @@ impl Core {
                 Ok(ChangeKind::Place(vec![Place { shard: *shard, nodes: nodes.clone(), pinned: true }]))
             }
             ClusterOp::SetUser { name, rules, exists } => {
-                users::set(&self.map, self.config.protection, name, rules, *exists)
+                users::set(self.map, self.config.protection, name, rules, *exists)
             }
-            ClusterOp::RemoveUser { name } => users::remove(&self.map, self.config.protection, name),
+            ClusterOp::RemoveUser { name } => users::remove(self.map, self.config.protection, name),
             ClusterOp::Rebalance { .. } => {
-                Ok(controller::rebalance(&self.map).unwrap_or(ChangeKind::Place(Vec::new())))
+                Ok(controller::rebalance(self.map).unwrap_or(ChangeKind::Place(Vec::new())))
             }
             ClusterOp::Split { shard, at, .. } => {
                 let Some(slots) = self.map.shard(*shard).and_then(|shard| shard.slots) else {
@@ -379,17 +378,9 @@ impl Core {
             }
         }
     }
-}
 
-// ---- Refusals --------------------------------------------------------------------------------------------------
-
-fn conflict(why: String) -> Result<(), Refusal> {
-    Err(Refusal::Conflict { why })
-}
-
-impl Core {
     /// Refuses to remove a node if the remaining nodes are too few for its replicas.
-    pub(super) fn may_leave(&self, node: u64) -> Result<(), Refusal> {
+    fn may_leave(&self, node: u64) -> Result<(), Refusal> {
         let stays = |other: &&NodeInfo| other.id != node && !other.leaving;
         let staying = self.map.nodes.iter().filter(stays).count();
         let plans = self.map.shards.iter().map(|shard| &shard.plan);
@@ -405,7 +396,7 @@ impl Core {
     }
 
     /// Refuses to move a shard to nodes that are leaving or silent: the move would wait for them.
-    pub(super) fn may_take(&self, shard: u32, nodes: &[u64]) -> Result<(), Refusal> {
+    fn may_take(&self, shard: u32, nodes: &[u64]) -> Result<(), Refusal> {
         let leaves = |id: &&u64| self.map.node(**id).is_some_and(|node| node.leaving);
         if let Some(node) = nodes.iter().find(leaves) {
             return conflict(format!("node {node} is leaving the cluster"));
@@ -426,8 +417,8 @@ impl Core {
 
     /// Refuses to split a shard if one of its replicas is silent: the split waits until all of them follow
     /// closely.
-    pub(super) fn may_split(&self, shard: u32) -> Result<(), Refusal> {
-        let Some(report) = self.shard_reports.reports.get(&shard) else {
+    fn may_split(&self, shard: u32) -> Result<(), Refusal> {
+        let Some(report) = self.reports.get(shard) else {
             return conflict(format!(
                 "shard {shard} has no known leader, so it cannot be split now; try again later"
             ));

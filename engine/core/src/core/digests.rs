@@ -6,8 +6,12 @@ use net::map::META_SHARD;
 use net::peer::GroupBody;
 use raft::Nanos;
 
-use super::replica::Digest;
-use super::{Core, ReplicaId};
+use super::Counters;
+use super::clocks::Clocks;
+use super::facts::Facts;
+use super::peers::Peers;
+use super::replica::{Digest, Replica};
+use super::shards::Shards;
 use crate::cluster::{level, replica_id};
 
 /// Ticks between two rounds: half a second by default.
@@ -46,72 +50,62 @@ impl Comparison {
         self.digests += u32::from(may_begin);
         may_begin
     }
-}
 
-impl Core {
     /// Compares the digests that have arrived, and proposes the next part of the next shard.
-    pub(super) fn tick_digests(&mut self) {
-        let interval = self.config.tuning.compare_interval;
-        if self.map.level < level::DIGESTS || interval == Nanos::ZERO || !self.clocks.every(ROUND_TICKS) {
+    pub fn tick(&mut self, facts: Facts<'_>, clocks: &Clocks, shards: &mut Shards, counters: &mut Counters) {
+        let interval = facts.config.tuning.compare_interval;
+        if facts.map.level < level::DIGESTS || interval == Nanos::ZERO || !clocks.every(ROUND_TICKS) {
             return;
         }
         // The meta shard has no keys.
-        let led: Vec<u32> = self.shards.led().into_iter().filter(|shard| *shard != META_SHARD).collect();
-        led.iter().for_each(|shard| self.compare_digests(*shard));
-        if self.comparison.skips_round(self.counters.requests) {
+        let led: Vec<u32> = shards.led().into_iter().filter(|shard| *shard != META_SHARD).collect();
+        led.iter().for_each(|shard| compare(shards.replica_mut(*shard), facts.now, counters));
+        if self.skips_round(counters.requests) {
             return;
         }
-        let after = led.iter().filter(|shard| **shard > self.comparison.last);
+        let after = led.iter().filter(|shard| **shard > self.last);
         let in_turn: Vec<u32> = after.chain(led.iter()).copied().collect();
         for shard in in_turn {
             // A split copies state machines, and must not wait.
-            if self.is_splitting(shard) {
+            if facts.reports.is_splitting(shards.replica(shard), facts.map) {
                 continue;
             }
-            let Some(first) = self.shards.replica(shard).next_part(self.now) else { continue };
-            self.shards.wake(shard, self.now);
-            if self.shards.replica_mut(shard).propose_digest(first, interval, self.now) {
-                self.comparison.last = shard;
-                self.shards.touch(shard);
+            let Some(first) = shards.replica(shard).next_part(facts.now) else { continue };
+            shards.wake(shard, facts.now);
+            if shards.replica_mut(shard).propose_digest(first, interval, facts.now) {
+                self.last = shard;
+                shards.touch(shard);
                 return;
             }
         }
     }
 
-    fn compare_digests(&mut self, shard: u32) {
-        let compared = self.shards.replica_mut(shard).compare_digests(self.now);
-        let Some((count, difference)) = compared else { return };
-        self.counters.digests_compared += u64::from(count > 1);
-        if let Some(difference) = difference {
-            self.counters.digest_differences += 1;
-            tracing::error!(
-                shard,
-                index = difference.index.0,
-                nodes = ?difference.nodes,
-                digests = ?difference.hashes,
-                "replicas of the shard have different data; see \"Different data\" in docs/upgrades.md"
-            );
-        }
-    }
-
-    /// Handles the digest of a replica on another node.
-    pub(super) fn on_digest(&mut self, shard: u32, to: u64, from: u64, index: u64, hash: u64) {
-        if let Some(replica) = self.shards.get_mut(shard).filter(|replica| replica.raft.id().0 == to) {
-            replica.on_digest(from, index, hash);
-        }
-    }
-
     /// Handles the digest of a part that this core has computed; `None` if the data could not be read.
-    pub(super) fn on_digested(&mut self, id: ReplicaId, digest: Option<Digest>) {
-        self.comparison.digests -= 1;
-        let (Some(replica), Some(digest)) = (self.shards.current_mut(id), digest) else { return };
+    pub fn on_digested(&mut self, replica: Option<&mut Replica>, digest: Option<Digest>, peers: &mut Peers) {
+        self.digests -= 1;
+        let (Some(replica), Some(digest)) = (replica, digest) else { return };
         if replica.raft.is_leader() {
             return replica.on_own_digest(digest);
         }
         // Without a leader, nobody compares.
         let Some(leader) = replica.raft.leader() else { return };
         let body = GroupBody::Digest { index: digest.index.0, hash: digest.hash };
-        self.peers.push(replica_id::node_of(leader.0), replica.message(leader.0, body));
+        peers.push(replica_id::node_of(leader.0), replica.message(leader.0, body));
+    }
+}
+
+fn compare(replica: &mut Replica, now: Nanos, counters: &mut Counters) {
+    let Some((count, difference)) = replica.compare_digests(now) else { return };
+    counters.digests_compared += u64::from(count > 1);
+    if let Some(difference) = difference {
+        counters.digest_differences += 1;
+        tracing::error!(
+            shard = replica.id.shard,
+            index = difference.index.0,
+            nodes = ?difference.nodes,
+            digests = ?difference.hashes,
+            "replicas of the shard have different data; see \"Different data\" in docs/upgrades.md"
+        );
     }
 }
 

@@ -6,10 +6,10 @@ use net::map::{META_SHARD, NodeInfo};
 use net::protocol::Refusal;
 use raft::Nanos;
 
-use super::Core;
+use super::facts::Facts;
 use crate::cluster::controller::HEARD_WITHIN;
 
-impl Core {
+impl Facts<'_> {
     /// Refuses to admit a node if another process uses its id, with another data directory.
     ///
     /// If a connection to that process has just broken, it may have stopped or not. This is known only after

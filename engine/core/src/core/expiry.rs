@@ -5,16 +5,14 @@
 
 use net::map::META_SHARD;
 
-use super::Core;
+use super::replica::Clock;
+use super::shards::Shards;
 
-impl Core {
-    pub(super) fn tick_expiry(&mut self) {
-        let clock = self.clock();
-        for shard in self.shards.numbers() {
-            let Some(replica) = self.shards.get_mut(shard) else { continue };
-            if replica.propose_removal(clock) | (shard != META_SHARD && replica.keep_time(clock)) {
-                self.shards.note_activity(shard, self.now);
-            }
+pub(super) fn tick(shards: &mut Shards, clock: Clock) {
+    for shard in shards.numbers() {
+        let Some(replica) = shards.get_mut(shard) else { continue };
+        if replica.propose_removal(clock) | (shard != META_SHARD && replica.keep_time(clock)) {
+            shards.note_activity(shard, clock.now);
         }
     }
 }

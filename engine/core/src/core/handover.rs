@@ -9,7 +9,8 @@
 
 use raft::Nanos;
 
-use super::log::Slowness;
+use super::log::{Log, Slowness};
+use super::shards::Shards;
 use super::{Core, Effect};
 
 /// Time for which a process that shuts down waits for other nodes to take over its groups.
@@ -24,6 +25,17 @@ pub(super) struct Shutdown {
     /// Time until which this core waits for other nodes to take over its leaderships.
     deadline: Nanos,
     is_complete: bool,
+}
+
+impl Shutdown {
+    /// Returns true once, when the core has stopped: it leads no group that another replica could lead, and its log is
+    /// idle.
+    fn completes(&mut self, shards: &Shards, log: &Log, now: Nanos) -> bool {
+        let leads = || shards.hosted().any(|replica| replica.raft.best_successor().is_some());
+        let completes = !self.is_complete && (now >= self.deadline || (log.is_idle() && !leads()));
+        self.is_complete |= completes;
+        completes
+    }
 }
 
 impl Core {
@@ -47,30 +59,23 @@ impl Core {
         if is_due {
             self.hand_over_all();
         }
-        self.end_shutdown();
-    }
-
-    /// Reports once that the core has stopped: when it leads no group that another replica could lead, and
-    /// its log is idle.
-    fn end_shutdown(&mut self) {
-        let Some(shutdown) = self.shutdown.as_mut().filter(|shutdown| !shutdown.is_complete) else { return };
-        let leads = || self.shards.hosted().any(|replica| replica.raft.best_successor().is_some());
-        if self.now >= shutdown.deadline || (self.log.is_idle() && !leads()) {
-            shutdown.is_complete = true;
+        if self.shutdown.as_mut().is_some_and(|it| it.completes(&self.shards, &self.log, self.now)) {
             self.effects.push(Effect::Stopped);
         }
     }
 
     fn hand_over_all(&mut self) {
+        let is_stopping = self.shutdown.is_some();
         for shard in self.shards.led() {
             // While a disk stays full, hibernating groups are not woken again and again without effect.
-            if self.shutdown.is_none() && !self.is_another_node_better(self.shards.replica(shard)) {
+            if !is_stopping && !self.conditions().is_another_node_better(self.shards.replica(shard)) {
                 continue;
             }
             // The leader of a hibernating group does not know which replicas are healthy. The answers to its
             // first heartbeats show that.
             self.shards.wake(shard, self.now);
-            let Some(successor) = self.successor(self.shards.replica(shard)) else { continue };
+            let successor = self.conditions().successor(self.shards.replica(shard), is_stopping);
+            let Some(successor) = successor else { continue };
             // If Raft refuses, a later attempt follows.
             if self.shards.replica_mut(shard).raft.transfer_leader(successor).is_ok() {
                 tracing::info!(shard, to = successor.0, "transferring the leadership");

@@ -11,25 +11,20 @@
 //!
 //! A hibernating group has no lease, so its next read needs an answer from a quorum.
 
+use raft::Nanos;
+
 use super::Core;
 use super::membership::placed;
+use super::peers::Peers;
 use super::replica::Replica;
+use super::replicas::send_join;
+use super::shards::Shards;
 use crate::cluster::{placement, replica_id};
 
 /// Idle time, in election timeouts, after which a group hibernates.
 const IDLE_TIMEOUTS: u32 = 3;
 
 impl Core {
-    /// Wakes a replica that has just begun to hibernate if its leader's core has fallen silent in the
-    /// meantime: nothing else would wake it.
-    pub(super) fn check_leader_core(&mut self, shard: u32) {
-        let Some(replica) = self.shards.get(shard) else { return };
-        let Some(leader) = replica.raft.leader().map(|id| replica_id::node_of(id.0)) else { return };
-        if self.peers.heard_at(leader, shard).is_some_and(|(_, silent)| silent) {
-            self.shards.wake(shard, self.now);
-        }
-    }
-
     /// Updates the freshness of a hibernating follower. It is up to date as long as its leader's core is
     /// heard, because the leader would wake it for anything new.
     pub(super) fn note_hibernating(&mut self, shard: u32) {
@@ -55,8 +50,8 @@ impl Core {
             replica.tick(self.now, &mut self.outputs);
             if replica.raft.is_leader() {
                 self.hibernate_if_idle(shard);
-            } else {
-                self.ask_to_join(shard);
+            } else if replica.is_join_due(self.now) {
+                send_join(replica, &mut self.peers);
             }
             self.shards.touch(shard);
         }
@@ -74,7 +69,8 @@ impl Core {
         // First the preferred leader takes over, and pending membership changes are completed. While the
         // preferred leader is unfit, the group hibernates under another one; `super::balance` wakes it.
         let members = &replica.members;
-        let preferred = members.preferred_leader.filter(|preferred| self.is_fit(*preferred, shard));
+        let preferred =
+            members.preferred_leader.filter(|preferred| self.conditions().is_fit(*preferred, replica));
         let own = preferred.is_none_or(|preferred| preferred == replica.raft.id());
         let settled = members.are_settled(placed(&self.map, shard));
         let busy = replica.snapshots.is_taking || self.sending.is_for(replica.id);
@@ -90,25 +86,40 @@ impl Core {
         // The controller needs signs of life too, so they are sent even without hibernation.
         self.peers.send_signs_of_life(self.now, pause, &mut self.effects);
         if self.config.hibernate {
-            self.check_hibernating();
+            // A follower may be removed while it hibernates, and the only message that would have woken it may be lost;
+            // after that it gets no messages. The question does not wake the group.
+            for shard in self.shards.hibernating_to_check(self.now) {
+                send_join(self.shards.replica(shard), &mut self.peers);
+            }
         }
-        for (node, core, cores) in self.peers.newly_silent(self.now, timeout) {
-            self.wake_led_from(node, core, cores);
+        for silent in self.peers.newly_silent(self.now, timeout) {
+            self.shards.wake_led_from(silent, raft.election_ticks, self.now);
+        }
+    }
+}
+
+impl Shards {
+    /// Wakes a replica that has just begun to hibernate if its leader's core has fallen silent in the
+    /// meantime: nothing else would wake it.
+    pub fn check_leader_core(&mut self, shard: u32, peers: &Peers, now: Nanos) {
+        let leader = self.replica(shard).raft.leader().map(|id| replica_id::node_of(id.0));
+        if leader.and_then(|leader| peers.heard_at(leader, shard)).is_some_and(|(_, silent)| silent) {
+            self.wake(shard, now);
         }
     }
 
-    fn wake_led_from(&mut self, node: u64, core: u32, cores: u32) {
+    fn wake_led_from(&mut self, (node, core, cores): (u64, u32, u32), election_ticks: u32, now: Nanos) {
         let hibernates_under = |replica: &Replica| {
             !replica.is_awake
                 && replica.raft.leader().is_some_and(|id| replica_id::node_of(id.0) == node)
                 && placement::core_of(replica.id.shard, cores) == core
         };
-        for shard in self.shards.matching(hibernates_under) {
-            self.shards.wake(shard, self.now);
+        for shard in self.matching(hibernates_under) {
+            self.wake(shard, now);
             // The leader has been silent for an election timeout already. Without these ticks, a hibernating group would
             // need twice as long as an active group to elect another leader.
-            let raft = &mut self.shards.replica_mut(shard).raft;
-            (1..self.config.raft.election_ticks).for_each(|_| raft.tick(self.now));
+            let raft = &mut self.replica_mut(shard).raft;
+            (1..election_ticks).for_each(|_| raft.tick(now));
         }
     }
 }

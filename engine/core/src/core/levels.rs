@@ -9,13 +9,16 @@ use std::collections::BTreeMap;
 use raft::mutation::{self, Mutation};
 
 use super::Core;
+use super::clocks::Clocks;
+use super::facts::Facts;
+use super::shards::Shards;
 use crate::cluster::level::Level;
 use crate::cluster::topology::ChangeKind;
 
 /// Ticks between two attempts to hand over groups that this node cannot apply.
 const ATTEMPT_TICKS: u32 = 10;
 
-impl Core {
+impl Facts<'_> {
     /// Returns the highest feature level of each node in the map, as the nodes reported it. The list lacks nodes that
     /// are not connected: they may come back with another version.
     pub(super) fn levels(&self) -> BTreeMap<u64, Level> {
@@ -40,7 +43,9 @@ impl Core {
         let level = lowest.copied().filter(|level| knows_all && *level > self.map.level)?;
         Some(ChangeKind::RaiseLevel { level })
     }
+}
 
+impl Core {
     /// Takes note that the next entry of a replica cannot be applied by this version.
     pub(super) fn halt(&mut self, shard: u32) {
         let replica = self.shards.replica_mut(shard);
@@ -53,19 +58,18 @@ impl Core {
         );
         self.follow_priority(shard);
     }
+}
 
-    /// Hands over the groups that this node leads but cannot apply.
-    pub(super) fn tick_halted(&mut self) {
-        if !self.clocks.every(ATTEMPT_TICKS) {
-            return;
-        }
-        for shard in self.shards.led() {
-            let replica = self.shards.replica(shard);
-            let successor = replica.raft.best_successor().filter(|_| replica.apply.is_halted());
-            // If Raft refuses, a later attempt follows.
-            if successor.is_some_and(|to| self.shards.replica_mut(shard).raft.transfer_leader(to).is_ok()) {
-                self.shards.touch(shard);
-            }
+/// Hands over the groups that this node leads but cannot apply.
+pub(super) fn hand_over_halted(shards: &mut Shards, clocks: &Clocks) {
+    if !clocks.every(ATTEMPT_TICKS) {
+        return;
+    }
+    for shard in shards.matching(|replica| replica.raft.is_leader() && replica.apply.is_halted()) {
+        let raft = &mut shards.replica_mut(shard).raft;
+        // If Raft refuses, a later attempt follows.
+        if raft.best_successor().is_some_and(|to| raft.transfer_leader(to).is_ok()) {
+            shards.touch(shard);
         }
     }
 }

@@ -14,7 +14,11 @@ use std::collections::BTreeSet;
 use raft::mutation::{self, Mutation};
 use wal::StreamId;
 
-use super::{Core, Effect};
+use super::clocks::Clocks;
+use super::log::Log;
+use super::replica::Replica;
+use super::shards::Shards;
+use super::{Core, CoreConfig, Effect};
 use crate::cluster::replica_id;
 
 /// Ticks between two rounds.
@@ -22,85 +26,105 @@ const ROUND_TICKS: u32 = 5;
 /// Ticks between two warnings.
 const WARNING_TICKS: u32 = 240 * ROUND_TICKS;
 
+/// The shards for which this node still keeps the data of a lost replica.
+#[derive(Default)]
+pub(super) struct Lost {
+    shards: BTreeSet<u32>,
+}
+
 impl Core {
     /// Sets, before the first turn, the shards for which the node keeps data of a lost replica.
     pub fn keep_lost(&mut self, shards: BTreeSet<u32>) {
-        self.lost = shards;
+        self.lost = Lost { shards };
         if mutation::active(Mutation::DestroyDamaged) {
-            std::mem::take(&mut self.lost).into_iter().for_each(|shard| self.forget_lost(shard));
+            for shard in std::mem::take(&mut self.lost.shards) {
+                self.lost.forget(shard, &self.shards, &mut self.log, &mut self.effects);
+            }
         }
-        self.resolve_log_damage();
+        self.lost.resolve_log_damage(&self.shards, &self.log);
+    }
+}
+
+impl Lost {
+    pub fn contains(&self, shard: u32) -> bool {
+        self.shards.contains(&shard)
     }
 
-    pub(super) fn tick_lost(&mut self) {
-        if self.lost.is_empty() || !self.clocks.every(ROUND_TICKS) {
+    /// Deletes the data that is no longer needed, and logs at intervals why the log is larger than its limit.
+    pub fn tick(
+        &mut self,
+        config: &CoreConfig,
+        clocks: &Clocks,
+        shards: &Shards,
+        log: &mut Log,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.shards.is_empty() || !clocks.every(ROUND_TICKS) {
             return;
         }
-        self.warn_of_log();
-        let replaced: Vec<u32> = self.lost.iter().copied().filter(|shard| self.is_replaced(*shard)).collect();
-        replaced.into_iter().for_each(|shard| self.forget_lost(shard));
-    }
-
-    /// Logs at intervals why the log is larger than its limit.
-    fn warn_of_log(&self) {
-        let bytes = self.log.wal.borrow().disk_bytes();
-        if self.clocks.every(WARNING_TICKS) && bytes > 2 * self.config.wal_retain_bytes {
-            tracing::warn!(core = self.config.core, bytes, shards = ?self.lost,
+        let bytes = log.wal.borrow().disk_bytes();
+        if clocks.every(WARNING_TICKS) && bytes > 2 * config.wal_retain_bytes {
+            tracing::warn!(core = config.core, bytes, shards = ?self.shards,
                 "the log is larger than wal.retain_bytes: it keeps the entries of lost replicas of these shards until \
                  new replicas have replaced them; check with `ringkv status` why the shards have no leader, or delete \
                  the lost replicas with `ringkv data remove`");
         }
-    }
-
-    /// True if this node's replica of a shard votes in a group that serves requests: its leader has committed
-    /// an entry in its own term.
-    ///
-    /// A replica that was restored may be out of date: it reads in its log that it is a voter, and only later
-    /// entries say that a lost replica has replaced it. So it must first have reached the commit index that the
-    /// lost replicas knew.
-    fn is_replaced(&self, shard: u32) -> bool {
-        let Some(replica) = self.shards.get(shard) else { return false };
-        let (term, committed) = (replica.raft.term().0, replica.raft.committed().0);
-        let wal = self.log.wal.borrow();
-        let serves = wal.term(replica.log().stream(), committed) == Ok(term);
-        let known = self.lost_streams(shard).into_iter().filter_map(|stream| wal.state(stream));
-        let is_current = known.map(|state| state.commit).all(|commit| commit <= replica.members.index.0);
-        let votes = replica.is_voter() && !replica.members.is_joint();
-        votes && is_current && replica.raft.leader().is_some() && serves
-    }
-
-    /// Returns the streams of the lost replicas of a shard.
-    fn lost_streams(&self, shard: u32) -> Vec<StreamId> {
-        let own = self.shards.get(shard).map(|replica| replica.log().stream());
-        let is_lost = |stream: &StreamId| replica_id::of_stream(stream.0).0 == shard && Some(*stream) != own;
-        let wal = self.log.wal.borrow();
-        wal.streams().chain(wal.lost()).filter(is_lost).collect()
+        for shard in
+            shards.matching(|replica| self.contains(replica.id.shard) && is_replacement(replica, shards, log))
+        {
+            self.forget(shard, shards, log, effects);
+        }
     }
 
     /// Deletes the data of the lost replicas of a shard: first their streams, then their directories.
-    pub(super) fn forget_lost(&mut self, shard: u32) {
-        let streams = self.lost_streams(shard);
-        let mut wal = self.log.wal.borrow_mut();
+    pub fn forget(&mut self, shard: u32, shards: &Shards, log: &mut Log, effects: &mut Vec<Effect>) {
+        let streams = lost_streams(shard, shards, log);
+        let mut wal = log.wal.borrow_mut();
         for stream in streams {
             wal.remove(stream);
         }
         let lsn = wal.end_lsn();
         drop(wal);
-        self.lost.remove(&shard);
-        self.log.delete_after(lsn, Effect::ForgetLost { shard });
-        self.resolve_log_damage();
-        self.effects.extend(self.log.due_deletions());
+        self.shards.remove(&shard);
+        log.delete_after(lsn, Effect::ForgetLost { shard });
+        self.resolve_log_damage(shards, log);
+        effects.extend(log.due_deletions());
     }
 
     /// Marks the log as repaired, once all replicas that its damage affected are replaced. If this core has
     /// no replica of a shard, there is none to wait for: only the directory of a removed replica was set
     /// aside.
-    fn resolve_log_damage(&mut self) {
-        let is_awaited = |shard: &u32| self.shards.get(*shard).is_some();
-        let mut wal = self.log.wal.borrow_mut();
-        let is_over = !self.lost.iter().any(is_awaited) && wal.lost().next().is_none();
+    fn resolve_log_damage(&self, shards: &Shards, log: &Log) {
+        let is_awaited = |shard: &u32| shards.get(*shard).is_some();
+        let mut wal = log.wal.borrow_mut();
+        let is_over = !self.shards.iter().any(is_awaited) && wal.lost().next().is_none();
         if is_over && wal.is_damaged() {
             wal.resolve_damage();
         }
     }
+}
+
+/// True if this node's replica of a shard votes in a group that serves requests: its leader has committed
+/// an entry in its own term.
+///
+/// A replica that was restored may be out of date: it reads in its log that it is a voter, and only later
+/// entries say that a lost replica has replaced it. So it must first have reached the commit index that the
+/// lost replicas knew.
+fn is_replacement(replica: &Replica, shards: &Shards, log: &Log) -> bool {
+    let (term, committed) = (replica.raft.term().0, replica.raft.committed().0);
+    let wal = log.wal.borrow();
+    let serves = wal.term(replica.log().stream(), committed) == Ok(term);
+    let known =
+        lost_streams(replica.id.shard, shards, log).into_iter().filter_map(|stream| wal.state(stream));
+    let is_current = known.map(|state| state.commit).all(|commit| commit <= replica.members.index.0);
+    let votes = replica.is_voter() && !replica.members.is_joint();
+    votes && is_current && replica.raft.leader().is_some() && serves
+}
+
+/// Returns the streams of the lost replicas of a shard.
+fn lost_streams(shard: u32, shards: &Shards, log: &Log) -> Vec<StreamId> {
+    let own = shards.get(shard).map(|replica| replica.log().stream());
+    let is_lost = |stream: &StreamId| replica_id::of_stream(stream.0).0 == shard && Some(*stream) != own;
+    let wal = log.wal.borrow();
+    wal.streams().chain(wal.lost()).filter(is_lost).collect()
 }

@@ -28,16 +28,16 @@ use raft::Nanos;
 use raft::mutation::{self, Mutation};
 
 use super::effect::MapNews;
+use super::facts::Facts;
+use super::peers::Peers;
 use super::replica::Replica;
 use super::{Core, Effect};
+use crate::cluster::level::Level;
 use crate::cluster::placement;
 use crate::cluster::topology::{Change, ChangeError, ChangeKind, Recent, Touched, sound};
 
 /// Time for which a node waits for an answer before it asks again.
 const ASK_PAUSE: Nanos = Nanos::from_millis(200);
-/// Number of nodes to which an epoch from another node is passed on. All nodes get it from those that
-/// have it from the log, unless messages are lost.
-const PASSED_ON_MAX: usize = 8;
 /// Epoch of the map in the configuration. Its content may differ between nodes.
 const CONFIGURED: u64 = 1;
 
@@ -77,6 +77,18 @@ struct MapReport {
     whole: (Nanos, u32),
 }
 
+/// The reason why received changes are not applied.
+enum Objection {
+    /// This core has them all.
+    Known,
+    /// Earlier changes were lost or delayed.
+    Gap,
+    /// No correct node sends them.
+    Invalid(&'static str),
+    /// They do not continue this core's map.
+    Unfit(&'static str),
+}
+
 impl MapSync {
     pub fn of(map: &ClusterMap) -> MapSync {
         const ZERO: Nanos = Nanos::ZERO;
@@ -94,26 +106,96 @@ impl MapSync {
         self.reports.get(&node).map_or(0, |report| report.epoch)
     }
 
-    /// Notes the epoch that a node has reported.
-    fn note_epoch(&mut self, node: u64, epoch: u64) {
+    /// Handles a node's report of its map epoch.
+    pub fn on_epoch(
+        &mut self,
+        node: u64,
+        epoch: u64,
+        takes_changes: bool,
+        map: &ClusterMap,
+        peers: &mut Peers,
+        now: Nanos,
+    ) {
         let report = self.reports.entry(node).or_default();
         if report.epoch != epoch {
             *report = MapReport { epoch, asked: 0, ..*report };
         }
+        if epoch > map.epoch {
+            self.ask_if_behind(map.epoch, peers, now);
+        } else if epoch < map.epoch
+            && let Some(news) = self.news_for(node, takes_changes, map, now)
+        {
+            peers.send(node, news);
+        }
     }
 
-    /// Returns the node to ask for a map newer than epoch `own`: of those asked least often, the one with the
-    /// newest map. Returns `None` while an answer may be on its way.
-    fn next_to_ask(&mut self, own: u64, now: Nanos) -> Option<u64> {
+    /// Asks for a map newer than epoch `own`, if there is one, unless an answer may still be on its way. It asks the node
+    /// with the newest map among those asked least often.
+    pub fn ask_if_behind(&mut self, own: u64, peers: &mut Peers, now: Nanos) {
         if now < self.ask_at {
-            return None;
+            return;
         }
         let ahead = self.reports.iter_mut().filter(|(_, report)| report.epoch > own);
-        let (node, report) = ahead.min_by_key(|(_, report)| (report.asked, Reverse(report.epoch)))?;
-        report.asked = report.asked.saturating_add(1);
-        // The pause grows if even the node asked least often was asked before: the newer map may not exist.
-        self.ask_at = now.saturating_add(ASK_PAUSE.times(1 << report.asked.min(6) >> 1));
-        Some(*node)
+        if let Some((node, report)) = ahead.min_by_key(|(_, report)| (report.asked, Reverse(report.epoch))) {
+            report.asked = report.asked.saturating_add(1);
+            // The pause grows if even the node asked least often was asked before: the newer map may not exist.
+            self.ask_at = now.saturating_add(ASK_PAUSE.times(1 << report.asked.min(6) >> 1));
+            peers.send_epoch(*node, own, true);
+        }
+    }
+
+    /// Asks a node for its whole map, because its changes do not apply to the map of epoch `own`.
+    fn ask_for_all(&mut self, node: u64, why: &str, own: u64, peers: &mut Peers, now: Nanos) {
+        if now < self.ask_whole_at {
+            return;
+        }
+        self.ask_whole_at = now.saturating_add(ASK_PAUSE);
+        if now >= self.warn_at {
+            self.warn_at = now.saturating_add(WARNING_PAUSE);
+            tracing::warn!(node, epoch = own, why, "requesting the whole cluster map");
+        }
+        peers.send_epoch(node, own, false);
+    }
+
+    /// Returns those of the received changes that continue the map of epoch `own`.
+    fn lacking(&self, sent: &[MapChange], own: u64, supported: Level) -> Result<Vec<Change>, Objection> {
+        let changes: Option<Vec<Change>> = sent.iter().map(|it| Change::decode(&it.change)).collect();
+        let mut changes =
+            changes.ok_or(Objection::Unfit("a received change of the cluster map cannot be decoded"))?;
+        for change in &changes {
+            match &change.what {
+                ChangeKind::PutNode(node) => sound::check_node(node).map_err(Objection::Invalid)?,
+                _ if change.level() > supported => return Err(Objection::Invalid(UNSUPPORTED_LEVEL)),
+                _ => {}
+            }
+        }
+        let first = changes.iter().position(|change| change.epoch > own).ok_or(Objection::Known)?;
+        if changes[first].epoch > own + 1 {
+            return Err(Objection::Gap);
+        }
+        if sent[first].digest != self.recent.digest() {
+            return Err(Objection::Unfit(
+                "the cluster map of this node differs from the sender's map of the same epoch",
+            ));
+        }
+        Ok(changes.split_off(first))
+    }
+
+    /// True if more than the sender confirms a whole map: another node reports the same or a newer epoch, or
+    /// no other node could.
+    ///
+    /// A wrong map with a high epoch would otherwise stay forever, on the disk and, because this node sends
+    /// it on, on all the others.
+    fn is_confirmed(&self, node: u64, epoch: u64, facts: Facts<'_>) -> bool {
+        if self.reports.iter().any(|(other, report)| *other != node && report.epoch >= epoch) {
+            return true;
+        }
+        let is_only_voter = |report: &ShardReport| report.voters == [node];
+        let is_heard = |other: u64| {
+            let heard = facts.peers.heard_at(other, META_SHARD);
+            other != node && heard.is_some_and(|(at, _)| facts.now.since(at) < HEARD_WITHIN)
+        };
+        facts.reports.get(META_SHARD).is_some_and(is_only_voter) || !facts.peers.nodes().any(is_heard)
     }
 
     /// Returns the answer to a node that has reported an older epoch: the changes that it lacks, or the whole map if
@@ -152,7 +234,7 @@ impl Core {
         );
         self.map_sync.recent = Recent::of(&self.map);
         self.shards.grow_to(self.map.shards.len());
-        self.keep_members(&former);
+        keep_members(&mut self.map, &former);
         self.peers.follow(&self.map, self.now);
         let has_new_plan = |replica: &Replica| {
             let shard = replica.id.shard;
@@ -167,19 +249,6 @@ impl Core {
         // Reports may have arrived for shards that this core did not know before.
         self.shards.numbers().for_each(|shard| self.follow_group(shard));
         self.publish_map(MapNews::Whole(map.clone()));
-    }
-
-    /// Keeps the members of the groups that this core knew before it got a new map, except on nodes that were
-    /// removed.
-    fn keep_members(&mut self, former: &ClusterMap) {
-        let cores: BTreeMap<u64, u32> = self.map.nodes.iter().map(|node| (node.id, node.cores)).collect();
-        for (shard, before) in self.map.shards.iter_mut().zip(&former.shards) {
-            let replica = |replica: &ReplicaInfo| {
-                let core = placement::core_of(shard.id, *cores.get(&replica.node)?);
-                Some(ReplicaInfo { node: replica.node, core })
-            };
-            shard.replicas = before.replicas.iter().filter_map(replica).collect();
-        }
     }
 
     /// Applies those changes that this core's map lacks, up to the first that does not apply.
@@ -250,7 +319,7 @@ impl Core {
             MapNews::Changes(changes) => self.take(changes).expect("changes of the map that this core has"),
         }
         if self.map.epoch > former {
-            self.pass_epoch_on();
+            self.peers.pass_epoch_on(self.map.epoch);
         }
     }
 
@@ -263,145 +332,45 @@ impl Core {
             self.adopt(map);
         }
         if self.map.epoch > former {
-            self.send_epoch_to_all();
+            self.peers.send_epoch_to_all(self.map.epoch);
         }
-    }
-
-    /// Sends this node's map epoch to the first core of every node.
-    pub(super) fn send_epoch_to_all(&mut self) {
-        if self.config.core == 0 {
-            let body = GroupBody::MapEpoch { epoch: self.map.epoch, takes_changes: true };
-            self.peers.send_to_all(&body);
-        }
-    }
-
-    /// Sends this node's map epoch to the [`PASSED_ON_MAX`] nodes that follow it by id: each node covers others.
-    fn pass_epoch_on(&mut self) {
-        let own = self.config.node;
-        let (before, after): (Vec<u64>, Vec<u64>) = self.peers.nodes().partition(|node| *node < own);
-        for node in after.into_iter().chain(before).take(PASSED_ON_MAX) {
-            self.send_epoch(node, true);
-        }
-    }
-
-    /// Sends this node's map epoch to the first core of a node, and whether it accepts changes as an answer.
-    pub(super) fn send_epoch(&mut self, node: u64, takes_changes: bool) {
-        if self.config.core == 0 {
-            self.peers.send(node, GroupBody::MapEpoch { epoch: self.map.epoch, takes_changes });
-        }
-    }
-
-    /// Handles a node's report of its map epoch.
-    pub(super) fn on_map_epoch(&mut self, node: u64, epoch: u64, takes_changes: bool) {
-        if epoch.saturating_sub(self.map.epoch) > EPOCH_LEAP_MAX {
-            return self.suspect(
-                node,
-                META_SHARD,
-                &format_args!("the implausible cluster map epoch {epoch}"),
-            );
-        }
-        self.map_sync.note_epoch(node, epoch);
-        if epoch > self.map.epoch {
-            self.ask_if_behind();
-        } else if epoch < self.map.epoch
-            && let Some(news) = self.map_sync.news_for(node, takes_changes, &self.map, self.now)
-        {
-            self.peers.send(node, news);
-        }
-    }
-
-    /// Asks another node for a newer map if there is one, unless an answer may still be on its way.
-    pub(super) fn ask_if_behind(&mut self) {
-        if let Some(node) = self.map_sync.next_to_ask(self.map.epoch, self.now) {
-            self.send_epoch(node, true);
-        }
-    }
-
-    /// True if this node has the map from the log of the meta shard, and needs no other node to send it.
-    fn has_map_from_log(&self) -> bool {
-        let meta = self.shards.get(META_SHARD);
-        meta.is_some_and(|replica| replica.is_voter() && replica.raft.leader().is_some())
-    }
-
-    /// True if more than the sender confirms a whole map: another node reports the same or a newer epoch, or
-    /// no other node could.
-    ///
-    /// A wrong map with a high epoch would otherwise stay forever, on the disk and, because this node sends
-    /// it on, on all the others.
-    fn is_confirmed(&self, node: u64, epoch: u64) -> bool {
-        if self.map_sync.reports.iter().any(|(other, report)| *other != node && report.epoch >= epoch) {
-            return true;
-        }
-        let is_only_voter = |report: &ShardReport| report.voters == [node];
-        let is_heard = |other: u64| {
-            let heard = self.peers.heard_at(other, META_SHARD);
-            other != node && heard.is_some_and(|(at, _)| self.now.since(at) < HEARD_WITHIN)
-        };
-        self.shard_reports.reports.get(&META_SHARD).is_some_and(is_only_voter)
-            || !self.peers.nodes().any(is_heard)
     }
 
     /// Handles map changes from another node.
     pub(super) fn on_map_changes(&mut self, node: u64, sent: &[MapChange]) {
         let former = self.map.epoch;
-        let Some(changes) = sent.iter().map(|it| Change::decode(&it.change)).collect::<Option<Vec<Change>>>()
-        else {
-            return self.ask_for_all(node, "a received change of the cluster map cannot be decoded");
-        };
-        let wrong = changes.iter().find_map(|change| match &change.what {
-            ChangeKind::PutNode(node) => sound::check_node(node).err(),
-            _ if change.level() > self.config.level => Some(UNSUPPORTED_LEVEL),
-            _ => None,
+        let result = self.map_sync.lacking(sent, former, self.config.level).and_then(|changes| {
+            let unfit = Objection::Unfit("a received change does not apply to the cluster map of this node");
+            self.take(&changes).map_err(|_| unfit)
         });
-        if let Some(why) = wrong {
-            return self.suspect(
-                node,
-                META_SHARD,
-                &format_args!("an invalid change of the cluster map: {why}"),
-            );
+        let own = self.map.epoch;
+        self.counters.map_changes_received += own - former;
+        match result {
+            Ok(()) => self.peers.pass_epoch_on(own),
+            Err(Objection::Known) => {}
+            Err(Objection::Gap) => self.map_sync.ask_if_behind(own, &mut self.peers, self.now),
+            Err(Objection::Invalid(why)) => {
+                self.suspect(node, META_SHARD, &format_args!("an invalid change of the cluster map: {why}"));
+            }
+            Err(Objection::Unfit(why)) => {
+                self.counters.map_changes_refused += 1;
+                self.map_sync.ask_for_all(node, why, own, &mut self.peers, self.now);
+            }
         }
-        let Some(first) = changes.iter().position(|change| change.epoch > former) else { return };
-        if changes[first].epoch > former + 1 {
-            // Earlier changes were lost or delayed.
-            return self.ask_if_behind();
-        }
-        if sent[first].digest != self.map_sync.recent.digest() {
-            return self.ask_for_all(
-                node,
-                "the cluster map of this node differs from the sender's map of the same epoch",
-            );
-        }
-        let result = self.take(&changes[first..]);
-        self.counters.map_changes_received += self.map.epoch - former;
-        if result.is_err() {
-            return self
-                .ask_for_all(node, "a received change does not apply to the cluster map of this node");
-        }
-        self.pass_epoch_on();
-    }
-
-    /// Refuses changes that do not apply, and asks for the whole map instead.
-    fn ask_for_all(&mut self, node: u64, why: &'static str) {
-        self.counters.map_changes_refused += 1;
-        if self.now < self.map_sync.ask_whole_at {
-            return;
-        }
-        self.map_sync.ask_whole_at = self.now.saturating_add(ASK_PAUSE);
-        if self.now >= self.map_sync.warn_at {
-            self.map_sync.warn_at = self.now.saturating_add(WARNING_PAUSE);
-            tracing::warn!(node, epoch = self.map.epoch, why, "requesting the whole cluster map");
-        }
-        self.send_epoch(node, false);
     }
 
     /// Handles a whole map from another node.
     pub(super) fn on_map(&mut self, node: u64, map: &[u8]) {
         match decode_map(map) {
             Ok(map) if map.epoch > self.map.epoch => {
-                if let Err(why) = self.check_map(&map) {
+                if let Err(why) = check_map(&map, &self.map, self.config.level) {
                     return self.suspect(node, META_SHARD, &format_args!("an invalid cluster map: {why}"));
                 }
-                let is_proven = !self.has_map_from_log() && self.is_confirmed(node, map.epoch);
+                // A voter of the meta shard that has a leader gets the map from the log.
+                let has_log =
+                    self.shards.get(META_SHARD).is_some_and(|it| it.is_voter() && it.raft.leader().is_some());
+                let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
+                let is_proven = !has_log && self.map_sync.is_confirmed(node, map.epoch, facts);
                 if !is_proven && !mutation::active(Mutation::BelieveAnyMap) {
                     tracing::debug!(
                         node,
@@ -412,7 +381,7 @@ impl Core {
                 }
                 self.adopt(&Arc::new(map));
                 self.counters.maps_received += 1;
-                self.pass_epoch_on();
+                self.peers.pass_epoch_on(self.map.epoch);
             }
             Ok(_) => {}
             Err(error) => {
@@ -420,20 +389,37 @@ impl Core {
             }
         }
     }
+}
 
-    /// Refuses a map that cannot be a successor of this core's.
-    fn check_map(&self, map: &ClusterMap) -> Result<(), &'static str> {
-        sound::check(map)?;
-        if map.level > self.config.level {
-            return Err(UNSUPPORTED_LEVEL);
-        }
-        let leap = map.epoch.saturating_sub(self.map.epoch);
-        if leap > EPOCH_LEAP_MAX && !mutation::active(Mutation::BelieveAnyMap) {
-            return Err("the epoch is implausibly high");
-        }
-        // Shards are split, but never merged. A configuration, however, may list more shards than the cluster
-        // was founded with.
-        let is_shorter = self.map.epoch != CONFIGURED && map.shards.len() < self.map.shards.len();
-        (!is_shorter).then_some(()).ok_or("it has fewer shards than the current map")
+/// Keeps the members of the groups that this core knew before it got a new map, except on nodes that were
+/// removed.
+fn keep_members(map: &mut ClusterMap, former: &ClusterMap) {
+    let cores: BTreeMap<u64, u32> = map.nodes.iter().map(|node| (node.id, node.cores)).collect();
+    for (shard, before) in map.shards.iter_mut().zip(&former.shards) {
+        let replica = |replica: &ReplicaInfo| {
+            let core = placement::core_of(shard.id, *cores.get(&replica.node)?);
+            Some(ReplicaInfo { node: replica.node, core })
+        };
+        shard.replicas = before.replicas.iter().filter_map(replica).collect();
     }
+}
+
+/// True if no cluster can have reached an epoch since it had this map.
+pub(super) fn is_implausible(epoch: u64, own: &ClusterMap) -> bool {
+    epoch.saturating_sub(own.epoch) > EPOCH_LEAP_MAX
+}
+
+/// Refuses a map that cannot be a successor of this core's.
+fn check_map(map: &ClusterMap, own: &ClusterMap, supported: Level) -> Result<(), &'static str> {
+    sound::check(map)?;
+    if map.level > supported {
+        return Err(UNSUPPORTED_LEVEL);
+    }
+    if is_implausible(map.epoch, own) && !mutation::active(Mutation::BelieveAnyMap) {
+        return Err("the epoch is implausibly high");
+    }
+    // Shards are split, but never merged. A configuration, however, may list more shards than the cluster
+    // was founded with.
+    let is_shorter = own.epoch != CONFIGURED && map.shards.len() < own.shards.len();
+    (!is_shorter).then_some(()).ok_or("it has fewer shards than the current map")
 }

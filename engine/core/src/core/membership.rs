@@ -3,7 +3,7 @@
 
 use net::map::{ClusterMap, ReplicaInfo};
 use net::peer::GroupBody;
-use raft::{ConfState, Entry, EntryKind, NodeId};
+use raft::{ConfState, Entry, EntryKind};
 
 use super::{Core, usize_of};
 use crate::cluster::{placement, replica_id};
@@ -38,42 +38,19 @@ impl Core {
         self.siblings.need_status = true;
     }
 
-    /// Sets the nodes that have replicas of a shard in this core's cluster map.
-    pub(super) fn list_replicas(&mut self, shard: u32, members: &[u64]) {
-        if usize_of(shard) >= self.map.shards.len() {
-            return;
-        }
-        let nodes = members.iter().filter_map(|id| self.map.node(*id));
-        let mut replicas: Vec<ReplicaInfo> = nodes
-            .map(|node| ReplicaInfo { node: node.id, core: placement::core_of(shard, node.cores) })
-            .collect();
-        replicas.sort_unstable_by_key(|replica| replica.node);
-        replicas.dedup();
-        // A new child shard is not in the map yet.
-        if let Some(info) = self.map.shards.get_mut(usize_of(shard)) {
-            info.replicas = replicas;
-        }
-    }
-
-    /// True if a member is about to be removed from its group. It must not get the leadership, which it would
-    /// transfer back.
-    pub(super) fn is_surplus(&self, id: NodeId, shard: u32) -> bool {
-        let replica = self.shards.get(shard);
-        replica.is_some_and(|replica| replica.members.is_surplus(id, placed(&self.map, shard)))
-    }
-
     /// Runs a leader's round for the groups that are awake.
     pub(super) fn tick_membership(&mut self) {
         if !self.clocks.every(ROUND_TICKS) {
             return;
         }
         for shard in self.shards.awake() {
-            if !self.shards.replica(shard).raft.is_leader() {
+            let replica = self.shards.replica_mut(shard);
+            if !replica.raft.is_leader() {
                 continue;
             }
             // The members whose replicas make the child shard stay until it has a leader.
-            let placed = if self.is_splitting(shard) { &[] } else { placed(&self.map, shard) };
-            let replica = self.shards.replica_mut(shard);
+            let is_splitting = self.shard_reports.is_splitting(replica, &self.map);
+            let placed = if is_splitting { &[] } else { placed(&self.map, shard) };
             for node in replica.reconcile_members(placed, self.now) {
                 // A node that has its replica ignores this.
                 self.peers.push(node, replica.message(node, GroupBody::Invite));
@@ -81,6 +58,21 @@ impl Core {
             self.shards.touch(shard);
         }
     }
+}
+
+/// Sets the nodes that have replicas of a shard in a map.
+pub(super) fn list_replicas(map: &mut ClusterMap, shard: u32, members: &[u64]) {
+    // A new child shard is not in the map yet.
+    if usize_of(shard) >= map.shards.len() {
+        return;
+    }
+    let nodes = members.iter().filter_map(|id| map.node(*id));
+    let mut replicas: Vec<ReplicaInfo> = nodes
+        .map(|node| ReplicaInfo { node: node.id, core: placement::core_of(shard, node.cores) })
+        .collect();
+    replicas.sort_unstable_by_key(|replica| replica.node);
+    replicas.dedup();
+    map.shards[usize_of(shard)].replicas = replicas;
 }
 
 /// Returns the nodes on which a shard is placed; empty for a new child shard, which is not in the map yet.

@@ -4,11 +4,13 @@
 //! when the core of their leader falls silent.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use net::map::{ClusterMap, META_SHARD, ShardInfo};
 use net::peer::{Condition, GroupBody, GroupMessage};
 use raft::{Entry, Message, MessageBody, Nanos, NodeId};
 
+use super::replicas::reply_removed;
 use super::{Core, Effect, Pressure, usize_of};
 use crate::cluster::level::Level;
 use crate::cluster::{placement, replica_id};
@@ -36,6 +38,9 @@ struct Link {
 
 /// Time for which a reported condition is valid.
 const CONDITION_STAYS: Nanos = Nanos::from_millis(1_000);
+/// Number of nodes to which an epoch from another node is passed on. All nodes get it from those that
+/// have it from the log, unless messages are lost.
+const PASSED_ON_MAX: usize = 8;
 
 /// The other nodes, and the messages of this turn to their cores.
 pub(super) struct Peers {
@@ -111,6 +116,23 @@ impl Peers {
         }
     }
 
+    /// Returns the positions in `links` of the cores of a node.
+    fn cores_of(&self, node: u64) -> Option<Range<usize>> {
+        let (_, cores, first) = self.nodes.iter().find(|(id, ..)| *id == node)?;
+        Some(*first..first + usize_of(*cores))
+    }
+
+    fn link_mut(&mut self, node: u64, core: u32) -> Option<&mut Link> {
+        let position = self.cores_of(node)?.nth(usize_of(core))?;
+        Some(&mut self.links[position])
+    }
+
+    /// Returns the link to the core of a node that hosts the shard.
+    fn link_for(&self, node: u64, shard: u32) -> Option<&Link> {
+        let (_, cores, first) = self.nodes.iter().find(|(id, ..)| *id == node)?;
+        Some(&self.links[first + usize_of(placement::core_of(shard, *cores))])
+    }
+
     /// Queues messages of a replica, together with the shard's time.
     pub fn extend(&mut self, shard: u32, time_ms: Option<u64>, messages: Vec<Message>) {
         for message in messages {
@@ -147,6 +169,27 @@ impl Peers {
         }
     }
 
+    /// Sends this node's map epoch to a node, and whether it accepts changes as an answer. Only first cores send epochs.
+    pub fn send_epoch(&mut self, node: u64, epoch: u64, takes_changes: bool) {
+        if self.here.1 == 0 {
+            self.send(node, GroupBody::MapEpoch { epoch, takes_changes });
+        }
+    }
+
+    pub fn send_epoch_to_all(&mut self, epoch: u64) {
+        if self.here.1 == 0 {
+            self.send_to_all(&GroupBody::MapEpoch { epoch, takes_changes: true });
+        }
+    }
+
+    /// Sends this node's map epoch to the [`PASSED_ON_MAX`] nodes that follow it by id: each node covers others.
+    pub fn pass_epoch_on(&mut self, epoch: u64) {
+        let (before, after): (Vec<u64>, Vec<u64>) = self.nodes().partition(|node| *node < self.here.0);
+        for node in after.into_iter().chain(before).take(PASSED_ON_MAX) {
+            self.send_epoch(node, epoch, true);
+        }
+    }
+
     pub fn drain_into(&mut self, now: Nanos, effects: &mut Vec<Effect>) {
         for link in &mut self.links {
             if !link.parcel.is_empty() {
@@ -174,9 +217,7 @@ impl Peers {
     }
 
     fn heard(&mut self, node: u64, core: u32, now: Nanos) {
-        let Some((_, cores, first)) = self.nodes.iter().find(|(id, ..)| *id == node) else { return };
-        if core < *cores {
-            let link = &mut self.links[first + usize_of(core)];
+        if let Some(link) = self.link_mut(node, core) {
             link.heard = now;
             link.silent = false;
         }
@@ -209,9 +250,7 @@ impl Peers {
     }
 
     fn note_condition(&mut self, node: u64, core: u32, condition: Condition, pressure: Pressure, now: Nanos) {
-        let Some((_, cores, first)) = self.nodes.iter().find(|(id, ..)| *id == node) else { return };
-        if core < *cores {
-            let link = &mut self.links[first + usize_of(core)];
+        if let Some(link) = self.link_mut(node, core) {
             (link.condition, link.pressure) = ((condition, now.saturating_add(CONDITION_STAYS)), pressure);
         }
     }
@@ -228,35 +267,27 @@ impl Peers {
 
     /// Returns the last reported pressure of the core of a node that hosts the shard.
     pub fn pressure_of(&self, node: u64, shard: u32, now: Nanos) -> Pressure {
-        let Some((_, cores, first)) = self.nodes.iter().find(|(id, ..)| *id == node) else {
-            return Pressure::NONE;
-        };
-        let link = &self.links[first + usize_of(placement::core_of(shard, *cores))];
-        if now < link.condition.1 { link.pressure } else { Pressure::NONE }
+        self.link_for(node, shard)
+            .filter(|link| now < link.condition.1)
+            .map_or(Pressure::NONE, |link| link.pressure)
     }
 
     /// Returns the last reported condition of the core of a node that hosts the shard.
     pub fn condition_of(&self, node: u64, shard: u32, now: Nanos) -> Condition {
-        let Some((_, cores, first)) = self.nodes.iter().find(|(id, ..)| *id == node) else {
-            return Condition::default();
-        };
-        let (condition, until) = self.links[first + usize_of(placement::core_of(shard, *cores))].condition;
-        if now < until { condition } else { Condition::default() }
+        let link = self.link_for(node, shard).filter(|link| now < link.condition.1);
+        link.map(|link| link.condition.0).unwrap_or_default()
     }
 
     /// Returns the time of the last frame from the core of a node that hosts the shard, and whether that core
     /// counts as silent.
     pub fn heard_at(&self, node: u64, shard: u32) -> Option<(Nanos, bool)> {
-        let (_, cores, first) = self.nodes.iter().find(|(id, ..)| *id == node)?;
-        let link = &self.links[first + usize_of(placement::core_of(shard, *cores))];
-        Some((link.heard, link.silent))
+        self.link_for(node, shard).map(|link| (link.heard, link.silent))
     }
 
     /// True if no core of a node sends its signs of life any more.
     pub fn is_silent(&self, node: u64) -> bool {
-        let Some((_, cores, first)) = self.nodes.iter().find(|(id, ..)| *id == node) else { return true };
-        let mut watched =
-            self.links[*first..first + usize_of(*cores)].iter().filter(|link| link.shares_shards);
+        let Some(cores) = self.cores_of(node) else { return true };
+        let mut watched = self.links[cores].iter().filter(|link| link.shares_shards);
         watched.next().is_some_and(|link| link.silent) && watched.all(|link| link.silent)
     }
 
@@ -317,7 +348,11 @@ impl Core {
                 GroupBody::Join => self.on_join(shard, message.from),
                 GroupBody::Invite => self.on_invite(shard),
                 GroupBody::Digest { index, hash } => {
-                    self.on_digest(shard, message.to, message.from, index, hash)
+                    if let Some(replica) =
+                        self.shards.get_mut(shard).filter(|it| it.raft.id().0 == message.to)
+                    {
+                        replica.on_digest(message.from, index, hash);
+                    }
                 }
                 GroupBody::Gone { index } => self.on_gone(shard, message.to, message.term, index),
                 _ => self.on_raft_message(message),
@@ -327,8 +362,9 @@ impl Core {
 
     fn on_raft_message(&mut self, message: GroupMessage) {
         let shard = message.group;
+        let Some(replica) = self.shards.get(shard) else { return };
         let asks_for_votes = matches!(message.body, GroupBody::PreVote { .. } | GroupBody::Vote { .. });
-        if asks_for_votes && self.reply_removed(shard, message.from) {
+        if asks_for_votes && reply_removed(replica, message.from, &mut self.peers) {
             return;
         }
         // A replica whose log cannot grow cannot store its vote. A candidate that counted on its vote would
@@ -337,8 +373,7 @@ impl Core {
             return;
         }
         // The message is for a former replica of this node, whose promises do not bind the current one.
-        let current = self.shards.get(shard).map(|replica| replica.raft.id());
-        if current != Some(NodeId(message.to)) {
+        if replica.raft.id() != NodeId(message.to) {
             return;
         }
         let (from, time_ms) = (message.from, message.time_ms);
@@ -366,12 +401,8 @@ impl Core {
     /// applies more slowly than it receives them, or while its log has no room. So the leader's window closes,
     /// and memory stays bounded.
     fn takes_entries(&self, bytes: u64) -> bool {
-        self.follower_queue_bytes() <= 2 * self.config.inflight_bytes_max && self.log.has_room_for(bytes)
-    }
-
-    /// Returns the bytes of entries that are not flushed, or flushed but not applied, on this core.
-    fn follower_queue_bytes(&self) -> u64 {
-        self.lane.queued_bytes.max(self.log.wal.borrow().queued_bytes())
+        let queued_bytes = self.lane.queued_bytes.max(self.log.wal.borrow().queued_bytes());
+        queued_bytes <= 2 * self.config.inflight_bytes_max && self.log.has_room_for(bytes)
     }
 
     /// Hands a message to its replica. `time_ms` is the shard's time as the sender knew it.
@@ -382,7 +413,7 @@ impl Core {
         }
         self.suspicion.check_log(shard, &self.shards.replica(shard).raft);
         if self.shards.replica(shard).raft.is_dormant() {
-            self.check_leader_core(shard);
+            self.shards.check_leader_core(shard, &self.peers, self.now);
         }
         self.shards.note_activity(shard, self.now);
     }
@@ -390,7 +421,9 @@ impl Core {
     /// Handles a new connection to a node, and limits leader leases to the time for which its replicas keep
     /// their votes.
     pub(super) fn on_peer_linked(&mut self, node: u64, vote_hold: Nanos, store: u64, level: Level) {
-        self.greet(node);
+        // Earlier messages to the node may be lost.
+        self.shard_reports.due = true;
+        self.peers.send_epoch(node, self.map.epoch, true);
         self.sending.on_peer_linked(node, self.now);
         let before =
             self.peers.processes.insert(node, Process { vote_hold, store, level, is_connected: true });

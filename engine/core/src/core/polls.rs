@@ -10,10 +10,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use net::protocol::{Access, Op, Program, Refusal, Request};
+use net::types::RequestId;
 use raft::Nanos;
 
 use super::programs::invalid;
-use super::replica::{Messages, Poll, ReplicaId, Waiter, Wants};
+use super::replica::{Clock, Messages, Output, Outputs, Poll, Replica, ReplicaId, Waiter, Wants};
+use super::shards::Shards;
 use super::{Core, Origin};
 use crate::machine::History;
 use crate::machine::command::StoredKeyBuf;
@@ -67,20 +69,51 @@ impl Core {
         request: &Request,
         program: &Program,
     ) -> Result<(), Refusal> {
-        let shard = request.shard;
-        let replica = self.shards.replica(shard);
+        let replica = self.shards.replica(request.shard);
         if !replica.raft.is_leader() {
             return Err(replica.not_leader(self.map.epoch));
         }
         if self.shutdown.is_some() {
             return Err(Refusal::Unavailable { why: "this node is shutting down".to_owned() });
         }
+        let holders = self.polls.shards.iter().filter_map(|shard| self.shards.get(*shard));
+        let room_bytes =
+            self.config.inflight_bytes_max.saturating_sub(holders.map(Replica::held_bytes).sum());
+        let clock = self.clock();
+        let replica = self.shards.replica_mut(request.shard);
+        self.polls.hold((origin, request.id), program, replica, room_bytes, clock, &mut self.outputs)?;
+        self.pass_outputs();
+        Ok(())
+    }
+}
+
+impl Polls {
+    /// Passes a request to a leader, unless it needs `room_bytes` or more.
+    fn hold(
+        &mut self,
+        (origin, request): (Origin, RequestId),
+        program: &Program,
+        replica: &mut Replica,
+        room_bytes: u64,
+        clock: Clock,
+        outputs: &mut Outputs,
+    ) -> Result<(), Refusal> {
+        let until = |max_ms: &[u8]| {
+            number(max_ms).map(|ms| clock.now.saturating_add(Nanos::from_millis(ms.min(HOLD_MS_MAX))))
+        };
+        let admit = |bytes| (bytes < room_bytes).then_some(()).ok_or(Refusal::Busy { retry_after_ms: 100 });
         let [command] = directive::split(program).1 else { return Err(malformed()) };
         match &command.args[..] {
             [name, since_us, max_ms, mode] if name == WAIT && !program.watched.is_empty() => {
-                let (since_us, deadline) = (number(since_us)?, self.hold_until(max_ms)?);
-                let (keys, wants) = (seen_keys(program), wants(mode)?);
-                self.wait(shard, since_us, Waiter { origin, request: request.id, keys, wants, deadline })?;
+                let (since_us, deadline) = (number(since_us)?, until(max_ms)?);
+                let waiter =
+                    Waiter { origin, request, keys: seen_keys(program), wants: wants(mode)?, deadline };
+                if deadline == clock.now {
+                    replica.cancel_wait(since_us, &waiter, outputs);
+                } else {
+                    admit(waiter.bytes())?;
+                    replica.wait(since_us, waiter, clock, outputs);
+                }
             }
             [name, after, _] if name == MESSAGES && after == "$" => {
                 // Messages that this leader is still replaying are older than the subscription.
@@ -90,93 +123,81 @@ impl Core {
                     });
                 }
                 let position = Messages::position(replica.raft.applied().0);
-                self.answer(origin, request, Ok(position));
+                outputs.push(Output::reply(origin, request, Ok(position)));
             }
             [name, after, max_ms, rest @ ..]
                 if name == MESSAGES && (rest.is_empty() || rest == ["partial"]) =>
             {
-                let (after, deadline) = (number(after)?, self.hold_until(max_ms)?);
-                self.admit_held(0)?;
-                let replica = self.shards.replica_mut(shard);
+                let (after, deadline) = (number(after)?, until(max_ms)?);
+                admit(0)?;
                 let is_partial = !rest.is_empty();
-                replica.messages.add_poll(Poll { origin, request: request.id, after, is_partial, deadline });
-                replica.messages.answer(replica.raft.applied().0, self.now, &mut self.outputs);
+                replica.messages.add_poll(Poll { origin, request, after, is_partial, deadline });
+                replica.messages.answer(replica.raft.applied().0, clock.now, outputs);
             }
             _ => return Err(malformed()),
         }
-        self.polls.shards.insert(shard);
-        self.pass_outputs();
+        self.shards.insert(replica.id.shard);
         Ok(())
     }
 
-    fn wait(&mut self, shard: u32, since_us: u64, waiter: Waiter) -> Result<(), Refusal> {
-        if waiter.deadline == self.now {
-            self.shards.replica_mut(shard).cancel_wait(since_us, &waiter, &mut self.outputs);
-        } else {
-            self.admit_held(waiter.bytes())?;
-            let clock = self.clock();
-            self.shards.replica_mut(shard).wait(since_us, waiter, clock, &mut self.outputs);
-        }
-        Ok(())
-    }
-
-    fn hold_until(&self, max_ms: &[u8]) -> Result<Nanos, Refusal> {
-        Ok(self.now.saturating_add(Nanos::from_millis(number(max_ms)?.min(HOLD_MS_MAX))))
-    }
-
-    fn admit_held(&self, bytes: u64) -> Result<(), Refusal> {
-        let replicas = self.polls.shards.iter().filter_map(|shard| self.shards.get(*shard));
-        let held: u64 = replicas.map(|replica| replica.held_bytes()).sum();
-        if held + bytes >= self.config.inflight_bytes_max {
-            return Err(Refusal::Busy { retry_after_ms: 100 });
-        }
-        Ok(())
+    /// True if it is time for [`Polls::answer_due`].
+    pub fn is_due(&self, now: Nanos) -> bool {
+        !self.shards.is_empty() && now >= self.look_at
     }
 
     /// Answers the held requests whose time has come, and all of them during a shutdown.
-    pub(super) fn settle_polls(&mut self) {
-        if self.polls.shards.is_empty() || self.now < self.polls.look_at {
-            return;
-        }
-        self.polls.look_at = self.now.saturating_add(LOOK_PAUSE);
-        self.polls.shards.retain(|shard| {
-            let Some(replica) = self.shards.get_mut(*shard) else { return false };
-            if self.shutdown.is_some() {
-                replica.release_held(self.map.epoch, &mut self.outputs);
+    pub fn answer_due(
+        &mut self,
+        shards: &mut Shards,
+        is_stopping: bool,
+        clock: Clock,
+        outputs: &mut Outputs,
+    ) {
+        self.look_at = clock.now.saturating_add(LOOK_PAUSE);
+        self.shards.retain(|shard| {
+            let Some(replica) = shards.get_mut(*shard) else { return false };
+            if is_stopping {
+                replica.release_held(clock.epoch, outputs);
             }
             let applied = replica.raft.applied().0;
-            replica.waiters.on_time(self.now, applied, &mut self.outputs);
-            replica.messages.answer(applied, self.now, &mut self.outputs);
+            replica.waiters.on_time(clock.now, applied, outputs);
+            replica.messages.answer(applied, clock.now, outputs);
             replica.held_bytes() > 0
         });
-        self.pass_outputs();
     }
 
     /// Keeps the messages of a batch that a current replica has applied, and answers its polls.
-    pub(super) fn keep_messages(&mut self, id: ReplicaId, messages: Vec<(u64, Message)>) {
+    pub fn keep_messages(
+        &mut self,
+        id: ReplicaId,
+        messages: Vec<(u64, Message)>,
+        shards: &mut Shards,
+        now: Nanos,
+        outputs: &mut Outputs,
+    ) {
         let Some(last_index) = messages.last().map(|(index, _)| *index) else { return };
-        let replica = self.shards.replica_mut(id.shard);
+        let replica = shards.replica_mut(id.shard);
         let bytes = replica.messages.extend(messages);
-        replica.messages.answer(replica.raft.applied().0, self.now, &mut self.outputs);
-        self.polls.kept.push_back(Kept { replica: id, last_index, bytes, at: self.now });
-        self.polls.kept_bytes += bytes;
-        self.forget_messages();
+        replica.messages.answer(replica.raft.applied().0, now, outputs);
+        self.kept.push_back(Kept { replica: id, last_index, bytes, at: now });
+        self.kept_bytes += bytes;
+        self.forget_messages(shards, now);
     }
 
     /// Drops the messages that exceed the limits.
-    pub(super) fn forget_messages(&mut self) {
-        let Polls { kept, kept_bytes, thinned, .. } = &mut self.polls;
-        for (_, batch) in thinned.extract_if(.., |_, batch| self.now.since(batch.at) >= KEPT_FOR) {
-            if let Some(replica) = self.shards.current_mut(batch.replica) {
+    pub fn forget_messages(&mut self, shards: &mut Shards, now: Nanos) {
+        let Polls { kept, kept_bytes, thinned, .. } = self;
+        for (_, batch) in thinned.extract_if(.., |_, batch| now.since(batch.at) >= KEPT_FOR) {
+            if let Some(replica) = shards.current_mut(batch.replica) {
                 replica.messages.forget_through(batch.last_index);
             }
         }
         loop {
             let are_too_many = *kept_bytes > KEPT_BYTES_MAX && kept.len() > 1;
-            let is_due = |oldest: &mut Kept| are_too_many || self.now.since(oldest.at) >= KEPT_FOR;
+            let is_due = |oldest: &mut Kept| are_too_many || now.since(oldest.at) >= KEPT_FOR;
             let Some(oldest) = kept.pop_front_if(is_due) else { return };
             *kept_bytes -= oldest.bytes;
-            match self.shards.current_mut(oldest.replica) {
+            match shards.current_mut(oldest.replica) {
                 Some(replica) if are_too_many => {
                     replica.messages.thin_through(oldest.last_index);
                     thinned.insert(oldest.replica.shard, oldest);

@@ -6,7 +6,7 @@ use net::protocol::{Access, Op, Oversize, Program, ProgramCommand, Refusal, Requ
 use super::polls::is_long_poll;
 use super::replica::{Change, Query};
 use super::requests::{check_session, len64};
-use super::{Core, Origin};
+use super::{Core, CoreConfig, Origin};
 use crate::cluster::level::{self, Level};
 use crate::convert::SEVERAL_SHARDS;
 use crate::host::command_memory;
@@ -87,7 +87,8 @@ impl Core {
     /// and that it fits into one entry. Returns true if it takes little time.
     fn check_program(&self, shard: u32, program: &Program, may_write: bool) -> Result<bool, Refusal> {
         let (directives, commands) = directive::split(program);
-        self.check_directives(program, directives)?;
+        let checks = Checks { config: &self.config, level: self.map.level };
+        checks.check_directives(program, directives)?;
         self.check_program_size(request_bytes(program))?;
         let space = Space::of(program);
         // If the program was routed correctly, no other shard would accept it either.
@@ -108,14 +109,14 @@ impl Core {
         let mut is_light = true;
         let mut args = program.watched.len();
         for command in commands {
-            let spec = self.check_command(command, space, may_write)?;
+            let spec = checks.check_command(command, space, may_write)?;
             is_light &=
                 spec.flags.contains(CommandFlags::FAST) || BOUNDED_BY_ROWS.contains(&spec.name.as_str());
             args += command.args.len();
             let keys = table::keys(spec, &command.args).map_err(|error| invalid(error.to_string()))?;
             let mut keys = keys.peekable();
             if keys.peek().is_none() {
-                self.check_keyless(spec, space)?;
+                checks.check_keyless(spec, space)?;
                 check_slot(space.fixed_slot(command.namespace).unwrap_or(program.slot))?;
             }
             keys.try_for_each(|key| check_key(command.namespace, key))?;
@@ -139,7 +140,15 @@ impl Core {
         }
         Ok(())
     }
+}
 
+/// The checks that depend on nothing but the limits of the node and the feature level.
+struct Checks<'a> {
+    config: &'a CoreConfig,
+    level: Level,
+}
+
+impl Checks<'_> {
     fn check_directives(&self, program: &Program, directives: &[ProgramCommand]) -> Result<(), Refusal> {
         // There are only a few directives, so a repeated one ends this loop early.
         for (position, ProgramCommand { args, .. }) in directives.iter().enumerate() {
@@ -208,7 +217,7 @@ impl Core {
 
     /// Refuses what needs a higher feature level. The client may have a newer map than this node, so it may try again.
     fn check_level(&self, needed: Level, what: &str) -> Result<(), Refusal> {
-        let level = self.map.level;
+        let level = self.level;
         if level < needed {
             let why = format!(
                 "'{what}' needs feature level {needed}, but the cluster has {level}; upgrade all nodes"

@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 use net::map::{META_SHARD, ShardInfo};
 
 use super::Core;
+use super::facts::Facts;
+use super::shards::Shards;
 
 /// The part of the cluster that a node reaches.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,13 +54,20 @@ impl Core {
     /// connection.
     #[doc(hidden)] // Internal.
     pub fn reach(&self, is_linked: impl Fn(u64) -> bool) -> Reach {
+        let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
+        facts.reach(&self.shards, is_linked)
+    }
+}
+
+impl Facts<'_> {
+    pub fn reach(&self, shards: &Shards, is_linked: impl Fn(u64) -> bool) -> Reach {
         let others = self.peers.nodes().filter(|node| is_linked(*node) && !self.peers.is_silent(*node));
         let contacts: BTreeSet<u64> = others.chain([self.config.node]).collect();
         let is_served = |shard: &ShardInfo| {
-            let has_majority = self.shard_reports.reports.get(&shard.id).is_none_or(|report| {
+            let has_majority = self.reports.get(shard.id).is_none_or(|report| {
                 2 * report.voters.iter().filter(|node| contacts.contains(*node)).count() > report.voters.len()
             });
-            has_majority && self.shards.leader(shard.id).is_some_and(|leader| contacts.contains(&leader))
+            has_majority && shards.leader(shard.id).is_some_and(|leader| contacts.contains(&leader))
         };
         let unserved: Vec<&ShardInfo> = self.map.shards.iter().filter(|shard| !is_served(shard)).collect();
         let holders = unserved.iter().flat_map(|shard| &shard.replicas).map(|replica| replica.node);

@@ -22,6 +22,7 @@ use raft::{Index, NodeId, Term};
 use wal::{StreamId, StreamState};
 
 use super::creation::Opening;
+use super::peers::Peers;
 use super::replica::Replica;
 use super::{Core, CoreConfig, Effect, Engine, ReplicaId, ReplicaSeed, SplitMessage, usize_of};
 use crate::cluster::{placement, replica_id};
@@ -79,29 +80,6 @@ impl Core {
         self.forget_founding_stream(id.shard);
     }
 
-    /// Asks to join the group, or checks whether the replica is still a member, if that is due.
-    pub(super) fn ask_to_join(&mut self, shard: u32) {
-        if self.shards.replica_mut(shard).is_join_due(self.now) {
-            self.send_join(shard);
-        }
-    }
-
-    /// Lets hibernating followers check whether they are still members. A follower may be removed while it
-    /// hibernates, and the only message that would have woken it may be lost; after that it gets no messages.
-    /// The question does not wake the group.
-    pub(super) fn check_hibernating(&mut self) {
-        for shard in self.shards.hibernating_to_check(self.now) {
-            self.send_join(shard);
-        }
-    }
-
-    fn send_join(&mut self, shard: u32) {
-        let replica = self.shards.replica(shard);
-        for node in self.peers.nodes().collect::<Vec<u64>>() {
-            self.peers.push(node, replica.message(node, GroupBody::Join));
-        }
-    }
-
     /// Handles a replica's request to join. The leader of its group adds it if it replaces a lost replica of
     /// its node, or if a replica is wanted on that node.
     pub(super) fn on_join(&mut self, shard: u32, from: u64) {
@@ -119,24 +97,10 @@ impl Core {
         let node = replica_id::node_of(from);
         let takes_a_place = replica.members.on_node(node).next().is_some();
         if !takes_a_place && !replica.members.invited.contains(&node) {
-            self.reply_removed(shard, from);
+            reply_removed(replica, from, &mut self.peers);
         } else if replica.add_learner(NodeId(from)) {
             self.shards.touch(shard);
         }
-    }
-
-    /// Answers a replica that it was removed from the group, if this core leads the group and a quorum knows of
-    /// the removal. Returns true if it did.
-    pub(super) fn reply_removed(&mut self, shard: u32, from: u64) -> bool {
-        let Some(replica) = self.shards.get(shard) else { return false };
-        // The node may have set a member aside and run the replica that this member had replaced.
-        let node = replica_id::node_of(from);
-        if replica.members.on_node(node).next().is_some() || !replica.raft.dismisses(NodeId(from)) {
-            return false;
-        }
-        let body = GroupBody::Gone { index: replica.members.index.0 };
-        self.peers.push(node, replica.message(from, body));
-        true
     }
 
     /// Handles a leader's message that this node's replica was removed from the group.
@@ -178,9 +142,29 @@ impl Core {
         }
         self.follow_group(shard);
         self.siblings.need_status = true;
-        if self.lost.contains(&shard) {
-            self.forget_lost(shard);
+        if self.lost.contains(shard) {
+            self.lost.forget(shard, &self.shards, &mut self.log, &mut self.effects);
         }
         self.effects.extend(self.log.due_deletions());
     }
+}
+
+/// Asks to join the group, or whether the replica is still a member.
+pub(super) fn send_join(replica: &Replica, peers: &mut Peers) {
+    for node in peers.nodes().collect::<Vec<u64>>() {
+        peers.push(node, replica.message(node, GroupBody::Join));
+    }
+}
+
+/// Answers a replica that it was removed from the group, if this core leads the group and a quorum knows of
+/// the removal. Returns true if it did.
+pub(super) fn reply_removed(replica: &Replica, from: u64, peers: &mut Peers) -> bool {
+    // The node may have set a member aside and run the replica that this member had replaced.
+    let node = replica_id::node_of(from);
+    if replica.members.on_node(node).next().is_some() || !replica.raft.dismisses(NodeId(from)) {
+        return false;
+    }
+    let body = GroupBody::Gone { index: replica.members.index.0 };
+    peers.push(node, replica.message(from, body));
+    true
 }

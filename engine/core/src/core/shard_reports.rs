@@ -10,10 +10,16 @@
 
 use std::collections::BTreeMap;
 
+use net::map::{ClusterMap, META_SHARD};
 use net::peer::{GroupBody, GroupMessage, ShardReport};
 use raft::{Index, Nanos};
 
+use super::map_sync::is_implausible;
+use super::membership::list_replicas;
+use super::peers::Peers;
 use super::replica::Replica;
+use super::shards::Shards;
+use super::status::Siblings;
 use super::{Core, Effect, usize_of};
 use crate::cluster::replica_id;
 
@@ -56,6 +62,28 @@ pub(super) struct Own {
 }
 
 impl Own {
+    /// Looks for the replica on this core, and then on the others of the node, which has so many `cores`.
+    pub fn of(shard: u32, shards: &Shards, siblings: &Siblings, cores: u32) -> Option<Own> {
+        if let Some(replica @ Replica { raft, .. }) = shards.get(shard) {
+            return Some(Own {
+                leader: raft.leader().map_or(0, |leader| replica_id::node_of(leader.0)),
+                position: (raft.term().0, raft.committed().0),
+                applied: raft.applied().0,
+                is_voter: replica.is_voter(),
+                members: replica.members.nodes(),
+            });
+        }
+        let (status, is_voter) = siblings.shard(shard, cores)?;
+        let position = (status.term, status.committed);
+        Some(Own {
+            leader: status.leader,
+            position,
+            applied: status.applied,
+            is_voter,
+            members: status.members.clone(),
+        })
+    }
+
     /// True if the replica, which is on `node`, knows better than a report. A replica outside of the group does not,
     /// because no leader sends it messages.
     fn outweighs(&self, report: &ShardReport, node: u64) -> bool {
@@ -65,6 +93,20 @@ impl Own {
 }
 
 impl ShardReports {
+    /// Returns the newest report of a shard.
+    pub fn get(&self, shard: u32) -> Option<&ShardReport> {
+        self.reports.get(&shard)
+    }
+
+    /// True if a node may have sent a report: it reports only the groups that it leads.
+    fn is_sound(&self, report: &ShardReport, node: u64, map: &ClusterMap) -> bool {
+        let known_term = self.get(report.shard).map_or(report.term, |known| known.term);
+        report.leader == node
+            && usize_of(report.shard) < map.shards.len() + NEWER_SHARDS_MAX
+            && report.voters.len() + report.learners.len() <= MEMBERS_MAX
+            && report.term.saturating_sub(known_term) <= TERM_LEAP_MAX
+    }
+
     /// Stores a report. Returns true if it is newer than the known one and differs from it.
     fn learn(&mut self, report: &ShardReport, now: Nanos) -> bool {
         let known = self.reports.get(&report.shard);
@@ -81,34 +123,70 @@ impl ShardReports {
         }
         is_new
     }
+
+    /// Notes the logs that the replicas found at the start have to apply.
+    pub fn begin_replay(&mut self, shards: &Shards) {
+        let ends = shards.hosted().map(|replica| (replica.id.shard, replica.raft.last_index()));
+        self.replaying = ends.collect();
+    }
+
+    /// Notes the replicas that have applied the log that they started with, or cannot continue for now.
+    fn follow_replay(&mut self, shards: &Shards, has_room: bool) {
+        self.replaying.retain(|shard, end| {
+            let Some(Replica { raft, apply, .. }) = shards.get(*shard) else { return false };
+            let continues = raft.applied() < raft.last_index().min(*end) && has_room && !apply.is_halted();
+            self.due |= !continues && raft.is_leader();
+            continues
+        });
+    }
+
+    /// Returns the reports that are due: at once after a change, and otherwise at regular intervals. The regular ones
+    /// follow the epoch of the map.
+    fn take_due(&mut self, shards: &Shards, epoch: u64, peers: &mut Peers, now: Nanos) -> Vec<ShardReport> {
+        if now >= self.next {
+            peers.send_epoch_to_all(epoch);
+            self.next = now.saturating_add(REPORT_PAUSE);
+        } else if !self.due {
+            return Vec::new();
+        }
+        self.due = false;
+        let led =
+            shards.hosted().filter(|it| it.raft.is_leader() && !self.replaying.contains_key(&it.id.shard));
+        led.map(Replica::report).collect()
+    }
+}
+
+/// True if a voter of a group that this core leads is running, but lags. Its node may be starting, and must not take an
+/// old report for the present state.
+fn has_lagging_voter(shards: &Shards) -> bool {
+    shards.awake().into_iter().map(|shard| shards.replica(shard)).any(|replica| {
+        let mut voters = replica.raft.peers().filter(|peer| replica.members.conf.voters.contains(&peer.node));
+        voters.any(|peer| peer.active && !replica.is_healthy(peer.node, BEHIND_MAX))
+    })
 }
 
 impl Core {
     /// Handles a message between first cores. Returns any other message.
     pub(super) fn on_first_core_message(&mut self, node: u64, message: GroupMessage) -> Option<GroupMessage> {
         match message.body {
-            GroupBody::Reports(reports) => self.on_peer_reports(node, reports),
-            GroupBody::MapEpoch { epoch, takes_changes } => self.on_map_epoch(node, epoch, takes_changes),
+            GroupBody::Reports(reports) => match reports
+                .iter()
+                .find(|it| !self.shard_reports.is_sound(it, node, &self.map))
+            {
+                Some(odd) => self.suspect(node, odd.shard, &"a report of a shard that the node cannot lead"),
+                None => self.on_reports(reports),
+            },
+            GroupBody::MapEpoch { epoch, .. } if is_implausible(epoch, &self.map) => {
+                self.suspect(node, META_SHARD, &format_args!("the implausible cluster map epoch {epoch}"));
+            }
+            GroupBody::MapEpoch { epoch, takes_changes } => {
+                self.map_sync.on_epoch(node, epoch, takes_changes, &self.map, &mut self.peers, self.now);
+            }
             GroupBody::MapChanges(changes) => self.on_map_changes(node, &changes),
             GroupBody::Map { map } => self.on_map(node, &map),
             _ => return Some(message),
         }
         None
-    }
-
-    /// Handles reports from another node. A node may report only the groups that it leads.
-    fn on_peer_reports(&mut self, node: u64, reports: Vec<ShardReport>) {
-        let shards = self.map.shards.len() + NEWER_SHARDS_MAX;
-        let is_sound = |report: &ShardReport| {
-            let members = report.voters.len() + report.learners.len();
-            let known = self.shard_reports.reports.get(&report.shard).map_or(report.term, |known| known.term);
-            let follows = report.term.saturating_sub(known) <= TERM_LEAP_MAX;
-            report.leader == node && usize_of(report.shard) < shards && members <= MEMBERS_MAX && follows
-        };
-        if let Some(odd) = reports.iter().find(|report| !is_sound(report)) {
-            return self.suspect(node, odd.shard, &"a report of a shard that the node cannot lead");
-        }
-        self.on_reports(reports);
     }
 
     /// Handles reports of leaders.
@@ -119,7 +197,7 @@ impl Core {
             return;
         }
         new.iter().for_each(|report| self.follow_group(report.shard));
-        self.note_reports();
+        self.control.note_reports(&self.map);
         if self.config.core == 0 && self.config.cores > 1 {
             self.effects.push(Effect::Report(new));
         }
@@ -132,7 +210,8 @@ impl Core {
             return;
         }
         let node = self.config.node;
-        let (leader, members) = match (self.own_replica(shard), self.shard_reports.reports.get(&shard)) {
+        let own = Own::of(shard, &self.shards, &self.siblings, self.config.cores);
+        let (leader, members) = match (own, self.shard_reports.get(shard)) {
             (Some(own), None) => (own.leader, own.members),
             (Some(own), Some(report)) if own.outweighs(report, node) => (own.leader, own.members),
             // This node's own report is outdated if its replica does not confirm it.
@@ -143,86 +222,16 @@ impl Core {
             (None, None) => return,
         };
         self.shards.set_leader(shard, leader);
-        self.list_replicas(shard, &members);
+        list_replicas(&mut self.map, shard, &members);
     }
 
-    pub(super) fn own_replica(&self, shard: u32) -> Option<Own> {
-        if let Some(replica @ Replica { raft, .. }) = self.shards.get(shard) {
-            return Some(Own {
-                leader: raft.leader().map_or(0, |leader| replica_id::node_of(leader.0)),
-                position: (raft.term().0, raft.committed().0),
-                applied: raft.applied().0,
-                is_voter: replica.is_voter(),
-                members: replica.members.nodes(),
-            });
-        }
-        let (status, is_voter) = self.siblings.shard(shard, self.config.cores)?;
-        let position = (status.term, status.committed);
-        Some(Own {
-            leader: status.leader,
-            position,
-            applied: status.applied,
-            is_voter,
-            members: status.members.clone(),
-        })
-    }
-
-    /// Sends the map epoch to a newly connected node, and reports to all: earlier messages to it may be lost.
-    pub(super) fn greet(&mut self, node: u64) {
-        self.shard_reports.due = true;
-        self.send_epoch(node, true);
-    }
-
-    /// Notes the logs that the replicas found at the start have to apply.
-    pub(super) fn begin_replay(&mut self) {
-        let ends = self.shards.hosted().map(|replica| (replica.id.shard, replica.raft.last_index()));
-        self.shard_reports.replaying = ends.collect();
-    }
-
-    /// Notes the replicas that have applied the log that they started with, or cannot continue for now.
-    fn follow_replay(&mut self) {
-        if self.shard_reports.replaying.is_empty() {
-            return;
-        }
-        let (shards, has_room) = (&self.shards, !self.has_no_room());
-        let ShardReports { replaying, due, .. } = &mut self.shard_reports;
-        replaying.retain(|shard, end| {
-            let Some(Replica { raft, apply, .. }) = shards.get(*shard) else { return false };
-            let continues = raft.applied() < raft.last_index().min(*end) && has_room && !apply.is_halted();
-            *due |= !continues && raft.is_leader();
-            continues
-        });
-    }
-
-    /// True if a voter of a group that this core leads is running, but lags. Its node may be starting, and must not take an
-    /// old report for the present state.
-    fn has_lagging_voter(&self) -> bool {
-        self.shards.awake().into_iter().map(|shard| self.shards.replica(shard)).any(|replica| {
-            let mut voters =
-                replica.raft.peers().filter(|peer| replica.members.conf.voters.contains(&peer.node));
-            voters.any(|peer| peer.active && !replica.is_healthy(peer.node, BEHIND_MAX))
-        })
-    }
-
-    /// Reports the groups that this core leads, at once after a change, and otherwise at regular intervals.
+    /// Reports the groups that this core leads.
     pub(super) fn tick_reports(&mut self) {
-        self.ask_if_behind();
-        self.follow_replay();
-        if self.clocks.every(self.config.raft.election_ticks) && self.has_lagging_voter() {
-            self.shard_reports.due = true;
-        }
-        if !self.shard_reports.due && self.now < self.shard_reports.next {
-            return;
-        }
-        if self.now >= self.shard_reports.next {
-            self.send_epoch_to_all();
-            self.shard_reports.next = self.now.saturating_add(REPORT_PAUSE);
-        }
-        self.shard_reports.due = false;
-        let replaying = &self.shard_reports.replaying;
-        let led =
-            self.shards.hosted().filter(|it| it.raft.is_leader() && !replaying.contains_key(&it.id.shard));
-        let reports: Vec<ShardReport> = led.map(Replica::report).collect();
+        self.map_sync.ask_if_behind(self.map.epoch, &mut self.peers, self.now);
+        self.shard_reports.follow_replay(&self.shards, !self.has_no_room());
+        self.shard_reports.due |=
+            self.clocks.every(self.config.raft.election_ticks) && has_lagging_voter(&self.shards);
+        let reports = self.shard_reports.take_due(&self.shards, self.map.epoch, &mut self.peers, self.now);
         if reports.is_empty() {
             return;
         }

@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use net::map::ClusterMap;
 use raft::Nanos;
 
 use super::replica::{Replica, ReplicaId};
@@ -131,6 +132,12 @@ impl Shards {
         }
     }
 
+    /// Wakes a replica, and marks it as having work for the end of the turn.
+    pub fn activate(&mut self, shard: u32, now: Nanos) {
+        self.wake(shard, now);
+        self.touch(shard);
+    }
+
     /// Touches a replica after an event that may have woken Raft.
     pub fn note_activity(&mut self, shard: u32, now: Nanos) {
         self.note_awake(shard, now);
@@ -170,6 +177,16 @@ impl Shards {
     /// Returns the node that leads a shard, as far as this core knows.
     pub fn leader(&self, shard: u32) -> Option<u64> {
         self.shards.get(usize_of(shard)).map(|shard| shard.leader).filter(|leader| *leader != 0)
+    }
+
+    /// Returns a copy of the map with the leaders that this core knows.
+    pub fn with_leaders(&self, map: &ClusterMap) -> ClusterMap {
+        let mut map = map.clone();
+        for shard in &mut map.shards {
+            // The last known leader may have been removed from the group.
+            shard.leader = self.leader(shard.id).filter(|node| shard.replica_on(*node).is_some());
+        }
+        map
     }
 
     /// Notes the node that leads a shard; 0: none.

@@ -16,11 +16,14 @@
 //!   entries to apply;
 //! - a received snapshot is installed or deleted, never forgotten.
 
+use net::map::ClusterMap;
 use raft::{Index, LogStorage, Message, MessageBody, Nanos, NodeId, PeerState, PeerStatus, Term};
 
 use super::replica::Replica;
+use super::shards::Shards;
 use super::{
-    Core, Effect, Engine, Installed, ReceivedSnapshot, ReplicaId, SnapshotOffer, TakenSnapshot, Transfer,
+    Core, CoreConfig, Effect, Engine, Installed, ReceivedSnapshot, ReplicaId, SnapshotOffer, TakenSnapshot,
+    Transfer,
 };
 use crate::cluster::{placement, replica_id};
 
@@ -78,7 +81,8 @@ impl PendingSnapshot {
 }
 
 impl Sending {
-    fn enqueue(&mut self, replica: ReplicaId, to: NodeId) {
+    /// Queues a snapshot for a follower that needs entries which the log no longer has.
+    pub fn enqueue(&mut self, replica: ReplicaId, to: NodeId) {
         let pending = match self.pending.iter().position(|pending| pending.is_of(replica, to)) {
             Some(position) if self.pending[position].stage != Stage::Reported => return,
             // The follower goes to the end of the queue.
@@ -93,6 +97,40 @@ impl Sending {
             },
         };
         self.pending.push(pending);
+    }
+
+    /// Begins to send the snapshots that wait, as far as the limit allows.
+    pub fn send(
+        &mut self,
+        shards: &Shards,
+        map: &ClusterMap,
+        config: &CoreConfig,
+        effects: &mut Vec<Effect>,
+    ) {
+        while let Some(pending) = self.next_waiting(config.snapshots_sending_max) {
+            let (id, to) = (pending.replica, pending.to);
+            pending.stage = Stage::Reported;
+            let Some(replica) = shards.current(id) else { continue };
+            let node = replica_id::node_of(to.0);
+            // Another leader may have brought it up to date in the meantime.
+            let is_wanted = |peer: PeerStatus| peer.node == to && peer.state == PeerState::Snapshot;
+            let Some(info) = map.node(node).filter(|_| replica.raft.peers().any(is_wanted)) else {
+                continue;
+            };
+            let offer = SnapshotOffer {
+                shard: id.shard,
+                from: replica.raft.id().0,
+                to: to.0,
+                node,
+                core: placement::core_of(id.shard, info.cores),
+                term: replica.raft.term().0,
+                index_min: replica.log().first_index().0 - 1,
+            };
+            tracing::info!(shard = id.shard, node, index_min = offer.index_min, "sending a snapshot");
+            pending.stage = Stage::UnderWay;
+            let engine = Engine(replica.engine.clone());
+            effects.push(Effect::SendSnapshot { replica: id, engine, offer });
+        }
     }
 
     /// Returns the next follower that waits, if fewer than `under_way_max` snapshots are being sent.
@@ -119,16 +157,19 @@ impl Sending {
         }
     }
 
-    /// Returns the followers whose snapshot has failed and whose pause is over.
-    fn end_pauses(&mut self, now: Nanos) -> Vec<(ReplicaId, NodeId)> {
-        let is_over =
-            |pending: &&mut PendingSnapshot| matches!(pending.stage, Stage::Failed(due) if due <= now);
-        let over = self.pending.iter_mut().filter(is_over);
-        over.map(|pending| {
-            pending.stage = Stage::Reported;
-            (pending.replica, pending.to)
-        })
-        .collect()
+    /// Reports failed snapshots to Raft when their pause is over, and forgets followers that need none any
+    /// more.
+    pub fn tick(&mut self, shards: &mut Shards, log_bytes_kept: u64, now: Nanos) {
+        self.pending.retain_mut(|pending| {
+            pending.stage != Stage::Reported
+                || pending.is_needed(shards.current(pending.replica), log_bytes_kept, now)
+        });
+        for pending in &mut self.pending {
+            if matches!(pending.stage, Stage::Failed(due) if due <= now) {
+                pending.stage = Stage::Reported;
+                report(shards, pending.replica, pending.to, false, now);
+            }
+        }
     }
 
     /// True if a follower of this replica is being sent a snapshot, or waits for one.
@@ -155,69 +196,13 @@ impl Sending {
 }
 
 impl Core {
-    /// Queues snapshots for followers that need entries which the log no longer has.
-    pub(super) fn queue_snapshots(&mut self, shard: u32, followers: &[NodeId]) {
-        let Some(replica) = self.shards.get(shard) else { return };
-        for follower in followers {
-            self.sending.enqueue(replica.id, *follower);
-        }
-        self.send_snapshots();
-    }
-
-    fn send_snapshots(&mut self) {
-        while let Some(pending) = self.sending.next_waiting(self.config.snapshots_sending_max) {
-            let (id, to) = (pending.replica, pending.to);
-            pending.stage = Stage::Reported;
-            let Some(replica) = self.shards.current(id) else { continue };
-            let node = replica_id::node_of(to.0);
-            // Another leader may have brought it up to date in the meantime.
-            let is_wanted = |peer: PeerStatus| peer.node == to && peer.state == PeerState::Snapshot;
-            let Some(info) = self.map.node(node).filter(|_| replica.raft.peers().any(is_wanted)) else {
-                continue;
-            };
-            let offer = SnapshotOffer {
-                shard: id.shard,
-                from: replica.raft.id().0,
-                to: to.0,
-                node,
-                core: placement::core_of(id.shard, info.cores),
-                term: replica.raft.term().0,
-                index_min: replica.log().first_index().0 - 1,
-            };
-            tracing::info!(shard = id.shard, node, index_min = offer.index_min, "sending a snapshot");
-            pending.stage = Stage::UnderWay;
-            let engine = Engine(replica.engine.clone());
-            self.effects.push(Effect::SendSnapshot { replica: id, engine, offer });
-        }
-    }
-
     /// Handles the result of sending a snapshot.
     pub(super) fn on_snapshot_sent(&mut self, id: ReplicaId, to: u64, outcome: Transfer) {
         self.sending.end(id, NodeId(to), outcome, self.now);
         if outcome == Transfer::Complete {
-            self.report_snapshot(id, NodeId(to), true);
+            report(&mut self.shards, id, NodeId(to), true, self.now);
         }
-        self.send_snapshots();
-    }
-
-    fn report_snapshot(&mut self, id: ReplicaId, to: NodeId, sent: bool) {
-        if let Some(replica) = self.shards.current_mut(id) {
-            replica.raft.report_snapshot(to, sent);
-            self.shards.note_activity(id.shard, self.now);
-        }
-    }
-
-    /// Reports failed snapshots to Raft when their pause is over, and forgets followers that need none any
-    /// more.
-    pub(super) fn tick_snapshots(&mut self) {
-        let log_bytes_kept = self.config.log_bytes_kept();
-        self.sending.pending.retain_mut(|pending| {
-            let replica = self.shards.current(pending.replica);
-            pending.stage != Stage::Reported || pending.is_needed(replica, log_bytes_kept, self.now)
-        });
-        for (id, to) in self.sending.end_pauses(self.now) {
-            self.report_snapshot(id, to, false);
-        }
+        self.sending.send(&self.shards, &self.map, &self.config, &mut self.effects);
     }
 
     /// Offers a received snapshot to Raft, which decides whether it is needed.
@@ -231,19 +216,6 @@ impl Core {
                 self.step(shard, Message { from: NodeId(from), to, term: Term(term), body }, None);
             }
             None => self.effects.push(Effect::DropSnapshot { snapshot }),
-        }
-    }
-
-    /// Continues with the received snapshot of a replica, as far as possible at the end of a turn.
-    pub(super) fn advance_snapshot(&mut self, shard: u32) {
-        let replica = self.shards.replica_mut(shard);
-        if let Some(snapshot) = replica.snapshots.take_refused() {
-            self.effects.push(Effect::DropSnapshot { snapshot });
-        }
-        if let Some(snapshot) = replica.begin_install() {
-            tracing::info!(shard, index = snapshot.meta.index.0, "installing a snapshot");
-            let engine = Engine(replica.engine.clone());
-            self.effects.push(Effect::InstallSnapshot { replica: replica.id, engine, snapshot });
         }
     }
 
@@ -264,17 +236,6 @@ impl Core {
         self.shards.note_activity(id.shard, self.now);
     }
 
-    /// Starts to take a snapshot of a replica, unless one is already being taken. Returns its index.
-    pub(super) fn take_snapshot(&mut self, shard: u32) -> Index {
-        let replica = self.shards.replica_mut(shard);
-        let index = replica.raft.applied();
-        if replica.begin_snapshot(self.now) {
-            let engine = Engine(replica.engine.clone());
-            self.effects.push(Effect::TakeSnapshot { replica: replica.id, engine, index });
-        }
-        index
-    }
-
     /// Handles the result of taking a snapshot.
     pub(super) fn on_snapshot_taken(&mut self, id: ReplicaId, snapshot: Option<TakenSnapshot>) {
         let Some(replica) = self.shards.current_mut(id) else { return };
@@ -282,4 +243,37 @@ impl Core {
         // Taking it may have made the state machine durable.
         replica.retention.query_soon(self.now);
     }
+}
+
+/// Tells Raft whether a snapshot was sent.
+fn report(shards: &mut Shards, id: ReplicaId, to: NodeId, sent: bool, now: Nanos) {
+    if let Some(replica) = shards.current_mut(id) {
+        replica.raft.report_snapshot(to, sent);
+        shards.note_activity(id.shard, now);
+    }
+}
+
+/// Continues with the received snapshot of a replica, as far as possible at the end of a turn.
+pub(super) fn advance_snapshot(replica: &mut Replica, effects: &mut Vec<Effect>) {
+    if let Some(snapshot) = replica.snapshots.take_refused() {
+        effects.push(Effect::DropSnapshot { snapshot });
+    }
+    if let Some(snapshot) = replica.begin_install() {
+        tracing::info!(shard = replica.id.shard, index = snapshot.meta.index.0, "installing a snapshot");
+        let engine = Engine(replica.engine.clone());
+        effects.push(Effect::InstallSnapshot { replica: replica.id, engine, snapshot });
+    }
+}
+
+/// Starts to take a snapshot of a replica, unless one is already being taken. Returns its index.
+pub(super) fn take_snapshot(replica: &mut Replica, now: Nanos, effects: &mut Vec<Effect>) -> Index {
+    let index = replica.raft.applied();
+    if replica.begin_snapshot(now) {
+        effects.push(Effect::TakeSnapshot {
+            replica: replica.id,
+            engine: Engine(replica.engine.clone()),
+            index,
+        });
+    }
+    index
 }

@@ -36,7 +36,7 @@
 //! - A replica that has the split entry in its log applies it. It does not get a snapshot from after the
 //!   entry instead, which would create no replica of C. A leader can always send it the entries, because no
 //!   replica of P that was split drops anything of its log until it knows a leader of C
-//!   ([`Core::is_splitting`]). The entry is committed, so a majority of P's voters have it, and these are C's
+//!   ([`ShardReports::is_splitting`]). The entry is committed, so a majority of P's voters have it, and these are C's
 //!   voters: as long as P has a leader, C gets one.
 //!
 //! For the last invariant, the split is proposed only while no voter needs entries that the leader has
@@ -45,11 +45,16 @@
 //! invites it to create another. (One case is not covered: two of five voters need a snapshot right after the
 //! split, and one of these is elected before C has begun.)
 
-use net::map::SlotRange;
+use net::map::{ClusterMap, SlotRange};
 use raft::{Entry, Nanos};
 use wal::{StreamId, StreamState};
 
+use super::clocks::Clocks;
 use super::creation::Opening;
+use super::facts::Facts;
+use super::replica::Replica;
+use super::shard_reports::ShardReports;
+use super::shards::Shards;
 use super::{Core, Effect, OpenedChild, ReplicaId, ReplicaSeed, SplitMessage, usize_of};
 use crate::cluster::placement::core_of;
 use crate::cluster::replica_id::{self, FOUNDING};
@@ -61,66 +66,54 @@ const ROUND_TICKS: u32 = 2;
 /// replicas need about as long to start.
 const CAMPAIGNS_FOR: Nanos = Nanos::from_millis(5_000);
 
-impl Core {
-    /// Proposes the splits that the cluster map demands, and lets new child shards elect leaders.
-    pub(super) fn tick_splits(&mut self) {
-        if !self.clocks.every(ROUND_TICKS) {
-            return;
-        }
-        for position in 0..self.map.shards.len() {
-            if self.map.shards[position].plan.split.is_some() {
-                self.propose_split(position);
-            }
-        }
-        self.tick_trim();
-        for shard in self.shards.awake() {
-            if self.shards.replica_mut(shard).campaign_for_child(self.now) {
-                self.shards.touch(shard);
-            }
-        }
+/// Proposes the splits that the cluster map demands, and lets new child shards elect leaders.
+pub(super) fn tick(facts: Facts<'_>, clocks: &Clocks, shards: &mut Shards) {
+    let Facts { config, map, now, .. } = facts;
+    if !clocks.every(ROUND_TICKS) {
+        return;
     }
-
-    /// Deletes the keys that moved to other shards, some time after all nodes can know where these are.
-    fn tick_trim(&mut self) {
-        let pause = self.config.tuning.request_timeout.times(2);
-        for shard in self.shards.matching(|replica| replica.splits.is_untrimmed) {
-            let listed = self.map.shard(shard).and_then(|info| info.slots);
-            if self.shards.replica_mut(shard).propose_trim(listed, pause, self.now) {
-                self.shards.wake(shard, self.now);
-                self.shards.touch(shard);
-            }
+    for (shard, split) in map.shards.iter().filter_map(|info| Some((info.id, info.plan.split?))) {
+        if !shards.get(shard).is_some_and(|replica| replica.may_split(split.at)) {
+            continue;
         }
-    }
-
-    fn propose_split(&mut self, position: usize) {
-        let info = &self.map.shards[position];
-        let (shard, Some(split)) = (info.id, info.plan.split) else { return };
-        let Some(replica) = self.shards.get(shard) else { return };
-        if !replica.may_split(split.at) {
-            return;
-        }
-        self.shards.wake(shard, self.now);
-        if self.shards.replica_mut(shard).propose_split(split.at, split.into) {
+        shards.wake(shard, now);
+        if shards.replica_mut(shard).propose_split(split.at, split.into) {
             tracing::info!(shard, at = split.at, into = split.into, "splitting the shard");
-            self.shards.touch(shard);
+            shards.touch(shard);
         }
     }
+    // The keys that moved to other shards are deleted some time after all nodes can know where they are.
+    let pause = config.tuning.request_timeout.times(2);
+    for shard in shards.matching(|replica| replica.splits.is_untrimmed) {
+        let listed = map.shard(shard).and_then(|info| info.slots);
+        if shards.replica_mut(shard).propose_trim(listed, pause, now) {
+            shards.activate(shard, now);
+        }
+    }
+    for shard in shards.awake() {
+        if shards.replica_mut(shard).campaign_for_child(now) {
+            shards.touch(shard);
+        }
+    }
+}
 
+impl ShardReports {
     /// True while a split of the shard is in progress at this replica: it is proposed here, committed, or
     /// applied, but no leader of the child is known yet. During that time neither the shard's log is
     /// compacted nor are its members changed.
-    pub(super) fn is_splitting(&self, shard: u32) -> bool {
-        let Some(replica) = self.shards.get(shard) else { return false };
+    pub fn is_splitting(&self, replica: &Replica, map: &ClusterMap) -> bool {
         if replica.expects_split() {
             return true;
         }
         let is_parent = |slots: &SlotRange| replica.splits.is_untrimmed && slots.last < SLOT_LAST;
         let Some(slots) = replica.slots.filter(is_parent) else { return false };
-        let listed = self.map.shard(shard).and_then(|info| info.slots).map(|slots| slots.last);
-        let mut reported = self.shard_reports.reports.values().filter_map(|report| report.slots);
+        let listed = map.shard(replica.id.shard).and_then(|info| info.slots).map(|slots| slots.last);
+        let mut reported = self.reports.values().filter_map(|report| report.slots);
         listed != Some(slots.last) && !reported.any(|other| other.first == slots.last + 1)
     }
+}
 
+impl Core {
     /// Prepares the streams of the child shards that committed entries will create.
     pub(super) fn prepare_children(&mut self, shard: u32, committed: &[Entry]) {
         for into in self.shards.replica_mut(shard).splits.expect(committed) {

@@ -10,7 +10,12 @@ use std::fmt;
 use net::peer::ShardReport;
 use raft::Nanos;
 
-use super::{Core, usize_of};
+use super::facts::Facts;
+use super::map_sync::MapSync;
+use super::shard_reports::Own;
+use super::shards::Shards;
+use super::status::Siblings;
+use super::usize_of;
 use crate::cluster::level::Level;
 
 /// Election timeouts for which a shard without a leader delays the start, counted while the node reaches most other shards.
@@ -100,72 +105,71 @@ impl Evidence<'_> {
     }
 }
 
-impl Core {
+fn is_overdue(since: Nanos, facts: Facts<'_>) -> bool {
+    facts.now.since(since) >= facts.config.raft.election_timeout().times(ELECTION_TIMEOUTS)
+}
+
+impl Startup {
     /// Checks what the node still waits for, until its start has ended.
-    pub(super) fn tick_startup(&mut self) {
-        if self.startup.pending.is_none() {
+    pub fn tick(&mut self, facts: Facts<'_>, shards: &Shards, siblings: &mut Siblings, map_sync: &MapSync) {
+        if self.pending.is_none() {
             return;
         }
-        if *self.startup.first_level.get_or_insert(self.map.level) < self.map.level {
-            self.startup.raised_epoch.get_or_insert(self.map.epoch);
+        if *self.first_level.get_or_insert(facts.map.level) < facts.map.level {
+            self.raised_epoch.get_or_insert(facts.map.epoch);
         }
         // The other cores judge the whole node too.
-        self.siblings.need_status = true;
-        if self.shard_reports.reports.is_empty() || self.siblings.heard() + 1 < usize_of(self.config.cores) {
+        siblings.need_status = true;
+        if facts.reports.reports.is_empty() || siblings.heard() + 1 < usize_of(facts.config.cores) {
             return;
         }
-        self.startup.pending = self.pending_shard().or_else(|| self.pending_level());
-        if self.startup.pending.is_none() && self.config.core == 0 {
+        self.pending =
+            self.pending_shard(facts, shards, siblings).or_else(|| self.pending_level(facts, map_sync));
+        if self.pending.is_none() && facts.config.core == 0 {
             tracing::info!("the node has caught up with the cluster");
         }
     }
 
-    fn is_overdue(&self, since: Nanos) -> bool {
-        self.now.since(since) >= self.config.raft.election_timeout().times(ELECTION_TIMEOUTS)
-    }
-
-    fn pending_shard(&mut self) -> Option<Pending> {
-        let reach = self.reach(|_| true);
+    fn pending_shard(&mut self, facts: Facts<'_>, shards: &Shards, siblings: &Siblings) -> Option<Pending> {
+        let reach = facts.reach(shards, |_| true);
         // A node that misses many leaders is probably cut off itself, and learns nothing about the shards meanwhile.
-        let before = std::mem::take(&mut self.startup.leaderless_since);
+        let before = std::mem::take(&mut self.leaderless_since);
         let is_in_contact = reach.obstacle().is_none();
-        let since = |shard: &u32| before.get(shard).copied().filter(|_| is_in_contact).unwrap_or(self.now);
+        let since = |shard: &u32| before.get(shard).copied().filter(|_| is_in_contact).unwrap_or(facts.now);
         let leaderless: BTreeMap<u32, Nanos> =
             reach.unserved.iter().map(|shard| (*shard, since(shard))).collect();
-        let is_awaited = |shard: &u32| !leaderless.get(shard).is_some_and(|since| self.is_overdue(*since));
-        let pending = self.map.shards.iter().map(|shard| shard.id).filter(is_awaited).filter_map(|shard| {
+        let is_awaited = |shard: &u32| !leaderless.get(shard).is_some_and(|since| is_overdue(*since, facts));
+        let pending = facts.map.shards.iter().map(|shard| shard.id).filter(is_awaited).filter_map(|shard| {
+            let own = Own::of(shard, shards, siblings, facts.config.cores).filter(|own| own.is_voter);
             let evidence = Evidence {
-                report: self.shard_reports.reports.get(&shard),
+                report: facts.reports.get(shard),
                 has_leader: !leaderless.contains_key(&shard),
-                voter: self
-                    .own_replica(shard)
-                    .filter(|own| own.is_voter)
-                    .map(|own| (own.position.0, own.applied)),
+                voter: own.map(|own| (own.position.0, own.applied)),
             };
-            evidence.pending(shard, self.config.node)
+            evidence.pending(shard, facts.config.node)
         });
         let pending = pending.min();
-        self.startup.leaderless_since = leaderless;
+        self.leaderless_since = leaderless;
         pending
     }
 
     /// Waits for a rise of the feature level, and until the other nodes know of it. Only the first core has the evidence.
-    fn pending_level(&mut self) -> Option<Pending> {
-        if self.config.core != 0 {
+    fn pending_level(&mut self, facts: Facts<'_>, map_sync: &MapSync) -> Option<Pending> {
+        if facts.config.core != 0 {
             return None;
         }
-        let levels = self.levels();
+        let levels = facts.levels();
         // The founders of a new cluster may not all be connected yet.
-        let is_new = self.map.level.is_lowest() && levels.values().all(|level| !level.is_lowest());
+        let is_new = facts.map.level.is_lowest() && levels.values().all(|level| !level.is_lowest());
         let is_unknown_to = |node: &u64| {
-            let raised = self.startup.raised_epoch;
-            *node != self.config.node && raised.is_some_and(|epoch| self.map_sync.epoch_of(*node) < epoch)
+            let raised = self.raised_epoch;
+            *node != facts.config.node && raised.is_some_and(|epoch| map_sync.epoch_of(*node) < epoch)
         };
-        if !is_new && self.next_level().is_none() && !levels.keys().any(is_unknown_to) {
+        if !is_new && facts.next_level().is_none() && !levels.keys().any(is_unknown_to) {
             return None;
         }
-        let since = *self.startup.level_awaited_since.get_or_insert(self.now);
-        (!self.is_overdue(since)).then_some(Pending::Level)
+        let since = *self.level_awaited_since.get_or_insert(facts.now);
+        (!is_overdue(since, facts)).then_some(Pending::Level)
     }
 }
 

@@ -19,13 +19,11 @@ mod gates;
 use std::collections::BTreeMap;
 
 use net::protocol::{Access, Op, Refusal, Request};
-use raft::{Nanos, NodeId};
+use raft::Nanos;
 
 use super::condition::adds_data;
-use super::replica::Replica;
 use super::scripts::bytes_of;
 use super::{Core, Origin};
-use crate::cluster::replica_id;
 use crate::scripting::{self, request};
 pub use gates::Pressure;
 use gates::{Gates, Verdict};
@@ -141,9 +139,11 @@ impl Core {
     /// Updates the pressures, and ends the waits that are over. A shard that this core no longer leads has no pressure.
     pub(super) fn tick_throttle(&mut self) {
         let has_reports = self.throttle.own > Pressure::NONE || self.peers.has_some_pressure(self.now);
+        let conditions = self.conditions();
+        let of_majority = |replica| conditions.pressure_of_majority(replica, self.throttle.own);
         let led = self.shards.hosted().filter(|replica| replica.raft.is_leader() && self.shutdown.is_none());
         let pressures = led.filter_map(|replica| {
-            let of_cores = if has_reports { self.pressure_of_majority(replica) } else { Pressure::NONE };
+            let of_cores = if has_reports { of_majority(replica) } else { Pressure::NONE };
             let highest = (of_cores, Cause::Collector)
                 .max((expiry_pressure(replica.clock.expiry_excess), Cause::Expiry));
             (highest.0 > Pressure::NONE).then_some((replica.id.shard, highest))
@@ -162,22 +162,6 @@ impl Core {
                 self.carry_out(verdict);
             }
         }
-    }
-
-    /// Returns the highest pressure in the fastest majority of a shard's voters. One slow node slows no shard, as one full
-    /// disk stops none.
-    fn pressure_of_majority(&self, replica: &Replica) -> Pressure {
-        let shard = replica.id.shard;
-        let pressure_of = |id: NodeId| match replica_id::node_of(id.0) {
-            node if node == self.config.node => self.throttle.own,
-            node => self.peers.pressure_of(node, shard, self.now),
-        };
-        let voters = &replica.members.conf.voters;
-        let with_room = voters.iter().filter(|id| !self.condition_of(**id, shard).disk_is_full);
-        let mut pressures: Vec<Pressure> = with_room.map(|id| pressure_of(*id)).collect();
-        pressures.sort_unstable();
-        // Without a majority that has room, writes are refused.
-        pressures.get(voters.len() / 2).copied().unwrap_or(Pressure::NONE)
     }
 
     fn carry_out(&mut self, verdict: Verdict<(Origin, Request, Cause)>) {

@@ -3,9 +3,10 @@
 use raft::{Nanos, Ready, Role};
 use wal::BatchId;
 
+use super::facts::Facts;
 use super::log::Unflushed;
 use super::replica::Output;
-use super::{Core, Effect};
+use super::{Core, Effect, expiry, levels, snapshots, split};
 use crate::cluster::replica_id;
 
 /// Ticks without use of spare log segments after which most of them are released, unless the disk has ample space.
@@ -21,34 +22,48 @@ impl Core {
     /// ticks are not made up for, because the pause would look like a silent leader.
     pub(super) fn on_time(&mut self, now: Nanos, wall_ms: u64) {
         let pause = now.since(self.now);
-        // A core that runs has two turns per tick.
+        // A core that runs has two turns per tick. If it did not run, neither the disk nor the other nodes are at fault.
         if pause > self.config.raft.tick {
-            self.on_stall(pause, now);
+            self.log.note_stall(pause, now);
+            // Messages that arrived meanwhile are handled only after this, so the peers must not look silent.
+            if pause >= self.config.raft.election_timeout() {
+                self.peers.excuse(pause);
+            }
         }
         self.now = self.now.max(now);
         // The two clocks are compared as they were read together, even if `now` is older than the time before.
-        self.read_clocks(now, wall_ms);
-        if !self.clocks.tick(self.now, self.config.raft.tick) {
-            return;
+        if self.clocks.observe(now, wall_ms) {
+            self.shards.hosted_mut().for_each(|replica| replica.raft.renew_lease());
         }
+        if self.clocks.tick(self.now, self.config.raft.tick) {
+            self.tick();
+        }
+    }
+
+    /// Runs all periodic work. Every read passes through [`Core::on_time`], which must stay small.
+    #[inline(never)]
+    fn tick(&mut self) {
         self.tick_clocks();
         self.watch_peers();
         self.tick_replicas();
-        self.tick_snapshots();
+        self.sending.tick(&mut self.shards, self.config.log_bytes_kept(), self.now);
         self.tick_membership();
         self.tick_reports();
-        self.tick_control();
-        self.tick_expiry();
-        self.tick_collection();
-        self.forget_messages();
-        self.tick_splits();
-        self.tick_lost();
+        let (clock, is_stopping) = (self.clock(), self.shutdown.is_some());
+        let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
+        self.control.tick(facts, &self.clocks, is_stopping, &mut self.shards, &mut self.effects);
+        expiry::tick(&mut self.shards, clock);
+        self.collection.tick(&mut self.shards, clock, self.disks.some_are_full, &mut self.effects);
+        self.polls.forget_messages(&mut self.shards, self.now);
+        split::tick(facts, &self.clocks, &mut self.shards);
+        self.lost.tick(&self.config, &self.clocks, &self.shards, &mut self.log, &mut self.effects);
         self.tick_compaction();
         self.tick_balance();
         self.tick_handover();
         self.tick_condition();
-        self.tick_halted();
-        self.tick_digests();
+        levels::hand_over_halted(&mut self.shards, &self.clocks);
+        let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
+        self.comparison.tick(facts, &self.clocks, &mut self.shards, &mut self.counters);
         self.views.tick(self.now);
         self.log.wal.borrow_mut().release_replay_memory(REPLAY_BYTES_PER_TICK);
         self.log.seal_if_idle();
@@ -56,21 +71,7 @@ impl Core {
         if self.clocks.every(SPARES_TICKS) && !self.log.has_ample_space {
             self.log.wal.borrow_mut().release_spares();
         }
-        self.tick_startup();
-        self.tick_status();
-    }
-
-    /// Handles a time in which the core did not run. Neither the disk nor the other nodes are at fault.
-    fn on_stall(&mut self, length: Nanos, now: Nanos) {
-        self.log.note_stall(length, now);
-        // Messages that arrived meanwhile are handled only after this, so the peers must not look silent.
-        if length >= self.config.raft.election_timeout() {
-            self.peers.excuse(length);
-        }
-    }
-
-    /// Sends the status of this core to the other cores of the node.
-    fn tick_status(&mut self) {
+        self.startup.tick(facts, &self.shards, &mut self.siblings, &self.map_sync);
         if self.config.cores > 1 && (self.siblings.need_status || self.clocks.every(STATUS_TICKS)) {
             self.siblings.need_status = false;
             self.publish_status();
@@ -118,7 +119,11 @@ impl Core {
             }
         }
         unserved.into_iter().for_each(|shard| self.shards.touch(shard));
-        self.settle_polls();
+        if self.polls.is_due(self.now) {
+            let clock = self.clock();
+            self.polls.answer_due(&mut self.shards, self.shutdown.is_some(), clock, &mut self.outputs);
+            self.pass_outputs();
+        }
         self.outputs.end_turn();
         self.feed_lane();
         self.peers.drain_into(self.now, &mut self.effects);
@@ -136,8 +141,8 @@ impl Core {
             let ready = self.shards.replica_mut(shard).raft.ready();
             self.take_ready(shard, ready);
         }
-        self.advance_snapshot(shard);
         let replica = self.shards.replica_mut(shard);
+        snapshots::advance_snapshot(replica, &mut self.effects);
         self.lane.proposed_bytes -= replica.answer_progress(clock.now, &mut self.outputs);
         if !replica.raft.is_leader() {
             replica.release_held(clock.epoch, &mut self.outputs);
@@ -205,7 +210,8 @@ impl Core {
             self.shards.replica_mut(shard).snapshots.want(meta);
         }
         if !ready.snapshots_needed.is_empty() {
-            self.queue_snapshots(shard, &ready.snapshots_needed);
+            ready.snapshots_needed.iter().for_each(|follower| self.sending.enqueue(id, *follower));
+            self.sending.send(&self.shards, &self.map, &self.config, &mut self.effects);
         }
     }
 }

@@ -9,7 +9,10 @@ use net::map::META_SHARD;
 use net::protocol::{Refusal, Reply};
 use raft::{Index, Nanos};
 
-use crate::core::{Core, Effect, Origin};
+use super::Control;
+use crate::core::facts::Facts;
+use crate::core::shards::Shards;
+use crate::core::{Effect, Origin};
 
 /// Limit on the waiting answers; each may contain the whole map. Further requests are refused as busy.
 const UNCONFIRMED_MAX: usize = 32;
@@ -23,13 +26,20 @@ pub(super) struct Unconfirmed {
     entry: Option<Index>,
 }
 
-impl Core {
+impl Control {
     /// Sends an answer as soon as the leadership of the meta shard is confirmed.
-    pub(super) fn answer_when_confirmed(&mut self, origin: Origin, reply: Reply) -> Result<(), Refusal> {
-        if self.shards.replica_mut(META_SHARD).raft.lease_index(self.now).is_some() {
-            self.effects.push(Effect::Reply { origin, reply });
-        } else if self.control.unconfirmed.len() < UNCONFIRMED_MAX {
-            self.control.unconfirmed.push(Unconfirmed { origin, reply, since: self.now, entry: None });
+    pub(super) fn answer_when_confirmed(
+        &mut self,
+        origin: Origin,
+        reply: Reply,
+        now: Nanos,
+        shards: &mut Shards,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        if shards.replica_mut(META_SHARD).raft.lease_index(now).is_some() {
+            effects.push(Effect::Reply { origin, reply });
+        } else if self.unconfirmed.len() < UNCONFIRMED_MAX {
+            self.unconfirmed.push(Unconfirmed { origin, reply, since: now, entry: None });
         } else {
             return Err(Refusal::Busy { retry_after_ms: 50 });
         }
@@ -37,42 +47,47 @@ impl Core {
     }
 
     /// Sends the answers that are confirmed by now. Call it once per tick, as long as the term of the leadership lasts.
-    pub(super) fn confirm_answers(&mut self) {
-        if self.control.unconfirmed.is_empty() {
+    pub(super) fn confirm_answers(
+        &mut self,
+        facts: Facts<'_>,
+        shards: &mut Shards,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Facts { config, now, .. } = facts;
+        if self.unconfirmed.is_empty() {
             return;
         }
         // A group that hibernated has its lease after one round of heartbeats, and needs no entry.
-        self.shards.wake(META_SHARD, self.now);
-        self.shards.touch(META_SHARD);
-        let lease_wait = self.config.raft.tick.times(self.config.raft.heartbeat_ticks);
-        let raft = &mut self.shards.replica_mut(META_SHARD).raft;
-        let has_lease = raft.lease_index(self.now).is_some();
+        shards.activate(META_SHARD, now);
+        let lease_wait = config.raft.tick.times(config.raft.heartbeat_ticks);
+        let raft = &mut shards.replica_mut(META_SHARD).raft;
+        let has_lease = raft.lease_index(now).is_some();
         let mut proposed = None;
-        for mut waiting in std::mem::take(&mut self.control.unconfirmed) {
-            let waited = self.now.since(waiting.since);
+        for mut waiting in std::mem::take(&mut self.unconfirmed) {
+            let waited = now.since(waiting.since);
             if !has_lease && waiting.entry.is_none_or(|entry| entry > raft.applied()) {
-                if waited < self.config.tuning.request_timeout {
-                    if waiting.entry.is_none() && (waited >= lease_wait || !self.config.raft.lease) {
+                if waited < config.tuning.request_timeout {
+                    if waiting.entry.is_none() && (waited >= lease_wait || !config.raft.lease) {
                         proposed =
                             proposed.or_else(|| raft.propose(Bytes::new()).ok().map(|(_, index)| index));
                         waiting.entry = proposed;
                     }
-                    self.control.unconfirmed.push(waiting);
+                    self.unconfirmed.push(waiting);
                     continue;
                 }
                 let why =
                     "the leader of the meta shard has no contact to a majority of its replicas".to_owned();
                 waiting.reply.result = Err(Refusal::Unavailable { why });
             }
-            self.effects.push(Effect::Reply { origin: waiting.origin, reply: waiting.reply });
+            effects.push(Effect::Reply { origin: waiting.origin, reply: waiting.reply });
         }
     }
 
     /// Refuses the requests whose answers wait, because the leadership has ended.
-    pub(super) fn refuse_unconfirmed(&mut self) {
-        for Unconfirmed { origin, reply, .. } in self.control.unconfirmed.drain(..) {
-            let result = Err(Refusal::NotLeader { leader: None, epoch: self.map.epoch });
-            self.effects.push(Effect::Reply { origin, reply: Reply { id: reply.id, result } });
+    pub(super) fn refuse_unconfirmed(&mut self, epoch: u64, effects: &mut Vec<Effect>) {
+        for Unconfirmed { origin, reply, .. } in self.unconfirmed.drain(..) {
+            let result = Err(Refusal::NotLeader { leader: None, epoch });
+            effects.push(Effect::Reply { origin, reply: Reply { id: reply.id, result } });
         }
     }
 }

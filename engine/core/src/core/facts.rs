@@ -1,0 +1,43 @@
+//! What a core knows about its cluster, as one read-only argument for the parts that decide on it.
+
+use std::collections::BTreeMap;
+
+use net::map::{ClusterMap, META_SHARD, NodeInfo};
+use raft::Nanos;
+
+use super::CoreConfig;
+use super::peers::Peers;
+use super::shard_reports::ShardReports;
+
+/// The map, the other nodes and the reports of leaders, at one time.
+#[derive(Clone, Copy)]
+pub(super) struct Facts<'a> {
+    pub config: &'a CoreConfig,
+    pub map: &'a ClusterMap,
+    pub peers: &'a Peers,
+    pub reports: &'a ShardReports,
+    pub now: Nanos,
+}
+
+impl<'a> Facts<'a> {
+    pub fn new(
+        config: &'a CoreConfig,
+        map: &'a ClusterMap,
+        peers: &'a Peers,
+        reports: &'a ShardReports,
+        now: Nanos,
+    ) -> Facts<'a> {
+        Facts { config, map, peers, reports, now }
+    }
+
+    /// Returns the time since the last message from each of the other nodes. It is also valid on a new
+    /// leader, because all nodes listen all the time.
+    pub fn silent_nodes(&self) -> BTreeMap<u64, Nanos> {
+        let heard = self.map.nodes.iter().filter(|node| node.id != self.config.node);
+        let silent = |node: &NodeInfo| {
+            let (heard, _) = self.peers.heard_at(node.id, META_SHARD)?;
+            Some((node.id, self.now.since(heard)))
+        };
+        heard.filter_map(silent).collect()
+    }
+}
