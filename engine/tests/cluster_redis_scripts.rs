@@ -178,10 +178,12 @@ fn script_moves_more_jobs_than_one_entry_holds() {
     let fill = "for i = 1, 3000 do redis.call('zadd', 'delayed', i, i .. ('x'):rep(4000)) end return 0";
     let migrate = "local jobs = redis.call('zrangebyscore', 'delayed', '-inf', 1e9) \
                    redis.call('zremrangebyrank', 'delayed', 0, #jobs - 1) \
-                   for i = 1, #jobs, 100 do redis.call('rpush', 'queue', unpack(jobs, i, i + 99)) end return #jobs";
-    let mut redis = connect(cluster.node(1).resp_one_shard);
+                   for i = 1, #jobs, 100 do redis.call('rpush', 'queue', unpack(jobs, i, i + 99)) end return jobs";
+    let follower = cluster.wait_for_preferred_leaders()[&1] % 3 + 1;
+    let mut redis = connect(cluster.node(follower).resp_one_shard);
     assert_eq!(redis.ask(&format!("EVAL {} 0", lua(fill))), Value::Integer(0));
-    assert_eq!(redis.ask(&format!("EVAL {} 0", lua(migrate))), Value::Integer(3000));
+    let jobs = (1..=3000).map(|job| Value::bulk(format!("{job}{}", "x".repeat(4000))));
+    assert!(redis.ask(&format!("EVAL {} 0", lua(migrate))) == Value::Array(jobs.collect()));
     cluster.kill_all();
     cluster.start_all();
     cluster.wait_until_all_shards_have_leaders();

@@ -47,6 +47,7 @@ use crate::cluster::level::{self, Level};
 use crate::host::command_memory;
 use crate::machine;
 use crate::machine::directive::{self, Space};
+use crate::machine::redis::resp2;
 use crate::store::StorageEngine;
 
 /// The bit of the versions that values have in an overlay, until the index of their entry is known.
@@ -253,6 +254,21 @@ impl Executed {
         let mut replies = BytesMut::new();
         directive::split(program).1.iter().for_each(|_| resp::encode(error, Version::Resp3, &mut replies));
         Executed::with_replies(replies.freeze())
+    }
+
+    /// Replaces each long reply with an error that names this `run`, and returns the original replies.
+    pub fn take_long_replies(&mut self, run: &str) -> Bytes {
+        let error = format!(
+            "-INDETERMINATE the command was executed, but its reply was too long to keep for a retry (run {run})\r\n"
+        );
+        let (replies, mut short) = (self.replies.take().unwrap_or_default(), Vec::new());
+        let mut rest = &replies[..];
+        while let Some((reply, later)) = resp2::encoded_bytes(rest).map(|bytes| rest.split_at(bytes)) {
+            short.extend_from_slice(if reply.len() > error.len() { error.as_bytes() } else { reply });
+            rest = later;
+        }
+        self.replies = Some(short.into());
+        replies
     }
 
     /// Returns the program for the log, without a session.

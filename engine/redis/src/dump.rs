@@ -1,5 +1,6 @@
 //! DUMP and RESTORE. Below the feature level of collections, RESTORE knows only strings.
 
+use std::cell::{Cell, RefCell};
 use std::ops::ControlFlow;
 
 use feature_level as level;
@@ -155,18 +156,23 @@ fn refusal(error: RdbError) -> Complaint {
 fn build(context: &mut Context<'_>, kind: Kind, payload: &[u8]) -> Result<Collection, Halt> {
     let mut collection =
         if kind == Kind::Stream { Stream::new().into_collection() } else { Collection::new(kind) };
-    let (mut budget, mut halt) = (Budget::default(), None);
     let (level, element_bytes_max) = (context.keyspace.level(), context.keyspace.value_bytes_max());
-    let decoded = rdb::decode_collection(payload, level, element_bytes_max, &mut |piece| {
+    let (context, mut budget, halt) = (RefCell::new(context), Budget::default(), Cell::new(None));
+    let hold = |bytes| context.borrow_mut().hold(bytes).map_err(|reason| halt.set(Some(reason))).is_ok();
+    let decoded = rdb::decode_collection(payload, level, element_bytes_max, &hold, &mut |piece| {
+        let context = &mut **context.borrow_mut();
         let counted = piece.args.iter().try_for_each(|arg| budget.take(context, arg.len()));
         let taken = std::mem::replace(&mut collection, Collection::new(kind));
         match counted.and_then(|()| add(context, taken, &piece)) {
             Ok(grown) => collection = grown,
-            Err(reason) => halt = Some(reason),
+            Err(reason) => {
+                halt.set(Some(reason));
+                return ControlFlow::Break(());
+            }
         }
-        if halt.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        ControlFlow::Continue(())
     });
-    halt.map_or(Ok(()), Err)?;
+    halt.take().map_or(Ok(()), Err)?;
     decoded.map_err(refusal)?;
     if collection.len() == 0 && kind != Kind::Stream {
         return Err(refusal(RdbError::Format).into());

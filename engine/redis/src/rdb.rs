@@ -172,10 +172,14 @@ pub(crate) fn decode_collection(
     payload: &[u8],
     level: Level,
     element_bytes_max: usize,
+    hold: &dyn Fn(usize) -> bool,
     visit: &mut dyn FnMut(Piece) -> ControlFlow<()>,
 ) -> Result<(), RdbError> {
     let (&code, mut value) = checked(payload)?.split_first().ok_or(RdbError::Format)?;
     let mut input = Input::of_payload(&mut value, REPLY_BYTES_MAX);
+    input.hold = hold;
+    // Strings and pending entries are read into growing vectors.
+    input.reserve(3 * payload.len()).map_err(|_| RdbError::Format)?;
     let problem = match code {
         // Redis and Valkey give this number to different encodings of such a hash, and the version that tells them apart
         // is gone.

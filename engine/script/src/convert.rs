@@ -215,7 +215,11 @@ impl Replier<'_> {
     }
 
     fn bytes(self, bytes: &[u8]) -> Result<Bytes, Stop> {
-        self.lua.charge(bytes.len()).map(|()| Bytes::copy_from_slice(bytes))
+        let held = self.lua.with_host(|host| host.hold_reply(bytes.len())).unwrap_or(Ok(false));
+        if !held.map_err(|_| Stop::Aborted)? {
+            self.lua.charge(bytes.len())?;
+        }
+        Ok(Bytes::copy_from_slice(bytes))
     }
 
     fn line(self, bytes: &[u8]) -> Result<String, Stop> {

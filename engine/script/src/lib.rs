@@ -64,6 +64,12 @@ pub trait Host {
 
     /// Takes a message of `redis.log`, with a level from 0 (debug) to 3 (warning).
     fn log(&mut self, _level: u8, _message: &[u8]) {}
+
+    /// Counts a string of the script's reply. After `false`, it counts towards [`Limits::memory_bytes`] instead.
+    #[doc(hidden)] // Internal.
+    fn hold_reply(&mut self, _bytes: usize) -> Result<bool, Abort> {
+        Ok(false)
+    }
 }
 
 /// A host's request to end the script with [`Stop::Aborted`].

@@ -37,6 +37,13 @@ pub fn limit() -> usize {
     LIMIT.get().copied().unwrap_or(DEFAULT_BYTES)
 }
 
+/// Returns the limit on the writes, the reply and the key names of a script whose values may take `script_bytes`. From the
+/// default of 128 MiB on, the script can both store and return all its values. Small nodes have no room for that.
+pub fn large_script_bytes(script_bytes: usize) -> usize {
+    let most = script_bytes.saturating_mul(2);
+    script_bytes.saturating_mul(3).saturating_sub(128 << 20).clamp(script_bytes, most)
+}
+
 #[derive(Debug)]
 struct Pool {
     taken: Mutex<Taken>,

@@ -21,6 +21,7 @@ use crate::machine::History;
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::Message;
+use crate::width::u64_of;
 
 const WAIT: &[u8] = b"RINGKV.WAIT";
 const MESSAGES: &[u8] = b"RINGKV.MESSAGES";
@@ -31,6 +32,8 @@ const HOLD_MS_MAX: u64 = 60_000;
 const LOOK_PAUSE: Nanos = Nanos::from_millis(10);
 /// Limits on the messages that a core keeps. Those of the latest batch stay, whatever their size.
 const KEPT_BYTES_MAX: u64 = 16 << 20;
+/// What thinning may spare in one replica. That counts towards [`KEPT_BYTES_MAX`], and may take half of it.
+const THINNED_BYTES: u64 = 320 << 10;
 const KEPT_FOR: Nanos = Nanos::from_millis(30_000);
 
 /// What a core knows of the held requests and the messages of its replicas.
@@ -193,12 +196,14 @@ impl Polls {
             }
         }
         loop {
-            let are_too_many = *kept_bytes > KEPT_BYTES_MAX && kept.len() > 1;
+            let spared_bytes = u64_of(thinned.len()) * THINNED_BYTES;
+            let are_too_many = *kept_bytes + spared_bytes > KEPT_BYTES_MAX && kept.len() > 1;
             let is_due = |oldest: &mut Kept| are_too_many || now.since(oldest.at) >= KEPT_FOR;
             let Some(oldest) = kept.pop_front_if(is_due) else { return };
             *kept_bytes -= oldest.bytes;
+            let may_spare = spared_bytes < KEPT_BYTES_MAX / 2 || thinned.contains_key(&oldest.replica.shard);
             match shards.current_mut(oldest.replica) {
-                Some(replica) if are_too_many => {
+                Some(replica) if are_too_many && may_spare => {
                     replica.messages.thin_through(oldest.last_index);
                     thinned.insert(oldest.replica.shard, oldest);
                 }

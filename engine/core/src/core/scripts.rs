@@ -17,6 +17,8 @@
 //! it. Meanwhile all writes of the shard are held, because their times to live would begin too early, and reads that find a
 //! key expired wait for the log, as always. Such a run cannot be lost.
 //!
+//! Replies that exceed an entry stay out of the log. The leader keeps them until the entry is applied, and a retry gets an error.
+//!
 //! Invariants:
 //! - While a batch runs, every entry for the chain's slots is applied or belongs to the chain.
 //! - The plain writes of a slot enter the log in the order in which they arrived.
@@ -104,6 +106,7 @@ impl Core {
             Op::Execute { program, .. } if scripting::has_scripts(&request.op) => {
                 match self.check_scripts(request.shard, program) {
                     Ok(()) if request::is_kill(program) => return self.kill_script(origin, &request),
+                    Ok(()) if request::is_progress(program) => return self.tell_progress(origin, &request),
                     checked => checked,
                 }
             }
@@ -170,6 +173,12 @@ impl Core {
         self.answer(origin, request, Ok(Answer::Executed { index, replies: Some(replies), freshness: None }));
     }
 
+    fn tell_progress(&mut self, origin: Origin, request: &Request) {
+        let has_large = self.scripts.latches.get(&request.shard).is_some_and(|latch| latch.large.is_some());
+        let replies = Some(Bytes::from_static(if has_large { b":1\r\n" } else { b":0\r\n" }));
+        self.answer(origin, request, Ok(Answer::Executed { index: 0, replies, freshness: None }));
+    }
+
     fn queue_scripts(&mut self, origin: Origin, request: Request, bytes: u64) {
         let Request { id, shard, op: Op::Execute { program, consistency }, .. } = request else {
             unreachable!("only programs have scripts")
@@ -214,10 +223,12 @@ impl Core {
 
     /// Forgets the entries that are decided. If the leadership has ended, refuses all scripts that are not in the log.
     fn follow_leadership(&mut self, latch: &mut Latch) {
+        latch.restore_replies(&mut self.effects);
         let raft = self.shards.current(latch.replica).map(|replica| &replica.raft);
         latch.forget_proposed(|index, term| {
             raft.is_none_or(|it| index <= it.applied() || !it.has_entry(index, term))
         });
+        latch.release_large();
         if raft.is_some_and(|raft| raft.is_leader() && raft.term() == latch.term) {
             return;
         }
@@ -243,6 +254,7 @@ impl Core {
         }
         self.stop_late_script(latch);
         self.continue_staging(latch);
+        latch.release_large();
         if latch.running.is_some() || latch.staging.is_some() {
             return;
         }

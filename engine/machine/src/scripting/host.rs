@@ -57,8 +57,8 @@ impl From<Unseen> for Cut {
             Unseen::Overlaid => Cut::Overlaid,
             Unseen::NotAlone => Cut::NotAlone,
             Unseen::TooLarge(bytes_max) => Cut::error(format!(
-                "ERR the script had no effect: its writes and the names of its keys take more than {bytes_max} bytes; \
-                 let it work in steps, or raise limits.inflight_bytes_max"
+                "ERR the script had no effect: its writes, its reply and the names of its keys take more than \
+                 {bytes_max} bytes; let it work in steps, or raise limits.inflight_bytes_max"
             )),
             Unseen::Failed(error) => Cut::Unreadable(error),
         }
@@ -85,6 +85,8 @@ pub(super) struct Host<'a> {
     pub namespace: u8,
     pub writes: Vec<ProgramCommand>,
     pub written_bytes: usize,
+    /// The length of the replies, as far as it is counted.
+    pub reply_bytes: usize,
     /// See [`Executed::adds_data`](super::Executed::adds_data).
     pub adds_data: bool,
     /// The reason why a script was aborted.
@@ -95,6 +97,23 @@ impl Host<'_> {
     /// Fails if the program has used up its time. The interpreter checks that only within one script.
     pub fn check_time(&self) -> Result<(), Cut> {
         if (self.elapsed)() > self.time_limit { Err(Cut::Stopped(Stop::Time.reply())) } else { Ok(()) }
+    }
+
+    /// Counts the replies, which have at least this length by now.
+    pub fn count_replies(&mut self, bytes: usize) -> Result<(), Cut> {
+        let bytes_max = self.conditions.replies_bytes_max();
+        if bytes > bytes_max {
+            let text = format!("ERR the script had no effect: its reply is longer than {bytes_max} bytes");
+            return Err(Cut::error(text));
+        }
+        let planned = self.reply_bytes.max(self.conditions.usual_replies_bytes());
+        self.reply_bytes = self.reply_bytes.max(bytes);
+        Ok(self.keys.source.hold(bytes.saturating_sub(planned))?)
+    }
+
+    fn abort(&mut self, cut: Cut) -> Abort {
+        self.cut = Some(cut);
+        Abort
     }
 
     /// Executes a command that runs no script.
@@ -236,10 +255,11 @@ fn words_of(denial: &Denial) -> &'static str {
 
 impl script::Host for Host<'_> {
     fn call(&mut self, args: &[Bytes]) -> Result<Value, Abort> {
-        self.execute(args).map_err(|cut| {
-            self.cut = Some(cut);
-            Abort
-        })
+        self.execute(args).map_err(|cut| self.abort(cut))
+    }
+
+    fn hold_reply(&mut self, bytes: usize) -> Result<bool, Abort> {
+        self.count_replies(self.reply_bytes + bytes).map(|()| true).map_err(|cut| self.abort(cut))
     }
 
     fn permits(&mut self, args: &[Bytes]) -> bool {

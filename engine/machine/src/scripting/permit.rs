@@ -1,5 +1,5 @@
-//! The permit of a core for one large script. It bounds the memory of writes that exceed an entry, from the time at which
-//! a script collects them until they are in the log.
+//! The permit of a core for one large script. It bounds the memory of writes and replies that exceed an entry, from the
+//! time at which a script collects them until it is answered.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

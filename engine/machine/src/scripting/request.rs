@@ -37,9 +37,24 @@ pub fn has_scripts(op: &Op) -> bool {
 
 /// True if the program is `SCRIPT KILL` or `FUNCTION KILL`.
 pub fn is_kill(program: &Program) -> bool {
+    is_subcommand(program, b"kill")
+}
+
+/// Returns the program that asks the leader of a slot's shard whether a large script is on its way through the log.
+pub fn progress(slot: u16) -> Program {
+    let command = ProgramCommand { namespace: 0, args: vec!["SCRIPT".into(), "PROGRESS".into()] };
+    Program { slot, watched: Vec::new(), commands: vec![caller(None, Version::Resp3, false), command] }
+}
+
+/// True if the program is that of [`progress`].
+pub fn is_progress(program: &Program) -> bool {
+    is_subcommand(program, b"progress")
+}
+
+fn is_subcommand(program: &Program, name: &[u8]) -> bool {
     let [command] = directive::split(program).1 else { return false };
     let is = |position: usize, word: &[u8]| command.args[position].eq_ignore_ascii_case(word);
-    command.args.len() == 2 && is(1, b"kill") && (is(0, b"script") || is(0, b"function"))
+    command.args.len() == 2 && is(1, name) && (is(0, b"script") || is(0, b"function"))
 }
 
 /// The arguments of the directive.

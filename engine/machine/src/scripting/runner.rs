@@ -3,10 +3,10 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use net::map::SlotRange;
 use net::protocol::{Program, ProgramCommand, Watched};
-use net::resp::{self, Value, Version};
+use net::resp::{Value, Version};
 use raft::mutation::AddedMutation;
 use script::{Call, Interpreter, Limits, Sha};
 
@@ -16,10 +16,11 @@ use super::texts::Texts;
 use super::view::View;
 use super::{Conditions, Control, Done, Executed, PROVISIONAL, Ran, Task, library};
 use crate::access::User;
+use crate::host::command_memory::large_script_bytes;
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::table;
-use crate::machine::{Changes, Keys, Terms};
+use crate::machine::{Changes, Keys, Replies, Terms};
 use crate::width::u64_of;
 
 /// Time after which a task begins no further program, and a pipeline no further command: writes may be waiting.
@@ -64,8 +65,8 @@ enum Failure {
 }
 
 impl Runner {
-    /// Creates a runner whose programs may each take `time_limit`, and whose scripts `memory_bytes`. Their writes and the
-    /// names of their keys may take as much again.
+    /// Creates a runner whose programs may each take `time_limit`, and whose scripts `memory_bytes`. Their writes, their
+    /// replies and the names of their keys may take as much again; from 128 MiB on, twice as much.
     pub fn new(time_limit: Duration, memory_bytes: usize, receivers: Box<Receivers>) -> Runner {
         let limits = Limits { time: time_limit, memory_bytes, ..Limits::default() };
         Runner {
@@ -171,7 +172,7 @@ impl Runner {
         let parse = || std::str::from_utf8(run.caller.rules).ok().and_then(|rules| User::parse(rules).ok());
         let user = (!run.caller.rules.is_empty()).then(|| parse().unwrap_or_default());
         let time_limit_ms = u64::try_from(self.time_limit.as_millis()).unwrap_or(u64::MAX);
-        let view = View::new(task, conditions, time_limit_ms, self.memory_bytes);
+        let view = View::new(task, conditions, time_limit_ms, large_script_bytes(self.memory_bytes));
         let mut host = Host {
             keys: Keys::new(view, terms),
             conditions,
@@ -186,6 +187,7 @@ impl Runner {
             namespace: 0,
             writes: Vec::new(),
             written_bytes: 0,
+            reply_bytes: 0,
             adds_data: false,
             cut: None,
         };
@@ -243,9 +245,9 @@ fn run_commands(
             return Ok(None);
         }
     }
-    let (mut replies, replies_bytes_max) = (BytesMut::new(), host.conditions.replies_bytes_max());
+    let mut replies = Replies::default();
     for (next, (command, source)) in commands.iter().zip(&run.sources).enumerate() {
-        let bytes = host.written_bytes + host.keys.source.read_bytes + replies.len();
+        let bytes = host.written_bytes + host.keys.source.read_bytes + replies.bytes();
         // Without its error, a command that was killed would be sent again.
         let is_late = last.is_none() && (host.elapsed)() >= SLICE;
         if next > 0 && run.caller.is_pipeline && (bytes > PIPELINE_BYTES_MAX || is_late) {
@@ -264,16 +266,11 @@ fn run_commands(
             None => host.execute(&command.args)?,
         };
         host.adds_data |= host.writes.get(first_write).is_some_and(|write| table::adds_data(&write.args));
-        resp::encode(&reply, Version::Resp3, &mut replies);
-        if replies.len() > replies_bytes_max {
-            return Err(Cut::error(format!(
-                "ERR the script had no effect: its reply is longer than {replies_bytes_max} bytes"
-            )));
-        }
+        replies.push_long(&reply);
+        host.count_replies(replies.bytes())?;
     }
-    last.into_iter().for_each(|last| resp::encode(last, Version::Resp3, &mut replies));
-    host.keys.source.hold(replies.len().saturating_sub(host.conditions.usual_replies_bytes()))?;
-    Ok(Some(replies.freeze()))
+    last.into_iter().for_each(|last| replies.push(last));
+    Ok(Some(replies.finish()))
 }
 
 fn run_script(

@@ -57,7 +57,7 @@ pub(super) enum Unseen {
     Overlaid,
     /// See [`Ran::Alone`](super::Ran::Alone).
     NotAlone,
-    /// The program's keys and writes have exceeded this limit.
+    /// The program's keys, writes and replies have exceeded this limit.
     TooLarge(usize),
     Failed(ReadError),
 }
@@ -82,7 +82,7 @@ pub(super) struct View<'a> {
     /// The first expiry of a value in `read`.
     pub first_expiry_ms: u64,
     pub read_bytes: usize,
-    /// The memory of the noted keys and of the program's writes, and its limit.
+    /// The memory of the noted keys and of the program's writes and replies, and its limit.
     held_bytes: usize,
     held_bytes_max: usize,
     pub has_read_overlay: bool,

@@ -11,15 +11,19 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use futures_lite::future::or;
 use net::protocol::{
     Access, Answer, Op, Oversize, Program, ProgramCommand, ReadConsistency, Refusal, WriteConsistency,
 };
 use net::resp::{self, Value, Version};
+use net::transport::client::Target;
+use net::{Client, ClientError};
 use script::Sha;
 
 use super::clock::wall_ms;
 use super::executor;
 use super::gateway::{Gateway, GatewayError, Mode};
+use crate::cluster::level;
 use crate::machine::directive::{self, LIBRARY};
 use crate::scripting::library::{self, CHANGES, FLUSHED, FUNCTIONS, LIBRARIES, SCRIPTS};
 use crate::scripting::request::{self, LACKS_TEXT, NO_FUNCTION, NO_SCRIPT, Naming};
@@ -34,6 +38,8 @@ const SCRIPTS_LEASE: Duration = Duration::from_secs(1);
 const CHECK_WAIT_MAX: Duration = Duration::from_millis(100);
 /// Limit on the attempts to read a function that keeps moving between libraries.
 const LOOKUPS_MAX: usize = 4;
+/// Number of questions about a forwarded script within one request timeout.
+const PROBES: u32 = 10;
 
 /// The scripts and functions that a node knows.
 #[derive(Default)]
@@ -156,6 +162,39 @@ impl Gateway {
             self.known().scripts.remove(sha);
         }
         Ok(answer)
+    }
+
+    /// Forwards a program with scripts through a patient client. It outlives the request timeout only while its leader
+    /// confirms that a large script is entering the log. These answers also keep the connection from counting as silent.
+    pub(super) async fn forward_scripts(
+        &self,
+        client: &Client,
+        target: Target,
+        op: Op,
+    ) -> Result<Answer, ClientError> {
+        let Op::Execute { program, consistency: Access::Write(_) } = &op else {
+            return client.call(target, op).await;
+        };
+        let (slot, timeout) = (program.slot, Duration::from_millis(self.config().limits.request_timeout_ms));
+        let give_up = async {
+            // By then, the client has ended a request that was certainly not executed.
+            let mut end = Instant::now() + timeout + timeout / PROBES;
+            while let Some(left) = end.checked_duration_since(Instant::now()) {
+                executor::pause(left.min(timeout / PROBES)).await;
+                if self.level() < level::REDIS_LIMITS {
+                    continue;
+                }
+                let consistency = Access::Read(ReadConsistency::Linearizable);
+                let probe =
+                    client.call(Target::Key, Op::Execute { program: request::progress(slot), consistency });
+                let answer = executor::within(end.saturating_duration_since(Instant::now()), probe).await;
+                if matches!(answer, Some(Ok(answer)) if replies_of(&answer).starts_with(b":1")) {
+                    end = end.max(Instant::now() + timeout);
+                }
+            }
+            Err(ClientError::Indeterminate { cause: "no answer in time".to_owned() })
+        };
+        or(client.call(target, op), give_up).await
     }
 
     /// Gives a command the form of `scripting::request`, and returns the text of its script.

@@ -33,20 +33,33 @@ pub(super) struct Input<'a> {
     digest: Option<Digest<'static, u64, Table<16>>>,
     /// The bytes that decompression may still produce.
     expansion_left: usize,
+    /// Counts memory that far exceeds the bytes that were read. Returns false to stop.
+    pub(super) hold: &'a dyn Fn(usize) -> bool,
 }
 
 impl<'a> Input<'a> {
     pub(super) fn of_file(reader: &'a mut dyn Read) -> Input<'a> {
-        Input { reader, offset: 0, digest: Some(CHECKSUM.digest()), expansion_left: usize::MAX }
+        Input {
+            reader,
+            offset: 0,
+            digest: Some(CHECKSUM.digest()),
+            expansion_left: usize::MAX,
+            hold: &|_| true,
+        }
     }
 
     pub(super) fn of_payload(reader: &'a mut dyn Read, expansion_max: usize) -> Input<'a> {
-        Input { reader, offset: 0, digest: None, expansion_left: expansion_max }
+        Input { reader, offset: 0, digest: None, expansion_left: expansion_max, hold: &|_| true }
     }
 
     /// Returns the checksum of what has been read, and stops computing it.
     pub(super) fn finish_checksum(&mut self) -> u64 {
         self.digest.take().map_or(0, |digest| digest.finalize())
+    }
+
+    /// Asks for memory before it is allocated.
+    pub(super) fn reserve(&self, bytes: usize) -> Result<(), Fault> {
+        if (self.hold)(bytes) { Ok(()) } else { Err(Fault::Stopped) }
     }
 
     fn fill(&mut self, buffer: &mut [u8]) -> Result<(), Fault> {
@@ -135,6 +148,7 @@ impl<'a> Input<'a> {
             return Ok(None);
         }
         self.expansion_left -= length as usize;
+        self.reserve(length as usize)?;
         decompress(&compressed, length as usize).map(Some).ok_or(INVALID)
     }
 }

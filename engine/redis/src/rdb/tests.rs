@@ -86,3 +86,18 @@ fn broken_lzf_is_refused() {
     bomb.extend([0xff, 0xff, 0].repeat(1000));
     assert_eq!(decompress(&bomb, 100), None);
 }
+
+#[test]
+fn decoder_asks_for_memory_before_it_expands() {
+    // A list with one compressed element of 200 bytes.
+    let payload = with_footer(hex("0101c30a40c802616261e0ba01016162").to_vec());
+    for (bytes_max, expected) in [(200, (true, 1)), (199, (false, 0))] {
+        let mut pieces = 0;
+        let decoded =
+            decode_collection(&payload, level::NEWEST, 1000, &|bytes| bytes <= bytes_max, &mut |_| {
+                pieces += 1;
+                ControlFlow::Continue(())
+            });
+        assert_eq!((decoded.is_ok(), pieces), expected);
+    }
+}

@@ -4,7 +4,7 @@ use std::fs;
 
 use super::{Finding, Limits, MIB};
 use crate::config::{Config, EngineKind};
-use crate::host::command_memory::{FREE_BYTES, POOL_PART, STEP_BYTES, STEPS_MAX};
+use crate::host::command_memory::{FREE_BYTES, POOL_PART, STEP_BYTES, STEPS_MAX, large_script_bytes};
 use crate::host::{APPLY_THREADS, IO_MEMORY_BYTES, SCRIPTS_RUNNING_MAX, ring};
 use crate::width::{u64_of, usize_of};
 
@@ -112,12 +112,12 @@ fn command_bytes(config: &Config) -> u64 {
     limit + limit / u64_of(POOL_PART) + results + u64::from(config.cores()) * threads * u64_of(FREE_BYTES)
 }
 
-/// Returns the memory of the writes of scripts: one entry for each thread, one large script for each core
+/// Returns the memory of the writes and replies of scripts: one entry for each thread, one large script for each core
 /// (`scripting/permit.rs`), and the one that the node executes (`machine/staged.rs`).
 fn script_writes_bytes(config: &Config) -> u64 {
     let (cores, entries) =
         (u64::from(config.cores()), u64_of(SCRIPTS_RUNNING_MAX) * config.limits.value_bytes_max);
-    cores * entries + (cores + 1) * config.script_bytes_max()
+    cores * entries + (cores + 1) * u64_of(large_script_bytes(usize_of(config.script_bytes_max())))
 }
 
 fn listed_peers(config: &Config) -> u64 {

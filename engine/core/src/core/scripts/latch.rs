@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use net::protocol::{Program, Request, SessionStamp};
 use net::types::RequestId;
 use raft::{Index, Nanos, Term};
@@ -51,6 +52,13 @@ pub(super) struct Proposed {
     pub job: Job,
 }
 
+/// A job that exceeds one entry, from the end of its run until its last entry is decided. It is the last job of its chain.
+pub(super) struct Large {
+    pub _permit: Permit,
+    /// The replies in the log, and the long ones for which they stand.
+    pub replies: Option<(Bytes, Bytes)>,
+}
+
 /// The scripts of one shard.
 pub(super) struct Latch {
     /// The leadership for which the scripts were admitted.
@@ -63,7 +71,8 @@ pub(super) struct Latch {
     /// The first version of the batch's task, and its control.
     pub running: Option<(u64, Arc<Control>)>,
     pub staging: Option<Staging>,
-    /// The core's permit, while a job needs it and no task has it.
+    pub large: Option<Large>,
+    /// The core's permit, while the batch needs it and no task has it.
     pub permit: Option<Permit>,
     /// True if the chain is one job that runs alone. All slots are latched, and the time of the log is stopped.
     pub is_alone: bool,
@@ -95,6 +104,7 @@ impl Latch {
             barrier: Index::ZERO,
             running: None,
             staging: None,
+            large: None,
             permit: None,
             is_alone: false,
             proposed: VecDeque::new(),
@@ -123,9 +133,10 @@ impl Latch {
     /// each timeout of its sender. Returns the address of that attempt.
     pub fn push(&mut self, job: Job) -> Option<(Origin, RequestId)> {
         let write = |job: &Job| job.stamp.map(|stamp| (stamp.client, stamp.sequence));
+        let staged = self.staging.as_mut().map(|staging| &mut staging.job);
+        let mut jobs = staged.into_iter().chain(&mut self.batch).chain(&mut self.queue);
         if job.stamp.is_some_and(|stamp| stamp.retry)
-            && let Some(known) =
-                self.batch.iter_mut().chain(&mut self.queue).find(|it| write(it) == write(&job))
+            && let Some(known) = jobs.find(|it| write(it) == write(&job))
         {
             let earlier = (known.origin, known.id);
             *known =
@@ -151,6 +162,11 @@ impl Latch {
             self.bytes -= first.job.bytes;
             self.proposed.pop_front();
         }
+    }
+
+    /// Frees the permit and the replies of a large job that has ended.
+    pub fn release_large(&mut self) {
+        self.large.take_if(|_| self.staging.is_none() && self.proposed.is_empty());
     }
 
     /// True if the next batch must not continue the chain. A batch that waits already does not give way to held writes.

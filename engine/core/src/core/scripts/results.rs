@@ -4,10 +4,28 @@ use std::collections::BTreeMap;
 
 use net::protocol::{Access, Answer, Op, Program, Refusal, Request, WriteConsistency};
 
-use super::latch::{Job, Latch, Proposed};
+use super::latch::{Job, Large, Latch, Proposed};
 use crate::cluster::level;
 use crate::core::{Core, Effect};
-use crate::scripting::{Done, Executed, PROVISIONAL, Permit, Ran, too_large};
+use crate::scripting::{Done, Executed, PROVISIONAL, Ran, too_large};
+
+impl Latch {
+    /// Puts the long replies of a large job into its answer, if that is among the effects.
+    pub fn restore_replies(&self, effects: &mut [Effect]) {
+        let Some(Large { replies: Some((logged, long)), .. }) = &self.large else { return };
+        let Some(Proposed { job, .. }) = self.proposed.back() else { return };
+        for effect in effects {
+            // If the job is a retry, the answer may be that of an earlier run.
+            if let Effect::Reply { origin, reply } = effect
+                && (*origin, reply.id) == (job.origin, job.id)
+                && let Ok(Answer::Executed { replies: Some(replies), .. }) = &mut reply.result
+                && *replies == *logged
+            {
+                *replies = long.clone();
+            }
+        }
+    }
+}
 
 impl Core {
     /// Takes back the replies of this turn that say that the watch of a script has failed, and queues the scripts again.
@@ -44,7 +62,7 @@ impl Core {
             }
         }
         again.into_iter().rev().for_each(|job| latch.queue.push_front(job));
-        latch.permit.take_if(|_| latch.staging.is_none());
+        latch.permit = None;
     }
 
     /// Returns the job if it must run again.
@@ -59,7 +77,7 @@ impl Core {
         let replica = self.shards.replica_mut(shard);
         let now_ms = replica.clock.stopped_ms.unwrap_or_else(|| replica.clock.read(clock));
         let is_stopped = matches!(ran, Ran::Stopped(_));
-        let executed = match ran {
+        let mut executed = match ran {
             Ran::Executed(executed) => executed,
             Ran::Stopped(error) => Executed::stopped(&job.program, &error),
             Ran::Unreadable { why, valid_until_ms } if now_ms < valid_until_ms => {
@@ -101,9 +119,13 @@ impl Core {
             let stopped = Executed::stopped(&job.program, &too_large(bytes_max));
             return self.propose_job(latch, job, version, stopped);
         }
-        if !latch.permit.as_ref().is_some_and(Permit::take) {
+        let Some(permit) = latch.permit.take_if(|permit| permit.take()) else {
             return Some(job.after_lost_run(true));
-        }
+        };
+        let run = format!("{shard}.{}.{}", latch.term.0, version - PROVISIONAL);
+        let is_long = executed.replies.as_ref().is_some_and(|replies| replies.len() > bytes_max);
+        let long = is_long.then(|| executed.take_long_replies(&run));
+        latch.large = Some(Large { _permit: permit, replies: executed.replies.clone().zip(long) });
         self.propose_job(latch, job, version, executed)
     }
 

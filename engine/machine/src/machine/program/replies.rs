@@ -60,11 +60,20 @@ impl Replies {
     pub(super) fn add<S: Source>(&mut self, keys: &mut Keys<S>, reply: &Value) -> Result<(), Halt<S::Error>> {
         let bytes = encoded_bytes(reply);
         keys.hold_replies(self.bytes().saturating_add(bytes))?;
+        self.push_sized(reply, bytes);
+        Ok(())
+    }
+
+    /// Appends a reply of any length, whose memory the caller counts.
+    pub(crate) fn push_long(&mut self, reply: &Value) {
+        self.push_sized(reply, encoded_bytes(reply));
+    }
+
+    fn push_sized(&mut self, reply: &Value, bytes: usize) {
         if bytes > SPARE_BYTES {
             self.encoded.reserve(bytes + SPARE_BYTES + bytes / SPARE_PART);
         }
         self.push(reply);
-        Ok(())
     }
 
     /// Appends a short reply, whatever the limits.

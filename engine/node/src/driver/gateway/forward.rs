@@ -33,7 +33,7 @@ pub(super) enum Purpose {
     /// Reads that the shard holds until something happens. Their silence is no failure, and they must not fill the
     /// window of the other requests.
     Held,
-    /// Scripts, which may run for most of the request timeout.
+    /// Scripts, which may run for most of the request timeout. Large ones need some of the patience too.
     Scripted,
 }
 
@@ -98,7 +98,11 @@ impl Gateway {
             if let Some(stamp) = retry.filter(|_| has_moved(&client, shard, &op)) {
                 op.set_stamp(SessionStamp { since: Some(0), ..stamp });
             }
-            let result = client.with_namespace(namespace).call(target_of(shard, &op), op).await;
+            let (client, target) = (client.with_namespace(namespace), target_of(shard, &op));
+            let result = match purpose {
+                Purpose::Scripted => Box::pin(gateway.forward_scripts(&client, target, op)).await,
+                _ => client.call(target, op).await,
+            };
             result.map_err(|error| match error_of(error) {
                 error @ GatewayError::Refused(_) if retry.is_some() => {
                     GatewayError::Indeterminate { cause: error.to_string() }
@@ -151,7 +155,7 @@ impl Gateway {
         glommio::spawn_local(async move {
             let config = purpose.adjust(client_config(&driver));
             let result = Client::connect_within(config, driver.cluster_identity()).await;
-            if let (Ok(client), Purpose::Patient) = (&result, purpose) {
+            if let (Ok(client), Purpose::Patient | Purpose::Scripted) = (&result, purpose) {
                 client.set_patience(PATIENCE);
             }
             if let Err(error) = &result {

@@ -169,7 +169,7 @@ fn stream(code: u8, length: u8, last_ms: u8) -> Vec<u8> {
 fn new_streams_and_wrong_counters_are_restored_only_above_level_6() {
     let at = |level: Level, payload: &[u8]| {
         collection_kind(payload, level).ok_or(RdbError::Format)?;
-        decode_collection(payload, level, 100, &mut |_| ControlFlow::Continue(()))
+        decode_collection(payload, level, 100, &|_| true, &mut |_| ControlFlow::Continue(()))
     };
     assert_eq!(at(level::REDIS_TYPES, &with_footer(stream(21, 1, 1))), Ok(()));
     for value in [stream(26, 1, 1), stream(27, 1, 1), stream(21, 3, 1), stream(21, 1, 0)] {

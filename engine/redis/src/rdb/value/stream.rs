@@ -19,6 +19,9 @@ const TOO_MANY_PENDING: Unsupported = Unsupported::FixedLimit("4,194,304 pending
 /// Limit on the fields of one entry, each of which takes far more memory than in the input.
 const FIELDS_MAX: u64 = 1 << 19;
 const TOO_MANY_FIELDS: Unsupported = Unsupported::FixedLimit("524,288 fields in an entry of a stream");
+/// The memory of a name or value in growing vectors, and the number of them that counts as part of a piece.
+const FIELD_BYTES: usize = 192;
+const FREE_FIELDS: u64 = 1024;
 
 /// The entries that have been read.
 #[derive(Default)]
@@ -86,6 +89,7 @@ impl Decoder<'_, '_> {
             self.problem = Some(TOO_MANY_FIELDS);
             return Ok(());
         }
+        self.input.reserve(shared.saturating_sub(FREE_FIELDS) as usize * FIELD_BYTES)?;
         let shared = (0..shared).map(|_| packed.element()).collect::<Result<Vec<_>, _>>()?;
         let _end_of_fields = packed.integer()?;
         for _ in 0..entries {
@@ -97,6 +101,7 @@ impl Decoder<'_, '_> {
                 self.problem = Some(TOO_MANY_FIELDS);
                 return Ok(());
             }
+            self.input.reserve((2 * fields).saturating_sub(FREE_FIELDS) as usize * FIELD_BYTES)?;
             let mut args = vec![id.text(), decimal(fields.cast_signed())];
             let mut names = shared.iter().filter(|_| flags & SAME_FIELDS != 0).cloned();
             for _ in 0..fields {

@@ -76,6 +76,11 @@ impl Scene {
         replies(self.cluster.answer(node, id).expect("answered"))
     }
 
+    fn progress(&mut self) -> Vec<Value> {
+        let id = self.ask(request::progress(0));
+        self.replies(id)
+    }
+
     fn assert_all_moved(&mut self) {
         self.cluster.pass(200);
         for node in 1..=3 {
@@ -120,6 +125,50 @@ fn large_script_may_have_many_keys_one_long_command_and_a_long_reply() {
     assert_eq!(scene.call(retry), [Value::Null]);
     scene.cluster.pass(200);
     assert_eq!((scene.plain(&["DBSIZE"]), scene.stored_parts()), (Value::Integer(0), 0));
+}
+
+#[test]
+fn long_reply_stays_out_of_the_log_and_a_retry_has_no_effect() {
+    let mut scene = Scene::with_due_jobs();
+    let (first, retry) = scene.stamped("return redis.call('zpopmin', 'delayed', 400)");
+    let log_end = scene.log_end();
+    assert!(matches!(&scene.call(first)[..], [Value::Array(popped)] if popped.len() == 800));
+    assert_eq!(scene.log_end(), log_end + 1);
+    // The retry runs too, and has a long reply of its own.
+    assert!(
+        matches!(&scene.call(retry)[..], [reply] if is_error(reply, "INDETERMINATE the command was executed"))
+    );
+    assert_eq!(scene.plain(&["ZCARD", "delayed"]), Value::Integer(JOBS - 400));
+}
+
+#[test]
+fn staged_script_reports_progress_and_answers_its_retry() {
+    let mut scene = Scene::with_due_jobs();
+    let (first, retry) = scene.stamped(&MIGRATE.replace("return #jobs", "return jobs"));
+    let first = scene.ask(first);
+    assert_eq!(scene.progress(), [Value::Integer(0)]);
+    scene.stage_some();
+    assert_eq!(scene.progress(), [Value::Integer(1)]);
+    let retry = scene.ask(retry);
+    assert_eq!(scene.answer(first), Some(Err(Refusal::Timeout)));
+    scene.start_disks();
+    assert_eq!((scene.run_all(), scene.progress()), (0, vec![Value::Integer(0)]));
+    let jobs = (1..=JOBS).map(|job| Value::bulk(format!("{}{job}", "x".repeat(1000))));
+    assert_eq!(scene.replies(retry), [Value::Array(jobs.collect())]);
+    scene.assert_all_moved();
+}
+
+#[test]
+fn reply_counts_with_the_writes_and_not_with_the_values() {
+    let mut scene = Scene::at_level(level::REDIS_LIMITS);
+    scene.runner = Runner::new(Duration::from_secs(60), 1 << 20, Box::new(|_, _| 0));
+    let fill = "local t = {} for i = 1, 70 do t[i] = ('x'):rep(1e4) .. i end";
+    let reply = scene.call(eval(&format!("{fill} return t")));
+    assert!(matches!(&reply[..], [Value::Array(values)] if values.len() == 70));
+    let reply =
+        scene.call(eval(&format!("{fill} redis.call('rpush', 'list', t[1]) return {{t, t}}"))).remove(0);
+    assert!(is_error(&reply, "more than 1048576 bytes"), "{reply:?}");
+    assert_eq!(scene.plain(&["DBSIZE"]), Value::Integer(0));
 }
 
 #[test]

@@ -68,6 +68,10 @@ impl Connection {
             Version::Resp2 => resp2::reshape(&waiter.block().args, reply),
             Version::Resp3 => reply,
         });
+        // The reply may have to wait for room in the output.
+        let bytes = entry.work.bytes();
+        entry.bytes += bytes;
+        self.held_bytes += bytes;
         Poll::Ready(())
     }
 
