@@ -1,7 +1,7 @@
 //! Admission of programs: their directives, commands, keys and size, and the way that each takes from here.
 
 use bytes::{Bytes, BytesMut};
-use net::protocol::{Access, Op, Oversize, Program, ProgramCommand, Refusal, Request, Watched};
+use net::protocol::{Access, Oversize, Program, ProgramCommand, Refusal, Request, Watched};
 
 use super::polls::is_long_poll;
 use super::replica::{Change, Query};
@@ -66,14 +66,12 @@ impl Core {
         }
     }
 
-    /// Proposes the program that this leader has made of a script. The caller has checked its slot and size.
-    pub(super) fn propose_scripted(&mut self, origin: Origin, request: &Request) -> Result<(), Refusal> {
-        let Op::Execute { program, .. } = &request.op else { unreachable!("a script becomes a program") };
-        self.admit_write()?;
-        self.write_program(origin, request, program)
-    }
-
-    fn write_program(&mut self, origin: Origin, request: &Request, program: &Program) -> Result<(), Refusal> {
+    pub(super) fn write_program(
+        &mut self,
+        origin: Origin,
+        request: &Request,
+        program: &Program,
+    ) -> Result<(), Refusal> {
         self.write(origin, request, Change::Program { program, value_bytes_max: self.stamped_limits() })
     }
 

@@ -47,7 +47,7 @@ impl Core {
         if let Some((at, limit)) = page {
             return self.read_view(origin, &request, at, limit);
         }
-        if self.concerns_scripts(&request) {
+        if self.scripts.concerns(&request) {
             return self.add_to_scripts(origin, request);
         }
         let done = match self.admit_data(&request) {

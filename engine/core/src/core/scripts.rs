@@ -26,11 +26,10 @@
 
 mod latch;
 mod results;
+mod schedule;
 mod staging;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use net::protocol::{
@@ -38,19 +37,24 @@ use net::protocol::{
 };
 use net::slot::slot_of;
 use net::types::RequestId;
-use raft::{Nanos, Term};
-use script::Stop;
+use raft::Nanos;
 
+use super::log::Log;
 use super::programs::invalid;
+use super::replica::{Clock, Replica};
 use super::requests::check_session;
-use super::{Core, Effect, Origin};
+use super::shards::Shards;
+use super::{Core, CoreConfig, Effect, Origin};
 use crate::cluster::level;
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::{NAMESPACES, table};
 use crate::scripting::request::{self, NOT_BUSY};
-use crate::scripting::{self, Conditions, Done, PROVISIONAL, Permit, Task};
-use crate::width::{u64_of, usize_of};
+use crate::scripting::{self, Done, Task};
+use crate::width::u64_of;
 use latch::{Job, Latch};
+use results::Proposal;
+use schedule::Tasks;
+use staging::Staging;
 
 /// Size of a request in addition to its bytes, and of each of its arguments.
 const REQUEST_BYTES: u64 = 512;
@@ -62,19 +66,45 @@ const BUSY: Refusal = Refusal::Busy { retry_after_ms: 10 };
 pub(super) struct Scripts {
     /// The shards that have scripts in any stage.
     latches: BTreeMap<u32, Latch>,
-    /// Number of programs that were passed to script threads.
-    started: u64,
-    /// For each shard, the last term with scripts and its [`Task::next_time_us`]. That outlasts an idle latch.
-    next_times: BTreeMap<u32, (Term, Arc<AtomicU64>)>,
-    permit: Permit,
-    tasks: Vec<Task>,
     done: Vec<Done>,
+    tasks: Tasks,
+}
+
+/// What the scripts use of their core.
+struct Turn<'a> {
+    config: &'a CoreConfig,
+    clock: Clock,
+    /// The time limit of a request that arrives now.
+    deadline: Nanos,
+    entry_bytes_max: usize,
+    shards: &'a mut Shards,
+    log: &'a mut Log,
+    effects: &'a mut Vec<Effect>,
+    refused: &'a mut u64,
+}
+
+impl Turn<'_> {
+    fn split(core: &mut Core) -> (&mut Scripts, Turn<'_>) {
+        let (clock, deadline, entry_bytes_max) = (core.clock(), core.deadline(), core.entry_bytes_max());
+        let Core { scripts, config, shards, log, effects, counters, .. } = core;
+        let refused = &mut counters.refused;
+        (scripts, Turn { config, clock, deadline, entry_bytes_max, shards, log, effects, refused })
+    }
+
+    fn of(core: &mut Core) -> Turn<'_> {
+        Turn::split(core).1
+    }
+
+    fn reply(&mut self, origin: Origin, id: RequestId, result: Result<Answer, Refusal>) {
+        *self.refused += u64::from(result.is_err());
+        self.effects.push(Effect::Reply { origin, reply: Reply { id, result } });
+    }
 }
 
 impl Core {
     /// Returns the tasks for script threads. Call it after [`Core::settle`].
     pub fn take_script_tasks(&mut self) -> impl Iterator<Item = Task> {
-        self.scripts.tasks.drain(..)
+        self.scripts.tasks.new.drain(..)
     }
 
     /// Takes the result of a task. The next turn handles it.
@@ -82,14 +112,112 @@ impl Core {
         self.scripts.done.push(done);
     }
 
+    /// Takes a request for which [`Scripts::concerns`] is true. The commands of a script are checked when they run.
+    pub(super) fn add_to_scripts(&mut self, origin: Origin, request: Request) {
+        let check = |program: &Program| {
+            let replica = self.shards.get(request.shard).ok_or_else(|| self.not_here(request.shard))?;
+            check_leader(replica, program, self.clock())?;
+            self.check_slot(request.shard, program.slot)?;
+            self.check_program_size(program.payload_bytes())?;
+            program.watched.iter().try_for_each(|watched| self.check_key_size(&watched.key))?;
+            check_own_slot(program)
+        };
+        let checked = match &request.op {
+            Op::Execute { program, .. } if scripting::has_scripts(&request.op) => check(program),
+            _ => Ok(()),
+        };
+        let (scripts, mut turn) = Turn::split(self);
+        match checked {
+            Ok(()) => scripts.add(origin, request, &mut turn),
+            Err(refusal) => turn.reply(origin, request.id, Err(refusal)),
+        }
+    }
+
+    /// Handles the results of this turn, and starts the batches that can run now. Each step is done for all shards before
+    /// the next one, so that a permit that becomes free is taken in the same turn.
+    pub(super) fn settle_scripts(&mut self) {
+        // Without the latches, the writes that are released pass.
+        let mut latches = std::mem::take(&mut self.scripts.latches);
+        results::take_failed_scripts(&mut latches, &mut self.effects);
+        for (shard, latch) in &mut latches {
+            let not_here = self.not_here(*shard);
+            latch.follow_leadership(&not_here, &mut Turn::of(self));
+        }
+        let mut done = std::mem::take(&mut self.scripts.done);
+        latches.values_mut().for_each(|latch| self.log_scripts(latch, &mut done));
+        drop(done);
+        latches.retain(|shard, latch| {
+            for (origin, request, _) in latch.release_writes(&mut Turn::of(self)) {
+                self.counters.requests -= 1;
+                self.on_request(origin, request);
+            }
+            if latch.prepare_batch(&self.scripts.tasks) {
+                self.propose_waiting(*shard);
+                latch.set_barrier(&mut Turn::of(self));
+            }
+            let (scripts, mut turn) = Turn::split(self);
+            latch.start_batch(&mut scripts.tasks, &mut turn);
+            !latch.is_idle()
+        });
+        self.scripts.latches = latches;
+    }
+
+    /// Continues a staged script, and answers or proposes the programs of a batch that has ended.
+    fn log_scripts(&mut self, latch: &mut Latch, done: &mut Vec<Done>) {
+        let (shard, mut again) = (latch.replica.shard, Vec::new());
+        let mut results = latch.end_batch(done, &Turn::of(self)).into_iter();
+        loop {
+            if let Some(mut proposal) = latch.proposal.take() {
+                let result = self.propose_script(shard, &mut proposal);
+                latch.on_proposed(proposal, result, &mut Turn::of(self));
+            }
+            let Some((job, version, ran)) = results.next() else { break };
+            let routed = self.check_slot(shard, job.program.slot);
+            again.extend(latch.finish_job(job, version, ran, routed, &mut Turn::of(self)));
+        }
+        latch.requeue(again);
+    }
+
+    /// Succeeds when the last entry of a script is proposed.
+    fn propose_script(&mut self, shard: u32, proposal: &mut Proposal) -> Result<(), Refusal> {
+        let Proposal { job, request, staging, .. } = proposal;
+        if staging.is_none() && proposal.adds_data {
+            self.admit_data(request)?;
+        }
+        if proposal.is_large {
+            self.check_slot(shard, job.program.slot)?;
+            let limits = self.stamped_limits();
+            let staging =
+                staging.get_or_insert_with(|| Staging::of(&mut request.op, limits, &Turn::of(self)));
+            while staging.has_parts() {
+                self.admit_write()?;
+                staging.propose_next(shard, &mut Turn::of(self))?;
+            }
+        }
+        // A retry may have taken the place of the first attempt.
+        request.id = job.id;
+        job.stamp.into_iter().for_each(|stamp| request.op.set_stamp(stamp));
+        let Op::Execute { program, .. } = &request.op else { unreachable!("a script becomes a program") };
+        self.admit_write()?;
+        self.write_program(job.origin, request, program)
+    }
+}
+
+impl Scripts {
+    /// True if [`Core::settle_scripts`] may have work.
+    #[inline]
+    pub fn are_active(&self) -> bool {
+        !self.latches.is_empty() || !self.done.is_empty()
+    }
+
     /// True if the request has scripts, or is a write that must wait for them.
     #[inline]
-    pub(super) fn concerns_scripts(&mut self, request: &Request) -> bool {
-        scripting::has_scripts(&request.op) || (!self.scripts.latches.is_empty() && self.meets_latch(request))
+    pub fn concerns(&mut self, request: &Request) -> bool {
+        scripting::has_scripts(&request.op) || (!self.latches.is_empty() && self.meets_latch(request))
     }
 
     fn meets_latch(&mut self, request: &Request) -> bool {
-        let Some(latch) = self.scripts.latches.get_mut(&request.shard) else { return false };
+        let Some(latch) = self.latches.get_mut(&request.shard) else { return false };
         if !request.op.is_write() {
             return false;
         }
@@ -99,269 +227,87 @@ impl Core {
         is_latched
     }
 
-    /// Takes a request for which [`Self::concerns_scripts`] is true.
-    pub(super) fn add_to_scripts(&mut self, origin: Origin, request: Request) {
-        let bytes = bytes_of(&request.op);
-        let checked = match &request.op {
-            Op::Execute { program, .. } if scripting::has_scripts(&request.op) => {
-                match self.check_scripts(request.shard, program) {
-                    Ok(()) if request::is_kill(program) => return self.kill_script(origin, &request),
-                    Ok(()) if request::is_progress(program) => return self.tell_progress(origin, &request),
-                    checked => checked,
-                }
-            }
-            _ => Ok(()),
-        };
-        let waiting: u64 = self.scripts.latches.values().map(|latch| latch.bytes).sum();
-        let has_room = if waiting < self.config.inflight_bytes_max { Ok(()) } else { Err(BUSY) };
-        if let Err(refusal) = checked.and(has_room) {
-            self.counters.refused += 1;
-            return self.answer(origin, &request, Err(refusal));
+    /// Queues scripts that have been checked, or holds a write.
+    fn add(&mut self, origin: Origin, request: Request, turn: &mut Turn<'_>) {
+        let Request { id, shard, .. } = request;
+        let (bytes, has_scripts) = (bytes_of(&request.op), scripting::has_scripts(&request.op));
+        if let (Op::Execute { program, .. }, true) = (&request.op, has_scripts)
+            && let replies @ Some(_) = self.answer_at_once(shard, program)
+        {
+            let index = turn.shards.replica(shard).raft.applied().0;
+            return turn.reply(origin, id, Ok(Answer::Executed { index, replies, freshness: None }));
         }
-        if scripting::has_scripts(&request.op) {
-            return self.queue_scripts(origin, request, bytes);
+        if self.latches.values().map(|latch| latch.bytes).sum::<u64>() >= turn.config.inflight_bytes_max {
+            return turn.reply(origin, id, Err(BUSY));
         }
-        let latch = self.scripts.latches.get_mut(&request.shard).expect("it has met the latch");
-        for_each_slot(&request.op, |slot| {
-            latch.held_slots.insert(slot);
-        });
-        latch.bytes += bytes;
-        latch.held.push((origin, request, bytes));
-    }
-
-    /// Checks a program with scripts. Its commands are checked when they run.
-    fn check_scripts(&self, shard: u32, program: &Program) -> Result<(), Refusal> {
-        let replica = self.shards.get(shard).ok_or_else(|| self.not_here(shard))?;
-        if !replica.raft.is_leader() {
-            return Err(replica.not_leader(self.map.epoch));
+        if !has_scripts {
+            let latch = self.latches.get_mut(&shard).expect("it has met the latch");
+            for_each_slot(&request.op, |slot| {
+                latch.held_slots.insert(slot);
+            });
+            latch.bytes += bytes;
+            return latch.held.push((origin, request, bytes));
         }
-        if self.map.level < level::REDIS_TYPES {
-            let why = format!("scripts need feature level {}; upgrade all nodes", level::REDIS_TYPES);
-            return Err(Refusal::Unavailable { why });
-        }
-        check_session(program.stamp().as_ref())?;
-        // If only its entry were refused, the script would run a second time.
-        replica.check_position(program.stamp())?;
-        self.check_slot(shard, program.slot)?;
-        self.check_program_size(program.payload_bytes())?;
-        program.watched.iter().try_for_each(|watched| self.check_key_size(&watched.key))?;
-        let (space, commands) = (Space::of(program), directive::split(program).1);
-        let is_own = |namespace: u8| match space.fixed_slot(namespace) {
-            Some(slot) => {
-                slot == program.slot && namespace < if space == Space::Library { 1 } else { NAMESPACES }
-            }
-            None => true,
-        };
-        let is_in_slot = commands.iter().all(|command| is_own(command.namespace))
-            && (program.watched.iter())
-                .all(|it| is_own(it.namespace) && space.owner_slot(it.namespace, &it.key) == program.slot);
-        if commands.is_empty() || !is_in_slot {
-            return Err(invalid(
-                "a program with scripts needs commands, and may use only its own slot".to_owned(),
-            ));
-        }
-        Ok(())
-    }
-
-    fn kill_script(&mut self, origin: Origin, request: &Request) {
-        let running = self.scripts.latches.get(&request.shard).and_then(|latch| latch.running.as_ref());
-        let replies = match running.is_some_and(|(_, control)| control.kill_if_slow()) {
-            true => Bytes::from_static(b"+OK\r\n"),
-            false => format!("-{NOT_BUSY}\r\n").into(),
-        };
-        let index = self.shards.replica(request.shard).raft.applied().0;
-        self.answer(origin, request, Ok(Answer::Executed { index, replies: Some(replies), freshness: None }));
-    }
-
-    fn tell_progress(&mut self, origin: Origin, request: &Request) {
-        let has_large = self.scripts.latches.get(&request.shard).is_some_and(|latch| latch.large.is_some());
-        let replies = Some(Bytes::from_static(if has_large { b":1\r\n" } else { b":0\r\n" }));
-        self.answer(origin, request, Ok(Answer::Executed { index: 0, replies, freshness: None }));
-    }
-
-    fn queue_scripts(&mut self, origin: Origin, request: Request, bytes: u64) {
-        let Request { id, shard, op: Op::Execute { program, consistency }, .. } = request else {
+        let Op::Execute { program, consistency } = request.op else {
             unreachable!("only programs have scripts")
         };
-        let (may_write, deadline) = (matches!(consistency, Access::Write(_)), self.deadline());
-        let replica = self.shards.replica(shard);
-        let latch =
-            self.scripts.latches.entry(shard).or_insert_with(|| Latch::new(replica.id, replica.raft.term()));
+        let (may_write, deadline) = (matches!(consistency, Access::Write(_)), turn.deadline);
+        let replica = turn.shards.replica(shard);
+        let latch = self.latches.entry(shard).or_insert_with(|| Latch::new(replica.id, replica.raft.term()));
         let (stamp, log_end) = (program.stamp().filter(|_| may_write), replica.raft.last_index());
-        let program = Arc::new(program);
+        let program = program.into();
         let job = Job { origin, id, program, may_write, stamp, log_end, deadline, bytes, lost_runs: 0 };
         if let Some((origin, id)) = latch.push(job) {
-            self.reply_to_script(origin, id, Err(Refusal::Timeout));
+            turn.reply(origin, id, Err(Refusal::Timeout));
         }
-        self.shards.note_activity(shard, self.now);
+        turn.shards.note_activity(shard, turn.clock.now);
     }
 
-    /// Handles the results of this turn, and starts the batches that can run now.
-    #[inline]
-    pub(super) fn settle_scripts(&mut self) {
-        if !self.scripts.latches.is_empty() || !self.scripts.done.is_empty() {
-            self.settle_latches();
+    /// Returns the replies of a program that concerns the other scripts of its shard.
+    fn answer_at_once(&self, shard: u32, program: &Program) -> Option<Bytes> {
+        let latch = self.latches.get(&shard);
+        if request::is_progress(program) {
+            return Some(if latch.is_some_and(|it| it.large.is_some()) { ":1\r\n" } else { ":0\r\n" }.into());
         }
+        let running = latch.and_then(|latch| latch.running.as_ref());
+        request::is_kill(program).then(|| match running.is_some_and(|(_, control)| control.kill_if_slow()) {
+            true => Bytes::from_static(b"+OK\r\n"),
+            false => format!("-{NOT_BUSY}\r\n").into(),
+        })
     }
+}
 
-    fn settle_latches(&mut self) {
-        // Without the latches, the writes that are released pass.
-        let mut latches = std::mem::take(&mut self.scripts.latches);
-        self.take_failed_scripts(&mut latches);
-        latches.values_mut().for_each(|latch| self.follow_leadership(latch));
-        for done in std::mem::take(&mut self.scripts.done) {
-            if let Some(latch) = latches.get_mut(&done.shard) {
-                self.finish_batch(latch, done);
-            }
-        }
-        latches.retain(|_, latch| {
-            self.advance(latch);
-            !latch.is_idle()
-        });
-        self.scripts.latches = latches;
+/// Checks that a replica can run the scripts of a program, and log their writes.
+fn check_leader(replica: &Replica, program: &Program, clock: Clock) -> Result<(), Refusal> {
+    if !replica.raft.is_leader() {
+        return Err(replica.not_leader(clock.epoch));
     }
+    if clock.level < level::REDIS_TYPES {
+        let why = format!("scripts need feature level {}; upgrade all nodes", level::REDIS_TYPES);
+        return Err(Refusal::Unavailable { why });
+    }
+    check_session(program.stamp().as_ref())?;
+    // If only its entry were refused, the script would run a second time.
+    replica.check_position(program.stamp())
+}
 
-    /// Forgets the entries that are decided. If the leadership has ended, refuses all scripts that are not in the log.
-    fn follow_leadership(&mut self, latch: &mut Latch) {
-        latch.restore_replies(&mut self.effects);
-        let raft = self.shards.current(latch.replica).map(|replica| &replica.raft);
-        latch.forget_proposed(|index, term| {
-            raft.is_none_or(|it| index <= it.applied() || !it.has_entry(index, term))
-        });
-        latch.release_large();
-        if raft.is_some_and(|raft| raft.is_leader() && raft.term() == latch.term) {
-            return;
+fn check_own_slot(program: &Program) -> Result<(), Refusal> {
+    let (space, commands) = (Space::of(program), directive::split(program).1);
+    let is_own = |namespace: u8| match space.fixed_slot(namespace) {
+        Some(slot) => {
+            slot == program.slot && namespace < if space == Space::Library { 1 } else { NAMESPACES }
         }
-        let shard = latch.replica.shard;
-        if let Some((_, control)) = latch.running.take() {
-            control.abandon();
-        }
-        self.end_chain(latch);
-        latch.has_other_writes = true;
-        latch.queue.extend(latch.staging.take().map(|staging| staging.job));
-        if let Some(replica) = self.shards.get(shard) {
-            (latch.replica, latch.term) = (replica.id, replica.raft.term());
-        }
-        let refusal = self.not_here(shard);
-        while let Some(job) = latch.queue.pop_front() {
-            self.answer_job(latch, &job, Err(refusal.clone()));
-        }
+        None => true,
+    };
+    let is_in_slot = commands.iter().all(|command| is_own(command.namespace))
+        && (program.watched.iter())
+            .all(|it| is_own(it.namespace) && space.owner_slot(it.namespace, &it.key) == program.slot);
+    if commands.is_empty() || !is_in_slot {
+        return Err(invalid(
+            "a program with scripts needs commands, and may use only its own slot".to_owned(),
+        ));
     }
-
-    fn advance(&mut self, latch: &mut Latch) {
-        while let Some(job) = latch.pop_overdue(self.now) {
-            self.answer_job(latch, &job, Err(BUSY));
-        }
-        self.stop_late_script(latch);
-        self.continue_staging(latch);
-        latch.release_large();
-        if latch.running.is_some() || latch.staging.is_some() {
-            return;
-        }
-        if latch.must_end_chain() {
-            self.end_chain(latch);
-            latch.held_slots.clear();
-            for (origin, request, bytes) in std::mem::take(&mut latch.held) {
-                (latch.bytes, latch.has_other_writes) = (latch.bytes - bytes, true);
-                self.counters.requests -= 1;
-                self.on_request(origin, request);
-            }
-        }
-        let shard = latch.replica.shard;
-        if latch.batch.is_empty() && latch.is_next_alone() {
-            self.begin_alone(latch);
-        } else if latch.fill_batch() {
-            self.propose_waiting(shard);
-            let replica = self.shards.replica_mut(shard);
-            (latch.barrier, replica.apply.read_at) = (replica.raft.last_index(), Some(self.now));
-        }
-        if !latch.batch.is_empty() && self.shards.replica(shard).raft.applied() >= latch.barrier {
-            self.start_batch(latch);
-        }
-    }
-
-    /// Makes the next job a batch that runs alone, if the permit is free and the leader can propose.
-    fn begin_alone(&mut self, latch: &mut Latch) {
-        let (shard, clock, permit) = (latch.replica.shard, self.clock(), self.scripts.permit.handle());
-        if !permit.take() {
-            return;
-        }
-        self.propose_waiting(shard);
-        let Some(barrier) = self.shards.replica_mut(shard).stop_time(clock) else { return };
-        self.shards.note_activity(shard, self.now);
-        latch.batch.extend(latch.queue.pop_front());
-        (latch.barrier, latch.permit, latch.is_alone) = (barrier, Some(permit), true);
-    }
-
-    fn end_chain(&mut self, latch: &mut Latch) {
-        let clock = self.clock();
-        if latch.is_alone
-            && let Some(replica) = self.shards.current_mut(latch.replica)
-        {
-            replica.resume_time(clock);
-            self.shards.note_activity(latch.replica.shard, self.now);
-        }
-        latch.end_chain();
-    }
-
-    /// Stops a slow script that has waited for others before, while its client can still learn that it had no effect.
-    fn stop_late_script(&mut self, latch: &mut Latch) {
-        let Some((first_version, control)) = &latch.running else { return };
-        let margin = Nanos(self.config.tuning.request_timeout.0 / 10);
-        let job = control.slow_position().and_then(|position| latch.batch.get(position));
-        if job.is_some_and(|job| job.deadline <= self.now.saturating_add(margin)) {
-            let done =
-                Done::abandoned(latch.replica.shard, *first_version, control.abandon(), Stop::Time.reply());
-            self.finish_batch(latch, done);
-        }
-    }
-
-    fn start_batch(&mut self, latch: &mut Latch) {
-        let (shard, clock, entry_bytes_max) = (latch.replica.shard, self.clock(), self.entry_bytes_max());
-        let replica = self.shards.replica_mut(shard);
-        let Some(now_ms) = replica.stamp(clock) else { return };
-        let (first_version, control) =
-            (PROVISIONAL + self.scripts.started, Arc::<scripting::Control>::default());
-        self.scripts.started += u64_of(latch.batch.len());
-        latch.running = Some((first_version, control.clone()));
-        let next_time = self.scripts.next_times.entry(shard).or_insert_with(|| (latch.term, Arc::default()));
-        if next_time.0 != latch.term {
-            // Under another leader, the shard's time may have gone back.
-            *next_time = (latch.term, Arc::default());
-        }
-        let next_time_us = next_time.1.clone();
-        self.scripts.tasks.push(Task {
-            shard,
-            engine: replica.engine.clone(),
-            programs: latch.batch.iter().map(|job| (job.program.clone(), job.may_write)).collect(),
-            first_version,
-            overlay: std::mem::take(&mut latch.overlay),
-            conditions: Conditions {
-                now_ms,
-                ahead_ms: replica.clock.ahead_ms,
-                rest_us: replica.clock.rest_us(clock.now),
-                applied_ms: replica.clock.applied_ms,
-                is_time_stopped: latch.is_alone,
-                level: clock.level,
-                key_bytes_max: usize_of(self.config.key_bytes_max),
-                value_bytes_max: usize_of(self.config.value_bytes_max),
-                entry_bytes_max,
-            },
-            control,
-            next_time_us,
-            permit: latch.permit.take().unwrap_or_else(|| self.scripts.permit.handle()),
-        });
-    }
-
-    fn answer_job(&mut self, latch: &mut Latch, job: &Job, result: Result<Answer, Refusal>) {
-        latch.bytes -= job.bytes;
-        self.reply_to_script(job.origin, job.id, result);
-    }
-
-    fn reply_to_script(&mut self, origin: Origin, id: RequestId, result: Result<Answer, Refusal>) {
-        self.counters.refused += u64::from(result.is_err());
-        self.effects.push(Effect::Reply { origin, reply: Reply { id, result } });
-    }
+    Ok(())
 }
 
 /// Passes the slots of a write to `visit`, some perhaps several times. The write has not been checked yet.

@@ -110,7 +110,9 @@ impl Core {
     /// Returns the effects in the order in which they must be carried out.
     pub fn settle(&mut self) -> std::vec::Drain<'_, Effect> {
         self.counters.turns += 1;
-        self.settle_scripts();
+        if self.scripts.are_active() {
+            self.settle_scripts();
+        }
         self.propose_round();
         let mut unserved = Vec::new();
         while let Some(shard) = self.shards.pop_touched() {

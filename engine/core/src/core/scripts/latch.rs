@@ -4,11 +4,12 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use net::protocol::{Program, Request, SessionStamp};
+use net::protocol::{Answer, Program, Refusal, Request, SessionStamp};
 use net::types::RequestId;
 use raft::{Index, Nanos, Term};
 
-use super::staging::Staging;
+use super::Turn;
+use super::results::Proposal;
 use crate::core::{Origin, ReplicaId};
 use crate::scripting::{Control, Overlay, Permit};
 
@@ -70,7 +71,8 @@ pub(super) struct Latch {
     pub barrier: Index,
     /// The first version of the batch's task, and its control.
     pub running: Option<(u64, Arc<Control>)>,
-    pub staging: Option<Staging>,
+    /// Only a staged job stays here beyond its turn.
+    pub proposal: Option<Proposal>,
     pub large: Option<Large>,
     /// The core's permit, while the batch needs it and no task has it.
     pub permit: Option<Permit>,
@@ -103,7 +105,7 @@ impl Latch {
             batch: Vec::new(),
             barrier: Index::ZERO,
             running: None,
-            staging: None,
+            proposal: None,
             large: None,
             permit: None,
             is_alone: false,
@@ -120,8 +122,23 @@ impl Latch {
     }
 
     pub fn is_idle(&self) -> bool {
-        let has_jobs = !self.queue.is_empty() || !self.batch.is_empty() || self.staging.is_some();
-        !has_jobs && self.proposed.is_empty() && self.held.is_empty()
+        let has_jobs = !self.queue.is_empty() || !self.batch.is_empty() || self.proposal.is_some();
+        let is_idle = !has_jobs && self.proposed.is_empty() && self.held.is_empty();
+        assert!(
+            !is_idle || (self.bytes == 0 && !self.is_alone),
+            "an idle latch holds no memory, and stops no time"
+        );
+        is_idle
+    }
+
+    /// True while a batch runs, or a job is being staged.
+    pub fn is_busy(&self) -> bool {
+        self.running.is_some() || self.proposal.is_some()
+    }
+
+    pub fn answer(&mut self, job: &Job, result: Result<Answer, Refusal>, turn: &mut Turn<'_>) {
+        self.bytes -= job.bytes;
+        turn.reply(job.origin, job.id, result);
     }
 
     /// True if a write of this slot must wait.
@@ -133,7 +150,7 @@ impl Latch {
     /// each timeout of its sender. Returns the address of that attempt.
     pub fn push(&mut self, job: Job) -> Option<(Origin, RequestId)> {
         let write = |job: &Job| job.stamp.map(|stamp| (stamp.client, stamp.sequence));
-        let staged = self.staging.as_mut().map(|staging| &mut staging.job);
+        let staged = self.proposal.as_mut().map(|proposal| &mut proposal.job);
         let mut jobs = staged.into_iter().chain(&mut self.batch).chain(&mut self.queue);
         if job.stamp.is_some_and(|stamp| stamp.retry)
             && let Some(known) = jobs.find(|it| write(it) == write(&job))
@@ -166,7 +183,7 @@ impl Latch {
 
     /// Frees the permit and the replies of a large job that has ended.
     pub fn release_large(&mut self) {
-        self.large.take_if(|_| self.staging.is_none() && self.proposed.is_empty());
+        self.large.take_if(|_| self.proposal.is_none() && self.proposed.is_empty());
     }
 
     /// True if the next batch must not continue the chain. A batch that waits already does not give way to held writes.
@@ -181,8 +198,15 @@ impl Latch {
         self.queue.front().is_some_and(Job::runs_alone)
     }
 
-    /// Ends the chain, and returns its batch to the queue. No task may be running.
-    pub fn end_chain(&mut self) {
+    /// Ends the chain, and returns its batch to the queue.
+    pub fn end_chain(&mut self, turn: &mut Turn<'_>) {
+        assert!(self.running.is_none(), "slots stay latched while a batch runs");
+        if self.is_alone
+            && let Some(replica) = turn.shards.current_mut(self.replica)
+        {
+            replica.resume_time(turn.clock);
+            turn.shards.note_activity(self.replica.shard, turn.clock.now);
+        }
         self.has_other_writes |= self.is_spoiled || !self.proposed.is_empty() || !self.batch.is_empty();
         self.batch.drain(..).rev().for_each(|job| self.queue.push_front(job));
         self.slots.clear();

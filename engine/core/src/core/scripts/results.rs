@@ -2,12 +2,46 @@
 
 use std::collections::BTreeMap;
 
-use net::protocol::{Access, Answer, Op, Program, Refusal, Request, WriteConsistency};
+use net::protocol::{Access, Answer, Op, Refusal, Request, WriteConsistency};
+use raft::Nanos;
+use script::Stop;
 
+use super::Turn;
 use super::latch::{Job, Large, Latch, Proposed};
+use super::staging::{Staging, discard_parts};
 use crate::cluster::level;
-use crate::core::{Core, Effect};
+use crate::core::Effect;
 use crate::scripting::{Done, Executed, PROVISIONAL, Ran, too_large};
+
+/// A job that has run, until its last entry is proposed.
+pub(super) struct Proposal {
+    pub job: Job,
+    /// Its program; with `staging`, that of the last entry.
+    pub request: Request,
+    pub adds_data: bool,
+    pub is_large: bool,
+    pub staging: Option<Staging>,
+    /// The provisional version of its changes; `None` if the client's own watch has failed, so that it cannot run again.
+    version: Option<u64>,
+}
+
+/// Takes back the replies of this turn that say that the watch of a script has failed, and queues the scripts again.
+pub(super) fn take_failed_scripts(latches: &mut BTreeMap<u32, Latch>, effects: &mut Vec<Effect>) {
+    // The last one first, so that the queue gets them in their order.
+    for position in (0..effects.len()).rev() {
+        let Effect::Reply { origin, reply } = &effects[position] else { continue };
+        let Ok(Answer::Executed { index, replies: None, .. }) = reply.result else { continue };
+        let is_its = |it: &Proposed| (it.index.0, it.job.origin, it.job.id) == (index, *origin, reply.id);
+        let failed =
+            latches.values_mut().find_map(|latch| Some((latch.proposed.iter().position(is_its)?, latch)));
+        if let Some((at, latch)) = failed {
+            let Proposed { job, .. } = latch.proposed.remove(at).expect("just found");
+            latch.queue.push_front(job.after_lost_run(false));
+            latch.is_spoiled = true;
+            effects.remove(position);
+        }
+    }
+}
 
 impl Latch {
     /// Puts the long replies of a large job into its answer, if that is among the effects.
@@ -25,177 +59,170 @@ impl Latch {
             }
         }
     }
-}
 
-impl Core {
-    /// Takes back the replies of this turn that say that the watch of a script has failed, and queues the scripts again.
-    pub(super) fn take_failed_scripts(&mut self, latches: &mut BTreeMap<u32, Latch>) {
-        // The last one first, so that the queue gets them in their order.
-        for position in (0..self.effects.len()).rev() {
-            let Effect::Reply { origin, reply } = &self.effects[position] else { continue };
-            let Ok(Answer::Executed { index, replies: None, .. }) = reply.result else { continue };
-            let is_its = |it: &Proposed| (it.index.0, it.job.origin, it.job.id) == (index, *origin, reply.id);
-            let failed =
-                latches.values_mut().find_map(|latch| Some((latch.proposed.iter().position(is_its)?, latch)));
-            if let Some((at, latch)) = failed {
-                let Proposed { job, .. } = latch.proposed.remove(at).expect("just found");
-                latch.queue.push_front(job.after_lost_run(false));
-                latch.is_spoiled = true;
-                self.effects.remove(position);
+    /// Ends the batch if its result is among `all`, or if it is late. Returns the jobs that have run, with their provisional
+    /// versions. The others return to the queue.
+    pub fn end_batch(&mut self, all: &mut Vec<Done>, turn: &Turn<'_>) -> Vec<(Job, u64, Ran)> {
+        let Some((first_version, control)) = &self.running else { return Vec::new() };
+        // A slow script that has waited for others is stopped while its client can still learn that it had no effect.
+        let late = turn.clock.now.saturating_add(Nanos(turn.config.tuning.request_timeout.0 / 10));
+        let slow = control.slow_position().and_then(|position| self.batch.get(position));
+        let mut done = match all.iter().position(|done| done.first_version == *first_version) {
+            Some(at) => all.remove(at),
+            None if slow.is_some_and(|job| job.deadline <= late) => {
+                Done::abandoned(self.replica.shard, *first_version, control.abandon(), Stop::Time.reply())
             }
-        }
+            None => return Vec::new(),
+        };
+        done.heed_kill(control);
+        self.is_spoiled |= done.overlay.is_none();
+        (self.running, self.overlay, self.permit) =
+            (None, done.overlay.unwrap_or_default(), Some(done.permit));
+        let rest = self.batch.drain(done.results.len().min(self.batch.len())..);
+        rest.rev().for_each(|job| self.queue.push_front(job));
+        let jobs = self.batch.drain(..).zip(done.first_version..).zip(done.results);
+        jobs.map(|((job, version), ran)| (job, version, ran)).collect()
     }
 
-    /// Answers or proposes the programs that have run, and returns the others to the queue.
-    pub(super) fn finish_batch(&mut self, latch: &mut Latch, mut done: Done) {
-        let running = latch.running.take_if(|(first_version, _)| *first_version == done.first_version);
-        let Some((_, control)) = running else { return };
-        done.heed_kill(&control);
-        latch.is_spoiled |= done.overlay.is_none();
-        latch.overlay = done.overlay.unwrap_or_default();
-        latch.permit = Some(done.permit);
-        let (mut results, mut again) = (done.results.into_iter(), Vec::new());
-        for (job, version) in std::mem::take(&mut latch.batch).into_iter().zip(done.first_version..) {
-            match results.next() {
-                Some(ran) => again.extend(self.finish_job(latch, job, version, ran)),
-                None => again.push(job),
-            }
-        }
-        again.into_iter().rev().for_each(|job| latch.queue.push_front(job));
-        latch.permit = None;
+    /// Returns jobs to the queue after all results of their batch are handled.
+    pub fn requeue(&mut self, jobs: Vec<Job>) {
+        jobs.into_iter().rev().for_each(|job| self.queue.push_front(job));
+        // A batch that waits to run alone keeps the permit.
+        self.permit.take_if(|_| self.batch.is_empty());
+        self.release_large();
     }
 
-    /// Returns the job if it must run again.
-    fn finish_job(&mut self, latch: &mut Latch, job: Job, version: u64, ran: Ran) -> Option<Job> {
-        let (shard, clock) = (latch.replica.shard, self.clock());
+    /// Answers a job, or makes it the `proposal`. Returns it if it must run again. `routed` is the check of its slot.
+    pub fn finish_job(
+        &mut self,
+        job: Job,
+        version: u64,
+        ran: Ran,
+        routed: Result<(), Refusal>,
+        turn: &mut Turn<'_>,
+    ) -> Option<Job> {
         // After a split, the script may have missed keys that were removed here.
-        if let Err(refusal) = self.check_slot(shard, job.program.slot) {
-            latch.is_spoiled = true;
-            self.answer_job(latch, &job, Err(refusal));
+        if let Err(refusal) = routed {
+            self.is_spoiled = true;
+            self.answer(&job, Err(refusal), turn);
             return None;
         }
-        let replica = self.shards.replica_mut(shard);
+        // A large job is the last one of its chain.
+        if self.large.is_some() {
+            self.is_spoiled = true;
+            return Some(job);
+        }
+        let (shard, clock) = (self.replica.shard, turn.clock);
+        let replica = turn.shards.replica_mut(shard);
         let now_ms = replica.clock.stopped_ms.unwrap_or_else(|| replica.clock.read(clock));
         let is_stopped = matches!(ran, Ran::Stopped(_));
-        let mut executed = match ran {
+        let executed = match ran {
             Ran::Executed(executed) => executed,
             Ran::Stopped(error) => Executed::stopped(&job.program, &error),
             Ran::Unreadable { why, valid_until_ms } if now_ms < valid_until_ms => {
                 tracing::error!(shard, why, "a script cannot read stored data; check the disk");
-                self.answer_job(latch, &job, Err(Refusal::Internal { why }));
+                self.answer(&job, Err(Refusal::Internal { why }), turn);
                 return None;
             }
             Ran::Again | Ran::Alone | Ran::Unreadable { .. } => {
-                latch.is_spoiled = true;
+                self.is_spoiled = true;
                 return Some(job.after_lost_run(matches!(ran, Ran::Alone)));
             }
         };
         // Only the session knows whether an earlier attempt has written.
-        let is_retry = job.stamp.is_some_and(|stamp| stamp.retry);
-        let is_read = executed.writes.is_empty() && !is_retry && now_ms < executed.valid_until_ms;
+        let is_read = executed.writes.is_empty() && !job.stamp.is_some_and(|stamp| stamp.retry);
         // A stop says nothing about the state, so it needs no proof of the leadership. An entry could be refused, and the
         // sender would then repeat the script.
         if is_read
+            && now_ms < executed.valid_until_ms
             && (is_stopped
                 || replica.raft.committed() > job.log_end
                 || replica.raft.lease_index(clock.now).is_some())
         {
             let (index, replies) = (replica.raft.applied().0, executed.replies);
-            self.answer_job(latch, &job, Ok(Answer::Executed { index, replies, freshness: None }));
+            self.answer(&job, Ok(Answer::Executed { index, replies, freshness: None }), turn);
             return None;
         }
-        let bytes_max = self.entry_bytes_max();
-        if executed.entry_bytes() <= bytes_max {
-            return self.propose_job(latch, job, version, executed);
+        if executed.entry_bytes() <= turn.entry_bytes_max {
+            return self.propose(job, version, executed, turn);
         }
-        latch.is_spoiled = true;
-        if executed.writes.is_empty() && !is_retry {
+        self.is_spoiled = true;
+        if is_read {
             // A long reply should stay out of the log. After one more entry, it will need none.
-            self.shards.replica_mut(shard).propose_time(clock);
-            self.shards.note_activity(shard, self.now);
+            replica.propose_time(clock);
+            turn.shards.note_activity(shard, clock.now);
             return Some(job.after_lost_run(false));
         }
-        if clock.level < level::REDIS_LIMITS {
-            let stopped = Executed::stopped(&job.program, &too_large(bytes_max));
-            return self.propose_job(latch, job, version, stopped);
-        }
-        let Some(permit) = latch.permit.take_if(|permit| permit.take()) else {
-            return Some(job.after_lost_run(true));
-        };
-        let run = format!("{shard}.{}.{}", latch.term.0, version - PROVISIONAL);
-        let is_long = executed.replies.as_ref().is_some_and(|replies| replies.len() > bytes_max);
-        let long = is_long.then(|| executed.take_long_replies(&run));
-        latch.large = Some(Large { _permit: permit, replies: executed.replies.clone().zip(long) });
-        self.propose_job(latch, job, version, executed)
+        self.propose_large(job, version, executed, turn)
     }
 
-    /// Returns the job if it has read a change that is not in the log.
-    fn propose_job(
+    fn propose_large(
         &mut self,
-        latch: &mut Latch,
         job: Job,
         version: u64,
         mut executed: Executed,
+        turn: &Turn<'_>,
     ) -> Option<Job> {
+        if turn.clock.level < level::REDIS_LIMITS {
+            let stopped = Executed::stopped(&job.program, &too_large(turn.entry_bytes_max));
+            return self.propose(job, version, stopped, turn);
+        }
+        let Some(permit) = self.permit.take_if(|permit| permit.take()) else {
+            return Some(job.after_lost_run(true));
+        };
+        let run = format!("{}.{}.{}", self.replica.shard, self.term.0, version - PROVISIONAL);
+        let is_long = executed.replies.as_ref().is_some_and(|replies| replies.len() > turn.entry_bytes_max);
+        let long = is_long.then(|| executed.take_long_replies(&run));
+        self.large = Some(Large { _permit: permit, replies: executed.replies.clone().zip(long) });
+        self.propose(job, version, executed, turn)
+    }
+
+    /// Makes a job the `proposal`. Returns it if it has read a change that is not in the log.
+    fn propose(&mut self, job: Job, version: u64, mut executed: Executed, turn: &Turn<'_>) -> Option<Job> {
         // The client's own watches come first.
         for watched in executed.watched.iter_mut().skip(job.program.watched.len()) {
             if watched.version & PROVISIONAL != 0 {
-                let Ok(found) =
-                    latch.versions.binary_search_by_key(&watched.version, |(version, _)| *version)
+                let Ok(found) = self.versions.binary_search_by_key(&watched.version, |(version, _)| *version)
                 else {
-                    latch.is_spoiled = true;
+                    self.is_spoiled = true;
                     return Some(job.after_lost_run(false));
                 };
-                watched.version = latch.versions[found].1.0;
+                watched.version = self.versions[found].1.0;
             }
         }
-        let (shard, may_run_again) = (latch.replica.shard, executed.replies.is_some());
-        let (adds_data, is_large) = (executed.adds_data, executed.entry_bytes() > self.entry_bytes_max());
-        let request = self.request_of(shard, &job, executed.into_entry(&job.program));
-        let admitted = if adds_data { self.admit_data(&request) } else { Ok(()) };
-        let Op::Execute { program, .. } = request.op else { unreachable!("a script becomes a program") };
-        let proposed = match admitted {
-            Ok(()) if is_large => {
-                self.begin_staging(latch, job, program, may_run_again);
-                return None;
-            }
-            admitted => admitted.and_then(|()| self.propose_entry(shard, &job, program)),
-        };
-        if let Err(refusal) = proposed {
-            latch.is_spoiled = true;
-            self.answer_job(latch, &job, Err(refusal));
-            return None;
-        }
-        if may_run_again {
-            latch.versions.push((version, self.shards.replica(shard).raft.last_index()));
-        }
-        self.note_proposed(latch, job, may_run_again);
+        let (adds_data, is_large) = (executed.adds_data, executed.entry_bytes() > turn.entry_bytes_max);
+        let version = executed.replies.is_some().then_some(version);
+        let consistency = Access::Write(WriteConsistency::Strong);
+        let op = Op::Execute { program: executed.into_entry(&job.program), consistency };
+        let request =
+            Request { id: job.id, shard: self.replica.shard, epoch: turn.clock.epoch, namespace: 0, op };
+        // Below level 7, a refusal has an error for each command. It can exceed an entry, but must not be staged.
+        let is_large = is_large && self.large.is_some();
+        let earlier =
+            self.proposal.replace(Proposal { job, request, adds_data, is_large, staging: None, version });
+        assert!(earlier.is_none(), "a staged job is the last one of its chain");
         None
     }
 
-    pub(super) fn propose_entry(
-        &mut self,
-        shard: u32,
-        job: &Job,
-        mut program: Program,
-    ) -> Result<(), Refusal> {
-        job.stamp.into_iter().for_each(|stamp| program.set_stamp(stamp));
-        let request = self.request_of(shard, job, program);
-        self.propose_scripted(job.origin, &request)
-    }
-
-    /// Keeps the job of the last entry if it `may_run_again`.
-    pub(super) fn note_proposed(&mut self, latch: &mut Latch, job: Job, may_run_again: bool) {
-        if may_run_again {
-            let index = self.shards.replica(latch.replica.shard).raft.last_index();
-            latch.proposed.push_back(Proposed { index, term: latch.term, job });
-        } else {
-            latch.bytes -= job.bytes;
+    /// Takes the result of an attempt to propose. Only a staged job is tried again.
+    pub fn on_proposed(&mut self, proposal: Proposal, result: Result<(), Refusal>, turn: &mut Turn<'_>) {
+        let shard = self.replica.shard;
+        match (result, proposal.version, &proposal.staging) {
+            (Ok(()), Some(version), _) => {
+                let index = turn.shards.replica(shard).raft.last_index();
+                assert!(self.versions.last().is_none_or(|last| last.0 < version), "versions ascend");
+                self.versions.push((version, index));
+                self.proposed.push_back(Proposed { index, term: self.term, job: proposal.job });
+            }
+            (Ok(()), None, _) => self.bytes -= proposal.job.bytes,
+            (Err(Refusal::Busy { .. }), _, Some(staging)) if turn.clock.now < staging.stalls_at => {
+                self.proposal = Some(proposal);
+            }
+            (Err(refusal), _, staging) => {
+                staging.iter().for_each(|_| discard_parts(shard, turn));
+                self.is_spoiled = true;
+                self.answer(&proposal.job, Err(refusal), turn);
+            }
         }
-    }
-
-    fn request_of(&self, shard: u32, job: &Job, program: Program) -> Request {
-        let op = Op::Execute { program, consistency: Access::Write(WriteConsistency::Strong) };
-        Request { id: job.id, shard, epoch: self.map.epoch, namespace: 0, op }
     }
 }

@@ -5,12 +5,10 @@ use std::collections::VecDeque;
 use std::iter::Peekable;
 
 use bytes::Bytes;
-use net::protocol::{Program, Refusal};
+use net::protocol::{Op, Program, Refusal};
 use raft::{Index, Nanos};
 
-use super::BUSY;
-use super::latch::{Job, Latch};
-use crate::core::Core;
+use super::{BUSY, Turn};
 use crate::machine::command::{DISCARD_PARTS, Parts};
 use crate::width::u64_of;
 
@@ -18,69 +16,51 @@ const PART_BYTES_MAX: usize = 1 << 20;
 /// Limit on the parts that are proposed and not applied.
 const PARTS_IN_FLIGHT_MAX: usize = 4;
 
-/// A script whose parts are being proposed.
+/// The parts of a script.
 pub(super) struct Staging {
-    pub job: Job,
     parts: Peekable<Parts>,
-    last: Program,
-    may_run_again: bool,
     in_flight: VecDeque<Index>,
     /// The script is refused if no further entry can be proposed until then. Its own deadline does not count, or it would
     /// never succeed on a slow disk.
-    stalls_at: Nanos,
+    pub stalls_at: Nanos,
 }
 
-impl Core {
-    pub(super) fn begin_staging(
-        &mut self,
-        latch: &mut Latch,
-        job: Job,
-        program: Program,
-        may_run_again: bool,
-    ) {
-        let part_bytes = PART_BYTES_MAX.min(self.entry_bytes_max() - DISCARD_PARTS.len());
-        let (parts, last) = Parts::of(program, self.map.level, self.stamped_limits(), part_bytes);
-        let (parts, in_flight, stalls_at) = (parts.peekable(), VecDeque::new(), self.deadline());
-        latch.staging = Some(Staging { job, parts, last, may_run_again, in_flight, stalls_at });
+impl Staging {
+    /// Takes the program of a script, and leaves that of its last entry.
+    pub fn of(op: &mut Op, limits: u32, turn: &Turn<'_>) -> Staging {
+        let Op::Execute { program, .. } = op else { unreachable!("a script becomes a program") };
+        let whole =
+            std::mem::replace(program, Program { slot: 0, watched: Vec::new(), commands: Vec::new() });
+        let part_bytes = PART_BYTES_MAX.min(turn.entry_bytes_max - DISCARD_PARTS.len());
+        let parts;
+        (parts, *program) = Parts::of(whole, turn.clock.level, limits, part_bytes);
+        Staging { parts: parts.peekable(), in_flight: VecDeque::new(), stalls_at: turn.deadline }
     }
 
-    /// Proposes the next entries of the script that is being staged, if there is one.
-    pub(super) fn continue_staging(&mut self, latch: &mut Latch) {
-        let Some(mut staging) = latch.staging.take() else { return };
-        let shard = latch.replica.shard;
-        match self.propose_staged(shard, &mut staging) {
-            Ok(()) => self.note_proposed(latch, staging.job, staging.may_run_again),
-            Err(Refusal::Busy { .. }) if self.now < staging.stalls_at => latch.staging = Some(staging),
-            Err(refusal) => {
-                // If this fails too, the parts stay until the next large script or leader.
-                let _ = self.propose_part(shard, Bytes::from_static(DISCARD_PARTS));
-                self.answer_job(latch, &staging.job, Err(refusal));
-            }
-        }
+    pub fn has_parts(&mut self) -> bool {
+        self.parts.peek().is_some()
     }
 
-    /// Succeeds when the last entry is proposed.
-    fn propose_staged(&mut self, shard: u32, staging: &mut Staging) -> Result<(), Refusal> {
-        self.check_slot(shard, staging.last.slot)?;
-        let applied = self.shards.replica(shard).raft.applied();
-        staging.in_flight.retain(|index| *index > applied);
-        while let Some(part) = staging.parts.peek() {
-            if staging.in_flight.len() >= PARTS_IN_FLIGHT_MAX {
-                return Err(BUSY);
-            }
-            self.admit_write()?;
-            staging.in_flight.push_back(self.propose_part(shard, part.clone())?);
-            staging.parts.next();
-            staging.stalls_at = self.deadline();
-        }
-        self.propose_entry(shard, &staging.job, staging.last.clone())
+    pub fn propose_next(&mut self, shard: u32, turn: &mut Turn<'_>) -> Result<(), Refusal> {
+        let applied = turn.shards.replica(shard).raft.applied();
+        self.in_flight.retain(|index| *index > applied);
+        let part = self.parts.peek().filter(|_| self.in_flight.len() < PARTS_IN_FLIGHT_MAX).ok_or(BUSY)?;
+        self.in_flight.push_back(propose_part(shard, part.clone(), turn)?);
+        self.parts.next();
+        self.stalls_at = turn.deadline;
+        Ok(())
     }
+}
 
-    fn propose_part(&mut self, shard: u32, part: Bytes) -> Result<Index, Refusal> {
-        let bytes = u64_of(part.len());
-        let (_, index) = self.shards.replica_mut(shard).raft.propose(part).map_err(|_| BUSY)?;
-        self.log.accept(bytes);
-        self.shards.note_activity(shard, self.now);
-        Ok(index)
-    }
+/// Removes the parts of a script that was refused. If that fails too, they stay until the next large script or leader.
+pub(super) fn discard_parts(shard: u32, turn: &mut Turn<'_>) {
+    let _ = propose_part(shard, Bytes::from_static(DISCARD_PARTS), turn);
+}
+
+fn propose_part(shard: u32, part: Bytes, turn: &mut Turn<'_>) -> Result<Index, Refusal> {
+    let bytes = u64_of(part.len());
+    let (_, index) = turn.shards.replica_mut(shard).raft.propose(part).map_err(|_| BUSY)?;
+    turn.log.accept(bytes);
+    turn.shards.note_activity(shard, turn.clock.now);
+    Ok(index)
 }
