@@ -6,6 +6,8 @@
 #[cfg(any(feature = "glommio", feature = "tokio"))]
 pub(crate) mod calls;
 pub mod core;
+#[doc(hidden)] // Internal.
+pub mod cursor;
 #[cfg(any(feature = "glommio", feature = "tokio"))]
 pub(crate) mod methods;
 

@@ -18,6 +18,7 @@ use clap::Args;
 use engine_node::core::views::Export;
 use indicatif::ProgressBar;
 use net::ClientError;
+use net::client::cursor::Cursor;
 use net::protocol::{NAMESPACES, ReadConsistency, Refusal, ScanItem};
 use net::slot::{SLOT_COUNT, slot_of};
 use serde_json::json;
@@ -224,25 +225,12 @@ impl Dumping<'_> {
     /// Like [`Self::shard`], without a view.
     async fn by_key(&mut self, client: &Client, first: u16) -> Result<u16> {
         self.summary.is_consistent = false;
-        let (last, consistency) = (scan::shard_of(client, first)?.1.last, self.consistency);
+        let last = scan::shard_of(client, first)?.1.last;
         // Such nodes have only sharded databases.
         let databases = self.databases.clone();
         for namespace in (0..=u8::MAX).filter(|namespace| databases.contains(&Database::sharded(*namespace)))
         {
-            let client = client.with_namespace(namespace);
-            let page = &mut async |items: Vec<ScanItem>| {
-                let record = |item: ScanItem| {
-                    Record::string(Database::sharded(namespace), 0, item.key, item.value.data)
-                };
-                let records = match self.keeps_expiry {
-                    true => by_key::with_expiry(&client, items, consistency).await.context(
-                        "cannot read the keys with their expiry times; --without-expiry leaves the times out",
-                    )?,
-                    false => items.into_iter().map(record).collect(),
-                };
-                self.push(records).map(|()| true)
-            };
-            let Err(error) = scan::walk(&client, first..last + 1, consistency, false, page).await else {
+            let Err(error) = self.slots_by_key(&client.with_namespace(namespace), (first, last)).await else {
                 continue;
             };
             // Some versions without views also serve only the first namespaces.
@@ -257,6 +245,24 @@ impl Dumping<'_> {
             return Err(error);
         }
         Ok(last)
+    }
+
+    /// Writes the keys of the client's namespace in these slots.
+    async fn slots_by_key(&mut self, client: &Client, slots: (u16, u16)) -> Result<()> {
+        let (mut cursor, database) = (Cursor::of_slots(slots), Database::sharded(client.namespace()));
+        while let Some(items) =
+            client.next_page(&mut cursor, scan::PAGE_ITEMS, self.consistency, false).await?
+        {
+            let record = |item: ScanItem| Record::string(database, 0, item.key, item.value.data);
+            let records = match self.keeps_expiry {
+                true => by_key::with_expiry(client, items, self.consistency).await.context(
+                    "cannot read the keys with their expiry times; --without-expiry leaves the times out",
+                )?,
+                false => items.into_iter().map(record).collect(),
+            };
+            self.push(records)?;
+        }
+        Ok(())
     }
 
     fn push(&mut self, records: Vec<Record>) -> Result<()> {

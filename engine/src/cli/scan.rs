@@ -1,19 +1,17 @@
-//! `ringkv scan`, and the iteration over all keys, which `dump` uses too.
+//! `ringkv scan`.
 
 use std::ffi::OsString;
 use std::io::{BufWriter, IsTerminal, Write};
-use std::ops::Range;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use clap::Args;
 use net::ClientError;
-use net::client::Target;
+use net::client::cursor::{Cursor, DatabaseCursor};
 use net::map::SlotRange;
-use net::protocol::{Access, Answer, Op, ReadConsistency, Refusal, ScanItem};
+use net::protocol::{Access, ReadConsistency, Refusal, ScanItem};
 use net::resp::Value;
-use net::slot::{SLOT_COUNT, slot_of};
 use serde_json::Map;
 
 use super::database::{self, Database, Space, command, is_wrong_type};
@@ -28,7 +26,8 @@ const READS_MAX: usize = 32;
 
 #[derive(Debug, Args)]
 pub struct Scan {
-    /// Print only keys with this prefix. The scan still reads all keys, because they are stored by slot.
+    /// Print only keys with this prefix. Keys are stored by slot, so the scan reads the others too, unless the prefix has a
+    /// whole {hash tag}.
     prefix: Option<OsString>,
     /// Print the values too; for a Redis collection, its type in parentheses.
     #[arg(long)]
@@ -57,7 +56,6 @@ impl Scan {
                 left: limit.unwrap_or(u64::MAX),
                 output,
                 bar: bar("scanned", None, Unit::Keys),
-                last: None,
             };
             match database.space {
                 Space::Sharded => listing.sharded().await?,
@@ -85,70 +83,49 @@ struct Listing {
     left: u64,
     output: Output,
     bar: indicatif::ProgressBar,
-    /// The last key of the pages so far.
-    last: Option<Bytes>,
 }
 
 impl Listing {
     async fn sharded(&mut self) -> Result<()> {
-        let (client, consistency) = (self.client.clone(), self.consistency);
-        if self.values {
-            let visit = &mut async |items| self.page(items, true).await;
-            match walk(&client, 0..SLOT_COUNT, consistency, false, visit).await {
+        let (mut cursor, mut keys_only) = (Cursor::of_prefix(self.prefix.clone()), !self.values);
+        loop {
+            let page = self.client.next_page(&mut cursor, PAGE_ITEMS, self.consistency, keys_only).await;
+            self.bar.set_position(cursor.keys_seen());
+            match page.map_err(anyhow::Error::from) {
                 // A shard refuses a page of values that has a collection. The rest is read key by key.
-                Err(error) if is_wrong_type(&error) => {}
-                result => return result,
+                Err(error) if is_wrong_type(&error) && !keys_only => keys_only = true,
+                page => match page? {
+                    Some(items) if self.page(&items, !keys_only).await? => {}
+                    _ => return Ok(()),
+                },
             }
         }
-        let printed = self.last.take().map(|key| (slot_of(&key), key));
-        let first = printed.as_ref().map_or(0, |(slot, _)| *slot);
-        let visit = &mut async |mut items: Vec<ScanItem>| {
-            items.retain(|item| {
-                printed.as_ref().is_none_or(|(slot, key)| (slot_of(&item.key), &item.key) > (*slot, key))
-            });
-            self.page(items, false).await
-        };
-        walk(&client, first..SLOT_COUNT, consistency, true, visit).await
     }
 
     async fn one_shard(&mut self) -> Result<()> {
         let (database, access, mut cursor) =
-            (self.database, Access::Read(self.consistency), Bytes::from("0"));
-        loop {
-            let scan = command("SCAN", [cursor, "COUNT".into(), PAGE_ITEMS.to_string().into()]);
-            let [Value::Array(page)] = database.run(&self.client, &[], [scan], access).await? else {
-                return Err(ClientError::UnexpectedAnswer.into());
-            };
-            let [Value::Bulk(next), Value::Array(keys)] = &page[..] else {
-                return Err(database::unreadable(&page));
-            };
+            (self.database, Access::Read(self.consistency), DatabaseCursor::START);
+        while let Some(scan) = cursor.command(PAGE_ITEMS) {
+            let [reply] = database.run(&self.client, &[], [scan], access).await?;
+            let mut keys = cursor.advance(&reply).ok_or_else(|| database::unreadable(&reply))?;
+            self.bar.inc(u64::try_from(keys.len())?);
+            // The user may have no access to the other keys.
+            keys.retain(|key| key.starts_with(&self.prefix));
             for keys in keys.chunks(PAGE_ITEMS as usize) {
-                let keys = keys
-                    .iter()
-                    .filter_map(|key| if let Value::Bulk(key) = key { Some(key.clone()) } else { None });
-                // The user may have no access to the other keys.
-                let (keys, others): (Vec<Bytes>, Vec<Bytes>) =
-                    keys.partition(|key| key.starts_with(&self.prefix));
-                self.bar.inc(u64::try_from(others.len())?);
-                let items = keys.into_iter().map(|key| describe(self.client.clone(), database, key, access));
+                let items =
+                    keys.iter().map(|key| describe(self.client.clone(), database, key.clone(), access));
                 let items = executor::together(items).await.into_iter().filter_map(Result::transpose);
-                if !self.page(items.collect::<Result<_>>()?, false).await? {
+                if !self.page(&items.collect::<Result<Vec<_>>>()?, false).await? {
                     return Ok(());
                 }
             }
-            if next == "0" {
-                return Ok(());
-            }
-            cursor = next.clone();
         }
+        Ok(())
     }
 
     /// Prints a page, and returns false after the last key. Without `has_values`, the data of an item are the type of
     /// a collection, or empty.
-    async fn page(&mut self, mut items: Vec<ScanItem>, has_values: bool) -> Result<bool> {
-        self.bar.inc(u64::try_from(items.len())?);
-        self.last = items.last().map(|item| item.key.clone()).or(self.last.take());
-        items.retain(|item| item.key.starts_with(&self.prefix));
+    async fn page(&mut self, items: &[ScanItem], has_values: bool) -> Result<bool> {
         // Output appears page by page.
         let mut out = BufWriter::new(Stdout);
         for items in items.chunks(READS_MAX) {
@@ -225,39 +202,6 @@ async fn describe(
     let (data, version) =
         (if kind == "string" { Bytes::new() } else { kind.into_owned().into() }, database::number(&version)?);
     Ok((version != 0).then_some(ScanItem { key, value: net::Value { data, version } }))
-}
-
-/// Reads the keys of the client's namespace in these slots, with one page in memory. Stops when `visit` returns false.
-/// Shards may be split meanwhile, so each request goes to the shard that has the slot of its position.
-pub(super) async fn walk(
-    client: &Client,
-    slots: Range<u16>,
-    consistency: ReadConsistency,
-    keys_only: bool,
-    visit: &mut impl AsyncFnMut(Vec<ScanItem>) -> Result<bool>,
-) -> Result<()> {
-    let slot_start = |slot: u16| Bytes::copy_from_slice(&slot.to_be_bytes());
-    let mut start = slot_start(slots.start);
-    loop {
-        let slot = u16::from_be_bytes(*start.first_chunk().ok_or(ClientError::UnexpectedAnswer)?);
-        if slot >= slots.end {
-            return Ok(());
-        }
-        let (_, before) = shard_of(client, slot)?;
-        let op = Op::Scan { start: start.clone(), end: None, limit: PAGE_ITEMS, consistency, keys_only };
-        let Answer::Scan { mut items, next, .. } = client.call(Target::Key, op).await? else {
-            return Err(ClientError::UnexpectedAnswer.into());
-        };
-        // After a split during the request, the map does not tell at which slot the answer ended.
-        if next.is_none() && shard_of(client, slot)?.1 != before {
-            continue;
-        }
-        items.retain(|item| slots.end == SLOT_COUNT || slot_of(&item.key) < slots.end);
-        if !visit(items).await? {
-            return Ok(());
-        }
-        start = next.unwrap_or_else(|| slot_start(before.last + 1));
-    }
 }
 
 /// Returns the shard that has a slot in the client's current map, and all its slots.

@@ -15,12 +15,13 @@
 
 mod driver;
 
+use crate::client::cursor::Cursor;
 use crate::client::methods::typed_methods;
 use crate::client::{ClientConfig, ClientError, ConnectError, calls};
 use crate::map::{ClusterMap, SlotRange};
 use crate::protocol::{
     Access, AdminAccepted, AdminOp, Answer, ClusterAccount, ClusterIdentity, ClusterOp, Expected, Freshness,
-    Mutation, MutationOutcome, Op, Program, ReadConsistency, ShardDescription, WriteConsistency,
+    Mutation, MutationOutcome, Op, Program, ReadConsistency, ScanItem, ShardDescription, WriteConsistency,
 };
 use crate::types::Value;
 use ::tokio::runtime::Handle;
@@ -100,6 +101,21 @@ impl Client {
     /// [`ClientError`]
     pub async fn call(&self, target: Target, op: Op) -> Result<Answer, ClientError> {
         self.call_in(self.namespace, target, op).await
+    }
+
+    /// Internal: reads the next page of a scan over shards; `None` at the end. An error leaves the cursor unchanged.
+    #[doc(hidden)]
+    pub async fn next_page(
+        &self,
+        cursor: &mut Cursor,
+        limit: u32,
+        consistency: ReadConsistency,
+        keys_only: bool,
+    ) -> Result<Option<Vec<ScanItem>>, ClientError> {
+        let Some((slot, op)) = cursor.request(limit, consistency, keys_only) else { return Ok(None) };
+        let answer = self.call(Target::Key, op).await?;
+        let last = self.shard_slots(slot).ok_or(ClientError::NoSuchShard)?.last;
+        cursor.advance(answer, last).map(Some).ok_or(ClientError::UnexpectedAnswer)
     }
 
     /// Sends a request in the given namespace, for the blocking client, which has its own.

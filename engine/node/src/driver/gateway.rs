@@ -21,9 +21,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use foldhash::HashMap;
+use net::ClientError;
+use net::client::cursor::Cursor;
 use net::map::{ClusterMap, NodeInfo, SlotRange};
-use net::protocol::position::{behind, slot_end, slot_of_position};
-use net::protocol::{Access, Answer, Expected, Mutation, Op, ReadConsistency, Refusal, Reply, Request};
+use net::protocol::{
+    Access, Answer, Expected, Mutation, Op, ReadConsistency, Refusal, Reply, Request, ScanItem,
+};
 use net::slot::slot_of;
 use net::types::RequestId;
 use raft::Nanos;
@@ -281,16 +284,24 @@ impl Gateway {
         shards
     }
 
-    /// Returns the next position of a scan over all keys after `shard` has reported nothing behind `from`,
-    /// where `last` is the last key that it returned. This is the end of the shard or, if the rest moved to
-    /// another shard in the meantime, the position behind that key.
-    pub fn behind_shard(&self, shard: u32, from: &Bytes, last: Option<&Bytes>) -> Option<Bytes> {
-        let slot = slot_of_position(from);
-        let shards = self.shards();
-        match shards.iter().find(|(_, slots)| slots.contains(slot)) {
-            Some((owner, slots)) if *owner == shard => slot_end(slots.last),
-            _ => Some(last.map_or_else(|| from.clone(), |key| behind(slot_of(key), key))),
-        }
+    /// Reads the next page of a scan over shards; `None` at the end. An error leaves the cursor unchanged.
+    pub async fn next_page(
+        &self,
+        mode: Mode,
+        namespace: u8,
+        cursor: &mut Cursor,
+        limit: u32,
+        consistency: ReadConsistency,
+        keys_only: bool,
+    ) -> Result<Option<Vec<ScanItem>>, GatewayError> {
+        let Some((slot, op)) = cursor.request(limit, consistency, keys_only) else { return Ok(None) };
+        let owner = || {
+            let owner = self.shards().into_iter().find(|(_, slots)| slots.contains(slot));
+            owner.ok_or_else(|| forward::error_of(ClientError::NoSuchShard))
+        };
+        let answer = self.call(mode, namespace, owner()?.0, op).await?;
+        let items = cursor.advance(answer, owner()?.1.last);
+        items.map(Some).ok_or_else(|| forward::error_of(ClientError::UnexpectedAnswer))
     }
 
     /// Returns a node of the cluster.

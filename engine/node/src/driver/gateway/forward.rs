@@ -214,7 +214,7 @@ fn has_moved(client: &Client, shard: u32, op: &Op) -> bool {
     !client.cluster_map().shard(shard).and_then(|it| it.slots).is_some_and(|slots| slots.contains(slot))
 }
 
-fn error_of(error: ClientError) -> GatewayError {
+pub(super) fn error_of(error: ClientError) -> GatewayError {
     GatewayError::Refused(match error {
         ClientError::Indeterminate { cause } => return GatewayError::Indeterminate { cause },
         ClientError::TimedOut { last } => return GatewayError::TimedOut { last },

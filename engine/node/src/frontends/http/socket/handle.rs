@@ -134,7 +134,7 @@ pub(super) async fn call(gateway: &Gateway, namespace: u8, shard: u32, op: Op) -
     gateway.call(Mode::Proxy, namespace, shard, op).await.map_err(|error| problem_of(&error))
 }
 
-fn problem_of(error: &GatewayError) -> Problem {
+pub(super) fn problem_of(error: &GatewayError) -> Problem {
     match error {
         GatewayError::Refused(refusal) => Problem::refused(refusal),
         GatewayError::Indeterminate { cause } => Problem::outcome_unknown(cause),

@@ -6,12 +6,14 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use net::protocol::{Answer, Op, ScanItem};
+use net::client::cursor::{Cursor, DatabaseCursor};
+use net::protocol::ScanItem;
 use net::resp::Value;
 use serde_json::json;
 
-use super::handle::{call, unexpected};
+use super::handle::{problem_of, unexpected};
 use super::programs::{Database, number, version_of};
+use crate::driver::gateway::Mode;
 use crate::frontends::http::reply::{Problem, Reply};
 use crate::frontends::http::route::{Read, Scan};
 use crate::frontends::http::scan;
@@ -52,36 +54,30 @@ impl Page<'_> {
     /// Scans the shards in order. Returns the next position.
     async fn sharded(&mut self) -> Result<Option<Bytes>, Problem> {
         let Database { gateway, namespace, .. } = self.database;
-        let (slot, key) = self.wanted.from.clone().unwrap_or_default();
-        let (mut start, mut keys_only) = (scan::wire_position(slot, &key), !self.wanted.values);
+        let (mut cursor, mut keys_only) =
+            (Cursor::of_prefix(self.wanted.prefix.clone()), !self.wanted.values);
+        if let Some((slot, key)) = &self.wanted.from {
+            cursor.seek(*slot, key);
+        }
         loop {
-            let shard =
-                gateway.shard_of_slot(u16::from_be_bytes(*start.first_chunk().ok_or_else(unexpected)?));
             let (limit, consistency) = (self.keys_wanted(), self.wanted.consistency);
-            let op = Op::Scan { start: start.clone(), end: None, limit, consistency, keys_only };
-            let answer = match call(gateway, namespace, shard, op).await {
+            let page = gateway.next_page(Mode::Proxy, namespace, &mut cursor, limit, consistency, keys_only);
+            let items = match page.await.map_err(|error| problem_of(&error)) {
                 Err(problem) if problem.is_wrong_type() && !keys_only => {
                     keys_only = true;
                     continue;
                 }
-                answer => answer?,
+                items => items?,
             };
-            let Answer::Scan { items, next, .. } = answer else { return Err(unexpected()) };
-            let next =
-                next.or_else(|| gateway.behind_shard(shard, &start, items.last().map(|item| &item.key)));
-            for item in items {
-                if !item.key.starts_with(&self.wanted.prefix) {
-                    continue;
-                }
+            for item in items.into_iter().flatten() {
                 let key = item.key.clone();
                 self.add(item, !keys_only).await?;
                 if self.is_full() || (keys_only && self.wanted.values && self.is_spent()) {
                     return Ok(Some(scan::position_after(&key)));
                 }
             }
-            match next {
-                Some(next) if !self.is_spent() => start = next,
-                next => return Ok(next),
+            if cursor.position().is_none() || self.is_spent() {
+                return Ok(cursor.position().cloned());
             }
         }
     }
@@ -90,17 +86,13 @@ impl Page<'_> {
     async fn one_shard(&mut self) -> Result<Option<Bytes>, Problem> {
         let position = |cursor: u64| scan::wire_position(0, &cursor.to_be_bytes());
         let (database, consistency) = (self.database, self.wanted.consistency);
-        let mut cursor = match &self.wanted.from {
-            None => 0,
-            Some((_, cursor)) => {
-                u64::from_be_bytes(cursor[..].try_into().map_err(|_| scan::foreign_cursor())?)
-            }
-        };
-        loop {
-            let args =
-                ["SCAN".to_owned(), cursor.to_string(), "COUNT".to_owned(), self.keys_wanted().to_string()];
-            let (replies, _) = database.read(&[], vec![args.map(Bytes::from).into()], consistency).await?;
-            let (next, mut keys) = keys_of(replies).ok_or_else(unexpected)?;
+        let mut cursor = DatabaseCursor::START;
+        if let Some((_, from)) = &self.wanted.from {
+            cursor.0 = Some(u64::from_be_bytes(from[..].try_into().map_err(|_| scan::foreign_cursor())?));
+        }
+        while let Some(command) = cursor.command(self.keys_wanted()) {
+            let (replies, _) = database.read(&[], vec![command], consistency).await?;
+            let mut keys = replies.last().and_then(|reply| cursor.advance(reply)).ok_or_else(unexpected)?;
             keys.retain(|key| key.starts_with(&self.wanted.prefix));
             keys.sort_by_cached_key(|key| HashPosition::of_key(key));
             for (number_in_page, key) in keys.iter().enumerate() {
@@ -119,11 +111,11 @@ impl Page<'_> {
                     self.add(ScanItem { key: key.clone(), value }, false).await?;
                 }
             }
-            if next == 0 || self.is_full() || self.is_spent() {
-                return Ok((next != 0).then(|| position(next)));
+            if self.is_full() || self.is_spent() {
+                break;
             }
-            cursor = next;
         }
+        Ok(cursor.0.map(position))
     }
 
     /// Adds an item. Without `has_value`, its data are the type of a collection, or empty.
@@ -162,12 +154,4 @@ impl Page<'_> {
     fn is_spent(&self) -> bool {
         self.bytes >= SCAN_BYTES || self.begun.elapsed() >= SCAN_TIME
     }
-}
-
-/// Returns the next cursor and the keys in the reply of SCAN.
-fn keys_of(mut replies: Vec<Value>) -> Option<(u64, Vec<Bytes>)> {
-    let Value::Array(parts) = replies.pop()? else { return None };
-    let [Value::Bulk(next), Value::Array(keys)] = &parts[..] else { return None };
-    let key = |key: &Value| if let Value::Bulk(key) = key { Some(key.clone()) } else { None };
-    Some((str::from_utf8(next).ok()?.parse().ok()?, keys.iter().map(key).collect::<Option<_>>()?))
 }

@@ -11,11 +11,11 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use net::client::cursor::{Cursor, DatabaseCursor};
 use net::map::{META_SHARD, SlotRange};
-use net::protocol::position::{slot_of_position, slot_start};
-use net::protocol::{Answer, ClusterOp, Op, ReadConsistency, Refusal, ScanItem};
+use net::protocol::{Answer, ClusterOp, Op, ReadConsistency, Refusal};
 use net::resp::Value;
-use net::slot::{SLOT_COUNT, slot_of};
+use net::slot::SLOT_COUNT;
 
 use super::RedisServer;
 use super::answers::{Answered, failed};
@@ -57,7 +57,9 @@ pub(super) async fn run(
 ) -> Value {
     let tasks = Tasks { server, cluster, built_bytes };
     let result = match task {
-        Task::Keys { namespace, pattern, consistency } => tasks.keys(namespace, &pattern, consistency).await,
+        Task::Keys { namespace, pattern, consistency } => {
+            tasks.keys(namespace, Walk::Sharded(Cursor::of_prefix(Bytes::new())), &pattern, consistency).await
+        }
         Task::Scan { namespace, cursor, pattern, count, any, consistency } => {
             tasks.scan(Scan { namespace, cursor, pattern, count, kind: None, consistency }, any).await
         }
@@ -107,7 +109,21 @@ struct Tasks {
     built_bytes: Rc<Cell<usize>>,
 }
 
-type Page = (Vec<ScanItem>, Option<Bytes>);
+/// The progress of a command over the keys of a namespace.
+#[derive(Clone)]
+enum Walk {
+    Sharded(Cursor),
+    OneShard(DatabaseCursor),
+}
+
+impl Walk {
+    fn is_over(&self) -> bool {
+        match self {
+            Walk::Sharded(cursor) => cursor.position().is_none(),
+            Walk::OneShard(cursor) => cursor.0.is_none(),
+        }
+    }
+}
 
 impl Tasks {
     /// Returns the shards to query, in slot order: all shards, or in cluster mode those led by this node.
@@ -117,91 +133,72 @@ impl Tasks {
         shards
     }
 
-    /// Reads the next page from a position on, from the shard that has it now. Also returns the position of
-    /// the page after it.
-    async fn step(
-        &self,
-        namespace: u8,
-        from: Bytes,
-        limit: u32,
-        consistency: ReadConsistency,
-    ) -> Result<Page, Value> {
-        let slot = slot_of_position(&from);
-        let found = self.shards().into_iter().find(|(_, slots)| slots.last >= slot);
-        let Some((shard, slots)) = found else { return Ok((Vec::new(), None)) };
-        let from = if slots.contains(slot) { from } else { slot_start(slots.first) };
-        let (items, next) = self.page(namespace, shard, from.clone(), limit, consistency).await?;
-        let last = items.last().map(|item| &item.key);
-        let next = next.or_else(|| self.server.gateway.behind_shard(shard, &from, last));
-        Ok((items, next))
-    }
-
     async fn ask(&self, namespace: u8, shard: u32, slot: u16, op: Op) -> Result<Answer, Value> {
         let call = self.server.gateway.call(RedisServer::mode(self.cluster), namespace, shard, op);
         call.await.map_err(|error| failed(&error, slot, &self.server))
     }
 
+    /// Returns the next keys of a walk; `None` at its end. In cluster mode, skips the shards that other nodes lead.
+    async fn next_keys(
+        &self,
+        namespace: u8,
+        walk: &mut Walk,
+        limit: u32,
+        consistency: ReadConsistency,
+    ) -> Result<Option<Vec<Bytes>>, Value> {
+        let cursor = match walk {
+            Walk::Sharded(cursor) => cursor,
+            Walk::OneShard(cursor) => return self.database_page(namespace, cursor, limit, consistency).await,
+        };
+        let Some(slot) = cursor.slot() else { return Ok(None) };
+        match self.shards().into_iter().find(|(_, slots)| slots.last >= slot) {
+            Some((_, slots)) if slots.contains(slot) => {}
+            Some((_, slots)) => cursor.seek(slots.first, &[]),
+            None => cursor.seek(SLOT_COUNT, &[]),
+        }
+        self.page(namespace, cursor, limit, consistency).await
+    }
+
+    /// Returns the next keys from the shard that has them now. In cluster mode the client is redirected there.
     async fn page(
         &self,
         namespace: u8,
-        shard: u32,
-        start: Bytes,
+        cursor: &mut Cursor,
         limit: u32,
         consistency: ReadConsistency,
-    ) -> Result<Page, Value> {
-        let slot = slot_of_position(&start);
-        self.ask_page(
-            namespace,
-            shard,
-            slot,
-            Op::Scan { start, end: None, limit, consistency, keys_only: true },
-        )
-        .await
-    }
-
-    async fn ask_page(&self, namespace: u8, shard: u32, slot: u16, op: Op) -> Result<Page, Value> {
-        match self.ask(namespace, shard, slot, op).await? {
-            Answer::Scan { items, next, .. } => Ok((items, next)),
-            _ => Err(unexpected()),
-        }
+    ) -> Result<Option<Vec<Bytes>>, Value> {
+        let (mode, slot) = (RedisServer::mode(self.cluster), cursor.slot().unwrap_or(0));
+        let page = self.server.gateway.next_page(mode, namespace, cursor, limit, consistency, true).await;
+        let page = page.map_err(|error| failed(&error, slot, &self.server))?;
+        Ok(page.map(|items| items.into_iter().map(|item| item.key).collect()))
     }
 
     async fn keys(
         &self,
         namespace: u8,
+        mut walk: Walk,
         pattern: &[u8],
         consistency: ReadConsistency,
     ) -> Result<Value, Value> {
-        let mut filter = Filter::new(pattern)?;
-        let mut keys = Vec::new();
-        let mut bytes = 0;
-        let mut next = Some(slot_start(0));
-        while let Some(start) = next {
-            let (items, rest) = self.step(namespace, start, PAGE_KEYS, consistency).await?;
-            next = rest;
-            for item in &items {
-                if !filter.accepts(&item.key).await {
-                    continue;
+        let (mut filter, mut found, mut bytes) = (Filter::new(pattern)?, Vec::new(), 0);
+        while let Some(keys) = self.next_keys(namespace, &mut walk, PAGE_KEYS, consistency).await? {
+            for key in keys {
+                if filter.accepts(&key).await {
+                    bytes += key.len() + KEY_OVERHEAD_BYTES;
+                    // The key is copied, because a slice would keep the whole page in memory.
+                    found.push(Value::Bulk(Bytes::copy_from_slice(&key)));
                 }
-                bytes += item.key.len() + KEY_OVERHEAD_BYTES;
-                // The key is copied, because a slice would keep the whole page in memory.
-                keys.push(Value::Bulk(Bytes::copy_from_slice(&item.key)));
             }
-            self.note_keys(bytes)?;
+            self.built_bytes.set(bytes);
+            if bytes > KEYS_BYTES_MAX {
+                return Err(Value::error("ERR too many keys for one reply, use SCAN"));
+            }
         }
-        Ok(Value::Array(keys))
+        Ok(Value::Array(found))
     }
 
-    /// Notes the size of the reply to `KEYS` so far.
-    fn note_keys(&self, bytes: usize) -> Result<(), Value> {
-        self.built_bytes.set(bytes);
-        match bytes > KEYS_BYTES_MAX {
-            true => Err(Value::error("ERR too many keys for one reply, use SCAN")),
-            false => Ok(()),
-        }
-    }
-
-    /// Returns the next keys after a cursor; none unless `any` is true.
+    /// Returns the next keys after a cursor; none unless `any` is true. In the order of hashes, a shard names the next
+    /// position at its end too, so a replica that lags behind a split repeats no key.
     async fn scan(&self, scan: Scan, any: bool) -> Result<Value, Value> {
         let Scan { namespace, cursor, pattern, count, kind, consistency } = scan;
         let Some(mut at) = HashPosition::of_cursor(cursor) else {
@@ -222,7 +219,9 @@ impl Tasks {
             // In the order of hashes, `end` selects a type.
             let op =
                 Op::Scan { start: at.wire(), end: kind.clone(), limit: left, consistency, keys_only: true };
-            let (items, next) = self.ask_page(namespace, shard, at.slot, op).await?;
+            let Answer::Scan { items, next, .. } = self.ask(namespace, shard, at.slot, op).await? else {
+                return Err(unexpected());
+            };
             let is_full = kind.is_some()
                 && next
                     .as_ref()
@@ -317,54 +316,33 @@ impl Tasks {
         let slots = shards[chosen].1;
         let width = u64::from(slots.last - slots.first) + 1;
         let begun = slots.first + u16::try_from((random >> 32) % width).expect("a slot");
-        let mut next = Some(slot_start(begun));
-        let mut is_second = false;
-        loop {
-            let from = match next.filter(|from| !is_second || slot_of_position(from) < begun) {
-                Some(from) => from,
-                None if is_second => return Ok(Value::Null),
-                None => {
-                    is_second = true;
-                    next = Some(slot_start(0));
-                    continue;
+        let earlier = begun.checked_sub(1).map(|last| (0, last));
+        for slots in std::iter::once((begun, SLOT_COUNT - 1)).chain(earlier) {
+            let mut walk = Walk::Sharded(Cursor::of_slots(slots));
+            while let Some(mut keys) = self.next_keys(namespace, &mut walk, 16, consistency).await? {
+                if !keys.is_empty() {
+                    return Ok(Value::Bulk(keys.swap_remove(usize_of(random >> 48) % keys.len())));
                 }
-            };
-            let (items, rest) = self.step(namespace, from, 16, consistency).await?;
-            if !items.is_empty() {
-                let chosen = usize::try_from((random >> 48) % u64::try_from(items.len()).expect("few"));
-                return Ok(Value::Bulk(items[chosen.expect("few")].key.clone()));
             }
-            next = rest;
         }
+        Ok(Value::Null)
     }
 
-    /// Returns the first keys of a slot from the shard that has it at the time. In cluster mode the client is
-    /// redirected there.
+    /// Returns the first keys of a slot.
     async fn keys_in_slot(
         &self,
         slot: u16,
         count: u32,
         consistency: ReadConsistency,
     ) -> Result<Value, Value> {
-        let gateway = &self.server.gateway;
-        let wanted = usize_of(count);
-        let mut keys = Vec::new();
-        let mut next = Some(slot_start(slot));
-        while let Some(start) = next.filter(|start| slot_of_position(start) == slot)
-            && keys.len() < wanted
+        let (mut cursor, mut found, mut left) = (Cursor::of_slots((slot, slot)), Vec::new(), count);
+        while left > 0
+            && let Some(keys) = self.page(0, &mut cursor, left.min(PAGE_KEYS), consistency).await?
         {
-            let shards = gateway.shards();
-            let owner = shards.iter().find(|(_, slots)| slots.contains(slot));
-            let (shard, _) = *owner.expect("every slot belongs to a shard");
-            let left = u32::try_from(wanted - keys.len()).expect("at most the count").min(PAGE_KEYS);
-            // The page may extend into the next slots. The scan has no end position, because the end of the
-            // shard, which it must not exceed, can change at any time.
-            let (items, rest) = self.page(0, shard, start.clone(), left, consistency).await?;
-            next = rest.or_else(|| gateway.behind_shard(shard, &start, items.last().map(|item| &item.key)));
-            let in_slot = items.into_iter().map(|item| item.key).take_while(|key| slot_of(key) == slot);
-            keys.extend(in_slot.map(Value::Bulk));
+            left = left.saturating_sub(u32::try_from(keys.len()).unwrap_or(u32::MAX));
+            found.extend(keys.into_iter().map(Value::Bulk));
         }
-        Ok(Value::Array(keys))
+        Ok(Value::Array(found))
     }
 
     /// Asks the leader of the meta shard to change users. Waits until this node knows the change, so that the client's next

@@ -2,16 +2,15 @@
 //! keys are read and deleted page by page.
 
 use std::rc::Rc;
-use std::time::Instant;
 
 use bytes::Bytes;
-use net::protocol::{Access, Answer, Op, Program, ProgramCommand, ReadConsistency, WriteConsistency};
+use net::client::cursor::DatabaseCursor;
+use net::protocol::{Access, Answer, Op, Program, ProgramCommand, ReadConsistency};
 use net::resp::{Value, decode_value};
 
-use super::flush::{PAGE_KEYS_MIN, Pages};
+use super::flush::Pages;
 use super::keyspace::rows_of;
-use super::{Filter, KEY_OVERHEAD_BYTES, PAGE_KEYS, Tasks, number, unexpected};
-use crate::frontends::redis::data::ARGUMENT_BYTES;
+use super::{Tasks, Walk, number, unexpected};
 use crate::frontends::redis::key_counts::Censuses;
 use crate::frontends::redis::step::DatabaseTask;
 use crate::machine::Census;
@@ -22,7 +21,7 @@ impl Tasks {
     pub(super) async fn of_databases(&self, task: DatabaseTask) -> Result<Value, Value> {
         match task {
             DatabaseTask::Keys { database, pattern, consistency } => {
-                self.database_keys(database, &pattern, consistency).await
+                self.keys(database, Walk::OneShard(DatabaseCursor::START), &pattern, consistency).await
             }
             DatabaseTask::Size { database, consistency } => {
                 Ok(number(self.database_census(database, consistency).await?.keys))
@@ -35,58 +34,26 @@ impl Tasks {
     /// Executes one command in a database.
     async fn execute(&self, database: u8, args: Vec<Bytes>, consistency: Access) -> Result<Answer, Value> {
         let slot = Space::OneShard.owner_slot(database, &[]);
-        let command = ProgramCommand { namespace: database, args };
-        let commands = Space::OneShard.directive().into_iter().chain([command]).collect();
-        let op = Op::Execute { program: Program { slot, watched: Vec::new(), commands }, consistency };
+        let op = command(Space::OneShard, database, slot, args, consistency);
         self.ask(database, self.server.gateway.shard_of_slot(slot), slot, op).await
     }
 
-    /// Returns about `count` keys, and the cursor of the next page unless this is the last one.
-    async fn database_page(
+    /// Returns about `count` further keys; `None` at the end.
+    pub(super) async fn database_page(
         &self,
         database: u8,
-        cursor: &Bytes,
+        cursor: &mut DatabaseCursor,
         mut count: u32,
         consistency: ReadConsistency,
-    ) -> Result<(Vec<Bytes>, Option<Bytes>), Value> {
-        let page = loop {
-            let args = vec!["SCAN".into(), cursor.clone(), "COUNT".into(), count.to_string().into()];
+    ) -> Result<Option<Vec<Bytes>>, Value> {
+        while let Some(args) = cursor.command(count) {
             match reply_of(self.execute(database, args, Access::Read(consistency)).await?) {
                 // The keys may be too long for one reply.
                 Err(_) if count > 1 => count = count.div_ceil(8),
-                reply => break reply?,
+                reply => return cursor.advance(&reply?).map(Some).ok_or_else(unexpected),
             }
-        };
-        let Value::Array(page) = page else { return Err(unexpected()) };
-        let Ok([Value::Bulk(next), Value::Array(keys)]) = <[Value; 2]>::try_from(page) else {
-            return Err(unexpected());
-        };
-        let keys =
-            keys.into_iter().filter_map(|key| if let Value::Bulk(key) = key { Some(key) } else { None });
-        Ok((keys.collect(), Some(next).filter(|next| next != "0")))
-    }
-
-    async fn database_keys(
-        &self,
-        database: u8,
-        pattern: &[u8],
-        consistency: ReadConsistency,
-    ) -> Result<Value, Value> {
-        let (mut filter, mut found, mut bytes) = (Filter::new(pattern)?, Vec::new(), 0);
-        let mut next = Some(Bytes::from_static(b"0"));
-        while let Some(cursor) = next {
-            let (keys, rest) = self.database_page(database, &cursor, PAGE_KEYS, consistency).await?;
-            next = rest;
-            for key in keys {
-                if filter.accepts(&key).await {
-                    bytes += key.len() + KEY_OVERHEAD_BYTES;
-                    // The key is copied, because a slice would keep the whole page in memory.
-                    found.push(Value::Bulk(Bytes::copy_from_slice(&key)));
-                }
-            }
-            self.note_keys(bytes)?;
         }
-        Ok(Value::Array(found))
+        Ok(None)
     }
 
     async fn database_census(&self, database: u8, consistency: ReadConsistency) -> Result<Census, Value> {
@@ -114,9 +81,12 @@ impl Tasks {
 
     async fn flush_databases(&self, only: Option<u8>) -> Result<Value, Value> {
         let pages = Rc::new(Pages::default());
-        let flush = |database| {
-            let (tasks, pages) = (self.clone(), Rc::clone(&pages));
-            glommio::spawn_local(async move { tasks.flush_database(database, &pages).await })
+        let flush = |database: u8| {
+            let (tasks, pages, walk) =
+                (self.clone(), Rc::clone(&pages), Walk::OneShard(DatabaseCursor::START));
+            glommio::spawn_local(
+                async move { tasks.flush_walk(database, walk, database.into(), &pages).await },
+            )
         };
         let chosen = (0..NAMESPACES).filter(|database| only.is_none_or(|only| only == *database));
         for flushed in chosen.map(flush).collect::<Vec<_>>() {
@@ -124,38 +94,16 @@ impl Tasks {
         }
         Ok(Value::OK)
     }
+}
 
-    async fn flush_database(&self, database: u8, pages: &Pages) -> Result<(), Value> {
-        let (mut next, mut keys) = (Some(Bytes::from_static(b"0")), PAGE_KEYS_MIN);
-        while let Some(cursor) = next {
-            pages.wait_to_begin(database.into()).await;
-            let flushed = self.flush_database_page(database, &cursor, keys).await;
-            // Also after an error, or the other databases would wait for ever.
-            keys = pages.end(database.into(), keys, Instant::now());
-            next = flushed?;
-        }
-        Ok(())
-    }
-
-    /// Deletes a page of keys. Returns the cursor of the next one.
-    async fn flush_database_page(
-        &self,
-        database: u8,
-        cursor: &Bytes,
-        count: u32,
-    ) -> Result<Option<Bytes>, Value> {
-        let (keys, next) = self.database_page(database, cursor, count, ReadConsistency::Linearizable).await?;
-        let longest = keys.iter().map(|key| key.len()).max().unwrap_or(0) + ARGUMENT_BYTES;
-        for piece in keys.chunks((self.server.longest.value_bytes / longest).max(1)) {
-            let args = std::iter::once("DEL".into()).chain(piece.iter().cloned()).collect();
-            reply_of(self.execute(database, args, Access::Write(WriteConsistency::Strong)).await?)?;
-        }
-        Ok(next)
-    }
+/// Returns the request for one command, whose keys belong to the shard of `slot`.
+pub(super) fn command(space: Space, namespace: u8, slot: u16, args: Vec<Bytes>, consistency: Access) -> Op {
+    let commands = space.directive().into_iter().chain([ProgramCommand { namespace, args }]).collect();
+    Op::Execute { program: Program { slot, watched: Vec::new(), commands }, consistency }
 }
 
 /// Returns the reply of a program with one command; an error reply as `Err`.
-fn reply_of(answer: Answer) -> Result<Value, Value> {
+pub(super) fn reply_of(answer: Answer) -> Result<Value, Value> {
     let Answer::Executed { replies: Some(mut replies), .. } = answer else { return Err(unexpected()) };
     match decode_value(&mut replies).ok().flatten().unwrap_or_else(unexpected) {
         error @ Value::Error(_) => Err(error),

@@ -9,18 +9,18 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use net::map::SlotRange;
-use net::protocol::position::{slot_of_position, slot_start};
-use net::protocol::{Access, Op, Program, ProgramCommand, ReadConsistency, ScanItem, WriteConsistency};
+use net::client::cursor::Cursor;
+use net::protocol::{Access, ReadConsistency, WriteConsistency};
 use net::resp::Value;
-use net::slot::slot_of;
 
-use super::{PAGE_KEYS, Tasks};
+use super::databases::{command, reply_of};
+use super::{PAGE_KEYS, Tasks, Walk};
 use crate::convert::SEVERAL_SHARDS;
 use crate::frontends::redis::data::ARGUMENT_BYTES;
+use crate::machine::directive::Space;
 
 /// The first and smallest page.
-pub(super) const PAGE_KEYS_MIN: u32 = 32;
+const PAGE_KEYS_MIN: u32 = 32;
 /// A page that takes this long is late.
 const PAGE_TIME: Duration = Duration::from_millis(250);
 const WAIT_PAUSE: Duration = Duration::from_millis(20);
@@ -39,14 +39,14 @@ impl Pages {
     }
 
     /// Begins a page as soon as no other one is late.
-    pub async fn wait_to_begin(&self, shard: u32) {
+    async fn wait_to_begin(&self, shard: u32) {
         while !self.begin(shard, Instant::now()) {
             glommio::timer::sleep(WAIT_PAUSE).await;
         }
     }
 
     /// Ends a page of `keys`. Returns the size of the shard's next one.
-    pub fn end(&self, shard: u32, keys: u32, now: Instant) -> u32 {
+    fn end(&self, shard: u32, keys: u32, now: Instant) -> u32 {
         let begun = self.0.borrow_mut().remove(&shard).expect("the page has begun");
         let next = if now.duration_since(begun) < PAGE_TIME { keys * 2 } else { keys / 2 };
         next.clamp(PAGE_KEYS_MIN, PAGE_KEYS)
@@ -66,7 +66,9 @@ impl Tasks {
                     None => tasks.used_namespaces(shard, slots).await?,
                 };
                 for namespace in namespaces {
-                    tasks.flush_slots(namespace, (shard, slots), &pages).await?;
+                    tasks
+                        .flush_walk(namespace, Walk::Sharded(Cursor::of_slots(slots)), shard, &pages)
+                        .await?;
                 }
                 Ok::<(), Value>(())
             }));
@@ -77,58 +79,56 @@ impl Tasks {
         Ok(Value::OK)
     }
 
-    async fn flush_slots(
+    /// Deletes the keys of a walk. `id` is its shard or its one-shard database.
+    pub(super) async fn flush_walk(
         &self,
         namespace: u8,
-        (shard, slots): (u32, SlotRange),
+        mut walk: Walk,
+        id: u32,
         pages: &Pages,
     ) -> Result<(), Value> {
-        let (mut next, mut keys) = (Some(slot_start(slots.first)), PAGE_KEYS_MIN);
-        while let Some(start) = next.filter(|start| slot_of_position(start) <= slots.last) {
-            pages.wait_to_begin(shard).await;
-            let flushed = self.flush_page(namespace, start, keys).await;
-            // Also after an error, or the other shards would wait for ever.
-            keys = pages.end(shard, keys, Instant::now());
-            next = flushed?;
+        let mut keys = PAGE_KEYS_MIN;
+        while !walk.is_over() {
+            pages.wait_to_begin(id).await;
+            let flushed = self.flush_page(namespace, &mut walk, keys).await;
+            // Also after an error, or the other walks would wait for ever.
+            keys = pages.end(id, keys, Instant::now());
+            flushed?;
         }
         Ok(())
     }
 
-    /// Deletes a page of keys. Returns the start of the next one.
-    async fn flush_page(&self, namespace: u8, start: Bytes, keys: u32) -> Result<Option<Bytes>, Value> {
-        let (items, rest) = self.step(namespace, start.clone(), keys, ReadConsistency::Linearizable).await?;
-        match self.remove(namespace, &items, &self.server.gateway.shards()).await {
+    /// Deletes a page of keys.
+    async fn flush_page(&self, namespace: u8, walk: &mut Walk, limit: u32) -> Result<(), Value> {
+        let start = walk.clone();
+        let space = if matches!(walk, Walk::Sharded(_)) { Space::Sharded } else { Space::OneShard };
+        let keys = self.next_keys(namespace, walk, limit, ReadConsistency::Linearizable).await?;
+        match self.remove(space, namespace, &keys.unwrap_or_default()).await {
             // A shard was split, and keys are left. Reading the page again also fetches the new map.
             Err(Value::Error(text)) if text.starts_with("TRYAGAIN") && text.ends_with(SEVERAL_SHARDS) => {
-                Ok(Some(start))
+                *walk = start;
+                Ok(())
             }
-            removed => removed.map(|()| rest),
+            removed => removed,
         }
     }
 
-    /// Deletes keys, which are in slot order, from the shards that have them.
-    async fn remove(
-        &self,
-        namespace: u8,
-        items: &[ScanItem],
-        shards: &[(u32, SlotRange)],
-    ) -> Result<(), Value> {
-        let owner = |item: &ScanItem| {
-            let slot = slot_of(&item.key);
+    /// Deletes keys, which are in the order of a scan, from the shards that have them.
+    async fn remove(&self, space: Space, namespace: u8, keys: &[Bytes]) -> Result<(), Value> {
+        let shards = self.server.gateway.shards();
+        let owner = |key: &Bytes| {
+            let slot = space.owner_slot(namespace, key);
             shards.iter().find(|(_, slots)| slots.contains(slot)).map(|(shard, _)| *shard)
         };
-        let longest = items.iter().map(|item| item.key.len()).max().unwrap_or(0) + ARGUMENT_BYTES;
+        let longest = keys.iter().map(Bytes::len).max().unwrap_or(0) + ARGUMENT_BYTES;
         let keys_max = (self.server.longest.value_bytes / longest).max(1);
-        let of_shards = items.chunk_by(|one, other| owner(one) == owner(other));
+        let of_shards = keys.chunk_by(|one, other| owner(one) == owner(other));
         for part in of_shards.flat_map(|keys| keys.chunks(keys_max)) {
-            let slot = slot_of(&part[0].key);
+            let slot = space.owner_slot(namespace, &part[0]);
             let shard = owner(&part[0]).expect("every slot belongs to a shard");
-            let name = Bytes::from_static(b"DEL");
-            let args = std::iter::once(name).chain(part.iter().map(|item| item.key.clone())).collect();
-            let commands = vec![ProgramCommand { namespace, args }];
-            let program = Program { slot, watched: Vec::new(), commands };
-            let consistency = Access::Write(WriteConsistency::Strong);
-            self.ask(namespace, shard, slot, Op::Execute { program, consistency }).await?;
+            let args = std::iter::once("DEL".into()).chain(part.iter().cloned()).collect();
+            let op = command(space, namespace, slot, args, Access::Write(WriteConsistency::Strong));
+            reply_of(self.ask(namespace, shard, slot, op).await?)?;
         }
         Ok(())
     }
