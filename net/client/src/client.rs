@@ -126,8 +126,8 @@ impl Client {
 
     /// Runs a Redis command, and converts its reply into `T`. A command such as `BLPOP` waits for its own timeout.
     ///
-    /// Unlike other writes, a command that writes is not repeated if its answer is lost. It fails with
-    /// [`Indeterminate`](crate::Error::Indeterminate).
+    /// Like other writes, a command that writes is repeated if its answer is lost, and takes effect once. On a cluster below
+    /// feature level 6 it fails with [`Indeterminate`](crate::Error::Indeterminate) instead.
     pub async fn execute<T: FromReply>(&self, command: Command) -> Result<T> {
         T::from_reply(crate::blocking::execute(self, command).await?)
     }
