@@ -15,7 +15,7 @@ use crate::extended::{Extended, Parsed};
 use crate::glob::Matching;
 use crate::head::Collection;
 pub(crate) use crate::held::Budget;
-use crate::held::{ALLOCATION, ELEMENT, ELEMENT_BYTES, VALUE, detached, too_long};
+use crate::held::{ALLOCATION, ELEMENT, ELEMENT_BYTES, VALUE, too_long};
 use crate::set;
 use crate::tree::{Body, Cursor, Element, HASH_BYTES, Tree, unhashed};
 
@@ -88,9 +88,13 @@ pub(crate) fn all(context: &mut Context<'_>, collection: &mut Collection) -> Res
 }
 
 /// Returns the keys as parts of a reply.
-pub(crate) fn keys(context: &mut Context<'_>, elements: Vec<Element>) -> Result<Vec<Value>, Halt> {
+pub(crate) fn keys(
+    context: &mut Context<'_>,
+    elements: impl IntoIterator<Item = Element, IntoIter: ExactSizeIterator>,
+) -> Result<Vec<Value>, Halt> {
+    let elements = elements.into_iter();
     context.hold(elements.len() * VALUE)?;
-    Ok(elements.into_iter().map(|element| Value::Bulk(element.key)).collect())
+    Ok(elements.map(|element| Value::Bulk(element.key)).collect())
 }
 
 /// The options of a scan.
@@ -271,18 +275,23 @@ pub(crate) fn pick(
     collection: &mut Collection,
     ranks: &[u64],
     wants_values: bool,
-) -> Result<Vec<Element>, Halt> {
+) -> Result<impl ExactSizeIterator<Item = Element> + use<>, Halt> {
+    /// A rank in `order`, its two bounds in a growing vector, and its place.
+    const RANK_BYTES: usize = size_of::<(u64, usize)>() + 4 * size_of::<usize>() + size_of::<Place>();
     let Collection { trees, body, kind, is_large, .. } = collection;
-    context.hold(ranks.len() * (ELEMENT + size_of::<u64>()))?;
+    context.hold(ranks.len() * RANK_BYTES)?;
     // In ascending order, each leaf is read once.
-    let mut order: Vec<usize> = (0..ranks.len()).collect();
-    order.sort_unstable_by_key(|&index| ranks[index]);
-    let (mut picked, mut budget) = (vec![Element::default(); ranks.len()], Budget::default());
+    let mut order: Vec<(u64, usize)> = ranks.iter().copied().zip(0..).collect();
+    order.sort_unstable_by_key(|&(rank, _)| rank);
+    let by_rank = order.chunk_by(|one, other| one.0 == other.0);
+    // All copies share one allocation. With one each, cloning and freeing them in random order would miss the CPU's cache.
+    let (mut copies, mut bounds, mut budget) = (Vec::new(), vec![0], Budget::default());
     let (mut cursor, is_economical) = (trees[0].iter(0..u64::MAX, false), context.is_economical());
-    for same in order.chunk_by(|&a, &b| ranks[a] == ranks[b]) {
-        cursor.seek(ranks[same[0]]);
+    for same in by_rank.clone() {
+        let (rank, _) = same[0];
+        cursor.seek(rank);
         let element = match (is_economical, wants_values) {
-            (false, _) => trees[0].at(context, body, ranks[same[0]])?,
+            (false, _) => trees[0].at(context, body, rank)?,
             (true, true) => cursor.next(context, body)?.unwrap_or_default(),
             (true, false) => {
                 Element { key: cursor.next_key(context, body)?.unwrap_or_default(), value: Bytes::new() }
@@ -290,16 +299,44 @@ pub(crate) fn pick(
         };
         let Element { key, value } =
             if *kind == Kind::SortedSet { element } else { plain(element, *kind, *is_large) };
-        let bytes = key.len() + value.len();
-        // Sharing a copy takes another allocation.
-        context.hold(bytes + 2 * ALLOCATION * (1 + usize::from(!value.is_empty())))?;
-        let copies = std::iter::repeat_n(Element { key: detached(key), value: detached(value) }, same.len());
-        for (&index, element) in same.iter().zip(copies) {
-            budget.take_with(context, bytes, 0)?;
-            picked[index] = element;
+        context.hold(2 * (key.len() + value.len()))?;
+        same.iter().try_for_each(|_| budget.take_with(context, key.len() + value.len(), 0))?;
+        for part in [key, value] {
+            copies.extend_from_slice(&part);
+            bounds.push(copies.len());
         }
     }
-    Ok(picked)
+    // The random accesses have short loops of their own, in which the misses overlap.
+    let mut places: Vec<Place> = vec![[0; 3]; ranks.len()];
+    for (same, bounds) in by_rank.zip(bounds.windows(3).step_by(2)) {
+        same.iter().for_each(|&(_, index)| places[index] = [bounds[0], bounds[1], bounds[2]]);
+    }
+    let copies =
+        Bytes::from(if ranks.is_sorted() { copies } else { gathered(context, copies, &mut places)? });
+    Ok(places.into_iter().map(move |[start, middle, end]| Element {
+        key: copies.slice(start..middle),
+        value: copies.slice(middle..end),
+    }))
+}
+
+/// The start of a key in a buffer, the start of its value, and the end of that.
+type Place = [usize; 3];
+
+/// Puts the bytes into the order of their places, so that a reply reads them in sequence. Leaves them as they are if
+/// repetitions would make them much longer.
+fn gathered(context: &mut Context<'_>, copies: Vec<u8>, places: &mut [Place]) -> Result<Vec<u8>, Halt> {
+    let bytes = places.iter().map(|[start, _, end]| end - start).sum();
+    if bytes > 2 * copies.len() {
+        return Ok(copies);
+    }
+    context.hold(bytes)?;
+    let mut ordered = Vec::with_capacity(bytes);
+    for place in places {
+        let (start, [old, _, end]) = (ordered.len(), *place);
+        ordered.extend_from_slice(&copies[old..end]);
+        *place = place.map(|bound| bound - old + start);
+    }
+    context.release(2 * copies.len()).map(|()| ordered)
 }
 
 /// Parses the count of a random choice, and the optional word `with` after it.

@@ -250,7 +250,7 @@ fn hrandfield(context: &mut Context<'_>) -> Outcome {
     Ok(match with_values {
         true => {
             context.hold(fields.len() * 3 * VALUE)?;
-            Value::Array(fields.into_iter().map(pair).collect())
+            Value::Array(fields.map(pair).collect())
         }
         false if options.is_empty() => keys(context, fields)?.pop().unwrap_or(Value::Null),
         false => Value::Array(keys(context, fields)?),

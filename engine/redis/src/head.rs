@@ -166,8 +166,9 @@ impl Collection {
         mut each: impl FnMut(&mut Context<'_>, u64, Bytes) -> Result<(), Halt>,
     ) -> Result<(), Halt> {
         self.trees.iter().try_for_each(|tree| {
-            tree.visit_rows(context, &mut self.body, &mut |context, body, row| {
-                let data = body.read(context, row)?;
+            tree.visit_rows(context, &mut self.body, &mut |context, body, row, read| {
+                let data =
+                    read.filter(|_| context.is_economical()).map_or_else(|| body.read(context, row), Ok)?;
                 each(context, row, data)
             })
         })

@@ -142,11 +142,11 @@ fn spop(context: &mut Context<'_>) -> Outcome {
     // All replicas must choose the same members, and so must a script and its log entry.
     let seed = hash(key) ^ hash(&context.now_ms().to_le_bytes()) ^ set.len();
     let ranks = elements::seeded_ranks(context, seed, set.len(), count.unwrap_or(1).cast_signed())?;
-    let popped = pick(context, &mut set, &ranks, false)?;
-    for member in &popped {
+    let mut popped = Vec::with_capacity(context.hold_each(ranks.len() as u64, VALUE)?);
+    for member in pick(context, &mut set, &ranks, false)? {
         remove(context, &mut set, &member.key)?;
+        popped.push(Value::Bulk(member.key));
     }
-    let mut popped = keys(context, popped)?;
     if !ranks.is_empty() {
         set.save(context, key)?;
     }

@@ -19,6 +19,7 @@
 //! The sizes, the rules for splitting and merging, and the hash belong to the feature level: replicas must build the
 //! same rows.
 
+mod batch;
 mod body;
 mod bundle;
 mod edit;
@@ -35,6 +36,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+pub(crate) use self::batch::Batch;
 pub(crate) use self::body::Body;
 use self::body::ROW_OVERHEAD_BYTES;
 pub(crate) use self::bundle::Bundle;

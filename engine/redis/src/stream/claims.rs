@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use resp::Value;
 
-use super::group::{Group, Pending};
+use super::group::{Change, Group, Pending};
 use super::id::Id;
 use super::{Entry, ID_BYTES, Stream, parse_ids, quoted};
 use crate::arguments::{Complaint, Halt, integer, integer_argument, is_word, syntax};
@@ -106,6 +106,8 @@ struct Claim {
     stream: Stream,
     group: Group,
     is_changed: bool,
+    /// The changes that the group does not have yet.
+    changes: Vec<Change>,
     only_ids: bool,
     time_ms: i64,
     /// Replaces the number of deliveries, unless it is negative.
@@ -122,6 +124,7 @@ impl Claim {
             stream,
             group,
             is_changed: false,
+            changes: Vec::new(),
             only_ids: false,
             time_ms,
             deliveries: -1,
@@ -130,17 +133,34 @@ impl Claim {
         })
     }
 
-    /// Returns an entry. If it was deleted, it is no longer pending either.
-    fn entry(&mut self, context: &mut Context<'_>, id: Id) -> Result<Option<Entry>, Halt> {
-        let found = self.stream.get(context, id)?;
-        if found.is_none() {
-            self.is_changed |= self.group.remove_pending(context, self.stream.body(), id)?;
-        }
-        Ok(found)
+    /// Stores or removes a pending entry. If its `former` consumer is given, the change only enters `changes`.
+    fn change(
+        &mut self,
+        context: &mut Context<'_>,
+        id: Id,
+        former: Option<Bytes>,
+        new: Option<Pending>,
+    ) -> Result<(), Halt> {
+        let body = self.stream.body();
+        self.is_changed |= match (former, new) {
+            (Some(former), new) => {
+                self.changes.push(Change { id, former, new });
+                true
+            }
+            (None, Some(new)) => self.group.put_pending(context, body, &new).map(|()| true)?,
+            (None, None) => self.group.remove_pending(context, body, id)?,
+        };
+        Ok(())
     }
 
     /// Gives an entry that has been delivered this often to the command's consumer.
-    fn take(&mut self, context: &mut Context<'_>, entry: &Entry, deliveries: i64) -> Result<(), Halt> {
+    fn take(
+        &mut self,
+        context: &mut Context<'_>,
+        entry: &Entry,
+        former: Option<Bytes>,
+        deliveries: i64,
+    ) -> Result<(), Halt> {
         let deliveries = if self.deliveries >= 0 {
             self.deliveries
         } else {
@@ -148,8 +168,7 @@ impl Claim {
         };
         let pending =
             Pending { id: entry.id, consumer: context.args[3].clone(), time_ms: self.time_ms, deliveries };
-        self.group.put_pending(context, self.stream.body(), &pending)?;
-        self.is_changed = true;
+        self.change(context, entry.id, former, Some(pending))?;
         self.budget.take_with(context, Id::BYTES, usize::from(self.only_ids) * (2 * VALUE + ID_BYTES))?;
         self.replies.push(if self.only_ids {
             entry.id.reply()
@@ -218,12 +237,16 @@ pub(super) fn claim(context: &mut Context<'_>) -> Outcome {
     let ids: Vec<Id> = args[5..].iter().map_while(|text| Id::parse(text).ok()).collect();
     let forces = claim.take_options(context, &args[5 + ids.len()..])?;
     for id in ids {
-        let Some(entry) = claim.entry(context, id)? else { continue };
+        let Some(entry) = claim.stream.get(context, id)? else {
+            // An entry that was deleted is no longer pending either.
+            claim.change(context, id, None, None)?;
+            continue;
+        };
         match claim.group.pending(context, claim.stream.body(), id)? {
             Some(pending) if pending.idle_ms(context) >= idle_ms => {
-                claim.take(context, &entry, pending.deliveries)?
+                claim.take(context, &entry, None, pending.deliveries)?
             }
-            None if forces => claim.take(context, &entry, 1)?,
+            None if forces => claim.take(context, &entry, None, 1)?,
             _ => {}
         }
     }
@@ -246,25 +269,32 @@ pub(super) fn auto_claim(context: &mut Context<'_>) -> Outcome {
     }
     let mut claim = Claim { only_ids, ..Claim::open(context)? };
     let mut rank = claim.group.pending_ranks(context, claim.stream.body(), None, (start, Id::MAX))?.start;
-    let (mut attempts, mut deleted, mut next) = (count * ATTEMPTS_PER_CLAIM, Vec::new(), Id::MIN);
-    while rank < claim.group.pending_count() {
-        let pending = claim.group.pending_at(context, claim.stream.body(), false, rank)?;
-        if attempts == 0 || count == 0 {
-            next = pending.id;
-            break;
+    let (mut attempts, mut deleted, mut next) = (count * ATTEMPTS_PER_CLAIM, Vec::new(), None);
+    let is_economical = context.is_economical();
+    while next.is_none() && rank < claim.group.pending_count() {
+        let wanted = if is_economical { count.cast_unsigned() + 1 } else { 1 };
+        for pending in claim.group.pending_run(context, claim.stream.body(), rank..rank + wanted)? {
+            if attempts == 0 || count == 0 {
+                next = Some(pending.id);
+                break;
+            }
+            attempts -= 1;
+            let (is_idle, former) =
+                (pending.idle_ms(context) >= idle_ms, is_economical.then_some(pending.consumer));
+            let Some(entry) = claim.stream.get(context, pending.id)? else {
+                claim.change(context, pending.id, former, None)?;
+                claim.budget.take_with(context, Id::BYTES, 2 * VALUE + ID_BYTES)?;
+                deleted.push(pending.id.reply());
+                count -= 1;
+                continue;
+            };
+            rank += 1;
+            if is_idle {
+                claim.take(context, &entry, former, pending.deliveries)?;
+                count -= 1;
+            }
         }
-        attempts -= 1;
-        let Some(entry) = claim.entry(context, pending.id)? else {
-            claim.budget.take_with(context, Id::BYTES, 2 * VALUE + ID_BYTES)?;
-            deleted.push(pending.id.reply());
-            count -= 1;
-            continue;
-        };
-        rank += 1;
-        if pending.idle_ms(context) >= idle_ms {
-            claim.take(context, &entry, pending.deliveries)?;
-            count -= 1;
-        }
+        claim.group.change_pending(context, claim.stream.body(), std::mem::take(&mut claim.changes))?;
     }
-    Ok(Value::Array(vec![next.reply(), claim.finish(context)?, Value::Array(deleted)]))
+    Ok(Value::Array(vec![next.unwrap_or(Id::MIN).reply(), claim.finish(context)?, Value::Array(deleted)]))
 }

@@ -19,7 +19,7 @@ use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
 use crate::held::detached;
-use crate::tree::{Body, Bundle, Element, Shape, Tree};
+use crate::tree::{Batch, Body, Bundle, Element, Shape, Tree};
 
 const BY_ID: usize = 0;
 const BY_CONSUMER: usize = 1;
@@ -29,8 +29,16 @@ const CONSUMERS: usize = 2;
 const NAME_WORK: usize = 4;
 /// The memory of an open group besides its value: its trees, and the leaf that they point to.
 const GROUP_BYTES: usize = 4608;
+/// The work of reading a pending entry or a consumer, besides its bytes.
+const READ_WORK: usize = 64;
+/// A [run](Group::pending_run) ends when it has taken this much work. That bounds its memory, which is not counted.
+const RUN_WORK: usize = 32 << 10;
+/// The length of the time and the deliveries in the value of a pending entry.
+const NUMBERS_BYTES: usize = 16;
 /// The number of entries read, if it is not known.
 pub(super) const UNKNOWN: i64 = -1;
+
+const OWNED: &str = "the pending entries of a consumer";
 
 /// An entry that was delivered and not acknowledged.
 #[derive(Clone)]
@@ -48,9 +56,21 @@ impl Pending {
         Ok(Pending { id, consumer: value, time_ms, deliveries })
     }
 
+    fn encode(&self) -> Vec<u8> {
+        [&self.time_ms.to_be_bytes()[..], &self.deliveries.to_be_bytes(), &self.consumer].concat()
+    }
+
     pub(super) fn idle_ms(&self, context: &Context<'_>) -> i64 {
         context.now_ms().saturating_sub(self.time_ms).max(0)
     }
+}
+
+/// A change of a pending entry whose consumer so far is known.
+pub(super) struct Change {
+    pub(super) id: Id,
+    pub(super) former: Bytes,
+    /// `None` removes the entry.
+    pub(super) new: Option<Pending>,
 }
 
 pub(super) struct Consumer {
@@ -134,15 +154,41 @@ impl Group {
         is_by_consumer: bool,
         rank: u64,
     ) -> Result<Pending, Halt> {
-        let Element { key, value } =
-            self.trees[if is_by_consumer { BY_CONSUMER } else { BY_ID }].at(context, body, rank)?;
-        context.work(64 + key.len() + value.len())?;
+        let element = self.trees[if is_by_consumer { BY_CONSUMER } else { BY_ID }].at(context, body, rank)?;
+        self.pending_of(context, body, is_by_consumer, element)
+    }
+
+    /// Returns the first pending entries at these ranks: at least one if there is any, and at most a few hundred.
+    pub(super) fn pending_run(
+        &self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        ranks: Range<u64>,
+    ) -> Result<Vec<Pending>, Halt> {
+        let (mut elements, mut run, mut work) = (self.trees[BY_ID].iter(ranks, false), Vec::new(), 0);
+        while work < RUN_WORK
+            && let Some(element) = elements.next(context, body)?
+        {
+            work += READ_WORK + element.key.len() + element.value.len();
+            run.push(self.pending_of(context, body, false, element)?);
+        }
+        Ok(run)
+    }
+
+    fn pending_of(
+        &self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        is_by_consumer: bool,
+        Element { key, value }: Element,
+    ) -> Result<Pending, Halt> {
+        context.work(READ_WORK + key.len() + value.len())?;
         let found = match Id::of_key(&key) {
             Some(id) if is_by_consumer => self.pending(context, body, id)?,
             Some(id) => Some(Pending::decode(context, id, value)?),
             None => None,
         };
-        let found = found.ok_or_else(|| damaged(context, "the pending entries of a consumer"))?;
+        let found = found.ok_or_else(|| damaged(context, OWNED))?;
         Ok(Pending { consumer: detached(found.consumer), ..found })
     }
 
@@ -161,8 +207,33 @@ impl Group {
             }
             self.trees[BY_CONSUMER].put(context, body, &owned_key(&new.consumer, new.id), &[])?;
         }
-        let value = [&new.time_ms.to_be_bytes()[..], &new.deliveries.to_be_bytes(), &new.consumer].concat();
-        self.trees[BY_ID].put(context, body, &new.id.key(), &value).map(drop)
+        self.trees[BY_ID].put(context, body, &new.id.key(), &new.encode()).map(drop)
+    }
+
+    /// Makes changes whose ids ascend. This needs no lookups, and builds other rows than [`Self::put_pending`].
+    pub(super) fn change_pending(
+        &mut self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        mut changes: Vec<Change>,
+    ) -> Result<(), Halt> {
+        let mut batch = Batch::new(&mut self.trees[BY_ID]);
+        for Change { id, former, new } in &changes {
+            context.work(2 * NAME_WORK * new.as_ref().map_or(0, |new| new.consumer.len()))?;
+            let value = new.as_ref().map(Pending::encode);
+            batch.change(context, body, &id.key(), value.as_deref(), Some(NUMBERS_BYTES + former.len()))?;
+        }
+        batch.flush(context, body)?;
+        changes.retain(|Change { former, new, .. }| new.as_ref().is_none_or(|new| new.consumer != former));
+        let mut batch = Batch::new(&mut self.trees[BY_CONSUMER]);
+        for new in changes.iter().filter_map(|change| change.new.as_ref()) {
+            batch.change(context, body, &owned_key(&new.consumer, new.id), Some(&[]), None)?;
+        }
+        changes.sort_by(|one, other| one.former.cmp(&other.former));
+        for Change { id, former, .. } in &changes {
+            batch.change(context, body, &owned_key(former, *id), None, Some(0))?;
+        }
+        batch.flush(context, body)
     }
 
     /// Returns true if the entry was pending.
@@ -194,7 +265,7 @@ impl Group {
         rank: u64,
     ) -> Result<Consumer, Halt> {
         let Element { key, mut value } = self.trees[CONSUMERS].at(context, body, rank)?;
-        context.work(64 + key.len())?;
+        context.work(READ_WORK + key.len())?;
         let seen_ms = value.try_get_i64().map_err(|_| damaged(context, "a consumer"))?;
         Ok(Consumer { name: detached(key), seen_ms })
     }
@@ -220,9 +291,21 @@ impl Group {
         name: &[u8],
     ) -> Result<Option<u64>, Halt> {
         let ranks = self.owned_ranks(context, body, name)?;
-        for rank in ranks.clone() {
-            let id = self.pending_at(context, body, true, rank)?.id;
-            self.trees[BY_ID].remove(context, body, &id.key())?;
+        if context.is_economical() {
+            let (by_id, by_consumer) = self.trees.split_at_mut(BY_CONSUMER);
+            let (mut owned, mut batch) =
+                (by_consumer[0].iter(ranks.clone(), false), Batch::new(&mut by_id[0]));
+            while let Some(key) = owned.next_key(context, body)? {
+                context.work(READ_WORK + key.len())?;
+                let id = Id::of_key(&key).ok_or_else(|| damaged(context, OWNED))?;
+                batch.change(context, body, &id.key(), None, Some(NUMBERS_BYTES + name.len()))?;
+            }
+            batch.flush(context, body)?;
+        } else {
+            for rank in ranks.clone() {
+                let id = self.pending_at(context, body, true, rank)?.id;
+                self.trees[BY_ID].remove(context, body, &id.key())?;
+            }
         }
         self.trees[BY_CONSUMER].remove_range(context, body, ranks.clone())?;
         Ok(self.trees[CONSUMERS].remove(context, body, name)?.then_some(ranks.end - ranks.start))

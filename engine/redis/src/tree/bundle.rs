@@ -9,7 +9,8 @@
 use bytes::{Buf, Bytes};
 
 use super::page::{Child, Page, append};
-use super::{Body, SIZES, Shape, Tree, page_below, parts};
+use super::patch::Patch;
+use super::{Body, SIZES, Shape, Tree, parts, with_patch};
 use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
@@ -22,8 +23,8 @@ const HEIGHT_MAX: u8 = 32;
 const NESTING_MAX: u8 = 4;
 const ELEMENTS_MAX: u64 = 1 << 48;
 
-/// Receives the number of a row.
-type Visit<'v> = dyn FnMut(&mut Context<'_>, &mut Body, u64) -> Result<(), Halt> + 'v;
+/// Receives the number of a row, and its bytes if the walk has read them.
+type Visit<'v> = dyn FnMut(&mut Context<'_>, &mut Body, u64, Option<Bytes>) -> Result<(), Halt> + 'v;
 
 /// Trees of one body, and bytes whose meaning the type defines.
 #[derive(Clone, Debug, Default)]
@@ -95,7 +96,7 @@ impl Tree {
 
     /// Removes all elements, and deletes all rows, also those of nested trees.
     pub(crate) fn clear(&mut self, context: &mut Context<'_>, body: &mut Body) -> Result<(), Halt> {
-        self.visit_rows(context, body, &mut |context, body, row| {
+        self.visit_rows(context, body, &mut |context, body, row, _| {
             body.delete(row);
             body.count_memory(context)
         })?;
@@ -136,9 +137,11 @@ impl Walk<'_, '_, '_> {
         for index in 0..page.count() {
             if height > 0 {
                 let child = Child::of(page.cell(index));
-                let below = page_below(self.context, self.body, &child, height - 1)?;
+                let stored = self.body.page(self.context, child.row)?;
+                let below =
+                    with_patch(self.context, stored.clone(), height - 1, Patch(child.patch), child.elements)?;
                 self.page(&below, height - 1, nested)?;
-                (self.visit)(self.context, self.body, child.row)?;
+                (self.visit)(self.context, self.body, child.row, Some(stored.into_bytes()))?;
                 continue;
             }
             let [key, value] = parts(self.context, page.cell(index))?;
@@ -150,7 +153,7 @@ impl Walk<'_, '_, '_> {
                     .try_for_each(|tree| self.tree(tree, nesting))?;
             }
             for row in key.row.into_iter().chain(value.row) {
-                (self.visit)(self.context, self.body, row)?;
+                (self.visit)(self.context, self.body, row, None)?;
             }
         }
         Ok(())

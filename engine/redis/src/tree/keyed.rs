@@ -151,7 +151,7 @@ impl Tree {
     }
 
     #[inline]
-    fn can_patch(
+    pub(super) fn can_patch(
         &self,
         context: &mut Context<'_>,
         body: &Body,

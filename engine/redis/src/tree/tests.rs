@@ -210,6 +210,42 @@ fn commands_with_many_changes_of_long_keys_equal_a_map() {
     }
 }
 
+/// Runs of keys that mostly ascend. Some keys and values are too long for a patch, or have a row.
+#[test]
+fn batches_equal_a_map() {
+    use_tiny_pages();
+    for (seed, shape) in (0..12).zip([Shape::Ordered, Shape::Hashed].into_iter().cycle()) {
+        CURRENT.set(Sizes { leaf: 64, cells: 3 + seed as usize % 5, patch: 60 << (seed % 3), ..sizes() });
+        let (mut memory, mut model, mut below) = (Memory::new(), BTreeMap::new(), below(seed));
+        for step in 0..150 {
+            let (first, length) = if step % 50 == 49 { (0, 600) } else { (below(400), below(200)) };
+            let removals = if first == 0 { 10 } else { [0, 0, 3, 10][below(4) as usize] };
+            change(&mut memory, |context, trees, body| {
+                trees[0].shape = shape;
+                let mut batch = Batch::new(&mut trees[0]);
+                for number in (first..first + length).chain([first, first]) {
+                    let is_long = seed % 4 < 2 && number % 67 == 0;
+                    let key = Bytes::from(format!("{number:03}{}", if is_long { "-is-longer" } else { "" }));
+                    let value = if below(60) == 0 { text(4) } else { step.to_string().into() };
+                    let value = (below(10) >= removals).then_some(value);
+                    let former = match &value {
+                        Some(value) => model.insert(key.clone(), value.clone()),
+                        None => model.remove(&key),
+                    };
+                    if value.is_some() || former.is_some() {
+                        batch.change(context, body, &key, value.as_deref(), former.map(|it| it.len()))?;
+                    }
+                }
+                batch.flush(context, body)?;
+                let found = trees[0].range(context, body, 0..u64::MAX, false)?;
+                assert!(found.iter().map(|it| (&it.key, &it.value)).eq(&model), "seed {seed}, step {step}");
+                Ok(())
+            });
+        }
+        assert_eq!(memory.row_count(), 0, "seed {seed}");
+    }
+}
+
 /// Patches above hide whole subtrees, while changes by rank and long keys move the separators beside them.
 #[test]
 fn runs_of_removals_and_insertions_equal_a_map() {

@@ -319,6 +319,34 @@ fn collections_that_are_built_at_once_equal_those_of_level_6() {
 }
 
 #[test]
+fn pending_entries_that_change_in_batches_equal_those_of_level_6() {
+    let long = "c".repeat(2000);
+    let lines = format!(
+        "XAUTOCLAIM s g a 0 0 COUNT 1; XAUTOCLAIM s g b 5000 700 COUNT 50; XAUTOCLAIM s g {long} 0 900 COUNT 90; \
+         XAUTOCLAIM s g b 300 0 COUNT 1500 JUSTID; XGROUP DELCONSUMER s g a; XGROUP DELCONSUMER s g {long}; \
+         XAUTOCLAIM s g d 0 0 COUNT 9999; XGROUP DELCONSUMER s g d"
+    );
+    let [earlier, newest] = [level::REDIS_TYPES, level::NEWEST].map(|level| {
+        let (mut disk, mut replies) = (Disk::default(), Vec::new());
+        let all = |element: fn(usize) -> String| (1..=4000).map(element).collect::<String>();
+        disk.write(&format!("RINGKV.XRESTORE s ENTRIES{}", all(|id| format!(" {id} 1 f v"))));
+        disk.write("XGROUP CREATE s g $");
+        let pending = all(|id| format!(" {id} {} {} 1", ["a", "b", "c"][id % 3], id % 1000));
+        disk.write(&format!("RINGKV.XRESTORE s PENDING g{pending}"));
+        disk.write(&format!("XDEL s{}", all(|id| format!(" {}", id * 7))));
+        disk.write("XTRIM s MINID 500");
+        for line in lines.split("; ") {
+            let Ran { reply, changes, .. } = disk.run(level, &words(line));
+            disk.store(changes);
+            replies.extend([reply, disk.run(level, &words("XINFO STREAM s FULL COUNT 0")).reply]);
+        }
+        replies
+    });
+    assert_eq!(earlier.iter().zip(&newest).position(|(earlier, newest)| earlier != newest), None);
+    assert_ne!(newest[newest.len() - 2], ":0\r\n", "the last consumer had entries");
+}
+
+#[test]
 fn a_reply_far_beyond_the_limit_is_refused_early() {
     let mut disk = Disk::default();
     for (key, count, bytes) in [("many", 20_000, 1100), ("long", 1000, 40_000)] {
