@@ -12,6 +12,7 @@
 use super::MachineOpenError;
 use super::command::META_TAG;
 use super::expiry::Expiries;
+use super::garbage::stored;
 use crate::store::{Look, Lookup, ReadTier, StorageEngine, StoreError, Write};
 
 /// Key of the record.
@@ -60,13 +61,8 @@ pub(super) struct Clock {
 impl Clock {
     /// Reads the clock record of `engine`.
     pub(super) fn load(engine: &dyn StorageEngine) -> Result<Self, MachineOpenError> {
-        match engine.get(&KEY, ReadTier::All)? {
-            Lookup::Found(record) => {
-                Self::decode(&record).ok_or(MachineOpenError::Clock { bytes: record.len() })
-            }
-            Lookup::Missing => Ok(Self::default()),
-            Lookup::NotInMemory => unreachable!("a read of every tier answers"),
-        }
+        let Some(record) = stored(engine, &KEY)? else { return Ok(Self::default()) };
+        Self::decode(&record).ok_or(MachineOpenError::Clock { bytes: record.len() })
     }
 
     pub(super) fn decode(record: &[u8]) -> Option<Self> {

@@ -29,10 +29,11 @@ use bytes::Bytes;
 use raft::EntryKind;
 
 use super::command::{self, META_TAG, Record};
+use super::garbage::stored;
 use super::redis::BodyId;
 use super::{ApplyError, MachineEntry, puts_in};
 use crate::cluster::level;
-use crate::store::{Lookup, ReadTier, StorageEngine, StoreError};
+use crate::store::{StorageEngine, StoreError};
 use crate::width::u64_of;
 
 /// Limit on the due records of one sweep; two per write before a large entry. Each may cost a disk read on the apply thread.
@@ -118,6 +119,7 @@ impl Expiries {
         }
         let start = self.keys.len();
         let due_ms = due_ms(expiry_ms, clock_ms);
+        assert!(due_ms >= expiry_ms, "a sweep would drop the record and keep the value");
         self.next_ms = self.next_ms.min(due_ms);
         self.keys.extend_from_slice(&prefix(due_ms));
         self.keys.extend_from_slice(key);
@@ -141,6 +143,8 @@ impl Expiries {
             self.pending.truncate(mark.pending);
         }
         self.next_ms = mark.next_ms;
+        let last = self.pending.last().map(|range| due_of(&self.keys[range.clone()]));
+        assert!(last.is_none_or(|due_ms| due_ms >= self.next_ms), "no record is due before `next_ms`");
     }
 
     /// The due records to write with the current batch.
@@ -173,8 +177,8 @@ impl Expiries {
         self.excess = page.more.then(|| self.excess().saturating_sub(u64_of(page.items.len())));
         let mut keys = Vec::with_capacity(2 * page.items.len());
         for (due, _) in &page.items {
-            let key = due.slice(PREFIX_BYTES..);
-            if let Lookup::Found(value) = engine.get(&key, ReadTier::All)? {
+            let key = due.slice(PREFIX_BYTES.min(due.len())..);
+            if let Some(value) = stored(engine, &key)? {
                 let record =
                     Record::parse(&value).map_err(|source| ApplyError::StoredRecord { index, source })?;
                 if !record.is_visible(clock_ms) {
@@ -237,9 +241,9 @@ fn prefix(due_ms: u64) -> [u8; PREFIX_BYTES] {
     prefix
 }
 
+/// Returns the time of a due record. A damaged key that is too short counts as filled with zeros.
 fn due_of(record: &[u8]) -> u64 {
-    let due = record[2..].first_chunk().expect("a due record has its due time");
-    u64::from_be_bytes(*due)
+    (2..PREFIX_BYTES).fold(0, |due, at| due << 8 | record.get(at).copied().map_or(0, u64::from))
 }
 
 #[cfg(test)]
@@ -247,6 +251,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::store::{Applied, MemEngine, Write, WriteSet};
 
     #[test]
     fn a_value_is_due_at_or_soon_after_its_expiry() {
@@ -261,6 +266,16 @@ mod tests {
                 assert!(due >= clock + left && due <= clock + left + left / 8 + 1);
             }
         }
+    }
+
+    #[test]
+    fn a_truncated_due_record_is_swept() {
+        let (engine, key) = (MemEngine::new(), &prefix(0x100)[..PREFIX_BYTES - 1]);
+        let writes = &[Write::Put { key, value: &[] }];
+        engine.apply(&WriteSet { shared: &[], applied: Applied { index: 1, term: 1 }, writes }).unwrap();
+        assert_eq!(Expiries::load(&engine).unwrap().next_ms(), 0x100);
+        let swept = Expiries::starting_at(0).sweep(&engine, 2, 0x100, 1).unwrap();
+        assert_eq!(swept.iter().map(|swept| &swept.key[..]).collect::<Vec<_>>(), [key]);
     }
 
     #[test]

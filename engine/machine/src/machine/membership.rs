@@ -11,7 +11,8 @@ use raft::{ConfState, NodeId};
 use thiserror::Error;
 
 use super::command::META_TAG;
-use crate::store::{Applied, Lookup, OpenError, ReadTier, StorageEngine, StoreError};
+use super::garbage::stored;
+use crate::store::{Applied, OpenError, StorageEngine, StoreError};
 
 /// Key of the record, which is written together with the applied position.
 pub(super) const KEY: [u8; 2] = [META_TAG, b'm'];
@@ -29,11 +30,7 @@ pub struct ConfStateCorrupt {
 pub(super) fn read(
     engine: &dyn StorageEngine,
 ) -> Result<Result<Option<ConfState>, ConfStateCorrupt>, StoreError> {
-    match engine.get(&KEY, ReadTier::All)? {
-        Lookup::Found(record) => Ok(decode(&record).map(Some)),
-        Lookup::Missing => Ok(Ok(None)),
-        Lookup::NotInMemory => unreachable!("a read of every tier answers"),
-    }
+    Ok(stored(engine, &KEY)?.as_deref().map(decode).transpose())
 }
 
 /// Reads the applied position and the membership record, if any, of the checkpoint at `path`.

@@ -5,9 +5,10 @@ use bytes::Bytes;
 use raft::mutation::AddedMutation;
 
 use super::command::{Command, Expected, Op, Record, StoredKey};
+use super::garbage::stored;
 use super::overlay::Overlay;
 use super::{ApplyError, Machine, MutationOutcome, Outcome, outcome};
-use crate::store::{Lookup, ReadTier, StoreError, Write};
+use crate::store::{StoreError, Write};
 
 impl Machine {
     /// Executes the operations of a command, all or nothing.
@@ -139,11 +140,7 @@ impl Machine {
             Some(Write::Delete { .. } | Write::DeleteRange { .. }) => return Ok(None),
             None => {}
         }
-        match self.engine.get(key.as_bytes(), ReadTier::All)? {
-            Lookup::Found(value) => Ok(Some(Current::Stored(value))),
-            Lookup::Missing => Ok(None),
-            Lookup::NotInMemory => unreachable!("a read of every tier answers"),
-        }
+        Ok(stored(self.engine.as_ref(), key.as_bytes())?.map(Current::Stored))
     }
 }
 

@@ -25,8 +25,9 @@ use bumpalo::Bump;
 use bytes::Bytes;
 
 use super::command::{META_TAG, Record};
+use super::garbage::stored;
 use super::overlay::Overlay;
-use crate::store::{Lookup, ReadTier, StorageEngine, StoreError, Write};
+use crate::store::{StorageEngine, StoreError, Write};
 
 const KIND: u8 = b'r';
 const STARTED_KEY: [u8; 2] = [META_TAG, KIND];
@@ -46,7 +47,7 @@ pub(super) struct Removals {
 impl Removals {
     /// Reads from `engine` whether recording has begun.
     pub(super) fn load(engine: &dyn StorageEngine) -> Result<Removals, StoreError> {
-        Ok(Removals { is_recording: matches!(engine.get(&STARTED_KEY, ReadTier::All)?, Lookup::Found(_)) })
+        Ok(Removals { is_recording: stored(engine, &STARTED_KEY)?.is_some() })
     }
 
     pub(super) fn is_recording(self) -> bool {

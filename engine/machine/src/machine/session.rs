@@ -48,8 +48,9 @@ use smallvec::SmallVec;
 use thiserror::Error;
 
 use super::command::{META_TAG, SESSION_RANGE, Session, session_client, session_key};
+use super::garbage::stored;
 use super::outcome::Outcome;
-use crate::store::{Lookup, ReadTier, StorageEngine, StoreError};
+use crate::store::{StorageEngine, StoreError};
 use replies::{ReplyRecords, StoredReply};
 
 /// Limits on what a shard remembers. They are part of the state machine: replicas with different limits would
@@ -268,6 +269,7 @@ impl SessionTable {
         if before / every == index / every {
             return;
         }
+        self.assert_invariants();
         self.list_by_use(index);
         while self.by_use.last().is_some_and(|(last_used, _)| *last_used <= self.horizon.next) {
             self.forget_oldest(index);
@@ -375,10 +377,8 @@ impl SessionTable {
         let complete_since = self.horizon.forgotten;
         let new = || ClientSession { complete_since, ..ClientSession::default() };
         let session = self.sessions.entry(client).or_insert_with(new);
-        let before = std::mem::replace(&mut session.last_used, index);
-        assert!(before <= index, "entry {index} uses a session already used by entry {before}");
         // An entry is never divided between batches.
-        if before < index {
+        if std::mem::replace(&mut session.last_used, index) != index {
             self.touched.push(client);
         }
     }
@@ -403,6 +403,7 @@ impl SessionTable {
             }
             let Some((last_used, client)) = self.by_use.pop() else { return false };
             if self.sessions[&client].last_used == last_used {
+                assert!(last_used < index, "entry {index} forgets a session that it has used");
                 let session = self.sessions.remove(&client).expect("just seen");
                 self.weight -= session.weight;
                 session.stored.into_iter().for_each(|reply| self.replies.delete(client, reply));
@@ -414,24 +415,34 @@ impl SessionTable {
         }
     }
 
-    /// Checks the invariants; for tests.
+    /// Asserts the invariants that take one step per session, and that damaged records cannot break.
+    fn assert_invariants(&self) {
+        let mut total = 0;
+        for ClientSession { floor, outcomes, weight, .. } in self.sessions.values() {
+            assert!(
+                outcomes.front().is_none_or(|(lowest, _)| lowest >= floor),
+                "a sequence is below its floor"
+            );
+            total += weight;
+        }
+        assert_eq!(total, self.weight, "the table counts the outcomes of its sessions");
+    }
+
+    /// Checks all invariants; for tests.
     #[cfg(test)]
     pub(super) fn check_invariants(&self) {
+        self.assert_invariants();
         assert!(self.sessions.len() <= self.sessions_max());
         assert!(self.horizon.forgotten <= self.horizon.next);
         assert!(self.by_use.iter().all(|(last_used, client)| self.sessions[client].last_used >= *last_used));
-        let mut total = 0;
         for session in self.sessions.values() {
             assert!(session.last_used >= self.horizon.forgotten);
             assert!(session.complete_since <= self.horizon.forgotten);
             let weights = session.outcomes.iter().map(|(_, outcome)| weight(outcome)).sum::<usize>();
             assert_eq!(weights, session.weight);
-            assert!(session.outcomes.iter().all(|(sequence, _)| *sequence >= session.floor));
             assert!(session.outcomes.iter().is_sorted_by(|a, b| a.0 < b.0));
             assert!(session.outcomes.len() <= self.limits.session_writes_max);
-            total += session.weight;
         }
-        assert_eq!(total, self.weight);
         let stored = self.sessions.values().flat_map(|session| &session.stored);
         assert_eq!(stored.map(|reply| reply.bytes).sum::<u64>(), self.replies.bytes);
     }
@@ -457,11 +468,7 @@ impl super::Machine {
 
 /// Loads the horizon from `engine`. Stores of older versions have none.
 fn load_horizon(engine: &dyn StorageEngine) -> Result<Horizon, LoadError> {
-    let record = match engine.get(&HORIZON_KEY, ReadTier::All)? {
-        Lookup::Found(record) => record,
-        Lookup::Missing => return Ok(Horizon::default()),
-        Lookup::NotInMemory => unreachable!("a read of every tier answers"),
-    };
+    let Some(record) = stored(engine, &HORIZON_KEY)? else { return Ok(Horizon::default()) };
     let (Some(forgotten), Some(next), HORIZON_BYTES) =
         (record.first_chunk(), record.last_chunk(), record.len())
     else {

@@ -30,11 +30,12 @@ use super::command::{
     slot_range_start,
 };
 use super::directive::Space;
+use super::garbage::stored;
 use super::overlay::Overlay;
 use super::redis::NAMESPACES;
 use super::{ApplyError, Machine, Outcome, membership};
 use crate::cluster::replica_id::{FOUNDING, node_of, raft_id};
-use crate::store::{Applied, Lookup, ROW_TAG, ReadTier, StorageEngine, StoreError, Write, WriteSet};
+use crate::store::{Applied, ROW_TAG, StorageEngine, StoreError, Write, WriteSet};
 
 /// The slot record of a shard that was split or that is the child of a split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,7 +110,9 @@ impl Machine {
             (SplitEntry::Split { .. }, _) => SplitPlan::of(split, self.domain, &self.conf_state)
                 .map(|plan| Domain { slots: plan.kept, is_trimmed: false }),
         };
-        if domain.is_some() {
+        if let Some(Domain { slots: new, .. }) = domain {
+            let is_within = |old: SlotRange| old.first == new.first && new.last <= old.last;
+            assert!(self.slots().is_none_or(is_within), "a shard keeps the first part of its slots");
             self.domain = domain;
             self.domain_stored = false;
         }
@@ -119,11 +122,7 @@ impl Machine {
 
 /// Reads the slot record of `engine`.
 pub fn read(engine: &dyn StorageEngine) -> Result<Result<Option<Domain>, SlotsCorrupt>, StoreError> {
-    match engine.get(&KEY, ReadTier::All)? {
-        Lookup::Found(record) => Ok(decode(&record).map(Some)),
-        Lookup::Missing => Ok(Ok(None)),
-        Lookup::NotInMemory => unreachable!("a read of every tier answers"),
-    }
+    Ok(stored(engine, &KEY)?.as_deref().map(decode).transpose())
 }
 
 /// Turns a copy of the parent's state from before the split into the child's state, at the position of the

@@ -16,8 +16,9 @@ use net::map::{decode_map, encode_map};
 use thiserror::Error;
 
 use super::command::META_TAG;
+use super::garbage::stored;
 use crate::cluster::topology::{Change, Topology};
-use crate::store::{Lookup, ReadTier, StorageEngine, StoreError};
+use crate::store::{StorageEngine, StoreError};
 
 const MAP_KEY: [u8; 3] = [META_TAG, b't', b'm'];
 const BASE_KEY: [u8; 3] = [META_TAG, b't', b'b'];
@@ -40,12 +41,8 @@ pub(super) type Records = Vec<(Vec<u8>, Option<Bytes>)>;
 pub(super) fn load(
     engine: &dyn StorageEngine,
 ) -> Result<Result<Option<Topology>, TopologyCorrupt>, StoreError> {
-    let base = match engine.get(&BASE_KEY, ReadTier::All)? {
-        Lookup::Found(record) => decode_map(&record),
-        Lookup::Missing => return Ok(Ok(None)),
-        Lookup::NotInMemory => unreachable!("a read of every tier answers"),
-    };
-    let Ok(base) = base else { return Ok(Err(TopologyCorrupt { what: "the cluster map" })) };
+    let Some(record) = stored(engine, &BASE_KEY)? else { return Ok(Ok(None)) };
+    let Ok(base) = decode_map(&record) else { return Ok(Err(TopologyCorrupt { what: "the cluster map" })) };
     let mut changes = VecDeque::new();
     let mut start = CHANGE_KIND.to_vec();
     loop {

@@ -52,6 +52,8 @@ pub struct Changes {
 /// Sizes before the current command.
 #[derive(Debug, Default)]
 struct Before {
+    /// The number of changed keys and rows.
+    records: usize,
     messages: usize,
     garbage: usize,
     collection_bytes: usize,
@@ -74,8 +76,13 @@ impl Changes {
         self.undo_rows.clear();
         self.replaced_bytes = 0;
         let (messages, garbage) = (self.messages.len(), self.garbage.len());
-        self.before =
-            Before { messages, garbage, collection_bytes: self.collection_bytes, key_bytes: self.key_bytes };
+        self.before = Before {
+            records: self.keys.len() + self.rows.len(),
+            messages,
+            garbage,
+            collection_bytes: self.collection_bytes,
+            key_bytes: self.key_bytes,
+        };
     }
 
     pub(super) fn has_written(&self) -> bool {
@@ -85,6 +92,11 @@ impl Changes {
     pub(super) fn undo_command(&mut self) {
         self.undo_keys.drain(..).rev().for_each(|(key, old)| restore(&mut self.keys, key, old));
         self.undo_rows.drain(..).rev().for_each(|(key, old)| restore(&mut self.rows, key, old));
+        assert_eq!(
+            self.keys.len() + self.rows.len(),
+            self.before.records,
+            "an undone command leaves no change"
+        );
         (self.key_bytes, self.replaced_bytes) = (self.before.key_bytes, 0);
         self.messages.truncate(self.before.messages);
         self.garbage.truncate(self.before.garbage);
