@@ -24,16 +24,17 @@ impl Opaque { pub fn read(&self, key: &[u8]) -> Option<u32> { None } }
 """
 
 
-def api(source):
+def api(source, *options):
     with tempfile.TemporaryDirectory() as folder:
-        words = [TOOL / "rustdoc-json", "-", "--crate-name", "it", "--edition", "2024", "-o", folder]
+        words = [TOOL / "rustdoc-json", "-", "--crate-name", "it", "--edition", "2024", "-o", folder, *options]
         subprocess.run(words, input=source, text=True, check=True)
         return list_api([json.loads(Path(folder, "it.json").read_text())])
 
 
 class Comparison(unittest.TestCase):
-    def setUp(self):
-        self.released = api(RELEASED)
+    @classmethod
+    def setUpClass(cls):
+        cls.released = api(RELEASED)
 
     def changed(self, old, new):
         self.assertIn(old, RELEASED)
@@ -55,6 +56,12 @@ class Comparison(unittest.TestCase):
                 current = self.changed(old, new)
                 (problem,) = problems(current, self.released, current - self.released)
                 self.assertIn("removed or changed", problem)
+
+    def test_documentation_is_checked_too(self):
+        api("/// See [`Open`].\npub struct Open;", "-D", "warnings")
+        for fault in ("[`Missing`]", "<b>", "https://example.org"):
+            with self.subTest(fault), self.assertRaises(subprocess.CalledProcessError):
+                api(f"/// See {fault}.\npub struct Open;", "-D", "warnings")
 
     def test_additions_must_be_listed(self):
         for old, new in (("{ C }", "{ C, D }"), ("fn get(&self);", "fn get(&self); fn more(&self) {}")):
