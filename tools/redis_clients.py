@@ -32,9 +32,6 @@ from redis_reference import Redis as RealRedis, RedisCluster as RealCluster
 from redis_supported import SUPPORTED
 
 COUNTERS = 40
-CHANGE_SECONDS = 14
-KILL_AFTER_SECONDS = 2
-RESTART_AFTER_SECONDS = 8
 # Limit on the time without a successful increment.
 PATIENCE_SECONDS = 30
 # INDETERMINATE means that the command may or may not have been executed, as after a lost connection.
@@ -127,16 +124,9 @@ def leader_change(title, client, control, node, differences):
     names = [f"counter:{number}" for number in range(COUNTERS)]
     client.delete(*names)
     acknowledged, attempts, errors = dict.fromkeys(names, 0), dict.fromkeys(names, 0), {}
-    began = time.monotonic()
-    killed = restarted = False
-    while time.monotonic() - began < CHANGE_SECONDS:
-        elapsed = time.monotonic() - began
-        if not killed and elapsed > KILL_AFTER_SECONDS:
-            control.do("kill", node)
-            killed = True
-        if not restarted and elapsed > RESTART_AFTER_SECONDS:
-            control.do("restart", node)
-            restarted = True
+    for action in steps.rounds():
+        if action:
+            control.do(action, node)
         for name in names:
             deadline = time.monotonic() + PATIENCE_SECONDS
             while True:

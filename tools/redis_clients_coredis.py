@@ -6,7 +6,7 @@ import time
 import coredis
 from coredis.exceptions import ConnectionError as Lost, RedisError, TryAgainError, ClusterDownError, TimeoutError as Late
 
-from redis_clients_steps import FAR, described
+from redis_clients_steps import FAR, described, rounds
 
 CALLS = [
     ("set", "s", "v"), ("get", "s"), ("set", "s", "w", dict(condition=coredis.PureToken.NX)),
@@ -116,12 +116,9 @@ async def leader_change(nodes, control, node, differences, say):
     for name in names:
         await client.delete([name])
     acknowledged, attempts, errors = dict.fromkeys(names, 0), dict.fromkeys(names, 0), {}
-    began, done = time.monotonic(), set()
-    while time.monotonic() - began < 14:
-        for what, after in (("kill", 2), ("restart", 8)):
-            if what not in done and time.monotonic() - began > after:
-                await asyncio.to_thread(control.do, what, node)
-                done.add(what)
+    for action in rounds():
+        if action:
+            await asyncio.to_thread(control.do, action, node)
         for name in names:
             deadline = time.monotonic() + 30
             while True:

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use net::protocol::{Answer, Op, ReadConsistency, Refusal};
 
 use crate::harness::{
-    Cluster, HostClock, Relay, Settings, Signal, TestClock, Wire, key_in, until, with_client,
+    Cluster, HostClock, Relay, Settings, Signal, TestClock, Wire, extent, key_in, time_limit, until,
+    with_client,
 };
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -77,7 +78,7 @@ fn assert_locks_expire(cluster: &Cluster, label: &str) {
         if number > 0 {
             continue;
         }
-        until(&format!("a lock to be free ({label})"), Duration::from_secs(8), || {
+        until(&format!("a lock to be free ({label})"), time_limit(Duration::from_secs(8)), || {
             match redis(address, &format!("SET {lock} again NX PX 2000"))? {
                 taken if taken == "+OK" => Ok(()),
                 other => Err(other),
@@ -103,7 +104,9 @@ fn a_wall_clock_that_was_wrong_for_a_moment_changes_nothing() {
         };
         set(&mut clocks, true);
         // All replicas use the time of these entries; every 64th entry deletes expired keys.
-        for number in 0..300 {
+        // A slow machine writes fewer of them, because after five seconds a shard would adopt the wrong time.
+        let begun = Instant::now();
+        for number in (0..300).take_while(|_| begun.elapsed() < Duration::from_secs(2)) {
             asked(address(number % 3 + 1), &format!("SET other{number} v"));
         }
         set(&mut clocks, false);
@@ -169,7 +172,7 @@ fn a_leader_whose_host_slept_does_not_answer_from_its_old_lease() {
     let mut clocks = start_nodes(&mut cluster);
     // A suspended host stops the monotonic clock; a paused virtual machine may stop the boot clock as well.
     let sleeps: [&[HostClock]; 2] = [&[HostClock::Monotonic], &[HostClock::Monotonic, HostClock::Boot]];
-    for (round, stopped) in sleeps.into_iter().cycle().take(4).enumerate() {
+    for (round, stopped) in sleeps.into_iter().cycle().take(extent(2, 4)).enumerate() {
         let leaders = cluster.wait_for_preferred_leaders();
         let shard =
             *leaders.iter().find(|(shard, leader)| **shard > 0 && **leader == 3).expect("it leads one").0;

@@ -3,16 +3,15 @@
 
 use std::time::Duration;
 
-use crate::harness::{Cluster, Load, LoadConfig, Settings, read_back};
+use crate::harness::{Cluster, Load, LoadConfig, Settings, extent, read_back};
 
-const ROUNDS: u32 = 5;
 /// Acknowledged operations between two crashes.
 const OPERATIONS: u64 = 1_000;
 
 fn crash_and_restart(settings: Settings) {
     let mut cluster = Cluster::start(settings);
     let load = Load::start(cluster.endpoints(), LoadConfig { seed: 2, ..LoadConfig::default() });
-    for round in 1..=ROUNDS {
+    for round in 1..=extent(2, 5) {
         load.wait_until_writes_flow(load.now(), Duration::from_secs(20));
         load.wait_for_operations(OPERATIONS, Duration::from_secs(30));
         cluster.kill_all();

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use net::protocol::{Answer, Mutation, Op, ReadConsistency, Refusal, WriteConsistency};
 
-use crate::harness::{Cluster, Incoming, Settings, Signal, Wire, key_in, read_log, until, with_client};
+use crate::harness::{
+    Cluster, Incoming, LEADERS_STAY, Settings, Signal, Wire, key_in, read_log, until, with_client,
+};
 
 /// Time within which an answer arrives on loopback.
 const SOON: Duration = Duration::from_secs(15);
-/// For tests that remember a leader: it keeps its leadership even if the disk stalls.
-const LEADERS_STAY: &str = "slow_write_ms = 0";
 
 fn put(key: &Bytes, value: impl Into<Bytes>) -> Op {
     let mutation = Mutation::Put { key: key.clone(), value: value.into(), ttl_ms: None };
@@ -113,7 +113,7 @@ fn a_minority_may_freeze_but_not_a_majority() {
 
 #[test]
 fn logs_are_open_for_direct_and_synced_writes_only() {
-    let cluster = Cluster::start(Settings { raft: LEADERS_STAY, ..Settings::default() });
+    let cluster = Cluster::start(Settings::steady());
     let leader = cluster.wait_for_preferred_leaders()[&1];
     let mut wire = connect(&cluster, leader);
     let key = key_in(&cluster.map(), 1, "direct-");
@@ -135,7 +135,7 @@ fn logs_are_open_for_direct_and_synced_writes_only() {
 
 #[test]
 fn acknowledged_writes_are_flushed_on_a_majority() {
-    let cluster = Cluster::start(Settings { raft: LEADERS_STAY, ..Settings::default() });
+    let cluster = Cluster::start(Settings::steady());
     let leaders = cluster.wait_for_preferred_leaders();
     let map = cluster.map();
     for shard in 1..=cluster.settings.shards {

@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 
 use crate::harness;
 use crate::harness::{
-    Cluster, Load, LoadConfig, Settings, Topology, bytes_below, read_back, until, value_of, with_client,
+    Cluster, Load, LoadConfig, Settings, Topology, bytes_below, extent, read_back, time_limit, until,
+    value_of, with_client,
 };
 
 const SHARDS: u32 = 16;
@@ -111,7 +112,9 @@ impl Findings {
         });
         println!("{found}");
         self.periods.push(found);
-        self.check(silence <= SILENCE_MAX, || format!("{name}: no write was acknowledged for {silence:?}"));
+        self.check(silence <= time_limit(SILENCE_MAX), || {
+            format!("{name}: no write was acknowledged for {silence:?}")
+        });
     }
 
     fn p99(&self, name: &str) -> f64 {
@@ -264,8 +267,8 @@ impl Run {
 
 #[test]
 fn three_nodes_become_six_and_three_others_under_load() {
-    let quiet = Duration::from_secs(from_environment("RINGKV_ELASTIC_SECONDS", 4));
-    let keys = from_environment("RINGKV_ELASTIC_KEYS", 8_000);
+    let quiet = Duration::from_secs(from_environment("RINGKV_ELASTIC_SECONDS", extent(1, 4)));
+    let keys = from_environment("RINGKV_ELASTIC_KEYS", extent(2_000, 8_000));
     let settings = Settings { shards: SHARDS, log_level: "info", ..Settings::default() };
     let cluster = Cluster::start(settings);
     let written = fill(&cluster, keys);

@@ -14,7 +14,7 @@ use net::protocol::Refusal;
 use net::resp::Value;
 
 use crate::harness::{
-    Cluster, Load, LoadConfig, MIB, Redis, Settings, SmallDisk, read_back, until, with_client,
+    Cluster, Load, LoadConfig, MIB, Redis, Settings, SmallDisk, read_back, time_limit, until, with_client,
 };
 
 const VALUE_BYTES: usize = 200 << 10;
@@ -228,7 +228,7 @@ fn a_full_disk_under_one_log_stops_no_shard() {
     has(&cluster, (LOG_VALUES - 100..LOG_VALUES).map(|number| number % 100).collect());
     let outage = load.worst_outage(full, load.now());
     println!("longest time without a write: {outage:?}");
-    assert!(outage.longest < Duration::from_secs(3), "{outage:?}");
+    assert!(outage.longest < time_limit(Duration::from_secs(3)), "{outage:?}");
     all_run(&mut cluster);
     let wrong = read_back(cluster.endpoints(), load.finish().written);
     assert!(wrong.is_empty(), "{} acknowledged writes are lost: {:?}", wrong.len(), wrong.first());

@@ -324,9 +324,7 @@ fn wait_for_leaders(http: &mut Http, leaders: &BTreeMap<u32, u64>) {
 
 #[test]
 fn redirection_to_the_leader_on_request() {
-    // A stall of the host's disk must move no leadership.
-    let raft = "slow_write_ms = 0";
-    let cluster = Cluster::start(Settings { shards: 4, cores: 2, raft, ..Settings::default() });
+    let cluster = Cluster::start(Settings { shards: 4, cores: 2, ..Settings::steady() });
     let leaders = cluster.wait_for_preferred_leaders();
     let mut http = open(&cluster, 1);
     let mut checked = client::Checked::new(&http.get("/openapi.json").json());

@@ -7,7 +7,8 @@ use net::ClientError;
 use net::protocol::Refusal;
 
 use crate::harness::{
-    Cluster, Groups, Load, LoadConfig, Settings, Signal, Topology, move_to, read_back, until, voters,
+    Cluster, Groups, Load, LoadConfig, Settings, Signal, Topology, extent, move_to, read_back, time_limit,
+    until, voters,
 };
 
 /// Time within which one membership change is complete, on two busy CPUs.
@@ -109,13 +110,13 @@ fn is_joint(change: &str) -> bool {
 /// once.
 #[test]
 fn a_joint_change_completes_after_a_crash_of_all_nodes() {
-    const ROUNDS: usize = 5;
+    let rounds = extent(2, 5);
     let mut cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
     let groups = groups(&cluster);
     let load = Load::start(cluster.endpoints(), LoadConfig { workers: 2, ..LoadConfig::default() });
     load.wait_until_writes_flow(load.now(), SOON);
     let mut caught = 0;
-    for round in 0..ROUNDS {
+    for round in 0..rounds {
         // A follower that has not applied the end of the last change still needs a majority of the old voters.
         cluster.wait_until_all_caught_up(CHANGE_MAX);
         let leader = cluster.wait_until_all_shards_have_leaders()[&1];
@@ -143,7 +144,7 @@ fn a_joint_change_completes_after_a_crash_of_all_nodes() {
             });
         }
     }
-    println!("{caught} of {ROUNDS} rounds ended in the middle of the change");
+    println!("{caught} of {rounds} rounds ended in the middle of the change");
     load.wait_for_operations(100, SOON);
     let result = load.finish();
     let lost = read_back(cluster.endpoints(), result.written);
@@ -155,13 +156,12 @@ fn a_joint_change_completes_after_a_crash_of_all_nodes() {
 
 #[test]
 fn interrupted_membership_changes_complete() {
-    const ROUNDS: u64 = 6;
     let mut cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
     let topology = Topology::at(cluster.endpoints());
     let load = Load::start(cluster.endpoints(), LoadConfig::default());
     load.wait_until_writes_flow(load.now(), SOON);
     let all: BTreeSet<u64> = (1..=3).collect();
-    for round in 0..ROUNDS {
+    for round in 0..extent::<u64>(4, 6) {
         // One round removes a replica, and the next one adds it again.
         let leaves = round / 2 % 3 + 1;
         let nodes = all.iter().copied().filter(|node| *node != leaves || round % 2 == 1).collect();
@@ -219,18 +219,28 @@ fn a_leader_that_is_moved_away_hands_over_first() {
 
 #[test]
 fn a_stopped_node_hands_its_leaderships_over() {
-    let mut cluster = Cluster::start(Settings { shards: 6, ..Settings::default() });
+    let mut cluster = Cluster::start(Settings { shards: 6, ..Settings::steady() });
     let load = Load::start(cluster.endpoints(), LoadConfig::default());
     load.wait_until_writes_flow(load.now(), SOON);
-    cluster.wait_for_preferred_leaders();
-    let from = load.now();
+    let leaders = cluster.wait_for_preferred_leaders();
+    let (from, logged) = (load.now(), cluster.node(1).log_bytes());
     cluster.node(1).signal(Signal::Terminate);
     let status = cluster.node_mut(1).wait_exit(SOON);
     assert_eq!(status.code(), Some(0), "{status}");
+    // The node has lost each leadership while it still ran, so no shard had to wait for an election timeout.
+    let log = cluster.node(1).log_from(logged);
+    let led: Vec<u32> = leaders.into_iter().filter(|(_, node)| *node == 1).map(|(shard, _)| shard).collect();
+    assert!(!led.is_empty());
+    for shard in led {
+        for event in
+            [format!("transferring the leadership shard={shard} "), format!("shard={shard} role=Follower")]
+        {
+            assert!(log.contains(&event), "no `{event}` in\n{log}");
+        }
+    }
     let longest = load.wait_until_writes_flow(from, SOON).into_iter().max().expect("there are shards");
     println!("longest outage {longest:?}");
-    // Much less than an election takes: the leader handed over before it stopped.
-    assert!(longest.longest < Duration::from_millis(500), "{longest:?}");
+    assert!(longest.longest < time_limit(Duration::from_millis(500)), "{longest:?}");
     cluster.node_mut(1).start();
     cluster.wait_until_caught_up(1, SOON);
     let result = load.finish();

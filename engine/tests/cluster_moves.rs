@@ -1,6 +1,8 @@
 //! Moves a shard between nodes and kills a node with `kill -9` at each step: the leader of the meta shard,
 //! which decides; the source node; or the target node. The move is still completed, every slot has
 //! exactly one owner, and no client waits longer than an election takes.
+//!
+//! In the default run, the three victims share the steps among them. In the soak, each dies at every step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -9,7 +11,8 @@ use net::protocol::ClusterOp;
 
 use crate::harness;
 use crate::harness::{
-    Cluster, Load, LoadConfig, Settings, Topology, assert_slots_have_one_owner, read_back, until, with_client,
+    Cluster, Load, LoadConfig, Settings, Topology, assert_slots_have_one_owner, extent, read_back,
+    time_limit, until, with_client,
 };
 
 /// The shard that moves.
@@ -197,8 +200,8 @@ fn interrupt(
     (reached, outage.longest)
 }
 
-/// Kills the victim at every step of a separate move. In every other move, the shard's leader is the source.
-fn interrupt_at_every_step(victim: Victim) {
+/// Kills the victim at each of the steps, in separate moves. In every other move, the shard's leader is the source.
+fn interrupt_at(victim: Victim, steps: &[Step]) {
     let settings = Settings {
         nodes: 4,
         replicas: 3,
@@ -213,7 +216,7 @@ fn interrupt_at_every_step(victim: Victim) {
     load.wait_until_writes_flow(load.now(), SOON);
     let mut caught = BTreeMap::<Step, u32>::new();
     let mut worst = Duration::ZERO;
-    for (number, step) in STEPS.into_iter().enumerate() {
+    for (number, step) in extent(steps, &STEPS).iter().copied().enumerate() {
         let source_leads = number % 2 == usize::from(victim == Victim::Source);
         let (reached, outage) = interrupt(&mut cluster, &load, victim, step, source_leads);
         *caught.entry(reached).or_default() += 1;
@@ -233,20 +236,20 @@ fn interrupt_at_every_step(victim: Victim) {
     if let Err(violation) = result.history.check() {
         panic!("{violation}");
     }
-    assert!(worst <= OUTAGE_MAX, "a shard took no writes for {worst:?}");
+    assert!(worst <= time_limit(OUTAGE_MAX), "a shard took no writes for {worst:?}");
 }
 
 #[test]
-fn the_controller_dies_at_every_step_of_a_move() {
-    interrupt_at_every_step(Victim::Controller);
+fn the_controller_dies_during_a_move() {
+    interrupt_at(Victim::Controller, &[Step::Placed, Step::Learns, Step::Over]);
 }
 
 #[test]
-fn the_source_dies_at_every_step_of_a_move() {
-    interrupt_at_every_step(Victim::Source);
+fn the_source_dies_during_a_move() {
+    interrupt_at(Victim::Source, &[Step::Removed, Step::Snapshot, Step::Joint]);
 }
 
 #[test]
-fn the_target_dies_at_every_step_of_a_move() {
-    interrupt_at_every_step(Victim::Target);
+fn the_target_dies_during_a_move() {
+    interrupt_at(Victim::Target, &[Step::Snapshot, Step::Installed, Step::Joint]);
 }

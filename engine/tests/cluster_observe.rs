@@ -119,7 +119,7 @@ fn requests_count_by_protocol_operation_and_reason() {
 
 #[test]
 fn load_of_shards_is_in_metrics_and_admin_map() {
-    let cluster = Cluster::start(Settings { shards: 2, cores: 2, ..Settings::default() });
+    let cluster = Cluster::start(Settings { shards: 2, cores: 2, ..Settings::steady() });
     let (leader, map) = (cluster.wait_for_preferred_leaders()[&1], cluster.map());
     let keys: Vec<_> = (0..100).map(|number| key_in(&map, 1, &format!("key-{number}-"))).collect();
     let busy = keys[0].clone();

@@ -15,7 +15,7 @@ use crate::harness::{Cluster, Incoming, MIB, Settings, Signal, Wire, until};
 /// Limit on a node's memory: its caches and queues with the settings of these tests, plus a reserve.
 const RESIDENT_MAX: u64 = 400 * MIB;
 const VALUE_BYTES: usize = 64 << 10;
-const SOON: Duration = Duration::from_secs(10);
+const SOON: Duration = Duration::from_secs(30);
 
 fn put(key: String, value: Bytes, consistency: WriteConsistency) -> Op {
     let mutations = vec![Mutation::Put { key: key.into(), value, ttl_ms: None }];
@@ -28,13 +28,8 @@ fn small() -> Settings {
         inflight_bytes_max: 4 * MIB,
         connection_bytes_max: 2 * MIB,
         peer_bytes_max: 8 * MIB,
-        ..Settings::default()
+        ..Settings::steady()
     }
-}
-
-/// Starts a cluster in which a stall of the host's disk moves no leadership.
-fn start_steady() -> Cluster {
-    Cluster::start(Settings { raft: "slow_write_ms = 0", ..small() })
 }
 
 fn connect(cluster: &Cluster, node: u64) -> Wire {
@@ -110,7 +105,7 @@ fn flood(cluster: &Cluster, node: u64, flooder: usize, count: usize) -> Tally {
 
 #[test]
 fn a_leader_without_a_majority_answers_busy_and_recovers() {
-    let cluster = start_steady();
+    let cluster = Cluster::start(small());
     let leader = cluster.wait_for_preferred_leaders()[&1];
     let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     for follower in &followers {
@@ -159,7 +154,7 @@ fn clients_faster_than_the_disks_do_not_fill_the_memory() {
 fn clients_that_never_read_affect_no_other_client() {
     const CLIENTS: usize = 24;
     const REQUESTS: usize = 500;
-    let cluster = start_steady();
+    let cluster = Cluster::start(small());
     let leader = cluster.wait_for_preferred_leaders()[&1];
     let mut other_client = connect(&cluster, leader);
     let large = Bytes::from(vec![9; usize_of(MIB)]);
@@ -203,7 +198,7 @@ fn a_thousand_idle_connections_cost_little() {
     /// Limit on the memory that an idle connection costs a node.
     const IDLE_BYTES_MAX: u64 = 48 << 10;
     raise_open_files();
-    let cluster = start_steady();
+    let cluster = Cluster::start(small());
     let leader = cluster.wait_for_preferred_leaders()[&1];
     let node = cluster.node(leader);
     let before = node.resident_bytes();

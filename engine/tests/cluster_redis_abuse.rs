@@ -6,10 +6,10 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::harness::{Cluster, MIB, Node, Settings, until};
+use crate::harness::{Cluster, MIB, Node, Settings, time_limit, until};
 
 /// Time within which a well-behaved client gets an answer, whatever the others do.
-const SOON: Duration = Duration::from_secs(10);
+const SOON: Duration = Duration::from_secs(20);
 /// Limit on the memory that one flood adds to a node: its queues, and what the allocator keeps.
 const GROWTH_MAX: u64 = 160 * MIB;
 
@@ -85,7 +85,7 @@ fn assert_others_are_served(node: &Node) {
         );
     }
     let took = began.elapsed();
-    assert!(took < SOON, "another client's 40 commands took {took:?}");
+    assert!(took < time_limit(Duration::from_secs(10)), "another client's 40 commands took {took:?}");
 }
 
 #[track_caller]

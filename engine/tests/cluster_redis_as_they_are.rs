@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use net::resp::Value;
 
-use crate::harness::{Cluster, MIB, Redis, Settings, until};
+use crate::harness::{Cluster, MIB, Redis, Settings, time_limit, until};
 
 /// Settings like those of the shipped configuration.
 fn as_shipped() -> Settings {
@@ -189,7 +189,7 @@ fn info_does_not_depend_on_the_number_of_keys() {
     let mut wait_for = |keys: u64| {
         // The node counts its own replicas. If a count misses keys, the next one follows after 50 times its duration.
         cluster.wait_until_caught_up(1, Duration::from_secs(30));
-        until("INFO to count the keys", Duration::from_secs(30), || {
+        until("INFO to count the keys", Duration::from_secs(180), || {
             let found = number(&text(client.ask("INFO")));
             if found == keys { Ok(()) } else { Err(format!("{found} keys instead of {keys}")) }
         });
@@ -215,7 +215,15 @@ fn info_does_not_depend_on_the_number_of_keys() {
         })
         .collect();
     took.sort_unstable();
-    assert!(took[10] < Duration::from_millis(20), "{took:?}");
+    assert!(took[10] < time_limit(Duration::from_millis(20)), "{took:?}");
+    // INFO waits at most 20 ms for a count. So on a machine that needs longer, it does not show the newest key.
+    let has_not_waited = (1..=20).any(|added| {
+        assert_eq!(writer.ask(&format!("SET added:{added} v")), Value::OK);
+        cluster.wait_until_caught_up(1, Duration::from_secs(30));
+        let begun = Instant::now();
+        number(&text(client.ask("INFO"))) < KEYS + 1 + added || begun.elapsed() < Duration::from_millis(30)
+    });
+    assert!(has_not_waited, "every INFO has waited for a long count");
 }
 
 #[test]

@@ -23,9 +23,7 @@ const LIBRARY: &str = "#!lua\tname=shop\nredis.register_function('answer',functi
 const SCRIPT: &str = "return\t7";
 
 fn start(nodes: u64, value_bytes_max: u64) -> Cluster {
-    // On a busy machine, short timeouts would cause elections.
-    let (raft, request_timeout_ms) = ("election_timeout_ms = 2000\nslow_write_ms = 0", 15_000);
-    let settings = Settings { raft, request_timeout_ms, shards: 2, one_shard: true, ..Settings::default() };
+    let settings = Settings { request_timeout_ms: 15_000, shards: 2, one_shard: true, ..Settings::steady() };
     Cluster::start(Settings { nodes, value_bytes_max, ..settings })
 }
 

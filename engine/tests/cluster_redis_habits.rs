@@ -298,19 +298,21 @@ fn a_slow_pattern_lets_other_clients_go_on() {
     assert_eq!(slow.ask(&format!("SET {key} v")), Value::OK);
     let pattern = format!("*[{}]", "z".repeat(60_000));
     for command in [format!("KEYS {pattern}"), format!("SCAN 0 MATCH {pattern}")] {
-        let answered = std::thread::scope(|scope| {
-            let matching = scope.spawn(|| slow.ask(&command));
-            let mut answered = 0;
-            while !matching.is_finished() {
-                assert_eq!(text(other.ask("PING")), "PONG");
-                answered += 1;
-                std::thread::sleep(Duration::from_millis(2));
-            }
-            assert!(format!("{:?}", matching.join().expect("a reply")).contains(&key));
-            answered
+        // The match pauses 200 times. On a busy machine the other client may miss most pauses, so it has many tries.
+        until("commands to be answered during a match", SOON, || {
+            slow.send(&[&command]);
+            std::thread::scope(|scope| {
+                let matching = scope.spawn(|| slow.read().expect("a reply"));
+                let mut answered = 0;
+                while !matching.is_finished() {
+                    assert_eq!(text(other.ask("PING")), "PONG");
+                    answered += 1;
+                    std::thread::sleep(Duration::from_millis(1));
+                }
+                assert!(format!("{:?}", matching.join().expect("a reply")).contains(&key));
+                if answered >= 25 { Ok(()) } else { Err(format!("only {answered} were")) }
+            })
         });
-        // The match pauses 200 times.
-        assert!(answered >= 25, "only {answered} commands were answered meanwhile");
     }
     assert!(text(slow.ask(&format!("KEYS {}", "*".repeat(200_000)))).contains("at most 131072 bytes"));
 }

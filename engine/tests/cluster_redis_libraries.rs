@@ -15,8 +15,7 @@ const TOOL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/redis-librarie
 /// Starts a cluster, and waits until every node has the feature level of the one-shard port.
 fn start() -> Cluster {
     // The libraries keep the CPUs busy while they start, which must not cause elections.
-    let raft = "election_timeout_ms = 2000\nslow_write_ms = 0";
-    let settings = Settings { one_shard: true, raft, request_timeout_ms: 15_000, ..Settings::default() };
+    let settings = Settings { one_shard: true, request_timeout_ms: 15_000, ..Settings::steady() };
     let cluster = Cluster::start(settings);
     for node in cluster.nodes() {
         let mut client = Redis::connect(node.resp_one_shard);

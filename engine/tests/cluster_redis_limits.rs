@@ -27,9 +27,7 @@ fn expect(address: SocketAddr, commands: &str, expected: &str) {
 
 /// Starts a cluster with one shard, and waits until its nodes have the newest feature level.
 fn start(nodes: u64) -> Cluster {
-    // On a busy machine, short timeouts would cause elections.
-    let raft = "election_timeout_ms = 2000\nslow_write_ms = 0";
-    let settings = Settings { nodes, shards: 1, one_shard: true, raft, ..Settings::default() };
+    let settings = Settings { nodes, shards: 1, one_shard: true, ..Settings::steady() };
     let cluster = Cluster::start(Settings { request_timeout_ms: 15_000, ..settings });
     for node in cluster.nodes() {
         until("the newest feature level", SOON, || {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use net::resp::Value;
 
-use crate::harness::{Cluster, Redis, Settings, Signal, until};
+use crate::harness::{Cluster, Redis, Settings, Signal, extent, until};
 
 const SHARD: u32 = 1;
 const WORKERS: usize = 12;
@@ -66,7 +66,7 @@ fn writes_in_flight_take_effect_once_when_their_leader_fails() {
     let mut cluster =
         Cluster::start(Settings { shards: 1, request_timeout_ms: 15_000, ..Settings::default() });
     let mut counts = Vec::new();
-    for _ in 0..2 {
+    for _ in 0..extent(1, 2) {
         // The workers use another node than the leader, which is killed.
         let leader = cluster.wait_for_preferred_leaders()[&SHARD];
         let other = leader % 3 + 1;

@@ -12,9 +12,7 @@ use crate::harness::{Cluster, Redis, Settings, Topology, cut_at, keys_of, until}
 const SOON: Duration = Duration::from_secs(60);
 
 fn settings() -> Settings {
-    // On a busy machine, short timeouts would cause elections.
-    let raft = "election_timeout_ms = 2000\nslow_write_ms = 0";
-    Settings { shards: 2, one_shard: true, raft, request_timeout_ms: 15_000, ..Settings::default() }
+    Settings { shards: 2, one_shard: true, request_timeout_ms: 15_000, ..Settings::steady() }
 }
 
 /// Connects as soon as the node takes the commands of the newest feature level.

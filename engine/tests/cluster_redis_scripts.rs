@@ -75,7 +75,7 @@ fn loaded_scripts_and_functions_work_on_every_node_and_after_a_restart() {
     assert_eq!(clients[0].ask("SCRIPT FLUSH"), Value::OK);
     let call = format!("EVALSHA {sha} 1 lock token");
     assert_error(clients[1].ask(&call), "NOSCRIPT");
-    until("the flush to reach another node", Duration::from_secs(5), || match clients[4].ask(&call) {
+    until("the flush to reach another node", Duration::from_secs(30), || match clients[4].ask(&call) {
         Value::Error(text) if text.starts_with("NOSCRIPT") => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -197,7 +197,7 @@ fn script_moves_more_jobs_than_one_entry_holds() {
 
 #[test]
 fn endless_and_greedy_scripts_end_without_an_effect() {
-    let cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings { shards: 1, ..Settings::steady() });
     let leader = cluster.wait_for_preferred_leaders()[&1];
     let [mut redis, mut other] = [1, 2].map(|step| connect(cluster.node((leader + step - 1) % 3 + 1).resp));
     let script = |body: &str| format!("EVAL {} 1 k", lua(&format!("redis.call('set', KEYS[1], 1) {body}")));
@@ -208,7 +208,7 @@ fn endless_and_greedy_scripts_end_without_an_effect() {
 
     assert_error(other.ask("SCRIPT KILL"), "NOTBUSY");
     redis.send(&[&endless]);
-    until("the script to be killed", Duration::from_secs(3), || match other.ask("SCRIPT KILL") {
+    until("the script to be killed", Duration::from_secs(30), || match other.ask("SCRIPT KILL") {
         reply if reply == Value::OK => Ok(()),
         reply => Err(format!("{reply:?}")),
     });

@@ -12,11 +12,6 @@ use net::slot::slot_of;
 
 use crate::harness::{Cluster, Groups, Redis, Settings, Signal, cut_at, keys_of, until};
 
-/// Settings for tests that remember leaders: a stall of the host's disk moves no leadership.
-fn steady() -> Settings {
-    Settings { raft: "slow_write_ms = 0", ..Settings::default() }
-}
-
 fn bulk(text: &str) -> Value {
     Value::bulk(text.to_owned())
 }
@@ -30,7 +25,7 @@ fn error(value: Value) -> String {
 
 #[test]
 fn redis_clients_are_served_by_every_node() {
-    let cluster = Cluster::start(steady());
+    let cluster = Cluster::start(Settings::steady());
     let mut clients: Vec<Redis> = cluster.nodes().iter().map(|node| Redis::connect(node.resp)).collect();
     for client in &mut clients {
         a_pipeline_is_a_sequence(client);
@@ -372,7 +367,7 @@ fn bad_clients_are_bounded() {
 
 #[test]
 fn wait_returns_the_number_of_replicas_with_the_writes() {
-    let cluster = Cluster::start(Settings { shards: 1, ..steady() });
+    let cluster = Cluster::start(Settings { shards: 1, ..Settings::steady() });
     let leader = cluster.wait_for_preferred_leaders()[&1];
     let mut client = Redis::connect(cluster.node(leader % 3 + 1).resp);
     let wait = |client: &mut Redis, command: &str| {

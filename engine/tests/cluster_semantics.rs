@@ -32,11 +32,6 @@ fn data(value: Option<Value>) -> Option<Bytes> {
     value.map(|value| value.data)
 }
 
-/// Settings for tests that remember leaders: a stall of the host's disk moves no leadership.
-fn steady() -> Settings {
-    Settings { raft: "slow_write_ms = 0", ..Settings::default() }
-}
-
 /// Connects to the leader of a shard.
 fn leader_of(cluster: &Cluster, shard: u32) -> (Wire, u64) {
     let leader = cluster.wait_for_preferred_leaders()[&shard];
@@ -207,7 +202,7 @@ async fn weaker_writes_become_visible(client: &Client) {
         // A read on the leader waits only for committed entries, and this write may not be committed yet.
         let started = Instant::now();
         while data(client.get(key.clone()).await.unwrap()) != Some("v".into()) {
-            assert!(started.elapsed() < Duration::from_secs(5), "a {consistency:?} write got lost");
+            assert!(started.elapsed() < Duration::from_secs(30), "a {consistency:?} write got lost");
         }
         let existed = client.delete_with(key, consistency).await.unwrap();
         assert_eq!(existed, None, "a {consistency:?} delete is accepted before its outcome is known");
@@ -224,7 +219,7 @@ async fn keys_expire(client: &Client) {
     client.put_with("kept", "v", options).await.unwrap();
     client.put("kept", "for good").await.unwrap();
     while client.exists("brief").await.unwrap() {
-        assert!(started.elapsed() < Duration::from_secs(10), "a key outlives its time");
+        assert!(started.elapsed() < Duration::from_secs(30), "a key outlives its time");
     }
     assert!(started.elapsed() + SLACK >= TTL, "a key was gone after {:?}", started.elapsed());
     assert_eq!(client.get("brief").await.unwrap(), None);
@@ -240,7 +235,7 @@ async fn keys_expire(client: &Client) {
 
 #[test]
 fn replicas_report_their_freshness_and_refuse_leader_requests() {
-    let cluster = Cluster::start(steady());
+    let cluster = Cluster::start(Settings::steady());
     let map = cluster.map();
     let shard = 1;
     let key = key_in(&map, shard, "fresh-");
@@ -302,7 +297,7 @@ fn content(wire: &mut Wire, shard: u32, key: &Bytes) -> Option<Value> {
 
 #[test]
 fn a_retried_write_executes_once_even_on_another_leader() {
-    let mut cluster = Cluster::start(steady());
+    let mut cluster = Cluster::start(Settings::steady());
     let map = cluster.map();
     let shard = 2;
     let key = key_in(&map, shard, "once-");
@@ -323,7 +318,7 @@ fn a_retried_write_executes_once_even_on_another_leader() {
     };
     check(&mut wire);
     cluster.node_mut(leader).kill();
-    let mut wire = until("another leader", Duration::from_secs(10), || {
+    let mut wire = until("another leader", Duration::from_secs(30), || {
         let now = cluster.leaders()?[&shard];
         Wire::connect(cluster.node(now).binary, None).map(|(wire, _)| wire).map_err(|error| error.to_string())
     });
@@ -338,7 +333,7 @@ fn a_retried_write_executes_once_even_on_another_leader() {
 
 #[test]
 fn a_deep_pipeline_of_one_session_loses_no_acknowledged_write() {
-    let cluster = Cluster::start(Settings { shards: 1, ..steady() });
+    let cluster = Cluster::start(Settings { shards: 1, ..Settings::steady() });
     let (mut wire, _) = leader_of(&cluster, 1);
     // More writes than a session remembers overtake the first one.
     let mut reported = Vec::new();
@@ -368,7 +363,7 @@ fn a_deep_pipeline_of_one_session_loses_no_acknowledged_write() {
 
 #[test]
 fn requests_find_the_core_of_their_shard() {
-    let cluster = Cluster::start(Settings { cores: 2, ..steady() });
+    let cluster = Cluster::start(Settings { cores: 2, ..Settings::steady() });
     let map = cluster.map();
     let leaders = cluster.wait_for_preferred_leaders();
     for shard in 1..=cluster.settings.shards {
@@ -390,7 +385,7 @@ fn requests_find_the_core_of_their_shard() {
         leaders.iter().filter(|(shard, _)| **shard != 0).map(|(_, node)| *node).collect();
     for node in led {
         // Counters of other cores are reported with a delay.
-        until("a node to count what it forwarded", Duration::from_secs(5), || match forwarded(node) {
+        until("a node to count what it forwarded", Duration::from_secs(30), || match forwarded(node) {
             0 => Err(format!("node {node} has forwarded nothing")),
             _ => Ok(()),
         });

@@ -105,9 +105,8 @@ fn write_from_many(wire: &mut Wire, clients: u64) {
 /// Returns the results of a put and of a lock if their answers are lost and `others` clients write before the
 /// retries.
 fn cut_off_while_others_write(others: u64) -> (Result<u64, ClientError>, Result<Swap, ClientError>) {
-    // The relay leads to one node, so a stall of the host's disk must not move the leadership.
-    let cluster =
-        Cluster::start(Settings { shards: SHARD, raft: "slow_write_ms = 0", ..Settings::default() });
+    // The relay leads to one node, so the leadership must not move.
+    let cluster = Cluster::start(Settings { shards: SHARD, ..Settings::steady() });
     let leader = cluster.wait_for_preferred_leaders()[&SHARD];
     let address = cluster.node(leader).binary;
     let (mut wire, _) = Wire::connect(address, None).expect("the leader runs");

@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 use crate::harness;
 use crate::harness::{
-    Cluster, Groups, Load, LoadConfig, MIB, Settings, Signal, bytes_below, files_below, read_back, until,
-    value_of, voters, with_client,
+    Cluster, Groups, LEADERS_STAY, Load, LoadConfig, MIB, Settings, Signal, bytes_below, files_below,
+    read_back, until, value_of, voters, with_client,
 };
 
 /// Log lines of a node.
@@ -19,8 +19,6 @@ const RECEIVED: &str = "received a snapshot";
 /// Time within which a shard of a few megabytes has recovered, on two busy CPUs.
 const RECOVERY_MAX: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(20);
-/// For tests that remember a leader: it keeps its leadership even if the disk stalls.
-const LEADERS_STAY: &str = "slow_write_ms = 0";
 
 fn groups(cluster: &Cluster) -> Groups {
     Groups::at(cluster.endpoints())

@@ -12,7 +12,8 @@ use net::protocol::ClusterOp;
 use net::slot::slot_of;
 
 use crate::harness::{
-    Cluster, Load, LoadConfig, Settings, Topology, assert_slots_have_one_owner, read_back, until, with_client,
+    Cluster, Load, LoadConfig, Settings, Topology, assert_slots_have_one_owner, read_back, time_limit, until,
+    with_client,
 };
 
 /// Time within which a split is complete, including the restart of a node.
@@ -230,7 +231,10 @@ fn interrupt(cluster: &mut Cluster, load: &Load, victim: Victim, step: Step) -> 
         "{victim:?}, nodes {die:?}, died at {reached:?} (meant: {step:?}) of {shard} into {}; longest outage {outage:?}",
         division.into
     );
-    assert!(die.len() > 1 || outage.longest <= OUTAGE_MAX, "a shard took no writes for {outage:?}");
+    assert!(
+        die.len() > 1 || outage.longest <= time_limit(OUTAGE_MAX),
+        "a shard took no writes for {outage:?}"
+    );
     reached
 }
 

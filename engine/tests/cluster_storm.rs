@@ -20,7 +20,8 @@
 //!   storm/journal   timeline of faults and findings
 //! ```
 //!
-//! `tools/storm` runs a longer form of this test. Environment variables: `RINGKV_STORM_SECONDS`,
+//! The default run causes each fault once, and then has a few rounds of several faults. The soak and `tools/storm` go on for
+//! a given time. Environment variables: `RINGKV_STORM_SECONDS`,
 //! `RINGKV_STORM_SEED`, `RINGKV_STORM_ONLY` (names of faults, separated by commas), `RINGKV_STORM_SLOWDOWN`
 //! (factor for the pauses of most clients), `RINGKV_STORM_JSON` (path of the results), and `RINGKV_STORM_BIN` (a copy
 //! of `ringkv`, which no build replaces during a long run).
@@ -40,20 +41,22 @@ use net::blocking::Client;
 use serde_json::{Value, json};
 use storm::{Active, Fault, Journal, Load, Plan, Shared, Site, Who, check_replicas, settled_map, shown};
 
-use crate::harness::{Settings, Signal, read_back, within};
+use crate::harness::{Settings, Signal, extent, read_back, time_limit, within};
 
 /// Longest time without an acknowledged write for a shard with a healthy majority.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// Time within which the cluster has recovered after a round of faults.
 const RECOVERY_MAX: Duration = Duration::from_secs(20);
-/// Pause between two rounds of faults.
+/// Pause between two rounds of faults in the soak.
 const QUIET: Duration = Duration::from_secs(1);
 /// A sleep that takes this long means that the host was too busy or stalled.
 const STANDSTILL: Duration = Duration::from_millis(500);
 /// Number of times that processes may end and are restarted; after that, the run ends.
 const DEATHS_MAX: u32 = 10;
-/// Duration of a run in the test suite.
-const SECONDS: u64 = 60;
+/// Duration of the soak.
+const SOAK_SECONDS: u64 = 180;
+/// Rounds of several faults in the default run.
+const MIXED_ROUNDS: u32 = 2;
 
 /// Counter of the bytes that the collector has moved out of sparse files.
 const MOVED_BYTES: &str = "ringkv_value_moved_bytes_total";
@@ -104,11 +107,11 @@ impl Storm {
             // The clients have stopped, so there are no more answers.
             return;
         }
-        for (who, from, to) in self.shared.gaps(SILENCE_MAX * 4) {
+        for (who, from, to) in self.shared.gaps(time_limit(SILENCE_MAX) * 4) {
             let healthy = self.journal.healthy(who, from, to);
             let longest = self.silences.entry(who).or_default();
             *longest = (*longest).max((healthy, from));
-            if healthy > SILENCE_MAX {
+            if healthy > time_limit(SILENCE_MAX) {
                 let whole = Duration::from_nanos(to - from);
                 let what = match who {
                     Who::Shard(shard) => format!(
@@ -182,7 +185,8 @@ impl Storm {
     /// Waits until moves and splits have ended, every shard has a leader, and every replica has all committed entries.
     fn recover(&mut self) {
         let from = self.journal.now();
-        let healed = within(RECOVERY_MAX, || {
+        let limit = time_limit(RECOVERY_MAX);
+        let healed = within(limit, || {
             self.watch();
             self.revive();
             let silent = self.shared.silent_since(from);
@@ -194,10 +198,10 @@ impl Storm {
             check_replicas(&self.site.cluster, &map)
         });
         if let Err(complaint) = healed {
-            let what = format!("all is not well {RECOVERY_MAX:?} after the last fault: {complaint}");
+            let what = format!("all is not well {limit:?} after the last fault: {complaint}");
             self.journal.wrong((from, self.journal.now()), what, Vec::new());
         }
-        thread::sleep(QUIET);
+        thread::sleep(extent(QUIET / 4, QUIET));
         for node in self.site.cluster.nodes() {
             let Ok(now) = node.metric(MOVED_BYTES) else { continue };
             let (sum, last) = self.moved.entry(node.id).or_default();
@@ -207,8 +211,22 @@ impl Storm {
         }
     }
 
-    /// Checks that a run of some length has tested what it claims to.
-    fn check_coverage(&self, faults: &[Fault]) {
+    /// Runs rounds for that many seconds, or those of the default run if it is 0. Returns true if the run was long enough
+    /// to cover everything.
+    fn run(&mut self, mut plan: Plan, seconds: u64) -> bool {
+        let (begun, mut mixed) = (Instant::now(), 0);
+        while self.is_running()
+            && if seconds == 0 { mixed < MIXED_ROUNDS } else { begun.elapsed().as_secs() < seconds }
+        {
+            mixed += u32::from(plan.has_had_all());
+            self.round(&mut plan);
+            self.recover();
+        }
+        if seconds == 0 { mixed == MIXED_ROUNDS } else { begun.elapsed().as_secs() >= 60 }
+    }
+
+    /// Checks that a complete run has tested what it claims to.
+    fn check_coverage(&self, faults: &[Fault], is_complete: bool) {
         let now = self.journal.now();
         let wrong = |what: &str| self.journal.wrong((now, now), what.to_owned(), Vec::new());
         let says = |what| self.site.cluster.nodes().iter().map(|node| node.says(what)).sum::<usize>();
@@ -218,7 +236,7 @@ impl Storm {
             "{splits} replicas were split, {moves} moved, {} snapshots installed; the collectors moved {moved:?} bytes",
             says("installed a snapshot")
         ));
-        if Duration::from_nanos(now).as_secs() < SECONDS {
+        if !is_complete {
             return;
         }
         if moved.iter().sum::<u64>() == 0 {
@@ -363,7 +381,7 @@ fn write_findings(storm: &Storm, seed: u64, left_out: &[String]) {
 
 #[test]
 fn nodes_survive_all_faults_at_the_same_time() {
-    let seconds = from_environment("RINGKV_STORM_SECONDS", SECONDS);
+    let seconds = from_environment("RINGKV_STORM_SECONDS", extent(0, SOAK_SECONDS));
     let seed = from_environment("RINGKV_STORM_SEED", 1);
     // SAFETY: the handler only stores to an atomic.
     unsafe { libc::signal(libc::SIGINT, interrupt as *const () as libc::sighandler_t) };
@@ -390,12 +408,7 @@ fn nodes_survive_all_faults_at_the_same_time() {
         moved: BTreeMap::new(),
     };
     storm.recover();
-    let mut plan = Plan::new(faults.clone(), storm.site.cluster.settings.nodes, seed);
-    let end = Instant::now() + Duration::from_secs(seconds);
-    while Instant::now() < end && storm.is_running() {
-        storm.round(&mut plan);
-        storm.recover();
-    }
+    let is_complete = storm.run(Plan::new(faults.clone(), nodes, seed), seconds);
     storm.watch();
     storm.shared.stop();
     for client in load.finish() {
@@ -403,7 +416,7 @@ fn nodes_survive_all_faults_at_the_same_time() {
         storm.journal.wrong((now, now), format!("the client `{client}` panicked: see above"), Vec::new());
     }
     storm.checked += storm.shared.check_registers(true);
-    storm.check_coverage(&faults);
+    storm.check_coverage(&faults, is_complete);
     storm.verify("at the end");
     storm.restart();
     storm.verify("after a restart of all nodes");
@@ -415,6 +428,7 @@ fn nodes_survive_all_faults_at_the_same_time() {
         let names = Fault::ALL.map(Fault::name);
         let names: Vec<&str> = names.into_iter().filter(|name| faults.contains(name)).collect();
         let only = if names.is_empty() { String::new() } else { format!(" --only {}", names.join(",")) };
+        let seconds = if seconds == 0 { SOAK_SECONDS } else { seconds };
         format!("tools/storm --seconds {seconds} --seed {seed} --slowdown {slowdown}{only}")
     };
     let summary = storm.journal.summary(repeat);

@@ -12,7 +12,9 @@ use bytes::Bytes;
 use net::protocol::{Answer, Mutation, Op, WriteConsistency};
 
 use crate::harness;
-use crate::harness::{Cluster, Load, LoadConfig, Settings, Signal, Strace, Trace, Wire, key_in, read_back};
+use crate::harness::{
+    Cluster, LEADERS_STAY, Load, LoadConfig, Settings, Signal, Strace, Trace, Wire, key_in, read_back,
+};
 
 const WRITES: usize = 200;
 const VALUE_BYTES: usize = 4096;
@@ -70,8 +72,8 @@ fn an_answer_leaves_after_two_nodes_have_synced_the_write() {
         println!("SKIPPED: system calls cannot be traced here: {why}");
         return;
     }
-    // All writes go to one node, which must stay the leader if the disk stalls.
-    let cluster = Cluster::start(Settings { raft: "slow_write_ms = 0", ..buffered() });
+    // All writes go to one node, which must stay the leader.
+    let cluster = Cluster::start(Settings { raft: LEADERS_STAY, ..buffered() });
     let leader = cluster.wait_for_preferred_leaders()[&1];
     let (mut wire, _) = Wire::connect(cluster.node(leader).binary, None).expect("the leader runs");
     let key = key_in(&cluster.map(), 1, "traced-");

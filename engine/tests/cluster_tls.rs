@@ -22,7 +22,7 @@ use net::resp::Value;
 use net::{ConnectError, FrameKind, RequestId};
 
 use crate::harness;
-use crate::harness::{FakePeer, Secured, exchange, frames_of, replies_of, until, with_config};
+use crate::harness::{FakePeer, Secured, exchange, frames_of, is_soak, replies_of, until, with_config};
 
 const SOON: Duration = Duration::from_secs(30);
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
@@ -227,8 +227,19 @@ fn forgeries(map: &ClusterMap) -> Vec<BytesMut> {
     all
 }
 
-/// Makes 10,000 attempts at 1,000 per second, in each of these ways: with some TLS or none, and with bytes before the hello.
-/// Prints the latency of writes during the attack, and in quiet seconds. The attacker shares the CPUs with the nodes, so it
+/// Makes 1,000 attempts in a second, if the machine can. Returns the P99 of the writes meanwhile.
+fn for_a_second(client: &Client, attempt: impl Fn(usize) + Sync) -> Duration {
+    under_load(client, || {
+        let begun = Instant::now();
+        for number in 0..1000_u16 {
+            thread::sleep(Duration::from_millis(number.into()).saturating_sub(begun.elapsed()));
+            attempt(number.into());
+        }
+    })
+}
+
+/// Makes 2,000 attempts, in these ways: with some TLS or none, and with bytes before the hello. The soak makes 10,000 more,
+/// and prints the latency of writes during the attack, and in quiet seconds. The attacker shares the CPUs with the nodes, so it
 /// also prints the latency while the attacker uses a port of this process instead.
 fn attack(cluster: &Secured, ways: &[(Option<Tls>, BytesMut)]) {
     let client = Client::connect(cluster.profile("admin")).unwrap();
@@ -246,29 +257,26 @@ fn attack(cluster: &Secured, ways: &[(Option<Tls>, BytesMut)]) {
             None => assert!(tls.is_some(), "only a failed TLS handshake has no answer"),
         }
     };
-    let decoy = TcpListener::bind("127.0.0.1:0").unwrap();
-    let elsewhere = decoy.local_addr().unwrap();
-    thread::spawn(move || decoy.incoming().flatten().for_each(|mut stream| _ = stream.read(&mut [0; 8192])));
-    let control = |number: usize| {
-        exchange(elsewhere, ways[number / 4 % ways.len()].0.as_ref(), &forgeries[number % 4]);
-    };
-    let for_a_second = |attempt: &(dyn Fn(usize) + Sync)| {
-        under_load(&client, || {
-            let begun = Instant::now();
-            for number in 0..1000_u16 {
-                thread::sleep(Duration::from_millis(number.into()).saturating_sub(begun.elapsed()));
-                attempt(number.into());
-            }
-        })
-    };
-    let (logged, mut rounds) = (node.log_bytes(), Vec::new());
-    for _ in 0..10 {
-        let quiet = under_load(&client, || thread::sleep(Duration::from_secs(1)));
-        rounds.push([quiet, for_a_second(&control), for_a_second(&attempt)]);
+    let logged = node.log_bytes();
+    for _ in 0..2 {
+        for_a_second(&client, attempt);
     }
-    for (at, name) in ["quiet", "attack on another process", "attack on a node"].into_iter().enumerate() {
-        rounds.sort_unstable_by_key(|round| round[at]);
-        println!("median P99 of writes, {name}: {:?}", rounds[5][at]);
+    if is_soak() {
+        let decoy = TcpListener::bind("127.0.0.1:0").unwrap();
+        let elsewhere = decoy.local_addr().unwrap();
+        thread::spawn(move || {
+            decoy.incoming().flatten().for_each(|mut stream| _ = stream.read(&mut [0; 8192]))
+        });
+        let control = |number: usize| {
+            exchange(elsewhere, ways[number / 4 % ways.len()].0.as_ref(), &forgeries[number % 4]);
+        };
+        let quiet = || under_load(&client, || thread::sleep(Duration::from_secs(1)));
+        let mut rounds =
+            [(); 10].map(|()| [quiet(), for_a_second(&client, control), for_a_second(&client, attempt)]);
+        for (at, name) in ["quiet", "attack on another process", "attack on a node"].into_iter().enumerate() {
+            rounds.sort_unstable_by_key(|round| round[at]);
+            println!("median P99 of writes, {name}: {:?}", rounds[5][at]);
+        }
     }
     let map = client.cluster(ClusterOp::Map { epoch: None }).unwrap().map.unwrap();
     assert!(map.nodes.len() == 3 && map.epoch < 1000 && client.describe_shard(0).unwrap().term < 1000);

@@ -6,6 +6,7 @@
 //!     node     one process: start, kill -9, SIGTERM, SIGSTOP, memory, exit, log
 //!     status   status report of a node
 //!     turn     which clusters may run at the same time
+//!   soak       more rounds, and goals on time, for `tools/test --soak`
 //!   secured    a cluster from `ringkv init --out`, with certificates or a secret
 //!   forge      invalid frames, and a kernel without io_uring
 //!   fake_peer  messages to the peer port from a process that is not a node
@@ -49,6 +50,7 @@ mod relay;
 mod secured;
 mod settings;
 mod small_disk;
+mod soak;
 mod status;
 mod strace;
 mod topology;
@@ -72,8 +74,9 @@ pub use redis::{Redis, keys_of};
 pub use register::{noise, token_of, value_of};
 pub use relay::Relay;
 pub use secured::{Secured, exchange, frames_of, replies_of};
-pub use settings::{MIB, Settings};
+pub use settings::{LEADERS_STAY, MIB, Settings};
 pub use small_disk::SmallDisk;
+pub use soak::{extent, is_soak, time_limit};
 pub use strace::{Call, Strace, Trace};
 pub use topology::{Topology, assert_slots_have_one_owner, cut_at, move_to};
 pub use walread::read_log;

@@ -9,6 +9,10 @@ use std::path::Path;
 /// One mebibyte.
 pub const MIB: u64 = 1 << 20;
 
+/// Keys of `[raft]` for tests that remember a leader: it keeps its leadership if the disk stalls or the CPUs are busy. The
+/// start of the cluster takes one election timeout.
+pub const LEADERS_STAY: &str = "election_timeout_ms = 2000\nslow_write_ms = 0";
+
 /// Settings of a cluster.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -153,6 +157,11 @@ fn key(name: &str, value: Option<impl Display>) -> String {
 }
 
 impl Settings {
+    /// Returns the default settings with [`LEADERS_STAY`].
+    pub fn steady() -> Settings {
+        Settings { raft: LEADERS_STAY, ..Settings::default() }
+    }
+
     /// Returns settings with which a few MiB of large values fill many value files, and exceed the caches.
     pub fn small_files() -> Settings {
         Settings {

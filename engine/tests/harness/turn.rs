@@ -6,13 +6,14 @@
 
 use std::fs::File;
 
-/// Number of slots; at least `max-threads` of the test group.
-pub(super) const SLOTS: u16 = 4;
+/// Number of slots. Each of the two test groups has half of them, which must be at least its `max-threads`.
+pub(super) const SLOTS: u16 = 8;
 
 /// Returns the slot of this process.
 pub(super) fn slot() -> u16 {
     let slot = std::env::var("NEXTEST_TEST_GROUP_SLOT").ok().and_then(|slot| slot.parse::<u16>().ok());
-    slot.unwrap_or(0) % SLOTS
+    let is_busy = std::env::var("NEXTEST_TEST_GROUP").is_ok_and(|group| group == "busy");
+    slot.unwrap_or(0) % (SLOTS / 2) + if is_busy { SLOTS / 2 } else { 0 }
 }
 
 /// Waits for the other clusters of this slot to end. Closing the file releases the lock.

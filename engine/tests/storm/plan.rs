@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use super::fault::Fault;
 use super::random::Random;
+use crate::harness::extent;
 
 /// Limit on the faults at the same time.
 const TOGETHER_MAX: u64 = 3;
-/// Limit on the duration of a fault; the minimum is one second.
-const BOUT_MAX: Duration = Duration::from_secs(8);
 /// Least number of rounds between two splits, so that a long run has splits until its end.
 const SPLIT_ROUNDS: u32 = 15;
 
@@ -71,9 +70,14 @@ impl Plan {
         planned.collect()
     }
 
+    /// True if every fault has occurred.
+    pub fn has_had_all(&self) -> bool {
+        self.alone.is_empty()
+    }
+
+    /// Draws the duration of a fault: 1 to 3 seconds, or up to 8 in the soak.
     fn lasts(&mut self) -> Duration {
-        let ms = u64::try_from(BOUT_MAX.as_millis()).expect("seconds") - 1000;
-        Duration::from_millis(1000 + self.random.below(ms))
+        Duration::from_millis(1000 + self.random.below(extent(2000, 7000)))
     }
 
     fn pick(&mut self) -> Fault {

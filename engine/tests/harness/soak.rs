@@ -1,0 +1,24 @@
+//! What differs between the default run and the soak (`tools/test --soak`, which sets `RINGKV_SOAK`).
+//!
+//! Both run every test with all its assertions. The soak has more rounds, and checks the product's goals on time, for which
+//! it needs an idle machine.
+
+use std::time::Duration;
+
+/// What a busy machine may add to a time. A client with the default settings gives up a request after that long.
+const SLACK: Duration = Duration::from_secs(10);
+
+/// True in the soak.
+pub fn is_soak() -> bool {
+    std::env::var_os("RINGKV_SOAK").is_some()
+}
+
+/// Returns the number of rounds, the steps or the duration for this run.
+pub fn extent<T>(default: T, soak: T) -> T {
+    if is_soak() { soak } else { default }
+}
+
+/// Returns the limit on a measured time: the product's goal in the soak, otherwise a deadline against hangs.
+pub fn time_limit(goal: Duration) -> Duration {
+    extent(goal + SLACK, goal)
+}
