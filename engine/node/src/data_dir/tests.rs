@@ -59,7 +59,15 @@ struct Replica {
 
 impl Replica {
     fn new(open: Open) -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        Self::at(open, tempfile::tempdir().expect("a temporary folder"))
+    }
+
+    /// Creates a replica whose files are in memory, if the host allows it. Their syncs take no time.
+    fn in_memory(open: Open) -> Self {
+        tempfile::tempdir_in("/dev/shm").map_or_else(|_| Self::new(open), |folder| Self::at(open, folder))
+    }
+
+    fn at(open: Open, folder: tempfile::TempDir) -> Self {
         let machine = Some(open_machine(open, folder.path()));
         let snapshot_store = SnapshotStore::open(folder.path(), SHARD).expect("a library");
         Self { folder, open, machine, snapshot_store }

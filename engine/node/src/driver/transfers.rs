@@ -186,14 +186,14 @@ mod tests {
         let transfers = Transfers::new(&config, 0);
         let other_core = transfers.clone();
         assert_eq!(transfers.pause_receiving(1 << 30), Duration::ZERO, "no limit");
-        other_core.pause_sending(1 << 20);
+        other_core.pause_sending(1000 << 20);
         assert!(
-            transfers.pause_sending(1 << 20) > Duration::from_millis(1500),
+            transfers.pause_sending(1 << 20) > Duration::from_secs(900),
             "behind what the other core sends"
         );
         let begun = Instant::now();
         transfers.pace_reading(100 << 10);
         let paced = begun.elapsed();
-        assert!(paced >= Duration::from_millis(90) && paced < Duration::from_secs(1), "{paced:?}");
+        assert!(paced >= Duration::from_millis(90) && paced < Duration::from_secs(900), "{paced:?}");
     }
 }

@@ -58,7 +58,8 @@ fn a_crash_while_one_is_received_is_resumed() {
         let snapshot = leader.take();
         let everything = leader.everything();
         let steps = at_every_operation(|operations| {
-            let mut follower = Replica::new(open);
+            // The test has thousands of syncs. Only the process crashes, so none of them matters.
+            let mut follower = Replica::in_memory(open);
             // Another snapshot is partly received already.
             let mut old = follower.snapshot_store.receive(first.manifest().clone(), 0).expect("receive");
             send(&first, &mut old, 2).expect("send");

@@ -110,6 +110,8 @@ mod tests {
             assert!(counts.begin());
             assert!(!counts.begin(), "one at a time");
             assert!(counts.is_worth_waiting(wait_max / 2) && !counts.is_worth_waiting(wait_max));
+            // The count takes no time, however slow this thread is.
+            counts.state().begun = Some(Instant::now() + Duration::from_secs(3600));
             counts.end(some());
             assert_eq!(counts.last(), some());
             assert!(!counts.is_worth_waiting(Duration::ZERO));
