@@ -1,8 +1,8 @@
 //! The guarantee of an acknowledgement: a majority has written the entry through to the disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use bytes::Bytes;
 use net::protocol::{Answer, Mutation, Op, ReadConsistency, Refusal, WriteConsistency};
@@ -155,6 +155,43 @@ fn acknowledged_writes_are_flushed_on_a_majority() {
             );
         }
     }
+}
+
+/// Returns the number of times that the first executor of a process has slept.
+fn executor_sleeps(pid: u32) -> u64 {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).expect("the node runs").flatten();
+    let mut statuses = threads.filter_map(|thread| fs::read_to_string(thread.path().join("status")).ok());
+    // The threads that an executor starts may inherit its name. They come later.
+    let status = statuses.find(|status| status.starts_with("Name:\tcore-0\n")).expect("an executor");
+    let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+    count.expect("Linux counts them").trim().parse().expect("a number")
+}
+
+#[test]
+fn a_node_that_spins_does_not_sleep_between_writes_and_keeps_them() {
+    const WRITES: u64 = 40;
+    let mut cluster = Cluster::prepare(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let path = cluster.node(1).config_path();
+    let text = fs::read_to_string(&path).expect("the configuration is there");
+    fs::write(&path, text.replace("[node]\n", "[node]\nspin_us = 1000000\n")).expect("it is writable");
+    cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
+    let (mut wire, pid, mut keys) = (to_leader(&cluster, 1), cluster.node(1).pid(), Vec::new());
+    // Without spinning, the executor sleeps while the disk writes, and again until the next request.
+    until("writes without sleeps", SOON, || {
+        let before = executor_sleeps(pid);
+        for _ in 0..WRITES {
+            let key = Bytes::from(format!("spun-{}", keys.len()));
+            assert!(wire.call(1, put(&key, vec![7; 4096])).is_ok());
+            keys.push(key);
+        }
+        let sleeps = executor_sleeps(pid) - before;
+        if sleeps < WRITES / 2 { Ok(()) } else { Err(format!("{sleeps} sleeps")) }
+    });
+    cluster.kill_all();
+    cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
+    all_are_there(&cluster, keys);
 }
 
 /// Keeps writes in flight for `span`. Returns the keys acknowledged by its end, each with the index of its

@@ -144,7 +144,7 @@ class Run:
                 node=node,
                 nodes="".join(map(NODE.format, NODES)),
                 shards=1 if is_small else 3,
-                # A node that spins writes its log through glommio, the others through a ring of their own.
+                # A node that spins must get the completions of its rings while it polls.
                 spin_us=int(is_small and node == 2),
                 small=SMALL if is_small else "",
             )

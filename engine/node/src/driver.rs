@@ -301,11 +301,9 @@ impl Driver {
         glommio::spawn_local(self.clone().watch_ring()).detach();
         glommio::spawn_local(self.clone().keep_store_stats()).detach();
         glommio::spawn_local(self.clone().publish_load()).detach();
-        if self.config.node.spin_us == 0 {
-            let disk = self.disk.clone();
-            glommio::spawn_local(readiness::wait_directly(executor::PREEMPT, move || !disk.needs_glommio()))
-                .detach();
-        }
+        let (disk, spin) = (self.disk.clone(), Duration::from_micros(self.config.node.spin_us));
+        let is_allowed = move || !disk.needs_glommio();
+        glommio::spawn_local(readiness::spin_and_wait(executor::PREEMPT, spin, is_allowed)).detach();
         if self.mesh.core == 0 {
             glommio::spawn_local(self.clone().register_own_entry()).detach();
             glommio::spawn_local(self.clone().keep_users_current()).detach();
@@ -316,12 +314,9 @@ impl Driver {
         }
     }
 
-    /// Starts a task that other threads wake often. An executor that spins sees their wake-ups without a system call.
+    /// Starts a task that other threads wake often.
     fn spawn_receiver(&self, task: impl Future<Output = ()> + 'static) {
-        match self.config.node.spin_us {
-            0 => glommio::spawn_local(Notifier::run(task)).detach(),
-            _ => glommio::spawn_local(task).detach(),
-        };
+        glommio::spawn_local(Notifier::run(task)).detach();
     }
 
     /// Runs the turns of the core.

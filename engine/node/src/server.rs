@@ -439,9 +439,9 @@ struct CoreSetup {
 
 impl CoreSetup {
     fn start(self, news: NewsSender) -> Result<(), ServeError> {
-        let spin = Duration::from_micros(self.config.node.spin_us);
         let (core, cpu) = (self.mesh.core, self.cpu());
-        executor::start_core(core, cpu, spin, move || self.run_and_report(news))
+        // The driver spins on the epoll instance. If glommio spun, it would miss the ends of log writes.
+        executor::start_core(core, cpu, Duration::ZERO, move || self.run_and_report(news))
             .map_err(|error| ServeError::Start { what: "an executor", detail: error.to_string() })
     }
 

@@ -24,6 +24,8 @@ use glommio::net::TcpStream;
 
 use super::signal::Signal;
 
+#[doc(hidden)] // Internal.
+pub use direct::spin_and_wait;
 pub use direct::wait_directly;
 pub use notifier::Notifier;
 

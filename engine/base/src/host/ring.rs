@@ -6,23 +6,23 @@
 //! file     |     ·····|··········|···       |       ·  the bytes that were asked for
 //! buffer   └skip┘└───────bytes──────┘       ┘
 //! ```
-//!
-//! Invariant: a buffer is freed or reused only when the kernel has reported the end of its read.
+
+mod queue;
 
 use std::alloc::{self, Layout};
 use std::cell::Cell;
 use std::fs::File;
 use std::io;
 use std::ops::ControlFlow;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::ptr::NonNull;
 use std::sync::Arc;
-use std::time::Duration;
 
-use io_uring::{IoUring, opcode, squeue, types};
+use io_uring::{opcode, squeue, types};
 
 use crate::width::{u64_of, usize_of};
+pub use queue::{BUSY_PAUSE, Queue};
 
 /// Limit on the memory that a core's executor uses for reads of values: buffers, answers and waiting reads.
 pub const CORE_MEMORY_BYTES: usize = 20 << 20;
@@ -38,8 +38,6 @@ const SPARE_BYTES_PER_READ: usize = 2 * PAGE_BYTES;
 const REQUEST_BYTES_MAX: usize = 1 << 30;
 /// Number of interruptions after which a read fails.
 const RETRIES_MAX: u8 = 100;
-/// Pause of a waiting thread while the kernel has no memory for its requests.
-const BUSY_PAUSE: Duration = Duration::from_millis(1);
 
 /// A file that is open for reading.
 #[derive(Debug)]
@@ -107,7 +105,7 @@ thread_local! {
 /// Carries out reads (file, offset, bytes), many at a time, and blocks meanwhile. Calls `each` once for each read, in any
 /// order, until it breaks. Works without io_uring too, one read after the other.
 pub fn read_all(reads: &[(&OpenFile, u64, usize)], each: &mut Each<'_>) {
-    let ring = || IDLE_RING.take().or_else(|| Ring::new(THREAD_READS_MAX, false).ok());
+    let ring = || IDLE_RING.take().or_else(|| Ring::new(THREAD_READS_MAX).ok());
     if let Some(ring) = read_through((reads.len() > 1).then(ring).flatten(), reads, each) {
         IDLE_RING.set(Some(ring));
     }
@@ -120,15 +118,16 @@ fn read_through(ring: Option<Ring>, reads: &[(&OpenFile, u64, usize)], each: &mu
         let (mut next, mut bytes_in_flight, mut flow) = (0, 0, ControlFlow::Continue(()));
         loop {
             while let Some(&(file, offset, bytes)) = reads.get(next).filter(|_| flow.is_continue())
-                && (ring.is_idle() || ring.room() > 0 && bytes_in_flight + bytes <= THREAD_BYTES_MAX)
+                && (ring.queue.is_idle()
+                    || ring.queue.room() > 0 && bytes_in_flight + bytes <= THREAD_BYTES_MAX)
             {
                 ring.push(file, offset, bytes, next);
                 (next, bytes_in_flight) = (next + 1, bytes_in_flight + bytes);
             }
-            if ring.is_idle() {
+            if ring.queue.is_idle() {
                 return Some(ring);
             }
-            if ring.wait().is_err() {
+            if ring.queue.wait().is_err() {
                 break;
             }
             ring.reap(|position, result| {
@@ -149,158 +148,64 @@ fn read_through(ring: Option<Ring>, reads: &[(&OpenFile, u64, usize)], each: &mu
     None
 }
 
-/// Reads in flight. Call [`Ring::push`] for each, then [`Ring::submit`], and later [`Ring::reap`] and `submit` again: a
-/// read may need several requests. Dropping the ring waits for its reads.
+/// Reads in flight. Call [`Ring::push`] for each, then [`Queue::submit`], and later [`Ring::reap`] and `submit` again: a
+/// read may need several requests.
 pub struct Ring {
-    uring: IoUring,
-    /// The reads in flight with their tokens. Each has one entry in the queues or in the kernel, so no queue overflows.
-    slots: Vec<Option<(Read, usize)>>,
-    free_slots: Vec<usize>,
+    /// The reads, with their tokens.
+    pub queue: Queue<(Read, usize)>,
     spares: Vec<Buffer>,
-    spare_bytes: usize,
+    /// Bytes that `spares` may still take.
+    spare_room_bytes: usize,
 }
 
 impl Ring {
-    /// Creates a ring for `depth` reads; see [`open`].
-    pub fn new(depth: u32, spins: bool) -> io::Result<Ring> {
-        let uring = open(depth, spins)?;
-        let depth = usize_of(depth);
-        let (slots, free_slots) = ((0..depth).map(|_| None).collect(), (0..depth).collect());
-        Ok(Ring { uring, slots, free_slots, spares: Vec::new(), spare_bytes: 0 })
-    }
-
-    /// Returns an eventfd that becomes readable whenever there is something to reap.
-    pub fn notifier(&self) -> io::Result<OwnedFd> {
-        notifier_of(&self.uring)
-    }
-
-    /// Returns the number of reads that may still be pushed.
-    pub fn room(&self) -> usize {
-        self.free_slots.len()
-    }
-
-    /// True if no read is in flight.
-    pub fn is_idle(&self) -> bool {
-        self.free_slots.len() == self.slots.len()
-    }
-
-    /// True if there is something to reap.
-    pub fn has_completions(&mut self) -> bool {
-        !self.uring.completion().is_empty()
+    /// Creates a ring for `depth` reads.
+    pub fn new(depth: u32) -> io::Result<Ring> {
+        let spare_room_bytes = usize_of(depth) * SPARE_BYTES_PER_READ;
+        Ok(Ring { queue: Queue::new(depth)?, spares: Vec::new(), spare_room_bytes })
     }
 
     /// Adds a read, whose result will come with `token`. There must be room.
     pub fn push(&mut self, file: &OpenFile, offset: u64, bytes: usize, token: usize) {
-        let slot = self.free_slots.pop().expect("the caller has checked the room");
         let read = Read::new(file, offset, bytes, |bytes| self.buffer(bytes));
-        self.request(slot, read, token);
-    }
-
-    /// Starts the reads that were pushed, without waiting. If the kernel is busy, the next call starts them. After an
-    /// error, drop the ring.
-    pub fn submit(&mut self) -> io::Result<()> {
-        if self.uring.submission().is_empty() { Ok(()) } else { enter(&self.uring, 0).map(drop) }
+        self.request(read, token);
     }
 
     /// Calls `each` with the token and the result of every read that has ended. Makes no system call.
     pub fn reap(&mut self, mut each: impl FnMut(usize, io::Result<&[u8]>)) {
-        loop {
-            let Some(entry) = self.uring.completion().next() else { return };
-            let slot = usize_of(entry.user_data());
-            let (mut read, token) = self.slots[slot].take().expect("each request has one completion");
-            let count = entry.result();
-            let count = usize::try_from(count).map_err(|_| io::Error::from_raw_os_error(-count));
+        while let Some(((mut read, token), count)) = self.queue.pop() {
             let Some(result) = read.advance(count) else {
-                self.request(slot, read, token);
+                self.request(read, token);
                 continue;
             };
-            self.free_slots.push(slot);
             each(token, result.map(|()| read.as_ref()));
-            if self.spare_bytes + read.buffer.bytes() <= self.slots.len() * SPARE_BYTES_PER_READ {
-                self.spare_bytes += read.buffer.bytes();
+            if let Some(rest) = self.spare_room_bytes.checked_sub(read.buffer.bytes()) {
+                self.spare_room_bytes = rest;
                 self.spares.push(read.buffer);
             }
         }
     }
 
-    /// Like [`Ring::submit`], and blocks until there is something to reap. A read must be in flight.
-    fn wait(&mut self) -> io::Result<()> {
-        while !enter(&self.uring, 1)? && !self.has_completions() {
-            std::thread::sleep(BUSY_PAUSE);
-        }
-        Ok(())
-    }
-
     /// Queues the request for the rest of a read.
-    fn request(&mut self, slot: usize, mut read: Read, token: usize) {
+    fn request(&mut self, mut read: Read, token: usize) {
         let (at, room, length) = read.rest();
         let length = u32::try_from(length).expect("at most REQUEST_BYTES_MAX");
         let entry = opcode::Read::new(types::Fd(read.file.as_raw_fd()), room, length).offset(at).build();
         let entry = if read.is_repeated { entry.flags(squeue::Flags::ASYNC) } else { entry };
-        // SAFETY: the slot keeps the buffer and the file until the completion of this entry is reaped; see also `drop`.
-        unsafe { self.uring.submission().push(&entry.user_data(u64_of(slot))) }
-            .expect("an entry for each slot");
-        self.slots[slot] = Some((read, token));
+        // SAFETY: the read owns its buffer, which is on the heap, and its file.
+        unsafe { self.queue.push(entry, (read, token)) };
     }
 
     /// Returns the buffer that was used last, if its size fits. So the spares follow the size of the values.
     fn buffer(&mut self, bytes: usize) -> Buffer {
-        let spare = self.spares.pop().inspect(|spare| self.spare_bytes -= spare.bytes());
+        let spare = self.spares.pop().inspect(|spare| self.spare_room_bytes += spare.bytes());
         let fits = |spare: &Buffer| (bytes..bytes + 2 * PAGE_BYTES).contains(&spare.bytes());
         spare.filter(fits).unwrap_or_else(|| Buffer::new(bytes))
     }
 }
 
-impl Drop for Ring {
-    fn drop(&mut self) {
-        while !self.is_idle() {
-            if self.wait().is_err() {
-                // The kernel may write to the buffers even after the ring is closed.
-                std::mem::take(&mut self.slots).leak();
-                return;
-            }
-            self.reap(|_, _| {});
-        }
-    }
-}
-
-/// Creates an io_uring. If the thread `spins` without system calls while it waits, the kernel interrupts it to report
-/// completions; otherwise it saves that.
-pub fn open(depth: u32, spins: bool) -> io::Result<IoUring> {
-    // Linux has the cooperative mode from version 5.19 on.
-    let cooperative = (!spins).then(|| IoUring::builder().setup_coop_taskrun().build(depth).ok());
-    let uring = cooperative.flatten().map_or_else(|| IoUring::new(depth), Ok)?;
-    // A seccomp profile may allow the creation of a ring, but not its use.
-    uring.submit()?;
-    Ok(uring)
-}
-
-/// Returns an eventfd that the kernel writes to after completions.
-pub fn notifier_of(uring: &IoUring) -> io::Result<OwnedFd> {
-    // SAFETY: the call gets no memory.
-    let fd @ 0.. = (unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) }) else {
-        return Err(io::Error::last_os_error());
-    };
-    // SAFETY: the descriptor was just opened and has no other owner.
-    let notifier = unsafe { OwnedFd::from_raw_fd(fd) };
-    uring.submitter().register_eventfd(fd)?;
-    Ok(notifier)
-}
-
-/// Submits, and waits for a number of completions. Returns false if the kernel is busy.
-pub fn enter(uring: &IoUring, completions: usize) -> io::Result<bool> {
-    loop {
-        let Err(error) = uring.submit_and_wait(completions) else { return Ok(true) };
-        match error.raw_os_error() {
-            Some(libc::EINTR) => {}
-            Some(libc::EAGAIN | libc::EBUSY | libc::ENOMEM) => return Ok(false),
-            _ => return Err(error),
-        }
-    }
-}
-
 /// One read, and its progress.
-struct Read {
+pub struct Read {
     file: Arc<File>,
     alignment: usize,
     /// The position in the file of the buffer's first byte.
@@ -399,6 +304,7 @@ impl Drop for Buffer {
 #[cfg(test)]
 mod tests {
     use std::io::{Read as _, Write as _};
+    use std::os::fd::OwnedFd;
 
     use super::*;
 
@@ -432,7 +338,7 @@ mod tests {
         let ((data, files), ranges) = (files(), ranges());
         for (file, has_ring) in files.iter().flat_map(|file| [(file, true), (file, false)]) {
             let mut calls = vec![0; ranges.len()];
-            let ring = has_ring.then(|| Ring::new(8, false).unwrap());
+            let ring = has_ring.then(|| Ring::new(8).unwrap());
             let ring = read_through(ring, &reads(file), &mut |position, result| {
                 let (offset, bytes) = ranges[position];
                 let expected = data.get(offset..offset + bytes).ok_or(io::ErrorKind::UnexpectedEof);
@@ -441,7 +347,10 @@ mod tests {
                 ControlFlow::Continue(())
             });
             assert_eq!(calls, vec![1; ranges.len()]);
-            let is_clean = |ring: Ring| ring.is_idle() && ring.spare_bytes <= 8 * SPARE_BYTES_PER_READ;
+            let is_clean = |ring: Ring| {
+                let spare_bytes: usize = ring.spares.iter().map(Buffer::bytes).sum();
+                ring.queue.is_idle() && spare_bytes + ring.spare_room_bytes == 8 * SPARE_BYTES_PER_READ
+            };
             assert_eq!(ring.map(is_clean), has_ring.then_some(true));
         }
     }
@@ -467,11 +376,11 @@ mod tests {
     #[test]
     fn a_read_outlives_its_file_and_signals_its_end() {
         let (data, [file, _]) = files();
-        let mut ring = Ring::new(2, false).unwrap();
-        let mut notifier = File::from(ring.notifier().unwrap());
+        let mut ring = Ring::new(2).unwrap();
+        let mut notifier = File::from(ring.queue.notifier().unwrap());
         ring.push(&file, 5000, 100, 42);
         drop(file);
-        ring.submit().unwrap();
+        ring.queue.submit().unwrap();
         notifier.read_exact(&mut [0; 8]).unwrap();
         let mut reaped = Vec::new();
         ring.reap(|token, result| reaped.push((token, result.unwrap().to_vec())));
@@ -482,7 +391,7 @@ mod tests {
     fn dropping_a_ring_waits_for_its_reads() {
         let (mut pipe, mut writer) = io::pipe().unwrap();
         let file = File::from(OwnedFd::from(pipe.try_clone().unwrap()));
-        let mut ring = Ring::new(2, false).unwrap();
+        let mut ring = Ring::new(2).unwrap();
         ring.push(&OpenFile { file: Arc::new(file), alignment: 1 }, 0, 3, 0);
         writer.write_all(b"firstrest").unwrap();
         drop((ring, writer));

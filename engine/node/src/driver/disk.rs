@@ -28,7 +28,7 @@ pub(super) struct Disk {
     disk: RealDisk,
     dir: PathBuf,
     inbox: Rc<Inbox>,
-    /// Without it, glommio writes the batches.
+    /// Without it, `disk` writes the batches: the log is buffered, or the kernel has refused the ring.
     ring: Option<Rc<LogRing>>,
     writing: Rc<Cell<usize>>,
     /// Number of operations in progress that use glommio's I/O.
@@ -48,13 +48,12 @@ const HEAVY_BYTES_MIN: u64 = 8 << 20;
 const SMALL_BATCH_BYTES_MAX: u64 = 8 << 10;
 
 impl Disk {
-    /// An executor that spins polls only the rings of glommio, so its log gets no ring of its own.
     pub fn new(disk: RealDisk, dir: PathBuf, inbox: Rc<Inbox>, config: &Config) -> Disk {
         let warn = |error: &io::Error| {
             tracing::warn!(%error, "cannot create an io_uring for the log, so writes take more CPU time; check the limits \
                 on locked memory and open files");
         };
-        let wants_ring = config.node.spin_us == 0 && matches!(disk, RealDisk::Direct(_));
+        let wants_ring = matches!(disk, RealDisk::Direct(_));
         let ring = wants_ring.then(|| LogRing::start(config.cores()).inspect_err(warn).ok()).flatten();
         let load = Rc::new(RefCell::new(Load::new(Instant::now())));
         Disk {

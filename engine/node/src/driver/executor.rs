@@ -16,11 +16,9 @@ use crate::host::IO_MEMORY_BYTES;
 const RING_DEPTH: usize = 1024;
 /// Time for which runnable tasks may keep the executor from checking its rings and timers.
 pub(super) const PREEMPT: Duration = Duration::from_millis(2);
-/// The same for an executor that spins, and so checks them whenever it is idle.
-const SPINNING_PREEMPT: Duration = Duration::from_millis(5);
 
-/// Starts the executor of a core, pinned to `cpu` if given. `spin` is the time for which it polls before it
-/// sleeps.
+/// Starts the executor of a core, pinned to `cpu` if given. `spin` is the time for which a pinned executor polls
+/// glommio's rings before it sleeps.
 pub fn start_core<F, W>(core: u32, cpu: Option<usize>, spin: Duration, work: F) -> io::Result<()>
 where
     F: FnOnce() -> W + Send + 'static,
@@ -30,16 +28,12 @@ where
     let builder = LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, Placement::Fixed))
         .spin_before_park(spin)
         .ring_depth(RING_DEPTH)
-        .preempt_timer(if spin.is_zero() { PREEMPT } else { SPINNING_PREEMPT })
+        .preempt_timer(PREEMPT)
         .io_memory(IO_MEMORY_BYTES);
     // Other threads interrupt a wait in epoll only for the tasks of a queue with `Latency::Matters`.
     let work = async move || {
-        let queue = match spin {
-            Duration::ZERO => {
-                glommio::executor().create_task_queue(Shares::default(), Latency::Matters(PREEMPT), "core")
-            }
-            _ => glommio::executor().current_task_queue(),
-        };
+        let queue =
+            glommio::executor().create_task_queue(Shares::default(), Latency::Matters(PREEMPT), "core");
         glommio::spawn_local_into(work(), queue).expect("the queue exists").await
     };
     spawn(format!("core-{core}"), builder, work).map(drop)

@@ -1,21 +1,18 @@
 //! The io_uring for the batches of a core's log. Unlike the rings of glommio, it takes a write at once, and reports its end
 //! while the executor [waits in epoll](net::transport::readiness::wait_directly).
-//!
-//! Invariant: a buffer is kept until the kernel has reported the end of its write.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::rc::Rc;
-use std::time::Duration;
 
-use foldhash::HashMap;
 use glommio::io::DmaBuffer;
-use io_uring::{IoUring, opcode, types};
+use io_uring::{opcode, types};
 use net::transport::readiness::Notifier;
 use wal::disk::Transfer;
 
-use crate::host::{self, ring};
+use crate::host;
+use crate::host::ring::{BUSY_PAUSE, Queue};
 use crate::width::u64_of;
 
 /// The highest `wal.inflight_max`.
@@ -24,16 +21,11 @@ const DEPTH: u32 = 64;
 /// use other memory.
 const BUFFERS: u16 = 3;
 const BUFFER_BYTES: usize = 1 << 20;
-/// Pause while the kernel has no memory for a request.
-const BUSY_PAUSE: Duration = Duration::from_millis(1);
 
 pub(super) struct LogRing {
-    uring: RefCell<IoUring>,
+    queue: RefCell<Queue<Write>>,
     /// The registered buffers that are not in use.
     spares: RefCell<Vec<Buffer>>,
-    /// The writes in flight, by number.
-    writes: RefCell<HashMap<u64, Write>>,
-    count: Cell<u64>,
 }
 
 struct Buffer {
@@ -44,23 +36,17 @@ struct Buffer {
 
 struct Write {
     buffer: Buffer,
-    ended: flume::Sender<(Buffer, i32)>,
+    ended: flume::Sender<(Buffer, io::Result<usize>)>,
 }
 
 impl LogRing {
     /// Creates the ring of one of a node's `cores`, and starts the task that reaps it.
     pub fn start(cores: u32) -> io::Result<Rc<LogRing>> {
-        let uring = ring::open(DEPTH, false)?;
-        let notifier = Notifier::watch(ring::notifier_of(&uring)?)?;
+        let queue = Queue::new(DEPTH)?;
+        let notifier = Notifier::watch(queue.notifier()?)?;
         // With a low limit, the buffers could take the locked memory that further rings need.
-        let spares =
-            RefCell::new(if host::may_register_buffers(cores) { register(&uring) } else { Vec::new() });
-        let ring = Rc::new(LogRing {
-            uring: RefCell::new(uring),
-            spares,
-            writes: RefCell::default(),
-            count: Cell::new(0),
-        });
+        let spares = if host::may_register_buffers(cores) { register(&queue) } else { Vec::new() };
+        let ring = Rc::new(LogRing { queue: RefCell::new(queue), spares: RefCell::new(spares) });
         glommio::spawn_local(ring.clone().reap(notifier)).detach();
         Ok(ring)
     }
@@ -103,39 +89,27 @@ impl LogRing {
             Some(index) => opcode::WriteFixed::new(file, start, length, index).offset(offset).build(),
             None => opcode::Write::new(file, start, length).offset(offset).build(),
         };
-        let (number, (ended, result)) = (self.count.replace(self.count.get() + 1), flume::bounded(1));
-        self.writes.borrow_mut().insert(number, Write { buffer, ended });
-        // SAFETY: `writes` keeps the buffer until the completion of this entry is reaped.
-        unsafe { self.uring.borrow_mut().submission().push(&entry.user_data(number)) }
-            .map_err(io::Error::other)?;
-        while !self.submit()? {
+        let (ended, result) = flume::bounded(1);
+        // SAFETY: the write owns its buffer, which is on the heap.
+        unsafe { self.queue.borrow_mut().push(entry, Write { buffer, ended }) };
+        while !self.queue.borrow_mut().submit()? {
             glommio::timer::sleep(BUSY_PAUSE).await;
         }
-        let (buffer, count) = result.recv_async().await.map_err(io::Error::other)?;
-        Ok((buffer, usize::try_from(count).map_err(|_| io::Error::from_raw_os_error(-count))))
-    }
-
-    /// Returns true if the kernel has taken all writes.
-    fn submit(&self) -> io::Result<bool> {
-        let mut uring = self.uring.borrow_mut();
-        ring::enter(&uring, 0)?;
-        Ok(uring.submission().is_empty())
+        result.recv_async().await.map_err(io::Error::other)
     }
 
     async fn reap(self: Rc<Self>, mut notifier: Notifier) {
         loop {
             notifier.wait().await;
-            for entry in self.uring.borrow_mut().completion() {
-                let write = self.writes.borrow_mut().remove(&entry.user_data());
-                let Write { buffer, ended } = write.expect("each write has one completion");
-                let _ = ended.send((buffer, entry.result()));
+            while let Some((Write { buffer, ended }, count)) = self.queue.borrow_mut().pop() {
+                let _ = ended.send((buffer, count));
             }
         }
     }
 }
 
 /// Returns registered buffers; none if the kernel refuses them.
-fn register(uring: &IoUring) -> Vec<Buffer> {
+fn register(queue: &Queue<Write>) -> Vec<Buffer> {
     let buffer = |index| Buffer { memory: glommio::allocate_dma_buffer(BUFFER_BYTES), index: Some(index) };
     let mut buffers: Vec<Buffer> = (0..BUFFERS).map(buffer).collect();
     let place = |it: &mut Buffer| libc::iovec {
@@ -143,8 +117,8 @@ fn register(uring: &IoUring) -> Vec<Buffer> {
         iov_len: BUFFER_BYTES,
     };
     let places: Vec<_> = buffers.iter_mut().map(place).collect();
-    // SAFETY: the kernel reads a registered buffer only for a request that names its index, and such a request owns it.
-    unsafe { uring.submitter().register_buffers(&places) }.map_or(Vec::new(), |()| buffers)
+    // SAFETY: a write names only the index of its own buffer.
+    unsafe { queue.register(&places) }.map_or(Vec::new(), |()| buffers)
 }
 
 #[cfg(test)]
@@ -180,6 +154,16 @@ mod tests {
         run_client(work).unwrap();
         let part = |number| [vec![number + 1; bytes_of(number)], vec![0; ROOM - bytes_of(number)]].concat();
         assert!(std::fs::read(temporary.path()).unwrap() == (0..12).flat_map(part).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn the_ring_takes_all_batches_that_a_log_may_have_in_flight() {
+        let is_valid = |depth: u32| {
+            wal::WalConfig { inflight_max: depth.try_into().unwrap(), ..wal::WalConfig::new(1, 0) }
+                .validate()
+                .is_ok()
+        };
+        assert!(is_valid(DEPTH) && !is_valid(DEPTH + 1));
     }
 
     #[test]

@@ -113,9 +113,9 @@ impl ValueReads {
     }
 
     /// Creates the ring, and returns its eventfd.
-    fn open_ring(&mut self, spins: bool) -> io::Result<OwnedFd> {
-        let ring = Ring::new(u32::try_from(RING_READS_MAX).expect("a few hundred"), spins)?;
-        self.ring.insert(ring).notifier()
+    fn open_ring(&mut self) -> io::Result<OwnedFd> {
+        let ring = Ring::new(u32::try_from(RING_READS_MAX).expect("a few hundred"))?;
+        self.ring.insert(ring).queue.notifier()
     }
 
     /// Queues a task until the next [`Self::submit`]. Returns its refusal if too many wait. The core's own tasks are
@@ -168,7 +168,7 @@ impl ValueReads {
     fn feed_ring(&mut self) -> io::Result<()> {
         let Some(ring) = &mut self.ring else { return Ok(()) };
         while let Some((task, bytes)) = (self.for_ring).pop_if(|task, bytes| {
-            task.reads().count() <= ring.room() && self.ring_bytes + bytes <= RING_BYTES_MAX
+            task.reads().count() <= ring.queue.room() && self.ring_bytes + bytes <= RING_BYTES_MAX
         }) {
             let place = self.vacant.pop().expect("each task in the ring has a read in flight");
             let mut values = SmallVec::new();
@@ -185,12 +185,12 @@ impl ValueReads {
             self.ring_bytes += bytes;
             self.in_ring[place] = Some(InRing { task, bytes, reads_left: values.len(), values });
         }
-        ring.submit()
+        ring.queue.submit().map(drop)
     }
 
     /// Passes on the results of the tasks whose reads in the ring have ended.
     pub fn reap(&mut self, mut on_done: impl FnMut(ReadDone)) {
-        let Some(ring) = self.ring.as_mut().filter(|ring| !ring.is_idle()) else { return };
+        let Some(ring) = self.ring.as_mut().filter(|ring| !ring.queue.is_idle()) else { return };
         ring.reap(|token, data| {
             let (place, position) = (token / RING_READS_MAX, token % RING_READS_MAX);
             let it = self.in_ring[place].as_mut().expect("a task stays until its reads have ended");
@@ -221,7 +221,7 @@ impl ValueReads {
 impl Driver {
     /// Creates the ring, and starts a turn whenever it has completions.
     pub(super) async fn watch_ring(self: Rc<Self>) {
-        let opened = self.reads.borrow_mut().open_ring(self.config.node.spin_us > 0);
+        let opened = self.reads.borrow_mut().open_ring();
         let Ok(mut notifier) = opened.and_then(Notifier::watch).inspect_err(|error| {
             self.reads.borrow_mut().ring = None;
             tracing::warn!(core = self.mesh.core, %error,
@@ -233,7 +233,7 @@ impl Driver {
         loop {
             notifier.wait().await;
             // A turn may have reaped them already.
-            if self.reads.borrow_mut().ring.as_mut().is_some_and(Ring::has_completions) {
+            if self.reads.borrow_mut().ring.as_mut().is_some_and(|ring| ring.queue.has_completions()) {
                 self.inbox.tick();
             }
         }
@@ -308,7 +308,7 @@ mod tests {
             let file = Arc::new(OpenFile::open(&folder.path().join("values"), true).unwrap());
             let engine = Arc::new(MemEngine::open(&folder.path().join("store")).unwrap());
             let mut reads = ValueReads::new(ReaderThreads::start(0, None, 2).unwrap(), 64 << 10);
-            let notifier = reads.open_ring(false).unwrap().into();
+            let notifier = reads.open_ring().unwrap().into();
             Fixture { reads, notifier, file, engine, _folder: folder }
         }
 

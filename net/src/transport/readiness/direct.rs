@@ -28,22 +28,38 @@ const WAIT_PERIODS: u32 = 3;
 /// # Errors
 /// Those of epoll_create(2). Otherwise it never returns.
 pub async fn wait_directly(preempt: Duration, is_allowed: impl Fn() -> bool) -> io::Result<()> {
+    spin_and_wait(preempt, Duration::ZERO, is_allowed).await
+}
+
+/// Like [`wait_directly`]. When the work of an event is done, polls for the next event for `spin` before it blocks.
+///
+/// # Errors
+/// Those of [`wait_directly`].
+#[doc(hidden)] // Internal.
+pub async fn spin_and_wait(
+    preempt: Duration,
+    spin: Duration,
+    is_allowed: impl Fn() -> bool,
+) -> io::Result<()> {
     let poller = Poller::current()?;
     let (mut active_at, mut _alarm) = (Instant::now(), alarm(preempt));
     loop {
         next_activity(&poller).await;
         let pause = std::mem::replace(&mut active_at, Instant::now()).elapsed();
-        if pause >= preempt {
+        if pause >= preempt && spin.is_zero() {
             continue;
         }
         _alarm = alarm(preempt);
-        while active_at.elapsed() < preempt {
+        let (limit, mut idle_at) = (preempt.saturating_add(spin), None);
+        while active_at.elapsed() < limit {
             others_are_done(|| _alarm = alarm(preempt)).await;
             if !is_allowed() {
                 break;
             }
-            if !glommio::executor().need_preempt() && poller.dispatch(WAIT_PERIODS * preempt) {
-                active_at = Instant::now();
+            let spins = !spin.is_zero() && idle_at.get_or_insert_with(Instant::now).elapsed() < spin;
+            let wait = if spins { Duration::ZERO } else { WAIT_PERIODS * preempt };
+            if !glommio::executor().need_preempt() && poller.dispatch(wait) {
+                (active_at, idle_at) = (Instant::now(), None);
             }
         }
     }
