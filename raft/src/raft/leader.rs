@@ -173,17 +173,16 @@ impl<S: LogStorage> Raft<S> {
         Ok(index)
     }
 
-    /// Appends the first entry of the term. It carries no command, and no limit applies to it, because
-    /// committing it also commits everything before it (thesis §3.6.2).
+    /// Appends an empty entry: the first of the term, or one after a membership change. No limit applies to it,
+    /// because committing it also commits everything before it (thesis §3.6.2).
     pub(super) fn append_noop(&mut self) {
         let State::Leader(leader) = &mut self.state else { unreachable!("only a leader appends") };
         // The size is not charged: otherwise an idle new leader would refuse a proposal larger than the
         // limit.
         leader.uncommitted.push(0);
-        let index = leader.first_of_term;
         self.log.push(Entry {
             term: self.term,
-            index,
+            index: self.log.last_index().next(),
             kind: EntryKind::Noop,
             data: Bytes::new(),
             checksum: Checksum::UNKNOWN,

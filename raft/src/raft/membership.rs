@@ -14,7 +14,6 @@
 //! (Thesis §4.2.2 has it step down earlier, when the change is committed; there a configuration takes effect
 //! when it is appended.)
 
-use bytes::Bytes;
 use checksum::Checksum;
 
 use super::{Raft, State};
@@ -95,20 +94,6 @@ impl<S: LogStorage> Raft<S> {
         }
     }
 
-    /// Appends an empty entry.
-    fn append_seal(&mut self) {
-        let index = self.log.last_index().next();
-        let State::Leader(leader) = &mut self.state else { unreachable!("only a leader appends") };
-        leader.uncommitted.push(0);
-        self.log.push(Entry {
-            term: self.term,
-            index,
-            kind: EntryKind::Noop,
-            data: Bytes::new(),
-            checksum: Checksum::UNKNOWN,
-        });
-    }
-
     // Applying
 
     pub(crate) fn apply_conf_change(&mut self, entry: &Entry) -> ConfState {
@@ -141,7 +126,7 @@ impl<S: LogStorage> Raft<S> {
                     leader.transfer = None;
                 }
                 if !self.membership.is_joint() {
-                    self.append_seal();
+                    self.append_noop();
                 }
                 // Removed nodes that hold the change learn that it is committed; the others have to ask.
                 for peer in left.iter().filter(|peer| peer.match_index >= index) {
