@@ -41,6 +41,16 @@ struct State {
     destroyed: bool,
 }
 
+impl State {
+    fn note_durable(&mut self, durable: Applied) {
+        assert!(
+            (self.durable..=self.applied).contains(&durable),
+            "the durable position follows the applied one"
+        );
+        self.durable = durable;
+    }
+}
+
 /// The in-memory storage engine.
 #[derive(Debug, Default)]
 pub struct MemEngine {
@@ -165,7 +175,7 @@ impl StorageEngine for MemEngine {
         image::save_checkpoint(path, &map, applied).map_err(|error| image::write_error(path, &error))?;
         if let Some(folder) = &self.folder {
             image::link(path, folder).map_err(|error| image::write_error(folder, &error))?;
-            self.write()?.durable = applied;
+            self.write()?.note_durable(applied);
         }
         Ok(applied)
     }
@@ -204,7 +214,7 @@ impl StorageEngine for MemEngine {
         }
         let (map, applied) = self.frozen()?;
         image::save(folder, &map, applied).map_err(|error| image::write_error(folder, &error))?;
-        self.write()?.durable = applied;
+        self.write()?.note_durable(applied);
         Ok(())
     }
 

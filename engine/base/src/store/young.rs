@@ -324,6 +324,7 @@ impl Young {
 
     /// Drops the frozen table, which is stored now.
     pub fn release(&mut self) {
+        assert!(self.has_frozen(), "only a frozen table is stored");
         self.frozen = Table::default();
     }
 

@@ -135,9 +135,7 @@ impl RocksEngine {
 
     /// Withdraws a generation that cannot be opened, so that the previous one is current again.
     fn withdraw(&self, generation: u64, error: OpenError) -> OpenError {
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        let Some(state) = state.as_ref() else { return OpenError::Destroyed { path: self.root.clone() } };
-        match state.folder.retire(generation) {
+        match self.retire(generation) {
             Ok(remains) => {
                 // It has the size of a whole snapshot, and every further attempt on a full disk would add
                 // another one.
@@ -146,8 +144,19 @@ impl RocksEngine {
                 }
                 error
             }
-            Err(error) => OpenError::Io { path: self.root.clone(), detail: error.to_string() },
+            Err(error) => error,
         }
+    }
+
+    /// Renames a generation so that it is never opened again. Returns the path of its files.
+    fn retire(&self, generation: u64) -> Result<PathBuf, OpenError> {
+        let failed = |error: StoreError| OpenError::Io { path: self.root.clone(), detail: error.to_string() };
+        self.with_folder(|folder| folder.retire(generation).map_err(failed))
+    }
+
+    fn with_folder<T>(&self, work: impl FnOnce(&Folder) -> Result<T, OpenError>) -> Result<T, OpenError> {
+        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        work(&state.as_ref().ok_or_else(|| OpenError::Destroyed { path: self.root.clone() })?.folder)
     }
 
     /// Returns the current database.
@@ -303,20 +312,13 @@ impl StorageEngine for RocksEngine {
     fn install_checkpoint(&self, path: &Path) -> Result<Applied, OpenError> {
         let destroyed = || OpenError::Destroyed { path: self.root.clone() };
         self.live().map_err(|_| destroyed())?;
-        if !Live::is_at(path) {
-            return Err(OpenError::Foreign {
-                path: path.to_owned(),
-                detail: "the directory contains no database".to_owned(),
-            });
-        }
-        // Only the apply thread installs and destroys, so nothing changes between the two locks.
-        let (database, generation) = {
-            let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-            let folder = &state.as_ref().ok_or_else(destroyed)?.folder;
+        Live::check_is_at(path)?;
+        // Only the apply thread installs and destroys, so nothing changes between the locks.
+        let (database, generation) = self.with_folder(|folder| {
             let generation = folder.next_generation()?;
             folder.promote(path, generation)?;
-            (folder.database(generation), generation)
-        };
+            Ok((folder.database(generation), generation))
+        })?;
         let fresh = Live::open(&database, generation, self.log.as_deref(), &self.shared)
             .map_err(|error| self.withdraw(generation, error))?;
         let applied = fresh.applied();
@@ -329,12 +331,7 @@ impl StorageEngine for RocksEngine {
         replaced.mark_retired();
         // The replaced database is renamed at once. Otherwise it would become current again if the new one
         // were destroyed before its files are removed.
-        let remains = {
-            let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-            state.as_ref().ok_or_else(destroyed)?.folder.retire(replaced.generation())
-        };
-        let remains =
-            remains.map_err(|error| OpenError::Io { path: self.root.clone(), detail: error.to_string() })?;
+        let remains = self.retire(replaced.generation())?;
         Live::retire(replaced, remains);
         Ok(applied)
     }

@@ -138,6 +138,11 @@ impl Ledger {
         self.files.entry(file).or_default().added += bytes;
     }
 
+    /// Asserts that pointers into a file may be stored. A new file enters the ledger only when its contents are durable.
+    pub(super) fn assert_in_use(&self, file: FileId) {
+        assert!(self.files.contains_key(&file), "a new pointer leads into a durable file that is in use");
+    }
+
     /// Begins a count. It may miss the pointers that are stored from now on.
     pub(super) fn begin_count(&mut self) {
         for need in self.files.values_mut() {
@@ -177,7 +182,10 @@ impl Ledger {
             self.pins.push((pin, self.readable().collect()));
         }
         self.unleased.extend(self.emptied.drain(..ended).flat_map(|(_, files)| files));
-        self.unleased.extract_if(.., |file| self.pins.iter().all(|(_, files)| !files.contains(file))).next()
+        let is_unpinned = |file: &FileId| self.pins.iter().all(|(_, files)| !files.contains(file));
+        let file = self.unleased.extract_if(.., is_unpinned).next()?;
+        assert!(!self.files.contains_key(&file), "a file that is in use keeps its name");
+        Some(file)
     }
 }
 
@@ -231,6 +239,15 @@ mod tests {
         let _later = leases.pin();
         drop(pin);
         assert_eq!(ledger.pop_released(&leases), Some(file(1)));
+    }
+
+    #[test]
+    #[should_panic(expected = "keeps its name")]
+    fn an_emptied_file_that_gets_a_pointer_without_a_claim_is_not_released() {
+        let (mut ledger, leases) = (Ledger::open([file(1)].into_iter()), Leases::default());
+        count(&mut ledger, &leases, &[]);
+        ledger.add(file(1), 5);
+        ledger.pop_released(&leases);
     }
 
     #[test]

@@ -155,6 +155,7 @@ impl<S: ValueStore> Pass<S> {
                 || store.has_stored(&survivor.key, &survivor.stored)?
                 || AddedMutation::MoveOverwrittenValue.is_active()
             {
+                ledger.assert_in_use(copy.file);
                 *self.counts.entry(copy.file).or_default() += u64::from(copy.bytes);
                 let mut encoded = Vec::with_capacity(survivor.stored.len());
                 Pointer { head, extent: *copy }.encode(&mut encoded);

@@ -58,7 +58,10 @@ impl<'a> Separated<'a> {
             separated.pointers.push(start..separated.encoded.len());
         }
         output.map_or(Ok(()), |output| output.seal_into(store, ledger))?;
-        copied.iter().for_each(|extent| ledger.add(extent.file, u64::from(extent.bytes)));
+        for extent in copied {
+            ledger.assert_in_use(extent.file);
+            ledger.add(extent.file, u64::from(extent.bytes));
+        }
         // Also without a new name: an earlier flush may have failed before it synced its names.
         if separated.has_pointers() {
             output::sync_names(store)?;

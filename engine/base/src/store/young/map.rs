@@ -160,9 +160,14 @@ impl<V: Clone + Default> Map<V> {
         let orders: [_; CLASS_STARTS.len()] =
             array::from_fn(|class| is_needed(class).then(|| self.order(class)));
         let bounds = (Bound::Included(start), Bound::Excluded(end));
-        let ids = orders.iter().flatten().flat_map(|order| order.range::<_, [u8]>(bounds)).map(|(_, id)| *id);
+        let ids = orders.iter().flatten().flat_map(|order| order.range::<_, [u8]>(bounds));
+        let entry = |(key, id): (&Key, &u32)| {
+            let entry = self.entry(*id);
+            assert!(entry.0 == *key, "a map and its clones agree on all ids");
+            entry
+        };
         // A later clone may have added keys that this one does not have.
-        read(&mut ids.filter(|id| *id < self.len).map(|id| self.entry(id)))
+        read(&mut ids.filter(|(_, id)| **id < self.len).map(entry))
     }
 
     /// Returns the ids of all keys of a class.

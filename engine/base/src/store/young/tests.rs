@@ -116,6 +116,20 @@ fn clones_of_a_large_table_keep_their_state() {
 }
 
 #[test]
+#[should_panic(expected = "agree on all ids")]
+fn a_scan_notices_that_a_clone_has_got_writes() {
+    let mut young = Young::default();
+    put_all(&mut young, 1, 0..1);
+    let mut clone = young.clone();
+    put_all(&mut young, 2, 1..2);
+    put_all(&mut clone, 2, 2..3);
+    for young in [young, clone] {
+        let Ok(()) =
+            young.visit(&[1], &[2], &mut |_, _| ControlFlow::Continue(()), |_| Ok::<(), Infallible>(()));
+    }
+}
+
+#[test]
 fn rewritten_pages_and_heads_count_only_as_far_as_they_grow() {
     let mut young = Young::default();
     for index in 1..=100 {

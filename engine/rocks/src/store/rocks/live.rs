@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 
 use bytes::Bytes;
 use rocksdb::{DB, ErrorKind, LiveFile, ReadOptions, ReadTier as RocksTier, WriteOptions};
@@ -19,7 +19,7 @@ use rocksdb::{DB, ErrorKind, LiveFile, ReadOptions, ReadTier as RocksTier, Write
 use super::levels::Levels;
 use super::retired::RetiredDatabase;
 use super::shared::RocksShared;
-use super::tidy::Turn;
+use super::tidy::{Turn, lock};
 use super::value_files::Reader;
 use super::{damage, keys};
 use crate::host::files;
@@ -54,6 +54,8 @@ pub(super) struct Live {
     generation: u64,
     /// The position returned by `applied`.
     applied: Mutex<Applied>,
+    /// The index of the last batch in the database. Changes only while the ledger is locked.
+    stored_index: AtomicU64,
     /// The writes that the database does not have yet. Never locked during disk I/O, because executors use it.
     young: RwLock<Young>,
     /// Held while the database is written, so that the tables of young values arrive in order.
@@ -137,6 +139,7 @@ impl Live {
             folder: folder.to_owned(),
             generation,
             applied: Mutex::new(applied),
+            stored_index: AtomicU64::new(applied.index),
             young: RwLock::default(),
             ledger: Mutex::new(ledger),
             leases: Leases::default(),
@@ -168,9 +171,11 @@ impl Live {
         })
     }
 
-    /// True if there is a database at `folder`, valid or not.
-    pub(super) fn is_at(folder: &Path) -> bool {
-        folder.join(CURRENT).exists()
+    /// Fails unless there is a database at `folder`, valid or not.
+    pub(super) fn check_is_at(folder: &Path) -> Result<(), OpenError> {
+        let detail = "the directory contains no database";
+        let missing = || OpenError::Foreign { path: folder.to_owned(), detail: detail.to_owned() };
+        folder.join(CURRENT).exists().then_some(()).ok_or_else(missing)
     }
 
     /// Returns the position of the database at `folder`, and the value of `key`. Does not change the
@@ -182,12 +187,7 @@ impl Live {
     ) -> Result<(Applied, Option<Bytes>), OpenError> {
         let failed = |error| open_error(folder, &error);
         // Opening would create the directory, for the info log.
-        if !Self::is_at(folder) {
-            return Err(OpenError::Foreign {
-                path: folder.to_owned(),
-                detail: "the directory contains no database".to_owned(),
-            });
-        }
+        Self::check_is_at(folder)?;
         let peek = || {
             let options = shared.options().map_err(failed)?;
             let database = DB::open_for_read_only(&options, folder, false).map_err(failed)?;
@@ -234,7 +234,7 @@ impl Live {
     }
 
     pub(super) fn applied(&self) -> Applied {
-        *self.applied.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.applied)
     }
 
     pub(super) fn applied_durable(&self) -> Result<Applied, StoreError> {
@@ -309,7 +309,7 @@ impl Live {
     /// replicas to serve.
     pub(super) fn retire(this: Arc<Self>, remains: PathBuf) {
         assert!(this.retired.load(Ordering::Acquire), "reads must know before the files go");
-        *this.remains.lock().unwrap_or_else(PoisonError::into_inner) = remains;
+        *lock(&this.remains) = remains;
     }
 
     pub(super) fn stats(&self) -> Result<StoreStats, StoreError> {
@@ -392,7 +392,7 @@ impl Live {
         if !self.is_retired() {
             return None;
         }
-        let folder = std::mem::take(&mut *self.remains.lock().unwrap_or_else(PoisonError::into_inner));
+        let folder = std::mem::take(&mut *lock(&self.remains));
         let young = self.young().clone();
         self.database.take().map(|database| RetiredDatabase::new(database, young, value_files, folder))
     }
@@ -402,8 +402,7 @@ impl Drop for Live {
     fn drop(&mut self) {
         self.retire_cache_name();
         // The last owner may be an executor, which closing and deleting would block.
-        let open =
-            super::tidy::lock(&self.ledger).names().filter_map(|file| self.files.close(file)).collect();
+        let open = lock(&self.ledger).names().filter_map(|file| self.files.close(file)).collect();
         let retired = self.take_retired(open);
         self.change_young(std::mem::take);
         if let Some(retired) = retired

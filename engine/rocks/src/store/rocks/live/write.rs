@@ -41,8 +41,11 @@ impl Live {
         }
         assert!(set.applied.index > self.applied().index, "the applied position must grow");
         if set.writes.iter().any(|write| matches!(write, Write::DeleteRange { .. })) {
-            // Only one thread applies, so no young values are left that could hide these writes.
             self.store_young()?;
+            assert!(
+                self.young().bytes() == 0,
+                "only one thread applies, so no young value hides these writes"
+            );
             self.remove_ranges(set)?;
         } else {
             self.change_young(|young| {
@@ -50,7 +53,7 @@ impl Live {
                 self.index_written(young, set.writes);
             });
         }
-        *self.applied.lock().unwrap_or_else(PoisonError::into_inner) = set.applied;
+        *lock(&self.applied) = set.applied;
         self.writes.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
@@ -237,6 +240,8 @@ impl Live {
     where
         I: Iterator<Item = Write<'a>>,
     {
+        let last_index = self.stored_index.load(Ordering::Relaxed);
+        assert!(last_index <= applied.index, "write sets reach the database in their order");
         let bytes = |write| match write {
             Write::Put { key, value } => BATCH_WRITE_BYTES + key.len() + value.len(),
             Write::Delete { key } => BATCH_WRITE_BYTES + key.len(),
@@ -264,9 +269,8 @@ impl Live {
             batch.put(IDENTITY_KEY, identity(format));
         }
         let bytes = batch.size_in_bytes();
-        self.database()
-            .write_opt(batch, &self.write_options)
-            .map(|()| bytes)
-            .map_err(|error| self.error(&error))
+        self.database().write_opt(batch, &self.write_options).map_err(|error| self.error(&error))?;
+        self.stored_index.store(applied.index, Ordering::Relaxed);
+        Ok(bytes)
     }
 }
