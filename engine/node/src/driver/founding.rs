@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use net::peer::{PEER_VERSIONS, PeerHello, PeerHelloReply, Purpose};
 use net::protocol::ErrorCode;
-use net::transport::{Connection, ConnectionConfig, Listener};
+use net::transport::{Connection, ConnectionConfig};
 use net::version::Level;
 
 use super::authenticate::read_hello;
@@ -143,12 +143,8 @@ impl Inquiry {
 
     /// Tells clients why the node does not serve yet. They try again, or ask another node.
     async fn refuse_clients(self: Rc<Self>, listener: TcpListener, progress: Progress) {
-        let listener = Listener::from_std(listener)
-            .expect("cannot watch a port; raise nofile or fs.epoll.max_user_watches");
         let pending = Rc::new(PendingConnections::new(listeners::PENDING_MAX));
-        loop {
-            let accepted = listeners::accept(&listener, &self.config, listeners::CLIENT_HELLO_BYTES_MAX);
-            let Some(mut connection) = accepted.await else { continue };
+        let refuse = |mut connection: Connection| {
             let (config, progress, pending) = (self.config.clone(), progress.clone(), pending.clone());
             let answer = async move {
                 let refusal = match read_hello(&mut connection, &config.security.credentials).await {
@@ -161,21 +157,19 @@ impl Inquiry {
                 listeners::refuse(connection, &refusal).await;
             };
             glommio::spawn_local(async move { pending.hear(answer).await }).detach();
-        }
+        };
+        listeners::accept_each(listener, &self.config, listeners::CLIENT_HELLO_BYTES_MAX, refuse).await;
     }
 
     /// Answers the other nodes.
     async fn answer(self: Rc<Self>, listener: TcpListener) {
-        let listener = Listener::from_std(listener)
-            .expect("cannot watch a port; raise nofile or fs.epoll.max_user_watches");
         let refusals = Rc::new(Refusals::default());
         let pending = Rc::new(PendingConnections::new(listeners::PENDING_MAX));
-        loop {
-            let accepted = listeners::accept(&listener, &self.config, listeners::PEER_HELLO_BYTES_MAX);
-            let Some(connection) = accepted.await else { continue };
+        let hear = |connection: Connection| {
             let (answer, pending) = (self.clone().answer_one(refusals.clone(), connection), pending.clone());
             glommio::spawn_local(async move { pending.hear(answer).await }).detach();
-        }
+        };
+        listeners::accept_each(listener, &self.config, listeners::PEER_HELLO_BYTES_MAX, hear).await;
     }
 
     async fn answer_one(self: Rc<Self>, refusals: Rc<Refusals>, mut connection: Connection) {

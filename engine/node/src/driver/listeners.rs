@@ -47,26 +47,22 @@ pub(super) fn open(driver: &Rc<Driver>, listeners: Listeners) {
 }
 
 async fn accept_clients(driver: Rc<Driver>, listener: TcpListener) {
-    let listener =
-        Listener::from_std(listener).expect("cannot watch a port; raise nofile or fs.epoll.max_user_watches");
     let mut next_core = 0;
-    loop {
-        let Some(connection) = accept(&listener, &driver.config, CLIENT_HELLO_BYTES_MAX).await else {
-            continue;
-        };
+    let admit = |connection: Connection| {
         let limit = driver.mesh.node.connections_max();
         let (slot, excess) = driver.mesh.take_slot(Protocol::Binary, limit);
         if excess > driver.mesh.node.refused_max() {
             // The connection is closed without a refusal: file descriptors must be left for the node's own
             // files.
-            continue;
+            return;
         }
         // A client that has not logged in must not take the slot of a client with credentials.
         let is_full = excess > 0 && !driver.mesh.node.anonymous.close_oldest();
         let any_core = next_core;
         next_core = (next_core + 1) % driver.mesh.cores();
         glommio::spawn_local(admit_client(driver.clone(), connection, slot, any_core, is_full)).detach();
-    }
+    };
+    accept_each(listener, &driver.config, CLIENT_HELLO_BYTES_MAX, admit).await;
 }
 
 /// Reads a client's hello, and passes the connection to the core that it asks for, or else to `any_core`.
@@ -114,14 +110,10 @@ pub(super) fn serve_client(driver: &Rc<Driver>, handoff: Handoff, caller: Caller
 }
 
 async fn accept_peers(driver: Rc<Driver>, pending: Rc<PendingConnections>, listener: TcpListener) {
-    let listener =
-        Listener::from_std(listener).expect("cannot watch a port; raise nofile or fs.epoll.max_user_watches");
-    loop {
-        let Some(connection) = accept(&listener, &driver.config, PEER_HELLO_BYTES_MAX).await else {
-            continue;
-        };
+    let admit = |connection: Connection| {
         glommio::spawn_local(admit_peer(driver.clone(), pending.clone(), connection)).detach();
-    }
+    };
+    accept_each(listener, &driver.config, PEER_HELLO_BYTES_MAX, admit).await;
 }
 
 /// Reads a peer's hello, and passes the connection to the core that it asks for.
@@ -160,16 +152,24 @@ pub(super) fn serve_peer(driver: &Rc<Driver>, handoff: Handoff, hello: PeerHello
     };
 }
 
-/// Accepts a connection with the limits for a hello. [`Connection::from_handoff`] later sets the final
-/// limits.
-pub(super) async fn accept(listener: &Listener, ours: &Config, frame_bytes_max: u32) -> Option<Connection> {
+/// Passes each new connection to `admit`, with the limits for a hello. [`Connection::from_handoff`] later sets the final
+/// limits. Never returns.
+pub(super) async fn accept_each(
+    listener: TcpListener,
+    ours: &Config,
+    frame_bytes_max: u32,
+    mut admit: impl FnMut(Connection),
+) {
+    let listener =
+        Listener::from_std(listener).expect("cannot watch a port; raise nofile or fs.epoll.max_user_watches");
     let config = ConnectionConfig { frame_bytes_max, ..ConnectionConfig::default() };
     let tls = ours.security.credentials.tls.as_ref();
-    match listener.accept().await {
-        Ok(fd) => Connection::attach(Detached::accepted(fd, tls), config).ok(),
-        Err(error) => {
-            accept_failed(&error).await;
-            None
+    loop {
+        match listener.accept().await {
+            Ok(fd) => {
+                Connection::attach(Detached::accepted(fd, tls), config).into_iter().for_each(&mut admit)
+            }
+            Err(error) => accept_failed(&error).await,
         }
     }
 }
