@@ -10,8 +10,8 @@
 //! - [`names`]: looks up host names without blocking the executor.
 //!
 //! For clients alone: [`tokio`], and [`blocking`] on top of it. A client is its driver plus the methods that
-//! all clients share (`client::methods`). Drivers share the handling of connections in `link`, that of waiting
-//! requests in `slots`, that of batches in `linger`, and that of hosts with several addresses in `attempts`.
+//! all clients share (`client::methods`). Drivers share a pure state (`state`) and the futures on it (`drive`),
+//! the handling of connections in `link`, and that of hosts with several addresses in `attempts`.
 
 #[cfg(feature = "glommio")]
 pub mod alarms;
@@ -23,6 +23,8 @@ pub mod blocking;
 pub mod client;
 #[cfg(feature = "glommio")]
 pub mod connection;
+#[cfg(any(feature = "glommio", feature = "tokio"))]
+mod drive;
 #[cfg(any(feature = "glommio", feature = "tokio"))]
 mod linger;
 #[cfg(any(feature = "glommio", feature = "tokio"))]
@@ -39,6 +41,8 @@ mod signal;
 mod slots;
 #[cfg(feature = "glommio")]
 pub mod socket;
+#[cfg(any(feature = "glommio", feature = "tokio"))]
+mod state;
 #[cfg(feature = "tokio")]
 pub mod tokio;
 

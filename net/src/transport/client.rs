@@ -15,6 +15,7 @@
 
 mod driver;
 
+use super::drive::{Drive, Shutdown, bootstrap};
 use crate::client::methods::typed_methods;
 use crate::client::{ClientConfig, ClientError, ConnectError, calls};
 use crate::map::ClusterMap;
@@ -24,7 +25,7 @@ use crate::protocol::{
 };
 use crate::types::Value;
 use bytes::Bytes;
-use driver::{Driver, Shutdown};
+use driver::Driver;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ pub use crate::client::{PutOptions, ScanPage, Swap, Target};
 pub struct Client {
     driver: Rc<Driver>,
     /// Ends the driver's tasks when the last clone is dropped.
-    _shutdown: Rc<Shutdown>,
+    _shutdown: Rc<Shutdown<Rc<Driver>>>,
     namespace: u8,
 }
 
@@ -57,9 +58,12 @@ impl Client {
         config: ClientConfig,
         only: Option<ClusterIdentity>,
     ) -> Result<Client, ConnectError> {
-        let driver = Driver::start(config, only)?;
-        let shutdown = Rc::new(Shutdown::new(Rc::clone(&driver)));
-        driver.bootstrapped().await?;
+        let driver = Driver::start(config)?;
+        let shutdown = Rc::new(Shutdown(Rc::clone(&driver)));
+        if let Some(identity) = only {
+            driver.with(|state| state.core.restrict_to(identity));
+        }
+        bootstrap(&driver).await?;
         Ok(Client { driver, _shutdown: shutdown, namespace: 0 })
     }
 
@@ -68,25 +72,25 @@ impl Client {
     /// Returns the last known cluster map.
     #[must_use]
     pub fn cluster_map(&self) -> ClusterMap {
-        self.driver.cluster_map()
+        self.driver.with(|state| state.core.cluster_map().cloned().unwrap_or_default())
     }
 
     /// Returns the epoch of that map.
     #[must_use]
     pub fn map_epoch(&self) -> u64 {
-        self.driver.map_epoch()
+        self.driver.with(|state| state.core.cluster_map().map_or(0, |map| map.epoch))
     }
 
     /// Returns the identity of the cluster; `None` if its nodes are of an earlier release.
     #[must_use]
     pub fn cluster_identity(&self) -> Option<ClusterIdentity> {
-        self.driver.cluster_identity()
+        self.driver.with(|state| state.core.cluster_identity().cloned())
     }
 
     /// Lets a write that may have been executed be repeated until `patience` after its call. All other requests still
     /// end at the request timeout. Call it before the first request; it applies to all clones.
     pub fn set_patience(&self, patience: Duration) {
-        self.driver.set_patience(patience);
+        self.driver.with(|state| state.core.set_patience(patience));
     }
 
     /// Sends any request. The session of a write is stamped on the way.

@@ -15,6 +15,7 @@
 
 mod driver;
 
+use super::drive::{Drive, Shutdown, bootstrap};
 use crate::client::cursor::Cursor;
 use crate::client::methods::typed_methods;
 use crate::client::{ClientConfig, ClientError, ConnectError, calls};
@@ -26,7 +27,7 @@ use crate::protocol::{
 use crate::types::Value;
 use ::tokio::runtime::Handle;
 use bytes::Bytes;
-use driver::{Driver, Shutdown};
+use driver::Driver;
 use std::sync::Arc;
 
 pub use crate::client::{PutOptions, ScanPage, Swap, Target};
@@ -36,7 +37,7 @@ pub use crate::client::{PutOptions, ScanPage, Swap, Target};
 pub struct Client {
     driver: Arc<Driver>,
     /// Ends the driver's tasks when the last clone is dropped.
-    _shutdown: Arc<Shutdown>,
+    _shutdown: Arc<Shutdown<Arc<Driver>>>,
     namespace: u8,
 }
 
@@ -60,12 +61,9 @@ impl Client {
     /// # Errors
     /// The errors of [`Client::connect`].
     pub async fn connect_on(runtime: &Handle, config: ClientConfig) -> Result<Client, ConnectError> {
-        let (driver, bootstrapped) = Driver::start(runtime.clone(), config)?;
-        let shutdown = Arc::new(Shutdown::new(Arc::clone(&driver)));
-        match bootstrapped.await {
-            Ok(result) => result?,
-            Err(_) => return Err(ConnectError::Unreachable { last: "the runtime has ended".to_owned() }),
-        }
+        let driver = Driver::start(runtime.clone(), config)?;
+        let shutdown = Arc::new(Shutdown(Arc::clone(&driver)));
+        bootstrap(&driver).await?;
         Ok(Client { driver, _shutdown: shutdown, namespace: 0 })
     }
 
@@ -74,25 +72,25 @@ impl Client {
     /// Returns the longest key and the longest value that the servers accept.
     #[must_use]
     pub fn lengths_max(&self) -> Option<(u32, u32)> {
-        self.driver.lengths_max()
+        self.driver.with(|state| state.core.lengths_max())
     }
 
     /// Returns the last known cluster map.
     #[must_use]
     pub fn cluster_map(&self) -> ClusterMap {
-        self.driver.cluster_map()
+        self.driver.with(|state| state.core.cluster_map().cloned().unwrap_or_default())
     }
 
     /// Returns all slots of the shard that owns `slot` in the last known map, without copying the map.
     #[must_use]
     pub fn shard_slots(&self, slot: u16) -> Option<SlotRange> {
-        self.driver.shard_slots(slot)
+        self.driver.with(|state| state.core.shard_slots(slot))
     }
 
     /// Returns the identity of the client's cluster; `None` if no server has named it.
     #[must_use]
     pub fn cluster_identity(&self) -> Option<ClusterIdentity> {
-        self.driver.cluster_identity()
+        self.driver.with(|state| state.core.cluster_identity().cloned())
     }
 
     /// Sends any request. The session of a write is stamped on the way.
