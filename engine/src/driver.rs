@@ -2,8 +2,11 @@
 
 pub use engine_node::driver::{
     ConnectionSlot, CoreParts, Cores, Hosted, Listeners, Mesh, MeshMessage, NodeState, PortKind, Progress,
-    Protocol, ServeFrontend, State, Store, StoreParams, Transfers, tuning, wire_limits,
+    Protocol, State, Store, StoreParams, Transfers, tuning, wire_limits,
 };
+
+/// Serves a connection of a front end.
+pub type ServeFrontend = Box<dyn Fn(PortKind, std::os::fd::OwnedFd, ConnectionSlot)>;
 
 /// The memory of all client connections of a node.
 pub mod client_memory {

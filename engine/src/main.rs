@@ -47,6 +47,8 @@ fn main() -> ExitCode {
     std::panic::set_hook(Box::new(|info| fatal::abort_with(&describe(info))));
     engine_node::driver::client_memory::set_purge(purge);
     engine_node::host::allocator::set_take_arena(take_arena);
+    engine_node::host::COMMIT
+        .get_or_init(|| build_version::text!().split(['(', ')']).nth(1).unwrap_or_default());
     match cli::run(cli::Arguments::of_process()) {
         Ok(code) => code,
         Err(error) => {

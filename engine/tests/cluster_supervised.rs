@@ -124,6 +124,32 @@ fn a_node_that_reaches_no_majority_is_unready() {
 }
 
 #[test]
+fn log_filter_selects_modules_by_their_released_paths() {
+    let mut cluster = Cluster::prepare(Settings { log_level: "off,engine::core=debug", ..alone() });
+    cluster.node_mut(1).start();
+    wait_for(cluster.node(1).http, "/ready", 200, "true");
+    signal(cluster.node(1), libc::SIGTERM);
+    assert_eq!(cluster.node_mut(1).wait_exit(SOON).code(), Some(0));
+    let log = cluster.node(1).log();
+    assert!(log.contains("the Raft role of this replica changed"), "{log}");
+    assert!(log.lines().all(|line| line.contains(" engine::core::")), "{log}");
+}
+
+#[test]
+fn status_and_metrics_name_the_commit() {
+    let mut cluster = Cluster::prepare(alone());
+    cluster.node_mut(1).start();
+    let http = cluster.node(1).http;
+    wait_for(http, "/ready", 200, "true");
+    let program = format!("/proc/{}/exe", cluster.node(1).pid());
+    let version = Command::new(program).arg("--version").output().expect("the program runs").stdout;
+    let version = String::from_utf8_lossy(&version);
+    let commit = version.split(['(', ')']).nth(1).expect("a commit in parentheses");
+    wait_for(http, "/status", 200, &format!(r#""commit":"{commit}""#));
+    wait_for(http, "/metrics", 200, &format!(r#",commit="{commit}"}} 1"#));
+}
+
+#[test]
 fn a_node_with_blocked_log_output_continues() {
     let mut cluster = Cluster::prepare(Settings { log_level: "debug", ..alone() });
     let (mut reader, writer) = io::pipe().expect("a pipe");

@@ -40,10 +40,19 @@ pub mod space;
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::sync::OnceLock;
 
 use thiserror::Error;
 
 pub use cgroup::throttled_us;
+
+/// The commit of the program's source. `main` sets it, so that a commit does not make cargo compile the libraries again.
+pub static COMMIT: OnceLock<&str> = OnceLock::new();
+
+/// Returns the commit in the words of `--version`.
+pub fn commit() -> &'static str {
+    COMMIT.get().copied().unwrap_or("unknown commit")
+}
 
 /// Reasons why a node cannot run on this host.
 #[derive(Debug, Error)]

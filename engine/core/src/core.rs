@@ -65,8 +65,8 @@ mod turn;
 pub mod views;
 
 pub use apply::APPLY_PATIENCE;
-pub use effect::{Effect, Engine, MapNews, SnapshotOffer, SplitMessage, Transfer};
-pub use event::{Event, OpenedChild};
+pub use effect::{AddedEffect, Effect, Engine, MapNews, SnapshotOffer, SplitMessage, Transfer};
+pub use event::{Event, Input, OpenedChild};
 pub use polls::is_long_poll;
 pub use reach::Reach;
 #[cfg(feature = "testing")]
@@ -77,8 +77,7 @@ pub use replica::{
 };
 pub use replica::{is_known, machine_entry};
 pub use stages::{BUCKETS, Durations, Stages};
-pub use status::{AddedStatus, ShardLoad};
-pub use status::{CoreStatus, Counters};
+pub use status::{CoreStatus, Counters, FullStatus, ShardLoad};
 pub use throttle::{Cause, Pressure};
 
 use crate::cluster::level::Level;
@@ -193,6 +192,7 @@ pub struct Core {
     /// The load of the node's shards, for its status. The driver measures it.
     load: Vec<ShardLoad>,
     effects: Vec<Effect>,
+    added_effects: Vec<AddedEffect>,
     /// Lent to replicas; empty between two calls.
     outputs: Outputs,
 }
@@ -241,6 +241,7 @@ impl Core {
             stages: Stages::default(),
             load: Vec::new(),
             effects: Vec::new(),
+            added_effects: Vec::new(),
             outputs: Outputs::new(),
         };
         for mut seed in seeds {
@@ -253,6 +254,16 @@ impl Core {
         }
         core.shard_reports.begin_replay(&core.shards);
         Ok(core)
+    }
+
+    /// Like [`Core::handle`], for any input.
+    #[doc(hidden)] // Internal.
+    #[inline]
+    pub fn handle_input(&mut self, input: Input) {
+        match input {
+            Input::Event(event) => self.handle(event),
+            Input::Sibling(status) => self.on_sibling(status),
+        }
     }
 
     /// Handles one event. Its effects are returned by [`settle`](Core::settle), which ends the turn.
@@ -306,7 +317,7 @@ impl Core {
             Event::ReplicaCreated { replica, engine } => self.on_replica_created(replica, engine),
             Event::SplitMessage(message) => self.on_split_message(message),
             Event::ReplicaOpened { replica, opened } => self.on_replica_opened(replica, opened),
-            Event::Sibling(status) => self.on_sibling(status),
+            Event::Sibling(status) => self.on_sibling(FullStatus::assumed(status)),
             Event::Map(news) => self.on_map_news(&news),
             Event::Reports(reports) => self.on_reports(reports),
             Event::DiskFull(is_full) => self.disks.are_full = is_full,

@@ -29,13 +29,14 @@ mod garbage;
 mod hash_order;
 mod in_memory;
 mod keys;
-mod known;
 mod logged;
 mod look_ahead;
 pub mod membership;
 mod mutations;
+pub mod names;
 mod outcome;
 mod overlay;
+mod payload;
 mod program;
 mod read;
 mod removals;
@@ -51,7 +52,6 @@ use std::sync::Arc;
 use bumpalo::Bump;
 use bytes::Bytes;
 use net::map::SlotRange;
-use raft::confchange::changed;
 use raft::mutation::{self, Mutation};
 use raft::{ConfState, EntryKind};
 
@@ -59,7 +59,7 @@ use crate::cluster::level::{self, Level};
 use crate::cluster::topology::{Change, Topology};
 use crate::store::{Applied, StorageEngine, StoreError, Write, WriteSet};
 use crate::width::u64_of;
-use command::{ClockOffset, SplitEntry, StoredKey, decode, removal_time};
+use command::{SplitEntry, StoredKey, decode, removal_time};
 
 pub use census::Census;
 pub use census::{census, census_of};
@@ -71,11 +71,11 @@ pub use hash_order::scan_kind_by_hash;
 pub use hash_order::{HashPage, HashPosition, scan_by_hash};
 pub(crate) use keys::{Changes, Halt};
 pub use keys::{Keys, Source, Terms};
-pub use known::is_known;
 pub use logged::Place;
 pub use membership::ConfStateCorrupt;
 pub use outcome::{MutationOutcome, Outcome};
-pub use program::{BATCH, Replies, StampedLimits, scripted};
+pub use payload::{Bare, is_known};
+pub use program::{Replies, StampedLimits, scripted};
 pub use read::visible;
 pub use read::{
     ReadError, ReadValue, ScanItem, ScanPosition, ScanValues, StoredValue, count_stored, read_value,
@@ -508,40 +508,13 @@ impl Machine {
         Ok(())
     }
 
-    /// Applies one entry to the overlay. Returns `None` if the outcome was not computed because no client
-    /// waits for it.
-    fn apply_entry<'a>(
+    fn apply_command<'a>(
         &mut self,
         overlay: &mut Overlay<'a>,
         arena: &'a Bump,
         entry: &'a MachineEntry,
     ) -> Result<Option<Outcome>, ApplyError> {
         let index = entry.index;
-        if entry.kind == EntryKind::ConfChange {
-            self.conf_state = changed(&self.conf_state, &entry.payload)
-                .map_err(|source| ApplyError::ConfChange { index, source })?;
-            self.conf_state_stored = false;
-            return Ok(Some(Outcome::empty()));
-        }
-        if entry.payload.first().is_none_or(|tag| *tag == command::PART_TAG) {
-            self.stage(overlay, arena, entry);
-            return Ok(Some(Outcome::empty()));
-        }
-        if let Some(change) = Change::decode(&entry.payload) {
-            if topology::apply(&mut self.topology, &change, &mut self.topology_records) {
-                self.topology_changes.push(change);
-            }
-            return Ok(Some(Outcome::empty()));
-        }
-        if let Some(ClockOffset { ahead_ms }) = ClockOffset::decode(&entry.payload) {
-            self.clock_stored &= self.clock.ahead_ms == ahead_ms;
-            self.clock.ahead_ms = ahead_ms;
-            return Ok(Some(Outcome::empty()));
-        }
-        if let Some(bodies) = command::decode_collect(&entry.payload) {
-            self.collect(overlay, &bodies).map_err(|error| ApplyError::of_read(index, error))?;
-            return Ok(Some(Outcome::empty()));
-        }
         let command = decode(&entry.payload).map_err(|source| ApplyError::Decode { index, source })?;
         self.begin_command(overlay, index, command.version, command.time_ms, command.level)?;
         if let Some(program) = &command.program {

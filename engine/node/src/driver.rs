@@ -48,9 +48,11 @@ mod node_state;
 pub(crate) mod overview;
 mod peers;
 pub(crate) mod pending_connections;
+mod ports;
 mod presence;
 pub(crate) mod pressure;
 mod reader_threads;
+mod receivers;
 mod script_calls;
 mod script_threads;
 mod snapshot_stores;
@@ -63,8 +65,11 @@ mod transfers;
 mod users;
 mod value_reads;
 
-pub use mesh::{ConnectionSlot, Cores, Mesh, MeshMessage, PortKind, Protocol};
+pub(crate) use mesh::Message;
+pub use mesh::{ConnectionSlot, Cores, Mesh, MeshMessage, Protocol};
 pub use node_state::{NodeState, Progress, State};
+pub use ports::PortKind;
+pub(crate) use ports::{Port, Service};
 use snapshot_thread::SnapshotJob;
 use storage_threads::Maintenance;
 pub use storage_threads::{Hosted, Store, StoreParams};
@@ -74,7 +79,7 @@ use crate::access::Guard;
 use crate::cluster::placement::core_of;
 use crate::config::Config;
 use crate::convert;
-use crate::core::{ApplyBatch, Core, Effect, Event, Origin, ReadStart, Tuning};
+use crate::core::{AddedEffect, ApplyBatch, Core, Effect, Event, Input, Origin, ReadStart, Tuning};
 use crate::data_dir::identity::{DataDir, StoreId};
 use crate::host::space::Space;
 use crate::store::StoreStats;
@@ -130,7 +135,7 @@ pub struct Listeners {
 
 /// Serves a connection of a front end, accepted by this core or by another one. The front ends use this module; this
 /// module only calls what they return at their start.
-pub type ServeFrontend = Box<dyn Fn(PortKind, OwnedFd, ConnectionSlot)>;
+pub(crate) type ServeFrontend = Box<dyn Fn(Service, OwnedFd, ConnectionSlot)>;
 
 /// A client connection is closed after this time without any sign of life from its host.
 const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -344,18 +349,18 @@ impl Driver {
         self.reads.borrow_mut().reap(|done| core.handle(Event::Read(done)));
         let mut handled = 0u32;
         let has_current_users = self.has_current_users();
-        while let Some(event) = self.inbox.pop() {
+        while let Some(input) = self.inbox.pop() {
             if !has_current_users
-                && let Event::Request { origin, request } = &event
+                && let Input::Event(Event::Request { origin, request }) = &input
                 && users::needs_current_users(&request.op)
             {
                 let reply = Reply { id: request.id, result: Err(users::unconfirmed()) };
                 self.perform(Effect::Reply { origin: *origin, reply });
             } else {
-                if let Event::Request { request, .. } = &event {
+                if let Input::Event(Event::Request { request, .. }) = &input {
                     self.note_request(request, &mut core);
                 }
-                core.handle(event);
+                core.handle_input(input);
             }
             handled += 1;
             // Large answers take long to read, and are held in memory until the end of the turn.
@@ -381,10 +386,11 @@ impl Driver {
     /// Carries out the effects of the events that the core has handled.
     fn settle(self: &Rc<Self>, core: &mut Core) {
         self.clients.renew_time();
-        if let Some(added) = core.take_added_status() {
-            self.mesh.set_added_status(added);
-        }
-        core.settle().for_each(|effect| self.perform(effect));
+        let (effects, added) = core.settle_all();
+        effects.for_each(|effect| self.perform(effect));
+        added.for_each(|effect| match effect {
+            AddedEffect::Publish(status) => self.mesh.broadcast_any(|| Message::Status(status.clone())),
+        });
         self.start_scripts(core);
     }
 
@@ -482,7 +488,7 @@ impl Driver {
                 self.store.remove(replica, generation, engine);
             }
             Effect::ForgetLost { shard } => self.store.maintain(Maintenance::ForgetLost { shard }),
-            Effect::Publish(status) => self.mesh.broadcast(|| MeshMessage::Status(status.clone())),
+            Effect::Publish(_) => {}
             Effect::MapChanged(news) => self.on_map_changed(news),
             Effect::Report(reports) if self.mesh.core == 0 => {
                 self.mesh.broadcast(|| MeshMessage::Reports(reports.clone()));
@@ -544,44 +550,6 @@ impl Driver {
             // Nothing is ever sent: the channel closes when the work is done.
             let _ = wait.recv_async().await;
             glommio::timer::sleep(begun.elapsed()).await;
-        }
-    }
-
-    async fn receive_from_store(self: Rc<Self>) {
-        let events = self.store.events();
-        while let Ok(batch) = events.recv_async().await {
-            batch.into_iter().for_each(|event| self.inbox.push(event));
-        }
-        crate::host::fatal::abort(crate::host::fatal::Reason::ThreadGone { thread: "apply" });
-    }
-
-    async fn receive_from_cores(self: Rc<Self>, serve_frontend: ServeFrontend) {
-        loop {
-            match self.mesh.receive().await {
-                MeshMessage::Client(handoff, caller, slot) => {
-                    listeners::serve_client(&self, handoff, caller, slot)
-                }
-                MeshMessage::Frontend(kind, fd, slot) => serve_frontend(kind, fd, slot),
-                MeshMessage::Peer(handoff, hello) => listeners::serve_peer(&self, handoff, hello),
-                MeshMessage::Request(origin, request) => {
-                    self.inbox.push_forwarded(Event::Request { origin, request })
-                }
-                MeshMessage::Reply(connection, reply) => {
-                    self.inbox.push(Event::Forwarded { connection, reply });
-                }
-                MeshMessage::Status(status) => {
-                    if let Some(added) = self.mesh.added_status(status.core) {
-                        self.core.borrow_mut().on_added_status(added);
-                    }
-                    self.inbox.push(Event::Sibling(status));
-                }
-                MeshMessage::Map(news) => self.inbox.push(Event::Map(news)),
-                MeshMessage::Reports(reports) => self.inbox.push(Event::Reports(reports)),
-                MeshMessage::Stores(core, figures) => self.on_store_stats(core, figures),
-                MeshMessage::SplitMessage(message) => self.inbox.push(Event::SplitMessage(message)),
-                MeshMessage::Reload(config) => self.reload(&config),
-                MeshMessage::Stop => self.stop(),
-            }
         }
     }
 }

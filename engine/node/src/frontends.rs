@@ -13,4 +13,5 @@ pub mod http;
 pub mod redis;
 mod serve;
 
+pub(crate) use serve::Sockets;
 pub use serve::{Frontends, Ports};

@@ -246,7 +246,7 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
     let transfers = Transfers::new(&config.snapshot, disk_reserve(&config));
     let (news, all_news) = flume::unbounded();
     let mut listeners = Some(listeners);
-    for (mesh, frontends) in meshes.into_iter().zip(Frontends::all(config.cores(), ports)) {
+    for (mesh, frontends) in meshes.into_iter().zip(Frontends::with_sockets(config.cores(), ports)) {
         let setup = CoreSetup {
             replica_dirs: ReplicaDirs::new(data.core(mesh.core), shared.clone()),
             config: config.clone(),

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
+pub use engine_node::machine::directive::Space;
 use net::protocol::{
     Access, NAMESPACES, Program, ProgramCommand, ReadConsistency, Watched, WriteConsistency,
 };
 use net::resp::{self, Value};
-use net::slot::{SLOT_COUNT, slot_of};
 
 use super::{Client, Usage, executor};
 
@@ -21,24 +21,6 @@ pub(super) type Command = Vec<Bytes>;
 
 /// The access of all commands that write: they are answered only after their commit.
 pub(super) const WRITE: Access = Access::Write(WriteConsistency::Strong);
-
-/// A set of databases. The numbers are those of dumps and of [`engine_node::core::views::Export`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Space {
-    /// Each key belongs to its hash slot.
-    Sharded = 0,
-    /// All keys of a database belong to one slot.
-    OneShard = 1,
-    /// The stored scripts and functions.
-    Library = 2,
-}
-
-impl Space {
-    /// Returns the space with this number.
-    pub fn of(number: u8) -> Option<Space> {
-        [Space::Sharded, Space::OneShard, Space::Library].get(usize::from(number)).copied()
-    }
-}
 
 /// A namespace of a space. The order is that of a dump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,17 +52,12 @@ impl Database {
 
     /// Returns the slot whose shard holds a key.
     pub(super) fn slot_of(self, key: &[u8]) -> u16 {
-        match self.space {
-            Space::Sharded => slot_of(key),
-            Space::OneShard => u16::from(self.namespace % NAMESPACES) * (SLOT_COUNT / u16::from(NAMESPACES)),
-            Space::Library => 0,
-        }
+        self.space.owner_slot(self.namespace, key)
     }
 
     /// Returns the transaction of these commands, whose keys belong to `slot`.
     pub(super) fn program(self, slot: u16, commands: impl IntoIterator<Item = Command>) -> Program {
-        let directive = ProgramCommand { namespace: 0, args: command("RINGKV.ONESHARD", []) };
-        let directive = (self.space == Space::OneShard).then_some(directive);
+        let directive = self.space.directive().filter(|_| self.space == Space::OneShard);
         let commands = commands.into_iter().map(|args| ProgramCommand { namespace: self.namespace, args });
         Program { slot, watched: Vec::new(), commands: directive.into_iter().chain(commands).collect() }
     }
@@ -177,7 +154,7 @@ pub(super) fn command(name: &'static str, args: impl IntoIterator<Item = Bytes>)
 
 /// Returns the command that replies with the version of a key, or 0.
 pub(super) fn version_of(key: &Bytes) -> Command {
-    command("RINGKV.VERSION", [key.clone()])
+    command(engine_node::machine::names::VERSION, [key.clone()])
 }
 
 /// Executes a program, and returns its replies; `None` if a watched key has changed.

@@ -123,7 +123,7 @@ impl Destination {
                 "cannot resume: the load began in another cluster, or before a recovery; start it again without --resume"
             );
         }
-        let option = match (self.namespace, self.space.and_then(Space::of)) {
+        let option = match (self.namespace, self.space.and_then(Space::numbered)) {
             (None, _) if now.namespace.is_some() => "without --namespace".to_owned(),
             (Some(namespace), _) if now.namespace != self.namespace => {
                 format!("with --namespace {namespace}")

@@ -50,7 +50,7 @@ impl Default for AddedKeys {
 impl AddedKeys {
     /// `limits` must be valid.
     pub(super) fn validate(&self, listen: &Listen, limits: &Limits) -> Result<(), ConfigError> {
-        // The node recognizes the clients of this port by its number.
+        // Clients must be able to tell this port from the plain one by its number: the two have different keys.
         let is_ambiguous =
             |own: &Address| own.port() == 0 || listen.resp.as_ref().is_some_and(|it| it.port() == own.port());
         if self.resp_one_shard.as_ref().is_some_and(is_ambiguous) {

@@ -20,6 +20,7 @@ use net::protocol::{Program, ProgramCommand, Watched};
 use net::resp::{Value, decode_value};
 
 use super::{Block, is_move};
+use crate::machine::names;
 
 /// What the owner of a [`Waiter`] must do next.
 #[derive(Clone, Debug, PartialEq)]
@@ -167,7 +168,7 @@ impl Waiter {
             State::Wait => Next::Read(self.wait(hold_ms)),
             State::Pop(only) => {
                 // If a group finds nothing, the versions spare another look. An empty list needs none: it is absent.
-                let versions = self.of_each_key(&["RINGKV.VERSION"]).filter(|_| self.kind == Kind::ReadGroup);
+                let versions = self.of_each_key(&[names::VERSION]).filter(|_| self.kind == Kind::ReadGroup);
                 let source = self.of_each_key(&["TYPE"]).filter(|_| is_move(self.block.spec));
                 Next::Write(self.program(std::iter::once(self.pop(*only)).chain(versions).chain(source)))
             }
@@ -250,15 +251,15 @@ impl Waiter {
                 Some(group) => self
                     .keys()
                     .iter()
-                    .map(|key| vec!["RINGKV.GROUP".into(), key.clone(), group.clone()])
+                    .map(|key| vec![names::GROUP.into(), key.clone(), group.clone()])
                     .collect(),
                 None => self.of_each_key(&["XINFO", "GROUPS"]).collect(),
             },
         };
         if self.kind == Kind::ReadGroup || self.kind == Kind::Read && !self.has_blocked() {
-            commands.extend(self.of_each_key(&["RINGKV.LASTID"]));
+            commands.extend(self.of_each_key(&[names::LAST_ID]));
         }
-        commands.extend(self.of_each_key(&["RINGKV.VERSION"]));
+        commands.extend(self.of_each_key(&[names::VERSION]));
         commands
     }
 
@@ -272,7 +273,7 @@ impl Waiter {
             }
             _ => "all".to_owned(),
         };
-        let args = ["RINGKV.WAIT".to_owned(), self.since_us.to_string(), hold_ms.to_string(), wakes];
+        let args = [names::WAIT.to_owned(), self.since_us.to_string(), hold_ms.to_string(), wakes];
         let namespace = self.block.namespace;
         let watched = |(key, &version): (&Bytes, &u64)| Watched { namespace, key: key.clone(), version };
         let watched = self.keys().iter().zip(&self.versions).map(watched).collect();

@@ -10,7 +10,8 @@ use raft::{FetchId, Index};
 use wal::{ReadPlan, SegmentTask, WriteBatch};
 
 use super::{
-    ApplyBatch, ConnectionId, CoreStatus, DigestTask, Origin, ReadTask, ReceivedSnapshot, ReplicaId,
+    ApplyBatch, ConnectionId, CoreStatus, DigestTask, FullStatus, Origin, ReadTask, ReceivedSnapshot,
+    ReplicaId,
 };
 use crate::cluster::topology::{Change, ChangeKind};
 use crate::store::StorageEngine;
@@ -117,6 +118,14 @@ pub enum SplitMessage {
         /// The child.
         into: u32,
     },
+}
+
+/// The outputs that were added after [`Effect`] was released. The driver carries them out after the other effects of their
+/// turn.
+#[derive(Debug)]
+pub enum AddedEffect {
+    /// Send this core's status to the other cores of this node. A driver that does so ignores [`Effect::Publish`].
+    Publish(Arc<FullStatus>),
 }
 
 /// One output of a core.

@@ -1,17 +1,33 @@
 //! All inputs of a core. Drivers and the simulator create these events; [`Core::handle`](super::Core::handle)
 //! accepts them in any order in which they can happen.
 
+use std::sync::Arc;
+
 use net::peer::{GroupMessage, ShardReport};
 use net::protocol::{Reply, Request};
 use raft::{ConfState, Entry, FetchId, Index, LogReadError, Nanos, Term};
 use wal::{BatchId, SegmentTask};
 
 use super::{
-    Applied, ConnectionId, CoreStatus, Digest, Engine, Installed, MapNews, Origin, ReadDone,
+    Applied, ConnectionId, CoreStatus, Digest, Engine, FullStatus, Installed, MapNews, Origin, ReadDone,
     ReceivedSnapshot, ReplicaId, SplitMessage, TakenSnapshot, Transfer, Tuning,
 };
 use crate::cluster::level::Level;
 use crate::machine::Domain;
+
+/// Any input of a core. [`Event`] is released and cannot grow, so each new kind of input is a variant here.
+#[derive(Debug)]
+pub enum Input {
+    Event(Event),
+    /// Another core of this node sent its status.
+    Sibling(Arc<FullStatus>),
+}
+
+impl From<Event> for Input {
+    fn from(event: Event) -> Input {
+        Input::Event(event)
+    }
+}
 
 /// One input of a core.
 #[derive(Debug)]

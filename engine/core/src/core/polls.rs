@@ -20,11 +20,9 @@ use super::{Core, Origin};
 use crate::machine::History;
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::directive::{self, Space};
+use crate::machine::names::{MESSAGES, WAIT};
 use crate::machine::redis::Message;
 use crate::width::u64_of;
-
-const WAIT: &[u8] = b"RINGKV.WAIT";
-const MESSAGES: &[u8] = b"RINGKV.MESSAGES";
 
 /// Limit on the time for which a request is held.
 const HOLD_MS_MAX: u64 = 60_000;

@@ -64,6 +64,7 @@ pub use read_task::{End, Query};
 pub use read_task::{ReadDone, ReadTask};
 pub use reads::ReadStart;
 pub(crate) use retention::COMPACTION_ENTRIES_MIN;
+pub use scan::Scan;
 pub use snapshots::{Installed, ReceivedSnapshot, TakenSnapshot};
 pub use start::ReplicaSeed;
 pub(crate) use view::ShardView;

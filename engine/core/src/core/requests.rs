@@ -11,7 +11,7 @@ use net::types::RequestId;
 use raft::Nanos;
 use raft::mutation::{self, Mutation as Fault};
 
-use super::replica::{Admit, Change, Clock, End, Query, ReadDone, ReadRequest, ReadStart};
+use super::replica::{Admit, Change, Clock, End, Query, ReadDone, ReadRequest, ReadStart, Scan};
 use super::{Core, Effect, Origin, usize_of, views};
 use crate::cluster::placement::core_of;
 use crate::convert::SPLITTING;
@@ -170,15 +170,8 @@ impl Core {
             }
             Op::Scan { start, end, limit, consistency, keys_only } => {
                 let slots = self.listed_slots(request)?;
-                let query = Query::Scan {
-                    namespace,
-                    slots,
-                    start: copy(start),
-                    end: end.as_ref().map(copy),
-                    limit: *limit,
-                    keys_only: *keys_only,
-                };
-                (query, *consistency)
+                let scan = Box::new(Scan::decode(start, end.as_deref(), *keys_only)?);
+                (Query::Scan { namespace, slots, scan, limit: *limit }, *consistency)
             }
             Op::Execute { program, consistency } => {
                 return self.on_program(origin, request, program, *consistency);

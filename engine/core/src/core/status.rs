@@ -1,12 +1,13 @@
 //! Status of a core: for its siblings, so that any core can answer for the node, and for operators.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::Serialize;
 
 use super::replica::Replica;
-use super::{Core, Effect, ShardStatus, Stages, usize_of};
+use super::{AddedEffect, Core, Effect, ShardStatus, Stages, usize_of};
 use crate::cluster::level::Level;
 use crate::cluster::placement::core_of;
 
@@ -39,13 +40,10 @@ pub struct CoreStatus {
     pub clock_skew_ms: i64,
 }
 
-/// The part of a core's status that was added after [`CoreStatus`] was released.
-///
-/// The released effects and events cannot carry it. The driver gets it from [`Core::take_added_status`], and passes it to
-/// [`Core::on_added_status`] of each sibling, once before each `Event::Sibling`.
-#[derive(Clone, Debug)]
-pub struct AddedStatus {
-    pub core: u32,
+/// The whole status of a core. [`CoreStatus`] is released and cannot grow, so each new field belongs here.
+#[derive(Debug)]
+pub struct FullStatus {
+    released: CoreStatus,
     /// The shards whose replicas are voters, as far as they know.
     voting_shards: BTreeSet<u32>,
     expired_keys: u64,
@@ -53,11 +51,11 @@ pub struct AddedStatus {
     catching_up: Option<String>,
 }
 
-impl AddedStatus {
-    /// Returns a substitute for drivers outside of this crate, which pass only the released status. It lets the start end.
-    fn assumed(status: &CoreStatus) -> AddedStatus {
-        let voting_shards = status.shards.iter().map(|it| it.shard).collect();
-        AddedStatus { core: status.core, voting_shards, expired_keys: 0, catching_up: None }
+impl FullStatus {
+    /// Returns a substitute for the drivers of other programs, which pass only the released status. It lets the start end.
+    pub(super) fn assumed(released: CoreStatus) -> Arc<FullStatus> {
+        let voting_shards = released.shards.iter().map(|it| it.shard).collect();
+        Arc::new(FullStatus { released, voting_shards, expired_keys: 0, catching_up: None })
     }
 
     fn is_voter(&self, replica: &ShardStatus) -> bool {
@@ -123,11 +121,7 @@ pub struct ShardLoad {
 #[derive(Default)]
 pub(super) struct Siblings {
     /// By core number: the status as last received.
-    statuses: BTreeMap<u32, (CoreStatus, AddedStatus)>,
-    /// By core number: the added parts of the statuses that are on their way to this core, oldest first.
-    incoming: BTreeMap<u32, VecDeque<AddedStatus>>,
-    /// The added part of the status that this core has just published.
-    outgoing: Option<AddedStatus>,
+    statuses: BTreeMap<u32, Arc<FullStatus>>,
     /// True if they must get this core's status before the next regular time.
     pub need_status: bool,
 }
@@ -135,9 +129,15 @@ pub(super) struct Siblings {
 impl Siblings {
     /// Returns their replica of a shard, and whether it is a voter. `cores` is the number of cores of the node.
     pub fn shard(&self, shard: u32, cores: u32) -> Option<(&ShardStatus, bool)> {
-        let (status, added) = self.statuses.get(&core_of(shard, cores))?;
-        let replica = &status.shards[status.shards.binary_search_by_key(&shard, |it| it.shard).ok()?];
-        Some((replica, added.is_voter(replica)))
+        let status = self.statuses.get(&core_of(shard, cores))?;
+        let shards = &status.released.shards;
+        let replica = &shards[shards.binary_search_by_key(&shard, |it| it.shard).ok()?];
+        Some((replica, status.is_voter(replica)))
+    }
+
+    /// Returns their statuses and that of this core, by core number.
+    fn with(&self, own: Arc<FullStatus>) -> BTreeMap<u32, Arc<FullStatus>> {
+        self.statuses.clone().into_iter().chain([(own.released.core, own)]).collect()
     }
 
     /// Returns the number of those that have sent their status.
@@ -152,6 +152,7 @@ struct NodeStatus<'a> {
     node: u64,
     epoch: u64,
     version: &'static str,
+    commit: &'static str,
     /// The feature level of the cluster, and the highest that this node supports.
     level: Level,
     level_supported: Level,
@@ -161,7 +162,7 @@ struct NodeStatus<'a> {
     load: Vec<ShardLoad>,
 }
 
-/// A [`CoreStatus`] and its [`AddedStatus`] as one object.
+/// A [`FullStatus`] as one object.
 #[derive(Serialize)]
 struct CoreJson<'a> {
     core: u32,
@@ -186,8 +187,9 @@ struct ShardJson<'a> {
 }
 
 impl<'a> CoreJson<'a> {
-    fn new(status: &'a CoreStatus, added: &'a AddedStatus) -> CoreJson<'a> {
-        let shards = status.shards.iter().map(|status| ShardJson { status, voter: added.is_voter(status) });
+    fn new(full: &'a FullStatus) -> CoreJson<'a> {
+        let status = &full.released;
+        let shards = status.shards.iter().map(|status| ShardJson { status, voter: full.is_voter(status) });
         CoreJson {
             core: status.core,
             shards: shards.collect(),
@@ -200,7 +202,7 @@ impl<'a> CoreJson<'a> {
             log_is_slow: status.log_is_slow,
             disk_is_full: status.disk_is_full,
             clock_skew_ms: status.clock_skew_ms,
-            catching_up: added.catching_up.as_deref(),
+            catching_up: full.catching_up.as_deref(),
         }
     }
 }
@@ -224,55 +226,40 @@ impl Core {
         }
     }
 
-    fn added_status(&self) -> AddedStatus {
-        AddedStatus {
-            core: self.config.core,
+    fn full_status(&self) -> Arc<FullStatus> {
+        Arc::new(FullStatus {
+            released: self.status(),
             expired_keys: self.lane.expired_keys,
             voting_shards: self.shards.hosted().filter(|it| it.is_voter()).map(|it| it.id.shard).collect(),
             catching_up: self.startup.pending.map(|pending| pending.to_string()),
-        }
+        })
     }
 
     /// Returns what the node has been waiting for since its start, according to the first core that still waits.
     #[doc(hidden)] // Internal.
     pub fn catching_up(&self) -> Option<String> {
-        let own = self.added_status();
-        let all = self.siblings.statuses.values().map(|(_, added)| added).chain([&own]);
-        let first = all.filter(|added| added.catching_up.is_some()).min_by_key(|added| added.core)?;
-        first.catching_up.clone()
+        let own = self.startup.pending.map(|pending| (self.config.core, pending.to_string()));
+        let others =
+            self.siblings.statuses.iter().filter_map(|(core, it)| Some((*core, it.catching_up.clone()?)));
+        others.chain(own).min().map(|(_, why)| why)
     }
 
     /// Returns the number of expired keys that the node's replicas have removed as leaders.
     #[doc(hidden)] // Internal.
     pub fn expired_keys(&self) -> u64 {
-        self.lane.expired_keys
-            + self.siblings.statuses.values().map(|(_, added)| added.expired_keys).sum::<u64>()
+        self.lane.expired_keys + self.siblings.statuses.values().map(|it| it.expired_keys).sum::<u64>()
     }
 
     pub(super) fn publish_status(&mut self) {
-        self.siblings.outgoing = Some(self.added_status());
-        let status = self.status();
-        self.effects.push(Effect::Publish(status));
+        let status = self.full_status();
+        self.effects.push(Effect::Publish(status.released.clone()));
+        self.added_effects.push(AddedEffect::Publish(status));
     }
 
-    /// Takes the added part of the status, if this turn publishes one.
-    #[doc(hidden)] // Internal.
-    pub fn take_added_status(&mut self) -> Option<AddedStatus> {
-        self.siblings.outgoing.take()
-    }
-
-    /// Keeps the added part of a sibling's status until the rest arrives.
-    #[doc(hidden)] // Internal.
-    pub fn on_added_status(&mut self, added: AddedStatus) {
-        self.siblings.incoming.entry(added.core).or_default().push_back(added);
-    }
-
-    pub(super) fn on_sibling(&mut self, status: CoreStatus) {
-        let mut shards: BTreeSet<u32> = status.shards.iter().map(|it| it.shard).collect();
-        let added = self.siblings.incoming.get_mut(&status.core).and_then(VecDeque::pop_front);
-        let added = added.unwrap_or_else(|| AddedStatus::assumed(&status));
-        if let Some((before, _)) = self.siblings.statuses.insert(status.core, (status, added)) {
-            shards.extend(before.shards.iter().map(|it| it.shard));
+    pub(super) fn on_sibling(&mut self, status: Arc<FullStatus>) {
+        let mut shards: BTreeSet<u32> = status.released.shards.iter().map(|it| it.shard).collect();
+        if let Some(before) = self.siblings.statuses.insert(status.released.core, status) {
+            shards.extend(before.released.shards.iter().map(|it| it.shard));
         }
         for shard in shards {
             self.shards.grow_to(usize_of(shard) + 1);
@@ -282,11 +269,7 @@ impl Core {
 
     /// Returns the status of all cores of the node, in order; that of the siblings as last received.
     pub fn statuses(&self) -> Vec<CoreStatus> {
-        let mut cores: Vec<CoreStatus> =
-            self.siblings.statuses.values().map(|(status, _)| status.clone()).collect();
-        cores.push(self.status());
-        cores.sort_by_key(|status| status.core);
-        cores
+        self.siblings.with(self.full_status()).values().map(|it| it.released.clone()).collect()
     }
 
     /// Sets the load that the status of the node reports.
@@ -297,18 +280,16 @@ impl Core {
 
     /// Returns the status of the node.
     pub fn status_json(&self) -> Bytes {
-        let own = (self.status(), self.added_status());
-        let all = self.siblings.statuses.values().chain([&own]);
-        let mut cores: Vec<_> = all.map(|(status, added)| CoreJson::new(status, added)).collect();
-        cores.sort_by_key(|status| status.core);
+        let all = self.siblings.with(self.full_status());
         let status = NodeStatus {
             node: self.config.node,
             epoch: self.map.epoch,
             version: env!("CARGO_PKG_VERSION"),
+            commit: crate::host::commit(),
             level: self.map.level,
             level_supported: self.config.level,
             has_overview: true,
-            cores,
+            cores: all.values().map(|it| CoreJson::new(it)).collect(),
             load: self.load.clone(),
         };
         Bytes::from(serde_json::to_vec(&status).expect("plain numbers and names serialize"))

@@ -109,6 +109,12 @@ impl Core {
     /// Ends the turn: collects the work of every touched replica, and feeds the apply lane and the log.
     /// Returns the effects in the order in which they must be carried out.
     pub fn settle(&mut self) -> std::vec::Drain<'_, Effect> {
+        self.settle_all().0
+    }
+
+    /// Like [`Core::settle`], which drops the added effects.
+    #[doc(hidden)] // Internal.
+    pub fn settle_all(&mut self) -> (std::vec::Drain<'_, Effect>, std::vec::Drain<'_, super::AddedEffect>) {
         self.counters.turns += 1;
         if self.scripts.are_active() {
             self.settle_scripts();
@@ -130,7 +136,7 @@ impl Core {
         self.feed_lane();
         self.peers.drain_into(self.now, &mut self.effects);
         self.log.write(self.now, &mut self.effects);
-        self.effects.drain(..)
+        (self.effects.drain(..), self.added_effects.drain(..))
     }
 
     /// Handles the consequences of this turn for one replica. Returns true if it needs another turn.

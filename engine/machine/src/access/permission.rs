@@ -10,6 +10,7 @@ use net::protocol::{AdminOp, ClusterOp, Mutation, NAMESPACES, Op, Program};
 
 use super::rules::{KeyUse, User};
 use crate::machine::directive;
+use crate::machine::names::OVERVIEW;
 use crate::machine::redis::glob;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 
@@ -116,9 +117,6 @@ pub fn exists(name: &str) -> bool {
     let is_of_module = name.split_once('.').is_some_and(|(prefix, _)| MODULE_PREFIXES.contains(&prefix));
     is_own || is_of_module || FOREIGN_NAMES.split_whitespace().any(|foreign| foreign == name)
 }
-
-/// The command with which a node asks another one for what its status page shows.
-pub const OVERVIEW: &[u8] = b"RINGKV.OVERVIEW";
 
 /// Returns the argument of a program that consists of [`OVERVIEW`].
 pub fn overview_seconds(program: &Program) -> Option<u32> {

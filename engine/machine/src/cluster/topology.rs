@@ -21,7 +21,7 @@ use serde_json::Value;
 use thiserror::Error;
 
 use super::level::{self, Level};
-use super::placement;
+use super::{placement, tag};
 use crate::width::usize_of;
 
 mod recent;
@@ -29,8 +29,6 @@ pub mod sound;
 
 pub use recent::{Recent, Touched, decided, digest};
 
-/// First byte of an entry that changes the map; no other kind of entry starts with it.
-const TAG: u8 = 0xC8;
 /// Minimum number of changes to keep. Operators can ask for the map of an earlier epoch, and replicas of the
 /// meta shard rebuild the map from the changes when they start.
 const HISTORY_MIN: usize = 1024;
@@ -144,7 +142,7 @@ pub enum ChangeError {
 impl Change {
     /// Encodes the change as the payload of a log entry.
     pub fn encode(&self) -> Bytes {
-        let mut payload = vec![TAG];
+        let mut payload = vec![tag::MAP_CHANGE];
         serde_json::to_writer(&mut payload, self).expect("plain data can be written");
         payload.into()
     }
@@ -155,7 +153,7 @@ impl Change {
     /// A new field of a change or of the map needs `#[serde(default)]`, because old entries lack it, and a new feature
     /// level, because earlier versions do not know it.
     pub fn decode(payload: &[u8]) -> Option<Change> {
-        let json: Value = serde_json::from_slice(payload.strip_prefix(&[TAG])?).ok()?;
+        let json: Value = serde_json::from_slice(payload.strip_prefix(&[tag::MAP_CHANGE])?).ok()?;
         let change = Change::deserialize(&json).ok()?;
         // Decoding ignores unknown fields. Without them, this node's map would differ from those of the others.
         has_fields(&serde_json::to_value(&change).ok()?, &json).then_some(change)

@@ -59,8 +59,8 @@ pub(super) use key::HEADS_RANGE;
 pub use key::{COMPARED_RANGE, DATA_RANGE, KEYS_RANGE, SLOT_LAST, namespace_range, slot_range_start};
 pub use key::{KeyError, META_TAG, STORED_KEY_PREFIX_BYTES, StoredKey, StoredKeyBuf, slot_range_end};
 pub(crate) use key::{SESSION_RANGE, session_client, session_key, slot_start_in};
+pub(super) use parts::decode_part;
 pub use parts::{DISCARD_PARTS, Parts};
-pub(super) use parts::{PART_TAG, decode_part};
 #[cfg(test)]
 pub(crate) use program::encode_commands;
 pub use program::{NewCommand, NewWatched, Program, Watched, encode_program, program_bytes};
@@ -215,7 +215,7 @@ impl<'a> Command<'a> {
 }
 
 /// The only known layout.
-const FORMAT: u8 = 1;
+const FORMAT: u8 = crate::cluster::tag::COMMAND;
 const FLAG_SESSION: u8 = 1;
 /// Redis commands follow instead of mutations. A program has a session only with [`FLAG_ROUTE`].
 const FLAG_PROGRAM: u8 = 2;

@@ -47,19 +47,29 @@ pub fn session(program: &Program) -> Option<SessionStamp> {
     program.stamp()
 }
 
-/// A set of databases. Each has its own tag in stored keys.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// A set of databases. Each has its own tag in stored keys. Dumps and exports have its number.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Space {
     /// Each key belongs to its hash slot.
     #[default]
-    Sharded,
+    Sharded = 0,
     /// All keys of a database belong to one slot.
-    OneShard,
+    OneShard = 1,
     /// The stored scripts and functions, which all belong to slot 0.
-    Library,
+    Library = 2,
 }
 
 impl Space {
+    /// All spaces, by their numbers.
+    #[doc(hidden)] // Internal.
+    pub const ALL: [Space; 3] = [Space::Sharded, Space::OneShard, Space::Library];
+
+    /// Returns the space with this number.
+    #[doc(hidden)] // Internal.
+    pub fn numbered(number: u8) -> Option<Space> {
+        Space::ALL.get(usize::from(number)).copied()
+    }
+
     /// Returns the space of a program's keys.
     #[doc(hidden)] // Internal.
     pub fn of(program: &Program) -> Space {

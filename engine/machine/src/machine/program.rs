@@ -22,6 +22,7 @@ use raft::mutation::AddedMutation;
 use super::command::{Program, Session};
 use super::directive::{self, Space};
 use super::keys::{Changes, Halt, Keys, Source, Terms};
+use super::names::BATCH;
 use super::overlay::Overlay;
 use super::read::LazyValue;
 use super::redis::Kind;
@@ -36,8 +37,6 @@ pub use limits::StampedLimits;
 pub use replies::Replies;
 use replies::payload_bytes;
 
-/// The first command of a program that is a part of a pipeline.
-pub const BATCH: &str = "RINGKV.BATCH";
 /// Limit on the bytes of a program's replies below level 7, as a multiple of the value size limit.
 const EARLIER_REPLIES_MAX: usize = 2;
 /// Room that the reply of one command of a batch needs in addition to one value.

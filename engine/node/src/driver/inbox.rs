@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-use crate::core::Event;
+use crate::core::{Event, Input};
 
 /// Events that wait for the next turn. The queue is bounded by its sources: connections pause reading while
 /// they have too many unanswered requests, and every other event is the result of one effect.
@@ -14,10 +14,10 @@ use crate::core::Event;
 pub(super) struct Inbox {
     /// All events but requests. A turn that reaches its time limit must not leave heartbeats and completions
     /// behind: the next tick would overtake them, and leaders would look silent.
-    events: RefCell<VecDeque<Event>>,
-    requests: RefCell<VecDeque<Event>>,
+    events: RefCell<VecDeque<Input>>,
+    requests: RefCell<VecDeque<Input>>,
     /// Requests from other cores. They alternate with the core's own requests, so that neither kind starves.
-    forwarded: RefCell<VecDeque<Event>>,
+    forwarded: RefCell<VecDeque<Input>>,
     prefers_forwarded: Cell<bool>,
     turns: Cell<u64>,
     /// Tasks that wait for the end of the current turn.
@@ -28,15 +28,17 @@ pub(super) struct Inbox {
 
 impl Inbox {
     /// Queues an event and wakes the core.
-    pub fn push(&self, event: Event) {
-        let queue = if matches!(event, Event::Request { .. }) { &self.requests } else { &self.events };
-        queue.borrow_mut().push_back(event);
+    pub fn push(&self, input: impl Into<Input>) {
+        let input = input.into();
+        let is_request = matches!(input, Input::Event(Event::Request { .. }));
+        let queue = if is_request { &self.requests } else { &self.events };
+        queue.borrow_mut().push_back(input);
         self.wake();
     }
 
     /// Queues a request that another core has forwarded, and wakes the core.
     pub fn push_forwarded(&self, request: Event) {
-        self.forwarded.borrow_mut().push_back(request);
+        self.forwarded.borrow_mut().push_back(request.into());
         self.wake();
     }
 
@@ -47,7 +49,7 @@ impl Inbox {
     }
 
     /// Returns the next event of this turn.
-    pub fn pop(&self) -> Option<Event> {
+    pub fn pop(&self) -> Option<Input> {
         let event = self.events.borrow_mut().pop_front();
         event.or_else(|| {
             let queues = match self.prefers_forwarded.replace(!self.prefers_forwarded.get()) {
@@ -144,7 +146,7 @@ mod tests {
         (0..10).for_each(|_| inbox.push_forwarded(request(1)));
         (0..2).for_each(|_| inbox.push(request(0)));
         let cores = [(); 4].map(|()| match inbox.pop() {
-            Some(Event::Request { origin, .. }) => origin.core,
+            Some(Input::Event(Event::Request { origin, .. })) => origin.core,
             _ => panic!("not a request"),
         });
         assert_eq!((cores, inbox.end_turn(), inbox.turns()), ([0, 1, 0, 1], true, 1));

@@ -4,7 +4,6 @@
 //!
 //! Invariant: a core receives the messages of another core in the order of its calls of `queue` and `send`.
 
-use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,9 +15,10 @@ use net::transport::Handoff;
 
 use super::gateway;
 use super::node_state::NodeState;
+use super::ports::{PortKind, Service};
 use crate::access::Caller;
 use crate::config::Config;
-use crate::core::{AddedStatus, ConnectionId, CoreStatus, MapNews, Origin, SplitMessage};
+use crate::core::{ConnectionId, CoreStatus, FullStatus, MapNews, Origin, SplitMessage};
 use crate::host::fatal::{self, Reason};
 use crate::store::StoreStats;
 use crate::width::usize_of;
@@ -56,31 +56,29 @@ pub enum MeshMessage {
     Stop,
 }
 
+/// Any message between two cores. [`MeshMessage`] is released and cannot grow, so each new kind of message is a variant here.
+pub(crate) enum Message {
+    Released(MeshMessage),
+    /// Pass a Redis or HTTP connection to the receiver.
+    Frontend(Service, OwnedFd, ConnectionSlot),
+    /// The status of the sender.
+    Status(Arc<FullStatus>),
+}
+
 /// Messages for one core, in order.
-type Batch = Vec<MeshMessage>;
+type Batch = Vec<Message>;
 
 /// Returns what a message counts against [`ANSWERS_BYTES_MAX`]. Redis and HTTP connections are exempt: they have few
 /// requests in flight, and their clients do not retry.
-fn answer_bytes(message: &MeshMessage) -> usize {
-    let MeshMessage::Reply(connection, Reply { result: Ok(answer), .. }) = message else { return 0 };
-    let bytes = match answer {
-        Answer::Value { value: Some(value), .. } => value.data.len(),
-        Answer::Scan { items, .. } => items.iter().map(|item| item.key.len() + item.value.data.len()).sum(),
-        Answer::Executed { replies: Some(replies), .. } => replies.len(),
+fn answer_bytes(message: &Message) -> usize {
+    let Message::Released(MeshMessage::Reply(connection, reply)) = message else { return 0 };
+    let bytes = match &reply.result {
+        Ok(Answer::Value { value: Some(value), .. }) => value.data.len(),
+        Ok(Answer::Scan { items, .. }) => items.iter().map(|it| it.key.len() + it.value.data.len()).sum(),
+        Ok(Answer::Executed { replies: Some(replies), .. }) => replies.len(),
         _ => 0,
     };
     if bytes > SHORT_ANSWER_BYTES && *connection != gateway::CONNECTION { bytes } else { 0 }
-}
-
-/// The ports for other protocols.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PortKind {
-    /// Redis clients without cluster support.
-    Resp,
-    /// Redis Cluster clients.
-    RespCluster,
-    /// Browsers, scripts, Prometheus.
-    Http,
 }
 
 /// The senders to all cores of the node, for other threads.
@@ -103,7 +101,7 @@ impl Cores {
     fn send_all(&self, message: impl Fn() -> MeshMessage) {
         for core in &self.to {
             // The core may have ended already.
-            let _ = core.send(vec![message()]);
+            let _ = core.send(vec![Message::Released(message())]);
         }
     }
 }
@@ -174,8 +172,6 @@ pub struct Mesh {
     connections: Arc<Counts>,
     /// By receiver: the [`answer_bytes`] of the messages that it has not received yet.
     answers: Arc<[AtomicUsize]>,
-    /// By core number: the latest part of its status that [`MeshMessage::Status`] cannot carry.
-    added_statuses: Arc<Mutex<BTreeMap<u32, AddedStatus>>>,
     /// The state of the node.
     pub node: Arc<NodeState>,
     from: flume::Receiver<Batch>,
@@ -183,7 +179,7 @@ pub struct Mesh {
     queued: Mutex<Vec<Batch>>,
     has_queued: AtomicBool,
     /// The rest of the last batch that has arrived.
-    received: Mutex<vec::IntoIter<MeshMessage>>,
+    received: Mutex<vec::IntoIter<Message>>,
 }
 
 impl Mesh {
@@ -192,7 +188,6 @@ impl Mesh {
         let (to, from): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
         let connections = Arc::new(Counts::default());
         let answers: Arc<[AtomicUsize]> = (0..cores).map(|_| AtomicUsize::new(0)).collect();
-        let added_statuses = Arc::new(Mutex::new(BTreeMap::new()));
         let node = Arc::new(NodeState::default());
         (0..cores)
             .zip(from)
@@ -201,7 +196,6 @@ impl Mesh {
                 to: to.clone(),
                 connections: connections.clone(),
                 answers: answers.clone(),
-                added_statuses: added_statuses.clone(),
                 node: node.clone(),
                 from,
                 queued: Mutex::new((0..cores).map(|_| Batch::new()).collect()),
@@ -245,10 +239,11 @@ impl Mesh {
 
     /// Queues a message for a core. It leaves with the next [`Mesh::flush`], or the next [`Mesh::send`] to that core.
     /// A long answer becomes a refusal while that core is far behind.
-    pub fn queue(&self, core: u32, mut message: MeshMessage) {
+    pub fn queue(&self, core: u32, message: MeshMessage) {
+        let mut message = Message::Released(message);
         if answer_bytes(&message) > 0
             && self.answers[usize_of(core)].load(Ordering::Relaxed) >= ANSWERS_BYTES_MAX
-            && let MeshMessage::Reply(_, reply) = &mut message
+            && let Message::Released(MeshMessage::Reply(_, reply)) = &mut message
         {
             reply.result = Err(match reply.result {
                 // The program may have written, so its outcome is unknown.
@@ -273,6 +268,10 @@ impl Mesh {
 
     /// Sends a message to a core at once, after those that are queued for it.
     pub fn send(&self, core: u32, message: MeshMessage) {
+        self.send_any(core, Message::Released(message));
+    }
+
+    pub(crate) fn send_any(&self, core: u32, message: Message) {
         lock(&self.queued)[usize_of(core)].push(message);
         self.flush_to(core);
     }
@@ -290,23 +289,24 @@ impl Mesh {
 
     /// Sends a message to every other core.
     pub fn broadcast(&self, message: impl Fn() -> MeshMessage) {
-        for core in (0..self.cores()).filter(|core| *core != self.core) {
-            self.send(core, message());
-        }
+        self.broadcast_any(|| Message::Released(message()));
     }
 
-    /// Shares the added part of this core's status. Call it before sending the rest.
-    pub(super) fn set_added_status(&self, added: AddedStatus) {
-        lock(&self.added_statuses).insert(self.core, added);
-    }
-
-    /// Returns the added part of a core's status. It is at least as new as the last message from that core.
-    pub(super) fn added_status(&self, core: u32) -> Option<AddedStatus> {
-        lock(&self.added_statuses).get(&core).cloned()
+    pub(super) fn broadcast_any(&self, message: impl Fn() -> Message) {
+        (0..self.cores()).filter(|core| *core != self.core).for_each(|core| self.send_any(core, message()));
     }
 
     /// Waits for the next message.
     pub async fn receive(&self) -> MeshMessage {
+        loop {
+            // Only the driver sends other messages, and it does not call this.
+            if let Message::Released(message) = self.receive_any().await {
+                return message;
+            }
+        }
+    }
+
+    pub(super) async fn receive_any(&self) -> Message {
         loop {
             if let Some(message) = lock(&self.received).next() {
                 return message;

@@ -22,10 +22,11 @@ use serde_json::{Value, json};
 use super::gateway::Gateway;
 use super::hot_keys::HotKey;
 use super::{Driver, NodeState, executor};
-use crate::access::permission::{OVERVIEW, overview_seconds};
+use crate::access::permission::overview_seconds;
 use crate::core::{Durations, Stages};
 use crate::host;
 use crate::machine::directive::Space;
+use crate::machine::names::OVERVIEW;
 use crate::store::StoreStats;
 
 /// Time between two samples.
@@ -158,7 +159,7 @@ impl Gateway {
         if status["has_overview"] != true {
             return Ok((status, None));
         }
-        let program = Program::single(0, 0, vec![Bytes::from_static(OVERVIEW), seconds.to_string().into()]);
+        let program = Program::single(0, 0, vec![Bytes::from(OVERVIEW), seconds.to_string().into()]);
         let op = Op::Execute { program, consistency: Access::Read(ReadConsistency::Stale) };
         let overview = match executor::within(ANSWER_MAX, self.call_node(&address, op)).await {
             Some(Ok(Answer::Executed { replies: Some(json), .. })) => serde_json::from_slice(&json).ok(),

@@ -37,4 +37,6 @@ pub use cluster::moved;
 pub use info::Facts;
 pub use registry::{Registry, Row};
 pub use session::{Node, Session};
-pub(crate) use step::{Finish, Job, Port, Step};
+pub(crate) use step::{Finish, Job, Step};
+
+use crate::driver::Port;

@@ -2,6 +2,7 @@
 
 use std::cell::OnceCell;
 use std::io::Write;
+use std::mem;
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
@@ -14,11 +15,10 @@ use super::http::early::EarlyHttp;
 use super::http::reply::Problem;
 use super::http::requests::Requests;
 use super::http::socket as http_socket;
-use super::redis::{Port, Registry, socket as redis_socket};
-use crate::config::Address;
+use super::redis::{Registry, socket as redis_socket};
 use crate::driver::gateway::Gateway;
 use crate::driver::listeners::accept_failed;
-use crate::driver::{ConnectionSlot, MeshMessage, PortKind, Protocol, ServeFrontend};
+use crate::driver::{ConnectionSlot, Message, Port, PortKind, Protocol, ServeFrontend, Service};
 
 /// The front ends of one core, before their start.
 pub struct Frontends {
@@ -26,13 +26,21 @@ pub struct Frontends {
     redis: Arc<Registry>,
     /// Counts the HTTP requests of the node.
     http: Arc<Requests>,
-    ports: Option<Ports>,
+    /// Empty except on the first core.
+    sockets: Sockets,
+}
+
+/// Like [`Ports`], for all services.
+#[derive(Default)]
+pub(crate) struct Sockets {
+    pub all: Vec<(Service, TcpListener)>,
+    pub early: Vec<EarlyHttp>,
 }
 
 /// The listening sockets of the front ends.
 #[derive(Default)]
 pub struct Ports {
-    /// Each socket, with its protocol. The Redis port of the one-shard databases counts as [`PortKind::Resp`].
+    /// Each socket, with its protocol.
     pub all: Vec<(PortKind, TcpListener)>,
     /// Answers HTTP until the first core serves.
     pub early: Vec<EarlyHttp>,
@@ -50,10 +58,14 @@ struct Serving {
 impl Frontends {
     /// Returns the front ends of all `cores` of a node. The first core accepts the connections.
     pub fn all(cores: u32, ports: Ports) -> Vec<Frontends> {
+        let all = ports.all.into_iter().map(|(kind, listener)| (kind.service(), listener)).collect();
+        Frontends::with_sockets(cores, Sockets { all, early: ports.early })
+    }
+
+    pub(crate) fn with_sockets(cores: u32, mut sockets: Sockets) -> Vec<Frontends> {
         let (redis, http) = (Arc::<Registry>::default(), Arc::<Requests>::default());
-        let mut ports = Some(ports);
         (0..cores)
-            .map(|_| Frontends { redis: redis.clone(), http: http.clone(), ports: ports.take() })
+            .map(|_| Frontends { redis: redis.clone(), http: http.clone(), sockets: mem::take(&mut sockets) })
             .collect()
     }
 
@@ -63,58 +75,36 @@ impl Frontends {
         let http = http_socket::HttpServer::new(gateway.config(), self.http);
         let serving =
             Rc::new(Serving { gateway, registry: self.redis, http: Rc::new(http), redis: OnceCell::new() });
-        if let Some(ports) = self.ports {
-            drop(ports.early);
-            let one_shard = serving.gateway.config().added().resp_one_shard.as_ref();
-            let is_open = |address: &&Address| {
-                let is_its = |listener: &TcpListener| {
-                    listener.local_addr().is_ok_and(|it| it.port() == address.port())
-                };
-                ports.all.iter().any(|(kind, listener)| *kind == PortKind::Resp && is_its(listener))
-            };
-            if let Some(address) = one_shard.filter(is_open) {
+        drop(self.sockets.early);
+        for (service, listener) in self.sockets.all {
+            if service == Service::Redis(Port::OneShard)
+                && let Some(address) = &serving.gateway.config().added().resp_one_shard
+            {
                 serving.registry.open_one_shard(address);
             }
-            for (kind, listener) in ports.all {
-                glommio::spawn_local(accept(serving.clone(), kind, listener)).detach();
-            }
+            glommio::spawn_local(accept(serving.clone(), service, listener)).detach();
         }
-        Box::new(move |kind, fd, slot| serving.serve(kind, fd, slot))
+        Box::new(move |service, fd, slot| serving.serve(service, fd, slot))
     }
 }
 
 impl Serving {
     /// Serves a connection that this or another core has accepted.
-    fn serve(&self, kind: PortKind, fd: OwnedFd, slot: ConnectionSlot) {
-        match kind {
-            PortKind::Http => {
-                glommio::spawn_local(http_socket::serve(self.gateway.clone(), self.http.clone(), fd, slot))
-                    .detach();
-            }
-            PortKind::Resp | PortKind::RespCluster => {
-                let new =
-                    || Rc::new(redis_socket::RedisServer::new(self.gateway.clone(), self.registry.clone()));
-                let stream = TcpStream::from(fd);
-                let Some(port) = self.port_of(kind, &stream) else { return };
-                glommio::spawn_local(self.redis.get_or_init(new).clone().serve(port, stream.into(), slot))
-                    .detach();
+    fn serve(&self, service: Service, fd: OwnedFd, slot: ConnectionSlot) {
+        let gateway = || self.gateway.clone();
+        match service {
+            Service::Http => glommio::spawn_local(http_socket::serve(gateway(), self.http.clone(), fd, slot)),
+            Service::Redis(port) => {
+                let new = || Rc::new(redis_socket::RedisServer::new(gateway(), self.registry.clone()));
+                glommio::spawn_local(self.redis.get_or_init(new).clone().serve(port, fd, slot))
             }
         }
-    }
-
-    /// Returns the Redis port of a connection; `None` if it is broken. [`PortKind`] is public and cannot grow, so the number
-    /// of the port tells the one-shard port from the plain one.
-    fn port_of(&self, kind: PortKind, stream: &TcpStream) -> Option<Port> {
-        Some(match &self.gateway.config().added().resp_one_shard {
-            _ if kind == PortKind::RespCluster => Port::Cluster,
-            Some(address) if stream.local_addr().ok()?.port() == address.port() => Port::OneShard,
-            _ => Port::Plain,
-        })
+        .detach();
     }
 }
 
 /// Accepts connections for another protocol, and distributes them over the cores.
-async fn accept(serving: Rc<Serving>, kind: PortKind, listener: TcpListener) {
+async fn accept(serving: Rc<Serving>, service: Service, listener: TcpListener) {
     let mesh = serving.gateway.mesh();
     let listener =
         Listener::from_std(listener).expect("cannot watch a port; raise nofile or fs.epoll.max_user_watches");
@@ -127,16 +117,16 @@ async fn accept(serving: Rc<Serving>, kind: PortKind, listener: TcpListener) {
                 continue;
             }
         };
-        let Some(slot) = take_slot(&serving, kind) else {
+        let Some(slot) = take_slot(&serving, service) else {
             serving.registry.rejected.fetch_add(1, Ordering::Relaxed);
-            refuse(kind, fd);
+            refuse(service, fd);
             continue;
         };
         let core = next_core;
         next_core = (next_core + 1) % mesh.cores();
         match core {
-            core if core == mesh.core => serving.serve(kind, fd, slot),
-            core => mesh.send(core, MeshMessage::Frontend(kind, fd, slot)),
+            core if core == mesh.core => serving.serve(service, fd, slot),
+            core => mesh.send_any(core, Message::Frontend(service, fd, slot)),
         }
     }
 }
@@ -144,10 +134,10 @@ async fn accept(serving: Rc<Serving>, kind: PortKind, listener: TcpListener) {
 /// Takes a slot for one more connection of another protocol. If there is none, a client that has not logged in
 /// is disconnected, or a Redis client that never sent a command. Otherwise an HTTP client gets a slot for health
 /// requests only.
-fn take_slot(serving: &Serving, kind: PortKind) -> Option<ConnectionSlot> {
+fn take_slot(serving: &Serving, service: Service) -> Option<ConnectionSlot> {
     let mesh = serving.gateway.mesh();
     let limit = mesh.node.connections_max();
-    if kind == PortKind::Http {
+    if service == Service::Http {
         let (slot, excess) = mesh.take_slot(Protocol::Http, limit);
         return Some(if excess == 0 || mesh.node.anonymous.close_oldest() {
             slot
@@ -162,10 +152,10 @@ fn take_slot(serving: &Serving, kind: PortKind) -> Option<ConnectionSlot> {
 
 /// Refuses a client because there are too many connections. The refusal is sent only if this needs no
 /// waiting.
-fn refuse(kind: PortKind, fd: OwnedFd) {
-    let refusal = match kind {
-        PortKind::Resp | PortKind::RespCluster => "-ERR max number of clients reached\r\n".to_owned(),
-        PortKind::Http => {
+fn refuse(service: Service, fd: OwnedFd) {
+    let refusal = match service {
+        Service::Redis(_) => "-ERR max number of clients reached\r\n".to_owned(),
+        Service::Http => {
             let body = Problem::too_many_connections().into_reply().body;
             let body = String::from_utf8_lossy(&body);
             format!(
@@ -178,7 +168,7 @@ fn refuse(kind: PortKind, fd: OwnedFd) {
     let mut stream = TcpStream::from(fd);
     let sent = stream.set_nonblocking(true).and_then(|()| stream.write_all(refusal.as_bytes()));
     tracing::debug!(
-        ?kind,
+        kind = ?service,
         sent = sent.is_ok(),
         "refused a client connection: limits.connections_max is reached"
     );

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use super::{ServeError, start_failed};
 use crate::config::{Address, Config};
 use crate::data_dir::identity::DataDir;
-use crate::driver::{Listeners, PortKind, Progress};
-use crate::frontends::Ports;
+use crate::driver::{Listeners, Port, Progress, Service};
+use crate::frontends::Sockets;
 use crate::frontends::http::early::EarlyHttp;
 use crate::host::ports::{bind_each, is_exposed};
 
@@ -23,12 +23,12 @@ const NAME_KNOWN_MAX: Duration = Duration::from_secs(10);
 const NAME_PAUSE: Duration = Duration::from_millis(500);
 
 /// Binds all ports, and starts to answer health checks.
-pub(super) fn bind_all(config: &Config, data: &DataDir) -> Result<(Listeners, Ports), ServeError> {
+pub(super) fn bind_all(config: &Config, data: &DataDir) -> Result<(Listeners, Sockets), ServeError> {
     let listen = &config.listen;
     let others = [
-        (PortKind::Resp, &listen.resp, "listen.resp"),
-        (PortKind::RespCluster, &listen.resp_cluster, "listen.resp_cluster"),
-        (PortKind::Http, &listen.http, "listen.http"),
+        (Service::Redis(Port::Plain), &listen.resp, "listen.resp"),
+        (Service::Redis(Port::Cluster), &listen.resp_cluster, "listen.resp_cluster"),
+        (Service::Http, &listen.http, "listen.http"),
     ];
     let mut all = Vec::new();
     for (kind, address, key) in others {
@@ -37,7 +37,7 @@ pub(super) fn bind_all(config: &Config, data: &DataDir) -> Result<(Listeners, Po
     }
     let progress = Progress::default();
     progress.set("checking the data directory");
-    let http = all.iter().filter(|(kind, _)| *kind == PortKind::Http);
+    let http = all.iter().filter(|(kind, _)| *kind == Service::Http);
     let early = http
         .map(|(_, listener)| EarlyHttp::start(listener, config, progress.clone()))
         .collect::<io::Result<Vec<_>>>();
@@ -47,8 +47,10 @@ pub(super) fn bind_all(config: &Config, data: &DataDir) -> Result<(Listeners, Po
         peer: bind(&listen.peer, "listen.peer")?,
         progress,
     };
-    all.extend(bind_one_shard(config)?.into_iter().map(|listener| (PortKind::Resp, listener)));
-    let ports = Ports { all, early };
+    all.extend(
+        bind_one_shard(config)?.into_iter().map(|listener| (Service::Redis(Port::OneShard), listener)),
+    );
+    let ports = Sockets { all, early };
     check_access(config, data, &listeners, &ports)?;
     Ok((listeners, ports))
 }
@@ -76,9 +78,9 @@ fn check_access(
     config: &Config,
     data: &DataDir,
     listeners: &Listeners,
-    ports: &Ports,
+    ports: &Sockets,
 ) -> Result<(), ServeError> {
-    let is_protected = |kind| config.authenticates(kind != PortKind::Http);
+    let is_protected = |kind| config.authenticates(kind != Service::Http);
     let others = ports.all.iter().filter(|(kind, _)| !is_protected(*kind)).map(|(_, listener)| listener);
     let unprotected =
         listeners.binary.iter().chain(&listeners.peer).filter(|_| !config.authenticates(false)).chain(others);

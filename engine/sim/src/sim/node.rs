@@ -20,7 +20,7 @@ use super::store::{Image, SimEngine};
 use crate::cluster::level::{self, Level};
 use crate::cluster::timeline::Timeline;
 use crate::cluster::{placement, replica_id};
-use crate::core::{Core, CoreConfig, Event, ReplicaId, ReplicaSeed, Tuning};
+use crate::core::{Core, CoreConfig, Input, ReplicaId, ReplicaSeed, Tuning};
 use crate::data_dir::identity::{DirStatus, Stage, StoreId};
 use crate::data_dir::log_owner::{Owner, Verdict};
 use crate::data_dir::start_plan::{Found, Plan as Replicas};
@@ -57,7 +57,7 @@ pub struct CoreSlot {
     /// The machine.
     pub running: Option<Core>,
     /// Events that have arrived and were not handled yet.
-    pub inbox: VecDeque<Event>,
+    pub inbox: VecDeque<Input>,
     /// Time of the next turn, if one is scheduled.
     pub turn_at: Option<u64>,
     /// End of the executor's current stall.

@@ -22,7 +22,7 @@ use crate::cluster::placement;
 use crate::cluster::replica_id::FOUNDING;
 use crate::convert;
 use crate::core::{
-    ApplyBatch, CoreStatus, DigestTask, Effect, Event, MapNews, OpenedChild, Origin, ReadTask,
+    AddedEffect, ApplyBatch, DigestTask, Effect, Event, Input, MapNews, OpenedChild, Origin, ReadTask,
     ReceivedSnapshot, ReplicaId, SnapshotOffer, TakenSnapshot,
 };
 use crate::machine::{SplitPlan, split};
@@ -117,27 +117,20 @@ impl World {
             Effect::ForgetLost { shard } => {
                 self.nodes[place.node].cores[place.core].sealed.retain(|held, _| held.0 != shard);
             }
-            Effect::Publish(status) => self.publish(place, &status),
             Effect::MapChanged(news) => return self.on_map_changed(place, news),
             Effect::Report(reports) if place.core == 0 => {
                 self.broadcast(place, || Event::Reports(reports.clone()));
             }
             Effect::Report(reports) => self.mesh(place, 0, Event::Reports(reports)),
-            Effect::Reclaim { .. } | Effect::Stopped => {}
+            Effect::Publish(_) | Effect::Reclaim { .. } | Effect::Stopped => {}
         }
         Ok(())
     }
 
-    /// Sends the status of a core to the other cores of its node.
-    fn publish(&mut self, place: Place, status: &CoreStatus) {
-        let cores = &mut self.nodes[place.node].cores;
-        if let Some(added) = cores[place.core].running.as_mut().and_then(|core| core.take_added_status()) {
-            let others = cores.iter_mut().enumerate().filter(|(number, _)| *number != place.core);
-            for sibling in others.filter_map(|(_, slot)| slot.running.as_mut()) {
-                sibling.on_added_status(added.clone());
-            }
+    pub(super) fn perform_added(&mut self, place: Place, effect: AddedEffect) {
+        match effect {
+            AddedEffect::Publish(status) => self.broadcast(place, || Input::Sibling(status.clone())),
         }
-        self.broadcast(place, || Event::Sibling(status.clone()));
     }
 
     fn on_map_changed(&mut self, place: Place, news: MapNews) -> Verdict {
@@ -169,16 +162,16 @@ impl World {
     }
 
     /// Sends an event to every other core of the same node.
-    fn broadcast(&mut self, place: Place, event: impl Fn() -> Event) {
+    fn broadcast<E: Into<Input>>(&mut self, place: Place, event: impl Fn() -> E) {
         for core in (0..self.nodes[place.node].cores.len()).filter(|core| *core != place.core) {
             self.mesh(place, u32::try_from(core).expect("few cores"), event());
         }
     }
 
     /// Sends an event to another core of the same node. Such events keep their order.
-    fn mesh(&mut self, place: Place, core: u32, event: Event) {
+    fn mesh(&mut self, place: Place, core: u32, event: impl Into<Input>) {
         let to = Place { core: usize_of(core), ..place };
-        self.after(5_000, Happening::Local(to, Box::new(event)));
+        self.after(5_000, Happening::Local(to, Box::new(event.into())));
     }
 
     fn reply(&mut self, place: Place, origin: Origin, reply: Reply) -> Verdict {
@@ -211,7 +204,7 @@ impl World {
                     };
                     self.links.retain(|link| !is_broken(link));
                     let lost = Event::PeerLost { node, is_connected: false };
-                    self.after(MS, Happening::Local(place, Box::new(lost)));
+                    self.after(MS, Happening::Local(place, Box::new(lost.into())));
                 }
             }
             Fate::Arrives(mut arrivals) => {
@@ -368,7 +361,7 @@ impl World {
         };
         // The core is notified slightly later than readers see the result.
         let delay = self.streams.store.between(1_000, 100_000);
-        self.after(delay, Happening::Local(place, Box::new(event)));
+        self.after(delay, Happening::Local(place, Box::new(event.into())));
         Ok(())
     }
 

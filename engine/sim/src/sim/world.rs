@@ -22,7 +22,7 @@ use super::workload::Workload;
 use super::{AddedCounts, Counts};
 use crate::cluster::placement;
 use crate::config;
-use crate::core::{ConnectionId, Effect, Event, Origin, ReadStart};
+use crate::core::{ConnectionId, Effect, Event, Input, Origin, ReadStart};
 use crate::data_dir::founding::{self, Decision};
 use crate::data_dir::identity::Stage;
 use crate::scripting::Runner;
@@ -34,7 +34,7 @@ pub enum Happening {
     /// A core runs a turn.
     Turn(Place),
     /// An event arrives at a core from its own node.
-    Local(Place, Box<Event>),
+    Local(Place, Box<Input>),
     /// The disk may have completed an operation.
     Disk(Place),
     /// The apply thread completes its next job.
@@ -395,8 +395,8 @@ impl World {
     }
 
     /// Puts an event into a core's inbox.
-    pub fn push(&mut self, place: Place, event: Event) {
-        self.nodes[place.node].cores[place.core].inbox.push_back(event);
+    pub fn push(&mut self, place: Place, event: impl Into<Input>) {
+        self.nodes[place.node].cores[place.core].inbox.push_back(event.into());
         self.wake(place);
     }
 
@@ -430,7 +430,7 @@ impl World {
         let mut effects = Vec::new();
         // Connections try their reads before the turn. Some reads skip that, like those from another core.
         slot.inbox.retain(|event| {
-            let Event::Request { origin, request } = event else { return true };
+            let Input::Event(Event::Request { origin, request }) = event else { return true };
             if handled_max.is_multiple_of(4) {
                 return true;
             }
@@ -449,10 +449,12 @@ impl World {
         while handled < handled_max
             && let Some(event) = slot.inbox.pop_front()
         {
-            core.handle(event);
+            core.handle_input(event);
             handled += 1;
         }
-        effects.extend(core.settle());
+        let (released, added) = core.settle_all();
+        effects.extend(released);
+        let added: Vec<_> = added.collect();
         let scripts: Vec<_> = core.take_script_tasks().collect();
         let again = core.wants_turn() || !slot.inbox.is_empty();
         self.look(place)?;
@@ -460,6 +462,7 @@ impl World {
         for effect in effects {
             self.perform(place, effect)?;
         }
+        added.into_iter().for_each(|effect| self.perform_added(place, effect));
         scripts.into_iter().for_each(|task| self.begin_scripts(place, task));
         if again {
             self.wake(place);

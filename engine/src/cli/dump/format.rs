@@ -23,6 +23,7 @@ use std::io::{self, Read, Write};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use engine_node::core::views::Export;
+use engine_node::machine::names::XRESTORE;
 use engine_node::machine::redis::Kind;
 use net::resp::{self, Value};
 use thiserror::Error;
@@ -32,8 +33,6 @@ use crate::cli::database::{Command, Database, Space};
 /// The keys in [`Space::Library`] whose values are the texts of the scripts, and of the libraries of functions.
 pub const SCRIPTS: &str = "scripts";
 pub const LIBRARIES: &str = "libraries";
-/// The command that rebuilds a stream.
-pub const XRESTORE: &str = "RINGKV.XRESTORE";
 
 const MAGIC: &[u8; 8] = b"RINGKVD1";
 const HEADER_BYTES: usize = 24;
@@ -384,9 +383,11 @@ fn records_of(mut block: Bytes, has_pieces: bool) -> Option<Vec<Record>> {
             return None;
         }
         let (space, kind, ends) = match has_pieces {
-            true => {
-                (Space::of(block.get_u8())?, *Kind::ALL.get(usize::from(block.get_u8()))?, block.get_u8())
-            }
+            true => (
+                Space::numbered(block.get_u8())?,
+                *Kind::ALL.get(usize::from(block.get_u8()))?,
+                block.get_u8(),
+            ),
             false => (Space::Sharded, Kind::String, WHOLE),
         };
         let (namespace, expiry_ms) = (block.get_u8(), block.get_u64_le());

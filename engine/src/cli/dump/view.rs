@@ -67,7 +67,7 @@ impl View {
     /// Returns the records of the next page; `None` after the last page.
     pub async fn page(&mut self) -> Result<Option<Vec<Record>>, ClientError> {
         let Some(at) = &self.next else { return Ok(None) };
-        let space = Space::of(at.space).ok_or(ClientError::UnexpectedAnswer)?;
+        let space = Space::numbered(at.space).ok_or(ClientError::UnexpectedAnswer)?;
         let database = Database { space, namespace: at.position.namespace };
         if database > self.last_database {
             return Ok(None);
@@ -93,7 +93,7 @@ impl View {
     /// Returns the first database behind those that were read in which the shard has anything. Call it after the last page.
     pub async fn further_database(&self) -> Option<Database> {
         let at = self.next.as_ref()?;
-        let database = Database { space: Space::of(at.space)?, namespace: at.position.namespace };
+        let database = Database { space: Space::numbered(at.space)?, namespace: at.position.namespace };
         if database.space == Space::Library {
             let (items, _) = self.ask(at, LIBRARY_ITEMS).await.ok()?;
             items.iter().find(|item| item.value.data.first() == Some(&(Kind::Hash as u8)))?;

@@ -1,10 +1,10 @@
 //! The parts of keys, in which both kinds of files are loaded, and their sizes.
 
 use bytes::Bytes;
+use engine_node::machine::names::XRESTORE;
 use serde::{Deserialize, Serialize};
 
 use crate::cli::database::{Command, Database, Space};
-use crate::cli::dump::format::XRESTORE;
 
 /// Size that each argument of a command counts in addition to its bytes. It is more than a request, a log entry or a
 /// reply needs for it.

@@ -8,16 +8,15 @@ use bytes::Bytes;
 use raft::mutation::{self, Mutation};
 use raft::{Entry, EntryKind, Index, Nanos, NodeId};
 
-use super::digest::{self, DigestTask};
-use super::retention::compaction_index;
+use super::digest::DigestTask;
 use super::{Clock, Outputs, Replica, ReplicaId, messages};
-use crate::cluster::level::{self, Level};
+use crate::cluster::level::Level;
 use crate::cluster::topology::Change;
 use crate::machine::command::{Op, bundled_puts, decode, prefetch_puts};
 use crate::machine::redis::Message;
 use crate::machine::{
-    self, AppliedBatch, ApplyError, Domain, Machine, MachineEntry, Outcome, Place, Recall, Report, SplitPlan,
-    Times,
+    self, AppliedBatch, ApplyError, Bare, Domain, Machine, MachineEntry, Outcome, Place, Recall, Report,
+    SplitPlan, Times,
 };
 use crate::store::{Applied as Position, StorageEngine};
 
@@ -73,7 +72,7 @@ impl ApplyQueue {
 
     /// True if a digest entry is waiting.
     pub fn has_digest_entry(&self) -> bool {
-        self.entries.iter().any(|entry| digest_part(entry).is_some())
+        self.entries.iter().any(|entry| matches!(bare(entry), Some(Bare::Digest(_))))
     }
 
     /// Queues committed and flushed entries. Returns their bytes. After a halt, they stay in the log.
@@ -278,25 +277,19 @@ impl Applied {
     }
 }
 
-/// Returns the first key of the part in a digest entry; `None` for any other entry.
-fn digest_part(entry: &Entry) -> Option<Bytes> {
-    digest::part_in(&entry.data).filter(|_| entry.kind == EntryKind::Normal)
+/// Decodes an entry for the replica itself; `None` for any other entry.
+fn bare(entry: &Entry) -> Option<Bare<'_>> {
+    Bare::decode(&entry.data).filter(|_| entry.kind == EntryKind::Normal)
 }
 
 /// True if a node that supports a feature level can apply the entry.
 pub fn is_known(entry: &Entry, level: Level) -> bool {
-    entry.kind != EntryKind::Normal
-        || machine::is_known(&entry.data, level)
-        || compaction_index(&entry.data).is_some()
-        || (digest::part_in(&entry.data).is_some() && level >= level::DIGESTS)
+    entry.kind != EntryKind::Normal || machine::is_known(&entry.data, level)
 }
 
 /// Converts a committed entry for the state machine.
 pub fn machine_entry(entry: Entry, want_outcome: bool) -> MachineEntry {
-    let is_normal = entry.kind == EntryKind::Normal;
-    // Entries that change only the applied position of the state machine.
-    let is_bare =
-        is_normal && (compaction_index(&entry.data).is_some() || digest::part_in(&entry.data).is_some());
+    let (is_normal, is_bare) = (entry.kind == EntryKind::Normal, bare(&entry).is_some());
     MachineEntry {
         index: entry.index.0,
         term: entry.term.0,
@@ -369,10 +362,13 @@ impl Replica {
             }
             let entry = self.apply.entries.pop_front().expect("just seen");
             batch.bytes += entry_bytes(&entry);
-            if entry.kind == EntryKind::Normal {
-                batch.compact_to = batch.compact_to.max(compaction_index(&entry.data));
+            match bare(&entry) {
+                Some(Bare::Compaction(index)) => batch.compact_to = batch.compact_to.max(Some(Index(index))),
+                Some(Bare::Digest(first)) if self.wants_digest(entry.index) => {
+                    batch.digest = Some(entry.data.slice_ref(first));
+                }
+                _ => {}
             }
-            batch.digest = digest_part(&entry).filter(|_| self.wants_digest(entry.index));
             if let Some(places) = batch.places.as_mut().filter(|_| large == LargeValues::InLog) {
                 places.extend(self.log().place(&entry));
             }

@@ -4,10 +4,6 @@
 //! that entry, so each gets the same digest of the part, and the same end. The replicas compute it in the background,
 //! from a view of that state, and send it to the leader, which compares. The next part begins where the last one ended.
 //!
-//! ```text
-//! digest entry = 0xC4 | first stored key of the part          no command begins with this byte
-//! ```
-//!
 //! Only the keys of users and the rows of their collections are compared. Versions may store the records of the state machine itself in different ways.
 //!
 //! All replicas must use the same size of a part and the same hash: a change of [`PART_BYTES`], [`PART_KEYS`] or
@@ -20,26 +16,17 @@ use raft::{Index, Nanos, Term};
 
 use super::Replica;
 use crate::cluster::replica_id;
+use crate::machine::Bare;
 use crate::machine::command::COMPARED_RANGE;
 use crate::store::{PendingScan, ScanPage, StorageEngine, StoreError};
 use crate::width::u64_of;
 
-const TAG: u8 = 0xC4;
 /// Size of a part, unless a single value is larger. It limits the disk access, the memory and the time for which old
 /// data cannot be freed. All replicas must use the same values: a change needs a new feature level.
 const PART_BYTES: usize = 1 << 20;
 const PART_KEYS: usize = 10_000;
 /// Time for which a leader waits for the digests of other replicas. A replica may be down, or far behind.
 const ANSWER_MAX: Nanos = Nanos::from_millis(20_000);
-
-/// Returns the first key of the part in a digest entry; `None` for any other payload.
-pub(super) fn part_in(payload: &Bytes) -> Option<Bytes> {
-    (*payload.first()? == TAG).then(|| payload.slice(1..))
-}
-
-fn encode(first: &[u8]) -> Bytes {
-    [&[TAG], first].concat().into()
-}
 
 /// The digest of a part, which can be computed on any thread.
 pub struct DigestTask {
@@ -182,7 +169,7 @@ impl Replica {
         if self.digests.led != Some(term) {
             self.digests = Digests { is_due: true, led: Some(term), ..Digests::default() };
         }
-        let Ok((_, index)) = self.raft.propose(encode(&first)) else { return false };
+        let Ok((_, index)) = self.raft.propose(Bare::Digest(&first).encode()) else { return false };
         let digests = &mut self.digests;
         if first.is_empty() {
             (digests.is_due, digests.next_round) = (false, now.saturating_add(interval));
@@ -265,7 +252,6 @@ fn difference(part: &Part) -> Option<Difference> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::command::{KeyPlace, NewValue, encode as command};
     use crate::store::{Applied, MemEngine, Write, WriteSet};
 
     fn put(engine: &MemEngine, index: u64, key: &[u8], value: &[u8]) {
@@ -332,17 +318,6 @@ mod tests {
         assert_eq!((digests.next.as_deref(), digests.is_due), (Some(&b"m"[..]), false));
         assert_eq!(compare(&mut digests, &[1, 2, 3], 1), Some(3));
         assert_eq!(digests.next.as_deref(), Some(&b"n"[..]));
-    }
-
-    #[test]
-    fn digest_entries_are_distinguished_from_others() {
-        assert_eq!(part_in(&encode(b"key")), Some(Bytes::from_static(b"key")));
-        assert_eq!(part_in(&encode(b"")), Some(Bytes::new()));
-        assert_eq!(part_in(&Bytes::new()), None);
-        let place = KeyPlace { namespace: 0, slot: 7 };
-        let value = NewValue::plain(b"v");
-        let put = crate::machine::command::Mutation::Put { place, key: b"k", value };
-        assert_eq!(part_in(&command(1, 2, None, &[put])), None);
     }
 
     #[test]

@@ -11,12 +11,11 @@ use net::slot::SLOT_COUNT;
 
 use super::program::{ProgramTask, ReadHalt, Stored};
 use super::scan::SCAN_BYTES_MAX;
-use super::view::position::SPACES;
 use super::{Export, Position, ShardView};
 use crate::machine::command::{StoredKey, namespace_range};
 use crate::machine::directive::Space;
 use crate::machine::redis::Kind;
-use crate::machine::{self, ReadError, ScanPosition};
+use crate::machine::{self, ReadError, ScanPosition, names};
 use crate::store::{Lookup, ReadTier};
 
 /// The cursor of `RINGKV.EXPORT` before the first piece and after the last one.
@@ -27,7 +26,7 @@ const VALUE_BYTES_MAX: usize = 64 << 20;
 impl ShardView {
     /// Reads a page of at most `limit` items, which must not be 0.
     pub(super) fn export(&self, at: &Export, limit: usize) -> Result<Result<Answer, Refusal>, ReadError> {
-        let (space, namespace) = (SPACES[usize::from(at.space)], at.position.namespace);
+        let (space, namespace) = (Space::ALL[usize::from(at.space)], at.position.namespace);
         let (first, end) = self.range_of(space, namespace);
         let ScanPosition { slot, key } = &at.position.start;
         let from = [&first[..2], &slot.to_be_bytes(), key].concat().max(first.to_vec());
@@ -87,7 +86,7 @@ impl ShardView {
     /// Returns the start of the next namespace with any stored key, in the same space or a later one.
     fn namespace_behind(&self, at: &Export) -> Result<Option<Export>, ReadError> {
         let mut from = at.position.namespace.checked_add(1);
-        for (number, space) in (0..).zip(SPACES).skip(at.space.into()) {
+        for (number, space) in (0..).zip(Space::ALL).skip(at.space.into()) {
             if let Some(from) = from {
                 let (start, end) = (namespace_range(space, from).0, namespace_range(space, u8::MAX).1);
                 if let Some((key, _)) = self.state.scan(&start, &end, 1, 0)?.items.first() {
@@ -123,7 +122,7 @@ impl ShardView {
             seed: 0,
         };
         let cursor = if cursor.is_empty() { ENDS } else { cursor.clone() };
-        let args = [Bytes::from_static(b"RINGKV.EXPORT"), key.clone(), cursor];
+        let args = [Bytes::from(names::EXPORT), key.clone(), cursor];
         let reply = match Stored::new(&task, &look).into_keys(space).run(namespace, &args) {
             Ok(reply) => reply,
             Err(ReadHalt::Failed(error)) => return Err(error),

@@ -10,7 +10,7 @@ use super::read_task::program_keys;
 use crate::cluster::level;
 use crate::machine::command::{StoredKey, StoredKeyBuf};
 use crate::machine::directive::{self, Space};
-use crate::machine::{self, Keys, ReadError, Replies, Source, Terms};
+use crate::machine::{self, Keys, ReadError, Replies, Source, Terms, names};
 use crate::store::{KeyVisitor, Look, Lookup, ReadTier, StorageEngine};
 
 /// Limit on the values that a program expands on the executor. Its reply may be short (`STRLEN`), so the limit on the
@@ -62,7 +62,7 @@ pub(super) fn run(task: &ProgramTask<'_>, program: &Program) -> Result<Option<By
     let commands = directive::split(program).1;
     if let ([], [command]) = (&program.watched[..], commands)
         && command.args.len() == 4
-        && command.args[0].eq_ignore_ascii_case(b"ringkv.keyspace")
+        && command.args[0].eq_ignore_ascii_case(names::KEYSPACE.as_bytes())
     {
         return keyspace(task, Space::of(program), command).map(Some);
     }
@@ -129,7 +129,7 @@ fn run_over(stored: Stored<'_>, program: &Program) -> Result<Option<Bytes>, Read
         }
     }
     for (position, command) in commands.iter().enumerate() {
-        let may_end = || position > 1 && commands[0].args[0] == machine::BATCH;
+        let may_end = || position > 1 && commands[0].args[0] == names::BATCH;
         if replies.bytes() > value_bytes_max && may_end() {
             break;
         }
@@ -276,7 +276,7 @@ mod tests {
             run(&task, &program).expect("readable").expect("nothing is watched")
         };
         let value = format!("$600\r\n{}\r\n", "x".repeat(600));
-        assert_eq!(replies(machine::BATCH), format!("+OK\r\n{}", value.repeat(2)));
+        assert_eq!(replies(names::BATCH), format!("+OK\r\n{}", value.repeat(2)));
         assert_eq!(replies("GET"), value.repeat(4));
     }
 

@@ -14,15 +14,14 @@ use raft::Nanos;
 
 use super::located::Values;
 use super::program::{self, ProgramTask, ReadHalt};
-use super::view::position::opened_slot;
 use super::waiters::{self, WaiterId};
-use super::{Origin, PageStart, ReplicaId, ShardView};
+use super::{Origin, PageStart, ReplicaId, Scan, ShardView};
 use crate::convert::{SPLITTING, wrong_type};
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::table;
 use crate::machine::redis::{BodyId, Kind};
-use crate::machine::{self, split};
+use crate::machine::{self, names, split};
 use crate::store::{Look, Lookup, ReadTier, StorageEngine, StoreError};
 use crate::width::u64_of;
 
@@ -53,10 +52,8 @@ pub enum Query {
     Scan {
         namespace: u8,
         slots: SlotRange,
-        start: Bytes,
-        end: Option<Bytes>,
+        scan: Box<Scan>,
         limit: u32,
-        keys_only: bool,
     },
     /// A page of a view: its start, and the limit on its items.
     Page(Box<(ShardView, PageStart, u32)>),
@@ -95,7 +92,7 @@ impl Query {
         const OVERHEAD: u64 = 256;
         let keys = match self {
             Query::Get { key, .. } | Query::Exists { key, .. } => key.len(),
-            Query::Scan { start, end, .. } => start.len() + end.as_ref().map_or(0, Bytes::len),
+            Query::Scan { scan, .. } => scan.bytes(),
             Query::Program { program, .. } => {
                 program.pieces().map(|piece| piece.len() + std::mem::size_of::<Bytes>()).sum()
             }
@@ -110,7 +107,7 @@ impl Query {
 pub(super) fn program_keys(program: &Program) -> impl Iterator<Item = (u8, &[u8])> {
     let watched = program.watched.iter().map(|watched| (watched.namespace, &watched.key[..]));
     // The mark of a batch does not read its key.
-    let commands = directive::split(program).1.iter().filter(|it| it.args[0] != crate::machine::BATCH);
+    let commands = directive::split(program).1.iter().filter(|it| it.args[0] != names::BATCH);
     let keys = commands.flat_map(|command| {
         let spec = table::lookup(&command.args[0]).expect("a command that was checked");
         table::keys(spec, &command.args).into_iter().flatten().map(|key| (command.namespace, &key[..]))
@@ -287,7 +284,7 @@ impl ReadTask {
 
     /// Checks that the keys of the query have not moved to a child shard and been trimmed here since the task
     /// was created.
-    fn still_own(&self) -> Result<(), Refusal> {
+    pub(super) fn still_own(&self) -> Result<(), Refusal> {
         let failed = |why: String| Refusal::Internal { why };
         match split::read(self.engine.as_ref()) {
             Ok(Ok(Some(own))) if Some(own.slots) != self.slots && !self.query.lies_in(own.slots) => {
@@ -319,15 +316,7 @@ impl ReadTask {
                     .map(|count| Answer::Counted { count })
                     .map_err(|error| failed(&error.into()).into())
             }
-            Query::Scan { namespace, slots, start, end, limit, keys_only } => match opened_slot(start) {
-                // Pages have values, so the request must need the permission to read them.
-                Some(first) if !keys_only => self
-                    .open_view(first, *slots)
-                    .and_then(|view| self.still_own().map(|()| view))
-                    .map_err(Unread::Refused)
-                    .and_then(|view| Err(Unread::Viewed(Box::new(view), *namespace))),
-                _ => self.scan(*namespace, *slots, start, end.as_ref(), *limit, *keys_only),
-            },
+            Query::Scan { namespace, slots, scan, limit } => self.scan(*namespace, *slots, scan, *limit),
             Query::Page(page) => {
                 let (view, at, limit) = &**page;
                 view.read(at, *limit).map_err(Unread::Refused)

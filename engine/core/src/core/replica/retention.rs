@@ -10,6 +10,7 @@ use raft::mutation::{self, Mutation};
 use raft::{Index, Nanos};
 
 use super::Replica;
+use crate::machine::Bare;
 
 /// Number of entries that a compaction must free to be worth a log entry.
 pub(crate) const COMPACTION_ENTRIES_MIN: u64 = 256;
@@ -92,10 +93,8 @@ impl Replica {
         if index.0 < agreed.0 + entries_min || index <= *proposed {
             return false;
         }
-        let mut payload = [COMPACTION_TAG; 9];
-        payload[1..].copy_from_slice(&index.0.to_le_bytes());
         // A refused proposal is repeated in the next round.
-        if self.raft.propose(bytes::Bytes::copy_from_slice(&payload)).is_ok() {
+        if self.raft.propose(Bare::Compaction(index.0).encode()).is_ok() {
             *proposed = index;
         }
         true
@@ -143,34 +142,5 @@ impl Replica {
             retention.queried_index = applied;
         }
         retention.is_queried
-    }
-}
-
-/// Tag of a log-compaction entry: all replicas may drop their log up to an index that every replica has, once
-/// their own state machine is durable up to there. The leader decides this through the log, so all replicas
-/// keep the entries that any of them may still need.
-const COMPACTION_TAG: u8 = 0xC0;
-
-/// Returns the index in a log-compaction entry, `None` for any other payload.
-pub(super) fn compaction_index(payload: &[u8]) -> Option<Index> {
-    let (&tag, index) = payload.split_first()?;
-    (tag == COMPACTION_TAG).then_some(())?;
-    Some(Index(u64::from_le_bytes(index.try_into().ok()?)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::machine::command;
-
-    #[test]
-    fn compaction_entries_are_distinguished_from_commands() {
-        assert_eq!(compaction_index(&[]), None);
-        assert_eq!(compaction_index(&[COMPACTION_TAG, 1]), None);
-        let mut payload = vec![COMPACTION_TAG];
-        payload.extend(77u64.to_le_bytes());
-        assert_eq!(compaction_index(&payload), Some(Index(77)));
-        let command = command::encode(1, 2, None, &[]);
-        assert_eq!(compaction_index(&command), None);
     }
 }

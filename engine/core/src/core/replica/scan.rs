@@ -6,6 +6,7 @@ use net::protocol::{self, Answer, Refusal};
 use net::types::Value;
 
 use super::read_task::{ReadTask, Unread, failed, is_string};
+use super::view::position::opened_slot;
 use crate::machine::redis::Kind;
 use crate::machine::{self, HashPosition, ScanPosition};
 use crate::width::usize_of;
@@ -14,24 +15,61 @@ use crate::width::usize_of;
 pub(super) const SCAN_ITEMS_MAX: u32 = 10_000;
 pub(super) const SCAN_BYTES_MAX: usize = 4 << 20;
 
+/// The operations that a scan request stands for, besides the pages of views (`core::views`). Its `start` says which.
+#[derive(Clone, Debug)]
+pub enum Scan {
+    /// Keys in their stored order. Without a `start`, it begins with the shard's first key.
+    Keys { start: Option<ScanPosition>, end: Option<ScanPosition>, keys_only: bool },
+    /// Keys in the order of SCAN. The request's `end` may name their kind; `Some(None)` if no kind has that name.
+    ByHash { from: HashPosition, kind: Option<Option<Kind>> },
+    /// Opens a view, from this slot on.
+    OpenView(u16),
+}
+
+impl Scan {
+    pub fn decode(start: &[u8], end: Option<&[u8]>, keys_only: bool) -> Result<Scan, Refusal> {
+        // Pages have values, so the request must need the permission to read them.
+        if let Some(first) = opened_slot(start).filter(|_| !keys_only) {
+            return Ok(Scan::OpenView(first));
+        }
+        if let Some(from) = HashPosition::of_wire(start) {
+            let kind = end.map(|name| Kind::ALL.into_iter().find(|kind| name == kind.name().as_bytes()));
+            return Ok(Scan::ByHash { from, kind });
+        }
+        let start = (!start.is_empty()).then(|| position(start)).transpose()?;
+        Ok(Scan::Keys { start, end: end.map(position).transpose()?, keys_only })
+    }
+
+    /// Returns the size of its keys.
+    pub(super) fn bytes(&self) -> usize {
+        let Scan::Keys { start, end, .. } = self else { return 0 };
+        start.iter().chain(end).map(|position| position.key.len()).sum()
+    }
+}
+
 impl ReadTask {
     pub(super) fn scan(
         &self,
         namespace: u8,
         slots: SlotRange,
-        start: &Bytes,
-        end: Option<&Bytes>,
+        scan: &Scan,
         limit: u32,
-        keys_only: bool,
     ) -> Result<Answer, Unread> {
-        if let Some(from) = HashPosition::of_wire(start) {
-            return self.scan_by_hash(namespace, slots, from, end, limit).map_err(Unread::from);
-        }
-        let start = match start.is_empty() {
-            true => ScanPosition { slot: slots.first, key: Bytes::new() },
-            false => position(start, slots)?,
+        let (start, end, keys_only) = match scan {
+            Scan::Keys { start, end, keys_only } => (start, end, *keys_only),
+            Scan::ByHash { from, kind } => {
+                return Ok(self.scan_by_hash(namespace, slots, *from, *kind, limit)?);
+            }
+            Scan::OpenView(first) => {
+                let view = self.open_view(*first, slots)?;
+                self.still_own()?;
+                return Err(Unread::Viewed(Box::new(view), namespace));
+            }
         };
-        let end = end.map(|end| position(end, slots)).transpose()?;
+        if start.iter().chain(end).any(|position| !slots.contains(position.slot)) {
+            return Err(outside_of_shard().into());
+        }
+        let start = start.clone().unwrap_or(ScanPosition { slot: slots.first, key: Bytes::new() });
         let limit = usize_of(limit.min(SCAN_ITEMS_MAX));
         let engine = self.engine.as_ref();
         let mut page =
@@ -68,25 +106,24 @@ impl ReadTask {
         Ok(Answer::Scan { items, next, freshness: self.freshness })
     }
 
-    /// Returns the keys in the order of SCAN; only those of one kind, if its name is given.
+    /// Returns the keys in the order of SCAN.
     fn scan_by_hash(
         &self,
         namespace: u8,
         slots: SlotRange,
         from: HashPosition,
-        kind_name: Option<&Bytes>,
+        wanted: Option<Option<Kind>>,
         limit: u32,
     ) -> Result<Answer, Refusal> {
         if !slots.contains(from.slot) {
             return Err(outside_of_shard());
         }
         let limit = usize_of(limit.min(SCAN_ITEMS_MAX));
-        let engine = self.engine.as_ref();
-        let kind = kind_name.and_then(|name| Kind::ALL.into_iter().find(|kind| name == kind.name()));
+        let (engine, kind) = (self.engine.as_ref(), wanted.flatten());
         let mut page =
             machine::scan_kind_by_hash(engine, namespace, from, slots.last, self.now_ms, limit, kind)
                 .map_err(|error| failed(&error))?;
-        if kind_name.is_some() && kind.is_none() {
+        if wanted == Some(None) {
             page.keys.clear();
         }
         let item = |key| protocol::ScanItem { key, value: Value { data: Bytes::new(), version: 0 } };
@@ -98,19 +135,12 @@ impl ReadTask {
     }
 }
 
-/// Parses a scan position from the wire: slot (two bytes, big-endian), then key.
-fn position(wire: &Bytes, slots: SlotRange) -> Result<ScanPosition, Refusal> {
-    let invalid = |why: &str| Refusal::Invalid { why: why.to_owned() };
-    let Some((slot, _)) = wire.split_first_chunk::<2>() else {
-        return Err(invalid(
-            "invalid scan position: it must be a slot (two bytes, big-endian) followed by a key",
-        ));
-    };
-    let slot = u16::from_be_bytes(*slot);
-    if !slots.contains(slot) {
-        return Err(outside_of_shard());
-    }
-    Ok(ScanPosition { slot, key: wire.slice(2..) })
+/// Parses a scan position from the wire: slot (two bytes, big-endian), then key. The key is copied, so that it does not keep
+/// the receive buffer of the request alive.
+fn position(wire: &[u8]) -> Result<ScanPosition, Refusal> {
+    let why = "invalid scan position: it must be a slot (two bytes, big-endian) followed by a key";
+    let (slot, key) = wire.split_first_chunk().ok_or_else(|| Refusal::Invalid { why: why.to_owned() })?;
+    Ok(ScanPosition { slot: u16::from_be_bytes(*slot), key: Bytes::copy_from_slice(key) })
 }
 
 /// Returns the refusal of a scan with values that has come to a collection.
@@ -125,4 +155,30 @@ pub(super) fn met_collection(key: &[u8]) -> Refusal {
 
 fn outside_of_shard() -> Refusal {
     Refusal::Invalid { why: "the scan position is outside the shard's slots".to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::views::opening;
+
+    #[test]
+    fn start_of_a_request_selects_the_operation() {
+        let hashed = HashPosition { slot: 7, hash: 9 };
+        let kind_of = |end| match Scan::decode(&hashed.wire(), end, true) {
+            Ok(Scan::ByHash { from, kind }) if from == hashed => kind,
+            other => panic!("{other:?}"),
+        };
+        let kinds = [None, Some(&b"string"[..]), Some(b"strings")].map(kind_of);
+        assert_eq!(kinds, [None, Some(Some(Kind::String)), Some(None)]);
+        assert!(matches!(Scan::decode(&opening(7), None, false), Ok(Scan::OpenView(7))));
+        // Without the permission to read values, the marker is a slot that no shard has.
+        let Ok(Scan::Keys { start, .. }) = Scan::decode(&opening(7), None, true) else { panic!("a view") };
+        assert_eq!(start.map(|it| it.slot), Some(net::slot::SLOT_COUNT));
+        let Ok(Scan::Keys { start, end, .. }) = Scan::decode(b"", Some(b"\0\x07k"), true) else { panic!() };
+        assert_eq!((start, end), (None, Some(ScanPosition { slot: 7, key: "k".into() })));
+        for (start, end) in [(&b"x"[..], None), (b"", Some(&b""[..]))] {
+            assert!(matches!(Scan::decode(start, end, false), Err(Refusal::Invalid { .. })));
+        }
+    }
 }

@@ -24,7 +24,7 @@ fn changes_go_through_the_log_and_other_payloads_are_none() {
     let change = Change { epoch: 7, what: placed(1, &[2, 3]) };
     assert_eq!(Change::decode(&change.encode()), Some(change));
     assert_eq!(Change::decode(b""), None);
-    assert_eq!(Change::decode(&[TAG, b'{']), None);
+    assert_eq!(Change::decode(&[tag::MAP_CHANGE, b'{']), None);
     assert_eq!(Change::decode(&crate::machine::command::encode(1, 2, None, &[])), None);
 }
 
@@ -35,7 +35,7 @@ fn what_earlier_versions_stored_is_read_with_a_placement() {
     assert_eq!(Topology::new(unplaced(), VecDeque::new()), Ok(begun()));
     let end_split = br#"{"epoch":3,"what":{"end_split":{"shard":2,"nodes":[1,2,3]}}}"#;
     let change = Change { epoch: 3, what: ChangeKind::EndSplit { shard: 2, nodes: vec![1, 2, 3] } };
-    assert_eq!(Change::decode(&[&[TAG][..], &end_split[..]].concat()), Some(change));
+    assert_eq!(Change::decode(&[&[tag::MAP_CHANGE][..], &end_split[..]].concat()), Some(change));
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn fields_that_have_a_default_may_be_missing_and_unknown_ones_must_be_empty() {
     let decode = |more: &str| {
         let node = r#""id":4,"binary_addr":"n4:1","peer_addr":"n4:2","cores":2,"weight":0,"leaving":false,"store":0"#;
         let entry = format!(r#"{{"epoch":2,"what":{{"put_node":{{{node}{more}}}}}}}"#);
-        Change::decode(&[&[TAG][..], entry.as_bytes()].concat())
+        Change::decode(&[&[tag::MAP_CHANGE][..], entry.as_bytes()].concat())
     };
     let change = Some(Change { epoch: 2, what: ChangeKind::PutNode(node(4)) });
     // `zone` and three addresses are missing.

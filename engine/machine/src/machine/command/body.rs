@@ -9,11 +9,11 @@
 
 use bytes::Bytes;
 
+use crate::cluster::tag;
 use crate::machine::redis::{BodyId, ROW_FORMAT};
 use crate::store::ROW_TAG;
 
 pub(in crate::machine) const OWNER_TAG: u8 = ROW_TAG + 1;
-const COLLECT_TAG: u8 = 0xC5;
 /// It also keeps a client's bytes from looking like a pointer into a value file.
 const FORMAT: u8 = ROW_FORMAT;
 const ID_BYTES: usize = 14;
@@ -73,12 +73,12 @@ pub(in crate::machine) fn owned_body(key: &[u8]) -> Option<BodyId> {
 
 /// Encodes an entry that deletes rows of those of `bodies` that are garbage. It needs feature level 6.
 pub fn encode_collect(bodies: &[BodyId]) -> Bytes {
-    std::iter::once(COLLECT_TAG).chain(bodies.iter().copied().flat_map(encode_id)).collect()
+    std::iter::once(tag::COLLECT).chain(bodies.iter().copied().flat_map(encode_id)).collect()
 }
 
 /// Returns the bodies of a collect entry; `None` for payloads of other entries.
 pub fn decode_collect(payload: &[u8]) -> Option<Vec<BodyId>> {
-    payload.strip_prefix(&[COLLECT_TAG])?.chunks(ID_BYTES).map(decode_id).collect()
+    payload.strip_prefix(&[tag::COLLECT])?.chunks(ID_BYTES).map(decode_id).collect()
 }
 
 fn encode_id(body: BodyId) -> [u8; ID_BYTES] {

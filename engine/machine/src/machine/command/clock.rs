@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-const TAG: u8 = 0xC3;
+use crate::cluster::tag::CLOCK_OFFSET;
 
 /// Content of such an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct ClockOffset {
 impl ClockOffset {
     /// Encodes the payload of the entry.
     pub fn encode(self) -> Bytes {
-        let mut payload = [TAG; 9];
+        let mut payload = [CLOCK_OFFSET; 9];
         payload[1..].copy_from_slice(&self.ahead_ms.to_le_bytes());
         Bytes::copy_from_slice(&payload)
     }
@@ -28,7 +28,7 @@ impl ClockOffset {
     pub fn decode(payload: &[u8]) -> Option<Self> {
         let (&tag, ahead_ms) = payload.split_first()?;
         let ahead_ms = i64::from_le_bytes(ahead_ms.try_into().ok()?);
-        (tag == TAG).then_some(Self { ahead_ms })
+        (tag == CLOCK_OFFSET).then_some(Self { ahead_ms })
     }
 }
 
@@ -45,7 +45,7 @@ mod tests {
             assert_eq!(crate::machine::command::SplitEntry::decode(&payload), None);
         }
         assert_eq!(ClockOffset::decode(&[]), None);
-        assert_eq!(ClockOffset::decode(&[TAG; 8]), None);
+        assert_eq!(ClockOffset::decode(&[CLOCK_OFFSET; 8]), None);
         assert_eq!(ClockOffset::decode(&crate::machine::command::encode(1, 2, None, &[])), None);
     }
 }

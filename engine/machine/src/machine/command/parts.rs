@@ -18,17 +18,17 @@ use super::program::{
     Extras, Stamp, new_command, new_watched, program_bytes, put_arg, put_command_header, put_header,
     put_watched,
 };
+use crate::cluster::tag;
 use crate::machine::directive::{self, Space};
 use crate::width::u64_of;
 
-pub(in crate::machine) const PART_TAG: u8 = 0xC6;
 /// A first part without bytes. It only discards the parts before it.
-pub const DISCARD_PARTS: &[u8] = &[PART_TAG, 1];
+pub const DISCARD_PARTS: &[u8] = &[tag::PART, 1];
 
 /// Returns whether a part is the first of its script, and its bytes; `None` for payloads of other entries.
 pub(in crate::machine) fn decode_part(payload: &[u8]) -> Option<(bool, &[u8])> {
     match payload {
-        [PART_TAG, is_first @ (0 | 1), bytes @ ..] => Some((*is_first == 1, bytes)),
+        [tag::PART, is_first @ (0 | 1), bytes @ ..] => Some((*is_first == 1, bytes)),
         _ => None,
     }
 }
@@ -88,7 +88,7 @@ impl Iterator for Parts {
         }
         let bytes = self.encoded.split_to(self.encoded.len().min(self.part_bytes));
         let mut payload = BytesMut::with_capacity(DISCARD_PARTS.len() + bytes.len());
-        payload.put_slice(&[PART_TAG, std::mem::take(&mut self.is_first).into()]);
+        payload.put_slice(&[tag::PART, std::mem::take(&mut self.is_first).into()]);
         payload.put_slice(&bytes);
         Some(payload.freeze())
     }

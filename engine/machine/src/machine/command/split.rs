@@ -9,8 +9,8 @@
 use bytes::{Buf, BufMut, Bytes};
 use net::map::SlotRange;
 
-const SPLIT_TAG: u8 = 0xC1;
-const TRIM_TAG: u8 = 0xC2;
+use crate::cluster::tag;
+
 const SPLIT_BYTES: usize = 11;
 
 /// Content of such an entry.
@@ -36,26 +36,26 @@ impl SplitEntry {
         match *self {
             Self::Split { at, into, slots } => {
                 let mut payload = Vec::with_capacity(SPLIT_BYTES);
-                payload.put_u8(SPLIT_TAG);
+                payload.put_u8(tag::SPLIT);
                 payload.put_u16_le(at);
                 payload.put_u32_le(into);
                 payload.put_u16_le(slots.first);
                 payload.put_u16_le(slots.last);
                 payload.into()
             }
-            Self::Trim => Bytes::from_static(&[TRIM_TAG]),
+            Self::Trim => Bytes::from_static(&[tag::TRIM]),
         }
     }
 
     /// Decodes a payload. Returns `None` for payloads of other entries.
     pub fn decode(payload: &[u8]) -> Option<Self> {
         match (payload.split_first()?, payload.len()) {
-            ((&SPLIT_TAG, mut rest), SPLIT_BYTES) => {
+            ((&tag::SPLIT, mut rest), SPLIT_BYTES) => {
                 let (at, into) = (rest.get_u16_le(), rest.get_u32_le());
                 let slots = SlotRange { first: rest.get_u16_le(), last: rest.get_u16_le() };
                 Some(Self::Split { at, into, slots })
             }
-            ((&TRIM_TAG, []), _) => Some(Self::Trim),
+            ((&tag::TRIM, []), _) => Some(Self::Trim),
             _ => None,
         }
     }

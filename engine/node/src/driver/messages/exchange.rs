@@ -21,10 +21,9 @@ use net::protocol::{Access, Answer, Op, Program, ReadConsistency};
 use super::{Bell, Hub, Names, Topic};
 use crate::driver::gateway::Gateway;
 use crate::driver::{Driver, executor};
+use crate::machine::names::SUBSCRIBERS;
 use crate::width::{u64_of, usize_of};
 
-/// The name of a report. The port of the binary protocol answers it; it reaches no shard.
-const SUBSCRIBERS: &[u8] = b"RINGKV.SUBSCRIBERS";
 const ACCEPTED: &[u8] = b":1\r\n";
 const REFUSED: &[u8] = b":0\r\n";
 
@@ -176,7 +175,7 @@ impl Driver {
     }
 
     async fn send_report(self: &Rc<Self>, node: u64, args: Vec<Bytes>) -> Option<bool> {
-        let args = std::iter::once(Bytes::from_static(SUBSCRIBERS)).chain(args).collect();
+        let args = std::iter::once(Bytes::from(SUBSCRIBERS)).chain(args).collect();
         let consistency = Access::Read(ReadConsistency::Stale);
         let op = Op::Execute { program: Program::single(0, 0, args), consistency };
         match Gateway::new(self.clone()).call_node(&self.map.node(node)?.binary_addr, op).await {

@@ -17,6 +17,7 @@ use super::{Hub, Mailbox};
 use crate::cluster::level;
 use crate::driver::gateway::{Gateway, Mode};
 use crate::driver::{Driver, executor};
+use crate::machine::names::MESSAGES;
 use crate::machine::redis::Message;
 
 /// Time for which a leader holds a request without messages.
@@ -202,7 +203,7 @@ impl Cursor {
         let is_partial = after.is_some() && self.gateway.level() >= level::REDIS_LIMITS;
         let after = after.map_or_else(|| NOW.to_owned(), |index| index.to_string());
         let hold_ms = hold_ms.min(self.gateway.config().limits.request_timeout_ms / 2);
-        let args = ["RINGKV.MESSAGES".to_owned(), after, hold_ms.to_string()].map(Bytes::from);
+        let args = [MESSAGES.to_owned(), after, hold_ms.to_string()].map(Bytes::from);
         let args = args.into_iter().chain(is_partial.then(|| "partial".into())).collect();
         let consistency = Access::Read(ReadConsistency::Linearizable);
         let op = Op::Execute { program: Program::single(self.slot, 0, args), consistency };

@@ -261,9 +261,9 @@ pub fn render(
     requests: &Requests,
 ) -> String {
     let mut text = Text::default();
-    let version = env!("CARGO_PKG_VERSION");
-    text.family("info", "gauge", "The node and its version.");
-    text.sample("info", format_args!("node=\"{}\",version=\"{version}\"", facts.node), 1);
+    let (node, version, commit) = (facts.node, env!("CARGO_PKG_VERSION"), crate::host::commit());
+    text.family("info", "gauge", "The node, its version and its commit.");
+    text.sample("info", format_args!("node=\"{node}\",version=\"{version}\",commit=\"{commit}\""), 1);
     text.family("connections", "gauge", "Client connections of the node, over all protocols.");
     text.sample("connections", "", facts.connections);
     text.family("connections_max", "gauge", "Maximum number of client connections.");

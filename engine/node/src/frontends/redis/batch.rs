@@ -19,6 +19,7 @@ use net::protocol::{Access, Mutation, Op, Program, ProgramCommand, ReadConsisten
 use super::action::{Call, Slots};
 use crate::cluster::level;
 use crate::machine::directive::{self, Space};
+use crate::machine::names::BATCH;
 use crate::machine::redis::table::{self, WholeValue};
 
 #[allow(deprecated, reason = "earlier releases had it here")]
@@ -91,7 +92,7 @@ pub fn mark(batch: &mut Op) {
     let key = table::lookup(&args[0]).and_then(|spec| table::keys(spec, args).ok()?.next());
     // Without a key, the command is routed by its channel, or is for a one-shard database, where any key will do.
     let key = key.or(args.get(1)).unwrap_or(&args[0]).clone();
-    let mark = ProgramCommand { namespace: *namespace, args: vec![Bytes::from_static(b"RINGKV.BATCH"), key] };
+    let mark = ProgramCommand { namespace: *namespace, args: vec![Bytes::from(BATCH), key] };
     program.commands.insert(first, mark);
 }
 

@@ -8,8 +8,8 @@ use std::sync::{Mutex, MutexGuard, OnceLock};
 use bytes::Bytes;
 use net::resp::Value;
 
+use super::Port;
 use super::session::{Node, integer};
-use super::step::Port;
 use super::{Registry, info, slow_log};
 use crate::config::Address;
 use crate::machine::redis::{NAMESPACES, glob};

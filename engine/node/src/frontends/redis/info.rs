@@ -9,11 +9,11 @@ use net::credentials::random_bytes;
 use net::map::ShardInfo;
 use net::resp::Value;
 
+use super::Port;
 use super::action::Task;
 use super::registry::{Registry, Waiting};
 use super::server_commands::{REDIS_VERSION, text};
 use super::session::Node;
-use super::step::Port;
 use super::vitals::Vitals;
 use crate::machine::Census;
 

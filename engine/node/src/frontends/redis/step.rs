@@ -8,17 +8,6 @@ use super::action::{Action, Task};
 use super::{pubsub, scripts};
 use crate::blocking;
 
-/// The Redis ports of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Port {
-    /// Serves the sharded databases, and forwards requests.
-    Plain,
-    /// Serves the sharded databases, and redirects clients.
-    Cluster,
-    /// Serves the databases that are in one shard each, and forwards requests.
-    OneShard,
-}
-
 /// The step for one command.
 #[derive(Debug)]
 pub(crate) enum Step {

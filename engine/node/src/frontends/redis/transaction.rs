@@ -15,10 +15,10 @@ use super::step::{Amendment, Finish, Step};
 use crate::access::User;
 use crate::access::permission::Checked;
 use crate::cluster::level;
-use crate::machine::Replies;
 use crate::machine::directive::Space;
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::CommandSpec;
+use crate::machine::{Replies, names};
 use crate::width::usize_of;
 
 const CROSS_SLOT_ADVICE: &str = "CROSSSLOT Keys in the transaction don't hash to the same slot; give them a common {hash \
@@ -121,14 +121,10 @@ impl Session {
         if keys.is_empty() {
             return Action::Reply(Value::OK);
         }
-        let name: &[u8] = if node.registry().has_level(node, level::REMOVALS) {
-            b"RINGKV.WATCH"
-        } else {
-            b"RINGKV.VERSION"
-        };
+        let name =
+            if node.registry().has_level(node, level::REMOVALS) { names::WATCH } else { names::VERSION };
         let calls = keys.iter().map(|key| {
-            let commands =
-                vec![ProgramCommand { namespace, args: vec![Bytes::from_static(name), key.clone()] }];
+            let commands = vec![ProgramCommand { namespace, args: vec![Bytes::from(name), key.clone()] }];
             let slot = self.owner_slot(key);
             self.program(commands, Vec::new(), false, slot, Slots::Key(slot, key.clone()), node)
         });
@@ -398,7 +394,7 @@ fn selected_by(spec: &CommandSpec, args: &[Bytes]) -> Option<u8> {
 }
 
 fn version_of(key: &Bytes) -> Vec<Bytes> {
-    vec![Bytes::from_static(b"RINGKV.VERSION"), key.clone()]
+    vec![Bytes::from(names::VERSION), key.clone()]
 }
 
 /// True for commands over all keys, and for those that wait. A log entry of one shard cannot execute them.

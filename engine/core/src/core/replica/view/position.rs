@@ -19,9 +19,6 @@ const OPEN: [u8; 2] = [0x40, 0x00];
 const PAGE: [u8; 2] = [0x40, 0x01];
 const EXPORT: [u8; 2] = [0x40, 0x02];
 
-/// The spaces, by their numbers in an [`Export`].
-pub(crate) const SPACES: [Space; 3] = [Space::Sharded, Space::OneShard, Space::Library];
-
 /// Returns the position that opens a view of a shard, from slot `first` to the end of the shard.
 pub fn opening(first: u16) -> Bytes {
     [OPEN, first.to_be_bytes()].concat().into()
@@ -121,7 +118,7 @@ impl Export {
     /// Decodes a position. Returns `None` for the positions of other scans.
     pub fn of_wire(wire: &[u8]) -> Option<Export> {
         let mut rest = wire.strip_prefix(&EXPORT)?;
-        let space = rest.try_get_u8().ok().filter(|space| usize::from(*space) < SPACES.len())?;
+        let space = rest.try_get_u8().ok().filter(|space| Space::numbered(*space).is_some())?;
         let cursor_bytes = usize_of(rest.try_get_u32().ok()?);
         let (cursor, page) = rest.split_at_checked(cursor_bytes)?;
         Some(Export { position: Position::of_wire(page)?, space, cursor: Bytes::copy_from_slice(cursor) })

@@ -12,6 +12,7 @@ use crate::driver::gateway::Gateway;
 use crate::frontends::http::reply::Problem;
 use crate::frontends::http::route::Read;
 use crate::machine::directive::Space;
+use crate::machine::names::VERSION;
 
 /// A namespace of a space, and the way to it.
 #[derive(Clone, Copy)]
@@ -141,7 +142,7 @@ impl Database<'_> {
 
 /// Returns the command that replies with the version of a key, or 0.
 pub(super) fn version_of(key: &Bytes) -> Vec<Bytes> {
-    vec!["RINGKV.VERSION".into(), key.clone()]
+    vec![VERSION.into(), key.clone()]
 }
 
 /// Returns the version in a reply.

@@ -15,6 +15,7 @@ use crate::frontends::redis::key_counts::Censuses;
 use crate::frontends::redis::step::DatabaseTask;
 use crate::machine::Census;
 use crate::machine::directive::Space;
+use crate::machine::names::KEYSPACE;
 use crate::machine::redis::NAMESPACES;
 
 impl Tasks {
@@ -58,7 +59,7 @@ impl Tasks {
 
     async fn database_census(&self, database: u8, consistency: ReadConsistency) -> Result<Census, Value> {
         // The two keys select slots, which do not matter here.
-        let args = vec!["RINGKV.KEYSPACE".into(), "x".into(), "x".into(), u64::MAX.to_string().into()];
+        let args = vec![KEYSPACE.into(), "x".into(), "x".into(), u64::MAX.to_string().into()];
         let rows = rows_of(self.execute(database, args, Access::Read(consistency)).await?);
         Ok(rows.ok_or_else(unexpected)?.pop().map(|(_, census)| census).unwrap_or_default())
     }

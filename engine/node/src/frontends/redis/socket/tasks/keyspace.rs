@@ -122,7 +122,7 @@ impl Tasks {
         consistency: ReadConsistency,
     ) -> Result<Vec<(u8, Census)>, GatewayError> {
         // Programs are routed and checked by their keys, so two keys stand for the slots.
-        let name = Bytes::from_static(b"RINGKV.KEYSPACE");
+        let name = Bytes::from(crate::machine::names::KEYSPACE);
         let args = vec![name, key_in(slots.first), key_in(slots.last), keys_max.to_string().into()];
         let op = Op::Execute {
             program: Program::single(slots.first, 0, args),

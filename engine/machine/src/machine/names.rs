@@ -1,0 +1,25 @@
+//! The names of RingKV's own commands, which only programs contain. `docs/protocol.md` has their arguments and replies.
+//!
+//! The five that say how a program runs are in [`directive`](super::directive).
+
+// Commands of the table, which run like those of Redis.
+
+/// The first command of a program that is a part of a pipeline.
+pub const BATCH: &str = "RINGKV.BATCH";
+pub const VERSION: &str = "RINGKV.VERSION";
+pub const WATCH: &str = "RINGKV.WATCH";
+pub const EXPORT: &str = "RINGKV.EXPORT";
+pub const XRESTORE: &str = "RINGKV.XRESTORE";
+pub const LAST_ID: &str = "RINGKV.LASTID";
+pub const GROUP: &str = "RINGKV.GROUP";
+
+// Requests to a replica, each the only command of its program.
+
+pub const KEYSPACE: &str = "RINGKV.KEYSPACE";
+pub const WAIT: &str = "RINGKV.WAIT";
+pub const MESSAGES: &str = "RINGKV.MESSAGES";
+
+// Requests between nodes. The port of the binary protocol answers them; they reach no shard.
+
+pub const SUBSCRIBERS: &str = "RINGKV.SUBSCRIBERS";
+pub const OVERVIEW: &str = "RINGKV.OVERVIEW";

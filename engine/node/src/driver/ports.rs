@@ -1,0 +1,40 @@
+//! The ports of the front ends. The driver only passes their connections between the cores.
+
+/// What a port serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Service {
+    Redis(Port),
+    Http,
+}
+
+/// The Redis ports of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Port {
+    /// Serves the sharded databases, and forwards requests.
+    Plain,
+    /// Serves the sharded databases, and redirects clients.
+    Cluster,
+    /// Serves the databases that are in one shard each, and forwards requests.
+    OneShard,
+}
+
+/// The ports for other protocols.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PortKind {
+    /// Redis clients without cluster support.
+    Resp,
+    /// Redis Cluster clients.
+    RespCluster,
+    /// Browsers, scripts, Prometheus.
+    Http,
+}
+
+impl PortKind {
+    pub(crate) fn service(self) -> Service {
+        match self {
+            PortKind::Resp => Service::Redis(Port::Plain),
+            PortKind::RespCluster => Service::Redis(Port::Cluster),
+            PortKind::Http => Service::Http,
+        }
+    }
+}
