@@ -3,6 +3,12 @@
 //! `cargo bench -p ringkv-engine --bench collections [-- FILTER]` takes a few minutes. Each command is a log entry with the
 //! default limits, applied to RocksDB. The time is that of the applying thread, and includes encoding the reply. The exit
 //! code is 1 if a command fails, or if its time grows more than [`GROWTH_MAX`] times.
+//!
+//! The allocator has the options of a node. With its defaults, it returns every buffer of 8 MiB to the kernel at once, and
+//! only the large size pays for page faults.
+
+#[path = "../src/allocator.rs"]
+mod allocator;
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -20,8 +26,10 @@ const LARGE: u64 = 1_000_000;
 const GROWTH_MAX: f64 = 15.0;
 /// The growth of shorter times is mostly noise.
 const JUDGED_MIN: Duration = Duration::from_millis(20);
-/// The shortest of this many runs counts. The first one may read from the disk what the others find in the cache.
-const RUNS: usize = 2;
+/// The median of this many runs counts; of two, the shorter one. The first run may read from the disk what the others find
+/// in the cache. A single short run is noisy.
+const SMALL_RUNS: usize = 5;
+const LARGE_RUNS: usize = 2;
 
 /// `N` is the number of elements, and `HALF` half of it. A key with `~` stands for a fresh copy.
 const COMMANDS: &[&str] = &[
@@ -151,8 +159,10 @@ impl Shard {
     }
 
     /// Returns the time of a command, and the size of its reply.
-    fn measure(&mut self, command: &str) -> Result<(Duration, usize), String> {
-        (0..RUNS).try_fold((Duration::MAX, 0), |best, _| Ok(best.min(self.run(command)?)))
+    fn measure(&mut self, command: &str, runs: usize) -> Result<(Duration, usize), String> {
+        let mut results = (0..runs).map(|_| self.run(command)).collect::<Result<Vec<_>, _>>()?;
+        results.sort_unstable();
+        Ok(results[(runs - 1) / 2])
     }
 
     fn run(&mut self, command: &str) -> Result<(Duration, usize), String> {
@@ -178,17 +188,14 @@ fn thread_time() -> Duration {
     Duration::new(time.tv_sec.cast_unsigned(), u32::try_from(time.tv_nsec).expect("below a second"))
 }
 
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
 fn main() -> ExitCode {
     let filters: Vec<_> = std::env::args().skip(1).filter(|arg| !arg.starts_with("--")).collect();
     let is_wanted = |command: &&&str| filters.is_empty() || filters.iter().any(|it| command.contains(it));
     let (mut small, mut large, mut code) = (Shard::filled(SMALL), Shard::filled(LARGE), ExitCode::SUCCESS);
     println!("| command | {SMALL}, ms | {LARGE}, ms | growth | reply, MB |\n|---|---|---|---|---|");
     for command in COMMANDS.iter().filter(is_wanted) {
-        let row = small.measure(command).and_then(|(short, _)| {
-            let (long, bytes) = large.measure(command)?;
+        let row = small.measure(command, SMALL_RUNS).and_then(|(short, _)| {
+            let (long, bytes) = large.measure(command, LARGE_RUNS)?;
             let growth = long.div_duration_f64(short);
             let [short_ms, long_ms] = [short, long].map(|time| time.as_secs_f64() * 1000.0);
             let row = format!("{short_ms:.1} | {long_ms:.0} | {growth:.1} | {}", bytes / 1_000_000);
