@@ -1,11 +1,11 @@
-//! Files and functions that `ARCHITECTURE.md` names must exist.
+//! Files and functions that `ARCHITECTURE.md` and the pages of `docs/internals` name must exist.
 
 use std::fs;
 use std::path::Path;
 
 use super::workspace_root;
 
-/// Directories in which the page's relative paths are looked up.
+/// Directories in which the pages' relative paths are looked up.
 fn places() -> impl Iterator<Item = String> {
     let internal = super::layers::CRATES.map(|package| format!("engine/{package}/src"));
     [".", "engine/src", "wal/src", "raft/src"].map(str::to_owned).into_iter().chain(internal)
@@ -40,11 +40,17 @@ fn complaint(root: &Path, reference: &str) -> Option<String> {
 }
 
 #[test]
-fn the_architecture_page_names_existing_files_and_functions() {
+fn architecture_pages_name_existing_files_and_functions() {
     let root = workspace_root();
-    let page = fs::read_to_string(root.join("ARCHITECTURE.md")).expect("the page is in the repository");
-    let complaints: Vec<String> = quoted(&page).filter_map(|reference| complaint(&root, reference)).collect();
-    assert!(complaints.is_empty(), "ARCHITECTURE.md:\n{}", complaints.join("\n"));
+    let internals = fs::read_dir(root.join("docs/internals")).expect("the directory is in the repository");
+    let mut paths = vec![root.join("ARCHITECTURE.md")];
+    paths.extend(internals.map(|entry| entry.expect("the directory is readable").path()));
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
+    for path in paths {
+        let page = fs::read_to_string(&path).expect("the page is in the repository");
+        let complaints: Vec<String> = quoted(&page).filter_map(|text| complaint(&root, text)).collect();
+        assert!(complaints.is_empty(), "{}:\n{}", path.display(), complaints.join("\n"));
+    }
 }
 
 #[test]

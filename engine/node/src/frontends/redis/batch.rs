@@ -35,7 +35,7 @@ const SHORT_REPLY_BYTES: usize = 512;
 /// Maximum size of a number stored as a value.
 const NUMBER_BYTES: usize = 32;
 /// Limits on the replies and writes of a batch, as multiples of the value size limit. They are below those of
-/// a program (ARCHITECTURE.md, Limits).
+/// a program (`machine/keys/budget.rs`).
 const REPLIES_MAX: usize = 2;
 const WRITES_MAX: usize = 7;
 /// Limit on the work of a batch, in bytes; below that of a program.
