@@ -278,7 +278,7 @@ impl Report {
             let differing = replica["differing"].as_array().into_iter().flatten().filter_map(Value::as_u64);
             for node in differing {
                 faults.push(format!(
-                    "shard {shard}: the data of node {node} differs from that of other nodes; see docs/upgrades.md"
+                    "shard {shard}: the data of node {node} differs from that of other nodes; see docs/recovery.md"
                 ));
             }
             if replica["damaged"] == true {

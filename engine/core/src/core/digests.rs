@@ -104,7 +104,7 @@ fn compare(replica: &mut Replica, now: Nanos, counters: &mut Counters) {
             index = difference.index.0,
             nodes = ?difference.nodes,
             digests = ?difference.hashes,
-            "replicas of the shard have different data; see \"Different data\" in docs/upgrades.md"
+            "replicas of the shard have different data; see \"Different data\" in docs/recovery.md"
         );
     }
 }
