@@ -186,6 +186,12 @@ pub enum AddedMutation {
     ScriptWithoutWatch,
     /// The core: a wait does not notice a write that came before it.
     LostWakeUp,
+    /// Probes: a starting node is ready before it has applied what it has missed.
+    ReadyBeforeApply,
+    /// Probes: a shard counts as served although the node reaches no majority of its voters.
+    ServedWithoutMajority,
+    /// Users: a node that may have missed a change trusts its users without asking the meta shard.
+    TrustUnconfirmedUsers,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -208,6 +214,9 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("collect-unchecked", AddedMutation::CollectUnchecked),
     ("script-without-watch", AddedMutation::ScriptWithoutWatch),
     ("lost-wake-up", AddedMutation::LostWakeUp),
+    ("ready-before-apply", AddedMutation::ReadyBeforeApply),
+    ("served-without-majority", AddedMutation::ServedWithoutMajority),
+    ("trust-unconfirmed-users", AddedMutation::TrustUnconfirmedUsers),
 ];
 
 impl AddedMutation {

@@ -62,6 +62,7 @@ mod status;
 mod suspicion;
 mod throttle;
 mod turn;
+pub mod users;
 pub mod views;
 
 pub use apply::APPLY_PATIENCE;
@@ -82,7 +83,7 @@ pub use throttle::{Cause, Pressure};
 
 use crate::cluster::level::Level;
 use crate::config::Protection;
-use crate::width::usize_of;
+use crate::width::{u64_of, usize_of};
 use creation::Creation;
 use log::Log;
 use replica::{Outputs, Replica};
@@ -282,7 +283,7 @@ impl Core {
             Event::Peer { node, core, messages } => self.on_peer(node, core, messages),
             Event::PeerRefused { node, count } => {
                 let why = "unknown, or with a position past all logs";
-                self.suspect_many(node, None, u64::try_from(count).unwrap_or(u64::MAX), &why);
+                self.suspicion.refuse(node, None, u64_of(count), &why, self.now, &mut self.counters);
             }
             Event::PeerLinked { node, vote_hold, store, level } => {
                 self.on_peer_linked(node, vote_hold, store, level);

@@ -9,4 +9,4 @@ pub mod sim;
 
 use engine_base::{config, host, store, width};
 use engine_core::{blocking, convert, core, data_dir};
-use engine_machine::{cluster, machine, scripting};
+use engine_machine::{access, cluster, machine, scripting};

@@ -9,6 +9,7 @@
 //!   store      the engine of a replica; files and collector are its value files and their collection
 //!   workload   clients with sessions, retries and a history; bursts make their puts share entries
 //!   queues     clients that use collections, scripts and blocking pops, and their checkers
+//!   users      an operator who adds and removes users, and the watch of each node over them
 //!   oracle     one checker per property, called with the changes of each turn
 //!   history    linearizability of the clients' history, also used by tests of real clusters
 //! ```
@@ -45,6 +46,7 @@ mod snapshots;
 mod store;
 #[doc(hidden)]
 pub mod trace;
+mod users;
 mod workload;
 mod world;
 

@@ -198,23 +198,9 @@ impl Core {
                 self.follow_priority(shard);
             }
         }
-        if self.clocks.is_wrong && self.clocks.every(ATTEMPT_TICKS) {
-            self.hand_over_for_skew();
+        if !self.clocks.is_wrong || !self.clocks.every(ATTEMPT_TICKS) {
+            return;
         }
-    }
-
-    /// Sets a replica's election priority; the lowest if its node has a wrong clock.
-    pub(super) fn follow_priority(&mut self, shard: u32) {
-        let (this_node, is_wrong) = (self.config.node, self.clocks.is_wrong);
-        let Some(replica) = self.shards.get_mut(shard) else { return };
-        let nodes =
-            placement::ranked(shard, &replica.members.conf, super::membership::placed(&self.map, shard));
-        let priority =
-            if is_wrong || replica.apply.is_halted() { 0 } else { placement::priority(this_node, &nodes) };
-        replica.raft.set_priority(priority);
-    }
-
-    fn hand_over_for_skew(&mut self) {
         for shard in self.shards.led() {
             let (replica, conditions) = (self.shards.replica(shard), self.conditions());
             let Some(successor) = replica.raft.best_successor_of(|id| conditions.is_fit(id, replica)) else {
@@ -229,8 +215,20 @@ impl Core {
                 );
                 self.counters.handovers += 1;
             }
-            self.shards.touch(shard);
+            // A transfer wakes a hibernating group, and needs ticks to time out.
+            self.shards.note_activity(shard, self.now);
         }
+    }
+
+    /// Sets a replica's election priority; the lowest if its node has a wrong clock.
+    pub(super) fn follow_priority(&mut self, shard: u32) {
+        let (this_node, is_wrong) = (self.config.node, self.clocks.is_wrong);
+        let Some(replica) = self.shards.get_mut(shard) else { return };
+        let nodes =
+            placement::ranked(shard, &replica.members.conf, super::membership::placed(&self.map, shard));
+        let priority =
+            if is_wrong || replica.apply.is_halted() { 0 } else { placement::priority(this_node, &nodes) };
+        replica.raft.set_priority(priority);
     }
 }
 

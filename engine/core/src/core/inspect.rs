@@ -2,7 +2,7 @@
 
 use std::cell::Ref;
 
-use wal::{StreamId, Wal};
+use wal::Wal;
 
 use super::replica::Replica;
 use super::{Core, Counters};
@@ -32,9 +32,22 @@ impl Core {
         self.log.wal.borrow()
     }
 
-    /// Returns the log stream of a replica.
+    /// Panics if an invariant that spans several parts does not hold. Call it between two turns.
     #[doc(hidden)] // Internal.
-    pub fn stream(&self, replica: &Replica) -> StreamId {
-        replica.log().stream()
+    pub fn check_invariants(&self) {
+        assert!(self.outputs.is_empty(), "a turn passes on all its outputs");
+        let mut inflight_bytes = self.throttle.waiting_bytes();
+        for replica in self.shards.hosted() {
+            let shard = replica.id.shard;
+            assert!(
+                replica.is_awake || replica.raft.is_dormant(),
+                "shard {shard} needs ticks, but gets none"
+            );
+            let overwrites = replica.snapshots.is_installing() && !replica.apply.is_drained();
+            assert!(!overwrites, "shard {shard} applies entries while it installs a snapshot");
+            inflight_bytes += replica.check_writes();
+        }
+        assert_eq!(self.lane.proposed_bytes, inflight_bytes, "proposed and slowed writes count as in flight");
+        self.polls.check_invariants(&self.shards);
     }
 }

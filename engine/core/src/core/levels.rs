@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use raft::Nanos;
 use raft::mutation::{self, Mutation};
 
 use super::Core;
@@ -61,7 +62,7 @@ impl Core {
 }
 
 /// Hands over the groups that this node leads but cannot apply.
-pub(super) fn hand_over_halted(shards: &mut Shards, clocks: &Clocks) {
+pub(super) fn hand_over_halted(shards: &mut Shards, clocks: &Clocks, now: Nanos) {
     if !clocks.every(ATTEMPT_TICKS) {
         return;
     }
@@ -69,7 +70,7 @@ pub(super) fn hand_over_halted(shards: &mut Shards, clocks: &Clocks) {
         let raft = &mut shards.replica_mut(shard).raft;
         // If Raft refuses, a later attempt follows.
         if raft.best_successor().is_some_and(|to| raft.transfer_leader(to).is_ok()) {
-            shards.touch(shard);
+            shards.note_activity(shard, now);
         }
     }
 }

@@ -138,6 +138,10 @@ impl Log {
 
     /// Carries out `deletion` once the log is flushed up to `lsn`, where it says that a replica was removed.
     pub fn delete_after(&mut self, lsn: Lsn, deletion: Effect) {
+        assert!(
+            self.removals.back().is_none_or(|(last, _)| *last <= lsn),
+            "deletions wait in the order of the log"
+        );
         self.removals.push_back((lsn, deletion));
     }
 

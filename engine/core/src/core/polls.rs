@@ -185,6 +185,21 @@ impl Polls {
         self.forget_messages(shards, now);
     }
 
+    /// Panics if a held request would never time out, or if the kept messages exceed their limit.
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self, shards: &Shards) {
+        let mut holders = shards.hosted().filter(|replica| replica.held_bytes() > 0);
+        assert!(
+            holders.all(|replica| self.shards.contains(&replica.id.shard)),
+            "a held request is not watched"
+        );
+        let bytes: u64 = self.kept.iter().map(|batch| batch.bytes).sum();
+        assert!(
+            bytes == self.kept_bytes && (bytes <= KEPT_BYTES_MAX || self.kept.len() == 1),
+            "{bytes} bytes of messages"
+        );
+    }
+
     /// Drops the messages that exceed the limits.
     pub fn forget_messages(&mut self, shards: &mut Shards, now: Nanos) {
         let Polls { kept, kept_bytes, thinned, .. } = self;

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use net::map::{META_SHARD, ShardInfo};
+use raft::mutation::AddedMutation;
 
 use super::Core;
 use super::facts::Facts;
@@ -67,7 +68,8 @@ impl Facts<'_> {
             let has_majority = self.reports.get(shard.id).is_none_or(|report| {
                 2 * report.voters.iter().filter(|node| contacts.contains(*node)).count() > report.voters.len()
             });
-            has_majority && shards.leader(shard.id).is_some_and(|leader| contacts.contains(&leader))
+            (has_majority || AddedMutation::ServedWithoutMajority.is_active())
+                && shards.leader(shard.id).is_some_and(|leader| contacts.contains(&leader))
         };
         let unserved: Vec<&ShardInfo> = self.map.shards.iter().filter(|shard| !is_served(shard)).collect();
         let holders = unserved.iter().flat_map(|shard| &shard.replicas).map(|replica| replica.node);

@@ -24,6 +24,7 @@ use wal::{StreamId, StreamState};
 use super::creation::Opening;
 use super::peers::Peers;
 use super::replica::Replica;
+use super::split::forget_founding_stream;
 use super::{Core, CoreConfig, Effect, Engine, ReplicaId, ReplicaSeed, SplitMessage, usize_of};
 use crate::cluster::{placement, replica_id};
 
@@ -77,7 +78,7 @@ impl Core {
             domain: None,
         };
         self.start_replica(id, seed).expect("the state of an empty replica is consistent");
-        self.forget_founding_stream(id.shard);
+        forget_founding_stream(id.shard, &self.shards, &self.log);
     }
 
     /// Handles a replica's request to join. The leader of its group adds it if it replaces a lost replica of

@@ -52,6 +52,7 @@ use wal::{StreamId, StreamState};
 use super::clocks::Clocks;
 use super::creation::Opening;
 use super::facts::Facts;
+use super::log::Log;
 use super::replica::Replica;
 use super::shard_reports::ShardReports;
 use super::shards::Shards;
@@ -152,7 +153,7 @@ impl Core {
             }
             SplitMessage::ChildNotMade { into } => {
                 self.creation.expect_no_more(into);
-                self.forget_founding_stream(into);
+                forget_founding_stream(into, &self.shards, &self.log);
                 self.prepare_postponed(into);
             }
         }
@@ -244,16 +245,15 @@ impl Core {
             (false, false) => {}
         }
     }
+}
 
-    /// Removes the stream of a founding replica that never started, if there is one: another replica takes
-    /// its place, or none is created.
-    pub(super) fn forget_founding_stream(&mut self, shard: u32) {
-        let is_held =
-            self.shards.get(shard).is_some_and(|replica| replica.log().stream() == founding_stream(shard));
-        let mut wal = self.log.wal.borrow_mut();
-        if !is_held && wal.contains(founding_stream(shard)) {
-            wal.remove(founding_stream(shard));
-        }
+/// Removes the stream of a founding replica that never started, if there is one: another replica takes
+/// its place, or none is created.
+pub(super) fn forget_founding_stream(shard: u32, shards: &Shards, log: &Log) {
+    let is_held = shards.get(shard).is_some_and(|replica| replica.log().stream() == founding_stream(shard));
+    let mut wal = log.wal.borrow_mut();
+    if !is_held && wal.contains(founding_stream(shard)) {
+        wal.remove(founding_stream(shard));
     }
 }
 

@@ -9,6 +9,7 @@ use std::fmt;
 
 use net::peer::ShardReport;
 use raft::Nanos;
+use raft::mutation::AddedMutation;
 
 use super::facts::Facts;
 use super::map_sync::MapSync;
@@ -98,7 +99,7 @@ impl Evidence<'_> {
                 Some(Pending::Replay(shard))
             }
             (Some(report), Some((_, applied))) if is_needed && applied < report.index => {
-                Some(Pending::Apply(shard))
+                (!AddedMutation::ReadyBeforeApply.is_active()).then_some(Pending::Apply(shard))
             }
             _ => None,
         }

@@ -6,8 +6,8 @@ use std::fmt::Display;
 
 use raft::{Index, Nanos, RawNode};
 
-use super::Core;
 use super::replica::WalLog;
+use super::{Core, Counters};
 
 /// Time between two log messages about refused messages.
 const LOG_PAUSE: Nanos = Nanos::from_millis(10_000);
@@ -24,7 +24,16 @@ pub(super) struct Suspicion {
 
 impl Suspicion {
     /// Counts refused messages, and logs them if the last log message is old enough.
-    fn refuse(&mut self, node: u64, shard: Option<u32>, count: u64, why: &dyn Display, now: Nanos) {
+    pub fn refuse(
+        &mut self,
+        node: u64,
+        shard: Option<u32>,
+        count: u64,
+        why: &dyn Display,
+        now: Nanos,
+        counters: &mut Counters,
+    ) {
+        counters.peer_messages_refused += count;
         self.unlogged += count;
         if now < self.log_at {
             return;
@@ -72,12 +81,6 @@ impl Suspicion {
 impl Core {
     /// Refuses and counts a message of a node.
     pub(super) fn suspect(&mut self, node: u64, shard: u32, why: &dyn Display) {
-        self.suspect_many(node, Some(shard), 1, why);
-    }
-
-    /// Counts messages of a node that were refused.
-    pub(super) fn suspect_many(&mut self, node: u64, shard: Option<u32>, count: u64, why: &dyn Display) {
-        self.counters.peer_messages_refused += count;
-        self.suspicion.refuse(node, shard, count, why, self.now);
+        self.suspicion.refuse(node, Some(shard), 1, why, self.now, &mut self.counters);
     }
 }

@@ -97,6 +97,11 @@ impl Throttle {
     pub fn is_active(&self) -> bool {
         !self.gates.is_empty()
     }
+
+    #[cfg(feature = "sim")]
+    pub fn waiting_bytes(&self) -> u64 {
+        self.gates.waiting_bytes()
+    }
 }
 
 impl Core {

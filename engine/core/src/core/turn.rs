@@ -61,7 +61,7 @@ impl Core {
         self.tick_balance();
         self.tick_handover();
         self.tick_condition();
-        levels::hand_over_halted(&mut self.shards, &self.clocks);
+        levels::hand_over_halted(&mut self.shards, &self.clocks, self.now);
         let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
         self.comparison.tick(facts, &self.clocks, &mut self.shards, &mut self.counters);
         self.views.tick(self.now);

@@ -59,6 +59,7 @@ impl Views {
         // The time makes ids differ from those before a restart, which clients may still use.
         self.last_id = (self.last_id + 1).max(wall_ms << 16);
         self.open.insert(self.last_id, (view, now));
+        assert!(self.open.len() <= VIEWS_MAX, "views are bounded in number");
         Some(self.last_id)
     }
 

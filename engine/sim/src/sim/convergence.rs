@@ -103,7 +103,7 @@ impl World {
             return Some("applications still have keys".to_owned());
         }
         let of_shard = (0..self.oracle.shards()).find_map(|shard| self.problem_of_shard(shard));
-        of_shard.or_else(|| self.misplaced()).or_else(|| self.wrong_probe())
+        of_shard.or_else(|| self.misplaced()).or_else(|| self.wrong_probe()).or_else(|| self.doubted_users())
     }
 
     fn problem_of_shard(&self, shard: u32) -> Option<String> {

@@ -301,7 +301,7 @@ impl Seen {
     fn new(core: &Core, replica: &Replica) -> Seen {
         Seen {
             raft_id: replica.raft.id().0,
-            mirror: Mirror::new(&core.log(), core.stream(replica)),
+            mirror: Mirror::new(&core.log(), replica.log().stream()),
             end_lsn: Lsn(u64::MAX),
             flushed_lsn: Lsn(u64::MAX),
             flushed: 0,
@@ -350,7 +350,7 @@ impl Shard {
             return Ok(());
         }
         seen.end_lsn = log.end_lsn();
-        let change = seen.mirror.follow(&log, core.stream(replica), disk)?;
+        let change = seen.mirror.follow(&log, replica.log().stream(), disk)?;
         seen.flushed = seen.flushed.min(change.kept).max(seen.mirror.base());
         if change.kept < seen.cursors.committed {
             let detail = format!(
@@ -377,7 +377,7 @@ impl Shard {
             return;
         }
         seen.flushed_lsn = log.flushed_lsn();
-        let flushed = log.flushed_index(core.stream(replica)).min(seen.mirror.last());
+        let flushed = log.flushed_index(replica.log().stream()).min(seen.mirror.last());
         for index in seen.flushed.max(seen.mirror.base()) + 1..=flushed {
             let term = seen.mirror.term(index).expect("inside the mirror");
             self.commitment.flushed(index, seen.raft_id, term);

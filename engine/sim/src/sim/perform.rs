@@ -176,6 +176,10 @@ impl World {
 
     fn reply(&mut self, place: Place, origin: Origin, reply: Reply) -> Verdict {
         let own = u32::try_from(place.core).expect("few cores");
+        if origin.connection == super::users::CONNECTION {
+            self.on_users_reply(&reply);
+            return Ok(());
+        }
         self.end_wait(reply.id);
         self.check_reply(place, &reply)?;
         self.check_nearly_full(&reply)?;

@@ -156,7 +156,7 @@ impl World {
     }
 
     /// Returns the running nodes that belong to the cluster.
-    fn running_members(&self) -> Vec<usize> {
+    pub(super) fn running_members(&self) -> Vec<usize> {
         let nodes = self.newest_map().nodes.iter().map(|node| index_of(node.id));
         nodes.filter(|node| self.nodes[*node].up).collect()
     }

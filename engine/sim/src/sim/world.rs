@@ -18,6 +18,7 @@ use super::plan::{MS, Plan};
 use super::queues::Queues;
 use super::rng::Rng;
 use super::trace::note;
+use super::users::Users;
 use super::workload::Workload;
 use super::{AddedCounts, Counts};
 use crate::cluster::placement;
@@ -110,6 +111,7 @@ pub struct World {
     pub(super) network: Network,
     pub(super) workload: Workload,
     pub(super) queues: Queues,
+    pub(super) users: Users,
     /// The interpreter of all cores, once a script has run.
     pub(super) runner: Option<Runner>,
     pub(super) oracle: Oracle,
@@ -173,6 +175,7 @@ impl World {
             network: Network::new(plan.network.clone(), stream("network"), nodes.len(), cores),
             queues: Queues::new(&plan, stream("queues"), &mut workload.clients),
             workload,
+            users: Users::new(stream("users")),
             runner: None,
             oracle: Oracle::new(nodes.len(), &founders, plan.sessions.limits),
             nodes,
@@ -390,6 +393,7 @@ impl World {
             self.wake(place);
             self.after(CLOCK, Happening::Clock(place));
             self.check_waits(place)?;
+            self.watch_users(place)?;
         }
         Ok(())
     }
@@ -476,6 +480,7 @@ impl World {
         let slot = &node.cores[place.core];
         let core = slot.running.as_ref().expect("only running cores are looked at");
         if self.counts.turns.is_multiple_of(DEEP_LOOK_TURNS) {
+            core.check_invariants();
             core.log().check_invariants();
             core.replicas().for_each(|replica| replica.raft.check_invariants());
         }

@@ -92,6 +92,7 @@ impl Snapshots {
 
     /// Keeps a received snapshot until Raft has decided about it.
     pub fn offer(&mut self, snapshot: ReceivedSnapshot) {
+        assert!(self.incoming.is_none(), "a received snapshot is installed or deleted, never forgotten");
         self.incoming = Some(Incoming::Offered(snapshot));
     }
 

@@ -275,6 +275,17 @@ impl Replica {
         freed
     }
 
+    /// Panics unless each waiter belongs to an entry of this replica that is still in its log. Returns the bytes in flight.
+    #[cfg(feature = "sim")]
+    pub fn check_writes(&self) -> u64 {
+        let Writes { led_term, transferred, on_flush, on_commit, on_apply, proposed, .. } = &self.writes;
+        let may_wait = *led_term == Some(self.raft.term()) || transferred.is_some();
+        for Waiter { index, .. } in on_flush.iter().chain(on_commit).chain(on_apply) {
+            assert!(may_wait && *index <= self.raft.last_index(), "a write waits for the lost entry {index}");
+        }
+        proposed.iter().map(|entry| entry.bytes).sum()
+    }
+
     /// Returns the times at which entries were proposed here that are committed since the last call.
     pub fn newly_committed(&mut self) -> impl Iterator<Item = Nanos> {
         let (committed, writes) = (self.raft.committed(), &mut self.writes);

@@ -25,7 +25,7 @@ impl Cursors {
     /// Checks the replica after a turn. `on_disk` is the last index on disk, according to the disk.
     pub fn observe(&mut self, core: &Core, replica: &Replica, on_disk: u64) -> Verdict {
         let log = core.log();
-        let stream = core.stream(replica);
+        let stream = replica.log().stream();
         let now = Cursors {
             purged: log.first_index(stream) - 1,
             durable: replica.engine.applied_durable().map_or(u64::MAX, |applied| applied.index),
