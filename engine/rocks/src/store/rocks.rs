@@ -38,7 +38,6 @@ mod members;
 mod pack;
 mod pinned;
 mod retired;
-mod row_index;
 mod salvage;
 mod shared;
 mod tidy;

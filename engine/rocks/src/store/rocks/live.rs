@@ -3,7 +3,6 @@
 mod checkpoint;
 mod compact;
 mod read;
-mod rows;
 mod values;
 mod write;
 

@@ -6,15 +6,14 @@
 //! write buffer that is unused.
 
 use std::collections::BTreeSet;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use quick_cache::sync::{Cache, DefaultLifecycle};
-use quick_cache::{DefaultHashBuilder, Equivalent, Lifecycle, OptionsBuilder, Weighter};
+use quick_cache::{DefaultHashBuilder, Equivalent, OptionsBuilder, Weighter};
 use smallvec::SmallVec;
 
-use super::row_index::{RowId, RowIndex};
 use super::tidy::lock;
 use crate::store::young::Key;
 use crate::width::{u64_of, usize_of};
@@ -81,33 +80,8 @@ impl Weighter<Owned, StoredPointer> for Memory {
     }
 }
 
-/// Takes evicted rows out of their index.
-#[derive(Clone)]
-struct Unindex(Arc<RowIndex>);
-
-impl Lifecycle<Owned, Cached> for Unindex {
-    type RequestState = <DefaultLifecycle<Owned, Cached> as Lifecycle<Owned, Cached>>::RequestState;
-
-    fn begin_request(&self) -> Self::RequestState {
-        Default::default()
-    }
-
-    // Unlike `on_evict`, this is not called for a replaced value.
-    fn before_evict(&self, _: &mut Self::RequestState, key: &Owned, value: &mut Cached) {
-        self.0.note_evicted(RowId::of(key.0, &key.1), value.0.len());
-    }
-
-    fn on_evict(&self, state: &mut Self::RequestState, key: Owned, value: Cached) {
-        DefaultLifecycle::default().on_evict(state, key, value);
-    }
-}
-
 /// Returns a cache of `bytes`, for items of about `item_bytes`.
-fn cache_of<T: Clone, L: Lifecycle<Owned, T> + Clone>(
-    bytes: usize,
-    item_bytes: usize,
-    lifecycle: L,
-) -> Cache<Owned, T, Memory, DefaultHashBuilder, L>
+fn cache_of<T: Clone>(bytes: usize, item_bytes: usize) -> Cache<Owned, T, Memory>
 where
     Memory: Weighter<Owned, T>,
 {
@@ -118,16 +92,15 @@ where
         .hot_allocation(HOT_SHARE)
         .build()
         .expect("all options are set, and in their ranges");
-    Cache::with_options(options, Memory, DefaultHashBuilder::default(), lifecycle)
+    Cache::with_options(options, Memory, DefaultHashBuilder::default(), DefaultLifecycle::default())
 }
 
 /// See the module's documentation.
 pub(super) struct ValueCache {
-    items: Cache<Owned, Cached, Memory, DefaultHashBuilder, Unindex>,
-    rows: Arc<RowIndex>,
+    items: Cache<Owned, Cached, Memory>,
     pointers: Cache<Owned, StoredPointer, Memory>,
     next_name: AtomicU64,
-    /// Former names that may still have pointers or indexed rows.
+    /// Former names that may still have pointers.
     retired: Mutex<BTreeSet<u64>>,
     /// The memory for large values, and the blob cache with its part of it.
     bytes: usize,
@@ -138,11 +111,9 @@ pub(super) struct ValueCache {
 impl ValueCache {
     /// `spare_bytes` is the size of the write buffer.
     pub fn new(bytes: usize, spare_bytes: usize) -> ValueCache {
-        let rows = Arc::new(RowIndex::new(bytes + spare_bytes));
         let cache = ValueCache {
-            items: cache_of(bytes + spare_bytes, USUAL_VALUE_BYTES, Unindex(Arc::clone(&rows))),
-            rows,
-            pointers: cache_of(bytes / POINTERS_PART, ITEM_BYTES, DefaultLifecycle::default()),
+            items: cache_of(bytes + spare_bytes, USUAL_VALUE_BYTES),
+            pointers: cache_of(bytes / POINTERS_PART, ITEM_BYTES),
             next_name: AtomicU64::new(1),
             retired: Mutex::default(),
             bytes,
@@ -157,10 +128,6 @@ impl ValueCache {
     pub fn item_bytes(key: &[u8], value: &[u8]) -> usize {
         let step = (value.len().next_power_of_two() / 8).max(1);
         ITEM_BYTES + key.len() + value.len().next_multiple_of(step)
-    }
-
-    pub fn rows(&self) -> &RowIndex {
-        &self.rows
     }
 
     /// Returns RocksDB's cache of the values in blob files.
@@ -179,10 +146,9 @@ impl ValueCache {
         }
     }
 
-    /// Adapts the size to the unused bytes of the write buffer, and to those that pointers, blobs and the index of rows leave.
+    /// Adapts the size to the unused bytes of the write buffer, and to those that pointers and blobs leave.
     pub fn resize(&self, spare_bytes: usize) {
-        let taken =
-            self.blob_bytes.load(Ordering::Relaxed) + usize_of(self.pointers.weight()) + self.rows.bytes();
+        let taken = self.blob_bytes.load(Ordering::Relaxed) + usize_of(self.pointers.weight());
         let bytes = (self.bytes + spare_bytes).saturating_sub(taken);
         // Each change rounds the proportions of the cache down, so the size leaves a margin in both directions.
         if !(bytes - bytes / MARGIN_PART..=bytes).contains(&usize_of(self.items.capacity())) {
@@ -200,12 +166,11 @@ impl ValueCache {
         lock(&self.retired).insert(name);
     }
 
-    /// Removes the pointers and indexed rows of former names. Values cannot evict them, so they might keep their memory for ever.
+    /// Removes the pointers of former names. Values cannot evict them, so they might keep their memory for ever.
     pub fn forget_retired(&self) {
         let retired = std::mem::take(&mut *lock(&self.retired));
         if !retired.is_empty() {
             self.pointers.retain(|key, _| !retired.contains(&key.0));
-            self.rows.clear_names(|name| retired.contains(&name));
         }
     }
 

@@ -10,7 +10,6 @@ use super::{Live, read_options};
 use crate::host::ring::OpenFile;
 use crate::store::rocks::keys::skip_perf_counts;
 use crate::store::rocks::pinned::Pinned;
-use crate::store::rocks::row_index::RowId;
 use crate::store::rocks::value_cache::ValueCache;
 use crate::store::values::ledger::Lease;
 use crate::store::values::pointer::Pointer;
@@ -171,33 +170,12 @@ impl Live {
     /// Looks among the young values and in the cache. Returns the state of the cache if RocksDB has the answer.
     fn in_memory(&self, key: &[u8]) -> Result<Lookup, CacheState> {
         let young = self.young();
-        if let Some(id) = self.row_id(key) {
-            return self.row_in_memory(&young, id, key);
-        }
         if let Some(found) = young.get(key) {
             return Ok(found);
         }
         let cache = self.cache_state();
         drop(young);
         self.cached(key, cache).ok_or(cache)
-    }
-
-    fn row_in_memory(&self, young: &Young, id: RowId, key: &[u8]) -> Result<Lookup, CacheState> {
-        if let Some(row) = self.shared.value_cache().rows().get(id) {
-            return Ok(Lookup::Found(row));
-        }
-        if let Some(found) = young.get(key) {
-            self.index_row(id, Some(found.clone()));
-            return Ok(found);
-        }
-        let cache = self.cache_state();
-        let found = self.cached(key, cache);
-        self.index_row(id, found.clone());
-        // The cache may have evicted the row before its slot was set.
-        if found.is_some() && !self.shared.value_cache().contains(cache.name, key) {
-            self.index_row(id, None);
-        }
-        found.ok_or(cache)
     }
 
     fn cached(&self, key: &[u8], cache: CacheState) -> Option<Lookup> {

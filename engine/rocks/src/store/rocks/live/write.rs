@@ -48,10 +48,7 @@ impl Live {
             );
             self.remove_ranges(set)?;
         } else {
-            self.change_young(|young| {
-                young.apply(set, logged.unwrap_or_default());
-                self.index_written(young, set.writes);
-            });
+            self.change_young(|young| young.apply(set, logged.unwrap_or_default()));
         }
         *lock(&self.applied) = set.applied;
         self.writes.fetch_add(1, Ordering::Relaxed);
@@ -90,7 +87,6 @@ impl Live {
             self.store(&table, applied, &mut ledger)?;
             // `table` outlives the lock, so the values are not freed while readers wait.
             self.change_young(Young::release);
-            self.unindex_stored(&table);
         }
         Ok(())
     }

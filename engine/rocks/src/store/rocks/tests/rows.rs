@@ -1,4 +1,4 @@
-//! The index of rows returns no old state, and keeps no memory that the budgets have given up.
+//! Lookups of rows return no old state, and rows keep no memory that the budgets have given up.
 
 use bytes::Bytes;
 use rand_xoshiro::SplitMix64;
@@ -6,7 +6,6 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use super::values::shared;
 use super::*;
-use crate::store::rocks::row_index::RowId;
 use crate::store::{REDIS_TYPES_KEY, ROW_TAG};
 
 const PAGE_BYTES: usize = 4000;
@@ -54,7 +53,6 @@ fn lookups_return_the_last_write() {
     let mut databases = [(); 2].map(|()| (Rows::open(&shared), BTreeMap::new()));
     for step in 0..20_000 {
         let (rows, model) = &mut databases[usize::from(random.next_u32() % 2 == 0)];
-        // Some rows share a slot, and some have numbers that are too large for one.
         let row = random.next_u64() % 200 + [0, 1 << 32, 1 << 40][random.next_u32() as usize % 3];
         match random.next_u32() % 1000 {
             0 => rows.engine.flush().unwrap(),
@@ -75,14 +73,12 @@ fn lookups_return_the_last_write() {
             ),
         }
     }
-    assert!(shared.value_cache().rows().bytes() > 0);
 }
 
 #[test]
-fn a_reader_never_indexes_an_old_row() {
+fn a_reader_never_caches_an_old_row() {
     let rows = Rows::open(&shared(CACHE_BYTES));
-    // The two rows share a slot, so the reader sets it at each lookup.
-    let [changed, other] = [1, 1 + (1 << 32)];
+    let [changed, other] = [1, 2];
     rows.put(other, page(0, PAGE_BYTES));
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
@@ -108,33 +104,4 @@ fn a_flush_frees_the_rows_that_the_cache_does_not_take() {
     assert!(!small.is_unique());
     rows.engine.flush().unwrap();
     assert!(small.is_unique() && !large.is_unique());
-}
-
-#[test]
-fn evicted_and_retired_rows_are_freed_and_rows_in_use_stay() {
-    let cache = value_cache::ValueCache::new(0, CACHE_BYTES);
-    let id = |name, row| RowId::of(name, &key(row)).unwrap();
-    let [used, unused, retired] = [1, 2, 3].map(|version| page(version, PAGE_BYTES));
-    for (row, page) in [(1, &used), (2, &unused)] {
-        cache.insert(1, &key(row), page.clone());
-        cache.rows().set(id(1, row), cache.get(1, &key(row)).unwrap());
-    }
-    let mut misses = 0;
-    for other in 0..10_000_u64 {
-        cache.insert(1, &other.to_be_bytes(), page(other, PAGE_BYTES));
-        if other % 2 == 0 {
-            cache.get(1, &other.to_be_bytes());
-        }
-        if cache.rows().get(id(1, 1)).is_none() {
-            cache
-                .rows()
-                .set(id(1, 1), cache.get(1, &key(1)).expect("the cache knows that the row is in use"));
-            misses += 1;
-        }
-    }
-    assert!(unused.is_unique() && misses < 500, "{misses}");
-    cache.rows().set(id(2, 1), retired.clone());
-    cache.retire(2);
-    cache.forget_retired();
-    assert!(retired.is_unique());
 }
