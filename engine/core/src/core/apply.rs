@@ -50,9 +50,9 @@ impl Lane {
 pub const APPLY_PATIENCE: Nanos = Nanos::from_millis(20);
 const TASKS_MAX: usize = 2;
 const TASK_BYTES_MAX: u64 = 4 << 20;
-/// Limit on the puts that all replicas of a core gather.
+/// Limit on the entries that all replicas of a core gather.
 const GATHERED_BYTES_MAX: u64 = 2 << 20;
-/// Gathered puts count as writes in flight, so they may use only 1/N of that limit.
+/// Gathered entries count as writes in flight, so they may use only 1/N of that limit.
 const GATHERED_PART: u64 = 16;
 
 impl Core {
@@ -81,13 +81,10 @@ impl Core {
             true if self.log.is_confined || self.has_no_room() => LargeValues::Copied,
             true => LargeValues::InLog,
         };
-        let may_gather = self.may_gather_puts();
+        let may_gather = self.may_gather();
         for shard in (first..shards.end).chain(0..first) {
             let Some(replica) = self.shards.get_mut(shard) else { continue };
-            if !replica.apply.is_ready()
-                || (may_gather && replica.gathers_puts(self.now))
-                || replica.gathers_programs(self.now)
-            {
+            if !replica.apply.is_ready() || (may_gather && replica.gathers(self.now)) {
                 continue;
             }
             if bytes >= TASK_BYTES_MAX {
@@ -110,8 +107,8 @@ impl Core {
         batches
     }
 
-    /// True if there is room, and an uncommitted entry makes another turn likely. Otherwise puts are applied at once.
-    fn may_gather_puts(&self) -> bool {
+    /// True if there is room, and an uncommitted entry makes another turn likely. Otherwise entries are applied at once.
+    fn may_gather(&self) -> bool {
         self.lane.queued_bytes < GATHERED_BYTES_MAX.min(self.config.inflight_bytes_max / GATHERED_PART)
             && self.shutdown.is_none()
             && self.shards.hosted().any(|replica| replica.raft.last_index() > replica.raft.committed())

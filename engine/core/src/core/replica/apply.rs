@@ -22,13 +22,12 @@ use crate::store::{Applied as Position, StorageEngine};
 
 /// Limits on the entries that a replica gathers for one task.
 const GATHER_TIME_MAX: Nanos = Nanos::from_millis(20);
-const GATHER_ENTRIES_MAX: usize = 256;
-const GATHER_PUTS_MAX: usize = 96;
+const GATHER_WRITES_MAX: usize = 96;
 /// More entries would leave the CPU's cache again before they are applied.
 const PREFETCHED_ENTRIES: usize = 32;
-/// Time after a read in which a replica does not gather puts.
+/// Time after a read in which a replica does not gather.
 const READ_PAUSE: Nanos = Nanos::from_millis(1_000);
-/// Time after a published message in which a follower does not gather.
+/// Time after a published message in which a follower does not gather programs.
 const PUBLISHED_PAUSE: Nanos = Nanos::from_millis(10_000);
 
 /// Committed entries that wait for the apply lane.
@@ -300,30 +299,28 @@ pub fn machine_entry(entry: Entry, want_outcome: bool) -> MachineEntry {
 }
 
 impl Replica {
-    /// True if a follower should wait for more programs. A task with few of them spends most of its time on waking the apply
-    /// thread and on filling the CPU's caches. The follower waits only while another commit is on its way, or else until
-    /// the next tick; and not while reads wait, or while the shard has messages for subscribers.
-    pub(crate) fn gathers_programs(&self, now: Nanos) -> bool {
-        let ApplyQueue { entries, since, published_at, .. } = &self.apply;
-        !self.raft.is_leader()
-            && self.raft.last_index() > self.raft.committed()
-            && now.since(*since) < GATHER_TIME_MAX
-            && entries.len() < GATHER_ENTRIES_MAX
-            && published_at.is_none_or(|at| now.since(at) >= PUBLISHED_PAUSE)
-            && self.reads.is_empty()
-            && entries.front().is_some_and(|entry| decode(&entry.data).is_ok_and(|it| it.program.is_some()))
-    }
-
-    /// True if the replica may wait for more puts, because no request waits for its state. A task stores each of its
-    /// sessions once, and a session's record costs as much as a small put.
-    pub(crate) fn gathers_puts(&self, now: Nanos) -> bool {
-        let ApplyQueue { since, read_at, puts, .. } = self.apply;
-        puts.is_some_and(|puts| puts < GATHER_PUTS_MAX)
+    /// True if the replica may wait for more puts or programs, because no request waits for its state. A task stores each
+    /// of its sessions once, and a session's record costs as much as a small put. A task with few programs spends most of
+    /// its time on waking the apply thread and on filling the CPU's caches.
+    pub(crate) fn gathers(&self, now: Nanos) -> bool {
+        let ApplyQueue { ref entries, since, read_at, puts, .. } = self.apply;
+        puts.unwrap_or(entries.len()) < GATHER_WRITES_MAX
             && now.since(since) < GATHER_TIME_MAX
             && read_at.is_none_or(|at| now.since(at) >= READ_PAUSE)
             && self.reads.is_empty()
             && self.waiters.is_empty()
             && !self.writes.awaits_apply()
+            && (puts.is_some() || self.may_delay_program(now))
+    }
+
+    /// True on a follower whose next entry is a program, while another commit is on its way and the shard has no messages
+    /// for subscribers.
+    fn may_delay_program(&self, now: Nanos) -> bool {
+        let ApplyQueue { entries, published_at, .. } = &self.apply;
+        !self.raft.is_leader()
+            && self.raft.last_index() > self.raft.committed()
+            && published_at.is_none_or(|at| now.since(at) >= PUBLISHED_PAUSE)
+            && entries.front().is_some_and(|entry| decode(&entry.data).is_ok_and(|it| it.program.is_some()))
     }
 
     /// Takes entries for one task of the apply lane: at most about `bytes_max` bytes, and none if the next
