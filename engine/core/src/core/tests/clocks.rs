@@ -115,3 +115,24 @@ fn a_leader_that_may_not_know_the_time_takes_no_writes() {
     cluster.settle();
     assert!(cluster.do_at_leader("k", put_for("k", 1_000)).is_ok());
 }
+
+#[test]
+fn a_hibernating_leader_with_a_wrong_clock_gets_ticks_for_its_transfer() {
+    let mut cluster = Cluster::with(Settings { hibernate: true, ..Settings::default() });
+    cluster.pass(20_000);
+    // Any other shard would wake earlier, to write the change of the clocks to its log.
+    let shard = net::map::META_SHARD;
+    let leader = cluster.leader(shard).expect("the shard has a leader");
+    // The messages of the transfer are lost, so no answer wakes the replica.
+    cluster.cut = vec![leader];
+    for second in 0..20 {
+        let raft = &cluster.node(leader).core.shards.replica(shard).raft;
+        assert!(second > 10 || raft.is_dormant(), "it hibernates until its clock counts as wrong");
+        for node in (1..=3).filter(|node| *node != leader) {
+            let wall_ms = 1 << 50;
+            cluster.node(leader).events.push_back(Event::PeerClock { node, wall_ms });
+        }
+        cluster.pass(1_000);
+    }
+    assert!(!cluster.node(leader).core.shards.replica(shard).raft.is_leader(), "it misses its majority");
+}
