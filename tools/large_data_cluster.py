@@ -1,4 +1,4 @@
-"""The cluster and the load of tools/large-data and tools/request-cost."""
+"""The cluster and the load of tools/large-data, tools/request-cost and tools/recovery."""
 
 import contextlib
 import http.client
@@ -103,6 +103,8 @@ class Setup:
     nodes: int = 3
     cores: int = 1
     shards: int = 16
+    # Replicas of a shard; 0: one on every node.
+    replicas: int = 0
     # The weight of node 1; the others have 1.
     first_weight: int = 1
     # Values of the configuration in TOML, by `section.key`.
@@ -167,7 +169,8 @@ class Cluster:
 
     def configure(self) -> None:
         setup = self.setup
-        self.tool("configure", "--nodes", str(setup.nodes), "--cores", str(setup.cores), "--shards", str(setup.shards))
+        self.tool("configure", "--nodes", str(setup.nodes), "--cores", str(setup.cores), "--shards", str(setup.shards),
+                  "--replicas", str(setup.replicas or setup.nodes))
         for node in self.ids:
             path = pathlib.Path(self.path(node, "ringkv.toml"))
             first = "[[cluster.nodes]]\nid = 1\n"
@@ -182,13 +185,17 @@ class Cluster:
             except OSError as error:
                 raise Failure(f"{error}; stop the process that listens there, or set RINGKV_PORT_OFFSET") from error
 
+    def log(self, node: int) -> str:
+        return os.path.join(self.logs, f"node-{node}.log")
+
+    def spawn(self, node: int) -> subprocess.Popen[bytes]:
+        with open(self.log(node), "ab") as log:
+            return subprocess.Popen([self.ringkv, "serve", "--config", self.path(node, "ringkv.toml")], stdout=log, stderr=log,
+                                    stdin=subprocess.DEVNULL, env=os.environ | self.setup.environment)
+
     def start(self) -> None:
         """Starts the nodes, and waits until each of them is ready and knows the leaders of all shards."""
-        for node in self.ids:
-            with open(os.path.join(self.logs, f"node-{node}.log"), "ab") as log:
-                words = [self.ringkv, "serve", "--config", self.path(node, "ringkv.toml")]
-                self.nodes.append(subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                                                   env=os.environ | self.setup.environment))
+        self.nodes = [self.spawn(node) for node in self.ids]
         deadline = time.monotonic() + START_S_MAX
         addresses = [self.address(node, "http") for node in self.ids]
         while not all(map(is_ready, addresses)):

@@ -2,7 +2,6 @@
 
 import argparse
 import atexit
-import contextlib
 import json
 import os
 import re
@@ -12,7 +11,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
+
+import large_data_cluster
+from large_data_cluster import Failure, Setup
+from machine import Machine, bytes_below
 
 LOST = 3
 GIVE_UP_S = 300
@@ -24,47 +28,31 @@ AFTER_S = 3
 Json = dict[str, Any]
 
 
-def run(*words: str, check: bool = True) -> str:
-    return subprocess.run(words, check=check, stdout=subprocess.PIPE, text=True).stdout
+class Cluster(large_data_cluster.Cluster):
+    def lose(self) -> None:
+        self.nodes[LOST - 1].kill()
+        self.nodes[LOST - 1].wait()
 
+    def bring_back(self) -> None:
+        self.nodes[LOST - 1] = self.spawn(LOST)
 
-class Cluster:
-    def __init__(self, options: argparse.Namespace, nodes: int, *more: str) -> None:
-        self.options = options
-        self.dir = os.environ["RINGKV_CLUSTER_DIR"]
-        self.nodes = nodes
-        self.tool("start", "--fresh", "--nodes", str(nodes), *more)
-        self.endpoints = self.tool("endpoints").strip()
-
-    def tool(self, *words: str) -> str:
-        return run(self.options.cluster, *words)
-
-    def stop(self) -> None:
-        self.tool("stop")
-
-    def data(self, node: int) -> str:
-        return os.path.join(self.dir, f"node-{node}", "data")
-
-    def log(self, node: int) -> str:
-        with open(os.path.join(self.dir, f"node-{node}", "log"), encoding="utf-8", errors="replace") as file:
-            return file.read()
+    def ask(self, *words: str) -> Any:
+        line = [self.ringkv, *words, "--endpoints", self.endpoints, "--output", "json"]
+        return json.loads(subprocess.run(line, capture_output=True, text=True, check=False).stdout or "null")
 
     def groups(self) -> list[Json]:
         """All shards as their leaders see them; none while a shard has no leader."""
-        words = ["admin", "describe", "--endpoints", self.endpoints, "--output", "json", "--timeout", "5"]
-        done = subprocess.run([self.options.ringkv, *words], capture_output=True, text=True, check=False)
-        groups = json.loads(done.stdout) if done.stdout else []
+        groups = self.ask("admin", "describe", "--timeout", "5") or []
         return [] if any("error" in group for group in groups) else groups
 
     def shards_of(self, node: int) -> list[Json]:
         """The replicas a node says it has."""
-        text = run(self.options.ringkv, "status", "--endpoints", self.endpoints, "--output", "json", check=False)
-        found = [entry for entry in json.loads(text)["nodes"] if entry["id"] == node and entry["up"]]
+        found = [entry for entry in self.ask("status")["nodes"] if entry["id"] == node and entry["up"]]
         return [shard for entry in found for core in entry["status"]["cores"] for shard in core["shards"]]
 
     def admin(self, *words: str) -> None:
         """Repeats a change while it is refused, and waits until it is complete."""
-        line = [self.options.ringkv, "admin", *words, "--wait", "--timeout", "120", "--endpoints", self.endpoints]
+        line = [self.ringkv, "admin", *words, "--wait", "--timeout", "120", "--endpoints", self.endpoints]
         wait(" ".join(words), lambda: subprocess.run(line, stdout=subprocess.DEVNULL, check=False).returncode == 0)
 
 
@@ -106,36 +94,25 @@ def wait(what: str, look: Callable[[], object]) -> None:
         time.sleep(0.1)
 
 
-def bytes_below(path: str) -> int:
-    total = 0
-    for folder, _, names in os.walk(path):
-        for name in names:
-            with contextlib.suppress(FileNotFoundError):
-                total += os.stat(os.path.join(folder, name)).st_blocks * 512
-    return total
-
-
 def is_back(group: Json) -> bool:
     """Whether the node that was lost votes again under a new name, and lacks hardly anything."""
     own = [member for member in group["members"] if member["node"] == LOST]
     return not group["joint"] and len(own) == 1 and own[0]["role"] == "voter" and own[0]["raft_id"] != str(LOST)
 
 
-def wipe(options: argparse.Namespace) -> Json:
-    cluster = Cluster(options, 3)
+def wipe(options: argparse.Namespace, cluster: Cluster) -> Json:
     load = Load(options, cluster, "wipe")
     time.sleep(options.seconds)
     lost_at = load.now()
-    cluster.tool("kill", str(LOST))
-    shutil.rmtree(cluster.data(LOST))
-    cluster.tool("restart", str(LOST))
+    cluster.lose()
+    shutil.rmtree(cluster.path(LOST, "data"))
+    cluster.bring_back()
     wait("node 3 to be back", lambda: (groups := cluster.groups()) and all(map(is_back, groups)))
     back_at = load.now()
     time.sleep(AFTER_S)
     load.end()
-    received = [int(size) for size in re.findall(r"received a snapshot.*? bytes=(\d+)", cluster.log(LOST))]
+    received = [int(size) for size in re.findall(r"received a snapshot.*? bytes=(\d+)", Path(cluster.log(LOST)).read_text())]
     before, during = load.rate(WARM_UP_S, lost_at), load.rate(lost_at, back_at)
-    cluster.stop()
     return {
         "writes_per_s_before": before,
         "writes_per_s_while_recovering": during,
@@ -148,8 +125,7 @@ def wipe(options: argparse.Namespace) -> Json:
     }
 
 
-def replace(options: argparse.Namespace) -> Json:
-    cluster = Cluster(options, 4, "--replicas", "3")
+def replace(options: argparse.Namespace, cluster: Cluster) -> Json:
     load = Load(options, cluster, "replace")
     time.sleep(options.seconds)
     begun_at = load.now()
@@ -160,11 +136,10 @@ def replace(options: argparse.Namespace) -> Json:
         cluster.admin("move", str(shard), ",".join(str(node) for node in range(1, 5) if node != LOST))
     wait("node 3 to have no replicas", lambda: not cluster.shards_of(LOST))
     ended_at = load.now()
-    cluster.tool("kill", str(LOST))
+    cluster.lose()
     time.sleep(AFTER_S)
     load.end()
     before, during = load.rate(WARM_UP_S, begun_at), load.rate(begun_at, ended_at)
-    cluster.stop()
     return {
         "writes_per_s_before": before,
         "writes_per_s_while_replacing": during,
@@ -176,21 +151,19 @@ def replace(options: argparse.Namespace) -> Json:
     }
 
 
-def restart(options: argparse.Namespace) -> Json:
-    cluster = Cluster(options, 3)
+def restart(options: argparse.Namespace, cluster: Cluster) -> Json:
     load = Load(options, cluster, "restart")
     time.sleep(options.seconds)
     load.end()
     wait("node 3 to tell of itself", lambda: cluster.shards_of(LOST))
     shards = cluster.shards_of(LOST)
     unflushed = sum(shard["last_index"] - shard["applied_durable"] for shard in shards)
-    data = bytes_below(os.path.join(cluster.data(LOST)))
-    log = sum(bytes_below(os.path.join(folder, "wal")) for folder, _, _ in os.walk(cluster.data(LOST)))
-    cluster.tool("kill", str(LOST))
-    before = len(cluster.log(LOST))
+    data = bytes_below(cluster.path(LOST, "data"))
+    log = sum(bytes_below(os.path.join(folder, "wal")) for folder, _, _ in os.walk(cluster.path(LOST, "data")))
+    cluster.lose()
+    before = len(Path(cluster.log(LOST)).read_text())
     begun = time.monotonic()
-    cluster.tool("restart", str(LOST))
-    told = re.search(r"serving .*?seconds=([0-9.]+)", cluster.log(LOST)[before:])
+    cluster.bring_back()
     goal = {shard["shard"]: shard["last_index"] for shard in shards}
 
     def caught_up() -> bool:
@@ -199,7 +172,7 @@ def restart(options: argparse.Namespace) -> Json:
 
     wait("node 3 to catch up", caught_up)
     caught_up_s = time.monotonic() - begun
-    cluster.stop()
+    told = re.search(r"serving .*?seconds=([0-9.]+)", Path(cluster.log(LOST)).read_text()[before:])
     return {
         "writes": load.report["requests"] - load.report["errors"],
         "failed_requests": load.report["errors"],
@@ -224,7 +197,7 @@ def shown(name: str, value: float | None) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    for name in ("ringkv", "bench", "cluster", "out"):
+    for name in ("ringkv", "bench", "out"):
         parser.add_argument(f"--{name}", required=True)
     for name in ("seconds", "keys", "clients", "pipeline"):
         parser.add_argument(f"--{name}", type=int, required=True)
@@ -233,7 +206,12 @@ def main() -> None:
     parts = {"wipe": wipe, "replace": replace, "restart": restart}
     report = {}
     for part in options.parts:
-        report[part] = parts[part](options)
+        logs = os.path.join(options.out, part)
+        shutil.rmtree(logs, ignore_errors=True)
+        setup = Setup(nodes=4, replicas=3) if part == "replace" else Setup()
+        cluster = Cluster(Machine(options.out), options.ringkv, options.bench, logs, setup)
+        with cluster.running(settled=False):
+            report[part] = parts[part](options, cluster)
         print(part)
         for name, value in report[part].items():
             print(f"  {name.replace('_', ' '):<32}{shown(name, value):>16}")
@@ -246,4 +224,7 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except (Failure, LookupError) as error:
+        sys.exit(f"recovery: {error}")
