@@ -41,6 +41,19 @@ def print_table(head, rows):
         print("  ".join(cell.rjust(width) for cell, width in zip(line, widths)))
 
 
+def print_costs(by_op):
+    if not by_op:
+        print("the costs of a request need --seconds 3 or more")
+        return
+    columns = {"CPU µs/request": "cpu_us_per_request", "CPU idle %": "idle_percent", "stolen by host %": "stolen_percent",
+               "disk busy %": "disk_busy_percent", "disk MB/s": "disk_mb_per_s"}
+    print()
+    print_table(["", *columns], [[op, *(f"{costs[key]:.0f}" for key in columns.values())] for op, costs in by_op.items()])
+    print("the CPU time is that of all nodes and the load generator")
+    for op, costs in by_op.items():
+        print(f"limit of the {op}s: {costs['limit']}")
+
+
 def main():
     directory = sys.argv[1]
     report = {}
@@ -49,6 +62,10 @@ def main():
         if os.path.exists(path):
             with open(path, encoding="utf-8") as file:
                 report[op] = json.load(file)
+            costs = os.path.join(directory, f"{op}-costs.json")
+            if os.path.exists(costs):
+                with open(costs, encoding="utf-8") as file:
+                    report[op]["costs"] = json.load(file)
     if len(report) < 2:
         sys.exit(f"report: a measurement is missing in {directory}: the load generator did not finish")
     path = os.path.join(directory, "report.json")
@@ -59,6 +76,7 @@ def main():
     print("4 KiB values; a write is answered when a majority has it on disk, reads are linearizable")
     head = ["", "requests", "errors", "req/s", "MB/s", "P50 ms", "P90 ms", "P99 ms", "P99.9 ms", "max ms"]
     print_table(head, [row(result) for result in report.values()])
+    print_costs({op: result["costs"] for op, result in report.items() if "costs" in result})
     print(f"report: {path}")
 
 

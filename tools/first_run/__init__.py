@@ -1,0 +1,1 @@
+"""The part of tools/quickstart that explains its figures."""
