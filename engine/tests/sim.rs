@@ -1,15 +1,12 @@
-//! Runs simulated clusters: the seeds that once found a bug, and as many new ones as fit into a few seconds.
+//! Runs simulated clusters: the seeds that once found a bug, and a fixed number of others.
 //! Also checks that a run depends only on its seed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
 
 use engine::sim::{self, Options};
 
 /// Seeds that found a bug, each with a description.
 const SEEDS: &str = include_str!("seeds.txt");
-/// Real time for new seeds.
-const SWEEP: Duration = Duration::from_secs(8);
 
 fn must_pass(seed: u64) {
     if let Some(failure) = sim::run(&Options::new(seed)).failure {
@@ -54,11 +51,11 @@ fn seeds_that_found_bugs_pass() {
 
 #[test]
 fn other_seeds_pass() {
-    let begun = Instant::now();
-    let next = AtomicU64::new(1_000_000);
-    side_by_side(|| (begun.elapsed() < SWEEP).then(|| next.fetch_add(1, Ordering::Relaxed)));
-    let worlds = next.into_inner() - 1_000_000;
-    assert!(worlds >= 10, "only {worlds} worlds in {SWEEP:?}");
+    let count = if std::env::var_os("RINGKV_SOAK").is_some() { 400 } else { 40 };
+    let next = AtomicU64::new(0);
+    side_by_side(|| {
+        Some(next.fetch_add(1, Ordering::Relaxed)).filter(|at| *at < count).map(|at| 1_000_000 + at)
+    });
 }
 
 #[test]

@@ -22,7 +22,6 @@ use wal::disk::sim::Landing;
 use wal::{BLOCK, BatchId, Entry, Lsn, StreamId, StreamState};
 
 const SECTOR: usize = 512;
-const BYTES_STEP: usize = 24;
 
 /// Returns a log with some flushed records and three batches in flight, the last one in another segment.
 fn three_under_way() -> Node {
@@ -75,15 +74,15 @@ fn a_crash_around_every_sector_of_every_write_leaves_a_prefix_with_all_that_was_
         Landing::Lost
     });
     assert_eq!(lens.len(), 3);
+    // Cutting at every byte of every write would take minutes on files; the tests on the simulated disk do that.
+    let bytes_step = if std::env::var_os("RINGKV_SOAK").is_some() { 24 } else { 600 };
     let executor = LocalExecutorBuilder::new(Placement::Unbound).make().expect("an executor");
     let ends = executor.run(async {
         let mut ends = BTreeSet::new();
         for (torn, torn_len) in &lens {
             let boundaries = (0..=torn_len / SECTOR).map(|sector| sector * SECTOR);
             let cuts = boundaries.flat_map(|at| [at.saturating_sub(1), at, (at + 1).min(*torn_len)]);
-            // Cutting at every byte of every write would take minutes on files; the tests on the simulated
-            // disk do that.
-            let between = (0..*torn_len).step_by(BYTES_STEP);
+            let between = (0..*torn_len).step_by(bytes_step);
             for cut in cuts.chain(between).collect::<BTreeSet<usize>>() {
                 for others in [0_u32, 0b011, 0b101, 0b110, 0b111] {
                     let end = restarted(&node, io, |id, _| {

@@ -164,8 +164,11 @@ mod tests {
         check_client(|config| crate::blocking::Client::connect(config).unwrap_err());
     }
 
+    /// [`slow`] answers only while no test holds this.
+    static GATE: Mutex<()> = Mutex::new(());
+
     fn slow(_: &str) -> Found {
-        thread::sleep(Duration::from_millis(300));
+        drop(GATE.lock().unwrap());
         Ok(vec![SocketAddr::from(([127, 0, 0, 1], 7)), SocketAddr::from(([127, 0, 0, 2], 7))])
     }
 
@@ -175,10 +178,10 @@ mod tests {
 
     #[test]
     fn a_slow_lookup_does_not_block_and_is_not_repeated() {
-        let begun = Instant::now();
+        let closed = GATE.lock().unwrap();
         assert_eq!(look_up("slow:7", slow), None);
         assert_eq!(look_up("slow:7", never_asked), None);
-        assert!(begun.elapsed() < Duration::from_millis(200), "{:?}", begun.elapsed());
+        drop(closed);
         while LOOKUPS.lock().unwrap()["slow:7"].is_none() {
             thread::sleep(Duration::from_millis(10));
         }

@@ -7,7 +7,8 @@ use proptest::prelude::*;
 fn encoded(encode: impl FnOnce(&mut PeerEncoder, &mut BytesMut) -> Result<(), FrameTooLong>) -> Frame {
     let mut out = BytesMut::new();
     encode(&mut PeerEncoder::new(usize::MAX, u32::MAX), &mut out).unwrap();
-    let mut decoder = FrameDecoder::new(0, u32::MAX);
+    // With the smallest buffer, `feed` would copy a long frame again for each piece.
+    let mut decoder = FrameDecoder::new(out.len(), u32::MAX);
     decoder.feed(&out);
     let frame = decoder.next_frame().unwrap().expect("one frame");
     assert_eq!(decoder.buffered_bytes(), 0, "one frame and nothing else");
