@@ -18,3 +18,13 @@ fn request_cost_calculates_and_reports() {
 fn api_comparison_finds_breaks() {
     run("test_public_api");
 }
+
+#[test]
+fn quickstart_names_the_limit() {
+    run("test_first_run");
+}
+
+#[test]
+fn the_index_of_the_tools_is_complete() {
+    run("test_index");
+}
