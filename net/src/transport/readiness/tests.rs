@@ -65,7 +65,7 @@ async fn woken_from_elsewhere() {
 }
 
 /// Starts to wait directly. Returns the number of waits; `check` runs before each.
-fn count_waits(preempt: Duration, check: impl Fn() + 'static) -> Rc<Cell<u32>> {
+fn count_waits(preempt: Duration, spin: Duration, check: impl Fn() + 'static) -> Rc<Cell<u32>> {
     let waits = Rc::new(Cell::new(0));
     let counted = Rc::clone(&waits);
     let is_allowed = move || {
@@ -73,7 +73,7 @@ fn count_waits(preempt: Duration, check: impl Fn() + 'static) -> Rc<Cell<u32>> {
         counted.update(|count| count + 1);
         true
     };
-    glommio::spawn_local(wait_directly(preempt, is_allowed)).detach();
+    glommio::spawn_local(spin_and_wait(preempt, spin, is_allowed)).detach();
     waits
 }
 
@@ -148,7 +148,7 @@ fn a_direct_wait_begins_only_when_no_task_can_run() {
     run(preempt, async move || {
         let is_running = Rc::new(Cell::new(false));
         let seen = Rc::clone(&is_running);
-        let waits = count_waits(preempt, move || assert!(!seen.get()));
+        let waits = count_waits(preempt, Duration::ZERO, move || assert!(!seen.get()));
         let (mut socket, mut other) = pair().await;
         for steps in 0..8 {
             for source in 0..4 {
@@ -173,7 +173,7 @@ fn a_direct_wait_begins_only_when_no_task_can_run() {
 fn direct_waits_let_timers_fire_and_end_with_the_load() {
     let preempt = Duration::from_millis(50);
     run(preempt, async move || {
-        let waits = count_waits(preempt, || ());
+        let waits = count_waits(preempt, Duration::ZERO, || ());
         let (mut socket, mut other) = pair().await;
         let load = glommio::spawn_local(async move {
             loop {
@@ -189,5 +189,37 @@ fn direct_waits_let_timers_fire_and_end_with_the_load() {
         let before = waits.get();
         sleep(10 * preempt).await;
         assert!(waits.get() <= before + 2);
+    });
+}
+
+#[test]
+fn a_spinning_executor_polls_without_events_and_serves_timers_and_sockets() {
+    let preempt = Duration::from_millis(50);
+    run(preempt, async move || {
+        let waits = count_waits(preempt, ENDLESS, || ());
+        let (mut socket, mut other) = pair().await;
+        for _ in 0..2 {
+            // An executor that blocks would take longer than the limit of `run` for these waits.
+            let goal = waits.get() + 10_000;
+            let echo = zip(read(&mut socket), async { other.write_all(b"x").unwrap() });
+            assert_eq!(echo.await.0, b"x");
+            while waits.get() < goal {
+                sleep(preempt).await;
+            }
+        }
+    });
+}
+
+#[test]
+fn a_spinning_executor_sleeps_in_the_end() {
+    let preempt = Duration::from_millis(50);
+    run(preempt, async move || {
+        let waits = count_waits(preempt, 2 * preempt, || ());
+        let (mut socket, mut other) = pair().await;
+        zip(read(&mut socket), async { other.write_all(b"x").unwrap() }).await;
+        while waits.get() == 0 {
+            sleep(preempt).await;
+        }
+        woken_from_elsewhere().await;
     });
 }
