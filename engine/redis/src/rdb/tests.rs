@@ -101,3 +101,20 @@ fn decoder_asks_for_memory_before_it_expands() {
         assert_eq!((decoded.is_ok(), pieces), expected);
     }
 }
+
+#[test]
+fn decoder_counts_the_fields_of_wide_entries_once() {
+    let mut memory = crate::memory::Memory::new();
+    let add = format!("XADD stream *{}", " f v".repeat(1000));
+    (0..20).for_each(|_| drop(memory.line(&add)));
+    let resp::Value::Bulk(payload) = memory.line("DUMP stream") else { panic!("the stream exists") };
+    let held = std::cell::Cell::new(0);
+    let hold = |bytes: usize| {
+        held.set(held.get() + bytes);
+        true
+    };
+    let decoded = decode_collection(&payload, level::NEWEST, 1000, &hold, &mut |_| ControlFlow::Continue(()));
+    assert_eq!(decoded, Ok(()));
+    let of_fields = held.get() - 3 * payload.len();
+    assert!((100_000..1_000_000).contains(&of_fields), "{of_fields} bytes");
+}

@@ -28,6 +28,8 @@ const FREE_FIELDS: u64 = 1024;
 struct Seen {
     count: u64,
     last: Id,
+    /// The most names and values that were in memory at once.
+    fields_peak: u64,
 }
 
 impl Decoder<'_, '_> {
@@ -82,6 +84,13 @@ impl Decoder<'_, '_> {
         Ok(Id::new(self.input.length()?, self.input.length()?))
     }
 
+    /// Asks for the memory of this many names and values. Those of earlier entries are freed, so only a new peak counts.
+    fn reserve_fields(&self, fields: u64, seen: &mut Seen) -> Result<(), Fault> {
+        let more = fields.saturating_sub(seen.fields_peak.max(FREE_FIELDS));
+        seen.fields_peak = seen.fields_peak.max(fields);
+        self.input.reserve(more as usize * FIELD_BYTES)
+    }
+
     fn node(&mut self, base: Id, mut packed: Packed, seen: &mut Seen) -> Result<(), Fault> {
         let entries = packed.count()? + packed.count()?;
         let shared = packed.count()?;
@@ -89,7 +98,7 @@ impl Decoder<'_, '_> {
             self.problem = Some(TOO_MANY_FIELDS);
             return Ok(());
         }
-        self.input.reserve(shared.saturating_sub(FREE_FIELDS) as usize * FIELD_BYTES)?;
+        self.reserve_fields(shared, seen)?;
         let shared = (0..shared).map(|_| packed.element()).collect::<Result<Vec<_>, _>>()?;
         let _end_of_fields = packed.integer()?;
         for _ in 0..entries {
@@ -101,7 +110,7 @@ impl Decoder<'_, '_> {
                 self.problem = Some(TOO_MANY_FIELDS);
                 return Ok(());
             }
-            self.input.reserve((2 * fields).saturating_sub(FREE_FIELDS) as usize * FIELD_BYTES)?;
+            self.reserve_fields(shared.len() as u64 + 2 * fields, seen)?;
             let mut args = vec![id.text(), decimal(fields.cast_signed())];
             let mut names = shared.iter().filter(|_| flags & SAME_FIELDS != 0).cloned();
             for _ in 0..fields {
@@ -113,7 +122,7 @@ impl Decoder<'_, '_> {
                 if id <= seen.last || fields == 0 {
                     return Err(Fault::Damaged("an entry of a stream is empty or out of order"));
                 }
-                *seen = Seen { count: seen.count + 1, last: id };
+                (seen.count, seen.last) = (seen.count + 1, id);
                 self.push(args)?;
             }
         }
