@@ -10,6 +10,7 @@ use bytes::Bytes;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use net::credentials::{Credentials, Profile, ProfileError};
 use net::notation;
+use net::protocol::{ReadConsistency, WriteConsistency};
 use thiserror::Error;
 
 use crate::runtime::Runtime;
@@ -249,28 +250,6 @@ impl Distribution {
     }
 }
 
-/// Conditions for acknowledging a write.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WriteLevel {
-    /// A majority has it on disk.
-    Strong,
-    /// The leader has it on disk.
-    Leader,
-    /// The leader has it in memory.
-    Eventual,
-}
-
-/// Guarantees for the result of a read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadLevel {
-    /// Every write acknowledged before, read from the leader.
-    Linearizable,
-    /// The same guarantee, from any replica.
-    Follower,
-    /// Any state that a replica has applied.
-    Stale,
-}
-
 /// All settings of a run, checked.
 #[derive(Debug, Clone)]
 pub struct Plan {
@@ -303,9 +282,9 @@ pub struct Plan {
     /// The way to choose keys.
     pub distribution: Distribution,
     /// The condition for acknowledging a write.
-    pub write_level: WriteLevel,
+    pub write_level: WriteConsistency,
     /// The guarantee for the result of a read.
-    pub read_level: ReadLevel,
+    pub read_level: ReadConsistency,
     /// True if every key is written once before the measurement.
     pub preload: bool,
     /// True if a missing key is an answer, not an error.
@@ -469,18 +448,18 @@ fn or_default(
     Ok(notation::endpoint_list(&[parse_endpoints(list).map_err(PlanError::Variable)?]))
 }
 
-fn levels(load: Load, given: &[Consistency]) -> Result<(WriteLevel, ReadLevel), PlanError> {
+fn levels(load: Load, given: &[Consistency]) -> Result<(WriteConsistency, ReadConsistency), PlanError> {
     let (mut write, mut read) = (None, None);
     for &level in given {
+        let mut of_writes = |level| ("write", load.writes(), write.replace(level).is_some());
+        let mut of_reads = |level| ("read", load.reads(), read.replace(level).is_some());
         let (kind, used, twice) = match level {
-            Consistency::Strong => ("write", load.writes(), write.replace(WriteLevel::Strong).is_some()),
-            Consistency::Leader => ("write", load.writes(), write.replace(WriteLevel::Leader).is_some()),
-            Consistency::Eventual => ("write", load.writes(), write.replace(WriteLevel::Eventual).is_some()),
-            Consistency::Linearizable => {
-                ("read", load.reads(), read.replace(ReadLevel::Linearizable).is_some())
-            }
-            Consistency::Follower => ("read", load.reads(), read.replace(ReadLevel::Follower).is_some()),
-            Consistency::Stale => ("read", load.reads(), read.replace(ReadLevel::Stale).is_some()),
+            Consistency::Strong => of_writes(WriteConsistency::Strong),
+            Consistency::Leader => of_writes(WriteConsistency::Leader),
+            Consistency::Eventual => of_writes(WriteConsistency::Eventual),
+            Consistency::Linearizable => of_reads(ReadConsistency::Linearizable),
+            Consistency::Follower => of_reads(ReadConsistency::Follower),
+            Consistency::Stale => of_reads(ReadConsistency::Stale),
         };
         if !used {
             let level = format!("{level:?}").to_lowercase();
@@ -490,7 +469,7 @@ fn levels(load: Load, given: &[Consistency]) -> Result<(WriteLevel, ReadLevel), 
             return Err(PlanError::ConsistencyTwice { kind });
         }
     }
-    Ok((write.unwrap_or(WriteLevel::Strong), read.unwrap_or(ReadLevel::Linearizable)))
+    Ok((write.unwrap_or(WriteConsistency::Strong), read.unwrap_or(ReadConsistency::Linearizable)))
 }
 
 /// Checks that a list has addresses, and nothing else.

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
+use serde::Serialize;
 
 use crate::clock::nanos_of;
 
@@ -16,8 +17,8 @@ pub struct LatencyHistogram {
     micros: Histogram<u64>,
 }
 
-/// The percentiles of a histogram, in microseconds; all zero if it is empty.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// The percentiles of a histogram, in microseconds; all zero if it is empty. The JSON report has these fields.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Percentiles {
     /// Half of the latencies are at most this.
     pub p50: u64,

@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use net::PutOptions;
 use net::client::{ClientConfig, ClientError, ConnectError};
-use net::protocol::{ReadConsistency, Refusal, WriteConsistency};
+use net::protocol::{ReadConsistency, Refusal};
 
-use crate::cli::{Plan, ReadLevel, WriteLevel};
+use crate::cli::Plan;
 use crate::keys::KEY_BYTES;
 use crate::runtime::Runtime;
 use crate::sample::Failure;
@@ -41,17 +41,8 @@ impl Target {
                 Client::Tokio(net::tokio::Client::connect(config).await?.with_namespace(plan.namespace))
             }
         };
-        let consistency = match plan.write_level {
-            WriteLevel::Strong => WriteConsistency::Strong,
-            WriteLevel::Leader => WriteConsistency::Leader,
-            WriteLevel::Eventual => WriteConsistency::Eventual,
-        };
-        let read = match plan.read_level {
-            ReadLevel::Linearizable => ReadConsistency::Linearizable,
-            ReadLevel::Follower => ReadConsistency::Follower,
-            ReadLevel::Stale => ReadConsistency::Stale,
-        };
-        Ok(Self { client, put: PutOptions { consistency, ..PutOptions::default() }, read })
+        let put = PutOptions { consistency: plan.write_level, ..PutOptions::default() };
+        Ok(Self { client, put, read: plan.read_level })
     }
 
     /// Writes one value, and returns its version. The arguments are functions, because each nested future would keep

@@ -34,7 +34,10 @@ fn defaults_need_endpoints_alone() {
     assert_eq!(plan.endpoints, ["127.0.0.1:7051", "127.0.0.1:7052", "[::1]:7053"]);
     assert_eq!((plan.value_bytes, plan.rate, plan.threads), (4096, None, 1));
     assert_eq!(plan.distribution, Distribution::Uniform);
-    assert_eq!((plan.write_level, plan.read_level), (WriteLevel::Strong, ReadLevel::Linearizable));
+    assert_eq!(
+        (plan.write_level, plan.read_level),
+        (WriteConsistency::Strong, ReadConsistency::Linearizable)
+    );
     assert!(!plan.preload && !plan.verify && !plan.allow_missing);
 }
 
@@ -107,9 +110,9 @@ fn seconds_may_be_fractions() {
 #[test]
 fn a_consistency_must_match_the_load() {
     let mixed = plan("mixed --endpoints a:1 --consistency stale,leader");
-    assert_eq!((mixed.write_level, mixed.read_level), (WriteLevel::Leader, ReadLevel::Stale));
-    assert_eq!(plan("write --endpoints a:1 --consistency eventual").write_level, WriteLevel::Eventual);
-    assert_eq!(plan("read --endpoints a:1 --consistency follower").read_level, ReadLevel::Follower);
+    assert_eq!((mixed.write_level, mixed.read_level), (WriteConsistency::Leader, ReadConsistency::Stale));
+    assert_eq!(plan("write --endpoints a:1 --consistency eventual").write_level, WriteConsistency::Eventual);
+    assert_eq!(plan("read --endpoints a:1 --consistency follower").read_level, ReadConsistency::Follower);
 
     let failure = plan_failure("write --endpoints a:1 --consistency stale");
     assert_eq!(failure.to_string(), "--consistency stale applies to reads, but `write` makes no reads");

@@ -26,7 +26,7 @@ struct Document<'a> {
     seconds: f64,
     qps: f64,
     mb_per_s: f64,
-    latency_us: Latency,
+    latency_us: Percentiles,
     errors_by_kind: BTreeMap<&'a str, u64>,
     error_examples: BTreeMap<&'a str, &'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -40,7 +40,7 @@ struct Document<'a> {
     /// Open loop: requests that were never sent.
     unsent: u64,
     /// Open loop: time between due and sent; null in a closed loop.
-    start_lag_us: Option<Latency>,
+    start_lag_us: Option<Percentiles>,
     generator: Generator,
     workload: Workload<'a>,
     series: Vec<Second>,
@@ -54,17 +54,8 @@ struct Part<'a> {
     errors: u64,
     qps: f64,
     mb_per_s: f64,
-    latency_us: Latency,
+    latency_us: Percentiles,
     errors_by_kind: BTreeMap<&'a str, u64>,
-}
-
-#[derive(Serialize)]
-struct Latency {
-    p50: u64,
-    p90: u64,
-    p99: u64,
-    p999: u64,
-    max: u64,
 }
 
 #[derive(Serialize)]
@@ -102,7 +93,7 @@ struct Second {
     errors: u64,
     qps: f64,
     mb_per_s: f64,
-    latency_us: Latency,
+    latency_us: Percentiles,
 }
 
 impl<'a> Document<'a> {
@@ -132,7 +123,7 @@ impl<'a> Document<'a> {
             late: report.late,
             rate: plan.rate.map(|rate| rate.get()),
             unsent: report.unsent,
-            start_lag_us: report.lag.map(Latency::of),
+            start_lag_us: report.lag,
             generator: Generator {
                 runtime: report.runtime.name(),
                 threads: plan.threads,
@@ -168,16 +159,9 @@ impl Part<'_> {
             errors: figures.errors(),
             qps: figures.qps,
             mb_per_s: figures.mb_per_s,
-            latency_us: Latency::of(figures.latency),
+            latency_us: figures.latency,
             errors_by_kind: figures.failures.iter().map(|(failure, count)| (failure.name(), count)).collect(),
         }
-    }
-}
-
-impl Latency {
-    fn of(percentiles: Percentiles) -> Self {
-        let Percentiles { p50, p90, p99, p999, max } = percentiles;
-        Self { p50, p90, p99, p999, max }
     }
 }
 
@@ -192,7 +176,7 @@ impl Second {
             errors: row.errors,
             qps: row.completed as f64 / seconds,
             mb_per_s: row.bytes as f64 / 1e6 / seconds,
-            latency_us: Latency::of(row.latency),
+            latency_us: row.latency,
         }
     }
 }
