@@ -21,9 +21,9 @@ use std::sync::mpsc::Sender;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow};
 use futures_lite::future;
-use net::client::{ClientError, ConnectError};
-use thiserror::Error;
+use net::client::ClientError;
 
 pub use load::LOAD_IN_FLIGHT_MAX;
 
@@ -61,37 +61,8 @@ pub enum Event {
     Ended,
 }
 
-/// The result of a thread.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Drained {
-    /// Open loop: requests due in the window that were never sent.
-    pub unsent: u64,
-}
-
-/// Reasons why a thread failed.
-#[derive(Debug, Error)]
-pub enum ThreadError {
-    /// The kernel refused a thread, an event descriptor or an io_uring, most likely because of a limit.
-    #[error(
-        "cannot start a load thread: {0}; check the limits on locked memory (`ulimit -l`) and open files (`ulimit -n`)"
-    )]
-    Executor(io::Error),
-    /// Check the endpoints, and that the cluster is running.
-    #[error("cannot connect to the cluster")]
-    Connect(#[source] ConnectError),
-    /// The cluster does not accept writes, so the keys to read cannot be created.
-    #[error("cannot write key number {key_number}")]
-    Load {
-        /// The key that could not be written.
-        key_number: u64,
-        /// The error of the write.
-        #[source]
-        source: ClientError,
-    },
-}
-
-/// A running thread.
-pub type Handle = JoinHandle<Result<Drained, ThreadError>>;
+/// A running thread. Its result is the number of requests of an open loop that were due in the window, but never sent.
+pub type Handle = JoinHandle<Result<u64>>;
 
 /// Starts thread number `thread` of the plan. The thread sends [`Event::Ready`] unless it fails before, and
 /// [`Event::Ended`] in any case.
@@ -104,16 +75,20 @@ pub fn spawn(
     control: Arc<Control>,
     thread: u32,
     events: Sender<Event>,
-) -> Result<Handle, ThreadError> {
+) -> Result<Handle> {
     let guard = SendEnded(events.clone());
     let run = move || {
         let _guard = guard;
-        runtime.block_on(Worker::new(plan, control, thread, events).run()).map_err(ThreadError::Executor)?
+        runtime.block_on(Worker::new(plan, control, thread, events).run()).map_err(not_started)?
     };
-    std::thread::Builder::new()
-        .name(format!("ringkv-bench-{}", thread + 1))
-        .spawn(run)
-        .map_err(ThreadError::Executor)
+    std::thread::Builder::new().name(format!("ringkv-bench-{}", thread + 1)).spawn(run).map_err(not_started)
+}
+
+/// The kernel has refused a thread, an event descriptor or an io_uring, most likely because of a limit.
+fn not_started(error: io::Error) -> anyhow::Error {
+    anyhow!(
+        "cannot start a load thread: {error}; check the limits on locked memory (`ulimit -l`) and open files (`ulimit -n`)"
+    )
 }
 
 /// Sends [`Event::Ended`] when it is dropped, even if the executor could not be created.
@@ -166,11 +141,11 @@ impl Worker {
         }
     }
 
-    async fn run(self) -> Result<Drained, ThreadError> {
+    async fn run(self) -> Result<u64> {
         let mut targets = Vec::new();
         let step = usize::try_from(self.plan.threads).expect("usize has 64 bits here");
         for index in (self.thread..self.plan.clients).step_by(step) {
-            targets.push(Target::connect(&self.plan, index).await.map_err(ThreadError::Connect)?);
+            targets.push(Target::connect(&self.plan, index).await.context("cannot connect to the cluster")?);
         }
         let worker = Rc::new(self);
         if worker.plan.preload {
@@ -178,7 +153,7 @@ impl Worker {
         }
         worker.send(Event::Ready);
         let Some(start) = worker.wait_for_start().await else {
-            return Ok(Drained::default());
+            return Ok(0);
         };
         Ok(Measurement::new(worker, start).run(targets).await)
     }
@@ -274,7 +249,7 @@ impl Measurement {
         }
     }
 
-    async fn run(self, targets: Vec<Target>) -> Drained {
+    async fn run(self, targets: Vec<Target>) -> u64 {
         let this = Rc::new(self);
         let mut places: Vec<Task<()>> = Vec::new();
         for target in &targets {
@@ -357,7 +332,7 @@ impl Measurement {
         ready.for_each(|sample| self.worker.send(Event::Sample(Box::new(sample))));
     }
 
-    fn close(&self, gave_up: bool) -> Drained {
+    fn close(&self, gave_up: bool) -> u64 {
         self.pass_on();
         let mut recorder = self.recorder.replace(Recorder::new(Moment::NEVER));
         if gave_up {
@@ -367,7 +342,6 @@ impl Measurement {
         }
         let samples = recorder.finish(self.worker.control.end());
         samples.for_each(|sample| self.worker.send(Event::Sample(Box::new(sample))));
-        let unsent = self.arrivals.as_ref().map_or(0, |arrivals| arrivals.unsent(self.start.window));
-        Drained { unsent }
+        self.arrivals.as_ref().map_or(0, |arrivals| arrivals.unsent(self.start.window))
     }
 }

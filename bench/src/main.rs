@@ -105,7 +105,7 @@ fn measure(plan: Plan) -> anyhow::Result<bool> {
         fs::write(file, json::render(&report)).with_context(|| format!("cannot write {}", file.display()))?;
     }
     if let Some(file) = &report.plan.svg {
-        fs::write(file, plot::render(&report)?)
+        fs::write(file, plot::render(&report).context("cannot draw the chart")?)
             .with_context(|| format!("cannot write {}", file.display()))?;
     }
     match printed {

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-use thiserror::Error;
+use anyhow::{Context, Result, anyhow};
 
 use crate::cli::Plan;
 use crate::clock::{Control, Moment};
-use crate::driver::{self, Event, Handle, ThreadError};
+use crate::driver::{self, Event, Handle};
 use crate::progress::Progress;
 use crate::runtime::Runtime;
 use crate::sample::Failure;
@@ -43,32 +43,19 @@ pub struct Outcome {
     pub runtime: Runtime,
 }
 
-/// Reasons why a run has no result.
-#[derive(Debug, Error)]
-pub enum RunError {
-    /// glommio was asked for, and cannot run.
-    #[error("--runtime glommio cannot use io_uring: {0}; leave the option out, or use --runtime tokio")]
-    NoIoUring(std::io::Error),
-    /// A load thread failed.
-    #[error(transparent)]
-    Thread(#[from] ThreadError),
-    /// The run was interrupted before the window began.
-    #[error("interrupted before the measurement began")]
-    Interrupted,
-    /// The kernel refused a signal handler.
-    #[error("cannot install the handler for Ctrl-C")]
-    Signal(#[source] std::io::Error),
-}
-
 /// Runs a plan to its end.
 ///
 /// # Errors
-/// If nothing was measured; the variant gives the reason.
-pub fn run(plan: Plan) -> Result<Outcome, RunError> {
+/// If nothing was measured.
+pub fn run(plan: Plan) -> Result<Outcome> {
     let plan = Arc::new(plan);
     let control = Arc::new(Control::new());
     limits::raise();
-    let runtime = Runtime::choose(plan.runtime).map_err(RunError::NoIoUring)?;
+    let runtime = Runtime::choose(plan.runtime).map_err(|error| {
+        anyhow!(
+            "--runtime glommio cannot use io_uring: {error}; leave the option out, or use --runtime tokio"
+        )
+    })?;
     let (events, inbox) = channel();
     let mut handles: Vec<Handle> = Vec::new();
     let masked = interrupt::Masked::new();
@@ -78,21 +65,21 @@ pub fn run(plan: Plan) -> Result<Outcome, RunError> {
             Err(error) => {
                 // The threads already started would wait for a start that never comes.
                 control.stop();
-                return Err(RunError::from(error));
+                return Err(error);
             }
         }
     }
     drop(events);
-    interrupt::listen().map_err(RunError::Signal)?;
+    interrupt::listen().context("cannot install the handler for Ctrl-C")?;
     drop(masked);
 
     let mut collector = Collector::new(&plan, &control);
     collector.collect(&inbox);
     let mut unsent = 0;
     for handle in handles {
-        unsent += handle.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?.unsent;
+        unsent += handle.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
     }
-    collector.into_outcome(plan.clone(), runtime, unsent).ok_or(RunError::Interrupted)
+    collector.into_outcome(plan.clone(), runtime, unsent).context("interrupted before the measurement began")
 }
 
 /// The data that the main thread has received so far.

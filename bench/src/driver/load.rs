@@ -6,7 +6,9 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::{ThreadError, Worker};
+use anyhow::{Context, Result};
+
+use super::Worker;
 use crate::runtime::{self, Task};
 use crate::target::Target;
 
@@ -29,7 +31,7 @@ struct Share {
 ///
 /// # Errors
 /// If a key could not be written, after several attempts.
-pub async fn load(worker: &Rc<Worker>, targets: &[Target]) -> Result<(), ThreadError> {
+pub async fn load(worker: &Rc<Worker>, targets: &[Target]) -> Result<()> {
     let clients = usize::try_from(worker.plan.clients).expect("usize has 64 bits here");
     let places_each = (LOAD_IN_FLIGHT_MAX / clients).max(1);
     let share = Rc::new(Share {
@@ -37,7 +39,7 @@ pub async fn load(worker: &Rc<Worker>, targets: &[Target]) -> Result<(), ThreadE
         next: Cell::new(u64::from(worker.thread)),
         failed: Cell::new(false),
     });
-    let mut places: Vec<Task<Result<(), ThreadError>>> = Vec::new();
+    let mut places: Vec<Task<Result<()>>> = Vec::new();
     for target in targets {
         for _ in 0..places_each {
             places.push(runtime::spawn(share.clone().place(target.clone())));
@@ -51,7 +53,7 @@ pub async fn load(worker: &Rc<Worker>, targets: &[Target]) -> Result<(), ThreadE
 }
 
 impl Share {
-    async fn place(self: Rc<Self>, target: Target) -> Result<(), ThreadError> {
+    async fn place(self: Rc<Self>, target: Target) -> Result<()> {
         while let Some(key_number) = self.take() {
             let written = self.write(&target, key_number).await;
             if written.is_err() {
@@ -73,7 +75,7 @@ impl Share {
         Some(key_number)
     }
 
-    async fn write(&self, target: &Target, key_number: u64) -> Result<(), ThreadError> {
+    async fn write(&self, target: &Target, key_number: u64) -> Result<()> {
         let mut attempt = 1;
         loop {
             let key = || self.worker.keys.borrow_mut().key(key_number);
@@ -81,7 +83,7 @@ impl Share {
             match target.write(key, value).await {
                 Ok(_) => return Ok(()),
                 Err(source) if attempt == ATTEMPTS_MAX => {
-                    return Err(ThreadError::Load { key_number, source });
+                    return Err(source).context(format!("cannot write key number {key_number}"));
                 }
                 Err(_) => {}
             }

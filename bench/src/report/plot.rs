@@ -4,13 +4,13 @@
 
 use std::time::Duration;
 
+use anyhow::Result;
 use plotters::backend::SVGBackend;
 use plotters::chart::ChartBuilder;
-use plotters::drawing::{DrawingArea, DrawingAreaErrorKind, IntoDrawingArea};
+use plotters::drawing::{DrawingArea, IntoDrawingArea};
 use plotters::prelude::{IntoLogRange, PathElement, Text};
 use plotters::series::LineSeries;
 use plotters::style::{Color, IntoFont, RGBColor, WHITE};
-use thiserror::Error;
 
 use super::{Report, table};
 use crate::cli::Load;
@@ -38,26 +38,13 @@ const PERCENTILES: [(&str, RGBColor, Pick); 4] = [
     ("max", RGBColor(127, 127, 127), |latency| latency.max),
 ];
 
-/// The plotting library failed. It draws into memory, so the disk cannot be the cause.
-#[derive(Debug, Error)]
-#[error("cannot draw the chart: {0}")]
-pub struct PlotError(String);
-
-type Svg<'a> = SVGBackend<'a>;
-type Area<'a> = DrawingArea<Svg<'a>, plotters::coord::Shift>;
-type BackendError<'a> = DrawingAreaErrorKind<<Svg<'a> as plotters::backend::DrawingBackend>::ErrorType>;
-
-impl From<BackendError<'_>> for PlotError {
-    fn from(error: BackendError<'_>) -> Self {
-        Self(error.to_string())
-    }
-}
+type Area<'a> = DrawingArea<SVGBackend<'a>, plotters::coord::Shift>;
 
 /// Returns the plot as an SVG document.
 ///
 /// # Errors
-/// If the plotting library failed.
-pub fn render(report: &Report) -> Result<String, PlotError> {
+/// If the plotting library failed. It draws into memory, so the disk cannot be the cause.
+pub fn render(report: &Report) -> Result<String> {
     let mut document = String::new();
     {
         let root = SVGBackend::with_string(&mut document, SIZE).into_drawing_area();
@@ -91,7 +78,7 @@ fn guarantees(report: &Report) -> String {
     )
 }
 
-fn legend(area: &Area<'_>, curves: impl Iterator<Item = (&'static str, RGBColor)>) -> Result<(), PlotError> {
+fn legend(area: &Area<'_>, curves: impl Iterator<Item = (&'static str, RGBColor)>) -> Result<()> {
     let x = SIZE.0.cast_signed() - LEGEND_WIDTH + 12;
     for ((name, color), y) in curves.zip((50..).step_by(20)) {
         area.draw(&PathElement::new([(x, y), (x + 16, y)], color.stroke_width(2)))?;
@@ -100,7 +87,7 @@ fn legend(area: &Area<'_>, curves: impl Iterator<Item = (&'static str, RGBColor)
     Ok(())
 }
 
-fn throughput(area: &Area<'_>, report: &Report, rows: &[&Row]) -> Result<(), PlotError> {
+fn throughput(area: &Area<'_>, report: &Report, rows: &[&Row]) -> Result<()> {
     let rate = |row: &Row| row.completed as f64 / row.length(report.window).as_secs_f64();
     let points: Vec<(f64, f64)> = rows.iter().map(|row| (middle(row, report.window), rate(row))).collect();
     let requested = report.plan.rate.map(|rate| rate.get() as f64);
@@ -126,7 +113,7 @@ fn throughput(area: &Area<'_>, report: &Report, rows: &[&Row]) -> Result<(), Plo
     legend(area, [("achieved", ACHIEVED)].into_iter().chain(requested.map(|_| ("requested", REQUESTED))))
 }
 
-fn latency(area: &Area<'_>, report: &Report, rows: &[&Row]) -> Result<(), PlotError> {
+fn latency(area: &Area<'_>, report: &Report, rows: &[&Row]) -> Result<()> {
     // Seconds without a success have no latency. A zero would make a standstill look good.
     let rows: Vec<&Row> = rows.iter().copied().filter(|row| row.completed > 0).collect();
     let lowest = rows.iter().map(|row| row.latency.p50).min().unwrap_or(1).max(1);
