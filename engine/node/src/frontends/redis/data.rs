@@ -9,7 +9,7 @@ use net::slot::{SLOT_COUNT, slot_of};
 use super::action::{Action, Call, Merge, Shape, SlotSet, Slots, Task, Touches};
 use super::cluster::moved;
 use super::session::{NOT_AN_INTEGER, Node, SYNTAX, Session, integer, is_about_scripts};
-use super::step::{Amendment, DatabaseTask, Finish, Job, Scan, Step};
+use super::step::{Amendment, Finish, Job, Scan, Step};
 use super::{info, pubsub};
 use crate::cluster::level;
 use crate::machine::directive::Space;
@@ -224,7 +224,7 @@ impl Session {
             }
             _ => return None,
         };
-        Some(if self.space == Space::OneShard { in_one_shard(task) } else { task.into() })
+        Some(task.into())
     }
 
     fn scan(&self, args: &[Bytes], node: &dyn Node) -> Result<Step, &'static str> {
@@ -320,19 +320,6 @@ pub(super) fn is_publish(spec: &CommandSpec) -> bool {
 /// Returns the slot for a command without keys. The messages of a channel share a shard, which keeps them in order.
 pub(super) fn keyless_slot(spec: &CommandSpec, args: &[Bytes]) -> u16 {
     if is_publish(spec) { slot_of(&args[1]) } else { 0 }
-}
-
-/// Returns the step that does a task in the one-shard databases.
-fn in_one_shard(task: Task) -> Step {
-    Step::Job(Job::Database(match task {
-        Task::Keys { namespace, pattern, consistency } => {
-            DatabaseTask::Keys { database: namespace, pattern, consistency }
-        }
-        Task::Size { namespace, consistency } => DatabaseTask::Size { database: namespace, consistency },
-        Task::Flush { namespace } => DatabaseTask::Flush { database: namespace },
-        Task::Keyspace { text } => DatabaseTask::Keyspace { text },
-        other => return other.into(),
-    }))
 }
 
 /// Returns the hash slots of a command's keys. `resolve` must have accepted the command.

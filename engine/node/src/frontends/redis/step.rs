@@ -64,8 +64,6 @@ pub(crate) enum Job {
     Script(scripts::Task),
     /// `SCAN` over the sharded databases, for keys of one type.
     ScanKind(Scan),
-    /// A command over all keys of one-shard databases.
-    Database(DatabaseTask),
 }
 
 impl Job {
@@ -74,7 +72,6 @@ impl Job {
         match self {
             Job::Script(task) => task.writes(),
             Job::ScanKind(_) => false,
-            Job::Database(task) => matches!(task, DatabaseTask::Flush { .. }),
         }
     }
 }
@@ -89,26 +86,4 @@ pub(crate) struct Scan {
     /// The name of a type, in lower case.
     pub kind: Option<Bytes>,
     pub consistency: ReadConsistency,
-}
-
-/// Commands over one-shard databases that may be too large for one program.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum DatabaseTask {
-    Keys {
-        database: u8,
-        pattern: Bytes,
-        consistency: ReadConsistency,
-    },
-    Size {
-        database: u8,
-        consistency: ReadConsistency,
-    },
-    /// Empties one database, or all.
-    Flush {
-        database: Option<u8>,
-    },
-    /// Appends the section about keys to the other sections of `INFO`.
-    Keyspace {
-        text: String,
-    },
 }

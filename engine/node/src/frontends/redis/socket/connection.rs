@@ -389,7 +389,8 @@ impl Connection {
                 if job.writes() {
                     self.written.note_all();
                 }
-                (Work::job(self.server.clone(), self.session.port(), job, self.built_bytes.clone()), 0)
+                let (server, cluster) = (self.server.clone(), self.session.is_cluster());
+                (Work::Task(Box::pin(tasks::run_job(server, cluster, job, self.built_bytes.clone()))), 0)
             }
             // These two get their replies in `collect`.
             Step::Block(block) => {
@@ -483,7 +484,7 @@ impl Connection {
                     self.written.note_all();
                 }
                 let user = self.session.caller.name().map(str::to_owned);
-                Box::pin(tasks::run(server, self.session.is_cluster(), task, user, self.built_bytes.clone()))
+                Box::pin(tasks::run(server, self.session.port(), task, user, self.built_bytes.clone()))
             }
         }
     }

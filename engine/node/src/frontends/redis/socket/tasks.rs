@@ -18,11 +18,11 @@ use net::resp::Value;
 use net::slot::SLOT_COUNT;
 
 use super::RedisServer;
-use super::answers::{Answered, failed};
+use super::answers::{failed, unexpected};
 use crate::access::users;
 use crate::driver::gateway::{GatewayError, Mode};
 use crate::frontends::redis::step::Scan;
-use crate::frontends::redis::{Job, Task};
+use crate::frontends::redis::{Job, Port, Task};
 use crate::machine::HashPosition;
 use crate::machine::directive::Space;
 use crate::machine::redis::glob;
@@ -50,13 +50,22 @@ const MATCH_PAUSE: Duration = Duration::from_millis(1);
 /// Runs a command that takes several steps, on behalf of `user`, and returns its reply.
 pub(super) async fn run(
     server: Rc<RedisServer>,
-    cluster: bool,
+    port: Port,
     task: Task,
     user: Option<String>,
     built_bytes: Rc<Cell<usize>>,
 ) -> Value {
-    let tasks = Tasks { server, cluster, built_bytes };
+    let tasks = Tasks { server, cluster: port == Port::Cluster, built_bytes };
+    let is_one_shard = port == Port::OneShard;
     let result = match task {
+        Task::Keys { namespace, pattern, consistency } if is_one_shard => {
+            tasks.keys(namespace, Walk::OneShard(DatabaseCursor::START), &pattern, consistency).await
+        }
+        Task::Size { namespace, consistency } if is_one_shard => {
+            tasks.database_census(namespace, consistency).await.map(|census| number(census.keys))
+        }
+        Task::Flush { namespace } if is_one_shard => tasks.flush_databases(namespace).await,
+        Task::Keyspace { text } if is_one_shard => tasks.keyspace(Space::OneShard, text).await,
         Task::Keys { namespace, pattern, consistency } => {
             tasks.keys(namespace, Walk::Sharded(Cursor::of_prefix(Bytes::new())), &pattern, consistency).await
         }
@@ -84,17 +93,13 @@ pub(super) async fn run_job(
     cluster: bool,
     job: Job,
     built_bytes: Rc<Cell<usize>>,
-) -> Answered {
-    let result = match job {
-        Job::Script(task) => return scripts::run(server, cluster, task).await,
-        Job::ScanKind(scan) => Tasks { server, cluster, built_bytes }.scan(scan, true).await,
-        Job::Database(task) => Tasks { server, cluster, built_bytes }.of_databases(task).await,
-    };
-    Answered::Value(result.unwrap_or_else(|error| error))
-}
-
-fn unexpected() -> Value {
-    Value::error("ERR internal error: the shard's answer does not match the request")
+) -> Value {
+    match job {
+        Job::Script(task) => scripts::run(server, cluster, task).await,
+        Job::ScanKind(scan) => {
+            Tasks { server, cluster, built_bytes }.scan(scan, true).await.unwrap_or_else(|error| error)
+        }
+    }
 }
 
 fn number(count: u64) -> Value {

@@ -1,18 +1,15 @@
 //! Commands in progress on a Redis connection, and their replies.
 
-use std::cell::Cell;
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
-use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use net::resp::Value;
 
 use super::answers::{Answered, executed, finished, merged, split, unexpected, value_bytes};
-use super::{RedisServer, tasks};
-use crate::frontends::redis::{Finish, Job, Merge, Part, Port, Session};
+use crate::frontends::redis::{Finish, Merge, Part, Session};
 
 /// The way in which a command gets its reply from those of its calls.
 pub(super) enum Work {
@@ -25,17 +22,12 @@ pub(super) enum Work {
     Selecting(Vec<Option<Value>>, u8),
     /// A transaction over several shards.
     ExecuteEach(Vec<Part>),
+    /// A task or a job.
     Task(Pin<Box<dyn Future<Output = Value>>>),
-    Job(Pin<Box<dyn Future<Output = Answered>>>),
     Finished(Box<Work>, Finish),
 }
 
 impl Work {
-    /// Returns the work of a job, which reports the size of its reply so far in `built_bytes`.
-    pub fn job(server: Rc<RedisServer>, port: Port, job: Job, built_bytes: Rc<Cell<usize>>) -> Work {
-        Work::Job(Box::pin(tasks::run_job(server, port == Port::Cluster, job, built_bytes)))
-    }
-
     /// Adds changes to the reply.
     pub fn finished(self, finish: Finish) -> Work {
         Work::Finished(Box::new(self), finish)
@@ -50,7 +42,7 @@ impl Work {
                 .iter()
                 .map(|part| if let Part::Known(value) = part { value_bytes(value) } else { 0 })
                 .sum(),
-            Work::Call | Work::Calls(_) | Work::Watch(_) | Work::Task(_) | Work::Job(_) => 0,
+            Work::Call | Work::Calls(_) | Work::Watch(_) | Work::Task(_) => 0,
             Work::Finished(work, _) => work.bytes(),
         }
     }
@@ -80,7 +72,6 @@ impl Work {
             }
             Work::ExecuteEach(parts) => return Poll::Ready(executed_each(replies, std::mem::take(parts))),
             Work::Task(task) => return task.as_mut().poll(cx).map(Answered::Value),
-            Work::Job(job) => return job.as_mut().poll(cx),
             Work::Finished(work, finish) => {
                 return work.poll(cx, replies, session).map(|reply| finished(finish, reply));
             }
@@ -120,7 +111,7 @@ fn watched(values: Vec<Value>, keys: Vec<(u8, Bytes)>, session: &mut Session) ->
                 versions.push((namespace, key, u64::try_from(version).unwrap_or_default()));
             }
             Value::Error(_) => return value,
-            _ => return Value::error("ERR internal error: the shard's answer does not match the request"),
+            _ => return unexpected(),
         }
     }
     session.watch_versions(versions);

@@ -3,9 +3,9 @@
 use net::protocol::Program;
 
 use super::*;
+use crate::frontends::redis::Finish;
 use crate::frontends::redis::batch::{self, Longest};
-use crate::frontends::redis::step::{Amendment, DatabaseTask};
-use crate::frontends::redis::{Finish, Job};
+use crate::frontends::redis::step::Amendment;
 
 fn on(port: Port) -> Client {
     let mut client = Client::plain();
@@ -43,7 +43,7 @@ fn any_keys_go_to_the_slot_of_their_database() {
         assert_eq!(summary(&call(&mut client, line).op), (9 * 1024, format!("RINGKV.ONESHARD {name}")));
     }
     let flush = step(&mut client, "FLUSHALL");
-    assert!(matches!(flush, Step::Job(Job::Database(DatabaseTask::Flush { database: None }))), "{flush:?}");
+    assert!(matches!(flush, Step::Action(Action::Task(Task::Flush { namespace: None }))), "{flush:?}");
     assert!(client.text("INFO server").contains("tcp_port:62791\r\n"));
     client.reply("RESET");
     assert_eq!(summary(&call(&mut client, "GET foo").op), (0, "RINGKV.ONESHARD GET".to_owned()));

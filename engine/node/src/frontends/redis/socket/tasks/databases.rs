@@ -10,28 +10,14 @@ use net::resp::{Value, decode_value};
 
 use super::flush::Pages;
 use super::keyspace::rows_of;
-use super::{Tasks, Walk, number, unexpected};
+use super::{Tasks, Walk, unexpected};
 use crate::frontends::redis::key_counts::Censuses;
-use crate::frontends::redis::step::DatabaseTask;
 use crate::machine::Census;
 use crate::machine::directive::Space;
 use crate::machine::names::KEYSPACE;
 use crate::machine::redis::NAMESPACES;
 
 impl Tasks {
-    pub(super) async fn of_databases(&self, task: DatabaseTask) -> Result<Value, Value> {
-        match task {
-            DatabaseTask::Keys { database, pattern, consistency } => {
-                self.keys(database, Walk::OneShard(DatabaseCursor::START), &pattern, consistency).await
-            }
-            DatabaseTask::Size { database, consistency } => {
-                Ok(number(self.database_census(database, consistency).await?.keys))
-            }
-            DatabaseTask::Flush { database } => self.flush_databases(database).await,
-            DatabaseTask::Keyspace { text } => self.keyspace(Space::OneShard, text).await,
-        }
-    }
-
     /// Executes one command in a database.
     async fn execute(&self, database: u8, args: Vec<Bytes>, consistency: Access) -> Result<Answer, Value> {
         let slot = Space::OneShard.owner_slot(database, &[]);
@@ -57,7 +43,11 @@ impl Tasks {
         Ok(None)
     }
 
-    async fn database_census(&self, database: u8, consistency: ReadConsistency) -> Result<Census, Value> {
+    pub(super) async fn database_census(
+        &self,
+        database: u8,
+        consistency: ReadConsistency,
+    ) -> Result<Census, Value> {
         // The two keys select slots, which do not matter here.
         let args = vec![KEYSPACE.into(), "x".into(), "x".into(), u64::MAX.to_string().into()];
         let rows = rows_of(self.execute(database, args, Access::Read(consistency)).await?);
@@ -80,7 +70,7 @@ impl Tasks {
         Some(all)
     }
 
-    async fn flush_databases(&self, only: Option<u8>) -> Result<Value, Value> {
+    pub(super) async fn flush_databases(&self, only: Option<u8>) -> Result<Value, Value> {
         let pages = Rc::new(Pages::default());
         let flush = |database: u8| {
             let (tasks, pages, walk) =

@@ -8,16 +8,12 @@ use net::resp::Value;
 use crate::driver::gateway::{Gateway, GatewayError};
 use crate::frontends::redis::scripts::Task;
 use crate::frontends::redis::socket::RedisServer;
-use crate::frontends::redis::socket::answers::{Answered, failed};
+use crate::frontends::redis::socket::answers::failed;
 use crate::scripting::library::{self, NO_LIBRARY};
 use crate::scripting::request::NOT_BUSY;
 
 /// Runs a command, and returns its reply.
-pub(in crate::frontends::redis::socket) async fn run(
-    server: Rc<RedisServer>,
-    cluster: bool,
-    task: Task,
-) -> Answered {
+pub(super) async fn run(server: Rc<RedisServer>, cluster: bool, task: Task) -> Value {
     let (gateway, writes) = (&server.gateway, task.writes());
     let reply = match &task.spec.name[..] {
         "script|exists" => gateway.scripts_exist(&task.args[2..]).await.map(|found| {
@@ -31,7 +27,7 @@ pub(in crate::frontends::redis::socket) async fn run(
         }
         name => gateway.call_library(name, task.args, writes).await,
     };
-    Answered::Value(reply.unwrap_or_else(|error| failed(&error, 0, &server)))
+    reply.unwrap_or_else(|error| failed(&error, 0, &server))
 }
 
 /// Changes the libraries, and also succeeds if the change was made before. A cluster client sends the command to every node,
