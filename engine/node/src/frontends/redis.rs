@@ -30,6 +30,7 @@ mod slow_log;
 pub(crate) mod socket;
 mod step;
 mod transaction;
+mod values;
 pub mod vitals;
 
 pub use action::{Action, Call, Merge, Part, Shape, Task, Touches};

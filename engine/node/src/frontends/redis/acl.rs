@@ -7,6 +7,7 @@ use net::resp::Value;
 
 use super::action::{Action, Task};
 use super::session::{NOT_AN_INTEGER, SYNTAX, integer};
+use super::values::{bulk, help, number};
 use crate::access::audit::{Audit, Incident};
 use crate::access::permission::{CATEGORIES, in_category};
 use crate::access::rules::hide_password;
@@ -17,7 +18,6 @@ use crate::machine::redis::table;
 const PASSWORD_BITS_MAX: usize = 4096;
 
 const HELP: &[&str] = &[
-    "ACL <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "CAT [<category>]",
     "    List the categories, or the commands of one.",
     "DELUSER <username> [<username> ...]",
@@ -40,8 +40,6 @@ const HELP: &[&str] = &[
     "    List the names of all users.",
     "WHOAMI",
     "    Show the user of this connection.",
-    "HELP",
-    "    Prints this help.",
 ];
 
 /// Returns the action for `ACL SETUSER` or `ACL DELUSER`. Passwords leave this node only as hashes.
@@ -82,7 +80,7 @@ pub(super) fn answer(subcommand: &str, args: &[Bytes], caller: &Caller) -> Value
         }
         ("dryrun", [name, command @ ..]) => dry_run(guard, name, command),
         ("save", _) => Value::OK,
-        ("help", _) => Value::Array(HELP.iter().map(|line| Value::Simple((*line).into())).collect()),
+        ("help", _) => help("ACL", HELP),
         _ => Value::error(SYNTAX),
     }
 }
@@ -116,7 +114,7 @@ fn password(bits: i64) -> Value {
 fn log(audit: &Audit, count: i64) -> Value {
     let entry = |Incident { count, reason, object, user, address, at }| {
         map(vec![
-            ("count", Value::Integer(i64::try_from(count).unwrap_or(i64::MAX))),
+            ("count", number(count)),
             ("reason", bulk(reason)),
             ("context", bulk("toplevel")),
             ("object", bulk(object)),
@@ -161,10 +159,6 @@ fn dry_run(guard: &Guard, name: &[u8], args: &[Bytes]) -> Value {
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
-}
-
-fn bulk(bytes: impl AsRef<[u8]>) -> Value {
-    Value::Bulk(Bytes::copy_from_slice(bytes.as_ref()))
 }
 
 fn list(items: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Value {

@@ -11,6 +11,7 @@ use net::slot::slot_of;
 
 use super::server_commands::text;
 use super::session::Node;
+use super::values::{bulk, help};
 use crate::cluster::placement;
 
 const NO_LEADER: &str = "CLUSTERDOWN Hash slot not served";
@@ -39,12 +40,11 @@ pub(super) fn cluster(subcommand: &str, args: &[Bytes], on_cluster_port: bool, n
         "shards" => shards(&node.map(), node),
         "nodes" => text(nodes(&node.map(), node)),
         "info" => text(info(&node.map(), node)),
-        _ => Value::Array(HELP.iter().map(|line| Value::Simple((*line).into())).collect()),
+        _ => help("CLUSTER", HELP),
     }
 }
 
 const HELP: &[&str] = &[
-    "CLUSTER <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "COUNTKEYSINSLOT <slot>",
     "    Return the number of keys in <slot>.",
     "GETKEYSINSLOT <slot> <count>",
@@ -62,8 +62,6 @@ const HELP: &[&str] = &[
     "    Return information about slots range mappings.",
     "SHARDS",
     "    Return information about slot range mappings and the nodes associated with them.",
-    "HELP",
-    "    Prints this help.",
 ];
 
 /// Formats a node id for Redis clients: forty hexadecimal digits.
@@ -124,10 +122,6 @@ fn replicas<'a>(
 ) -> impl Iterator<Item = &'a NodeInfo> {
     let others = shard.replicas.iter().filter(|replica| !owners.contains(&replica.node));
     others.filter_map(|replica| map.node(replica.node))
-}
-
-fn bulk(text: &str) -> Value {
-    Value::Bulk(Bytes::copy_from_slice(text.as_bytes()))
 }
 
 /// Answers `CLUSTER SLOTS`, which has no field for the health of a replica: clients read from each that it lists.

@@ -10,6 +10,7 @@ use net::resp::Value;
 
 use super::Port;
 use super::session::{Node, integer};
+use super::values::help;
 use super::{Registry, info, slow_log};
 use crate::config::Address;
 use crate::machine::redis::{NAMESPACES, glob};
@@ -115,20 +116,17 @@ pub(super) fn config(args: &[Bytes], port: Port, node: &dyn Node) -> Value {
             Value::OK
         }
         b"rewrite" => Value::error("ERR The server is running without a config file"),
-        _ => Value::Array(HELP.iter().map(|line| Value::Simple((*line).into())).collect()),
+        _ => help("CONFIG", HELP),
     }
 }
 
 const HELP: &[&str] = &[
-    "CONFIG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "GET <pattern>",
     "    Return parameters matching the glob-like <pattern> and their values.",
     "SET <directive> <value>",
     "    Set the configuration <directive> to <value>.",
     "RESETSTAT",
     "    Reset statistics reported by the INFO command.",
-    "HELP",
-    "    Prints this help.",
 ];
 
 type Parameter = (&'static str, String);

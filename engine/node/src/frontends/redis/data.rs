@@ -52,7 +52,7 @@ impl Session {
             }
             _ => return None,
         };
-        self.set_last_command(known_as);
+        self.last_command = known_as;
         let slot = slot_of(key);
         let touches = Touches { write: op.is_write(), slots: Slots::Key(slot, key.clone()) };
         let shard = node.shard_of_slot(slot);

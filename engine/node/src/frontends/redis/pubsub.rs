@@ -7,6 +7,7 @@ use net::resp::{Value, Version};
 
 use super::Step;
 use super::session::{Node, Session};
+use super::values::{help, number};
 use crate::driver::messages::{CHANNEL_BYTES_MAX, Letter, PATTERN_BYTES_MAX, Topic};
 use crate::machine::redis::glob;
 use crate::machine::redis::table::CommandSpec;
@@ -18,7 +19,6 @@ const MATCH_STEPS_MAX: usize = 1 << 20;
 const MATCH_STEPS_PER_BYTE: usize = 4;
 
 const HELP: &[&str] = &[
-    "PUBSUB <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "CHANNELS [<pattern>]",
     "    List the channels that have subscribers in the cluster.",
     "NUMPAT",
@@ -29,8 +29,6 @@ const HELP: &[&str] = &[
     "    List the shard channels that have subscribers.",
     "SHARDNUMSUB [<shardchannel> ...]",
     "    Count the subscribers of these shard channels.",
-    "HELP",
-    "    Prints this help.",
 ];
 
 /// A change of a session's subscriptions. The connection applies it when all earlier commands are answered.
@@ -195,7 +193,7 @@ pub(super) fn answer(subcommand: &str, args: &[Bytes], node: &dyn Node) -> Value
             Value::Array(names.iter().flat_map(pair).collect())
         }
         ("numpat", _) => number(hub.names(Topic::Pattern).len()),
-        ("help", _) => Value::Array(HELP.iter().map(|line| Value::Simple((*line).into())).collect()),
+        ("help", _) => help("PUBSUB", HELP),
         _ => Value::error(format!(
             "ERR unknown subcommand or wrong number of arguments for '{}'. Try PUBSUB HELP.",
             String::from_utf8_lossy(&args[1])
@@ -214,10 +212,6 @@ fn matching(names: BTreeSet<Bytes>, pattern: &[u8]) -> Value {
         }
     }
     Value::Array(found)
-}
-
-fn number(count: usize) -> Value {
-    Value::Integer(i64::try_from(count).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]

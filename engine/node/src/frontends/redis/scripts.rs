@@ -3,11 +3,11 @@
 
 use bytes::Bytes;
 use net::protocol::{Access, Op, Program, ProgramCommand, ReadConsistency, WriteConsistency};
-use net::resp::Value;
 
 use super::action::{Action, Call, Slots};
 use super::session::{Node, Session};
 use super::step::{Job, Step};
+use super::values::help;
 use crate::machine::directive;
 use crate::machine::redis::table::{CommandFlags, CommandSpec};
 use crate::scripting::request::{self, Caller};
@@ -101,13 +101,6 @@ impl Session {
         program.commands.insert(directives.len(), caller);
         call
     }
-}
-
-fn help(command: &str, lines: &[&'static str]) -> Value {
-    let head = format!("{command} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:");
-    let lines =
-        lines.iter().chain(&["HELP", "    Prints this help."]).map(|line| Value::Simple((*line).into()));
-    Value::Array(std::iter::once(Value::Simple(head.into())).chain(lines).collect())
 }
 
 fn program_of(call: &Call) -> Option<&Program> {

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use net::resp::{Value, Version};
 
 use super::session::{NOT_AN_INTEGER, Node, Replies, SYNTAX, Session, integer};
-use super::{acl, cluster, info, pubsub};
+use super::values::{help, number};
+use super::{acl, cluster, config, info, pubsub};
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{self, CommandSpec};
 
@@ -46,7 +47,7 @@ impl Session {
             "client" => self.client(subcommand, args, node),
             "command" => table::command(args),
             "object" => crate::machine::redis::object_help(),
-            "config" => self.config(args, node),
+            "config" => config::config(args, self.port(), node),
             "info" => info::info(args, self.port(), node),
             "cluster" => cluster::cluster(subcommand, args, self.cluster, node),
             "slowlog" => node.registry().slow_log.answer(subcommand, args, self.caller.user()),
@@ -143,7 +144,7 @@ impl Session {
             (text("server"), text("redis")),
             (text("version"), text(REDIS_VERSION)),
             (text("proto"), Value::Integer(if version == Version::Resp3 { 3 } else { 2 })),
-            (text("id"), Value::Integer(i64::try_from(self.row.id).unwrap_or(i64::MAX))),
+            (text("id"), number(self.row.id)),
             (text("mode"), text(if self.cluster { "cluster" } else { "standalone" })),
             (text("role"), text("master")),
             (text("modules"), Value::Array(Vec::new())),
@@ -153,7 +154,7 @@ impl Session {
     fn client(&mut self, subcommand: &str, args: &[Bytes], node: &dyn Node) -> Value {
         let now_ms = node.wall_us() / 1000;
         match subcommand {
-            "id" => Value::Integer(i64::try_from(self.row.id).unwrap_or(i64::MAX)),
+            "id" => number(self.row.id),
             "getname" if self.name.is_empty() => Value::Null,
             "getname" => Value::bulk(self.name.clone()),
             "setname" => match plain(&args[2]) {
@@ -182,7 +183,7 @@ impl Session {
                 None => Value::error(SYNTAX),
             },
             "reply" => self.client_reply(&args[2]),
-            _ => Value::Array(CLIENT_HELP.iter().map(|line| Value::Simple((*line).into())).collect()),
+            _ => help("CLIENT", CLIENT_HELP),
         }
     }
 
@@ -218,7 +219,6 @@ impl Session {
 }
 
 const CLIENT_HELP: &[&str] = &[
-    "CLIENT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "GETNAME",
     "    Return the name of the current connection.",
     "ID",
@@ -255,8 +255,6 @@ const CLIENT_HELP: &[&str] = &[
     "    Unblock the specified blocked client.",
     "NO-EVICT (ON|OFF)",
     "    Protect current client connection from eviction.",
-    "HELP",
-    "    Prints this help.",
 ];
 
 /// Returns a text for human readers.
@@ -313,7 +311,7 @@ fn ping(args: &[Bytes], node: &dyn Node) -> Value {
 
 fn time(node: &dyn Node) -> Value {
     let us = node.wall_us();
-    let part = |number: u64| Value::bulk(number.to_string());
+    let part = |part: u64| Value::bulk(part.to_string());
     Value::Array(vec![part(us / 1_000_000), part(us % 1_000_000)])
 }
 

@@ -14,7 +14,7 @@ use super::info::Facts;
 use super::registry::{Registry, Row};
 use super::step::Step;
 use super::transaction::Transaction;
-use super::{Port, config, pubsub, slow_log};
+use super::{Port, pubsub, slow_log};
 use crate::access::{Caller, Denial, Guard, User, audit};
 use crate::cluster::level;
 use crate::config::Address;
@@ -102,7 +102,7 @@ pub struct Session {
     pub(super) transaction: Option<Transaction>,
     /// Namespace, key and version of the watched keys.
     pub(super) watched: Vec<(u8, Bytes, u64)>,
-    last_command: &'static str,
+    pub(super) last_command: &'static str,
     /// The last command, until the connection takes it.
     pub(super) trace: Trace,
     /// True if the connection must be closed after the reply to the last command.
@@ -392,17 +392,9 @@ impl Session {
         detail.unsent_bytes = unsent_bytes;
     }
 
-    pub(super) fn set_last_command(&mut self, name: &'static str) {
-        self.last_command = name;
-    }
-
     /// Adds the versions of keys that were requested by [`Action::Watch`].
     pub fn watch_versions(&mut self, watched: impl IntoIterator<Item = (u8, Bytes, u64)>) {
         self.watched.extend(watched);
-    }
-
-    pub(super) fn config(&self, args: &[Bytes], node: &dyn Node) -> Value {
-        config::config(args, self.port(), node)
     }
 }
 

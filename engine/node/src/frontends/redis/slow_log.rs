@@ -12,10 +12,11 @@ use net::resp::Value;
 
 use super::command_stats::Trace;
 use super::session::{Session, integer, is_about_scripts};
+use super::values::{help, number};
 use crate::access::User;
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{self, CommandFlags};
-use crate::width::{u64_of, usize_of};
+use crate::width::usize_of;
 
 /// Limits on the arguments of an entry and on the length of each, as in Redis.
 pub(super) const ARGS_MAX: usize = 32;
@@ -31,7 +32,6 @@ pub(super) const THRESHOLD: &str = "slowlog-log-slower-than";
 pub(super) const LENGTH_MAX: &str = "slowlog-max-len";
 
 const HELP: &[&str] = &[
-    "SLOWLOG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "GET [<count>]",
     "    Return top <count> entries from the slowlog (default: 10, -1 mean all).",
     "    Entries are made of:",
@@ -41,8 +41,6 @@ const HELP: &[&str] = &[
     "    Return the length of the slowlog.",
     "RESET",
     "    Reset the slowlog.",
-    "HELP",
-    "    Prints this help.",
 ];
 
 /// The slow log of a node. All cores share it.
@@ -142,13 +140,13 @@ impl SlowLog {
                 "ERR unknown subcommand or wrong number of arguments for '{}'. Try SLOWLOG HELP.",
                 String::from_utf8_lossy(&args[1])
             )),
-            ("len", _) => number(u64_of(self.state().entries.len())),
+            ("len", _) => number(self.state().entries.len()),
             ("reset", _) => {
                 let mut state = self.state();
                 (state.entries, state.bytes) = (VecDeque::new(), 0);
                 Value::OK
             }
-            _ => Value::Array(HELP.iter().map(|line| Value::Simple((*line).into())).collect()),
+            _ => help("SLOWLOG", HELP),
         }
     }
 
@@ -244,10 +242,6 @@ fn may_be_secret(command: &str, args: &[Bytes], at: usize) -> bool {
         "config|set" => at > 1 && ![THRESHOLD, LENGTH_MAX].into_iter().any(|name| is(at - at % 2, name)),
         _ => false,
     }
-}
-
-fn number(value: u64) -> Value {
-    Value::Integer(i64::try_from(value).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]

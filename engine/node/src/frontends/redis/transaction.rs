@@ -12,6 +12,7 @@ use super::command_stats::Stage;
 use super::data::{ARGUMENT_BYTES, CROSS_SLOT, is_write, keyless_slot, pieces, slots_of, splittable};
 use super::session::{Node, Session, integer, is_about_scripts, is_subscription};
 use super::step::{Amendment, Finish, Step};
+use super::values::value_bytes;
 use crate::access::User;
 use crate::access::permission::Checked;
 use crate::cluster::level;
@@ -356,7 +357,7 @@ impl OwnReplies {
         let bytes_min = if is_report { REPORT_BYTES_MIN } else { 0 };
         if self.bytes_left >= bytes_min {
             let reply = execute();
-            let bytes = memory_of(&reply).max(bytes_min);
+            let bytes = value_bytes(&reply).max(bytes_min);
             let fits = bytes <= self.bytes_left.max(SHORT_REPLY_BYTES);
             self.bytes_left = self.bytes_left.saturating_sub(bytes);
             if fits {
@@ -367,18 +368,6 @@ impl OwnReplies {
         self.exceeded.get_or_insert_with(|| Replies::discarded(&spec.name, &why));
         Value::error(format!("ERR {why}"))
     }
-}
-
-fn memory_of(reply: &Value) -> usize {
-    let own = match reply {
-        Value::Bulk(bytes) | Value::Verbatim { text: bytes, .. } => bytes.len(),
-        Value::Simple(text) => text.len(),
-        Value::Error(text) | Value::BigNumber(text) => text.len(),
-        Value::Array(values) | Value::Set(values) | Value::Push(values) => values.iter().map(memory_of).sum(),
-        Value::Map(pairs) => pairs.iter().map(|(key, value)| memory_of(key) + memory_of(value)).sum(),
-        Value::Null | Value::NullArray | Value::Integer(_) | Value::Double(_) | Value::Boolean(_) => 0,
-    };
-    own + size_of::<Value>()
 }
 
 /// Copies an argument that the session keeps. A slice would keep the whole receive buffer alive, which may be mostly the

@@ -13,6 +13,7 @@ use crate::convert::SEVERAL_SHARDS;
 use crate::driver::gateway::{GatewayError, SLICED_BYTES_MAX};
 use crate::frontends::redis::batch::Longest;
 use crate::frontends::redis::step::Amendment;
+use crate::frontends::redis::values::{number, value_bytes};
 use crate::frontends::redis::{Finish, Merge, Shape, moved};
 use crate::machine::Replies;
 use crate::machine::redis::resp2::{self, Form};
@@ -97,21 +98,6 @@ impl Answered {
     }
 }
 
-/// Returns the approximate size of a value, in memory and encoded.
-pub(super) fn value_bytes(value: &Value) -> usize {
-    size_of::<Value>()
-        + match value {
-            Value::Bulk(bytes) | Value::Verbatim { text: bytes, .. } => bytes.len(),
-            Value::Simple(text) => text.len(),
-            Value::Error(text) | Value::BigNumber(text) => text.len(),
-            Value::Array(values) | Value::Set(values) | Value::Push(values) => {
-                values.iter().map(value_bytes).sum()
-            }
-            Value::Map(pairs) => pairs.iter().map(|(key, value)| value_bytes(key) + value_bytes(value)).sum(),
-            Value::Null | Value::NullArray | Value::Integer(_) | Value::Double(_) | Value::Boolean(_) => 0,
-        }
-}
-
 fn convert(form: Form, bytes: &[u8], out: &mut BytesMut) {
     if !form.convert(bytes, out) {
         encode(&unexpected(), Version::Resp2, out);
@@ -137,7 +123,7 @@ pub(super) fn answered(shape: Shape, answer: Answer) -> Answered {
             _ => unexpected(),
         },
         (Shape::Exists, Answer::Exists { exists, .. }) => Value::Integer(exists.into()),
-        (Shape::Count, Answer::Counted { count }) => Value::Integer(i64::try_from(count).unwrap_or(i64::MAX)),
+        (Shape::Count, Answer::Counted { count }) => number(count),
         (Shape::Program, Answer::Executed { replies: Some(replies), .. })
             if Replies::are_discarded(&replies) =>
         {

@@ -22,6 +22,7 @@ use super::answers::{failed, unexpected};
 use crate::access::users;
 use crate::driver::gateway::{GatewayError, Mode};
 use crate::frontends::redis::step::Scan;
+use crate::frontends::redis::values::number;
 use crate::frontends::redis::{Job, Port, Task};
 use crate::machine::HashPosition;
 use crate::machine::directive::Space;
@@ -100,10 +101,6 @@ pub(super) async fn run_job(
             Tasks { server, cluster, built_bytes }.scan(scan, true).await.unwrap_or_else(|error| error)
         }
     }
-}
-
-fn number(count: u64) -> Value {
-    Value::Integer(i64::try_from(count).unwrap_or(i64::MAX))
 }
 
 #[derive(Clone)]

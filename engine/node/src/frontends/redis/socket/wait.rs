@@ -15,6 +15,7 @@ use net::resp::Value;
 use super::RedisServer;
 use crate::driver::gateway::Mode;
 use crate::frontends::redis::action::Slots;
+use crate::frontends::redis::values::number;
 use crate::frontends::redis::{Node, Touches};
 
 /// Number of slots that are remembered. If a connection has written to more, all shards are queried.
@@ -138,10 +139,6 @@ fn replicas(server: &RedisServer) -> usize {
     let map = server.map();
     let users = map.shards.iter().filter(|shard| shard.slots.is_some());
     users.map(|shard| shard.replicas.len().saturating_sub(1)).min().unwrap_or(0)
-}
-
-fn number(count: usize) -> Value {
-    Value::Integer(i64::try_from(count).unwrap_or(i64::MAX))
 }
 
 /// True if a client has closed its side, so that it is probably not waiting any more.

@@ -8,7 +8,8 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use net::resp::Value;
 
-use super::answers::{Answered, executed, finished, merged, split, unexpected, value_bytes};
+use super::answers::{Answered, executed, finished, merged, split, unexpected};
+use crate::frontends::redis::values::value_bytes;
 use crate::frontends::redis::{Finish, Merge, Part, Session};
 
 /// The way in which a command gets its reply from those of its calls.

@@ -18,7 +18,7 @@ use crate::driver::BatchTime;
 use crate::driver::executor::within;
 use crate::driver::messages::Mailbox;
 use crate::frontends::redis::pubsub::{Change, push_of};
-use crate::frontends::redis::socket::answers::value_bytes;
+use crate::frontends::redis::values::value_bytes;
 
 /// Time limit for the other nodes to learn of a change. Only the counts in their replies depend on it.
 const ANNOUNCE_MAX: Duration = Duration::from_millis(250);
