@@ -15,5 +15,10 @@ pub use engine_core::{blocking, convert, core};
 pub use engine_machine::{access, cluster, machine, scripting};
 pub use engine_rocks::store;
 
+/// Locks a mutex. Poisoning does not matter, because a panic ends the process.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
 #[cfg(test)]
 mod tests;

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsRawFd, RawFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use crate::lock;
 
 /// Limit on their number, which limits the memory for their handshakes and first requests.
 const CONNECTIONS_MAX: usize = 2048;
@@ -30,7 +32,7 @@ pub(crate) struct AwaitedLogin {
 impl Anonymous {
     /// Adds a connection.
     pub fn enter(&self, socket: &impl AsRawFd) -> AwaitedLogin {
-        let mut sockets = self.lock();
+        let mut sockets = lock(&self.0);
         if sockets.by_age.len() >= CONNECTIONS_MAX {
             sockets.close_oldest();
         }
@@ -42,11 +44,7 @@ impl Anonymous {
 
     /// Closes the connection that has waited longest. Returns false if there is none.
     pub fn close_oldest(&self) -> bool {
-        self.lock().close_oldest()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Sockets> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).close_oldest()
     }
 }
 
@@ -62,6 +60,6 @@ impl Sockets {
 
 impl Drop for AwaitedLogin {
     fn drop(&mut self) {
-        self.all.lock().by_age.remove(&self.number);
+        lock(&self.all.0).by_age.remove(&self.number);
     }
 }

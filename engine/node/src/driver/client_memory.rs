@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Poll, Waker, ready};
 use std::time::{Duration, Instant};
 
@@ -22,6 +22,7 @@ use glommio::timer::Timer;
 
 use super::NodeState;
 use crate::config::Config;
+use crate::lock;
 use crate::width::{u64_of, usize_of};
 
 /// Limit on the unread replies of a connection, and on its requests in progress, while memory is scarce.
@@ -264,10 +265,6 @@ impl Drop for Account {
             }
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
 //! Whether a node gets the CPU time that it needs: what it uses, what a limit withholds, and how late each event loop runs.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use raft::Nanos;
 
 use crate::core::Durations;
 use crate::host;
+use crate::lock;
 
 /// The event loops of a node, by core.
 #[derive(Debug, Default)]
@@ -43,16 +44,12 @@ impl Loops {
     /// Stores the figures of the calling core.
     pub(super) fn publish(&self, core: u32, own: &Loop) {
         let (user_us, system_us) = host::thread_cpu_us();
-        self.all().insert(core, Loop { cpu_us: user_us + system_us, ..own.clone() });
+        lock(&self.0).insert(core, Loop { cpu_us: user_us + system_us, ..own.clone() });
     }
 
     /// Returns the figures of the process, and those that the cores have last published.
     pub fn cpu(&self) -> Cpu {
         let ((user_us, system_us), throttled_us) = (host::cpu_us(), host::throttled_us());
-        Cpu { user_us, system_us, throttled_us, loops: self.all().clone() }
-    }
-
-    fn all(&self) -> MutexGuard<'_, BTreeMap<u32, Loop>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        Cpu { user_us, system_us, throttled_us, loops: lock(&self.0).clone() }
     }
 }

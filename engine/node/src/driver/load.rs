@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use net::map::META_SHARD;
@@ -16,6 +16,7 @@ use super::cpu::Loop;
 use super::hot_keys::{HotKey, Sampler, busiest, per_second};
 use super::store_stats::Size;
 use crate::core::ShardLoad;
+use crate::lock;
 use crate::machine::directive::Space;
 use crate::machine::redis::table;
 use crate::width::{u64_of, usize_of};
@@ -37,18 +38,14 @@ struct Published {
 impl Loads {
     /// Returns the load of each replica of this node that has keys, in the order of the shards.
     pub fn shards(&self) -> Vec<ShardLoad> {
-        let mut shards: Vec<ShardLoad> = self.cores().values().flat_map(|it| it.shards.clone()).collect();
+        let mut shards: Vec<ShardLoad> = lock(&self.0).values().flat_map(|it| it.shards.clone()).collect();
         shards.sort_unstable_by_key(|it| it.shard);
         shards
     }
 
     /// Returns the busiest keys of this node, the busiest first.
     pub fn hot_keys(&self) -> Vec<HotKey> {
-        busiest(self.cores().values().flat_map(|it| it.hot_keys.clone()).collect())
-    }
-
-    fn cores(&self) -> MutexGuard<'_, BTreeMap<u32, Published>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        busiest(lock(&self.0).values().flat_map(|it| it.hot_keys.clone()).collect())
     }
 }
 
@@ -177,7 +174,7 @@ impl Driver {
             let shards = self.core.borrow().engines().into_iter().map(|(shard, _)| shard);
             let shards = shards.filter(|shard| *shard != META_SHARD);
             let published = self.load.borrow_mut().tick(self.started.elapsed(), shards);
-            self.mesh.node.loads.cores().insert(self.mesh.core, published);
+            lock(&self.mesh.node.loads.0).insert(self.mesh.core, published);
         }
     }
 }

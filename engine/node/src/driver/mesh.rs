@@ -6,7 +6,7 @@
 
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::{mem, vec};
 
 use net::peer::{PeerHello, ShardReport};
@@ -20,6 +20,7 @@ use crate::access::Caller;
 use crate::config::Config;
 use crate::core::{ConnectionId, CoreStatus, FullStatus, MapNews, Origin, SplitMessage};
 use crate::host::fatal::{self, Reason};
+use crate::lock;
 use crate::store::StoreStats;
 use crate::width::usize_of;
 
@@ -320,10 +321,6 @@ impl Mesh {
             *lock(&self.received) = batch.into_iter();
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("a panic ends the process")
 }
 
 #[cfg(test)]

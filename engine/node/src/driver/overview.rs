@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -25,6 +25,7 @@ use super::{Driver, NodeState, executor};
 use crate::access::permission::overview_seconds;
 use crate::core::{Durations, Stages};
 use crate::host;
+use crate::lock;
 use crate::machine::directive::Space;
 use crate::machine::names::OVERVIEW;
 use crate::store::StoreStats;
@@ -111,12 +112,6 @@ impl Samples {
     }
 }
 
-impl History {
-    fn samples(&self) -> MutexGuard<'_, Samples> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl NodeState {
     /// Returns the overview of this node, with the samples of the last `seconds`.
     fn overview(&self, seconds: u32) -> Overview {
@@ -124,7 +119,7 @@ impl NodeState {
             (it.shard, it.space == Space::OneShard, it.namespace, it.key, it.is_truncated, it.requests_per_s)
         };
         let hot_keys = self.loads.hot_keys().into_iter().map(sent).collect();
-        let samples = self.history.samples();
+        let samples = lock(&self.history.0);
         Overview {
             figures: samples.figures.clone(),
             history: samples.latest(seconds, Instant::now()),
@@ -179,8 +174,8 @@ impl Driver {
                 (reads + it.reads_per_s, writes + it.writes_per_s)
             };
             let rates = node.loads.shards().iter().fold((0.0, 0.0), add);
-            node.history.samples().add(Instant::now(), counts, rates);
-            node.history.samples().figures = figures;
+            lock(&node.history.0).add(Instant::now(), counts, rates);
+            lock(&node.history.0).figures = figures;
             glommio::timer::sleep(INTERVAL).await;
         }
     }

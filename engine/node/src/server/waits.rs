@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use crate::lock;
 
 /// Length of a step from which it is logged, and the time between two messages about it.
 const REPORT_PERIOD: Duration = Duration::from_secs(10);
@@ -53,7 +55,7 @@ impl Waits {
 
     /// Begins a step. `what` follows the words "waited for", and `check` the word "check".
     pub fn begin(&self, what: String, check: &'static str) -> Step<'_> {
-        let (mut steps, now) = (self.steps(), Instant::now());
+        let (mut steps, now) = (lock(&self.0), Instant::now());
         steps.count += 1;
         let number = steps.count;
         steps.running.insert(number, Running { what, check, began_at: now, reported_at: now });
@@ -62,7 +64,7 @@ impl Waits {
 
     /// Returns the messages to log now.
     fn overdue(&self, now: Instant) -> Vec<String> {
-        let mut steps = self.steps();
+        let mut steps = lock(&self.0);
         let due = steps.running.values_mut().filter(|step| now >= step.reported_at + REPORT_PERIOD);
         due.map(|step| {
             step.reported_at = now;
@@ -71,15 +73,11 @@ impl Waits {
         })
         .collect()
     }
-
-    fn steps(&self) -> MutexGuard<'_, Steps> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for Step<'_> {
     fn drop(&mut self) {
-        self.waits.steps().running.remove(&self.number);
+        lock(&self.waits.0).running.remove(&self.number);
     }
 }
 

@@ -1,11 +1,12 @@
 //! The messages that wait for one subscriber. The first core puts them in, and the connection takes them on its own core.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 
 use super::Bell;
+use crate::lock;
 use crate::machine::redis::Message;
 
 /// A mailbox that holds more is closed, as Redis closes a subscriber at this limit.
@@ -62,7 +63,7 @@ impl Mailbox {
 
     /// Takes the oldest letter.
     pub fn take(&self) -> Option<Letter> {
-        let mut contents = self.contents();
+        let mut contents = lock(&self.contents);
         let Some(letter) = contents.letters.pop_front() else {
             contents.letters.shrink_to(KEPT_LETTERS);
             return None;
@@ -73,26 +74,26 @@ impl Mailbox {
 
     /// Returns the number of unread letters.
     pub fn count(&self) -> usize {
-        self.contents().letters.len()
+        lock(&self.contents).letters.len()
     }
 
     /// Returns the size of the unread letters.
     pub fn bytes(&self) -> usize {
-        self.contents().bytes
+        lock(&self.contents).bytes
     }
 
     /// True if messages were lost. The connection must then be closed, because its client cannot learn it in another way.
     pub fn is_closed(&self) -> bool {
-        self.contents().is_closed
+        lock(&self.contents).is_closed
     }
 
     /// Returns true, once, if the mailbox was closed because it was full.
     pub fn take_overflow(&self) -> bool {
-        std::mem::take(&mut self.contents().has_overflowed)
+        std::mem::take(&mut lock(&self.contents).has_overflowed)
     }
 
     pub(super) fn put(&self, letter: Letter) {
-        let mut contents = self.contents();
+        let mut contents = lock(&self.contents);
         let before = contents.bytes;
         if before > UNREAD_BYTES_MAX {
             *contents = Contents { is_closed: true, has_overflowed: true, ..Contents::default() };
@@ -108,11 +109,7 @@ impl Mailbox {
     }
 
     pub(super) fn close(&self) {
-        *self.contents() = Contents { is_closed: true, ..Contents::default() };
+        *lock(&self.contents) = Contents { is_closed: true, ..Contents::default() };
         self.bell.ring();
-    }
-
-    fn contents(&self) -> MutexGuard<'_, Contents> {
-        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

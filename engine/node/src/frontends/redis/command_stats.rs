@@ -1,11 +1,12 @@
 //! Calls, time and errors of each command, for `INFO commandstats`. Each core has its own counters.
 
 use std::fmt::Write;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use bytes::Bytes;
 
 use crate::driver::meter::{Counter, Operation, PerCore};
+use crate::lock;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 
 /// A command or subcommand, as the statistics know it.
@@ -178,13 +179,13 @@ impl CommandStats {
 
     /// Lets all counts begin at zero again.
     pub fn reset(&self) {
-        let mut at_reset = self.at_reset();
+        let mut at_reset = lock(&self.at_reset);
         *at_reset = self.totals();
     }
 
     /// Returns the lines of `INFO commandstats`.
     pub fn lines(&self) -> String {
-        let (at_reset, mut text) = (self.at_reset(), String::new());
+        let (at_reset, mut text) = (lock(&self.at_reset), String::new());
         for (command, now) in COMMANDS.all.iter().zip(self.totals()) {
             let then = at_reset.get(command.number).copied().unwrap_or_default();
             let (calls, us) = (now.calls - then.calls, now.us - then.us);
@@ -209,7 +210,7 @@ impl CommandStats {
     pub fn hits_and_misses(&self) -> (u64, u64) {
         let sum =
             |all: &[Figures<u64>]| all.iter().fold((0, 0), |sum, it| (sum.0 + it.keys, sum.1 + it.misses));
-        let at_reset = self.at_reset();
+        let at_reset = lock(&self.at_reset);
         let (then, now) = (sum(&at_reset), sum(&self.totals()));
         ((now.0 - then.0).saturating_sub(now.1 - then.1), now.1 - then.1)
     }
@@ -227,9 +228,5 @@ impl CommandStats {
             }
         }
         totals
-    }
-
-    fn at_reset(&self) -> MutexGuard<'_, Vec<Figures<u64>>> {
-        self.at_reset.lock().expect("the process ends when a thread panics")
     }
 }

@@ -3,7 +3,7 @@
 //! Redis can be set too, because applications do so when they connect, but have no effect.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, OnceLock};
+use std::sync::{Mutex, OnceLock};
 
 use bytes::Bytes;
 use net::resp::Value;
@@ -13,6 +13,7 @@ use super::session::{Node, integer};
 use super::values::help;
 use super::{Registry, info, slow_log};
 use crate::config::Address;
+use crate::lock;
 use crate::machine::redis::{NAMESPACES, glob};
 
 /// The parameters without an effect, with the defaults of Redis.
@@ -67,13 +68,9 @@ impl Settings {
         self.one_shard.get()
     }
 
-    fn ignored(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
-        self.ignored.lock().expect("the process ends when a thread panics")
-    }
-
     /// Returns the ignored parameters under all their names.
     fn parameters(&self) -> Vec<Parameter> {
-        let changed = self.ignored();
+        let changed = lock(&self.ignored);
         let names = IGNORED.iter().chain(&ALIASES).filter_map(|(name, _)| Some((*name, ignored(name)?)));
         let value = |(name, default)| changed.get(name).map_or(default, String::as_str).to_owned();
         names.map(|(name, parameter)| (name, value(parameter))).collect()
@@ -230,6 +227,6 @@ fn set(pairs: &[Bytes], parameters: &[Parameter], registry: &Registry) -> Value 
         }
     }
     changes.into_iter().for_each(|(name, value)| registry.slow_log.set(name, value));
-    registry.settings.ignored().extend(noted);
+    lock(&registry.settings.ignored).extend(noted);
     Value::OK
 }

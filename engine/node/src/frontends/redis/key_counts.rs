@@ -4,9 +4,10 @@
 //! background, at most one fiftieth of the time, and `INFO` returns the last result. It waits for a new one
 //! only if that takes very little time, which makes it exact for small databases.
 
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use crate::lock;
 use crate::machine::Census;
 use crate::machine::redis::NAMESPACES;
 
@@ -47,7 +48,7 @@ struct Count {
 impl KeyCounts {
     /// Returns true if the caller must start a count, and then call [`KeyCounts::end_census`].
     pub fn begin(&self) -> bool {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         let is_recent =
             |last: &Count| last.took > WAIT_MAX && last.ended.elapsed() < last.took * PAUSE_FACTOR;
         let due = state.begun.is_none() && !state.last.as_ref().is_some_and(is_recent);
@@ -60,7 +61,7 @@ impl KeyCounts {
     /// Stores the result of a count; `None` if it failed. A count that failed after a long time is not repeated
     /// soon either: otherwise every `INFO` would start one while a shard does not answer.
     pub fn end_census(&self, keys: Option<Censuses>) {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         let took = state.begun.take().map_or(Duration::ZERO, |begun| begun.elapsed());
         state.last = Some(Count { ended: Instant::now(), took });
         state.keys = keys.or(state.keys);
@@ -68,7 +69,7 @@ impl KeyCounts {
 
     /// True if an `INFO` that has already waited for `waited` should wait for the count in progress.
     pub fn is_worth_waiting(&self, waited: Duration) -> bool {
-        let state = self.state();
+        let state = lock(&self.0);
         state.begun.is_some_and(|begun| match state.last {
             Some(last) => last.took <= WAIT_MAX && waited < WAIT_MAX,
             None => begun.elapsed().max(waited) < FIRST_WAIT_MAX,
@@ -77,7 +78,7 @@ impl KeyCounts {
 
     /// Returns the result of the last successful count; `None` before the first one has ended.
     pub fn last_census(&self) -> Option<Censuses> {
-        self.state().keys
+        lock(&self.0).keys
     }
 
     /// Like [`KeyCounts::end_census`], for a count without expiry times.
@@ -88,10 +89,6 @@ impl KeyCounts {
     /// Like [`KeyCounts::last_census`], without expiry times.
     pub fn last(&self) -> Option<Keys> {
         self.last_census().map(|all| all.map(|census| census.keys))
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("the process ends when a thread panics")
     }
 }
 
@@ -111,7 +108,7 @@ mod tests {
             assert!(!counts.begin(), "one at a time");
             assert!(counts.is_worth_waiting(wait_max / 2) && !counts.is_worth_waiting(wait_max));
             // The count takes no time, however slow this thread is.
-            counts.state().begun = Some(Instant::now() + Duration::from_secs(3600));
+            lock(&counts.0).begun = Some(Instant::now() + Duration::from_secs(3600));
             counts.end(some());
             assert_eq!(counts.last(), some());
             assert!(!counts.is_worth_waiting(Duration::ZERO));
@@ -125,10 +122,10 @@ mod tests {
     fn a_long_count_is_neither_repeated_soon_nor_waited_for() {
         let counts = KeyCounts::default();
         let long = Count { ended: Instant::now(), took: 2 * WAIT_MAX };
-        counts.state().last = Some(long);
+        lock(&counts.0).last = Some(long);
         assert!(!counts.begin());
         let ended = Instant::now().checked_sub(long.took * PAUSE_FACTOR).expect("the host runs for longer");
-        counts.state().last = Some(Count { ended, ..long });
+        lock(&counts.0).last = Some(Count { ended, ..long });
         assert!(counts.begin() && !counts.is_worth_waiting(Duration::ZERO));
     }
 
@@ -136,7 +133,7 @@ mod tests {
     fn a_count_that_failed_after_a_long_time_is_not_repeated_soon() {
         let counts = KeyCounts::default();
         assert!(counts.begin());
-        counts.state().begun = Instant::now().checked_sub(2 * WAIT_MAX);
+        lock(&counts.0).begun = Instant::now().checked_sub(2 * WAIT_MAX);
         counts.end(None);
         assert!(counts.last().is_none() && !counts.begin());
     }

@@ -17,6 +17,7 @@ use super::slow_log::SlowLog;
 use super::vitals::Vitals;
 use crate::blocking::Interruption;
 use crate::driver::messages::{Hub, Mailbox};
+use crate::lock;
 
 /// All Redis connections, and their total statistics.
 #[derive(Debug, Default)]
@@ -161,19 +162,19 @@ impl Registry {
             is_killed,
             waits: Mutex::default(),
         });
-        locked(&self.rows).insert(id, row.clone());
+        lock(&self.rows).insert(id, row.clone());
         row
     }
 
     /// Removes a connection.
     pub fn leave(&self, id: u64) {
-        locked(&self.rows).remove(&id);
+        lock(&self.rows).remove(&id);
     }
 
     /// Removes the oldest connection that started before `before_ms` and was never served, and closes it.
     /// Returns false if there is none.
     pub fn disconnect_silent(&self, before_ms: u64, close: impl FnOnce(i32)) -> bool {
-        let mut rows = locked(&self.rows);
+        let mut rows = lock(&self.rows);
         let came = rows.iter().take_while(|(_, row)| row.since_ms <= before_ms);
         let silent = came.filter(|(_, row)| !row.detail().served).map(|(id, _)| *id).next();
         let Some(row) = silent.and_then(|id| rows.remove(&id)) else { return false };
@@ -184,7 +185,7 @@ impl Registry {
     /// Removes the connections that `wanted` selects, closes them, and returns their number. The lock is held meanwhile: a
     /// connection needs it to leave, so its descriptor cannot be that of another one by now.
     pub(super) fn kill(&self, wanted: impl Fn(&Row) -> bool, close: impl Fn(i32)) -> usize {
-        let mut rows = locked(&self.rows);
+        let mut rows = lock(&self.rows);
         let before = rows.len();
         rows.retain(|_, row| {
             let is_wanted = wanted(row);
@@ -199,7 +200,7 @@ impl Registry {
 
     /// Number of connections.
     pub fn count(&self) -> usize {
-        locked(&self.rows).len()
+        lock(&self.rows).len()
     }
 
     /// Returns one line for each connection that `wanted` selects.
@@ -213,7 +214,7 @@ impl Registry {
     }
 
     fn lines(&self, now_ms: u64, wanted: impl Fn(&Row) -> bool) -> String {
-        let rows: Vec<Arc<Row>> = locked(&self.rows).values().filter(|row| wanted(row)).cloned().collect();
+        let rows: Vec<Arc<Row>> = lock(&self.rows).values().filter(|row| wanted(row)).cloned().collect();
         rows.iter().fold(String::new(), |mut text, row| {
             text.push_str(&row.line(now_ms));
             text.push('\n');
@@ -224,7 +225,7 @@ impl Registry {
     /// Notes that a connection's command has blocked, with the way to end it; or that it has ended.
     pub(super) fn set_blocked(&self, row: &Row, unblock: Option<flume::Sender<Interruption>>) {
         let is_blocked = unblock.is_some();
-        match (std::mem::replace(&mut locked(&row.waits).unblock, unblock), is_blocked) {
+        match (std::mem::replace(&mut lock(&row.waits).unblock, unblock), is_blocked) {
             (None, true) => drop(self.blocked.fetch_add(1, Ordering::Relaxed)),
             (Some(_), false) => drop(self.blocked.fetch_sub(1, Ordering::Relaxed)),
             _ => {}
@@ -233,7 +234,7 @@ impl Registry {
 
     /// Takes a place in a line, or gives it up.
     pub(super) fn set_in_line(&self, place: Place, is_in_line: bool) {
-        let mut lines = locked(&self.lines);
+        let mut lines = lock(&self.lines);
         if is_in_line {
             lines.insert(place)
         } else {
@@ -243,13 +244,13 @@ impl Registry {
 
     /// True if no earlier command is in the same line.
     pub(super) fn is_first(&self, place: Place) -> bool {
-        locked(&self.lines).range(..place).next_back().is_none_or(|earlier| earlier.0 != place.0)
+        lock(&self.lines).range(..place).next_back().is_none_or(|earlier| earlier.0 != place.0)
     }
 
     /// Ends the blocked command of a connection. Returns false if it has none.
     pub(super) fn unblock(&self, id: u64, why: Interruption) -> bool {
-        let Some(row) = locked(&self.rows).get(&id).cloned() else { return false };
-        let Some(unblock) = locked(&row.waits).unblock.take() else { return false };
+        let Some(row) = lock(&self.rows).get(&id).cloned() else { return false };
+        let Some(unblock) = lock(&row.waits).unblock.take() else { return false };
         self.blocked.fetch_sub(1, Ordering::Relaxed);
         unblock.send(why).is_ok()
     }
@@ -274,7 +275,7 @@ impl Registry {
 
     /// Counts an error reply by the first word of its text.
     pub fn note_error(&self, word: &str) {
-        let mut errors = locked(&self.errors);
+        let mut errors = lock(&self.errors);
         if let Some(count) = errors.get_mut(word) {
             *count += 1;
         } else if errors.len() < ERRORS_MAX {
@@ -284,7 +285,7 @@ impl Registry {
 
     /// Returns the number of error replies by the first word of their text.
     pub fn errors(&self) -> Vec<(String, u64)> {
-        locked(&self.errors).iter().map(|(word, count)| (word.clone(), *count)).collect()
+        lock(&self.errors).iter().map(|(word, count)| (word.clone(), *count)).collect()
     }
 
     /// Resets the statistics.
@@ -294,7 +295,7 @@ impl Registry {
         {
             counter.store(0, Ordering::Relaxed);
         }
-        locked(&self.errors).clear();
+        lock(&self.errors).clear();
         self.command_stats.reset();
     }
 }
@@ -307,28 +308,28 @@ impl Row {
 
     /// Publishes the number of the connection's channels, patterns and shard channels.
     pub(super) fn set_subscriptions(&self, counts: [usize; 3]) {
-        locked(&self.waits).subscriptions = counts;
+        lock(&self.waits).subscriptions = counts;
     }
 
     /// Lets the unread messages count as output of the connection, as long as the mailbox exists.
     pub(super) fn set_mailbox(&self, mailbox: &Arc<Mailbox>) {
-        locked(&self.waits).mailbox = Arc::downgrade(mailbox);
+        lock(&self.waits).mailbox = Arc::downgrade(mailbox);
     }
 
     pub(super) fn is_subscriber(&self) -> bool {
-        locked(&self.waits).subscriptions != [0; 3]
+        lock(&self.waits).subscriptions != [0; 3]
     }
 
     /// Locks the variable state.
     pub fn detail(&self) -> MutexGuard<'_, Detail> {
-        locked(&self.detail)
+        lock(&self.detail)
     }
 
     /// Returns the connection's line of `CLIENT LIST`.
     pub fn line(&self, now_ms: u64) -> String {
         let detail = self.detail().clone();
         let seconds = |since: u64| now_ms.saturating_sub(since) / 1000;
-        let Waits { unblock, subscriptions: [sub, psub, ssub], mailbox } = locked(&self.waits).clone();
+        let Waits { unblock, subscriptions: [sub, psub, ssub], mailbox } = lock(&self.waits).clone();
         let mut flags = String::new();
         for (set, flag) in [
             (sub + psub + ssub > 0, 'P'),
@@ -368,10 +369,6 @@ impl Row {
         .expect("writing to a string");
         line
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("the process ends when a thread panics")
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@
 //! could have used.
 
 use std::collections::VecDeque;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
 use net::resp::Value;
@@ -14,6 +14,7 @@ use super::command_stats::Trace;
 use super::session::{Session, integer, is_about_scripts};
 use super::values::{help, number};
 use crate::access::User;
+use crate::lock;
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{self, CommandFlags};
 use crate::width::usize_of;
@@ -94,7 +95,7 @@ impl SlowLog {
         let mut name = shown(command.name, trace);
         let args = name.split_off(command.name.split('|').count().min(name.len()));
         let (peer, client_name) = (session.row.peer.clone().into(), session.name.clone().into());
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let entry = Entry {
             id: state.next_id,
             wall_s,
@@ -115,7 +116,7 @@ impl SlowLog {
     /// Returns the parameters for `CONFIG GET`.
     pub fn parameters(&self) -> [(&'static str, String); 2] {
         let threshold = i64::try_from(self.threshold_us.load(Ordering::Relaxed)).unwrap_or(-1);
-        [(THRESHOLD, threshold.to_string()), (LENGTH_MAX, self.state().length_max.to_string())]
+        [(THRESHOLD, threshold.to_string()), (LENGTH_MAX, lock(&self.state).length_max.to_string())]
     }
 
     /// Sets one of the parameters to a value that [`parse`] has returned.
@@ -123,7 +124,7 @@ impl SlowLog {
         if name == THRESHOLD {
             return self.threshold_us.store(value, Ordering::Relaxed);
         }
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.length_max = usize_of(value);
         state.trim();
     }
@@ -140,9 +141,9 @@ impl SlowLog {
                 "ERR unknown subcommand or wrong number of arguments for '{}'. Try SLOWLOG HELP.",
                 String::from_utf8_lossy(&args[1])
             )),
-            ("len", _) => number(self.state().entries.len()),
+            ("len", _) => number(lock(&self.state).entries.len()),
             ("reset", _) => {
-                let mut state = self.state();
+                let mut state = lock(&self.state);
                 (state.entries, state.bytes) = (VecDeque::new(), 0);
                 Value::OK
             }
@@ -163,11 +164,7 @@ impl SlowLog {
                 Value::Bulk(entry.client_name.clone()),
             ])
         };
-        Value::Array(self.state().entries.iter().take(count).map(reply).collect())
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("the process ends when a thread panics")
+        Value::Array(lock(&self.state).entries.iter().take(count).map(reply).collect())
     }
 }
 

@@ -5,9 +5,11 @@
 //! give up at an error. Their commands would wait for the end of an election. So the node counts as down only when it has
 //! not been ready for `GRACE`.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
+
+use crate::lock;
 
 /// Pause between two observations.
 pub const INTERVAL: Duration = Duration::from_millis(250);
@@ -49,7 +51,7 @@ struct State {
 impl Vitals {
     /// Adds an observation.
     pub fn observe(&self, now: Observation) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.unready_since = now.obstacle.as_ref().map(|_| state.unready_since.unwrap_or(now.uptime));
         let is_down = state.unready_since.is_some_and(|since| now.is_stopping || now.uptime >= since + GRACE);
         self.is_down.store(is_down, Ordering::Relaxed);
@@ -62,21 +64,17 @@ impl Vitals {
 
     /// Returns the reason why the node counts as down, if it does.
     pub fn down(&self) -> Option<String> {
-        self.is_down.load(Ordering::Relaxed).then(|| self.state().last.obstacle.clone()).flatten()
+        self.is_down.load(Ordering::Relaxed).then(|| lock(&self.state).last.obstacle.clone()).flatten()
     }
 
     /// Returns the rate of commands between the last two observations.
     pub fn commands_per_s(&self) -> u64 {
-        self.state().commands_per_s
+        lock(&self.state).commands_per_s
     }
 
     /// Returns the highest resident memory that was observed.
     pub fn resident_peak_bytes(&self) -> u64 {
-        self.state().resident_peak_bytes
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("the process ends when a thread panics")
+        lock(&self.state).resident_peak_bytes
     }
 }
 
