@@ -212,7 +212,8 @@ fn find(config: &Config, name: &str) -> Result<Aside, OfflineError> {
     found.ok_or_else(|| OfflineError::Unknown(name.to_owned()))
 }
 
-fn wal_config(config: &Config, core: u32) -> WalConfig {
+/// Returns the settings for reading the log of a stopped core.
+pub(crate) fn wal_config(config: &Config, core: u32) -> WalConfig {
     let core = u16::try_from(core).expect("validated: at most 512");
     WalConfig { recovery_mode: RecoveryMode::Quarantine, ..WalConfig::new(config.node.id, core) }
 }

@@ -11,16 +11,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use net::peer::{PEER_VERSIONS, PeerHello, PeerHelloReply, Purpose};
+use net::peer::Purpose;
 use net::protocol::ErrorCode;
-use net::transport::{Connection, ConnectionConfig};
+use net::transport::Connection;
 use net::version::Level;
 
 use super::authenticate::read_hello;
 use super::clients::report;
 use super::pending_connections::{PendingConnections, Refusals};
 use super::{Listeners, Progress, executor, handshake, listeners};
-use crate::cluster::level;
 use crate::config::Config;
 use crate::convert;
 use crate::data_dir::founding::{Decision, decide};
@@ -111,34 +110,18 @@ impl Inquiry {
     /// Asks one node repeatedly, because its answer changes when it has decided for itself.
     async fn ask(self: Rc<Self>, node: u64, address: String) {
         loop {
-            match self.ask_once(node, &address).await {
+            let store = convert::store_info(&self.dir_status);
+            match handshake::ask_identity(&self.config, self.config.node.id, store, node, &address).await {
                 Ok(reply) => {
                     self.silence.borrow_mut().remove(&node);
                     self.answers.borrow_mut().insert(node, convert::dir_status(reply.store));
                 }
                 Err(why) => {
-                    self.silence.borrow_mut().insert(node, why);
+                    self.silence.borrow_mut().insert(node, why.to_string());
                 }
             }
             glommio::timer::sleep(ASK_PAUSE).await;
         }
-    }
-
-    async fn ask_once(&self, node: u64, address: &str) -> Result<PeerHelloReply, String> {
-        let hello = PeerHello {
-            versions: PEER_VERSIONS,
-            node: self.config.node.id,
-            core: 0,
-            cluster_id: self.config.cluster.id.clone(),
-            wants_core: 0,
-            purpose: Purpose::Identity,
-            store: convert::store_info(&self.dir_status),
-            vote_hold_ms: 0,
-            level: level::supported(&self.config),
-        };
-        let (_, _, reply) =
-            handshake::dial(&self.config, &hello, node, address, ConnectionConfig::default()).await?;
-        Ok(reply)
     }
 
     /// Tells clients why the node does not serve yet. They try again, or ask another node.

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use net::frame::FrameKind;
 use net::peer::{
-    PEER_VERSION, PeerEncoder, PeerHello, PeerHelloReply, Purpose, StoreInfo, decode_peer_hello_reply,
+    PEER_VERSION, PEER_VERSIONS, PeerEncoder, PeerHello, PeerHelloReply, Purpose, StoreInfo,
+    decode_peer_hello_reply,
 };
 use net::protocol::{ErrorCode, ErrorReport};
 use net::transport::names;
@@ -172,6 +173,29 @@ fn founded_apart(one: (u64, &StoreInfo), other: (u64, &StoreInfo)) -> Option<Str
             one.0, other.0
         )
     })
+}
+
+/// Asks `node` for its identity. This node has the id `own`, and the data directory `store`.
+pub(super) async fn ask_identity(
+    ours: &Config,
+    own: u64,
+    store: StoreInfo,
+    node: u64,
+    address: &str,
+) -> Result<PeerHelloReply, HandshakeError> {
+    let hello = PeerHello {
+        versions: PEER_VERSIONS,
+        node: own,
+        core: 0,
+        cluster_id: ours.cluster.id.clone(),
+        wants_core: 0,
+        purpose: Purpose::Identity,
+        store,
+        vote_hold_ms: 0,
+        level: level::supported(ours),
+    };
+    let (_, _, reply) = dial(ours, &hello, node, address, ConnectionConfig::default()).await?;
+    Ok(reply)
 }
 
 /// Sends the identity of this node, and closes the connection.

@@ -6,14 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use net::map::{ClusterMap, NodeInfo};
-use net::peer::{PEER_VERSIONS, PeerHello, PeerHelloReply, Purpose, StoreInfo};
+use net::peer::{PeerHelloReply, StoreInfo};
 use net::protocol::{ClusterOp, ErrorCode, Refusal};
-use net::transport::ConnectionConfig;
 use net::{Client, ClientConfig, ClientError, ConnectError};
 
 use super::executor;
 use super::handshake::{self, HandshakeError};
-use crate::cluster::level;
 use crate::cluster::timeline::{self, Timeline};
 use crate::config::Config;
 use crate::convert;
@@ -220,21 +218,8 @@ impl Applicant {
 
     /// Asks a node for its identity.
     async fn ask(&self, node: &NodeInfo) -> Result<PeerHelloReply, HandshakeError> {
-        let hello = PeerHello {
-            versions: PEER_VERSIONS,
-            node: self.own.id,
-            core: 0,
-            cluster_id: self.config.cluster.id.clone(),
-            wants_core: 0,
-            purpose: Purpose::Identity,
-            store: StoreInfo { store: self.own.store, ..StoreInfo::default() },
-            vote_hold_ms: 0,
-            level: level::supported(&self.config),
-        };
-        let asked =
-            handshake::dial(&self.config, &hello, node.id, &node.peer_addr, ConnectionConfig::default());
-        let (_, _, reply) = asked.await?;
-        Ok(reply)
+        let store = StoreInfo { store: self.own.store, ..StoreInfo::default() };
+        handshake::ask_identity(&self.config, self.own.id, store, node.id, &node.peer_addr).await
     }
 }
 
@@ -266,6 +251,7 @@ mod tests {
     use net::protocol::ErrorReport;
 
     use super::*;
+    use crate::cluster::level;
 
     fn node(id: u64) -> NodeInfo {
         let (peer_addr, binary_addr) = ("127.0.0.1:1".to_owned(), format!("client-{id}"));

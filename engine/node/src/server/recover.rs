@@ -23,8 +23,8 @@ use std::path::{Path, PathBuf};
 use net::map::{ClusterMap, META_SHARD};
 use raft::{ConfState, NodeId};
 use thiserror::Error;
+use wal::StreamId;
 use wal::disk::files::FilesError;
-use wal::{RecoveryMode, StreamId, WalConfig};
 
 mod logs;
 mod remains;
@@ -40,6 +40,7 @@ use crate::data_dir::contents::{self, DRAFT};
 use crate::data_dir::identity::{self, DataDir, DataDirError, Stage, StoreId};
 use crate::data_dir::log_owner::{self, Verdict};
 use crate::data_dir::map_file::{self, MapFileError};
+use crate::data_dir::offline::wal_config;
 use crate::data_dir::{lineage, undone};
 use crate::driver::join::{self, Running};
 use crate::host::{files, space};
@@ -473,11 +474,6 @@ fn choose_map(
         map.epoch
     ));
     Ok(map)
-}
-
-fn wal_config(config: &Config, core: u32) -> WalConfig {
-    let core = u16::try_from(core).expect("validated: at most 512");
-    WalConfig { recovery_mode: RecoveryMode::Quarantine, ..WalConfig::new(config.node.id, core) }
 }
 
 #[cfg(test)]
