@@ -12,7 +12,6 @@ use std::sync::atomic::Ordering;
 use net::transport::Listener;
 
 use super::http::early::EarlyHttp;
-use super::http::reply::Problem;
 use super::http::requests::Requests;
 use super::http::socket as http_socket;
 use super::redis::{Registry, socket as redis_socket};
@@ -150,23 +149,13 @@ fn take_slot(serving: &Serving, service: Service) -> Option<ConnectionSlot> {
         .then_some(slot)
 }
 
-/// Refuses a client because there are too many connections. The refusal is sent only if this needs no
+/// Refuses a Redis client because there are too many connections. The refusal is sent only if this needs no
 /// waiting.
 fn refuse(service: Service, fd: OwnedFd) {
-    let refusal = match service {
-        Service::Redis(_) => "-ERR max number of clients reached\r\n".to_owned(),
-        Service::Http => {
-            let body = Problem::too_many_connections().into_reply().body;
-            let body = String::from_utf8_lossy(&body);
-            format!(
-                "HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nretry-after: 1\r\n\
-                 connection: close\r\ncontent-length: {}\r\n\r\n{body}",
-                body.len()
-            )
-        }
-    };
     let mut stream = TcpStream::from(fd);
-    let sent = stream.set_nonblocking(true).and_then(|()| stream.write_all(refusal.as_bytes()));
+    let sent = stream
+        .set_nonblocking(true)
+        .and_then(|()| stream.write_all(b"-ERR max number of clients reached\r\n"));
     tracing::debug!(
         kind = ?service,
         sent = sent.is_ok(),
