@@ -80,11 +80,7 @@ impl ReplicaDirs {
         self.open_with(&self.replica(shard, generation), log.as_deref(), founders)
     }
 
-    /// Opens a state machine that does not serve: its value files stay as they are.
-    fn open_at(&self, dir: &Path, founders: raft::ConfState) -> Result<Machine, ReplicaDirError> {
-        self.open_with(dir, None, founders)
-    }
-
+    /// Opens a state machine. Without a `log` it does not serve: its value files stay as they are.
     fn open_with(
         &self,
         dir: &Path,

@@ -182,11 +182,6 @@ impl Gateway {
         self.driver.mesh.core
     }
 
-    /// Returns the number of cores of the node.
-    pub fn cores(&self) -> u32 {
-        self.driver.mesh.cores()
-    }
-
     /// Returns the time since the start of the process.
     pub fn uptime(&self) -> Duration {
         self.driver.started.elapsed()
@@ -225,11 +220,6 @@ impl Gateway {
     /// True if this node has a replica of a shard.
     pub fn hosts(&self, shard: u32) -> bool {
         self.driver.core.borrow().hosts(shard)
-    }
-
-    /// Returns the number of the node's client connections, over all protocols.
-    pub fn connections(&self) -> usize {
-        self.driver.mesh.connections()
     }
 
     /// Returns the free bytes on the disks of the data and of the logs, and the bytes that must stay free.

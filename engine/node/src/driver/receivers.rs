@@ -8,8 +8,7 @@ use crate::host::fatal::{self, Reason};
 
 impl Driver {
     pub(super) async fn receive_from_store(self: Rc<Self>) {
-        let events = self.store.events();
-        while let Ok(batch) = events.recv_async().await {
+        while let Ok(batch) = self.store.events.recv_async().await {
             batch.into_iter().for_each(|event| self.inbox.push(event));
         }
         fatal::abort(Reason::ThreadGone { thread: "apply" });

@@ -123,7 +123,7 @@ impl Driver {
 
     async fn send(&self, engine: Engine, offer: SnapshotOffer) -> Result<Transferred, NotSent> {
         let (_, snapshot_store) =
-            self.store.snapshot_stores().get(offer.shard).ok_or("the replica was removed")?;
+            self.store.snapshot_stores.get(offer.shard).ok_or("the replica was removed")?;
         let founders = self.map.founders(offer.shard);
         let (manifests, manifest) = flume::bounded(1);
         let (have, haves) = flume::bounded::<Vec<u64>>(1);
@@ -426,7 +426,7 @@ impl Driver {
 
     /// Returns the snapshot store for a snapshot, if it is for a replica of this core.
     fn wanted(&self, header: &SnapshotHeader) -> Result<SnapshotStore, String> {
-        let found = self.store.snapshot_stores().get(header.shard);
+        let found = self.store.snapshot_stores.get(header.shard);
         let own = |generation| replica_id::raft_id(self.config.node.id, generation) == header.to;
         match found {
             Some((generation, snapshot_store)) if own(generation) => Ok(snapshot_store),

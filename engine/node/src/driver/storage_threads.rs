@@ -37,8 +37,9 @@ pub struct Store {
     maintain: flume::Sender<Maintenance>,
     keep: flume::Sender<SnapshotJob>,
     digest: flume::Sender<(ReplicaId, DigestTask)>,
-    events: flume::Receiver<Vec<Event>>,
-    snapshot_stores: SnapshotStores,
+    /// The completions of all threads but the readers.
+    pub(super) events: flume::Receiver<Vec<Event>>,
+    pub(super) snapshot_stores: SnapshotStores,
 }
 
 /// A replica's state machine and snapshot store, opened.
@@ -174,16 +175,6 @@ impl Store {
 
     pub(super) fn keep(&self, job: SnapshotJob) {
         must_be_there(self.keep.send(job).is_ok(), "keep");
-    }
-
-    /// Returns the snapshot stores of the core's replicas.
-    pub(super) fn snapshot_stores(&self) -> &SnapshotStores {
-        &self.snapshot_stores
-    }
-
-    /// Returns the channel with the completions of all threads but the readers.
-    pub(super) fn events(&self) -> flume::Receiver<Vec<Event>> {
-        self.events.clone()
     }
 }
 

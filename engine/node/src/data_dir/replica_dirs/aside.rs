@@ -100,7 +100,7 @@ impl ReplicaDirs {
         generation: u64,
         founders: raft::ConfState,
     ) -> Result<Machine, ReplicaDirError> {
-        self.open_at(&self.core.join(name(shard, generation)), founders)
+        self.open_with(&self.core.join(name(shard, generation)), None, founders)
     }
 
     /// Opens the state machine of a replica that does not serve, such as a copy for a recovery. It has no log, and its
@@ -111,7 +111,7 @@ impl ReplicaDirs {
         generation: u64,
         founders: raft::ConfState,
     ) -> Result<Machine, ReplicaDirError> {
-        self.open_at(&self.replica(shard, generation), founders)
+        self.open_with(&self.replica(shard, generation), None, founders)
     }
 
     /// True if the directory of a sealed replica is empty.

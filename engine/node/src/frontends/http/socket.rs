@@ -107,7 +107,7 @@ impl HttpServer {
         while !self.open.borrow().is_empty() {
             glommio::timer::sleep(LOOK).await;
             let now = Instant::now();
-            let is_crowded = gateway.connections() > gateway.node_state().connections_max() / 4 * 3;
+            let is_crowded = gateway.mesh().connections() > gateway.node_state().connections_max() / 4 * 3;
             let (idle_max, unused_max) = match is_crowded {
                 true => (CROWDED_IDLE_MAX, CROWDED_UNUSED_MAX),
                 false => (IDLE_MAX, IDLE_MAX),
@@ -149,7 +149,7 @@ async fn serve_line(gateway: &Gateway, server: &Rc<HttpServer>, line: &Rc<Line>,
         .half_close(true)
         .max_buf_size(HEAD_BYTES_MAX)
         .max_headers(HEADERS_MAX)
-        .serve_connection(Stream::new(line.clone()), service);
+        .serve_connection(Stream(line.clone()), service);
     let ended = match for_probes {
         true => server.probes.hear(connection).await,
         false => Some(connection.await),

@@ -214,7 +214,7 @@ impl Node for RedisServer {
             dir: config.node.data_dir.display().to_string(),
             uptime_s: self.gateway.uptime().as_secs(),
             wall_us: wall_us(),
-            cores: self.gateway.cores(),
+            cores: self.gateway.mesh().cores(),
             clients: registry.count(),
             connections_max: self.gateway.node_state().connections_max(),
             value_bytes_max: config.limits.value_bytes_max,

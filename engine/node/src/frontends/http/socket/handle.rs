@@ -111,7 +111,7 @@ fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
     let tls = gateway.config().security.credentials.tls.as_ref();
     let facts = NodeFacts {
         node: gateway.config().node.id,
-        connections: gateway.connections(),
+        connections: gateway.mesh().connections(),
         connections_max: gateway.node_state().connections_max(),
         is_ready: obstacle(gateway).is_none() && gateway.catching_up().is_none(),
         log_lines_dropped: crate::host::logging::dropped_lines(),

@@ -174,15 +174,7 @@ impl Line {
 }
 
 /// The side of a [`Line`] that hyper uses.
-pub(super) struct Stream {
-    line: Rc<Line>,
-}
-
-impl Stream {
-    pub fn new(line: Rc<Line>) -> Stream {
-        Stream { line }
-    }
-}
+pub(super) struct Stream(pub Rc<Line>);
 
 impl Read for Stream {
     fn poll_read(
@@ -190,7 +182,7 @@ impl Read for Stream {
         context: &mut Context<'_>,
         mut room: ReadBufCursor<'_>,
     ) -> Poll<io::Result<()>> {
-        let line = &self.line;
+        let line = &self.0;
         let mut buffer = [0; READ_BYTES];
         let wanted = room.remaining().min(READ_BYTES);
         let mut stream = line.stream.borrow_mut();
@@ -210,7 +202,7 @@ impl Read for Stream {
 
 impl Write for Stream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let line = &self.line;
+        let line = &self.0;
         let written = line.stream.borrow_mut().poll_write(context, bytes);
         line.memory.sending(bytes.len() + line.stream.borrow().memory_bytes());
         match written {
@@ -228,7 +220,7 @@ impl Write for Stream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.line.shutdown(Shutdown::Write);
+        self.0.shutdown(Shutdown::Write);
         Poll::Ready(Ok(()))
     }
 }
