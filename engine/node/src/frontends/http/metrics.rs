@@ -191,10 +191,10 @@ const LOAD_GAUGES: &[Metric<ShardLoad>] = &[
 ];
 
 fn render_access(text: &mut Text, facts: &NodeFacts) {
-    text.family("logins_failed_total", "counter", "Failed logins and TLS handshakes, on all ports.");
-    text.sample("logins_failed_total", "", facts.refusals.0);
-    text.family("requests_denied_total", "counter", "Requests for which the user had no permission.");
-    text.sample("requests_denied_total", "", facts.refusals.1);
+    let help = "Failed logins and TLS handshakes, on all ports.";
+    text.single("logins_failed_total", "counter", help, facts.refusals.0);
+    let help = "Requests for which the user had no permission.";
+    text.single("requests_denied_total", "counter", help, facts.refusals.1);
     if let Some((node_s, authority_s)) = facts.expiry_s {
         let name = "certificate_expiry_timestamp_seconds";
         text.family(name, "gauge", "Time at which a certificate expires, in seconds since 1970.");
@@ -206,14 +206,10 @@ fn render_access(text: &mut Text, facts: &NodeFacts) {
 /// Returns the families of the clients' memory. `closed` counts the connections that were closed at its limit.
 pub fn render_client_memory(bytes: usize, closed: u64) -> String {
     let mut text = Text::default();
-    text.family("client_bytes", "gauge", "Memory of unread replies and unfinished requests of all clients.");
-    text.sample("client_bytes", "", bytes);
-    text.family(
-        "client_memory_closed_total",
-        "counter",
-        "Connections closed at limits.client_bytes_max, or for unread messages.",
-    );
-    text.sample("client_memory_closed_total", "", closed);
+    let help = "Memory of unread replies and unfinished requests of all clients.";
+    text.single("client_bytes", "gauge", help, bytes);
+    let help = "Connections closed at limits.client_bytes_max, or for unread messages.";
+    text.single("client_memory_closed_total", "counter", help, closed);
     text.0
 }
 
@@ -246,8 +242,7 @@ pub fn render_values(values: &ValueFileStats) -> String {
     let mut text = Text::default();
     for (metrics, kind) in [(VALUE_GAUGES, "gauge"), (VALUE_COUNTERS, "counter")] {
         for (name, help, value) in metrics {
-            text.family(name, kind, help);
-            text.sample(name, "", value(values));
+            text.single(name, kind, help, value(values));
         }
     }
     text.0
@@ -264,27 +259,19 @@ pub fn render(
     let (node, version, commit) = (facts.node, env!("CARGO_PKG_VERSION"), crate::host::commit());
     text.family("info", "gauge", "The node, its version and its commit.");
     text.sample("info", format_args!("node=\"{node}\",version=\"{version}\",commit=\"{commit}\""), 1);
-    text.family("connections", "gauge", "Client connections of the node, over all protocols.");
-    text.sample("connections", "", facts.connections);
-    text.family("connections_max", "gauge", "Maximum number of client connections.");
-    text.sample("connections_max", "", facts.connections_max);
-    text.family("ready", "gauge", "1 while /ready answers 200.");
-    text.sample("ready", "", u64::from(facts.is_ready));
-    text.family(
-        "log_lines_dropped_total",
-        "counter",
-        "Log lines dropped because standard error could not be written.",
-    );
-    text.sample("log_lines_dropped_total", "", facts.log_lines_dropped);
-    text.family("resident_bytes", "gauge", "Resident memory of the process.");
-    text.sample("resident_bytes", "", facts.resident_bytes);
+    let help = "Client connections of the node, over all protocols.";
+    text.single("connections", "gauge", help, facts.connections);
+    text.single("connections_max", "gauge", "Maximum number of client connections.", facts.connections_max);
+    text.single("ready", "gauge", "1 while /ready answers 200.", u64::from(facts.is_ready));
+    let help = "Log lines dropped because standard error could not be written.";
+    text.single("log_lines_dropped_total", "counter", help, facts.log_lines_dropped);
+    text.single("resident_bytes", "gauge", "Resident memory of the process.", facts.resident_bytes);
     text.family("disk_free_bytes", "gauge", "Free bytes on the file systems of the data and the logs.");
     text.sample("disk_free_bytes", "of=\"data\"", facts.disk.0);
     text.sample("disk_free_bytes", "of=\"log\"", facts.disk.1);
-    text.family("disk_reserve_bytes", "gauge", "Free bytes below which writes that add data are refused.");
-    text.sample("disk_reserve_bytes", "", facts.disk.2);
-    text.family("uptime_seconds", "gauge", "Seconds since the process started.");
-    text.sample("uptime_seconds", "", facts.uptime_seconds);
+    let help = "Free bytes below which writes that add data are refused.";
+    text.single("disk_reserve_bytes", "gauge", help, facts.disk.2);
+    text.single("uptime_seconds", "gauge", "Seconds since the process started.", facts.uptime_seconds);
     render_access(&mut text, facts);
     render_compression(&mut text);
     for (metrics, kind) in [(CORE_COUNTERS, "counter"), (CORE_GAUGES, "gauge")] {
@@ -315,18 +302,10 @@ pub fn render(
 
 fn render_compression(text: &mut Text) {
     let (before, after) = compress::totals();
-    text.family(
-        "compression_input_bytes_total",
-        "counter",
-        "Original size of the values that the node has compressed.",
-    );
-    text.sample("compression_input_bytes_total", "", before);
-    text.family(
-        "compression_output_bytes_total",
-        "counter",
-        "Stored size of the values that the node has compressed.",
-    );
-    text.sample("compression_output_bytes_total", "", after);
+    let help = "Original size of the values that the node has compressed.";
+    text.single("compression_input_bytes_total", "counter", help, before);
+    let help = "Stored size of the values that the node has compressed.";
+    text.single("compression_output_bytes_total", "counter", help, after);
 }
 
 /// Returns the rest of the document: the requests of clients, and the load of the shards.
@@ -371,8 +350,7 @@ pub(super) fn render_cpu(cpu: &Cpu) -> String {
     text.sample("cpu_seconds_total", "mode=\"system\"", seconds(cpu.system_us));
     let help =
         "Time for which the CPU limit of its container or service has stopped the process, summed over CPUs.";
-    text.family("cpu_throttled_seconds_total", "counter", help);
-    text.sample("cpu_throttled_seconds_total", "", seconds(cpu.throttled_us));
+    text.single("cpu_throttled_seconds_total", "counter", help, seconds(cpu.throttled_us));
     text.family("loop_cpu_seconds_total", "counter", "CPU time of the core's event loop.");
     for (core, it) in &cpu.loops {
         text.sample("loop_cpu_seconds_total", format_args!("core=\"{core}\""), seconds(it.cpu_us));
@@ -444,6 +422,12 @@ impl Text {
     fn family(&mut self, name: &str, kind: &str, help: &str) {
         writeln!(self.0, "# HELP ringkv_{name} {help}\n# TYPE ringkv_{name} {kind}")
             .expect("writing to a string");
+    }
+
+    /// Writes a family with one sample, which has no labels.
+    fn single(&mut self, name: &str, kind: &str, help: &str, value: impl Display) {
+        self.family(name, kind, help);
+        self.sample(name, "", value);
     }
 
     fn sample(&mut self, name: &str, labels: impl Display, value: impl Display) {
