@@ -204,6 +204,16 @@ pub(crate) enum Output {
     Json,
 }
 
+impl Output {
+    /// Prints a result in this format.
+    fn show(self, document: &serde_json::Value, text: impl FnOnce() -> String) {
+        match self {
+            Output::Text => println!("{}", text()),
+            Output::Json => println!("{document}"),
+        }
+    }
+}
+
 /// Consistency of a read, as an option.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum ReadLevel {

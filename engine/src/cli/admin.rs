@@ -155,10 +155,10 @@ pub struct Change {
 #[derive(Debug, Args)]
 pub struct Access {
     #[command(flatten)]
-    cluster: Cluster,
+    pub(super) cluster: Cluster,
     /// The output format.
     #[arg(long, value_enum, default_value = "text")]
-    output: Output,
+    pub(super) output: Output,
 }
 
 /// Runs the command.

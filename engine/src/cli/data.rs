@@ -56,11 +56,11 @@ impl Data {
         match self {
             Data::List(common) => {
                 let asides = offline::list(&Config::load(&common.config)?)?;
-                show(&common, &json!({ "set_aside": asides }), || list(&asides));
+                common.output.show(&json!({ "set_aside": asides }), || list(&asides));
             }
             Data::Restore { name, common } => {
                 let aside = offline::restore(&Config::load(&common.config)?, &name)?;
-                show(&common, &json!({ "restored": aside }), || {
+                common.output.show(&json!({ "restored": aside }), || {
                     format!(
                         "the node will use {name} as its replica of shard {} at the next start",
                         aside.shard
@@ -69,21 +69,14 @@ impl Data {
             }
             Data::Remove { name, common } => {
                 let aside = offline::remove(&Config::load(&common.config)?, &name)?;
-                show(&common, &json!({ "removed": aside }), || format!("removed {name}"));
+                common.output.show(&json!({ "removed": aside }), || format!("removed {name}"));
             }
             Data::AcceptLoss(common) => {
                 let losses = offline::accept_loss(&Config::load(&common.config)?)?;
-                show(&common, &json!({ "accepted": losses }), || accepted(&losses));
+                common.output.show(&json!({ "accepted": losses }), || accepted(&losses));
             }
         }
         Ok(ExitCode::SUCCESS)
-    }
-}
-
-fn show(common: &Common, document: &serde_json::Value, text: impl FnOnce() -> String) {
-    match common.output {
-        Output::Text => println!("{}", text()),
-        Output::Json => println!("{document}"),
     }
 }
 

@@ -113,10 +113,7 @@ impl Set {
                     database.run(&client, &key, [set, database::version_of(&key)], WRITE).await?;
                 database::number(&version)?
             };
-            match output {
-                Output::Text => println!("OK"),
-                Output::Json => println!("{}", json!({"version": version})),
-            }
+            output.show(&json!({"version": version}), || "OK".to_owned());
             Ok(ExitCode::SUCCESS)
         })
     }
@@ -202,10 +199,7 @@ impl Incr {
             let add = command("INCRBY", [key.clone(), by.to_string().into()]);
             match database.run(&client, &key, [add], WRITE).await {
                 Ok([Value::Integer(sum)]) => {
-                    match output {
-                        Output::Text => println!("{sum}"),
-                        Output::Json => println!("{}", json!({"value": sum})),
-                    }
+                    output.show(&json!({"value": sum}), || sum.to_string());
                     Ok(ExitCode::SUCCESS)
                 }
                 Err(why) if why.is::<ErrorReply>() => {

@@ -52,7 +52,7 @@ impl Recover {
         engine_node::host::raise_limits();
         match recover::resume(&config)? {
             Some(Resumed::Recovery) if !self.undo && !self.delete_former && self.report.is_none() => {
-                self.show(&json!({ "resumed": "recovery" }), || {
+                self.output.show(&json!({ "resumed": "recovery" }), || {
                     "completed an interrupted recovery of this node; start it".to_owned()
                 });
                 return Ok(ExitCode::SUCCESS);
@@ -76,7 +76,7 @@ impl Recover {
                 .and_then(|file| Ok(serde_json::to_writer_pretty(file, recovery.report())?))
                 .with_context(|| format!("cannot write {}", path.display()))?;
             let node = recovery.report().node;
-            self.show(&json!({ "report": path }), || {
+            self.output.show(&json!({ "report": path }), || {
                 format!(
                     "wrote the report of node {node} to {}; do not start the node before it is recovered",
                     path.display()
@@ -100,7 +100,7 @@ impl Recover {
                 return Ok(ExitCode::from(1));
             }
             Err(done @ RecoverError::Done(_)) => {
-                self.show(&json!({ "recovered": node }), || done.to_string());
+                self.output.show(&json!({ "recovered": node }), || done.to_string());
                 return Ok(ExitCode::SUCCESS);
             }
             plan => plan?,
@@ -116,9 +116,10 @@ impl Recover {
         }
         let (kept, removed) = recovery.carry_out_and_list(&plan)?;
         let listed: Vec<_> = removed.iter().map(removed_json).collect();
-        self.show(&json!({ "recovered": node, "kept": kept, "plan": plan, "removed": listed }), || {
-            removed.iter().map(removed_line).collect::<String>() + &next_steps(&plan, node, &kept)
-        });
+        self.output
+            .show(&json!({ "recovered": node, "kept": kept, "plan": plan, "removed": listed }), || {
+                removed.iter().map(removed_line).collect::<String>() + &next_steps(&plan, node, &kept)
+            });
         Ok(ExitCode::SUCCESS)
     }
 
@@ -132,7 +133,7 @@ impl Recover {
             return Ok(ExitCode::from(1));
         }
         let count = recover::delete_former(config)?;
-        self.show(&json!({ "deleted": count }), || match count {
+        self.output.show(&json!({ "deleted": count }), || match count {
             0 => "there was no former data".to_owned(),
             _ => "deleted the former data".to_owned(),
         });
@@ -140,19 +141,12 @@ impl Recover {
     }
 
     fn show_undone(&self) -> ExitCode {
-        self.show(&json!({ "undone": true }), || {
+        self.output.show(&json!({ "undone": true }), || {
             "the next start uses the data from before the last recovery; run --undo on all recovered nodes before you \
              start any of them"
                 .to_owned()
         });
         ExitCode::SUCCESS
-    }
-
-    fn show(&self, document: &serde_json::Value, text: impl FnOnce() -> String) {
-        match self.output {
-            Output::Text => println!("{}", text()),
-            Output::Json => println!("{document}"),
-        }
     }
 }
 

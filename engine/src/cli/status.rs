@@ -14,6 +14,7 @@ use net::protocol::Refusal;
 use net::{ClientError, ConnectError};
 use serde_json::{Value, json};
 
+use super::admin::Access;
 use super::{Client, Cluster, Output, TIMEOUT_S, executor, on_executor, with_port_advice};
 
 /// Time within which a leadership moves from one working node to another.
@@ -34,16 +35,7 @@ pub struct Status {
     #[arg(long, value_name = "SECONDS", default_value_t = 0, value_parser = super::seconds(0..=u64::MAX))]
     wait: u64,
     #[command(flatten)]
-    common: Common,
-}
-
-#[derive(Debug, Args)]
-struct Common {
-    #[command(flatten)]
-    cluster: Cluster,
-    /// The output format.
-    #[arg(long, value_enum, default_value = "text")]
-    output: Output,
+    common: Access,
 }
 
 impl Status {
@@ -51,7 +43,7 @@ impl Status {
     /// caught up.
     pub(super) fn run(self) -> Result<ExitCode> {
         on_executor(async move || {
-            let Common { cluster, output } = self.common;
+            let Access { cluster, output } = self.common;
             // Each attempt connects anew: the only endpoint may be restarting, and the map may have new shards.
             let connect = async || reach(cluster.clone()).await;
             let patience = patience(&cluster);
@@ -65,13 +57,12 @@ impl Status {
             let obstacles =
                 repeat(wait, async || stop_obstacles(&connect().await?, node).await, Vec::is_empty).await?;
             let can_stop = obstacles.is_empty();
-            match output {
-                Output::Json => {
-                    println!("{}", json!({"can_stop": can_stop, "node": node, "obstacles": obstacles}))
+            output.show(&json!({"can_stop": can_stop, "node": node, "obstacles": obstacles}), || {
+                match can_stop {
+                    true => format!("node {node} may stop"),
+                    false => format!("node {node} must keep running:\n{}", obstacles.join("\n")),
                 }
-                Output::Text if can_stop => println!("node {node} may stop"),
-                Output::Text => println!("node {node} must keep running:\n{}", obstacles.join("\n")),
-            }
+            });
             Ok(ExitCode::from(u8::from(!can_stop)))
         })
     }
@@ -159,14 +150,14 @@ pub struct Watch {
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
     #[command(flatten)]
-    common: Common,
+    common: Access,
 }
 
 impl Watch {
     /// Prints the status repeatedly.
     pub(super) fn run(self) -> Result<ExitCode> {
         on_executor(async move || {
-            let Common { cluster, output } = self.common;
+            let Access { cluster, output } = self.common;
             let patience = patience(&cluster);
             let client = cluster.connect().await?;
             let screen = output == Output::Text && std::io::stdout().is_terminal();

@@ -12,6 +12,7 @@ use net::credentials::{random_bytes, read_secret};
 use net::protocol::{ClusterOp, Refusal};
 use serde_json::json;
 
+use super::admin::Access;
 use super::{Cluster, Output, namespace, on_executor};
 use crate::cli::Client;
 
@@ -64,13 +65,7 @@ pub enum UserCommand {
     /// Remove a user. Its open connections are refused from their next request on.
     Remove(Named),
     /// List the users and their permissions.
-    List {
-        #[command(flatten)]
-        cluster: Cluster,
-        /// The output format.
-        #[arg(long, value_enum, default_value = "text")]
-        output: Output,
-    },
+    List(Access),
 }
 
 #[derive(Debug, Args)]
@@ -143,7 +138,7 @@ impl UserCommand {
                 eprintln!("removed user {name}");
                 Ok(())
             }
-            UserCommand::List { cluster, output } => {
+            UserCommand::List(Access { cluster, output }) => {
                 show(&users(&cluster.connect().await?).await?, output);
                 Ok(())
             }

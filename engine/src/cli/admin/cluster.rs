@@ -61,10 +61,7 @@ pub async fn would_join(node: &NodeInfo, Access { cluster, output }: Access) -> 
                 return refused(META_SHARD, &ClientError::Refused(Refusal::Conflict { why }), CHECK);
             }
             let known = account.map.as_ref().and_then(|map| map.node(node.id));
-            match output {
-                Output::Text => println!("{}", account::would_join(node, known)),
-                Output::Json => println!("{}", account::would_join_json(node, known)),
-            }
+            output.show(&account::would_join_json(node, known), || account::would_join(node, known));
             Ok(ExitCode::SUCCESS)
         }
         Err(error) => refused(META_SHARD, &error, CHECK),
@@ -93,10 +90,7 @@ pub async fn run(op: ClusterOp, change: Change) -> Result<ExitCode> {
     let goal = Goal::of(&op, &account);
     match watch::until(&client, &goal, account, patience).await {
         Ok(account) => {
-            match output {
-                Output::Text => println!("{}", goal.done()),
-                Output::Json => println!("{}", account::change_json(&account, true)),
-            }
+            output.show(&account::change_json(&account, true), || goal.done());
             Ok(ExitCode::SUCCESS)
         }
         Err(why) => Ok(given_up(why, CHECK)),

@@ -128,22 +128,17 @@ fn report(
     seen: Option<&ShardDescription>,
     output: Output,
 ) {
-    match output {
-        Output::Text => println!("shard {shard}: {what}"),
-        Output::Json => {
-            let AdminAccepted { index, node } = accepted;
-            let seen = seen.map(describe::json);
-            let told = json!({
-                "shard": shard,
-                "begun": stage != Stage::DryRun,
-                "done": stage == Stage::Done,
-                "index": index,
-                "node": node,
-                "description": seen,
-            });
-            println!("{told}");
-        }
-    }
+    let AdminAccepted { index, node } = accepted;
+    let seen = seen.map(describe::json);
+    let told = json!({
+        "shard": shard,
+        "begun": stage != Stage::DryRun,
+        "done": stage == Stage::Done,
+        "index": index,
+        "node": node,
+        "description": seen,
+    });
+    output.show(&told, || format!("shard {shard}: {what}"));
 }
 
 impl Action {
