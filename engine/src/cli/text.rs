@@ -60,10 +60,7 @@ pub(super) fn utc(ms: u64) -> String {
 pub(super) fn insert(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), text.into()),
-        Err(_) => {
-            let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-            object.insert(format!("{name}_hex"), hex.into())
-        }
+        Err(_) => object.insert(format!("{name}_hex"), hex::encode(bytes).into()),
     };
 }
 

@@ -1,6 +1,5 @@
 //! `ringkv admin describe`: the members of a shard as reported by its leader, as a table or as JSON.
 
-use std::fmt::Write;
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -113,35 +112,29 @@ pub fn json(shard: &ShardDescription) -> Value {
 }
 
 fn text(shard: &ShardDescription, hibernated: bool) -> String {
-    let mut out = String::new();
-    write_text(shard, hibernated, &mut out).expect("a string takes everything");
-    out
-}
-
-fn write_text(shard: &ShardDescription, hibernated: bool, out: &mut String) -> std::fmt::Result {
     let changing = if shard.joint { "; membership change in progress" } else { "" };
-    writeln!(out, "shard {}: node {} leads in term {}{changing}", shard.shard, shard.node, shard.term)?;
-    writeln!(
-        out,
-        "  log       entries {} to {}, {}; committed {}, applied {}, flushed by the storage engine {}",
+    let mut out =
+        format!("shard {}: node {} leads in term {}{changing}\n", shard.shard, shard.node, shard.term);
+    out += &format!(
+        "  log       entries {} to {}, {}; committed {}, applied {}, flushed by the storage engine {}\n",
         shard.first_index,
         shard.last_index,
         mebibytes(shard.log_bytes),
         shard.committed,
         shard.applied,
         shard.applied_durable
-    )?;
+    );
     match shard.snapshot {
         Some(it) => {
-            writeln!(out, "  snapshot  up to entry {}, term {}, {}", it.index, it.term, mebibytes(it.bytes))?;
+            out +=
+                &format!("  snapshot  up to entry {}, term {}, {}\n", it.index, it.term, mebibytes(it.bytes));
         }
-        None => writeln!(out, "  snapshot  none")?,
+        None => out += "  snapshot  none\n",
     }
-    writeln!(
-        out,
-        "  {:>6}  {:<11}  {:<9} {:<10} {:>14} {:>12}",
+    out += &format!(
+        "  {:>6}  {:<11}  {:<9} {:<10} {:>14} {:>12}\n",
         "node", "generation", "role", "state", "match", "lag"
-    )?;
+    );
     for member in &shard.members {
         let role = if member.is_leader { "leader" } else { role(member.role) };
         let state = if member.is_leader { "-" } else { progress(member.progress) };
@@ -150,16 +143,15 @@ fn write_text(shard: &ShardDescription, hibernated: bool, out: &mut String) -> s
             true => "",
             false => "  no recent contact",
         };
-        writeln!(
-            out,
-            "  {:>6}  {:<11}  {role:<9} {state:<10} {:>14} {:>12}{note}",
+        out += &format!(
+            "  {:>6}  {:<11}  {role:<9} {state:<10} {:>14} {:>12}{note}\n",
             member.node,
             generation(member),
             member.match_index,
             member.lag
-        )?;
+        );
     }
-    Ok(())
+    out
 }
 
 fn generation(member: &MemberDescription) -> String {

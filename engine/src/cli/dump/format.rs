@@ -25,6 +25,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use engine_node::core::views::Export;
 use engine_node::machine::names::XRESTORE;
 use engine_node::machine::redis::Kind;
+use engine_node::width::u64_of;
 use net::resp::{self, Value};
 use thiserror::Error;
 
@@ -198,7 +199,7 @@ impl<W: Write> Writer<W> {
             out,
             block: BytesMut::new(),
             block_type: RECORDS,
-            offset: wide(HEADER_BYTES),
+            offset: u64_of(HEADER_BYTES),
             records: 0,
         })
     }
@@ -269,7 +270,7 @@ impl<W: Write> Writer<W> {
         header.put_u32_le(crc);
         self.out.write_all(&header)?;
         self.out.write_all(&self.block)?;
-        self.offset += wide(BLOCK_HEADER_BYTES) + u64::from(length);
+        self.offset += u64_of(BLOCK_HEADER_BYTES) + u64::from(length);
         self.block.clear();
         Ok(())
     }
@@ -292,7 +293,7 @@ impl<R: Read> Reader<R> {
     /// Reads the header.
     pub fn new(mut input: R) -> Result<Reader<R>, FormatError> {
         let mut bytes = Vec::with_capacity(HEADER_BYTES);
-        input.by_ref().take(wide(HEADER_BYTES)).read_to_end(&mut bytes)?;
+        input.by_ref().take(u64_of(HEADER_BYTES)).read_to_end(&mut bytes)?;
         identify(&bytes)?;
         let Some((head, crc)) = bytes.split_last_chunk::<4>() else { return Err(FormatError::NotADump) };
         if bytes.len() < HEADER_BYTES {
@@ -304,7 +305,7 @@ impl<R: Read> Reader<R> {
         let mut rest = &head[MAGIC.len()..];
         let keeps_expiry = rest.get_u32_le() & KEEPS_EXPIRY != 0;
         let header = Header { created_ms: rest.get_u64_le(), keeps_expiry };
-        Ok(Reader { input, header, offset: wide(HEADER_BYTES), records: 0, ended: false })
+        Ok(Reader { input, header, offset: u64_of(HEADER_BYTES), records: 0, ended: false })
     }
 
     /// The header of the dump.
@@ -335,10 +336,10 @@ impl<R: Read> Reader<R> {
         }
         let damaged = |what| FormatError::Damaged { offset: self.offset, what };
         let mut header = Vec::with_capacity(BLOCK_HEADER_BYTES);
-        self.input.by_ref().take(wide(BLOCK_HEADER_BYTES)).read_to_end(&mut header)?;
+        self.input.by_ref().take(u64_of(BLOCK_HEADER_BYTES)).read_to_end(&mut header)?;
         let Some((head, crc)) = header.split_last_chunk::<4>().filter(|_| header.len() == BLOCK_HEADER_BYTES)
         else {
-            return Err(FormatError::Truncated { offset: self.offset + wide(header.len()) });
+            return Err(FormatError::Truncated { offset: self.offset + u64_of(header.len()) });
         };
         let (kind, length) = (head[0], (&head[1..]).get_u32_le());
         if length > BLOCK_BYTES_MAX {
@@ -347,8 +348,10 @@ impl<R: Read> Reader<R> {
         // The buffer grows with the data that is read, because a damaged length could be huge.
         let mut payload = Vec::new();
         self.input.by_ref().take(u64::from(length)).read_to_end(&mut payload)?;
-        if wide(payload.len()) < u64::from(length) {
-            return Err(FormatError::Truncated { offset: self.offset + wide(header.len() + payload.len()) });
+        if u64_of(payload.len()) < u64::from(length) {
+            return Err(FormatError::Truncated {
+                offset: self.offset + u64_of(header.len() + payload.len()),
+            });
         }
         if crc32c::crc32c_append(crc32c::crc32c(head), &payload) != u32::from_le_bytes(*crc) {
             return Err(damaged("a checksum is wrong"));
@@ -359,9 +362,9 @@ impl<R: Read> Reader<R> {
             }
             END if payload == self.records.to_le_bytes() => {
                 let mut rest = Vec::new();
-                self.input.by_ref().take(wide(MAGIC.len())).read_to_end(&mut rest)?;
+                self.input.by_ref().take(u64_of(MAGIC.len())).read_to_end(&mut rest)?;
                 if rest.starts_with(MAGIC) {
-                    let offset = self.offset + wide(BLOCK_HEADER_BYTES) + u64::from(length);
+                    let offset = self.offset + u64_of(BLOCK_HEADER_BYTES) + u64::from(length);
                     return Err(FormatError::Concatenated { offset });
                 }
                 self.ended = true;
@@ -370,8 +373,8 @@ impl<R: Read> Reader<R> {
             END => return Err(damaged("the number of keys is not the number written at its end")),
             _ => return Err(damaged("a block has an unknown type")),
         };
-        self.offset += wide(BLOCK_HEADER_BYTES) + u64::from(length);
-        self.records += wide(records.len());
+        self.offset += u64_of(BLOCK_HEADER_BYTES) + u64::from(length);
+        self.records += u64_of(records.len());
         Ok(Some(records))
     }
 }
@@ -400,10 +403,6 @@ fn records_of(mut block: Bytes, has_pieces: bool) -> Option<Vec<Record>> {
         records.push(Record { database: Database { space, namespace }, kind, ends, expiry_ms, key, value });
     }
     Some(records)
-}
-
-fn wide(length: usize) -> u64 {
-    u64::try_from(length).expect("memory is smaller than 2^64")
 }
 
 #[cfg(test)]

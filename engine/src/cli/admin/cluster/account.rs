@@ -175,17 +175,6 @@ pub fn change_json(account: &ClusterAccount, done: bool) -> Value {
 
 /// Formats the result of a change or a dry run as text.
 pub fn change_text(op: &ClusterOp, account: &ClusterAccount, dry_run: bool) -> String {
-    let mut out = String::new();
-    write_change(&mut out, op, account, dry_run).expect("a string takes everything");
-    out
-}
-
-fn write_change(
-    out: &mut String,
-    op: &ClusterOp,
-    account: &ClusterAccount,
-    dry_run: bool,
-) -> std::fmt::Result {
     let would = if dry_run { "would " } else { "" };
     let s = if dry_run { "" } else { "s" };
     let split = |shard| account.map.as_ref().and_then(|map| map.shard(shard)?.plan.split);
@@ -226,21 +215,20 @@ fn write_change(
         (count, true) => format!("{count} shards would move"),
         (count, false) => format!("{count} shards will move"),
     };
-    writeln!(out, "{epoch}{what}; {count}")?;
+    let mut out = format!("{epoch}{what}; {count}\n");
     if matches!(op, ClusterOp::Rebalance { .. }) && pinned > 0 {
-        writeln!(
-            out,
-            "  number of shards that stay pinned, so that they keep the replicas that `admin move` has added: {pinned}"
-        )?;
+        out += &format!(
+            "  number of shards that stay pinned, so that they keep the replicas that `admin move` has added: {pinned}\n"
+        );
     }
     for it in &moves {
-        writeln!(out, "{}", planned(it))?;
+        out += &format!("{}\n", planned(it));
     }
     if !moves.is_empty() {
         let placements: usize = moves.iter().map(|it| added(it)).sum();
-        writeln!(out, "  {placements} replicas to copy to other nodes")?;
+        out += &format!("  {placements} replicas to copy to other nodes\n");
     }
-    Ok(())
+    out
 }
 
 /// Describes the loss of replicas, if the operation lists fewer nodes for a shard than it had in the map `before`.

@@ -8,7 +8,7 @@ fn written(records: &[Record]) -> Vec<u8> {
     let mut writer = Writer::new(Vec::new(), HEADER).unwrap();
     records.iter().for_each(|record| writer.push(record).unwrap());
     let (count, bytes) = writer.finish().unwrap();
-    assert_eq!(count, wide(records.len()));
+    assert_eq!(count, u64_of(records.len()));
     bytes
 }
 
@@ -85,7 +85,10 @@ fn a_truncated_dump_is_detected() {
 fn a_second_dump_is_noticed() {
     let bytes = written(&[record(1, 10)]);
     let error = read(&bytes.repeat(2)).unwrap_err();
-    assert!(matches!(error, FormatError::Concatenated { offset } if offset == wide(bytes.len())), "{error}");
+    assert!(
+        matches!(error, FormatError::Concatenated { offset } if offset == u64_of(bytes.len())),
+        "{error}"
+    );
     let padded = [bytes, vec![0; 512]].concat();
     assert_eq!(read(&padded).unwrap(), [record(1, 10)]);
 }
