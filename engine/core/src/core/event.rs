@@ -17,6 +17,7 @@ use crate::machine::Domain;
 
 /// Any input of a core. [`Event`] is released and cannot grow, so each new kind of input is a variant here.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant)] // Nearly all inputs are events, and a box would cost an allocation per request.
 pub enum Input {
     Event(Event),
     /// Another core of this node sent its status.
