@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 
 #[path = "tidy/architecture.rs"]
 mod architecture;
+#[path = "tidy/core_size.rs"]
+mod core_size;
 #[path = "tidy/layers.rs"]
 mod layers;
 #[path = "tidy/listed.rs"]
