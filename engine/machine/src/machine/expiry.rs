@@ -87,13 +87,10 @@ impl Expiries {
 
     /// Takes `next_ms` as the lowest due time.
     pub(super) fn starting_at(next_ms: u64) -> Self {
-        Self {
-            next_ms,
-            lowest: prefix(next_ms).to_vec(),
-            pending: Vec::new(),
-            keys: Vec::new(),
-            excess: None,
-        }
+        // A truncated record lacks the last zeros of its time, and sorts before the whole prefix.
+        let mut lowest = prefix(next_ms).to_vec();
+        while lowest.pop_if(|byte| *byte == 0).is_some() {}
+        Self { next_ms, lowest, pending: Vec::new(), keys: Vec::new(), excess: None }
     }
 
     /// The next due time; `u64::MAX` for never.
@@ -273,8 +270,9 @@ mod tests {
         let (engine, key) = (MemEngine::new(), &prefix(0x100)[..PREFIX_BYTES - 1]);
         let writes = &[Write::Put { key, value: &[] }];
         engine.apply(&WriteSet { shared: &[], applied: Applied { index: 1, term: 1 }, writes }).unwrap();
-        assert_eq!(Expiries::load(&engine).unwrap().next_ms(), 0x100);
-        let swept = Expiries::starting_at(0).sweep(&engine, 2, 0x100, 1).unwrap();
+        let mut expiries = Expiries::load(&engine).unwrap();
+        assert_eq!(expiries.next_ms(), 0x100);
+        let swept = expiries.sweep(&engine, 2, 0x100, 1).unwrap();
         assert_eq!(swept.iter().map(|swept| &swept.key[..]).collect::<Vec<_>>(), [key]);
     }
 
