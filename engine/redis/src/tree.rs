@@ -79,6 +79,8 @@ impl Sizes {
     }
 }
 
+/// With these, a page is rewritten once for about 25 changes in a hashed tree, and 60 in an ordered one. Inner pages usually
+/// take a tenth to a fifth of a tree, and stay among the young values.
 const SIZES: Sizes = Sizes {
     leaf: 4096,
     root_leaf: 2048,

@@ -104,7 +104,8 @@ impl SortedSet {
         found.map(|bytes| stored_score(context, &bytes)).transpose()
     }
 
-    /// Gives a member a score; `former` is its current one.
+    /// Gives a member a score; `former` is its current one. That tells what both trees have, so neither change needs a
+    /// lookup, and `ZADD` reads only one path.
     pub(crate) fn set(
         &mut self,
         context: &mut Context<'_>,
