@@ -426,12 +426,9 @@ impl World {
 
     /// Returns the node that considers itself the leader of a shard.
     pub(super) fn leader_of(&self, shard: u32) -> Option<usize> {
-        let core = usize::try_from(core_of(shard, self.setup.plan.cores)).expect("few cores");
-        (0..self.nodes.len()).find(|node| {
-            let running = self.nodes[*node].cores[core].running.as_ref();
-            let replica = running.and_then(|running| running.replica(shard));
-            replica.is_some_and(|replica| replica.raft.role() == Role::Leader)
-        })
+        let leads =
+            |node: &usize| self.replica_on(*node, shard).is_some_and(|it| it.raft.role() == Role::Leader);
+        (0..self.nodes.len()).find(leads)
     }
 }
 

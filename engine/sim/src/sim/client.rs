@@ -19,8 +19,8 @@ use super::trace::note;
 use super::workload::{Asked, Kind, Operation, check_bytes, ends};
 use super::world::{Happening, World};
 use crate::cluster::level;
-use crate::cluster::placement::core_of;
 use crate::core::{ConnectionId, is_long_poll};
+use crate::width::usize_of;
 
 /// Limit on the attempts for one operation.
 const ATTEMPTS_MAX: u32 = 12;
@@ -92,10 +92,10 @@ impl Client {
             session: rng.next() | 1,
             next_sequence: 1,
             session_writes_max,
-            positions: vec![0; usize::try_from(shards).expect("few shards")],
+            positions: vec![0; usize_of(shards)],
             slots: (0..depth + super::bursts::SLOTS).map(|_| None).collect(),
             thinking: vec![false; depth],
-            leaders: vec![None; usize::try_from(shards).expect("few shards")],
+            leaders: vec![None; usize_of(shards)],
             memory: HashMap::new(),
         }
     }
@@ -157,7 +157,7 @@ impl World {
                 // The attempt may still be executed.
                 pending.doubt();
                 pending.request = None;
-                let shard = shard_index(pending.operation.shard);
+                let shard = usize_of(pending.operation.shard);
                 self.workload.unregister(request);
                 self.workload.clients[client].leaders[shard] = None;
                 self.again(client, slot, 0);
@@ -257,10 +257,10 @@ impl World {
         let of = &mut self.workload.clients[client];
         let pending = of.slots[slot].as_mut().expect("under way");
         pending.operation.shard = shard;
-        of.leaders.resize(of.leaders.len().max(shard_index(shard) + 1), None);
+        of.leaders.resize(of.leaders.len().max(usize_of(shard) + 1), None);
         of.positions.resize(of.leaders.len(), 0);
         let pending = of.slots[slot].as_mut().expect("under way");
-        pending.note_position(shard, of.positions[shard_index(shard)]);
+        pending.note_position(shard, of.positions[usize_of(shard)]);
         let mut op = pending.operation.op.clone();
         if let Some((client, sequence)) = pending.sequence {
             let (retry, since) = (pending.doubtful, Some(pending.since.1));
@@ -296,11 +296,11 @@ impl World {
         // Sometimes ignore the known leader: old leaders must be asked as well, and new ones must be found
         // early.
         let doubts = self.workload.rng.chance(150_000);
-        let node = match self.workload.clients[client].leaders[shard_index(shard)] {
+        let node = match self.workload.clients[client].leaders[usize_of(shard)] {
             Some(leader) if !anywhere && !doubts => leader,
             _ => self.workload.rng.index(self.nodes.len()),
         };
-        let own = usize::try_from(core_of(shard, self.setup.plan.cores)).expect("few cores");
+        let own = self.core_of(shard);
         let cores = self.nodes[node].cores.len();
         (node, if self.workload.rng.chance(700_000) { own } else { self.workload.rng.index(cores) })
     }
@@ -363,7 +363,7 @@ impl World {
     fn remember(&mut self, client: usize, slot: usize, asked: &Asked, answer: &Answer) {
         let of = &mut self.workload.clients[client];
         if let (Answer::Written { index, .. }, Kind::Write(WriteConsistency::Strong)) = (answer, asked.kind) {
-            of.positions[shard_index(asked.shard)] = *index;
+            of.positions[usize_of(asked.shard)] = *index;
         }
         if let (Answer::Value { value, .. }, [key]) = (answer, &asked.keys[..]) {
             match value {
@@ -382,7 +382,7 @@ impl World {
     fn on_refusal(&mut self, client: usize, slot: usize, asked: &Asked, refusal: Refusal) -> Verdict {
         let nodes = self.nodes.len();
         let of = &mut self.workload.clients[client];
-        let leader = &mut of.leaders[shard_index(asked.shard)];
+        let leader = &mut of.leaders[usize_of(asked.shard)];
         let pending = of.slots[slot].as_mut().expect("under way");
         let pause = match refusal {
             Refusal::NotLeader { leader: named, .. } => {
@@ -409,7 +409,7 @@ impl World {
             }
             Refusal::DiskFull { .. } => 100 * MS,
             Refusal::PositionRequired { position } => {
-                of.positions[shard_index(asked.shard)] = position;
+                of.positions[usize_of(asked.shard)] = position;
                 1
             }
             // The session table no longer knows whether an earlier attempt was executed.
@@ -419,7 +419,7 @@ impl World {
                 return Ok(());
             }
             Refusal::SessionExpired => {
-                of.positions[shard_index(asked.shard)] = 0;
+                of.positions[usize_of(asked.shard)] = 0;
                 // Each attempt is an entry, and so makes the shard forget more. The client library backs off as far.
                 if pending.attempts < ATTEMPTS_MAX { 1 } else { 250 * MS }
             }
@@ -441,10 +441,6 @@ impl World {
         self.again(client, slot, pause);
         Ok(())
     }
-}
-
-fn shard_index(shard: u32) -> usize {
-    usize::try_from(shard).expect("few shards")
 }
 
 fn keys_of(op: &Op) -> Vec<Bytes> {

@@ -5,9 +5,8 @@
 use super::oracle::{Verdict, value_files, violated};
 use super::plan::{MS, SECOND};
 use super::trace::note;
-use super::world::World;
+use super::world::{World, index_of};
 use crate::cluster::level;
-use crate::cluster::placement::core_of;
 use crate::store::StorageEngine;
 
 /// Time that a cluster has for its recovery after the last fault.
@@ -107,9 +106,8 @@ impl World {
     }
 
     fn problem_of_shard(&self, shard: u32) -> Option<String> {
-        let core = usize::try_from(core_of(shard, self.setup.plan.cores)).expect("few cores");
         let Some(leader) = self.leader_of(shard) else { return Some(format!("shard {shard} has no leader")) };
-        let replica_of = |node: usize| self.nodes[node].cores[core].running.as_ref()?.replica(shard);
+        let replica_of = |node: usize| self.replica_on(node, shard);
         let leading = replica_of(leader).expect("it leads");
         let (committed, last) = (leading.raft.committed(), leading.raft.last_index());
         if committed != last {
@@ -120,7 +118,7 @@ impl World {
             return Some(format!("shard {shard} stays in a joint configuration: {conf_state:?}"));
         }
         for id in conf_state.voters.iter().chain(&conf_state.learners) {
-            let node = usize::try_from(crate::cluster::replica_id::node_of(id.0) - 1).expect("few nodes");
+            let node = index_of(crate::cluster::replica_id::node_of(id.0));
             let Some(replica) = replica_of(node).filter(|replica| replica.raft.id() == *id) else {
                 return Some(format!("shard {shard} counts on {id}, which node {} does not have", node + 1));
             };

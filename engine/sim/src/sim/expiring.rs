@@ -17,8 +17,7 @@ use super::oracle::{Verdict, violated};
 use super::plan::{MS, Plan, SECOND};
 use super::rng::Rng;
 use super::workload::{Operation, Workload, read};
-use super::world::{Place, World};
-use crate::cluster::placement::core_of;
+use super::world::{Place, World, index_of};
 use crate::cluster::replica_id;
 use crate::core::replica::Replica;
 
@@ -157,10 +156,7 @@ impl World {
     }
 
     fn knows_time(&self, shard: u32, id: u64) -> bool {
-        let node = usize::try_from(replica_id::node_of(id) - 1).expect("few nodes");
-        let core = usize::try_from(core_of(shard, self.setup.plan.cores)).expect("few cores");
-        let running = self.nodes[node].cores[core].running.as_ref();
-        let replica = running.and_then(|core| core.replica(shard));
+        let replica = self.replica_on(index_of(replica_id::node_of(id)), shard);
         replica.is_some_and(|replica| replica.raft.id().0 == id && replica.clock.is_known())
     }
 }

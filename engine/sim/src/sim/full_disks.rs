@@ -14,8 +14,7 @@ use raft::NodeId;
 use super::oracle::{Verdict, violated};
 use super::plan::{FullDisks, MS, SECOND};
 use super::trace::note;
-use super::world::World;
-use crate::cluster::placement::core_of;
+use super::world::{World, index_of};
 use crate::cluster::replica_id;
 use crate::core::Event;
 
@@ -79,9 +78,7 @@ impl World {
 
     /// Returns why a shard does not work although a majority of its replicas has disk space.
     fn stopped_by(&self, full: usize, shard: u32) -> Option<String> {
-        let core = usize::try_from(core_of(shard, self.setup.plan.cores)).expect("few cores");
-        let raft_of =
-            |node: usize| Some(&self.nodes[node].cores[core].running.as_ref()?.replica(shard)?.raft);
+        let raft_of = |node: usize| Some(&self.replica_on(node, shard)?.raft);
         let leader = self.leader_of(shard);
         // Without a leader, the newest configuration determines whose votes are needed to elect one.
         let newest = || (0..self.nodes.len()).filter_map(raft_of).max_by_key(|raft| raft.applied());
@@ -90,8 +87,7 @@ impl World {
         // A voter that its node lost earlier, and that was not replaced yet, does not help either.
         let is_out = |id: &&NodeId| {
             let node = replica_id::node_of(id.0);
-            let place = usize::try_from(node - 1).expect("few nodes");
-            node == self.nodes[full].id || raft_of(place).is_none_or(|raft| raft.id() != **id)
+            node == self.nodes[full].id || raft_of(index_of(node)).is_none_or(|raft| raft.id() != **id)
         };
         let needs_it = |voters: &[NodeId]| 2 * voters.iter().filter(is_out).count() >= voters.len().max(1);
         if needs_it(&conf_state.voters)

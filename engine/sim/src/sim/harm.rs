@@ -10,7 +10,7 @@ use wal::{StreamId, Wal, WalConfig};
 
 use super::files::lock;
 use super::trace::note;
-use super::world::World;
+use super::world::{World, index_of};
 use crate::cluster::replica_id;
 use crate::width::u64_of;
 
@@ -60,16 +60,12 @@ impl World {
 
     /// True if all voters, except those of one node, have durably applied the current configuration.
     fn is_known_for_good(&self, shard: u32, conf_state: &ConfState, except: u64) -> bool {
-        let core = crate::cluster::placement::core_of(shard, self.setup.plan.cores);
-        let core = usize::try_from(core).expect("few cores");
         let changed_at = self.oracle.last_conf_change(shard);
         let mut voters = conf_state.voters.iter().chain(&conf_state.voters_outgoing);
         voters.all(|voter| {
             let node = replica_id::node_of(voter.0);
-            let place = usize::try_from(node - 1).expect("few nodes");
-            let running = self.nodes[place].cores[core].running.as_ref();
             node == except
-                || running.and_then(|running| running.replica(shard)).is_some_and(|replica| {
+                || self.replica_on(index_of(node), shard).is_some_and(|replica| {
                     let durable = replica.engine.applied_durable().map_or(0, |applied| applied.index);
                     replica.raft.id() == *voter
                         && replica.raft.conf_state() == *conf_state
@@ -80,9 +76,7 @@ impl World {
 
     /// Returns the members of a group according to its leader.
     pub(super) fn conf_state(&self, shard: u32) -> Option<ConfState> {
-        let core = crate::cluster::placement::core_of(shard, self.setup.plan.cores);
-        let core = usize::try_from(core).expect("few cores");
-        let replicas = self.nodes.iter().filter_map(|node| node.cores[core].running.as_ref()?.replica(shard));
+        let replicas = (0..self.nodes.len()).filter_map(|node| self.replica_on(node, shard));
         let leaders = replicas.filter(|replica| replica.raft.is_leader());
         leaders.max_by_key(|leader| leader.raft.term()).map(|leader| leader.raft.conf_state())
     }

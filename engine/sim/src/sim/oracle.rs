@@ -127,7 +127,7 @@ impl Oracle {
     /// Registers child shards after a split.
     fn take_in(&mut self, cut_off: Vec<(u32, Shard)>) {
         for (number, shard) in cut_off {
-            assert_eq!(place(u64::from(number)), self.shards.len(), "a new shard takes the next number");
+            assert_eq!(usize_of(number), self.shards.len(), "a new shard takes the next number");
             self.shards.push(shard);
             self.seen.iter_mut().for_each(|seen| seen.push(None));
         }
@@ -147,7 +147,7 @@ impl Oracle {
     }
 
     fn seen_mut(&mut self, node: u64, shard: u32) -> &mut Option<Seen> {
-        &mut self.seen[place(node)][place(u64::from(shard))]
+        &mut self.seen[usize_of(node)][usize_of(shard)]
     }
 
     /// Checks a core after a turn or after its start.
@@ -220,7 +220,7 @@ impl Oracle {
     /// True if the log of some replica contains a membership change that may still be committed.
     pub fn has_open_change(&self, shard: u32) -> bool {
         let settled = self.last_conf_change(shard);
-        self.seen.iter().filter_map(|replicas| replicas[place(u64::from(shard))].as_ref()).any(|seen| {
+        self.seen.iter().filter_map(|replicas| replicas[usize_of(shard)].as_ref()).any(|seen| {
             let past = settled.max(seen.mirror.base()) + 1..=seen.mirror.last();
             past.into_iter().any(|index| {
                 seen.mirror.entry(index).is_some_and(|entry| entry.kind == EntryKind::ConfChange)
@@ -235,7 +235,7 @@ impl Oracle {
 
     /// Forgets the state of a node whose process has ended.
     pub fn forget(&mut self, node: u64) {
-        self.seen[place(node)].fill_with(|| None);
+        self.seen[usize_of(node)].fill_with(|| None);
     }
 
     /// Returns the newest entry of a shard that is known to be committed.
@@ -268,7 +268,7 @@ impl Oracle {
     /// Checks a node's confirmation of a client's write.
     pub fn observe_claim(&self, node: u64, claim: &Claim) -> Verdict {
         let shard = self.shard(claim.shard);
-        let seen = &self.seen[place(node)][place(u64::from(claim.shard))];
+        let seen = &self.seen[usize_of(node)][usize_of(claim.shard)];
         let flushed = seen.as_ref().map_or(0, |seen| seen.flushed);
         acknowledgement::check(claim, node, flushed, &shard.commitment, &shard.reference)
     }
@@ -277,10 +277,6 @@ impl Oracle {
     pub fn observe_stale_read(&self, node: u64, read: &StaleRead<'_>) -> Verdict {
         stale_reads::check(&self.shard(read.shard).reference, node, read)
     }
-}
-
-fn place(number: u64) -> usize {
-    usize::try_from(number).expect("small")
 }
 
 impl Seen {

@@ -18,7 +18,6 @@ use super::store::Image;
 use super::trace::note;
 use super::world::{Happening, Place, World};
 use crate::cluster::level::Level;
-use crate::cluster::placement;
 use crate::cluster::replica_id::FOUNDING;
 use crate::convert;
 use crate::core::{
@@ -404,8 +403,7 @@ impl World {
             children.extend(made);
         }
         for (shard, engine) in children {
-            let cores = u32::try_from(self.nodes[place.node].cores.len()).expect("few cores");
-            let core = usize::try_from(placement::core_of(shard, cores)).expect("few cores");
+            let core = self.core_of(shard);
             self.nodes[place.node].cores[core].engines.insert((shard, FOUNDING), Arc::new(engine));
         }
         Ok(Event::Applied(done))
@@ -474,9 +472,8 @@ impl World {
     /// Checks an answer against the facts.
     fn check_reply(&self, place: Place, reply: &Reply) -> Verdict {
         let Some(asked) = self.workload.asked(reply.id) else { return Ok(()) };
-        let own = u32::try_from(place.core).expect("few cores");
         // Check the answer of the shard's own core only, not of a core that forwards it.
-        if placement::core_of(asked.shard, self.setup.plan.cores) != own {
+        if self.core_of(asked.shard) != place.core {
             return Ok(());
         }
         asked.check(&self.oracle, self.nodes[place.node].id, reply)

@@ -4,10 +4,8 @@
 use super::oracle::{Verdict, violated};
 use super::plan::{MS, SECOND};
 use super::trace::note;
-use super::world::World;
-use crate::cluster::placement::core_of;
+use super::world::{World, index_of};
 use crate::cluster::replica_id::node_of;
-use crate::core::replica::Replica;
 use crate::core::{Core, Reach};
 use crate::width::usize_of;
 
@@ -160,15 +158,4 @@ impl World {
         let nodes = self.newest_map().nodes.iter().map(|node| index_of(node.id));
         nodes.filter(|node| self.nodes[*node].up).collect()
     }
-
-    fn replica_on(&self, node: usize, shard: u32) -> Option<&Replica> {
-        self.nodes[node].cores[usize_of(core_of(shard, self.setup.plan.cores))]
-            .running
-            .as_ref()?
-            .replica(shard)
-    }
-}
-
-fn index_of(node: u64) -> usize {
-    usize_of(node - 1)
 }

@@ -23,10 +23,12 @@ use super::workload::Workload;
 use super::{AddedCounts, Counts};
 use crate::cluster::placement;
 use crate::config;
+use crate::core::replica::Replica;
 use crate::core::{ConnectionId, Effect, Event, Input, Origin, ReadStart};
 use crate::data_dir::founding::{self, Decision};
 use crate::data_dir::identity::Stage;
 use crate::scripting::Runner;
+use crate::width::usize_of;
 
 /// A scheduled event.
 pub enum Happening {
@@ -309,6 +311,16 @@ impl World {
         Place { node, core, life: self.nodes[node].life }
     }
 
+    /// Returns the core that has the replica of a shard, on every node.
+    pub fn core_of(&self, shard: u32) -> usize {
+        usize_of(placement::core_of(shard, self.setup.plan.cores))
+    }
+
+    /// Returns the replica of a shard on a running node.
+    pub fn replica_on(&self, node: usize, shard: u32) -> Option<&Replica> {
+        self.nodes[node].cores[self.core_of(shard)].running.as_ref()?.replica(shard)
+    }
+
     /// Starts a node's process. If its data directory is new, the node first asks the others for its role in
     /// the cluster.
     pub fn start_node(&mut self, node: usize) -> Verdict {
@@ -486,10 +498,7 @@ impl World {
         }
         self.oracle.observe(node.id, core, &slot.disk)?;
         self.follow_executions()?;
-        for node in self.oracle.take_elected() {
-            let node = usize::try_from(node - 1).expect("few nodes");
-            self.on_elected(node);
-        }
+        self.oracle.take_elected().into_iter().for_each(|node| self.on_elected(index_of(node)));
         if self.oracle.take_conf_changes() > 0 {
             self.on_conf_change();
         }
@@ -519,4 +528,9 @@ fn configuration(plan: &Plan) -> config::Config {
         plan.cores, plan.shards, plan.replicas
     );
     config::Config::parse(&text, std::path::Path::new("sim")).expect("a valid configuration")
+}
+
+/// Returns the position of a node in [`World::nodes`].
+pub fn index_of(node: u64) -> usize {
+    usize_of(node - 1)
 }

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use net::protocol::{Op, Request};
 use net::types::RequestId;
 
-use crate::cluster::placement::core_of;
 use crate::core::is_long_poll;
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::directive::Space;
@@ -34,8 +33,7 @@ impl World {
     /// Takes note of a request that arrives, if it is a wait. Those that another core must forward are left out.
     pub(in crate::sim) fn note_wait(&mut self, place: Place, request: &Request) {
         let Op::Execute { program, .. } = &request.op else { return };
-        let is_own = usize::try_from(core_of(request.shard, self.setup.plan.cores)) == Ok(place.core);
-        if is_own && is_long_poll(&request.op) {
+        if self.core_of(request.shard) == place.core && is_long_poll(&request.op) {
             let watched = &program.watched[0];
             let key = StoredKeyBuf::in_space(Space::of(program), watched.namespace, &watched.key);
             self.queues.held.insert(request.id.0, Wait { place, shard: request.shard, key, clocks: 0 });
