@@ -2,7 +2,7 @@
 //! simulated time. Every shard must accept writes, all replicas must reach the same state, and every key is
 //! read once more. Then the rows of deleted collections must go, and the collectors must free the garbage in value files.
 
-use super::oracle::{Verdict, value_files, violated};
+use super::oracle::{Verdict, value_files};
 use super::plan::{MS, SECOND};
 use super::trace::note;
 use super::world::{World, index_of};
@@ -33,35 +33,21 @@ impl World {
         self.queues.is_ending = true;
         self.workload.assigned = self.workload.last_operations();
         self.begin_workload();
-        loop {
-            self.run_until(self.now + 250 * MS)?;
-            let problem = self.find_problem();
-            match problem {
-                None => return Ok(()),
-                Some(detail) if self.now >= deadline => {
-                    return violated("a repaired cluster recovers", detail);
-                }
-                Some(_) => {}
-            }
-        }
+        self.run_until(self.now + 250 * MS)?;
+        self.run_until_solved(deadline, 250 * MS, "a repaired cluster recovers", World::find_problem)
     }
 
     /// Waits until no node has more value files than an idle one may have.
     fn await_collection(&mut self) -> Verdict {
-        let deadline = self.now + BOUND;
-        loop {
-            let garbage = self.nodes.iter().fold(None, |found, node| {
+        let garbage = |world: &World| {
+            world.nodes.iter().fold(None, |found, node| {
                 let engines = node.open_engines();
                 engines.iter().for_each(|engine| engine.flush().expect("a simulated engine always can"));
-                let garbage = value_files::garbage(&engines, &self.setup.plan.store.values);
+                let garbage = value_files::garbage(&engines, &world.setup.plan.store.values);
                 found.or(garbage.map(|garbage| format!("node {}: {garbage}", node.id)))
-            });
-            match garbage {
-                None => break,
-                Some(detail) if self.now >= deadline => return violated(value_files::COLLECTED, detail),
-                Some(_) => self.run_until(self.now + 500 * MS)?,
-            }
-        }
+            })
+        };
+        self.run_until_solved(self.now + BOUND, 500 * MS, value_files::COLLECTED, garbage)?;
         self.nodes.iter().flat_map(|node| node.open_engines()).for_each(|engine| engine.check());
         Ok(())
     }

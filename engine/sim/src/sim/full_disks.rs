@@ -64,16 +64,10 @@ impl World {
         self.run_until(self.now + FILLING)?;
         self.workload.rest(true);
         let deadline = self.now + BOUND;
-        loop {
-            self.run_until(self.now + 250 * MS)?;
-            match (0..self.oracle.shards()).find_map(|shard| self.stopped_by(node, shard)) {
-                None => return Ok(()),
-                Some(detail) if self.now >= deadline => {
-                    return violated("one full disk stops no shard", detail);
-                }
-                Some(_) => {}
-            }
-        }
+        self.run_until(self.now + 250 * MS)?;
+        let stopped =
+            |world: &World| (0..world.oracle.shards()).find_map(|shard| world.stopped_by(node, shard));
+        self.run_until_solved(deadline, 250 * MS, "one full disk stops no shard", stopped)
     }
 
     /// Returns why a shard does not work although a majority of its replicas has disk space.

@@ -33,13 +33,12 @@ impl World {
         self.workload.assigned = self.workload.last_operations();
         self.begin_workload();
         self.run_until(self.now + 2 * SECOND)?;
-        let deadline = self.now + BOUND;
-        while let Some(detail) = self.wrong_probe() {
-            if self.now >= deadline {
-                return violated("probes show which shards serve", detail);
-            }
-            self.run_until(self.now + 250 * MS)?;
-        }
+        self.run_until_solved(
+            self.now + BOUND,
+            250 * MS,
+            "probes show which shards serve",
+            World::wrong_probe,
+        )?;
         let missed = self.missed_by(first);
         // Reports from before this moment are no longer on their way when the node starts.
         self.run_until(self.now + 100 * MS)?;

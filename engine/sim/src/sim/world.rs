@@ -265,6 +265,23 @@ impl World {
         Ok(())
     }
 
+    /// Runs in steps until there is no `problem`. One that is left at the `deadline` violates `property`.
+    pub fn run_until_solved(
+        &mut self,
+        deadline: u64,
+        step: u64,
+        property: &'static str,
+        problem: impl Fn(&World) -> Option<String>,
+    ) -> Verdict {
+        while let Some(detail) = problem(self) {
+            if self.now >= deadline {
+                return violated(property, detail);
+            }
+            self.run_until(self.now + step)?;
+        }
+        Ok(())
+    }
+
     /// True if the process is still running.
     pub fn is_current(&self, place: Place) -> bool {
         let node = &self.nodes[place.node];

@@ -1,6 +1,6 @@
 //! Checks that no body outlives its collection: when all keys are deleted, every replica loses all rows and owner rows.
 
-use crate::sim::oracle::{Verdict, violated};
+use crate::sim::oracle::Verdict;
 use crate::sim::plan::{MS, SECOND};
 use crate::sim::world::World;
 use crate::store::{ROW_TAG, StorageEngine};
@@ -18,12 +18,8 @@ impl World {
         }
         let (deadline, hastens) = (self.now + BOUND, !self.queues.rng.chance(PATIENT));
         self.tell_of_disks(hastens);
-        while let Some(detail) = self.replica_with_rows() {
-            if self.now >= deadline {
-                return violated("the rows of deleted collections are freed", detail);
-            }
-            self.run_until(self.now + 250 * MS)?;
-        }
+        let property = "the rows of deleted collections are freed";
+        self.run_until_solved(deadline, 250 * MS, property, World::replica_with_rows)?;
         self.tell_of_disks(false);
         Ok(())
     }
