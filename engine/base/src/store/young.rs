@@ -133,13 +133,6 @@ impl Table {
             .map(|(key, item)| item.data().map_or(Write::Delete { key }, |value| Write::Put { key, value }))
     }
 
-    /// Like [`Self::items`]; a removed key has no value.
-    #[cfg(feature = "sim")]
-    pub fn values(&self) -> impl Iterator<Item = (&[u8], Option<Value>)> {
-        self.items()
-            .map(|(key, item)| (key, item.to_bytes().map(|bytes| Value { bytes, extent: item.extent() })))
-    }
-
     /// Returns the size of all writes, including the overwritten ones.
     pub fn bytes(&self) -> usize {
         self.bytes

@@ -188,7 +188,7 @@ impl World {
                 self.admin(op);
             }
             Chaos::Lull => {
-                self.workload.rest(true);
+                self.workload.resting = true;
                 self.ends_after(4_000 * MS, Chaos::Rush);
             }
             Chaos::Rush => self.rush(),
@@ -400,7 +400,7 @@ impl World {
     }
 
     fn rush(&mut self) {
-        self.workload.rest(false);
+        self.workload.resting = false;
         self.begin_workload();
     }
 

@@ -236,7 +236,6 @@ impl World {
         let acked_below = of.acked_below();
         let pending = of.slots[slot].as_mut().expect("under way");
         pending.attempts += 1;
-        let doubtful = pending.doubtful;
         let (keys, shard) = (keys_of(&pending.operation.op), pending.operation.shard);
         let routed = slots_of(&pending.operation.op);
         // Uses the map of a random node, which may be old.
@@ -248,10 +247,7 @@ impl World {
         if shards.len() > 1 {
             // The keys are no longer in one shard. The outcome of an earlier attempt can no longer be found
             // out.
-            let end = if doubtful { End::Indeterminate } else { End::Failed };
-            let pending = self.workload.clients[client].slots[slot].as_ref().expect("under way");
-            let ends = vec![end; pending.operation.actions.len()];
-            return self.finish(client, slot, &ends);
+            return self.give_up(client, slot);
         }
         let shard = shards.first().copied().unwrap_or(shard);
         let of = &mut self.workload.clients[client];
@@ -259,7 +255,6 @@ impl World {
         pending.operation.shard = shard;
         of.leaders.resize(of.leaders.len().max(usize_of(shard) + 1), None);
         of.positions.resize(of.leaders.len(), 0);
-        let pending = of.slots[slot].as_mut().expect("under way");
         pending.note_position(shard, of.positions[usize_of(shard)]);
         let mut op = pending.operation.op.clone();
         if let Some((client, sequence)) = pending.sequence {
@@ -317,9 +312,7 @@ impl World {
         if repeatable && (pending.attempts < ATTEMPTS_MAX || self.healed) {
             self.after(pause, Happening::Client(Timer::Retry { client, slot, invoked }));
         } else {
-            let end = if pending.doubtful { End::Indeterminate } else { End::Failed };
-            let ends = vec![end; pending.operation.actions.len()];
-            self.finish(client, slot, &ends);
+            self.give_up(client, slot);
         }
     }
 
@@ -327,6 +320,14 @@ impl World {
         let pending = self.workload.clients[client].slots[slot].take().expect("under way");
         self.workload.record(client, &pending.operation, pending.invoked, ends);
         self.think(client, slot);
+    }
+
+    /// Ends an operation without an answer. It has failed, unless an attempt may have taken effect.
+    fn give_up(&mut self, client: usize, slot: usize) {
+        let pending = self.workload.clients[client].slots[slot].as_ref().expect("under way");
+        let end = if pending.doubtful { End::Indeterminate } else { End::Failed };
+        let ends = vec![end; pending.operation.actions.len()];
+        self.finish(client, slot, &ends);
     }
 
     /// Handles an answer.
@@ -402,9 +403,7 @@ impl World {
             }
             // Disk space will not be available soon, so the client gives up at once.
             Refusal::DiskFull { .. } if self.nearly_full.is_some() => {
-                let end = if pending.doubtful { End::Indeterminate } else { End::Failed };
-                let ends = vec![end; pending.operation.actions.len()];
-                self.finish(client, slot, &ends);
+                self.give_up(client, slot);
                 return Ok(());
             }
             Refusal::DiskFull { .. } => 100 * MS,
@@ -414,8 +413,7 @@ impl World {
             }
             // The session table no longer knows whether an earlier attempt was executed.
             Refusal::SessionExpired if pending.doubtful => {
-                let ends = vec![End::Indeterminate; pending.operation.actions.len()];
-                self.finish(client, slot, &ends);
+                self.give_up(client, slot);
                 return Ok(());
             }
             Refusal::SessionExpired => {

@@ -29,7 +29,7 @@ impl World {
 
     fn recover(&mut self) -> Verdict {
         let deadline = self.now + BOUND;
-        self.workload.rest(true);
+        self.workload.resting = true;
         self.queues.is_ending = true;
         self.workload.assigned = self.workload.last_operations();
         self.begin_workload();

@@ -46,7 +46,7 @@ impl World {
         }
         self.heal()?;
         self.workload.settings.think = self.workload.settings.think.min(20 * MS);
-        self.workload.rest(false);
+        self.workload.resting = false;
         self.begin_workload();
         self.run_until(self.now + BEFORE)?;
         match which {
@@ -62,7 +62,7 @@ impl World {
         self.nodes[node].is_full = true;
         self.nodes[node].cores.iter_mut().for_each(|slot| slot.disk.set_full(true));
         self.run_until(self.now + FILLING)?;
-        self.workload.rest(true);
+        self.workload.resting = true;
         let deadline = self.now + BOUND;
         self.run_until(self.now + 250 * MS)?;
         let stopped =

@@ -85,6 +85,15 @@ pub struct Directory {
 }
 
 impl Directory {
+    fn new(rng: &mut Rng) -> Directory {
+        Directory {
+            store: StoreId(rng.next()),
+            stage: Stage::New,
+            founders: BTreeMap::new(),
+            logs: BTreeSet::new(),
+        }
+    }
+
     /// Returns the state to report to other nodes.
     pub fn dir_status(&self) -> DirStatus {
         let (settled, founders) = (self.stage != Stage::New, self.founders.clone());
@@ -386,8 +395,7 @@ impl CoreSlot {
         let engine = self.engines.entry((replica.shard, generation));
         let engine = engine.or_insert_with(|| Arc::new(setup.new_engine(rng.fork()))).clone();
         engine.open(self.segments.clone());
-        let shared: Arc<dyn StorageEngine> = engine.clone();
-        let machine = open_machine(shared, setup.founders(replica.shard), setup.plan.sessions.limits);
+        let machine = open_machine(engine.clone(), setup.founders(replica.shard), setup.plan.sessions.limits);
         self.hosted.entry(replica).or_insert(Hosted { engine, machine, generation })
     }
 
@@ -416,12 +424,7 @@ impl Node {
             id,
             clock: Clock::new(clocks, plan.time.drift_ppm, plan.time.skew_ms),
             cores: (0..plan.cores).map(|_| CoreSlot::new(plan, disks)).collect(),
-            directory: Directory {
-                store: StoreId(disks.next()),
-                stage: Stage::New,
-                founders: BTreeMap::new(),
-                logs: BTreeSet::new(),
-            },
+            directory: Directory::new(disks),
             misreads: false,
             up: false,
             is_full: false,
@@ -467,12 +470,7 @@ impl Node {
 
     /// Replaces all disks of the node by empty ones.
     pub fn wipe(&mut self, plan: &Plan, rng: &mut Rng) {
-        self.directory = Directory {
-            store: StoreId(rng.next()),
-            stage: Stage::New,
-            founders: BTreeMap::new(),
-            logs: BTreeSet::new(),
-        };
+        self.directory = Directory::new(rng);
         self.cores = (0..plan.cores).map(|_| CoreSlot::new(plan, rng)).collect();
         self.map = None;
     }

@@ -64,7 +64,6 @@ struct Shard {
     completeness: LeaderCompleteness,
     commitment: commitment::Commitment,
     reference: reference::Reference,
-    equality: state_equality::StateEquality,
     conf_changes: usize,
     /// Index of the last membership change.
     last_conf_change: u64,
@@ -244,9 +243,8 @@ impl Oracle {
     }
 
     /// Checks a state machine that has applied up to `index`; `hash` is that of its engine.
-    pub fn observe_state(&mut self, node: u64, shard: u32, index: u64, hash: u64) -> Verdict {
-        let shard = self.shard_mut(shard);
-        shard.equality.observe(&shard.reference, node, index, hash)
+    pub fn observe_state(&self, node: u64, shard: u32, index: u64, hash: u64) -> Verdict {
+        state_equality::check(&self.shard(shard).reference, node, index, hash)
     }
 
     /// Checks the cluster map and its history in a node's replica of the meta shard.
@@ -261,8 +259,8 @@ impl Oracle {
     }
 
     /// Checks a snapshot of `shard` that was taken or is about to be installed.
-    pub fn observe_snapshot(&mut self, node: u64, shard: u32, index: u64, hash: u64) -> Verdict {
-        self.shard(shard).equality.observe_snapshot(&self.shard(shard).reference, node, index, hash)
+    pub fn observe_snapshot(&self, node: u64, shard: u32, index: u64, hash: u64) -> Verdict {
+        state_equality::check_snapshot(&self.shard(shard).reference, node, index, hash)
     }
 
     /// Checks a node's confirmation of a client's write.
@@ -318,7 +316,6 @@ impl Shard {
             completeness: LeaderCompleteness::default(),
             commitment,
             reference,
-            equality: state_equality::StateEquality::default(),
             conf_changes: 0,
             last_conf_change: 0,
             cut_off: Vec::new(),
@@ -346,20 +343,20 @@ impl Shard {
             return Ok(());
         }
         seen.end_lsn = log.end_lsn();
-        let change = seen.mirror.follow(&log, replica.log().stream(), disk)?;
-        seen.flushed = seen.flushed.min(change.kept).max(seen.mirror.base());
-        if change.kept < seen.cursors.committed {
+        let kept = seen.mirror.follow(&log, replica.log().stream(), disk)?;
+        seen.flushed = seen.flushed.min(kept).max(seen.mirror.base());
+        if kept < seen.cursors.committed {
             let detail = format!(
                 "replica {} dropped its log from {} on, having known {} committed",
                 seen.raft_id,
-                change.kept + 1,
+                kept + 1,
                 seen.cursors.committed
             );
             return violated("committed never changes", detail);
         }
         // The disk may hold more than was seen of it.
         seen.flushed_lsn = Lsn(u64::MAX);
-        for index in change.kept + 1..=seen.mirror.last() {
+        for index in kept + 1..=seen.mirror.last() {
             let entry = seen.mirror.entry(index).expect("inside the mirror");
             let before = seen.mirror.term(index - 1).expect("the base has a term");
             self.matching.observe_entry(before, entry)?;

@@ -293,8 +293,8 @@ impl SimEngine {
             false => Separated::unchanged(&table),
         };
         let mut state = self.state();
-        for (position, ((key, value), write)) in table.values().zip(separated.writes()).enumerate() {
-            let mut item = value.map(|value| Item { value: value.bytes.clone(), pointer: None });
+        for (position, ((key, young), write)) in table.items().zip(separated.writes()).enumerate() {
+            let mut item = young.to_bytes().map(|value| Item { value, pointer: None });
             if let (Some(item), Write::Put { value, .. }, true) =
                 (&mut item, write, separated.pointer(position).is_some())
             {

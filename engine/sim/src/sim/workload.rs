@@ -151,11 +151,6 @@ impl Workload {
         &mut self.keys[usize::try_from(shard - 1).expect("few shards")]
     }
 
-    /// Stops or resumes new operations.
-    pub fn rest(&mut self, resting: bool) {
-        self.resting = resting;
-    }
-
     /// Returns the number of operations answered so far.
     pub fn answered(&self) -> u64 {
         self.answered
@@ -325,7 +320,7 @@ impl Workload {
     /// Returns a put, with a time to live, to a key that is written repeatedly. Only the agreement of all
     /// replicas on it is checked.
     fn put_expiring(&mut self, shard: u32) -> Operation {
-        let key = self.keys_of(shard)[0].name.clone();
+        let key = self.some_name(shard);
         let related_key = Bytes::from([b"{", &key[..], b"}ttl"].concat());
         let ttl_ms = Some(self.rng.between(1, 3_000));
         let (_, value) = self.new_value();
@@ -364,7 +359,7 @@ impl Workload {
 
     /// Returns the program with these commands. A letter stands for a key, `#` for `number`, and `*` for a new value.
     fn execute(&mut self, shard: u32, names: &[&[&str]], number: u64) -> Operation {
-        let key = self.keys_of(shard)[0].name.clone();
+        let key = self.some_name(shard);
         let related = |name: &str| Bytes::from([b"{", &key[..], b"}", name.as_bytes()].concat());
         let mut arg = |arg: &&str| match *arg {
             "*" => self.new_value().1,

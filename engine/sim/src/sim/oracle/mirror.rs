@@ -17,12 +17,6 @@ pub struct Mirror {
     entries: VecDeque<Entry>,
 }
 
-/// Result of an update.
-pub struct Change {
-    /// Entries up to this index are unchanged; all later ones are new.
-    pub kept: u64,
-}
-
 impl Mirror {
     /// Creates an empty copy that starts at the log's first index.
     pub fn new(log: &Wal, stream: StreamId) -> Mirror {
@@ -51,8 +45,8 @@ impl Mirror {
         if index == self.base { Some(self.base_term) } else { self.entry(index).map(|entry| entry.term) }
     }
 
-    /// Updates the copy from the log.
-    pub fn follow(&mut self, log: &Wal, stream: StreamId, disk: &SimDisk) -> Result<Change, Violation> {
+    /// Updates the copy from the log. Returns the index up to which entries are unchanged; all later ones are new.
+    pub fn follow(&mut self, log: &Wal, stream: StreamId, disk: &SimDisk) -> Result<u64, Violation> {
         let (base, last) = (log.first_index(stream) - 1, log.last_index(stream));
         if base < self.base || base > self.last() {
             *self = Mirror::new(log, stream);
@@ -72,7 +66,7 @@ impl Mirror {
             let entries = read(log, stream, from, last + 1, disk)?;
             self.entries.extend(entries);
         }
-        Ok(Change { kept })
+        Ok(kept)
     }
 }
 

@@ -57,8 +57,7 @@ impl Reference {
     /// Starts with an empty log.
     pub fn new(founders: &ConfState, limits: SessionLimits) -> Reference {
         let engine = Arc::new(SimEngine::plain());
-        let shared: Arc<dyn StorageEngine> = engine.clone();
-        let machine = super::super::open_machine(shared, founders, limits);
+        let machine = super::super::open_machine(engine.clone(), founders, limits);
         Reference {
             engine,
             machine,
@@ -82,8 +81,7 @@ impl Reference {
         engine.install(&self.engine.image());
         let at = Applied { index: entry.index, term: entry.term };
         split::found(engine.as_ref(), &cut, at).expect("a simulated engine always can");
-        let shared: Arc<dyn StorageEngine> = engine.clone();
-        let machine = super::super::open_machine(shared, &cut.founders, self.limits);
+        let machine = super::super::open_machine(engine.clone(), &cut.founders, self.limits);
         let mut hashes = self.hashes.clone();
         hashes.push(engine.hash());
         let child = Reference {

@@ -4,42 +4,32 @@
 use super::reference::Reference;
 use super::{Verdict, violated};
 
-/// Compares states with the reference.
-#[derive(Debug, Default)]
-pub struct StateEquality {
-    /// Number of states compared.
-    compared: u64,
-}
-
-impl StateEquality {
-    /// Checks a node's state machine that has applied `index`; `hash` is the hash of its state.
-    pub fn observe(&mut self, reference: &Reference, node: u64, index: u64, hash: u64) -> Verdict {
-        self.compared += 1;
-        match reference.hash_at(index) {
-            Some(expected) if expected == hash => Ok(()),
-            Some(expected) => {
-                let detail = format!(
-                    "node {node} has applied {index} and holds {hash:#018x}; replaying the log gives {expected:#018x}"
-                );
-                violated("equal state at equal applied index", detail)
-            }
-            None => {
-                let detail = format!("node {node} has applied entry {index}, which is not committed");
-                violated("equal state at equal applied index", detail)
-            }
+/// Checks a node's state machine that has applied `index`; `hash` is the hash of its state.
+pub fn check(reference: &Reference, node: u64, index: u64, hash: u64) -> Verdict {
+    match reference.hash_at(index) {
+        Some(expected) if expected == hash => Ok(()),
+        Some(expected) => {
+            let detail = format!(
+                "node {node} has applied {index} and holds {hash:#018x}; replaying the log gives {expected:#018x}"
+            );
+            violated("equal state at equal applied index", detail)
+        }
+        None => {
+            let detail = format!("node {node} has applied entry {index}, which is not committed");
+            violated("equal state at equal applied index", detail)
         }
     }
+}
 
-    /// Checks a snapshot up to `index` that a node has taken or received.
-    pub fn observe_snapshot(&self, reference: &Reference, node: u64, index: u64, hash: u64) -> Verdict {
-        match reference.hash_at(index) {
-            Some(expected) if expected == hash => Ok(()),
-            expected => {
-                let detail = format!(
-                    "the snapshot of {index} at node {node} holds {hash:#018x}; replaying the log gives {expected:x?}"
-                );
-                violated("a snapshot equals the replay", detail)
-            }
+/// Checks a snapshot up to `index` that a node has taken or received.
+pub fn check_snapshot(reference: &Reference, node: u64, index: u64, hash: u64) -> Verdict {
+    match reference.hash_at(index) {
+        Some(expected) if expected == hash => Ok(()),
+        expected => {
+            let detail = format!(
+                "the snapshot of {index} at node {node} holds {hash:#018x}; replaying the log gives {expected:x?}"
+            );
+            violated("a snapshot equals the replay", detail)
         }
     }
 }

@@ -69,8 +69,8 @@ impl SimEngine {
             let state = self.state();
             let (mut young, mut stored) = (state.content.young.clone(), state.content.stored.clone());
             while let Some((table, _)) = young.freeze() {
-                for (key, value) in table.values() {
-                    stored.set(key, value.map(|value| Item { value: value.bytes.clone(), pointer: None }));
+                for (key, item) in table.items() {
+                    stored.set(key, item.to_bytes().map(|value| Item { value, pointer: None }));
                 }
                 young.release();
             }
