@@ -1,7 +1,6 @@
 //! The simulated cluster: nodes, network and clients with one clock, driven by a queue of events.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use net::peer::GroupMessage;
 use net::protocol::{Reply, Request};
@@ -135,9 +134,8 @@ pub struct World {
     pub(super) moving_puts_at: u64,
     /// True once wall clocks have been wrong by hours.
     pub(super) clocks_were_wrong: bool,
-    queue: BinaryHeap<Reverse<(u64, u64, usize)>>,
-    happenings: Vec<Option<Happening>>,
-    free: Vec<usize>,
+    /// By time, and then in the order of scheduling.
+    queue: BTreeMap<(u64, u64), Happening>,
     order: u64,
     events_left: u64,
 }
@@ -192,9 +190,7 @@ impl World {
             met_splits: BTreeSet::new(),
             moving_puts_at: 0,
             clocks_were_wrong: false,
-            queue: BinaryHeap::new(),
-            happenings: Vec::new(),
-            free: Vec::new(),
+            queue: BTreeMap::new(),
             order: 0,
             events_left: (plan.length / super::SECOND + 120) * EVENTS_PER_SECOND_MAX,
             setup: Setup { plan, map, founders },
@@ -225,18 +221,8 @@ impl World {
 
     /// Schedules an event at a time.
     pub fn at(&mut self, at: u64, happening: Happening) {
-        let slot = match self.free.pop() {
-            Some(slot) => {
-                self.happenings[slot] = Some(happening);
-                slot
-            }
-            None => {
-                self.happenings.push(Some(happening));
-                self.happenings.len() - 1
-            }
-        };
         self.order += 1;
-        self.queue.push(Reverse((at.max(self.now), self.order, slot)));
+        self.queue.insert((at.max(self.now), self.order), happening);
     }
 
     /// Schedules an event after a delay.
@@ -246,18 +232,13 @@ impl World {
 
     /// Handles all events up to a time.
     pub fn run_until(&mut self, end: u64) -> Verdict {
-        while let Some(Reverse((at, _, slot))) = self.queue.peek().copied() {
-            if at > end {
-                break;
-            }
-            self.queue.pop();
-            self.free.push(slot);
+        while let Some(next) = self.queue.first_entry().filter(|next| next.key().0 <= end) {
+            let ((at, _), happening) = next.remove_entry();
             self.now = at;
             self.events_left -= 1;
             if self.events_left == 0 {
                 return violated("the cluster becomes idle", "too many events".to_owned());
             }
-            let happening = self.happenings[slot].take().expect("queued once");
             self.happen(happening)?;
             value_files::verdict()?;
         }
