@@ -6,7 +6,6 @@ use std::ffi::CString;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::net::TcpListener;
-use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -409,11 +408,7 @@ fn write_direct(path: &Path) -> io::Result<()> {
         .open(path)?;
     let block = Box::new(Block([0; 4096]));
     file.write_all(&block.0)?;
-    // SAFETY: fsync touches no memory, and the file is open.
-    if unsafe { libc::fsync(file.as_raw_fd()) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    Ok(())
+    file.sync_all()
 }
 
 /// Binds every configured address in the same way as a start of the node, and releases it.

@@ -15,7 +15,6 @@ use std::thread;
 use std::time::Duration;
 
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::MakeWriter;
 
 use crate::config::{ConfigError, Log, LogFormat, invalid};
 
@@ -47,10 +46,8 @@ pub fn start(config: &Log) -> Result<(), ConfigError> {
     // If the thread cannot be started, the queue fills up and lines are dropped. A node without logs is
     // better than no node.
     let thread = thread::Builder::new().name("log".to_owned()).spawn(move || for_thread.write_to(stderr()));
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .log_internal_errors(false)
-        .with_writer(Lines(for_lines));
+    let builder =
+        tracing_subscriber::fmt().with_env_filter(filter).log_internal_errors(false).with_writer(for_lines);
     let set_filter: Box<dyn Fn(EnvFilter) -> bool + Send + Sync> = match config.format {
         LogFormat::Text => {
             let builder = builder.with_ansi(false).with_filter_reloading();
@@ -139,7 +136,7 @@ pub fn say_last(text: &str, limit: Duration) {
     match LOGGING.get() {
         Some(logging) => {
             logging.queue.push(text.as_bytes(), LAST_WORDS_BYTES);
-            logging.queue.flush(limit);
+            logging.queue.await_written(limit);
         }
         // Logging was not started: this is the command line or a test.
         None => drop(io::stderr().write_all(text.as_bytes())),
@@ -149,7 +146,7 @@ pub fn say_last(text: &str, limit: Duration) {
 /// Waits until all log lines are written, up to `limit`.
 pub fn flush(limit: Duration) {
     if let Some(logging) = LOGGING.get() {
-        logging.queue.flush(limit);
+        logging.queue.await_written(limit);
     }
 }
 
@@ -196,7 +193,7 @@ impl Queue {
         self.filled.notify_one();
     }
 
-    fn flush(&self, limit: Duration) {
+    fn await_written(&self, limit: Duration) {
         let is_busy = |state: &mut State| state.is_writing || !state.text.is_empty();
         // The result is ignored: in any case, the process does not wait longer.
         drop(self.settled.wait_timeout_while(self.lock(), limit, is_busy));
@@ -260,23 +257,10 @@ fn wait_writable(out: &impl AsRawFd) {
     unsafe { libc::poll(&raw mut poll, 1, -1) };
 }
 
-/// Passes log lines to the queue.
-struct Lines(Arc<Queue>);
-
-impl<'a> MakeWriter<'a> for Lines {
-    type Writer = LineWriter<'a>;
-
-    fn make_writer(&'a self) -> LineWriter<'a> {
-        LineWriter(&self.0)
-    }
-}
-
 /// Receives one log line: tracing-subscriber writes each event with one call.
-struct LineWriter<'a>(&'a Queue);
-
-impl Write for LineWriter<'_> {
+impl Write for &Queue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.push(escaped(&String::from_utf8_lossy(line)).as_bytes(), 0);
+        self.push(escaped(&String::from_utf8_lossy(line)).as_bytes(), 0);
         Ok(line.len())
     }
 
@@ -326,12 +310,12 @@ mod tests {
         let dropped = queue.dropped.load(Ordering::Relaxed);
         assert!(dropped > 0, "three times what fits was taken");
         let begun = Instant::now();
-        queue.flush(Duration::from_millis(20));
+        queue.await_written(Duration::from_millis(20));
         assert!(begun.elapsed() >= Duration::from_millis(20), "the write waited for the reader");
         let taken = u64::try_from(pushed).unwrap() - dropped;
         let read = BufReader::new(reader).lines().take(usize::try_from(taken).unwrap()).count();
         assert_eq!(u64::try_from(read).unwrap(), taken, "what was taken is written once there is a reader");
-        queue.flush(Duration::from_secs(10));
+        queue.await_written(Duration::from_secs(10));
         assert_eq!(queue.lock().unreported, 0, "the dropped lines are reported after that");
     }
 
@@ -340,7 +324,7 @@ mod tests {
         let (queue, reader) = queue_on_a_pipe();
         drop(reader);
         queue.push(b"one\ntwo\n", 0);
-        queue.flush(Duration::from_secs(10));
+        queue.await_written(Duration::from_secs(10));
         assert_eq!(queue.dropped.load(Ordering::Relaxed), 2);
         assert_eq!(queue.lock().unreported, 2, "no line has reported them");
     }

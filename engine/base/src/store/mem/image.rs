@@ -85,7 +85,7 @@ pub(super) fn write_error(path: &Path, error: &io::Error) -> StoreError {
 }
 
 fn write(path: &Path, map: &CowMap, applied: Applied) -> io::Result<()> {
-    let mut out = Summed { inner: BufWriter::with_capacity(BUFFER_BYTES, files::create(path)?), sum: 0 };
+    let mut out = crc32c::Crc32cWriter::new(BufWriter::with_capacity(BUFFER_BYTES, files::create(path)?));
     out.write_all(MAGIC)?;
     out.write_all(&FORMAT.to_le_bytes())?;
     out.write_all(&applied.index.to_le_bytes())?;
@@ -97,9 +97,9 @@ fn write(path: &Path, map: &CowMap, applied: Applied) -> io::Result<()> {
         out.write_all(key)?;
         out.write_all(value)?;
     }
-    let sum = out.sum;
-    out.inner.write_all(&sum.to_le_bytes())?;
-    let file = out.inner.into_inner().map_err(io::IntoInnerError::into_error)?;
+    let (sum, mut out) = (out.crc32c(), out.into_inner());
+    out.write_all(&sum.to_le_bytes())?;
+    let file = out.into_inner().map_err(io::IntoInnerError::into_error)?;
     files::sync_file(&file)
 }
 
@@ -205,23 +205,5 @@ impl<'a> Image<'a> {
 
     fn corrupt(&self, detail: &str) -> OpenError {
         OpenError::Corrupt { path: self.path.to_owned(), detail: detail.to_owned() }
-    }
-}
-
-/// A writer that computes the checksum of the written data.
-struct Summed<W> {
-    inner: W,
-    sum: u32,
-}
-
-impl<W: Write> Write for Summed<W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.inner.write(bytes)?;
-        self.sum = crc32c::crc32c_append(self.sum, &bytes[..written]);
-        Ok(written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.inner.flush()
     }
 }

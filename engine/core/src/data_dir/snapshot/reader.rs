@@ -32,16 +32,10 @@ impl FileReader {
     }
 
     /// Returns the length and the CRC32C of the rest of the file.
-    pub(super) fn sum(mut self) -> io::Result<(u64, u32)> {
-        let (mut buffer, mut bytes, mut crc32c) = (vec![0; READ_BYTES], 0, 0);
-        loop {
-            match self.read(&mut buffer)? {
-                0 => return Ok((bytes, crc32c)),
-                read => {
-                    (bytes, crc32c) = (bytes + u64_of(read), crc32c::crc32c_append(crc32c, &buffer[..read]))
-                }
-            }
-        }
+    pub(super) fn sum(self) -> io::Result<(u64, u32)> {
+        let mut sum = crc32c::Crc32cWriter::new(io::sink());
+        let bytes = io::copy(&mut io::BufReader::with_capacity(READ_BYTES, self), &mut sum)?;
+        Ok((bytes, sum.crc32c()))
     }
 }
 
