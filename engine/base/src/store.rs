@@ -403,14 +403,8 @@ pub trait StorageEngine: Send + Sync {
             if page.items.iter().any(|(key, value)| visit(key, Some(value)).is_break()) {
                 return Ok(());
             }
-            match page.items.last() {
-                Some((last, _)) if page.more => {
-                    from.clear();
-                    from.extend_from_slice(last);
-                    from.push(0);
-                }
-                _ => return Ok(()),
-            }
+            let Some((last, _)) = page.items.last().filter(|_| page.more) else { return Ok(()) };
+            from = [&last[..], &[0]].concat();
         }
     }
 

@@ -12,7 +12,7 @@ use super::command::{
 use super::expiry::{Expiries, due_key};
 use super::garbage::stored;
 use super::redis::BodyId;
-use super::session::{LoadError, SessionTable};
+use super::session::SessionTable;
 use super::{Machine, MachineOpenError, ReadError, SessionLimits};
 use crate::store::{ROW_TAG, StorageEngine, StoreError};
 
@@ -33,7 +33,9 @@ impl Machine {
         initial: ConfState,
     ) -> Result<Self, MachineOpenError> {
         let sessions = match SessionTable::load(engine.as_ref(), SessionLimits::STANDARD) {
-            Err(LoadError::Store(StoreError::Corrupt { .. })) => SessionTable::new(SessionLimits::STANDARD),
+            Err(MachineOpenError::Store(StoreError::Corrupt { .. })) => {
+                SessionTable::new(SessionLimits::STANDARD)
+            }
             loaded => loaded?,
         };
         let expiries = match Expiries::load(engine.as_ref()) {

@@ -47,10 +47,11 @@ use raft::mutation::{self, Mutation};
 use smallvec::SmallVec;
 use thiserror::Error;
 
+use super::MachineOpenError;
 use super::command::{META_TAG, SESSION_RANGE, Session, session_client, session_key};
 use super::garbage::stored;
 use super::outcome::Outcome;
-use crate::store::{StorageEngine, StoreError};
+use crate::store::StorageEngine;
 use replies::{ReplyRecords, StoredReply};
 
 /// Limits on what a shard remembers. They are part of the state machine: replicas with different limits would
@@ -94,24 +95,6 @@ pub struct SessionCorrupt {
     pub at: usize,
     /// Description of the damage.
     pub what: &'static str,
-}
-
-/// Error of loading the sessions.
-#[derive(Debug, Error)]
-pub(super) enum LoadError {
-    #[error(transparent)]
-    Corrupt(#[from] SessionCorrupt),
-    #[error(transparent)]
-    Store(#[from] StoreError),
-}
-
-impl From<LoadError> for super::MachineOpenError {
-    fn from(error: LoadError) -> Self {
-        match error {
-            LoadError::Corrupt(error) => Self::Session(error),
-            LoadError::Store(error) => Self::Store(error),
-        }
-    }
 }
 
 /// Decision about a write.
@@ -213,7 +196,7 @@ impl SessionTable {
     }
 
     /// Loads all sessions of `engine`. May block.
-    pub(super) fn load(engine: &dyn StorageEngine, limits: SessionLimits) -> Result<Self, LoadError> {
+    pub(super) fn load(engine: &dyn StorageEngine, limits: SessionLimits) -> Result<Self, MachineOpenError> {
         let mut table = Self::new(limits);
         table.horizon = load_horizon(engine)?;
         table.horizon_stored = table.horizon;
@@ -229,14 +212,8 @@ impl SessionTable {
                 table.replies.bytes += session.stored.iter().map(|reply| reply.bytes).sum::<u64>();
                 table.sessions.insert(client, session);
             }
-            match page.items.last() {
-                Some((key, _)) if page.more => {
-                    start.clear();
-                    start.extend_from_slice(key);
-                    start.push(0);
-                }
-                _ => return Ok(table),
-            }
+            let Some((last, _)) = page.items.last().filter(|_| page.more) else { return Ok(table) };
+            start = [&last[..], &[0]].concat();
         }
     }
 
@@ -255,12 +232,6 @@ impl SessionTable {
             room: (self.limits.shard_outcomes_max.saturating_sub(self.weight))
                 .min(self.sessions_max().saturating_sub(self.sessions.len())),
         }
-    }
-
-    /// The highest entry whose write may be forgotten.
-    #[cfg(feature = "sim")]
-    pub(super) fn forgotten(&self) -> u64 {
-        self.horizon.forgotten
     }
 
     /// Forgets the sessions that are due between entry `before` and the next applied entry, `index`.
@@ -462,12 +433,12 @@ impl super::Machine {
     /// The highest entry whose write may be forgotten.
     #[cfg(feature = "sim")]
     pub fn forgotten(&self) -> u64 {
-        self.sessions.forgotten()
+        self.sessions.horizon.forgotten
     }
 }
 
 /// Loads the horizon from `engine`. Stores of older versions have none.
-fn load_horizon(engine: &dyn StorageEngine) -> Result<Horizon, LoadError> {
+fn load_horizon(engine: &dyn StorageEngine) -> Result<Horizon, MachineOpenError> {
     let Some(record) = stored(engine, &HORIZON_KEY)? else { return Ok(Horizon::default()) };
     let (Some(forgotten), Some(next), HORIZON_BYTES) =
         (record.first_chunk(), record.last_chunk(), record.len())
