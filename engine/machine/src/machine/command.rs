@@ -61,8 +61,6 @@ pub use key::{KeyError, META_TAG, STORED_KEY_PREFIX_BYTES, StoredKey, StoredKeyB
 pub(crate) use key::{SESSION_RANGE, session_client, session_key, slot_start_in};
 pub(super) use parts::decode_part;
 pub use parts::{DISCARD_PARTS, Parts};
-#[cfg(test)]
-pub(crate) use program::encode_commands;
 pub use program::{NewCommand, NewWatched, Program, Watched, encode_program, program_bytes};
 pub use program::{Stamp, encode_request, request_bytes};
 pub use record::Body;

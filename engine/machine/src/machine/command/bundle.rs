@@ -16,13 +16,14 @@ use net::version::Level;
 use wal::Checksum;
 
 use super::compress::compressed;
-use super::decode::{Cursor, DecodeError, length, u32_at, u64_at};
-use super::key::{STORED_KEY_PREFIX_BYTES, StoredKey, prefix};
+use super::decode::{Cursor, DecodeError, u32_at, u64_at};
+use super::key::{STORED_KEY_PREFIX_BYTES, StoredKey, slot_range_start};
 use super::record::{RECORD_HEADER_BYTES, Record, compressed_header, header};
 use super::{
     FLAG_BUNDLE, FLAG_SESSION, FLAG_SINCE, FORMAT, HEADER_BYTES, KeyPlace, SESSION_BYTES, SINCE_BYTES,
     Session,
 };
+use crate::width::usize_of;
 
 /// Limit on the key and the value of a bundled put, together. A larger put gains nothing.
 pub const BUNDLED_BYTES_MAX: usize = 32 << 10;
@@ -139,14 +140,14 @@ fn put_head(payload: &mut Vec<u8>, put: &NewPut<'_>, record_bytes: usize) {
             payload.extend_from_slice(&since.to_le_bytes());
         }
     }
-    payload.extend_from_slice(&prefix(put.place.namespace, put.place.slot));
+    payload.extend_from_slice(&slot_range_start(put.place.namespace, put.place.slot));
     payload.extend_from_slice(put.key);
 }
 
 /// Returns the number of puts in a bundle; `None` for the payloads of other entries. Reads only the header.
 pub fn bundled_puts(payload: &[u8]) -> Option<usize> {
     (payload.len() >= HEADER_BYTES && payload[..2] == [FORMAT, FLAG_BUNDLE])
-        .then(|| length(u32_at(payload, 4)))
+        .then(|| usize_of(u32_at(payload, 4)))
 }
 
 /// Starts to load the heads of the puts in a bundle. Each head leads to the next one, so this assumes puts of equal size.

@@ -11,6 +11,7 @@ use super::{
     KIND_COMPARE_AND_SWAP, KIND_DELETE, KIND_PUT, OP_HEADER_BYTES, Op, SESSION_BYTES, SINCE_BYTES, Session,
 };
 use crate::cluster::level::REMOVALS;
+use crate::width::usize_of;
 
 /// The flag combinations of commands and programs that this or an earlier version writes.
 const KNOWN_FLAGS: [u8; 7] = [
@@ -52,7 +53,7 @@ pub fn level_of(payload: &[u8]) -> Option<Option<Level>> {
 
 /// Returns the level of a payload, and its number of mutations, puts or Redis commands. Reads only the header.
 pub(crate) fn count_of(payload: &[u8]) -> Option<(Level, usize)> {
-    level_of(payload)?.map(|level| (level, length(u32_at(payload, 4))))
+    level_of(payload)?.map(|level| (level, usize_of(u32_at(payload, 4))))
 }
 
 /// Reason why a payload is not a command. The log is checksummed, so this is a bug or an entry of a newer
@@ -153,7 +154,7 @@ pub fn decode(payload: &[u8]) -> Result<Command<'_>, DecodeError> {
     let mut ops = Ops { payload, at: cursor.at, remaining: count };
     let mut program = None;
     if !is_program {
-        for op in 0..length(count) {
+        for op in 0..usize_of(count) {
             let decoded = cursor.take_op(op)?;
             check_version(op, &decoded, version)?;
         }
@@ -187,10 +188,7 @@ impl<'a> Iterator for Ops<'a> {
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        match usize::try_from(self.remaining) {
-            Ok(remaining) => (remaining, Some(remaining)),
-            Err(_) => (usize::MAX, None),
-        }
+        (usize_of(self.remaining), Some(usize_of(self.remaining)))
     }
 }
 
@@ -261,7 +259,7 @@ impl<'a> Cursor<'a> {
             1 => true,
             _ => return Err(malformed("the record marker is not 0 or 1")),
         };
-        let [key_bytes, expected_bytes, record_bytes] = [4, 8, 12].map(|at| length(u32_at(header, at)));
+        let [key_bytes, expected_bytes, record_bytes] = [4, 8, 12].map(|at| usize_of(u32_at(header, at)));
         if !has_new && record_bytes != 0 {
             return Err(malformed("unexpected record"));
         }
@@ -298,10 +296,6 @@ fn parse_expected(kind: u8, bytes: &[u8]) -> Result<Option<Expected<'_>>, &'stat
         (EXPECTED_NONE | EXPECTED_ABSENT, _) => Err("unexpected expected-value field"),
         _ => Err("unknown type of condition"),
     }
-}
-
-pub(super) fn length(value: u32) -> usize {
-    usize::try_from(value).expect("x86-64 addresses 32 bits")
 }
 
 pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {

@@ -4,7 +4,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
 use super::compress::compressed;
-use super::key::{STORED_KEY_PREFIX_BYTES, prefix};
+use super::key::{STORED_KEY_PREFIX_BYTES, slot_range_start};
 use super::record::{RECORD_HEADER_BYTES, compressed_header, header};
 use super::{
     EXPECTED_ABSENT, EXPECTED_NONE, EXPECTED_VALUE, EXPECTED_VERSION, Expected, FLAG_SESSION, FLAG_SINCE,
@@ -158,7 +158,7 @@ fn put_op_header(
 }
 
 fn put_key(payload: &mut BytesMut, place: KeyPlace, key: &[u8]) {
-    payload.put_slice(&prefix(place.namespace, place.slot));
+    payload.put_slice(&slot_range_start(place.namespace, place.slot));
     payload.put_slice(key);
 }
 

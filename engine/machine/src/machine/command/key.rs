@@ -116,11 +116,6 @@ impl<'a> StoredKey<'a> {
     }
 }
 
-/// Returns the prefix before the user's key.
-pub(super) fn prefix(namespace: u8, slot: u16) -> [u8; STORED_KEY_PREFIX_BYTES] {
-    slot_start_in(Space::Sharded, namespace, slot)
-}
-
 /// Like [`slot_range_start`], in any space.
 pub(crate) fn slot_start_in(space: Space, namespace: u8, slot: u16) -> [u8; STORED_KEY_PREFIX_BYTES] {
     assert!(slot < SLOT_COUNT, "slot {slot} does not exist");
@@ -154,7 +149,7 @@ impl StoredKeyBuf {
     /// # Panics
     /// If `slot` is not below 16384: slots are computed, never received from a client.
     pub fn new(namespace: u8, slot: u16, key: &[u8]) -> Self {
-        Self::with_prefix(prefix(namespace, slot), key)
+        Self::with_prefix(slot_range_start(namespace, slot), key)
     }
 
     /// Builds the stored form of `key` in any space.
@@ -192,12 +187,12 @@ impl StoredKeyBuf {
 
 /// Returns the lowest stored key that a key of `slot` in `namespace` can have: the inclusive start of a scan.
 pub fn slot_range_start(namespace: u8, slot: u16) -> [u8; STORED_KEY_PREFIX_BYTES] {
-    prefix(namespace, slot)
+    slot_start_in(Space::Sharded, namespace, slot)
 }
 
 /// Returns the first stored key past all keys of `slot` in `namespace`: the exclusive end of a scan.
 pub fn slot_range_end(namespace: u8, slot: u16) -> [u8; STORED_KEY_PREFIX_BYTES] {
-    let [tag, namespace, high, low] = prefix(namespace, slot);
+    let [tag, namespace, high, low] = slot_range_start(namespace, slot);
     // A slot is below 2^14, so the next number always fits, even if no such slot exists.
     let [next_high, next_low] = (u16::from_be_bytes([high, low]) + 1).to_be_bytes();
     [tag, namespace, next_high, next_low]

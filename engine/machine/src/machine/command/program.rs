@@ -18,8 +18,8 @@ use net::version::Level;
 use smallvec::SmallVec;
 
 use super::compress::compressed;
-use super::decode::{Cursor, DecodeError, length, u32_at, u64_at};
-use super::encode::length as length32;
+use super::decode::{Cursor, DecodeError, u32_at, u64_at};
+use super::encode::length;
 use super::key::{STORED_KEY_PREFIX_BYTES, StoredKey, slot_start_in};
 use super::{
     FLAG_PROGRAM, FLAG_ROUTE, FLAG_SESSION, FLAG_SINCE, FLAG_WORK_BOUND, FORMAT, HEADER_BYTES, KeyPlace,
@@ -28,6 +28,7 @@ use super::{
 use crate::cluster::level::{REDIS_LIMITS, REDIS_TYPES};
 use crate::machine::directive::{self, Space};
 use crate::machine::program::StampedLimits;
+use crate::width::usize_of;
 
 const ROUTE_BYTES: usize = 6;
 const PROGRAM_HEADER_BYTES: usize = 8;
@@ -132,7 +133,7 @@ impl<'a> Program<'a> {
     pub fn commands(&self) -> impl ExactSizeIterator<Item = (u8, Vec<&'a [u8]>)> + use<'a> {
         let mut cursor = Cursor { payload: self.payload, at: self.commands_at };
         let mut next = move || cursor.take_command().expect("decode checked every part of this payload");
-        (0..length(self.commands)).map(move |_| next())
+        (0..usize_of(self.commands)).map(move |_| next())
     }
 
     /// Like [`Self::commands`], as parts of the `payload` that the program was decoded from.
@@ -193,21 +194,8 @@ pub fn encode_program<'a>(
     watched: impl ExactSizeIterator<Item = NewWatched<'a>> + Clone,
     commands: impl ExactSizeIterator<Item = NewCommand<'a>> + Clone,
 ) -> Bytes {
-    encode_commands(time_ms, version, level, false, value_bytes_max, watched, commands)
-}
-
-/// Like [`encode_program`]. If it `compresses`, the values that gain from that are compressed.
-pub(crate) fn encode_commands<'a>(
-    time_ms: u64,
-    version: u64,
-    level: Level,
-    compresses: bool,
-    value_bytes_max: u32,
-    watched: impl ExactSizeIterator<Item = NewWatched<'a>> + Clone,
-    commands: impl ExactSizeIterator<Item = NewCommand<'a>> + Clone,
-) -> Bytes {
     let value_bytes_max = StampedLimits { value_bytes_max, memory_bytes_max: 0 }.encode(level);
-    let stamp = Stamp { time_ms, version, level, compresses, value_bytes_max };
+    let stamp = Stamp { time_ms, version, level, compresses: false, value_bytes_max };
     encode_with(stamp, Extras::default(), watched, commands)
 }
 
@@ -258,7 +246,7 @@ fn encode_with<'a>(
     commands: impl ExactSizeIterator<Item = NewCommand<'a>> + Clone,
 ) -> Bytes {
     let Stamp { compresses, value_bytes_max, .. } = stamp;
-    let longest = length(StampedLimits::decode(value_bytes_max, stamp.level).value_bytes_max);
+    let longest = usize_of(StampedLimits::decode(value_bytes_max, stamp.level).value_bytes_max);
     let mut total = program_bytes(watched.clone(), commands.clone())
         + extras.session.map_or(0, |_| SESSION_BYTES + SINCE_BYTES)
         + extras.route.map_or(0, |_| ROUTE_BYTES);
@@ -301,7 +289,7 @@ pub(super) fn put_header(
     payload.put_u8(FORMAT);
     payload.put_u8(FLAG_PROGRAM | FLAG_WORK_BOUND | flags);
     payload.put_u16_le(stamp.level.0);
-    payload.put_u32_le(length32(commands));
+    payload.put_u32_le(length(commands));
     payload.put_u64_le(stamp.time_ms);
     payload.put_u64_le(stamp.version);
     if let Some(Session { client, sequence, acked_below, since }) = session {
@@ -315,12 +303,12 @@ pub(super) fn put_header(
         }
     }
     payload.put_u32_le(stamp.value_bytes_max);
-    payload.put_u32_le(length32(watched));
+    payload.put_u32_le(length(watched));
 }
 
 pub(super) fn put_watched(payload: &mut BytesMut, space: Space, watched: NewWatched<'_>) {
     payload.put_u64_le(watched.version);
-    payload.put_u32_le(length32(STORED_KEY_PREFIX_BYTES + watched.key.len()));
+    payload.put_u32_le(length(STORED_KEY_PREFIX_BYTES + watched.key.len()));
     payload.put_u32_le(0);
     payload.put_slice(&slot_start_in(space, watched.place.namespace, watched.place.slot));
     payload.put_slice(watched.key);
@@ -330,13 +318,13 @@ pub(super) fn put_watched(payload: &mut BytesMut, space: Space, watched: NewWatc
 pub(super) fn put_command_header(payload: &mut BytesMut, command: NewCommand<'_>) {
     payload.put_u8(command.namespace);
     payload.put_bytes(0, 3);
-    payload.put_u32_le(length32(command.args.len()));
+    payload.put_u32_le(length(command.args.len()));
 }
 
 #[inline]
 pub(super) fn put_arg(payload: &mut BytesMut, arg: &[u8], is_compressed: bool) {
-    assert!(arg.len() < length(ARG_COMPRESSED), "limits are checked when a request is received");
-    payload.put_u32_le(length32(arg.len()) | if is_compressed { ARG_COMPRESSED } else { 0 });
+    assert!(arg.len() < usize_of(ARG_COMPRESSED), "limits are checked when a request is received");
+    payload.put_u32_le(length(arg.len()) | if is_compressed { ARG_COMPRESSED } else { 0 });
     payload.put_slice(arg);
 }
 
@@ -401,7 +389,7 @@ impl<'a> Cursor<'a> {
         count: u32,
         mut on_compressed: impl FnMut(&'a [u8]),
     ) -> Result<(), DecodeError> {
-        for op in 0..length(count) {
+        for op in 0..usize_of(count) {
             let at = self.at;
             let (_, args) = self.take_command_header()?;
             if args == 0 {
@@ -422,14 +410,14 @@ impl<'a> Cursor<'a> {
         if u32_at(header, 12) != 0 {
             return Err(DecodeError::Reserved { at: at + 12 });
         }
-        let key = self.take(length(u32_at(header, 8)), "a watched key")?;
+        let key = self.take(usize_of(u32_at(header, 8)), "a watched key")?;
         let key = StoredKey::parse(key).map_err(|source| DecodeError::Key { op: 0, source })?;
         Ok(Watched { key, version: u64_at(header, 0) })
     }
 
     fn take_command(&mut self) -> Result<(u8, Vec<&'a [u8]>), DecodeError> {
         let (namespace, count) = self.take_command_header()?;
-        let mut args = Vec::with_capacity(length(count).min(self.payload.len() / ARG_HEADER_BYTES));
+        let mut args = Vec::with_capacity(usize_of(count).min(self.payload.len() / ARG_HEADER_BYTES));
         for _ in 0..count {
             args.push(self.take_arg()?.0);
         }
@@ -449,7 +437,7 @@ impl<'a> Cursor<'a> {
     /// Returns an argument, and whether it is compressed.
     fn take_arg(&mut self) -> Result<(&'a [u8], bool), DecodeError> {
         let bytes = u32_at(self.take_array::<ARG_HEADER_BYTES>("an argument's length")?, 0);
-        Ok((self.take(length(bytes & !ARG_COMPRESSED), "an argument")?, bytes & ARG_COMPRESSED != 0))
+        Ok((self.take(usize_of(bytes & !ARG_COMPRESSED), "an argument")?, bytes & ARG_COMPRESSED != 0))
     }
 }
 

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use thiserror::Error;
 
 use super::compress;
+use super::decode::u64_at;
 use crate::machine::redis::{self, BodyId, Entry, Kind};
 use crate::store::HEAD_KIND;
 
@@ -221,10 +222,4 @@ pub(super) fn compressed_header(flags: u8, expiry_ms: u64, version: u64) -> [u8;
     let mut header = header(flags, expiry_ms, version);
     header[0] = KIND_COMPRESSED_STRING;
     header
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    let mut word = [0; 8];
-    word.copy_from_slice(&bytes[at..at + 8]);
-    u64::from_le_bytes(word)
 }

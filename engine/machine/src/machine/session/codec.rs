@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use super::super::outcome::{MutationOutcome, Outcome};
 use super::{ClientSession, SessionCorrupt, StoredReply, weight};
-use crate::width::usize_of;
+use crate::width::{u64_of, usize_of};
 
 /// Format of a session that remembers all writes of its client. Older versions know only this one.
 const FORMAT: u8 = 1;
@@ -42,19 +42,19 @@ pub(super) fn encode(session: &ClientSession, out: &mut Vec<u8>) {
         put_varint(out, session.complete_since);
     }
     put_varint(out, session.floor);
-    put_varint(out, count(session.outcomes.len()));
+    put_varint(out, u64_of(session.outcomes.len()));
     for (sequence, outcome) in &session.outcomes {
         let mutations = outcome.mutations();
         put_varint(out, sequence - session.floor);
         match outcome {
             Outcome::Executed(Some(replies)) => {
                 out.extend_from_slice(&[1, 0, KIND_REPLIES]);
-                put_varint(out, count(replies.len()));
+                put_varint(out, u64_of(replies.len()));
                 out.extend_from_slice(replies);
             }
             Outcome::RepliesDropped => out.extend_from_slice(&[1, 0, KIND_STORED_REPLIES]),
             _ => {
-                put_varint(out, count(mutations.len()));
+                put_varint(out, u64_of(mutations.len()));
                 put_varint(out, written_version(mutations));
                 mutations.iter().for_each(|mutation| put_mutation(out, *mutation));
             }
@@ -134,10 +134,6 @@ fn put_varint(out: &mut Vec<u8>, mut value: u64) {
         }
         out.push(low | 0x80);
     }
-}
-
-fn count(len: usize) -> u64 {
-    u64::try_from(len).expect("a length fits 64 bits")
 }
 
 struct Reader<'a> {

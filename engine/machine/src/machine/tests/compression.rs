@@ -1,5 +1,7 @@
 //! A machine whose leader compresses does the same as one whose leader does not.
 
+use net::map::SlotRange;
+use net::protocol::{Program, ProgramCommand};
 use net::slot::slot_of;
 use proptest::prelude::*;
 
@@ -7,7 +9,7 @@ use super::*;
 use crate::cluster::level::COMPRESSION;
 use crate::machine::command::compress::compressed;
 use crate::machine::command::compress::samples::json;
-use crate::machine::command::{NewCommand, RecordError, decode, encode_commands, encode_mutations};
+use crate::machine::command::{RecordError, Stamp, decode, encode_mutations, encode_request};
 use crate::store::{Write, WriteSet};
 
 const VALUE_BYTES_MAX: u32 = 5_000;
@@ -83,8 +85,13 @@ impl Shard {
     }
 
     fn program(&self, commands: &[Vec<Bytes>]) -> Bytes {
-        let (index, commands) = (self.index(), commands.iter().map(|args| NewCommand { namespace: 0, args }));
-        encode_commands(index, index, COMPRESSION, self.compresses, VALUE_BYTES_MAX, [].into_iter(), commands)
+        let (index, level, compresses) = (self.index(), COMPRESSION, self.compresses);
+        let stamp =
+            Stamp { time_ms: index, version: index, level, compresses, value_bytes_max: VALUE_BYTES_MAX };
+        let command = |args: &Vec<Bytes>| ProgramCommand { namespace: 0, args: args.clone() };
+        let program =
+            Program { slot: 0, watched: Vec::new(), commands: commands.iter().map(command).collect() };
+        encode_request(stamp, None, SlotRange { first: 0, last: 0 }, &program)
     }
 
     fn run(&mut self, line: &str) -> Result<Outcome, ApplyError> {
