@@ -76,15 +76,10 @@ pub fn inspect(header: &SegmentHeader, bytes: &[u8]) -> Vec<Found> {
 }
 
 fn extend_other(found: &mut Vec<Found>, at: u64, len: u64, is_zero: bool, why: &'static str) {
-    if let Some(Found::Other { bytes, zeros, .. }) = found.last_mut().filter(|last| match last {
-        Found::Other { zeros, .. } => *zeros == is_zero,
-        Found::Batch { .. } => false,
-    }) {
-        *bytes += len;
-        *zeros = is_zero;
-        return;
+    match found.last_mut() {
+        Some(Found::Other { bytes, zeros, .. }) if *zeros == is_zero => *bytes += len,
+        _ => found.push(Found::Other { offset: at, bytes: len, zeros: is_zero, why }),
     }
-    found.push(Found::Other { offset: at, bytes: len, zeros: is_zero, why });
 }
 
 type Damage = Option<(u64, &'static str)>;

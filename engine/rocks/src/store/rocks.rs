@@ -59,7 +59,7 @@ use super::{
     Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, StateView, StorageEngine, StoreError,
     StoreStats, WriteSet,
 };
-use crate::host::space;
+use crate::host::{files, space};
 use folder::Folder;
 use keys::View;
 use live::Live;
@@ -138,7 +138,7 @@ impl RocksEngine {
             Ok(remains) => {
                 // It has the size of a whole snapshot, and every further attempt on a full disk would add
                 // another one.
-                if let Err(error) = folder::remove(&remains) {
+                if let Err(error) = files::remove(&remains) {
                     tracing::warn!(%error, "cannot delete a database that cannot be opened");
                 }
                 error

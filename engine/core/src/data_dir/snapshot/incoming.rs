@@ -380,8 +380,9 @@ impl Incoming {
             return Err(ReceiveError::Superseded);
         }
         for file in 0..self.held.len() {
-            let (held, SizeOf { name, expected }) = (self.held[file].bytes, self.size_of(file));
+            let (held, expected) = (self.held[file].bytes, self.manifest.files[file].bytes);
             if held != expected {
+                let name = self.manifest.files[file].name.clone();
                 return Err(ReceiveError::Incomplete { name, held, expected });
             }
             // Empty files have no pieces, so they are created here.
@@ -398,19 +399,9 @@ impl Incoming {
         Ok(self.folder)
     }
 
-    fn size_of(&self, file: usize) -> SizeOf {
-        let file = &self.manifest.files[file];
-        SizeOf { name: file.name.clone(), expected: file.bytes }
-    }
-
     fn path(&self, file: usize) -> PathBuf {
         self.folder.join(DATA).join(&self.manifest.files[file].name)
     }
-}
-
-struct SizeOf {
-    name: String,
-    expected: u64,
 }
 
 /// Prepares `folder` with the encoded manifest `written` and a directory for the files. Keeps the files of a

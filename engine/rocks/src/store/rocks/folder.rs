@@ -51,7 +51,7 @@ impl Folder {
         for (prefix, generation) in entries {
             if prefix != DATABASE || Some(generation) != newest {
                 let path = self.named(prefix, generation);
-                remove(&path).map_err(|error| open_io(&path, &error))?;
+                files::remove(&path).map_err(|error| open_io(&path, &error))?;
             }
         }
         Ok(newest)
@@ -126,11 +126,6 @@ pub(super) fn remove_info_logs(path: &Path) -> Result<(), OpenError> {
             .try_for_each(|name| files::remove_file(&path.join(name)))
     };
     remove().map_err(|error| open_io(path, &error))
-}
-
-/// Removes a directory with all its contents, if it exists.
-pub(super) fn remove(path: &Path) -> io::Result<()> {
-    files::remove(path)
 }
 
 pub(super) fn open_io(path: &Path, error: &io::Error) -> OpenError {

@@ -487,16 +487,13 @@ fn encode_applied(applied: Applied) -> [u8; APPLIED_BYTES] {
 }
 
 fn decode_applied(record: &[u8]) -> Result<Applied, String> {
-    let wrong = || {
-        format!("the record of the applied position has {} bytes instead of {APPLIED_BYTES}", record.len())
+    let ([index, term], []) = record.as_chunks::<8>() else {
+        return Err(format!(
+            "the record of the applied position has {} bytes instead of {APPLIED_BYTES}",
+            record.len()
+        ));
     };
-    let record = <[u8; APPLIED_BYTES]>::try_from(record).map_err(|_| wrong())?;
-    let word = |at: usize| {
-        let mut word = [0; 8];
-        word.copy_from_slice(&record[at..at + 8]);
-        u64::from_le_bytes(word)
-    };
-    Ok(Applied { index: word(0), term: word(8) })
+    Ok(Applied { index: u64::from_le_bytes(*index), term: u64::from_le_bytes(*term) })
 }
 
 pub(super) fn write_options() -> WriteOptions {

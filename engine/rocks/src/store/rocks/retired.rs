@@ -5,7 +5,7 @@ use std::sync::{Arc, Once, RwLock};
 
 use rocksdb::DB;
 
-use super::folder;
+use crate::host::files;
 use crate::host::ring::OpenFile;
 use crate::store::young::Young;
 
@@ -38,7 +38,7 @@ impl RetiredDatabase {
         let closing = CLOSING.read();
         drop(self.database);
         drop((closing, self.young, self.value_files));
-        if let Err(error) = folder::remove(&self.folder) {
+        if let Err(error) = files::remove(&self.folder) {
             // Not fatal: the next open of the replica's directory tries again.
             tracing::warn!(%error, "cannot delete a database that is no longer used");
         }
