@@ -20,7 +20,7 @@ struct Token {
     lsn: Lsn,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Cache {
     bytes_max: u64,
     bytes: u64,

@@ -67,8 +67,9 @@ fn low_half(lsn: Lsn) -> u32 {
 }
 
 /// The position of the record that holds a stream's state, or its base.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Pin {
+    #[default]
     Nowhere,
     Queued(Lsn),
     OnDisk(SegmentId),
@@ -117,7 +118,7 @@ struct TermRun {
     term: u64,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct StreamLog {
     base_index: u64,
     base_term: u64,
@@ -140,27 +141,9 @@ pub(crate) struct StreamLog {
 }
 
 impl StreamLog {
-    pub(crate) fn new() -> Self {
-        Self {
-            base_index: 0,
-            base_term: 0,
-            floating: false,
-            recorded_base: None,
-            mid_life: false,
-            locations: VecDeque::new(),
-            bytes: 0,
-            terms: VecDeque::new(),
-            state: None,
-            state_pin: Pin::Nowhere,
-            base_pin: Pin::Nowhere,
-            next_sequence: 0,
-            cached: VecDeque::new(),
-        }
-    }
-
     /// Creates a stream that recovery found without its older records.
     pub(crate) fn new_floating() -> Self {
-        Self { floating: true, mid_life: true, ..Self::new() }
+        Self { floating: true, mid_life: true, ..Self::default() }
     }
 
     /// Ends recovery for this stream. Returns true if the base is known.

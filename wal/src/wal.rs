@@ -224,7 +224,7 @@ impl Wal {
         if let Some(next_sequence) = self.quarantine.lost.remove(&stream) {
             // The stream's remains on disk must not come back at the next start, whether or not the index
             // knows them.
-            self.streams.entry(stream).or_insert_with(StreamLog::new).next_sequence = next_sequence;
+            self.streams.entry(stream).or_default().next_sequence = next_sequence;
         }
         if !self.streams.contains_key(&stream) {
             return self.end_lsn;
@@ -278,7 +278,7 @@ impl Wal {
         let lsn = self.end_lsn;
         assert_ne!(stream, NO_STREAM, "that number is taken");
         assert!(!self.quarantine.lost.contains_key(&stream), "{stream} is lost: remove it first");
-        let log = self.streams.entry(stream).or_insert_with(StreamLog::new);
+        let log = self.streams.entry(stream).or_default();
         let record = Record { stream, sequence: log.next_sequence, change };
         if log.base_pin == Pin::Nowhere {
             // A stream's first record also implies that its base is zero.

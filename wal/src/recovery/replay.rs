@@ -20,7 +20,7 @@ type Fault = &'static str;
 /// The number of a hole that the survey found.
 pub(super) type HoleNumber = usize;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Replay {
     pub(super) streams: BTreeMap<StreamId, StreamLog>,
     pub(super) ledger: Ledger,
@@ -42,18 +42,7 @@ pub(super) struct Replay {
 
 impl Replay {
     pub(super) fn new(cache_bytes_max: u64, purged: bool, surveying: bool) -> Self {
-        Self {
-            streams: BTreeMap::new(),
-            ledger: Ledger::default(),
-            cache: Cache::new(cache_bytes_max),
-            purged,
-            surveying,
-            gap: None,
-            gap_seen: false,
-            suspects: BTreeMap::new(),
-            damaged: BTreeMap::new(),
-            resolved: Vec::new(),
-        }
+        Self { cache: Cache::new(cache_bytes_max), purged, surveying, ..Self::default() }
     }
 
     /// Starts a segment: its records follow.
@@ -148,7 +137,7 @@ impl Replay {
                 // All losses concern an earlier stream with the same id.
                 self.damaged.remove(&view.stream);
             }
-            let log = if begins { StreamLog::new() } else { StreamLog::new_floating() };
+            let log = if begins { StreamLog::default() } else { StreamLog::new_floating() };
             self.streams.insert(view.stream, log);
             return match begins || (self.purged && self.gap.is_none()) {
                 true => Ok(true),
@@ -166,7 +155,7 @@ impl Replay {
         if may_lack && view.sequence == 0 {
             // The stream was removed in the gap and created again.
             self.forget(view.stream);
-            self.streams.insert(view.stream, StreamLog::new());
+            self.streams.insert(view.stream, StreamLog::default());
             return Ok(true);
         }
         Err("a record out of sequence: earlier records of its stream are missing")

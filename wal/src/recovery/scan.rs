@@ -52,7 +52,7 @@ impl Loss {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum Mode {
     /// The next block must start the batch that continues the log.
     Batches,
@@ -61,6 +61,7 @@ enum Mode {
     /// Past a hole, in a survey: continue with any later batch.
     Seek,
     /// Ignore the rest of this segment.
+    #[default]
     Skip,
 }
 
@@ -72,7 +73,7 @@ struct Next {
     generation: SegmentId,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Scan {
     replay: Replay,
     mode: Mode,
@@ -103,23 +104,7 @@ pub(super) struct Scan {
 
 impl Scan {
     pub(super) fn new(replay: Replay, start_lsn: Lsn, survey: Option<Lsn>) -> Self {
-        Self {
-            replay,
-            start_lsn,
-            mode: Mode::Skip,
-            next: None,
-            at: 0,
-            carry: Vec::new(),
-            hole: None,
-            definite: None,
-            flushed_lsn: Lsn(0),
-            oldest_lsn: Lsn(0),
-            saw_dropped: false,
-            unused: None,
-            survey,
-            resolved: Vec::new(),
-            losses: Vec::new(),
-        }
+        Self { replay, start_lsn, survey, ..Self::default() }
     }
 
     pub(super) fn flushed_lsn(&self) -> Lsn {

@@ -231,6 +231,7 @@ impl Chosen {
 }
 
 /// Selects the keys with the lowest positions from a walk in the order (slot, key).
+#[derive(Default)]
 struct Selection {
     limit: usize,
     /// Keys of finished slots, in scan order.
@@ -253,17 +254,7 @@ struct Selection {
 
 impl Selection {
     fn new(from: HashPosition, limit: usize) -> Selection {
-        Selection {
-            limit: limit.max(1),
-            chosen: Vec::new(),
-            from,
-            lowest: BTreeMap::new(),
-            lowest_count: 0,
-            bytes: 0,
-            seen: 0,
-            left_out: None,
-            next: None,
-        }
+        Selection { limit: limit.max(1), from, ..Selection::default() }
     }
 
     /// Adds the next stored key, with its value if the engine has it at hand.

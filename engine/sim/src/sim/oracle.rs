@@ -89,6 +89,7 @@ struct Seen {
 }
 
 /// All checkers of a simulated cluster.
+#[derive(Default)]
 pub struct Oracle {
     shards: Vec<Shard>,
     /// By node (from 1) and shard; `None` while the node is down.
@@ -115,11 +116,7 @@ impl Oracle {
         Oracle {
             shards: founders.iter().map(shard).collect(),
             seen: (0..=nodes).map(|_| unseen()).collect(),
-            elected: Vec::new(),
-            conf_changes: 0,
-            executions: Vec::new(),
-            maps: same_map::SameMap::default(),
-            level: Level(0),
+            ..Oracle::default()
         }
     }
 

@@ -64,7 +64,7 @@ pub enum Halt<E> {
 }
 
 /// What the current command and the rest of the program may still do.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::machine) struct Budget {
     strings_max: u64,
     collections_max: u64,
@@ -96,17 +96,11 @@ impl Budget {
         Budget {
             strings_max,
             collections_max: strings_max.max(COLLECTION_BYTES_MIN),
-            strings_read: 0,
-            collections_read: 0,
-            strings_written: 0,
-            strings_written_before: 0,
             work_left: WORK_BYTES_MAX,
             limits_memory,
             is_enforced: limits_memory,
             memory_max: command_memory::limit(),
-            command_bytes: 0,
-            reply_bytes: 0,
-            limits_replies: false,
+            ..Budget::default()
         }
     }
 

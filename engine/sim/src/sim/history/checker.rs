@@ -115,6 +115,7 @@ fn events_of(records: &[&Record]) -> Vec<((u64, u8), Event)> {
     events
 }
 
+#[derive(Default)]
 struct Search<'a> {
     records: &'a [&'a Record],
     worlds: HashSet<World>,
@@ -134,12 +135,8 @@ impl<'a> Search<'a> {
         Search {
             records,
             worlds: HashSet::from([World { content: None, done: 0 }]),
-            before: HashSet::new(),
-            pending: Vec::new(),
-            place_of: HashMap::new(),
-            optional: 0,
-            steps: 0,
             steps_max,
+            ..Search::default()
         }
     }
 
