@@ -23,7 +23,6 @@ use crate::config::{RecoveryMode, WalConfig};
 use crate::error::RecoveryError;
 use crate::pool::FreeSegment;
 use crate::quarantine::Quarantine;
-use crate::segment::{SegmentHeader, file_name};
 use crate::types::{BLOCK, BatchId, Lsn, SegmentId};
 use crate::width::{len_of, to_u64};
 
@@ -294,22 +293,4 @@ impl Recovery {
             },
         })
     }
-}
-
-/// Returns the header of a segment after checking it against the configuration.
-fn checked(
-    config: &WalConfig,
-    file: SegmentFile,
-    header: SegmentHeader,
-) -> Result<SegmentHeader, RecoveryError> {
-    if (header.node_id, header.core) != (config.node_id, config.core) {
-        return Err(RecoveryError::Foreign {
-            file: file_name(file.id),
-            found_node: header.node_id,
-            found_core: header.core,
-            node: config.node_id,
-            core: config.core,
-        });
-    }
-    Ok(header)
 }

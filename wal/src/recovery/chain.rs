@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use super::SegmentFile;
 use super::scan::Hole;
-use super::{SegmentFile, checked};
 use crate::batch::BatchHeader;
 use crate::config::WalConfig;
 use crate::error::RecoveryError;
@@ -23,7 +23,16 @@ pub(super) struct Head {
 impl Head {
     pub(super) fn read(config: &WalConfig, file: SegmentFile, bytes: &[u8]) -> Result<Self, RecoveryError> {
         let header = match SegmentHeader::decode(&bytes[..bytes.len().min(BLOCK_BYTES)]) {
-            Ok(header) => Some(checked(config, file, header)?).filter(|header| header.id == file.id),
+            Ok(header) if (header.node_id, header.core) != (config.node_id, config.core) => {
+                return Err(RecoveryError::Foreign {
+                    file: file_name(file.id),
+                    found_node: header.node_id,
+                    found_core: header.core,
+                    node: config.node_id,
+                    core: config.core,
+                });
+            }
+            Ok(header) => Some(header).filter(|header| header.id == file.id),
             Err(SegmentHeaderError::Damaged) => None,
             Err(SegmentHeaderError::Version(found)) => {
                 let file = file_name(file.id);
