@@ -13,6 +13,8 @@ use net::protocol::{Encoder, Request, decode_request};
 use net::types::Limits;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
+// Links the `malloc` of a node, whose instructions count too.
+use tikv_jemallocator as _;
 
 use super::*;
 use crate::cluster::level;
