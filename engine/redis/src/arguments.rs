@@ -26,19 +26,9 @@ impl From<Stopped> for Halt {
     }
 }
 
-/// A client's mistake, with Redis' error text.
-pub(crate) struct Complaint(pub(crate) Cow<'static, str>);
-
-impl Complaint {
-    pub(crate) fn new(text: &'static str) -> Complaint {
-        Complaint(Cow::Borrowed(text))
-    }
-}
-
-impl From<Complaint> for Halt {
-    fn from(complaint: Complaint) -> Halt {
-        Halt::Complaint(complaint.0)
-    }
+/// Returns a client's mistake, with Redis' error text.
+pub(crate) fn complaint(text: impl Into<Cow<'static, str>>) -> Halt {
+    Halt::Complaint(text.into())
 }
 
 /// The error of a command on a key of another type.
@@ -51,11 +41,11 @@ pub(crate) const TOO_LONG: &str = "ERR string exceeds maximum allowed size (prot
 pub(crate) fn too_long(bytes: usize, text: &'static str) -> Halt {
     /// Redis' default of `proto-max-bulk-len`.
     const REDIS_BYTES_MAX: usize = 512 << 20;
-    if bytes <= REDIS_BYTES_MAX { Halt::TooLong(text) } else { Complaint::new(text).into() }
+    if bytes <= REDIS_BYTES_MAX { Halt::TooLong(text) } else { complaint(text) }
 }
 
-pub(crate) fn syntax() -> Complaint {
-    Complaint::new(SYNTAX)
+pub(crate) fn syntax() -> Halt {
+    complaint(SYNTAX)
 }
 
 /// Maximum length of a 64-bit integer's text.
@@ -75,8 +65,8 @@ pub fn integer(text: &[u8]) -> Option<i64> {
 }
 
 /// Like [`integer`], but returns the client's error for other text.
-pub(crate) fn integer_argument(text: &[u8]) -> Result<i64, Complaint> {
-    integer(text).ok_or(Complaint::new(NOT_AN_INTEGER))
+pub(crate) fn integer_argument(text: &[u8]) -> Result<i64, Halt> {
+    integer(text).ok_or(complaint(NOT_AN_INTEGER))
 }
 
 /// Returns an argument up to its first zero byte, where Redis stops comparing words.

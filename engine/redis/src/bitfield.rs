@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use resp::Value;
 
-use crate::arguments::{Complaint, Halt, integer, integer_argument, is_word, syntax, word};
+use crate::arguments::{Halt, complaint, integer, integer_argument, is_word, syntax, word};
 use crate::bits::{bit_offset, put_edited, writable};
 use crate::execute::{Context, Outcome, commands};
 
@@ -53,7 +53,7 @@ fn bitfield(context: &mut Context<'_>) -> Outcome {
         return Ok(Value::Array(values.collect()));
     };
     if context.spec.name == "bitfield_ro" {
-        return Err(Halt::Complaint("ERR BITFIELD_RO only supports the GET subcommand".into()));
+        return Err(complaint("ERR BITFIELD_RO only supports the GET subcommand"));
     }
     let entry = context.get(key)?;
     context.check_length(last_bit / 8 + 1)?;
@@ -85,17 +85,17 @@ fn parse(context: &Context<'_>) -> Result<Vec<Operation>, Halt> {
                 overflow = overflow_kind(kind)?;
                 after
             }
-            _ => return Err(syntax().into()),
+            _ => return Err(syntax()),
         };
     }
     Ok(operations)
 }
 
-fn overflow_kind(kind: &Bytes) -> Result<Overflow, Complaint> {
+fn overflow_kind(kind: &Bytes) -> Result<Overflow, Halt> {
     let kinds: [(&[u8], Overflow); 3] =
         [(b"wrap", Overflow::Wrap), (b"sat", Overflow::Saturate), (b"fail", Overflow::Fail)];
     let named = kinds.into_iter().find(|(name, _)| is_word(kind, name));
-    named.map(|(_, overflow)| overflow).ok_or(Complaint::new("ERR Invalid OVERFLOW type specified"))
+    named.map(|(_, overflow)| overflow).ok_or(complaint("ERR Invalid OVERFLOW type specified"))
 }
 
 impl Field {
@@ -104,12 +104,12 @@ impl Field {
         let (signed, bits) = match word(kind) {
             [b'i', bits @ ..] => (true, bits),
             [b'u', bits @ ..] => (false, bits),
-            _ => return Err(Complaint::new(invalid).into()),
+            _ => return Err(complaint(invalid)),
         };
         let bits = match integer(bits) {
             Some(bits @ 1..=63) => u32::try_from(bits).expect("in range"),
             Some(64) if signed => 64,
-            _ => return Err(Complaint::new(invalid).into()),
+            _ => return Err(complaint(invalid)),
         };
         Ok(Field { signed, bits, offset: bit_offset(context, offset, Some(bits))? })
     }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use resp::Value;
 
-use crate::arguments::{Complaint, Halt, count, integer, integer_argument, is_word, syntax, too_long};
+use crate::arguments::{Halt, complaint, count, integer, integer_argument, is_word, syntax, too_long};
 use crate::execute::{Context, Outcome, commands};
 use crate::keyspace::{ENCODING_RAW, Entry};
 use crate::strings::clamp;
@@ -26,7 +26,7 @@ pub(crate) fn bit_offset(context: &Context<'_>, text: &[u8], field_bits: Option<
     };
     let offset =
         integer(text).map(|offset| offset.wrapping_mul(times)).and_then(|at| usize::try_from(at).ok());
-    match offset.ok_or(Complaint::new(OUT_OF_RANGE))? {
+    match offset.ok_or(complaint(OUT_OF_RANGE))? {
         offset if offset / 8 < context.keyspace.value_bytes_max() => Ok(offset),
         offset => Err(too_long(offset / 8 + 1, OUT_OF_RANGE)),
     }
@@ -47,7 +47,7 @@ fn setbit(context: &mut Context<'_>) -> Outcome {
     let offset = bit_offset(context, &context.args[2], None)?;
     let on = match integer(&context.args[3]) {
         Some(bit @ (0 | 1)) => bit == 1,
-        _ => return Err(Complaint::new("ERR bit is not an integer or out of range").into()),
+        _ => return Err(complaint("ERR bit is not an integer or out of range")),
     };
     let entry = context.get(key)?;
     let mut data = writable(entry.as_ref(), offset);
@@ -85,7 +85,7 @@ fn getbit(context: &mut Context<'_>) -> Outcome {
 }
 
 /// Parses the unit of positions, `BIT` or `BYTE`. Returns true for bits.
-fn counts_bits(unit: &[u8]) -> Result<bool, Complaint> {
+fn counts_bits(unit: &[u8]) -> Result<bool, Halt> {
     if is_word(unit, b"bit") {
         return Ok(true);
     }
@@ -100,7 +100,7 @@ fn bitcount(context: &mut Context<'_>) -> Outcome {
         [] => return Ok(count(ones(&data))),
         [start, end] => (start, end, None),
         [start, end, unit] => (start, end, Some(unit)),
-        _ => return Err(syntax().into()),
+        _ => return Err(syntax()),
     };
     let (start, end) = (integer_argument(start)?, integer_argument(end)?);
     if start < 0 && end < 0 && start > end {
@@ -135,7 +135,7 @@ fn ones(data: &[u8]) -> usize {
 fn bitpos(context: &mut Context<'_>) -> Outcome {
     let one = match integer_argument(&context.args[2])? {
         bit @ (0 | 1) => bit == 1,
-        _ => return Err(Complaint::new("ERR The bit argument must be 1 or 0.").into()),
+        _ => return Err(complaint("ERR The bit argument must be 1 or 0.")),
     };
     let Some(Entry { data, .. }) = context.get_to_work_through(&context.args[1])? else {
         return Ok(Value::Integer(if one { -1 } else { 0 }));
@@ -145,7 +145,7 @@ fn bitpos(context: &mut Context<'_>) -> Outcome {
         [start] => (integer_argument(start)?, None, None),
         [start, end] => (integer_argument(start)?, Some(end), None),
         [start, end, unit] => (integer_argument(start)?, Some(end), Some(unit)),
-        _ => return Err(syntax().into()),
+        _ => return Err(syntax()),
     };
     let by_bit = unit.map_or(Ok(false), |unit| counts_bits(unit))?;
     let end_given = end.is_some();
@@ -191,7 +191,7 @@ fn bitop(context: &mut Context<'_>) -> Outcome {
     let names: [&[u8]; 4] = [b"and", b"or", b"xor", b"not"];
     let name = names.into_iter().find(|name| is_word(&context.args[1], name)).ok_or(syntax())?;
     if name == b"not" && context.args.len() != 4 {
-        return Err(Complaint::new("ERR BITOP NOT must be called with a single source key.").into());
+        return Err(complaint("ERR BITOP NOT must be called with a single source key."));
     }
     let mut result: Vec<u8> = Vec::new();
     for (at, key) in context.args[3..].iter().enumerate() {

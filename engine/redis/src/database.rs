@@ -4,7 +4,7 @@ use bytes::Bytes;
 use feature_level as level;
 use resp::Value;
 
-use crate::arguments::{Complaint, Halt, is_word, syntax};
+use crate::arguments::{Halt, complaint, is_word, syntax};
 use crate::elements::{Budget, Scan, length, scan_reply};
 use crate::execute::{Context, Outcome};
 use crate::held::VALUE;
@@ -45,7 +45,7 @@ fn page(context: &mut Context<'_>, cursor: u64, count: usize) -> Result<KeyPage,
     let (namespace, name) = (context.namespace, &context.spec.name);
     context.collections()?.scan(namespace, cursor, count)?.ok_or_else(|| {
         let name = name.to_uppercase();
-        Halt::Complaint(format!("ERR {name} in a script or a transaction needs a one-shard database").into())
+        complaint(format!("ERR {name} in a script or a transaction needs a one-shard database"))
     })
 }
 
@@ -120,7 +120,7 @@ fn flushdb(context: &mut Context<'_>) -> Outcome {
     match &context.args[1..] {
         [] => {}
         [mode] if is_word(mode, b"sync") || is_word(mode, b"async") => {}
-        _ => return Err(syntax().into()),
+        _ => return Err(syntax()),
     }
     each_key(context, PAGE_KEYS_MAX, |context, key| context.delete(&key).map(|()| true))?;
     Ok(Value::OK)
@@ -137,6 +137,6 @@ fn ping(context: &mut Context<'_>) -> Outcome {
     match &context.args[1..] {
         [] => Ok(Value::Simple("PONG".into())),
         [text] => Ok(Value::Bulk(text.clone())),
-        _ => Err(Complaint(wrong_arity(context.spec).into()).into()),
+        _ => Err(complaint(wrong_arity(context.spec))),
     }
 }

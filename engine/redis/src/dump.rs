@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use feature_level as level;
 use resp::Value;
 
-use crate::arguments::{Complaint, Halt, integer_argument, is_word, syntax};
+use crate::arguments::{Halt, complaint, integer_argument, is_word, syntax};
 use crate::elements::{Budget, all};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::Collection;
@@ -65,7 +65,7 @@ struct Options {
 
 impl Options {
     /// IDLETIME and FREQ are checked but have no effect, because the last use of a key is not recorded.
-    fn parse(args: &[bytes::Bytes]) -> Result<Options, Complaint> {
+    fn parse(args: &[bytes::Bytes]) -> Result<Options, Halt> {
         let mut options = Options::default();
         let (mut idle, mut frequency) = (false, false);
         let mut rest = args;
@@ -77,13 +77,13 @@ impl Options {
                 options.absolute = true;
             } else if is_word(option, b"idletime") && !after.is_empty() && !frequency {
                 if integer_argument(&after[0])? < 0 {
-                    return Err(Complaint::new("ERR Invalid IDLETIME value, must be >= 0"));
+                    return Err(complaint("ERR Invalid IDLETIME value, must be >= 0"));
                 }
                 idle = true;
                 rest = &after[1..];
             } else if is_word(option, b"freq") && !after.is_empty() && !idle {
                 if !(0..=255).contains(&integer_argument(&after[0])?) {
-                    return Err(Complaint::new("ERR Invalid FREQ value, must be >= 0 and <= 255"));
+                    return Err(complaint("ERR Invalid FREQ value, must be >= 0 and <= 255"));
                 }
                 frequency = true;
                 rest = &after[1..];
@@ -100,11 +100,11 @@ fn restore(context: &mut Context<'_>) -> Outcome {
     let options = Options::parse(&context.args[4..])?;
     let taken = context.exists(key)?;
     if taken && !options.replace {
-        return Err(Complaint::new("BUSYKEY Target key name already exists.").into());
+        return Err(complaint("BUSYKEY Target key name already exists."));
     }
     let ttl = integer_argument(&context.args[2])?;
     if ttl < 0 {
-        return Err(Complaint::new("ERR Invalid TTL value, must be >= 0").into());
+        return Err(complaint("ERR Invalid TTL value, must be >= 0"));
     }
     let payload = &context.args[3];
     let (mut data, mut collection) = (Default::default(), None);
@@ -141,14 +141,14 @@ fn restore(context: &mut Context<'_>) -> Outcome {
     Ok(Value::OK)
 }
 
-fn refusal(error: RdbError) -> Complaint {
-    Complaint::new(match error {
+fn refusal(error: RdbError) -> Halt {
+    complaint(match error {
         RdbError::Checksum => "ERR DUMP payload version or checksum are wrong",
         RdbError::Format => "ERR Bad data format",
         RdbError::Unsupported(Unsupported::TooLong) => {
             "ERR cannot restore the key: a string or an element exceeds limits.value_bytes_max, or a collection 64 MiB"
         }
-        RdbError::Unsupported(why) => return Complaint(format!("ERR cannot restore the key: {why}").into()),
+        RdbError::Unsupported(why) => return complaint(format!("ERR cannot restore the key: {why}")),
     })
 }
 
@@ -175,7 +175,7 @@ fn build(context: &mut Context<'_>, kind: Kind, payload: &[u8]) -> Result<Collec
     halt.take().map_or(Ok(()), Err)?;
     decoded.map_err(refusal)?;
     if collection.len() == 0 && kind != Kind::Stream {
-        return Err(refusal(RdbError::Format).into());
+        return Err(refusal(RdbError::Format));
     }
     Ok(collection)
 }
@@ -213,5 +213,5 @@ fn add(context: &mut Context<'_>, mut collection: Collection, piece: &Piece) -> 
             .iter()
             .try_for_each(|element| list::push(context, &mut collection, End::Right, element))?,
     }
-    if are_distinct { Ok(collection) } else { Err(refusal(RdbError::Format).into()) }
+    if are_distinct { Ok(collection) } else { Err(refusal(RdbError::Format)) }
 }

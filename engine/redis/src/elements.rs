@@ -9,7 +9,7 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use resp::Value;
 
 use crate::Kind;
-use crate::arguments::{Complaint, Halt, integer, integer_argument, is_word, syntax, word};
+use crate::arguments::{Halt, complaint, integer, integer_argument, is_word, syntax, word};
 use crate::execute::{Context, Outcome};
 use crate::extended::{Extended, Parsed};
 use crate::glob::Matching;
@@ -114,7 +114,7 @@ impl<'a> Scan<'a> {
             [b'-', digits @ ..] if !digits.starts_with(b"+") => parse(digits).map(u64::wrapping_neg),
             digits => parse(digits),
         };
-        Ok(cursor.ok_or(Complaint::new("ERR invalid cursor"))?)
+        cursor.ok_or(complaint("ERR invalid cursor"))
     }
 
     /// Parses the options of a scan of a collection.
@@ -132,7 +132,7 @@ impl<'a> Scan<'a> {
                 }
                 [name, pattern] if is_word(name, b"match") => scan.pattern = Some(pattern),
                 [name, kind] if allows_type && is_word(name, b"type") => scan.kind = Some(kind),
-                _ => return Err(syntax().into()),
+                _ => return Err(syntax()),
             }
         }
         Ok(scan)
@@ -240,7 +240,7 @@ pub(crate) fn seeded_ranks(
     const RANK_BYTES: usize = 32;
     let wanted = if count < 0 && len > 0 { count.unsigned_abs() } else { count.unsigned_abs().min(len) };
     if context.hold_each(wanted, RANK_BYTES)? as u64 != wanted {
-        return Err(too_long().into());
+        return Err(too_long());
     }
     context.work((wanted as usize).saturating_mul(ELEMENT_BYTES))?;
     let mut random = SplitMix64::seed_from_u64(seed);
@@ -345,20 +345,19 @@ pub(crate) fn random_count(args: &[Bytes], with: &[u8]) -> Result<(i64, bool), H
     if count == i64::MIN {
         let text =
             "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807";
-        return Err(Complaint::new(text).into());
+        return Err(complaint(text));
     }
     match &args[1..] {
         [] => Ok((count, false)),
         [option] if is_word(option, with) && count.abs() <= i64::MAX / 2 => Ok((count, true)),
-        [option] if is_word(option, with) => Err(Complaint::new("ERR value is out of range").into()),
-        _ => Err(syntax().into()),
+        [option] if is_word(option, with) => Err(complaint("ERR value is out of range")),
+        _ => Err(syntax()),
     }
 }
 
 /// Checks the timeout of a blocking command, in seconds.
 pub(crate) fn timeout(_: &mut Context<'_>, argument: &[u8]) -> Result<(), Halt> {
-    let parsed =
-        Extended::parse(argument).ok_or(Complaint::new("ERR timeout is not a float or out of range"))?;
+    let parsed = Extended::parse(argument).ok_or(complaint("ERR timeout is not a float or out of range"))?;
     let seconds = std::str::from_utf8(argument).ok().and_then(|text| text.parse::<f64>().ok());
     let is_negative = match (parsed, seconds) {
         // Redis rounds up to milliseconds, and an overflow gives a negative number.
@@ -366,19 +365,19 @@ pub(crate) fn timeout(_: &mut Context<'_>, argument: &[u8]) -> Result<(), Halt> 
         (Parsed::Finite(_), None) => argument.starts_with(b"-"),
         _ => true,
     };
-    if is_negative { Err(Complaint::new("ERR timeout is negative").into()) } else { Ok(()) }
+    if is_negative { Err(complaint("ERR timeout is negative")) } else { Ok(()) }
 }
 
 /// Parses a number that is not negative. `error` takes the place of the usual text.
 pub(crate) fn positive(argument: &[u8], error: Option<&'static str>) -> Result<u64, Halt> {
-    let error = Complaint::new(error.unwrap_or("ERR value is out of range, must be positive"));
-    Ok(integer(argument).and_then(|number| u64::try_from(number).ok()).ok_or(error)?)
+    let error = complaint(error.unwrap_or("ERR value is out of range, must be positive"));
+    integer(argument).and_then(|number| u64::try_from(number).ok()).ok_or(error)
 }
 
 /// Parses a number above 0.
 pub(crate) fn above_zero(argument: &[u8], error: &'static str) -> Result<u64, Halt> {
     match positive(argument, Some(error))? {
-        0 => Err(Complaint::new(error).into()),
+        0 => Err(complaint(error)),
         number => Ok(number),
     }
 }
@@ -388,7 +387,7 @@ pub(crate) fn multi_pop<'a>(args: &'a [Bytes], ends: [&[u8]; 2]) -> Result<(&'a 
     let (number, rest) = args.split_first().ok_or(syntax())?;
     let number = above_zero(number, "ERR numkeys should be greater than 0")?;
     let Some((keys, [end, options @ ..])) = rest.split_at_checked(number as usize) else {
-        return Err(syntax().into());
+        return Err(syntax());
     };
     let end = ends.iter().position(|name| is_word(end, name)).ok_or(syntax())?;
     let mut count = None;
@@ -397,7 +396,7 @@ pub(crate) fn multi_pop<'a>(args: &'a [Bytes], ends: [&[u8]; 2]) -> Result<(&'a 
             [name, number] if count.is_none() && is_word(name, b"count") => {
                 count = Some(above_zero(number, "ERR count should be greater than 0")?);
             }
-            _ => return Err(syntax().into()),
+            _ => return Err(syntax()),
         }
     }
     Ok((keys, end == 1, count.unwrap_or(1)))

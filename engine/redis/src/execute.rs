@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use resp::Value;
 
-use crate::arguments::{Complaint, Halt, Stopped, TOO_LONG, WRONG_TYPE, too_long};
+use crate::arguments::{Halt, Stopped, TOO_LONG, WRONG_TYPE, complaint, too_long};
 use crate::database;
 use crate::erased::Erased;
 use crate::held::{ALLOCATION, Held};
@@ -60,7 +60,7 @@ impl<'a> Context<'a> {
     /// Returns a value of this type. A key of another type is the client's mistake.
     pub(crate) fn get_of_kind(&mut self, key: &[u8], kind: Kind) -> Result<Option<Entry>, Halt> {
         match self.get_any(key)? {
-            Some(entry) if entry.kind() != kind => Err(Complaint::new(WRONG_TYPE).into()),
+            Some(entry) if entry.kind() != kind => Err(complaint(WRONG_TYPE)),
             found => Ok(found),
         }
     }
@@ -83,8 +83,8 @@ impl<'a> Context<'a> {
     }
 
     /// Returns the rows, messages and scans of the keyspace.
-    pub(crate) fn collections(&mut self) -> Result<&mut dyn Collections<Error = Stopped>, Complaint> {
-        self.keyspace.collections().ok_or(Complaint::new("ERR this keyspace holds only strings"))
+    pub(crate) fn collections(&mut self) -> Result<&mut dyn Collections<Error = Stopped>, Halt> {
+        self.keyspace.collections().ok_or(complaint("ERR this keyspace holds only strings"))
     }
 
     pub(crate) fn work(&mut self, bytes: usize) -> Result<(), Halt> {
@@ -203,7 +203,7 @@ fn dispatch(
     ];
     let unknown = || {
         let text = format!("ERR '{}' is not a command on the keys of one shard", spec.name);
-        Err(Halt::Complaint(text.into()))
+        Err(complaint(text))
     };
     match files.into_iter().find_map(|run| run(context)).unwrap_or_else(unknown) {
         Ok(value) => Ok(value),

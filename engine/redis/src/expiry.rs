@@ -2,7 +2,7 @@
 
 use resp::Value;
 
-use crate::arguments::{Complaint, integer_argument, is_word, word};
+use crate::arguments::{Halt, complaint, integer_argument, is_word, word};
 use crate::execute::{Context, Outcome, commands};
 use crate::keyspace::Entry;
 use crate::table::printable;
@@ -23,7 +23,7 @@ struct Conditions {
 }
 
 impl Conditions {
-    fn parse(options: &[bytes::Bytes]) -> Result<Conditions, Complaint> {
+    fn parse(options: &[bytes::Bytes]) -> Result<Conditions, Halt> {
         let mut conditions = Conditions::default();
         for option in options {
             let names: [(&[u8], &mut bool); 4] = [
@@ -34,16 +34,16 @@ impl Conditions {
             ];
             let Some((_, condition)) = names.into_iter().find(|(name, _)| is_word(option, name)) else {
                 let shown = printable(word(option), option.len());
-                return Err(Complaint(format!("ERR Unsupported option {shown}").into()));
+                return Err(complaint(format!("ERR Unsupported option {shown}")));
             };
             *condition = true;
         }
         if conditions.none_yet && (conditions.some_already || conditions.later || conditions.sooner) {
             let text = "ERR NX and XX, GT or LT options at the same time are not compatible";
-            return Err(Complaint::new(text));
+            return Err(complaint(text));
         }
         if conditions.later && conditions.sooner {
-            return Err(Complaint::new("ERR GT and LT options at the same time are not compatible"));
+            return Err(complaint("ERR GT and LT options at the same time are not compatible"));
         }
         Ok(conditions)
     }
@@ -68,7 +68,7 @@ fn present(entry: &Entry) -> Option<i64> {
 fn expire(context: &mut Context<'_>) -> Outcome {
     let conditions = Conditions::parse(&context.args[3..])?;
     let name = context.spec.name.as_str();
-    let invalid = || Complaint(format!("ERR invalid expire time in '{name}' command").into());
+    let invalid = || complaint(format!("ERR invalid expire time in '{name}' command"));
     let given = integer_argument(&context.args[2])?;
     let in_seconds = !name.starts_with('p');
     let milliseconds = if in_seconds { given.checked_mul(1000).ok_or_else(invalid)? } else { given };

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use resp::Value;
 
-use crate::arguments::{Complaint, Halt, WRONG_TYPE};
+use crate::arguments::{Halt, WRONG_TYPE, complaint};
 use crate::elements::{self, Scan, hashed_page, length};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::Collection;
@@ -28,7 +28,7 @@ fn export(context: &mut Context<'_>) -> Outcome {
         return Ok(Value::Null);
     };
     if entry.kind() == Kind::String {
-        return Err(Complaint::new(WRONG_TYPE).into());
+        return Err(complaint(WRONG_TYPE));
     }
     let mut collection = Collection::decode(context, &entry)?;
     let (next, commands) = match collection.kind {

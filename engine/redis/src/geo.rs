@@ -7,7 +7,7 @@ use resp::Value;
 
 use self::grid::Point;
 use self::search::search;
-use crate::arguments::{Complaint, Halt, is_word, syntax};
+use crate::arguments::{Halt, complaint, is_word, syntax};
 use crate::execute::{Context, Outcome, commands};
 use crate::zset::{AddOptions, SortedSet, add_members, score};
 
@@ -30,18 +30,17 @@ pub(crate) fn reshape(reply: Value) -> Value {
     }
 }
 
-fn parse_point(longitude: &[u8], latitude: &[u8]) -> Result<Point, Complaint> {
+fn parse_point(longitude: &[u8], latitude: &[u8]) -> Result<Point, Halt> {
     let (longitude, latitude) = (score::argument(longitude)?, score::argument(latitude)?);
-    let invalid =
-        || Complaint(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into());
+    let invalid = || complaint(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}"));
     Some(Point { longitude, latitude }).filter(|point| point.is_valid()).ok_or_else(invalid)
 }
 
 /// Returns the metres in a unit.
-fn parse_unit(name: &[u8]) -> Result<f64, Complaint> {
+fn parse_unit(name: &[u8]) -> Result<f64, Halt> {
     let units: [(&[u8], f64); 4] = [(b"m", 1.0), (b"km", 1000.0), (b"ft", 0.3048), (b"mi", 1609.34)];
     let found = units.into_iter().find(|(unit, _)| is_word(name, unit));
-    Ok(found.ok_or(Complaint::new("ERR unsupported unit provided. please use M, KM, FT, MI"))?.1)
+    Ok(found.ok_or(complaint("ERR unsupported unit provided. please use M, KM, FT, MI"))?.1)
 }
 
 fn position(context: &mut Context<'_>, set: &mut SortedSet, member: &[u8]) -> Result<Option<Point>, Halt> {
@@ -62,12 +61,12 @@ fn add(context: &mut Context<'_>) -> Outcome {
     let taken = context.args[2..].iter().take_while(|argument| options.take(argument, 3)).count();
     let (triples, rest) = context.args[2 + taken..].as_chunks::<3>();
     if triples.is_empty() || !rest.is_empty() || (options.only_new && options.only_existing) {
-        return Err(syntax().into());
+        return Err(syntax());
     }
     let members = triples
         .iter()
         .map(|[longitude, latitude, member]| Ok((parse_point(longitude, latitude)?.score(), &member[..])));
-    add_members(context, options, members.collect::<Result<_, Complaint>>()?)
+    add_members(context, options, members.collect::<Result<_, Halt>>()?)
 }
 
 fn describe(context: &mut Context<'_>) -> Outcome {
@@ -88,7 +87,7 @@ fn distance(context: &mut Context<'_>) -> Outcome {
     let unit_m = match &args[4..] {
         [] => 1.0,
         [unit] => parse_unit(unit)?,
-        _ => return Err(syntax().into()),
+        _ => return Err(syntax()),
     };
     let mut set = SortedSet::open(context, &args[1])?;
     let points = position(context, &mut set, &args[2])?.zip(position(context, &mut set, &args[3])?);

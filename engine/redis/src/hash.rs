@@ -5,7 +5,7 @@ use bytes::Bytes;
 use resp::Value;
 
 use crate::Kind;
-use crate::arguments::{Complaint, Halt, count, decimal, integer, integer_argument};
+use crate::arguments::{Halt, complaint, count, decimal, integer, integer_argument};
 use crate::elements::{self, Budget, keys, length_of, pick, random_count, random_ranks};
 use crate::execute::{Context, Outcome, commands};
 use crate::extended::{Extended, Parsed};
@@ -119,7 +119,7 @@ fn save_field(
 /// HSET and HMSET.
 fn hset(context: &mut Context<'_>) -> Outcome {
     let (pairs, []) = context.args[2..].as_chunks() else {
-        return Err(Halt::Complaint(wrong_arity(context.spec).into()));
+        return Err(complaint(wrong_arity(context.spec)));
     };
     let (mut hash, mut added) = (open(context)?, 0);
     for [field, value] in pairs {
@@ -215,26 +215,24 @@ fn hincrby(context: &mut Context<'_>) -> Outcome {
     let increment = integer_argument(&context.args[3])?;
     let (hash, text) = open_field(context)?;
     let former = text.as_deref().map_or(Some(0), integer);
-    let former = former.ok_or(Complaint::new("ERR hash value is not an integer"))?;
-    let sum =
-        former.checked_add(increment).ok_or(Complaint::new("ERR increment or decrement would overflow"))?;
+    let former = former.ok_or(complaint("ERR hash value is not an integer"))?;
+    let sum = former.checked_add(increment).ok_or(complaint("ERR increment or decrement would overflow"))?;
     save_field(context, hash, &decimal(sum), text.as_deref())?;
     Ok(Value::Integer(sum))
 }
 
 fn hincrbyfloat(context: &mut Context<'_>) -> Outcome {
-    let increment =
-        Extended::parse(&context.args[3]).ok_or(Complaint::new("ERR value is not a valid float"))?;
+    let increment = Extended::parse(&context.args[3]).ok_or(complaint("ERR value is not a valid float"))?;
     let Parsed::Finite(increment) = increment else {
-        return Err(Complaint::new("ERR value is NaN or Infinity").into());
+        return Err(complaint("ERR value is NaN or Infinity"));
     };
     let (hash, text) = open_field(context)?;
     let former = text.as_deref().map_or(Some(Parsed::Finite(Extended::ZERO)), Extended::parse);
-    let sum = match former.ok_or(Complaint::new("ERR hash value is not a float"))? {
+    let sum = match former.ok_or(complaint("ERR hash value is not a float"))? {
         Parsed::Finite(former) => former.plus(increment),
         _ => None,
     };
-    let sum = sum.ok_or(Complaint::new("ERR increment would produce NaN or Infinity"))?.to_decimal();
+    let sum = sum.ok_or(complaint("ERR increment would produce NaN or Infinity"))?.to_decimal();
     save_field(context, hash, sum.as_bytes(), text.as_deref())?;
     Ok(Value::bulk(sum))
 }

@@ -58,7 +58,7 @@ pub fn verify<K: Keyspace>(keyspace: &mut K, entry: &Entry) -> Result<u64, K::Er
 pub(crate) fn damaged(context: &mut Context<'_>, what: &'static str) -> Halt {
     match context.collections() {
         Ok(collections) => collections.damaged(what).into(),
-        Err(complaint) => complaint.into(),
+        Err(halt) => halt,
     }
 }
 

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use crate::arguments::{Complaint, Halt};
+use crate::arguments::{Halt, complaint};
 use crate::execute::{Context, REPLY_BYTES_MAX};
 
 /// A `resp::Value` and a `tree::Element` in a vector, and the overhead of an allocation.
@@ -116,7 +116,7 @@ impl Budget {
         let is_first = self.0 == 0;
         self.0 = self.0.saturating_add(bytes).saturating_add(ELEMENT_BYTES);
         if self.0 > REPLY_BYTES_MAX && !is_first && context.keyspace.memory_bytes_max().is_none() {
-            return Err(too_long().into());
+            return Err(too_long());
         }
         context.work(ELEMENT_BYTES)?;
         context.hold(memory)
@@ -133,6 +133,6 @@ impl Budget {
     }
 }
 
-pub(crate) fn too_long() -> Complaint {
-    Complaint::new("ERR the values exceed the maximum length of a reply")
+pub(crate) fn too_long() -> Halt {
+    complaint("ERR the values exceed the maximum length of a reply")
 }

@@ -7,7 +7,7 @@ mod sketch;
 use resp::Value;
 
 use self::sketch::{Invalid, REGISTERS, Sketch, estimate};
-use crate::arguments::{Complaint, Halt, is_word, word};
+use crate::arguments::{Halt, complaint, is_word, word};
 use crate::execute::{Context, Outcome, commands};
 use crate::keyspace::{ENCODING_RAW, Entry};
 
@@ -22,7 +22,7 @@ commands! {
 fn load(context: &mut Context<'_>, key: &[u8]) -> Result<Option<(Sketch, u64)>, Halt> {
     let Some(entry) = context.get_to_work_through(key)? else { return Ok(None) };
     let sketch = Sketch::parse(&entry.data).map_err(|invalid| {
-        Complaint::new(match invalid {
+        complaint(match invalid {
             Invalid::Header => "WRONGTYPE Key is not a valid HyperLogLog string value.",
             Invalid::Runs => "INVALIDOBJ Corrupted HLL object detected",
         })
@@ -90,14 +90,14 @@ fn merge(context: &mut Context<'_>) -> Outcome {
 fn debug(context: &mut Context<'_>) -> Outcome {
     let (action, key) = (&context.args[1], &context.args[2]);
     let (mut sketch, expiry_ms) =
-        load(context, key)?.ok_or(Complaint::new("ERR The specified key does not exist"))?;
+        load(context, key)?.ok_or(complaint("ERR The specified key does not exist"))?;
     let was_sparse = sketch.is_sparse();
     context.hold(REGISTERS * crate::held::VALUE)?;
     let reply = if is_word(action, b"encoding") {
         return Ok(Value::Simple(if was_sparse { "sparse" } else { "dense" }.into()));
     } else if is_word(action, b"decode") {
         if !was_sparse {
-            return Err(Complaint::new("ERR HLL encoding is not sparse").into());
+            return Err(complaint("ERR HLL encoding is not sparse"));
         }
         let runs = sketch.runs().map(|run| match (run.value, run.bytes) {
             (0, 1) => format!("z:{}", run.length),
@@ -113,7 +113,7 @@ fn debug(context: &mut Context<'_>) -> Outcome {
         Value::Array(registers)
     } else {
         let action = String::from_utf8_lossy(word(action));
-        return Err(Complaint(format!("ERR Unknown PFDEBUG subcommand '{action}'").into()).into());
+        return Err(complaint(format!("ERR Unknown PFDEBUG subcommand '{action}'")));
     };
     if was_sparse {
         sketch.make_dense();

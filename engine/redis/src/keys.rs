@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use resp::Value;
 
-use crate::arguments::{Complaint, Halt, NOT_AN_INTEGER, count, integer, integer_argument, is_word, syntax};
+use crate::arguments::{Halt, NOT_AN_INTEGER, complaint, count, integer, integer_argument, is_word, syntax};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::{Collection, body_of};
 use crate::keyspace::{ENCODING_RAW, ENCODING_TEXT, ENCODING_UNSHARED, Entry, Kind};
@@ -67,7 +67,7 @@ fn rename(context: &mut Context<'_>) -> Outcome {
     let (done, refused) =
         if only_new { (Value::Integer(1), Value::Integer(0)) } else { (Value::OK, Value::OK) };
     let Some(entry) = context.get_any(from)? else {
-        return Err(Complaint::new("ERR no such key").into());
+        return Err(complaint("ERR no such key"));
     };
     if from == to || (only_new && context.exists(to)?) {
         return Ok(refused);
@@ -87,11 +87,9 @@ fn transfer(context: &mut Context<'_>, entry: Entry, namespace: u8, to: &[u8]) -
 }
 
 /// Returns an error if another database is in another shard.
-fn check_reachable(context: &mut Context<'_>, namespace: u8) -> Result<(), Complaint> {
+fn check_reachable(context: &mut Context<'_>, namespace: u8) -> Result<(), Halt> {
     if namespace != context.namespace && context.keyspace.collections().is_some_and(|it| it.is_one_shard()) {
-        return Err(Complaint::new(
-            "ERR each database of this port has its own shard, so no command can use two",
-        ));
+        return Err(complaint("ERR each database of this port has its own shard, so no command can use two"));
     }
     Ok(())
 }
@@ -101,7 +99,7 @@ const SAME_OBJECT: &str = "ERR source and destination objects are the same";
 fn move_key(context: &mut Context<'_>) -> Outcome {
     let (key, namespace) = (&context.args[1], database(&context.args[2])?);
     if namespace == context.namespace {
-        return Err(Complaint::new(SAME_OBJECT).into());
+        return Err(complaint(SAME_OBJECT));
     }
     check_reachable(context, namespace)?;
     match context.get_any(key)? {
@@ -126,11 +124,11 @@ fn copy(context: &mut Context<'_>) -> Outcome {
                 namespace = database(number)?;
                 after
             }
-            _ => return Err(syntax().into()),
+            _ => return Err(syntax()),
         };
     }
     if namespace == context.namespace && from == to {
-        return Err(Complaint::new(SAME_OBJECT).into());
+        return Err(complaint(SAME_OBJECT));
     }
     check_reachable(context, namespace)?;
     let Some(entry) = context.get_any(from)? else {
@@ -148,14 +146,14 @@ fn copy(context: &mut Context<'_>) -> Outcome {
     Ok(Value::Integer(1))
 }
 
-fn database(number: &Bytes) -> Result<u8, Complaint> {
-    let number = integer(number).ok_or(Complaint::new(NOT_AN_INTEGER))?;
+fn database(number: &Bytes) -> Result<u8, Halt> {
+    let number = integer(number).ok_or(complaint(NOT_AN_INTEGER))?;
     if i32::try_from(number).is_err() {
         let text = "ERR value is out of range, value must between -2147483648 and 2147483647";
-        return Err(Complaint::new(text));
+        return Err(complaint(text));
     }
     let namespace = u8::try_from(number).ok().filter(|&namespace| namespace < NAMESPACES);
-    namespace.ok_or(Complaint::new("ERR DB index is out of range"))
+    namespace.ok_or(complaint("ERR DB index is out of range"))
 }
 
 /// True if Redis would store the value as an integer.
@@ -250,7 +248,7 @@ fn memory_usage(context: &mut Context<'_>) -> Outcome {
                 0 => SAMPLES_MAX,
                 number => u64::try_from(number).map_err(|_| syntax())?.min(SAMPLES_MAX),
             },
-            _ => return Err(syntax().into()),
+            _ => return Err(syntax()),
         };
     }
     let key = &context.args[2];

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use resp::Value;
 
 use crate::Kind;
-use crate::arguments::{Complaint, Halt, count, integer_argument, is_word, syntax, too_long};
+use crate::arguments::{Halt, complaint, count, integer_argument, is_word, syntax, too_long};
 use crate::execute::{Context, Outcome, commands};
 
 commands! {
@@ -20,7 +20,7 @@ struct Options {
 }
 
 impl Options {
-    fn parse(args: &[Bytes]) -> Result<Options, Complaint> {
+    fn parse(args: &[Bytes]) -> Result<Options, Halt> {
         let mut options = Options::default();
         let mut rest = args;
         while let Some((option, after)) = rest.split_first() {
@@ -40,7 +40,7 @@ impl Options {
         }
         if options.length && options.ranges {
             let text = "ERR If you want both the length and indexes, please just use IDX.";
-            return Err(Complaint::new(text));
+            return Err(complaint(text));
         }
         Ok(options)
     }
@@ -50,7 +50,7 @@ impl Options {
 fn string(context: &mut Context<'_>, argument: usize) -> Result<Bytes, Halt> {
     match context.get_any(&context.args[argument])?.unwrap_or_default() {
         entry if entry.kind() == Kind::String => Ok(entry.data),
-        _ => Err(Complaint::new("ERR The specified keys must contain string values").into()),
+        _ => Err(complaint("ERR The specified keys must contain string values")),
     }
 }
 

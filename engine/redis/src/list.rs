@@ -4,7 +4,7 @@ use bytes::Bytes;
 use resp::Value;
 
 use crate::Kind;
-use crate::arguments::{Complaint, Halt, integer_argument, is_word, syntax};
+use crate::arguments::{Halt, complaint, integer_argument, is_word, syntax};
 use crate::elements::{self, Budget, keys, length, length_of, multi_pop, positive, ranks, timeout};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::Collection;
@@ -39,7 +39,7 @@ impl End {
         if is_right { End::Right } else { End::Left }
     }
 
-    fn parse(argument: &[u8]) -> Result<End, Complaint> {
+    fn parse(argument: &[u8]) -> Result<End, Halt> {
         let is_right = is_word(argument, b"right");
         if is_right || is_word(argument, b"left") { Ok(End::right_if(is_right)) } else { Err(syntax()) }
     }
@@ -114,7 +114,7 @@ fn lpop(context: &mut Context<'_>) -> Outcome {
     let count = match &context.args[2..] {
         [] => None,
         [count] => Some(positive(count, None)?),
-        _ => return Err(Halt::Complaint(wrong_arity(context.spec).into())),
+        _ => return Err(complaint(wrong_arity(context.spec))),
     };
     match (open(context)?, count) {
         (None, None) => Ok(Value::Null),
@@ -184,7 +184,7 @@ fn llen(context: &mut Context<'_>) -> Outcome {
 }
 
 /// Returns the rank for an index, if the list has it.
-fn rank(list: &Collection, index: &[u8]) -> Result<Option<u64>, Complaint> {
+fn rank(list: &Collection, index: &[u8]) -> Result<Option<u64>, Halt> {
     let index = integer_argument(index)?;
     Ok(ranks(index, index, list.len()).next())
 }
@@ -201,8 +201,8 @@ fn lindex(context: &mut Context<'_>) -> Outcome {
 
 fn lset(context: &mut Context<'_>) -> Outcome {
     let args = context.args;
-    let mut list = open(context)?.ok_or(Complaint::new("ERR no such key"))?;
-    let rank = rank(&list, &args[2])?.ok_or(Complaint::new("ERR index out of range"))?;
+    let mut list = open(context)?.ok_or(complaint("ERR no such key"))?;
+    let rank = rank(&list, &args[2])?.ok_or(complaint("ERR index out of range"))?;
     context.check_length(args[3].len())?;
     list.trees[0].replace_at(context, &mut list.body, rank, &args[3], &[])?;
     list.save(context, &args[1])?;
@@ -239,7 +239,7 @@ fn linsert(context: &mut Context<'_>) -> Outcome {
     let args = context.args;
     let is_after = is_word(&args[2], b"after");
     if !is_after && !is_word(&args[2], b"before") {
-        return Err(syntax().into());
+        return Err(syntax());
     }
     let Some(mut list) = open(context)? else {
         return Ok(length(0));
@@ -286,7 +286,7 @@ fn lpos(context: &mut Context<'_>) -> Outcome {
                 if rank == 0 {
                     let text = "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... \
                                 or use negative to start from the end of the list";
-                    return Err(Complaint::new(text).into());
+                    return Err(complaint(text));
                 }
             }
             [name, number] if is_word(name, b"count") => {
@@ -295,7 +295,7 @@ fn lpos(context: &mut Context<'_>) -> Outcome {
             [name, number] if is_word(name, b"maxlen") => {
                 compared_max = positive(number, Some("ERR MAXLEN can't be negative"))?;
             }
-            _ => return Err(syntax().into()),
+            _ => return Err(syntax()),
         }
     }
     let mut list = Collection::open_or_new(context, &context.args[1], Kind::List)?;

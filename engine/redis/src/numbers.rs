@@ -2,7 +2,7 @@
 
 use resp::Value;
 
-use crate::arguments::{Complaint, Halt, decimal, integer_argument};
+use crate::arguments::{Halt, complaint, decimal, integer_argument};
 use crate::execute::{Context, Outcome, commands};
 use crate::extended::{Extended, Parsed};
 use crate::keyspace::{ENCODING_TEXT, Entry};
@@ -22,13 +22,13 @@ fn incr(context: &mut Context<'_>) -> Outcome {
         "incrby" => integer_argument(&context.args[2])?,
         _ => integer_argument(&context.args[2])?
             .checked_neg()
-            .ok_or(Complaint::new("ERR decrement would overflow"))?,
+            .ok_or(complaint("ERR decrement would overflow"))?,
     };
     let key = &context.args[1];
     let entry = context.get(key)?;
     let former = entry.as_ref().map_or(Ok(0), |entry| integer_argument(&entry.data))?;
     let Some(sum) = former.checked_add(increment) else {
-        return Err(Complaint::new("ERR increment or decrement would overflow").into());
+        return Err(complaint("ERR increment or decrement would overflow"));
     };
     let expiry_ms = entry.map_or(0, |entry| entry.expiry_ms);
     context.put(key, Entry { data: decimal(sum), expiry_ms, ..Entry::default() })?;
@@ -45,7 +45,7 @@ fn incrbyfloat(context: &mut Context<'_>) -> Outcome {
         _ => None,
     };
     let Some(sum) = sum else {
-        return Err(Halt::Complaint("ERR increment would produce NaN or Infinity".into()));
+        return Err(complaint("ERR increment would produce NaN or Infinity"));
     };
     let data = bytes::Bytes::from(sum.to_decimal());
     let expiry_ms = entry.map_or(0, |entry| entry.expiry_ms);
@@ -53,6 +53,6 @@ fn incrbyfloat(context: &mut Context<'_>) -> Outcome {
     Ok(Value::Bulk(data))
 }
 
-fn float(text: &[u8]) -> Result<Parsed, Complaint> {
-    Extended::parse(text).ok_or(Complaint::new("ERR value is not a valid float"))
+fn float(text: &[u8]) -> Result<Parsed, Halt> {
+    Extended::parse(text).ok_or(complaint("ERR value is not a valid float"))
 }

@@ -6,7 +6,7 @@ use bytes::{Buf, Bytes};
 use resp::Value;
 
 use crate::Kind;
-use crate::arguments::{Complaint, Halt, count, decimal, integer, is_word, syntax};
+use crate::arguments::{Halt, complaint, count, decimal, integer, is_word, syntax};
 use crate::elements::{self, Budget, Elements, above_zero, keys, length, length_of, pick, positive};
 use crate::execute::{Context, Outcome, commands};
 use crate::hash::make_large;
@@ -136,7 +136,7 @@ fn spop(context: &mut Context<'_>) -> Outcome {
     let count = match &context.args[2..] {
         [] => None,
         [count] => Some(positive(count, None)?),
-        _ => return Err(syntax().into()),
+        _ => return Err(syntax()),
     };
     let mut set = open(context, key)?;
     // All replicas must choose the same members, and so must a script and its log entry.
@@ -157,7 +157,7 @@ fn srandmember(context: &mut Context<'_>) -> Outcome {
     let count = match &context.args[2..] {
         [] => None,
         count @ [_] => Some(elements::random_count(count, b"")?.0),
-        _ => return Err(syntax().into()),
+        _ => return Err(syntax()),
     };
     let mut set = open(context, &context.args[1])?;
     let ranks = elements::random_ranks(context, set.len(), count.unwrap_or(1))?;
@@ -247,7 +247,7 @@ fn combine(context: &mut Context<'_>) -> Outcome {
 fn sintercard(context: &mut Context<'_>) -> Outcome {
     let number = above_zero(&context.args[1], "ERR numkeys should be greater than 0")?;
     let Some((keys, options)) = context.args[2..].split_at_checked(number as usize) else {
-        return Err(Complaint::new("ERR Number of keys can't be greater than number of args").into());
+        return Err(complaint("ERR Number of keys can't be greater than number of args"));
     };
     let mut limit = 0;
     for option in options.chunks(2) {
@@ -255,7 +255,7 @@ fn sintercard(context: &mut Context<'_>) -> Outcome {
             [name, number] if is_word(name, b"limit") => {
                 limit = positive(number, Some("ERR LIMIT can't be negative"))?;
             }
-            _ => return Err(syntax().into()),
+            _ => return Err(syntax()),
         }
     }
     let (mut sets, mut common) = (open_all(context, keys)?, 0);

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use resp::Value;
 
-use crate::arguments::{Complaint, Halt, WRONG_TYPE, integer_argument, is_word, syntax, word};
+use crate::arguments::{Halt, WRONG_TYPE, complaint, integer_argument, is_word, syntax, word};
 use crate::elements::{self, Budget, length};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::Collection;
@@ -65,7 +65,7 @@ impl<'a> Options<'a> {
                     options.get.push(pattern);
                     1
                 }
-                _ => return Err(syntax().into()),
+                _ => return Err(syntax()),
             };
             rest = &after[used..];
         }
@@ -90,11 +90,11 @@ fn hash_tag(key: &[u8]) -> Option<&[u8]> {
 }
 
 /// Returns an error if a pattern can name a key of another shard.
-fn check_slot(context: &mut Context<'_>, pattern: &[u8], error: &'static str) -> Result<(), Complaint> {
+fn check_slot(context: &mut Context<'_>, pattern: &[u8], error: &'static str) -> Result<(), Halt> {
     let key = &context.args[1];
     let stays =
         star(pattern).is_none_or(|star| hash_tag(&pattern[..star]) == Some(hash_tag(key).unwrap_or(key)));
-    if stays || context.collections()?.is_one_shard() { Ok(()) } else { Err(Complaint::new(error)) }
+    if stays || context.collections()?.is_one_shard() { Ok(()) } else { Err(complaint(error)) }
 }
 
 /// Returns the string or the field of a hash that a pattern names for an element.
@@ -124,9 +124,9 @@ fn look_up(context: &mut Context<'_>, pattern: &[u8], element: &Bytes) -> Result
 }
 
 /// Parses a weight. Unlike a score, it may be empty or begin with spaces.
-fn weight(text: &[u8]) -> Result<f64, Complaint> {
+fn weight(text: &[u8]) -> Result<f64, Halt> {
     let number = if word(text).is_empty() { Some(0.0) } else { score::parse(word(text).trim_ascii_start()) };
-    number.ok_or(Complaint::new("ERR One or more scores can't be converted into double"))
+    number.ok_or(complaint("ERR One or more scores can't be converted into double"))
 }
 
 /// Returns the selected elements in their order.
@@ -182,7 +182,7 @@ fn sort(context: &mut Context<'_>) -> Outcome {
         Some(entry) if matches!(entry.kind(), Kind::List | Kind::Set | Kind::SortedSet) => {
             Collection::decode(context, &entry)?
         }
-        Some(_) => return Err(Complaint::new(WRONG_TYPE).into()),
+        Some(_) => return Err(complaint(WRONG_TYPE)),
     };
     // Redis sorts a set for STORE and for scripts. Otherwise the order of a large one is unspecified, so this one fits too.
     if options.keeps_order && source.kind == Kind::Set && (source.is_large || options.store.is_some()) {

@@ -34,7 +34,7 @@ use self::trim::{Options, trim};
 pub use self::waiting::entries_added;
 use self::waiting::group_position;
 use crate::Kind;
-use crate::arguments::{Complaint, Halt, integer_argument, is_word, syntax, word};
+use crate::arguments::{Halt, complaint, integer_argument, is_word, syntax, word};
 use crate::elements::{Budget, length};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::{Collection, damaged};
@@ -265,7 +265,7 @@ impl Stream {
     fn set_last(&mut self, context: &mut Context<'_>, last: Id) -> Result<(), Halt> {
         if self.rank_after(context, last)? < self.len() {
             let text = "ERR The ID specified in XSETID is smaller than the target stream top item";
-            return Err(Complaint::new(text).into());
+            return Err(complaint(text));
         }
         self.counters.last = last;
         Ok(())
@@ -275,7 +275,7 @@ impl Stream {
     fn append(&mut self, context: &mut Context<'_>, id: Id, fields: &[Bytes]) -> Result<(), Halt> {
         if id <= self.counters.last {
             let text = "ERR The ID specified in XADD is equal or smaller than the target stream top item";
-            return Err(Complaint::new(text).into());
+            return Err(complaint(text));
         }
         let bytes: usize = fields.iter().map(Bytes::len).sum();
         let counters = &mut self.counters;
@@ -331,7 +331,7 @@ fn quoted(argument: &[u8]) -> String {
     String::from_utf8_lossy(word(argument)).replace(['\r', '\n'], " ")
 }
 
-fn parse_ids(args: &[Bytes]) -> Result<Vec<Id>, Complaint> {
+fn parse_ids(args: &[Bytes]) -> Result<Vec<Id>, Halt> {
     args.iter().map(|text| Id::parse(text)).collect()
 }
 
@@ -344,7 +344,7 @@ enum Wanted {
 }
 
 impl Wanted {
-    fn parse(text: &[u8]) -> Result<Wanted, Complaint> {
+    fn parse(text: &[u8]) -> Result<Wanted, Halt> {
         Ok(match word(text) {
             b"*" => Wanted::Next,
             [ms @ .., b'-', b'*'] if !ms.contains(&b'-') => Wanted::NextAt(Id::parse(ms)?.ms()),
@@ -357,17 +357,17 @@ fn add(context: &mut Context<'_>) -> Outcome {
     let key = &context.args[1];
     let (options, fields) = Options::parse(&context.args[2..], true)?;
     if fields.is_empty() || !fields.len().is_multiple_of(2) {
-        return Err(Complaint(wrong_arity(context.spec).into()).into());
+        return Err(complaint(wrong_arity(context.spec)));
     }
     if options.id == Wanted::Exactly(Id::MIN) {
-        return Err(Complaint::new("ERR The ID specified in XADD must be greater than 0-0").into());
+        return Err(complaint("ERR The ID specified in XADD must be greater than 0-0"));
     }
     let Some(mut stream) = Stream::open(context, key)?.or_else(|| options.creates.then(Stream::new)) else {
         return Ok(Value::Null);
     };
     let last = stream.counters.last;
     let exhausted = "ERR The stream has exhausted the last possible ID, unable to add more items";
-    let next = last.next().ok_or(Complaint::new(exhausted))?;
+    let next = last.next().ok_or(complaint(exhausted))?;
     let id = match options.id {
         Wanted::Next => next.max(Id::new(context.time_of(context.now_ms()).try_into().unwrap_or(0), 0)),
         Wanted::NextAt(ms) if ms == next.ms() => next,
@@ -398,7 +398,7 @@ fn range(context: &mut Context<'_>) -> Outcome {
             [name, value] if is_word(name, b"count") => {
                 count = integer_argument(value)?.try_into().unwrap_or(0)
             }
-            _ => return Err(syntax().into()),
+            _ => return Err(syntax()),
         }
     }
     let Some(mut stream) = Stream::open(context, &args[1])? else { return Ok(Value::Array(Vec::new())) };
@@ -436,24 +436,24 @@ fn set_id(context: &mut Context<'_>) -> Outcome {
         match option {
             [name, value] if is_word(name, b"entriesadded") => {
                 let count = u64::try_from(integer_argument(value)?);
-                added = Some(count.map_err(|_| Complaint::new("ERR entries_added must be positive"))?);
+                added = Some(count.map_err(|_| complaint("ERR entries_added must be positive"))?);
             }
             [name, value] if is_word(name, b"maxdeletedid") => {
                 deleted = Id::parse(value)?;
                 if last < deleted {
                     let text =
                         "ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id";
-                    return Err(Complaint::new(text).into());
+                    return Err(complaint(text));
                 }
             }
-            _ => return Err(syntax().into()),
+            _ => return Err(syntax()),
         }
     }
-    let mut stream = Stream::open(context, key)?.ok_or(Complaint::new(NO_SUCH_KEY))?;
+    let mut stream = Stream::open(context, key)?.ok_or(complaint(NO_SUCH_KEY))?;
     stream.set_last(context, last)?;
     if added.is_some_and(|added| added < stream.len()) {
         let text = "ERR The entries_added specified in XSETID is smaller than the target stream length";
-        return Err(Complaint::new(text).into());
+        return Err(complaint(text));
     }
     stream.counters.added = added.unwrap_or(stream.counters.added);
     if deleted != Id::MIN {

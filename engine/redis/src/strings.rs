@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use resp::Value;
 
-use crate::arguments::{Complaint, count, integer_argument, is_word, syntax};
+use crate::arguments::{Halt, complaint, count, integer_argument, is_word, syntax};
 use crate::execute::{Context, Outcome, REPLY_BYTES_MAX, commands};
 use crate::keyspace::{ENCODING_RAW, Entry, Kind};
 
@@ -47,7 +47,7 @@ struct Options<'a> {
 impl<'a> Options<'a> {
     /// Parses the options after the fixed arguments, of SET if `is_set`, otherwise of GETEX. As in Redis, an
     /// option may be repeated, but not combined with a contradicting one.
-    fn parse(args: &'a [Bytes], is_set: bool) -> Result<Options<'a>, Complaint> {
+    fn parse(args: &'a [Bytes], is_set: bool) -> Result<Options<'a>, Halt> {
         let mut options = Options::default();
         let mut rest = args;
         while let Some((option, after)) = rest.split_first() {
@@ -90,8 +90,8 @@ fn unit(option: &[u8]) -> Option<Unit> {
 
 /// Returns the expiry time in milliseconds since the Unix epoch. Zero and negative numbers are errors; times
 /// in the past are not.
-fn expiry_ms(context: &Context<'_>, unit: Unit, text: &[u8]) -> Result<u64, Complaint> {
-    let invalid = || Complaint(format!("ERR invalid expire time in '{}' command", context.spec.name).into());
+fn expiry_ms(context: &Context<'_>, unit: Unit, text: &[u8]) -> Result<u64, Halt> {
+    let invalid = || complaint(format!("ERR invalid expire time in '{}' command", context.spec.name));
     let given = integer_argument(text)?;
     if given <= 0 {
         return Err(invalid());
@@ -203,7 +203,7 @@ fn mget(context: &mut Context<'_>) -> Outcome {
         let value = context.get_any(key)?.filter(|entry| entry.kind() == Kind::String);
         bytes += value.as_ref().map_or(0, |entry| entry.data.len());
         if bytes > REPLY_BYTES_MAX && keys.len() > 1 && context.keyspace.memory_bytes_max().is_none() {
-            return Err(crate::held::too_long().into());
+            return Err(crate::held::too_long());
         }
         values.push(bulk_or_null(value));
     }
@@ -211,11 +211,11 @@ fn mget(context: &mut Context<'_>) -> Outcome {
 }
 
 /// Returns the alternating keys and values of MSET and MSETNX.
-fn pairs<'a>(context: &Context<'a>) -> Result<&'a [Bytes], Complaint> {
+fn pairs<'a>(context: &Context<'a>) -> Result<&'a [Bytes], Halt> {
     let pairs = &context.args[1..];
     if !pairs.len().is_multiple_of(2) {
         let name = &context.spec.name;
-        return Err(Complaint(format!("ERR wrong number of arguments for '{name}' command").into()));
+        return Err(complaint(format!("ERR wrong number of arguments for '{name}' command")));
     }
     Ok(pairs)
 }
@@ -290,7 +290,7 @@ fn setrange(context: &mut Context<'_>) -> Outcome {
     let (key, patch) = (&context.args[1], &context.args[3]);
     let offset = integer_argument(&context.args[2])?;
     let Ok(offset) = usize::try_from(offset) else {
-        return Err(Complaint::new("ERR offset is out of range").into());
+        return Err(complaint("ERR offset is out of range"));
     };
     let entry = context.get(key)?;
     let length = entry.as_ref().map_or(0, |entry| entry.data.len());

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use resp::Value;
 
 use crate::Kind;
-use crate::arguments::{Complaint, Halt, is_word, syntax};
+use crate::arguments::{Halt, complaint, is_word, syntax};
 use crate::elements::{Scan, length, pick, random_count, random_ranks, scan_page, scan_reply};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::{Collection, damaged};
@@ -297,21 +297,19 @@ fn add(context: &mut Context<'_>) -> Outcome {
     let mut options = AddOptions { increments: context.spec.name == "zincrby", ..AddOptions::default() };
     let taken = context.args[2..].iter().take_while(|argument| options.take(argument, 6)).count();
     let (pairs @ [_, ..], []) = context.args[2 + taken..].as_chunks::<2>() else {
-        return Err(syntax().into());
+        return Err(syntax());
     };
     if options.only_new && options.only_existing {
-        return Err(Complaint::new("ERR XX and NX options at the same time are not compatible").into());
+        return Err(complaint("ERR XX and NX options at the same time are not compatible"));
     }
     if u8::from(options.only_new) + u8::from(options.only_greater) + u8::from(options.only_less) > 1 {
-        return Err(
-            Complaint::new("ERR GT, LT, and/or NX options at the same time are not compatible").into()
-        );
+        return Err(complaint("ERR GT, LT, and/or NX options at the same time are not compatible"));
     }
     if options.increments && pairs.len() > 1 {
-        return Err(Complaint::new("ERR INCR option supports a single increment-element pair").into());
+        return Err(complaint("ERR INCR option supports a single increment-element pair"));
     }
     let members = pairs.iter().map(|[score, member]| Ok((score::argument(score)?, &member[..])));
-    add_members(context, options, members.collect::<Result<_, Complaint>>()?)
+    add_members(context, options, members.collect::<Result<_, Halt>>()?)
 }
 
 /// Adds members to the command's first key, and replies as ZADD does.
@@ -333,7 +331,7 @@ pub(crate) fn add_members(
                 score += former;
             }
             if score.is_nan() {
-                return Err(Complaint::new("ERR resulting score is not a number (NaN)").into());
+                return Err(complaint("ERR resulting score is not a number (NaN)"));
             }
             if (options.only_less && score >= former) || (options.only_greater && score <= former) {
                 continue;

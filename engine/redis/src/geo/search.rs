@@ -5,7 +5,7 @@ use resp::Value;
 
 use super::grid::{Area, Point, Shape};
 use super::{distance_reply, parse_point, parse_unit, point_reply, position};
-use crate::arguments::{Complaint, Halt, integer_argument, syntax, word};
+use crate::arguments::{Halt, complaint, integer_argument, syntax, word};
 use crate::elements::Budget;
 use crate::execute::{Context, Outcome};
 use crate::held::{ALLOCATION, VALUE, detached};
@@ -33,19 +33,19 @@ struct Query<'a> {
     stores_distance: bool,
 }
 
-fn parse_circle(radius: &[u8], unit: &[u8]) -> Result<(Shape, f64), Complaint> {
-    let radius = score::parse(radius).ok_or(Complaint::new("ERR need numeric radius"))?;
+fn parse_circle(radius: &[u8], unit: &[u8]) -> Result<(Shape, f64), Halt> {
+    let radius = score::parse(radius).ok_or(complaint("ERR need numeric radius"))?;
     if radius < 0.0 {
-        return Err(Complaint::new("ERR radius cannot be negative"));
+        return Err(complaint("ERR radius cannot be negative"));
     }
     Ok((Shape::Circle { radius }, parse_unit(unit)?))
 }
 
-fn parse_box(width: &[u8], height: &[u8], unit: &[u8]) -> Result<(Shape, f64), Complaint> {
-    let width = score::parse(width).ok_or(Complaint::new("ERR need numeric width"))?;
-    let height = score::parse(height).ok_or(Complaint::new("ERR need numeric height"))?;
+fn parse_box(width: &[u8], height: &[u8], unit: &[u8]) -> Result<(Shape, f64), Halt> {
+    let width = score::parse(width).ok_or(complaint("ERR need numeric width"))?;
+    let height = score::parse(height).ok_or(complaint("ERR need numeric height"))?;
     if width < 0.0 || height < 0.0 {
-        return Err(Complaint::new("ERR height or width cannot be negative"));
+        return Err(complaint("ERR height or width cannot be negative"));
     }
     Ok((Shape::Box { width, height }, parse_unit(unit)?))
 }
@@ -53,7 +53,7 @@ fn parse_box(width: &[u8], height: &[u8], unit: &[u8]) -> Result<(Shape, f64), C
 /// Returns the position of a member. A search of an absent key finds nothing, wherever it starts.
 fn centre_at(context: &mut Context<'_>, set: &mut SortedSet, member: &[u8]) -> Result<(Point, bool), Halt> {
     let found = position(context, set, member)?.or((set.len() == 0).then(Point::default));
-    Ok((found.ok_or(Complaint::new("ERR could not decode requested zset member"))?, true))
+    Ok((found.ok_or(complaint("ERR could not decode requested zset member"))?, true))
 }
 
 impl<'a> Query<'a> {
@@ -99,7 +99,7 @@ impl<'a> Query<'a> {
         } else {
             return Ok(query);
         };
-        Err(Complaint(mistake.into()).into())
+        Err(complaint(mistake))
     }
 
     /// Takes one option, and returns the number of its arguments.
@@ -121,7 +121,7 @@ impl<'a> Query<'a> {
             (b"storedist", _) if name == "geosearchstore" => self.stores_distance = true,
             (b"count", [count, ..]) => {
                 let count = usize::try_from(integer_argument(count)?).ok().filter(|&count| count > 0);
-                self.count = Some(count.ok_or(Complaint::new("ERR COUNT must be > 0"))?);
+                self.count = Some(count.ok_or(complaint("ERR COUNT must be > 0"))?);
                 return Ok(1);
             }
             (b"store" | b"storedist", [key, ..]) if !is_search && !name.ends_with("_ro") => {
@@ -150,7 +150,7 @@ impl<'a> Query<'a> {
                 self.shape = Some(parse_box(width, height, unit)?);
                 return Ok(3);
             }
-            _ => return Err(syntax().into()),
+            _ => return Err(syntax()),
         }
         Ok(0)
     }

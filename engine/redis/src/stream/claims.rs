@@ -6,7 +6,7 @@ use resp::Value;
 use super::group::{Change, Group, Pending};
 use super::id::Id;
 use super::{Entry, ID_BYTES, Stream, parse_ids, quoted};
-use crate::arguments::{Complaint, Halt, integer, integer_argument, is_word, syntax};
+use crate::arguments::{Halt, complaint, integer, integer_argument, is_word, syntax};
 use crate::elements::{Budget, length};
 use crate::execute::{Context, Outcome};
 use crate::held::{ALLOCATION, VALUE};
@@ -23,12 +23,12 @@ fn find(context: &mut Context<'_>) -> Result<Option<(Stream, Group)>, Halt> {
 fn open(context: &mut Context<'_>) -> Result<(Stream, Group), Halt> {
     find(context)?.ok_or_else(|| {
         let (key, group) = (quoted(&context.args[1]), quoted(&context.args[2]));
-        Complaint(format!("NOGROUP No such key '{key}' or consumer group '{group}'").into()).into()
+        complaint(format!("NOGROUP No such key '{key}' or consumer group '{group}'"))
     })
 }
 
-fn number(text: &[u8], what: &str, command: &str) -> Result<i64, Complaint> {
-    integer(text).ok_or_else(|| Complaint(format!("ERR Invalid {what} argument for {command}").into()))
+fn number(text: &[u8], what: &str, command: &str) -> Result<i64, Halt> {
+    integer(text).ok_or_else(|| complaint(format!("ERR Invalid {what} argument for {command}")))
 }
 
 pub(super) fn acknowledge(context: &mut Context<'_>) -> Outcome {
@@ -47,11 +47,11 @@ pub(super) fn acknowledge(context: &mut Context<'_>) -> Outcome {
 pub(super) fn pending(context: &mut Context<'_>) -> Outcome {
     let (idle_ms, rest) = match &context.args[3..] {
         [] => return summary(context),
-        rest if !(3..=6).contains(&rest.len()) => return Err(syntax().into()),
+        rest if !(3..=6).contains(&rest.len()) => return Err(syntax()),
         [option, ms, rest @ ..] if is_word(option, b"idle") => (integer_argument(ms)?, rest),
         rest => (0, rest),
     };
-    let [start, end, count, rest @ ..] = rest else { return Err(syntax().into()) };
+    let [start, end, count, rest @ ..] = rest else { return Err(syntax()) };
     let count = usize::try_from(integer_argument(count)?).unwrap_or(0);
     let ids = (Id::parse_start(start)?, Id::parse_end(end)?);
     let consumer = rest.first().map(|name| &name[..]);
@@ -191,7 +191,7 @@ impl Claim {
     }
 
     /// Takes the options of XCLAIM, and returns true for FORCE.
-    fn take_options(&mut self, context: &Context<'_>, mut rest: &[Bytes]) -> Result<bool, Complaint> {
+    fn take_options(&mut self, context: &Context<'_>, mut rest: &[Bytes]) -> Result<bool, Halt> {
         let (now_ms, mut forces, mut last) = (context.now_ms(), false, Id::MIN);
         while let [option, after @ ..] = rest {
             rest = after;
@@ -214,9 +214,7 @@ impl Claim {
                 }
                 Some(id) if is_word(option, b"lastid") => last = Id::parse(id)?,
                 _ => {
-                    return Err(Complaint(
-                        format!("ERR Unrecognized XCLAIM option '{}'", quoted(option)).into(),
-                    ));
+                    return Err(complaint(format!("ERR Unrecognized XCLAIM option '{}'", quoted(option))));
                 }
             }
         }
@@ -264,7 +262,7 @@ pub(super) fn auto_claim(context: &mut Context<'_>) -> Outcome {
         } else {
             let text = rest.split_off_first().filter(|_| is_word(option, b"count")).ok_or_else(syntax)?;
             let valid = integer(text).filter(|count| (1..=i64::MAX / 16).contains(count));
-            count = valid.ok_or(Complaint::new("ERR COUNT must be > 0"))?;
+            count = valid.ok_or(complaint("ERR COUNT must be > 0"))?;
         }
     }
     let mut claim = Claim { only_ids, ..Claim::open(context)? };

@@ -3,7 +3,7 @@
 use bytes::{Buf, Bytes};
 use resp::Value;
 
-use crate::arguments::{Complaint, integer, word};
+use crate::arguments::{Halt, complaint, integer, word};
 
 /// Redis refuses longer ids, even if they only have leading zeros.
 const TEXT_BYTES_MAX: usize = 127;
@@ -60,12 +60,12 @@ impl Id {
     }
 
     /// Parses `ms-sequence`, or `ms` for its first id.
-    pub(crate) fn parse(text: &[u8]) -> Result<Id, Complaint> {
+    pub(crate) fn parse(text: &[u8]) -> Result<Id, Halt> {
         Id::parse_with(text, 0)
     }
 
     /// Like [`Id::parse`], but also accepts `-` and `+`. `ms` alone gets the given sequence number.
-    pub(crate) fn parse_bound(text: &[u8], sequence: u64) -> Result<Id, Complaint> {
+    pub(crate) fn parse_bound(text: &[u8], sequence: u64) -> Result<Id, Halt> {
         match word(text) {
             b"-" => Ok(Id::MIN),
             b"+" => Ok(Id::MAX),
@@ -74,23 +74,23 @@ impl Id {
     }
 
     /// Parses the start of an interval, which `(` excludes.
-    pub(crate) fn parse_start(text: &[u8]) -> Result<Id, Complaint> {
+    pub(crate) fn parse_start(text: &[u8]) -> Result<Id, Halt> {
         let Some(excluded) = text.strip_prefix(b"(") else { return Id::parse_bound(text, 0) };
-        Id::parse(excluded)?.next().ok_or(Complaint::new("ERR invalid start ID for the interval"))
+        Id::parse(excluded)?.next().ok_or(complaint("ERR invalid start ID for the interval"))
     }
 
     /// Parses the end of an interval, which `(` excludes.
-    pub(crate) fn parse_end(text: &[u8]) -> Result<Id, Complaint> {
+    pub(crate) fn parse_end(text: &[u8]) -> Result<Id, Halt> {
         let Some(excluded) = text.strip_prefix(b"(") else { return Id::parse_bound(text, u64::MAX) };
         let previous = Id::parse_with(excluded, u64::MAX)?.0.checked_sub(1);
-        previous.map(Id).ok_or(Complaint::new("ERR invalid end ID for the interval"))
+        previous.map(Id).ok_or(complaint("ERR invalid end ID for the interval"))
     }
 
-    fn parse_with(text: &[u8], sequence: u64) -> Result<Id, Complaint> {
+    fn parse_with(text: &[u8], sequence: u64) -> Result<Id, Halt> {
         let mut parts = word(text).splitn(2, |&byte| byte == b'-').map(unsigned);
         match (parts.next().flatten(), parts.next().unwrap_or(Some(sequence))) {
             (Some(ms), Some(sequence)) if text.len() <= TEXT_BYTES_MAX => Ok(Id::new(ms, sequence)),
-            _ => Err(Complaint::new("ERR Invalid stream ID specified as stream command argument")),
+            _ => Err(complaint("ERR Invalid stream ID specified as stream command argument")),
         }
     }
 }

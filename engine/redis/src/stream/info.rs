@@ -8,7 +8,7 @@ use resp::Value;
 use super::group::{Group, UNKNOWN};
 use super::id::Id;
 use super::{NO_SUCH_KEY, Stream, entries_reply, limited, quoted};
-use crate::arguments::{Complaint, Halt, integer_argument, is_word, word};
+use crate::arguments::{Halt, complaint, integer_argument, is_word, word};
 use crate::elements::{Budget, length};
 use crate::execute::{Context, Outcome};
 
@@ -19,21 +19,20 @@ fn map<const COUNT: usize>(pairs: [(&'static str, Value); COUNT]) -> Vec<(Value,
     pairs.into_iter().map(|(name, value)| (Value::bulk(name), value)).collect()
 }
 
-fn subcommand_syntax(args: &[Bytes]) -> Complaint {
+fn subcommand_syntax(args: &[Bytes]) -> Halt {
     let (name, subcommand) = (quoted(&args[0]).to_uppercase(), quoted(&args[1]));
-    Complaint(
-        format!("ERR unknown subcommand or wrong number of arguments for '{subcommand}'. Try {name} HELP.")
-            .into(),
-    )
+    complaint(format!(
+        "ERR unknown subcommand or wrong number of arguments for '{subcommand}'. Try {name} HELP."
+    ))
 }
 
-fn no_group(args: &[Bytes]) -> Complaint {
+fn no_group(args: &[Bytes]) -> Halt {
     let (key, group) = (quoted(&args[2]), quoted(&args[3]));
-    Complaint(format!("NOGROUP No such consumer group '{group}' for key name '{key}'").into())
+    complaint(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
 }
 
 /// Parses the options of XGROUP CREATE and SETID: whether to create the stream, and the entries read.
-fn group_options(args: &[Bytes], action: &str) -> Result<(bool, i64), Complaint> {
+fn group_options(args: &[Bytes], action: &str) -> Result<(bool, i64), Halt> {
     let (mut creates, mut read, mut rest) = (false, UNKNOWN, args.get(5..).unwrap_or_default());
     while let Some(option) = rest.split_off_first() {
         if action == "create" && is_word(option, b"mkstream") {
@@ -43,7 +42,7 @@ fn group_options(args: &[Bytes], action: &str) -> Result<(bool, i64), Complaint>
         let count = rest.split_off_first().filter(|_| is_word(option, b"entriesread"));
         read = integer_argument(count.ok_or_else(|| subcommand_syntax(args))?)?;
         if read < UNKNOWN {
-            return Err(Complaint::new("ERR value for ENTRIESREAD must be positive or -1"));
+            return Err(complaint("ERR value for ENTRIESREAD must be positive or -1"));
         }
     }
     Ok((creates, read))
@@ -52,7 +51,7 @@ fn group_options(args: &[Bytes], action: &str) -> Result<(bool, i64), Complaint>
 pub(super) fn manage_group(context: &mut Context<'_>) -> Outcome {
     let (args, action) = (context.args, &context.spec.name["xgroup|".len()..]);
     let (creates, read) = group_options(args, action)?;
-    let mut stream = Stream::open(context, &args[2])?.or_else(|| creates.then(Stream::new)).ok_or(Complaint::new(
+    let mut stream = Stream::open(context, &args[2])?.or_else(|| creates.then(Stream::new)).ok_or(complaint(
         "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM \
          option to create an empty stream automatically.",
     ))?;
@@ -61,7 +60,7 @@ pub(super) fn manage_group(context: &mut Context<'_>) -> Outcome {
         ("create", found) if args.len() <= 8 => {
             let last = newest.unwrap_or_else(|| Id::parse(&args[4]))?;
             if found.is_some() {
-                return Err(Complaint::new("BUSYGROUP Consumer Group name already exists").into());
+                return Err(complaint("BUSYGROUP Consumer Group name already exists"));
             }
             (Group::new(args[3].clone(), last, read), Value::OK)
         }
@@ -86,8 +85,8 @@ pub(super) fn manage_group(context: &mut Context<'_>) -> Outcome {
             Some(pending) => (group, length(pending)),
             None => return Ok(length(0)),
         },
-        (_, None) if action != "create" => return Err(no_group(args).into()),
-        _ => return Err(subcommand_syntax(args).into()),
+        (_, None) if action != "create" => return Err(no_group(args)),
+        _ => return Err(subcommand_syntax(args)),
     };
     stream.put_group(context, group)?;
     stream.save(context, &args[2])?;
@@ -95,7 +94,7 @@ pub(super) fn manage_group(context: &mut Context<'_>) -> Outcome {
 }
 
 fn open(context: &mut Context<'_>) -> Result<Stream, Halt> {
-    Ok(Stream::open(context, &context.args[2])?.ok_or(Complaint::new(NO_SUCH_KEY))?)
+    Stream::open(context, &context.args[2])?.ok_or(complaint(NO_SUCH_KEY))
 }
 
 /// Describes how far a group has read, and how many entries it has still to read, where that is known.
@@ -155,7 +154,7 @@ pub(super) fn describe_stream(context: &mut Context<'_>) -> Outcome {
             u64::try_from(integer_argument(count)?)
                 .map_or(10, |count| if count == 0 { u64::MAX } else { count }),
         ),
-        _ => return Err(subcommand_syntax(context.args).into()),
+        _ => return Err(subcommand_syntax(context.args)),
     };
     let ends = stream.ends(context)?;
     let nodes = ends.as_ref().map_or(0, |(first, last)| u64::from(last.node.wrapping_sub(first.node)) + 1);

@@ -15,7 +15,7 @@ use resp::Value;
 use super::group::{Group, Pending, UNKNOWN};
 use super::id::Id;
 use super::{ENTRY_TREE, Entry, ID_BYTES, Stream, entries_reply, limited, quoted};
-use crate::arguments::{Complaint, Halt, integer, integer_argument, is_word, syntax, word};
+use crate::arguments::{Halt, complaint, integer, integer_argument, is_word, syntax, word};
 use crate::elements::Budget;
 use crate::execute::{Context, Outcome};
 use crate::held::{ELEMENT, ELEMENT_BYTES, VALUE};
@@ -33,21 +33,20 @@ struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    fn parse(mut rest: &'a [Bytes], has_group: bool) -> Result<Request<'a>, Complaint> {
+    fn parse(mut rest: &'a [Bytes], has_group: bool) -> Result<Request<'a>, Halt> {
         let mut request =
             Request { count: u64::MAX, reader: None, needs_acknowledgement: true, keys: &[], ids: &[] };
         let only_with_group = |option: &str| match has_group {
             true => Ok(()),
-            false => Err(Complaint(
-                format!("ERR The {option} option is only supported by XREADGROUP. You called XREAD instead.")
-                    .into(),
-            )),
+            false => Err(complaint(format!(
+                "ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."
+            ))),
         };
         loop {
             rest = match rest {
                 [option, ms, after @ ..] if is_word(option, b"block") => match integer(ms) {
-                    None => return Err(Complaint::new("ERR timeout is not an integer or out of range")),
-                    Some(..0) => return Err(Complaint::new("ERR timeout is negative")),
+                    None => return Err(complaint("ERR timeout is not an integer or out of range")),
+                    Some(..0) => return Err(complaint("ERR timeout is negative")),
                     Some(_) => after,
                 },
                 [option, count, after @ ..] if is_word(option, b"count") => {
@@ -71,27 +70,27 @@ impl<'a> Request<'a> {
         }
         (request.keys, request.ids) = rest[1..].split_at(rest.len() / 2);
         if request.keys.len() != request.ids.len() {
-            return Err(Complaint::new(
+            return Err(complaint(
                 "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.",
             ));
         }
         if has_group && request.reader.is_none() {
-            return Err(Complaint::new("ERR Missing GROUP option for XREADGROUP"));
+            return Err(complaint("ERR Missing GROUP option for XREADGROUP"));
         }
         Ok(request)
     }
 
     /// Returns the id after which to read. For a group, the highest id stands for `>`.
-    fn parse_id(&self, text: &[u8], stream: Option<&Stream>) -> Result<Id, Complaint> {
+    fn parse_id(&self, text: &[u8], stream: Option<&Stream>) -> Result<Id, Halt> {
         match (word(text), self.reader) {
             (b"$", None) => Ok(stream.map_or(Id::MIN, |stream| stream.counters.last)),
             (b">", Some(_)) => Ok(Id::MAX),
-            (b"$", Some(_)) => Err(Complaint::new(
+            (b"$", Some(_)) => Err(complaint(
                 "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this \
                  consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return \
                  an empty result set.",
             )),
-            (b">", None) => Err(Complaint::new(
+            (b">", None) => Err(complaint(
                 "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
             )),
             _ => Id::parse(text),
@@ -169,7 +168,7 @@ impl Source {
             let text = format!(
                 "NOGROUP No such key '{key}' or consumer group '{name}' in XREADGROUP with GROUP option"
             );
-            return Err(Complaint(text.into()).into());
+            return Err(complaint(text));
         }
         Ok(source)
     }

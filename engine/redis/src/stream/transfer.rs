@@ -17,7 +17,7 @@ use resp::Value;
 use super::group::{Group, Pending};
 use super::id::Id;
 use super::{ENTRY_TREE, Entry, GROUP_TREE, NODE_BYTES_MAX, NODE_ENTRIES_MAX, Stream};
-use crate::arguments::{Complaint, Halt, decimal, integer_argument, syntax};
+use crate::arguments::{Halt, complaint, decimal, integer_argument, syntax};
 use crate::elements::Budget;
 use crate::execute::{Context, Outcome};
 use crate::head::Collection;
@@ -57,7 +57,7 @@ impl Stream {
                         count.and_then(|count| after.split_at_checked(2 * count)).ok_or_else(syntax)?;
                     self.append(context, Id::parse(id)?, fields)?;
                 }
-                if rest.is_empty() { Ok(()) } else { Err(syntax().into()) }
+                if rest.is_empty() { Ok(()) } else { Err(syntax()) }
             }
             (STATE, [last, added, deleted]) => {
                 (self.counters.added, self.counters.deleted) =
@@ -75,13 +75,13 @@ impl Stream {
             }
             (form @ (CONSUMERS | PENDING), [name, rest @ ..]) => {
                 let mut group =
-                    self.group(context, name)?.ok_or(Complaint::new("NOGROUP No such consumer group"))?;
+                    self.group(context, name)?.ok_or(complaint("NOGROUP No such consumer group"))?;
                 for element in rest.chunks(if form == PENDING { 4 } else { 2 }) {
                     self.restore_in_group(context, &mut group, form, element)?;
                 }
                 self.put_group(context, group)
             }
-            _ => Err(syntax().into()),
+            _ => Err(syntax()),
         }
     }
 
@@ -107,7 +107,7 @@ impl Stream {
                 let pending = Pending { id: Id::parse(id)?, consumer: consumer.clone(), time_ms, deliveries };
                 group.put_pending(context, self.body(), &pending)
             }
-            _ => Err(syntax().into()),
+            _ => Err(syntax()),
         }
     }
 }
@@ -236,7 +236,7 @@ pub(crate) fn export(
             let (name, from) = parts.ok_or_else(syntax)?;
             export.groups(context, stream, (*form, name, from))?
         }
-        _ => return Err(Complaint::new("ERR invalid cursor").into()),
+        _ => return Err(complaint("ERR invalid cursor")),
     };
     Ok((next.unwrap_or(Bytes::from("0")), export.commands))
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::id::Id;
 use super::{ENTRY_TREE, NODE_ENTRIES_MAX, Stream, Wanted};
-use crate::arguments::{Complaint, Halt, integer_argument, is_word, syntax, word};
+use crate::arguments::{Halt, complaint, integer_argument, is_word, syntax, word};
 use crate::elements::length;
 use crate::execute::{Context, Outcome};
 
@@ -28,7 +28,7 @@ pub(super) struct Options {
 
 impl Options {
     /// Parses the arguments after the key, and returns those after XADD's id too.
-    pub(super) fn parse(mut rest: &[Bytes], adds: bool) -> Result<(Options, &[Bytes]), Complaint> {
+    pub(super) fn parse(mut rest: &[Bytes], adds: bool) -> Result<(Options, &[Bytes]), Halt> {
         let mut options =
             Options { id: Wanted::Next, creates: true, keep: None, is_approximate: false, limit: None };
         while let [option, after @ ..] = rest {
@@ -47,7 +47,7 @@ impl Options {
                 break;
             }
         }
-        Err(Complaint::new(match (options.keep, options.limit) {
+        Err(complaint(match (options.keep, options.limit) {
             (None, Some(1..)) => {
                 "ERR syntax error, LIMIT cannot be used without specifying a trimming strategy"
             }
@@ -59,13 +59,9 @@ impl Options {
         }))
     }
 
-    fn take_threshold<'a>(
-        &mut self,
-        is_length: bool,
-        mut rest: &'a [Bytes],
-    ) -> Result<&'a [Bytes], Complaint> {
+    fn take_threshold<'a>(&mut self, is_length: bool, mut rest: &'a [Bytes]) -> Result<&'a [Bytes], Halt> {
         if self.keep.is_some() {
-            return Err(Complaint::new(
+            return Err(complaint(
                 "ERR syntax error, MAXLEN and MINID options at the same time are not compatible",
             ));
         }
@@ -102,8 +98,8 @@ impl Options {
     }
 }
 
-fn not_negative(text: &[u8], error: &'static str) -> Result<u64, Complaint> {
-    integer_argument(text)?.try_into().map_err(|_| Complaint::new(error))
+fn not_negative(text: &[u8], error: &'static str) -> Result<u64, Halt> {
+    integer_argument(text)?.try_into().map_err(|_| complaint(error))
 }
 
 /// Rounds a rank down to the first entry of its node.

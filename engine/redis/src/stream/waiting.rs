@@ -3,7 +3,7 @@
 use resp::Value;
 
 use super::{Counters, NO_SUCH_KEY, Stream};
-use crate::arguments::Complaint;
+use crate::arguments::complaint;
 use crate::execute::{Context, Outcome};
 use crate::head::Collection;
 use crate::{Entry, Kind};
@@ -17,7 +17,7 @@ pub fn entries_added(entry: &Entry) -> u64 {
 
 /// `RINGKV.GROUP key group`: like XINFO GROUPS, but only for this group, and only with its name and its position.
 pub(super) fn group_position(context: &mut Context<'_>) -> Outcome {
-    let mut stream = Stream::open(context, &context.args[1])?.ok_or(Complaint::new(NO_SUCH_KEY))?;
+    let mut stream = Stream::open(context, &context.args[1])?.ok_or(complaint(NO_SUCH_KEY))?;
     let described = stream.group(context, &context.args[2])?.map(|group| {
         let position = (Value::bulk("last-delivered-id"), group.last.reply());
         Value::Map(vec![(Value::bulk("name"), Value::Bulk(group.name)), position])

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{Scored, SortedSet, reply, score, sort, store};
-use crate::arguments::{Complaint, Halt, WRONG_TYPE, integer_argument, is_word, syntax};
+use crate::arguments::{Halt, WRONG_TYPE, complaint, integer_argument, is_word, syntax};
 use crate::elements::{Budget, Elements, length, positive};
 use crate::execute::{Context, Outcome};
 use crate::head::Collection;
@@ -33,7 +33,7 @@ impl Source {
             Some(entry) if matches!(entry.kind(), Kind::Set | Kind::SortedSet) => {
                 Collection::decode(context, &entry)?
             }
-            Some(_) => return Err(Complaint::new(WRONG_TYPE).into()),
+            Some(_) => return Err(complaint(WRONG_TYPE)),
         };
         let members = if collection.kind == Kind::Set {
             Members::Plain(collection)
@@ -107,7 +107,7 @@ impl Options {
             if has_weights && after.len() >= sources.len() && is_word(option, b"weights") {
                 for (source, weight) in sources.iter_mut().zip(after) {
                     source.weight =
-                        score::parse(weight).ok_or(Complaint::new("ERR weight value is not a float"))?;
+                        score::parse(weight).ok_or(complaint("ERR weight value is not a float"))?;
                 }
                 used = sources.len();
             } else if has_weights && !after.is_empty() && is_word(option, b"aggregate") {
@@ -115,14 +115,14 @@ impl Options {
                     name if is_word(name, b"sum") => |sum, score| zero_if_nan(sum + score),
                     name if is_word(name, b"min") => |least, score| if score < least { score } else { least },
                     name if is_word(name, b"max") => |most, score| if score > most { score } else { most },
-                    _ => return Err(syntax().into()),
+                    _ => return Err(syntax()),
                 };
             } else if !counts && !name.ends_with("store") && is_word(option, b"withscores") {
                 (options.with_scores, used) = (true, 0);
             } else if counts && !after.is_empty() && is_word(option, b"limit") {
                 options.limit = positive(&after[0], Some("ERR LIMIT can't be negative"))?;
             } else {
-                return Err(syntax().into());
+                return Err(syntax());
             }
             rest = &after[used..];
         }
@@ -135,9 +135,7 @@ pub(super) fn combine(context: &mut Context<'_>) -> Outcome {
     let stores = name.ends_with("store");
     let args = &context.args[1 + usize::from(stores)..];
     let Ok(count @ 1..) = usize::try_from(integer_argument(&args[0])?) else {
-        return Err(
-            Complaint(format!("ERR at least 1 input key is needed for '{name}' command").into()).into()
-        );
+        return Err(complaint(format!("ERR at least 1 input key is needed for '{name}' command")));
     };
     let (keys, rest) = args[1..].split_at_checked(count).ok_or_else(syntax)?;
     let mut sources = keys.iter().map(|key| Source::open(context, key)).collect::<Result<Vec<_>, _>>()?;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use resp::Value;
 
 use super::{BY_SCORE, Scored, SortedSet, ordered_key, reply, score, store};
-use crate::arguments::{Complaint, Halt, integer_argument, is_word, syntax, word};
+use crate::arguments::{Halt, complaint, integer_argument, is_word, syntax, word};
 use crate::elements::{length, multi_pop, positive, ranks, timeout};
 use crate::execute::{Context, Outcome};
 
@@ -36,18 +36,18 @@ enum Edge<'a> {
 }
 
 impl<'a> Edge<'a> {
-    fn parse(by: By, text: &'a [u8], is_upper: bool) -> Result<Edge<'a>, Complaint> {
+    fn parse(by: By, text: &'a [u8], is_upper: bool) -> Result<Edge<'a>, Halt> {
         let excluded = text.strip_prefix(b"(");
         let is_after = is_upper != excluded.is_some();
         if by == By::Score {
             let score = score::parse_loosely(excluded.unwrap_or(text));
-            return Ok(Edge::Score(score.ok_or(Complaint::new("ERR min or max is not a float"))?, is_after));
+            return Ok(Edge::Score(score.ok_or(complaint("ERR min or max is not a float"))?, is_after));
         }
         match word(text) {
             b"-" => Ok(Edge::Start),
             b"+" => Ok(Edge::End),
             [b'(' | b'[', ..] => Ok(Edge::Member(&text[1..], is_after)),
-            _ => Err(Complaint::new("ERR min or max not valid string range item")),
+            _ => Err(complaint("ERR min or max not valid string range item")),
         }
     }
 
@@ -86,7 +86,7 @@ enum Bounds<'a> {
 }
 
 impl<'a> Bounds<'a> {
-    fn parse(by: By, low: &'a [u8], high: &'a [u8]) -> Result<Bounds<'a>, Complaint> {
+    fn parse(by: By, low: &'a [u8], high: &'a [u8]) -> Result<Bounds<'a>, Halt> {
         Ok(match by {
             By::Rank => Bounds::Indexes(integer_argument(low)?, integer_argument(high)?),
             _ => Bounds::Edges(Edge::parse(by, low, false)?, Edge::parse(by, high, true)?),
@@ -132,7 +132,7 @@ struct Options {
 }
 
 impl Options {
-    fn parse(name: &str, mut rest: &[Bytes]) -> Result<Options, Complaint> {
+    fn parse(name: &str, mut rest: &[Bytes]) -> Result<Options, Halt> {
         let (by, reverse) = (By::of_command(name), name.starts_with("zrev"));
         let mut options = Options { by, reverse, with_scores: false, offset: 0, count: -1 };
         let is_general = matches!(name, "zrange" | "zrangestore");
@@ -155,11 +155,11 @@ impl Options {
             }
         }
         match options.by {
-            By::Rank if options.count != -1 => Err(Complaint::new(
+            By::Rank if options.count != -1 => Err(complaint(
                 "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",
             )),
             By::Member if options.with_scores => {
-                Err(Complaint::new("ERR syntax error, WITHSCORES not supported in combination with BYLEX"))
+                Err(complaint("ERR syntax error, WITHSCORES not supported in combination with BYLEX"))
             }
             _ => Ok(options),
         }
@@ -215,7 +215,7 @@ pub(super) fn pop(context: &mut Context<'_>) -> Outcome {
     let count = match &context.args[2..] {
         [] => None,
         [count] => Some(positive(count, None)?),
-        _ => return Err(syntax().into()),
+        _ => return Err(syntax()),
     };
     let taken = take(context, &context.args[1..2], context.spec.name == "zpopmax", count.unwrap_or(1))?;
     Ok(match taken {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::arguments::{Complaint, word};
+use crate::arguments::{Halt, complaint, word};
 
 pub(crate) const BYTES: usize = 8;
 const SIGN: u64 = 1 << 63;
@@ -30,8 +30,8 @@ pub(crate) fn parse(text: &[u8]) -> Option<f64> {
 }
 
 /// Like [`parse`], but returns the client's error for other text.
-pub(crate) fn argument(text: &[u8]) -> Result<f64, Complaint> {
-    parse(text).ok_or(Complaint::new("ERR value is not a valid float"))
+pub(crate) fn argument(text: &[u8]) -> Result<f64, Halt> {
+    parse(text).ok_or(complaint("ERR value is not a valid float"))
 }
 
 /// Parses the end of a range, for which Redis accepts all that C's `strtod` consumes, also an empty text.
