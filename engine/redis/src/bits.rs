@@ -125,11 +125,9 @@ fn head_mask(last: usize) -> u8 {
 }
 
 fn ones(data: &[u8]) -> usize {
-    let words = data.chunks_exact(8);
-    let rest: u32 = words.remainder().iter().map(|byte| byte.count_ones()).sum();
-    let words =
-        words.map(|word| u64::from_ne_bytes(word.try_into().expect("eight bytes")).count_ones() as usize);
-    words.sum::<usize>() + rest as usize
+    let (words, rest) = data.as_chunks();
+    let in_words: usize = words.iter().map(|word| u64::from_ne_bytes(*word).count_ones() as usize).sum();
+    in_words + rest.iter().map(|byte| byte.count_ones() as usize).sum::<usize>()
 }
 
 fn bitpos(context: &mut Context<'_>) -> Outcome {
@@ -218,12 +216,8 @@ fn bitop(context: &mut Context<'_>) -> Outcome {
 
 /// Missing bytes of the shorter value count as zeros; the result is as long as the longer value.
 fn and(result: &mut Vec<u8>, data: &[u8]) {
-    let shared = result.len().min(data.len());
-    for (byte, other) in result.iter_mut().zip(data) {
-        *byte &= other;
-    }
-    result[shared..].fill(0);
-    result.resize(result.len().max(data.len()), 0);
+    combine(result, data, |byte, other| byte & other);
+    result[data.len()..].fill(0);
 }
 
 fn combine(result: &mut Vec<u8>, data: &[u8], operation: impl Fn(u8, u8) -> u8) {

@@ -84,7 +84,7 @@ fn keys(context: &mut Context<'_>) -> Outcome {
 
 fn scan(context: &mut Context<'_>) -> Outcome {
     let cursor = Scan::cursor(&context.args[1])?;
-    let scan = Scan::parse_with(&context.args[2..], true)?;
+    let scan = Scan::parse(&context.args[2..], true)?;
     let KeyPage { keys, next } = page(context, cursor, scan.count.min(PAGE_KEYS_MAX))?;
     let mut found = Vec::new();
     for (key, kind) in keys {

@@ -17,10 +17,10 @@ use crate::head::Collection;
 pub(crate) use crate::held::Budget;
 use crate::held::{ALLOCATION, ELEMENT, ELEMENT_BYTES, VALUE, too_long};
 use crate::set;
-use crate::tree::{Body, Cursor, Element, HASH_BYTES, Tree, unhashed};
+use crate::tree::{Body, Element, HASH_BYTES, Tree, unhashed};
 
 /// A page of a scan ends after this many bytes, whatever its COUNT.
-const SCAN_BYTES_MAX: usize = 4 << 20;
+pub(crate) const SCAN_BYTES_MAX: usize = 4 << 20;
 
 /// Returns a number of elements as a reply.
 pub(crate) fn length(count: u64) -> Value {
@@ -40,27 +40,6 @@ pub(crate) fn ranks(start: i64, stop: i64, len: u64) -> Range<u64> {
     if ranks.is_empty() { 0..0 } else { ranks }
 }
 
-/// Reads a list, a set or a hash, with its elements, members or fields as the keys.
-pub(crate) struct Elements<'t> {
-    cursor: Cursor<'t>,
-    kind: Kind,
-    is_large: bool,
-}
-
-impl<'t> Elements<'t> {
-    pub(crate) fn new(tree: &'t Tree, kind: Kind, is_large: bool) -> Elements<'t> {
-        Elements { cursor: tree.iter(0..u64::MAX, false), kind, is_large }
-    }
-
-    pub(crate) fn next(
-        &mut self,
-        context: &mut Context<'_>,
-        body: &mut Body,
-    ) -> Result<Option<Element>, Halt> {
-        Ok(self.cursor.next(context, body)?.map(|element| plain(element, self.kind, self.is_large)))
-    }
-}
-
 /// Turns the key of an element of the first tree into what the client gave.
 pub(crate) fn plain(element: Element, kind: Kind, is_large: bool) -> Element {
     let key = match kind {
@@ -72,7 +51,7 @@ pub(crate) fn plain(element: Element, kind: Kind, is_large: bool) -> Element {
     Element { key, ..element }
 }
 
-/// Returns the elements at these ranks, as [`Elements`] does.
+/// Returns the elements at these ranks, with the keys that the client gave.
 pub(crate) fn some(
     context: &mut Context<'_>,
     collection: &mut Collection,
@@ -117,12 +96,7 @@ impl<'a> Scan<'a> {
         cursor.ok_or(complaint("ERR invalid cursor"))
     }
 
-    /// Parses the options of a scan of a collection.
-    pub(crate) fn parse(options: &'a [Bytes]) -> Result<Scan<'a>, Halt> {
-        Scan::parse_with(options, false)
-    }
-
-    pub(crate) fn parse_with(options: &'a [Bytes], allows_type: bool) -> Result<Scan<'a>, Halt> {
+    pub(crate) fn parse(options: &'a [Bytes], allows_type: bool) -> Result<Scan<'a>, Halt> {
         let mut scan = Scan { count: 10, pattern: None, kind: None };
         for option in options.chunks(2) {
             match option {
@@ -156,18 +130,8 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// Returns the next cursor, and about `count` members of a hashed tree. The cursor is the hash of the next member.
-pub(crate) fn scan_page(
-    context: &mut Context<'_>,
-    body: &mut Body,
-    tree: &Tree,
-    cursor: u64,
-    count: usize,
-) -> Result<(u64, Vec<Element>), Halt> {
-    hashed_page(context, body, tree, cursor, (count, SCAN_BYTES_MAX))
-}
-
-/// Like [`scan_page`], with a limit on the bytes too.
+/// Returns the next cursor, and about `count` members of a hashed tree, up to `bytes_max`. The cursor is the hash of
+/// the next member.
 pub(crate) fn hashed_page(
     context: &mut Context<'_>,
     body: &mut Body,
@@ -208,9 +172,10 @@ pub(crate) fn scan(context: &mut Context<'_>, kind: Kind) -> Outcome {
     let Some(mut collection) = Collection::open(context, &context.args[1], kind)? else {
         return Ok(scan_reply(0, Vec::new()));
     };
-    let scan = Scan::parse(&context.args[3..])?;
+    let scan = Scan::parse(&context.args[3..], false)?;
+    let limits = (scan.count, SCAN_BYTES_MAX);
     let (next, page) = match collection.is_large {
-        true => scan_page(context, &mut collection.body, &collection.trees[0], cursor, scan.count)?,
+        true => hashed_page(context, &mut collection.body, &collection.trees[0], cursor, limits)?,
         false => (0, all(context, &mut collection)?),
     };
     let mut items = Vec::new();

@@ -6,7 +6,7 @@ mod sketch;
 
 use resp::Value;
 
-use self::sketch::{Invalid, REGISTERS, Sketch, estimate};
+use self::sketch::{REGISTERS, Sketch, estimate};
 use crate::arguments::{Halt, complaint, is_word, word};
 use crate::execute::{Context, Outcome, commands};
 use crate::keyspace::{ENCODING_RAW, Entry};
@@ -21,13 +21,7 @@ commands! {
 /// Returns the sketch under a key, and its expiry.
 fn load(context: &mut Context<'_>, key: &[u8]) -> Result<Option<(Sketch, u64)>, Halt> {
     let Some(entry) = context.get_to_work_through(key)? else { return Ok(None) };
-    let sketch = Sketch::parse(&entry.data).map_err(|invalid| {
-        complaint(match invalid {
-            Invalid::Header => "WRONGTYPE Key is not a valid HyperLogLog string value.",
-            Invalid::Runs => "INVALIDOBJ Corrupted HLL object detected",
-        })
-    })?;
-    Ok(Some((sketch, entry.expiry_ms)))
+    Ok(Some((Sketch::parse(&entry.data).map_err(complaint)?, entry.expiry_ms)))
 }
 
 fn store(context: &mut Context<'_>, key: &[u8], sketch: Sketch, expiry_ms: u64) -> Result<(), Halt> {

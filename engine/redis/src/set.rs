@@ -7,7 +7,7 @@ use resp::Value;
 
 use crate::Kind;
 use crate::arguments::{Halt, complaint, count, decimal, integer, is_word, syntax};
-use crate::elements::{self, Budget, Elements, above_zero, keys, length, length_of, pick, positive};
+use crate::elements::{self, Budget, above_zero, keys, length, length_of, pick, positive};
 use crate::execute::{Context, Outcome, commands};
 use crate::hash::make_large;
 use crate::head::Collection;
@@ -182,8 +182,9 @@ fn filter(
         sets.sort_by_key(Collection::len);
     }
     let (first, others) = sets.split_first_mut().ok_or(syntax())?;
-    let mut members = Elements::new(&first.trees[0], Kind::Set, first.is_large);
+    let mut members = first.trees[0].iter(0..u64::MAX, false);
     'members: while let Some(member) = members.next(context, &mut first.body)? {
+        let member = elements::plain(member, Kind::Set, first.is_large);
         for other in others.iter_mut() {
             context.work(member.key.len() + size_of::<u64>())?;
             if contains(context, other, &member.key)? != in_others {

@@ -335,17 +335,6 @@ fn descend(
     if rank < elements { Ok((leaf, rank as usize)) } else { Err(damaged(context, WRONG_COUNT)) }
 }
 
-/// Returns the page below a cell, with the cell's patch applied. `height` is that of the result.
-fn page_below(
-    context: &mut Context<'_>,
-    body: &mut Body,
-    child: &Child<'_>,
-    height: u8,
-) -> Result<Page, Halt> {
-    let stored = body.page(context, child.row)?;
-    with_patch(context, stored, height, Patch(child.patch), child.elements)
-}
-
 /// Applies a patch to a page, which must then have this many elements.
 fn with_patch(
     context: &mut Context<'_>,

@@ -16,7 +16,9 @@ use resp::Value;
 
 use crate::Kind;
 use crate::arguments::{Halt, complaint, is_word, syntax};
-use crate::elements::{Scan, length, pick, random_count, random_ranks, scan_page, scan_reply};
+use crate::elements::{
+    SCAN_BYTES_MAX, Scan, hashed_page, length, pick, random_count, random_ranks, scan_reply,
+};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::{Collection, damaged};
 use crate::held::{ELEMENT, VALUE};
@@ -257,8 +259,9 @@ pub(crate) fn export(
     set: &mut Collection,
     cursor: &[u8],
 ) -> Result<(Bytes, Vec<Vec<Bytes>>), Halt> {
+    let cursor = Scan::cursor(cursor)?;
     let (next, elements) =
-        scan_page(context, &mut set.body, &set.trees[BY_MEMBER], Scan::cursor(cursor)?, 1024)?;
+        hashed_page(context, &mut set.body, &set.trees[BY_MEMBER], cursor, (1024, SCAN_BYTES_MAX))?;
     let mut command = vec![Bytes::from("ZADD"), key.clone()];
     for element in elements {
         command.extend([score::exact_text(stored_score(context, &element.value)?), element.key]);
@@ -395,9 +398,10 @@ fn scan(context: &mut Context<'_>) -> Outcome {
     if set.len() == 0 {
         return Ok(scan_reply(0, Vec::new()));
     }
-    let scan = Scan::parse(&context.args[3..])?;
+    let scan = Scan::parse(&context.args[3..], false)?;
     let (next, members) = if set.0.is_large {
-        let (next, page) = scan_page(context, &mut set.0.body, &set.0.trees[BY_MEMBER], cursor, scan.count)?;
+        let limits = (scan.count, SCAN_BYTES_MAX);
+        let (next, page) = hashed_page(context, &mut set.0.body, &set.0.trees[BY_MEMBER], cursor, limits)?;
         let decode = |element: Element| {
             Ok(Scored { score: stored_score(context, &element.value)?, member: element.key })
         };

@@ -18,15 +18,6 @@ const SPARSE_VALUE_MAX: u8 = 32;
 const ENCODING_AT: usize = 4;
 const STALE: u8 = 0x80;
 
-/// Reason why a string is not a sketch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Invalid {
-    /// The header is wrong.
-    Header,
-    /// The runs do not add up to the number of registers.
-    Runs,
-}
-
 /// Neighbouring registers with one value.
 #[derive(Clone, Copy)]
 pub(super) struct Run {
@@ -68,19 +59,20 @@ impl Sketch {
         Sketch(bytes)
     }
 
-    pub(super) fn parse(bytes: &[u8]) -> Result<Sketch, Invalid> {
+    /// Fails with Redis' error text if the header is wrong, or the runs do not add up to the number of registers.
+    pub(super) fn parse(bytes: &[u8]) -> Result<Sketch, &'static str> {
         let is_valid = bytes.len() >= HEADER_BYTES
             && bytes.starts_with(b"HYLL")
             && (bytes[ENCODING_AT] == 1 || (bytes[ENCODING_AT] == 0 && bytes.len() == DENSE_BYTES));
         if !is_valid {
-            return Err(Invalid::Header);
+            return Err("WRONGTYPE Key is not a valid HyperLogLog string value.");
         }
         let sketch = Sketch(bytes.to_vec());
         if sketch.is_sparse() {
             let sums =
                 sketch.runs().fold((0, HEADER_BYTES), |sums, run| (sums.0 + run.length, sums.1 + run.bytes));
             if sums != (REGISTERS, bytes.len()) {
-                return Err(Invalid::Runs);
+                return Err("INVALIDOBJ Corrupted HLL object detected");
             }
         }
         Ok(sketch)

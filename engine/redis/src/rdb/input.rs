@@ -39,13 +39,7 @@ pub(super) struct Input<'a> {
 
 impl<'a> Input<'a> {
     pub(super) fn of_file(reader: &'a mut dyn Read) -> Input<'a> {
-        Input {
-            reader,
-            offset: 0,
-            digest: Some(CHECKSUM.digest()),
-            expansion_left: usize::MAX,
-            hold: &|_| true,
-        }
+        Input { digest: Some(CHECKSUM.digest()), ..Input::of_payload(reader, usize::MAX) }
     }
 
     pub(super) fn of_payload(reader: &'a mut dyn Read, expansion_max: usize) -> Input<'a> {

@@ -9,7 +9,7 @@ use std::ops::Range;
 use super::edit::{indexes, within};
 use super::page::{Child, Load, PAGE_BYTES_MAX, Page, Part, Slack};
 use super::patch::Patch;
-use super::{Body, Shape, WRONG_COUNT, page_below, sizes, with_patch};
+use super::{Body, Shape, WRONG_COUNT, sizes, with_patch};
 use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
@@ -192,7 +192,8 @@ impl Rewrite<'_, '_> {
             done.cells.start.checked_sub(1).filter(|_| done.pages.is_empty()).map(|index| (index, 0));
         for (index, at) in next.into_iter().chain(previous) {
             let child = Child::of(parent.cell(index));
-            let neighbour = page_below(self.context, self.body, &child, height)?;
+            let stored = self.body.page(self.context, child.row)?;
+            let neighbour = with_patch(self.context, stored, height, Patch(child.patch), child.elements)?;
             if limit.of(&small) + limit.of(&neighbour) <= limit.max() * 7 / 8
                 && small.size() + neighbour.size() <= PAGE_BYTES_MAX
             {

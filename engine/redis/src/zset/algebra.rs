@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{Scored, SortedSet, reply, score, sort, store};
 use crate::arguments::{Halt, WRONG_TYPE, complaint, integer_argument, is_word, syntax};
-use crate::elements::{Budget, Elements, length, positive};
+use crate::elements::{self, Budget, length, positive};
 use crate::execute::{Context, Outcome};
 use crate::head::Collection;
 use crate::held::VALUE;
@@ -74,9 +74,11 @@ impl Source {
             Members::Sorted(sorted) if context.is_economical() => sorted.walk_by_hash(context, visit)?,
             Members::Sorted(sorted) => sorted.walk(context, 0..sorted.len(), visit)?,
             Members::Plain(plain) => {
-                let mut elements = Elements::new(&plain.trees[0], plain.kind, plain.is_large);
-                while let Some(element) = elements.next(context, &mut plain.body)?
-                    && visit(context, Scored { member: element.key, score: 1.0 })?
+                let (mut cursor, kind, is_large) =
+                    (plain.trees[0].iter(0..u64::MAX, false), plain.kind, plain.is_large);
+                while let Some(element) = cursor.next(context, &mut plain.body)?
+                    && let member = elements::plain(element, kind, is_large).key
+                    && visit(context, Scored { member, score: 1.0 })?
                 {}
             }
         }
