@@ -3,12 +3,12 @@
 use super::connections::{Connection, Phase};
 use super::operations::{OpId, Operation, Route, State};
 use super::{ClientCore, ConnectionId, Effect};
-use crate::map::{ClusterMap, NodeInfo, ReplicaInfo, RoutingTable, ShardInfo};
+use crate::ClientError;
+use crate::map::{ClusterMap, ReplicaInfo, RoutingTable};
 use crate::protocol::{HelloReply, Op, PROTOCOL_VERSIONS};
 use crate::slot::slot_of;
 use crate::types::Nanos;
 use crate::version::Versions;
-use crate::{ClientError, client::core::Health};
 use rand_xoshiro::rand_core::Rng;
 use std::sync::Arc;
 
@@ -20,10 +20,8 @@ const LOST_RETRIES: u32 = 3;
 enum Way {
     /// Over this connection.
     Over(ConnectionId),
-    /// To this replica, not connected yet.
-    ToReplica(ReplicaInfo, Arc<str>),
-    /// To this address, not connected yet.
-    ToAddress(Arc<str>),
+    /// To this address, and the replica there if it is known; not connected yet.
+    Dial(Arc<str>, Option<ReplicaInfo>),
     /// No address may be dialled before that time.
     Later(Nanos),
     /// There is no destination: no shard owns the slot.
@@ -45,12 +43,8 @@ impl ClientCore {
         };
         match way {
             Way::Over(connection) => self.enqueue(op, connection, now),
-            Way::ToReplica(replica, address) => {
-                let connection = self.open(address, Some(replica), now);
-                self.enqueue(op, connection, now);
-            }
-            Way::ToAddress(address) => {
-                let connection = self.open(address, None, now);
+            Way::Dial(address, replica) => {
+                let connection = self.open(address, replica, now);
                 self.enqueue(op, connection, now);
             }
             Way::Later(at) => self.park(op, at),
@@ -186,7 +180,7 @@ impl ClientCore {
         }
         match self.health.down_until(address, now) {
             Some(until) => Way::Later(until),
-            None => Way::ToAddress(Arc::clone(address)),
+            None => Way::Dial(Arc::clone(address), None),
         }
     }
 
@@ -194,25 +188,23 @@ impl ClientCore {
     /// address. A node is dialled as its core 0, so that requests for that core find the connection and do
     /// not dial again.
     fn way_to_any_node(&self, random: u64, now: Nanos) -> Way {
-        let pick = |count: usize| {
-            let count = u64::try_from(count).unwrap_or(u64::MAX).max(1);
-            usize::try_from(random % count).unwrap_or(0)
-        };
         let ready: Vec<_> =
             self.connections.iter().filter(|(_, it)| it.phase == Phase::Ready).map(|(id, _)| id).collect();
-        if let Some(&connection) = ready.get(pick(ready.len())) {
+        if let Some(&connection) = rotated(&ready, random).next() {
             return Way::Over(connection);
         }
         if let Some((connection, _)) = self.connections.iter().next() {
             return Way::Over(connection);
         }
         let nodes = self.table.as_ref().map_or(&[][..], |table| &table.map().nodes);
-        let (tail, head) = nodes.split_at(pick(nodes.len()));
-        let is_up = |node: &&NodeInfo| self.health.down_until(&node.binary_addr, now).is_none();
-        if let Some(node) = head.iter().chain(tail).find(is_up) {
-            return Way::ToReplica(ReplicaInfo { node: node.id, core: 0 }, Arc::from(&*node.binary_addr));
+        let mut nodes = rotated(nodes, random);
+        if let Some(node) = nodes.find(|node| self.health.down_until(&node.binary_addr, now).is_none()) {
+            return Way::Dial(Arc::from(&*node.binary_addr), Some(ReplicaInfo { node: node.id, core: 0 }));
         }
-        first_up(&self.health, self.endpoints.iter(), now)
+        // An address that has not failed, or else the one whose pause ends first. So if the first of many
+        // addresses are permanently dead, the others are still tried.
+        let address = self.endpoints.iter().min_by_key(|address| self.health.failing_until(address));
+        address.map_or(Way::Nowhere, |address| self.way_to_address(address, now))
     }
 
     fn way_to_shard(&mut self, op: OpId, random: u64, now: Nanos) -> Way {
@@ -250,7 +242,7 @@ impl ClientCore {
             }
             let node = table.map().node(replica.node)?;
             match self.health.down_until(&node.binary_addr, now) {
-                None => return Some(Way::ToReplica(replica, Arc::from(node.binary_addr.as_str()))),
+                None => return Some(Way::Dial(Arc::from(node.binary_addr.as_str()), Some(replica))),
                 Some(until) => earliest = earliest.min(until),
             }
             None
@@ -260,43 +252,20 @@ impl ClientCore {
         let lost =
             operation.retries >= LOST_RETRIES && !operation.retries.is_multiple_of(2) && !is_redirected;
         let way = if lost {
-            any_node(table.map(), random).find_map(&mut way_to)
+            let nodes = rotated(&table.map().nodes, random);
+            nodes.map(|node| ReplicaInfo { node: node.id, core: 0 }).find_map(&mut way_to)
         } else {
-            candidates(shard, leader, first).find_map(&mut way_to)
+            // The leader, if only the leader can answer and it is known; then all replicas.
+            let leader = leader.and_then(|node| shard.replica_on(node));
+            leader.into_iter().chain(rotated(&shard.replicas, first).copied()).find_map(&mut way_to)
         };
         way.unwrap_or(Way::Later(earliest))
     }
 }
 
-/// Returns all nodes, beginning at a place that `start` selects.
-fn any_node(map: &ClusterMap, start: u64) -> impl Iterator<Item = ReplicaInfo> + use<'_> {
-    let count = u64::try_from(map.nodes.len()).unwrap_or(u64::MAX).max(1);
-    let (tail, head) = map.nodes.split_at(usize::try_from(start % count).unwrap_or(0));
-    head.iter().chain(tail).map(|node| ReplicaInfo { node: node.id, core: 0 })
-}
-
-/// Returns the leader, if only the leader can answer and it is known; then all replicas, beginning at any
-/// place.
-fn candidates(
-    shard: &ShardInfo,
-    leader: Option<u64>,
-    start: u64,
-) -> impl Iterator<Item = ReplicaInfo> + use<'_> {
-    let count = u64::try_from(shard.replicas.len()).unwrap_or(u64::MAX).max(1);
-    let start = usize::try_from(start % count).unwrap_or(0);
-    let leader = leader.and_then(|node| shard.replica_on(node));
-    let (tail, head) = shard.replicas.split_at(start);
-    leader.into_iter().chain(head.iter().chain(tail).copied())
-}
-
-/// Returns an address that has not failed, or else the one whose pause ends first. So if the first of many
-/// addresses are permanently dead, the others are still tried.
-fn first_up<'a>(health: &Health, addresses: impl Iterator<Item = &'a Arc<str>>, now: Nanos) -> Way {
-    let Some(address) = addresses.min_by_key(|address| health.failing_until(address)) else {
-        return Way::Nowhere;
-    };
-    match health.down_until(address, now) {
-        None => Way::ToAddress(Arc::clone(address)),
-        Some(until) => Way::Later(until),
-    }
+/// Returns all items, beginning at a place that `start` selects.
+fn rotated<T>(items: &[T], start: u64) -> impl Iterator<Item = &T> {
+    let count = u64::try_from(items.len()).unwrap_or(u64::MAX).max(1);
+    let (tail, head) = items.split_at(usize::try_from(start % count).unwrap_or(0));
+    head.iter().chain(tail)
 }
