@@ -215,16 +215,20 @@ pub struct RoutingTable {
 }
 
 impl RoutingTable {
-    fn new(map: ClusterMap) -> Result<RoutingTable, MapError> {
-        let nodes = check_nodes(&map)?;
+    fn new(mut map: ClusterMap) -> Result<RoutingTable, MapError> {
+        let mut nodes = BTreeSet::new();
+        if let Some(node) = map.nodes.iter().find(|node| !nodes.insert(node.id)) {
+            return Err(MapError::DuplicateNode(node.id));
+        }
         let mut shards = BTreeSet::new();
         let mut ranges = Vec::with_capacity(map.shards.len());
-        let mut map = map;
         for (position, shard) in map.shards.iter_mut().enumerate() {
             if !shards.insert(shard.id) {
                 return Err(MapError::DuplicateShard(shard.id));
             }
-            check_replicas(shard, &nodes)?;
+            if let Some(replica) = shard.replicas.iter().find(|replica| !nodes.contains(&replica.node)) {
+                return Err(MapError::UnknownNode { shard: shard.id, node: replica.node });
+            }
             let leader = shard.leader.take();
             lead(shard, leader.filter(|leader| nodes.contains(leader)));
             if let Some(range) = shard.slots {
@@ -280,25 +284,6 @@ impl RoutingTable {
         lead(info, leader);
         changed
     }
-}
-
-fn check_nodes(map: &ClusterMap) -> Result<BTreeSet<u64>, MapError> {
-    let mut nodes = BTreeSet::new();
-    for node in &map.nodes {
-        if !nodes.insert(node.id) {
-            return Err(MapError::DuplicateNode(node.id));
-        }
-    }
-    Ok(nodes)
-}
-
-fn check_replicas(shard: &ShardInfo, nodes: &BTreeSet<u64>) -> Result<(), MapError> {
-    for replica in &shard.replicas {
-        if !nodes.contains(&replica.node) {
-            return Err(MapError::UnknownNode { shard: shard.id, node: replica.node });
-        }
-    }
-    Ok(())
 }
 
 /// Makes a node of the map the leader of a shard. If the map lists no replica on that node, the replica is

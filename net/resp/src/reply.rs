@@ -42,8 +42,8 @@ impl Cursor<'_> {
         let value = match kind {
             b'+' => Value::Simple(text(&line)?.into()),
             b'-' => Value::Error(text(&line)?),
-            b':' => Value::Integer(number(&line)?),
-            b',' => Value::Double(double(&line)?),
+            b':' => Value::Integer(parse(&line, "not a number")?),
+            b',' => Value::Double(parse(&line, "not a floating-point number")?),
             b'(' => Value::BigNumber(text(&line)?),
             b'_' if line.is_empty() => Value::Null,
             b'#' if &line[..] == b"t" => Value::Boolean(true),
@@ -143,14 +143,6 @@ fn text(line: &[u8]) -> Result<String, ProtocolError> {
 fn parse<T: std::str::FromStr>(line: &[u8], what: &'static str) -> Result<T, ProtocolError> {
     let text = std::str::from_utf8(line).ok();
     text.and_then(|text| text.parse().ok()).ok_or(ProtocolError::InvalidReply(what))
-}
-
-fn number(line: &[u8]) -> Result<i64, ProtocolError> {
-    parse(line, "not a number")
-}
-
-fn double(line: &[u8]) -> Result<f64, ProtocolError> {
-    parse(line, "not a floating-point number")
 }
 
 fn count(line: &[u8]) -> Result<usize, ProtocolError> {

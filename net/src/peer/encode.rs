@@ -83,7 +83,7 @@ impl PeerEncoder {
             timeline: hello.store.timeline,
         };
         let root = wire::PeerHello::create(&mut self.builder, &args);
-        self.seal_bare(root, FrameKind::PeerHello, out)
+        self.seal(root, FrameKind::PeerHello, &[], out)
     }
 
     /// Appends the answer to a hello.
@@ -104,7 +104,7 @@ impl PeerEncoder {
             timeline: reply.store.timeline,
         };
         let root = wire::PeerHelloReply::create(&mut self.builder, &args);
-        self.seal_bare(root, FrameKind::PeerHelloReply, out)
+        self.seal(root, FrameKind::PeerHelloReply, &[], out)
     }
 
     /// Appends all `messages`, in order, in as few frames as the target allows. A [`GroupBody::Condition`]
@@ -169,15 +169,6 @@ impl PeerEncoder {
         self.builder.finish(root, None);
         let (meta, payload) = (self.builder.finished_data(), messages.iter().flat_map(pieces));
         write_shared(out, FrameKind::PeerMessages, RequestId(0), meta, payload, self.frame_bytes_max)
-    }
-
-    fn seal_bare<T>(
-        &mut self,
-        root: WIPOffset<T>,
-        kind: FrameKind,
-        out: &mut BytesMut,
-    ) -> Result<(), FrameTooLong> {
-        self.seal(root, kind, &[], out)
     }
 
     /// Finishes a frame with the metadata `root` and the payload `pieces`.

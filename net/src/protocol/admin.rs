@@ -178,10 +178,6 @@ pub(super) fn encode_accepted(builder: &mut Builder, accepted: AdminAccepted) ->
     wire::AdminAccepted::create(builder, &args).as_union_value()
 }
 
-pub(super) fn decode_accepted(accepted: &wire::AdminAccepted<'_>) -> AdminAccepted {
-    AdminAccepted { index: accepted.index(), node: accepted.node() }
-}
-
 pub(super) fn encode_description(
     builder: &mut Builder,
     described: &ShardDescription,

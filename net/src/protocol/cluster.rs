@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::DecodeError;
 use crate::map::{ClusterMap, NodeInfo, UserInfo};
 
 /// Operations on the cluster. Only the leader of the meta shard can execute them.
@@ -85,15 +84,6 @@ impl ClusterOp {
             | ClusterOp::Split { dry_run, .. } => !dry_run,
         }
     }
-
-    pub(super) fn to_json(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("plain data can be written")
-    }
-
-    pub(super) fn from_json(json: &[u8]) -> Result<ClusterOp, DecodeError> {
-        serde_json::from_slice(json)
-            .map_err(|_| DecodeError::Inconsistent { why: "the cluster operation cannot be decoded" })
-    }
 }
 
 /// A planned move of a shard.
@@ -144,15 +134,4 @@ pub struct ClusterAccount {
     /// Only for [`ClusterOp::Users`]: all users, including the built-in ones.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub users: BTreeMap<String, UserInfo>,
-}
-
-impl ClusterAccount {
-    pub(super) fn to_json(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("plain data can be written")
-    }
-
-    pub(super) fn from_json(json: &[u8]) -> Result<ClusterAccount, DecodeError> {
-        serde_json::from_slice(json)
-            .map_err(|_| DecodeError::Inconsistent { why: "the cluster status cannot be decoded" })
-    }
 }

@@ -3,9 +3,9 @@
 
 use super::checks::{DecodeError, Payload, expect_kind, length64, verified, within};
 use super::{
-    Answer, ClientHello, ClusterAccount, ClusterOp, ErrorCode, ErrorReport, Expected, Freshness, HelloReply,
-    Mutation, MutationOutcome, Op, Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem,
-    SessionStamp, WriteConsistency, admin, fixed, program,
+    AdminAccepted, Answer, ClientHello, ErrorCode, ErrorReport, Expected, Freshness, HelloReply, Mutation,
+    MutationOutcome, Op, Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem, SessionStamp,
+    WriteConsistency, admin, fixed, program,
 };
 use crate::credentials::Login;
 use crate::frame::{Frame, FrameKind};
@@ -153,7 +153,7 @@ fn op(request: &wire::Request<'_>, payload: &mut Payload, limits: &Limits) -> Re
         return program::decode_count(&count);
     }
     if request.op_as_cluster_command().is_some() {
-        return ClusterOp::from_json(&payload.take_rest()).map(Op::Cluster);
+        return from_json(&payload.take_rest(), "the cluster operation cannot be decoded").map(Op::Cluster);
     }
     match request.op_type() {
         wire::Op::MapQuery => Ok(Op::ClusterMap),
@@ -336,7 +336,7 @@ fn answer(reply: &wire::Reply<'_>, payload: &mut Payload) -> Result<Answer, Deco
         return Ok(Answer::ClusterMap(cluster_map(&map.map())?));
     }
     if let Some(accepted) = reply.answer_as_admin_accepted() {
-        return Ok(Answer::AdminAccepted(admin::decode_accepted(&accepted)));
+        return Ok(Answer::AdminAccepted(AdminAccepted { index: accepted.index(), node: accepted.node() }));
     }
     if let Some(described) = reply.answer_as_shard_description() {
         return Ok(Answer::Shard(admin::decode_description(&described)?));
@@ -351,7 +351,7 @@ fn answer(reply: &wire::Reply<'_>, payload: &mut Payload) -> Result<Answer, Deco
     }
     match reply.answer_type() {
         wire::Answer::ClusterAnswer => {
-            ClusterAccount::from_json(&payload.take_rest()).map(Box::new).map(Answer::Cluster)
+            from_json(&payload.take_rest(), "the cluster status cannot be decoded").map(Answer::Cluster)
         }
         wire::Answer::StatusAnswer => Ok(Answer::Status(payload.take_rest())),
         other => Err(unknown("answer", other.0)),
@@ -410,4 +410,8 @@ fn error_code(code: wire_frame::ErrorCode) -> ErrorCode {
         wire_frame::ErrorCode::Unauthenticated => ErrorCode::Unauthenticated,
         other => ErrorCode::Unknown(other.0),
     }
+}
+
+fn from_json<T: serde::de::DeserializeOwned>(json: &[u8], why: &'static str) -> Result<T, DecodeError> {
+    serde_json::from_slice(json).map_err(|_| DecodeError::Inconsistent { why })
 }

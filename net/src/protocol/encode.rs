@@ -108,8 +108,8 @@ impl Encoder {
                     frame.put(expected);
                 }
             }
-            Op::Execute { program, .. } => program::put_execute(frame, program),
-            Op::Cluster(op) => frame.put(&op.to_json()),
+            Op::Execute { program, .. } => program.pieces().for_each(|piece| frame.put(piece)),
+            Op::Cluster(op) => frame.put(&to_json(op)),
             Op::ClusterMap | Op::Status | Op::Admin(_) | Op::Count { .. } => {}
         })
     }
@@ -148,7 +148,7 @@ impl Encoder {
                 frame.put(next.as_deref().unwrap_or_default());
             }
             Ok(Answer::Status(json)) => frame.put(json),
-            Ok(Answer::Cluster(account)) => frame.put(&account.to_json()),
+            Ok(Answer::Cluster(account)) => frame.put(&to_json(account)),
             Ok(Answer::Executed { replies: Some(replies), .. }) => frame.put(replies),
             _ => {}
         })
@@ -239,7 +239,7 @@ fn op(builder: &mut Builder, op: &Op) -> (wire::Op, WIPOffset<UnionWIPOffset>, u
         Op::Cluster(op) => {
             let args = wire::ClusterCommandArgs { is_change: op.is_change() };
             let command = wire::ClusterCommand::create(builder, &args);
-            (wire::Op::ClusterCommand, command.as_union_value(), op.to_json().len())
+            (wire::Op::ClusterCommand, command.as_union_value(), to_json(op).len())
         }
         Op::Admin(op) => {
             let (op_type, op) = admin::encode_op(builder, *op);
@@ -429,7 +429,7 @@ fn answer_body(builder: &mut Builder, answer: &Answer) -> (wire::Answer, WIPOffs
         }
         Answer::Cluster(account) => {
             let answer = wire::ClusterAnswer::create(builder, &wire::ClusterAnswerArgs {});
-            (wire::Answer::ClusterAnswer, answer.as_union_value(), account.to_json().len())
+            (wire::Answer::ClusterAnswer, answer.as_union_value(), to_json(account).len())
         }
         Answer::Status(json) => {
             let status = wire::StatusAnswer::create(builder, &wire::StatusAnswerArgs {});
@@ -560,4 +560,8 @@ fn error_code(code: ErrorCode) -> wire_frame::ErrorCode {
         ErrorCode::Unauthenticated => wire_frame::ErrorCode::Unauthenticated,
         ErrorCode::Unknown(code) => wire_frame::ErrorCode(code),
     }
+}
+
+fn to_json(data: &impl serde::Serialize) -> Vec<u8> {
+    serde_json::to_vec(data).expect("plain data can be written")
 }

@@ -8,7 +8,6 @@
 use super::checks::{DecodeError, Payload, within};
 use super::encode::{Builder, piece_len, read_consistency, write_consistency};
 use super::{Op, Oversize, ReadConsistency, SESSION_ARGS, WriteConsistency, decode};
-use crate::frame::FrameWriter;
 use crate::generated::client as wire;
 use crate::map::SlotRange;
 use crate::slot::SLOT_COUNT;
@@ -110,12 +109,6 @@ pub(super) fn encode_execute(
         arg_lens: Some(lengths),
     };
     wire::Execute::create(builder, &args).as_union_value()
-}
-
-pub(super) fn put_execute(frame: &mut FrameWriter<'_>, program: &Program) {
-    for piece in program.pieces() {
-        frame.put(piece);
-    }
 }
 
 pub(super) fn decode_execute(

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use glommio::LocalExecutor;
 use glommio::timer::Timer;
 
-/// The shortest of the [`Alarms`].
+/// The shortest of the [`Alarm`]s.
 const ALARM_MIN: Duration = Duration::from_millis(100);
 
 /// Like [`LocalExecutor::run`], with timers that end a wrong sleep. Replaces the process's handler for SIGURG.
@@ -32,9 +32,12 @@ pub fn run<T>(executor: &LocalExecutor, work: impl Future<Output = T>) -> std::i
             }
         })?;
         Ok(executor.run(async move {
-            let alarms = Alarms::set();
+            let alarms = [1, 10, 100, 1_000, 10_000].map(|factor| Alarm::set(factor * ALARM_MIN));
             drop(starting);
-            awake(alarms, work).await
+            let keep = glommio::spawn_local(keep_set(alarms));
+            let result = work.await;
+            keep.cancel().await;
+            result
         }))
     })
 }
@@ -46,48 +49,28 @@ fn accept_interruptions() {
     unsafe { libc::signal(libc::SIGURG, ignore as *const () as libc::sighandler_t) };
 }
 
-/// Runs `work` on an executor that can never sleep forever.
-async fn awake<T>(mut alarms: Alarms, work: impl Future<Output = T>) -> T {
-    let keep = glommio::spawn_local(async move {
-        loop {
-            glommio::timer::sleep(ALARM_MIN / 4).await;
-            alarms.set_again();
+/// Restarts each timer when it has passed half of its time.
+async fn keep_set(mut alarms: [Alarm; 5]) {
+    loop {
+        glommio::timer::sleep(ALARM_MIN / 4).await;
+        for alarm in alarms.iter_mut().filter(|alarm| alarm.set.elapsed() >= alarm.length / 2) {
+            *alarm = Alarm::set(alarm.length);
         }
-    });
-    let result = work.await;
-    keep.cancel().await;
-    result
+    }
 }
 
-/// Timers that always end in the future.
+/// One of several timers that always end in the future.
 ///
 /// If the preemption timer expires before the first runnable task has run, because the thread or the whole
 /// host stood still at that moment, glommio assumes that nothing is runnable, and sleeps. Then only the next
 /// timer or earlier I/O wakes it. If all those have completed as well, it would sleep forever. At least one
 /// of these timers is longer than the standstill, so a core oversleeps at most by the length of the shortest
 /// such timer.
-struct Alarms(Vec<Alarm>);
-
 struct Alarm {
     length: Duration,
     set: Instant,
     /// The timer is cancelled when it is dropped.
     _timer: Timer,
-}
-
-impl Alarms {
-    /// Starts all timers.
-    fn set() -> Alarms {
-        let lengths = [1, 10, 100, 1_000, 10_000].map(|factor| factor * ALARM_MIN);
-        Alarms(lengths.into_iter().map(Alarm::set).collect())
-    }
-
-    /// Restarts the timers that have passed half of their time. Call this often.
-    fn set_again(&mut self) {
-        for alarm in self.0.iter_mut().filter(|alarm| alarm.set.elapsed() >= alarm.length / 2) {
-            *alarm = Alarm::set(alarm.length);
-        }
-    }
 }
 
 impl Alarm {

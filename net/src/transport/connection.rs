@@ -178,7 +178,17 @@ impl Connection {
     /// # Errors
     /// The errors of [`Connection::from_fd`].
     pub fn attach(socket: Detached, config: ConnectionConfig) -> io::Result<Connection> {
-        Ok(Connection::new(socket.attach(config.silence_max)?, config))
+        let shared = Rc::new(Shared {
+            stream: RefCell::new(socket.attach(config.silence_max)?),
+            pending: RefCell::default(),
+            sending_bytes: Cell::new(0),
+            state: Cell::new(State::Open),
+            work: Signal::default(),
+            room: Signal::default(),
+            meter: OnceCell::new(),
+        });
+        let decoder = FrameDecoder::new(config.read_buffer_bytes, config.frame_bytes_max);
+        Ok(Connection { reader: FrameReader { shared, decoder }, config })
     }
 
     /// Takes over, on the current executor, a connection that another executor gave up.
@@ -232,20 +242,6 @@ impl Connection {
         glommio::spawn_local(write_loop(Rc::clone(&shared))).detach();
         let handle = Rc::new(SenderHandle { shared, full_bytes: self.config.write_queue_bytes_max });
         (self.reader, FrameSender { handle })
-    }
-
-    fn new(stream: Socket, config: ConnectionConfig) -> Connection {
-        let shared = Rc::new(Shared {
-            stream: RefCell::new(stream),
-            pending: RefCell::default(),
-            sending_bytes: Cell::new(0),
-            state: Cell::new(State::Open),
-            work: Signal::default(),
-            room: Signal::default(),
-            meter: OnceCell::new(),
-        });
-        let decoder = FrameDecoder::new(config.read_buffer_bytes, config.frame_bytes_max);
-        Connection { reader: FrameReader { shared, decoder }, config }
     }
 }
 
