@@ -139,11 +139,11 @@ impl Core {
                 self.effects.push(Effect::Digest { replica: applied.replica, task });
             }
             let Some(replica) = self.shards.current_mut(applied.replica) else { continue };
-            if applied.expired_keys() > 0 && replica.raft.is_leader() {
-                self.lane.expired_keys += applied.expired_keys();
+            if applied.report.expired > 0 && replica.raft.is_leader() {
+                self.lane.expired_keys += applied.report.expired;
             }
             let changes = std::mem::take(&mut applied.changes);
-            let (id, messages) = (applied.replica, applied.take_messages());
+            let (id, messages) = (applied.replica, std::mem::take(&mut applied.report.messages));
             if !messages.is_empty() {
                 replica.apply.published_at = Some(self.now);
             }

@@ -181,7 +181,7 @@ fn zero_ms(now: Nanos, wall_ms: u64) -> i64 {
     signed(wall_ms).saturating_sub(signed(now.0 / 1_000_000))
 }
 
-fn signed(ms: u64) -> i64 {
+pub(super) fn signed(ms: u64) -> i64 {
     i64::try_from(ms).unwrap_or(i64::MAX)
 }
 

@@ -132,8 +132,7 @@ impl Log {
     /// Removes the first `Ready` whose log position is flushed.
     pub fn pop_flushed(&mut self) -> Option<Unflushed> {
         let flushed = self.wal.borrow().flushed_lsn();
-        let (lsn, _) = self.unflushed.front()?;
-        if *lsn <= flushed { self.unflushed.pop_front().map(|(_, waiting)| waiting) } else { None }
+        self.unflushed.pop_front_if(|(lsn, _)| *lsn <= flushed).map(|(_, waiting)| waiting)
     }
 
     /// Carries out `deletion` once the log is flushed up to `lsn`, where it says that a replica was removed.

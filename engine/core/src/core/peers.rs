@@ -17,6 +17,7 @@ use crate::cluster::{placement, replica_id};
 use crate::convert;
 
 /// State of the connection to one core of another node.
+#[derive(Default)]
 struct Link {
     node: u64,
     core: u32,
@@ -97,19 +98,7 @@ impl Peers {
             });
             for core in 0..node.cores {
                 let shares_shards = shared[usize_of(core)];
-                let zero = Nanos::ZERO;
-                let parcel = Vec::new();
-                let new = Link {
-                    node: node.id,
-                    core,
-                    shares_shards,
-                    parcel,
-                    sent: zero,
-                    heard: now,
-                    silent: false,
-                    condition: (Condition::default(), zero),
-                    pressure: Pressure::NONE,
-                };
+                let new = Link { node: node.id, core, heard: now, ..Link::default() };
                 let link = former.remove(&(node.id, core)).unwrap_or(new);
                 self.links.push(Link { shares_shards, ..link });
             }

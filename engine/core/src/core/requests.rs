@@ -179,7 +179,10 @@ impl Core {
             Op::Count { slots, consistency } => {
                 let own = self.listed_slots(request)?;
                 let slots = SlotRange { first: own.first.max(slots.first), last: own.last.min(slots.last) };
-                (self.count(namespace, slots)?, *consistency)
+                if slots.first > slots.last {
+                    return Err(Refusal::WrongShard { epoch: self.map.epoch });
+                }
+                (Query::Count { namespace, slots }, *consistency)
             }
             Op::Admin(op) => {
                 let answer = self.administer(request.shard, *op)?;
@@ -190,13 +193,6 @@ impl Core {
             Op::ClusterMap | Op::Status => unreachable!("answered before"),
         };
         self.read(origin, request, query, consistency)
-    }
-
-    fn count(&self, namespace: u8, slots: SlotRange) -> Result<Query, Refusal> {
-        if slots.first > slots.last {
-            return Err(Refusal::WrongShard { epoch: self.map.epoch });
-        }
-        Ok(Query::Count { namespace, slots })
     }
 
     pub(super) fn write(

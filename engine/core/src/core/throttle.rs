@@ -56,10 +56,6 @@ impl Cause {
         }
     }
 
-    fn position(self) -> usize {
-        Cause::ALL.iter().position(|cause| *cause == self).expect("all causes are listed")
-    }
-
     fn advice(self) -> &'static str {
         match self {
             Cause::Collector => {
@@ -133,7 +129,7 @@ impl Core {
             return self.carry_out(verdict);
         }
         self.lane.proposed_bytes += bytes;
-        self.throttle.slowed.waited[cause.position()] += 1;
+        self.throttle.slowed.waited[cause as usize] += 1;
         if self.throttle.warned_at.is_none_or(|at| self.now.since(at) >= WARNING_PAUSE) {
             self.throttle.warned_at = Some(self.now);
             let (kib_per_s, advice) = (pressure.bytes_per_s() >> 10, cause.advice());
@@ -173,7 +169,7 @@ impl Core {
         match verdict {
             Verdict::Pass((origin, request, _)) => self.on_request(origin, request),
             Verdict::Refuse((origin, request, cause)) => {
-                self.throttle.slowed.refused[cause.position()] += 1;
+                self.throttle.slowed.refused[cause as usize] += 1;
                 self.counters.requests += 1;
                 self.counters.refused += 1;
                 self.answer(origin, &request, Err(BUSY));

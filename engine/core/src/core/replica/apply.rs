@@ -13,7 +13,6 @@ use super::{Clock, Outputs, Replica, ReplicaId, messages};
 use crate::cluster::level::Level;
 use crate::cluster::topology::Change;
 use crate::machine::command::{Op, bundled_puts, decode, prefetch_puts};
-use crate::machine::redis::Message;
 use crate::machine::{
     self, AppliedBatch, ApplyError, Bare, Domain, Machine, MachineEntry, Outcome, Place, Recall, Report,
     SplitPlan, Times,
@@ -252,7 +251,7 @@ pub struct Applied {
     /// The shard's slots as the state machine has recorded them.
     domain: Option<Domain>,
     outcomes: Vec<(u64, Outcome)>,
-    report: Report,
+    pub(crate) report: Report,
     reports_writes: bool,
     /// Changes of the cluster map.
     pub(crate) changes: Vec<Change>,
@@ -262,18 +261,6 @@ pub struct Applied {
     pub(crate) has_split: Option<(SplitTask, bool)>,
     /// The digest to compute.
     pub(crate) digest: Option<DigestTask>,
-}
-
-impl Applied {
-    /// Takes the messages that the entries have published, each with the index of its entry.
-    pub(crate) fn take_messages(&mut self) -> Vec<(u64, Message)> {
-        std::mem::take(&mut self.report.messages)
-    }
-
-    /// Returns the number of expired keys that the entries have removed.
-    pub(crate) fn expired_keys(&self) -> u64 {
-        self.report.expired
-    }
 }
 
 /// Decodes an entry for the replica itself; `None` for any other entry.

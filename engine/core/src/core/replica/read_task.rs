@@ -131,13 +131,6 @@ pub struct ReadRequest {
     pub as_of_ms: Option<u64>,
 }
 
-impl ReadRequest {
-    /// Returns the size of the read while it waits.
-    pub(super) fn bytes(&self) -> u64 {
-        self.query.bytes()
-    }
-}
-
 /// A read that may be served now.
 pub struct ReadTask {
     /// The replica to read from.

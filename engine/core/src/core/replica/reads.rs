@@ -75,7 +75,7 @@ impl Replica {
             ReadConsistency::Linearizable | ReadConsistency::Follower => {}
         }
         if let Some(context) = self.reads.open_context {
-            self.reads.bytes += read.bytes();
+            self.reads.bytes += read.query.bytes();
             self.reads.unconfirmed.entry(context).or_default().push(read);
             return Ok(());
         }
@@ -85,7 +85,7 @@ impl Replica {
             Ok(raft::ReadStart::Pending) => {
                 self.reads.next_context += 1;
                 self.reads.open_context = Some(context);
-                self.reads.bytes += read.bytes();
+                self.reads.bytes += read.query.bytes();
                 self.reads.unconfirmed.insert(context, vec![read]);
             }
             Err(ReadError::NoLeader) => return Err(self.not_leader(epoch)),
@@ -159,7 +159,7 @@ impl Replica {
     pub fn reads_dropped(&mut self, contexts: &[u64], epoch: u64, outputs: &mut Outputs) {
         for context in contexts {
             for read in self.reads.unconfirmed.remove(context).unwrap_or_default() {
-                self.reads.bytes -= read.bytes();
+                self.reads.bytes -= read.query.bytes();
                 outputs.push(refuse(&read, self.not_leader(epoch)));
             }
         }
@@ -186,7 +186,7 @@ impl Replica {
                 return true;
             }
             let (_, read) = self.reads.confirmed.pop_front().expect("just seen");
-            self.reads.bytes -= read.bytes();
+            self.reads.bytes -= read.query.bytes();
             self.serve(read, clock, outputs);
         }
         false
@@ -197,7 +197,7 @@ impl Replica {
         // Reads that wait for the next turn come first.
         let others_wait = self.reads.confirmed.front().is_some_and(|(first, _)| *first <= applied);
         if index > applied || others_wait || self.snapshots.is_installing() || outputs.are_full() {
-            self.reads.bytes += read.bytes();
+            self.reads.bytes += read.query.bytes();
             self.reads.confirm(index, read);
         } else {
             self.serve(read, clock, outputs);
@@ -271,7 +271,7 @@ impl Reads {
 
     /// Lets a read that was served once wait for another entry.
     pub(super) fn wait_for(&mut self, index: Index, read: ReadRequest) {
-        self.bytes += read.bytes();
+        self.bytes += read.query.bytes();
         self.confirm(index, read);
     }
 

@@ -341,8 +341,7 @@ impl Writes {
             outputs.push(Output::reply(waiter.origin, waiter.request, convert::outcome(index, outcome)));
         }
         let mut freed = 0;
-        while self.proposed.front().is_some_and(|entry| entry.index <= applied) {
-            let entry = self.proposed.pop_front().expect("just seen");
+        while let Some(entry) = self.proposed.pop_front_if(|entry| entry.index <= applied) {
             freed += entry.bytes;
             self.proposed_outcomes -= entry.outcomes;
             self.proposed_committed = self.proposed_committed.saturating_sub(1);
@@ -361,8 +360,8 @@ impl Writes {
     /// Answers the writes that have reached their time limit. They may still take effect.
     pub fn expire(&mut self, now: Nanos, outputs: &mut Outputs) {
         for queue in [&mut self.on_flush, &mut self.on_commit, &mut self.on_apply] {
-            while queue.front().is_some_and(|waiter| waiter.deadline <= now) {
-                outputs.push(unknown(queue.pop_front().expect("just seen")));
+            while let Some(waiter) = queue.pop_front_if(|waiter| waiter.deadline <= now) {
+                outputs.push(unknown(waiter));
             }
         }
     }
@@ -382,8 +381,8 @@ impl Writes {
 /// Answers the writes that wait for an entry up to `index`, before they are applied.
 #[inline]
 fn answer_up_to(index: Index, queue: &mut VecDeque<Waiter>, outputs: &mut Outputs) {
-    while queue.front().is_some_and(|waiter| waiter.index <= index) {
-        outputs.push(accepted(queue.pop_front().expect("just seen")));
+    while let Some(waiter) = queue.pop_front_if(|waiter| waiter.index <= index) {
+        outputs.push(accepted(waiter));
     }
 }
 

@@ -170,14 +170,13 @@ impl Latch {
         if self.running.is_none() && self.batch.first().is_some_and(|job| job.deadline <= now) {
             return Some(self.batch.remove(0));
         }
-        if self.queue.front()?.deadline <= now { self.queue.pop_front() } else { None }
+        self.queue.pop_front_if(|job| job.deadline <= now)
     }
 
     /// Forgets the first entries as long as they are decided.
     pub fn forget_proposed(&mut self, is_decided: impl Fn(Index, Term) -> bool) {
-        while let Some(first) = self.proposed.front().filter(|it| is_decided(it.index, it.term)) {
+        while let Some(first) = self.proposed.pop_front_if(|it| is_decided(it.index, it.term)) {
             self.bytes -= first.job.bytes;
-            self.proposed.pop_front();
         }
     }
 
