@@ -217,7 +217,7 @@ pub enum Ran {
 }
 
 /// What a program has done.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Executed {
     /// The keys that it read. Their versions may be [`PROVISIONAL`].
     pub watched: Vec<Watched>,
@@ -237,16 +237,7 @@ pub struct Executed {
 impl Executed {
     /// Returns the result of a program that has read and written nothing.
     pub fn with_replies(replies: Bytes) -> Executed {
-        let (watched, writes) = (Vec::new(), Vec::new());
-        Executed {
-            watched,
-            writes,
-            adds_data: false,
-            time_ms: 0,
-            ahead_ms: 0,
-            replies: Some(replies),
-            valid_until_ms: u64::MAX,
-        }
+        Executed { replies: Some(replies), valid_until_ms: u64::MAX, ..Executed::default() }
     }
 
     /// Returns the result of a program without an effect, all of whose commands fail.

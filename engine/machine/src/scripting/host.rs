@@ -9,7 +9,7 @@ use net::resp::Value;
 use net::slot::slot_of;
 use script::{Abort, Stop};
 
-use super::view::{Unseen, View};
+use super::view::View;
 use super::{Conditions, Receivers};
 use crate::access::{Denial, User};
 use crate::machine::directive::Space;
@@ -38,7 +38,7 @@ pub(super) fn logged_bytes(args: &[Bytes]) -> usize {
 pub(super) enum Cut {
     /// The client gets this error.
     Stopped(Value),
-    /// It must run on an empty overlay.
+    /// It must run on an empty overlay: an answer would depend on the overlay, and no watch could check it.
     Overlaid,
     /// See [`Ran::Alone`](super::Ran::Alone).
     NotAlone,
@@ -51,17 +51,9 @@ impl Cut {
     }
 }
 
-impl From<Unseen> for Cut {
-    fn from(unseen: Unseen) -> Cut {
-        match unseen {
-            Unseen::Overlaid => Cut::Overlaid,
-            Unseen::NotAlone => Cut::NotAlone,
-            Unseen::TooLarge(bytes_max) => Cut::error(format!(
-                "ERR the script had no effect: its writes, its reply and the names of its keys take more than \
-                 {bytes_max} bytes; let it work in steps, or raise limits.inflight_bytes_max"
-            )),
-            Unseen::Failed(error) => Cut::Unreadable(error),
-        }
+impl From<ReadError> for Cut {
+    fn from(error: ReadError) -> Cut {
+        Cut::Unreadable(error)
     }
 }
 
@@ -108,7 +100,7 @@ impl Host<'_> {
         }
         let planned = self.reply_bytes.max(self.conditions.usual_replies_bytes());
         self.reply_bytes = self.reply_bytes.max(bytes);
-        Ok(self.keys.source.hold(bytes.saturating_sub(planned))?)
+        self.keys.source.hold(bytes.saturating_sub(planned))
     }
 
     fn abort(&mut self, cut: Cut) -> Abort {

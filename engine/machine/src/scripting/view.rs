@@ -11,6 +11,7 @@ use bytes::Bytes;
 use foldhash::quality::RandomState;
 use net::protocol::Watched;
 
+use super::host::Cut;
 use super::{Conditions, Permit, Task};
 use crate::machine::command::{Record, STORED_KEY_PREFIX_BYTES, StoredKey};
 use crate::machine::{ReadError, Source};
@@ -47,24 +48,6 @@ impl Overlay {
             self.bytes += bytes(&record);
             self.bytes -= self.records.insert(key, record).as_ref().map_or(0, bytes);
         }
-    }
-}
-
-/// Reasons why a view gives no answer.
-#[derive(Debug)]
-pub(super) enum Unseen {
-    /// The answer would depend on the overlay, and no watch could check it.
-    Overlaid,
-    /// See [`Ran::Alone`](super::Ran::Alone).
-    NotAlone,
-    /// The program's keys, writes and replies have exceeded this limit.
-    TooLarge(usize),
-    Failed(ReadError),
-}
-
-impl From<ReadError> for Unseen {
-    fn from(error: ReadError) -> Unseen {
-        Unseen::Failed(error)
     }
 }
 
@@ -117,12 +100,16 @@ impl<'a> View<'a> {
     }
 
     /// Counts memory that stays in use until the program is in the log.
-    pub fn hold(&mut self, bytes: usize) -> Result<(), Unseen> {
+    pub fn hold(&mut self, bytes: usize) -> Result<(), Cut> {
         self.held_bytes += bytes;
         if self.held_bytes > self.held_bytes_max {
-            return Err(Unseen::TooLarge(self.held_bytes_max));
+            return Err(Cut::error(format!(
+                "ERR the script had no effect: its writes, its reply and the names of its keys take more than \
+                 {} bytes; let it work in steps, or raise limits.inflight_bytes_max",
+                self.held_bytes_max
+            )));
         }
-        if self.is_large() && !self.permit.take() { Err(Unseen::NotAlone) } else { Ok(()) }
+        if self.is_large() && !self.permit.take() { Err(Cut::NotAlone) } else { Ok(()) }
     }
 
     /// True if the program probably exceeds one entry.
@@ -130,7 +117,7 @@ impl<'a> View<'a> {
         self.held_bytes > self.conditions.entry_bytes_max
     }
 
-    fn hold_key(&mut self, stored_key: &[u8]) -> Result<(), Unseen> {
+    fn hold_key(&mut self, stored_key: &[u8]) -> Result<(), Cut> {
         self.read_bytes += stored_key.len() + OVERHEAD_BYTES;
         self.hold(stored_key.len() + OVERHEAD_BYTES)
     }
@@ -145,7 +132,7 @@ impl<'a> View<'a> {
     }
 
     /// Notes the first version that a key had. A later one differs only after an expiry, and then the watch fails.
-    fn note(&mut self, stored_key: &[u8], stored: Option<&[u8]>) -> Result<(), Unseen> {
+    fn note(&mut self, stored_key: &[u8], stored: Option<&[u8]>) -> Result<(), Cut> {
         let record = stored.map(Record::parse).transpose().map_err(ReadError::from)?;
         let record = record.filter(|record| record.is_visible(self.conditions.now_ms));
         if let Some(expiry_ms @ 1..) = record.map(Record::expiry_ms) {
@@ -157,12 +144,12 @@ impl<'a> View<'a> {
 }
 
 impl Source for View<'_> {
-    type Error = Unseen;
+    type Error = Cut;
 
     // A collection may expire and lose its rows while a script runs.
     const IS_STABLE: bool = false;
 
-    fn get(&mut self, stored_key: &[u8]) -> Result<Option<Bytes>, Unseen> {
+    fn get(&mut self, stored_key: &[u8]) -> Result<Option<Bytes>, Cut> {
         let stored = match self.overlay.records.get(stored_key) {
             Some(changed) => {
                 (self.has_read_overlay, self.valid_until_ms) = (true, 0);
@@ -174,7 +161,7 @@ impl Source for View<'_> {
             },
         };
         if stored.is_none() && self.expiring.contains(stored_key) {
-            return Err(Unseen::NotAlone);
+            return Err(Cut::NotAlone);
         }
         if StoredKey::parse(stored_key).is_ok() && !self.read.contains_key(stored_key) {
             self.note(stored_key, stored.as_deref())?;
@@ -182,9 +169,9 @@ impl Source for View<'_> {
         Ok(stored)
     }
 
-    fn visit(&mut self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), Unseen> {
+    fn visit(&mut self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), Cut> {
         if !self.overlay.is_empty() {
-            return Err(Unseen::Overlaid);
+            return Err(Cut::Overlaid);
         }
         let (engine, mut found, mut held) = (self.engine, Vec::new(), Ok(()));
         let mut noting = |key: &[u8], value: Option<&[u8]>| {
@@ -200,14 +187,14 @@ impl Source for View<'_> {
         held?;
         for key in self.expiring.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end))) {
             if matches!(engine.get(key, ReadTier::All).map_err(ReadError::from)?, Lookup::Missing) {
-                return Err(Unseen::NotAlone);
+                return Err(Cut::NotAlone);
             }
         }
         self.expiring.extend(found);
         Ok(())
     }
 
-    fn has_expired(&mut self, expiry_ms: u64, now_ms: u64) -> Result<bool, Unseen> {
+    fn has_expired(&mut self, expiry_ms: u64, now_ms: u64) -> Result<bool, Cut> {
         // If this time has passed, the reply must wait until the log says so.
         if expiry_ms > self.conditions.applied_ms {
             self.valid_until_ms = self.valid_until_ms.min(expiry_ms);

@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use net::map::ShardInfo;
-use net::peer::ShardReport;
 use net::protocol::StuckShard;
 use raft::Nanos;
 
@@ -24,7 +23,7 @@ const ARRIVES_WITHIN: Nanos = Nanos::from_millis(15 * 60_000);
 pub(super) struct Moving(BTreeMap<u32, Way>);
 
 /// State of one move.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 struct Way {
     /// Epoch that placed the shard on its new nodes.
     epoch: u64,
@@ -35,28 +34,18 @@ struct Way {
     since: Nanos,
 }
 
-impl Way {
-    fn new(shard: &ShardInfo, report: &ShardReport, since: Nanos) -> Way {
-        let (voters, learners) = (report.voters.clone(), report.learners.clone());
-        Way { epoch: shard.plan.epoch, voters, learners, joint: report.joint, since }
-    }
-
-    fn is_at(&self, shard: &ShardInfo, report: &ShardReport) -> bool {
-        self.epoch == shard.plan.epoch
-            && self.joint == report.joint
-            && self.voters == report.voters
-            && self.learners == report.learners
-    }
-}
-
 impl Moving {
     /// Updates the state of all moves from the latest reports.
     pub fn follow(&mut self, view: &View<'_>) {
         let mut former = std::mem::take(&mut self.0);
         for shard in view.map.shards.iter().filter(|shard| view.is_moving(shard)) {
             let report = &view.reports[&shard.id];
-            let known = former.remove(&shard.id).filter(|way| way.is_at(shard, report));
-            self.0.insert(shard.id, known.unwrap_or_else(|| Way::new(shard, report, view.now)));
+            let at = |since| {
+                let (voters, learners) = (report.voters.clone(), report.learners.clone());
+                Way { epoch: shard.plan.epoch, voters, learners, joint: report.joint, since }
+            };
+            let known = former.remove(&shard.id).filter(|way| *way == at(way.since));
+            self.0.insert(shard.id, known.unwrap_or_else(|| at(view.now)));
         }
     }
 

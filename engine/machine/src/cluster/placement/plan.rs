@@ -373,5 +373,13 @@ fn available_nodes(nodes: &[PlacedNode], cores: &BTreeMap<u64, u32>) -> (Vec<Nod
     (placed, zone_sizes)
 }
 
+/// A move of a shard between two nodes or two cores, by their indexes.
+#[derive(Clone, Copy)]
+struct Move {
+    shard: usize,
+    from: usize,
+    to: usize,
+}
+
 #[cfg(test)]
 mod tests;

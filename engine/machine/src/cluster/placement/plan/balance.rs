@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
 use super::ring::{Ring, Stop};
-use super::{Layout, Node};
+use super::{Layout, Move, Node};
 
 /// Tells from a node's load whether the node may give or take replicas.
 type Side = fn(&Node, usize) -> bool;
@@ -112,13 +112,6 @@ impl Layout {
             }
         }
     }
-}
-
-#[derive(Clone, Copy)]
-struct Move {
-    shard: usize,
-    from: usize,
-    to: usize,
 }
 
 /// Breadth-first search for a chain of moves.

@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use net::map::META_SHARD;
 
-use super::{Bounds, Layout, Shard};
+use super::{Bounds, Layout, Move, Shard};
 use crate::cluster::placement::core_of;
 use crate::width::usize_of;
 
@@ -61,13 +61,6 @@ const ABOVE: Side = |count, _, high| count > high;
 const BELOW: Side = |count, low, _| count < low;
 const CAN_GIVE: Side = |count, low, _| count > low;
 const CAN_TAKE: Side = |count, _, high| count < high;
-
-#[derive(Clone, Copy)]
-struct Move {
-    shard: usize,
-    from: usize,
-    to: usize,
-}
 
 /// The load of all cores of the cluster in one role. The cores of a node have consecutive indexes.
 pub(super) struct Cores {

@@ -110,13 +110,8 @@ impl<'a> Spread<'a> {
     }
 
     fn least_chosen(&self, shard: usize) -> usize {
-        let mut best = self.choices[shard][0];
-        for node in &self.choices[shard][1..] {
-            if self.cost_to_take(*node) < self.cost_to_take(best) {
-                best = *node;
-            }
-        }
-        best
+        let choices = self.choices[shard].iter().copied();
+        choices.min_by_key(|node| self.cost_to_take(*node)).expect("a shard has a choice")
     }
 
     fn improves(&self, from: usize, to: usize) -> bool {
