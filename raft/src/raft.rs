@@ -346,7 +346,8 @@ impl<S: LogStorage> Raft<S> {
     /// Drops what depends on the current role, term or leader; `term` is the next term.
     fn leave_role(&mut self, term: Term) {
         if self.is_leader() {
-            self.drop_leader_reads(term == self.term);
+            // The leader informs followers in the same term; in a later term they notice by themselves.
+            self.drop_reads_from(u64::MAX, term == self.term);
         }
         let mut contexts = self.forwarded.take_all();
         self.output.reads_dropped.append(&mut contexts);

@@ -150,10 +150,9 @@ impl<S: LogStorage> Raft<S> {
     // Commands
 
     pub(crate) fn propose(&mut self, data: Bytes, checksum: Checksum) -> Result<Index, ProposeError> {
-        let leader_known = self.leader;
         let retires = self.retires();
         let State::Leader(leader) = &mut self.state else {
-            return Err(ProposeError::NotLeader { leader: leader_known });
+            return Err(ProposeError::NotLeader { leader: self.leader });
         };
         if retires {
             return Err(ProposeError::NotLeader { leader: None });

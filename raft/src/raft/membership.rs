@@ -31,9 +31,8 @@ impl<S: LogStorage> Raft<S> {
     // Proposing
 
     pub(crate) fn propose_conf_change(&mut self, change: &ConfChange) -> Result<Index, ProposeConfError> {
-        let leader_known = self.leader;
         let State::Leader(leader) = &self.state else {
-            return Err(ProposeConfError::NotLeader { leader: leader_known });
+            return Err(ProposeConfError::NotLeader { leader: self.leader });
         };
         if self.retires() {
             return Err(ProposeConfError::NotLeader { leader: None });

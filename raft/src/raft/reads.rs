@@ -150,13 +150,7 @@ impl<S: LogStorage> Raft<S> {
         self.drop_reads_from(tick, true);
     }
 
-    /// Drops all reads, because the leadership ends. The leader informs followers in the same term; in a
-    /// later term they notice by themselves.
-    pub(super) fn drop_leader_reads(&mut self, same_term: bool) {
-        self.drop_reads_from(u64::MAX, same_term);
-    }
-
-    fn drop_reads_from(&mut self, tick: u64, tell_followers: bool) {
+    pub(super) fn drop_reads_from(&mut self, tick: u64, tell_followers: bool) {
         while let State::Leader(leader) = &mut self.state
             && let Some(origin) = leader.reads.pop_older(tick)
         {

@@ -19,9 +19,8 @@ pub(super) struct Transfer {
 
 impl<S: LogStorage> Raft<S> {
     pub(crate) fn transfer_leader(&mut self, to: NodeId) -> Result<(), TransferError> {
-        let leader_known = self.leader;
         let State::Leader(leader) = &mut self.state else {
-            return Err(TransferError::NotLeader { leader: leader_known });
+            return Err(TransferError::NotLeader { leader: self.leader });
         };
         if to == self.config.id {
             return Err(TransferError::AlreadyLeader);
