@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use raft::Nanos;
 
 use super::Core;
+use super::replica::signed;
 use crate::cluster::placement;
 
 /// Difference between the wall clock and the boot clock above which leases are given up. Leases are shortened
@@ -179,10 +180,6 @@ impl Clocks {
 /// Returns the wall clock at the zero of the boot clock.
 fn zero_ms(now: Nanos, wall_ms: u64) -> i64 {
     signed(wall_ms).saturating_sub(signed(now.0 / 1_000_000))
-}
-
-pub(super) fn signed(ms: u64) -> i64 {
-    i64::try_from(ms).unwrap_or(i64::MAX)
 }
 
 impl Core {

@@ -52,7 +52,7 @@ pub(crate) use apply::LargeValues;
 pub use apply::{Applied, ApplyBatch};
 pub use apply::{is_known, machine_entry};
 pub(crate) use bundle::WaitingPut;
-pub use clock::Clock;
+pub use clock::{Clock, signed};
 pub use describe::ShardStatus;
 pub use digest::{Digest, DigestTask};
 pub use log::WalLog;

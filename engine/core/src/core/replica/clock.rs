@@ -30,7 +30,6 @@ use raft::{Index, Nanos, NodeId, Term};
 
 use super::Replica;
 use crate::cluster::level::Level;
-use crate::core::clocks::signed;
 use crate::machine::Times;
 use crate::machine::command::{self, ClockOffset};
 
@@ -196,6 +195,10 @@ impl ShardClock {
 
 fn is_close(one: i64, other: i64) -> bool {
     one.abs_diff(other) <= CLOSE_MS || mutation::active(Mutation::BelieveWallClock)
+}
+
+pub fn signed(ms: u64) -> i64 {
+    i64::try_from(ms).unwrap_or(i64::MAX)
 }
 
 fn micros(now: Nanos) -> i64 {
