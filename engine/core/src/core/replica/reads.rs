@@ -301,8 +301,13 @@ impl Reads {
             self.confirmed.retain(|(_, read)| keep(read, now, outputs));
         }
         let unconfirmed = self.unconfirmed.values().flatten();
-        self.bytes =
-            self.confirmed.iter().map(|(_, read)| read).chain(unconfirmed).map(ReadRequest::bytes).sum();
+        self.bytes = self
+            .confirmed
+            .iter()
+            .map(|(_, read)| read)
+            .chain(unconfirmed)
+            .map(|read| read.query.bytes())
+            .sum();
     }
 }
 
