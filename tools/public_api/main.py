@@ -2,6 +2,7 @@
 
 import json
 import lzma
+import re
 import sys
 from pathlib import Path
 
@@ -13,6 +14,13 @@ ADDED = "api-added.txt"
 
 def text_of(lines: set[str]) -> str:
     return "".join(f"{line}\n" for line in sorted(lines))
+
+
+def without_repeats(facts: set[str]) -> set[str]:
+    """Drops `A impl From<A> for B` where B has the same line. Rustdoc repeats it under A only if one crate has both."""
+    impls = {fact: found for fact in facts if (found := re.fullmatch(r"\S*?(\w+) (impl.* for (\w+).*)", fact))}
+    own = {found[2] for found in impls.values() if found[1] == found[3]}
+    return facts - {fact for fact, found in impls.items() if found[1] != found[3] and found[2] in own}
 
 
 def problems(current: set[str], released: set[str], listed: set[str]) -> list[str]:
@@ -35,6 +43,7 @@ def main() -> None:
         return
     records = Path(releases).glob(f"*/{RECORD}")
     released = {line for path in records for line in lzma.decompress(path.read_bytes()).decode().splitlines()}
+    current, released = without_repeats(current), without_repeats(released)
     if not released:
         sys.exit(f"api: no release in {releases} has a record of its API")
     if option:

@@ -11,7 +11,7 @@ TOOL = Path(__file__).parent.parent / "public_api"
 sys.path.insert(0, str(TOOL))
 
 from listing import list_api  # noqa: E402
-from main import problems  # noqa: E402
+from main import problems, without_repeats  # noqa: E402
 
 RELEASED = """
 pub struct Open { pub a: u8 }
@@ -73,3 +73,8 @@ class Comparison(unittest.TestCase):
         moved = "#[derive(Clone)] pub struct Moved;"
         self.assertEqual(self.changed(moved, f"mod inner {{ {moved} }} pub use inner::Moved;"), self.released)
         self.assertEqual(self.changed("key:", "name:"), self.released)
+
+    def test_a_conversion_counts_under_its_target_only(self):
+        own, repeated = "c::B impl From<A> for B", "c::A impl From<A> for B"
+        self.assertEqual(without_repeats({own, repeated}), {own})
+        self.assertEqual(without_repeats({repeated}), {repeated})

@@ -1,6 +1,6 @@
 //! The storage engine of a replica's state machine: an ordered map of bytes.
 //!
-//! The semantics of commands (compare-and-swap, sessions, expiry) belong to [`crate::machine`]. An engine
+//! The semantics of commands (compare-and-swap, sessions, expiry) belong to `machine`. An engine
 //! only writes a set of keys atomically *together with the applied position*, reads them back, and makes
 //! checkpoints. That makes it easy to add another engine: implement [`StorageEngine`] and pass the
 //! `conformance` suite (a feature of this crate). `examples/btree_engine.rs` is a small example.
@@ -63,7 +63,7 @@ pub struct Applied {
     pub term: u64,
 }
 
-/// One write. Keys are stored keys (see [`crate::machine::command::StoredKey`]) or the machine's own keys.
+/// One write. Keys are stored keys (see `machine::command::StoredKey`) or the machine's own keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Write<'a> {
     /// Sets the key.

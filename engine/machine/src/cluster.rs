@@ -12,7 +12,7 @@
 //!   timeline     which history of the cluster's data a node has
 //! ```
 //!
-//! How the map reaches the other nodes is in [`crate::core`], the file that keeps it in [`crate::data_dir`].
+//! How the map reaches the other nodes is in `core`, the file that keeps it in `data_dir`.
 
 pub mod controller;
 pub mod level;

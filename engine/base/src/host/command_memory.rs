@@ -1,6 +1,6 @@
 //! The memory of the Redis commands that the threads of a node execute.
 //!
-//! Each thread may use [`FREE_BYTES`] without asking. Beyond that, all share a pool of an eighth of the [`limit`]. One
+//! Each thread may use `FREE_BYTES` without asking. Beyond that, all share a pool of an eighth of the [`limit`]. One
 //! command at a time may be *large*: it leaves the pool, and may grow up to the limit. A command that finds the pool empty
 //! and another command large waits.
 //!

@@ -24,6 +24,7 @@ pub enum Input {
     Sibling(Arc<FullStatus>),
 }
 
+#[doc(hidden)] // Internal.
 impl From<Event> for Input {
     fn from(event: Event) -> Input {
         Input::Event(event)

@@ -2,7 +2,7 @@
 //! lane.
 //!
 //! A replica is a function of (state, event): it has no clock and does no I/O. The core passes in events,
-//! carries out what its [`Ready`](raft::Ready) asks for, and passes on its [`Output`]s to clients.
+//! carries out what its [`Ready`](raft::Ready) asks for, and passes on its `Output`s to clients.
 //!
 //! Each part of its state has a file and its own methods. Methods that also need Raft, or another part, belong
 //! to [`Replica`], and stand in the same file.

@@ -2,7 +2,7 @@
 //! applied change creates one epoch.
 //!
 //! A [`Topology`] is the map and its recent changes, a pure function of the changes applied. The nodes adopt
-//! each epoch ([`crate::core`]), and the controller ([`crate::cluster::controller`]) decides on the next change.
+//! each epoch (`core`), and the controller ([`crate::cluster::controller`]) decides on the next change.
 //! Reports from shard leaders (leaders, members) are not part of it: they are collected again after each start.
 //!
 //! Invariants:

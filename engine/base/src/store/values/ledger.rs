@@ -165,7 +165,7 @@ impl Ledger {
         }
     }
 
-    /// Returns the files that pins keep, as of the last [`Self::pop_released`].
+    /// Returns the files that pins keep, as of the last `Self::pop_released`.
     pub fn pinned(&self) -> impl Iterator<Item = FileId> + '_ {
         self.pins.iter().flat_map(|(_, files)| files).copied()
     }

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - Replicas never compress: another version of the library may produce other bytes, and digests compare the stored
 //!   bytes. Every version expands a block to the same value.
-//! - A value is at most [`RATIO_MAX`] times as long as its compressed form; the zeros see to that. Queues of reads know
+//! - A value is at most `RATIO_MAX` times as long as its compressed form; the zeros see to that. Queues of reads know
 //!   only the size of a value in its file, and a block alone may expand 250 times.
 
 use std::sync::atomic::{AtomicU64, Ordering};
