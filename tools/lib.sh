@@ -92,7 +92,7 @@ build_quickly() {
             skipped+=(--config "target.$(rustc --print host-tuple).$library.rustc-link-lib=[]")
         done
     fi
-    say "building (the first time takes about 7 minutes on two CPUs, and 30 more if RocksDB must be compiled)"
+    say "building (the first time takes about 10 minutes on two CPUs, and 30 more if RocksDB must be compiled)"
     (cd "$ringkv_root" && cargo build "${quick_profile[@]}" "${skipped[@]}" --bin ringkv --bin ringkv-bench)
 }
 
