@@ -246,7 +246,7 @@ impl World {
         Ok(())
     }
 
-    /// Runs in steps until there is no `problem`. One that is left at the `deadline` violates `property`.
+    /// Runs in steps until there is no `problem`. A problem left at the `deadline` violates `property`.
     pub fn run_until_solved(
         &mut self,
         deadline: u64,
