@@ -13,6 +13,8 @@ mod decode;
 mod encode;
 pub mod snapshot;
 
+#[doc(hidden)] // Internal.
+pub use decode::decode_paces;
 pub use decode::{decode_messages, decode_peer_hello, decode_peer_hello_reply, decode_sent_at};
 pub use encode::{PeerEncodeError, PeerEncoder};
 pub use snapshot::{
@@ -269,7 +271,7 @@ pub enum GroupBody {
 /// The problems of a core that other cores with the same shards must know.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Condition {
-    /// The log is slow or cannot grow, or data is damaged: the core should lead no group.
+    /// The log is slow or cannot grow, data is damaged, or entries are applied late: the core should lead no group.
     pub log_is_slow: bool,
     /// The disks are nearly full: they should take no more data.
     pub disk_is_full: bool,
@@ -295,6 +297,19 @@ impl Condition {
     pub(super) fn of_bits(bits: u8) -> Condition {
         Condition { log_is_slow: bits & Self::LOG_IS_SLOW != 0, disk_is_full: bits & Self::DISK_IS_FULL != 0 }
     }
+}
+
+/// A follower's report to its leader: how it keeps up with applying the entries of a shard.
+#[doc(hidden)] // Internal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Pace {
+    pub shard: u32,
+    /// The time that it needs for the entries that wait; 0 if it keeps up.
+    pub backlog_ms: u32,
+    /// The time that a fast node needs for the entries that it has applied since its last tick.
+    pub work_us: u32,
+    /// The time that it needs for 256 units of such work; 0 if it does not know.
+    pub slowness: u32,
 }
 
 /// A leader's report about its group.

@@ -192,6 +192,8 @@ pub enum AddedMutation {
     ServedWithoutMajority,
     /// Users: a node that may have missed a change trusts its users without asking the meta shard.
     TrustUnconfirmedUsers,
+    /// Admission: a leader takes writes at its own pace, however far behind its followers are.
+    IgnoreFollowersBacklog,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -217,6 +219,7 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("ready-before-apply", AddedMutation::ReadyBeforeApply),
     ("served-without-majority", AddedMutation::ServedWithoutMajority),
     ("trust-unconfirmed-users", AddedMutation::TrustUnconfirmedUsers),
+    ("ignore-followers-backlog", AddedMutation::IgnoreFollowersBacklog),
 ];
 
 impl AddedMutation {

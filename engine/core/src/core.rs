@@ -44,6 +44,7 @@ mod log;
 mod lost;
 mod map_sync;
 mod membership;
+mod pace;
 mod peers;
 mod polls;
 mod programs;
@@ -79,7 +80,7 @@ pub use replica::{
 pub use replica::{is_known, machine_entry};
 pub use stages::{BUCKETS, Durations, Stages};
 pub use status::{CoreStatus, Counters, FullStatus, ShardLoad};
-pub use throttle::{Cause, Pressure};
+pub use throttle::{Cause, Pressure, STALLED, WAIT_MAX};
 
 use crate::cluster::level::Level;
 use crate::config::Protection;
@@ -167,6 +168,7 @@ pub struct Core {
     /// See [`Core::set_compression`].
     compresses: bool,
     lane: apply::Lane,
+    backlogs: pace::Backlogs,
     /// See [`Core::set_replay_bytes`].
     replay_bytes: u64,
     shard_reports: shard_reports::ShardReports,
@@ -214,6 +216,7 @@ impl Core {
             bundles: bundles::Bundles::default(),
             compresses: true,
             lane: apply::Lane::default(),
+            backlogs: pace::Backlogs::default(),
             replay_bytes: u64::MAX,
             shard_reports: shard_reports::ShardReports::default(),
             map_sync: map_sync::MapSync::of(&map),
@@ -264,6 +267,7 @@ impl Core {
         match input {
             Input::Event(event) => self.handle(event),
             Input::Sibling(status) => self.on_sibling(status),
+            Input::Paces { node, paces } => pace::on_paces(&mut self.shards, node, paces, self.now),
         }
     }
 
@@ -271,7 +275,7 @@ impl Core {
     pub fn handle(&mut self, event: Event) {
         match event {
             Event::Tick { now, wall_ms } => self.on_time(now, wall_ms),
-            Event::Request { origin, request } if self.throttle.is_active() => {
+            Event::Request { origin, request } if self.throttle.is_active() || self.backlogs.may_hold() => {
                 self.slow_down(origin, request)
             }
             Event::Request { origin, request } => self.on_request(origin, request),

@@ -390,6 +390,7 @@ impl Driver {
         effects.for_each(|effect| self.perform(effect));
         added.for_each(|effect| match effect {
             AddedEffect::Publish(status) => self.mesh.broadcast_any(|| Message::Status(status.clone())),
+            AddedEffect::SendPaces { node, core, paces } => self.peers.send_paces(node, core, &paces),
         });
         self.start_scripts(core);
     }

@@ -709,6 +709,197 @@ impl<'a> MapChange {
 
 }
 
+// struct Pace, aligned to 4
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq)]
+pub struct Pace(pub [u8; 16]);
+impl Default for Pace { 
+  fn default() -> Self { 
+    Self([0; 16])
+  }
+}
+impl ::core::fmt::Debug for Pace {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    f.debug_struct("Pace")
+      .field("shard", &self.shard())
+      .field("backlog_ms", &self.backlog_ms())
+      .field("work_us", &self.work_us())
+      .field("slowness", &self.slowness())
+      .finish()
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for Pace {}
+impl<'a> ::flatbuffers::Follow<'a> for Pace {
+  type Inner = &'a Pace;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { <&'a Pace>::follow(buf, loc) }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for &'a Pace {
+  type Inner = &'a Pace;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { ::flatbuffers::follow_cast_ref::<Pace>(buf, loc) }
+  }
+}
+impl<'b> ::flatbuffers::Push for Pace {
+    type Output = Pace;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        let src = unsafe { ::core::slice::from_raw_parts(self as *const Pace as *const u8, <Self as ::flatbuffers::Push>::size()) };
+        dst.copy_from_slice(src);
+    }
+    #[inline]
+    fn alignment() -> ::flatbuffers::PushAlignment {
+        ::flatbuffers::PushAlignment::new(4)
+    }
+}
+
+impl<'a> ::flatbuffers::Verifiable for Pace {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.in_buffer::<Self>(pos)
+  }
+}
+
+impl<'a> Pace {
+  #[allow(clippy::too_many_arguments)]
+  pub fn new(
+    shard: u32,
+    backlog_ms: u32,
+    work_us: u32,
+    slowness: u32,
+  ) -> Self {
+    let mut s = Self([0; 16]);
+    s.set_shard(shard);
+    s.set_backlog_ms(backlog_ms);
+    s.set_work_us(work_us);
+    s.set_slowness(slowness);
+    s
+  }
+
+  pub fn shard(&self) -> u32 {
+    let mut mem = ::core::mem::MaybeUninit::<<u32 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[0..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_shard(&mut self, x: u32) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[0..].as_mut_ptr(),
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn backlog_ms(&self) -> u32 {
+    let mut mem = ::core::mem::MaybeUninit::<<u32 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[4..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_backlog_ms(&mut self, x: u32) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[4..].as_mut_ptr(),
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn work_us(&self) -> u32 {
+    let mut mem = ::core::mem::MaybeUninit::<<u32 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[8..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_work_us(&mut self, x: u32) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[8..].as_mut_ptr(),
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn slowness(&self) -> u32 {
+    let mut mem = ::core::mem::MaybeUninit::<<u32 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[12..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_slowness(&mut self, x: u32) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[12..].as_mut_ptr(),
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+}
+
 // struct SnapshotFile, aligned to 8
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq)]
@@ -4560,6 +4751,7 @@ impl<'a> Messages<'a> {
   pub const VT_MESSAGES: ::flatbuffers::VOffsetT = 4;
   pub const VT_CONDITION: ::flatbuffers::VOffsetT = 6;
   pub const VT_WALL_MS: ::flatbuffers::VOffsetT = 8;
+  pub const VT_PACES: ::flatbuffers::VOffsetT = 10;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -4572,6 +4764,7 @@ impl<'a> Messages<'a> {
   ) -> ::flatbuffers::WIPOffset<Messages<'bldr>> {
     let mut builder = MessagesBuilder::new(_fbb);
     builder.add_wall_ms(args.wall_ms);
+    if let Some(x) = args.paces { builder.add_paces(x); }
     if let Some(x) = args.messages { builder.add_messages(x); }
     builder.add_condition(args.condition);
     builder.finish()
@@ -4599,6 +4792,13 @@ impl<'a> Messages<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(Messages::VT_WALL_MS, Some(0)).unwrap()}
   }
+  #[inline]
+  pub fn paces(&self) -> Option<::flatbuffers::Vector<'a, Pace>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, Pace>>>(Messages::VT_PACES, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Messages<'_> {
@@ -4610,6 +4810,7 @@ impl ::flatbuffers::Verifiable for Messages<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<GroupMessage>>>>("messages", Self::VT_MESSAGES, true)?
      .visit_field::<u8>("condition", Self::VT_CONDITION, false)?
      .visit_field::<u64>("wall_ms", Self::VT_WALL_MS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Pace>>>("paces", Self::VT_PACES, false)?
      .finish();
     Ok(())
   }
@@ -4618,6 +4819,7 @@ pub struct MessagesArgs<'a> {
     pub messages: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<GroupMessage<'a>>>>>,
     pub condition: u8,
     pub wall_ms: u64,
+    pub paces: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Pace>>>,
 }
 impl<'a> Default for MessagesArgs<'a> {
   #[inline]
@@ -4626,6 +4828,7 @@ impl<'a> Default for MessagesArgs<'a> {
       messages: None, // required field
       condition: 0,
       wall_ms: 0,
+      paces: None,
     }
   }
 }
@@ -4646,6 +4849,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MessagesBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_wall_ms(&mut self, wall_ms: u64) {
     self.fbb_.push_slot::<u64>(Messages::VT_WALL_MS, wall_ms, 0);
+  }
+  #[inline]
+  pub fn add_paces(&mut self, paces: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , Pace>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Messages::VT_PACES, paces);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> MessagesBuilder<'a, 'b, A> {
@@ -4669,6 +4876,7 @@ impl ::core::fmt::Debug for Messages<'_> {
       ds.field("messages", &self.messages());
       ds.field("condition", &self.condition());
       ds.field("wall_ms", &self.wall_ms());
+      ds.field("paces", &self.paces());
       ds.finish()
   }
 }

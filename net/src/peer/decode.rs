@@ -2,8 +2,8 @@
 
 use super::{
     AppendResult, Condition, FOUNDERS_MAX, FRAME_MESSAGES_MAX, Founder, GroupBody, GroupMessage,
-    MAP_CHANGES_MAX, MapChange, POSITION_MAX, PeerEntry, PeerHello, PeerHelloReply, Purpose, ShardReport,
-    StoreInfo, TERM_MAX,
+    MAP_CHANGES_MAX, MapChange, POSITION_MAX, Pace, PeerEntry, PeerHello, PeerHelloReply, Purpose,
+    ShardReport, StoreInfo, TERM_MAX,
 };
 use crate::frame::{Frame, FrameKind};
 use crate::generated::peer as wire;
@@ -120,6 +120,22 @@ pub fn decode_messages(frame: &Frame, messages: &mut Vec<GroupMessage>) -> Resul
 pub fn decode_sent_at(frame: &Frame) -> Result<u64, DecodeError> {
     expect_kind(frame, FrameKind::PeerMessages)?;
     Ok(verified::<wire::Messages<'_>>(&frame.meta)?.wall_ms())
+}
+
+/// Returns the reports of followers in a frame of messages.
+///
+/// # Errors
+/// [`DecodeError`], as for [`decode_messages`].
+pub fn decode_paces(frame: &Frame) -> Result<Vec<Pace>, DecodeError> {
+    expect_kind(frame, FrameKind::PeerMessages)?;
+    let paces = verified::<wire::Messages<'_>>(&frame.meta)?.paces().into_iter().flatten();
+    let pace = |it: &wire::Pace| Pace {
+        shard: it.shard(),
+        backlog_ms: it.backlog_ms(),
+        work_us: it.work_us(),
+        slowness: it.slowness(),
+    };
+    Ok(paces.map(pace).collect())
 }
 
 type MessageList<'a> = flatbuffers::Vector<'a, flatbuffers::ForwardsUOffset<wire::GroupMessage<'a>>>;

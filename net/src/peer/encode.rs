@@ -40,6 +40,8 @@ pub struct PeerEncoder {
     frame_bytes_max: u32,
     /// The wall clock to include in the next frame of messages.
     wall_ms: u64,
+    /// Likewise, the reports of followers.
+    paces: Vec<wire::Pace>,
 }
 
 impl PeerEncoder {
@@ -53,12 +55,20 @@ impl PeerEncoder {
             frame_bytes_target,
             frame_bytes_max,
             wall_ms: 0,
+            paces: Vec::new(),
         }
     }
 
     /// Includes this node's wall clock in the next frame of messages, in milliseconds since 1970.
     pub fn set_time(&mut self, wall_ms: u64) {
         self.wall_ms = wall_ms;
+    }
+
+    /// Includes reports of followers in the next frame of messages. Nodes look for them only in frames without messages.
+    #[doc(hidden)] // Internal.
+    pub fn set_paces(&mut self, paces: &[super::Pace]) {
+        let pace = |it: &super::Pace| wire::Pace::new(it.shard, it.backlog_ms, it.work_us, it.slowness);
+        self.paces = paces.iter().map(pace).collect();
     }
 
     /// Appends a hello.
@@ -162,9 +172,11 @@ impl PeerEncoder {
         }
         let list = self.builder.create_vector(&self.offsets);
         let wall_ms = std::mem::take(&mut self.wall_ms);
+        let paces =
+            (!self.paces.is_empty()).then(|| self.builder.create_vector(&std::mem::take(&mut self.paces)));
         let root = wire::Messages::create(
             &mut self.builder,
-            &wire::MessagesArgs { messages: Some(list), condition, wall_ms },
+            &wire::MessagesArgs { messages: Some(list), condition, wall_ms, paces },
         );
         self.builder.finish(root, None);
         let (meta, payload) = (self.builder.finished_data(), messages.iter().flat_map(pieces));

@@ -1,6 +1,8 @@
 //! The apply lane: it passes committed entries to the core's apply threads, in tasks that contain the entries
 //! of many replicas. At most two short tasks are in flight. Entries accumulate in the meantime, so the batches grow
 //! with the load, and each costs one wake-up. The batches of a long task may complete one by one, in any order.
+//!
+//! Each replica with a backlog gets an equal slice of time, so the backlog of one shard delays another by one round at most.
 
 use raft::Nanos;
 
@@ -48,6 +50,10 @@ impl Lane {
 
 /// Time after which the entries of other shards no longer wait for a task.
 pub const APPLY_PATIENCE: Nanos = Nanos::from_millis(20);
+/// The expected time in which all replicas of a core get a slice, unless that would make the slices too short to be
+/// efficient.
+const ROUND: Nanos = Nanos::from_millis(80);
+const SLICE_MIN: Nanos = Nanos::from_millis(1);
 const TASKS_MAX: usize = 2;
 const TASK_BYTES_MAX: u64 = 4 << 20;
 /// Limit on the entries that all replicas of a core gather.
@@ -82,6 +88,7 @@ impl Core {
             true => LargeValues::InLog,
         };
         let may_gather = self.may_gather();
+        let slice = Nanos(ROUND.0 / self.backlogs.replicas()).max(SLICE_MIN);
         for shard in (first..shards.end).chain(0..first) {
             let Some(replica) = self.shards.get_mut(shard) else { continue };
             if !replica.apply.is_ready() || (may_gather && replica.gathers(self.now)) {
@@ -93,7 +100,7 @@ impl Core {
             }
             let since = replica.apply.since;
             if let Some(mut batch) =
-                replica.take_batch(TASK_BYTES_MAX - bytes, self.config.level, large, self.now)
+                replica.take_batch((TASK_BYTES_MAX - bytes, slice), self.config.level, large, self.now)
             {
                 batch.task = self.counters.apply_tasks;
                 batch.digest = batch.digest.filter(|_| self.comparison.begin_digest());
@@ -149,6 +156,7 @@ impl Core {
             }
             let (slots, was_untrimmed) = (replica.slots, replica.splits.is_untrimmed);
             self.lane.proposed_bytes -= replica.on_applied(applied, clock, &mut self.outputs);
+            self.backlogs.recount(replica);
             self.shard_reports.due |= replica.slots != slots;
             if was_untrimmed && !replica.splits.is_untrimmed {
                 tracing::info!(shard, "deleted the keys that moved to the new shard");

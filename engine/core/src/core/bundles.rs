@@ -41,6 +41,12 @@ pub(super) struct Bundles {
     rounds: VecDeque<Round>,
 }
 
+impl Bundles {
+    pub fn is_round_full(&self) -> bool {
+        self.puts >= ROUND_PUTS || self.bytes >= ROUND_BYTES
+    }
+}
+
 /// Puts that were proposed together.
 #[derive(Debug)]
 struct Round {
@@ -104,8 +110,8 @@ impl Core {
         if let Some(last_over) = self.bundles.rounds.iter().rposition(is_over) {
             self.bundles.rounds.drain(..=last_over);
         }
-        let Bundles { puts, bytes, is_urgent, ref rounds, .. } = self.bundles;
-        let is_due = is_urgent || puts >= ROUND_PUTS || bytes >= ROUND_BYTES || self.shutdown.is_some();
+        let Bundles { puts, is_urgent, ref rounds, .. } = self.bundles;
+        let is_due = is_urgent || self.bundles.is_round_full() || self.shutdown.is_some();
         !is_due && puts < rounds.iter().map(|round| round.puts).sum()
     }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use net::map::ClusterMap;
-use net::peer::{GroupMessage, ShardReport};
+use net::peer::{GroupMessage, Pace, ShardReport};
 use net::protocol::{Reply, Request};
 use raft::{FetchId, Index};
 use wal::{ReadPlan, SegmentTask, WriteBatch};
@@ -126,6 +126,8 @@ pub enum SplitMessage {
 pub enum AddedEffect {
     /// Send this core's status to the other cores of this node. A driver that does so ignores [`Effect::Publish`].
     Publish(Arc<FullStatus>),
+    /// Send reports of followers to a core of another node. They may be lost.
+    SendPaces { node: u64, core: u32, paces: Vec<Pace> },
 }
 
 /// One output of a core.

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use net::peer::{GroupMessage, ShardReport};
+use net::peer::{GroupMessage, Pace, ShardReport};
 use net::protocol::{Reply, Request};
 use raft::{ConfState, Entry, FetchId, Index, LogReadError, Nanos, Term};
 use wal::{BatchId, SegmentTask};
@@ -22,6 +22,11 @@ pub enum Input {
     Event(Event),
     /// Another core of this node sent its status.
     Sibling(Arc<FullStatus>),
+    /// Followers on another node have reported to their leaders on this core.
+    Paces {
+        node: u64,
+        paces: Vec<Pace>,
+    },
 }
 
 #[doc(hidden)] // Internal.

@@ -1,5 +1,5 @@
-//! Handing over all leaderships of a core: when its log has become slow, when the disk is full, and during
-//! shutdown.
+//! Handing over all leaderships of a core: when its log has become slow, when the disk is full, when it is
+//! behind in applying entries, and during shutdown.
 //!
 //! A leader sends entries while its own write is in flight, so its groups do not wait for its disk. But the
 //! cause of one slow write makes the next one slow, and each election, new group or restart waits for the
@@ -54,7 +54,12 @@ impl Core {
         self.disks.full_ticks = if is_full { self.disks.full_ticks.saturating_add(1) } else { 0 };
         let is_due = match self.shutdown {
             Some(_) => self.clocks.every(ATTEMPT_TICKS),
-            None => is_slow || self.has_bad_disk() || self.disks.full_ticks > FULL_TICKS,
+            None => {
+                is_slow
+                    || self.has_bad_disk()
+                    || self.disks.full_ticks > FULL_TICKS
+                    || self.backlogs.should_hand_over()
+            }
         };
         if is_due {
             self.hand_over_all();

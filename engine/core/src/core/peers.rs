@@ -122,6 +122,11 @@ impl Peers {
         Some(&self.links[first + usize_of(placement::core_of(shard, *cores))])
     }
 
+    /// Returns the core of a node that hosts the shard.
+    pub fn core_for(&self, node: u64, shard: u32) -> Option<u32> {
+        self.link_for(node, shard).map(|link| link.core)
+    }
+
     /// Queues messages of a replica, together with the shard's time.
     pub fn extend(&mut self, shard: u32, time_ms: Option<u64>, messages: Vec<Message>) {
         for message in messages {

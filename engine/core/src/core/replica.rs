@@ -23,6 +23,7 @@ use raft::{Message, MessageBody, Nanos, RawNode, StepError};
 use crate::store::StorageEngine;
 
 mod apply;
+mod backlog;
 mod bundle;
 mod clock;
 mod describe;
@@ -36,6 +37,7 @@ mod log;
 mod members;
 mod messages;
 mod output;
+mod pace;
 mod program;
 mod read_task;
 mod reads;
@@ -59,6 +61,7 @@ pub use log::WalLog;
 pub(crate) use messages::{Messages, Poll};
 pub use output::{ConnectionId, Origin};
 pub(crate) use output::{Output, Outputs};
+pub(crate) use pace::BACKLOG_MAX;
 pub(crate) use read_task::ReadRequest;
 pub use read_task::{End, Query};
 pub use read_task::{ReadDone, ReadTask};
@@ -117,6 +120,9 @@ pub struct Replica {
     reads: Reads,
     freshness: Freshness,
     pub apply: ApplyQueue,
+    pub(crate) pacing: pace::Pacing,
+    /// Its part of the core's backlog, as last counted.
+    pub(crate) load: super::pace::Load,
     /// The shard's time.
     pub clock: ShardClock,
     pub retention: Retention,

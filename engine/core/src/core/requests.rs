@@ -214,6 +214,7 @@ impl Core {
     pub(super) fn note_proposal(&mut self, shard: u32, bytes: u64) {
         self.pass_outputs();
         self.lane.proposed_bytes += bytes;
+        self.backlogs.recount(self.shards.replica_mut(shard));
         self.log.accept(bytes);
         self.shards.note_activity(shard, self.now);
     }

@@ -44,6 +44,7 @@ use super::programs::invalid;
 use super::replica::{Clock, Replica};
 use super::requests::check_session;
 use super::shards::Shards;
+use super::throttle::wait_ends;
 use super::{Core, CoreConfig, Effect, Origin};
 use crate::cluster::level;
 use crate::machine::directive::{self, Space};
@@ -59,6 +60,8 @@ use staging::Staging;
 /// Size of a request in addition to its bytes, and of each of its arguments.
 const REQUEST_BYTES: u64 = 512;
 const ARGUMENT_BYTES: u64 = 32;
+/// Number of held writes of a shard from which further ones that have had to wait stay at its gate.
+const HELD_MANY: usize = 256;
 const BUSY: Refusal = Refusal::Busy { retry_after_ms: 10 };
 
 /// The scripts of a core.
@@ -151,7 +154,11 @@ impl Core {
                 self.counters.requests -= 1;
                 self.on_request(origin, request);
             }
-            if latch.prepare_batch(&self.scripts.tasks) {
+            let would_start = !latch.is_busy() && latch.batch.is_empty() && !latch.queue.is_empty();
+            if would_start && let Some(cause) = self.obstacle(*shard) {
+                latch.steps += 1;
+                self.throttle.note_cause(cause, self.now);
+            } else if latch.prepare_batch(&self.scripts.tasks) {
                 self.propose_waiting(*shard);
                 latch.set_barrier(&mut Turn::of(self));
             }
@@ -210,6 +217,10 @@ impl Scripts {
         !self.latches.is_empty() || !self.done.is_empty()
     }
 
+    pub fn holds_many(&self, shard: u32) -> bool {
+        self.latches.get(&shard).is_some_and(|latch| latch.held.len() >= HELD_MANY)
+    }
+
     /// True if the request has scripts, or is a write that must wait for them.
     #[inline]
     pub fn concerns(&mut self, request: &Request) -> bool {
@@ -256,7 +267,9 @@ impl Scripts {
         let latch = self.latches.entry(shard).or_insert_with(|| Latch::new(replica.id, replica.raft.term()));
         let (stamp, log_end) = (program.stamp().filter(|_| may_write), replica.raft.last_index());
         let program = program.into();
-        let job = Job { origin, id, program, may_write, stamp, log_end, deadline, bytes, lost_runs: 0 };
+        let patience = (wait_ends(turn.config, turn.clock.now), latch.steps);
+        let job =
+            Job { origin, id, program, may_write, stamp, log_end, deadline, patience, bytes, lost_runs: 0 };
         if let Some((origin, id)) = latch.push(job) {
             turn.reply(origin, id, Err(Refusal::Timeout));
         }

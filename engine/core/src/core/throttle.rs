@@ -1,15 +1,16 @@
-//! Slows writes down while work in the background falls behind them, so that they need not be refused later.
+//! Slows writes down while the cluster cannot keep up with them.
 //!
-//! A source of such work states a [`Pressure`], for a core or for a shard:
+//! The leader of a shard holds writes at its gate (`gates`). They wait before they are checked or logged, and are refused
+//! as busy if they cannot wait any longer. Reads and the leader's own entries never wait. They may overtake a waiting write,
+//! as the protocol allows for all requests in flight.
+//!
+//! A gate is closed while the entries ahead would take too long to commit or apply (`pace`). Work in the background states
+//! a [`Pressure`] instead, for a core or for a shard. That limits the rate of the writes that may add data:
 //!
 //! ```text
 //! collector ─▶ pressure of a core ─▶ reported with its condition ─▶ that of the fastest majority ─┐
 //! expiry    ─▶ pressure of a shard, on its leader ────────────────────────────────────────────────┴▶ the higher one
 //! ```
-//!
-//! The leader then paces the writes that may add data (`gates`). They wait before they are checked or logged, and are
-//! refused as busy if they cannot wait any longer. Reads, deletes and the leader's own entries never wait. They may
-//! overtake a waiting write, as the protocol allows for all requests in flight.
 //!
 //! Invariant: waiting writes count as in flight, and take about half of that limit at most. So they need no further
 //! memory, and leave room for deletes.
@@ -23,14 +24,18 @@ use raft::Nanos;
 
 use super::condition::adds_data;
 use super::scripts::bytes_of;
-use super::{Core, Origin};
+use super::{Core, CoreConfig, Origin, is_long_poll};
 use crate::scripting::{self, request};
 pub use gates::Pressure;
-use gates::{Gates, Verdict};
+use gates::{Gates, Ticket, Verdict};
 
 /// Limit on the wait of a write. A client repeats a request after two seconds, and then no longer knows its outcome.
-const WAIT_MAX: Nanos = Nanos::from_millis(1_500);
+pub const WAIT_MAX: Nanos = Nanos::from_millis(1_500);
 const BUSY: Refusal = Refusal::Busy { retry_after_ms: 100 };
+/// The refusal of a write that has waited for one long entry or a pause, not for other writes. It is worth repeating.
+pub const STALLED: Refusal = Refusal::Busy { retry_after_ms: 50 };
+/// Writes count as slowed once some have had to wait for this time, with no pause as long.
+const SLOWED_TIME: Nanos = Nanos::from_millis(2_000);
 /// Time between two warnings.
 const WARNING_PAUSE: Nanos = Nanos::from_millis(60_000);
 /// Writes are limited to this rate when they are this many values ahead of the removal of expired ones. Each further half
@@ -39,20 +44,25 @@ const EXPIRY_BYTES_PER_S: u64 = 64 << 20;
 const EXPIRY_EXCESS: u64 = 16 << 10;
 
 /// The work that is behind.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
     Collector,
     Expiry,
+    #[default]
+    Apply,
+    Replication,
 }
 
 impl Cause {
-    pub const ALL: [Cause; 2] = [Cause::Collector, Cause::Expiry];
+    pub const ALL: [Cause; 4] = [Cause::Collector, Cause::Expiry, Cause::Apply, Cause::Replication];
 
     /// Returns its name in metrics and in the log.
     pub fn name(self) -> &'static str {
         match self {
             Cause::Collector => "collector",
             Cause::Expiry => "expiry",
+            Cause::Apply => "apply",
+            Cause::Replication => "replication",
         }
     }
 
@@ -64,6 +74,12 @@ impl Cause {
             }
             Cause::Expiry => {
                 "expired keys are removed more slowly than they are written; write fewer keys per request"
+            }
+            Cause::Apply => {
+                "writes arrive faster than the replicas apply them; send fewer, raise storage.cache_bytes, or add cores or nodes"
+            }
+            Cause::Replication => {
+                "writes arrive faster than a majority stores them in its logs; send fewer, or check the disks and the network"
             }
         }
     }
@@ -85,6 +101,10 @@ pub(super) struct Throttle {
     /// The shards under pressure that this core leads, as of the last tick.
     pressures: BTreeMap<u32, (Pressure, Cause)>,
     slowed: Slowed,
+    /// The reason for which a gate was last closed; further writes queue behind those that it holds.
+    last_obstacle: Cause,
+    /// For each of [`Cause::ALL`]: the first and the last wait of the latest series.
+    waits: [(Nanos, Nanos); Cause::ALL.len()],
     warned_at: Option<Nanos>,
 }
 
@@ -92,6 +112,32 @@ impl Throttle {
     /// True if requests must go through [`Core::slow_down`].
     pub fn is_active(&self) -> bool {
         !self.gates.is_empty()
+    }
+
+    /// Takes note that writes or scripts must wait.
+    pub fn note_cause(&mut self, cause: Cause, now: Nanos) {
+        let (first, last) = self.waits[cause as usize];
+        self.waits[cause as usize] = (if now.since(last) < SLOWED_TIME { first } else { now }, now);
+    }
+
+    /// Returns the causes that slow writes down now. Short waits in a burst are normal, and do not count.
+    pub fn causes(&self, now: Nanos) -> impl Iterator<Item = Cause> {
+        let is_lasting = move |(first, last): (Nanos, Nanos)| {
+            last.since(first) >= SLOWED_TIME && now.since(last) < SLOWED_TIME
+        };
+        Cause::ALL
+            .into_iter()
+            .zip(self.waits)
+            .filter_map(move |(cause, waits)| is_lasting(waits).then_some(cause))
+    }
+
+    fn warn_if_due(&mut self, now: Nanos) {
+        let cause = self.causes(now).next();
+        if let Some(cause) = cause.filter(|_| self.warned_at.is_none_or(|at| now.since(at) >= WARNING_PAUSE))
+        {
+            self.warned_at = Some(now);
+            tracing::warn!(cause = cause.name(), "slowing writes down: {}", cause.advice());
+        }
     }
 
     #[cfg(feature = "sim")]
@@ -113,31 +159,59 @@ impl Core {
         std::mem::take(&mut self.throttle.slowed)
     }
 
-    /// Handles a request while some shard is under pressure.
+    /// Handles a request while some gate may hold it.
     #[cold]
     pub(super) fn slow_down(&mut self, origin: Origin, request: Request) {
         let shard = request.shard;
         // Waiting would not help a write that a full disk refuses.
-        let may_wait = |_: &_| may_add_data(&request.op) && self.admit_data(&request).is_ok();
-        let Some((pressure, cause)) = self.throttle.pressures.get(&shard).copied().filter(may_wait) else {
+        if !request.op.is_write() || is_long_poll(&request.op) || self.admit_data(&request).is_err() {
             return self.on_request(origin, request);
-        };
-        let wait_max = WAIT_MAX.min(Nanos(self.config.tuning.request_timeout.0 / 2));
+        }
+        let pressed = self.throttle.pressures.get(&shard).filter(|_| may_add_data(&request.op));
+        // Scripts wait for the backlog in their own queue, because their work is known only after they have run.
+        if pressed.is_none() && scripting::has_scripts(&request.op) {
+            return self.on_request(origin, request);
+        }
+        let obstacle = self.obstacle(shard);
+        let cause = pressed.map(|(_, cause)| *cause).or(obstacle).unwrap_or(self.throttle.last_obstacle);
+        self.throttle.last_obstacle = obstacle.unwrap_or(self.throttle.last_obstacle);
         let (bytes, bytes_max) = (bytes_of(&request.op), self.config.inflight_bytes_max / 2);
-        let (write, deadline) = ((origin, request, cause), self.now.saturating_add(wait_max));
-        if let Some(verdict) = self.throttle.gates.offer(shard, write, bytes, deadline, bytes_max) {
+        let ticket =
+            Ticket { bytes, is_paced: pressed.is_some(), deadline: wait_ends(&self.config, self.now) };
+        let write = (origin, request, cause);
+        if let Some(verdict) = self.throttle.gates.offer(shard, write, ticket, obstacle.is_none(), bytes_max)
+        {
             return self.carry_out(verdict);
         }
         self.lane.proposed_bytes += bytes;
         self.throttle.slowed.waited[cause as usize] += 1;
-        if self.throttle.warned_at.is_none_or(|at| self.now.since(at) >= WARNING_PAUSE) {
-            self.throttle.warned_at = Some(self.now);
-            let (kib_per_s, advice) = (pressure.bytes_per_s() >> 10, cause.advice());
-            tracing::warn!(shard, cause = cause.name(), kib_per_s, "slowing writes down: {advice}");
+        self.throttle.note_cause(cause, self.now);
+    }
+
+    /// Returns the reason why the gate of a shard is closed. Only that of a leader with keys can be.
+    pub(super) fn obstacle(&self, shard: u32) -> Option<Cause> {
+        let replica = self.shards.get(shard).filter(|it| it.raft.is_leader() && it.slots.is_some())?;
+        // The writes that wait for scripts are not in the backlog yet.
+        let obstacle =
+            self.backlogs.obstacle(replica).or(self.scripts.holds_many(shard).then_some(Cause::Apply));
+        obstacle.filter(|_| self.shutdown.is_none())
+    }
+
+    /// Ends the waits that are over.
+    #[cold]
+    pub(super) fn open_gates(&mut self) {
+        for shard in self.throttle.gates.waiting_shards() {
+            loop {
+                let (is_open, waiting_bytes) =
+                    (self.obstacle(shard).is_none(), self.throttle.gates.waiting_bytes());
+                let Some(verdict) = self.throttle.gates.poll(shard, is_open, self.now) else { break };
+                self.lane.proposed_bytes -= waiting_bytes - self.throttle.gates.waiting_bytes();
+                self.carry_out(verdict);
+            }
         }
     }
 
-    /// Updates the pressures, and ends the waits that are over. A shard that this core no longer leads has no pressure.
+    /// Updates the pressures. A shard that this core no longer leads has no pressure.
     pub(super) fn tick_throttle(&mut self) {
         let has_reports = self.throttle.own > Pressure::NONE || self.peers.has_some_pressure(self.now);
         let conditions = self.conditions();
@@ -155,27 +229,33 @@ impl Core {
             pressures.iter().map(|(shard, (pressure, _))| (*shard, *pressure)),
             self.config.raft.tick,
         );
-        for shard in gates.shards() {
-            let mut waiting_bytes = self.throttle.gates.waiting_bytes();
-            while let Some(verdict) = self.throttle.gates.poll(shard, self.now) {
-                let left_bytes = self.throttle.gates.waiting_bytes();
-                self.lane.proposed_bytes -= std::mem::replace(&mut waiting_bytes, left_bytes) - left_bytes;
-                self.carry_out(verdict);
-            }
-        }
+        self.throttle.warn_if_due(self.now);
     }
 
     fn carry_out(&mut self, verdict: Verdict<(Origin, Request, Cause)>) {
-        match verdict {
-            Verdict::Pass((origin, request, _)) => self.on_request(origin, request),
-            Verdict::Refuse((origin, request, cause)) => {
-                self.throttle.slowed.refused[cause as usize] += 1;
-                self.counters.requests += 1;
-                self.counters.refused += 1;
-                self.answer(origin, &request, Err(BUSY));
+        let (refusal, (origin, request, cause)) = match verdict {
+            Verdict::Refuse(write) => (BUSY, write),
+            Verdict::Stall(write) => (STALLED, write),
+            Verdict::Pass((origin, request, _)) => {
+                let shard = request.shard;
+                self.on_request(origin, request);
+                // Puts count for the backlog only once they are proposed.
+                if self.bundles.is_round_full() {
+                    self.propose_waiting(shard);
+                }
+                return;
             }
-        }
+        };
+        self.throttle.slowed.refused[cause as usize] += 1;
+        self.counters.requests += 1;
+        self.counters.refused += 1;
+        self.answer(origin, &request, Err(refusal));
     }
+}
+
+/// Returns the end of a wait that begins now.
+pub(super) fn wait_ends(config: &CoreConfig, now: Nanos) -> Nanos {
+    now.saturating_add(WAIT_MAX.min(Nanos(config.tuning.request_timeout.0 / 2)))
 }
 
 /// Returns the pressure on a shard whose writes are `excess` values ahead of the removal of expired ones.

@@ -58,6 +58,12 @@ impl Core {
         split::tick(facts, &self.clocks, &mut self.shards);
         self.lost.tick(&self.config, &self.clocks, &self.shards, &mut self.log, &mut self.effects);
         self.tick_compaction();
+        self.backlogs.tick(
+            &mut self.shards,
+            &self.peers,
+            (self.now, self.config.raft.tick),
+            &mut self.added_effects,
+        );
         self.tick_balance();
         self.tick_handover();
         self.tick_condition();
@@ -119,6 +125,9 @@ impl Core {
         if self.scripts.are_active() {
             self.settle_scripts();
         }
+        if self.throttle.is_active() {
+            self.open_gates();
+        }
         self.propose_round();
         let mut unserved = Vec::new();
         while let Some(shard) = self.shards.pop_touched() {
@@ -158,6 +167,7 @@ impl Core {
         for proposed_at in replica.newly_committed() {
             self.stages.replicate.record(proposed_at, clock.now);
         }
+        self.backlogs.recount(replica);
         let reads_wait = replica.serve_reads(clock, &mut self.outputs);
         // Reads that found an expired value have proposed an entry.
         let has_more = reads_wait || replica.raft.has_ready();

@@ -18,8 +18,8 @@ use foldhash::HashMap;
 use glommio::timer::Timer;
 use net::frame::{Frame, FrameKind};
 use net::peer::{
-    GroupBody, GroupMessage, PEER_VERSION, PEER_VERSIONS, PeerEncoder, PeerHello, PeerHelloReply, Purpose,
-    StoreInfo, decode_messages, decode_sent_at,
+    GroupBody, GroupMessage, PEER_VERSION, PEER_VERSIONS, Pace, PeerEncoder, PeerHello, PeerHelloReply,
+    Purpose, StoreInfo, decode_messages, decode_paces, decode_sent_at,
 };
 use net::protocol::{ErrorCode, ErrorReport};
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff};
@@ -32,7 +32,7 @@ use super::listeners::{refuse, unsupported};
 use super::pending_connections::Refusals;
 use crate::cluster::level::{self, Level};
 use crate::config::Config;
-use crate::core::Event;
+use crate::core::{Event, Input};
 use raft::Nanos;
 
 const REDIAL_MIN: Duration = Duration::from_millis(20);
@@ -206,6 +206,16 @@ impl Peers {
             self.send_if_due(node, core);
         } else {
             self.send_now(node, core, link, &messages);
+        }
+    }
+
+    /// Sends reports of followers, in a frame without messages.
+    pub fn send_paces(&self, node: u64, core: u32, paces: &[Pace]) {
+        if let Some(link) = self.links.borrow().get(&(node, core)).filter(|link| !link.sender.is_full()) {
+            self.encoder.borrow_mut().set_paces(paces);
+            self.send_now(node, core, link, &[]);
+            // A closed connection has encoded nothing.
+            self.encoder.borrow_mut().set_paces(&[]);
         }
     }
 
@@ -435,6 +445,11 @@ impl Peers {
                         {
                             clock_read_at = Some(Instant::now());
                             self.inbox.push(Event::PeerClock { node, wall_ms });
+                        }
+                        if messages.is_empty()
+                            && let Some(paces) = decode_paces(&frame).ok().filter(|paces| !paces.is_empty())
+                        {
+                            self.inbox.push(Input::Paces { node, paces });
                         }
                         self.inbox.push(Event::Peer { node, core, messages });
                     }

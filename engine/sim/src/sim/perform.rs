@@ -129,6 +129,7 @@ impl World {
     pub(super) fn perform_added(&mut self, place: Place, effect: AddedEffect) {
         match effect {
             AddedEffect::Publish(status) => self.broadcast(place, || Input::Sibling(status.clone())),
+            AddedEffect::SendPaces { .. } => {}
         }
     }
 

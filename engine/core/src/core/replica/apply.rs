@@ -8,6 +8,7 @@ use bytes::Bytes;
 use raft::mutation::{self, Mutation};
 use raft::{Entry, EntryKind, Index, Nanos, NodeId};
 
+use super::backlog::{Backlog, work_of};
 use super::digest::DigestTask;
 use super::{Clock, Outputs, Replica, ReplicaId, messages};
 use crate::cluster::level::Level;
@@ -33,6 +34,7 @@ const PUBLISHED_PAUSE: Nanos = Nanos::from_millis(10_000);
 #[derive(Debug, Default)]
 pub struct ApplyQueue {
     entries: VecDeque<Entry>,
+    pub(crate) backlog: Backlog,
     /// Time since which the first of `entries` has been waiting.
     pub since: Nanos,
     /// True while a task with entries of this replica is in flight.
@@ -84,6 +86,9 @@ impl ApplyQueue {
         self.puts =
             self.puts.and_then(|puts| entries.iter().try_fold(puts, |puts, it| Some(puts + puts_in(it)?)));
         let bytes = entries.iter().map(entry_bytes).sum();
+        if let Some(last) = entries.last() {
+            self.backlog.push(last.index, entries.iter().map(|entry| work_of(&entry.data)).sum(), now);
+        }
         self.entries.extend(entries);
         bytes
     }
@@ -98,6 +103,7 @@ impl ApplyQueue {
     /// Drops the waiting entries, and returns their bytes. Entries that a task has taken are counted when the
     /// task completes.
     pub fn clear(&mut self) -> u64 {
+        self.backlog.discard(self.entries.iter().map(|entry| work_of(&entry.data)).sum());
         self.entries.drain(..).map(|entry| entry_bytes(&entry)).sum()
     }
 }
@@ -133,6 +139,9 @@ pub struct ApplyBatch {
     /// True if clients wait for keys of the shard.
     reports_writes: bool,
     pub(crate) bytes: u64,
+    /// See [`work_of`].
+    #[doc(hidden)] // Internal.
+    pub work: u64,
     compact_to: Option<Index>,
     /// Set if the batch consists of one entry that splits the shard.
     split: Option<SplitTask>,
@@ -232,6 +241,8 @@ impl ApplyBatch {
             reports_writes: self.reports_writes,
             changes: result.changes,
             bytes: self.bytes,
+            work: self.work,
+            took: None,
             compact_to: self.compact_to,
             has_split: self.split.map(|split| (split, made)),
             digest: digest.transpose()?,
@@ -256,6 +267,10 @@ pub struct Applied {
     /// Changes of the cluster map.
     pub(crate) changes: Vec<Change>,
     pub(crate) bytes: u64,
+    work: u64,
+    /// The time that the batch took, without its wait for a thread. The driver sets it.
+    #[doc(hidden)] // Internal.
+    pub took: Option<Nanos>,
     compact_to: Option<Index>,
     /// The split, and whether a replica of the child was made.
     pub(crate) has_split: Option<(SplitTask, bool)>,
@@ -310,12 +325,12 @@ impl Replica {
             && entries.front().is_some_and(|entry| decode(&entry.data).is_ok_and(|it| it.program.is_some()))
     }
 
-    /// Takes entries for one task of the apply lane: at most about `bytes_max` bytes, and none if the next
-    /// entry splits the shard and the stream of the child is not ready yet. `level` is the highest feature level that
+    /// Takes entries for one task of the apply lane: at most about `bytes_max` bytes and `time_max`, and none if
+    /// the next entry splits the shard and the stream of the child is not ready yet. `level` is the highest feature level that
     /// this node supports: the replica halts before an entry that needs a higher one.
     pub(crate) fn take_batch(
         &mut self,
-        bytes_max: u64,
+        (bytes_max, time_max): (u64, Nanos),
         level: Level,
         large: LargeValues,
         now: Nanos,
@@ -328,13 +343,19 @@ impl Replica {
             task: 0,
             reports_writes: !self.waiters.is_empty(),
             bytes: 0,
+            work: 0,
             compact_to: None,
             split: None,
             digest: None,
         };
         self.apply.prefetch();
+        let work_max = self.apply.backlog.work_within(time_max);
         // A split entry is applied alone, and an entry whose digest is wanted last.
-        while batch.bytes < bytes_max && batch.split.is_none() && batch.digest.is_none() {
+        while batch.bytes < bytes_max
+            && batch.work <= work_max
+            && batch.split.is_none()
+            && batch.digest.is_none()
+        {
             let Some(entry) = self.apply.entries.front() else { break };
             if !is_known(entry, level) {
                 self.apply.is_halted = batch.entries.is_empty();
@@ -346,6 +367,7 @@ impl Replica {
             }
             let entry = self.apply.entries.pop_front().expect("just seen");
             batch.bytes += entry_bytes(&entry);
+            batch.work += work_of(&entry.data);
             match bare(&entry) {
                 Some(Bare::Compaction(index)) => batch.compact_to = batch.compact_to.max(Some(Index(index))),
                 Some(Bare::Digest(first)) if self.wants_digest(entry.index) => {
@@ -373,6 +395,7 @@ impl Replica {
     /// no longer in flight.
     pub fn on_applied(&mut self, done: Applied, clock: Clock, outputs: &mut Outputs) -> u64 {
         self.apply.is_busy = false;
+        self.apply.backlog.on_applied(done.applied, done.work, done.took);
         self.snapshots.note_applied(done.bytes);
         self.raft.on_applied(done.applied);
         self.clock.applied(done.times);

@@ -73,6 +73,8 @@ impl Replica {
             reads: Reads::default(),
             freshness: Freshness::default(),
             apply: ApplyQueue::default(),
+            pacing: Default::default(),
+            load: Default::default(),
             clock: ShardClock::new(times, raft.last_index()),
             retention: Retention::new(seed.applied, Index(raft.storage().first_index().0 - 1)),
             snapshots: Snapshots::default(),

@@ -14,6 +14,7 @@ use raft::mutation::{self, Mutation as Fault};
 use raft::{Index, Nanos, ProposeError, Role, Term};
 use wal::Checksum;
 
+use super::backlog::work_of;
 use super::{Clock, Origin, Output, Outputs, Replica};
 use crate::cluster::replica_id;
 use crate::convert;
@@ -23,6 +24,10 @@ use crate::machine::{Outcome, Recall, directive};
 /// Time for which a write waits for this node's disk after a leadership transfer. A slow disk may be the reason for the
 /// transfer; then the client should try the new leader.
 const FORMER_LEADER_WAIT: Nanos = Nanos::from_millis(500);
+
+/// Work that a leader reserves for a command whose time depends on whole values or collections. Nothing foretells that
+/// time, so only a few of them are in the log at once.
+const UNBOUNDED_WORK: u64 = 32_000_000;
 
 /// A write that the core has checked against limits, shard and slots.
 pub struct Admit<'a> {
@@ -53,6 +58,18 @@ impl Change<'_> {
             Change::Mutations { session, .. } => *session,
             Change::Program { program, .. } => directive::session(program),
         }
+    }
+
+    /// True if the write has a command that may take long whatever its size.
+    fn is_unbounded(&self) -> bool {
+        let is_unbounded = |name: &Bytes| {
+            name.last_chunk::<5>().is_some_and(|end| end.eq_ignore_ascii_case(b"store"))
+                || ["sort", "copy", "bitop", "pfmerge"]
+                    .iter()
+                    .any(|it| name.eq_ignore_ascii_case(it.as_bytes()))
+        };
+        let Change::Program { program, .. } = self else { return false };
+        program.commands.iter().any(|command| command.args.first().is_some_and(is_unbounded))
     }
 
     /// Returns the number of outcomes that the write's session may have to remember.
@@ -102,6 +119,7 @@ impl Shape {
 struct Proposed {
     index: Index,
     bytes: u64,
+    work: u64,
     outcomes: usize,
     at: Nanos,
 }
@@ -126,6 +144,9 @@ pub(super) struct Writes {
     proposed_committed: usize,
     /// Number of outcomes of these entries that sessions may have to remember.
     proposed_outcomes: usize,
+    /// The work of these entries, and the size of those that are not committed.
+    proposed_work: u64,
+    uncommitted_bytes: u64,
     /// The writes that the state machine will certainly not refuse as forgotten, as of the last entry applied
     /// here; `None` until one is.
     recall: Option<Recall>,
@@ -151,6 +172,10 @@ impl Replica {
             let checksum = Checksum::of(&payload);
             (payload, checksum)
         })?;
+        if let Some(proposed) = self.writes.proposed.back_mut().filter(|_| write.change.is_unbounded()) {
+            proposed.work += UNBOUNDED_WORK;
+            self.writes.proposed_work += UNBOUNDED_WORK;
+        }
         let shape = Shape::of(&write.change);
         let waiter =
             Waiter { index, origin: write.origin, request: write.request, shape, deadline: write.deadline };
@@ -182,6 +207,7 @@ impl Replica {
         let version = self.raft.next_index().0;
         let (payload, checksum) = encode(time_ms, version);
         let bytes = u64::try_from(payload.len()).expect("a command fits the address space");
+        let work = work_of(&payload);
         let (_, index) = self.raft.propose_with_checksum(payload, checksum).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader(clock.epoch),
             ProposeError::Busy => Refusal::Busy { retry_after_ms: 5 },
@@ -192,9 +218,17 @@ impl Replica {
         assert_eq!(index.0, version, "the leader appends at the index it announced");
         self.note_stamped(index, time_ms);
         self.writes.transferred = None;
-        self.writes.proposed.push_back(Proposed { index, bytes, outcomes, at: clock.now });
+        self.writes.proposed.push_back(Proposed { index, bytes, work, outcomes, at: clock.now });
         self.writes.proposed_outcomes += outcomes;
+        self.writes.proposed_work += work;
+        self.writes.uncommitted_bytes += bytes;
+        self.pacing.spend(work);
         Ok((index, bytes))
+    }
+
+    /// Returns the work of the entries that are proposed or committed but not applied, and the size of the uncommitted ones.
+    pub(crate) fn unapplied(&self) -> (u64, u64) {
+        (self.writes.proposed_work.max(self.apply.backlog.work), self.writes.uncommitted_bytes)
     }
 
     /// Refuses a first attempt that cannot prove that it is one, and returns the current log position to the
@@ -290,8 +324,11 @@ impl Replica {
     pub fn newly_committed(&mut self) -> impl Iterator<Item = Nanos> {
         let (committed, writes) = (self.raft.committed(), &mut self.writes);
         let before = writes.proposed_committed;
-        let is_committed = |entry: &Proposed| entry.index <= committed;
-        while writes.proposed.get(writes.proposed_committed).is_some_and(is_committed) {
+        while let Some(entry) =
+            writes.proposed.get(writes.proposed_committed).filter(|it| it.index <= committed)
+        {
+            writes.uncommitted_bytes -= entry.bytes;
+            self.pacing.committed_bytes += entry.bytes;
             writes.proposed_committed += 1;
         }
         writes.proposed.range(before..writes.proposed_committed).map(|entry| entry.at)
@@ -344,7 +381,11 @@ impl Writes {
         while let Some(entry) = self.proposed.pop_front_if(|entry| entry.index <= applied) {
             freed += entry.bytes;
             self.proposed_outcomes -= entry.outcomes;
-            self.proposed_committed = self.proposed_committed.saturating_sub(1);
+            self.proposed_work -= entry.work;
+            match self.proposed_committed {
+                0 => self.uncommitted_bytes -= entry.bytes,
+                _ => self.proposed_committed -= 1,
+            }
         }
         freed
     }
@@ -373,7 +414,7 @@ impl Writes {
         }
         self.transferred = None;
         self.proposed_committed = 0;
-        self.proposed_outcomes = 0;
+        (self.proposed_outcomes, self.proposed_work, self.uncommitted_bytes) = (0, 0, 0);
         self.proposed.drain(..).map(|entry| entry.bytes).sum()
     }
 }

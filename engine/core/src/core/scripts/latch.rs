@@ -31,6 +31,8 @@ pub(super) struct Job {
     /// The end of the log when the request arrived. The commit of a later entry proves that this replica still led.
     pub log_end: Index,
     pub deadline: Nanos,
+    /// The end of its wait in a queue that moves, and [`Latch::steps`] at its arrival.
+    pub patience: (Nanos, u64),
     pub bytes: u64,
     pub lost_runs: u8,
 }
@@ -94,6 +96,8 @@ pub(super) struct Latch {
     pub held_slots: BTreeSet<u16>,
     /// Size of all jobs and held writes.
     pub bytes: u64,
+    /// Number of batches that have begun, or were held back by the backlog.
+    pub steps: u64,
 }
 
 impl Latch {
@@ -118,6 +122,7 @@ impl Latch {
             held: Vec::new(),
             held_slots: BTreeSet::new(),
             bytes: 0,
+            steps: 0,
         }
     }
 
@@ -165,12 +170,15 @@ impl Latch {
         None
     }
 
-    /// Takes a job that has not begun to run by its deadline.
+    /// Takes a job that has not begun to run by its deadline. Under overload that is as early as for a plain write, so
+    /// that the client learns in time that the job had no effect. Behind one long script, a job waits longer.
     pub fn pop_overdue(&mut self, now: Nanos) -> Option<Job> {
         if self.running.is_none() && self.batch.first().is_some_and(|job| job.deadline <= now) {
             return Some(self.batch.remove(0));
         }
-        self.queue.pop_front_if(|job| job.deadline <= now)
+        let is_in_vain =
+            |job: &Job| job.lost_runs == 0 && job.patience.0 <= now && self.steps > job.patience.1 + 2;
+        self.queue.pop_front_if(|job| job.deadline <= now || is_in_vain(job))
     }
 
     /// Forgets the first entries as long as they are decided.

@@ -107,6 +107,7 @@ impl Latch {
         let Some(now_ms) = replica.stamp(clock) else { return };
         let (first_version, control) = (PROVISIONAL + tasks.started, Arc::<Control>::default());
         tasks.started += u64_of(self.batch.len());
+        self.steps += 1;
         self.running = Some((first_version, control.clone()));
         let next_time = tasks.next_times.entry(shard).or_insert_with(|| (self.term, Arc::default()));
         if next_time.0 != self.term {

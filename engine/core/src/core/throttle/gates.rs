@@ -1,7 +1,8 @@
-//! Paces the writes of shards under pressure. It knows neither the writes nor the reasons for the pressure.
+//! Holds the writes of shards back. It knows neither the writes nor the reasons.
 //!
 //! Each such shard has a **gate** with a credit of bytes, which grows at the rate that the pressure allows. A write passes
-//! while the credit is not negative, so a write of any size can pass. The others wait in the order of their arrival.
+//! while the credit is not negative, so a write of any size can pass. The caller may also close the gate. Writes that
+//! cannot pass wait in the order of their arrival.
 //!
 //! Invariant: the waiting writes are bounded in bytes and in time.
 
@@ -54,12 +55,24 @@ impl Pressure {
 pub(super) enum Verdict<T> {
     Pass(T),
     Refuse(T),
+    /// Refuse it, but not because of other writes: none has passed while it waited.
+    Stall(T),
+}
+
+/// The terms on which a write passes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Ticket {
+    pub bytes: u64,
+    /// False if the pressure does not apply to the write.
+    pub is_paced: bool,
+    /// The end of its wait.
+    pub deadline: Nanos,
 }
 
 /// The gates of one core, for writes of type `T`.
 ///
-/// Call order: [`Self::offer`] for each write; in each tick [`Self::follow`], then [`Self::poll`] for each of
-/// [`Self::shards`] until it returns `None`.
+/// Call order: [`Self::offer`] for each write; in each tick [`Self::follow`]; in each turn [`Self::poll`] for each
+/// of [`Self::waiting_shards`] until it returns `None`.
 pub(super) struct Gates<T> {
     gates: BTreeMap<u32, Gate<T>>,
     waiting_bytes: u64,
@@ -70,8 +83,10 @@ struct Gate<T> {
     credit_bytes: i128,
     /// True if a write was offered since the last tick.
     is_used: bool,
-    /// The waiting writes with their sizes and deadlines.
-    queue: VecDeque<(T, u64, Nanos)>,
+    /// Number of waiting writes that have passed.
+    passed: u64,
+    /// The waiting writes, each with that number at its arrival.
+    queue: VecDeque<(T, Ticket, u64)>,
 }
 
 impl<T> Default for Gates<T> {
@@ -86,8 +101,8 @@ impl<T> Gates<T> {
         self.gates.is_empty()
     }
 
-    pub fn shards(&self) -> Vec<u32> {
-        self.gates.keys().copied().collect()
+    pub fn waiting_shards(&self) -> Vec<u32> {
+        self.gates.iter().filter(|(_, gate)| !gate.queue.is_empty()).map(|(shard, _)| *shard).collect()
     }
 
     pub fn waiting_bytes(&self) -> u64 {
@@ -98,8 +113,7 @@ impl<T> Gates<T> {
     pub fn follow(&mut self, pressures: impl Iterator<Item = (u32, Pressure)>, tick: Nanos) {
         self.gates.values_mut().for_each(|gate| gate.pressure = Pressure::NONE);
         for (shard, pressure) in pressures {
-            let new = || Gate { pressure, credit_bytes: 0, is_used: false, queue: VecDeque::new() };
-            self.gates.entry(shard).or_insert_with(new).pressure = pressure;
+            self.gates.entry(shard).or_insert_with(Gate::new).pressure = pressure;
         }
         self.gates.retain(|_, gate| gate.pressure > Pressure::NONE || !gate.queue.is_empty());
         // The shards that get writes share the rate of the core.
@@ -111,48 +125,60 @@ impl<T> Gates<T> {
         }
     }
 
-    /// Decides on a write of this size. Returns `None` if it waits, at most until `deadline`. It is refused if `bytes_max`
-    /// are waiting already.
+    /// Decides on a write. Returns `None` if it waits. It is refused if `bytes_max` are waiting already.
     pub fn offer(
         &mut self,
         shard: u32,
         write: T,
-        bytes: u64,
-        deadline: Nanos,
+        ticket: Ticket,
+        is_open: bool,
         bytes_max: u64,
     ) -> Option<Verdict<T>> {
-        let Some(gate) = self.gates.get_mut(&shard) else { return Some(Verdict::Pass(write)) };
-        gate.is_used = true;
-        if gate.queue.is_empty() && gate.takes(bytes) {
+        if is_open && !self.gates.contains_key(&shard) {
+            return Some(Verdict::Pass(write));
+        }
+        let gate = self.gates.entry(shard).or_insert_with(Gate::new);
+        gate.is_used |= ticket.is_paced;
+        let may_overtake = !ticket.is_paced && gate.pressure > Pressure::NONE;
+        if is_open && (gate.queue.is_empty() || may_overtake) && gate.takes(ticket) {
             return Some(Verdict::Pass(write));
         }
         if self.waiting_bytes >= bytes_max {
             return Some(Verdict::Refuse(write));
         }
-        self.waiting_bytes += bytes;
-        gate.queue.push_back((write, bytes, deadline));
+        self.waiting_bytes += ticket.bytes;
+        gate.queue.push_back((write, ticket, gate.passed));
         None
     }
 
     /// Returns the next write of a shard whose wait has ended.
-    pub fn poll(&mut self, shard: u32, now: Nanos) -> Option<Verdict<T>> {
+    pub fn poll(&mut self, shard: u32, is_open: bool, now: Nanos) -> Option<Verdict<T>> {
         let gate = self.gates.get_mut(&shard)?;
-        let &(_, bytes, deadline) = gate.queue.front()?;
-        let passes = gate.takes(bytes);
-        let (write, ..) = gate.queue.pop_front_if(|_| passes || deadline <= now)?;
-        self.waiting_bytes -= bytes;
-        Some(if passes { Verdict::Pass(write) } else { Verdict::Refuse(write) })
+        let &(_, ticket, passed_before) = gate.queue.front()?;
+        let passes = is_open && gate.takes(ticket);
+        let (write, ..) = gate.queue.pop_front_if(|_| passes || ticket.deadline <= now)?;
+        self.waiting_bytes -= ticket.bytes;
+        gate.passed += u64::from(passes);
+        Some(match passes {
+            true => Verdict::Pass(write),
+            false if !is_open && gate.passed == passed_before => Verdict::Stall(write),
+            false => Verdict::Refuse(write),
+        })
     }
 }
 
 impl<T> Gate<T> {
-    /// True if a write of this size may pass. It then uses its credit.
-    fn takes(&mut self, bytes: u64) -> bool {
-        if self.pressure == Pressure::NONE {
+    fn new() -> Gate<T> {
+        Gate { pressure: Pressure::NONE, credit_bytes: 0, is_used: false, passed: 0, queue: VecDeque::new() }
+    }
+
+    /// True if the pressure lets a write pass. It then uses its credit.
+    fn takes(&mut self, ticket: Ticket) -> bool {
+        if self.pressure == Pressure::NONE || !ticket.is_paced {
             return true;
         }
         let passes = self.credit_bytes >= 0;
-        self.credit_bytes -= if passes { i128::from(bytes) } else { 0 };
+        self.credit_bytes -= if passes { i128::from(ticket.bytes) } else { 0 };
         passes
     }
 }
@@ -164,6 +190,19 @@ mod tests {
     const MIB: u64 = 1 << 20;
     const TICK: Nanos = Nanos::from_millis(50);
     const NEVER: Nanos = Nanos(u64::MAX);
+
+    fn paced(bytes: u64, deadline: Nanos) -> Ticket {
+        Ticket { bytes, is_paced: true, deadline }
+    }
+
+    #[test]
+    fn closed_gate_keeps_the_order_and_tells_a_stall_from_overload() {
+        let mut gates = Gates::default();
+        let ticket = Ticket { bytes: 1, is_paced: false, deadline: Nanos(1) };
+        assert_eq!([1, 2, 3].map(|write| gates.offer(1, write, ticket, write == 3, MIB)), [None, None, None]);
+        let verdicts = [false, true, false].map(|is_open| gates.poll(1, is_open, Nanos(1)));
+        assert_eq!(verdicts, [Verdict::Stall(1), Verdict::Pass(2), Verdict::Refuse(3)].map(Some));
+    }
 
     #[test]
     fn a_pressure_allows_about_the_wanted_rate() {
@@ -181,12 +220,13 @@ mod tests {
         let pressures = || (0..100).map(|shard| (shard, Pressure::allowing(2 * MIB)));
         gates.follow(pressures(), TICK);
         for (shard, bytes) in [(0, 1000), (1, MIB)] {
-            (0..30 * MIB / bytes).for_each(|_| _ = gates.offer(shard, bytes, bytes, NEVER, u64::MAX));
+            (0..30 * MIB / bytes)
+                .for_each(|_| _ = gates.offer(shard, bytes, paced(bytes, NEVER), true, u64::MAX));
         }
         for _ in 0..400 {
             gates.follow(pressures(), TICK);
             for (shard, sum) in (0..).zip(&mut passed) {
-                while let Some(Verdict::Pass(bytes)) = gates.poll(shard, Nanos::ZERO) {
+                while let Some(Verdict::Pass(bytes)) = gates.poll(shard, true, Nanos::ZERO) {
                     *sum += bytes;
                 }
             }
@@ -198,12 +238,16 @@ mod tests {
     fn waiting_is_bounded_and_ends_with_the_pressure() {
         let mut gates = Gates::default();
         gates.follow([(1, Pressure::MOST)].into_iter(), TICK);
-        let verdicts = [1, 2, 3, 4].map(|write| gates.offer(1, write, MIB, Nanos(write), 2 * MIB));
+        let verdicts =
+            [1, 2, 3, 4].map(|write| gates.offer(1, write, paced(MIB, Nanos(write)), true, 2 * MIB));
         assert_eq!(verdicts, [Some(Verdict::Pass(1)), None, None, Some(Verdict::Refuse(4))]);
-        assert_eq!(gates.offer(2, 5, MIB, NEVER, 0), Some(Verdict::Pass(5)), "another shard");
-        assert_eq!([1, 2, 2].map(|now| gates.poll(1, Nanos(now))), [None, Some(Verdict::Refuse(2)), None]);
+        assert_eq!(gates.offer(2, 5, paced(MIB, NEVER), true, 0), Some(Verdict::Pass(5)), "another shard");
+        assert_eq!(
+            [1, 2, 2].map(|now| gates.poll(1, true, Nanos(now))),
+            [None, Some(Verdict::Refuse(2)), None]
+        );
         gates.follow([].into_iter(), TICK);
-        assert_eq!((gates.poll(1, Nanos(2)), gates.waiting_bytes()), (Some(Verdict::Pass(3)), 0));
+        assert_eq!((gates.poll(1, true, Nanos(2)), gates.waiting_bytes()), (Some(Verdict::Pass(3)), 0));
         gates.follow([].into_iter(), TICK);
         assert!(gates.is_empty());
     }

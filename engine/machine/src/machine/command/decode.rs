@@ -52,7 +52,7 @@ pub fn level_of(payload: &[u8]) -> Option<Option<Level>> {
 }
 
 /// Returns the level of a payload, and its number of mutations, puts or Redis commands. Reads only the header.
-pub(crate) fn count_of(payload: &[u8]) -> Option<(Level, usize)> {
+pub fn count_of(payload: &[u8]) -> Option<(Level, usize)> {
     level_of(payload)?.map(|level| (level, usize_of(u32_at(payload, 4))))
 }
 

@@ -10,6 +10,7 @@ use raft::Nanos;
 
 use super::forward::Purpose;
 use super::{Gateway, GatewayError, Mode};
+use crate::core::{STALLED, WAIT_MAX};
 
 /// A request in progress. Dropping it discards the answer; a write may still be executed, or not.
 pub(crate) struct Call {
@@ -83,6 +84,11 @@ impl Call {
                     self.stamped = Some((stamp, deadline));
                     return Some(self.gateway.send_here(*namespace, self.shard, op.clone()));
                 }
+            }
+            // Redis clients do not repeat a refused write, and Redis lets them wait for a long command.
+            _ if *refusal == STALLED && driver.clock.read().0.saturating_add(WAIT_MAX) <= deadline => {
+                let (namespace, op) = self.again.as_ref()?;
+                return Some(self.gateway.send_here(*namespace, self.shard, op.clone()));
             }
             // Nothing was executed, so the client may give the write a new stamp.
             Refusal::SessionExpired => sessions.borrow_mut().renew(self.shard),

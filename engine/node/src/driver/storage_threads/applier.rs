@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Instant;
 
-use raft::{ConfState, Index, Term};
+use raft::{ConfState, Index, Nanos, Term};
 
 use super::schedule::{Schedule, Step};
 use super::{Maintenance, must_be_there};
@@ -226,7 +226,7 @@ impl Applier {
     }
 
     fn apply(&self, machine: &mut Machine, batch: &ApplyBatch, too_full: bool) -> Applied {
-        let shard = batch.replica.shard;
+        let (shard, begun) = (batch.replica.shard, Instant::now());
         // If flushing is too slow, applying waits for it, and admission control refuses further writes:
         // memory stays bounded. Each replica flushes its own memtable, so that idle memtables cannot delay
         // all others.
@@ -245,7 +245,10 @@ impl Applier {
             }
         };
         match room.and_then(|()| batch.apply(machine, found)) {
-            Ok(applied) => applied,
+            Ok(mut applied) => {
+                applied.took = u64::try_from(begun.elapsed().as_nanos()).ok().map(Nanos);
+                applied
+            }
             Err(error) => fatal::abort(Reason::Apply { shard, detail: error.to_string() }),
         }
     }

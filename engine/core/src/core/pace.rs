@@ -1,0 +1,149 @@
+//! The backlog of a core in time, and what follows from it: leaders hold writes back (`throttle`), followers report to
+//! their leaders (`replica/pace`), and a core that is behind hands its leaderships over (`handover`).
+//!
+//! The replicas of a core share its apply threads equally. So a replica needs at most its own backlog times the number of
+//! replicas that have one, and at most the sum of all. A shard with little to apply does not wait for the others.
+
+use std::collections::BTreeMap;
+
+use net::peer::Pace;
+use raft::Nanos;
+
+use super::peers::Peers;
+use super::replica::{BACKLOG_MAX, Replica};
+use super::shards::Shards;
+use super::{AddedEffect, Cause};
+use crate::cluster::replica_id;
+
+/// Bytes that the leaders of a core may have uncommitted, however slowly they commit.
+const UNCOMMITTED_BYTES_MIN: u64 = 4 << 20;
+/// Age of an unapplied entry from which its core is late.
+const LATE_AGE: Nanos = Nanos::from_millis(500);
+/// Times for which a core must be late until it is behind, and until it hands over. Between the two it learns whether
+/// the other cores are behind too.
+const BEHIND_AFTER: Nanos = Nanos::from_millis(250);
+const HAND_OVER_AFTER: Nanos = Nanos::from_millis(1_000);
+/// Time for which a core that was behind gets no leadership. So the first to finish a long command does not get all.
+const BEHIND_STAYS: Nanos = Nanos::from_millis(5_000);
+
+/// What waits in one replica, or in all of a core.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Load {
+    /// The expected time to apply the entries, in nanoseconds.
+    backlog: u64,
+    /// Number of replicas with such entries.
+    replicas: u64,
+    uncommitted_bytes: u64,
+}
+
+/// The backlog of a core.
+#[derive(Debug, Default)]
+pub(super) struct Backlogs {
+    total: Load,
+    /// True if a follower sets the pace of any leader.
+    is_paced: bool,
+    /// Time for which the core has been late, in whole ticks: a pause of the process does not count.
+    late_for: Nanos,
+    behind_until: Nanos,
+}
+
+impl Backlogs {
+    /// Takes note that the entries of a replica have changed.
+    pub fn recount(&mut self, replica: &mut Replica) {
+        let (work, uncommitted_bytes) = replica.unapplied();
+        let backlog = replica.apply.backlog.time_for(work).0;
+        let new = Load { backlog, replicas: u64::from(work > 0), uncommitted_bytes };
+        let (old, total) = (std::mem::replace(&mut replica.load, new), &mut self.total);
+        total.backlog = total.backlog + new.backlog - old.backlog;
+        total.replicas = total.replicas + new.replicas - old.replicas;
+        total.uncommitted_bytes = total.uncommitted_bytes + new.uncommitted_bytes - old.uncommitted_bytes;
+    }
+
+    /// Returns the number of replicas that share the apply threads.
+    pub fn replicas(&self) -> u64 {
+        self.total.replicas.max(1)
+    }
+
+    /// True if [`Self::obstacle`] may find one.
+    pub fn may_hold(&self) -> bool {
+        self.total.backlog > BACKLOG_MAX.0
+            || self.total.uncommitted_bytes > UNCOMMITTED_BYTES_MIN
+            || self.is_paced
+    }
+
+    /// Returns the reason why a leader should propose no further write now.
+    pub fn obstacle(&self, leader: &Replica) -> Option<Cause> {
+        if self.time_to_drain(leader) > BACKLOG_MAX || leader.pacing.is_spent() {
+            return Some(Cause::Apply);
+        }
+        let is_full = self.total.uncommitted_bytes > UNCOMMITTED_BYTES_MIN
+            && leader.load.uncommitted_bytes > leader.pacing.committed_bytes;
+        is_full.then_some(Cause::Replication)
+    }
+
+    fn time_to_drain(&self, replica: &Replica) -> Nanos {
+        Nanos(self.total.backlog.min(replica.load.backlog.saturating_mul(self.total.replicas)))
+    }
+
+    /// True if the core applies entries late, or has done so recently. It should get no leadership.
+    pub fn is_behind(&self, now: Nanos) -> bool {
+        now < self.behind_until
+    }
+
+    pub fn should_hand_over(&self) -> bool {
+        self.late_for >= HAND_OVER_AFTER
+    }
+
+    pub fn tick(
+        &mut self,
+        shards: &mut Shards,
+        peers: &Peers,
+        (now, tick): (Nanos, Nanos),
+        effects: &mut Vec<AddedEffect>,
+    ) {
+        // The sum begins again, because replicas may have been removed.
+        self.total = Load::default();
+        for replica in shards.hosted_mut() {
+            replica.load = Load::default();
+            self.recount(replica);
+        }
+        let (mut is_late, mut reports) = (false, BTreeMap::<(u64, u32), Vec<Pace>>::new());
+        self.is_paced = false;
+        for replica in
+            shards.hosted_mut().filter(|it| it.is_awake || it.pacing.is_paced() || it.load.replicas > 0)
+        {
+            let backlog = self.time_to_drain(replica);
+            replica.tick_pace(now, tick);
+            self.is_paced |= replica.pacing.is_paced();
+            // A leader's own backlog does not grow, so it compares its speed instead.
+            is_late |= replica.apply.backlog.age(now) >= LATE_AGE
+                || (backlog.0 >= BACKLOG_MAX.0 / 2 && replica.is_outpaced());
+            if let Some(pace) = replica.report_pace(backlog, now, tick)
+                && let Some(leader) = replica.raft.leader().map(|id| replica_id::node_of(id.0))
+                && let Some(core) = peers.core_for(leader, pace.shard)
+            {
+                reports.entry((leader, core)).or_default().push(pace);
+            }
+        }
+        effects.extend(reports.into_iter().map(|((node, core), paces)| AddedEffect::SendPaces {
+            node,
+            core,
+            paces,
+        }));
+        self.late_for = if is_late { self.late_for.saturating_add(tick) } else { Nanos::ZERO };
+        if self.late_for >= BEHIND_AFTER {
+            self.behind_until = now.saturating_add(BEHIND_STAYS);
+        }
+    }
+}
+
+/// Passes the reports of a node to the leaders of its replicas.
+pub(super) fn on_paces(shards: &mut Shards, node: u64, paces: Vec<Pace>, now: Nanos) {
+    for pace in paces {
+        if let Some(replica) =
+            shards.get_mut(pace.shard).filter(|it| it.members.on_node(node).next().is_some())
+        {
+            replica.pacing.on_report(node, pace, now);
+        }
+    }
+}

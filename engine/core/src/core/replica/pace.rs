@@ -1,0 +1,165 @@
+//! The pace at which a leader's group commits and applies entries.
+//!
+//! A follower with a backlog reports it in each tick, with the work that it has applied since its last report. While
+//! the slowest follower of the fastest majority has one, the leader may propose only a multiple of that work. The multiple
+//! falls as the backlog grows, and is 1 at [`BACKLOG_MAX`]. It never falls below a half, so writes continue while a
+//! majority works off a long backlog, as after the failure of another node.
+
+use net::peer::Pace;
+use raft::mutation::AddedMutation;
+use raft::{Index, Nanos, NodeId};
+
+use super::Replica;
+use crate::cluster::replica_id;
+
+/// The backlog that a replica may have under overload. It keeps the apply threads busy, and adds to the latency.
+pub(crate) const BACKLOG_MAX: Nanos = Nanos::from_millis(250);
+/// Backlog from which a follower sets the pace.
+const BACKLOG_MIN: Nanos = Nanos(BACKLOG_MAX.0 / 2);
+/// Time for which a report is valid.
+const REPORT_STAYS: Nanos = Nanos::from_millis(1_000);
+/// Time in which a follower's log must get a committed entry to count for the majority.
+const LOG_LAG_MAX: Nanos = Nanos::from_millis(500);
+/// Time between two reports of a follower that keeps up.
+const SPEED_PAUSE: Nanos = Nanos::from_millis(500);
+
+/// What a replica knows about the pace of its group.
+#[derive(Debug, Default)]
+pub(crate) struct Pacing {
+    /// The valid reports, by node, with their expiry. Their work is that since the last tick.
+    reports: Vec<(u64, Pace, Nanos)>,
+    /// The followers that are down, or whose logs lag. They have no backlog, but that proves nothing.
+    lagging: Vec<NodeId>,
+    /// The commit index at the last search for them, and its time.
+    checked: (Index, Nanos),
+    /// The work that may still be proposed, while a follower sets the pace.
+    credit: Option<i64>,
+    /// The bytes that were committed in about the last [`BACKLOG_MAX`].
+    pub committed_bytes: u64,
+    /// On a follower: whether its last report had a backlog, and its time.
+    reported: (bool, Nanos),
+}
+
+impl Pacing {
+    pub fn on_report(&mut self, node: u64, mut pace: Pace, now: Nanos) {
+        if let Some(known) = self.reports.iter().position(|(other, ..)| *other == node) {
+            pace.work_us = pace.work_us.saturating_add(self.reports.swap_remove(known).1.work_us);
+        }
+        self.reports.push((node, pace, now.saturating_add(REPORT_STAYS)));
+    }
+
+    /// Counts the work of a proposal.
+    pub fn spend(&mut self, work: u64) {
+        self.credit = self.credit.map(|credit| credit.saturating_sub_unsigned(work));
+    }
+
+    /// True while a follower sets the pace.
+    pub fn is_paced(&self) -> bool {
+        self.credit.is_some()
+    }
+
+    /// True if the leader must wait for its followers.
+    pub fn is_spent(&self) -> bool {
+        self.credit.is_some_and(|credit| credit < 0)
+    }
+
+    fn report_of(&self, id: NodeId) -> Option<&Pace> {
+        self.reports.iter().find(|(node, ..)| *node == replica_id::node_of(id.0)).map(|(_, pace, _)| pace)
+    }
+
+    /// Follows the slowest report of the fastest majority.
+    fn grant(&mut self, voters: &[NodeId]) {
+        let counted = voters.iter().filter(|id| !self.lagging.contains(id));
+        let mut paces: Vec<Pace> =
+            counted.map(|id| self.report_of(*id).copied().unwrap_or_default()).collect();
+        paces.sort_unstable_by_key(|pace| pace.backlog_ms);
+        let slowest = paces.get(voters.len() / 2).or(paces.last()).copied().unwrap_or_default();
+        let backlog = Nanos::from_millis(slowest.backlog_ms.into());
+        let is_paced = backlog >= BACKLOG_MIN && !AddedMutation::IgnoreFollowersBacklog.is_active();
+        let percent = 200u64.saturating_sub(100 * backlog.0 / BACKLOG_MAX.0).max(50);
+        let work = u64::from(slowest.work_us) * 1_000 * percent / 100;
+        // Reports arrive unevenly, so credit stays until the next one with progress.
+        let left = self.credit.unwrap_or(0).min(if work == 0 { i64::MAX } else { 0 });
+        self.credit = is_paced.then(|| left.saturating_add_unsigned(work));
+    }
+}
+
+impl Replica {
+    /// Renews what a leader may propose.
+    pub(crate) fn tick_pace(&mut self, now: Nanos, tick: Nanos) {
+        let (pacing, raft) = (&mut self.pacing, &self.raft);
+        pacing.committed_bytes -= pacing.committed_bytes * tick.0.min(BACKLOG_MAX.0 / 2) / BACKLOG_MAX.0;
+        pacing.reports.retain(|(.., expiry)| now < *expiry && raft.is_leader());
+        if now.since(pacing.checked.1) >= LOG_LAG_MAX {
+            let lagging = raft.peers().filter(|peer| peer.match_index < pacing.checked.0);
+            pacing.lagging = lagging.map(|peer| peer.node).collect();
+            pacing.checked = (raft.committed(), now);
+        }
+        if pacing.reports.is_empty() {
+            pacing.credit = None;
+        } else {
+            pacing.grant(&self.members.conf.voters);
+            pacing.reports.iter_mut().for_each(|(_, pace, _)| pace.work_us = 0);
+        }
+    }
+
+    /// Returns a follower's report, if one is due. It needs `backlog` to apply its entries.
+    pub(crate) fn report_pace(&mut self, backlog: Nanos, now: Nanos, tick: Nanos) -> Option<Pace> {
+        let work = self.apply.backlog.take_progress();
+        // The estimate is cautious, so entries that have only just arrived are no backlog.
+        let has_backlog = backlog >= BACKLOG_MIN && self.apply.backlog.age(now) >= tick;
+        let (had_backlog, at) = self.pacing.reported;
+        if self.raft.is_leader()
+            || !(has_backlog || had_backlog || (work > 0 && now.since(at) >= SPEED_PAUSE))
+        {
+            return None;
+        }
+        self.pacing.reported = (has_backlog, now);
+        let narrow = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
+        Some(Pace {
+            shard: self.id.shard,
+            backlog_ms: if has_backlog { narrow(backlog.0 / 1_000_000) } else { 0 },
+            work_us: narrow(work / 1_000),
+            slowness: narrow(self.apply.backlog.slowness()),
+        })
+    }
+
+    /// True if a voter keeps up, and applies entries much faster than this leader. The margin exceeds what a leader
+    /// spends on replies, so that a leadership does not pass back and forth between equal nodes.
+    pub(crate) fn is_outpaced(&self) -> bool {
+        let mut reports = self.members.conf.voters.iter().filter_map(|id| self.pacing.report_of(*id));
+        reports.any(|pace| {
+            pace.backlog_ms == 0
+                && (1..=self.apply.backlog.slowness() * 2 / 5).contains(&pace.slowness.into())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the credit of leader 1 of three, after reports of nodes 2 and 3 with these backlogs and 1 ms of work.
+    fn credit(backlogs_ms: [u32; 2], lagging: &[u64]) -> Option<i64> {
+        let mut pacing =
+            Pacing { lagging: lagging.iter().copied().map(NodeId).collect(), ..Pacing::default() };
+        for (node, backlog_ms) in (2..).zip(backlogs_ms) {
+            pacing.on_report(node, Pace { backlog_ms, work_us: 1_000, ..Pace::default() }, Nanos::ZERO);
+        }
+        pacing.grant(&[1, 2, 3].map(NodeId));
+        pacing.credit
+    }
+
+    #[test]
+    fn fastest_majority_sets_the_pace() {
+        assert_eq!(credit([0, 60_000], &[]), None);
+        assert_eq!(credit([125, 60_000], &[]), Some(1_500_000));
+        assert_eq!(credit([60_000, 250], &[]), Some(1_000_000));
+        assert_eq!(credit([u32::MAX, u32::MAX], &[]), Some(500_000));
+    }
+
+    #[test]
+    fn follower_that_is_down_is_no_part_of_the_majority() {
+        assert_eq!(credit([0, 60_000], &[2]), Some(500_000));
+    }
+}
