@@ -13,6 +13,7 @@ use net::notation;
 use net::protocol::{ReadConsistency, WriteConsistency};
 use thiserror::Error;
 
+use crate::redis::RedisLoad;
 use crate::runtime::Runtime;
 use crate::schedule::Rate;
 use crate::{random, values};
@@ -75,6 +76,22 @@ pub enum Measure {
         /// The share of reads, from 0 to 1.
         #[arg(long, value_name = "SHARE", default_value_t = 0.5, value_parser = parse_ratio)]
         read_ratio: f64,
+    },
+    /// Measure Redis commands in database 0, without TLS or a password. The keys are written first.
+    ///
+    /// --endpoints lists the same Redis port of every node. Each node has clients of its own; on the cluster port they use
+    /// the keys that it leads. --value-size is the size of a string, or of all fields or members of a key.
+    #[command(mut_arg("value_size", |size| size.default_value("1000")))]
+    Redis {
+        /// The commands.
+        load: RedisLoad,
+        #[command(flatten)]
+        options: Options,
+        #[command(flatten)]
+        reads: ReadOptions,
+        /// Only write the keys.
+        #[arg(long, conflicts_with = "no_load")]
+        load_only: bool,
     },
 }
 
@@ -204,6 +221,8 @@ pub enum Load {
         /// Share of reads, in 0..=1.
         read_ratio: f64,
     },
+    /// Commands on a Redis port.
+    Redis(RedisLoad),
 }
 
 impl Load {
@@ -213,6 +232,7 @@ impl Load {
             Self::Write => "write",
             Self::Read => "read",
             Self::Mixed { .. } => "mixed",
+            Self::Redis(load) => load.name(),
         }
     }
 
@@ -287,6 +307,8 @@ pub struct Plan {
     pub read_level: ReadConsistency,
     /// True if every key is written once before the measurement.
     pub preload: bool,
+    /// True if the run ends when the keys are written.
+    pub load_only: bool,
     /// True if a missing key is an answer, not an error.
     pub allow_missing: bool,
     /// True if values are stamped, and checked when they are read.
@@ -344,6 +366,9 @@ pub enum PlanError {
     /// The files for values cannot be used.
     #[error("--values-from: {0}")]
     Content(String),
+    /// An option of the client library was given for a Redis load.
+    #[error("`redis` does not support {0}")]
+    NotForRedis(&'static str),
     /// Threads without a client would idle, and the report would show too many threads.
     #[error("--threads {threads} is larger than --clients {clients}; each thread needs at least one client")]
     MoreThreadsThanClients {
@@ -369,17 +394,42 @@ impl Cluster {
     }
 }
 
+impl Options {
+    /// Checks the options for a Redis load, and chooses its runtime.
+    fn for_redis(self) -> Result<Self, PlanError> {
+        let Cluster { endpoints, profile, namespace } = &self.cluster;
+        if endpoints.is_empty() {
+            return Err(PlanError::NoEndpoints("the Redis ports have no default".to_owned()));
+        }
+        let unsupported = [
+            ("--profile", profile.as_deref().is_some_and(|name| name != Path::new("none"))),
+            ("--namespace", namespace.is_some()),
+            ("--consistency", !self.consistency.is_empty()),
+            ("--verify", self.verify),
+            ("--runtime glommio", self.runtime == Some(Runtime::Glommio)),
+        ];
+        match unsupported.into_iter().find(|(_, given)| *given) {
+            Some((option, _)) => Err(PlanError::NotForRedis(option)),
+            None => Ok(Self { runtime: Some(Runtime::Tokio), ..self }),
+        }
+    }
+}
+
 impl Measure {
     /// Checks the options against each other.
     ///
     /// # Errors
     /// The first contradiction found.
     pub fn plan(self) -> Result<Plan, PlanError> {
+        let load_only = matches!(self, Self::Redis { load_only: true, .. });
         let (load, options, preload, allow_missing) = match self {
             Self::Write(options) => (Load::Write, options, false, false),
             Self::Read { options, reads } => (Load::Read, options, !reads.no_load, reads.allow_missing),
             Self::Mixed { options, reads, read_ratio } => {
                 (Load::Mixed { read_ratio }, options, !reads.no_load, reads.allow_missing)
+            }
+            Self::Redis { load, options, reads, .. } => {
+                (Load::Redis(load), options.for_redis()?, !reads.no_load, reads.allow_missing)
             }
         };
         let (write_level, read_level) = levels(load, &options.consistency)?;
@@ -421,6 +471,7 @@ impl Measure {
             write_level,
             read_level,
             preload,
+            load_only,
             allow_missing,
             verify: options.verify,
             seed: options.seed.unwrap_or_else(random::fresh_seed),

@@ -27,9 +27,10 @@ use net::client::ClientError;
 
 pub use load::LOAD_IN_FLIGHT_MAX;
 
-use crate::cli::Plan;
+use crate::cli::{Load, Plan};
 use crate::clock::{Control, Moment, Start};
 use crate::keys::Keys;
+use crate::redis;
 use crate::runtime::{self, Runtime, Task};
 use crate::sample::{Failure, Finished, Recorder, Sample};
 use crate::schedule::Schedule;
@@ -100,6 +101,13 @@ impl Drop for SendEnded {
     }
 }
 
+/// One client of the run.
+#[derive(Clone)]
+enum Client {
+    Library(Target),
+    Redis(Rc<redis::Client>),
+}
+
 struct Worker {
     plan: Arc<Plan>,
     control: Arc<Control>,
@@ -126,12 +134,16 @@ impl Worker {
     fn new(plan: Arc<Plan>, control: Arc<Control>, thread: u32, events: Sender<Event>) -> Self {
         // Each thread starts with a different counter, so that stamps are unique.
         let first_counter = u64::from(thread) << 40;
+        let value_bytes = match plan.load {
+            Load::Redis(load) => load.part_bytes(plan.value_bytes),
+            _ => plan.value_bytes,
+        };
         Self {
             workload: RefCell::new(Workload::new(&plan, thread)),
             keys: RefCell::default(),
             values: RefCell::new(match plan.content.clone() {
-                Some(content) => Values::of_content(content, plan.value_bytes, first_counter),
-                None => Values::new(plan.value_bytes, first_counter),
+                Some(content) => Values::of_content(content, value_bytes, first_counter),
+                None => Values::new(value_bytes, first_counter),
             }),
             exemplified: Cell::new(0),
             plan,
@@ -142,20 +154,32 @@ impl Worker {
     }
 
     async fn run(self) -> Result<u64> {
-        let mut targets = Vec::new();
-        let step = usize::try_from(self.plan.threads).expect("usize has 64 bits here");
-        for index in (self.thread..self.plan.clients).step_by(step) {
-            targets.push(Target::connect(&self.plan, index).await.context("cannot connect to the cluster")?);
-        }
+        let clients = self.connect().await.context("cannot connect to the cluster")?;
         let worker = Rc::new(self);
         if worker.plan.preload {
-            load::load(&worker, &targets).await?;
+            load::load(&worker, &clients).await?;
         }
         worker.send(Event::Ready);
         let Some(start) = worker.wait_for_start().await else {
             return Ok(0);
         };
-        Ok(Measurement::new(worker, start).run(targets).await)
+        Ok(Measurement::new(worker, start).run(clients).await)
+    }
+
+    async fn connect(&self) -> Result<Vec<Client>> {
+        let redis = match self.plan.load {
+            Load::Redis(load) => Some(redis::Cluster::connect(&self.plan, load).await?),
+            _ => None,
+        };
+        let mut clients = Vec::new();
+        let step = usize::try_from(self.plan.threads).expect("usize has 64 bits here");
+        for index in (self.thread..self.plan.clients).step_by(step) {
+            clients.push(match &redis {
+                Some(cluster) => Client::Redis(Rc::new(cluster.client(index.try_into()?))),
+                None => Client::Library(Target::connect(&self.plan, index).await?),
+            });
+        }
+        Ok(clients)
     }
 
     fn send(&self, event: Event) {
@@ -190,6 +214,19 @@ impl Worker {
                 self.judge(action.key_number, value.as_deref())
             }
         }
+    }
+
+    /// Sends one Redis command. Returns the number of value bytes transferred.
+    async fn command(&self, client: &redis::Client, action: Action) -> Result<u64, Failure> {
+        let request = {
+            let (values, mut workload) = (self.values.borrow(), self.workload.borrow_mut());
+            client.load().request(action, &client.script(), &values, workload.random())
+        };
+        let reply = client.call(&request).await.map_err(|(failure, text)| {
+            self.exemplify(failure, || text);
+            failure
+        })?;
+        request.judge(&reply).map_or_else(|| self.judge(action.key_number, None), Ok)
     }
 
     fn value(&self, key_number: u64) -> bytes::Bytes {
@@ -249,13 +286,15 @@ impl Measurement {
         }
     }
 
-    async fn run(self, targets: Vec<Target>) -> u64 {
+    async fn run(self, clients: Vec<Client>) -> u64 {
         let this = Rc::new(self);
         let mut places: Vec<Task<()>> = Vec::new();
-        for target in &targets {
-            for _ in 0..this.worker.plan.pipeline {
-                places.push(runtime::spawn(this.clone().place(target.clone())));
-            }
+        let plan = &this.worker.plan;
+        let mut add = |client: &Client| places.push(runtime::spawn(this.clone().place(client.clone())));
+        match plan.load {
+            // An open loop uses the places in this order. A Redis connection answers in order, so it must get no bursts.
+            Load::Redis(_) => (0..plan.pipeline).flat_map(|_| &clients).for_each(add),
+            _ => clients.iter().for_each(|client| (0..plan.pipeline).for_each(|_| add(client))),
         }
         let pacer = this.clone();
         let pacer = runtime::spawn(async move {
@@ -285,7 +324,7 @@ impl Measurement {
     }
 
     /// Runs one place in flight of one client.
-    async fn place(self: Rc<Self>, target: Target) {
+    async fn place(self: Rc<Self>, client: Client) {
         let control = &self.worker.control;
         let mut due = control.now();
         loop {
@@ -298,13 +337,22 @@ impl Measurement {
                 None if due >= control.end() => return,
                 None => {}
             }
-            let action = self.worker.workload.borrow_mut().next_action();
+            let (node, action) = match &client {
+                Client::Library(_) => (None, self.worker.workload.borrow_mut().next_action()),
+                Client::Redis(client) => {
+                    let (node, action) = client.next_action(&mut self.worker.workload.borrow_mut());
+                    (Some(node), action)
+                }
+            };
             let in_flight = (due >= self.start.window).then(|| &self.in_flight[action.kind as usize]);
             in_flight.inspect(|count| count.set(count.get() + 1));
-            let outcome = self.worker.perform(&target, action).await;
+            let outcome = match &client {
+                Client::Library(target) => self.worker.perform(target, action).await,
+                Client::Redis(client) => self.worker.command(client, action).await,
+            };
             in_flight.inspect(|count| count.set(count.get() - 1));
             let at = control.now();
-            let finished = Finished { kind: action.kind, due, sent, at, outcome };
+            let finished = Finished { kind: action.kind, node, due, sent, at, outcome };
             self.recorder.borrow_mut().record(finished, control.end());
             due = at;
             if outcome.is_err() && self.arrivals.is_none() {

@@ -34,6 +34,11 @@ pub fn is_own(key: &[u8]) -> bool {
     key.strip_prefix(PREFIX).is_some_and(|rest| rest.len() == DIGITS && rest.iter().all(u8::is_ascii_digit))
 }
 
+/// Returns the digits in the key of `number`.
+pub fn digits(number: u64) -> [u8; DIGITS] {
+    *format_key(number).last_chunk().expect("a key ends with its digits")
+}
+
 fn format_key(number: u64) -> [u8; KEY_BYTES] {
     let mut key = *b"key:000000000000";
     let mut rest = number;

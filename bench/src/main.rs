@@ -1,7 +1,7 @@
-//! `ringkv-bench`: black-box load for a RingKV cluster, through the client library only.
+//! `ringkv-bench`: black-box load for a RingKV cluster, through the client library or the Redis ports.
 //!
 //! ```text
-//!  cli --> plan --> run (main thread) ==> driver (one runtime per thread) --> target (net)
+//!  cli --> plan --> run (main thread) ==> driver (one runtime per thread) --> target (net), redis
 //!                    |                      schedule, workload, keys, values: what to send and when
 //!                    |                      sample: what was counted, second by second
 //!                    v
@@ -16,6 +16,7 @@ mod cli;
 mod run;
 
 mod driver;
+mod redis;
 mod runtime;
 mod target;
 
@@ -45,7 +46,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{CommandFactory, Parser};
 
-use crate::cli::{Cli, Cluster, Command, Plan};
+use crate::cli::{Cli, Cluster, Command, Load, Plan};
 use crate::report::{Report, json, plot, table};
 use crate::runtime::Runtime;
 
@@ -94,13 +95,16 @@ fn measure(plan: Plan) -> anyhow::Result<bool> {
     for file in [&plan.json, &plan.svg].into_iter().flatten() {
         make_folder_of(file).with_context(|| format!("cannot write {}", file.display()))?;
     }
-    let report = Report::of(run::run(plan)?);
+    let Some(report) = run::run(plan)?.map(Report::of) else { return Ok(true) };
     // A closed stdout (`| head`) must not keep the files from being written.
     let printed = io::stdout().write_all(table::render(&report).as_bytes());
     let namespace = report.plan.namespace;
-    say(&format!(
-        "the keys stay in namespace {namespace}; `ringkv-bench clean --namespace {namespace}` deletes them"
-    ));
+    say(&match report.plan.load {
+        Load::Redis(_) => "the keys stay in Redis database 0".to_owned(),
+        _ => format!(
+            "the keys stay in namespace {namespace}; `ringkv-bench clean --namespace {namespace}` deletes them"
+        ),
+    });
     if let Some(file) = &report.plan.json {
         fs::write(file, json::render(&report)).with_context(|| format!("cannot write {}", file.display()))?;
     }

@@ -87,7 +87,7 @@ fn describe(row: &Row) -> String {
         millis(latency.p50),
         millis(latency.p99),
         millis(latency.max),
-        row.errors
+        row.failures.total()
     )
 }
 
@@ -100,11 +100,14 @@ pub fn millis(micros: u64) -> f64 {
 mod tests {
     use super::*;
     use crate::histogram::Percentiles;
+    use crate::sample::{Failure, Failures};
 
     #[test]
     fn a_row_reads_in_milliseconds_and_megabytes() {
         let latency = Percentiles { p50: 1_234, p90: 2_000, p99: 5_600, p999: 7_000, max: 80_000 };
-        let row = Row { second: 4, completed: 41_234, errors: 2, bytes: 168_894_464, latency };
+        let mut failures = Failures::default();
+        failures.add(Failure::Busy, 2);
+        let row = Row { second: 4, completed: 41_234, failures, bytes: 168_894_464, latency };
         let text = describe(&row);
         for part in ["5 s", "41234 req/s", "168.9 MB/s", "1.234 ms", "5.600 ms", "80.000 ms", "errors 2"] {
             assert!(text.contains(part), "{part} in {text}");

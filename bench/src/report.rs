@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use crate::cli::{Load, Plan};
 use crate::histogram::Percentiles;
+use crate::redis::RedisLoad;
 use crate::run::Outcome;
 use crate::runtime::Runtime;
 use crate::sample::{Counts, Failure, Failures, Tally};
@@ -74,6 +75,8 @@ pub struct Report {
     pub all: Figures,
     /// Reads and writes separately, for a mixed load.
     pub apart: Option<(Figures, Figures)>,
+    /// Redis loads: the requests of each node's clients, by the node's position in the endpoints.
+    pub nodes: BTreeMap<usize, Figures>,
     /// Requests that finished after the window.
     pub late: u64,
     /// Open loop: requests that were never sent.
@@ -94,19 +97,24 @@ impl Report {
     /// Computes the figures from the counts of a run.
     pub fn of(outcome: Outcome) -> Self {
         let Outcome { plan, window, totals, unsent, examples, cpu, runtime } = outcome;
-        let Counts { reads, writes, lag } = &totals.inside;
+        let Counts { reads, writes, lag, nodes } = &totals.inside;
         let late = &totals.late;
-        let apart = matches!(plan.load, Load::Mixed { .. })
+        let apart = matches!(plan.load, Load::Mixed { .. } | Load::Redis(RedisLoad::GetSet))
             .then(|| (Figures::of(reads, &late.reads, window), Figures::of(writes, &late.writes, window)));
         let lag = plan.rate.map(|_| {
             let mut lag = lag.clone();
             lag.merge(&late.lag);
             lag.percentiles()
         });
-        let late_both = late.both();
+        let (late_both, none) = (late.both(), Tally::new());
+        let of_node = |node: &usize| {
+            let [inside, late] = [nodes, &late.nodes].map(|nodes| nodes.get(node).unwrap_or(&none));
+            (*node, Figures::of(inside, late, window))
+        };
         Self {
             all: Figures::of(&totals.inside.both(), &late_both, window),
             apart,
+            nodes: nodes.keys().chain(late.nodes.keys()).map(of_node).collect(),
             late: late_both.requests(),
             unsent,
             lag,

@@ -43,11 +43,11 @@ pub struct Outcome {
     pub runtime: Runtime,
 }
 
-/// Runs a plan to its end.
+/// Runs a plan to its end. Returns `None` if the plan was only to write the keys.
 ///
 /// # Errors
 /// If nothing was measured.
-pub fn run(plan: Plan) -> Result<Outcome> {
+pub fn run(plan: Plan) -> Result<Option<Outcome>> {
     let plan = Arc::new(plan);
     let control = Arc::new(Control::new());
     limits::raise();
@@ -79,7 +79,11 @@ pub fn run(plan: Plan) -> Result<Outcome> {
     for handle in handles {
         unsent += handle.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
     }
-    collector.into_outcome(plan.clone(), runtime, unsent).context("interrupted before the measurement began")
+    if plan.load_only && control.loaded() == plan.keys {
+        return Ok(None);
+    }
+    let outcome = collector.into_outcome(plan.clone(), runtime, unsent);
+    outcome.map(Some).context("interrupted before the measurement began")
 }
 
 /// The data that the main thread has received so far.
@@ -125,7 +129,9 @@ impl<'run> Collector<'run> {
         match event {
             Event::Ready => {
                 self.ready += 1;
-                if self.ready == self.plan.threads {
+                if self.ready == self.plan.threads && self.plan.load_only {
+                    self.control.stop();
+                } else if self.ready == self.plan.threads {
                     let load = self.control.now().after(START_DELAY);
                     self.control.begin(load, self.plan.warmup, self.plan.window);
                 }

@@ -10,6 +10,7 @@
 //! finish after the end ("late") count in the latencies but not in the throughput. Every second of the window
 //! is passed on exactly once and in order, even if it is empty.
 
+use std::collections::BTreeMap;
 use std::mem;
 use std::time::Duration;
 
@@ -40,11 +41,13 @@ pub enum Failure {
     WrongValue,
     /// The request had no outcome long after its own timeout.
     Unfinished,
+    /// A Redis connection failed, or was silent for too long; the command may have been executed.
+    Connection,
 }
 
 impl Failure {
     /// All kinds, in the order of the report.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Busy,
         Self::Unavailable,
         Self::Timeout,
@@ -54,6 +57,7 @@ impl Failure {
         Self::MissingKey,
         Self::WrongValue,
         Self::Unfinished,
+        Self::Connection,
     ];
 
     /// Returns the name in the report.
@@ -68,12 +72,13 @@ impl Failure {
             Self::MissingKey => "missing_key",
             Self::WrongValue => "wrong_value",
             Self::Unfinished => "unfinished",
+            Self::Connection => "connection",
         }
     }
 }
 
 /// Failures by kind.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Failures([u64; Failure::ALL.len()]);
 
 impl Failures {
@@ -110,8 +115,19 @@ pub struct Tally {
 }
 
 impl Tally {
-    fn new() -> Self {
+    /// Creates an empty tally.
+    pub fn new() -> Self {
         Self { latency: LatencyHistogram::new(), bytes: 0, failures: Failures::default() }
+    }
+
+    fn record(&mut self, finished: &Finished) {
+        match finished.outcome {
+            Ok(bytes) => {
+                self.latency.record(finished.at.since(finished.due));
+                self.bytes += bytes;
+            }
+            Err(failure) => self.failures.add(failure, 1),
+        }
     }
 
     /// Adds the requests of `other`.
@@ -136,12 +152,19 @@ pub struct Counts {
     pub writes: Tally,
     /// Open loop: time between due and sent, while a request waits for a free place in flight.
     pub lag: LatencyHistogram,
+    /// Redis loads: the same requests by the node of their client, which is a position in the endpoints.
+    pub nodes: BTreeMap<usize, Tally>,
 }
 
 impl Counts {
     /// Creates empty counts.
     pub fn new() -> Self {
-        Self { reads: Tally::new(), writes: Tally::new(), lag: LatencyHistogram::new() }
+        Self {
+            reads: Tally::new(),
+            writes: Tally::new(),
+            lag: LatencyHistogram::new(),
+            nodes: BTreeMap::new(),
+        }
     }
 
     /// Adds the requests of `other`.
@@ -149,6 +172,9 @@ impl Counts {
         self.reads.merge(&other.reads);
         self.writes.merge(&other.writes);
         self.lag.merge(&other.lag);
+        for (node, tally) in &other.nodes {
+            self.nodes.entry(*node).or_insert_with(Tally::new).merge(tally);
+        }
     }
 
     /// Returns reads and writes added together.
@@ -189,6 +215,8 @@ pub struct Sample {
 pub struct Finished {
     /// Read or write.
     pub kind: Kind,
+    /// Redis loads: the node of the request's client.
+    pub node: Option<usize>,
     /// Time at which the request should have been sent: its latency counts from here.
     pub due: Moment,
     /// Open loop: time at which the request was sent. In a closed loop a request is due when it is sent.
@@ -229,13 +257,9 @@ impl Recorder {
         if let Some(sent) = finished.sent {
             counts.lag.record(sent.since(finished.due));
         }
-        let tally = counts.of(finished.kind);
-        match finished.outcome {
-            Ok(bytes) => {
-                tally.latency.record(finished.at.since(finished.due));
-                tally.bytes += bytes;
-            }
-            Err(failure) => tally.failures.add(failure, 1),
+        counts.of(finished.kind).record(&finished);
+        if let Some(node) = finished.node {
+            counts.nodes.entry(node).or_insert_with(Tally::new).record(&finished);
         }
     }
 

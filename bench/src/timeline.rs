@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::histogram::Percentiles;
-use crate::sample::{Counts, Period, Sample, Tally};
+use crate::sample::{Counts, Failures, Period, Sample, Tally};
 
 /// One second of the run, over all threads.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -17,7 +17,7 @@ pub struct Row {
     /// Successful requests that finished in this second.
     pub completed: u64,
     /// Failed requests that finished in this second.
-    pub errors: u64,
+    pub failures: Failures,
     /// Value bytes transferred.
     pub bytes: u64,
     /// Latencies of the successful requests, in microseconds.
@@ -29,7 +29,7 @@ impl Row {
         Self {
             second,
             completed: tally.latency.count(),
-            errors: tally.failures.total(),
+            failures: tally.failures,
             bytes: tally.bytes,
             latency: tally.latency.percentiles(),
         }
@@ -121,9 +121,12 @@ mod tests {
         for at in finished_at {
             let at = Moment::from_nanos(*at);
             let due = Moment::from_nanos(at.nanos() - 1_000);
-            recorder.record(Finished { kind: Kind::Read, due, sent: None, at, outcome: Ok(100) }, end);
+            recorder.record(
+                Finished { kind: Kind::Read, node: None, due, sent: None, at, outcome: Ok(100) },
+                end,
+            );
             let outcome = Err(Failure::Timeout);
-            recorder.record(Finished { kind: Kind::Write, due, sent: None, at, outcome }, end);
+            recorder.record(Finished { kind: Kind::Write, node: None, due, sent: None, at, outcome }, end);
         }
         recorder.finish(end).collect()
     }
@@ -137,7 +140,7 @@ mod tests {
         assert_eq!(timeline.add(&first[0]), None);
         assert_eq!(timeline.add(&first[1]), None);
         let row = timeline.add(&second[0]).expect("both have reported second 0");
-        assert_eq!((row.second, row.completed, row.errors, row.bytes), (0, 3, 3, 300));
+        assert_eq!((row.second, row.completed, row.failures.total(), row.bytes), (0, 3, 3, 300));
         assert_eq!(row.latency.max, 1);
         assert_eq!(timeline.add(&second[1]).expect("second 1").completed, 1);
         assert_eq!(timeline.add(&second[2]), None);

@@ -5,6 +5,7 @@
 
 use crate::cli::{Distribution, Load, Plan};
 use crate::random::Random;
+use crate::redis::RedisLoad;
 use crate::zipf::Zipf;
 
 /// A read or a write.
@@ -61,7 +62,8 @@ impl Workload {
             Load::Write => Kind::Write,
             Load::Read => Kind::Read,
             Load::Mixed { read_ratio } if self.random.unit() < read_ratio => Kind::Read,
-            Load::Mixed { .. } => Kind::Write,
+            Load::Redis(RedisLoad::GetSet) if self.random.unit() < 0.5 => Kind::Read,
+            Load::Mixed { .. } | Load::Redis(_) => Kind::Write,
         };
         let key_number = match &mut self.chooser {
             Chooser::Uniform { keys } => self.random.below(*keys),

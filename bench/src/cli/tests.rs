@@ -134,3 +134,13 @@ fn contradictions_are_found_before_the_run() {
         PlanError::MoreThreadsThanClients { threads: 3, clients: 2 }
     );
 }
+
+#[test]
+fn a_redis_load_refuses_the_options_of_the_library() {
+    let hashes = plan("redis hset --endpoints a:1 --load-only");
+    assert_eq!((hashes.load, hashes.value_bytes), (Load::Redis(RedisLoad::Hset), 1_000));
+    assert!(hashes.preload && hashes.load_only);
+    assert_eq!(plan_failure("redis incr --endpoints a:1 --verify"), PlanError::NotForRedis("--verify"));
+    assert!(matches!(plan_failure("redis incr"), PlanError::NoEndpoints(_)));
+    assert!(parse_failure("redis incr --load-only --no-load").contains("cannot be used with"));
+}

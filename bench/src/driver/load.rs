@@ -6,13 +6,13 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 
-use super::Worker;
+use super::{Client, Worker};
+use crate::cli::Load;
 use crate::runtime::{self, Task};
-use crate::target::Target;
 
-/// Requests in flight while loading, over all clients of the run.
+/// Requests in flight while loading, over all clients of the run. A Redis load uses its own places in flight.
 pub const LOAD_IN_FLIGHT_MAX: usize = 256;
 
 /// Number of attempts to write a key. The load must survive an election or a short overload, beyond the
@@ -31,18 +31,20 @@ struct Share {
 ///
 /// # Errors
 /// If a key could not be written, after several attempts.
-pub async fn load(worker: &Rc<Worker>, targets: &[Target]) -> Result<()> {
-    let clients = usize::try_from(worker.plan.clients).expect("usize has 64 bits here");
-    let places_each = (LOAD_IN_FLIGHT_MAX / clients).max(1);
+pub async fn load(worker: &Rc<Worker>, clients: &[Client]) -> Result<()> {
+    let places_each = match worker.plan.load {
+        Load::Redis(_) => worker.plan.pipeline.try_into()?,
+        _ => (LOAD_IN_FLIGHT_MAX / usize::try_from(worker.plan.clients)?).max(1),
+    };
     let share = Rc::new(Share {
         worker: worker.clone(),
         next: Cell::new(u64::from(worker.thread)),
         failed: Cell::new(false),
     });
     let mut places: Vec<Task<Result<()>>> = Vec::new();
-    for target in targets {
+    for client in clients {
         for _ in 0..places_each {
-            places.push(runtime::spawn(share.clone().place(target.clone())));
+            places.push(runtime::spawn(share.clone().place(client.clone())));
         }
     }
     let mut result = Ok(());
@@ -53,9 +55,9 @@ pub async fn load(worker: &Rc<Worker>, targets: &[Target]) -> Result<()> {
 }
 
 impl Share {
-    async fn place(self: Rc<Self>, target: Target) -> Result<()> {
+    async fn place(self: Rc<Self>, client: Client) -> Result<()> {
         while let Some(key_number) = self.take() {
-            let written = self.write(&target, key_number).await;
+            let written = self.write(&client, key_number).await;
             if written.is_err() {
                 self.failed.set(true);
                 return written;
@@ -75,13 +77,11 @@ impl Share {
         Some(key_number)
     }
 
-    async fn write(&self, target: &Target, key_number: u64) -> Result<()> {
+    async fn write(&self, client: &Client, key_number: u64) -> Result<()> {
         let mut attempt = 1;
         loop {
-            let key = || self.worker.keys.borrow_mut().key(key_number);
-            let value = || self.worker.value(key_number);
-            match target.write(key, value).await {
-                Ok(_) => return Ok(()),
+            match self.write_once(client, key_number).await {
+                Ok(()) => return Ok(()),
                 Err(source) if attempt == ATTEMPTS_MAX => {
                     return Err(source).context(format!("cannot write key number {key_number}"));
                 }
@@ -90,5 +90,20 @@ impl Share {
             attempt += 1;
             runtime::sleep(RETRY_REST).await;
         }
+    }
+
+    async fn write_once(&self, client: &Client, key_number: u64) -> Result<()> {
+        let Worker { keys, values, workload, .. } = &*self.worker;
+        match client {
+            Client::Library(target) => {
+                target.write(|| keys.borrow_mut().key(key_number), || self.worker.value(key_number)).await?;
+            }
+            Client::Redis(client) => {
+                let request =
+                    client.load().fill(key_number, &values.borrow(), workload.borrow_mut().random());
+                client.call(&request).await.map_err(|(_, text)| anyhow!(text))?;
+            }
+        }
+        Ok(())
     }
 }

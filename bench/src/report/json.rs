@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::{Figures, Report};
 use crate::histogram::Percentiles;
+use crate::sample::Failures;
 use crate::timeline::Row;
 
 /// Returns the report as one indented JSON object with a final line feed.
@@ -33,6 +34,9 @@ struct Document<'a> {
     read: Option<Part<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     write: Option<Part<'a>>,
+    /// Redis loads: the requests of each node's clients, by endpoint.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    nodes: BTreeMap<&'a str, Part<'a>>,
     /// Requests that finished after the window. They count in the latencies, but not in the throughput.
     late: u64,
     /// Open loop: requested rate per second; null in a closed loop.
@@ -94,6 +98,7 @@ struct Second {
     qps: f64,
     mb_per_s: f64,
     latency_us: Percentiles,
+    errors_by_kind: BTreeMap<&'static str, u64>,
 }
 
 impl<'a> Document<'a> {
@@ -120,6 +125,7 @@ impl<'a> Document<'a> {
                 .collect(),
             read,
             write,
+            nodes: report.nodes.iter().map(|(node, it)| (&*plan.endpoints[*node], Part::of(it))).collect(),
             late: report.late,
             rate: plan.rate.map(|rate| rate.get()),
             unsent: report.unsent,
@@ -160,7 +166,7 @@ impl Part<'_> {
             qps: figures.qps,
             mb_per_s: figures.mb_per_s,
             latency_us: figures.latency,
-            errors_by_kind: figures.failures.iter().map(|(failure, count)| (failure.name(), count)).collect(),
+            errors_by_kind: by_kind(&figures.failures),
         }
     }
 }
@@ -172,11 +178,16 @@ impl Second {
         Self {
             second: row.second,
             seconds,
-            requests: row.completed + row.errors,
-            errors: row.errors,
+            requests: row.completed + row.failures.total(),
+            errors: row.failures.total(),
             qps: row.completed as f64 / seconds,
             mb_per_s: row.bytes as f64 / 1e6 / seconds,
             latency_us: row.latency,
+            errors_by_kind: by_kind(&row.failures),
         }
     }
+}
+
+fn by_kind(failures: &Failures) -> BTreeMap<&'static str, u64> {
+    failures.iter().map(|(failure, count)| (failure.name(), count)).collect()
 }

@@ -33,13 +33,16 @@ pub fn render(report: &Report) -> String {
     // Writing to a String cannot fail.
     let _ = writeln!(
         text,
-        "{:<6} {:>10} {:>8} {:>10} {:>9} {:>10} {:>10} {:>10} {:>10} {:>10}",
+        "{:<7} {:>10} {:>8} {:>10} {:>9} {:>10} {:>10} {:>10} {:>10} {:>10}",
         "", "requests", "errors", "QPS", "MB/s", "P50 ms", "P90 ms", "P99 ms", "P99.9 ms", "max ms"
     );
     line(&mut text, plan.load.name(), &report.all);
     if let Some((reads, writes)) = &report.apart {
         line(&mut text, "read", reads);
         line(&mut text, "write", writes);
+    }
+    for (node, figures) in &report.nodes {
+        line(&mut text, &format!("node {}", node + 1), figures);
     }
     for (failure, count) in report.all.failures.iter() {
         let example = report.examples.get(&failure).map_or("", String::as_str);
@@ -71,7 +74,7 @@ fn line(text: &mut String, name: &str, figures: &Figures) {
     let latency = figures.latency;
     let _ = writeln!(
         text,
-        "{:<6} {:>10} {:>8} {:>10.1} {:>9.1} {:>10.3} {:>10.3} {:>10.3} {:>10.3} {:>10.3}",
+        "{:<7} {:>10} {:>8} {:>10.1} {:>9.1} {:>10.3} {:>10.3} {:>10.3} {:>10.3} {:>10.3}",
         name,
         figures.requests,
         figures.errors(),

@@ -19,7 +19,7 @@ fn outcome(line: &str) -> Outcome {
         let due = Moment::from_nanos(due_ms * MILLI);
         let at = Moment::from_nanos((due_ms + took_ms) * MILLI);
         let sent = plan.rate.map(|_| Moment::from_nanos(due_ms * MILLI + MILLI / 2));
-        recorder.record(Finished { kind, due, sent, at, outcome }, end);
+        recorder.record(Finished { kind, node: None, due, sent, at, outcome }, end);
     };
     for step in 0..240 {
         record(Kind::Write, step * 10, 2, Ok(4_096));

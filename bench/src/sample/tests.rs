@@ -9,11 +9,18 @@ fn at(nanos: u64) -> Moment {
 }
 
 fn write(due: u64, finished: u64) -> Finished {
-    Finished { kind: Kind::Write, due: at(due), sent: None, at: at(finished), outcome: Ok(10) }
+    Finished { kind: Kind::Write, node: None, due: at(due), sent: None, at: at(finished), outcome: Ok(10) }
 }
 
 fn failed(failure: Failure, finished: u64) -> Finished {
-    Finished { kind: Kind::Read, due: at(finished), sent: None, at: at(finished), outcome: Err(failure) }
+    Finished {
+        kind: Kind::Read,
+        node: None,
+        due: at(finished),
+        sent: None,
+        at: at(finished),
+        outcome: Err(failure),
+    }
 }
 
 fn per_period(samples: impl IntoIterator<Item = Sample>) -> Vec<(Period, u64)> {
