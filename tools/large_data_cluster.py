@@ -1,4 +1,4 @@
-"""The cluster and the load of tools/large-data, tools/request-cost and tools/recovery."""
+"""The cluster and the load of tools/large-data, tools/request-cost, tools/recovery and tools/overload."""
 
 import contextlib
 import http.client
@@ -107,6 +107,7 @@ class Setup:
     replicas: int = 0
     # The weight of node 1; the others have 1.
     first_weight: int = 1
+    host: str = "127.0.0.1"
     # Values of the configuration in TOML, by `section.key`.
     settings: dict[str, str] = field(default_factory=dict)
     environment: dict[str, str] = field(default_factory=dict)
@@ -151,12 +152,14 @@ class Cluster:
         return found[0][0], int(found[0][1])
 
     @contextlib.contextmanager
-    def running(self, settled: bool = True) -> Iterator[None]:
-        """Starts new nodes; kills them and deletes their data at the end."""
-        delete(self.machine, self.dir)
+    def running(self, settled: bool = True, keep: bool = False) -> Iterator[None]:
+        """Starts new nodes; kills them and deletes their data at the end. `keep` uses existing data, and leaves them."""
+        if not keep:
+            delete(self.machine, self.dir)
         os.makedirs(self.logs, exist_ok=True)
         try:
-            self.configure()
+            if not os.path.exists(self.path(1, "ringkv.toml")):
+                self.configure()
             self.endpoints = self.tool("endpoints")
             self.check_ports()
             self.start()
@@ -165,7 +168,8 @@ class Cluster:
             yield
         finally:
             self.kill()
-            delete(self.machine, self.dir)
+            if not keep:
+                delete(self.machine, self.dir)
 
     def configure(self) -> None:
         setup = self.setup
@@ -175,7 +179,7 @@ class Cluster:
             path = pathlib.Path(self.path(node, "ringkv.toml"))
             first = "[[cluster.nodes]]\nid = 1\n"
             config = path.read_text(encoding="utf-8").replace(first, f"{first}weight = {setup.first_weight}\n")
-            path.write_text(with_settings(config, setup.settings), encoding="utf-8")
+            path.write_text(with_settings(config.replace("127.0.0.1:", f"{setup.host}:"), setup.settings), encoding="utf-8")
 
     def check_ports(self) -> None:
         """Makes sure that the load cannot reach another cluster."""
