@@ -44,6 +44,8 @@ impl Gain {
     pub const BUSY: Gain = Gain { percent: 200, bytes_min: 16 << 20 };
     /// For a database without writes.
     pub const IDLE: Gain = Gain { percent: 100, bytes_min: 16 << 20 };
+    /// After the removal of a range.
+    pub const RECLAIM: Gain = Gain { percent: 25, bytes_min: 1 << 20 };
     /// For a disk that is nearly full.
     pub const FULL_DISK: Gain = Gain { percent: 10, bytes_min: 1 << 20 };
 

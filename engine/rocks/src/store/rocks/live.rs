@@ -90,6 +90,7 @@ pub(super) struct Live {
     writes: AtomicU64,
     /// Held while the background thread of `tidy` works on the database.
     turn: Turn,
+    reclaiming: Mutex<compact::Reclaiming>,
     /// True if damage was found: see [`super::damage`].
     pub(super) is_damaged: AtomicBool,
     damage: Mutex<values::Damage>,
@@ -161,6 +162,7 @@ impl Live {
             read_persisted: read_options(RocksTier::Persisted),
             writes: AtomicU64::new(0),
             turn: Turn::default(),
+            reclaiming: Mutex::new(compact::Reclaiming::noted_in(folder)),
             is_damaged: AtomicBool::new(damage::is_noted(folder)),
             damage: Mutex::default(),
             retired: AtomicBool::new(false),
@@ -290,6 +292,7 @@ impl Live {
 
     /// Cancels flushes and compactions, and waits until they have ended.
     pub(super) fn stop_background_work(&self) {
+        lock(&self.reclaiming).is_stopped = true;
         self.database().cancel_all_background_work(true);
     }
 

@@ -12,6 +12,8 @@
 //! old blob files that are mostly garbage                   ─▶ rewrite the values that are left (`garbage`)
 //! ```
 //!
+//! It also finishes reclaiming the space of a removed range, if a view, an error or a restart has prevented that.
+//!
 //! It processes one database at a time, and then pauses for as long as that took. The cost is proportional to
 //! the amount of deleted data: a few tombstones among many keys wait for the next regular compaction.
 
@@ -126,8 +128,8 @@ impl Watched {
     fn look(&mut self) -> bool {
         let _turn = lock(&self.turn);
         let Some(live) = self.live.upgrade() else { return false };
-        let Some(flushed_from) = self.pace.next(live.writes()) else { return true };
-        match tidy(&live, flushed_from) {
+        let tidied = self.pace.next(live.writes()).map_or(Ok(()), |flushed_from| tidy(&live, flushed_from));
+        match tidied.and(live.resume_reclaim()) {
             Ok(()) | Err(StoreError::Destroyed { .. }) => {}
             // The next attempt follows the next write. Writes and flushes detect disk errors by themselves.
             Err(error) => tracing::warn!(%error, "cannot reclaim the disk space of deleted keys"),

@@ -1,7 +1,10 @@
 //! Manual compactions of a database, which give the disk space of deleted and overwritten values back.
 
 use std::ffi::{c_char, c_int};
-use std::ptr;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use std::{fs, ptr};
 
 use librocksdb_sys as ffi;
 use rocksdb::{AsRawPtr, BottommostLevelCompaction};
@@ -10,11 +13,32 @@ use super::Live;
 use crate::store::StoreError;
 use crate::store::rocks::collector::Occasion;
 use crate::store::rocks::garbage::{BlobFile, Gain};
+use crate::store::rocks::tidy::lock;
 
 /// Limit on the compactions of one garbage collection. It needs several only if there is little disk space.
 const STEPS_MAX: usize = 16;
 /// RocksDB's `BlobGarbageCollectionPolicy::kForce`.
 const MOVE_VALUES: c_int = 0;
+/// A file in the database's directory, from the removal of a range until its space is reclaimed.
+const NOTE: &str = "RECLAIM";
+/// Pause after a reclaim has failed.
+const FAILURE_PAUSE: Duration = Duration::from_secs(600);
+
+/// The progress of reclaiming the space of removed ranges.
+pub(super) struct Reclaiming {
+    /// RocksDB's sequence number of the last removal. Views with a lower one still need the keys.
+    sequence: u64,
+    /// The time from which [`Live::resume_reclaim`] tries again, if a reclaim is unfinished.
+    resume_at: Option<Instant>,
+    /// True if compactions are cancelled. They then end without an error.
+    pub is_stopped: bool,
+}
+
+impl Reclaiming {
+    pub fn noted_in(folder: &Path) -> Self {
+        Self { sequence: 0, resume_at: folder.join(NOTE).exists().then(Instant::now), is_stopped: false }
+    }
+}
 
 impl Live {
     /// Merges all tables with keys from `start` to `end`, both included, down to the last level, which
@@ -24,11 +48,49 @@ impl Live {
     }
 
     /// Rewrites everything except deleted keys and values. Moves values out of all blob files, whatever their
-    /// age, because a blob file is deleted only when no key refers to it.
+    /// age, because a blob file is deleted only when no key refers to it. What a view, an error or a stop prevents is left
+    /// to [`Self::resume_reclaim`].
     pub fn reclaim(&self) -> Result<(), StoreError> {
-        self.flush()?;
-        self.compact(None, 1.0)?;
+        // Also after a failed flush, so that it is resumed.
+        self.flush().and(self.drop_removed(1.0))?;
         self.collect_values(Occasion::Reclaim)
+    }
+
+    /// Continues an unfinished reclaim, if any. Rewrites blob files only for their garbage. The collector attends to the value
+    /// files by itself.
+    pub fn resume_reclaim(&self) -> Result<(), StoreError> {
+        let is_due = lock(&self.reclaiming).resume_at.is_some_and(|time| time <= Instant::now());
+        if is_due && !self.is_damaged.load(Ordering::Relaxed) { self.drop_removed(0.0) } else { Ok(()) }
+    }
+
+    /// Notes that the next write removes a range. The flush that makes it durable also syncs the directory.
+    pub(super) fn note_removal(&self) {
+        let mut reclaiming = lock(&self.reclaiming);
+        reclaiming.sequence = self.database().latest_sequence_number() + 1;
+        if let Err(error) = fs::write(self.folder.join(NOTE), []) {
+            tracing::warn!(path = %self.folder.display(), %error, "cannot note deleted keys for the next start");
+        }
+    }
+
+    /// Drops removed keys from the tables, and their values from the blob files. See [`Self::compact`] for `oldest`.
+    fn drop_removed(&self, oldest: f64) -> Result<(), StoreError> {
+        let sequence = lock(&self.reclaiming).sequence;
+        // The figure is 0 without a view.
+        let is_viewed = (1..sequence).contains(&self.figure("rocksdb.oldest-snapshot-sequence")?);
+        lock(&self.reclaiming).resume_at = is_viewed.then(Instant::now);
+        if is_viewed {
+            return Ok(());
+        }
+        // A manual compaction skips the tables that a regular one writes meanwhile, and that one moves no values.
+        let dropped = self.compact(None, oldest).and_then(|()| self.collect_garbage(Gain::RECLAIM));
+        let mut reclaiming = lock(&self.reclaiming);
+        if dropped.is_err() {
+            reclaiming.resume_at = Some(Instant::now() + FAILURE_PAUSE);
+        } else if reclaiming.sequence == sequence && !reclaiming.is_stopped {
+            // A note that stays only costs a compaction after the next start.
+            let _ = fs::remove_file(self.folder.join(NOTE));
+        }
+        dropped
     }
 
     /// Merges the tables, which removes deleted keys and all unused blob files. Then rewrites blob files with garbage, as

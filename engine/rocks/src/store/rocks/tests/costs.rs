@@ -19,8 +19,12 @@ fn write(engine: &RocksEngine, numbers: impl Iterator<Item = u32>, value: Option
         .iter()
         .map(|key| value.map_or(Write::Delete { key }, |value| Write::Put { key, value }))
         .collect();
+    apply(engine, &writes);
+}
+
+fn apply(engine: &RocksEngine, writes: &[Write<'_>]) {
     let applied = Applied { index: engine.applied().expect("applied").index + 1, term: 1 };
-    engine.apply(&WriteSet { shared: &[], applied, writes: &writes }).expect("apply");
+    engine.apply(&WriteSet { shared: &[], applied, writes }).expect("apply");
 }
 
 /// Writes large values, with a flush after every `step`. Waits for the compactions in between.
@@ -98,6 +102,68 @@ fn a_full_disk_gets_the_space_of_scattered_deletes_back() {
     write(&engine, (0..2000).step_by(4), None);
     engine.reclaim_removed().expect("compactions");
     wait_until_smaller(folder.path(), 13 << 19);
+}
+
+/// Removes the lower half of the keys, as the trim after a split does.
+fn remove_half(engine: &RocksEngine) {
+    apply(engine, &[Write::DeleteRange { start: &[1], end: &[1, 0x80] }]);
+}
+
+#[test]
+fn a_removed_range_is_reclaimed_although_a_regular_compaction_comes_first() {
+    let (engine, _folder) = open_new(RocksConfig::default());
+    // The regular compaction must skip these keys, so it writes its first table after the manual one has begun.
+    let first: Vec<_> = (0..200_000).map(|number| [&[0, 0][..], &key(number)].concat()).collect();
+    apply(&engine, &Vec::from_iter(first.iter().map(|key| Write::Put { key, value: b"" })));
+    load(&engine, 0..2000, 1000);
+    assert_eq!(engine.stats().expect("stats").level0_files, 3, "the next flush starts a compaction");
+    apply(&engine, &[Write::DeleteRange { start: &[0, 0], end: &[0, 1] }]);
+    remove_half(&engine);
+    engine.flush().expect("flush");
+    while engine.stats().is_ok_and(|stats| stats.level0_files > 0 && stats.compactions_running == 0) {
+        std::thread::yield_now();
+    }
+    engine.reclaim().expect("compactions");
+    let bytes = engine.live().expect("open").blob_bytes();
+    assert!(bytes < 5 << 20, "{bytes} bytes are left");
+}
+
+#[test]
+fn a_removed_range_is_reclaimed_after_the_last_view_of_it() {
+    let (engine, folder) = open_new(RocksConfig::default());
+    load(&engine, 0..2000, 2000);
+    let older = engine.view().expect("a view").expect("RocksDB has views");
+    remove_half(&engine);
+    let _newer = engine.view().expect("a view");
+    engine.reclaim().expect("compactions");
+    assert_eq!(older.scan(&[1], &[2], usize::MAX, usize::MAX).expect("scan").items.len(), 2000);
+    drop(older);
+    wait_until_smaller(folder.path(), 5 << 20);
+}
+
+#[test]
+fn a_removed_range_is_reclaimed_after_a_restart() {
+    let (engine, folder) = open_new(RocksConfig::default());
+    load(&engine, 0..2000, 2000);
+    remove_half(&engine);
+    engine.flush().expect("flush");
+    // A stop aborts the compaction without an error.
+    engine.live().expect("open").stop_background_work();
+    let _ = engine.reclaim();
+    let shared = engine.shared.clone();
+    drop(engine);
+    let engine = RocksEngine::open(folder.path(), &shared).expect("open");
+    wait_until_smaller(folder.path(), 5 << 20);
+    let kept = (0..2000).filter(|number| key(*number)[1] >= 0x80).count();
+    assert_eq!(engine.scan(&[1], &[2], usize::MAX, usize::MAX).expect("scan").items.len(), kept);
+    let (note, deadline) = (
+        RocksEngine::first_database(folder.path()).join("RECLAIM"),
+        Instant::now() + Duration::from_secs(25),
+    );
+    while note.exists() {
+        assert!(Instant::now() < deadline, "every start would compact again");
+        std::thread::sleep(Duration::from_millis(10));
+    }
 }
 
 #[test]
