@@ -105,6 +105,7 @@ fn endpoints_for(plan: &Plan, index: u32) -> Vec<String> {
 pub fn classify(error: &ClientError) -> Failure {
     match error {
         ClientError::Indeterminate { .. } => Failure::Indeterminate,
+        ClientError::TimedOut { .. } if error.is_busy() => Failure::Busy,
         ClientError::TimedOut { .. } => Failure::Timeout,
         ClientError::Overloaded { .. } => Failure::Busy,
         ClientError::Refused(refusal) => match refusal {

@@ -150,3 +150,12 @@ pub enum ClientError {
     #[error("the client is closed")]
     Closed,
 }
+
+impl ClientError {
+    /// True if the request ran out of time because the cluster was too busy. It did not take effect.
+    #[doc(hidden)] // Internal.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        matches!(self, ClientError::TimedOut { last } if last.starts_with("busy"))
+    }
+}

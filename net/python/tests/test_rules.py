@@ -137,6 +137,15 @@ class Retries(unittest.TestCase):
         call.on_answer(Refused(RefusalKind.BUSY, retry_after_ms=3000), 1, 0)
         self.assertEqual(call.not_before, 3)
 
+    def test_busy_write_is_not_repeated_shortly_before_its_deadline(self):
+        write, read, in_doubt = self.call(put()), self.call(commands.get("k", LINEARIZABLE).request), self.write_in_doubt()[0]
+        for call in write, read, in_doubt:
+            call.deadline = 10
+            call.attempt(LOWER, 0)
+            self.assertFalse(call.is_too_late(10, 9))
+            call.on_answer(Refused(RefusalKind.BUSY), 2, 0)
+            self.assertEqual((call.is_too_late(10, 7), call.is_too_late(10, 8)), (False, call is write))
+
     def test_stale_read_follows_redirect(self):
         call = self.call(commands.get("k", ringkv.ReadConsistency.STALE).request)
         call.attempt(LOWER, 0)

@@ -10,6 +10,7 @@
 //!   its deadline is handled.
 //! - A write that may have reached a server is sent again only with the session stamp it had.
 //! - A write is reported as not executed only if none of its attempts can have been executed.
+//! - A request that overload has delayed is not sent if its answer could come too late: it ends as not executed.
 //! - No request goes to a server that names another cluster, or an earlier timeline, than the first server did
 //!   (`identity`).
 //! - The first attempt of a write carries a recent position of its shard's log. Without one, it only asks for
@@ -211,6 +212,9 @@ pub struct ClientCore {
 const REQUEST_META_BYTES: usize = 160;
 const MUTATION_META_BYTES: usize = 32;
 const PIECE_META_BYTES: usize = 16;
+/// Number of requests that fill the window of a connection, however short they are. A node reads no more, so further ones
+/// would wait in the socket, where they cannot be withdrawn.
+const WINDOW_REQUESTS: usize = 4096;
 /// Size of the session stamp of a program.
 const STAMP_BYTES: usize =
     crate::protocol::SESSION_ARGS as usize * PIECE_META_BYTES + crate::protocol::SESSION_BYTES;
@@ -339,14 +343,22 @@ impl ClientCore {
         if !doubtful {
             self.stamp(&mut op);
         }
+        let window_bytes = match op {
+            // It may be a long poll, which the node does not count.
+            Op::Execute { consistency: Access::Read(_), .. } => size_bytes,
+            _ => size_bytes.max(self.config.inflight_bytes_max / WINDOW_REQUESTS),
+        };
+        let deadline = now.after(self.config.request_timeout);
         let op = self.operations.insert(|| Operation {
             token,
             size_bytes,
+            window_bytes,
+            deadline,
             doubtful,
             since_shard,
             ..Operation::new(route, namespace, op)
         });
-        self.deadlines.push_back((now.after(self.config.request_timeout), op));
+        self.deadlines.push_back((deadline, op));
         match self.address_to_leader(op) {
             Some(connection) => self.enqueue(op, connection, now),
             None => self.dispatch(op, now),

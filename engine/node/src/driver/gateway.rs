@@ -55,6 +55,10 @@ pub(super) const CONNECTION: ConnectionId = ConnectionId(1 << 63);
 /// Size of a call in addition to its keys and values.
 const CALL_BYTES: usize = 256;
 
+/// The refusal of a request that has waited as long as it may, as at the gate of a shard. Other refusals as busy come at
+/// once, and ask for a shorter pause.
+pub(crate) const OVERLOADED: Refusal = Refusal::Busy { retry_after_ms: 100 };
+
 /// A shorter value in an answer may be a slice of a much longer buffer, such as a log entry with many puts. A reply
 /// that waits for its client must hold a copy instead.
 pub(crate) const SLICED_BYTES_MAX: usize = 32 << 10;

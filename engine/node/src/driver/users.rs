@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use net::map::META_SHARD;
 use net::protocol::{Answer, ClusterOp, Op, Refusal};
 
-use super::gateway::{Gateway, GatewayError, Mode};
+use super::gateway::{Gateway, GatewayError, Mode, OVERLOADED};
 use super::{Driver, executor};
 use crate::core::users::{LOOK_MS, Next, UserWatch, doubt};
 pub(super) use crate::core::users::{is_about_cluster, needs_current_users, unconfirmed};
@@ -15,7 +15,7 @@ impl GatewayError {
     /// True if the request was not executed, and another one for the same shard would probably wait and fail too.
     pub(crate) fn follows_a_wait(&self) -> bool {
         match self {
-            GatewayError::Refused(refusal) => *refusal == unconfirmed(),
+            GatewayError::Refused(refusal) => *refusal == OVERLOADED || *refusal == unconfirmed(),
             other => matches!(other, GatewayError::TimedOut { .. }),
         }
     }

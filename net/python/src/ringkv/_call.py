@@ -38,6 +38,8 @@ from ._messages import (
 from ._routing import View
 
 _IMMEDIATE_RETRIES_MAX = 3
+_ATTEMPT_MAX_S = 2.5
+"""Time that an attempt may take under overload: a leader holds a write for up to 1.5 s, and then commits and applies it."""
 _LIMITS = {
     RefusalKind.KEY_TOO_LARGE: "a key is longer than {} bytes (limits.key_bytes_max)",
     RefusalKind.VALUE_TOO_LARGE: "a value is longer than {} bytes (limits.value_bytes_max)",
@@ -95,6 +97,7 @@ class Call:
         self._view, self._session = view, session
         self._immediate_retries = 0
         self._in_doubt = False
+        self._has_met_overload = False
         self._was_lost_at_level_0 = False
         self._number: tuple[int, int, int] | None = None
         self._since = 0
@@ -102,6 +105,12 @@ class Call:
     @property
     def is_done(self) -> bool:
         return self.result is not None
+
+    def is_too_late(self, timeout_s: float, now: float) -> bool:
+        """True if a busy leader may hold another attempt past the deadline, which would leave the outcome of a write unknown."""
+        is_write = isinstance(self.op, Write) or (isinstance(self.op, Execute) and self.op.is_write)
+        lacks_time = self.deadline - now < min(_ATTEMPT_MAX_S, timeout_s / 2)
+        return lacks_time and is_write and self._has_met_overload and not self._in_doubt
 
     def attempt(self, shard: Shard | None, now: float) -> Op:
         """Returns the operation to send now."""
@@ -171,6 +180,8 @@ class Call:
         shard = self.shard.id if self.shard else 0
         self.problem = f"node {node} answered for shard {shard}: {refusal.text or kind.name.lower().replace('_', ' ')}"
         view.map_is_stale |= kind is RefusalKind.WRONG_SHARD or refusal.epoch > view.map.epoch
+        # With very many clients, a position becomes too old while the leader holds the write.
+        self._has_met_overload |= kind is RefusalKind.BUSY or (kind is RefusalKind.POSITION_REQUIRED and self._since != 0)
         if kind is RefusalKind.NOT_LEADER and refusal.leader != node and refusal.leader in view.map.nodes:
             view.leaders[shard], self.prefers_leader = refusal.leader, True
             self._retry_at_once(now)

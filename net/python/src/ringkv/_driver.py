@@ -131,6 +131,9 @@ class Driver:
         if refusal is not None:
             call.fail(refusal)
             return now
+        if call.is_too_late(self._settings.timeout, max(now, call.not_before)):
+            call.fail(self._timeout_error(call))
+            return now
         if now < call.not_before:
             return min(call.not_before, call.deadline)
         shard = None if call.slot is None else self.view.shard_of(call.slot)

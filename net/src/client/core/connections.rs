@@ -28,6 +28,8 @@ pub(super) struct Connection {
     pub(super) is_looking_up: bool,
     /// Operations that wait for the connection; may include ended ones.
     queue: VecDeque<OpId>,
+    /// True once operations have waited for room in the window, and not only for the hello.
+    is_congested: bool,
     in_flight: usize,
     in_flight_bytes: usize,
     /// Time since when the hello or requests are in flight and nothing was received; `None`: nothing is in flight.
@@ -187,6 +189,7 @@ impl ClientCore {
             phase: Phase::Connecting(now.after(self.config.connect_timeout)),
             is_looking_up: false,
             queue: VecDeque::new(),
+            is_congested: false,
             in_flight: 0,
             in_flight_bytes: 0,
             silent_since: Some(now),
@@ -207,7 +210,7 @@ impl ClientCore {
         else {
             return;
         };
-        if connection.queue.is_empty() && connection.admit(operation.size_bytes, &self.config, now) {
+        if connection.queue.is_empty() && connection.admit(operation.window_bytes, &self.config, now) {
             return self.send(op, id, now);
         }
         operation.state = State::Queued(id);
@@ -225,7 +228,12 @@ impl ClientCore {
                 connection.queue.pop_front();
                 continue;
             };
-            if !connection.admit(operation.size_bytes, &self.config, now) {
+            if connection.is_congested && operation.is_too_late(self.config.request_timeout, now) {
+                self.fail_as_busy(op);
+                continue;
+            }
+            if !connection.admit(operation.window_bytes, &self.config, now) {
+                connection.is_congested = connection.phase == Phase::Ready;
                 return;
             }
             connection.queue.pop_front();

@@ -5,6 +5,10 @@ use super::ConnectionId;
 use crate::protocol::{Access, ClusterOp, Op, ReadConsistency, Request};
 use crate::types::{Nanos, RequestId, wide};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// Time that an attempt may take under overload: a leader holds a write for up to 1.5 s, and then commits and applies it.
+const ATTEMPT_MAX: Duration = Duration::from_millis(2_500);
 
 /// The id of a submitted request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -42,6 +46,10 @@ pub(super) struct Operation {
     pub(super) token: u64,
     pub(super) request: Request,
     pub(super) size_bytes: usize,
+    /// Its part of the window of a connection.
+    pub(super) window_bytes: usize,
+    /// The end of its request timeout.
+    pub(super) deadline: Nanos,
     pub(super) state: State,
     /// Number of failed attempts, without redirects.
     pub(super) retries: u32,
@@ -51,6 +59,8 @@ pub(super) struct Operation {
     pub(super) doubtful: bool,
     /// True if the request timeout has passed, and the deadline was extended.
     pub(super) is_overdue: bool,
+    /// True if an attempt of this write was refused because of the load, so the next one may be held too.
+    pub(super) has_met_overload: bool,
     /// The shard to whose log the position in the stamp belongs.
     pub(super) since_shard: u32,
     /// Reason why the last attempt failed.
@@ -64,11 +74,14 @@ impl Operation {
             token: 0,
             request: Request { id: RequestId(0), shard: 0, epoch: 0, namespace, op },
             size_bytes: 0,
+            window_bytes: 0,
+            deadline: Nanos(u64::MAX),
             state: State::Idle,
             retries: 0,
             redirects: 0,
             doubtful: false,
             is_overdue: false,
+            has_met_overload: false,
             since_shard: 0,
             last: None,
         }
@@ -78,6 +91,17 @@ impl Operation {
     pub(super) fn may_have_executed(&self) -> bool {
         let sent = matches!(self.state, State::InFlight(_));
         self.doubtful || (sent && self.is_executable())
+    }
+
+    /// True if an attempt that begins now under overload may have no answer by the deadline. A write in doubt has nothing to lose.
+    pub(super) fn is_too_late(&self, request_timeout: Duration, now: Nanos) -> bool {
+        !self.doubtful && self.deadline.since(now) < ATTEMPT_MAX.min(request_timeout / 2)
+    }
+
+    /// Notes that a leader has refused an attempt because of its load.
+    pub(super) fn note_overload(&mut self) {
+        self.has_met_overload =
+            matches!(self.request.op, Op::Write { .. } | Op::Execute { consistency: Access::Write(_), .. });
     }
 
     /// Notes that an attempt was sent and has no known outcome.

@@ -4,10 +4,11 @@
 //!   refused, not executed      try again (elsewhere, later), or give up: it did not take effect
 //!   lost, or refused in doubt  a read, or a write with a stamp: try again; else Indeterminate
 //!   overdue                    sent or in doubt: Indeterminate, after the patience if there is one; else TimedOut
+//!   busy, and little time left TimedOut, without another attempt
 //! ```
 
 use super::connections::Phase;
-use super::operations::{OpId, State};
+use super::operations::{OpId, Operation, State};
 use super::{ClientCore, ConnectionId, Effect, LOOKUP_PENDING};
 use crate::client::{ClientError, ConnectError};
 use crate::credentials::Login;
@@ -163,6 +164,12 @@ impl ClientCore {
         self.complete(op, ended, Err(error));
     }
 
+    /// Ends an operation for which [`Operation::is_too_late`] holds, so that [`ClientError::is_busy`] does too.
+    #[cold]
+    pub(super) fn fail_as_busy(&mut self, op: OpId) {
+        self.fail(op, ClientError::TimedOut { last: "busy, and too little time is left to try".to_owned() });
+    }
+
     /// Removes an operation from everything that refers to it, and tells the session that it will not be sent again.
     #[inline]
     pub(super) fn detach(&mut self, op: OpId) -> Option<Ended> {
@@ -173,7 +180,7 @@ impl ClientCore {
         match operation.state {
             State::InFlight(id) => {
                 if let Some(connection) = self.connections.get_mut(id) {
-                    connection.released(operation.size_bytes);
+                    connection.released(operation.window_bytes);
                 }
             }
             State::Parked(at) => {
@@ -242,7 +249,7 @@ impl ClientCore {
         if let Some(operation) = self.operations.get_mut(op) {
             operation.state = State::Idle;
             if let Some(connection) = self.connections.get_mut(id) {
-                connection.released(operation.size_bytes);
+                connection.released(operation.window_bytes);
             }
         }
     }
@@ -257,6 +264,7 @@ impl ClientCore {
         }
         match refusal {
             Refusal::Busy { retry_after_ms } => {
+                self.operations.get_mut(op).into_iter().for_each(Operation::note_overload);
                 let pause = Duration::from_millis(u64::from(retry_after_ms));
                 self.retry(op, refusal.to_string(), Pause::AtLeast(pause), now);
             }
@@ -345,6 +353,10 @@ impl ClientCore {
     fn on_position_required(&mut self, op: OpId, position: u64, now: Nanos) {
         let Some(operation) = self.operations.get_mut(op) else { return };
         self.positions.learn(operation.request.shard, position, now);
+        // With very many clients, a position becomes too old while the leader holds the write.
+        if operation.request.op.stamp().is_some_and(|stamp| !stamp.is_question()) {
+            operation.note_overload();
+        }
         if operation.redirects < REDIRECTS_MAX {
             operation.redirects += 1;
             self.dispatch(op, now);

@@ -35,6 +35,9 @@ impl ClientCore {
     pub(super) fn dispatch(&mut self, op: OpId, now: Nanos) {
         let random = self.random.next_u64();
         let Some(operation) = self.operations.get_mut(op) else { return };
+        if operation.has_met_overload && operation.is_too_late(self.config.request_timeout, now) {
+            return self.fail_as_busy(op);
+        }
         let route = operation.route.clone();
         let way = match &route {
             Route::Endpoint(address) => self.way_to_address(address, now),

@@ -103,7 +103,7 @@ impl ClientCore {
             if sent {
                 operation.doubt();
                 if let Some(connection) = self.connections.get_mut(id) {
-                    connection.released(operation.size_bytes);
+                    connection.released(operation.window_bytes);
                 }
             }
             self.dispatch(op, now);

@@ -7,6 +7,7 @@ mod changes;
 mod endings;
 mod identity;
 mod leaders;
+mod overload;
 mod positions;
 mod programs;
 mod random_cluster;

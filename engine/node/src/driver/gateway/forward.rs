@@ -13,7 +13,7 @@ use net::slot::slot_of;
 use net::transport::client::Target;
 use net::{Client, ClientConfig, ClientError, ConnectError};
 
-use super::{Gateway, GatewayError, State};
+use super::{Gateway, GatewayError, OVERLOADED, State};
 use crate::core::is_long_poll;
 use crate::driver::{Driver, users};
 use crate::scripting::has_scripts;
@@ -216,6 +216,7 @@ fn has_moved(client: &Client, shard: u32, op: &Op) -> bool {
 
 pub(super) fn error_of(error: ClientError) -> GatewayError {
     GatewayError::Refused(match error {
+        error if error.is_busy() => OVERLOADED,
         ClientError::Indeterminate { cause } => return GatewayError::Indeterminate { cause },
         ClientError::TimedOut { last } => return GatewayError::TimedOut { last },
         ClientError::Refused(refusal) => refusal,
@@ -228,4 +229,18 @@ pub(super) fn error_of(error: ClientError) -> GatewayError {
         }
         ClientError::UnexpectedAnswer => Refusal::Internal { why: error.to_string() },
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_that_stayed_busy_ends_as_busy() {
+        let timed_out = |last: String| error_of(ClientError::TimedOut { last });
+        let busy = timed_out(Refusal::Busy { retry_after_ms: 10 }.to_string());
+        assert!(busy == GatewayError::Refused(OVERLOADED) && busy.follows_a_wait());
+        assert!(matches!(timed_out("no leader known".to_owned()), GatewayError::TimedOut { .. }));
+        assert!(!error_of(ClientError::Overloaded { queued_bytes: 1 }).follows_a_wait());
+    }
 }
