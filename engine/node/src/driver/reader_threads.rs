@@ -7,15 +7,23 @@ use super::storage_threads::{must_be_there, spawn};
 use crate::core::{ReadDone, ReadTask};
 use crate::store::ReadTier;
 
-/// A task or its result, with the expected size of its answer; 0 if that is unknown.
-pub(super) type Weighed<T> = (T, usize);
+/// A task or its result, with its weight.
+pub(super) type Weighed<T> = (T, Weight);
+
+/// What a task counts for while the threads have it.
+#[derive(Clone, Copy)]
+pub(super) struct Weight {
+    /// The expected size of its answer; 0 if that is unknown.
+    pub bytes: usize,
+    pub may_take_long: bool,
+}
 
 /// The executor's access to the threads.
 #[derive(Clone)]
 pub(super) struct ReaderThreads {
     jobs: flume::Sender<Vec<Weighed<ReadTask>>>,
     results: flume::Receiver<Vec<Weighed<ReadDone>>>,
-    count: usize,
+    pub count: usize,
 }
 
 impl ReaderThreads {
@@ -29,13 +37,15 @@ impl ReaderThreads {
         Ok(ReaderThreads { jobs, results, count })
     }
 
-    /// Distributes tasks evenly over the threads. A task that may take long shares its job only with its own shard.
+    /// Distributes tasks evenly over the threads. A task that may take long is a job of its own.
     pub fn read(&self, tasks: impl ExactSizeIterator<Item = Weighed<ReadTask>>) {
         let share = tasks.len().div_ceil(self.count);
-        let group = |(task, _): &Weighed<ReadTask>| task.may_take_long().then_some(task.replica.shard);
         let mut jobs: Vec<Vec<Weighed<ReadTask>>> = Vec::new();
         for task in tasks {
-            match jobs.iter_mut().find(|job| job.len() < share && group(&job[0]) == group(&task)) {
+            match jobs
+                .last_mut()
+                .filter(|job| job.len() < share && !job[0].1.may_take_long && !task.1.may_take_long)
+            {
                 Some(job) => job.push(task),
                 None => jobs.push(vec![task]),
             }
@@ -52,8 +62,8 @@ impl ReaderThreads {
 }
 
 fn read_loop(jobs: &flume::Receiver<Vec<Weighed<ReadTask>>>, done: &flume::Sender<Vec<Weighed<ReadDone>>>) {
-    let run = |(task, bytes): &Weighed<ReadTask>| {
-        (task.run(ReadTier::All).expect("reading everything always answers"), *bytes)
+    let run = |(task, weight): &Weighed<ReadTask>| {
+        (task.run(ReadTier::All).expect("reading everything always answers"), *weight)
     };
     while let Ok(tasks) = jobs.recv() {
         // A long reply does not wait for the rest of its job, because it is counted only when it reaches its connection.

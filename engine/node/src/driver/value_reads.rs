@@ -9,12 +9,13 @@
 //!
 //! A turn begins by reaping the ring, and ends by submitting to it, with one system call. In between, an eventfd wakes the
 //! core. Answers are held in memory, so the tasks in progress are limited in number and in bytes. A task that waits has no
-//! buffer.
+//! buffer, and is refused as busy after half of the request timeout.
 
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use net::protocol::{Refusal, Reply};
@@ -22,8 +23,9 @@ use net::transport::readiness::Notifier;
 use smallvec::SmallVec;
 
 use super::Driver;
-use super::reader_threads::{ReaderThreads, Weighed};
-use crate::core::{Effect, Event, ReadDone, ReadTask};
+use super::gateway::OVERLOADED;
+use super::reader_threads::{ReaderThreads, Weight};
+use crate::core::{Effect, End, Event, ReadDone, ReadTask};
 use crate::host::ring::{CORE_MEMORY_BYTES, Ring};
 use crate::store::values::ValueRead;
 use crate::width::usize_of;
@@ -40,6 +42,8 @@ const TASK_BYTES_MAX: usize = 2 << 20;
 /// Limits on the tasks that the threads have, and on their values as far as those are known. A larger task runs alone.
 const THREAD_TASKS_MAX: usize = 64;
 const THREAD_BYTES_MAX: usize = 32 << 20;
+/// Limit on the further tasks per thread that may take long. A short task waits for at most so many of them.
+const LONG_TASKS_MAX: usize = 2;
 
 const _: () = assert!(TASK_BYTES_MAX <= RING_BYTES_MAX);
 // The values in flight, their padding and spare buffers, and their answers.
@@ -55,10 +59,12 @@ pub(super) struct ValueReads {
     vacant: Vec<usize>,
     ring_bytes: usize,
     threads: ReaderThreads,
-    for_threads: Queue,
+    /// The short tasks, and those that may take long.
+    for_threads: [Class; 2],
     /// Limit on the memory of `for_threads`. Further tasks are refused.
     waiting_bytes_max: usize,
-    thread_tasks: usize,
+    /// Limit on the time that a task spends in one queue.
+    wait_max: Duration,
     thread_bytes: usize,
 }
 
@@ -72,28 +78,45 @@ struct InRing {
 /// Tasks that wait, and the memory that they keep.
 #[derive(Default)]
 struct Queue {
-    tasks: VecDeque<Weighed<ReadTask>>,
+    /// Each with the size of its values, and the time at which `expire` first saw it.
+    tasks: VecDeque<(ReadTask, usize, Option<Instant>)>,
     held_bytes: usize,
 }
 
 impl Queue {
     fn push(&mut self, task: ReadTask, bytes: usize) {
         self.held_bytes += task.held_bytes();
-        self.tasks.push_back((task, bytes));
-    }
-
-    /// Adds a task for the threads, which look its keys up again.
-    fn push_plain(&mut self, mut task: ReadTask, bytes: usize) {
-        task.forget_values();
-        self.push(task, bytes);
+        self.tasks.push_back((task, bytes, None));
     }
 
     /// Removes the first task if it `fits`.
-    fn pop_if(&mut self, fits: impl FnOnce(&ReadTask, usize) -> bool) -> Option<Weighed<ReadTask>> {
-        let (task, bytes) = self.tasks.pop_front_if(|(task, bytes)| fits(task, *bytes))?;
+    fn pop_if(&mut self, fits: impl FnOnce(&ReadTask, usize) -> bool) -> Option<(ReadTask, usize)> {
+        let (task, bytes, _) = self.tasks.pop_front_if(|(task, bytes, _)| fits(task, *bytes))?;
         self.held_bytes -= task.held_bytes();
         Some((task, bytes))
     }
+
+    /// Refuses the tasks that have waited for `wait_max`. The core's own tasks are dropped.
+    fn expire(&mut self, now: Instant, wait_max: Duration, on_done: &mut impl FnMut(ReadDone)) {
+        self.tasks.iter_mut().rev().take_while(|it| it.2.is_none()).for_each(|it| it.2 = Some(now));
+        while self.tasks.front().and_then(|it| it.2).is_some_and(|since| now - since >= wait_max)
+            && let Some((task, _)) = self.pop_if(|_, _| true)
+        {
+            if task.has_client() {
+                let reply = Reply { id: task.request, result: Err(OVERLOADED) };
+                on_done(ReadDone(End::Answered { origin: task.origin, reply }));
+            }
+        }
+    }
+}
+
+/// The tasks for the threads of one kind: those that may take long, or the others. Neither kind can keep the other from
+/// the threads.
+#[derive(Default)]
+struct Class {
+    waiting: Queue,
+    /// Number of tasks that the threads have.
+    started: usize,
 }
 
 impl ValueReads {
@@ -105,9 +128,9 @@ impl ValueReads {
             vacant: (0..RING_READS_MAX).collect(),
             ring_bytes: 0,
             threads,
-            for_threads: Queue::default(),
+            for_threads: Default::default(),
             waiting_bytes_max,
-            thread_tasks: 0,
+            wait_max: Duration::MAX,
             thread_bytes: 0,
         }
     }
@@ -132,8 +155,10 @@ impl ValueReads {
             && self.for_ring.held_bytes + task.held_bytes() <= RING_WAITING_BYTES_MAX
         {
             self.for_ring.push(task, bytes);
-        } else if self.for_threads.held_bytes < self.waiting_bytes_max {
-            self.for_threads.push_plain(task, bytes);
+        } else if self.for_threads.iter().map(|it| it.waiting.held_bytes).sum::<usize>()
+            < self.waiting_bytes_max
+        {
+            push_plain(&mut self.for_threads, task, bytes);
         } else if task.has_client() {
             let reply = Reply { id: task.request, result: Err(Refusal::Busy { retry_after_ms: 5 }) };
             return Some(Effect::Reply { origin: task.origin, reply });
@@ -147,18 +172,21 @@ impl ValueReads {
             tracing::warn!(%error, "cannot read values through io_uring; the reader threads take over, which is slower");
             self.ring = None;
             let begun = self.in_ring.drain(..).flatten().map(|it| (it.task, it.bytes));
-            for (task, bytes) in begun.chain(std::mem::take(&mut self.for_ring).tasks) {
-                self.for_threads.push_plain(task, bytes);
+            for (task, bytes) in begun.chain(std::iter::from_fn(|| self.for_ring.pop_if(|_, _| true))) {
+                push_plain(&mut self.for_threads, task, bytes);
             }
         }
         let mut tasks = Vec::new();
-        while let Some((task, bytes)) = self.for_threads.pop_if(|_, bytes| {
-            let fits = self.thread_bytes == 0 || self.thread_bytes + bytes <= THREAD_BYTES_MAX;
-            fits && self.thread_tasks < THREAD_TASKS_MAX
-        }) {
-            self.thread_tasks += 1;
-            self.thread_bytes += bytes;
-            tasks.push((task, bytes));
+        for (class, may_take_long) in self.for_threads.iter_mut().zip([false, true]) {
+            while let Some((task, bytes)) = class.waiting.pop_if(|_, bytes| {
+                let most = if may_take_long { LONG_TASKS_MAX * self.threads.count } else { THREAD_TASKS_MAX };
+                let fits = self.thread_bytes == 0 || self.thread_bytes + bytes <= THREAD_BYTES_MAX;
+                fits && class.started < most
+            }) {
+                class.started += 1;
+                self.thread_bytes += bytes;
+                tasks.push((task, Weight { bytes, may_take_long }));
+            }
         }
         if !tasks.is_empty() {
             self.threads.read(tasks.into_iter());
@@ -188,8 +216,14 @@ impl ValueReads {
         ring.queue.submit().map(drop)
     }
 
-    /// Passes on the results of the tasks whose reads in the ring have ended.
+    /// Passes on the results of the tasks whose reads in the ring have ended, and the refusals of those that have waited too long.
     pub fn reap(&mut self, mut on_done: impl FnMut(ReadDone)) {
+        let [short, long] = &mut self.for_threads;
+        for queue in [&mut self.for_ring, &mut short.waiting, &mut long.waiting] {
+            if !queue.tasks.is_empty() {
+                queue.expire(Instant::now(), self.wait_max, &mut on_done);
+            }
+        }
         let Some(ring) = self.ring.as_mut().filter(|ring| !ring.queue.is_idle()) else { return };
         ring.reap(|token, data| {
             let (place, position) = (token / RING_READS_MAX, token % RING_READS_MAX);
@@ -206,16 +240,22 @@ impl ValueReads {
             match task.complete(values) {
                 Some(done) => on_done(done),
                 // The thread's lookup finds out whether a file is damaged, and reports that.
-                None => self.for_threads.push_plain(task, bytes),
+                None => push_plain(&mut self.for_threads, task, bytes),
             }
         });
     }
 
     /// Notes that a thread has finished a task.
-    fn on_thread_done(&mut self, bytes: usize) {
-        self.thread_tasks -= 1;
-        self.thread_bytes -= bytes;
+    fn on_thread_done(&mut self, weight: Weight) {
+        self.for_threads[usize::from(weight.may_take_long)].started -= 1;
+        self.thread_bytes -= weight.bytes;
     }
+}
+
+/// Queues a task for the threads, which look its keys up again.
+fn push_plain(classes: &mut [Class; 2], mut task: ReadTask, bytes: usize) {
+    task.forget_values();
+    classes[usize::from(task.may_take_long())].waiting.push(task, bytes);
 }
 
 impl Driver {
@@ -240,10 +280,11 @@ impl Driver {
     }
 
     pub(super) async fn receive_from_readers(self: Rc<Self>) {
+        self.reads.borrow_mut().wait_max = Duration::from_millis(self.config.limits.request_timeout_ms / 2);
         let threads = self.reads.borrow().threads.clone();
         loop {
-            for (done, bytes) in threads.results().await {
-                self.reads.borrow_mut().on_thread_done(bytes);
+            for (done, weight) in threads.results().await {
+                self.reads.borrow_mut().on_thread_done(weight);
                 self.inbox.push(Event::Read(done));
             }
         }
@@ -259,7 +300,6 @@ mod tests {
     use net::protocol::Answer;
 
     use super::*;
-    use crate::core::End;
     use crate::host::ring::OpenFile;
     use crate::machine::command::Record;
     use crate::store::MemEngine;
@@ -325,13 +365,15 @@ mod tests {
             let (reads, mut results) = (&mut self.reads, Vec::new());
             loop {
                 reads.submit();
-                assert!(reads.ring_bytes <= RING_BYTES_MAX && reads.thread_tasks <= THREAD_TASKS_MAX);
+                assert!(
+                    reads.ring_bytes <= RING_BYTES_MAX && reads.for_threads[0].started <= THREAD_TASKS_MAX
+                );
                 if reads.ring_bytes > 0 {
                     self.notifier.read_exact(&mut [0; 8]).unwrap();
                     reads.reap(|done| results.push(done));
-                } else if reads.thread_tasks > 0 {
-                    for (done, bytes) in futures_lite::future::block_on(reads.threads.results()) {
-                        reads.on_thread_done(bytes);
+                } else if reads.for_threads[0].started > 0 {
+                    for (done, weight) in futures_lite::future::block_on(reads.threads.results()) {
+                        reads.on_thread_done(weight);
                         results.push(done);
                     }
                 } else {
@@ -339,7 +381,7 @@ mod tests {
                 }
             }
             assert_eq!(
-                (reads.for_ring.held_bytes, reads.for_threads.held_bytes, reads.thread_bytes),
+                (reads.for_ring.held_bytes, reads.for_threads[0].waiting.held_bytes, reads.thread_bytes),
                 (0, 0, 0)
             );
             assert_eq!(Arc::strong_count(&self.file), 1, "no read is left");
@@ -374,9 +416,56 @@ mod tests {
         assert_eq!(it.finish(), [Some(100), None, None]);
         (0..20).for_each(|request| assert!(it.push(request, 8 << 20, true)));
         it.reads.submit();
-        assert_eq!(it.reads.thread_tasks, 4);
+        assert_eq!(it.reads.for_threads[0].started, 4);
         assert!(it.push(20, 64 << 20, true));
         assert_eq!(it.finish(), [None; 21]);
+    }
+
+    #[test]
+    fn reads_that_have_waited_too_long_are_refused() {
+        let mut it = Fixture::new();
+        (0..2).for_each(|request| assert!(it.push(request, 100, true)));
+        let (begun, second, mut refused) = (Instant::now(), Duration::from_secs(1), Vec::new());
+        let mut expire = |it: &mut Fixture, seconds: u32| {
+            it.reads.for_ring.expire(begun + seconds * second, 2 * second, &mut |done| refused.push(done));
+            refused.len()
+        };
+        assert_eq!(expire(&mut it, 0), 0);
+        assert!(it.push(2, 100, true));
+        assert_eq!([expire(&mut it, 1), expire(&mut it, 2)], [0, 2]);
+        assert_eq!(it.finish(), [Some(100)]);
+
+        assert!(it.push(3, VALUE_BYTES_MAX + 1, true));
+        it.reads.wait_max = Duration::ZERO;
+        it.reads.reap(|done| refused.push(done));
+        let replies = refused.into_iter().map(|done| match done.0 {
+            End::Answered { reply, .. } => (reply.id.0, reply.result),
+            other => panic!("{other:?}"),
+        });
+        assert_eq!(replies.collect::<Vec<_>>(), [0, 1, 3].map(|id| (id, Err(OVERLOADED))));
+    }
+
+    #[test]
+    fn short_and_long_reads_do_not_wait_for_the_room_of_each_other() {
+        let mut it = Fixture::new();
+        it.reads.ring = None;
+        for request in 0..100 {
+            let read = Box::new(Prefix { file: it.file.clone(), bytes: 1, is_intact: true });
+            it.reads.for_threads[1].waiting.push(ReadTask::of_value(request, read, it.engine.clone()), 0);
+        }
+        (100..200).for_each(|request| assert!(it.push(request, 100, true)));
+        it.reads.submit();
+        assert_eq!(
+            it.reads.for_threads.each_ref().map(|it| it.started),
+            [THREAD_TASKS_MAX, 2 * LONG_TASKS_MAX]
+        );
+        while it.reads.for_threads.iter().any(|it| it.started > 0) {
+            let results = futures_lite::future::block_on(it.reads.threads.results());
+            assert!(results.len() == 1 || results.iter().all(|(_, weight)| !weight.may_take_long));
+            results.into_iter().for_each(|(_, weight)| it.reads.on_thread_done(weight));
+            it.reads.submit();
+        }
+        assert!(it.reads.for_threads.iter().all(|it| it.waiting.tasks.is_empty()));
     }
 
     #[test]

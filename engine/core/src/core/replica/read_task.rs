@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use net::map::SlotRange;
-use net::protocol::{self, Answer, Program, Refusal, Reply};
+use net::protocol::{self, Answer, Program, ProgramCommand, Refusal, Reply};
 use net::types::{RequestId, Value};
 use raft::Nanos;
 
@@ -19,7 +19,7 @@ use super::{Origin, PageStart, ReplicaId, Scan, ShardView};
 use crate::convert::{SPLITTING, wrong_type};
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::directive::{self, Space};
-use crate::machine::redis::table;
+use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 use crate::machine::redis::{BodyId, Kind};
 use crate::machine::{self, names, split};
 use crate::store::{Look, Lookup, ReadTier, StorageEngine, StoreError};
@@ -233,7 +233,15 @@ impl ReadTask {
     /// True if the task may walk a whole collection or shard.
     #[doc(hidden)] // Internal.
     pub fn may_take_long(&self) -> bool {
-        matches!(self.query, Query::Program { .. } | Query::Count { .. })
+        let is_slow = |command: &ProgramCommand| {
+            let is_fast = |spec: &CommandSpec| spec.flags.contains(CommandFlags::FAST);
+            command.args[0] != names::BATCH && !table::lookup(&command.args[0]).is_some_and(is_fast)
+        };
+        match &self.query {
+            Query::Get { .. } | Query::Exists { .. } | Query::Versions(..) => false,
+            Query::Program { program, .. } => directive::split(program).1.iter().any(is_slow),
+            Query::Scan { .. } | Query::Count { .. } | Query::Page(_) | Query::Garbage { .. } => true,
+        }
     }
 
     /// False for the tasks of a replica itself.

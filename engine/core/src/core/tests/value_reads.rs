@@ -246,3 +246,16 @@ fn a_thread_runs_a_program_that_needs_more_than_its_values() {
     assert!(watching.reads().count() == 1 && complete(&mut watching).is_none());
     assert_eq!(replies(answer(watching.run(ReadTier::All))), [Value::bulk("a")]);
 }
+
+#[test]
+fn only_reads_of_unknown_length_may_take_long() {
+    let mut it = Fixture::new();
+    let count = Op::Count {
+        slots: net::map::SlotRange { first: 0, last: net::slot::SLOT_COUNT - 1 },
+        consistency: ReadConsistency::Linearizable,
+    };
+    let fast = execute("k", READ, &[&["GET", "{k}cold"], &["STRLEN", "{k}a"]]);
+    let slow = execute("k", READ, &[&["GET", "{k}cold"], &["LCS", "{k}a", "{k}b"]]);
+    let ops = [get("{k}cold", ReadConsistency::Linearizable), fast, slow, count];
+    assert_eq!(ops.map(|op| it.ask(op).may_take_long()), [false, false, true, true]);
+}

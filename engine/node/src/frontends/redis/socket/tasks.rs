@@ -33,8 +33,8 @@ pub(crate) use readiness::follow_readiness;
 
 /// Number of keys per page.
 const PAGE_KEYS: u32 = 1000;
-/// Approximate number of keys that one request counts.
-const COUNTED_KEYS_MAX: u64 = 1_000_000;
+/// Approximate number of keys that one request counts. The requests for all shards of a core wait for the same threads.
+const COUNTED_KEYS_MAX: u64 = 100_000;
 /// Size limit of the reply to `KEYS`.
 const KEYS_BYTES_MAX: usize = 256 << 20;
 /// Time limit for a change of users to reach this node, and the pause between two checks.
