@@ -270,7 +270,7 @@ pub(super) fn failed(error: &GatewayError, slot: u16, server: &RedisServer) -> V
     })
 }
 
-fn refused(refusal: &Refusal, longest: &Longest) -> String {
+pub(super) fn refused(refusal: &Refusal, longest: &Longest) -> String {
     match refusal {
         Refusal::Busy { retry_after_ms } => {
             format!("TRYAGAIN the server is busy, retry after {retry_after_ms} ms")

@@ -184,7 +184,10 @@ impl Connection {
         }
         self.is_scarce = self.memory.is_scarce();
         self.woken_us = None;
-        self.lanes.receive(cx);
+        // The commands in the socket have waited too. Serving them would keep the client behind long after the overload.
+        if self.lanes.receive(cx) && !self.is_within_limits() {
+            self.lanes.set_shedding(true);
+        }
         self.collect(cx);
         // All commands that have arrived are queued first, so that they share their requests.
         let (commands, is_blocked) = self.take_commands(cx);
@@ -284,7 +287,10 @@ impl Connection {
             match self.receive(cx) {
                 Poll::Ready(Ok(())) => {}
                 Poll::Ready(Err(_)) => self.phase = Phase::Broken,
-                Poll::Pending => break,
+                Poll::Pending => {
+                    self.lanes.set_shedding(false);
+                    break;
+                }
             }
         }
         (commands, false)

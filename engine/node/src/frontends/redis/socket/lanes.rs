@@ -7,6 +7,9 @@
 //!
 //! A split would give later calls for a key another lane than earlier ones. So after a change of the cluster
 //! map, no call is admitted until all lanes are empty.
+//!
+//! A connection whose requests are served is only slowed down, however long its pipeline is. When a shard refuses a request
+//! after a wait, the calls behind it are refused too, and so are those that the connection had no room to receive.
 
 mod order;
 
@@ -16,13 +19,14 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use net::protocol::{Answer, Op, Refusal};
+use net::resp::Value;
 
 use super::RedisServer;
-use super::answers::{Answered, answered, each, failed, unexpected};
+use super::answers::{Answered, answered, each, failed, refused, unexpected};
 use crate::cluster::level;
 use crate::core::ReadStart;
 use crate::driver::BatchTime;
-use crate::driver::gateway::{self, GatewayError, Mode};
+use crate::driver::gateway::{self, GatewayError, Mode, OVERLOADED};
 use crate::frontends::redis::{Call, Node, batch, scripts};
 use crate::machine::directive::Space;
 use crate::scripting::has_scripts;
@@ -50,6 +54,8 @@ const POPS: [&str; 14] = [
     "bzmpop",
     "xreadgroup",
 ];
+/// Limit on the calls that are refused because of one request: about as many as the buffers of a socket hold.
+const SHED_MAX: usize = 64 << 10;
 /// Number of entries for which an empty queue keeps its memory.
 pub(super) const KEPT_ENTRIES: usize = 8;
 
@@ -109,9 +115,20 @@ struct Replies {
     bytes: usize,
     /// The longest of the last few replies to reads.
     read_bytes: Option<usize>,
+    /// Number of further calls that are refused as busy.
+    to_shed: usize,
 }
 
 impl Replies {
+    /// Adds the refusal of the next call.
+    #[cold]
+    fn shed(&mut self, longest: &batch::Longest) {
+        let reply = Answered::Value(Value::Error(refused(&OVERLOADED, longest)));
+        self.to_shed -= 1;
+        self.bytes += reply.bytes();
+        self.places.push_back(Some(reply));
+    }
+
     fn note_read(&mut self, bytes: usize) {
         self.read_bytes = Some(self.read_bytes.map_or(bytes, |known| bytes.max(known - known / 16)));
     }
@@ -142,8 +159,22 @@ impl Lanes {
         self.busy.iter().any(|lane| lane.sent.is_none() && lane.queue[0].0 < lane.held_from)
     }
 
+    /// Starts or stops refusing the next calls as busy.
+    pub fn set_shedding(&mut self, is_shedding: bool) {
+        self.replies.to_shed = if is_shedding { SHED_MAX } else { 0 };
+    }
+
+    /// Queues a call, unless it is shed.
+    #[inline]
+    pub fn push(&mut self, call: Call) {
+        match self.replies.to_shed {
+            0 => self.queue(call),
+            _ => self.replies.shed(&self.server.longest),
+        }
+    }
+
     /// Queues a call behind those of its shard.
-    pub fn push(&mut self, mut call: Call) {
+    fn queue(&mut self, mut call: Call) {
         // The map may have changed while the command waited.
         self.epoch = self.server.gateway.epoch();
         call.shard = self.server.gateway.shard_of_slot(call.slot);
@@ -175,7 +206,7 @@ impl Lanes {
             ReadStart::Pending => {
                 let op = std::mem::replace(&mut call.op, Op::Status);
                 let read = gateway.pending_read(self.mode, call.namespace, call.shard, op);
-                self.push(call);
+                self.queue(call);
                 let (lane, expected_bytes) = (&mut self.busy[0], self.replies.expected_bytes());
                 lane.sent =
                     Some(Sent { call: read, count: 1, form: Form::Whole, waiting: 1, expected_bytes });
@@ -197,12 +228,15 @@ impl Lanes {
         }
     }
 
-    /// Takes over the answers that have arrived, so that they count as memory of the connection.
-    pub fn receive(&mut self, cx: &mut Context<'_>) {
+    /// Takes over the answers that have arrived, so that they count as memory of the connection. Returns true if a shard
+    /// was too busy for a request that had waited.
+    pub fn receive(&mut self, cx: &mut Context<'_>) -> bool {
+        let mut is_overloaded = false;
         self.busy.retain_mut(|lane| {
-            lane.receive(cx, &self.server, &mut self.replies);
+            is_overloaded |= lane.receive(cx, &self.server, &mut self.replies);
             !lane.queue.is_empty()
         });
+        is_overloaded
     }
 
     /// Sends the next request of each idle lane, as long as the replies are expected to fit into `room` bytes.
@@ -371,10 +405,10 @@ impl Lane {
             Some(Sent { call, count, form, waiting: self.queue.len(), expected_bytes: reads * reply_bytes });
     }
 
-    /// Handles the answer to the request in flight, if it has arrived.
-    fn receive(&mut self, cx: &mut Context<'_>, server: &RedisServer, replies: &mut Replies) {
-        let Some(sent) = &mut self.sent else { return };
-        let Poll::Ready(result) = Pin::new(&mut sent.call).poll(cx) else { return };
+    /// Handles the answer to the request in flight, if it has arrived. Returns true if it is [`OVERLOADED`].
+    fn receive(&mut self, cx: &mut Context<'_>, server: &RedisServer, replies: &mut Replies) -> bool {
+        let Some(sent) = &mut self.sent else { return false };
+        let Poll::Ready(result) = Pin::new(&mut sent.call).poll(cx) else { return false };
         let (count, form, waiting) = (sent.count, sent.form, sent.waiting);
         self.sent = None;
         match result {
@@ -387,7 +421,10 @@ impl Lane {
             }
             Ok(answer) => self.answer_batch(replies, count, form, answer),
             // The calls behind the request have waited just as long. Each batch must not wait again.
-            Err(error) if error.follows_a_wait() => self.fail(replies, waiting, &error, server),
+            Err(error) if error.follows_a_wait() => {
+                self.fail(replies, waiting, &error, server);
+                return error == GatewayError::Refused(OVERLOADED);
+            }
             // Nothing was executed, and the reason may concern only some of the calls: a key that is too long,
             // a full disk, a split.
             Err(GatewayError::Refused(refusal)) if count > 1 && !matches!(refusal, Refusal::Busy { .. }) => {
@@ -395,6 +432,7 @@ impl Lane {
             }
             Err(error) => self.fail(replies, count, &error, server),
         }
+        false
     }
 
     /// Ends the first `count` calls with an error.
@@ -441,5 +479,19 @@ impl Lane {
         }
         let place = usize::try_from(number - replies.first).expect("a place in the queue");
         replies.places[place] = Some(reply);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shed_call_is_answered_behind_the_earlier_ones() {
+        let mut replies = Replies { places: [None].into(), to_shed: 1, ..Replies::default() };
+        replies.shed(&batch::Longest { key_bytes: 1, value_bytes: 1 });
+        let [None, Some(reply)] = replies.places.make_contiguous() else { panic!("two places") };
+        assert_eq!((reply.error_word(), reply.bytes()), (Some("TRYAGAIN"), replies.bytes));
+        assert_eq!(replies.to_shed, 0);
     }
 }
