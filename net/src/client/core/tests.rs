@@ -1,6 +1,5 @@
 //! The client's state machine against a scripted cluster of three nodes: shard 1 owns the lower half of the
-//! slots and is led by node 1, shard 2 the upper half, led by node 2. Key "bar" is in shard 1, "foo" in shard
-//! 2.
+//! slots and is led by node 1, shard 2 the upper half, led by node 2. Key "bar" is in shard 1, "foo" in shard 2.
 
 mod admin;
 mod changes;
