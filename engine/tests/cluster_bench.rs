@@ -1,5 +1,6 @@
 //! The command line on a real cluster: `ringkv get|set|del|status` and, if it was built, `ringkv-bench`.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -101,6 +102,46 @@ fn the_load_generator_measures_without_errors() {
         let order = ["p50", "p90", "p99", "p999", "max"].map(latency);
         assert!(order[0] > 0.0 && order.is_sorted(), "{report}");
     }
+}
+
+#[test]
+fn the_load_generator_loads_each_node_through_the_redis_ports() {
+    let Some(bench) = bench_binary() else { return eprintln!("SKIPPED: ringkv-bench has not been built") };
+    let cluster = Cluster::start(Settings { one_shard: true, ..Settings::default() });
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the folder is writable");
+    let file = folder.path().join("report.json");
+    let nodes = [1, 2, 3].map(|node| cluster.node(node).addresses());
+    let run = |ports: [SocketAddr; 3], line: &str| {
+        let mut command = Command::new(&bench);
+        command.arg("redis").args(line.split(' ')).arg("--json").arg(&file);
+        command.args("--seconds 0.5 --warmup 0 --keys 200 --clients 3 --pipeline 4 --endpoints".split(' '));
+        command.arg(ports.map(|port| port.to_string()).join(",")).output().expect("the binary starts")
+    };
+    let report = || -> Value {
+        serde_json::from_slice(&std::fs::read(&file).expect("a report is written")).expect("it is JSON")
+    };
+    let (plain, redirecting) = (nodes.map(|it| it.resp), nodes.map(|it| it.resp_cluster));
+    assert!(!run(redirecting, "zadd --no-load").status.success());
+    assert!(report()["errors_by_kind"]["missing_key"].is_u64(), "{}", report());
+    for (ports, line) in [
+        (redirecting, "hset --load-only"),
+        (redirecting, "script --no-load"),
+        (redirecting, "zadd --rate 200"),
+        (redirecting, "get-set"),
+        (redirecting, "set-nx --no-load"),
+        (plain, "incr --no-load"),
+        (nodes.map(|it| it.resp_one_shard), "hset"),
+    ] {
+        let output = run(ports, line);
+        assert!(output.status.success(), "{line}: {output:?}");
+    }
+    let report = report();
+    let by_node = report["nodes"].as_object().expect("figures by node");
+    assert_eq!(by_node.len(), 3, "{report}");
+    assert_eq!(
+        by_node.values().map(|node| node["requests"].as_u64()).sum::<Option<u64>>(),
+        report["requests"].as_u64()
+    );
 }
 
 #[test]
