@@ -58,8 +58,24 @@ groups:
           summary: Replicas on node {{ $labels.instance }} are more than a minute behind.
           runbook: docs/monitoring.md#ringkvreplicalagging
 
+      - alert: RingKVNodeBehind
+        expr: avg_over_time(ringkv_behind[2m]) > 0.5
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: Replicas on node {{ $labels.instance }} are seconds behind.
+          runbook: docs/monitoring.md#ringkvnodebehind
+
   - name: ringkv-clients
     rules:
+      - alert: RingKVWritesSlowed
+        expr: sum by (job, cluster, cause) (avg_over_time(ringkv_slowing_writes[2m])) > 0.5
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster keeps slowing writes down (cause: {{ $labels.cause }})."
+          runbook: docs/monitoring.md#ringkvwritesslowed
+
       - alert: RingKVRequestsFailing
         expr: |
           sum by (job, cluster, protocol) (

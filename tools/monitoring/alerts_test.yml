@@ -92,6 +92,36 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'ringkv_behind{instance="a"}', values: 0 1x5 }
+      # One long command.
+      - { series: 'ringkv_behind{instance="b"}', values: 0 0 0 0 0 1 0 }
+    alert_rule_test:
+      - alertname: RingKVNodeBehind
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a }
+            exp_annotations:
+              summary: Replicas on node a are seconds behind.
+              runbook: docs/monitoring.md#ringkvnodebehind
+
+  - interval: 1m
+    input_series:
+      # The leadership moves.
+      - { series: 'ringkv_slowing_writes{instance="a", cause="apply"}', values: 1x5 0x6 }
+      - { series: 'ringkv_slowing_writes{instance="b", cause="apply"}', values: 0x5 1x6 }
+      # A short import.
+      - { series: 'ringkv_slowing_writes{instance="a", cause="replication"}', values: 0x7 1x4 }
+    alert_rule_test:
+      - alertname: RingKVWritesSlowed
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: warning, cause: apply }
+            exp_annotations:
+              summary: "The cluster keeps slowing writes down (cause: apply)."
+              runbook: docs/monitoring.md#ringkvwritesslowed
+
+  - interval: 1m
+    input_series:
       - { series: 'ringkv_request_seconds_count{protocol="redis", operation="set"}', values: 0+1000x10 }
       - { series: 'ringkv_request_errors_total{protocol="redis", operation="set", reason="busy"}', values: 0+50x10 }
       # Redirects and the client's own mistakes.

@@ -7,6 +7,7 @@
 //!   placement    where shards belong: slots, nodes, cores, preferred leaders
 //!   recovery     how the cluster continues after a majority of its disks was lost
 //!   replica_id   the names of a replica, by node, shard and generation
+//!   backlog      how far the replicas of a node are behind
 //!   stop_check   whether a node may stop without costing a shard its majority
 //!   tag          the first byte of each kind of log entry
 //!   timeline     which history of the cluster's data a node has
@@ -14,6 +15,7 @@
 //!
 //! How the map reaches the other nodes is in `core`, the file that keeps it in `data_dir`.
 
+pub mod backlog;
 pub mod controller;
 pub mod level;
 pub mod placement;

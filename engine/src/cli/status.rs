@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use clap::Args;
+use engine_node::cluster::backlog::Backlog;
 use engine_node::cluster::stop_check::{self, StopCheck};
 use futures_lite::future;
 use net::map::META_SHARD;
@@ -39,8 +40,8 @@ pub struct Status {
 }
 
 impl Status {
-    /// Prints the cluster's status. The exit code is 1 if a shard has no leader, or a node does not answer or has not
-    /// caught up.
+    /// Prints the cluster's status. The exit code is 1 if a shard has no leader, or a node does not answer, has not
+    /// caught up or is seconds behind.
     pub(super) fn run(self) -> Result<ExitCode> {
         on_executor(async move || {
             let Access { cluster, output } = self.common;
@@ -119,6 +120,20 @@ async fn stop_obstacles(client: &Client, node: u64) -> Result<Vec<String>> {
         "the cluster has no node {node}; see `ringkv admin map`"
     );
     let mut check = StopCheck::new(node);
+    let statuses = client.cluster_map().nodes.into_iter().filter(|other| other.id != node).map(|other| {
+        let client = client.clone();
+        async move {
+            let silence = async {
+                executor::pause(stop_check::STATUS_MAX).await;
+                None
+            };
+            let json = future::or(async { client.status(&other.binary_addr).await.ok() }, silence).await?;
+            Some((other.id, serde_json::from_slice::<Value>(&json).ok()?))
+        }
+    });
+    for (other, status) in executor::together(statuses).await.into_iter().flatten() {
+        check.note_status(other, &status);
+    }
     loop {
         let asked = client.cluster_map().shards.into_iter().map(|shard| {
             let client = client.clone();
@@ -255,12 +270,27 @@ impl Report {
         self.shards.iter().all(|shard| self.leaders.contains_key(shard))
     }
 
-    /// Describes nodes that have not caught up, replicas with other data, and replicas that this version cannot continue.
+    /// Describes the nodes that slow writes down. That is no fault: it keeps an overloaded cluster working.
+    fn slowed(&self) -> Vec<String> {
+        let slowed = self.nodes.iter().filter_map(|(id, (_, status))| {
+            let causes = Vec::from_iter(Backlog::of(status.as_ref().ok()?)?.slowed_by).join(", ");
+            (!causes.is_empty()).then(|| {
+                format!("node {id} slows writes down ({causes}); see docs/recovery.md#slowed-writes")
+            })
+        });
+        slowed.collect()
+    }
+
+    /// Describes nodes that are behind, replicas with other data, and replicas that this version cannot continue.
     fn faults(&self) -> Vec<String> {
         let mut faults = Vec::new();
         for (id, (_, status)) in &self.nodes {
             let why = status.iter().flat_map(cores).find_map(|core| core["catching_up"].as_str());
-            faults.extend(why.map(|why| format!("node {id} has not caught up since its start: {why}")));
+            let starting = why.map(|why| format!("node {id} has not caught up since its start: {why}"));
+            faults.extend(starting.or_else(|| {
+                let behind = Backlog::of(status.as_ref().ok()?)?.behind()?;
+                Some(format!("node {id} is {behind}; see docs/monitoring.md#ringkvnodebehind"))
+            }));
         }
         for (id, replica) in
             self.nodes.iter().flat_map(|(id, (_, status))| replicas(status).map(move |it| (id, it)))
@@ -326,7 +356,7 @@ impl Report {
                 json!({"id": shard, "leader": leader, "members": self.members(*shard)})
             })
             .collect();
-        json!({"well": self.is_well(), "faults": self.faults(), "nodes": nodes, "shards": shards})
+        json!({"well": self.is_well(), "faults": self.faults(), "slowed": self.slowed(), "nodes": nodes, "shards": shards})
     }
 
     /// Returns the number of user shards that each core of a node leads.
@@ -351,8 +381,8 @@ impl Report {
 
     fn print(&self) {
         println!(
-            "{:>5}  {:<22} {:>6} {:>8} {:>12} {:>10}  leads per core",
-            "node", "address", "leads", "replicas", "requests", "log MiB"
+            "{:>5}  {:<22} {:>6} {:>8} {:>12} {:>10} {:>10}  leads per core",
+            "node", "address", "leads", "replicas", "requests", "log MiB", "backlog s"
         );
         for (id, (address, status)) in &self.nodes {
             // Like `admin map`, the counts leave out the meta shard.
@@ -368,10 +398,13 @@ impl Report {
                     let per_core: Vec<String> =
                         self.leads_per_core(*id, status).iter().map(usize::to_string).collect();
                     println!(
-                        "{id:>5}  {address:<22} {leads:>6} {:>8} {:>12} {:>10}  {}",
+                        "{id:>5}  {address:<22} {leads:>6} {:>8} {:>12} {:>10} {:>10}  {}",
                         replicas_of(status).filter(|it| field(it, "shard") != u64::from(META_SHARD)).count(),
                         total("/counters/requests"),
                         total("/wal_disk_bytes") >> 20,
+                        Backlog::of(status).map_or("-".to_owned(), |it| {
+                            format!("{:.2}", Duration::from_millis(it.ms).as_secs_f64())
+                        }),
                         per_core.join(" ")
                     );
                 }
@@ -401,7 +434,7 @@ impl Report {
             println!("{shard:>5}  {leader:>6} {term:>6}  {members:<12}  {}", progress.join("  "));
         }
         println!("{}", self.level());
-        self.faults().iter().for_each(|fault| println!("{fault}"));
+        self.slowed().iter().chain(&self.faults()).for_each(|line| println!("{line}"));
     }
 }
 
@@ -419,4 +452,33 @@ fn replicas(status: &Result<Value, String>) -> impl Iterator<Item = &Value> {
 
 fn field(value: &Value, name: &str) -> u64 {
     value[name].as_u64().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the report of a leader of an earlier release, and of node 2 with this backlog.
+    fn report(backlog: &Backlog) -> Report {
+        let leader = json!({"cores": [{"shards": [{"shard": 0, "role": "leader", "term": 1}]}]});
+        let nodes = [(1, leader), (2, json!({"backlog": backlog}))];
+        Report::new(vec![0], nodes.map(|(id, status)| (id, (String::new(), Ok(status)))).into())
+    }
+
+    #[test]
+    fn slowed_writes_are_named_but_no_fault() {
+        let json = report(&Backlog { ms: 250, behind_ms: None, slowed_by: ["apply".into()].into() }).json();
+        assert_eq!(json["well"], true);
+        assert_eq!(
+            json["slowed"],
+            json!(["node 2 slows writes down (apply); see docs/recovery.md#slowed-writes"])
+        );
+    }
+
+    #[test]
+    fn node_that_is_seconds_behind_is_a_fault() {
+        let report = report(&Backlog { ms: 7_400, behind_ms: Some(7_400), ..Backlog::default() });
+        assert!(!report.is_well());
+        assert_eq!(report.faults(), ["node 2 is 7 s behind; see docs/monitoring.md#ringkvnodebehind"]);
+    }
 }

@@ -1,15 +1,20 @@
 //! Status of a core: for its siblings, so that any core can answer for the node, and for operators.
 
+mod lag;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::Serialize;
 
+use super::facts::Facts;
 use super::replica::Replica;
-use super::{AddedEffect, Core, Effect, ShardStatus, Stages, usize_of};
+use super::{AddedEffect, Cause, Core, Effect, ShardStatus, Stages, usize_of};
+use crate::cluster::backlog::Backlog;
 use crate::cluster::level::Level;
 use crate::cluster::placement::core_of;
+pub(super) use lag::Lag;
 
 /// Status of one core.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -41,7 +46,7 @@ pub struct CoreStatus {
 }
 
 /// The whole status of a core. [`CoreStatus`] is released and cannot grow, so each new field belongs here.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct FullStatus {
     released: CoreStatus,
     /// The shards whose replicas are voters, as far as they know.
@@ -49,13 +54,17 @@ pub struct FullStatus {
     expired_keys: u64,
     /// What the node has been waiting for since its start; `None` once it does its part for all shards.
     catching_up: Option<String>,
+    backlog: Backlog,
+    /// True if the core is so far behind that clients should use other nodes.
+    is_unready: bool,
+    partners: lag::Partners,
 }
 
 impl FullStatus {
     /// Returns a substitute for the drivers of other programs, which pass only the released status. It lets the start end.
     pub(super) fn assumed(released: CoreStatus) -> Arc<FullStatus> {
         let voting_shards = released.shards.iter().map(|it| it.shard).collect();
-        Arc::new(FullStatus { released, voting_shards, expired_keys: 0, catching_up: None })
+        Arc::new(FullStatus { released, voting_shards, ..FullStatus::default() })
     }
 
     fn is_voter(&self, replica: &ShardStatus) -> bool {
@@ -158,6 +167,7 @@ struct NodeStatus<'a> {
     level_supported: Level,
     /// Tells other nodes that they may ask for the figures of the status page, whatever `cluster.level_max` is.
     has_overview: bool,
+    backlog: Backlog,
     cores: Vec<CoreJson<'a>>,
     load: Vec<ShardLoad>,
 }
@@ -227,21 +237,33 @@ impl Core {
     }
 
     fn full_status(&self) -> Arc<FullStatus> {
+        let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
         Arc::new(FullStatus {
             released: self.status(),
             expired_keys: self.lane.expired_keys,
             voting_shards: self.shards.hosted().filter(|it| it.is_voter()).map(|it| it.id.shard).collect(),
             catching_up: self.startup.pending.map(|pending| pending.to_string()),
+            backlog: self.lag.backlog(self.throttle.causes(self.now).map(Cause::name)),
+            is_unready: self.lag.is_unready,
+            partners: lag::partners(facts, &self.shards),
         })
     }
 
-    /// Returns what the node has been waiting for since its start, according to the first core that still waits.
+    /// Returns what the node has been waiting for since its start, according to the first core that still waits. After
+    /// the start, it returns how far the node is behind, if clients should use other nodes.
     #[doc(hidden)] // Internal.
     pub fn catching_up(&self) -> Option<String> {
         let own = self.startup.pending.map(|pending| (self.config.core, pending.to_string()));
         let others =
             self.siblings.statuses.iter().filter_map(|(core, it)| Some((*core, it.catching_up.clone()?)));
-        others.chain(own).min().map(|(_, why)| why)
+        others.chain(own).min().map(|(_, why)| why).or_else(|| {
+            let siblings = self.siblings.statuses.values();
+            if !self.lag.is_unready && !siblings.clone().any(|it| it.is_unready) {
+                return None;
+            }
+            let backlog = siblings.fold(self.lag.backlog([].into_iter()), |all, it| all.join(&it.backlog));
+            Some(format!("the node is {}", backlog.behind()?))
+        })
     }
 
     /// Returns the number of expired keys that the node's replicas have removed as leaders.
@@ -289,6 +311,7 @@ impl Core {
             level: self.map.level,
             level_supported: self.config.level,
             has_overview: true,
+            backlog: all.values().fold(Backlog::default(), |all, it| all.join(&it.backlog)),
             cores: all.values().map(|it| CoreJson::new(it)).collect(),
             load: self.load.clone(),
         };

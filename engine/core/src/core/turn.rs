@@ -78,6 +78,8 @@ impl Core {
             self.log.wal.borrow_mut().release_spares();
         }
         self.startup.tick(facts, &self.shards, &mut self.siblings, &self.map_sync);
+        let refusals = (self.counters.appends_dropped, self.log.is_full());
+        self.lag.tick(facts, &self.shards, &mut self.siblings, refusals, self.startup.pending.is_some());
         if self.config.cores > 1 && (self.siblings.need_status || self.clocks.every(STATUS_TICKS)) {
             self.siblings.need_status = false;
             self.publish_status();

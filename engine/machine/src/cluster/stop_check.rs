@@ -2,15 +2,20 @@
 //!
 //! The evidence is the leaders' descriptions of their groups. One description is not enough. A hibernating leader does not
 //! know which members are alive until the request has woken it, and under load every follower lacks the newest entries. So
-//! a voter counts if it has the entries that were committed one look earlier.
+//! a voter counts if it has the entries that were committed one look earlier. Leaders do not know what a voter has applied, so
+//! the status of its node must not say that it is behind.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use net::protocol::{MemberDescription, MemberProgress, MemberRole, ShardDescription};
 
+use super::backlog::Backlog;
+
 /// Time between two looks.
 pub const PAUSE: Duration = Duration::from_millis(250);
+/// Time limit for the status of a node. Without one, the descriptions of the leaders decide.
+pub const STATUS_MAX: Duration = Duration::from_secs(2);
 /// Number of looks before the answer is no. A group may begin to hibernate between the first two.
 const LOOKS_MAX: u32 = 3;
 
@@ -23,12 +28,26 @@ pub struct StopCheck {
     committed: BTreeMap<u32, u64>,
     /// By shard: why it needs the node, or `None` once a look has shown that it does not.
     verdicts: BTreeMap<u32, Option<String>>,
+    /// The nodes that are behind, and how far.
+    behind: BTreeMap<u64, String>,
 }
 
 impl StopCheck {
     /// Begins the check for a node.
     pub fn new(node: u64) -> StopCheck {
-        StopCheck { node, looks: 0, committed: BTreeMap::new(), verdicts: BTreeMap::new() }
+        StopCheck {
+            node,
+            looks: 0,
+            committed: BTreeMap::new(),
+            verdicts: BTreeMap::new(),
+            behind: BTreeMap::new(),
+        }
+    }
+
+    /// Takes the status of another node, before the first look.
+    #[doc(hidden)] // Internal.
+    pub fn note_status(&mut self, node: u64, status: &serde_json::Value) {
+        self.behind.extend(Backlog::of(status).and_then(|backlog| Some((node, backlog.behind()?))));
     }
 
     /// Takes the description of every shard, or the reason why there is none. Returns `None` if another look is
@@ -43,7 +62,7 @@ impl StopCheck {
         }
         for described in shards.iter().filter_map(|(_, described)| described.as_ref().ok()) {
             let earlier = self.committed.insert(described.shard, described.committed);
-            let verdict = obstacle(described, self.node, earlier.unwrap_or(u64::MAX));
+            let verdict = obstacle(described, self.node, earlier.unwrap_or(u64::MAX), &self.behind);
             if self.verdicts.get(&described.shard) != Some(&None) {
                 self.verdicts.insert(described.shard, verdict);
             }
@@ -55,10 +74,19 @@ impl StopCheck {
 }
 
 /// Returns why a shard needs `node`, if it does. During a joint change, both the old and the new voters need a majority.
-fn obstacle(described: &ShardDescription, node: u64, committed: u64) -> Option<String> {
+fn obstacle(
+    described: &ShardDescription,
+    node: u64,
+    committed: u64,
+    late: &BTreeMap<u64, String>,
+) -> Option<String> {
     let remains = |member: &&MemberDescription| {
         let follows = member.is_active && member.progress == MemberProgress::Replicate;
-        member.node != node && follows && member.match_index >= committed
+        member.node != node && follows && member.match_index >= committed && !late.contains_key(&member.node)
+    };
+    let name = |member: &MemberDescription| match late.get(&member.node) {
+        Some(how_far) => format!("node {} ({how_far})", member.node),
+        None => format!("node {}", member.node),
     };
     [MemberRole::Incoming, MemberRole::Outgoing].into_iter().find_map(|changing| {
         // In a joint change, the leader describes the voters of both configurations as `Voter`.
@@ -66,7 +94,7 @@ fn obstacle(described: &ShardDescription, node: u64, committed: u64) -> Option<S
             described.members.iter().filter(|it| it.role == MemberRole::Voter || it.role == changing);
         let (all, left) = (voters.clone().count(), voters.clone().filter(remains).count());
         let behind = voters.filter(|it| it.node != node && !remains(it));
-        let behind: Vec<String> = behind.map(|it| format!("node {}", it.node)).collect();
+        let behind: Vec<String> = behind.map(name).collect();
         let cause = match behind.is_empty() {
             true => "it needs at least three replicas to do without one".to_owned(),
             false => format!("down or not caught up: {}", behind.join(", ")),
@@ -139,6 +167,22 @@ mod tests {
             assert_eq!(obstacles(&three, 2), [expected]);
             assert!(obstacles(&three, 3).is_empty() && obstacles(&five, 2).is_empty());
         }
+    }
+
+    #[test]
+    fn voter_that_is_seconds_behind_does_not_count() {
+        let obstacles = |count, node, behind_ms| {
+            let mut check = StopCheck::new(node);
+            let backlog = Backlog { ms: 250, behind_ms, slowed_by: ["apply".into()].into() };
+            check.note_status(3, &serde_json::json!({ "backlog": backlog }));
+            // A node of an earlier release.
+            check.note_status(1, &serde_json::json!({ "node": 1 }));
+            (0..LOOKS_MAX).find_map(|_| check.look(&shard(&voters(count), 100))).expect("a result")
+        };
+        let expected = "shard 7 would keep only 1 of 3 voters; down or not caught up: node 3 (7 s behind)";
+        assert_eq!(obstacles(3, 2, Some(7_400)), [expected]);
+        assert!(obstacles(3, 2, None).is_empty(), "slowed writes are no obstacle");
+        assert!(obstacles(3, 3, Some(7_400)).is_empty() && obstacles(5, 2, Some(7_400)).is_empty());
     }
 
     #[test]

@@ -23,6 +23,7 @@ use super::gateway::Gateway;
 use super::hot_keys::HotKey;
 use super::{Driver, NodeState, executor};
 use crate::access::permission::overview_seconds;
+use crate::cluster::backlog::Backlog;
 use crate::core::{Durations, Stages};
 use crate::host;
 use crate::lock;
@@ -136,21 +137,36 @@ impl NodeState {
 }
 
 impl Gateway {
+    /// Returns the backlog of this node.
+    pub(crate) fn backlog(&self) -> Backlog {
+        #[derive(Deserialize)]
+        struct Status {
+            backlog: Backlog,
+        }
+        serde_json::from_slice::<Status>(&self.status_json()).expect("this node has written it").backlog
+    }
+
+    /// Returns the status of another node and its address, or the reason why there is none within `limit`.
+    pub(crate) async fn status_of(&self, node: u64, limit: Duration) -> Result<(Value, String), String> {
+        let (own, linked) = (self.config().node.id, self.node(node).filter(|_| self.is_linked(node)));
+        let address = linked.ok_or_else(|| format!("node {own} has no connection to it"))?.binary_addr;
+        match executor::within(limit, self.call_node(&address, Op::Status)).await {
+            Some(Ok(Answer::Status(json))) => {
+                Ok((serde_json::from_slice(&json).map_err(|error| error.to_string())?, address))
+            }
+            Some(Err(error)) => Err(error.to_string()),
+            _ => Err(format!("no status within {} s", limit.as_secs())),
+        }
+    }
+
     /// Returns the status of a node, and its overview if it has one: nodes of earlier releases do not. The error is the
     /// reason why there is no status.
     pub(crate) async fn look_at(&self, node: u64, seconds: u32) -> Result<(Value, Option<Overview>), String> {
-        let (own, parse) = (self.config().node.id, |json: Bytes| serde_json::from_slice::<Value>(&json));
-        if node == own {
-            let status = parse(self.status_json()).expect("this node has written it");
+        if node == self.config().node.id {
+            let status = serde_json::from_slice(&self.status_json()).expect("this node has written it");
             return Ok((status, Some(self.node_state().overview(seconds))));
         }
-        let linked = self.node(node).filter(|_| self.is_linked(node));
-        let address = linked.ok_or_else(|| format!("node {own} has no connection to it"))?.binary_addr;
-        let status = match executor::within(ANSWER_MAX, self.call_node(&address, Op::Status)).await {
-            Some(Ok(Answer::Status(json))) => parse(json).map_err(|error| error.to_string())?,
-            Some(Err(error)) => return Err(error.to_string()),
-            _ => return Err(format!("no status within {} s", ANSWER_MAX.as_secs())),
-        };
+        let (status, address) = self.status_of(node, ANSWER_MAX).await?;
         if status["has_overview"] != true {
             return Ok((status, None));
         }

@@ -44,6 +44,13 @@ impl Freshness {
 }
 
 impl Replica {
+    /// Returns the time for which the replica has known of a committed entry that it has not applied. The entry may not
+    /// be in its log yet.
+    pub(crate) fn lag(&self, now: Nanos) -> Nanos {
+        let lacking = self.freshness.reported.filter(|(index, _)| *index > self.raft.applied());
+        lacking.map_or(Nanos::ZERO, |(_, at)| now.since(at)).max(self.apply.backlog.age(now))
+    }
+
     /// Notes that a hibernating replica was up to date at `at`: the leader would have woken it for anything
     /// new.
     pub fn note_up_to_date(&mut self, at: Nanos) {

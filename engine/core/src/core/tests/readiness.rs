@@ -6,9 +6,10 @@ use raft::Nanos;
 use super::cluster::{Cluster, SHARDS, Settings};
 use super::operators::operate;
 use super::put;
+use crate::cluster::backlog::Backlog;
 use crate::cluster::level::Level;
-use crate::core::Reach;
 use crate::core::startup::Startup;
+use crate::core::{Cause, Reach};
 
 fn reach(cluster: &mut Cluster, node: u64) -> Reach {
     cluster.node(node).core.reach(|_| true)
@@ -84,6 +85,71 @@ fn a_start_does_not_end_while_the_node_hears_no_leader() {
         cluster.send_snapshot(from, replica, offer);
     }
     cluster.pass_until("the start ends", 15_000, |cluster| cluster.node(3).core.catching_up().is_none());
+}
+
+fn backlog(cluster: &mut Cluster, node: u64) -> Backlog {
+    let status = serde_json::from_slice(&cluster.node(node).core.status_json()).expect("JSON");
+    Backlog::of(&status).expect("a backlog")
+}
+
+/// Returns a cluster whose start has ended, and two followers of the key `k`.
+fn started() -> (Cluster, u64, u64) {
+    let mut cluster = Cluster::new();
+    cluster.pass(12_000);
+    let follower = cluster.leader_of("k") % 3 + 1;
+    (cluster, follower, follower % 3 + 1)
+}
+
+#[test]
+fn node_that_alone_is_far_behind_is_unready() {
+    let (mut cluster, slow, other) = started();
+    cluster.node(slow).disk_works = false;
+    assert!(cluster.do_at_leader("k", put("k", "v")).is_ok());
+    cluster.pass(3_500);
+    assert_eq!(backlog(&mut cluster, slow).behind().as_deref(), Some("3 s behind"));
+    assert_eq!(cluster.node(slow).core.catching_up(), None);
+    cluster.pass(3_000);
+    assert_eq!(cluster.node(slow).core.catching_up().as_deref(), Some("the node is 6 s behind"));
+    assert_eq!(backlog(&mut cluster, other), Backlog::default());
+
+    cluster.cut.push(other);
+    cluster.pass(3_000);
+    assert_eq!(cluster.node(slow).core.catching_up(), None, "the others are no majority");
+    cluster.cut.clear();
+    cluster.node(slow).release_writes();
+    cluster.pass(10_000);
+    assert_eq!(backlog(&mut cluster, slow), Backlog::default());
+}
+
+#[test]
+fn follower_whose_full_log_refuses_entries_is_behind() {
+    let (mut cluster, full, _) = started();
+    cluster.node(full).disk_has_room = false;
+    let value = "x".repeat(60 << 10);
+    cluster.pass_until("the log is full", 60_000, |cluster| {
+        // A write may meet a change of the leader.
+        cluster.do_at_leader("k", put("k", &value)).ok();
+        cluster.node(full).core.counters.appends_dropped > 0
+    });
+    cluster.pass(8_000);
+    assert!(backlog(&mut cluster, full).behind_ms > Some(7_000));
+    cluster.node(full).disk_has_room = true;
+    cluster.pass_until("the node catches up", 20_000, |it| backlog(it, full) == Backlog::default());
+}
+
+#[test]
+fn slowed_writes_show_in_the_status_of_a_ready_node() {
+    let (mut cluster, node, _) = started();
+    for _ in 0..6 {
+        let core = &mut cluster.node(node).core;
+        core.throttle.note_cause(Cause::Apply, core.now);
+        cluster.pass(500);
+    }
+    assert_eq!(
+        backlog(&mut cluster, node),
+        Backlog { slowed_by: ["apply".into()].into(), ..Backlog::default() }
+    );
+    assert_eq!(cluster.node(node).core.catching_up(), None);
 }
 
 /// Founds a cluster whose nodes support these levels. Returns the lowest level of any node when the first one is ready.

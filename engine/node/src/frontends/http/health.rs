@@ -33,10 +33,17 @@ fn obstacle_within(gateway: &Gateway, reach: &Reach) -> Option<String> {
     reach.obstacle().or_else(|| (!gateway.has_current_users()).then(unconfirmed))
 }
 
-/// Asks the leaders of all shards, and returns the reply to `/can-stop`.
+/// Asks the other nodes and the leaders of all shards, and returns the reply to `/can-stop`.
 pub(super) async fn can_stop(gateway: &Gateway) -> Reply {
     let node = gateway.config().node.id;
     let mut check = StopCheck::new(node);
+    let statuses = gateway.map().nodes.into_iter().filter(|other| other.id != node).map(|other| {
+        let gateway = gateway.clone();
+        async move { Some((other.id, gateway.status_of(other.id, stop_check::STATUS_MAX).await.ok()?.0)) }
+    });
+    for (other, status) in executor::together(statuses).await.into_iter().flatten() {
+        check.note_status(other, &status);
+    }
     loop {
         let ask = |shard| (shard, gateway.call(Mode::Proxy, 0, shard, Op::Admin(AdminOp::Describe)));
         let calls: Vec<_> = gateway.map().shards.iter().map(|shard| ask(shard.id)).collect();

@@ -5,7 +5,8 @@ use std::fmt::{Display, Write};
 use std::time::Duration;
 
 use super::requests::Requests;
-use crate::core::{CoreStatus, Durations, ShardLoad, ShardStatus, Stages};
+use crate::cluster::backlog::Backlog;
+use crate::core::{Cause, CoreStatus, Durations, ShardLoad, ShardStatus, Stages};
 use crate::driver::cpu::Cpu;
 use crate::driver::meter::Totals;
 use crate::driver::pressure::SlowedWrites;
@@ -61,7 +62,7 @@ const CORE_COUNTERS: &[Metric<CoreStatus>] = &[
     ),
     ("turns_total", "Turns of the core's event loop.", |core| core.counters.turns),
     ("snapshots_installed_total", "Snapshots installed.", |core| core.counters.snapshots_installed),
-    ("handovers_total", "Leaderships transferred because of a slow log or a shutdown.", |core| {
+    ("handovers_total", "Leaderships transferred because of a slow log, a backlog or a shutdown.", |core| {
         core.counters.handovers
     }),
     ("maps_received_total", "Whole cluster maps received from other nodes.", |core| {
@@ -217,11 +218,7 @@ pub fn render_client_memory(bytes: usize, closed: u64) -> String {
 pub(super) fn render_slowed(slowed: &SlowedWrites) -> String {
     let mut text = Text::default();
     let families = [
-        (
-            "slowed_writes_total",
-            "Writes that had to wait, because the collector or expiry was behind.",
-            &slowed.waited,
-        ),
+        ("slowed_writes_total", "Writes that had to wait.", &slowed.waited),
         (
             "slowed_writes_refused_total",
             "Writes that were refused as busy, because they could not wait any longer.",
@@ -233,6 +230,21 @@ pub(super) fn render_slowed(slowed: &SlowedWrites) -> String {
         for (cause, count) in counts.read() {
             text.sample(name, format_args!("cause=\"{cause}\""), count);
         }
+    }
+    text.0
+}
+
+/// Returns the families of the node's backlog.
+pub(super) fn render_backlog(backlog: &Backlog) -> String {
+    let mut text = Text::default();
+    let help = "Longest wait of a committed entry that a voting replica has not applied.";
+    text.single("backlog_seconds", "gauge", help, Duration::from_millis(backlog.ms).as_secs_f64());
+    let help = "1 while the backlog exceeds 2 s, and for 5 s afterwards.";
+    text.single("behind", "gauge", help, u8::from(backlog.behind_ms.is_some()));
+    text.family("slowing_writes", "gauge", "1 while writes keep having to wait.");
+    for cause in Cause::ALL.map(Cause::name) {
+        let is_slowing = backlog.slowed_by.contains(cause);
+        text.sample("slowing_writes", format_args!("cause=\"{cause}\""), u8::from(is_slowing));
     }
     text.0
 }

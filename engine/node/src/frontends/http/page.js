@@ -6,6 +6,8 @@ const HISTORY_MS = 300_000, STEP_MS = 2000, NOW_SAMPLES = 3; // the plots; the s
 const LAG_ENTRIES = 500, LAG_LOOKS = 3, SLOW_SECONDS = 0.1, THROTTLED_SHARE = 0.05, CHANGES_MAX = 4096, HOT_KEYS = 10;
 const READS = ["get", "read"], WRITES = ["set", "delete", "write"];
 const FAULTS = ["busy", "unavailable", "timeout", "disk_full", "internal"]; // the errors that no client has caused
+const SLOWED = new Map([["apply", "they arrive faster than the replicas apply them"], ["replication", "they arrive faster than a majority logs them"],
+  ["collector", "the disks are nearly full, and the collector is behind"], ["expiry", "the removal of expired keys is behind"]]);
 const $ = id => document.getElementById(id);
 // Characters that are invisible, or that reorder the text around them (U+202E), are shown by their numbers.
 const visible = text => String(text).replace(/(?![\n\t])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, c => `\\u{${c.codePointAt(0).toString(16)}}`);
@@ -116,6 +118,9 @@ function alerts(view, sample) {
     if (!node.figures) found.push(["warn", `Node ${node.id} reports only its status; it may run an earlier version`]);
     const starting = node.status.cores.find(core => core.catching_up);
     if (starting) found.push(["warn", `Node ${node.id} is not ready: ${starting.catching_up}`]);
+    const { behind_ms, slowed_by } = node.status.backlog ?? {};
+    if (behind_ms && !starting) found.push(["bad", `Node ${node.id} is ${Math.floor(number(behind_ms) / 1000)} s behind. Check its CPU time, disks and network, and stop no other node`]);
+    if (items(slowed_by).length) found.push(["warn", `Node ${node.id} slows writes down: ${items(slowed_by).map(cause => SLOWED.get(cause) ?? cause).join("; ")}`]);
     const late = [...view.values()].filter(entry => isLagging(entry.shard.id, node.id)).map(entry => entry.shard.id);
     if (late.length) found.push(["warn", `Replicas on node ${node.id} lag: shard ${list(late)}`]);
   }
@@ -180,6 +185,7 @@ function drawNodes(view) {
     log: node => inCores(node, "wal_disk_bytes"),
     tables: figure("store_bytes", bytes),
     "in flight": node => inCores(node, "inflight_bytes"),
+    backlog: node => node.status.backlog ? `${(number(node.status.backlog.ms) / 1000).toFixed(2)} s` : "–",
     "free disk": figure("disk_free_bytes", bytes),
   });
   const sorted = [...nodes.values()].sort((a, b) => a.id - b.id);

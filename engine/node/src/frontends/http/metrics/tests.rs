@@ -37,6 +37,7 @@ fn everything() -> String {
         + &render_cpu(&Cpu { loops: [(0, Default::default())].into(), ..Cpu::default() })
         + &render_client_memory(0, 0)
         + &render_slowed(&SlowedWrites::default())
+        + &render_backlog(&Backlog::default())
         + &render_values(&ValueFileStats::default())
         + &render_clients(&meters.totals(), &[ShardLoad::default()])
 }
@@ -56,6 +57,20 @@ fn table_of(text: &str) -> String {
     let mut rows: Vec<String> = text.split("# HELP ").skip(1).map(row).collect();
     rows.sort_unstable();
     format!("\n| metric | type | labels | meaning |\n|---|---|---|---|\n{}", rows.concat())
+}
+
+#[test]
+fn backlog_is_in_seconds_and_names_the_causes() {
+    let text =
+        render_backlog(&Backlog { ms: 2_500, behind_ms: Some(2_500), slowed_by: ["apply".into()].into() });
+    for line in [
+        "ringkv_backlog_seconds 2.5",
+        "ringkv_behind 1",
+        "ringkv_slowing_writes{cause=\"apply\"} 1",
+        "ringkv_slowing_writes{cause=\"expiry\"} 0",
+    ] {
+        assert!(text.lines().any(|it| it == line), "{text}");
+    }
 }
 
 #[test]
