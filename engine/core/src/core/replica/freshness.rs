@@ -4,6 +4,9 @@ use raft::{Index, Nanos};
 
 use super::Replica;
 
+/// Time within which a leader that sends entries states its commit index again.
+const REPEAT_MAX: Nanos = Nanos::from_millis(1_000);
+
 /// Freshness of a replica: the time of the latest message from the leader at which it was up to date.
 #[derive(Default)]
 pub(crate) struct Freshness {
@@ -12,6 +15,8 @@ pub(crate) struct Freshness {
     /// The highest commit index that the leader ever sent. A heartbeat contains no higher index than this
     /// replica is known to have.
     known: Index,
+    /// The highest commit index of the last [`REPEAT_MAX`], and the time at which it no longer counts.
+    recent: (Index, Nanos),
     up_to_date: Option<Nanos>,
 }
 
@@ -20,6 +25,9 @@ impl Freshness {
     /// `applied` was applied here.
     pub fn on_commit_index(&mut self, commit: Index, applied: Index, now: Nanos) {
         self.known = self.known.max(commit);
+        if commit >= self.recent.0 || now >= self.recent.1 {
+            self.recent = (commit, now.saturating_add(REPEAT_MAX));
+        }
         if let Some((reported, at)) = self.reported {
             if reported > applied {
                 return;
@@ -47,7 +55,11 @@ impl Replica {
     /// Returns the time for which the replica has known of a committed entry that it has not applied. The entry may not
     /// be in its log yet.
     pub(crate) fn lag(&self, now: Nanos) -> Nanos {
-        let lacking = self.freshness.reported.filter(|(index, _)| *index > self.raft.applied());
+        // An index past the log counts only while the leader repeats it: one wrong message must not have a lasting effect.
+        let (recent, until) = self.freshness.recent;
+        let committed = self.raft.committed().max(if now < until { recent } else { Index::ZERO });
+        let lacking =
+            self.freshness.reported.filter(|(index, _)| *index > self.raft.applied() && *index <= committed);
         lacking.map_or(Nanos::ZERO, |(_, at)| now.since(at)).max(self.apply.backlog.age(now))
     }
 
