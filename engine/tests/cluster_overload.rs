@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use engine::width::usize_of;
 use net::protocol::{Answer, Mutation, Op, ReadConsistency, Refusal, WriteConsistency};
+use net::resp::Value;
 
-use crate::harness::{Cluster, Incoming, MIB, Settings, Signal, Wire, until};
+use crate::harness::{Cluster, Incoming, MIB, Redis, Settings, Signal, Wire, until};
 
 /// Limit on a node's memory: its caches and queues with the settings of these tests, plus a reserve.
 const RESIDENT_MAX: u64 = 400 * MIB;
@@ -148,6 +149,34 @@ fn clients_faster_than_the_disks_do_not_fill_the_memory() {
     serves_again(&cluster);
     cluster.wait_until_all_caught_up(Duration::from_secs(30));
     all_stay_small(&cluster);
+}
+
+#[test]
+fn burst_of_long_commands_is_executed_or_refused_but_never_unknown() {
+    const MEMBERS: usize = 40_000;
+    let cluster =
+        Cluster::start(Settings { nodes: 1, shards: 1, request_timeout_ms: 5_000, ..Settings::steady() });
+    let address = cluster.node(1).resp;
+    let members: String = (0..MEMBERS).map(|number| format!(" member-{number}")).collect();
+    until("the set", SOON, || match Redis::connect(address).ask(&format!("SADD {{t}}set{members}")) {
+        Value::Integer(_) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    let transaction = ["MULTI", "SUNIONSTORE {t}copy {t}set {t}none", "INCR {t}count", "EXEC"];
+    let clients = Vec::from_iter((0..400).map(|_| Redis::connect(address)));
+    let replies: Vec<Value> = thread::scope(|scope| {
+        let ask = |mut client: Redis| scope.spawn(move || client.ask_all(&transaction).remove(3));
+        Vec::from_iter(clients.into_iter().map(ask))
+            .into_iter()
+            .map(|it| it.join().expect("a reply"))
+            .collect()
+    });
+    let (executed, refused): (Vec<Value>, Vec<Value>) =
+        replies.into_iter().partition(|it| matches!(it, Value::Array(_)));
+    for reply in refused {
+        assert!(matches!(&reply, Value::Error(text) if text.starts_with("BUSY")), "{reply:?}");
+    }
+    assert_eq!(Redis::connect(address).ask("GET {t}count"), Value::Bulk(executed.len().to_string().into()));
 }
 
 #[test]

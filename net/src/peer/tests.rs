@@ -150,6 +150,17 @@ proptest! {
 }
 
 #[test]
+fn paces_travel_once_in_a_frame_without_messages() {
+    let (mut encoder, mut bytes) = (PeerEncoder::new(1 << 16, 1 << 20), BytesMut::new());
+    let paces = [Pace { shard: 1, backlog_ms: 2, work_us: 3, slowness: 4 }, Pace::default()];
+    encoder.set_paces(&paces);
+    (0..2).for_each(|_| _ = encoder.messages(&[], &mut bytes).unwrap());
+    let (frames, mut messages) = (frames(&bytes), Vec::new());
+    assert_eq!(Vec::from_iter(frames.iter().map(|it| decode_paces(it).unwrap())), [&paces[..], &[]]);
+    assert_eq!((decode_messages(&frames[0], &mut messages), messages), (Ok(0), Vec::new()));
+}
+
+#[test]
 fn hellos_round_trip() {
     let mut encoder = PeerEncoder::new(usize::MAX, u32::MAX);
     let mut out = BytesMut::new();

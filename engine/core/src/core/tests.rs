@@ -15,6 +15,7 @@ mod levels;
 mod maps;
 mod members;
 mod operators;
+mod overload;
 mod polls;
 mod programs;
 mod quiet;

@@ -6,7 +6,7 @@ use std::collections::{HashMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 
-use net::peer::GroupMessage;
+use net::peer::{GroupMessage, Pace};
 use net::protocol::{Answer, Op, Refusal, Reply, Request};
 use net::slot::slot_of;
 use net::types::RequestId;
@@ -17,8 +17,9 @@ use crate::cluster::level::Level;
 use crate::cluster::{placement, replica_id};
 use crate::config::Config;
 use crate::core::{
-    self, ApplyBatch, ConnectionId, Core, CoreConfig, Effect, Event, Installed, OpenedChild, Origin,
-    ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, SnapshotOffer, TakenSnapshot, Transfer, Tuning,
+    self, AddedEffect, ApplyBatch, ConnectionId, Core, CoreConfig, Effect, Event, Input, Installed,
+    OpenedChild, Origin, ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, SnapshotOffer, TakenSnapshot,
+    Transfer, Tuning,
 };
 use crate::data_dir::split_copy;
 use crate::machine::{Machine, SplitPlan, split};
@@ -84,6 +85,10 @@ pub struct Node {
     /// True if computed digests wait until a test hands them over.
     pub holds_digests: bool,
     pub held_digests: Vec<Event>,
+    /// The batches that wait for a test to apply them; `None` if they are applied at once.
+    pub held_batches: Option<Vec<ApplyBatch>>,
+    /// The reports of followers that the node must send.
+    paces: Vec<(u64, Vec<Pace>)>,
     pub stopped: bool,
     /// True if the host stands still: nothing runs on it.
     pub asleep: bool,
@@ -210,6 +215,8 @@ impl Node {
             digests: 0,
             holds_digests: false,
             held_digests: Vec::new(),
+            held_batches: None,
+            paces: Vec::new(),
             stopped: false,
             asleep: false,
             missed_ms: 0,
@@ -229,8 +236,16 @@ impl Node {
             self.core.handle(event);
         }
         let (mut sent, mut offers) = (Vec::new(), Vec::new());
-        for effect in self.core.settle().collect::<Vec<Effect>>() {
+        let (effects, added) = self.core.settle_all();
+        self.paces.extend(added.filter_map(|effect| match effect {
+            AddedEffect::SendPaces { node, paces, .. } => Some((node, paces)),
+            AddedEffect::Publish(_) => None,
+        }));
+        for effect in effects.collect::<Vec<Effect>>() {
             match effect {
+                Effect::Apply(batches) if self.held_batches.is_some() => {
+                    self.held_batches.get_or_insert_default().extend(batches);
+                }
                 Effect::Reply { reply, .. } => self.replies.push(reply),
                 Effect::Send { node, messages, .. } => sent.push((node, messages)),
                 Effect::WriteWal(batch) if self.disk_works => {
@@ -439,6 +454,9 @@ impl Cluster {
                 self.messages += u64::try_from(messages.len()).unwrap();
                 self.node(to).events.push_back(Event::Peer { node: from, core: 0, messages });
             }
+        }
+        for (to, paces) in std::mem::take(&mut self.nodes[position].paces) {
+            self.node(to).core.handle_input(Input::Paces { node: from, paces });
         }
         for (replica, offer) in offers {
             let reachable = !self.cut.contains(&from) && !self.cut.contains(&offer.node);

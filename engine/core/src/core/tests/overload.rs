@@ -1,0 +1,134 @@
+//! Tests of writes that arrive faster than replicas commit or apply them.
+
+use net::resp::Value;
+
+use super::collections::{self, SHARD};
+use super::programs::WRITE;
+use super::*;
+use crate::core::{Effect, STALLED};
+use crate::machine::directive::Space;
+
+/// Returns a settled cluster, the leader of [`SHARD`], and the other two nodes.
+fn cluster() -> (Cluster, u64, [u64; 2]) {
+    let cluster = collections::cluster_with(Settings { inflight_bytes_max: 64 << 20, ..Settings::default() });
+    let leader = cluster.leader(SHARD).unwrap();
+    (cluster, leader, [leader % 3 + 1, (leader + 1) % 3 + 1])
+}
+
+fn stop_applying(cluster: &mut Cluster, nodes: &[u64]) {
+    nodes.iter().for_each(|node| cluster.node(*node).held_batches = Some(Vec::new()));
+}
+
+fn resume_applying(cluster: &mut Cluster, nodes: &[u64]) {
+    for node in nodes {
+        let batches = cluster.node(*node).held_batches.take().unwrap();
+        cluster.node(*node).perform(Effect::Apply(batches));
+    }
+}
+
+/// Sends programs of these commands at once.
+fn ask(cluster: &mut Cluster, leader: u64, lines: &[&str], count: usize) -> Vec<RequestId> {
+    let op = Op::Execute { program: collections::program(Space::OneShard, lines), consistency: WRITE };
+    let asked = (0..count).map(|_| cluster.ask_shard(leader, op.clone(), SHARD)).collect();
+    cluster.settle();
+    asked
+}
+
+/// Sends programs whose work is a little over a tenth of the backlog that a replica may have.
+fn ask_large(cluster: &mut Cluster, leader: u64, count: usize) -> Vec<RequestId> {
+    ask(cluster, leader, &["INCR k"; 1000], count)
+}
+
+fn successes(cluster: &mut Cluster, leader: u64, asked: &[RequestId]) -> usize {
+    asked.iter().filter(|id| cluster.answer(leader, **id).is_some_and(|answer| answer.is_ok())).count()
+}
+
+fn unapplied(cluster: &mut Cluster, node: u64) -> u64 {
+    let status = cluster.node(node).shard(SHARD).unwrap();
+    status.last_index - status.applied
+}
+
+#[test]
+fn leader_logs_only_what_it_can_apply_in_time_and_other_shards_continue() {
+    let (mut cluster, leader, _) = cluster();
+    stop_applying(&mut cluster, &[leader]);
+    let asked = ask_large(&mut cluster, leader, 14);
+    assert_eq!(unapplied(&mut cluster, leader), 10);
+    let core = &cluster.node(leader).core;
+    assert_eq!(core.shards.matching(|replica| core.backlogs.obstacle(replica).is_some()), [SHARD]);
+    let batches = cluster.node(leader).held_batches.as_ref().unwrap();
+    assert!(batches.iter().all(|batch| batch.entries.len() <= 4), "a batch is a slice of the backlog");
+    resume_applying(&mut cluster, &[leader]);
+    cluster.settle();
+    assert_eq!(successes(&mut cluster, leader, &asked), 14);
+}
+
+#[test]
+fn commands_of_unknown_duration_enter_the_log_a_few_at_a_time() {
+    let (mut cluster, leader, _) = cluster();
+    stop_applying(&mut cluster, &[leader]);
+    ask(&mut cluster, leader, &["SUnionStore a b"], 99);
+    assert_eq!(unapplied(&mut cluster, leader), 8);
+}
+
+#[test]
+fn leader_waits_for_a_majority_to_apply_and_refuses_before_the_log() {
+    let (mut cluster, leader, followers) = cluster();
+    stop_applying(&mut cluster, &followers);
+    let asked = ask_large(&mut cluster, leader, 6);
+    assert_eq!(successes(&mut cluster, leader, &asked), 6);
+    cluster.pass(150);
+    // The first one uses up the credit.
+    let asked = ask_large(&mut cluster, leader, 2);
+    cluster.pass(1_000);
+    assert_eq!(cluster.answer(leader, asked[1]), Some(Err(STALLED)));
+    assert_eq!(collections::run(&mut cluster, collections::READ, "GET k"), Value::Bulk(bytes("7000")));
+
+    let asked = ask_large(&mut cluster, leader, 2);
+    resume_applying(&mut cluster, &followers[..1]);
+    cluster.pass(150);
+    assert_eq!(successes(&mut cluster, leader, &asked), 2, "one slow follower does not set the pace");
+    cluster.cut.push(followers[0]);
+    ask_large(&mut cluster, leader, 1);
+    cluster.pass(1_100);
+    assert!(
+        cluster.node(leader).core.shards.replica(SHARD).pacing.is_paced(),
+        "unless the other one is down"
+    );
+}
+
+#[test]
+fn uncommitted_log_is_bounded_by_what_was_committed_lately() {
+    let (mut cluster, leader, _) = cluster();
+    (1..=3).for_each(|node| cluster.node(node).disk_works = false);
+    let asked = ask(&mut cluster, leader, &[&format!("SET k {}", random_text(60 << 10))], 100);
+    assert!((60..80).contains(&unapplied(&mut cluster, leader)), "about 4 MiB");
+    (1..=3).for_each(|node| cluster.node(node).release_writes());
+    cluster.pass(100);
+    assert_eq!(successes(&mut cluster, leader, &asked), 100);
+}
+
+/// Returns text that does not compress.
+fn random_text(length: usize) -> String {
+    let states = std::iter::successors(Some(1u64), |it| {
+        Some(it.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1))
+    });
+    states.take(length).map(|it| char::from(b'!' + u8::try_from((it >> 33) % 94).unwrap())).collect()
+}
+
+#[test]
+fn core_that_alone_is_behind_hands_over_and_gets_its_shards_back_later() {
+    let (mut cluster, leader, followers) = cluster();
+    stop_applying(&mut cluster, &[1, 2, 3]);
+    ask_large(&mut cluster, leader, 1);
+    cluster.pass(3_000);
+    resume_applying(&mut cluster, &followers);
+    cluster.pass(3_000);
+    assert_eq!(cluster.leader(SHARD), Some(leader), "all were behind, as after a long command");
+    cluster.pass(4_000);
+    assert!(cluster.node(leader).core.shards.led().is_empty());
+    resume_applying(&mut cluster, &[leader]);
+    cluster.pass(4_000);
+    assert!(cluster.node(leader).core.shards.led().is_empty());
+    cluster.pass_until("the leadership returns", 20_000, |cluster| cluster.leader(SHARD) == Some(leader));
+}
