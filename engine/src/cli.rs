@@ -108,8 +108,8 @@ enum Command {
     Incr(keys::Incr),
     /// List keys, in slot order.
     Scan(scan::Scan),
-    /// Show nodes, shards and leaders. Exit code 1 if a node does not answer, a shard has no leader, or a replica is at
-    /// fault.
+    /// Show nodes, shards and leaders. Exit code 1 if a node does not answer or is behind, a shard has no leader, or a
+    /// replica is at fault.
     Status(status::Status),
     /// Show the status repeatedly until interrupted. The exit code is that of the last status.
     WatchStatus(status::Watch),

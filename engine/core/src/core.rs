@@ -80,7 +80,7 @@ pub use replica::{
 pub use replica::{is_known, machine_entry};
 pub use stages::{BUCKETS, Durations, Stages};
 pub use status::{CoreStatus, Counters, FullStatus, ShardLoad};
-pub use throttle::{Cause, Pressure, STALLED, WAIT_MAX};
+pub use throttle::{Cause, OVERLOADED, Pressure, STALLED, WAIT_MAX};
 
 use crate::cluster::level::Level;
 use crate::config::Protection;
@@ -312,7 +312,7 @@ impl Core {
             Event::Read(done) => self.on_read(done),
             Event::Durable { replica, index } => {
                 if let Some(current) = self.shards.current_mut(replica) {
-                    current.retention.on_durable(index, self.now);
+                    current.on_durable(index, self.now);
                 }
             }
             Event::SnapshotSent { replica, to, outcome } => self.on_snapshot_sent(replica, to, outcome),

@@ -203,7 +203,8 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
     };
     let wal_dir = config.node.data_dir.join(format!("core-{}", mesh.core)).join("wal");
     let map = CurrentMap::new(map);
-    let reads = ValueReads::new(store.readers.clone(), usize_of(config.limits.inflight_bytes_max));
+    let wait_max = Duration::from_millis(config.limits.request_timeout_ms / 2);
+    let reads = ValueReads::new(store.readers.clone(), usize_of(config.limits.inflight_bytes_max), wait_max);
     let driver = Rc::new(Driver {
         limits,
         core: RefCell::new(core),

@@ -26,8 +26,9 @@ impl Core {
         for shard in self.shards.awake() {
             let replica = self.shards.replica(shard);
             let Some(preferred) = replica.members.preferred_leader else { continue };
-            let is_healthy =
-                replica.is_healthy(preferred, BEHIND_MAX) && self.conditions().is_fit(preferred, replica);
+            let is_healthy = replica.is_healthy(preferred, BEHIND_MAX)
+                && self.conditions().is_fit(preferred, replica)
+                && !replica.outpaces(preferred);
             let checks = self.shards.healthy_checks(shard);
             *checks = if is_healthy { *checks + 1 } else { 0 };
             if *checks < HEALTHY_CHECKS || handed_over {

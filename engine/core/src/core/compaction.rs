@@ -11,7 +11,7 @@
 //!   dropped on this node, without agreement of the group. On a full disk, and for nearly idle shards, this begins
 //!   earlier. The state machines are flushed before that.
 //! - A restart reads the whole log. So the shards that keep the oldest segments are flushed when the log has grown to what
-//!   [`Core::set_replay_bytes`] allows.
+//!   [`Core::set_replay_bytes`] allows. Small entries may take minutes to apply before that, so that time has a limit too.
 //!
 //! While a shard is being split, nothing is dropped, even over the limits (`super::split` explains why).
 //! This ends when the child has a leader, some tenths of a second after the split. It lasts longer only if
@@ -39,6 +39,8 @@ const IDLE_PART: u64 = 1024;
 const SENDING_FACTOR: u64 = 4;
 /// While the collector slows writes down, a log of this many segments is long: it keeps files that could be freed.
 const PRESSED_SEGMENTS: u64 = 4;
+/// Limit on the time for which a restart applies the entries of a core again. Each flush costs later reads and compactions.
+const REPLAY_TIME_MAX: Nanos = Nanos::from_millis(30_000);
 /// A log on a nearly full disk keeps about so many segments.
 const SEGMENTS_WHEN_FULL: u64 = 4;
 
@@ -60,6 +62,12 @@ impl Core {
         }
         if !is_round {
             return;
+        }
+        let replay = |replica: &Replica| replica.apply.backlog.replay.0;
+        if self.shards.hosted().map(replay).sum::<u64>() > REPLAY_TIME_MAX.0
+            && let Some(longest) = self.shards.hosted_mut().max_by_key(|replica| replay(replica))
+        {
+            query_durable(longest, true, self.now, &mut self.effects);
         }
         let is_log_long = self.log.wal.borrow().used_bytes() > self.replay_bytes.min(pressed_bytes);
         let Tuning { snapshot_interval, snapshot_threshold_bytes, .. } = self.config.tuning;

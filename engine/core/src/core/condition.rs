@@ -21,7 +21,7 @@ use super::clocks::Clocks;
 use super::facts::Facts;
 use super::membership::placed;
 use super::replica::Replica;
-use super::{Core, Pressure};
+use super::{Core, Pressure, usize_of};
 use crate::cluster::replica_id;
 use crate::machine::directive;
 use crate::machine::redis::table;
@@ -30,6 +30,8 @@ use crate::machine::redis::table;
 pub(crate) const DISK_FULL: &str = "the disks of the shard's replicas are nearly full; delete keys, free disk space on the \
      nodes, or add nodes (reads and deletes still work)";
 
+/// Number of entries by which the log of a successor may lag without delaying the transfer.
+const NEAR_ENTRIES: u64 = 16;
 /// Ticks between two checks for damaged data: a second by default.
 const DAMAGE_TICKS: u32 = 10;
 
@@ -154,7 +156,13 @@ impl Conditions<'_> {
     /// Returns the replica to which this core transfers the leadership of a group: a replica in better condition,
     /// or during shutdown any replica.
     pub fn successor(&self, replica: &Replica, is_stopping: bool) -> Option<NodeId> {
-        let sound = || replica.raft.best_successor_of(|id| self.is_fit(id, replica));
+        // The shards take turns among the voters that keep up, so that no node gets all of them.
+        let voters = replica.members.conf.voters.iter().copied();
+        let fit = Vec::from_iter(
+            voters.filter(|id| self.is_fit(*id, replica) && replica.is_healthy(*id, NEAR_ENTRIES)),
+        );
+        let next = fit.get(usize_of(replica.id.shard) % fit.len().max(1)).copied();
+        let sound = || next.or_else(|| replica.raft.best_successor_of(|id| self.is_fit(id, replica)));
         let better = || replica.raft.best_successor_of(|id| self.is_better_off(id, replica));
         let any = || replica.raft.best_successor().filter(|_| is_stopping);
         sound().or_else(better).or_else(any)

@@ -10,7 +10,7 @@ use net::peer::Pace;
 use raft::Nanos;
 
 use super::peers::Peers;
-use super::replica::{BACKLOG_MAX, Replica};
+use super::replica::{BACKLOG_MAX, Load, Replica};
 use super::shards::Shards;
 use super::{AddedEffect, Cause};
 use crate::cluster::replica_id;
@@ -26,16 +26,6 @@ const HAND_OVER_AFTER: Nanos = Nanos::from_millis(1_000);
 /// Time for which a core that was behind gets no leadership. So the first to finish a long command does not get all.
 const BEHIND_STAYS: Nanos = Nanos::from_millis(5_000);
 
-/// What waits in one replica, or in all of a core.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Load {
-    /// The expected time to apply the entries, in nanoseconds.
-    backlog: u64,
-    /// Number of replicas with such entries.
-    replicas: u64,
-    uncommitted_bytes: u64,
-}
-
 /// The backlog of a core.
 #[derive(Debug, Default)]
 pub(super) struct Backlogs {
@@ -50,6 +40,7 @@ pub(super) struct Backlogs {
 impl Backlogs {
     /// Takes note that the entries of a replica have changed.
     pub fn recount(&mut self, replica: &mut Replica) {
+        self.is_paced |= replica.pacing.is_paced();
         let (work, uncommitted_bytes) = replica.unapplied();
         let backlog = replica.apply.backlog.time_for(work).0;
         let new = Load { backlog, replicas: u64::from(work > 0), uncommitted_bytes };

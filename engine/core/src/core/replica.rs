@@ -53,6 +53,7 @@ mod writes;
 pub(crate) use apply::LargeValues;
 pub use apply::{Applied, ApplyBatch};
 pub use apply::{is_known, machine_entry};
+pub(crate) use backlog::Load;
 pub(crate) use bundle::WaitingPut;
 pub use clock::{Clock, signed};
 pub use describe::ShardStatus;
@@ -122,7 +123,7 @@ pub struct Replica {
     pub apply: ApplyQueue,
     pub(crate) pacing: pace::Pacing,
     /// Its part of the core's backlog, as last counted.
-    pub(crate) load: super::pace::Load,
+    pub(crate) load: Load,
     /// The shard's time.
     pub clock: ShardClock,
     pub retention: Retention,

@@ -155,10 +155,11 @@ impl Core {
                 self.on_request(origin, request);
             }
             let would_start = !latch.is_busy() && latch.batch.is_empty() && !latch.queue.is_empty();
+            let jobs_max = self.shards.get(*shard).map_or(1, Replica::scripts_max);
             if would_start && let Some(cause) = self.obstacle(*shard) {
                 latch.steps += 1;
                 self.throttle.note_cause(cause, self.now);
-            } else if latch.prepare_batch(&self.scripts.tasks) {
+            } else if latch.prepare_batch(&self.scripts.tasks, jobs_max) {
                 self.propose_waiting(*shard);
                 latch.set_barrier(&mut Turn::of(self));
             }

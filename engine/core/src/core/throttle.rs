@@ -29,9 +29,11 @@ use crate::scripting::{self, request};
 pub use gates::Pressure;
 use gates::{Gates, Ticket, Verdict};
 
-/// Limit on the wait of a write. A client repeats a request after two seconds, and then no longer knows its outcome.
-pub const WAIT_MAX: Nanos = Nanos::from_millis(1_500);
-const BUSY: Refusal = Refusal::Busy { retry_after_ms: 100 };
+/// Limit on the wait of a write. With its commit and apply, that must stay below the two seconds after which a client
+/// repeats a request, and no longer knows its outcome.
+pub const WAIT_MAX: Nanos = Nanos::from_millis(1_200);
+/// The refusal of a request that has waited as long as it may. Other refusals as busy ask for a shorter pause.
+pub const OVERLOADED: Refusal = Refusal::Busy { retry_after_ms: 100 };
 /// The refusal of a write that has waited for one long entry or a pause, not for other writes. It is worth repeating.
 pub const STALLED: Refusal = Refusal::Busy { retry_after_ms: 50 };
 /// Writes count as slowed once some have had to wait for this time, with no pause as long.
@@ -234,7 +236,7 @@ impl Core {
 
     fn carry_out(&mut self, verdict: Verdict<(Origin, Request, Cause)>) {
         let (refusal, (origin, request, cause)) = match verdict {
-            Verdict::Refuse(write) => (BUSY, write),
+            Verdict::Refuse(write) => (OVERLOADED, write),
             Verdict::Stall(write) => (STALLED, write),
             Verdict::Pass((origin, request, _)) => {
                 let shard = request.shard;

@@ -41,6 +41,7 @@ use super::{BatchTime, Driver, Mesh, NodeState};
 use crate::access::Guard;
 use crate::cluster::level::Level;
 use crate::config::Config;
+pub(crate) use crate::core::OVERLOADED;
 use crate::core::{ConnectionId, CoreStatus, Event, Origin, Reach, ReadStart};
 use crate::store::StoreStats;
 use crate::width::u64_of;
@@ -54,10 +55,6 @@ use sessions::Sessions;
 pub(super) const CONNECTION: ConnectionId = ConnectionId(1 << 63);
 /// Size of a call in addition to its keys and values.
 const CALL_BYTES: usize = 256;
-
-/// The refusal of a request that has waited as long as it may, as at the gate of a shard. Other refusals as busy come at
-/// once, and ask for a shorter pause.
-pub(crate) const OVERLOADED: Refusal = Refusal::Busy { retry_after_ms: 100 };
 
 /// A shorter value in an answer may be a slice of a much longer buffer, such as a log entry with many puts. A reply
 /// that waits for its client must hold a copy instead.
@@ -328,7 +325,7 @@ impl Gateway {
         self.driver.core.borrow().statuses()
     }
 
-    /// Returns what the node has been waiting for since its start.
+    /// Returns what the node has been waiting for since its start, or how far it is behind.
     pub(crate) fn catching_up(&self) -> Option<String> {
         self.driver.core.borrow().catching_up()
     }

@@ -120,7 +120,7 @@ struct Class {
 }
 
 impl ValueReads {
-    pub fn new(threads: ReaderThreads, waiting_bytes_max: usize) -> ValueReads {
+    pub fn new(threads: ReaderThreads, waiting_bytes_max: usize, wait_max: Duration) -> ValueReads {
         ValueReads {
             ring: None,
             for_ring: Queue::default(),
@@ -130,7 +130,7 @@ impl ValueReads {
             threads,
             for_threads: Default::default(),
             waiting_bytes_max,
-            wait_max: Duration::MAX,
+            wait_max,
             thread_bytes: 0,
         }
     }
@@ -280,7 +280,6 @@ impl Driver {
     }
 
     pub(super) async fn receive_from_readers(self: Rc<Self>) {
-        self.reads.borrow_mut().wait_max = Duration::from_millis(self.config.limits.request_timeout_ms / 2);
         let threads = self.reads.borrow().threads.clone();
         loop {
             for (done, weight) in threads.results().await {
@@ -347,7 +346,8 @@ mod tests {
             std::fs::write(folder.path().join("values"), vec![7; FILE_BYTES]).unwrap();
             let file = Arc::new(OpenFile::open(&folder.path().join("values"), true).unwrap());
             let engine = Arc::new(MemEngine::open(&folder.path().join("store")).unwrap());
-            let mut reads = ValueReads::new(ReaderThreads::start(0, None, 2).unwrap(), 64 << 10);
+            let mut reads =
+                ValueReads::new(ReaderThreads::start(0, None, 2).unwrap(), 64 << 10, Duration::MAX);
             let notifier = reads.open_ring().unwrap().into();
             Fixture { reads, notifier, file, engine, _folder: folder }
         }

@@ -12,7 +12,7 @@ use crate::width::u64_of;
 
 /// The work of a put in a bundle; of any other mutation or command, which may read its key first; and of a byte.
 const PUT_WORK: u64 = 2_000;
-const COMMAND_WORK: u64 = 25_000;
+pub(super) const COMMAND_WORK: u64 = 25_000;
 const BYTE_WORK: u64 = 3;
 /// The slowness of a replica that needs just the work of its entries.
 pub(crate) const NOMINAL: u64 = 256;
@@ -30,6 +30,16 @@ pub(crate) fn work_of(payload: &[u8]) -> u64 {
     of_operations + u64_of(payload.len()) * BYTE_WORK
 }
 
+/// What waits in one replica, or in all of a core.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Load {
+    /// The expected time to apply the entries, in nanoseconds.
+    pub backlog: u64,
+    /// Number of replicas with such entries.
+    pub replicas: u64,
+    pub uncommitted_bytes: u64,
+}
+
 /// The committed entries of a replica that are not applied, and its speed.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
@@ -43,6 +53,8 @@ pub(crate) struct Backlog {
     slowness: u64,
     /// The work that was applied since the last [`Self::take_progress`].
     progress: u64,
+    /// The time of the batches since the last flush. A restart needs as long to apply them again.
+    pub replay: Nanos,
 }
 
 impl Backlog {
@@ -67,6 +79,7 @@ impl Backlog {
         self.progress += work;
         while self.queued.pop_front_if(|(last, _)| *last <= applied).is_some() {}
         let Some(took) = took else { return };
+        self.replay = self.replay.saturating_add(took);
         let shift = u32::from(self.recent.0.max(self.recent.1) > MEMORY.0);
         self.recent = ((self.recent.0 >> shift) + took.0, (self.recent.1 >> shift) + work);
         self.slowness = self.recent.0.saturating_mul(NOMINAL) / self.recent.1.max(1);

@@ -10,7 +10,9 @@ use raft::mutation::AddedMutation;
 use raft::{Index, Nanos, NodeId};
 
 use super::Replica;
+use super::backlog::COMMAND_WORK;
 use crate::cluster::replica_id;
+use crate::width::usize_of;
 
 /// The backlog that a replica may have under overload. It keeps the apply threads busy, and adds to the latency.
 pub(crate) const BACKLOG_MAX: Nanos = Nanos::from_millis(250);
@@ -22,6 +24,9 @@ const REPORT_STAYS: Nanos = Nanos::from_millis(1_000);
 const LOG_LAG_MAX: Nanos = Nanos::from_millis(500);
 /// Time between two reports of a follower that keeps up.
 const SPEED_PAUSE: Nanos = Nanos::from_millis(500);
+/// A new leader has no reports yet. In each of its first ticks, it proposes only what it applies in this time.
+const FIRST_TICKS: u32 = 3;
+const FIRST_BACKLOG: Nanos = Nanos::from_millis(25);
 
 /// What a replica knows about the pace of its group.
 #[derive(Debug, Default)]
@@ -34,6 +39,8 @@ pub(crate) struct Pacing {
     checked: (Index, Nanos),
     /// The work that may still be proposed, while a follower sets the pace.
     credit: Option<i64>,
+    /// What is left of [`FIRST_TICKS`].
+    first_ticks: u32,
     /// The bytes that were committed in about the last [`BACKLOG_MAX`].
     pub committed_bytes: u64,
     /// On a follower: whether its last report had a backlog, and its time.
@@ -101,6 +108,20 @@ impl Replica {
             pacing.grant(&self.members.conf.voters);
             pacing.reports.iter_mut().for_each(|(_, pace, _)| pace.work_us = 0);
         }
+        self.pace_first_ticks();
+    }
+
+    /// Takes note that this replica has become the leader.
+    pub(super) fn begin_pacing(&mut self) {
+        self.pacing.first_ticks = FIRST_TICKS;
+        self.pace_first_ticks();
+    }
+
+    fn pace_first_ticks(&mut self) {
+        if let Some(left) = self.pacing.first_ticks.checked_sub(1) {
+            self.pacing.first_ticks = left;
+            self.pacing.credit.get_or_insert(self.apply.backlog.work_within(FIRST_BACKLOG).cast_signed());
+        }
     }
 
     /// Returns a follower's report, if one is due. It needs `backlog` to apply its entries.
@@ -122,6 +143,19 @@ impl Replica {
             work_us: narrow(work / 1_000),
             slowness: narrow(self.apply.backlog.slowness()),
         })
+    }
+
+    /// Returns the number of scripts that may run together. Their entries are proposed whatever the backlog is by then,
+    /// and each has at least a watch and a write.
+    pub(crate) fn scripts_max(&self) -> usize {
+        usize_of(self.apply.backlog.work_within(BACKLOG_MIN) / (2 * COMMAND_WORK)).max(1)
+    }
+
+    /// True if a follower has a backlog and is much slower than this leader. It would pass the leadership back.
+    pub(crate) fn outpaces(&self, follower: NodeId) -> bool {
+        let is_slower =
+            |pace: &Pace| u64::from(pace.slowness) >= self.apply.backlog.slowness().saturating_mul(2);
+        self.pacing.report_of(follower).is_some_and(|pace| pace.backlog_ms > 0 && is_slower(pace))
     }
 
     /// True if a voter keeps up, and applies entries much faster than this leader. The margin exceeds what a leader

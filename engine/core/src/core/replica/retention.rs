@@ -123,6 +123,14 @@ impl Replica {
         }
     }
 
+    /// Handles the answer to a durability query.
+    pub fn on_durable(&mut self, index: Index, now: Nanos) {
+        if index > self.retention.durable {
+            self.apply.backlog.replay = Nanos::ZERO;
+        }
+        self.retention.on_durable(index, now);
+    }
+
     /// True if the log is over its limit, but keeps entries only because the state machine is not flushed.
     pub fn keeps_unflushed(&self, log_bytes_max: u64) -> bool {
         self.retention.agreed > self.retention.durable && self.log().bytes() > log_bytes_max

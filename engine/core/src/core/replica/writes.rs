@@ -25,8 +25,8 @@ use crate::machine::{Outcome, Recall, directive};
 /// transfer; then the client should try the new leader.
 const FORMER_LEADER_WAIT: Nanos = Nanos::from_millis(500);
 
-/// Work that a leader reserves for a command whose time depends on whole values or collections. Nothing foretells that
-/// time, so only a few of them are in the log at once.
+/// Work that a leader reserves for a command whose time depends on whole values or collections. That time cannot be
+/// predicted, so only a few of them are in the log at once.
 const UNBOUNDED_WORK: u64 = 32_000_000;
 
 /// A write that the core has checked against limits, shard and slots.
@@ -271,6 +271,7 @@ impl Replica {
         if leads.is_some() && self.writes.led_term != leads {
             self.writes.log_at_election = self.raft.last_index();
             self.writes.led_term = leads;
+            self.begin_pacing();
         }
     }
 

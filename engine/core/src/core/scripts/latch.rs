@@ -224,9 +224,9 @@ impl Latch {
 
     /// Moves jobs from the queue to the batch, and latches their slots. Returns true if the barrier must move to the end
     /// of the log. It never moves for a batch that waits already, which might then wait forever.
-    pub fn fill_batch(&mut self) -> bool {
+    pub fn fill_batch(&mut self, jobs_max: usize) -> bool {
         let (is_new, mut moves) = (self.batch.is_empty(), false);
-        while self.batch.len() < BATCH_MAX
+        while self.batch.len() < jobs_max.min(BATCH_MAX)
             && let Some(job) = self.queue.front().filter(|job| !job.runs_alone() && !self.is_alone)
         {
             let slot = job.program.slot;

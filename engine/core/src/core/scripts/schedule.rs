@@ -7,9 +7,9 @@ use std::sync::atomic::AtomicU64;
 use net::protocol::{Refusal, Request};
 use raft::Term;
 
+use super::Turn;
 use super::latch::Latch;
-use super::{BUSY, Turn};
-use crate::core::Origin;
+use crate::core::{OVERLOADED, Origin};
 use crate::scripting::{Conditions, Control, PROVISIONAL, Permit, Task};
 use crate::width::{u64_of, usize_of};
 
@@ -53,7 +53,7 @@ impl Latch {
     /// Refuses the overdue jobs, and ends the chain if it must end. Returns the held writes that may pass now.
     pub fn release_writes(&mut self, turn: &mut Turn<'_>) -> Vec<(Origin, Request, u64)> {
         while let Some(job) = self.pop_overdue(turn.clock.now) {
-            self.answer(&job, Err(BUSY), turn);
+            self.answer(&job, Err(OVERLOADED), turn);
         }
         if self.is_busy() || !self.must_end_chain() {
             return Vec::new();
@@ -66,12 +66,12 @@ impl Latch {
     }
 
     /// Chooses the next batch. After `true`, the caller proposes the shard's waiting puts, and calls [`Self::set_barrier`].
-    pub fn prepare_batch(&mut self, tasks: &Tasks) -> bool {
+    pub fn prepare_batch(&mut self, tasks: &Tasks, jobs_max: usize) -> bool {
         if self.is_busy() {
             return false;
         }
         if !self.batch.is_empty() || !self.is_next_alone() {
-            return self.fill_batch();
+            return self.fill_batch(jobs_max);
         }
         self.permit = Some(tasks.permit.handle()).filter(Permit::take);
         self.permit.is_some()

@@ -117,6 +117,20 @@ fn random_text(length: usize) -> String {
 }
 
 #[test]
+fn state_machine_is_flushed_before_a_restart_would_take_long() {
+    let (mut cluster, leader, _) = cluster();
+    let unflushed = [29_000, 31_000].map(|replay_ms| {
+        ask(&mut cluster, leader, &["INCR k"], 1);
+        cluster.node(leader).core.shards.replica_mut(SHARD).apply.backlog.replay =
+            Nanos::from_millis(replay_ms);
+        cluster.pass(300);
+        let replica = cluster.node(leader).core.shards.replica(SHARD);
+        (replica.retention.durable < replica.raft.applied(), replica.apply.backlog.replay > Nanos::ZERO)
+    });
+    assert_eq!(unflushed, [(true, true), (false, false)]);
+}
+
+#[test]
 fn core_that_alone_is_behind_hands_over_and_gets_its_shards_back_later() {
     let (mut cluster, leader, followers) = cluster();
     stop_applying(&mut cluster, &[1, 2, 3]);

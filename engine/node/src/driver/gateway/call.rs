@@ -74,11 +74,13 @@ impl Call {
     fn repeat_write(&mut self, refusal: &Refusal) -> Option<State> {
         let ((mut stamp, deadline), driver) = (self.stamped?, &self.gateway.driver);
         let sessions = &driver.calls.sessions;
+        let may_wait = || driver.clock.read().0.saturating_add(WAIT_MAX) <= deadline;
         match *refusal {
             Refusal::PositionRequired { position } => {
                 sessions.borrow_mut().learn(self.shard, position);
+                let is_first = stamp.since.is_none_or(|since| since == 0);
                 // A position that is refused although it is new goes to the client, which pauses between attempts.
-                if stamp.since.replace(position) != Some(position) {
+                if stamp.since.replace(position) != Some(position) && (is_first || may_wait()) {
                     let (namespace, op) = self.again.as_mut()?;
                     op.set_stamp(stamp);
                     self.stamped = Some((stamp, deadline));
@@ -86,7 +88,7 @@ impl Call {
                 }
             }
             // Redis clients do not repeat a refused write, and Redis lets them wait for a long command.
-            _ if *refusal == STALLED && driver.clock.read().0.saturating_add(WAIT_MAX) <= deadline => {
+            _ if *refusal == STALLED && may_wait() => {
                 let (namespace, op) = self.again.as_ref()?;
                 return Some(self.gateway.send_here(*namespace, self.shard, op.clone()));
             }
