@@ -166,6 +166,10 @@ class Cluster:
             if settled:
                 self.tool("settle")
             yield
+            # Nodes that stop cleanly have no log to replay at the next start.
+            for process in self.nodes if keep else ():
+                process.terminate()
+                process.wait()
         finally:
             self.kill()
             if not keep:
