@@ -76,7 +76,8 @@ fn the_same_seed_gives_the_same_run() {
 fn faults_do_happen() {
     let mut total = sim::Counts::default();
     let mut added = sim::AddedCounts::default();
-    for seed in 100..140 {
+    // Runs with overload must not stand in for those with faults.
+    for seed in (100..145).filter(|seed| seed % 10 != 0) {
         let (report, counts) = sim::run_with_counts(&Options::new(seed));
         assert!(report.failure.is_none());
         total.add(&report.counts);
@@ -95,6 +96,29 @@ fn faults_do_happen() {
         added.bundles > 200 && added.bundled_puts > 2 * added.bundles && added.compressed > 200,
         "puts share entries, and values are compressed: {added:?}"
     );
+    assert!(
+        added.writes_waited > 100 && added.writes_refused > 0 && added.backlog_reports > 50,
+        "followers fall behind, and writes wait at gates: {added:?}"
+    );
+}
+
+/// Every tenth seed has overload instead of faults. These have one scenario each.
+#[test]
+fn overloaded_clusters_slow_their_clients_down() {
+    for seed in [10, 20, 30, 40] {
+        let (report, added) = sim::run_with_counts(&Options::new(seed));
+        assert!(report.failure.is_none(), "{}", report.failure.map(|it| it.text).unwrap_or_default());
+        assert!(added.writes_waited > 0, "seed {seed}: {added:?}");
+    }
+}
+
+#[cfg(feature = "mutations")]
+#[test]
+fn leader_that_ignores_its_followers_is_found() {
+    raft::mutation::set_added(Some(raft::mutation::AddedMutation::IgnoreFollowersBacklog));
+    let failure = sim::run(&Options::new(10)).failure;
+    raft::mutation::set_added(None);
+    assert_eq!(failure.map(|it| it.violation.property), Some("the backlog of a majority is bounded"));
 }
 
 /// Tests a few of the deliberate bugs; `tools/sim --mutations` runs all of them.

@@ -9,6 +9,7 @@
 //!   store      the engine of a replica; files and collector are its value files and their collection
 //!   workload   clients with sessions, retries and a history; bursts make their puts share entries
 //!   queues     clients that use collections, scripts and blocking pops, and their checkers
+//!   overload   runs with more writes than the cluster can apply; costs sets the speed of each core
 //!   users      an operator who adds and removes users, and the watch of each node over them
 //!   oracle     one checker per property, called with the changes of each turn
 //!   history    linearizability of the clients' history, also used by tests of real clusters
@@ -25,6 +26,7 @@ mod collector;
 mod confusion;
 mod contents;
 mod convergence;
+mod costs;
 mod expiring;
 mod files;
 mod folders;
@@ -35,6 +37,7 @@ mod network;
 mod node;
 mod operators;
 mod oracle;
+mod overload;
 mod perform;
 mod plan;
 mod probes;
@@ -176,6 +179,12 @@ pub struct AddedCounts {
     pub bundled_puts: u64,
     /// Compressed values in committed entries.
     pub compressed: u64,
+    /// Writes that waited at the gate of a shard.
+    pub writes_waited: u64,
+    /// Writes that were refused there.
+    pub writes_refused: u64,
+    /// Reports of followers with a backlog that arrived at other nodes.
+    pub backlog_reports: u64,
 }
 
 impl AddedCounts {
@@ -187,6 +196,9 @@ impl AddedCounts {
         self.bundles += other.bundles;
         self.bundled_puts += other.bundled_puts;
         self.compressed += other.compressed;
+        self.writes_waited += other.writes_waited;
+        self.writes_refused += other.writes_refused;
+        self.backlog_reports += other.backlog_reports;
     }
 }
 

@@ -5,6 +5,7 @@
 use net::map::{ClusterMap, encode_map};
 use net::peer::{AppendResult, GroupBody, GroupMessage};
 
+use super::perform::Frame;
 use super::plan::MS;
 use super::rng::Rng;
 use super::world::{Happening, World};
@@ -29,7 +30,7 @@ impl World {
         let delay = rng.below(20 * MS);
         self.counts.absurd += 1;
         let wall_ms = self.nodes[from.0].clock.wall_ms(self.now);
-        self.after(delay, Happening::Deliver { to, from, wall_ms, messages: vec![message] });
+        self.after(delay, Happening::Deliver { to, from, wall_ms, frame: Frame::Messages(vec![message]) });
     }
 }
 

@@ -64,6 +64,7 @@ impl World {
             self.nodes[node].is_full = false;
             // A pause runs out: the core's next turn is already scheduled for its end.
             for slot in &mut self.nodes[node].cores {
+                slot.cost = 1;
                 slot.disk.set_slow(1);
                 slot.disk.set_full(false);
             }

@@ -13,6 +13,7 @@ use super::collector::Collector;
 use super::files::{Segments, lock};
 use super::folders::Away;
 use super::open_machine;
+use super::overload::Overload;
 use super::perform::Job;
 use super::plan::Plan;
 use super::rng::Rng;
@@ -68,6 +69,10 @@ pub struct CoreSlot {
     pub lane: VecDeque<Job>,
     /// Time at which the apply thread is free again.
     pub lane_free_at: u64,
+    /// The time that it needs for an entry, in multiples of the entry's work.
+    pub cost: u64,
+    /// Total time of its batches.
+    pub applied_for: u64,
     /// Scheduled time of the next check of the disk.
     pub disk_due: Option<u64>,
 }
@@ -150,6 +155,8 @@ struct Starting<'a> {
 pub struct Setup {
     /// The plan.
     pub plan: Plan,
+    /// Set in a run with overload instead of faults.
+    pub overload: Option<Overload>,
     /// The cluster map.
     pub map: ClusterMap,
     /// Initial members of each group, starting with the meta shard.
@@ -172,6 +179,9 @@ impl Setup {
     /// Returns the settings of a core.
     pub fn core_config(&self, node: u64, core: u32, level: Level) -> CoreConfig {
         let plan = &self.plan;
+        // Overload must meet the default limits. Low ones would bound the backlog by themselves.
+        let (inflight_bytes_max, timeout_ms) =
+            if self.overload.is_some() { (64 << 20, 5_000) } else { (256 << 10, 2_000) };
         CoreConfig {
             node,
             store: 0,
@@ -180,10 +190,10 @@ impl Setup {
             raft: plan.raft_of(node),
             key_bytes_max: 256,
             value_bytes_max: 8 << 10,
-            inflight_bytes_max: 256 << 10,
+            inflight_bytes_max,
             reads_bytes_max: 64 << 10,
             tuning: Tuning {
-                request_timeout: Nanos::from_millis(2_000),
+                request_timeout: Nanos::from_millis(timeout_ms),
                 snapshot_interval: Nanos(plan.store.snapshot_interval),
                 snapshot_threshold_bytes: plan.store.snapshot_bytes,
                 slow_write: Nanos::from_millis(500),
@@ -225,6 +235,8 @@ impl CoreSlot {
             hosted: HashMap::new(),
             lane: VecDeque::new(),
             lane_free_at: 0,
+            cost: 1,
+            applied_for: 0,
             disk_due: None,
         }
     }

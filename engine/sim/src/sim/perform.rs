@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use net::frame::FrameDecoder;
-use net::peer::{GroupBody, GroupMessage, PeerEncoder, decode_messages};
-use raft::{FetchId, Index, LogReadError, Term};
+use net::peer::{GroupBody, GroupMessage, Pace, PeerEncoder, decode_messages};
+use raft::{FetchId, Index, LogReadError, Nanos, Term};
 use wal::disk::sim::SimDone;
 use wal::{ReadPlan, SegmentTask, WriteBatch};
 
+use super::costs::{Part, time_of};
 use super::files::{Folder, lock};
 use super::network::Fate;
 use super::node::Node;
@@ -30,10 +31,17 @@ use crate::store::{ReadTier, StorageEngine};
 use crate::width::{u64_of, usize_of};
 use net::protocol::Reply;
 
+/// What one core sends to a core of another node.
+#[derive(Clone)]
+pub enum Frame {
+    Messages(Vec<GroupMessage>),
+    Paces(Vec<Pace>),
+}
+
 /// A job of the apply thread.
 pub enum Job {
     /// Apply entries.
-    Apply(Vec<ApplyBatch>),
+    Apply(Part),
     /// Replace a state machine by a snapshot.
     Install(ReplicaId, ReceivedSnapshot),
     /// Open the state machine of a child shard after a split.
@@ -78,13 +86,13 @@ impl World {
                 let origin = Origin { core: own, connection };
                 self.mesh(place, core, Event::Request { origin, request });
             }
-            Effect::Send { node, core, messages } => self.send(place, node, core, messages),
+            Effect::Send { node, core, messages } => self.send(place, node, core, Frame::Messages(messages)),
             Effect::WriteWal(batch) => self.write_wal(place, batch),
             Effect::Segment(task) => self.run_segment_task(place, task),
             Effect::ReadWal { replica, fetch, plan } => {
                 self.task(place, 20_000, 5 * MS, Task::ReadWal { replica, fetch, plan });
             }
-            Effect::Apply(batches) => self.lane(place, Job::Apply(batches)),
+            Effect::Apply(batches) => self.begin_task(place, batches),
             Effect::Digest { replica, task } => {
                 self.task(place, 20_000, 500 * MS, Task::Digest { replica, task });
             }
@@ -129,7 +137,7 @@ impl World {
     pub(super) fn perform_added(&mut self, place: Place, effect: AddedEffect) {
         match effect {
             AddedEffect::Publish(status) => self.broadcast(place, || Input::Sibling(status.clone())),
-            AddedEffect::SendPaces { .. } => {}
+            AddedEffect::SendPaces { node, core, paces } => self.send(place, node, core, Frame::Paces(paces)),
         }
     }
 
@@ -183,6 +191,9 @@ impl World {
         self.end_wait(reply.id);
         self.check_reply(place, &reply)?;
         self.check_nearly_full(&reply)?;
+        if origin.connection == super::overload::CONNECTION {
+            return self.on_load_reply(reply);
+        }
         if origin.core != own {
             self.mesh(place, origin.core, Event::Forwarded { connection: origin.connection, reply });
             return Ok(());
@@ -194,10 +205,12 @@ impl World {
         Ok(())
     }
 
-    fn send(&mut self, place: Place, node: u64, core: u32, messages: Vec<GroupMessage>) {
+    fn send(&mut self, place: Place, node: u64, core: u32, frame: Frame) {
         let to = (usize::try_from(node - 1).expect("few nodes"), usize::try_from(core).expect("few cores"));
         let from = (place.node, place.core);
-        self.confuse(from, to, &messages);
+        if let Frame::Messages(messages) = &frame {
+            self.confuse(from, to, messages);
+        }
         let wall_ms = self.nodes[place.node].clock.wall_ms(self.now);
         match self.network.fate(from, to, self.now) {
             Fate::Lost { reported } => {
@@ -214,9 +227,9 @@ impl World {
             Fate::Arrives(mut arrivals) => {
                 let last = arrivals.pop().expect("at least once");
                 for at in arrivals {
-                    self.at(at, Happening::Deliver { to, from, wall_ms, messages: messages.clone() });
+                    self.at(at, Happening::Deliver { to, from, wall_ms, frame: frame.clone() });
                 }
-                self.at(last, Happening::Deliver { to, from, wall_ms, messages });
+                self.at(last, Happening::Deliver { to, from, wall_ms, frame });
             }
         }
     }
@@ -227,7 +240,7 @@ impl World {
         to: (usize, usize),
         from: (usize, usize),
         wall_ms: u64,
-        messages: Vec<GroupMessage>,
+        frame: Frame,
     ) {
         if !self.nodes[to.0].up || self.network.is_cut(from.0, to.0) {
             return;
@@ -243,6 +256,10 @@ impl World {
         if level < map.level || self.nodes[to.0].level < used {
             return;
         }
+        let (messages, paces) = match frame {
+            Frame::Messages(messages) => (messages, Vec::new()),
+            Frame::Paces(paces) => (Vec::new(), paces),
+        };
         for message in &messages {
             note!(
                 self.now,
@@ -254,15 +271,13 @@ impl World {
                 term = message.term,
                 to = message.to
             );
-        }
-        for message in &messages {
             match &message.body {
                 GroupBody::Map { .. } => self.counts.maps += 1,
                 GroupBody::MapChanges(changes) => self.counts.map_changes += u64_of(changes.len()),
                 _ => {}
             }
         }
-        let messages = self.network.carry(messages);
+        let messages = if paces.is_empty() { self.network.carry(messages) } else { messages };
         let place = self.place(to.0, to.1);
         let core = u32::try_from(from.1).expect("few cores");
         let node = self.nodes[from.0].id;
@@ -273,7 +288,28 @@ impl World {
             self.push(place, Event::PeerLinked { node, vote_hold, store: 0, level });
         }
         self.push(place, Event::PeerClock { node, wall_ms });
+        if !paces.is_empty() {
+            self.deliver_paces(place, node, paces);
+        }
         self.push(place, Event::Peer { node, core, messages });
+    }
+
+    fn deliver_paces(&mut self, place: Place, node: u64, paces: Vec<Pace>) {
+        let (to, core) = (self.nodes[place.node].id, u32::try_from(place.core).expect("few"));
+        for pace in &paces {
+            note!(
+                self.now,
+                to,
+                core,
+                "pace",
+                group = pace.shard,
+                from = node,
+                ms = pace.backlog_ms,
+                work_us = pace.work_us
+            );
+            self.added_counts.backlog_reports += u64::from(pace.backlog_ms > 0);
+        }
+        self.push(place, Input::Paces { node, paces });
     }
 
     fn write_wal(&mut self, place: Place, batch: WriteBatch) {
@@ -318,14 +354,27 @@ impl World {
         self.after(delay, Happening::Task(place, Box::new(task)));
     }
 
+    /// Queues the parts of a task. Its wait for a thread does not count as the time of its batches.
+    fn begin_task(&mut self, place: Place, batches: Vec<ApplyBatch>) {
+        let mut wait = self.disturb_split(place, &batches) + self.wait_for_thread();
+        for part in self.divide_task(place, batches) {
+            self.queue_job(place, std::mem::take(&mut wait) + time_of(&part), Job::Apply(part));
+        }
+    }
+
     fn lane(&mut self, place: Place, job: Job) {
+        let wait = self.wait_for_thread();
+        self.queue_job(place, wait, job);
+    }
+
+    fn wait_for_thread(&mut self) -> u64 {
         let (fastest, slowest) = self.setup.plan.store.apply;
-        let longer = match &job {
-            Job::Apply(batches) => self.disturb_split(place, batches),
-            _ => 0,
-        };
+        self.streams.store.between(fastest, slowest)
+    }
+
+    fn queue_job(&mut self, place: Place, length: u64, job: Job) {
         let slot = &mut self.nodes[place.node].cores[place.core];
-        let at = slot.lane_free_at.max(self.now) + self.streams.store.between(fastest, slowest) + longer;
+        let at = slot.lane_free_at.max(self.now) + length;
         slot.lane_free_at = at;
         slot.lane.push_back(job);
         self.at(at, Happening::Lane(place));
@@ -369,15 +418,11 @@ impl World {
         Ok(())
     }
 
-    fn apply(
-        &mut self,
-        place: Place,
-        batches: Vec<ApplyBatch>,
-    ) -> Result<Event, raft::testing::checker::Violation> {
+    fn apply(&mut self, place: Place, batches: Part) -> Result<Event, raft::testing::checker::Violation> {
         let node = self.nodes[place.node].id;
         let slot = &mut self.nodes[place.node].cores[place.core];
         let (mut done, mut children) = (Vec::with_capacity(batches.len()), Vec::new());
-        for batch in batches {
+        for (batch, took) in batches {
             let hosted =
                 slot.hosted.get_mut(&batch.replica).expect("a machine for every replica of the core");
             let rng = self.streams.store.fork();
@@ -388,7 +433,7 @@ impl World {
                 split::found(&child, cut, applied).expect("a simulated engine always can");
                 made = Some((cut.into, child));
             };
-            let applied = batch.apply(&mut hosted.machine, found).unwrap_or_else(|error| {
+            let mut applied = batch.apply(&mut hosted.machine, found).unwrap_or_else(|error| {
                 panic!("node {node} cannot apply to shard {}: {error}", batch.replica.shard)
             });
             for extent in hosted.engine.take_logged() {
@@ -400,6 +445,7 @@ impl World {
             if let Some(topology) = hosted.machine.topology() {
                 self.oracle.observe_topology(node, topology)?;
             }
+            applied.took = Some(Nanos(took));
             done.push(applied);
             children.extend(made);
         }

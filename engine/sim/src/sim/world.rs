@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use net::peer::GroupMessage;
 use net::protocol::{Reply, Request};
 
 use super::bursts::Burst;
@@ -12,7 +11,8 @@ use super::full_disks::NearlyFull;
 use super::network::Network;
 use super::node::{Node, Setup};
 use super::oracle::{Oracle, Tally, Verdict, value_files, violated};
-use super::perform::Task;
+use super::overload::{self, Overload};
+use super::perform::{Frame, Task};
 use super::plan::{MS, Plan};
 use super::queues::Queues;
 use super::rng::Rng;
@@ -48,7 +48,7 @@ pub enum Happening {
     /// The collector of a node takes its next step.
     Collect(Place),
     /// A frame arrives at a node.
-    Deliver { to: (usize, usize), from: (usize, usize), wall_ms: u64, messages: Vec<GroupMessage> },
+    Deliver { to: (usize, usize), from: (usize, usize), wall_ms: u64, frame: Frame },
     /// A request arrives at a node.
     Request { node: usize, core: usize, connection: ConnectionId, request: Box<Request> },
     /// An answer arrives at a client.
@@ -59,6 +59,10 @@ pub enum Happening {
     Burst(Burst),
     /// A fault begins or ends.
     Chaos(Chaos),
+    /// The cost of applying changes on some cores.
+    Cost,
+    /// A timer of the clients of an overloaded cluster fires.
+    Load(overload::Step),
 }
 
 /// A core of one process of a node.
@@ -102,6 +106,8 @@ pub struct Streams {
     pub bursts: Rng,
     /// Script threads.
     pub scripts: Rng,
+    /// Costs of applying, and the load that exceeds them.
+    pub costs: Rng,
 }
 
 /// A simulated cluster and its clients.
@@ -113,6 +119,7 @@ pub struct World {
     pub(super) workload: Workload,
     pub(super) queues: Queues,
     pub(super) users: Users,
+    pub(super) load: overload::Clients,
     /// The interpreter of all cores, once a script has run.
     pub(super) runner: Option<Runner>,
     pub(super) oracle: Oracle,
@@ -145,7 +152,8 @@ const EVENTS_PER_SECOND_MAX: u64 = 400_000;
 
 impl World {
     /// Creates the cluster of a seed.
-    pub fn new(seed: u64, plan: Plan) -> World {
+    pub fn new(seed: u64, mut plan: Plan) -> World {
+        let overload = Overload::draw(seed, &mut plan);
         let map = placement::cluster_map(&configuration(&plan));
         let founders: Vec<_> = map.shards.iter().map(|info| placement::founders(&map, info.id)).collect();
         let stream = |name| Rng::new(seed, name);
@@ -164,6 +172,7 @@ impl World {
             missets: stream("misset"),
             bursts: stream("bursts"),
             scripts: stream("scripts"),
+            costs: stream("costs"),
         };
         let nodes: Vec<Node> = (1..=plan.nodes + plan.members.joiners)
             .map(|id| Node::new(id, &plan, &mut streams.clock, &mut streams.disk))
@@ -176,11 +185,12 @@ impl World {
             queues: Queues::new(&plan, stream("queues"), &mut workload.clients),
             workload,
             users: Users::new(stream("users")),
+            load: overload::Clients::default(),
             runner: None,
             oracle: Oracle::new(nodes.len(), &founders, plan.sessions.limits),
             nodes,
             streams,
-            healed: false,
+            healed: overload.is_some(),
             nearly_full: None,
             counts: Counts::default(),
             added_counts: AddedCounts::default(),
@@ -193,7 +203,7 @@ impl World {
             queue: BTreeMap::new(),
             order: 0,
             events_left: (plan.length / super::SECOND + 120) * EVENTS_PER_SECOND_MAX,
-            setup: Setup { plan, map, founders },
+            setup: Setup { plan, overload, map, founders },
         }
     }
 
@@ -202,7 +212,12 @@ impl World {
         for node in (0..self.nodes.len()).filter(|node| self.is_founder(*node)).collect::<Vec<_>>() {
             self.start_node(node)?;
         }
+        if let Some(overload) = self.setup.overload {
+            self.overload(overload)?;
+            return self.converge();
+        }
         self.begin_chaos();
+        self.plan_costs();
         self.begin_workload();
         self.plan_train();
         self.run_until(self.setup.plan.length)?;
@@ -285,9 +300,7 @@ impl World {
             | Happening::Lane(_)
             | Happening::Store(_)
             | Happening::Collect(_) => {}
-            Happening::Deliver { to, from, wall_ms, messages } => {
-                self.on_deliver(to, from, wall_ms, messages);
-            }
+            Happening::Deliver { to, from, wall_ms, frame } => self.on_deliver(to, from, wall_ms, frame),
             Happening::Request { node, core, connection, request } => {
                 if self.nodes[node].up {
                     let origin = Origin { core: u32::try_from(core).expect("few cores"), connection };
@@ -300,6 +313,8 @@ impl World {
             Happening::Client(timer) => self.on_timer(timer),
             Happening::Burst(burst) => self.on_burst(burst),
             Happening::Chaos(chaos) => return self.on_chaos(chaos),
+            Happening::Cost => self.change_cost(),
+            Happening::Load(step) => return self.on_load_step(step),
         }
         Ok(())
     }
@@ -470,6 +485,9 @@ impl World {
         effects.extend(released);
         let added: Vec<_> = added.collect();
         let scripts: Vec<_> = core.take_script_tasks().collect();
+        let slowed = core.take_slowed();
+        self.added_counts.writes_waited += slowed.waited.iter().sum::<u64>();
+        self.added_counts.writes_refused += slowed.refused.iter().sum::<u64>();
         let again = core.wants_turn() || !slot.inbox.is_empty();
         self.look(place)?;
         self.wait_for_split(place);
