@@ -90,14 +90,14 @@ impl ApplyThreads {
         }
         let yields_since = batches.iter().all(|batch| !batch.is_leader).then(Instant::now);
         let job = |batch: ApplyBatch| (batch.replica.shard, ApplyJob::Entries { batch, yields_since });
-        state.schedule.push(batches.into_iter().map(job));
+        state.schedule.push(batches.into_iter().map(job), Instant::now());
         self.unlock(state);
         None
     }
 
     pub fn send(&self, shard: u32, job: ApplyJob) {
         let mut state = self.lock();
-        state.schedule.push([(shard, job)]);
+        state.schedule.push([(shard, job)], Instant::now());
         self.unlock(state);
     }
 
@@ -105,7 +105,9 @@ impl ApplyThreads {
     pub fn flush(&self, done: &flume::Sender<()>) {
         let mut state = self.lock();
         let shards: BTreeSet<u32> = state.machines.keys().copied().chain(state.schedule.shards()).collect();
-        state.schedule.push(shards.into_iter().map(|shard| (shard, ApplyJob::Flush(done.clone()))));
+        state
+            .schedule
+            .push(shards.into_iter().map(|shard| (shard, ApplyJob::Flush(done.clone()))), Instant::now());
         self.unlock(state);
     }
 

@@ -1,7 +1,8 @@
 //! Decides which apply thread of a core runs which job.
 //!
 //! The first thread does all the work while its jobs are short, so that one wake-up serves a whole task. A further thread steps
-//! in when the jobs of all threads before it have become long. So a long command delays only its own shard.
+//! in when the jobs of all threads before it have become long, or when a job has waited for long. So a long command
+//! delays only its own shard, and under a backlog several reads of the disk are in flight.
 //!
 //! Invariant: the jobs of a shard run one at a time, in their order.
 
@@ -12,6 +13,8 @@ use crate::core::APPLY_PATIENCE;
 use crate::host::APPLY_THREADS;
 
 const PATIENCE: Duration = Duration::from_nanos(APPLY_PATIENCE.0);
+/// Wait of a job after which all threads work.
+const WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// The jobs `J` of a core's apply threads, and the results `R` that are not reported yet.
 pub(super) struct Schedule<J, R> {
@@ -28,6 +31,7 @@ struct Waiting<J> {
     job: J,
     /// True if the job is not the first of its task.
     continues: bool,
+    since: Instant,
 }
 
 /// The next step of a thread.
@@ -69,9 +73,14 @@ impl<J, R> Schedule<J, R> {
     }
 
     /// Adds a task: jobs whose results are reported together, unless that takes long.
-    pub fn push(&mut self, task: impl IntoIterator<Item = (u32, J)>) {
+    pub fn push(&mut self, task: impl IntoIterator<Item = (u32, J)>, since: Instant) {
         let jobs = task.into_iter().enumerate();
-        self.waiting.extend(jobs.map(|(place, (shard, job))| Waiting { shard, job, continues: place > 0 }));
+        self.waiting.extend(jobs.map(|(place, (shard, job))| Waiting {
+            shard,
+            job,
+            continues: place > 0,
+            since,
+        }));
     }
 
     /// Returns the next step of a thread that runs no job.
@@ -80,6 +89,7 @@ impl<J, R> Schedule<J, R> {
             return Step::Wait(None);
         }
         let due = self.running[..thread].iter().flatten().map(|(_, begun)| *begun + PATIENCE).max();
+        let due = due.map(|due| self.waiting.front().map_or(due, |first| due.min(first.since + WAIT_MAX)));
         if due.is_some_and(|due| due > now) {
             return Step::Wait(due);
         }
@@ -114,12 +124,12 @@ mod tests {
     #[test]
     fn first_thread_runs_short_jobs_and_reports_once_per_task() {
         let (mut schedule, now) = (Schedule::new(), Instant::now());
-        schedule.push([(1, 'a'), (2, 'b')]);
-        schedule.push([(3, 'c')]);
+        schedule.push([(1, 'a'), (2, 'b')], now);
+        schedule.push([(3, 'c')], now);
         assert_eq!(schedule.next(1, now), Wait(None));
         for (shard, job) in [(1, 'a'), (2, 'b')] {
             assert_eq!(schedule.next(0, now), Run(shard, job));
-            assert_eq!(schedule.next(1, now), Wait(Some(now + PATIENCE)));
+            assert_eq!(schedule.next(1, now), Wait(Some(now + WAIT_MAX)));
             schedule.finish(0, Some(job));
         }
         assert_eq!(schedule.next(0, now), Report(vec!['a', 'b']));
@@ -130,9 +140,9 @@ mod tests {
     #[test]
     fn long_job_delays_only_its_shard() {
         let (mut schedule, now) = (Schedule::new(), Instant::now());
-        schedule.push([(1, "before"), (2, "long"), (3, "after")]);
-        schedule.push([(2, "same shard")]);
-        schedule.push([(4, "later")]);
+        schedule.push([(1, "before"), (2, "long"), (3, "after")], now);
+        schedule.push([(2, "same shard")], now);
+        schedule.push([(4, "later")], now);
         assert_eq!(schedule.next(0, now), Run(1, "before"));
         schedule.finish(0, Some(1));
         assert_eq!(schedule.next(0, now), Run(2, "long"));
@@ -153,9 +163,17 @@ mod tests {
     }
 
     #[test]
+    fn all_threads_work_off_a_backlog_of_short_jobs() {
+        let (mut schedule, since) = (Schedule::<_, ()>::new(), Instant::now());
+        schedule.push([(1, ()), (2, ()), (3, ())], since);
+        let steps = [0, 1, 2].map(|thread| schedule.next(thread, since + WAIT_MAX));
+        assert_eq!(steps, [1, 2, 3].map(|shard| Run(shard, ())));
+    }
+
+    #[test]
     fn first_thread_takes_over_when_it_is_free_again() {
         let (mut schedule, now) = (Schedule::new(), Instant::now());
-        schedule.push([(1, ()), (2, ())]);
+        schedule.push([(1, ()), (2, ())], now);
         assert_eq!(schedule.next(0, now), Run(1, ()));
         let now = now + PATIENCE;
         assert_eq!(schedule.next(1, now), Run(2, ()));
