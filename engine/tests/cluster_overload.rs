@@ -174,7 +174,7 @@ fn burst_of_long_commands_is_executed_or_refused_but_never_unknown() {
     let (executed, refused): (Vec<Value>, Vec<Value>) =
         replies.into_iter().partition(|it| matches!(it, Value::Array(_)));
     for reply in refused {
-        assert!(matches!(&reply, Value::Error(text) if text.starts_with("BUSY")), "{reply:?}");
+        assert!(matches!(&reply, Value::Error(text) if text.starts_with("TRYAGAIN")), "{reply:?}");
     }
     assert_eq!(Redis::connect(address).ask("GET {t}count"), Value::Bulk(executed.len().to_string().into()));
 }

@@ -80,7 +80,7 @@ pub use replica::{
 pub use replica::{is_known, machine_entry};
 pub use stages::{BUCKETS, Durations, Stages};
 pub use status::{CoreStatus, Counters, FullStatus, ShardLoad};
-pub use throttle::{Cause, OVERLOADED, Pressure, STALLED, WAIT_MAX};
+pub use throttle::{Cause, OVERLOADED, Pressure, STALLED, wait_max};
 
 use crate::cluster::level::Level;
 use crate::config::Protection;

@@ -41,9 +41,7 @@ impl Backlogs {
     /// Takes note that the entries of a replica have changed.
     pub fn recount(&mut self, replica: &mut Replica) {
         self.is_paced |= replica.pacing.is_paced();
-        let (work, uncommitted_bytes) = replica.unapplied();
-        let backlog = replica.apply.backlog.time_for(work).0;
-        let new = Load { backlog, replicas: u64::from(work > 0), uncommitted_bytes };
+        let new = replica.unapplied();
         let (old, total) = (std::mem::replace(&mut replica.load, new), &mut self.total);
         total.backlog = total.backlog + new.backlog - old.backlog;
         total.replicas = total.replicas + new.replicas - old.replicas;
@@ -107,8 +105,9 @@ impl Backlogs {
             replica.tick_pace(now, tick);
             self.is_paced |= replica.pacing.is_paced();
             // A leader's own backlog does not grow, so it compares its speed instead.
-            is_late |= replica.apply.backlog.age(now) >= LATE_AGE
-                || (backlog.0 >= BACKLOG_MAX.0 / 2 && replica.is_outpaced());
+            let age = replica.apply.backlog.age(now);
+            is_late |=
+                age >= LATE_AGE || (age >= tick && backlog.0 >= BACKLOG_MAX.0 / 2 && replica.is_outpaced());
             if let Some(pace) = replica.report_pace(backlog, now, tick)
                 && let Some(leader) = replica.raft.leader().map(|id| replica_id::node_of(id.0))
                 && let Some(core) = peers.core_for(leader, pace.shard)

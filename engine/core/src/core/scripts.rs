@@ -44,7 +44,7 @@ use super::programs::invalid;
 use super::replica::{Clock, Replica};
 use super::requests::check_session;
 use super::shards::Shards;
-use super::throttle::wait_ends;
+use super::throttle::wait_max;
 use super::{Core, CoreConfig, Effect, Origin};
 use crate::cluster::level;
 use crate::machine::directive::{self, Space};
@@ -154,7 +154,8 @@ impl Core {
                 self.counters.requests -= 1;
                 self.on_request(origin, request);
             }
-            let would_start = !latch.is_busy() && latch.batch.is_empty() && !latch.queue.is_empty();
+            let would_start =
+                !latch.is_busy() && latch.batch.is_empty() && latch.queue.iter().any(|job| job.may_write);
             let jobs_max = self.shards.get(*shard).map_or(1, Replica::scripts_max);
             if would_start && let Some(cause) = self.obstacle(*shard) {
                 latch.steps += 1;
@@ -268,7 +269,8 @@ impl Scripts {
         let latch = self.latches.entry(shard).or_insert_with(|| Latch::new(replica.id, replica.raft.term()));
         let (stamp, log_end) = (program.stamp().filter(|_| may_write), replica.raft.last_index());
         let program = program.into();
-        let patience = (wait_ends(turn.config, turn.clock.now), latch.steps);
+        let patience =
+            (turn.clock.now.saturating_add(wait_max(turn.config.tuning.request_timeout)), latch.steps);
         let job =
             Job { origin, id, program, may_write, stamp, log_end, deadline, patience, bytes, lost_runs: 0 };
         if let Some((origin, id)) = latch.push(job) {

@@ -12,8 +12,8 @@
 //! expiry    ─▶ pressure of a shard, on its leader ────────────────────────────────────────────────┴▶ the higher one
 //! ```
 //!
-//! Invariant: waiting writes count as in flight, and take about half of that limit at most. So they need no further
-//! memory, and leave room for deletes.
+//! Invariant: waiting writes count as in flight, and never take all of that limit. So they need no further memory, and
+//! leave room for deletes and for other shards.
 
 mod gates;
 
@@ -24,14 +24,14 @@ use raft::Nanos;
 
 use super::condition::adds_data;
 use super::scripts::bytes_of;
-use super::{Core, CoreConfig, Origin, is_long_poll};
+use super::{Core, Origin, is_long_poll};
 use crate::scripting::{self, request};
 pub use gates::Pressure;
 use gates::{Gates, Ticket, Verdict};
 
 /// Limit on the wait of a write. With its commit and apply, that must stay below the two seconds after which a client
 /// repeats a request, and no longer knows its outcome.
-pub const WAIT_MAX: Nanos = Nanos::from_millis(1_200);
+const WAIT_MAX: Nanos = Nanos::from_millis(1_200);
 /// The refusal of a request that has waited as long as it may. Other refusals as busy ask for a shorter pause.
 pub const OVERLOADED: Refusal = Refusal::Busy { retry_after_ms: 100 };
 /// The refusal of a write that has waited for one long entry or a pause, not for other writes. It is worth repeating.
@@ -177,9 +177,11 @@ impl Core {
         let obstacle = self.obstacle(shard);
         let cause = pressed.map(|(_, cause)| *cause).or(obstacle).unwrap_or(self.throttle.last_obstacle);
         self.throttle.last_obstacle = obstacle.unwrap_or(self.throttle.last_obstacle);
-        let (bytes, bytes_max) = (bytes_of(&request.op), self.config.inflight_bytes_max / 2);
-        let ticket =
-            Ticket { bytes, is_paced: pressed.is_some(), deadline: wait_ends(&self.config, self.now) };
+        let (bytes, limit) = (bytes_of(&request.op), self.config.inflight_bytes_max);
+        // A burst ends soon, so it may take more room than writes under pressure.
+        let bytes_max = if pressed.is_some() { limit / 2 } else { limit / 8 * 7 };
+        let deadline = self.now.saturating_add(wait_max(self.config.tuning.request_timeout));
+        let ticket = Ticket { bytes, is_paced: pressed.is_some(), deadline };
         let write = (origin, request, cause);
         if let Some(verdict) = self.throttle.gates.offer(shard, write, ticket, obstacle.is_none(), bytes_max)
         {
@@ -237,6 +239,7 @@ impl Core {
     fn carry_out(&mut self, verdict: Verdict<(Origin, Request, Cause)>) {
         let (refusal, (origin, request, cause)) = match verdict {
             Verdict::Refuse(write) => (OVERLOADED, write),
+            Verdict::NoRoom(write) => (Refusal::Busy { retry_after_ms: 10 }, write),
             Verdict::Stall(write) => (STALLED, write),
             Verdict::Pass((origin, request, _)) => {
                 let shard = request.shard;
@@ -255,9 +258,9 @@ impl Core {
     }
 }
 
-/// Returns the end of a wait that begins now.
-pub(super) fn wait_ends(config: &CoreConfig, now: Nanos) -> Nanos {
-    now.saturating_add(WAIT_MAX.min(Nanos(config.tuning.request_timeout.0 / 2)))
+/// Returns the limit on the wait of a write. A node that forwards it gives up on a silent connection after half the timeout.
+pub fn wait_max(request_timeout: Nanos) -> Nanos {
+    WAIT_MAX.min(Nanos(request_timeout.0 / 4))
 }
 
 /// Returns the pressure on a shard whose writes are `excess` values ahead of the removal of expired ones.

@@ -28,7 +28,7 @@ pub(super) struct Connection {
     pub(super) is_looking_up: bool,
     /// Operations that wait for the connection; may include ended ones.
     queue: VecDeque<OpId>,
-    /// True once operations have waited for room in the window, and not only for the hello.
+    /// True while the queue has operations that have waited for room in the window, not only for the hello.
     is_congested: bool,
     in_flight: usize,
     in_flight_bytes: usize,
@@ -210,6 +210,7 @@ impl ClientCore {
         else {
             return;
         };
+        connection.is_congested &= !connection.queue.is_empty();
         if connection.queue.is_empty() && connection.admit(operation.window_bytes, &self.config, now) {
             return self.send(op, id, now);
         }

@@ -14,7 +14,7 @@ use raft::mutation::{self, Mutation as Fault};
 use raft::{Index, Nanos, ProposeError, Role, Term};
 use wal::Checksum;
 
-use super::backlog::work_of;
+use super::backlog::{Load, work_of};
 use super::{Clock, Origin, Output, Outputs, Replica};
 use crate::cluster::replica_id;
 use crate::convert;
@@ -25,9 +25,9 @@ use crate::machine::{Outcome, Recall, directive};
 /// transfer; then the client should try the new leader.
 const FORMER_LEADER_WAIT: Nanos = Nanos::from_millis(500);
 
-/// Work that a leader reserves for a command whose time depends on whole values or collections. That time cannot be
-/// predicted, so only a few of them are in the log at once.
-const UNBOUNDED_WORK: u64 = 32_000_000;
+/// Time that a leader reserves for a command that works on whole values or collections. Its true time cannot be predicted, so
+/// only a few such commands are in the log at once.
+const UNBOUNDED_TIME: Nanos = Nanos::from_millis(32);
 
 /// A write that the core has checked against limits, shard and slots.
 pub struct Admit<'a> {
@@ -63,7 +63,8 @@ impl Change<'_> {
     /// True if the write has a command that may take long whatever its size.
     fn is_unbounded(&self) -> bool {
         let is_unbounded = |name: &Bytes| {
-            name.last_chunk::<5>().is_some_and(|end| end.eq_ignore_ascii_case(b"store"))
+            // `RESTORE` is shorter than the commands that store a result, and brings its value with it.
+            (name.len() > 7 && name[name.len() - 5..].eq_ignore_ascii_case(b"store"))
                 || ["sort", "copy", "bitop", "pfmerge"]
                     .iter()
                     .any(|it| name.eq_ignore_ascii_case(it.as_bytes()))
@@ -120,6 +121,7 @@ struct Proposed {
     index: Index,
     bytes: u64,
     work: u64,
+    is_unbounded: bool,
     outcomes: usize,
     at: Nanos,
 }
@@ -144,8 +146,9 @@ pub(super) struct Writes {
     proposed_committed: usize,
     /// Number of outcomes of these entries that sessions may have to remember.
     proposed_outcomes: usize,
-    /// The work of these entries, and the size of those that are not committed.
+    /// The work of these entries, the number of those with an unbounded command, and the size of the uncommitted ones.
     proposed_work: u64,
+    unbounded: u32,
     uncommitted_bytes: u64,
     /// The writes that the state machine will certainly not refuse as forgotten, as of the last entry applied
     /// here; `None` until one is.
@@ -173,8 +176,8 @@ impl Replica {
             (payload, checksum)
         })?;
         if let Some(proposed) = self.writes.proposed.back_mut().filter(|_| write.change.is_unbounded()) {
-            proposed.work += UNBOUNDED_WORK;
-            self.writes.proposed_work += UNBOUNDED_WORK;
+            proposed.is_unbounded = true;
+            self.writes.unbounded += 1;
         }
         let shape = Shape::of(&write.change);
         let waiter =
@@ -218,7 +221,14 @@ impl Replica {
         assert_eq!(index.0, version, "the leader appends at the index it announced");
         self.note_stamped(index, time_ms);
         self.writes.transferred = None;
-        self.writes.proposed.push_back(Proposed { index, bytes, work, outcomes, at: clock.now });
+        self.writes.proposed.push_back(Proposed {
+            index,
+            bytes,
+            work,
+            is_unbounded: false,
+            outcomes,
+            at: clock.now,
+        });
         self.writes.proposed_outcomes += outcomes;
         self.writes.proposed_work += work;
         self.writes.uncommitted_bytes += bytes;
@@ -226,9 +236,13 @@ impl Replica {
         Ok((index, bytes))
     }
 
-    /// Returns the work of the entries that are proposed or committed but not applied, and the size of the uncommitted ones.
-    pub(crate) fn unapplied(&self) -> (u64, u64) {
-        (self.writes.proposed_work.max(self.apply.backlog.work), self.writes.uncommitted_bytes)
+    /// Returns what is proposed or committed here, but not applied.
+    pub(crate) fn unapplied(&self) -> Load {
+        let (Writes { proposed_work, unbounded, uncommitted_bytes, .. }, backlog) =
+            (&self.writes, &self.apply.backlog);
+        let work = backlog.work.max(*proposed_work);
+        let time = backlog.time_for(work).max(UNBOUNDED_TIME.times(*unbounded));
+        Load { backlog: time.0, replicas: u64::from(work > 0), uncommitted_bytes: *uncommitted_bytes }
     }
 
     /// Refuses a first attempt that cannot prove that it is one, and returns the current log position to the
@@ -383,6 +397,7 @@ impl Writes {
             freed += entry.bytes;
             self.proposed_outcomes -= entry.outcomes;
             self.proposed_work -= entry.work;
+            self.unbounded -= u32::from(entry.is_unbounded);
             match self.proposed_committed {
                 0 => self.uncommitted_bytes -= entry.bytes,
                 _ => self.proposed_committed -= 1,
@@ -415,7 +430,7 @@ impl Writes {
         }
         self.transferred = None;
         self.proposed_committed = 0;
-        (self.proposed_outcomes, self.proposed_work, self.uncommitted_bytes) = (0, 0, 0);
+        (self.proposed_outcomes, self.proposed_work, self.unbounded, self.uncommitted_bytes) = (0, 0, 0, 0);
         self.proposed.drain(..).map(|entry| entry.bytes).sum()
     }
 }

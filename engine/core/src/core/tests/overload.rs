@@ -69,6 +69,11 @@ fn commands_of_unknown_duration_enter_the_log_a_few_at_a_time() {
     stop_applying(&mut cluster, &[leader]);
     ask(&mut cluster, leader, &["SUnionStore a b"], 99);
     assert_eq!(unapplied(&mut cluster, leader), 8);
+    resume_applying(&mut cluster, &[leader]);
+    cluster.pass(50);
+    stop_applying(&mut cluster, &[leader]);
+    ask(&mut cluster, leader, &["RESTORE a 0 value"], 99);
+    assert_eq!(unapplied(&mut cluster, leader), 99);
 }
 
 #[test]

@@ -12,6 +12,9 @@ const KEY: &str = "k";
 /// Returns a settled cluster, the leader of [`KEY`], and the other two nodes.
 fn cluster() -> (Cluster, u64, [u64; 2]) {
     let mut cluster = Cluster::new();
+    for node in &mut cluster.nodes {
+        node.core.config.tuning.request_timeout = Nanos::from_millis(4_000);
+    }
     cluster.pass(20_000);
     let leader = cluster.leader_of(KEY);
     (cluster, leader, [leader % 3 + 1, (leader + 1) % 3 + 1])

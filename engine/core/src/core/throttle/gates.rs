@@ -54,6 +54,9 @@ impl Pressure {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict<T> {
     Pass(T),
+    /// Refuse it at once: too many bytes wait.
+    NoRoom(T),
+    /// Refuse it: it has waited for as long as it may.
     Refuse(T),
     /// Refuse it, but not because of other writes: none has passed while it waited.
     Stall(T),
@@ -144,7 +147,7 @@ impl<T> Gates<T> {
             return Some(Verdict::Pass(write));
         }
         if self.waiting_bytes >= bytes_max {
-            return Some(Verdict::Refuse(write));
+            return Some(Verdict::NoRoom(write));
         }
         self.waiting_bytes += ticket.bytes;
         gate.queue.push_back((write, ticket, gate.passed));
@@ -240,7 +243,7 @@ mod tests {
         gates.follow([(1, Pressure::MOST)].into_iter(), TICK);
         let verdicts =
             [1, 2, 3, 4].map(|write| gates.offer(1, write, paced(MIB, Nanos(write)), true, 2 * MIB));
-        assert_eq!(verdicts, [Some(Verdict::Pass(1)), None, None, Some(Verdict::Refuse(4))]);
+        assert_eq!(verdicts, [Some(Verdict::Pass(1)), None, None, Some(Verdict::NoRoom(4))]);
         assert_eq!(gates.offer(2, 5, paced(MIB, NEVER), true, 0), Some(Verdict::Pass(5)), "another shard");
         assert_eq!(
             [1, 2, 2].map(|now| gates.poll(1, true, Nanos(now))),

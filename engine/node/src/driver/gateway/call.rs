@@ -10,7 +10,7 @@ use raft::Nanos;
 
 use super::forward::Purpose;
 use super::{Gateway, GatewayError, Mode};
-use crate::core::{STALLED, WAIT_MAX};
+use crate::core::{STALLED, wait_max};
 
 /// A request in progress. Dropping it discards the answer; a write may still be executed, or not.
 pub(crate) struct Call {
@@ -74,7 +74,8 @@ impl Call {
     fn repeat_write(&mut self, refusal: &Refusal) -> Option<State> {
         let ((mut stamp, deadline), driver) = (self.stamped?, &self.gateway.driver);
         let sessions = &driver.calls.sessions;
-        let may_wait = || driver.clock.read().0.saturating_add(WAIT_MAX) <= deadline;
+        let wait = wait_max(Nanos::from_millis(driver.config.limits.request_timeout_ms));
+        let may_wait = || driver.clock.read().0.saturating_add(wait) <= deadline;
         match *refusal {
             Refusal::PositionRequired { position } => {
                 sessions.borrow_mut().learn(self.shard, position);
