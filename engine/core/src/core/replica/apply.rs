@@ -139,7 +139,7 @@ pub struct ApplyBatch {
     /// True if clients wait for keys of the shard.
     reports_writes: bool,
     pub(crate) bytes: u64,
-    /// See [`work_of`].
+    /// The time that a fast node needs for the entries, in nanoseconds.
     #[doc(hidden)] // Internal.
     pub work: u64,
     compact_to: Option<Index>,
