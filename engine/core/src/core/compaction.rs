@@ -41,6 +41,8 @@ const SENDING_FACTOR: u64 = 4;
 const PRESSED_SEGMENTS: u64 = 4;
 /// Limit on the time for which a restart applies the entries of a core again. Each flush costs later reads and compactions.
 const REPLAY_TIME_MAX: Nanos = Nanos::from_millis(30_000);
+/// The same for one replica. Its entries wait while it is flushed, which takes about a twentieth of this time.
+const REPLICA_REPLAY_TIME_MAX: Nanos = Nanos::from_millis(10_000);
 /// A log on a nearly full disk keeps about so many segments.
 const SEGMENTS_WHEN_FULL: u64 = 4;
 
@@ -63,9 +65,10 @@ impl Core {
         if !is_round {
             return;
         }
-        let replay = |replica: &Replica| replica.apply.backlog.replay.0;
-        if self.shards.hosted().map(replay).sum::<u64>() > REPLAY_TIME_MAX.0
-            && let Some(longest) = self.shards.hosted_mut().max_by_key(|replica| replay(replica))
+        let replay = |replica: &Replica| replica.apply.backlog.replay;
+        let is_long = self.shards.hosted().map(|it| replay(it).0).sum::<u64>() > REPLAY_TIME_MAX.0;
+        if let Some(longest) = self.shards.hosted_mut().max_by_key(|replica| replay(replica))
+            && (is_long || replay(longest) > REPLICA_REPLAY_TIME_MAX)
         {
             query_durable(longest, true, self.now, &mut self.effects);
         }

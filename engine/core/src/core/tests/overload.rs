@@ -124,7 +124,7 @@ fn random_text(length: usize) -> String {
 #[test]
 fn state_machine_is_flushed_before_a_restart_would_take_long() {
     let (mut cluster, leader, _) = cluster();
-    let unflushed = [29_000, 31_000].map(|replay_ms| {
+    let unflushed = [9_000, 11_000].map(|replay_ms| {
         ask(&mut cluster, leader, &["INCR k"], 1);
         cluster.node(leader).core.shards.replica_mut(SHARD).apply.backlog.replay =
             Nanos::from_millis(replay_ms);
