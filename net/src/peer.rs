@@ -304,7 +304,7 @@ impl Condition {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pace {
     pub shard: u32,
-    /// The time that it needs for the entries that wait; 0 if it keeps up.
+    /// The time that it needs for the entries that wait, at least 1; 0 if it has kept up for a while.
     pub backlog_ms: u32,
     /// The time that a fast node needs for the entries that it has applied since its last tick.
     pub work_us: u32,

@@ -2,7 +2,7 @@
 //! of many replicas. At most two short tasks are in flight. Entries accumulate in the meantime, so the batches grow
 //! with the load, and each costs one wake-up. The batches of a long task may complete one by one, in any order.
 //!
-//! Each replica with a backlog gets an equal slice of time, so the backlog of one shard delays another by one round at most.
+//! Each replica with a backlog gets a slice of time, so the backlog of one shard delays another by one round at most.
 
 use raft::Nanos;
 
@@ -52,7 +52,7 @@ impl Lane {
 pub const APPLY_PATIENCE: Nanos = Nanos::from_millis(20);
 /// The expected time in which all replicas of a core get a slice, unless that would make the slices too short to be
 /// efficient.
-const ROUND: Nanos = Nanos::from_millis(80);
+const ROUND: Nanos = Nanos::from_millis(60);
 const SLICE_MIN: Nanos = Nanos::from_millis(1);
 const TASKS_MAX: usize = 2;
 const TASK_BYTES_MAX: u64 = 4 << 20;
@@ -88,7 +88,6 @@ impl Core {
             true => LargeValues::InLog,
         };
         let may_gather = self.may_gather();
-        let slice = Nanos(ROUND.0 / self.backlogs.replicas()).max(SLICE_MIN);
         for shard in (first..shards.end).chain(0..first) {
             let Some(replica) = self.shards.get_mut(shard) else { continue };
             if !replica.apply.is_ready() || (may_gather && replica.gathers(self.now)) {
@@ -98,7 +97,7 @@ impl Core {
                 self.lane.next_shard = shard;
                 break;
             }
-            let since = replica.apply.since;
+            let (since, slice) = (replica.apply.since, self.backlogs.part_of(ROUND, replica).max(SLICE_MIN));
             if let Some(mut batch) =
                 replica.take_batch((TASK_BYTES_MAX - bytes, slice), self.config.level, large, self.now)
             {

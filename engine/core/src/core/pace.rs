@@ -1,8 +1,8 @@
 //! The backlog of a core in time, and what follows from it: leaders hold writes back (`throttle`), followers report to
 //! their leaders (`replica/pace`), and a core that is behind hands its leaderships over (`handover`).
 //!
-//! The replicas of a core share its apply threads equally. So a replica needs at most its own backlog times the number of
-//! replicas that have one, and at most the sum of all. A shard with little to apply does not wait for the others.
+//! The replicas of a core share its apply threads. So a replica needs about its own backlog times the number of replicas
+//! that have one, or the sum of all if that is less. A shard with little to apply does not wait for the others.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use crate::cluster::replica_id;
 /// Bytes that the leaders of a core may have uncommitted, however slowly they commit.
 const UNCOMMITTED_BYTES_MIN: u64 = 4 << 20;
 /// Age of an unapplied entry from which its core is late.
-const LATE_AGE: Nanos = Nanos::from_millis(500);
+const LATE_AGE: Nanos = Nanos::from_millis(750);
 /// Times for which a core must be late until it is behind, and until it hands over. Between the two it learns whether
 /// the other cores are behind too.
 const BEHIND_AFTER: Nanos = Nanos::from_millis(250);
@@ -48,9 +48,11 @@ impl Backlogs {
         total.uncommitted_bytes = total.uncommitted_bytes + new.uncommitted_bytes - old.uncommitted_bytes;
     }
 
-    /// Returns the number of replicas that share the apply threads.
-    pub fn replicas(&self) -> u64 {
-        self.total.replicas.max(1)
+    /// Returns a replica's part of a round: an equal one, or its part of the backlog if that is more. With equal parts
+    /// alone, a long backlog would take many times its estimate beside shards that are refilled.
+    pub fn part_of(&self, round: Nanos, replica: &Replica) -> Nanos {
+        let percent = replica.load.backlog / self.total.backlog.div_ceil(100).max(1);
+        Nanos((round.0 / self.total.replicas.max(1)).max(round.0 * percent / 100))
     }
 
     /// True if [`Self::obstacle`] may find one.

@@ -60,8 +60,6 @@ use staging::Staging;
 /// Size of a request in addition to its bytes, and of each of its arguments.
 const REQUEST_BYTES: u64 = 512;
 const ARGUMENT_BYTES: u64 = 32;
-/// Number of held writes of a shard from which further ones that have had to wait stay at its gate.
-const HELD_MANY: usize = 256;
 const BUSY: Refusal = Refusal::Busy { retry_after_ms: 10 };
 
 /// The scripts of a core.
@@ -219,8 +217,9 @@ impl Scripts {
         !self.latches.is_empty() || !self.done.is_empty()
     }
 
-    pub fn holds_many(&self, shard: u32) -> bool {
-        self.latches.get(&shard).is_some_and(|latch| latch.held.len() >= HELD_MANY)
+    /// Returns the number of writes that wait for the scripts of a shard.
+    pub fn held(&self, shard: u32) -> usize {
+        self.latches.get(&shard).map_or(0, |latch| latch.held.len())
     }
 
     /// True if the request has scripts, or is a write that must wait for them.

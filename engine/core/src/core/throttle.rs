@@ -31,7 +31,7 @@ use gates::{Gates, Ticket, Verdict};
 
 /// Limit on the wait of a write. With its commit and apply, that must stay below the two seconds after which a client
 /// repeats a request, and no longer knows its outcome.
-const WAIT_MAX: Nanos = Nanos::from_millis(1_200);
+const WAIT_MAX: Nanos = Nanos::from_millis(1_000);
 /// The refusal of a request that has waited as long as it may. Other refusals as busy ask for a shorter pause.
 pub const OVERLOADED: Refusal = Refusal::Busy { retry_after_ms: 100 };
 /// The refusal of a write that has waited for one long entry or a pause, not for other writes. It is worth repeating.
@@ -196,8 +196,10 @@ impl Core {
     pub(super) fn obstacle(&self, shard: u32) -> Option<Cause> {
         let replica = self.shards.get(shard).filter(|it| it.raft.is_leader() && it.slots.is_some())?;
         // The writes that wait for scripts are not in the backlog yet.
-        let obstacle =
-            self.backlogs.obstacle(replica).or(self.scripts.holds_many(shard).then_some(Cause::Apply));
+        let obstacle = self
+            .backlogs
+            .obstacle(replica)
+            .or((self.scripts.held(shard) >= replica.scripts_max()).then_some(Cause::Apply));
         obstacle.filter(|_| self.shutdown.is_none())
     }
 

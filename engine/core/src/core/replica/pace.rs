@@ -15,9 +15,11 @@ use crate::cluster::replica_id;
 use crate::width::usize_of;
 
 /// The backlog that a replica may have under overload. It keeps the apply threads busy, and adds to the latency.
-pub(crate) const BACKLOG_MAX: Nanos = Nanos::from_millis(250);
+pub(crate) const BACKLOG_MAX: Nanos = Nanos::from_millis(200);
 /// Backlog from which a follower sets the pace.
 const BACKLOG_MIN: Nanos = Nanos(BACKLOG_MAX.0 / 2);
+/// Time for which it continues to do so. Otherwise a fast leader would bury it whenever its backlog dips.
+const BACKLOG_STAYS: Nanos = Nanos::from_millis(500);
 /// Time for which a report is valid.
 const REPORT_STAYS: Nanos = Nanos::from_millis(1_000);
 /// Time in which a follower's log must get a committed entry to count for the majority.
@@ -45,6 +47,7 @@ pub(crate) struct Pacing {
     pub committed_bytes: u64,
     /// On a follower: whether its last report had a backlog, and its time.
     reported: (bool, Nanos),
+    backlog_until: Nanos,
 }
 
 impl Pacing {
@@ -82,11 +85,13 @@ impl Pacing {
         paces.sort_unstable_by_key(|pace| pace.backlog_ms);
         let slowest = paces.get(voters.len() / 2).or(paces.last()).copied().unwrap_or_default();
         let backlog = Nanos::from_millis(slowest.backlog_ms.into());
-        let is_paced = backlog >= BACKLOG_MIN && !AddedMutation::IgnoreFollowersBacklog.is_active();
+        let is_paced = backlog > Nanos::ZERO && !AddedMutation::IgnoreFollowersBacklog.is_active();
         let percent = 200u64.saturating_sub(100 * backlog.0 / BACKLOG_MAX.0).max(50);
         let work = u64::from(slowest.work_us) * 1_000 * percent / 100;
         // Reports arrive unevenly, so credit stays until the next one with progress.
         let left = self.credit.unwrap_or(0).min(if work == 0 { i64::MAX } else { 0 });
+        // A follower that has nothing left to apply pays no debt off.
+        let left = if slowest.backlog_ms == 1 { left.max(0) } else { left };
         self.credit = is_paced.then(|| left.saturating_add_unsigned(work));
     }
 }
@@ -128,7 +133,10 @@ impl Replica {
     pub(crate) fn report_pace(&mut self, backlog: Nanos, now: Nanos, tick: Nanos) -> Option<Pace> {
         let work = self.apply.backlog.take_progress();
         // The estimate is cautious, so entries that have only just arrived are no backlog.
-        let has_backlog = backlog >= BACKLOG_MIN && self.apply.backlog.age(now) >= tick;
+        if backlog >= BACKLOG_MIN && self.apply.backlog.age(now) >= tick {
+            self.pacing.backlog_until = now.saturating_add(BACKLOG_STAYS);
+        }
+        let has_backlog = now < self.pacing.backlog_until;
         let (had_backlog, at) = self.pacing.reported;
         if self.raft.is_leader()
             || !(has_backlog || had_backlog || (work > 0 && now.since(at) >= SPEED_PAUSE))
@@ -139,14 +147,14 @@ impl Replica {
         let narrow = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         Some(Pace {
             shard: self.id.shard,
-            backlog_ms: if has_backlog { narrow(backlog.0 / 1_000_000) } else { 0 },
+            backlog_ms: if has_backlog { narrow(backlog.0 / 1_000_000).max(1) } else { 0 },
             work_us: narrow(work / 1_000),
             slowness: narrow(self.apply.backlog.slowness()),
         })
     }
 
-    /// Returns the number of scripts that may run together. Their entries are proposed whatever the backlog is by then,
-    /// and each has at least a watch and a write.
+    /// Returns the number of scripts that may run together, and of writes that may wait for them. Their entries are
+    /// proposed whatever the backlog is by then, and each script has at least a watch and a write.
     pub(crate) fn scripts_max(&self) -> usize {
         usize_of(self.apply.backlog.work_within(BACKLOG_MIN) / (2 * COMMAND_WORK)).max(1)
     }
@@ -187,8 +195,8 @@ mod tests {
     #[test]
     fn fastest_majority_sets_the_pace() {
         assert_eq!(credit([0, 60_000], &[]), None);
-        assert_eq!(credit([125, 60_000], &[]), Some(1_500_000));
-        assert_eq!(credit([60_000, 250], &[]), Some(1_000_000));
+        assert_eq!(credit([100, 60_000], &[]), Some(1_500_000));
+        assert_eq!(credit([60_000, 200], &[]), Some(1_000_000));
         assert_eq!(credit([u32::MAX, u32::MAX], &[]), Some(500_000));
     }
 
