@@ -78,7 +78,8 @@ impl Cause {
                 "expired keys are removed more slowly than they are written; write fewer keys per request"
             }
             Cause::Apply => {
-                "writes arrive faster than the replicas apply them; send fewer, raise storage.cache_bytes, or add cores or nodes"
+                "writes arrive faster than the replicas apply them; look for long commands in SLOWLOG, send fewer \
+                 writes, raise storage.cache_bytes, or add cores or nodes"
             }
             Cause::Replication => {
                 "writes arrive faster than a majority stores them in its logs; send fewer, or check the disks and the network"
