@@ -288,14 +288,6 @@ impl Measurement {
 
     async fn run(self, clients: Vec<Client>) -> u64 {
         let this = Rc::new(self);
-        let mut places: Vec<Task<()>> = Vec::new();
-        let plan = &this.worker.plan;
-        let mut add = |client: &Client| places.push(runtime::spawn(this.clone().place(client.clone())));
-        match plan.load {
-            // An open loop uses the places in this order. A Redis connection answers in order, so it must get no bursts.
-            Load::Redis(_) => (0..plan.pipeline).flat_map(|_| &clients).for_each(add),
-            _ => clients.iter().for_each(|client| (0..plan.pipeline).for_each(|_| add(client))),
-        }
         let pacer = this.clone();
         let pacer = runtime::spawn(async move {
             match &pacer.arrivals {
@@ -304,6 +296,18 @@ impl Measurement {
                 None => runtime::wait_directly().await,
             }
         });
+        let (plan, mut places) = (&this.worker.plan, Vec::<Task<()>>::new());
+        let pipeline = usize::try_from(plan.pipeline).expect("usize has 64 bits here");
+        for place in 0..clients.len() * pipeline {
+            // An open loop uses the places in this order. A Redis connection answers in order, so it must get no bursts.
+            let client =
+                if matches!(plan.load, Load::Redis(_)) { place % clients.len() } else { place / pipeline };
+            places.push(runtime::spawn(this.clone().place(clients[client].clone())));
+            // Tens of thousands of places take seconds to create, and the first ones must work meanwhile.
+            if place % 1024 == 1023 {
+                future::yield_now().await;
+            }
+        }
         this.tick_until_the_end().await;
         drop(pacer);
         this.arrivals.iter().for_each(Arrivals::wake_all);
