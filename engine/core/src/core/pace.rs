@@ -10,11 +10,14 @@ use net::peer::Pace;
 use raft::Nanos;
 
 use super::peers::Peers;
-use super::replica::{BACKLOG_MAX, Load, Replica};
+use super::replica::{Load, Replica};
 use super::shards::Shards;
 use super::{AddedEffect, Cause};
 use crate::cluster::replica_id;
 
+/// The backlog that a leader may have. It is less than a follower's, because clients wait for it, and must get their answers
+/// also if the leader suddenly becomes several times slower.
+const OWN_BACKLOG_MAX: Nanos = Nanos::from_millis(125);
 /// Bytes that the leaders of a core may have uncommitted, however slowly they commit.
 const UNCOMMITTED_BYTES_MIN: u64 = 4 << 20;
 /// Age of an unapplied entry from which its core is late.
@@ -57,14 +60,14 @@ impl Backlogs {
 
     /// True if [`Self::obstacle`] may find one.
     pub fn may_hold(&self) -> bool {
-        self.total.backlog > BACKLOG_MAX.0
+        self.total.backlog > OWN_BACKLOG_MAX.0
             || self.total.uncommitted_bytes > UNCOMMITTED_BYTES_MIN
             || self.is_paced
     }
 
     /// Returns the reason why a leader should propose no further write now.
     pub fn obstacle(&self, leader: &Replica) -> Option<Cause> {
-        if self.time_to_drain(leader) > BACKLOG_MAX || leader.pacing.is_spent() {
+        if self.time_to_drain(leader) > OWN_BACKLOG_MAX || leader.pacing.is_spent() {
             return Some(Cause::Apply);
         }
         let is_full = self.total.uncommitted_bytes > UNCOMMITTED_BYTES_MIN
@@ -108,8 +111,8 @@ impl Backlogs {
             self.is_paced |= replica.pacing.is_paced();
             // A leader's own backlog does not grow, so it compares its speed instead.
             let age = replica.apply.backlog.age(now);
-            is_late |=
-                age >= LATE_AGE || (age >= tick && backlog.0 >= BACKLOG_MAX.0 / 2 && replica.is_outpaced());
+            is_late |= age >= LATE_AGE
+                || (age >= tick && backlog.0 >= OWN_BACKLOG_MAX.0 / 2 && replica.is_outpaced());
             if let Some(pace) = replica.report_pace(backlog, now, tick)
                 && let Some(leader) = replica.raft.leader().map(|id| replica_id::node_of(id.0))
                 && let Some(core) = peers.core_for(leader, pace.shard)

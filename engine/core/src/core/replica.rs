@@ -62,7 +62,6 @@ pub use log::WalLog;
 pub(crate) use messages::{Messages, Poll};
 pub use output::{ConnectionId, Origin};
 pub(crate) use output::{Output, Outputs};
-pub(crate) use pace::BACKLOG_MAX;
 pub(crate) use read_task::ReadRequest;
 pub use read_task::{End, Query};
 pub use read_task::{ReadDone, ReadTask};

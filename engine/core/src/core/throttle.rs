@@ -171,11 +171,12 @@ impl Core {
             return self.on_request(origin, request);
         }
         let pressed = self.throttle.pressures.get(&shard).filter(|_| may_add_data(&request.op));
+        let obstacle = self.obstacle(shard);
         // Scripts wait for the backlog in their own queue, because their work is known only after they have run.
         if pressed.is_none() && scripting::has_scripts(&request.op) {
+            obstacle.into_iter().for_each(|cause| self.throttle.slowed.waited[cause as usize] += 1);
             return self.on_request(origin, request);
         }
-        let obstacle = self.obstacle(shard);
         let cause = pressed.map(|(_, cause)| *cause).or(obstacle).unwrap_or(self.throttle.last_obstacle);
         self.throttle.last_obstacle = obstacle.unwrap_or(self.throttle.last_obstacle);
         let (bytes, limit) = (bytes_of(&request.op), self.config.inflight_bytes_max);

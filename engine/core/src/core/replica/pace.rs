@@ -14,8 +14,8 @@ use super::backlog::COMMAND_WORK;
 use crate::cluster::replica_id;
 use crate::width::usize_of;
 
-/// The backlog that a replica may have under overload. It keeps the apply threads busy, and adds to the latency.
-pub(crate) const BACKLOG_MAX: Nanos = Nanos::from_millis(200);
+/// The backlog that a follower may have under overload. It keeps the apply threads busy between two reports.
+const BACKLOG_MAX: Nanos = Nanos::from_millis(200);
 /// Backlog from which a follower sets the pace.
 const BACKLOG_MIN: Nanos = Nanos(BACKLOG_MAX.0 / 2);
 /// Time for which it continues to do so. Otherwise a fast leader would bury it whenever its backlog dips.

@@ -34,7 +34,7 @@ fn ask(cluster: &mut Cluster, leader: u64, lines: &[&str], count: usize) -> Vec<
     asked
 }
 
-/// Sends programs whose work is a little over an eighth of the backlog that a replica may have.
+/// Sends programs whose work is a little over a fifth of the backlog that a leader may have.
 fn ask_large(cluster: &mut Cluster, leader: u64, count: usize) -> Vec<RequestId> {
     ask(cluster, leader, &["INCR k"; 1000], count)
 }
@@ -53,7 +53,7 @@ fn leader_logs_only_what_it_can_apply_in_time_and_other_shards_continue() {
     let (mut cluster, leader, _) = cluster();
     stop_applying(&mut cluster, &[leader]);
     let asked = ask_large(&mut cluster, leader, 14);
-    assert_eq!(unapplied(&mut cluster, leader), 8);
+    assert_eq!(unapplied(&mut cluster, leader), 5);
     let core = &cluster.node(leader).core;
     assert_eq!(core.shards.matching(|replica| core.backlogs.obstacle(replica).is_some()), [SHARD]);
     let batches = cluster.node(leader).held_batches.as_ref().unwrap();
@@ -68,7 +68,7 @@ fn commands_of_unknown_duration_enter_the_log_a_few_at_a_time() {
     let (mut cluster, leader, _) = cluster();
     stop_applying(&mut cluster, &[leader]);
     ask(&mut cluster, leader, &["SUnionStore a b"], 99);
-    assert_eq!(unapplied(&mut cluster, leader), 7);
+    assert_eq!(unapplied(&mut cluster, leader), 4);
     resume_applying(&mut cluster, &[leader]);
     cluster.pass(50);
     stop_applying(&mut cluster, &[leader]);
