@@ -35,7 +35,7 @@ pub(super) struct Backlogs {
     total: Load,
     /// True if a follower sets the pace of any leader.
     is_paced: bool,
-    /// Time for which the core has been late, in whole ticks: a pause of the process does not count.
+    /// Time for which the core has been late, less the time since, in whole ticks: a pause of the process does not count.
     late_for: Nanos,
     behind_until: Nanos,
 }
@@ -55,7 +55,9 @@ impl Backlogs {
     /// alone, a long backlog would take many times its estimate beside shards that are refilled.
     pub fn part_of(&self, round: Nanos, replica: &Replica) -> Nanos {
         let percent = replica.load.backlog / self.total.backlog.div_ceil(100).max(1);
-        Nanos((round.0 / self.total.replicas.max(1)).max(round.0 * percent / 100))
+        // Clients wait for a leader, whose estimate must hold although the other parts add up to more than a round.
+        let parts = self.total.replicas.div_ceil(if replica.raft.is_leader() { 2 } else { 1 });
+        Nanos((round.0 / parts.max(1)).max(round.0 * percent / 100))
     }
 
     /// True if [`Self::obstacle`] may find one.
@@ -125,7 +127,11 @@ impl Backlogs {
             core,
             paces,
         }));
-        self.late_for = if is_late { self.late_for.saturating_add(tick) } else { Nanos::ZERO };
+        self.late_for = if is_late {
+            self.late_for.saturating_add(tick).min(HAND_OVER_AFTER)
+        } else {
+            self.late_for.since(tick)
+        };
         if self.late_for >= BEHIND_AFTER {
             self.behind_until = now.saturating_add(BEHIND_STAYS);
         }

@@ -156,7 +156,8 @@ impl Replica {
     /// Returns the number of scripts that may run together, and of writes that may wait for them. Their entries are
     /// proposed whatever the backlog is by then, and each script has at least a watch and a write.
     pub(crate) fn scripts_max(&self) -> usize {
-        usize_of(self.apply.backlog.work_within(BACKLOG_MIN) / (2 * COMMAND_WORK)).max(1)
+        let credit = self.pacing.credit.map_or(u64::MAX, |credit| credit.max(0).unsigned_abs());
+        usize_of(self.apply.backlog.work_within(BACKLOG_MIN).min(credit) / (2 * COMMAND_WORK)).max(1)
     }
 
     /// True if a follower has a backlog and is much slower than this leader. It would pass the leadership back.
