@@ -18,7 +18,7 @@ use crate::width::usize_of;
 const BACKLOG_MAX: Nanos = Nanos::from_millis(200);
 /// Backlog from which a follower sets the pace.
 const BACKLOG_MIN: Nanos = Nanos(BACKLOG_MAX.0 / 2);
-/// Time for which it continues to do so. Otherwise a fast leader would bury it whenever its backlog dips.
+/// Time for which it continues to do so. Otherwise a fast leader would flood it whenever its backlog dips.
 const BACKLOG_STAYS: Nanos = Nanos::from_millis(500);
 /// Time for which a report is valid.
 const REPORT_STAYS: Nanos = Nanos::from_millis(1_000);
@@ -90,7 +90,7 @@ impl Pacing {
         let work = u64::from(slowest.work_us) * 1_000 * percent / 100;
         // Reports arrive unevenly, so credit stays until the next one with progress.
         let left = self.credit.unwrap_or(0).min(if work == 0 { i64::MAX } else { 0 });
-        // A follower that has nothing left to apply pays no debt off.
+        // A follower that has nothing left to apply would never bring a negative credit back to zero.
         let left = if slowest.backlog_ms == 1 { left.max(0) } else { left };
         self.credit = is_paced.then(|| left.saturating_add_unsigned(work));
     }
