@@ -139,15 +139,20 @@ fn long_command_delays_only_its_shard() {
         assert!(matches!(long.ask(&format!("ZADD {{a}}all{members}")), Integer(_)));
     }
     long.stream.set_read_timeout(Some(SOON)).expect("a socket");
-    long.send(&["ZUNIONSTORE {a}copy 1 {a}all"]);
-    thread::scope(|scope| {
-        let stored = scope.spawn(|| long.read());
-        // The long command has begun after the first few. It is thousands of times as much work as all of these.
-        for count in 1..=10 {
-            assert_eq!(short.ask("INCR {b}count"), Integer(count));
-            assert_eq!(short.ask("STRLEN {b}count"), Integer(1 + count / 10));
-        }
-        assert!(!stored.is_finished(), "the other shard has waited for the long command");
-        assert_eq!(stored.join().expect("a reply"), Some(Integer(MEMBERS)));
-    });
+    let overtakes = |round: u32| {
+        long.send(&["ZUNIONSTORE {a}copy 1 {a}all"]);
+        thread::scope(|scope| {
+            let stored = scope.spawn(|| long.read());
+            // The long command has begun after the first few. It is thousands of times as much work as all of these.
+            for count in 1..=10 {
+                assert_eq!(short.ask(&format!("INCR {{b}}{round}")), Integer(count));
+                assert_eq!(short.ask(&format!("STRLEN {{b}}{round}")), Integer(1 + count / 10));
+            }
+            let is_running = !stored.is_finished();
+            assert_eq!(stored.join().expect("a reply"), Some(Integer(MEMBERS)));
+            is_running
+        })
+    };
+    // On a busy disk, ten syncs may outlast the long command. A shard that waits for it loses every round.
+    assert!((0..30).any(overtakes), "the other shard has waited for the long command");
 }
