@@ -310,6 +310,8 @@ pub struct Pace {
     pub work_us: u32,
     /// The time that it needs for 256 units of such work; 0 if it does not know.
     pub slowness: u32,
+    /// The share of its rate that the leader should keep so that the follower catches up; 0 for no limit.
+    pub rate_percent: u32,
 }
 
 /// A leader's report about its group.

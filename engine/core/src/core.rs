@@ -23,6 +23,7 @@ mod admin;
 mod apply;
 mod balance;
 mod bundles;
+mod catch_up;
 mod clocks;
 mod collection;
 mod compaction;

@@ -712,10 +712,10 @@ impl<'a> MapChange {
 // struct Pace, aligned to 4
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq)]
-pub struct Pace(pub [u8; 16]);
+pub struct Pace(pub [u8; 20]);
 impl Default for Pace { 
   fn default() -> Self { 
-    Self([0; 16])
+    Self([0; 20])
   }
 }
 impl ::core::fmt::Debug for Pace {
@@ -725,6 +725,7 @@ impl ::core::fmt::Debug for Pace {
       .field("backlog_ms", &self.backlog_ms())
       .field("work_us", &self.work_us())
       .field("slowness", &self.slowness())
+      .field("rate_percent", &self.rate_percent())
       .finish()
   }
 }
@@ -773,12 +774,14 @@ impl<'a> Pace {
     backlog_ms: u32,
     work_us: u32,
     slowness: u32,
+    rate_percent: u32,
   ) -> Self {
-    let mut s = Self([0; 16]);
+    let mut s = Self([0; 20]);
     s.set_shard(shard);
     s.set_backlog_ms(backlog_ms);
     s.set_work_us(work_us);
     s.set_slowness(slowness);
+    s.set_rate_percent(rate_percent);
     s
   }
 
@@ -893,6 +896,35 @@ impl<'a> Pace {
       ::core::ptr::copy_nonoverlapping(
         &x_le as *const _ as *const u8,
         self.0[12..].as_mut_ptr(),
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn rate_percent(&self) -> u32 {
+    let mut mem = ::core::mem::MaybeUninit::<<u32 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[16..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_rate_percent(&mut self, x: u32) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[16..].as_mut_ptr(),
         ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
       );
     }

@@ -134,6 +134,7 @@ pub fn decode_paces(frame: &Frame) -> Result<Vec<Pace>, DecodeError> {
         backlog_ms: it.backlog_ms(),
         work_us: it.work_us(),
         slowness: it.slowness(),
+        rate_percent: it.rate_percent(),
     };
     Ok(paces.map(pace).collect())
 }

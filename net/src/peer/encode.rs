@@ -67,7 +67,9 @@ impl PeerEncoder {
     /// Includes reports of followers in the next frame of messages. Nodes look for them only in frames without messages.
     #[doc(hidden)] // Internal.
     pub fn set_paces(&mut self, paces: &[super::Pace]) {
-        let pace = |it: &super::Pace| wire::Pace::new(it.shard, it.backlog_ms, it.work_us, it.slowness);
+        let pace = |it: &super::Pace| {
+            wire::Pace::new(it.shard, it.backlog_ms, it.work_us, it.slowness, it.rate_percent)
+        };
         self.paces = paces.iter().map(pace).collect();
     }
 

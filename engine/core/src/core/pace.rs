@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use net::peer::Pace;
 use raft::Nanos;
 
+use super::catch_up::CatchUp;
 use super::peers::Peers;
 use super::replica::{Load, Replica};
 use super::shards::Shards;
@@ -38,6 +39,7 @@ pub(super) struct Backlogs {
     /// Time for which the core has been late, less the time since, in whole ticks: a pause of the process does not count.
     late_for: Nanos,
     behind_until: Nanos,
+    catch_up: CatchUp,
 }
 
 impl Backlogs {
@@ -72,6 +74,9 @@ impl Backlogs {
         if self.time_to_drain(leader) > OWN_BACKLOG_MAX || leader.pacing.is_spent() {
             return Some(Cause::Apply);
         }
+        if leader.pacing.is_braked() {
+            return Some(Cause::CatchUp);
+        }
         let is_full = self.total.uncommitted_bytes > UNCOMMITTED_BYTES_MIN
             && leader.load.uncommitted_bytes > leader.pacing.committed_bytes;
         is_full.then_some(Cause::Replication)
@@ -90,19 +95,24 @@ impl Backlogs {
         self.late_for >= HAND_OVER_AFTER
     }
 
+    /// `is_crowded` is true if the unapplied entries leave little room for more.
     pub fn tick(
         &mut self,
         shards: &mut Shards,
         peers: &Peers,
         (now, tick): (Nanos, Nanos),
+        is_crowded: bool,
         effects: &mut Vec<AddedEffect>,
     ) {
         // The sum begins again, because replicas may have been removed.
         self.total = Load::default();
+        let mut late = Vec::new();
         for replica in shards.hosted_mut() {
             replica.load = Load::default();
             self.recount(replica);
+            late.extend(replica.tick_return(now).map(|advance| (replica.id.shard, advance)));
         }
+        self.catch_up.tick(&late, is_crowded, now);
         let (mut is_late, mut reports) = (false, BTreeMap::<(u64, u32), Vec<Pace>>::new());
         self.is_paced = false;
         for replica in
@@ -115,7 +125,7 @@ impl Backlogs {
             let age = replica.apply.backlog.age(now);
             is_late |= age >= LATE_AGE
                 || (age >= tick && backlog.0 >= OWN_BACKLOG_MAX.0 / 2 && replica.is_outpaced());
-            if let Some(pace) = replica.report_pace(backlog, now, tick)
+            if let Some(pace) = replica.report_pace(backlog, self.catch_up.rate_percent, (now, tick))
                 && let Some(leader) = replica.raft.leader().map(|id| replica_id::node_of(id.0))
                 && let Some(core) = peers.core_for(leader, pace.shard)
             {

@@ -4,7 +4,8 @@
 //! as busy if they cannot wait any longer. Reads and the leader's own entries never wait. They may overtake a waiting write,
 //! as the protocol allows for all requests in flight.
 //!
-//! A gate is closed while the entries ahead would take too long to commit or apply (`pace`). Work in the background states
+//! A gate is closed while the entries ahead would take too long to commit or apply (`pace`), or while a follower
+//! needs time to catch up (`catch_up`). Work in the background states
 //! a [`Pressure`] instead, for a core or for a shard. That limits the rate of the writes that may add data:
 //!
 //! ```text
@@ -53,10 +54,12 @@ pub enum Cause {
     #[default]
     Apply,
     Replication,
+    CatchUp,
 }
 
 impl Cause {
-    pub const ALL: [Cause; 4] = [Cause::Collector, Cause::Expiry, Cause::Apply, Cause::Replication];
+    pub const ALL: [Cause; 5] =
+        [Cause::Collector, Cause::Expiry, Cause::Apply, Cause::Replication, Cause::CatchUp];
 
     /// Returns its name in metrics and in the log.
     pub fn name(self) -> &'static str {
@@ -65,6 +68,7 @@ impl Cause {
             Cause::Expiry => "expiry",
             Cause::Apply => "apply",
             Cause::Replication => "replication",
+            Cause::CatchUp => "catch_up",
         }
     }
 
@@ -83,6 +87,9 @@ impl Cause {
             }
             Cause::Replication => {
                 "writes arrive faster than a majority stores them in its logs; send fewer, or check the disks and the network"
+            }
+            Cause::CatchUp => {
+                "a replica that was away cannot catch up at the full rate; this ends when it has"
             }
         }
     }

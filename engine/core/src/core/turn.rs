@@ -62,6 +62,7 @@ impl Core {
             &mut self.shards,
             &self.peers,
             (self.now, self.config.raft.tick),
+            self.lane.queued_bytes > self.config.inflight_bytes_max,
             &mut self.added_effects,
         );
         self.tick_balance();

@@ -1,5 +1,5 @@
 //! Runs in which clients offer several times the writes that the cluster can apply. Nothing else fails, except in
-//! [`Scenario::Crash`]. A write takes milliseconds to apply, so such a run needs no more events than any other.
+//! [`Scenario::Crash`], and at the end of [`Scenario::Equal`]. A write takes milliseconds to apply, so such a run needs no more events than any other.
 //!
 //! `clients` sends the load and checks each answer; `demands` watches the cluster.
 
@@ -36,7 +36,7 @@ enum Scenario {
     SlowMinority,
     /// The same. Later a fast node crashes, so the majority needs a node that is far behind.
     Crash,
-    /// None.
+    /// None. At the end a node restarts, and must catch up under the load.
     Equal,
 }
 
@@ -128,6 +128,9 @@ impl World {
             self.watch_load(overload, length / 2)?;
         } else {
             self.watch_load(overload, length)?;
+        }
+        if overload.scenario == Scenario::Equal {
+            self.demand_catch_up(overload, first)?;
         }
         self.end_load();
         self.run_until(self.now + SETTLING)?;

@@ -14,7 +14,7 @@ pub(crate) struct Freshness {
     reported: Option<(Index, Nanos)>,
     /// The highest commit index that the leader ever sent. A heartbeat contains no higher index than this
     /// replica is known to have.
-    known: Index,
+    pub(super) known: Index,
     /// The highest commit index of the last [`REPEAT_MAX`], and the time at which it no longer counts.
     recent: (Index, Nanos),
     up_to_date: Option<Nanos>,

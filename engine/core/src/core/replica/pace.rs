@@ -11,6 +11,7 @@ use raft::{Index, Nanos, NodeId};
 
 use super::Replica;
 use super::backlog::COMMAND_WORK;
+use super::catch_up::{Brake, Return};
 use crate::cluster::replica_id;
 use crate::width::usize_of;
 
@@ -29,6 +30,8 @@ const SPEED_PAUSE: Nanos = Nanos::from_millis(500);
 /// A new leader has no reports yet. In each of its first ticks, it proposes only what it applies in this time.
 const FIRST_TICKS: u32 = 3;
 const FIRST_BACKLOG: Nanos = Nanos::from_millis(25);
+/// However quiet a shard was, it may use 1/N of an apply thread during a catch-up.
+const QUIET_PART: u64 = 100;
 
 /// What a replica knows about the pace of its group.
 #[derive(Debug, Default)]
@@ -48,6 +51,8 @@ pub(crate) struct Pacing {
     /// On a follower: whether its last report had a backlog, and its time.
     reported: (bool, Nanos),
     backlog_until: Nanos,
+    pub(super) back: Return,
+    brake: Brake,
 }
 
 impl Pacing {
@@ -61,16 +66,22 @@ impl Pacing {
     /// Counts the work of a proposal.
     pub fn spend(&mut self, work: u64) {
         self.credit = self.credit.map(|credit| credit.saturating_sub_unsigned(work));
+        self.brake.spend(work);
     }
 
     /// True while a follower sets the pace.
     pub fn is_paced(&self) -> bool {
-        self.credit.is_some()
+        self.credit.is_some() || self.brake.credit.is_some()
     }
 
     /// True if the leader must wait for its followers.
     pub fn is_spent(&self) -> bool {
         self.credit.is_some_and(|credit| credit < 0)
+    }
+
+    /// True if the leader must wait so that a follower can catch up.
+    pub fn is_braked(&self) -> bool {
+        self.brake.credit.is_some_and(|credit| credit < 0)
     }
 
     fn report_of(&self, id: NodeId) -> Option<&Pace> {
@@ -113,6 +124,8 @@ impl Replica {
             pacing.grant(&self.members.conf.voters);
             pacing.reports.iter_mut().for_each(|(_, pace, _)| pace.work_us = 0);
         }
+        let asked = pacing.reports.iter().map(|(_, pace, _)| pace.rate_percent).filter(|it| *it > 0).min();
+        pacing.brake.tick(asked, self.apply.backlog.work_within(tick) / QUIET_PART, tick);
         self.pace_first_ticks();
     }
 
@@ -129,8 +142,15 @@ impl Replica {
         }
     }
 
-    /// Returns a follower's report, if one is due. It needs `backlog` to apply its entries.
-    pub(crate) fn report_pace(&mut self, backlog: Nanos, now: Nanos, tick: Nanos) -> Option<Pace> {
+    /// Returns a follower's report, if one is due. It needs `backlog` to apply its entries, and its core asks for
+    /// `rate_percent`.
+    pub(crate) fn report_pace(
+        &mut self,
+        backlog: Nanos,
+        rate_percent: u32,
+        (now, tick): (Nanos, Nanos),
+    ) -> Option<Pace> {
+        let rate_percent = if self.pacing.back.is_late() { rate_percent } else { 0 };
         let work = self.apply.backlog.take_progress();
         // The estimate is cautious, so entries that have only just arrived are no backlog.
         if backlog >= BACKLOG_MIN && self.apply.backlog.age(now) >= tick {
@@ -139,7 +159,7 @@ impl Replica {
         let has_backlog = now < self.pacing.backlog_until;
         let (had_backlog, at) = self.pacing.reported;
         if self.raft.is_leader()
-            || !(has_backlog || had_backlog || (work > 0 && now.since(at) >= SPEED_PAUSE))
+            || !(has_backlog || had_backlog || rate_percent > 0 || (work > 0 && now.since(at) >= SPEED_PAUSE))
         {
             return None;
         }
@@ -150,13 +170,15 @@ impl Replica {
             backlog_ms: if has_backlog { narrow(backlog.0 / 1_000_000).max(1) } else { 0 },
             work_us: narrow(work / 1_000),
             slowness: narrow(self.apply.backlog.slowness()),
+            rate_percent,
         })
     }
 
     /// Returns the number of scripts that may run together, and of writes that may wait for them. Their entries are
     /// proposed whatever the backlog is by then, and each script has at least a watch and a write.
     pub(crate) fn scripts_max(&self) -> usize {
-        let credit = self.pacing.credit.map_or(u64::MAX, |credit| credit.max(0).unsigned_abs());
+        let credits = self.pacing.credit.into_iter().chain(self.pacing.brake.credit);
+        let credit = credits.min().map_or(u64::MAX, |credit| credit.max(0).unsigned_abs());
         usize_of(self.apply.backlog.work_within(BACKLOG_MIN).min(credit) / (2 * COMMAND_WORK)).max(1)
     }
 

@@ -18,6 +18,8 @@ const USED_PERCENT_MIN: u64 = 80;
 /// Limit on the time of a write without load, and beside the load of another shard.
 const NORMAL: u64 = 250 * MS;
 const BESIDE_LOAD: u64 = 500 * MS;
+/// Limit on the time in which a node replays its log and catches up under the load.
+const CATCH_UP_MAX: u64 = 240 * SECOND;
 
 /// The past of a shard with load.
 #[derive(Default)]
@@ -67,6 +69,29 @@ impl World {
             }
         }
         if has_all { self.check_use(overload, length - SETTLING) } else { Ok(()) }
+    }
+
+    /// Restarts a node under the load, and checks that it catches up.
+    pub(super) fn demand_catch_up(&mut self, overload: Overload, node: usize) -> Verdict {
+        self.crash(node);
+        self.lose_connections(node);
+        self.run_until(self.now + 2 * SETTLING)?;
+        self.start_node(node)?;
+        let begun = self.now;
+        while self.now - begun < CATCH_UP_MAX {
+            let due = Vec::from_iter((1..=overload.hot_shards).map(|it| (it, self.oracle.committed(it))));
+            self.run_until(self.now + BACKLOG_MAX)?;
+            self.check_waiting_writes(..)?;
+            let applied = |shard| self.replica_on(node, shard).map_or(0, |it| it.raft.applied().0);
+            if due.iter().all(|(shard, index)| applied(*shard) >= *index) {
+                note!(self.now, self.nodes[node].id, 0, "caught up", ms = (self.now - begun) / MS);
+                return Ok(());
+            }
+        }
+        violated(
+            "a node that returns catches up under overload",
+            format!("node {} is behind", self.nodes[node].id),
+        )
     }
 
     fn check_leader(&self, shard: u32, past: &mut Past, overload: Overload, is_settled: bool) -> Verdict {

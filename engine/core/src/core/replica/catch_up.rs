@@ -1,0 +1,152 @@
+//! A replica's part in a catch-up (`core/catch_up`): a follower notices that it is late after an absence, and a leader
+//! keeps the rate that it is asked for. A follower that falls behind without an absence is slow, and gets no help.
+
+use raft::{Index, Nanos};
+
+use super::Replica;
+
+/// Time without a leader that is an absence.
+const ABSENCE: Nanos = Nanos::from_millis(1_000);
+/// A replica has caught up when its lag has stayed below the first time for the second.
+const LATE: Nanos = Nanos::from_millis(500);
+const LATE_STAYS: Nanos = Nanos::from_millis(2_000);
+/// Time over which a leader averages its rate.
+const RATE_MEMORY: Nanos = Nanos::from_millis(2_000);
+/// Limit on a leader's credit, and on what it has overdrawn, in ticks. So one large write does not stop a quiet shard.
+const CREDIT_TICKS: i64 = 3;
+
+/// The numbers of entries that a replica has applied, and that its leader has committed, in some time.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Advance {
+    pub applied: u64,
+    pub committed: u64,
+}
+
+impl std::ops::AddAssign for Advance {
+    fn add_assign(&mut self, other: Advance) {
+        self.applied = self.applied.saturating_add(other.applied);
+        self.committed = self.committed.saturating_add(other.committed);
+    }
+}
+
+/// A follower's return after an absence.
+#[derive(Debug, Default)]
+pub(super) struct Return {
+    /// The last tick at which it knew a leader.
+    led_at: Option<Nanos>,
+    /// The time at which it has caught up, unless it is late before.
+    until: Nanos,
+    /// While it is late: its applied index and the leader's commit index at the last tick.
+    late: Option<(Index, Index)>,
+}
+
+impl Return {
+    pub fn is_late(&self) -> bool {
+        self.late.is_some()
+    }
+
+    /// Handles a tick with a leader. Returns the advance in it, if the replica is late.
+    fn tick(&mut self, lag: Nanos, (applied, committed): (Index, Index), now: Nanos) -> Option<Advance> {
+        if self.led_at.replace(now).is_none_or(|at| now.since(at) >= ABSENCE) {
+            (self.until, self.late) = (now.saturating_add(LATE_STAYS), None);
+        }
+        let before = self.late.take();
+        if now >= self.until || (before.is_none() && lag < LATE) {
+            return None;
+        }
+        if lag >= LATE {
+            self.until = now.saturating_add(LATE_STAYS);
+        }
+        let before = before.unwrap_or((applied, committed));
+        self.late = Some((applied, committed));
+        Some(Advance {
+            applied: applied.0.saturating_sub(before.0.0),
+            committed: committed.0.saturating_sub(before.1.0),
+        })
+    }
+}
+
+/// A leader's limit on its rate.
+#[derive(Debug, Default)]
+pub(super) struct Brake {
+    /// The work that was proposed since the last tick.
+    spent: u64,
+    /// Its average per tick, before the limit began.
+    rate: u64,
+    /// The work that may still be proposed, while there is a limit.
+    pub credit: Option<i64>,
+}
+
+impl Brake {
+    pub fn spend(&mut self, work: u64) {
+        self.spent += work;
+        self.credit = self.credit.map(|credit| credit.saturating_sub_unsigned(work));
+    }
+
+    /// Renews the credit for this percentage of the rate, if any is asked for, but at least by `work_min`.
+    pub fn tick(&mut self, rate_percent: Option<u32>, work_min: u64, tick: Nanos) {
+        let spent = std::mem::take(&mut self.spent);
+        self.credit = rate_percent.map(|percent| {
+            let work = (self.rate * u64::from(percent.clamp(50, 100)) / 100).max(work_min).cast_signed();
+            self.credit.unwrap_or(0).clamp(-CREDIT_TICKS * work, CREDIT_TICKS * work) + work
+        });
+        if self.credit.is_none() {
+            let ticks = (RATE_MEMORY.0 / tick.0).max(1);
+            self.rate = (self.rate * (ticks - 1) + spent) / ticks;
+        }
+    }
+}
+
+impl Replica {
+    /// Returns the advance of a follower in this tick, if it is late after an absence.
+    pub(crate) fn tick_return(&mut self, now: Nanos) -> Option<Advance> {
+        if self.raft.leader().is_none() {
+            return self.pacing.back.is_late().then(Advance::default);
+        }
+        let lag = if self.raft.is_leader() { Nanos::ZERO } else { self.lag(now) };
+        let committed = self.raft.committed().max(self.freshness.known);
+        self.pacing.back.tick(lag, (self.raft.applied(), committed), now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TICK: Nanos = Nanos::from_millis(100);
+
+    #[test]
+    fn follower_is_late_only_after_an_absence() {
+        let mut follower = Return::default();
+        let mut is_late = |ticks: std::ops::Range<u64>, lag_ms| {
+            let lag = Nanos::from_millis(lag_ms);
+            let advances = ticks.map(|it| follower.tick(lag, (Index(it), Index(2 * it)), Nanos(it * TICK.0)));
+            Vec::from_iter(advances).pop().unwrap().map(|it| (it.applied, it.committed))
+        };
+        assert_eq!(is_late(0..100, 9_000), Some((1, 2)));
+        assert_eq!(is_late(100..110, 0), Some((1, 2)));
+        assert_eq!(is_late(110..130, 0), None);
+        assert_eq!(is_late(130..200, 9_000), None, "it is slow");
+        assert_eq!(is_late(220..230, 9_000), Some((1, 2)));
+    }
+
+    #[test]
+    fn leader_keeps_a_share_of_its_earlier_rate() {
+        let mut brake = Brake::default();
+        let mut proposed = |percent, offered: u64| {
+            let mut sum = 0;
+            for _ in 0..200 {
+                brake.tick(percent, 1_000, TICK);
+                for _ in 0..offered {
+                    if brake.credit.is_none_or(|credit| credit >= 0) {
+                        brake.spend(1_000);
+                        sum += 1;
+                    }
+                }
+            }
+            (sum + 100) / 200
+        };
+        let steps = [(Some(75), 9), (None, 100), (Some(75), 900), (Some(1), 900), (None, 900)];
+        assert_eq!(steps.map(|(percent, offered)| proposed(percent, offered)), [1, 100, 75, 50, 900]);
+    }
+}
