@@ -121,6 +121,18 @@ fn leader_that_ignores_its_followers_is_found() {
     assert_eq!(failure.map(|it| it.violation.property), Some("the backlog of a majority is bounded"));
 }
 
+#[cfg(feature = "mutations")]
+#[test]
+fn node_that_never_catches_up_is_found() {
+    raft::mutation::set_added(Some(raft::mutation::AddedMutation::NeverCatchUp));
+    let failure = sim::run(&Options::new(80)).failure;
+    raft::mutation::set_added(None);
+    assert_eq!(
+        failure.map(|it| it.violation.property),
+        Some("a node that returns catches up under overload")
+    );
+}
+
 /// Tests a few of the deliberate bugs; `tools/sim --mutations` runs all of them.
 #[cfg(feature = "mutations")]
 #[test]

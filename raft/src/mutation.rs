@@ -194,6 +194,8 @@ pub enum AddedMutation {
     TrustUnconfirmedUsers,
     /// Admission: a leader takes writes at its own pace, however far behind its followers are.
     IgnoreFollowersBacklog,
+    /// Admission: a node that was away never asks its leaders to slow down.
+    NeverCatchUp,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -220,6 +222,7 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("served-without-majority", AddedMutation::ServedWithoutMajority),
     ("trust-unconfirmed-users", AddedMutation::TrustUnconfirmedUsers),
     ("ignore-followers-backlog", AddedMutation::IgnoreFollowersBacklog),
+    ("never-catch-up", AddedMutation::NeverCatchUp),
 ];
 
 impl AddedMutation {

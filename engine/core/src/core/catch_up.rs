@@ -10,6 +10,7 @@
 //! The whole core decides, because the share of a single shard varies too much.
 
 use raft::Nanos;
+use raft::mutation::AddedMutation;
 
 use super::replica::Advance;
 
@@ -34,7 +35,7 @@ pub(super) struct CatchUp {
 impl CatchUp {
     /// Takes the advance of the late replicas in a tick. `is_crowded` is true if their entries wait for room.
     pub fn tick(&mut self, late: &[(u32, Advance)], is_crowded: bool, now: Nanos) {
-        if late.is_empty() {
+        if late.is_empty() || AddedMutation::NeverCatchUp.is_active() {
             *self = CatchUp::default();
             return;
         }
@@ -66,7 +67,7 @@ mod tests {
         let late =
             Vec::from_iter((1..).zip(applied.iter().map(|it| Advance { applied: *it, committed: 100 })));
         let mut core = CatchUp::default();
-        let tick = |second| {
+        let tick = |second: u64| {
             core.tick(&late, is_crowded, Nanos::from_millis(second * 1_000));
             core.rate_percent
         };

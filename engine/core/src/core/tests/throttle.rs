@@ -53,7 +53,7 @@ fn writes_wait_for_a_majority_under_pressure_and_are_refused_before_the_log() {
     assert_eq!(answers(&mut cluster, leader, &asked), (4, 5), "the others have waited for too long");
     assert_eq!(last_index(&mut cluster), before + 6);
     let core = &mut cluster.node(leader).core;
-    assert_eq!(core.take_slowed(), Slowed { waited: [9, 0, 0, 0], refused: [7, 0, 0, 0] });
+    assert_eq!(core.take_slowed(), Slowed { waited: [9, 0, 0, 0, 0], refused: [7, 0, 0, 0, 0] });
     assert_eq!(core.status().inflight_bytes, 0);
 
     let asked = ask_puts(&mut cluster, leader, 8);
@@ -94,7 +94,7 @@ fn writes_wait_for_expiry() {
     // The state machine has reported with that write that it is not behind.
     cluster.pass(50);
     assert_eq!(answers(&mut cluster, leader, &asked), (2, 0));
-    assert_eq!(cluster.node(leader).core.take_slowed().waited, [0, 2, 0, 0]);
+    assert_eq!(cluster.node(leader).core.take_slowed().waited, [0, 2, 0, 0, 0]);
 }
 
 #[test]
