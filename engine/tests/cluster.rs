@@ -30,6 +30,7 @@ mod cluster_identity;
 mod cluster_invalid_messages;
 mod cluster_join;
 mod cluster_kernels;
+mod cluster_links;
 mod cluster_members;
 mod cluster_monitoring;
 mod cluster_moves;

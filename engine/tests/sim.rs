@@ -133,6 +133,22 @@ fn node_that_never_catches_up_is_found() {
     );
 }
 
+#[cfg(feature = "mutations")]
+#[test]
+fn wrong_routes_are_found() {
+    use raft::mutation::AddedMutation::{KeepBrokenRelay, TrustFlappingLink};
+    for mutation in [KeepBrokenRelay, TrustFlappingLink] {
+        raft::mutation::set_added(Some(mutation));
+        let failure = sim::run(&Options::new(42)).failure;
+        raft::mutation::set_added(None);
+        assert_eq!(
+            failure.map(|it| it.violation.property),
+            Some("a broken link stops nothing"),
+            "{mutation:?}"
+        );
+    }
+}
+
 /// Tests a few of the deliberate bugs; `tools/sim --mutations` runs all of them.
 #[cfg(feature = "mutations")]
 #[test]

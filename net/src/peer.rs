@@ -13,9 +13,9 @@ mod decode;
 mod encode;
 pub mod snapshot;
 
-#[doc(hidden)] // Internal.
-pub use decode::decode_paces;
 pub use decode::{decode_messages, decode_peer_hello, decode_peer_hello_reply, decode_sent_at};
+#[doc(hidden)] // Internal.
+pub use decode::{decode_paces, decode_relay_target, decode_relayed_to};
 pub use encode::{PeerEncodeError, PeerEncoder};
 pub use snapshot::{
     ConfState, SnapshotAnswer, SnapshotChunk, SnapshotEnd, SnapshotFile, SnapshotHeader,
@@ -108,6 +108,15 @@ pub struct PeerHello {
     pub vote_hold_ms: u32,
     /// The highest feature level that the dialling node supports.
     pub level: Level,
+}
+
+/// The port to which a hello asks the receiver to relay the connection.
+#[doc(hidden)] // Internal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RelayTarget {
+    pub node: u64,
+    /// True for the binary port, false for the peer port.
+    pub is_binary: bool,
 }
 
 /// Answer to [`PeerHello`].

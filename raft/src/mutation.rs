@@ -196,6 +196,10 @@ pub enum AddedMutation {
     IgnoreFollowersBacklog,
     /// Admission: a node that was away never asks its leaders to slow down.
     NeverCatchUp,
+    /// Routes: a node keeps its relay although that no longer reaches the other node.
+    KeepBrokenRelay,
+    /// Routes: a node uses a broken link again as soon as one probe succeeds.
+    TrustFlappingLink,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -223,6 +227,8 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("trust-unconfirmed-users", AddedMutation::TrustUnconfirmedUsers),
     ("ignore-followers-backlog", AddedMutation::IgnoreFollowersBacklog),
     ("never-catch-up", AddedMutation::NeverCatchUp),
+    ("keep-broken-relay", AddedMutation::KeepBrokenRelay),
+    ("trust-flapping-link", AddedMutation::TrustFlappingLink),
 ];
 
 impl AddedMutation {

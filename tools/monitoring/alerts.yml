@@ -27,6 +27,16 @@ groups:
           summary: Node {{ $labels.instance }} runs, but is not ready.
           runbook: docs/monitoring.md#ringkvnodenotready
 
+      - alert: RingKVLinkBroken
+        expr: |
+          (ringkv_peer_relayed == 1 or ringkv_peer_reachable == 0)
+            and on (job, cluster, peer) label_replace(ringkv_info, "peer", "$1", "node", "(.+)")
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Node {{ $labels.instance }} cannot reach node {{ $labels.peer }} directly.
+          runbook: docs/monitoring.md#ringkvlinkbroken
+
       - alert: RingKVShardWithoutLeader
         expr: max by (job, cluster, shard) (ringkv_shard_leader) == 0
         for: 1m

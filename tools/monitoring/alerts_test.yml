@@ -92,6 +92,27 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'ringkv_info{instance="b", node="2"}', values: 1x5 }
+      - { series: 'ringkv_peer_relayed{instance="a", peer="2"}', values: 1x5 }
+      - { series: 'ringkv_peer_reachable{instance="c", peer="2"}', values: 0x5 }
+      # A restart, and a node that is down.
+      - { series: 'ringkv_peer_reachable{instance="d", peer="2"}', values: 1x4 0 }
+      - { series: 'ringkv_peer_reachable{instance="a", peer="5"}', values: 0x5 }
+    alert_rule_test:
+      - alertname: RingKVLinkBroken
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, peer: "2" }
+            exp_annotations:
+              summary: Node a cannot reach node 2 directly.
+              runbook: docs/monitoring.md#ringkvlinkbroken
+          - exp_labels: { severity: warning, instance: c, peer: "2" }
+            exp_annotations:
+              summary: Node c cannot reach node 2 directly.
+              runbook: docs/monitoring.md#ringkvlinkbroken
+
+  - interval: 1m
+    input_series:
       - { series: 'ringkv_behind{instance="a"}', values: 0 1x5 }
       # One long command.
       - { series: 'ringkv_behind{instance="b"}', values: 0 0 0 0 0 1 0 }

@@ -84,6 +84,7 @@ pub use status::{CoreStatus, Counters, FullStatus, ShardLoad};
 pub use throttle::{Cause, OVERLOADED, Pressure, STALLED, wait_max};
 
 use crate::cluster::level::Level;
+use crate::cluster::routes::Link;
 use crate::config::Protection;
 use crate::width::{u64_of, usize_of};
 use creation::Creation;
@@ -196,6 +197,7 @@ pub struct Core {
     stages: Stages,
     /// The load of the node's shards, for its status. The driver measures it.
     load: Vec<ShardLoad>,
+    links: Vec<Link>,
     effects: Vec<Effect>,
     added_effects: Vec<AddedEffect>,
     /// Lent to replicas; empty between two calls.
@@ -247,6 +249,7 @@ impl Core {
             counters: Counters::default(),
             stages: Stages::default(),
             load: Vec::new(),
+            links: Vec::new(),
             effects: Vec::new(),
             added_effects: Vec::new(),
             outputs: Outputs::new(),
@@ -270,6 +273,7 @@ impl Core {
         match input {
             Input::Event(event) => self.handle(event),
             Input::Sibling(status) => self.on_sibling(status),
+            Input::Links(links) => self.links = links,
             Input::Paces { node, paces } => pace::on_paces(&mut self.shards, node, paces, self.now),
         }
     }

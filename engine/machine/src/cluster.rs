@@ -8,6 +8,7 @@
 //!   recovery     how the cluster continues after a majority of its disks was lost
 //!   replica_id   the names of a replica, by node, shard and generation
 //!   backlog      how far the replicas of a node are behind
+//!   routes       whether a node connects to another one directly, or through a relay
 //!   stop_check   whether a node may stop without costing a shard its majority
 //!   tag          the first byte of each kind of log entry
 //!   timeline     which history of the cluster's data a node has
@@ -21,6 +22,7 @@ pub mod level;
 pub mod placement;
 pub mod recovery;
 pub mod replica_id;
+pub mod routes;
 pub mod stop_check;
 pub(crate) mod tag;
 pub mod timeline;

@@ -220,7 +220,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
         )),
         peers: Rc::new(Peers::new(
             config.clone(),
-            mesh.core,
+            &mesh,
             map.clone(),
             convert::store_info(&data.dir_status()),
             vote_hold,
@@ -301,6 +301,7 @@ impl Driver {
     fn start_tasks(self: &Rc<Self>) {
         self.peers.clone().follow_map();
         glommio::spawn_local(self.clone().keep_time()).detach();
+        glommio::spawn_local(self.clone().keep_routes()).detach();
         glommio::spawn_local(self.clone().make_room()).detach();
         self.spawn_receiver(self.clone().receive_from_store());
         self.spawn_receiver(self.clone().receive_from_readers());

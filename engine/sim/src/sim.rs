@@ -10,6 +10,7 @@
 //!   workload   clients with sessions, retries and a history; bursts make their puts share entries
 //!   queues     clients that use collections, scripts and blocking pops, and their checkers
 //!   overload   runs with more writes than the cluster can apply; costs sets the speed of each core
+//!   links      single links that stay broken, and the routes of each node around them
 //!   users      an operator who adds and removes users, and the watch of each node over them
 //!   oracle     one checker per property, called with the changes of each turn
 //!   history    linearizability of the clients' history, also used by tests of real clusters
@@ -33,6 +34,7 @@ mod folders;
 mod full_disks;
 mod harm;
 pub mod history;
+mod links;
 mod network;
 mod node;
 mod operators;

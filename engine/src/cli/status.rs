@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, ensure};
 use clap::Args;
 use engine_node::cluster::backlog::Backlog;
+use engine_node::cluster::routes::broken_links;
 use engine_node::cluster::stop_check::{self, StopCheck};
 use futures_lite::future;
 use net::map::META_SHARD;
@@ -41,7 +42,7 @@ pub struct Status {
 
 impl Status {
     /// Prints the cluster's status. The exit code is 1 if a shard has no leader, or a node does not answer, has not
-    /// caught up or is seconds behind.
+    /// caught up, is seconds behind or cannot reach another node.
     pub(super) fn run(self) -> Result<ExitCode> {
         on_executor(async move || {
             let Access { cluster, output } = self.common;
@@ -281,9 +282,11 @@ impl Report {
         slowed.collect()
     }
 
-    /// Describes nodes that are behind, replicas with other data, and replicas that this version cannot continue.
+    /// Describes broken links, nodes that are behind, replicas with other data, and replicas that this version cannot continue.
     fn faults(&self) -> Vec<String> {
-        let mut faults = Vec::new();
+        let statuses = self.nodes.iter().filter_map(|(id, (_, status))| Some((*id, status.as_ref().ok()?)));
+        let mut faults = broken_links(&statuses.collect());
+        faults.iter_mut().for_each(|fault| fault.push_str("; see docs/monitoring.md#ringkvlinkbroken"));
         for (id, (_, status)) in &self.nodes {
             let why = status.iter().flat_map(cores).find_map(|core| core["catching_up"].as_str());
             let starting = why.map(|why| format!("node {id} has not caught up since its start: {why}"));

@@ -16,6 +16,7 @@
 //!   small_disk disks that can be filled
 //!   quiet_disk waits for the disk work of earlier tests
 //!   host_names host names that only one test knows
+//!   hosts      a network namespace for each node, with links that can be cut
 //!   redis      the Redis protocol on a plain blocking socket
 //!   strace     system calls of nodes, and injected errors
 //!   files      the files of a node, and their sizes
@@ -39,6 +40,7 @@ mod files;
 mod forge;
 mod groups;
 mod host_names;
+mod hosts;
 mod library;
 mod load;
 mod node;
@@ -66,6 +68,7 @@ pub use files::{bytes_below, files_below};
 pub use forge::{Forge, refuse_io_uring};
 pub use groups::{Groups, voters};
 pub use host_names::HostNames;
+pub use hosts::Hosts;
 pub use library::{with_client, with_config};
 pub use load::{Load, LoadConfig, Outage, read_back};
 pub use node::{Node, Signal};

@@ -28,7 +28,7 @@ pub struct Secured {
     /// The nodes, ordered by id.
     pub nodes: Vec<Node>,
     /// The first three numbers of their addresses.
-    network: String,
+    pub network: String,
     dir: TempDir,
     _turn: File,
 }

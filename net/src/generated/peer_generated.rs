@@ -1120,6 +1120,8 @@ impl<'a> PeerHello<'a> {
   pub const VT_NEWEST: ::flatbuffers::VOffsetT = 24;
   pub const VT_LEVEL: ::flatbuffers::VOffsetT = 26;
   pub const VT_TIMELINE: ::flatbuffers::VOffsetT = 28;
+  pub const VT_RELAY_TO: ::flatbuffers::VOffsetT = 30;
+  pub const VT_RELAY_TO_BINARY: ::flatbuffers::VOffsetT = 32;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1131,6 +1133,7 @@ impl<'a> PeerHello<'a> {
     args: &'args PeerHelloArgs<'args>
   ) -> ::flatbuffers::WIPOffset<PeerHello<'bldr>> {
     let mut builder = PeerHelloBuilder::new(_fbb);
+    builder.add_relay_to(args.relay_to);
     builder.add_timeline(args.timeline);
     builder.add_store(args.store);
     builder.add_node(args.node);
@@ -1142,6 +1145,7 @@ impl<'a> PeerHello<'a> {
     builder.add_level(args.level);
     builder.add_newest(args.newest);
     builder.add_version(args.version);
+    builder.add_relay_to_binary(args.relay_to_binary);
     builder.add_settled(args.settled);
     builder.add_purpose(args.purpose);
     builder.finish()
@@ -1239,6 +1243,20 @@ impl<'a> PeerHello<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(PeerHello::VT_TIMELINE, Some(0)).unwrap()}
   }
+  #[inline]
+  pub fn relay_to(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(PeerHello::VT_RELAY_TO, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn relay_to_binary(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(PeerHello::VT_RELAY_TO_BINARY, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for PeerHello<'_> {
@@ -1260,6 +1278,8 @@ impl ::flatbuffers::Verifiable for PeerHello<'_> {
      .visit_field::<u16>("newest", Self::VT_NEWEST, false)?
      .visit_field::<u16>("level", Self::VT_LEVEL, false)?
      .visit_field::<u64>("timeline", Self::VT_TIMELINE, false)?
+     .visit_field::<u64>("relay_to", Self::VT_RELAY_TO, false)?
+     .visit_field::<bool>("relay_to_binary", Self::VT_RELAY_TO_BINARY, false)?
      .finish();
     Ok(())
   }
@@ -1278,6 +1298,8 @@ pub struct PeerHelloArgs<'a> {
     pub newest: u16,
     pub level: u16,
     pub timeline: u64,
+    pub relay_to: u64,
+    pub relay_to_binary: bool,
 }
 impl<'a> Default for PeerHelloArgs<'a> {
   #[inline]
@@ -1296,6 +1318,8 @@ impl<'a> Default for PeerHelloArgs<'a> {
       newest: 0,
       level: 0,
       timeline: 0,
+      relay_to: 0,
+      relay_to_binary: false,
     }
   }
 }
@@ -1358,6 +1382,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> PeerHelloBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<u64>(PeerHello::VT_TIMELINE, timeline, 0);
   }
   #[inline]
+  pub fn add_relay_to(&mut self, relay_to: u64) {
+    self.fbb_.push_slot::<u64>(PeerHello::VT_RELAY_TO, relay_to, 0);
+  }
+  #[inline]
+  pub fn add_relay_to_binary(&mut self, relay_to_binary: bool) {
+    self.fbb_.push_slot::<bool>(PeerHello::VT_RELAY_TO_BINARY, relay_to_binary, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> PeerHelloBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     PeerHelloBuilder {
@@ -1389,6 +1421,8 @@ impl ::core::fmt::Debug for PeerHello<'_> {
       ds.field("newest", &self.newest());
       ds.field("level", &self.level());
       ds.field("timeline", &self.timeline());
+      ds.field("relay_to", &self.relay_to());
+      ds.field("relay_to_binary", &self.relay_to_binary());
       ds.finish()
   }
 }
@@ -1417,6 +1451,7 @@ impl<'a> PeerHelloReply<'a> {
   pub const VT_VOTE_HOLD_MS: ::flatbuffers::VOffsetT = 16;
   pub const VT_LEVEL: ::flatbuffers::VOffsetT = 18;
   pub const VT_TIMELINE: ::flatbuffers::VOffsetT = 20;
+  pub const VT_RELAYED_TO: ::flatbuffers::VOffsetT = 22;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1431,6 +1466,7 @@ impl<'a> PeerHelloReply<'a> {
     builder.add_timeline(args.timeline);
     builder.add_store(args.store);
     builder.add_node(args.node);
+    if let Some(x) = args.relayed_to { builder.add_relayed_to(x); }
     builder.add_vote_hold_ms(args.vote_hold_ms);
     if let Some(x) = args.founders { builder.add_founders(x); }
     builder.add_core(args.core);
@@ -1504,6 +1540,13 @@ impl<'a> PeerHelloReply<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(PeerHelloReply::VT_TIMELINE, Some(0)).unwrap()}
   }
+  #[inline]
+  pub fn relayed_to(&self) -> Option<&'a str> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(PeerHelloReply::VT_RELAYED_TO, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for PeerHelloReply<'_> {
@@ -1521,6 +1564,7 @@ impl ::flatbuffers::Verifiable for PeerHelloReply<'_> {
      .visit_field::<u32>("vote_hold_ms", Self::VT_VOTE_HOLD_MS, false)?
      .visit_field::<u16>("level", Self::VT_LEVEL, false)?
      .visit_field::<u64>("timeline", Self::VT_TIMELINE, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("relayed_to", Self::VT_RELAYED_TO, false)?
      .finish();
     Ok(())
   }
@@ -1535,6 +1579,7 @@ pub struct PeerHelloReplyArgs<'a> {
     pub vote_hold_ms: u32,
     pub level: u16,
     pub timeline: u64,
+    pub relayed_to: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
 impl<'a> Default for PeerHelloReplyArgs<'a> {
   #[inline]
@@ -1549,6 +1594,7 @@ impl<'a> Default for PeerHelloReplyArgs<'a> {
       vote_hold_ms: 0,
       level: 0,
       timeline: 0,
+      relayed_to: None,
     }
   }
 }
@@ -1595,6 +1641,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> PeerHelloReplyBuilder<'a, 'b,
     self.fbb_.push_slot::<u64>(PeerHelloReply::VT_TIMELINE, timeline, 0);
   }
   #[inline]
+  pub fn add_relayed_to(&mut self, relayed_to: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(PeerHelloReply::VT_RELAYED_TO, relayed_to);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> PeerHelloReplyBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     PeerHelloReplyBuilder {
@@ -1621,6 +1671,7 @@ impl ::core::fmt::Debug for PeerHelloReply<'_> {
       ds.field("vote_hold_ms", &self.vote_hold_ms());
       ds.field("level", &self.level());
       ds.field("timeline", &self.timeline());
+      ds.field("relayed_to", &self.relayed_to());
       ds.finish()
   }
 }

@@ -3,7 +3,7 @@
 use super::{
     AppendResult, Condition, FOUNDERS_MAX, FRAME_MESSAGES_MAX, Founder, GroupBody, GroupMessage,
     MAP_CHANGES_MAX, MapChange, POSITION_MAX, Pace, PeerEntry, PeerHello, PeerHelloReply, Purpose,
-    ShardReport, StoreInfo, TERM_MAX,
+    RelayTarget, ShardReport, StoreInfo, TERM_MAX,
 };
 use crate::frame::{Frame, FrameKind};
 use crate::generated::peer as wire;
@@ -57,6 +57,26 @@ pub fn decode_peer_hello_reply(frame: &Frame) -> Result<PeerHelloReply, DecodeEr
         vote_hold_ms: reply.vote_hold_ms(),
         level: Level(reply.level()),
     })
+}
+
+/// Returns the port to which a hello asks the receiver to relay the connection.
+///
+/// # Errors
+/// [`DecodeError`], as for [`decode_peer_hello`].
+pub fn decode_relay_target(frame: &Frame) -> Result<Option<RelayTarget>, DecodeError> {
+    expect_kind(frame, FrameKind::PeerHello)?;
+    let hello = verified::<wire::PeerHello<'_>>(&frame.meta)?;
+    Ok((hello.relay_to() != 0)
+        .then(|| RelayTarget { node: hello.relay_to(), is_binary: hello.relay_to_binary() }))
+}
+
+/// Returns the address to which a relay has connected; `None` if the reply is not that of a relay.
+///
+/// # Errors
+/// [`DecodeError`], as for [`decode_peer_hello_reply`].
+pub fn decode_relayed_to(frame: &Frame) -> Result<Option<String>, DecodeError> {
+    expect_kind(frame, FrameKind::PeerHelloReply)?;
+    Ok(verified::<wire::PeerHelloReply<'_>>(&frame.meta)?.relayed_to().map(str::to_owned))
 }
 
 fn purpose(code: wire::Purpose) -> Result<Purpose, DecodeError> {

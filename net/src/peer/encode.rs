@@ -2,7 +2,7 @@
 
 use super::{
     AppendResult, FRAME_MESSAGES_MAX, GroupBody, GroupMessage, MapChange, PeerEntry, PeerHello,
-    PeerHelloReply, Purpose, ShardReport, StoreInfo,
+    PeerHelloReply, Purpose, RelayTarget, ShardReport, StoreInfo,
 };
 use crate::frame::{FrameKind, FrameSink, FrameTooLong, FrameWriter, write_shared};
 use crate::generated::peer as wire;
@@ -78,6 +78,17 @@ impl PeerEncoder {
     /// # Errors
     /// [`FrameTooLong`]; nothing was appended.
     pub fn hello(&mut self, hello: &PeerHello, out: &mut BytesMut) -> Result<(), FrameTooLong> {
+        self.relay_hello(hello, None, out)
+    }
+
+    /// Appends a hello that may ask the receiver to relay the connection.
+    #[doc(hidden)] // Internal.
+    pub fn relay_hello(
+        &mut self,
+        hello: &PeerHello,
+        target: Option<RelayTarget>,
+        out: &mut BytesMut,
+    ) -> Result<(), FrameTooLong> {
         self.builder.reset();
         let args = wire::PeerHelloArgs {
             version: hello.versions.oldest,
@@ -93,6 +104,8 @@ impl PeerEncoder {
             newest: hello.versions.newest_on_wire(),
             level: hello.level.0,
             timeline: hello.store.timeline,
+            relay_to: target.map_or(0, |it| it.node),
+            relay_to_binary: target.is_some_and(|it| it.is_binary),
         };
         let root = wire::PeerHello::create(&mut self.builder, &args);
         self.seal(root, FrameKind::PeerHello, &[], out)
@@ -103,6 +116,17 @@ impl PeerEncoder {
     /// # Errors
     /// [`FrameTooLong`]; nothing was appended.
     pub fn hello_reply(&mut self, reply: &PeerHelloReply, out: &mut BytesMut) -> Result<(), FrameTooLong> {
+        self.relay_reply(reply, None, out)
+    }
+
+    /// Appends the answer to a hello; that of a relay has the address to which it has connected.
+    #[doc(hidden)] // Internal.
+    pub fn relay_reply(
+        &mut self,
+        reply: &PeerHelloReply,
+        relayed_to: Option<&str>,
+        out: &mut BytesMut,
+    ) -> Result<(), FrameTooLong> {
         self.builder.reset();
         let args = wire::PeerHelloReplyArgs {
             version: reply.version,
@@ -114,6 +138,7 @@ impl PeerEncoder {
             vote_hold_ms: reply.vote_hold_ms,
             level: reply.level.0,
             timeline: reply.store.timeline,
+            relayed_to: relayed_to.map(|address| self.builder.create_string(address)),
         };
         let root = wire::PeerHelloReply::create(&mut self.builder, &args);
         self.seal(root, FrameKind::PeerHelloReply, &[], out)

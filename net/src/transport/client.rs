@@ -16,6 +16,7 @@
 mod driver;
 
 use super::drive::{Drive, Shutdown, bootstrap};
+use super::{Connection, ConnectionConfig};
 use crate::client::methods::typed_methods;
 use crate::client::{ClientConfig, ClientError, ConnectError, calls};
 use crate::map::ClusterMap;
@@ -26,10 +27,24 @@ use crate::protocol::{
 use crate::types::Value;
 use bytes::Bytes;
 use driver::Driver;
+use futures_lite::future::BoxedLocal;
 use std::rc::Rc;
 use std::time::Duration;
 
 pub use crate::client::{PutOptions, ScanPage, Swap, Target};
+
+/// Lets the client of a node reach other nodes through relays.
+#[doc(hidden)] // Internal.
+pub trait Detours {
+    /// Connects to `address` through a relay; `None` if the client should connect directly.
+    fn connect(
+        self: Rc<Self>,
+        address: &str,
+        config: ConnectionConfig,
+    ) -> Option<BoxedLocal<Result<Connection, String>>>;
+    /// Notes that a connection to `address` has ended, or could not be made.
+    fn on_lost(&self, address: &str);
+}
 
 /// A client with a connection pool, routing and retries, for one executor. Clones share everything.
 #[derive(Clone, Debug)]
@@ -58,7 +73,17 @@ impl Client {
         config: ClientConfig,
         only: Option<ClusterIdentity>,
     ) -> Result<Client, ConnectError> {
-        let driver = Driver::start(config)?;
+        Client::connect_with_detours(config, only, None).await
+    }
+
+    /// Like [`Client::connect_within`], for a node.
+    #[doc(hidden)] // Internal.
+    pub async fn connect_with_detours(
+        config: ClientConfig,
+        only: Option<ClusterIdentity>,
+        detours: Option<Rc<dyn Detours>>,
+    ) -> Result<Client, ConnectError> {
+        let driver = Driver::start(config, detours)?;
         let shutdown = Rc::new(Shutdown(Rc::clone(&driver)));
         if let Some(identity) = only {
             driver.with(|state| state.core.restrict_to(identity));
@@ -91,6 +116,18 @@ impl Client {
     /// end at the request timeout. Call it before the first request; it applies to all clones.
     pub fn set_patience(&self, patience: Duration) {
         self.driver.with(|state| state.core.set_patience(patience));
+    }
+
+    /// Closes the connections to `address`. Their requests are repeated as after any lost connection.
+    #[doc(hidden)] // Internal.
+    pub fn reconnect(&self, address: &str) {
+        self.driver.act(|state, now| state.core.close_address(address, now));
+    }
+
+    /// Takes over the map of the node in which the client runs, if it has a higher feature level.
+    #[doc(hidden)] // Internal.
+    pub fn follow_level(&self, level: feature_level::Level, map: impl FnOnce() -> ClusterMap) {
+        self.driver.act(|state, now| state.core.follow_level(level, map, now));
     }
 
     /// Sends any request. The session of a write is stamped on the way.

@@ -13,6 +13,7 @@
 
 mod meter;
 mod prefetch;
+mod relay;
 
 use super::link::{self, LinkError};
 use super::listener::duplicate;
@@ -115,6 +116,8 @@ pub struct Handoff {
 pub struct Connection {
     reader: FrameReader,
     config: ConnectionConfig,
+    /// The address of the server, if the socket leads to a relay.
+    relayed_to: Option<String>,
 }
 
 impl Connection {
@@ -152,8 +155,8 @@ impl Connection {
                 let (handshake, challenge) = secret.challenge();
                 self.send(&challenge).await?;
                 let response = self.read_frame().await?.ok_or(LinkError::Closed)?;
-                let proof =
-                    handshake.finish(link::unless_error(&response)?, &self.socket().peer_address())?;
+                let server = self.relayed_to.take().unwrap_or_else(|| self.socket().peer_address());
+                let proof = handshake.finish(link::unless_error(&response)?, &server)?;
                 self.send(&proof).await?;
             }
             Ok(self)
@@ -188,7 +191,7 @@ impl Connection {
             meter: OnceCell::new(),
         });
         let decoder = FrameDecoder::new(config.read_buffer_bytes, config.frame_bytes_max);
-        Ok(Connection { reader: FrameReader { shared, decoder }, config })
+        Ok(Connection { reader: FrameReader { shared, decoder }, config, relayed_to: None })
     }
 
     /// Takes over, on the current executor, a connection that another executor gave up.

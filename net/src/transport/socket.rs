@@ -108,6 +108,11 @@ impl Socket {
         Ok(())
     }
 
+    /// Drops the TLS session without a message. The other end must do so at the same point of the stream.
+    pub(super) fn leave_tls(&mut self) {
+        self.layer = Layer::Plain;
+    }
+
     pub(super) fn detach(self) -> io::Result<Detached> {
         Ok(Detached { fd: duplicate(self.stream.io())?, layer: self.layer })
     }

@@ -13,6 +13,7 @@ use super::{
     ReceivedSnapshot, ReplicaId, SplitMessage, TakenSnapshot, Transfer, Tuning,
 };
 use crate::cluster::level::Level;
+use crate::cluster::routes::Link;
 use crate::machine::Domain;
 
 /// Any input of a core. [`Event`] is released and cannot grow, so each new kind of input is a variant here.
@@ -22,6 +23,8 @@ pub enum Input {
     Event(Event),
     /// Another core of this node sent its status.
     Sibling(Arc<FullStatus>),
+    /// The links to the other nodes have changed. The core only states them in the status.
+    Links(Vec<Link>),
     /// Followers on another node have reported to their leaders on this core.
     Paces {
         node: u64,

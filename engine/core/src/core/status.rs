@@ -14,6 +14,7 @@ use super::{AddedEffect, Cause, Core, Effect, ShardStatus, Stages, usize_of};
 use crate::cluster::backlog::Backlog;
 use crate::cluster::level::Level;
 use crate::cluster::placement::core_of;
+use crate::cluster::routes::Link;
 pub(super) use lag::Lag;
 
 /// Status of one core.
@@ -168,6 +169,7 @@ struct NodeStatus<'a> {
     /// Tells other nodes that they may ask for the figures of the status page, whatever `cluster.level_max` is.
     has_overview: bool,
     backlog: Backlog,
+    links: &'a [Link],
     cores: Vec<CoreJson<'a>>,
     load: Vec<ShardLoad>,
 }
@@ -312,6 +314,7 @@ impl Core {
             level_supported: self.config.level,
             has_overview: true,
             backlog: all.values().fold(Backlog::default(), |all, it| all.join(&it.backlog)),
+            links: &self.links,
             cores: all.values().map(|it| CoreJson::new(it)).collect(),
             load: self.load.clone(),
         };

@@ -3,7 +3,7 @@
 //! The evidence is the leaders' descriptions of their groups. One description is not enough. A hibernating leader does not
 //! know which members are alive until the request has woken it, and under load every follower lacks the newest entries. So
 //! a voter counts if it has the entries that were committed one look earlier. Leaders do not know what a voter has applied, so
-//! the status of its node must not say that it is behind.
+//! the status of its node must not say that it is behind. A node that relays the connections of two others must keep running too.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use net::protocol::{MemberDescription, MemberProgress, MemberRole, ShardDescription};
 
 use super::backlog::Backlog;
+use super::routes::Link;
 
 /// Time between two looks.
 pub const PAUSE: Duration = Duration::from_millis(250);
@@ -30,6 +31,8 @@ pub struct StopCheck {
     verdicts: BTreeMap<u32, Option<String>>,
     /// The nodes that are behind, and how far.
     behind: BTreeMap<u64, String>,
+    /// Describes the broken links that the node bridges.
+    relayed: Vec<String>,
 }
 
 impl StopCheck {
@@ -41,6 +44,7 @@ impl StopCheck {
             committed: BTreeMap::new(),
             verdicts: BTreeMap::new(),
             behind: BTreeMap::new(),
+            relayed: Vec::new(),
         }
     }
 
@@ -48,6 +52,9 @@ impl StopCheck {
     #[doc(hidden)] // Internal.
     pub fn note_status(&mut self, node: u64, status: &serde_json::Value) {
         self.behind.extend(Backlog::of(status).and_then(|backlog| Some((node, backlog.behind()?))));
+        for link in Link::all_of(status).iter().filter(|link| link.relay == Some(self.node)) {
+            self.relayed.push(format!("node {node} reaches node {} through node {}", link.node, self.node));
+        }
     }
 
     /// Takes the description of every shard, or the reason why there is none. Returns `None` if another look is
@@ -56,9 +63,9 @@ impl StopCheck {
         let unknown = shards.iter().filter_map(|(shard, described)| {
             Some(format!("shard {shard}: no leader answers ({})", described.as_ref().err()?))
         });
-        let unknown: Vec<String> = unknown.collect();
-        if !unknown.is_empty() {
-            return Some(unknown);
+        let certain: Vec<String> = unknown.chain(self.relayed.iter().cloned()).collect();
+        if !certain.is_empty() {
+            return Some(certain);
         }
         for described in shards.iter().filter_map(|(_, described)| described.as_ref().ok()) {
             let earlier = self.committed.insert(described.shard, described.committed);
@@ -183,6 +190,20 @@ mod tests {
         assert_eq!(obstacles(3, 2, Some(7_400)), [expected]);
         assert!(obstacles(3, 2, None).is_empty(), "slowed writes are no obstacle");
         assert!(obstacles(3, 3, Some(7_400)).is_empty() && obstacles(5, 2, Some(7_400)).is_empty());
+    }
+
+    #[test]
+    fn relay_must_keep_running() {
+        let obstacles = |node| {
+            let mut check = StopCheck::new(node);
+            check.note_status(
+                1,
+                &serde_json::json!({ "links": [Link { node: 2, reachable: true, relay: Some(3) }] }),
+            );
+            (0..LOOKS_MAX).find_map(|_| check.look(&shard(&voters(3), 100))).expect("a result")
+        };
+        assert_eq!(obstacles(3), ["node 1 reaches node 2 through node 3"]);
+        assert!(obstacles(2).is_empty());
     }
 
     #[test]

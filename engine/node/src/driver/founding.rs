@@ -161,7 +161,7 @@ impl Inquiry {
         let hello =
             listeners::read_peer_hello(&self.config, Level(0), &store, cores_of, &mut connection).await;
         let hello = match hello {
-            Ok(Some(hello)) => hello,
+            Ok(Some((hello, _))) => hello,
             Ok(None) => return,
             Err(refusal) => {
                 refusals.log(&refusal);

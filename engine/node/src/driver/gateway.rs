@@ -133,6 +133,15 @@ impl Calls {
         }
     }
 
+    /// Calls `visit` with each client that is connected.
+    pub fn each_client(&self, visit: impl Fn(&net::Client)) {
+        for dialing in self.clients.iter().filter_map(|client| client.borrow().clone()) {
+            if let Some(Ok(client)) = &*dialing.result.borrow() {
+                visit(client);
+            }
+        }
+    }
+
     /// Makes a slot for the answer to the call with `next_id`, and returns that id.
     fn open_slot(&self) -> u64 {
         let id = self.next_id.replace(self.next_id.get() + 1);

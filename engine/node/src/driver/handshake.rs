@@ -1,7 +1,6 @@
 //! Handshakes between nodes: connecting to a peer for a purpose, and answering a peer that only asks for this
 //! node's identity.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use net::frame::FrameKind;
@@ -21,7 +20,7 @@ use crate::cluster::timeline::{self, Timeline};
 use crate::config::Config;
 
 /// Time limit for the connection, and again for the answer to the hello.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of addresses of a host name that are tried. With more, a peer that does not answer would take too long.
 const ADDRESSES_MAX: usize = 8;
 /// Time limit for sending a reply.
@@ -56,7 +55,7 @@ impl From<HandshakeError> for String {
 }
 
 /// A connection to another node after the handshake.
-type Greeted = (FrameReader, FrameSender, PeerHelloReply);
+pub(super) type Greeted = (FrameReader, FrameSender, PeerHelloReply);
 
 /// Connects to the core `hello.wants_core` of `node`, and exchanges hellos. If `address` is a host name, it
 /// tries up to 8 of its addresses, one after the other: two connections at the same time would replace each other.
@@ -91,7 +90,7 @@ pub(super) async fn dial(
 }
 
 /// Performs the handshakes for TLS or the cluster secret, and checks that the other end is `node`.
-async fn authenticate(
+pub(super) async fn authenticate(
     ours: &Config,
     connection: Connection,
     node: u64,
@@ -113,11 +112,12 @@ async fn authenticate(
     Ok(connection)
 }
 
-async fn greet(
+/// Exchanges hellos. `socket` is the address of the other end, for messages.
+pub(super) async fn greet(
     connection: Connection,
     hello: &PeerHello,
     node: u64,
-    socket: SocketAddr,
+    socket: impl std::fmt::Display,
 ) -> Result<Greeted, HandshakeError> {
     let (mut reader, sender) = connection.split();
     let mut encoder = PeerEncoder::new(0, HELLO_BYTES_MAX);

@@ -7,7 +7,9 @@ use std::net::TcpListener;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use net::peer::{PEER_VERSIONS, PeerHello, Purpose, StoreInfo, decode_peer_hello};
+use net::peer::{
+    PEER_VERSIONS, PeerHello, Purpose, RelayTarget, StoreInfo, decode_peer_hello, decode_relay_target,
+};
 use net::protocol::{
     ClientHello, Encoder, ErrorCode, ErrorReport, PROTOCOL_VERSIONS, Request, decode_client_hello,
 };
@@ -18,7 +20,7 @@ use super::authenticate::{HELLO_TIMEOUT, read_hello};
 use super::clients::{greeting, report};
 use super::mesh::{ConnectionSlot, Protocol};
 use super::pending_connections::PendingConnections;
-use super::{Driver, Listeners, MeshMessage, handshake};
+use super::{Driver, Listeners, MeshMessage, Message, handshake};
 use crate::access::{Caller, audit};
 use crate::config::Config;
 
@@ -123,7 +125,7 @@ async fn admit_peer(driver: Rc<Driver>, pending: Rc<PendingConnections>, mut con
     let caller = Caller::new(&driver.clients.guard, "peer", connection.socket().peer_address());
     let hello = read_peer_hello(&driver.config, level, own, cores_of, &mut connection);
     let Some(read) = pending.hear(hello).await else { return };
-    let hello = match read {
+    let (hello, target) = match read {
         Ok(Some(hello)) => hello,
         Ok(None) => return,
         Err(refusal) => {
@@ -132,14 +134,15 @@ async fn admit_peer(driver: Rc<Driver>, pending: Rc<PendingConnections>, mut con
             return refuse(connection, &refusal).await;
         }
     };
-    if hello.purpose == Purpose::Identity {
+    if hello.purpose == Purpose::Identity && target.is_none() {
         let store = driver.peers.store();
         return handshake::answer_identity(connection, &driver.config, store).await;
     }
     let Ok(handoff) = connection.into_handoff() else { return };
-    match hello.wants_core {
-        core if core == driver.mesh.core => serve_peer(&driver, handoff, hello),
-        core => driver.mesh.send(core, MeshMessage::Peer(handoff, hello)),
+    match (hello.wants_core, target) {
+        (core, Some(target)) => driver.mesh.send_any(core, Message::Relay(handoff, target)),
+        (core, None) if core == driver.mesh.core => serve_peer(&driver, handoff, hello),
+        (core, None) => driver.mesh.send(core, MeshMessage::Peer(handoff, hello)),
     }
 }
 
@@ -227,7 +230,7 @@ async fn read_client_hello(
     Err(refusal)
 }
 
-/// Reads a peer's hello. Returns `None` if the peer gave up, and an error if it must be refused. `level` is the feature
+/// Reads a peer's hello, and the port to which it wants to be relayed. Returns `None` if the peer gave up, and an error if it must be refused. `level` is the feature
 /// level of the cluster; `own` describes this node's data directory; `cores_of` returns the number of cores of a node in
 /// the cluster.
 pub(super) async fn read_peer_hello(
@@ -236,10 +239,10 @@ pub(super) async fn read_peer_hello(
     own: &StoreInfo,
     cores_of: impl Fn(u64) -> Option<u32>,
     connection: &mut Connection,
-) -> Result<Option<PeerHello>, ErrorReport> {
+) -> Result<Option<(PeerHello, Option<RelayTarget>)>, ErrorReport> {
     let credentials = &ours.security.credentials;
     let Some((frame, proof)) = read_hello(connection, credentials).await? else { return Ok(None) };
-    let hello = decode_peer_hello(&frame);
+    let (hello, target) = (decode_peer_hello(&frame), decode_relay_target(&frame).ok().flatten());
     // This comes first, because the other refusals describe the cluster.
     hello.iter().try_for_each(|hello| proof.check_node(hello.node, credentials))?;
     let refusal = match hello {
@@ -272,7 +275,9 @@ pub(super) async fn read_peer_hello(
             ),
         ),
         // Any node may ask for this node's identity, even one that is about to join.
-        Ok(hello) if hello.purpose == Purpose::Identity => return Ok(Some(hello)),
+        Ok(hello) if hello.purpose == Purpose::Identity && target.is_none() => {
+            return Ok(Some((hello, None)));
+        }
         Ok(hello) if cores_of(hello.node).is_none_or(|cores| hello.core >= cores) => report(
             ErrorCode::BadMessage,
             format!(
@@ -282,7 +287,7 @@ pub(super) async fn read_peer_hello(
         ),
         Ok(hello) => match handshake::conflict((ours.node.id, own), (hello.node, &hello.store)) {
             Some(why) => report(ErrorCode::WrongCluster, why),
-            None => return Ok(Some(hello)),
+            None => return Ok(Some((hello, target))),
         },
     };
     Err(refusal)

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::{mem, vec};
 
-use net::peer::{PeerHello, ShardReport};
+use net::peer::{PeerHello, RelayTarget, ShardReport};
 use net::protocol::{Answer, Refusal, Reply, Request};
 use net::transport::Handoff;
 
@@ -64,6 +64,8 @@ pub(crate) enum Message {
     Frontend(Service, OwnedFd, ConnectionSlot),
     /// The status of the sender.
     Status(Arc<FullStatus>),
+    /// Pass a connection that must be relayed to the receiver.
+    Relay(Handoff, RelayTarget),
 }
 
 /// Messages for one core, in order.

@@ -11,6 +11,7 @@ use super::load::Loads;
 use super::messages::Hub;
 use super::meter::{Meter, PerCore};
 use super::overview::History;
+use crate::cluster::routes::{Link, Routes};
 use crate::host::descriptors::Share;
 use crate::store::{RocksShared, ValueFileStats};
 
@@ -43,6 +44,8 @@ pub struct NodeState {
     pub(super) scripts: super::script_calls::Known,
     /// The writes that were slowed down.
     pub(crate) slowed_writes: super::pressure::SlowedWrites,
+    /// The ways to the other nodes.
+    pub(super) routes: Arc<Mutex<Routes>>,
     /// Unset with an engine other than RocksDB.
     pub(super) stores: OnceLock<RocksShared>,
 }
@@ -65,6 +68,11 @@ impl NodeState {
             (false, true) => State::Serving,
             (false, false) => State::Starting,
         }
+    }
+
+    /// Returns the state of the link to each other node.
+    pub(crate) fn links(&self) -> Vec<Link> {
+        crate::lock(&self.routes).links()
     }
 
     /// Returns the limit on client connections.

@@ -4,13 +4,18 @@
 //! The connections follow the cluster map: the node connects to new nodes, and closes the connections to
 //! removed ones. Attempts to connect alternate between the address in the map and that in the configuration.
 //! If all nodes get new addresses at the same time, the map alone would not help.
+//!
+//! If the link to a node is broken, its connections go through a third node: see `routes` and `relay`.
+
+mod relay;
+mod routes;
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -26,13 +31,16 @@ use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Han
 
 use super::clients::report;
 use super::current_map::CurrentMap;
-use super::handshake::{self, HandshakeError};
+use super::handshake::HandshakeError;
 use super::inbox::Inbox;
 use super::listeners::{refuse, unsupported};
+use super::mesh::Mesh;
 use super::pending_connections::Refusals;
 use crate::cluster::level::{self, Level};
+use crate::cluster::routes::Routes;
 use crate::config::Config;
 use crate::core::{Event, Input};
+use crate::lock;
 use raft::Nanos;
 
 const REDIAL_MIN: Duration = Duration::from_millis(20);
@@ -97,12 +105,15 @@ pub(super) struct Peers {
     /// The cores to which a task maintains a connection.
     dialled: RefCell<HashSet<(u64, u32)>>,
     pub refusals: Refusals,
+    /// The routes of the node, and their links as this core has last followed them.
+    routes: Arc<Mutex<Routes>>,
+    ways: RefCell<Vec<crate::cluster::routes::Link>>,
 }
 
 impl Peers {
     pub fn new(
         config: Arc<Config>,
-        core: u32,
+        mesh: &Mesh,
         map: CurrentMap,
         store: StoreInfo,
         vote_hold: Nanos,
@@ -111,7 +122,7 @@ impl Peers {
     ) -> Peers {
         Peers {
             config,
-            core,
+            core: mesh.core,
             map,
             store: RefCell::new(store),
             vote_hold,
@@ -121,6 +132,8 @@ impl Peers {
             links: RefCell::default(),
             dialled: RefCell::default(),
             refusals: Refusals::default(),
+            routes: mesh.node.routes.clone(),
+            ways: RefCell::default(),
         }
     }
 
@@ -266,8 +279,9 @@ impl Peers {
         let mut pause = REDIAL_MIN;
         let mut attempt = 0u32;
         while self.belongs(node, core) {
-            let address = self.address_of(node, attempt);
+            let (address, way) = (self.address_of(node, attempt), self.way_to(node));
             match self.connect(node, core, &address).await {
+                Ok(_) if way != self.way_to(node) => {}
                 Ok((reader, sender, reply)) => {
                     pause = REDIAL_MIN;
                     self.learn_founders(&reply.store);
@@ -302,14 +316,8 @@ impl Peers {
         core: u32,
         address: &str,
     ) -> Result<(FrameReader, FrameSender, PeerHelloReply), HandshakeError> {
-        let connected = handshake::dial(
-            &self.config,
-            &self.hello(core, Purpose::Messages),
-            node,
-            address,
-            self.connection,
-        )
-        .await?;
+        let connected =
+            self.greet(&self.hello(core, Purpose::Messages), node, address, self.connection).await?;
         let (supported, used) = (connected.2.level, self.map.level());
         if supported < used {
             let refusal = unsupported(node, supported, used);
@@ -445,6 +453,9 @@ impl Peers {
                         {
                             clock_read_at = Some(Instant::now());
                             self.inbox.push(Event::PeerClock { node, wall_ms });
+                            if self.core == 0 {
+                                lock(&self.routes).on_heard(node);
+                            }
                         }
                         if messages.is_empty()
                             && let Some(paces) = decode_paces(&frame).ok().filter(|paces| !paces.is_empty())

@@ -20,6 +20,9 @@ impl Driver {
                 Message::Released(message) => self.on_message(message, &serve_frontend),
                 Message::Frontend(service, fd, slot) => serve_frontend(service, fd, slot),
                 Message::Status(status) => self.inbox.push(Input::Sibling(status)),
+                Message::Relay(handoff, target) => {
+                    glommio::spawn_local(self.clone().relay(handoff, target)).detach();
+                }
             }
         }
     }

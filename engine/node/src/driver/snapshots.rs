@@ -26,7 +26,7 @@ use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Han
 use raft::Index;
 
 use super::listeners::refuse;
-use super::{Driver, Transfers, handshake};
+use super::{Driver, Transfers};
 use crate::cluster::replica_id;
 use crate::convert;
 use crate::core::{Engine, Event, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer};
@@ -163,7 +163,7 @@ impl Driver {
         let address = self.map.node(offer.node).ok_or("the cluster map has no such node")?.peer_addr;
         let hello = self.peers.hello(offer.core, Purpose::Snapshot);
         let (mut reader, sender, _) =
-            handshake::dial(&self.config, &hello, offer.node, &address, self.snapshot_connection()).await?;
+            self.peers.greet(&hello, offer.node, &address, self.snapshot_connection()).await?;
         let held = propose(&manifest, offer, &mut reader, &sender).await?;
         let resumed_bytes = held.iter().sum();
         let _ = have.send(held);

@@ -24,10 +24,11 @@ impl World {
         }
         self.workload.check_history()?;
         self.await_empty_bodies()?;
-        self.await_collection()
+        self.await_collection()?;
+        self.break_links()
     }
 
-    fn recover(&mut self) -> Verdict {
+    pub(super) fn recover(&mut self) -> Verdict {
         let deadline = self.now + BOUND;
         self.workload.resting = true;
         self.queues.is_ending = true;

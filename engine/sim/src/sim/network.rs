@@ -1,6 +1,8 @@
 //! Simulates the network between nodes: delays, lost, duplicated and late messages, and cuts in one or both
 //! directions.
 
+use std::collections::BTreeMap;
+
 use net::peer::GroupMessage;
 
 use super::plan::Network as Plan;
@@ -16,6 +18,8 @@ pub struct Network {
     last: Vec<u64>,
     nodes: usize,
     cores: usize,
+    /// Set while frames travel on connections: their relays, by the dialling node and the other one.
+    pub relays: Option<BTreeMap<(usize, usize), usize>>,
 }
 
 /// Outcome for a frame.
@@ -30,7 +34,15 @@ impl Network {
     /// Creates the network between `nodes` nodes with `cores` cores each.
     pub fn new(plan: Plan, rng: Rng, nodes: usize, cores: usize) -> Network {
         let ways = nodes * nodes;
-        Network { plan, rng, cuts: vec![0; ways], last: vec![0; ways * cores * cores], nodes, cores }
+        Network {
+            plan,
+            rng,
+            cuts: vec![0; ways],
+            last: vec![0; ways * cores * cores],
+            nodes,
+            cores,
+            relays: None,
+        }
     }
 
     fn way(&self, from: usize, to: usize) -> usize {
@@ -39,7 +51,15 @@ impl Network {
 
     /// True if no message gets from one node to the other.
     pub fn is_cut(&self, from: usize, to: usize) -> bool {
-        self.cuts[self.way(from, to)] > 0
+        let Some(relays) = &self.relays else { return self.cuts[self.way(from, to)] > 0 };
+        let (dialling, other) = (from.min(to), from.max(to));
+        !self.connects(dialling, relays.get(&(dialling, other)).copied(), other)
+    }
+
+    /// True if a connection works, which needs both directions of its links.
+    pub fn connects(&self, from: usize, relay: Option<usize>, to: usize) -> bool {
+        let is_open = |one, other| self.cuts[self.way(one, other)] + self.cuts[self.way(other, one)] == 0;
+        relay.map_or(is_open(from, to), |relay| is_open(from, relay) && is_open(relay, to))
     }
 
     /// Cuts a direction, or removes one of its cuts.

@@ -287,6 +287,7 @@ impl World {
             let vote_hold = self.setup.plan.raft_of(node).vote_hold();
             self.push(place, Event::PeerLinked { node, vote_hold, store: 0, level });
         }
+        self.routers.on_frame(place, node);
         self.push(place, Event::PeerClock { node, wall_ms });
         if !paces.is_empty() {
             self.deliver_paces(place, node, paces);

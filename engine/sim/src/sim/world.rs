@@ -8,6 +8,7 @@ use super::bursts::Burst;
 use super::chaos::Chaos;
 use super::client::Timer;
 use super::full_disks::NearlyFull;
+use super::links::Routers;
 use super::network::Network;
 use super::node::{Node, Setup};
 use super::oracle::{Oracle, Tally, Verdict, value_files, violated};
@@ -119,6 +120,7 @@ pub struct World {
     pub(super) workload: Workload,
     pub(super) queues: Queues,
     pub(super) users: Users,
+    pub(super) routers: Routers,
     pub(super) load: overload::Clients,
     /// The interpreter of all cores, once a script has run.
     pub(super) runner: Option<Runner>,
@@ -185,6 +187,7 @@ impl World {
             queues: Queues::new(&plan, stream("queues"), &mut workload.clients),
             workload,
             users: Users::new(stream("users")),
+            routers: Routers::new(stream("links")),
             load: overload::Clients::default(),
             runner: None,
             oracle: Oracle::new(nodes.len(), &founders, plan.sessions.limits),
@@ -419,6 +422,7 @@ impl World {
             self.after(CLOCK, Happening::Clock(place));
             self.check_waits(place)?;
             self.watch_users(place)?;
+            self.keep_routes(place)?;
         }
         Ok(())
     }

@@ -5,6 +5,7 @@
 //!
 //! **Invariant**: the state is never borrowed across an await, while a caller's waker runs, or while a task is spawned.
 
+use super::Detours;
 use crate::client::core::ConnectionId;
 use crate::client::{ClientConfig, ConnectError};
 use crate::credentials::Credentials;
@@ -27,6 +28,7 @@ use std::time::{Duration, Instant};
 pub(super) struct Driver {
     state: RefCell<State<Option<FrameSender>>>,
     credentials: Credentials,
+    detours: Option<Rc<dyn Detours>>,
     connect_timeout: Duration,
     frame_bytes_max: u32,
     started: Instant,
@@ -79,11 +81,20 @@ impl Queue for Option<FrameSender> {
 }
 
 impl Driver {
-    pub(super) fn start(config: ClientConfig) -> Result<Rc<Driver>, ConnectError> {
+    pub(super) fn start(
+        config: ClientConfig,
+        detours: Option<Rc<dyn Detours>>,
+    ) -> Result<Rc<Driver>, ConnectError> {
         let state = RefCell::new(State::new(&config)?);
         let ClientConfig { credentials, connect_timeout, frame_bytes_max, .. } = config;
-        let driver =
-            Rc::new(Driver { state, credentials, connect_timeout, frame_bytes_max, started: Instant::now() });
+        let driver = Rc::new(Driver {
+            state,
+            credentials,
+            detours,
+            connect_timeout,
+            frame_bytes_max,
+            started: Instant::now(),
+        });
         glommio::spawn_local(run_timer(Rc::clone(&driver), sleep)).detach();
         Ok(driver)
     }
@@ -104,17 +115,26 @@ impl Driver {
 
     async fn run_link(self: Rc<Self>, dial: Dial) {
         let Err(error) = self.serve(&dial).await;
+        self.detours.iter().for_each(|detours| detours.on_lost(&dial.address));
         self.act(|state, now| state.on_link_ended(&dial, error, now));
+    }
+
+    async fn connect(self: &Rc<Self>, id: ConnectionId, address: &str) -> Result<Connection, LinkError> {
+        let config = ConnectionConfig { frame_bytes_max: self.frame_bytes_max, ..Default::default() };
+        if let Some(relayed) = self.detours.clone().and_then(|detours| detours.connect(address, config)) {
+            self.with(|state| state.core.on_lookup_ended(id, self.now()));
+            return relayed.await.map_err(|why| LinkError::Io(std::io::Error::other(why)));
+        }
+        let addresses = resolve_with(address, self.connect_timeout, sleep).await;
+        self.with(|state| state.core.on_lookup_ended(id, self.now()));
+        let addresses = addresses.map_err(LinkError::Unresolved)?;
+        let connect = |address| Connection::connect(address, self.connect_timeout, config);
+        Ok(first_connected(addresses, connect, sleep).await?)
     }
 
     async fn serve(self: &Rc<Self>, dial: &Dial) -> Result<Infallible, LinkError> {
         let Dial { id, ref address, wants_core } = *dial;
-        let addresses = resolve_with(address, self.connect_timeout, sleep).await;
-        self.with(|state| state.core.on_lookup_ended(id, self.now()));
-        let addresses = addresses.map_err(LinkError::Unresolved)?;
-        let config = ConnectionConfig { frame_bytes_max: self.frame_bytes_max, ..Default::default() };
-        let connect = |address| Connection::connect(address, self.connect_timeout, config);
-        let connection = first_connected(addresses, connect, sleep).await?;
+        let connection = self.connect(id, address).await?;
         let connection = connection.authenticate(&self.credentials, address, self.connect_timeout).await?;
         let (mut reader, sender) = connection.split();
         let written =

@@ -154,7 +154,9 @@ impl Gateway {
         let (driver, waited_for) = (self.driver.clone(), dialing.clone());
         glommio::spawn_local(async move {
             let config = purpose.adjust(client_config(&driver));
-            let result = Client::connect_within(config, driver.cluster_identity()).await;
+            let result =
+                Client::connect_with_detours(config, driver.cluster_identity(), Some(driver.peers.clone()))
+                    .await;
             if let (Ok(client), Purpose::Patient | Purpose::Scripted) = (&result, purpose) {
                 client.set_patience(PATIENCE);
             }

@@ -26,7 +26,8 @@ impl Node {
         let config = Arc::new(Config::parse(text, Path::new("test")).unwrap());
         let map = CurrentMap::new(Arc::new(ClusterMap { level, ..ClusterMap::default() }));
         let (store, inbox) = (StoreInfo::default(), Rc::default());
-        let peers = Peers::new(config, 0, map, store, Nanos::ZERO, ConnectionConfig::default(), inbox);
+        let peers =
+            Peers::new(config, &Mesh::all(1)[0], map, store, Nanos::ZERO, ConnectionConfig::default(), inbox);
         Node { peers: Rc::new(peers), listener: Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap() }
     }
 

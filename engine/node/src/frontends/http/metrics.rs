@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::requests::Requests;
 use crate::cluster::backlog::Backlog;
+use crate::cluster::routes::Link;
 use crate::core::{Cause, CoreStatus, Durations, ShardLoad, ShardStatus, Stages};
 use crate::driver::cpu::Cpu;
 use crate::driver::meter::Totals;
@@ -245,6 +246,22 @@ pub(super) fn render_backlog(backlog: &Backlog) -> String {
     for cause in Cause::ALL.map(Cause::name) {
         let is_slowing = backlog.slowed_by.contains(cause);
         text.sample("slowing_writes", format_args!("cause=\"{cause}\""), u8::from(is_slowing));
+    }
+    text.0
+}
+
+/// Returns the families of the links to the other nodes.
+pub(super) fn render_links(links: &[Link]) -> String {
+    let gauges: [Metric<Link>; 2] = [
+        ("peer_reachable", "1 while messages of the other node arrive.", |link| link.reachable.into()),
+        ("peer_relayed", "1 while a third node relays the connections to the other node.", |link| {
+            link.relay.is_some().into()
+        }),
+    ];
+    let mut text = Text::default();
+    for (name, help, value) in gauges {
+        text.family(name, "gauge", help);
+        links.iter().for_each(|link| text.sample(name, format_args!("peer=\"{}\"", link.node), value(link)));
     }
     text.0
 }

@@ -122,6 +122,8 @@ function alerts(view, sample) {
     const { behind_ms, slowed_by } = node.status.backlog ?? {};
     if (behind_ms && !starting) found.push(["bad", `Node ${node.id} is ${Math.floor(number(behind_ms) / 1000)} s behind. Check its CPU time, disks and network, and stop no other node`]);
     if (items(slowed_by).length) found.push(["warn", `Node ${node.id} slows writes down: ${items(slowed_by).map(cause => SLOWED.get(cause) ?? cause).join("; ")}`]);
+    for (const link of items(node.status.links).filter(link => (link.relay || !link.reachable) && nodes.get(link.node)?.status && !nodes.get(link.node).error))
+      found.push(["bad", `Node ${node.id} cannot reach node ${number(link.node)}${link.reachable ? ` directly; node ${number(link.relay)} relays` : ""}. Check the network between them`]);
     const late = [...view.values()].filter(entry => isLagging(entry.shard.id, node.id)).map(entry => entry.shard.id);
     if (late.length) found.push(["warn", `Replicas on node ${node.id} lag: shard ${list(late)}`]);
   }

@@ -18,6 +18,15 @@ fn executed() -> Result<Answer, Refusal> {
 }
 
 #[test]
+fn programs_get_sessions_when_the_own_node_has_their_level() {
+    let (mut script, ..) = Script::connected(config());
+    let level = feature_level::REDIS_TYPES;
+    script.core.follow_level(level, || ClusterMap { level, ..test_map(2) }, script.now);
+    script.submit(program(WRITE), 1);
+    assert!(script.take_sent().1.op.stamp().is_some());
+}
+
+#[test]
 fn a_refused_program_is_sent_again_and_a_lost_one_is_indeterminate() {
     let (mut script, one, _) = Script::connected(config());
     script.submit(program(WRITE), 1);

@@ -38,6 +38,7 @@ fn everything() -> String {
         + &render_client_memory(0, 0)
         + &render_slowed(&SlowedWrites::default())
         + &render_backlog(&Backlog::default())
+        + &render_links(&[Link { node: 2, reachable: true, relay: None }])
         + &render_values(&ValueFileStats::default())
         + &render_clients(&meters.totals(), &[ShardLoad::default()])
 }

@@ -1,0 +1,219 @@
+//! Decides how a node connects to each other node: directly, or through a third one, the **relay**.
+//!
+//! A node that is silent, or to which a connection is lost, gets a **round** of probes:
+//!
+//! ```text
+//!   through some relays ─ one answers ─▶ directly ─ no answer ─▶ through that relay ─ it answers ─▶ use the relay
+//! ```
+//!
+//! The direct probe lies between two that succeed, so a node that stops, starts or stalls meanwhile does not look like a
+//! broken link. While a relay is in use, the direct probe is repeated. The link is used again when it has worked for a
+//! while, and that time doubles with each failure, so a link that flaps interrupts the service rarely.
+//!
+//! Call [`Routes::tick`] every [`TICK_MS`], and [`Routes::on_probed`] once for each [`Probe`]. Time is counted in ticks, so a
+//! pause of this node is no silence of the others.
+
+use std::collections::BTreeMap;
+
+use raft::mutation::AddedMutation;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// Time between two ticks.
+pub const TICK_MS: u64 = 100;
+/// Ticks without a frame, in addition to two heartbeats, after which a node is silent.
+const SILENT_TICKS: u64 = 4;
+/// Further ticks after which it is reported as unreachable.
+const UNREACHABLE_TICKS: u64 = 15;
+/// Least number of ticks between the beginnings of two rounds for one node.
+const ROUND_TICKS: u64 = 10;
+/// Number of relays that a round tries.
+const RELAYS_MAX: usize = 3;
+/// Number of consecutive direct probes that must succeed after the first failure of a link.
+const GOOD_PROBES: u32 = 10;
+/// Limit on the doublings of that number.
+const DOUBLINGS_MAX: u32 = 5;
+/// Ticks without a relay after which the failures of a link are forgotten: ten minutes.
+const FORGET_TICKS: u64 = 6_000;
+
+/// The relay of a connection; `None` for a direct one.
+pub type Way = Option<u64>;
+
+/// Asks the driver to find out by which of these ways a node answers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Probe {
+    pub node: u64,
+    pub ways: Vec<Way>,
+}
+
+/// The contact with another node, as the status states it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Link {
+    pub node: u64,
+    /// True if messages of the node arrive, by whatever way.
+    pub reachable: bool,
+    pub relay: Way,
+}
+
+impl Link {
+    /// Returns the links in the status of a node. Nodes of earlier releases state none.
+    pub fn all_of(status: &Value) -> Vec<Link> {
+        Vec::deserialize(&status["links"]).unwrap_or_default()
+    }
+}
+
+/// Describes the broken links between the nodes with these statuses. The links to a node without a status do not count,
+/// because it may be down.
+pub fn broken_links(statuses: &BTreeMap<u64, &Value>) -> Vec<String> {
+    let links: BTreeMap<u64, _> = statuses.iter().map(|(id, status)| (*id, Link::all_of(status))).collect();
+    let describe = |id: u64, link: &Link| {
+        // A node that has just started does not miss the others yet, and they are about to connect.
+        let is_denied = links.get(&link.node)?.iter().any(|back| back.node == id && back.reachable);
+        let text = format!("node {id} cannot reach node {}", link.node);
+        match link.relay {
+            _ if !link.reachable => (!is_denied).then_some(text),
+            relay => Some(format!("{text} directly; node {} relays", relay?)),
+        }
+    };
+    links.iter().flat_map(|(id, links)| links.iter().filter_map(|link| describe(*id, link))).collect()
+}
+
+/// The probe that is under way.
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Relays,
+    Direct { relay: u64 },
+    Confirm,
+}
+
+#[derive(Debug, Default)]
+struct Route {
+    relay: Way,
+    /// Ticks since the last frame from the node.
+    quiet_ticks: u64,
+    /// True if a connection was lost since the last round began.
+    has_lost: bool,
+    step: Option<Step>,
+    /// The earliest tick of the next round.
+    round_at: u64,
+    /// Number of consecutive direct probes that have succeeded.
+    good_probes: u32,
+    /// Number of recent failures of the link, and the last tick with a relay.
+    failures: u32,
+    relayed_at: u64,
+}
+
+/// The ways from this node to the others.
+#[derive(Debug, Default)]
+pub struct Routes {
+    routes: BTreeMap<u64, Route>,
+    ticks: u64,
+    silent_ticks: u64,
+    /// Selects the relays of the next round.
+    rounds: usize,
+}
+
+impl Routes {
+    /// Returns the state of the link to each other node, in order.
+    pub fn links(&self) -> Vec<Link> {
+        let limit = self.silent_ticks + UNREACHABLE_TICKS;
+        let link = |(node, it): (&u64, &Route)| Link {
+            node: *node,
+            reachable: it.quiet_ticks < limit,
+            relay: it.relay,
+        };
+        self.routes.iter().map(link).collect()
+    }
+
+    /// Notes that a frame of a node has arrived.
+    pub fn on_heard(&mut self, node: u64) {
+        self.routes.entry(node).and_modify(|route| route.quiet_ticks = 0);
+    }
+
+    /// Notes that a connection to a node has ended, or could not be made.
+    pub fn on_lost(&mut self, node: u64) {
+        self.routes.entry(node).and_modify(|route| route.has_lost = true);
+    }
+
+    /// Advances the time, and returns the probes that begin rounds. `others` are the other nodes of the cluster, which send a
+    /// frame at least every `heartbeat_ms`.
+    pub fn tick(&mut self, others: &[u64], heartbeat_ms: u64) -> Vec<Probe> {
+        self.ticks += 1;
+        self.silent_ticks = SILENT_TICKS + 2 * heartbeat_ms.div_ceil(TICK_MS);
+        self.routes.retain(|node, _| others.contains(node));
+        for node in others {
+            let route = self.routes.entry(*node).or_default();
+            route.quiet_ticks += 1;
+            if route.relay.is_some() {
+                route.relayed_at = self.ticks;
+            } else if self.ticks - route.relayed_at >= FORGET_TICKS {
+                route.failures = 0;
+            }
+        }
+        others.iter().filter_map(|node| self.begin_round(*node)).collect()
+    }
+
+    fn begin_round(&mut self, node: u64) -> Option<Probe> {
+        let route = self.routes.get_mut(&node).filter(|it| it.step.is_none() && it.round_at <= self.ticks)?;
+        let is_suspect = std::mem::take(&mut route.has_lost) || route.quiet_ticks >= self.silent_ticks;
+        let step = match route.relay {
+            Some(relay) if !is_suspect || AddedMutation::KeepBrokenRelay.is_active() => {
+                Step::Direct { relay }
+            }
+            _ if is_suspect => Step::Relays,
+            _ => return None,
+        };
+        (route.step, route.round_at) = (Some(step), self.ticks + ROUND_TICKS);
+        let ways = if matches!(step, Step::Relays) { self.relays_for(node) } else { vec![None] };
+        Some(Probe { node, ways })
+    }
+
+    /// Returns the relays to try for a node: the present one first, then others in turn.
+    fn relays_for(&mut self, node: u64) -> Vec<Way> {
+        let is_near = |route: &Route| route.relay.is_none() && route.quiet_ticks < self.silent_ticks;
+        let near = self.routes.iter().filter(|(other, route)| **other != node && is_near(route));
+        let mut ways: Vec<Way> = near.map(|(other, _)| Some(*other)).collect();
+        let first = self.rounds % ways.len().max(1);
+        ways.rotate_left(first);
+        ways.sort_by_key(|way| *way != self.routes[&node].relay);
+        ways.truncate(RELAYS_MAX);
+        self.rounds = self.rounds.wrapping_add(1);
+        ways
+    }
+
+    /// Takes the ways of a probe by which the node has answered, in their order. Returns the next probe of the round.
+    pub fn on_probed(&mut self, node: u64, working: &[Way]) -> Option<Probe> {
+        let route = self.routes.get_mut(&node)?;
+        let found = working.first().copied().flatten();
+        let (step, way) = match route.step.take()? {
+            Step::Relays => {
+                // Without any way, the node is probably down, and will be back on the direct one.
+                let relay = found.or(route.relay.filter(|_| route.quiet_ticks < self.silent_ticks));
+                route.relay = route.relay.and(relay);
+                (Step::Direct { relay: relay? }, None)
+            }
+            Step::Direct { .. } if !working.is_empty() => {
+                route.good_probes = route.good_probes.saturating_add(1);
+                let needed = GOOD_PROBES << route.failures.saturating_sub(1).min(DOUBLINGS_MAX);
+                if route.good_probes >= needed || AddedMutation::TrustFlappingLink.is_active() {
+                    route.relay = None;
+                }
+                return None;
+            }
+            Step::Direct { relay } => {
+                route.good_probes = 0;
+                route.relay.is_none().then_some((Step::Confirm, Some(relay)))?
+            }
+            Step::Confirm => {
+                (route.relay, route.quiet_ticks) = (Some(found?), 0);
+                route.failures = route.failures.saturating_add(1);
+                return None;
+            }
+        };
+        route.step = Some(step);
+        Some(Probe { node, ways: vec![way] })
+    }
+}
+
+#[cfg(test)]
+mod tests;
