@@ -23,6 +23,7 @@ mod cluster_durable;
 mod cluster_elastic;
 mod cluster_failover;
 mod cluster_full_disks;
+mod cluster_growth;
 mod cluster_health;
 mod cluster_hosts;
 mod cluster_http;

@@ -192,6 +192,14 @@ pub enum AddedMutation {
     ServedWithoutMajority,
     /// Users: a node that may have missed a change trusts its users without asking the meta shard.
     TrustUnconfirmedUsers,
+    /// Growth: a new number of replicas does not apply to the meta shard.
+    MetaKeepsReplicas,
+    /// Growth: a shard gives up replicas although a node that keeps one is silent.
+    ShrinkOntoSilentNode,
+    /// Growth: a dead node is removed as soon as no shard is placed on it, although it still has votes.
+    RemoveVotingNode,
+    /// Growth: a shard is split by the size of its engine, which includes the keys that the last split has moved.
+    SplitUntrimmed,
     /// Admission: a leader takes writes at its own pace, however far behind its followers are.
     IgnoreFollowersBacklog,
     /// Admission: a node that was away never asks its leaders to slow down.
@@ -225,6 +233,10 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("ready-before-apply", AddedMutation::ReadyBeforeApply),
     ("served-without-majority", AddedMutation::ServedWithoutMajority),
     ("trust-unconfirmed-users", AddedMutation::TrustUnconfirmedUsers),
+    ("meta-keeps-replicas", AddedMutation::MetaKeepsReplicas),
+    ("shrink-onto-silent-node", AddedMutation::ShrinkOntoSilentNode),
+    ("remove-voting-node", AddedMutation::RemoveVotingNode),
+    ("split-untrimmed", AddedMutation::SplitUntrimmed),
     ("ignore-followers-backlog", AddedMutation::IgnoreFollowersBacklog),
     ("never-catch-up", AddedMutation::NeverCatchUp),
     ("keep-broken-relay", AddedMutation::KeepBrokenRelay),

@@ -125,6 +125,9 @@ pub type Look<'a> = dyn Fn(&[u8], ReadTier) -> Result<Lookup, StoreError> + 'a;
 /// Receives a key, and its value if that needs no additional disk access. Returns whether to continue.
 pub type KeyVisitor<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
 
+/// Receives a key, and the length of its value. Returns whether to continue.
+pub type SizeVisitor<'a> = dyn FnMut(&[u8], usize) -> ControlFlow<()> + 'a;
+
 /// The result of one scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanPage {
@@ -406,6 +409,14 @@ pub trait StorageEngine: Send + Sync {
             let Some((last, _)) = page.items.last().filter(|_| page.more) else { return Ok(()) };
             from = [&last[..], &[0]].concat();
         }
+    }
+
+    /// Like [`Self::visit_keys`], with the lengths of the values. One that would need a disk access is guessed.
+    #[doc(hidden)] // Internal.
+    fn visit_sizes(&self, start: &[u8], end: &[u8], visit: &mut SizeVisitor<'_>) -> Result<(), StoreError> {
+        self.visit_keys(start, end, &mut |key, value| {
+            visit(key, value.map_or(values::LOGGED_BYTES_MIN, <[u8]>::len))
+        })
     }
 
     /// Makes a durable copy of the engine at `path`. `path` must not exist, and its parent must exist on the

@@ -56,6 +56,7 @@ mod requests;
 mod scripts;
 mod shard_reports;
 mod shards;
+mod sizes;
 mod snapshots;
 mod split;
 mod stages;
@@ -177,6 +178,7 @@ pub struct Core {
     map_sync: map_sync::MapSync,
     suspicion: suspicion::Suspicion,
     control: control::Control,
+    sizes: sizes::Sizes,
     creation: Creation,
     lost: lost::Lost,
     sending: snapshots::Sending,
@@ -226,6 +228,7 @@ impl Core {
             map_sync: map_sync::MapSync::of(&map),
             suspicion: suspicion::Suspicion::default(),
             control: control::Control::default(),
+            sizes: sizes::Sizes::default(),
             creation: Creation::new(seed ^ (config.node << 48) ^ (u64::from(config.core) << 32)),
             lost: lost::Lost::default(),
             sending: snapshots::Sending::default(),

@@ -7,6 +7,7 @@
 //!   placement    where shards belong: slots, nodes, cores, preferred leaders
 //!   recovery     how the cluster continues after a majority of its disks was lost
 //!   replica_id   the names of a replica, by node, shard and generation
+//!   settings     what operators set for the whole cluster
 //!   backlog      how far the replicas of a node are behind
 //!   routes       whether a node connects to another one directly, or through a relay
 //!   stop_check   whether a node may stop without costing a shard its majority
@@ -23,6 +24,7 @@ pub mod placement;
 pub mod recovery;
 pub mod replica_id;
 pub mod routes;
+pub mod settings;
 pub mod stop_check;
 pub(crate) mod tag;
 pub mod timeline;

@@ -45,6 +45,7 @@ mod report;
 mod session;
 pub mod split;
 pub mod staged;
+pub mod survey;
 mod topology;
 
 use std::sync::Arc;

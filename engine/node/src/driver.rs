@@ -307,6 +307,7 @@ impl Driver {
         self.spawn_receiver(self.clone().receive_from_readers());
         glommio::spawn_local(self.clone().watch_ring()).detach();
         glommio::spawn_local(self.clone().keep_store_stats()).detach();
+        glommio::spawn_local(self.clone().survey_shards()).detach();
         glommio::spawn_local(self.clone().publish_load()).detach();
         let (disk, spin) = (self.disk.clone(), Duration::from_micros(self.config.node.spin_us));
         let is_allowed = move || !disk.needs_glommio();

@@ -32,6 +32,7 @@ mod expiring;
 mod files;
 mod folders;
 mod full_disks;
+mod growth;
 mod harm;
 pub mod history;
 mod links;

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use clap::{Args, Subcommand};
+use engine_node::cluster::settings::{Assignment, REPLICAS};
 use net::ClientError;
 use net::protocol::{ClusterOp, Refusal};
 
@@ -72,6 +73,34 @@ pub enum Admin {
         cancel: bool,
         #[arg(long, hide = true)]
         stay: bool,
+        #[command(flatten)]
+        change: Change,
+    },
+    /// Set the number of replicas of all shards. Three survive the failure of one node, and five that of two.
+    ///
+    /// The shards serve meanwhile. A shard that `move` has pinned to another number of nodes loses its pin.
+    Replicas {
+        /// The number of replicas. The cluster needs at least as many nodes.
+        #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+        count: u32,
+        /// Confirm that replicas are deleted, if the number is lower than before.
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        change: Change,
+    },
+    /// Show the settings of the cluster.
+    Settings {
+        #[command(flatten)]
+        access: Access,
+    },
+    /// Change a setting of the cluster, such as `remove-after 24h` or `split-bytes 32GiB`.
+    Set {
+        /// The setting.
+        #[arg(value_parser = engine_node::cluster::settings::ALL.map(|setting| setting.name))]
+        name: String,
+        /// A time or a size with its unit, or `off`.
+        value: String,
         #[command(flatten)]
         change: Change,
     },
@@ -165,6 +194,9 @@ pub struct Access {
 pub fn run(admin: Admin) -> Result<ExitCode> {
     let (op, change) = match admin {
         Admin::Map { epoch, access } => return on_executor(async move || cluster::show(epoch, access).await),
+        Admin::Settings { access } => {
+            return on_executor(async move || cluster::settings::show(access).await);
+        }
         Admin::Describe { shard, shard_option, access } => {
             let shard = shard.or(shard_option.inspect(|_| hint("--shard SHARD", "SHARD")));
             return on_executor(async move || describe::run(shard, access).await);
@@ -192,6 +224,13 @@ pub fn run(admin: Admin) -> Result<ExitCode> {
         }
         Admin::Move { shard, nodes, change } => {
             (ClusterOp::Move { shard, nodes, dry_run: change.dry_run }, change)
+        }
+        Admin::Replicas { count, yes, change } => {
+            let replicas = Assignment::new(REPLICAS, count);
+            (Assignment { dry_run: change.dry_run, may_reduce: yes, ..replicas }.op(), change)
+        }
+        Admin::Set { name, value, change } => {
+            (Assignment { name, value, dry_run: change.dry_run, may_reduce: false }.op(), change)
         }
         Admin::Rebalance { change } => (ClusterOp::Rebalance { dry_run: change.dry_run }, change),
         Admin::Split { shard, at, change } => {

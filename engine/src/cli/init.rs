@@ -144,11 +144,11 @@ impl Init {
     }
 }
 
-/// Points out that a new cluster of one node never gets more replicas.
+/// Points out that a new cluster of one node gets no more replicas by itself.
 pub(super) fn replica_advice(config: &Config) -> &'static str {
     match config.cluster.nodes.len() {
         1 => {
-            "A cluster that one node creates keeps one replica of each shard, also after more nodes have joined.\n"
+            "A cluster that one node creates keeps one replica of each shard. After two more nodes have joined, run `ringkv admin replicas 3`.\n"
         }
         _ => "",
     }
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn advice_names_what_cannot_be_changed() {
+    fn advice_names_the_single_replica() {
         assert_eq!(replica_advice(&config(&[])), "");
         assert!(replica_advice(&config(&["--node", "1=127.0.0.1"])).contains("one replica"));
     }

@@ -1,5 +1,7 @@
 //! `ringkv status` and `ringkv watch-status`: requests the status of every node and combines the results.
 
+mod redundancy;
+
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, IsTerminal};
 use std::process::ExitCode;
@@ -11,7 +13,7 @@ use engine_node::cluster::backlog::Backlog;
 use engine_node::cluster::routes::broken_links;
 use engine_node::cluster::stop_check::{self, StopCheck};
 use futures_lite::future;
-use net::map::META_SHARD;
+use net::map::{ClusterMap, META_SHARD};
 use net::protocol::Refusal;
 use net::{ClientError, ConnectError};
 use serde_json::{Value, json};
@@ -222,10 +224,12 @@ async fn look_once(client: &Client, patience: Duration) -> Result<Report> {
         }
     });
     let nodes = executor::together(asked).await.into_iter().collect::<Result<_>>()?;
-    Ok(Report::new(map.shards.iter().map(|shard| shard.id).collect(), nodes))
+    let report = Report::new(map.shards.iter().map(|shard| shard.id).collect(), nodes);
+    Ok(Report { map, ..report })
 }
 
 struct Report {
+    map: ClusterMap,
     shards: Vec<u32>,
     nodes: BTreeMap<u64, (String, Result<Value, String>)>,
     /// Leader and term of each shard, as reported by the leaders themselves.
@@ -245,7 +249,7 @@ impl Report {
                 leaders.insert(number, (id, term));
             }
         }
-        Report { shards, nodes, leaders }
+        Report { map: ClusterMap::default(), shards, nodes, leaders }
     }
 
     fn show(&self, output: Output) {
@@ -359,7 +363,8 @@ impl Report {
                 json!({"id": shard, "leader": leader, "members": self.members(*shard)})
             })
             .collect();
-        json!({"well": self.is_well(), "faults": self.faults(), "slowed": self.slowed(), "nodes": nodes, "shards": shards})
+        json!({"well": self.is_well(), "faults": self.faults(), "slowed": self.slowed(),
+            "survives_failures": self.survived_failures(), "advice": self.advice(), "nodes": nodes, "shards": shards})
     }
 
     /// Returns the number of user shards that each core of a node leads.
@@ -436,7 +441,8 @@ impl Report {
             let members = if members.is_empty() { "-".to_owned() } else { members.join(",") };
             println!("{shard:>5}  {leader:>6} {term:>6}  {members:<12}  {}", progress.join("  "));
         }
-        println!("{}", self.level());
+        println!("{}\n{}", self.level(), self.redundancy());
+        self.advice().iter().for_each(|line| println!("{line}"));
         self.slowed().iter().chain(&self.faults()).for_each(|line| println!("{line}"));
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use net::map::{ClusterMap, META_SHARD, NodeInfo, Split};
+use net::peer::ShardReport;
 use net::protocol::{Answer, ClusterAccount, ClusterOp, Refusal, Reply, Request};
 use net::types::RequestId;
 use raft::{Index, Nanos, Term};
@@ -14,9 +15,10 @@ mod summary;
 use super::clocks::Clocks;
 use super::facts::Facts;
 use super::shards::Shards;
-use super::{Core, Effect, Origin, usize_of};
+use super::{Core, Effect, Origin};
 use crate::access::users;
 use crate::cluster::controller::{self, Controller, View};
+use crate::cluster::settings::{Assignment, REMOVE_AFTER};
 use crate::cluster::topology::{Change, ChangeKind, Place, Topology, sound};
 use summary::summary;
 
@@ -131,6 +133,13 @@ impl Control {
         self.due |= map.shards.iter().any(|shard| shard.plan.split.is_some());
     }
 
+    /// Passes a leader's request to split its shard at slot `at` to the controller; 0 is no request.
+    pub fn on_split_request(&mut self, map: &ClusterMap, report: &ShardReport, at: u64, now: Nanos) {
+        if let (Some(_), Ok(at @ 1..)) = (self.led, u16::try_from(at)) {
+            self.controller.on_split_request(map, report, at, now);
+        }
+    }
+
     /// True if this core leads the meta shard and has applied all entries that its log had when it was
     /// elected.
     fn leads_the_map(&mut self, facts: Facts<'_>, shards: &Shards, effects: &mut Vec<Effect>) -> bool {
@@ -191,11 +200,18 @@ impl Control {
 
     /// Returns the state of the cluster, as the controller needs it.
     fn view<'a>(&self, facts: Facts<'a>, silent: &'a BTreeMap<u64, Nanos>) -> View<'a> {
+        // A node must be replaced before it can be removed.
+        let times = [Some(facts.config.tuning.replace_after), REMOVE_AFTER.get(facts.map).map(Nanos)];
         View {
             map: facts.map,
             reports: &facts.reports.reports,
             silent,
-            replace_after: facts.config.tuning.replace_after,
+            replace_after: times
+                .into_iter()
+                .flatten()
+                .filter(|time| *time > Nanos::ZERO)
+                .min()
+                .unwrap_or_default(),
             moves_max: facts.config.tuning.moves_max,
             led_for: self.led.map_or(Nanos::ZERO, |(.., since)| facts.now.since(since)),
             now: facts.now,
@@ -286,7 +302,7 @@ impl Control {
         sound::check(&changed).map_err(|why| Refusal::Invalid {
             why: format!("the change would make the cluster map invalid: {why}"),
         })?;
-        if !op.is_change() {
+        if !op.is_change() || Assignment::of(op).is_some_and(|assignment| assignment.dry_run) {
             return Ok(Some(self.dry_run(changed, facts)));
         }
         if self.under_way.is_some() {
@@ -349,7 +365,7 @@ impl Facts<'_> {
             }
             ClusterOp::Leave { node, stay, .. } => {
                 if !stay {
-                    self.may_leave(*node)?;
+                    controller::may_leave(self.map, *node).or_else(conflict)?;
                 }
                 Ok(ChangeKind::SetLeaving { node: *node, leaving: !stay })
             }
@@ -357,9 +373,12 @@ impl Facts<'_> {
                 self.may_take(*shard, nodes)?;
                 Ok(ChangeKind::Place(vec![Place { shard: *shard, nodes: nodes.clone(), pinned: true }]))
             }
-            ClusterOp::SetUser { name, rules, exists } => {
-                users::set(self.map, self.config.protection, name, rules, *exists)
-            }
+            ClusterOp::SetUser { name, rules, exists } => match Assignment::of(op) {
+                Some(assignment) => Ok(assignment
+                    .change(self.map, self.answering())?
+                    .unwrap_or(ChangeKind::Place(Vec::new()))),
+                None => users::set(self.map, self.config.protection, name, rules, *exists),
+            },
             ClusterOp::RemoveUser { name } => users::remove(self.map, self.config.protection, name),
             ClusterOp::Rebalance { .. } => {
                 Ok(controller::rebalance(self.map).unwrap_or(ChangeKind::Place(Vec::new())))
@@ -379,20 +398,11 @@ impl Facts<'_> {
         }
     }
 
-    /// Refuses to remove a node if the remaining nodes are too few for its replicas.
-    fn may_leave(&self, node: u64) -> Result<(), Refusal> {
-        let stays = |other: &&NodeInfo| other.id != node && !other.leaving;
-        let staying = self.map.nodes.iter().filter(stays).count();
-        let plans = self.map.shards.iter().map(|shard| &shard.plan);
-        // A pinned shard may have more replicas than it would have otherwise.
-        let pinned = plans.clone().filter(|plan| plan.pinned).map(|plan| plan.placed.len());
-        let copies = plans.map(|plan| usize_of(plan.copies)).chain(pinned).max().unwrap_or(0);
-        if staying >= copies {
-            return Ok(());
-        }
-        conflict(format!(
-            "only {staying} nodes would remain, but shards have {copies} replicas; add another node first"
-        ))
+    /// Returns the number of nodes that answer and are not leaving.
+    fn answering(&self) -> usize {
+        let (timeout, silent) = (self.config.raft.election_timeout(), self.silent_nodes());
+        let answers = |node: &&NodeInfo| silent.get(&node.id).is_none_or(|silence| *silence < timeout);
+        self.map.nodes.iter().filter(|node| !node.leaving).filter(answers).count()
     }
 
     /// Refuses to move a shard to nodes that are leaving or silent: the move would wait for them.

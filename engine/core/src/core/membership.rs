@@ -51,7 +51,9 @@ impl Core {
             // The members whose replicas make the child shard stay until it has a leader.
             let is_splitting = self.shard_reports.is_splitting(replica, &self.map);
             let placed = if is_splitting { &[] } else { placed(&self.map, shard) };
-            for node in replica.reconcile_members(placed, self.now) {
+            let answers = |node: &&u64| **node == self.config.node || !self.peers.is_silent(**node);
+            let answering = placed.iter().filter(answers).count();
+            for node in replica.reconcile_members(placed, answering, self.now) {
                 // A node that has its replica ignores this.
                 self.peers.push(node, replica.message(node, GroupBody::Invite));
             }

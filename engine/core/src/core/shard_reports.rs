@@ -174,7 +174,12 @@ impl Core {
                 .find(|it| !self.shard_reports.is_sound(it, node, &self.map))
             {
                 Some(odd) => self.suspect(node, odd.shard, &"a report of a shard that the node cannot lead"),
-                None => self.on_reports(reports),
+                None => {
+                    if let [report] = &reports[..] {
+                        self.control.on_split_request(&self.map, report, message.term, self.now);
+                    }
+                    self.on_reports(reports);
+                }
             },
             GroupBody::MapEpoch { epoch, .. } if is_implausible(epoch, &self.map) => {
                 self.suspect(node, META_SHARD, &format_args!("the implausible cluster map epoch {epoch}"));

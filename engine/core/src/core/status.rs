@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use super::facts::Facts;
 use super::replica::Replica;
+use super::sizes::Oversized;
 use super::{AddedEffect, Cause, Core, Effect, ShardStatus, Stages, usize_of};
 use crate::cluster::backlog::Backlog;
 use crate::cluster::level::Level;
@@ -59,6 +60,7 @@ pub struct FullStatus {
     /// True if the core is so far behind that clients should use other nodes.
     is_unready: bool,
     partners: lag::Partners,
+    oversized: Vec<Oversized>,
 }
 
 impl FullStatus {
@@ -150,6 +152,11 @@ impl Siblings {
         self.statuses.clone().into_iter().chain([(own.released.core, own)]).collect()
     }
 
+    /// Returns the shards that they lead, and have found too large.
+    pub fn oversized(&self) -> impl Iterator<Item = Oversized> {
+        self.statuses.values().flat_map(|status| status.oversized.iter().copied())
+    }
+
     /// Returns the number of those that have sent their status.
     pub fn heard(&self) -> usize {
         self.statuses.len()
@@ -170,6 +177,9 @@ struct NodeStatus<'a> {
     has_overview: bool,
     backlog: Backlog,
     links: &'a [Link],
+    /// For the shards that this node leads: the nodes of their voters, and those shards above `split-bytes`.
+    voters: BTreeMap<u32, &'a [u64]>,
+    oversized: Vec<Oversized>,
     cores: Vec<CoreJson<'a>>,
     load: Vec<ShardLoad>,
 }
@@ -248,6 +258,7 @@ impl Core {
             backlog: self.lag.backlog(self.throttle.causes(self.now).map(Cause::name)),
             is_unready: self.lag.is_unready,
             partners: lag::partners(facts, &self.shards),
+            oversized: self.sizes.oversized(&self.map, &self.shards),
         })
     }
 
@@ -305,6 +316,7 @@ impl Core {
     /// Returns the status of the node.
     pub fn status_json(&self) -> Bytes {
         let all = self.siblings.with(self.full_status());
+        let led = self.shard_reports.reports.values().filter(|report| report.leader == self.config.node);
         let status = NodeStatus {
             node: self.config.node,
             epoch: self.map.epoch,
@@ -315,6 +327,8 @@ impl Core {
             has_overview: true,
             backlog: all.values().fold(Backlog::default(), |all, it| all.join(&it.backlog)),
             links: &self.links,
+            voters: led.map(|report| (report.shard, &report.voters[..])).collect(),
+            oversized: all.values().flat_map(|it| it.oversized.iter().copied()).collect(),
             cores: all.values().map(|it| CoreJson::new(it)).collect(),
             load: self.load.clone(),
         };

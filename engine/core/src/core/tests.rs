@@ -8,6 +8,7 @@ mod cluster;
 mod collections;
 mod compaction;
 mod full_disks;
+mod growth;
 #[cfg(not(debug_assertions))]
 mod instructions;
 #[cfg(feature = "mutations")]

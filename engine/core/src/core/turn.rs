@@ -49,6 +49,7 @@ impl Core {
         self.sending.tick(&mut self.shards, self.config.log_bytes_kept(), self.now);
         self.tick_membership();
         self.tick_reports();
+        self.request_splits();
         let (clock, is_stopping) = (self.clock(), self.shutdown.is_some());
         let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
         self.control.tick(facts, &self.clocks, is_stopping, &mut self.shards, &mut self.effects);

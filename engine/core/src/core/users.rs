@@ -20,6 +20,7 @@ use raft::mutation::AddedMutation;
 
 use crate::access::Guard;
 use crate::access::users::{ADMIN, DEFAULT};
+use crate::cluster::settings;
 use crate::config::Protection;
 
 /// Time for which the users stay current without a check. It ends by itself if the process stands still.
@@ -134,13 +135,13 @@ pub fn doubt(guard: &Guard, protection: Protection, map: &ClusterMap) {
 
 /// True if any client may do anything.
 fn is_open(protection: Protection, map: &ClusterMap) -> bool {
-    protection == Protection::None && map.users.is_empty()
+    protection == Protection::None && map.users.keys().all(|name| settings::name_of(name).is_some())
 }
 
 /// True if a request that `before` allows may not be allowed by `after`. The built-in users exist without an entry.
 fn revokes(before: &Users, after: &Users) -> bool {
     let mut names = before.keys().map(String::as_str).chain([DEFAULT, ADMIN]);
-    names.any(|name| before.get(name) != after.get(name))
+    names.any(|name| settings::name_of(name).is_none() && before.get(name) != after.get(name))
 }
 
 /// True for the requests that a node sends to learn about its cluster, and those with which operators examine it.

@@ -16,6 +16,7 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use super::permission::Denial;
 use super::rules;
 use super::users::USER_BYTES_MAX;
+use crate::cluster::settings::Assignment;
 use crate::host::logging;
 
 /// Stands for a user that does not exist, or a client that has not logged in.
@@ -189,7 +190,11 @@ pub fn action_of_op(op: &Op, shard: u32) -> Option<String> {
             }
             ClusterOp::Rebalance { .. } => "rebalance".to_owned(),
             ClusterOp::Split { shard, .. } => format!("split shard {shard}"),
-            ClusterOp::SetUser { name, rules, .. } => set_user(name, rules),
+            ClusterOp::SetUser { name, rules, .. } => match Assignment::of(op) {
+                Some(Assignment { dry_run: true, .. }) => return None,
+                Some(Assignment { name, value, .. }) => line_of("set", [name, value]),
+                None => set_user(name, rules),
+            },
             ClusterOp::RemoveUser { name } => line_of("remove user", [name]),
             ClusterOp::Map { .. } | ClusterOp::Users => return None,
         },

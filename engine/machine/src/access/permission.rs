@@ -9,6 +9,7 @@ use bytes::Bytes;
 use net::protocol::{AdminOp, ClusterOp, Mutation, NAMESPACES, Op, Program};
 
 use super::rules::{KeyUse, User};
+use crate::cluster::settings::Assignment;
 use crate::machine::directive;
 use crate::machine::names::OVERVIEW;
 use crate::machine::redis::glob;
@@ -236,6 +237,7 @@ impl User {
             Op::Status | Op::Admin(AdminOp::Describe) | Op::Cluster(ClusterOp::Map { .. }) => {
                 self.check(METRICS)
             }
+            Op::Cluster(op) if Assignment::of(op).is_some() => self.check(MANAGE),
             Op::Cluster(ClusterOp::Users) => self.check("acl|list"),
             Op::Cluster(ClusterOp::SetUser { .. }) => self.check("acl|setuser"),
             Op::Cluster(ClusterOp::RemoveUser { .. }) => self.check("acl|deluser"),

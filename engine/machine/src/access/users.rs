@@ -10,8 +10,8 @@ use net::protocol::Refusal;
 
 use super::permission;
 use super::rules::User;
-use crate::cluster::level;
 use crate::cluster::topology::ChangeKind;
+use crate::cluster::{level, settings};
 use crate::config::Protection;
 
 /// The user of clients that do not log in.
@@ -111,7 +111,7 @@ pub fn remove(map: &ClusterMap, protection: Protection, name: &str) -> Result<Ch
     if built_in(name, protection).is_some() {
         return Err(invalid(format!("The '{name}' user cannot be removed")));
     }
-    map.users.get(name).ok_or_else(|| no_user(name))?;
+    find(map, protection, name).ok_or_else(|| no_user(name))?;
     Ok(ChangeKind::SetUser { name: name.to_owned(), user: None })
 }
 
@@ -125,7 +125,7 @@ fn parse(info: &UserInfo, name: &str, protection: Protection) -> User {
 
 fn find(map: &ClusterMap, protection: Protection, name: &str) -> Option<UserInfo> {
     let initial = || Some(UserInfo { created: 0, rules: built_in(name, protection)?.to_owned() });
-    map.users.get(name).cloned().or_else(initial)
+    map.users.get(name).filter(|_| settings::name_of(name).is_none()).cloned().or_else(initial)
 }
 
 /// Returns the rules of a built-in user that was never changed.

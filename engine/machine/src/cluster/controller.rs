@@ -8,26 +8,31 @@
 //!   placed ≠ members            ──▶ the shard's leader changes its group (`core::membership`), and reports
 //! ```
 //!
-//! A shard that cannot move does not block the others ([`stuck`]).
+//! A shard that cannot move does not block the others ([`stuck`]). Large shards are split when nothing else is to do
+//! ([`splits`]).
 //!
 //! Invariants:
 //! - at most `moves_max` shards move at a time, not counting stuck ones, and no shard moves to a node where
 //!   another shard is stuck;
-//! - only an operator who lists the nodes of a shard can reduce their number;
+//! - only an operator who lists the nodes of a shard, or sets the number of replicas, can reduce that number. In the second
+//!   case, a shard shrinks only while all nodes that keep it answer, and the meta shard shrinks last;
 //! - a shard whose group sends no reports or has no majority gets no new placement: it could not move;
 //! - a node is removed from the map only if no shard is placed on it, every group has reported, and no group
 //!   has a member there.
 
+pub mod splits;
 pub mod stuck;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use net::map::{ClusterMap, NodeInfo, ShardInfo, ShardPlan};
+use net::map::{ClusterMap, META_SHARD, NodeInfo, ShardInfo, ShardPlan};
 use net::peer::ShardReport;
 use net::protocol::{PlannedMove, StuckShard};
 use raft::Nanos;
+use raft::mutation::AddedMutation;
 
 use super::placement::{copies, planned};
+use super::settings::REMOVE_AFTER;
 use super::topology::{ChangeKind, Place};
 use crate::width::usize_of;
 
@@ -76,6 +81,10 @@ impl View<'_> {
 
     fn is_unheard(&self, node: u64) -> bool {
         self.map.node(node).is_none() || self.is_dead(node) || self.silence(node) >= UNHEARD_AFTER
+    }
+
+    fn all_answer(&self, nodes: &[u64]) -> bool {
+        nodes.iter().all(|node| self.silence(*node) < HEARD_WITHIN)
     }
 
     fn is_available(&self, node: &NodeInfo) -> bool {
@@ -142,14 +151,16 @@ pub struct Controller {
     goal: Option<Goal>,
     /// Shards that are moving.
     moving: stuck::Moving,
-    /// Leaving nodes that hold nothing, and since when.
+    /// Leaving or expired nodes that hold nothing, and since when.
     drained: BTreeMap<u64, Nanos>,
+    splits: splits::Splits,
 }
 
 impl Controller {
     /// Returns the next change of the map, if one is due. Repeats it until the map shows it.
     pub fn next(&mut self, view: &View<'_>) -> Option<ChangeKind> {
         self.moving.follow(view);
+        self.splits.follow(view);
         if let Some(split) = ended_split(view) {
             return Some(split);
         }
@@ -164,6 +175,9 @@ impl Controller {
         if !goal.orders.is_empty() {
             return Some(ChangeKind::Place(goal.orders.clone()));
         }
+        if goal.moves.is_empty() {
+            return self.splits.next(view);
+        }
         let may_begin = self.moving.underway(view) < view.moves_max.max(1);
         let dead_ends = self.moving.dead_ends(view);
         // A moving shard gets no other goal unless its current one cannot be reached.
@@ -175,11 +189,20 @@ impl Controller {
             let reachable = |node: &u64| held.contains(node) || !dead_ends.contains(node);
             may && view.has_majority(place.shard)
                 && place.nodes.iter().all(reachable)
+                && (place.nodes.len() >= shard.plan.placed.len() || may_shrink(view, place))
                 // A split waits for all voters. So a shard that is being split moves only if one of them is
                 // lost: otherwise the split would wait forever.
                 && (shard.plan.split.is_none() || lost)
         };
         goal.moves.iter().find(ready).map(|place| ChangeKind::Place(vec![place.clone()]))
+    }
+
+    /// Takes the request of a leader to split its shard at a slot, because it is too large.
+    #[doc(hidden)] // Internal.
+    pub fn on_split_request(&mut self, map: &ClusterMap, report: &ShardReport, at: u16, now: Nanos) {
+        if let Some(slots) = report.slots {
+            self.splits.on_request(map, report.shard, slots, at, now);
+        }
     }
 
     /// Returns the moves in progress and the moves that are waiting.
@@ -197,13 +220,24 @@ impl Controller {
         (moving, waiting.collect())
     }
 
-    /// Returns a leaving node that has held nothing for long enough to be removed.
+    /// Returns a node that has held nothing for long enough to be removed: a leaving one, or one that was silent for
+    /// `remove-after`. The latter is not marked as leaving, so it stays if it returns in time.
     fn drained(&mut self, view: &View<'_>) -> Option<u64> {
         let hears = |node: u64| {
             let silent = view.silence(node);
             silent < HEARD_WITHIN || silent >= GONE_AFTER || view.is_dead(node)
         };
-        let leaving = view.map.nodes.iter().filter(|node| node.leaving && hears(node.id));
+        let remove_after = REMOVE_AFTER.get(view.map);
+        let is_expired = |node: u64| {
+            remove_after.is_some_and(|after| view.silence(node).0 >= after)
+                && may_leave(view.map, node).is_ok()
+        };
+        let leaving =
+            view.map.nodes.iter().filter(|node| (node.leaving && hears(node.id)) || is_expired(node.id));
+        if AddedMutation::RemoveVotingNode.is_active() {
+            let is_placed = |node: &u64| view.map.shards.iter().any(|shard| shard.plan.placed.contains(node));
+            return leaving.map(|node| node.id).find(|node| !is_placed(node));
+        }
         let free = leaving.filter(|node| is_free(view, node.id));
         let since = |node: &NodeInfo| self.drained.get(&node.id).copied().unwrap_or(view.now);
         self.drained = free.map(|node| (node.id, since(node))).collect();
@@ -284,6 +318,28 @@ pub fn rebalance(map: &ClusterMap) -> Option<ChangeKind> {
     let places: Vec<Place> =
         map.shards.iter().zip(planned(&free, |node| !node.leaving)).filter_map(place).collect();
     (!places.is_empty()).then_some(ChangeKind::Place(places))
+}
+
+/// Refuses to remove a node if the remaining nodes are too few for the replicas. The error says what to do.
+pub fn may_leave(map: &ClusterMap, node: u64) -> Result<(), String> {
+    let staying = map.nodes.iter().filter(|other| other.id != node && !other.leaving).count();
+    // A pinned shard may have more replicas than it would have otherwise, or fewer.
+    let of_shard = |shard: &ShardInfo| copies(&shard.plan).max(usize_of(shard.plan.copies));
+    let needed = map.shards.iter().map(of_shard).max().unwrap_or(0);
+    if staying >= needed {
+        return Ok(());
+    }
+    Err(format!(
+        "only {staying} nodes would remain, but shards have {needed} replicas; add another node first"
+    ))
+}
+
+/// True if a shard may be placed on fewer nodes now. The planner does not know which nodes answer, and may keep a silent one.
+fn may_shrink(view: &View<'_>, place: &Place) -> bool {
+    let has_shrunk =
+        |shard: &ShardInfo| shard.plan.placed.len() <= copies(&shard.plan) && !view.is_moving(shard);
+    let is_turn = place.shard != META_SHARD || view.map.shards.iter().skip(1).all(has_shrunk);
+    is_turn && (view.all_answer(&place.nodes) || AddedMutation::ShrinkOntoSilentNode.is_active())
 }
 
 /// Fills up the nodes of a shard if too few are available: it keeps leaving nodes, which have a current copy, and then

@@ -118,7 +118,7 @@ pub fn planned(map: &ClusterMap, is_available: impl Fn(&NodeInfo) -> bool) -> Ve
 }
 
 /// Returns the desired number of nodes of a shard.
-pub(super) fn copies(plan: &ShardPlan) -> usize {
+pub fn copies(plan: &ShardPlan) -> usize {
     if plan.pinned { plan.placed.len() } else { usize_of(plan.copies) }
 }
 

@@ -21,7 +21,7 @@ use serde_json::Value;
 use thiserror::Error;
 
 use super::level::{self, Level};
-use super::{placement, tag};
+use super::{placement, settings, tag};
 use crate::width::usize_of;
 
 mod recent;
@@ -100,7 +100,7 @@ pub enum ChangeKind {
         /// The new level.
         level: Level,
     },
-    /// Create, replace or remove a user.
+    /// Create, replace or remove a user. A name that begins with a colon is that of a setting of the cluster.
     SetUser {
         /// The name.
         name: String,
@@ -164,6 +164,7 @@ impl Change {
         match &self.what {
             ChangeKind::RaiseLevel { level } => *level,
             ChangeKind::Found(map) => map.level,
+            ChangeKind::SetUser { name, .. } if settings::name_of(name).is_some() => settings::LEVEL,
             ChangeKind::SetUser { .. } => level::USERS,
             _ => Level(0),
         }
@@ -187,6 +188,9 @@ impl Change {
                 return nonsense("the cluster has this feature level already");
             }
             ChangeKind::RaiseLevel { level } => map.level = *level,
+            ChangeKind::SetUser { name, user } if settings::name_of(name) == Some(settings::REPLICAS) => {
+                settings::set_replicas(map, user.as_ref())?;
+            }
             ChangeKind::SetUser { name, user } => {
                 let users = Arc::make_mut(&mut map.users);
                 users.remove(name);

@@ -113,17 +113,22 @@ impl Client {
             && self.caller.borrow().name().is_some()
     }
 
-    /// Removes the users from a cluster map, unless the client may list them.
+    /// Removes the users from a cluster map, unless the client may list them. Answers to operators keep the settings.
     fn hide_users(&self, reply: &mut Reply) {
         let map = match &mut reply.result {
-            Ok(Answer::ClusterMap(map)) => Some(map),
-            Ok(Answer::Cluster(account)) => account.map.as_mut(),
+            Ok(Answer::ClusterMap(map)) => Some((map, false)),
+            Ok(Answer::Cluster(account)) => account.map.as_mut().map(|map| (map, true)),
             _ => None,
         };
-        if let Some(map) = map
+        if let Some((map, keeps_settings)) = map
             && self.caller.borrow_mut().user().is_none_or(|user| user.check("acl|list").is_err())
         {
-            map.users = Arc::default();
+            let stays = |(name, _): &(&String, _)| {
+                keeps_settings && crate::cluster::settings::name_of(name).is_some()
+            };
+            map.users = Arc::new(
+                map.users.iter().filter(stays).map(|(name, it)| (name.clone(), it.clone())).collect(),
+            );
         }
     }
 }

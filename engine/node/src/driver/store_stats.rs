@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::{Driver, MeshMessage};
 use crate::cluster::placement;
@@ -19,6 +19,8 @@ const LOOK: Duration = Duration::from_secs(5);
 const COUNTED_KEYS_MAX: u64 = 20_000;
 /// Bytes that a shard may have for each key of its share. Counting also reads short values and removed keys.
 const COUNTED_BYTES_PER_KEY: u64 = 256;
+/// Pause after a step of a survey, as a multiple of the time that the step took.
+const SURVEY_REST: u32 = 19;
 
 /// The data of a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -75,6 +77,33 @@ impl Driver {
             self.mesh.broadcast(|| MeshMessage::Stores(self.mesh.core, figures.clone()));
             self.on_store_stats(self.mesh.core, figures);
             glommio::timer::sleep(LOOK).await;
+        }
+    }
+
+    /// Runs the surveys of large shards that the core asks for, one at a time.
+    pub(super) async fn survey_shards(self: Rc<Self>) {
+        loop {
+            glommio::timer::sleep(LOOK).await;
+            let estimate = |shard| self.load.borrow().sizes.get(&shard).map_or(0, |size| size.bytes);
+            let next = self.core.borrow_mut().next_survey(estimate);
+            let Some((replica, engine, mut survey)) = next else { continue };
+            let size = loop {
+                let engine = engine.clone();
+                let (stepped, result, took) = glommio::executor()
+                    .spawn_blocking(move || {
+                        let begun = Instant::now();
+                        let result = survey.step(&*engine.0);
+                        (survey, result, begun.elapsed())
+                    })
+                    .await;
+                match result {
+                    Ok(None) => glommio::timer::sleep(took.saturating_mul(SURVEY_REST)).await,
+                    // The replica may have been removed. The engine itself reports damage.
+                    result => break result.ok().flatten(),
+                }
+                survey = stepped;
+            };
+            self.core.borrow_mut().on_survey(replica, size);
         }
     }
 

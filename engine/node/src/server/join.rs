@@ -80,6 +80,12 @@ fn join_cluster(
         settle_joined(config, data, &map)?;
     }
     tracing::info!(node, epoch = map.epoch, nodes = map.nodes.len(), "the cluster has added this node");
+    if map.shards.iter().any(|shard| placement::copies(&shard.plan) == 1) {
+        tracing::warn!(
+            "shards of this cluster have one replica, so the loss of any disk loses data; when it has three nodes, run \
+             `ringkv admin replicas 3`"
+        );
+    }
     Ok(map)
 }
 

@@ -261,6 +261,15 @@ impl StorageEngine for RocksEngine {
         self.live()?.visit_keys(start, end, visit)
     }
 
+    fn visit_sizes(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        visit: &mut super::SizeVisitor<'_>,
+    ) -> Result<(), StoreError> {
+        self.live()?.visit_sizes(start, end, visit)
+    }
+
     fn create_checkpoint(&self, path: &Path) -> Result<Applied, StoreError> {
         let live = self.live()?;
         live.create_checkpoint(path)?;

@@ -22,6 +22,7 @@ impl World {
             self.check_probes()?;
             self.recover()?;
         }
+        self.grow()?;
         self.workload.check_history()?;
         self.await_empty_bodies()?;
         self.await_collection()?;

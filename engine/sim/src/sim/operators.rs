@@ -141,7 +141,7 @@ impl World {
     }
 
     /// Sends an operator request to the leader of the meta shard.
-    fn operate(&mut self, op: ClusterOp) {
+    pub(super) fn operate(&mut self, op: ClusterOp) {
         let Some(node) = self.leader_of(META_SHARD).filter(|node| self.nodes[*node].up) else { return };
         note!(self.now, self.nodes[node].id, 0, "operator");
         if let ClusterOp::Move { shard, nodes, .. } = &op {

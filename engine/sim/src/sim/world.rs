@@ -9,6 +9,7 @@ use super::chaos::Chaos;
 use super::client::Timer;
 use super::full_disks::NearlyFull;
 use super::links::Routers;
+use super::growth::Growth;
 use super::network::Network;
 use super::node::{Node, Setup};
 use super::oracle::{Oracle, Tally, Verdict, value_files, violated};
@@ -121,6 +122,7 @@ pub struct World {
     pub(super) queues: Queues,
     pub(super) users: Users,
     pub(super) routers: Routers,
+    pub(super) growth: Growth,
     pub(super) load: overload::Clients,
     /// The interpreter of all cores, once a script has run.
     pub(super) runner: Option<Runner>,
@@ -156,6 +158,7 @@ impl World {
     /// Creates the cluster of a seed.
     pub fn new(seed: u64, mut plan: Plan) -> World {
         let overload = Overload::draw(seed, &mut plan);
+        let growth = Growth::draw(seed, &mut plan);
         let map = placement::cluster_map(&configuration(&plan));
         let founders: Vec<_> = map.shards.iter().map(|info| placement::founders(&map, info.id)).collect();
         let stream = |name| Rng::new(seed, name);
@@ -190,6 +193,7 @@ impl World {
             routers: Routers::new(stream("links")),
             load: overload::Clients::default(),
             runner: None,
+            growth,
             oracle: Oracle::new(nodes.len(), &founders, plan.sessions.limits),
             nodes,
             streams,
@@ -423,6 +427,7 @@ impl World {
             self.check_waits(place)?;
             self.watch_users(place)?;
             self.keep_routes(place)?;
+            self.watch_growth(place);
         }
         Ok(())
     }

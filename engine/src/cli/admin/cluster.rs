@@ -1,10 +1,11 @@
-//! `ringkv admin map|join|leave|move|rebalance|split`: the nodes of the cluster, and the placement of its
+//! `ringkv admin map|join|leave|replicas|set|move|rebalance|split`: the nodes of the cluster, and the placement of its
 //! shards.
 //!
 //! A change is in the cluster map when the response arrives. The shards then move without this command.
 
 mod account;
 mod load;
+pub mod settings;
 mod watch;
 
 use std::path::Path;
@@ -12,6 +13,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use engine_node::cluster::placement;
+use engine_node::cluster::settings::{Assignment, LEVEL, check_level};
 use engine_node::config::Config;
 use net::ClientError;
 use net::map::{META_SHARD, NodeInfo};
@@ -80,6 +82,9 @@ pub async fn run(op: ClusterOp, change: Change) -> Result<ExitCode> {
     if let Some(warning) = account::lost_replicas(&op, &before) {
         eprintln!("ringkv: warning: {warning}");
     }
+    for note in account.map.iter().flat_map(|after| settings::notes(&op, &before, after)) {
+        eprintln!("ringkv: warning: {note}");
+    }
     if let ClusterOp::Leave { node, stay: false, dry_run: false } = op {
         crate::cli::profiles::forget(&change.access.cluster, &client.cluster_map(), node);
     }
@@ -110,7 +115,12 @@ async fn submit(client: &Client, op: &ClusterOp) -> Result<ClusterAccount, Clien
             return Err(ClientError::Refused(Refusal::Conflict { why }));
         }
     }
-    client.cluster(op.clone()).await
+    let result = client.cluster(op.clone()).await;
+    // An earlier release takes a setting for a user with an invalid name.
+    if matches!(result, Err(ClientError::Refused(Refusal::Invalid { .. }))) && Assignment::of(op).is_some() {
+        check_level(&client.cluster_map(), LEVEL).map_err(ClientError::Refused)?;
+    }
+    result
 }
 
 fn report(op: &ClusterOp, account: &ClusterAccount, dry_run: bool, output: Output) {

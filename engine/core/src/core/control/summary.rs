@@ -1,5 +1,6 @@
 //! Changes of the cluster map in words, for the log.
 
+use crate::cluster::settings;
 use crate::cluster::topology::{ChangeKind, Place};
 
 /// Number of placements that a summary names.
@@ -29,8 +30,12 @@ pub(super) fn summary(change: &ChangeKind) -> String {
         }
         ChangeKind::EndSplit { shard, .. } => format!("complete the split of shard {shard}"),
         ChangeKind::RaiseLevel { level } => format!("raise the feature level to {level}"),
-        ChangeKind::SetUser { name, user: Some(_) } => format!("set user {name}"),
-        ChangeKind::SetUser { name, user: None } => format!("remove user {name}"),
+        ChangeKind::SetUser { name, user } => match (settings::name_of(name), user) {
+            (Some(setting), Some(value)) => format!("set {setting} to {}", value.rules),
+            (Some(setting), None) => format!("set {setting} to its default"),
+            (None, Some(_)) => format!("set user {name}"),
+            (None, None) => format!("remove user {name}"),
+        },
     }
 }
 

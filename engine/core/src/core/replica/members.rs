@@ -163,11 +163,11 @@ impl Replica {
     }
 
     /// Brings the members of this leader's group one step closer to the wanted ones. Returns the nodes that
-    /// are to be invited to create a replica.
-    pub fn reconcile_members(&mut self, placed: &[u64], now: Nanos) -> Vec<u64> {
+    /// are to be invited to create a replica. `answering` is the number of the nodes in `placed` that answer.
+    pub fn reconcile_members(&mut self, placed: &[u64], answering: usize, now: Nanos) -> Vec<u64> {
         self.members.invite_missing(placed);
         // Raft leaves a joint configuration by itself.
-        if let Some(steps) = self.promotion(placed).or_else(|| self.surplus(placed)) {
+        if let Some(steps) = self.promotion(placed, answering).or_else(|| self.surplus(placed)) {
             // Raft refuses a change that silent members would have to confirm. Their nodes must then be invited,
             // or the change would never be possible.
             if self.change_members(steps) {
@@ -229,35 +229,44 @@ impl Replica {
     /// Returns the steps that make a voter of a learner that has caught up, and remove the other replicas of
     /// its node. If the group then has a voter on every node where it is placed, the steps also remove the
     /// members on other nodes.
-    fn promotion(&mut self, placed: &[u64]) -> Option<Vec<ConfChangeStep>> {
+    ///
+    /// Two voters survive no failure of either. So a single voter promotes two learners at once, if they can be expected.
+    fn promotion(&mut self, placed: &[u64], answering: usize) -> Option<Vec<ConfChangeStep>> {
         let members = &mut self.members;
         let target = members.catch_up_target;
-        let learner = members.conf.learners.iter().copied().find(|learner| {
+        let has_caught_up = |learner: &NodeId| {
             self.raft.peers().any(|peer| {
                 peer.node == *learner
                     && peer.active
                     && peer.state == PeerState::Replicate
                     && target.is_some_and(|target| peer.match_index >= target)
             })
-        });
+        };
         // The learner must now have on disk the entries that the log had in the previous round: this is the
         // last round of thesis §4.2.1.
         let learns = !members.conf.learners.is_empty();
         members.catch_up_target = learns.then(|| self.raft.last_index());
-        let learner = learner?;
-        let node = node_of(learner);
+        let mut ready = members.conf.learners.iter().copied().filter(has_caught_up);
+        let mut promoted = vec![ready.next()?];
         let voters = placement::voter_nodes(&members.conf);
-        let complete = !placed.is_empty() && placed.iter().all(|it| *it == node || voters.contains(it));
+        if voters.len() == 1 && answering >= 3 {
+            promoted.push(ready.find(|other| node_of(*other) != node_of(promoted[0]))?);
+        }
+        let nodes = nodes_of(promoted.iter().copied());
+        let complete =
+            !placed.is_empty() && placed.iter().all(|it| nodes.contains(it) || voters.contains(it));
         let goes = |id: NodeId| {
             let at = node_of(id);
-            at == node || (complete && id != self.raft.id() && !placed.contains(&at))
+            nodes.contains(&at) || (complete && id != self.raft.id() && !placed.contains(&at))
         };
-        let others = members.iter().filter(|id| *id != learner && goes(*id)).map(ConfChangeStep::Remove);
-        Some([ConfChangeStep::AddVoter(learner)].into_iter().chain(others).collect())
+        let others =
+            members.iter().filter(|id| !promoted.contains(id) && goes(*id)).map(ConfChangeStep::Remove);
+        Some(promoted.iter().copied().map(ConfChangeStep::AddVoter).chain(others).collect())
     }
 
     /// Returns the removal of the other members on nodes where the group is not placed. Voters stay until
-    /// every node where it is placed has one; learners can be removed at once.
+    /// every node where it is placed has one, and active ones also while one of those is still getting its data. Learners
+    /// can be removed at once.
     fn surplus(&self, placed: &[u64]) -> Option<Vec<ConfChangeStep>> {
         if placed.is_empty() || self.members.is_joint() {
             return None;
@@ -265,7 +274,12 @@ impl Replica {
         let Members { conf, .. } = &self.members;
         let is_surplus = |id: &NodeId| !placed.contains(&node_of(*id));
         removal(conf.learners.iter().copied().filter(is_surplus)).or_else(|| {
-            let others = conf.voters.iter().copied().filter(|id| is_surplus(id) && *id != self.raft.id());
+            let active = || self.raft.peers().filter(|peer| peer.active);
+            let lacks_data =
+                active().any(|peer| peer.state == PeerState::Snapshot && !is_surplus(&peer.node));
+            let is_needed =
+                |id: NodeId| id == self.raft.id() || (lacks_data && active().any(|peer| peer.node == id));
+            let others = conf.voters.iter().copied().filter(|id| is_surplus(id) && !is_needed(*id));
             if self.members.vote_on(placed) { removal(others) } else { None }
         })
     }

@@ -3,6 +3,8 @@ use net::map::{ReplicaInfo, ShardPlan, SlotRange, Split};
 use super::*;
 use crate::cluster::topology::{Change, Topology};
 
+mod growth;
+
 const FOR_EVER: Nanos = Nanos(u64::MAX);
 
 /// Simulated cluster whose groups follow the placement, one change per step.

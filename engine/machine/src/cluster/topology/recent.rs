@@ -16,6 +16,7 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use super::{Change, ChangeError, ChangeKind};
 use crate::cluster::level::Level;
+use crate::cluster::settings;
 use crate::width::u64_of;
 
 /// Limit on the total size of the remembered changes.
@@ -92,6 +93,9 @@ impl Touched {
         match what {
             // The digest always covers the level.
             ChangeKind::Found(_) | ChangeKind::RaiseLevel { .. } => Touched::default(),
+            ChangeKind::SetUser { name, .. } if settings::name_of(name) == Some(settings::REPLICAS) => {
+                shards(map.shards.iter().map(|shard| shard.id).collect())
+            }
             ChangeKind::SetUser { name, .. } => Touched { user: Some(name.clone()), ..Touched::default() },
             ChangeKind::PutNode(info) => node(info.id),
             ChangeKind::SetLeaving { node: id, .. } | ChangeKind::RemoveNode { node: id } => node(*id),

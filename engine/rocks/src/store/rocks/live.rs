@@ -27,7 +27,7 @@ use crate::store::values::FileId;
 use crate::store::values::ledger::{Leases, Ledger};
 use crate::store::values::pointer::Pointer;
 use crate::store::young::Young;
-use crate::store::{Applied, KeyVisitor, META_TAG, OpenError, StoreError, StoreStats};
+use crate::store::{Applied, KeyVisitor, META_TAG, OpenError, SizeVisitor, StoreError, StoreStats};
 use crate::width::u64_of;
 
 /// Key of the applied position: index u64, term u64, little-endian.
@@ -260,6 +260,23 @@ impl Live {
             })
         };
         young.visit(start, end, visit, stored).map_err(|detail| self.failure(detail))
+    }
+
+    pub(super) fn visit_sizes(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        visit: &mut SizeVisitor<'_>,
+    ) -> Result<(), StoreError> {
+        let young = self.young().clone();
+        let stored = |visit: &mut KeyVisitor<'_>| keys::visit(self.database(), &[], start, end, visit);
+        let mut sized = |key: &[u8], stored: Option<&[u8]>| match stored.and_then(|it| self.pointer(key, it))
+        {
+            Some(Pointer { head, extent }) => visit(key, head.len() + crate::width::usize_of(extent.bytes)),
+            // A value in a blob file of an earlier release has no known length.
+            None => visit(key, stored.map_or(crate::store::values::LOGGED_BYTES_MIN, <[u8]>::len)),
+        };
+        young.visit(start, end, &mut sized, stored).map_err(|detail| self.failure(detail))
     }
 
     /// Returns what is stored under a key, unless it is a pointer.

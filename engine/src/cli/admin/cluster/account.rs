@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
+use engine_node::cluster::settings::{self, Assignment};
 use engine_node::cluster::topology::{Change, ChangeKind};
 use net::map::{ClusterMap, NodeInfo, ShardInfo};
 use net::protocol::{ClusterAccount, ClusterOp, PlannedMove, StuckShard};
@@ -163,6 +164,10 @@ pub fn json(account: &ClusterAccount) -> Value {
         let store = node["store"].as_u64().unwrap_or(0);
         node["store"] = store.to_string().into();
     }
+    if let Some(users) = value.pointer_mut("/map/users").and_then(Value::as_object_mut) {
+        users.retain(|name, _| settings::name_of(name).is_none());
+    }
+    value["settings"] = account.map.as_ref().map(super::settings::json).into();
     value
 }
 
@@ -180,7 +185,14 @@ pub fn change_text(op: &ClusterOp, account: &ClusterAccount, dry_run: bool) -> S
     let split = |shard| account.map.as_ref().and_then(|map| map.shard(shard)?.plan.split);
     let pinned = account.map.iter().flat_map(|map| &map.shards).filter(|shard| shard.plan.pinned).count();
     let what = match op {
-        ClusterOp::Users | ClusterOp::SetUser { .. } | ClusterOp::RemoveUser { .. } => "the users".to_owned(),
+        ClusterOp::Users | ClusterOp::SetUser { .. } | ClusterOp::RemoveUser { .. } => {
+            match Assignment::of(op) {
+                Some(Assignment { name, value, .. }) => {
+                    format!("{name} {} {value}", if dry_run { "would be set to" } else { "set to" })
+                }
+                None => "the users".to_owned(),
+            }
+        }
         ClusterOp::Map { .. } => "the cluster map".to_owned(),
         ClusterOp::Join { node } => format!("node {} is in the cluster map", node.id),
         ClusterOp::Leave { node, stay: true, .. } => format!("node {node} {would}stay{s}"),

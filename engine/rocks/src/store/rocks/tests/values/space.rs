@@ -76,3 +76,21 @@ fn copies_of_a_file_are_collected() {
         assert!(contents(store) == model((copy..320).step_by(usize_of(COPIES)), 1));
     }
 }
+
+#[test]
+fn sizes_include_young_values_and_those_in_files() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(0));
+    let store = Logging::open(folder.path(), &shared);
+    let put = |number, bytes| store.write(&[Write::Put { key: &key(number), value: &vec![7; bytes] }]);
+    put(1, 5000);
+    put(2, 10);
+    store.empty_log();
+    put(3, 3000);
+    let mut sizes = Vec::new();
+    let mut add = |_: &[u8], bytes| {
+        sizes.push(bytes);
+        std::ops::ControlFlow::Continue(())
+    };
+    store.engine.visit_sizes(&key(0), &key(9), &mut add).expect("readable");
+    assert_eq!(sizes, [5000, 10, 3000]);
+}

@@ -1,0 +1,66 @@
+//! Tests of shards that get more replicas, and of requests for splits.
+
+use super::cluster::{Cluster, SHARDS, Settings, shard_of};
+use super::operators::operate;
+use super::put;
+use crate::cluster::settings::{Assignment, LEVEL, REPLICAS};
+
+/// Returns the number of voters of each shard, according to its leader.
+fn voters(cluster: &mut Cluster) -> Vec<usize> {
+    let of_shard = |shard| {
+        let leader = cluster.leader(shard)?;
+        Some(cluster.node(leader).core.shards.replica(shard).members.conf.voters.len())
+    };
+    (0..=SHARDS).filter_map(of_shard).collect()
+}
+
+#[test]
+fn single_voter_waits_for_two_learners() {
+    let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
+    cluster.raise_level(LEVEL);
+    cluster.holds_offers = true;
+    let dry_run = Assignment { dry_run: true, ..Assignment::new(REPLICAS, 3) };
+    assert_eq!(operate(&mut cluster, &dry_run.op()).unwrap().waiting.len(), 5);
+    assert_eq!(cluster.node(1).core.known_map().shards[0].plan.copies, 1);
+    operate(&mut cluster, &Assignment::new(REPLICAS, 3).op()).unwrap();
+    // The snapshots arrive one at a time, seconds apart.
+    for _ in 0..30 {
+        for _ in 0..20 {
+            cluster.pass(100);
+            assert!(!voters(&mut cluster).contains(&2));
+        }
+        if let Some((from, replica, offer)) = cluster.held_offers.pop() {
+            cluster.send_snapshot(from, replica, offer);
+        }
+    }
+    assert_eq!(voters(&mut cluster), [3; 5]);
+}
+
+#[test]
+fn large_shard_is_split_unless_a_disk_is_full() {
+    let mut cluster = Cluster::at_level(LEVEL);
+    let shard = (1..=SHARDS).find(|shard| cluster.leader(*shard) != cluster.leader(0)).unwrap();
+    for key in (0..).map(|number| format!("key{number}")).filter(|key| shard_of(key) == shard).take(20) {
+        cluster.do_at_leader(&key, put(&key, &"x".repeat(100))).unwrap();
+    }
+    for (name, value) in [("split-bytes", "2KiB"), ("split-interval", "2s")] {
+        operate(&mut cluster, &Assignment::new(name, value).op()).unwrap();
+    }
+    let splits = |cluster: &mut Cluster| {
+        for _ in 0..40 {
+            for node in &mut cluster.nodes {
+                // The engines claim that all shards are large.
+                if let Some((replica, engine, mut survey)) = node.core.next_survey(|_| 1 << 20) {
+                    node.core.on_survey(replica, survey.step(&*engine.0).unwrap());
+                }
+            }
+            cluster.pass(500);
+        }
+        cluster.node(1).core.known_map().shards.len() - 5
+    };
+    let other = cluster.leader(shard).unwrap() % 3 + 1;
+    cluster.node(other).events.push_back(super::Event::DiskFull(true));
+    assert_eq!(splits(&mut cluster), 0);
+    cluster.node(other).events.push_back(super::Event::DiskFull(false));
+    assert_eq!(splits(&mut cluster), 1);
+}

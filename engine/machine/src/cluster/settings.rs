@@ -1,0 +1,322 @@
+//! Settings of the whole cluster, which operators change while it runs.
+//!
+//! The map, its changes and the operations on it are released types that cannot grow. So a setting is stored and sent like a
+//! user whose name begins with a colon, which no user's name does, and whose rules are the value as text. That replicates,
+//! distributes, saves and recovers it with the map. Only this module knows that form.
+//!
+//! To add a setting, add it to [`ALL`] with the next feature level. A setting at its default has no entry. So a default must
+//! keep the behaviour of earlier releases, and must never change.
+
+use std::time::Duration;
+
+use net::map::{ClusterMap, META_SHARD, ShardInfo, UserInfo};
+use net::notation;
+use net::protocol::{ClusterOp, Refusal};
+use raft::mutation::AddedMutation;
+
+use super::level::{self, Level};
+use super::placement::copies;
+use super::topology::{ChangeError, ChangeKind};
+use crate::width::usize_of;
+
+const PREFIX: char = ':';
+const OFF: &str = "off";
+/// Limit on the length of a value.
+const VALUE_BYTES_MAX: usize = 256;
+/// The words that may follow the value in an operation.
+const DRY_RUN: &str = "dry-run";
+const MAY_REDUCE: &str = "may-reduce";
+
+/// The feature level from which a map may have settings.
+pub const LEVEL: Level = level::REDIS_LIMITS;
+
+/// The name under which the number of replicas is set. It has no entry, because the plan of each shard has that number.
+pub const REPLICAS: &str = "replicas";
+
+/// A setting.
+#[derive(Debug)]
+pub struct Setting {
+    pub name: &'static str,
+    pub about: &'static str,
+    default: &'static str,
+    /// The lowest feature level at which all nodes follow it.
+    level: Level,
+    parse: fn(&str) -> Result<u64, String>,
+}
+
+/// In nanoseconds.
+pub const REMOVE_AFTER: Setting = Setting {
+    name: "remove-after",
+    about: "time without contact after which a node is replaced and removed",
+    default: OFF,
+    level: LEVEL,
+    parse: nanoseconds,
+};
+
+pub const SPLIT_BYTES: Setting = Setting {
+    name: "split-bytes",
+    about: "size above which a shard is split",
+    default: OFF,
+    level: LEVEL,
+    parse: notation::size_bytes,
+};
+
+/// In nanoseconds.
+pub const SPLIT_INTERVAL: Setting = Setting {
+    name: "split-interval",
+    about: "least time between two automatic splits",
+    default: "10m",
+    level: LEVEL,
+    parse: nanoseconds,
+};
+
+pub const ALL: [&Setting; 3] = [&REMOVE_AFTER, &SPLIT_BYTES, &SPLIT_INTERVAL];
+
+fn nanoseconds(text: &str) -> Result<u64, String> {
+    let time = notation::duration(text, Duration::from_secs(1))?;
+    u64::try_from(time.as_nanos()).map_err(|_| format!("`{text}` is too long"))
+}
+
+impl Setting {
+    /// Returns the value as the operator wrote it, or the default.
+    pub fn text<'a>(&self, map: &'a ClusterMap) -> &'a str {
+        map.users.get(&entry_name(self.name)).map_or(self.default, |entry| &entry.rules)
+    }
+
+    /// Returns the value; `None` if the setting is off.
+    pub fn get(&self, map: &ClusterMap) -> Option<u64> {
+        let text = self.text(map);
+        if text == OFF { None } else { (self.parse)(text).ok() }
+    }
+
+    /// Checks a value other than the default. The error says what to write.
+    fn check(&self, value: &str) -> Result<(), String> {
+        if value.len() > VALUE_BYTES_MAX {
+            return Err(format!("a value may have at most {VALUE_BYTES_MAX} bytes"));
+        }
+        match (self.parse)(value)? {
+            0 => Err(format!("the value must be above 0; `{}` restores the default", self.default)),
+            // A forgotten unit would remove nodes or split shards, and neither can be undone.
+            _ if value.ends_with(|last: char| last.is_ascii_digit()) => {
+                Err(format!("`{value}` needs a unit"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn entry_name(name: &str) -> String {
+    format!("{PREFIX}{name}")
+}
+
+/// Returns the name of the setting that an entry among the users of a map is; `None` for a user.
+pub fn name_of(entry: &str) -> Option<&str> {
+    entry.strip_prefix(PREFIX)
+}
+
+/// An operator's request to change a setting, or the number of replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Assignment {
+    pub name: String,
+    pub value: String,
+    /// Only returns what would happen.
+    pub dry_run: bool,
+    /// True if the operator has confirmed that shards lose replicas.
+    pub may_reduce: bool,
+}
+
+impl Assignment {
+    /// Returns a request that is carried out, and may lower the number of replicas.
+    pub fn new(name: &str, value: impl ToString) -> Assignment {
+        Assignment { name: name.to_owned(), value: value.to_string(), dry_run: false, may_reduce: true }
+    }
+
+    /// Returns the request as an operation. `ACL SETUSER` cannot produce one, because it leaves `exists` open.
+    pub fn op(&self) -> ClusterOp {
+        let words =
+            [Some(&*self.value), self.dry_run.then_some(DRY_RUN), self.may_reduce.then_some(MAY_REDUCE)];
+        let rules = words.into_iter().flatten().map(str::to_owned).collect();
+        ClusterOp::SetUser { name: entry_name(&self.name), rules, exists: Some(true) }
+    }
+
+    /// Returns the request in an operation; `None` for any other operation.
+    pub fn of(op: &ClusterOp) -> Option<Assignment> {
+        let ClusterOp::SetUser { name, rules, exists: Some(true) } = op else { return None };
+        let (name, (value, words)) = (name_of(name)?, rules.split_first()?);
+        let has = |word: &str| words.iter().any(|other| other == word);
+        words.iter().all(|word| word == DRY_RUN || word == MAY_REDUCE).then(|| Assignment {
+            name: name.to_owned(),
+            value: value.trim().to_owned(),
+            dry_run: has(DRY_RUN),
+            may_reduce: has(MAY_REDUCE),
+        })
+    }
+
+    /// Returns the change of the map; `None` if it would have no effect. `answering` is the number of nodes that could take
+    /// a replica now.
+    pub fn change(&self, map: &ClusterMap, answering: usize) -> Result<Option<ChangeKind>, Refusal> {
+        if self.name == REPLICAS {
+            check_level(map, LEVEL)?;
+            return self.change_replicas(map, answering);
+        }
+        let Some(setting) = ALL.into_iter().find(|setting| setting.name == self.name) else {
+            let names = ALL.map(|setting| setting.name).join(", ");
+            return Err(Refusal::Invalid {
+                why: format!("there is no such setting; choose one of: {names}"),
+            });
+        };
+        check_level(map, setting.level)?;
+        let value = Some(&*self.value).filter(|value| *value != setting.default);
+        if let Some(Err(why)) = value.map(|value| setting.check(value)) {
+            return Err(Refusal::Invalid { why: format!("{}: {why}", setting.name) });
+        }
+        Ok((setting.text(map) != self.value).then(|| entry(setting.name, value)))
+    }
+
+    fn change_replicas(&self, map: &ClusterMap, answering: usize) -> Result<Option<ChangeKind>, Refusal> {
+        let Some(count) = replica_count(&self.value) else {
+            return Err(Refusal::Invalid { why: "the number of replicas must be 1 or more".to_owned() });
+        };
+        let wanted = usize_of(count);
+        if map.shards.iter().all(|shard| shard.plan.copies == count && copies(&shard.plan) == wanted) {
+            return Ok(None);
+        }
+        if answering < wanted {
+            let why = format!(
+                "{count} replicas need {count} nodes, but only {answering} answer and are not leaving; start or add nodes first"
+            );
+            return Err(Refusal::Conflict { why });
+        }
+        let most = map.shards.iter().map(|shard| copies(&shard.plan)).max().unwrap_or(0);
+        if most > wanted && !self.may_reduce && !self.dry_run {
+            let why = format!(
+                "this deletes replicas: shards that have {most} would keep {count}; to confirm it, add --yes"
+            );
+            return Err(Refusal::Conflict { why });
+        }
+        Ok(Some(entry(REPLICAS, Some(&count.to_string()))))
+    }
+}
+
+fn replica_count(text: &str) -> Option<u32> {
+    text.parse().ok().filter(|count| *count > 0)
+}
+
+fn entry(name: &str, value: Option<&str>) -> ChangeKind {
+    let user = value.map(|value| UserInfo { created: 0, rules: value.to_owned() });
+    ChangeKind::SetUser { name: entry_name(name), user }
+}
+
+/// Refuses a setting that a node of the cluster may not know.
+pub fn check_level(map: &ClusterMap, needed: Level) -> Result<(), Refusal> {
+    if map.level >= needed {
+        return Ok(());
+    }
+    let why = format!(
+        "this needs feature level {needed}, but the cluster has {}; upgrade all nodes (see `ringkv status`)",
+        map.level
+    );
+    Err(Refusal::Conflict { why })
+}
+
+/// Sets the number of replicas of all shards, and removes the pins to another number of nodes.
+pub(super) fn set_replicas(map: &mut ClusterMap, entry: Option<&UserInfo>) -> Result<(), ChangeError> {
+    let count = entry.and_then(|entry| replica_count(&entry.rules));
+    let count = count.ok_or(ChangeError::Nonsense("the number of replicas must be 1 or more"))?;
+    for ShardInfo { id, plan, .. } in &mut map.shards {
+        if *id != META_SHARD || !AddedMutation::MetaKeepsReplicas.is_active() {
+            plan.copies = count;
+            plan.pinned &= plan.placed.len() == usize_of(count);
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::topology::samples::founding;
+    use crate::cluster::topology::{Change, Recent, digest};
+
+    fn map() -> ClusterMap {
+        ClusterMap { level: LEVEL, ..founding() }
+    }
+
+    /// Carries out a request with three answering nodes. Returns whether it has changed the map.
+    fn assign(map: &mut ClusterMap, request: &Assignment) -> Result<bool, String> {
+        let received = Assignment::of(&request.op()).unwrap();
+        let Some(what) = received.change(map, 3).map_err(|refusal| refusal.to_string())? else {
+            return Ok(false);
+        };
+        let change = Change::decode(&Change { epoch: map.epoch + 1, what }.encode()).unwrap();
+        assert_eq!(change.level(), LEVEL);
+        let mut recent = Recent::of(map);
+        recent.apply(map, &change).unwrap();
+        assert_eq!(recent.digest(), digest(map));
+        Ok(true)
+    }
+
+    #[test]
+    fn setting_at_its_default_has_no_entry() {
+        let mut map = map();
+        assert_eq!(ALL.map(|setting| setting.get(&map)), [None, None, Some(600_000_000_000)]);
+        assert_eq!(assign(&mut map, &Assignment::new("split-bytes", "32GiB")), Ok(true));
+        assert_eq!(assign(&mut map, &Assignment::new("split-bytes", " 32GiB")), Ok(false));
+        assert_eq!((SPLIT_BYTES.get(&map), SPLIT_BYTES.text(&map)), (Some(32 << 30), "32GiB"));
+        assert_eq!(assign(&mut map, &Assignment::new("split-bytes", "off")), Ok(true));
+        assert!(map.users.is_empty());
+    }
+
+    #[test]
+    fn bad_requests_are_refused_with_advice() {
+        for (name, value, advice) in [
+            ("split", "1GiB", "choose one of: remove-after, split-bytes"),
+            ("split-bytes", "32", "needs a unit"),
+            ("split-bytes", "32GB", "write 32GiB"),
+            ("split-interval", "off", "not a time"),
+            ("remove-after", "0s", "`off` restores the default"),
+            ("remove-after", "999999999d", "too long"),
+            ("replicas", "0", "1 or more"),
+            ("replicas", "4", "only 3 answer"),
+        ] {
+            let why = assign(&mut map(), &Assignment::new(name, value)).unwrap_err();
+            assert!(why.contains(advice), "{name} {value}: {why}");
+        }
+        for request in [Assignment::new(REPLICAS, 1), Assignment::new("remove-after", "1h")] {
+            let why = assign(&mut ClusterMap { level: Level(6), ..map() }, &request).unwrap_err();
+            assert!(why.contains("upgrade all nodes"), "{why}");
+        }
+    }
+
+    #[test]
+    fn replicas_are_lowered_only_when_confirmed() {
+        let mut map = map();
+        let unconfirmed = |count: u32| Assignment { may_reduce: false, ..Assignment::new(REPLICAS, count) };
+        assert!(assign(&mut map, &unconfirmed(1)).unwrap_err().contains("--yes"));
+        assert_eq!(assign(&mut map, &Assignment::new(REPLICAS, 1)), Ok(true));
+        assert_eq!(assign(&mut map, &unconfirmed(1)), Ok(false));
+        map.shards[1].plan.pinned = true;
+        (map.shards[2].plan.pinned, map.shards[2].plan.placed) = (true, vec![2]);
+        assert!(
+            assign(&mut map, &unconfirmed(2)).unwrap_err().contains("have 3 would keep 2"),
+            "a pin counts"
+        );
+        assert_eq!(assign(&mut map, &unconfirmed(3)), Ok(true));
+        let plans: Vec<_> = map.shards.iter().map(|shard| (shard.plan.copies, shard.plan.pinned)).collect();
+        assert_eq!(plans, [(3, false), (3, true), (3, false)]);
+        assert!(map.users.is_empty());
+    }
+
+    #[test]
+    fn requests_about_users_reach_no_setting() {
+        use crate::access::users;
+        use crate::config::Protection;
+        let mut map = map();
+        assign(&mut map, &Assignment::new("remove-after", "1h")).unwrap();
+        let (name, rules) = (":remove-after", vec!["1s".to_owned()]);
+        assert_eq!(Assignment::of(&ClusterOp::SetUser { name: name.into(), rules, exists: None }), None);
+        assert!(users::set(&map, Protection::None, name, &[], None).is_err());
+        assert!(users::remove(&map, Protection::None, name).is_err());
+        assert_eq!(Vec::from_iter(users::all(&map, Protection::None).into_keys()), ["default"]);
+    }
+}

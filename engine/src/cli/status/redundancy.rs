@@ -1,0 +1,172 @@
+//! How many node failures the cluster survives now, and what an operator should do about it.
+
+use std::collections::BTreeSet;
+
+use engine_node::cluster::backlog::Backlog;
+use engine_node::cluster::placement::{copies, is_placed};
+use serde_json::Value;
+
+use super::{Report, cores, field, replicas_of};
+
+impl Report {
+    /// Returns the number of further nodes that may fail, whichever they are, while every shard keeps a majority of voters
+    /// that are running and have caught up.
+    pub(super) fn survived_failures(&self) -> usize {
+        let spare = |shard: &u32| {
+            let voters = self.voters(*shard);
+            let fit = voters.iter().filter(|node| self.is_fit(**node, *shard)).count();
+            fit.saturating_sub(voters.len() / 2 + 1)
+        };
+        self.shards.iter().map(spare).min().unwrap_or(0)
+    }
+
+    /// Describes the result of [`Self::survived_failures`].
+    pub(super) fn redundancy(&self) -> String {
+        match self.survived_failures() {
+            0 => "the cluster survives no node failure now".to_owned(),
+            1 => "the cluster survives the failure of 1 node now".to_owned(),
+            count => format!("the cluster survives the failure of {count} nodes now"),
+        }
+    }
+
+    /// Returns what to do if the cluster survives no failure, has dead nodes without replicas, or shards that cannot be split.
+    pub(super) fn advice(&self) -> Vec<String> {
+        let mut advice = if self.survived_failures() == 0 { self.remedies() } else { Vec::new() };
+        for (id, (_, status)) in &self.nodes {
+            if status.is_err() && !self.map.shards.iter().any(|shard| is_placed(shard, *id)) {
+                advice.push(format!(
+                    "node {id} is down and has no replicas; if it does not return, run `ringkv admin leave {id}`"
+                ));
+            }
+            let oversized = status.iter().filter_map(|status| status["oversized"].as_array()).flatten();
+            advice.extend(oversized.filter(|shard| shard["split_at"].is_null()).map(|shard| {
+                format!(
+                    "shard {} exceeds split-bytes, but is not split, because slot {} has most of its data; see docs/sizing.md#shards",
+                    shard["shard"], shard["middle_slot"]
+                )
+            }));
+        }
+        advice
+    }
+
+    fn remedies(&self) -> Vec<String> {
+        let mut remedies = Vec::new();
+        let staying = self.map.nodes.iter().filter(|node| !node.leaving);
+        let running = staying.filter(|node| self.status(node.id).is_some()).count();
+        let wanted = || self.map.shards.iter().map(|shard| copies(&shard.plan));
+        if wanted().any(|copies| copies < 3) {
+            let first = match 3usize.saturating_sub(running) {
+                0 => "",
+                1 => "add a node (docs/operations.md#add-a-node), and ",
+                _ => "add two nodes (docs/operations.md#add-a-node), and ",
+            };
+            let count = self.map.shards.iter().map(|shard| shard.plan.copies).fold(3, u32::max);
+            remedies.push(format!(
+                "shards have fewer than three replicas; {first}run `ringkv admin replicas {count}`"
+            ));
+        }
+        let holders = self.map.shards.iter().flat_map(|shard| {
+            let nodes = self.voters(shard.id).into_iter().chain(shard.plan.placed.iter().copied());
+            nodes.filter(|node| !self.is_fit(*node, shard.id))
+        });
+        for node in holders.collect::<BTreeSet<u64>>() {
+            remedies.push(match self.status(node) {
+                Some(_) => format!("wait until the replicas of node {node} have caught up"),
+                None if !self.has_leaders() => format!("start node {node}"),
+                None if wanted().any(|copies| copies > running) => {
+                    format!("start node {node}; or add a node, because none is spare, and run `ringkv admin leave {node}`")
+                }
+                None => format!("start node {node}, or move its replicas with `ringkv admin leave {node}`"),
+            });
+        }
+        if remedies.is_empty() {
+            remedies.push("wait until all shards have leaders and have finished their moves".to_owned());
+        }
+        remedies
+    }
+
+    fn status(&self, node: u64) -> Option<&Value> {
+        self.nodes.get(&node)?.1.as_ref().ok()
+    }
+
+    /// Returns the nodes of a shard's voters according to its leader. Earlier releases do not tell them from learners.
+    fn voters(&self, shard: u32) -> Vec<u64> {
+        let leader = self.leaders.get(&shard).and_then(|(node, _)| self.status(*node));
+        match leader.and_then(|status| status["voters"][shard.to_string()].as_array()) {
+            Some(voters) => voters.iter().filter_map(Value::as_u64).collect(),
+            None => self.members(shard),
+        }
+    }
+
+    /// True if a node has caught up, and has a working voter of a shard.
+    fn is_fit(&self, node: u64, shard: u32) -> bool {
+        let Some(status) = self.status(node) else { return false };
+        let works = |it: &Value| it["voter"] != false && it["halted"] != true && it["damaged"] != true;
+        cores(status).all(|core| core["catching_up"].is_null())
+            && Backlog::of(status).is_none_or(|backlog| backlog.behind().is_none())
+            && replicas_of(status)
+                .any(|replica| field(replica, "shard") == u64::from(shard) && works(replica))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use net::map::{ClusterMap, NodeInfo, ShardInfo, ShardPlan};
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns the report of a shard that is placed on the first `copies` nodes, of which the first `voters` vote. Node 1 leads.
+    fn report(nodes: u64, copies: u32, voters: u64, down: &[u64]) -> Report {
+        let placed: Vec<u64> = (1..=copies.into()).collect();
+        let status = |id: u64| {
+            let role = if id == 1 { "leader" } else { "follower" };
+            let replica =
+                json!({"shard": 0, "role": role, "term": 1, "members": placed, "voter": id <= voters});
+            let shards = Vec::from_iter(placed.contains(&id).then_some(replica));
+            let status = json!({"cores": [{"shards": shards}], "voters": {"0": Vec::from_iter(1..=voters)}});
+            (id, (String::new(), if down.contains(&id) { Err("down".to_owned()) } else { Ok(status) }))
+        };
+        let report = Report::new(vec![0], (1..=nodes).map(status).collect());
+        let plan = ShardPlan { placed, copies, ..ShardPlan::default() };
+        let nodes = (1..=nodes).map(|id| NodeInfo { id, ..NodeInfo::default() }).collect();
+        let shards = vec![ShardInfo { plan, ..ShardInfo::default() }];
+        Report { map: ClusterMap { nodes, shards, ..ClusterMap::default() }, ..report }
+    }
+
+    #[test]
+    fn only_running_voters_count() {
+        for (report, failures, advice) in [
+            (report(1, 1, 1, &[]), 0, "add two nodes"),
+            (report(3, 1, 1, &[]), 0, "replicas; run `ringkv admin replicas 3`"),
+            (report(3, 3, 1, &[]), 0, "wait until the replicas of node 2"),
+            (report(3, 3, 3, &[]), 1, ""),
+            (report(3, 3, 3, &[3]), 0, "start node 3; or add a node"),
+            (report(4, 3, 3, &[3]), 0, "start node 3, or move its replicas"),
+            (report(3, 3, 3, &[1, 2]), 0, "start node 1"),
+            (report(4, 3, 3, &[4]), 1, "node 4 is down and has no replicas"),
+            (report(5, 5, 3, &[]), 1, ""),
+            (report(5, 5, 5, &[]), 2, ""),
+            (report(5, 5, 5, &[2]), 1, ""),
+        ] {
+            let (json, found) = (report.json(), report.advice().join("\n"));
+            assert_eq!(json["survives_failures"], failures, "{json}");
+            assert!(found.contains(advice) && found.is_empty() == advice.is_empty(), "{found}: {json}");
+        }
+    }
+
+    #[test]
+    fn node_that_catches_up_does_not_count_and_a_large_slot_is_named() {
+        let mut report = report(3, 3, 3, &[]);
+        let status = report.nodes.get_mut(&2).unwrap().1.as_mut().unwrap();
+        status["cores"][0]["catching_up"] = "it waits".into();
+        status["oversized"] =
+            json!([{"shard": 4, "middle_slot": 9, "split_at": null}, {"shard": 5, "split_at": 7}]);
+        assert_eq!(report.redundancy(), "the cluster survives no node failure now");
+        let [wait, slot] = &report.advice()[..] else { panic!("{:?}", report.advice()) };
+        assert!(
+            wait.contains("node 2") && slot.starts_with("shard 4 ") && slot.contains("slot 9 "),
+            "{slot}"
+        );
+    }
+}

@@ -1,0 +1,163 @@
+//! A cluster grows with its user: replicas, dead nodes and automatic splits, through the command line.
+
+use std::net::SocketAddr;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::client::Http;
+use crate::harness::{Cluster, Load, LoadConfig, Settings, Topology, read_back, until, with_client};
+
+const SOON: Duration = Duration::from_secs(90);
+
+/// Runs a command, checks its exit code, and returns what it has written to both streams.
+#[track_caller]
+fn ringkv(cluster: &Cluster, arguments: &str, code: i32) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
+    command.args(arguments.split(' ')).args([
+        "--profile",
+        "none",
+        "--endpoints",
+        &cluster.endpoints().join(","),
+    ]);
+    let output = command.output().expect("the binary starts");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    eprintln!("$ ringkv {arguments}\n{text}");
+    assert_eq!(output.status.code(), Some(code), "{arguments}: {text}");
+    text
+}
+
+fn status(cluster: &Cluster) -> Value {
+    serde_json::from_str(&ringkv(cluster, "status --wait 60 --output json", 0)).expect("one JSON document")
+}
+
+fn ready(node: SocketAddr) -> Result<(), String> {
+    let response = Http::try_connect(node, SOON).and_then(|mut http| http.try_get("/ready"));
+    match response.map_err(|error| error.to_string())? {
+        response if response.status == 200 => Ok(()),
+        response => Err(format!("{node}: {}", String::from_utf8_lossy(&response.body))),
+    }
+}
+
+/// Runs `change` while the readiness of all nodes is probed.
+fn while_ready(cluster: &Cluster, change: impl FnOnce()) {
+    let nodes: Vec<SocketAddr> = cluster.nodes().iter().map(|node| node.http).collect();
+    nodes.iter().for_each(|node| until("the node to be ready", SOON, || ready(*node)));
+    let is_done = AtomicBool::new(false);
+    let failed: Vec<String> = std::thread::scope(|scope| {
+        let probes = scope.spawn(|| {
+            let mut failed = Vec::new();
+            while !is_done.load(Ordering::Relaxed) {
+                failed.extend(nodes.iter().filter_map(|node| ready(*node).err()));
+                std::thread::sleep(Duration::from_millis(100));
+            }
+            failed
+        });
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(change));
+        is_done.store(true, Ordering::Relaxed);
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        probes.join().expect("the probes do not panic")
+    });
+    assert_eq!(failed, [""; 0]);
+}
+
+/// Sets the number of replicas, and checks the result.
+fn set_replicas(cluster: &Cluster, count: usize, options: &str) -> String {
+    let mut text = String::new();
+    while_ready(cluster, || text = ringkv(cluster, &format!("admin replicas {count} {options}"), 0));
+    let status = status(cluster);
+    for shard in status["shards"].as_array().expect("a list") {
+        assert_eq!(shard["members"].as_array().expect("a list").len(), count, "{shard}");
+    }
+    until("all replicas to count", SOON, || match self::status(cluster)["survives_failures"] == count / 2 {
+        true => Ok(()),
+        false => Err("the cluster survives another number of failures".to_owned()),
+    });
+    text
+}
+
+fn assert_nothing_lost(cluster: &Cluster, load: Load) {
+    assert_eq!(load.unexpected_errors(), [""; 0]);
+    let result = load.finish();
+    assert!(result.written.len() > 100, "{} keys", result.written.len());
+    assert_eq!(read_back(cluster.endpoints(), result.written), [""; 0]);
+    result.history.check().expect("linearizable");
+}
+
+fn start_load(cluster: &Cluster) -> Load {
+    let config = LoadConfig { workers: 4, pause: Duration::from_millis(20), ..LoadConfig::default() };
+    let load = Load::start(cluster.endpoints(), config);
+    load.wait_for_operations(200, SOON);
+    load
+}
+
+#[test]
+fn one_replica_becomes_three_five_and_three_under_load() {
+    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 3, ..Settings::steady() });
+    let load = start_load(&cluster);
+    let text = ringkv(&cluster, "status --wait 60", 0);
+    assert!(
+        text.contains("survives no node failure") && text.contains("`ringkv admin replicas 3`"),
+        "{text}"
+    );
+    assert!(ringkv(&cluster, "admin replicas 3", 1).contains("only 1 answer"));
+
+    let joined = [cluster.join_node(), cluster.join_node()];
+    while_ready(&cluster, || {
+        assert!(ringkv(&cluster, "admin replicas 3 --dry-run", 0).contains("4 shards would"))
+    });
+    assert_eq!(cluster.node(joined[0]).says("admin replicas 3"), 1);
+    assert_eq!(status(&cluster)["survives_failures"], 0);
+    let text = set_replicas(&cluster, 3, "--wait");
+    assert!(text.contains(&format!("`--join {}`", cluster.endpoints()[1..].join(","))), "{text}");
+
+    cluster.join_node();
+    cluster.join_node();
+    set_replicas(&cluster, 5, "--wait");
+    assert!(ringkv(&cluster, "admin replicas 3", 1).contains("--yes"));
+    set_replicas(&cluster, 3, "--wait --yes");
+    assert_eq!(load.failed(), [""; 0]);
+
+    // The founder loses its disk, and follows the advice.
+    let others = cluster.endpoints().split_off(1);
+    cluster.node_mut(1).kill();
+    cluster.node_mut(1).wipe();
+    cluster.node_mut(1).start_joining(&others);
+    until("the founder to be ready", SOON, || ready(cluster.node(1).http));
+    assert_nothing_lost(&cluster, load);
+}
+
+#[test]
+fn dead_node_is_removed_and_large_shard_is_split() {
+    let settings = Settings { nodes: 4, replicas: 3, shards: 1, cores: 2, ..Settings::default() };
+    let mut cluster = Cluster::start(settings);
+    let topology = Topology::at(cluster.endpoints());
+    let map = || topology.account()?.map.ok_or_else(|| "no map".to_owned());
+    assert!(ringkv(&cluster, "admin set split-bytes 3", 1).contains("needs a unit"));
+    for setting in ["remove-after 5s", "split-interval 2s", "split-bytes 3MiB"] {
+        ringkv(&cluster, &format!("admin set {setting}"), 0);
+    }
+    assert!(ringkv(&cluster, "admin settings", 0).contains("split-bytes     3MiB"));
+    assert!(!ringkv(&cluster, "user list", 0).contains("split"));
+    with_client(cluster.endpoints(), async |client| {
+        for number in 0..128 {
+            client.put(format!("large-{number}"), vec![7; 32 << 10]).await.expect("the cluster takes writes");
+        }
+    });
+    let load = start_load(&cluster);
+    until("the shard to be split", SOON, || match map()?.shards.len() {
+        2 => Err("there is one shard".to_owned()),
+        _ => Ok(()),
+    });
+
+    let dead = until("the map", SOON, map).shards[1].plan.placed[0];
+    cluster.node_mut(dead).kill();
+    until("the node to be removed", SOON, || {
+        map()?.node(dead).map_or(Ok(()), |node| Err(format!("{node:?}")))
+    });
+    assert_eq!(status(&cluster)["survives_failures"], 1);
+    assert_eq!(until("the map", SOON, map).shards.len(), 3, "the halves are below the limit");
+    assert_nothing_lost(&cluster, load);
+}
