@@ -210,6 +210,7 @@ fn a_node_that_was_away_too_long_gets_a_snapshot(engine: &'static str) {
         shards: 1,
         segment_bytes: 4 * MIB,
         raft: "log_bytes_max = 2097152",
+        storage: "history_percent = 0",
         ..Settings::default()
     });
     fill(&cluster, "before", 20);
@@ -233,6 +234,27 @@ fn a_node_that_was_away_too_long_gets_a_snapshot(engine: &'static str) {
     cluster.wait_until_all_shards_have_leaders();
     is_filled(&cluster, "before", 20);
     is_filled(&cluster, "away", 640);
+}
+
+#[test]
+fn a_node_that_missed_less_than_the_data_gets_no_snapshot() {
+    let raft = "slow_write_ms = 0\nlog_bytes_max = 1048576";
+    let mut cluster = Cluster::start(Settings { shards: 1, raft, ..Settings::small_files() });
+    fill(&cluster, "before", 640);
+    // The nodes look at the size of their data every few seconds.
+    until("the size to be known", SOON, || {
+        let sizes = [1, 2].map(|node| cluster.node(node).metric("ringkv_store_blob_bytes{shard=\"1\"}"));
+        if sizes.iter().all(|size| size.as_ref().is_ok_and(|bytes| *bytes > 16 * MIB)) {
+            Ok(())
+        } else {
+            Err(format!("{sizes:?}"))
+        }
+    });
+    restart(&mut cluster, 3, |cluster| fill(cluster, "away", 320));
+    assert_eq!(cluster.node(3).says(INSTALLED), 0);
+    cluster.node_mut(1).kill();
+    cluster.wait_until_all_shards_have_leaders();
+    is_filled(&cluster, "away", 320);
 }
 
 #[test]

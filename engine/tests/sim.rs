@@ -149,6 +149,17 @@ fn wrong_routes_are_found() {
     }
 }
 
+/// Every fiftieth seed has a node that returns under load, and then loses its disks.
+#[cfg(feature = "mutations")]
+#[test]
+fn leader_that_drops_its_log_during_a_transfer_is_found() {
+    must_pass(50);
+    raft::mutation::set_added(Some(raft::mutation::AddedMutation::DropLogOfTransfer));
+    let failure = sim::run(&Options::new(50)).failure;
+    raft::mutation::set_added(None);
+    assert_eq!(failure.map(|it| it.violation.property), Some("a repair costs what was lost"));
+}
+
 /// Tests a few of the deliberate bugs; `tools/sim --mutations` runs all of them.
 #[cfg(feature = "mutations")]
 #[test]

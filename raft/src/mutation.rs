@@ -202,6 +202,8 @@ pub enum AddedMutation {
     SplitUntrimmed,
     /// Admission: a leader takes writes at its own pace, however far behind its followers are.
     IgnoreFollowersBacklog,
+    /// The history: a leader keeps no entries for the receiver of a snapshot.
+    DropLogOfTransfer,
     /// Admission: a node that was away never asks its leaders to slow down.
     NeverCatchUp,
     /// Routes: a node keeps its relay although that no longer reaches the other node.
@@ -238,6 +240,7 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("remove-voting-node", AddedMutation::RemoveVotingNode),
     ("split-untrimmed", AddedMutation::SplitUntrimmed),
     ("ignore-followers-backlog", AddedMutation::IgnoreFollowersBacklog),
+    ("drop-log-of-transfer", AddedMutation::DropLogOfTransfer),
     ("never-catch-up", AddedMutation::NeverCatchUp),
     ("keep-broken-relay", AddedMutation::KeepBrokenRelay),
     ("trust-flapping-link", AddedMutation::TrustFlappingLink),

@@ -215,6 +215,14 @@ impl<S: LogStorage> RawNode<S> {
         self.raft.lease_limit = self.raft.config.less_the_drift(hold);
     }
 
+    /// Leaves committed entries in the log while `paused`, instead of handing them out.
+    ///
+    /// Internal to RingKV; it may change in any release.
+    #[doc(hidden)]
+    pub fn pause_applying(&mut self, paused: bool) {
+        self.raft.pause_applying(paused);
+    }
+
     // Outputs
 
     /// True if [`ready`](RawNode::ready) has work to return. Cheap.

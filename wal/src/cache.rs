@@ -23,6 +23,8 @@ struct Token {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Cache {
     bytes_max: u64,
+    /// The part of `bytes_max` that the index of the history uses.
+    lent_bytes: u64,
     bytes: u64,
     entries: usize,
     tokens: VecDeque<Token>,
@@ -30,7 +32,7 @@ pub(crate) struct Cache {
 
 impl Cache {
     pub(crate) fn new(bytes_max: u64) -> Self {
-        Self { bytes_max, bytes: 0, entries: 0, tokens: VecDeque::new() }
+        Self { bytes_max, ..Self::default() }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -43,6 +45,10 @@ impl Cache {
 
     pub(crate) fn set_bytes_max(&mut self, bytes_max: u64) {
         self.bytes_max = bytes_max;
+    }
+
+    pub(crate) fn lend(&mut self, bytes: u64) {
+        self.lent_bytes = bytes;
     }
 
     /// Adds the entry just appended to `log`.
@@ -61,7 +67,7 @@ impl Cache {
 
     /// Drops the oldest flushed entries until the bound holds.
     pub(crate) fn evict(&mut self, streams: &mut BTreeMap<StreamId, StreamLog>, flushed: Lsn) {
-        while self.bytes > self.bytes_max {
+        while self.bytes + self.lent_bytes > self.bytes_max {
             let Some(token) = self.tokens.front().copied() else { break };
             if let Some(log) = streams.get_mut(&token.stream).filter(|log| is_live(token, log)) {
                 let oldest = log.cached.front().expect("a live token names the front");

@@ -25,11 +25,18 @@ pub(crate) struct SegmentUse {
     pub(crate) live_pins: u64,
     /// Shared with every read plan that uses the segment: it is not freed until they are dropped.
     pub(crate) readers: Arc<()>,
+    /// Shared with the history and its read plans: the segment is kept after its purge until they are dropped.
+    pub(crate) keepers: Arc<()>,
 }
 
 impl SegmentUse {
     pub(crate) fn new(id: SegmentId, bytes: u64, seed: SegmentSeed, first_lsn: Lsn) -> Self {
-        Self { id, bytes, seed, first_lsn, live_entries: 0, live_pins: 0, readers: Arc::new(()) }
+        let (readers, keepers) = (Arc::new(()), Arc::new(()));
+        Self { id, bytes, seed, first_lsn, live_entries: 0, live_pins: 0, readers, keepers }
+    }
+
+    pub(crate) fn is_kept(&self) -> bool {
+        Arc::strong_count(&self.keepers) > 1
     }
 
     pub(crate) fn is_being_read(&self) -> bool {

@@ -10,6 +10,7 @@ mod config;
 mod directory;
 pub mod disk;
 mod error;
+mod history;
 pub mod inspect;
 mod ledger;
 mod pool;

@@ -14,6 +14,10 @@ use crate::segment::SegmentHeader;
 use crate::types::SegmentId;
 use crate::width::to_u64;
 
+/// Number of free files in a row that may turn out to have another name, while spares are short, before a file is created. The
+/// end of a history may free thousands.
+const LINKED_MAX: usize = 8;
+
 /// Work on segment files for the driver. Each task must be durable before the driver calls
 /// [`Wal::on_segment_task_done`](crate::Wal::on_segment_task_done), and may be repeated after a failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,6 +76,8 @@ pub(crate) struct Pool {
     surplus: Vec<FreeSegment>,
     /// True if a spare was taken since [`Pool::shrink`] was last called.
     was_used: bool,
+    /// Number of `Recycle` tasks in a row that have ended as a `Delete`.
+    linked: usize,
     running: Option<(SegmentTask, FreeSegment)>,
     failed: Option<(SegmentTask, FreeSegment)>,
 }
@@ -95,6 +101,7 @@ impl Pool {
             free,
             surplus: Vec::new(),
             was_used: false,
+            linked: 0,
             running: None,
             failed: None,
         }
@@ -164,7 +171,9 @@ impl Pool {
         if let Some(segment) = self.surplus.pop() {
             return Some((SegmentTask::Delete { id: segment.id }, segment));
         }
-        if let Some(segment) = self.free.pop_front() {
+        if self.linked >= LINKED_MAX && self.ready.len() < self.min {
+            self.linked = 0;
+        } else if let Some(segment) = self.free.pop_front() {
             let fits = segment.bytes == self.segment_bytes && self.ready.len() < self.max;
             let task = if fits {
                 SegmentTask::Recycle { old: segment.id, header: self.next_header() }
@@ -197,9 +206,10 @@ impl Pool {
         assert!(running == *task || running.remainder(task).is_some(), "{task:?} was not handed out");
         match *task {
             SegmentTask::Create { header } | SegmentTask::Recycle { header, .. } => {
-                self.ready.push_back(header)
+                self.linked = 0;
+                self.ready.push_back(header);
             }
-            SegmentTask::Delete { .. } => {}
+            SegmentTask::Delete { .. } => self.linked += usize::from(running != *task),
         }
     }
 

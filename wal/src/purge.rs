@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!  decided -> all records that made it obsolete are flushed -> oldest_lsn moves past it -> a batch
-//!  that says so is flushed -> no read plan uses it -> the file goes to the pool
+//!  that says so is flushed -> no read plan uses it -> the file goes to the pool, or to the history
 //! ```
 //!
 //! Each arrow matters. If `compact_to(9)` is queued, the segment with entry 9 is recycled, and a crash comes
@@ -127,7 +127,11 @@ impl Wal {
             }
             assert_eq!((oldest.live_entries, oldest.live_pins), (0, 0), "{} is still needed", oldest.id);
             let oldest = self.ledger.pop_oldest().expect("looked at above");
-            self.pool.free(FreeSegment { id: oldest.id, bytes: oldest.bytes });
+            if oldest.is_kept() {
+                self.history.keep(oldest);
+            } else {
+                self.pool.free(FreeSegment { id: oldest.id, bytes: oldest.bytes });
+            }
         }
     }
 

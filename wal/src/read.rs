@@ -4,19 +4,20 @@
 //! uses, so their files are not recycled before it is dropped; data from disk is checked against both its
 //! checksum and the index before it is returned.
 
+use std::ops::Range;
 use std::sync::Arc;
 
+use crate::batch::{BATCH_HEADER_BYTES, BatchHeader};
 use crate::error::{CorruptRecord, ReadError};
 use crate::record::{Change, RECORD_HEADER_BYTES, RecordView};
 use crate::segment::{SegmentSeed, file_name};
-use crate::stream::Location;
-use crate::types::{BLOCK, Entry, SegmentId, StreamId, StreamState};
+use crate::types::{BLOCK, BLOCK_BYTES, Entry, SegmentId, StreamId, StreamState};
 use crate::wal::Wal;
 use crate::width::{len_of, to_u32, to_u64, to_usize};
 
 /// Two records of one plan with a smaller gap than this are fetched by one read, because reading the gap is
-/// cheaper than another access to the disk.
-const GAP_BYTES_MAX: u64 = 64 << 10;
+/// cheaper than another access to the disk. With a larger one, each stream would read most of the log.
+const GAP_BYTES_MAX: u64 = 8 << 10;
 
 /// Size limit of a single read of a plan, unless one record is larger.
 const EXTENT_BYTES_MAX: u64 = 1 << 20;
@@ -43,25 +44,77 @@ pub struct PayloadPlace {
     pub offset: u32,
 }
 
+/// A part of a segment that begins and ends with a record.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Place {
+    pub(crate) segment: SegmentId,
+    pub(crate) seed: SegmentSeed,
+    pub(crate) offset: u32,
+    pub(crate) len: u32,
+}
+
+/// Entries of one term, which lie in order at a place, perhaps between other records.
 #[derive(Debug, Clone)]
-struct PlannedEntry {
-    index: u64,
+struct Planned {
+    indexes: Range<u64>,
+    term: u64,
+    place: Place,
     extent: usize,
-    offset: u64,
-    len: usize,
-    seed: SegmentSeed,
 }
 
 /// A plan to fetch a range of entries from disk. The segments that it uses cannot be freed, so drop it soon.
 #[derive(Debug, Clone)]
 pub struct ReadPlan {
     stream: StreamId,
+    bytes_max: u64,
+    is_history: bool,
     extents: Vec<ReadExtent>,
-    entries: Vec<PlannedEntry>,
+    /// The sum of the lengths of the extents.
+    buffer_bytes: usize,
+    entries: Vec<Planned>,
     _pins: Vec<Arc<()>>,
 }
 
 impl ReadPlan {
+    pub(crate) fn new(stream: StreamId, bytes_max: u64, is_history: bool) -> Self {
+        let (extents, entries) = (Vec::new(), Vec::new());
+        Self { stream, bytes_max, is_history, extents, buffer_bytes: 0, entries, _pins: Vec::new() }
+    }
+
+    /// Adds the next entries. `pin` keeps their segment.
+    pub(crate) fn add(&mut self, indexes: Range<u64>, term: u64, place: Place, pin: &Arc<()>) {
+        let start = u64::from(place.offset) / BLOCK * BLOCK;
+        let end = (u64::from(place.offset) + u64::from(place.len)).div_ceil(BLOCK) * BLOCK;
+        let is_near = |last: &ReadExtent| {
+            last.segment == place.segment
+                && start >= last.offset_bytes
+                && start <= last.offset_bytes + to_u64(last.len_bytes) + GAP_BYTES_MAX
+                && end - last.offset_bytes <= EXTENT_BYTES_MAX
+        };
+        if !self.extents.last().is_some_and(is_near) {
+            self.extents.push(ReadExtent { segment: place.segment, offset_bytes: start, len_bytes: 0 });
+            self._pins.push(Arc::clone(pin));
+        }
+        let extent = self.extents.len() - 1;
+        let last = &mut self.extents[extent];
+        let added = len_of(end - last.offset_bytes).saturating_sub(last.len_bytes);
+        last.len_bytes += added;
+        self.buffer_bytes += added;
+        self.entries.push(Planned { indexes, term, place, extent });
+    }
+
+    pub(crate) fn buffer_bytes(&self) -> usize {
+        self.buffer_bytes
+    }
+
+    /// True if the entries are in the history, so that no restart needs them.
+    ///
+    /// Internal to RingKV; it may change in any release.
+    #[doc(hidden)]
+    pub fn is_history(&self) -> bool {
+        self.is_history
+    }
+
     /// Returns the reads to do, in order.
     pub fn extents(&self) -> &[ReadExtent] {
         &self.extents
@@ -74,36 +127,68 @@ impl ReadPlan {
 
     /// Returns the first index that the plan fetches, and the index after the last one.
     pub fn range(&self) -> (u64, u64) {
-        let first = self.entries.first().map_or(0, |entry| entry.index);
-        (first, first + to_u64(self.entries.len()))
+        let ends = self.entries.first().zip(self.entries.last());
+        ends.map_or((0, 0), |(first, last)| (first.indexes.start, last.indexes.end))
     }
 
     /// Decodes the entries. `buffers` holds the data of each extent, in order, each of the extent's length.
     pub fn decode<B: AsRef<[u8]>>(&self, buffers: &[B]) -> Result<Vec<Entry>, CorruptRecord> {
-        self.entries.iter().map(|planned| self.decode_entry(planned, buffers)).collect()
+        let (mut entries, mut bytes) = (Vec::with_capacity(self.entries.len()), 0);
+        for planned in &self.entries {
+            let buffer = buffers.get(planned.extent).map_or(&[][..], AsRef::as_ref);
+            let start = len_of(u64::from(planned.place.offset) - self.extents[planned.extent].offset_bytes);
+            let (part, mut at) = (buffer.get(start..start + to_usize(planned.place.len)), 0);
+            for index in planned.indexes.clone() {
+                let offset = u64::from(planned.place.offset) + to_u64(at);
+                let found = part
+                    .ok_or("the file is truncated")
+                    .and_then(|part| self.find(planned, index, part, &mut at));
+                let entry = found.map_err(|why| {
+                    let file = file_name(planned.place.segment);
+                    CorruptRecord { file, offset, stream: self.stream, index, why }
+                })?;
+                bytes += to_u64(RECORD_HEADER_BYTES + entry.payload.len());
+                if bytes > self.bytes_max && !entries.is_empty() {
+                    return Ok(entries);
+                }
+                entries.push(entry);
+            }
+        }
+        Ok(entries)
     }
 
-    fn decode_entry<B: AsRef<[u8]>>(
+    /// Finds an entry in the bytes of its place, from `at` on, and moves `at` past it. The term tells it from an entry
+    /// that it has replaced.
+    fn find(
         &self,
-        planned: &PlannedEntry,
-        buffers: &[B],
-    ) -> Result<Entry, CorruptRecord> {
-        let extent = &self.extents[planned.extent];
-        let corrupt = |why| CorruptRecord {
-            file: file_name(extent.segment),
-            offset: planned.offset,
-            stream: self.stream,
-            index: planned.index,
-            why,
-        };
-        let at = len_of(planned.offset - extent.offset_bytes);
-        let bytes = buffers.get(planned.extent).and_then(|buffer| buffer.as_ref().get(at..at + planned.len));
-        let bytes = bytes.ok_or_else(|| corrupt("the file is truncated"))?;
-        let view = RecordView::parse(planned.seed, planned.offset, bytes).map_err(corrupt)?;
-        match view.change() {
-            Change::Append(entry) if view.stream == self.stream && entry.index == planned.index => Ok(entry),
-            _ => Err(corrupt("another record is stored there")),
+        planned: &Planned,
+        index: u64,
+        part: &[u8],
+        at: &mut usize,
+    ) -> Result<Entry, &'static str> {
+        let Place { segment, seed, offset, .. } = planned.place;
+        let mut why = "another record is stored there";
+        while let Some(rest) = part.get(*at..).filter(|rest| !rest.is_empty()) {
+            let offset = u64::from(offset) + to_u64(*at);
+            if offset.is_multiple_of(BLOCK) && BatchHeader::decode(segment, seed, offset, rest).is_ok() {
+                *at += BATCH_HEADER_BYTES;
+                continue;
+            }
+            match RecordView::parse(seed, offset, rest) {
+                Ok(view) => {
+                    *at += view.len_bytes();
+                    if view.stream == self.stream
+                        && let Change::Append(entry) = view.change()
+                        && (entry.index, entry.term) == (index, planned.term)
+                    {
+                        return Ok(entry);
+                    }
+                }
+                // Damage, or the end of a batch. The next one begins with a block.
+                Err(defect) => (why, *at) = (defect, *at + BLOCK_BYTES - len_of(offset % BLOCK)),
+            }
         }
+        Err(why)
     }
 }
 
@@ -222,41 +307,19 @@ impl Wal {
         if low <= log.base_index() || low >= high {
             return None;
         }
-        let mut plan = ReadPlan { stream, extents: Vec::new(), entries: Vec::new(), _pins: Vec::new() };
-        let mut bytes = 0;
+        let (mut plan, mut bytes) = (ReadPlan::new(stream, bytes_max, false), 0);
         for index in low..high {
-            let location = log.location(index).expect("an index inside the stream");
+            let (term, location) =
+                log.term(index).zip(log.location(index)).expect("an index inside the stream");
             bytes += u64::from(location.len());
             if index > low && bytes > bytes_max {
                 break;
             }
-            self.plan_entry(&mut plan, index, location);
+            let segment = location.segment().expect("an entry that memory gave up was flushed");
+            let used = self.ledger.get(segment).expect("a location names a segment in use");
+            let place = Place { segment, seed: used.seed, offset: location.offset(), len: location.len() };
+            plan.add(index..index + 1, term, place, &used.readers);
         }
         Some(plan)
-    }
-
-    fn plan_entry(&self, plan: &mut ReadPlan, index: u64, location: Location) {
-        let segment = location.segment().expect("an entry that memory gave up was flushed");
-        let segment = self.ledger.get(segment).expect("a location names a segment in use");
-        let (offset, len) = (u64::from(location.offset()), to_usize(location.len()));
-        let start = offset / BLOCK * BLOCK;
-        let end = (offset + u64::from(location.len())).div_ceil(BLOCK) * BLOCK;
-        let grown = plan.extents.last_mut().filter(|last| {
-            let last_end = last.offset_bytes + to_u64(last.len_bytes);
-            last.segment == segment.id
-                && start >= last.offset_bytes
-                && start <= last_end + GAP_BYTES_MAX
-                && end - last.offset_bytes <= EXTENT_BYTES_MAX
-        });
-        match grown {
-            Some(last) => last.len_bytes = last.len_bytes.max(len_of(end - last.offset_bytes)),
-            None => {
-                let len_bytes = len_of(end - start);
-                plan.extents.push(ReadExtent { segment: segment.id, offset_bytes: start, len_bytes });
-                plan._pins.push(Arc::clone(&segment.readers));
-            }
-        }
-        let extent = plan.extents.len() - 1;
-        plan.entries.push(PlannedEntry { index, extent, offset, len, seed: segment.seed });
     }
 }

@@ -14,6 +14,7 @@ use crate::batch::{BATCH_HEADER_BYTES, BatchHeader, WriteBatch, padded_len};
 use crate::cache::Cache;
 use crate::config::WalConfig;
 use crate::directory;
+use crate::history::History;
 use crate::ledger::{Ledger, SegmentUse};
 use crate::pool::{FreeSegment, Pool, SegmentTask};
 use crate::purge::PendingPurge;
@@ -62,6 +63,7 @@ pub struct Wal {
     pub(crate) streams: BTreeMap<StreamId, StreamLog>,
     pub(crate) ledger: Ledger,
     pub(crate) cache: Cache,
+    pub(crate) history: History,
     /// See [`Wal::prepare_spares`].
     prepared_bytes: u64,
     pub(crate) pool: Pool,
@@ -105,6 +107,7 @@ impl Wal {
         let state = recovered.state;
         let mut wal = Self {
             cache: state.cache,
+            history: History::default(),
             prepared_bytes: 0,
             pool: Pool::new(&config, recovered.nonce, state.next_segment, state.free),
             config,
@@ -194,6 +197,11 @@ impl Wal {
     /// the last entry (an installed snapshot), the stream becomes empty and continues after `index`; an
     /// unknown stream is created there. Does nothing if these entries were dropped before.
     pub fn compact_to(&mut self, stream: StreamId, index: u64, term: u64) -> Lsn {
+        self.history.remove(stream);
+        self.drop_entries(stream, index, term)
+    }
+
+    pub(crate) fn drop_entries(&mut self, stream: StreamId, index: u64, term: u64) -> Lsn {
         if self.streams.get(&stream).is_some_and(|log| index <= log.base_index()) {
             return self.end_lsn;
         }
@@ -210,6 +218,7 @@ impl Wal {
     /// when the state machine was replaced (by an installed snapshot) and may have nothing in common with the
     /// entries. The stream's state stays; an unknown stream is created.
     pub fn reset(&mut self, stream: StreamId, index: u64, term: u64) -> Lsn {
+        self.history.remove(stream);
         let lsn = self.queue_record(stream, Change::Reset { index, term });
         let log = self.streams.get_mut(&stream).expect("queueing a record creates its stream");
         let gone = log.reset(index, term, &mut self.ledger);
@@ -229,6 +238,7 @@ impl Wal {
         if !self.streams.contains_key(&stream) {
             return self.end_lsn;
         }
+        self.history.remove(stream);
         self.queue_record(stream, Change::Remove);
         let mut log = self.streams.remove(&stream).expect("looked up above");
         log.release(&mut self.ledger);
@@ -499,7 +509,7 @@ impl Wal {
     /// Returns the bytes of all segment files.
     pub fn disk_bytes(&self) -> u64 {
         let held: u64 = self.held.iter().map(|segment| segment.bytes).sum();
-        self.ledger.bytes() + self.pool.bytes() + held
+        self.ledger.bytes() + self.pool.bytes() + held + self.history_bytes()
     }
 
     /// Returns the bytes of memory used by cached entries.
@@ -561,5 +571,6 @@ impl Wal {
         }
         assert!(entries.is_empty() && pins.is_empty(), "every location names a segment in use");
         self.cache.check_invariants(&self.streams);
+        self.check_history();
     }
 }

@@ -436,10 +436,13 @@ pub trait StorageEngine: Send + Sync {
         Ok(())
     }
 
-    /// Prepares the verified checkpoint at `path` for being sent, if its files contain data that is not its own. The engine
+    /// Prepares the checkpoint at `path` for being sent, if its files contain data that is not its own. The engine
     /// may replace files with lists of their [parts], which it puts into the new directory `parts`; it returns these files.
     /// The checkpoint is complete again when they were gathered into it. All changes are durable, and need little disk
     /// space. After an error the checkpoint must be deleted. Calls `pace` like [`Self::verify_checkpoint`].
+    ///
+    /// If it returns any file, the caller may skip that method: so verify the rest, and derive these files' checksums from
+    /// stored ones.
     fn pack_checkpoint(
         &self,
         path: &Path,

@@ -36,8 +36,10 @@ mod effect;
 mod event;
 mod expiry;
 mod facts;
+mod fetches;
 mod handover;
 mod hibernate;
+mod history;
 #[cfg(feature = "sim")]
 mod inspect;
 mod levels;
@@ -118,7 +120,7 @@ pub struct CoreConfig {
     pub tuning: Tuning,
     /// Log size at which state machines are flushed so that it can be purged.
     pub wal_retain_bytes: u64,
-    /// Log of one shard that is kept for replicas that lag; a replica that needs more gets a snapshot.
+    /// Limit on the log of one shard. What lagging replicas need beyond it moves to the history.
     pub log_bytes_max: u64,
     /// Number of snapshots sent at the same time.
     pub snapshots_sending_max: usize,
@@ -182,6 +184,9 @@ pub struct Core {
     creation: Creation,
     lost: lost::Lost,
     sending: snapshots::Sending,
+    history: history::History,
+    fetches: fetches::Fetches,
+    lack: startup::Lack,
     disks: condition::Disks,
     throttle: throttle::Throttle,
     comparison: digests::Comparison,
@@ -232,6 +237,9 @@ impl Core {
             creation: Creation::new(seed ^ (config.node << 48) ^ (u64::from(config.core) << 32)),
             lost: lost::Lost::default(),
             sending: snapshots::Sending::default(),
+            history: history::History::new(&config),
+            fetches: fetches::Fetches::default(),
+            lack: startup::Lack::default(),
             disks: condition::Disks::default(),
             throttle: throttle::Throttle::default(),
             comparison: digests::Comparison::default(),
@@ -308,6 +316,7 @@ impl Core {
             Event::SegmentDone { task } => self.log.on_segment_done(task),
             Event::SegmentFailed { task } => self.log.on_segment_failed(task, self.now),
             Event::EntriesRead { replica, fetch, result } => {
+                self.fetches.end(replica, fetch);
                 if let Some(current) = self.shards.current_mut(replica) {
                     current.raft.on_entries_fetched(fetch, result);
                     self.shards.touch(replica.shard);

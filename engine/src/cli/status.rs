@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use clap::Args;
-use engine_node::cluster::backlog::Backlog;
+use engine_node::cluster::backlog::{Backlog, CatchUp};
 use engine_node::cluster::routes::broken_links;
 use engine_node::cluster::stop_check::{self, StopCheck};
 use futures_lite::future;
@@ -275,6 +275,10 @@ impl Report {
         self.shards.iter().all(|shard| self.leaders.contains_key(shard))
     }
 
+    fn catch_ups(&self) -> Vec<CatchUp> {
+        CatchUp::of(self.nodes.values().flat_map(|(_, status)| status))
+    }
+
     /// Describes the nodes that slow writes down. That is no fault: it keeps an overloaded cluster working.
     fn slowed(&self) -> Vec<String> {
         let slowed = self.nodes.iter().filter_map(|(id, (_, status))| {
@@ -363,7 +367,7 @@ impl Report {
                 json!({"id": shard, "leader": leader, "members": self.members(*shard)})
             })
             .collect();
-        json!({"well": self.is_well(), "faults": self.faults(), "slowed": self.slowed(),
+        json!({"well": self.is_well(), "faults": self.faults(), "slowed": self.slowed(), "catch_ups": self.catch_ups(),
             "survives_failures": self.survived_failures(), "advice": self.advice(), "nodes": nodes, "shards": shards})
     }
 
@@ -443,6 +447,7 @@ impl Report {
         }
         println!("{}\n{}", self.level(), self.redundancy());
         self.advice().iter().for_each(|line| println!("{line}"));
+        self.catch_ups().iter().for_each(|line| println!("{line}"));
         self.slowed().iter().chain(&self.faults()).for_each(|line| println!("{line}"));
     }
 }

@@ -222,13 +222,13 @@ fn configure(cluster: &mut Cluster, node: u64, is_old: bool) {
     cluster.node_mut(node).program = old_binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_ringkv").into());
 }
 
-/// Restarts a node after so many writes that it needs a snapshot.
+/// Restarts a node after so many writes that a snapshot is cheaper.
 fn miss_writes(cluster: &mut Cluster, data: &mut Data, node: u64, keys: std::ops::Range<u64>) {
     let installed = cluster.node(node).says(INSTALLED);
     let last = data.client.describe_shard(1).expect("the shard is led").last_index;
     data.put(keys.clone());
     until("the leader to drop the entries that the node needs", SOON, || {
-        data.overwrite_some(keys.end);
+        data.put(keys.clone());
         let first = data.client.describe_shard(1).map_err(|error| error.to_string())?.first_index;
         if first > last + 1 { Ok(()) } else { Err(format!("its log begins at {first}")) }
     });

@@ -84,6 +84,8 @@ pub(super) struct ApplyReader {
     fetched: Vec<Entry>,
     /// True after the storage failed; the node asks again at the next tick.
     pub(super) stalled: bool,
+    /// True while the caller has no room for more entries.
+    paused: bool,
 }
 
 impl<S: LogStorage> Raft<S> {
@@ -182,10 +184,14 @@ impl<S: LogStorage> Raft<S> {
 
     // Applying
 
+    pub(crate) fn pause_applying(&mut self, paused: bool) {
+        self.apply_reader.paused = paused;
+    }
+
     /// True if [`Raft::take_committed`] has work to do.
     fn applies(&self) -> bool {
         let reader = &self.apply_reader;
-        let idle = reader.fetch.is_none() && !reader.stalled && self.installing.is_none();
+        let idle = reader.fetch.is_none() && !reader.stalled && !reader.paused && self.installing.is_none();
         idle && self.log.applicable(self.config.committed_bytes_max).is_some()
     }
 

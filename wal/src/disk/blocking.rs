@@ -56,6 +56,7 @@ struct Inner {
 #[derive(Debug, Clone)]
 struct Folder {
     dir: PathBuf,
+    files_max: usize,
 }
 
 /// A thread and its queue of jobs. Dropping it waits until all jobs are done.
@@ -108,19 +109,20 @@ impl BlockingDisk {
     pub fn open(dir: &Path, config: &WalConfig) -> Result<(Self, Recovered), OpenError> {
         config.validate().map_err(crate::error::RecoveryError::from)?;
         let (dir, lock) = folder::claim(dir)?;
-        let folder = Folder { dir };
+        let folder = Folder { dir, files_max: super::open_files_max(config) };
         let (files, segments) = folder.open_segments()?;
         let mut recovery = Recovery::new(config, segments)?;
         while let Some(request) = recovery.poll_read() {
             let (segment, offset, len) = (request.segment, request.offset_bytes, request.len_bytes);
-            let bytes = read_at(&files[&segment], offset, len);
+            let bytes = folder.file_to_read(&files, segment).and_then(|file| read_at(&file, offset, len));
             recovery.on_read(&bytes.map_err(|source| folder.failed(segment, offset, source))?)?;
         }
         let recovered = recovery.finish(folder::random().map_err(|source| folder.broken(source))?)?;
         // The data that was read may be in the page cache only. It counts as flushed from now on, so it must
         // be synced.
         for segment in recovered.segments() {
-            files[&segment].sync_data().map_err(|source| folder.failed(segment, 0, source))?;
+            let synced = folder.file_to_read(&files, segment).and_then(|file| file.sync_data());
+            synced.map_err(|source| folder.failed(segment, 0, source))?;
         }
         let writes = folder.clone();
         let writer = Worker::start("wal-write", move |jobs| write_jobs(&writes, &jobs));
@@ -159,7 +161,7 @@ impl BlockingDisk {
         self.inner.file_worker.send(TaskJob { task: task.clone(), fill, done })?;
         match (answer.recv_async().await.map_err(|_| thread_gone())??, task) {
             (Some(file), SegmentTask::Create { header } | SegmentTask::Recycle { header, .. }) => {
-                self.inner.files.borrow_mut().insert(header.id, file);
+                self.inner.folder.keep_open(&mut self.inner.files.borrow_mut(), header.id, file);
             }
             (None, SegmentTask::Recycle { old, .. }) => return Ok(SegmentTask::Delete { id: *old }),
             _ => {}
@@ -169,11 +171,12 @@ impl BlockingDisk {
 
     /// Reads the extents of a plan: one buffer per extent, for [`ReadPlan::decode`].
     pub async fn read(&self, plan: &ReadPlan) -> io::Result<Vec<Vec<u8>>> {
-        let with_file = |extent: &ReadExtent| Ok((self.file(extent.segment)?, *extent));
-        let extents = plan.extents().iter().map(with_file).collect::<io::Result<Vec<_>>>()?;
+        let (folder, files) = (self.inner.folder.clone(), self.inner.files.borrow().clone());
+        let extents = plan.extents().to_vec();
         let read = move || {
-            let read = |(file, extent): &(Arc<File>, ReadExtent)| {
-                read_at(file, extent.offset_bytes, extent.len_bytes)
+            let read = |extent: &ReadExtent| {
+                let file = folder.file_to_read(&files, extent.segment)?;
+                read_at(&file, extent.offset_bytes, extent.len_bytes)
             };
             extents.iter().map(read).collect()
         };
@@ -312,10 +315,24 @@ impl Folder {
             let Some(id) = parse_file_name(&name) else { continue };
             let opened = open(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
             let (bytes, file) = opened.map_err(|source| self.failed(id, 0, source))?;
-            files.insert(id, Arc::new(file));
+            self.keep_open(&mut files, id, Arc::new(file));
             segments.push(SegmentFile { id, bytes });
         }
         Ok((files, segments))
+    }
+
+    fn keep_open(&self, files: &mut OpenFiles, segment: SegmentId, file: Arc<File>) {
+        files.insert(segment, file);
+        if files.len() > self.files_max {
+            files.pop_first();
+        }
+    }
+
+    fn file_to_read(&self, files: &OpenFiles, segment: SegmentId) -> io::Result<Arc<File>> {
+        files
+            .get(&segment)
+            .cloned()
+            .map_or_else(|| File::open(self.path(&file_name(segment))).map(Arc::new), Ok)
     }
 
     fn path(&self, name: &str) -> PathBuf {

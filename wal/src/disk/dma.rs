@@ -43,6 +43,8 @@ use crate::width::{len_of, to_u64};
 const FILL_BYTES: usize = 1 << 20;
 /// Number of reads in flight during recovery, so that the disk works while records are checked.
 const READS_AHEAD: usize = 4;
+/// Number of extents of a plan that are read at the same time.
+const EXTENTS_AT_ONCE: usize = 32;
 
 /// Reads of consecutive extents that recovery will probably ask for.
 type ReadAhead = VecDeque<(ReadExtent, glommio::Task<io::Result<DmaRead>>)>;
@@ -59,6 +61,7 @@ struct Inner {
     dir: PathBuf,
     /// Open segments, by id.
     files: RefCell<BTreeMap<SegmentId, Rc<DmaFile>>>,
+    files_max: usize,
     /// Held as long as the disk exists; keeps a second process out.
     _lock: File,
 }
@@ -90,7 +93,8 @@ impl DmaDisk {
         config.validate().map_err(crate::error::RecoveryError::from)?;
         let (dir, lock) = folder::claim(dir)?;
         folder::check_direct_io(&dir)?;
-        let disk = Self { inner: Rc::new(Inner { dir, files: RefCell::new(BTreeMap::new()), _lock: lock }) };
+        let (files, files_max) = (RefCell::default(), super::open_files_max(config));
+        let disk = Self { inner: Rc::new(Inner { dir, files, files_max, _lock: lock }) };
         // glommio polls a device unless its trial read of the first file there fails, and has no other switch. The kernel
         // refuses to read a file that is open only for writing.
         let unreadable = OpenOptions::new().write(true).dma_open(disk.path(folder::LOCK_NAME)).await;
@@ -165,10 +169,17 @@ impl DmaDisk {
     /// Reads the extents of a plan: one buffer per extent, for [`ReadPlan::decode`].
     pub async fn read(&self, plan: &ReadPlan) -> io::Result<Vec<DmaRead>> {
         let mut buffers = Vec::with_capacity(plan.extents().len());
-        for extent in plan.extents() {
-            buffers.push(self.read_extent(*extent).await?);
+        for extents in plan.extents().chunk_by(|one, next| one.segment == next.segment) {
+            let file = self.file_to_read(extents[0].segment).await?;
+            for extents in extents.chunks(EXTENTS_AT_ONCE) {
+                let start =
+                    |extent: &ReadExtent| glommio::spawn_local(read_extent(Rc::clone(&file), *extent));
+                for read in Vec::from_iter(extents.iter().map(start)) {
+                    buffers.push(read.await);
+                }
+            }
         }
-        Ok(buffers)
+        buffers.into_iter().collect()
     }
 
     /// Returns the absolute path of the folder.
@@ -176,22 +187,19 @@ impl DmaDisk {
         &self.inner.dir
     }
 
-    async fn read_extent(&self, extent: ReadExtent) -> io::Result<DmaRead> {
-        let file = self.file(extent.segment)?;
-        let (mut transfer, mut joined) = (Transfer::new(extent.len_bytes), Vec::new());
-        while let Some(part) = transfer.next_part() {
-            let count = match file.read_at_aligned(extent.offset_bytes + to_u64(part.start), part.len()).await
-            {
-                Ok(read) if read.len() == extent.len_bytes => return Ok(DmaRead(Parts::One(read))),
-                Ok(read) => {
-                    joined.extend_from_slice(&read);
-                    Ok(read.len())
-                }
-                Err(err) => Err(plain(err)),
-            };
-            transfer.advance(count).await?;
+    fn keep_open(&self, segment: SegmentId, file: DmaFile) {
+        let mut files = self.inner.files.borrow_mut();
+        files.insert(segment, Rc::new(file));
+        if files.len() > self.inner.files_max {
+            files.pop_first();
         }
-        Ok(DmaRead(Parts::Joined(joined)))
+    }
+
+    async fn file_to_read(&self, segment: SegmentId) -> io::Result<Rc<DmaFile>> {
+        match self.file(segment) {
+            Ok(file) => Ok(file),
+            Err(_) => DmaFile::open(self.path(&file_name(segment))).await.map(Rc::new).map_err(plain),
+        }
     }
 
     /// Reads an extent for recovery, and starts to read the following ones.
@@ -204,7 +212,8 @@ impl DmaDisk {
         for position in ahead.len()..count {
             let offset_bytes = extent.offset_bytes + to_u64(position * extent.len_bytes);
             let (disk, next) = (self.clone(), ReadExtent { offset_bytes, ..extent });
-            ahead.push_back((next, glommio::spawn_local(async move { disk.read_extent(next).await })));
+            let read = async move { read_extent(disk.file_to_read(next.segment).await?, next).await };
+            ahead.push_back((next, glommio::spawn_local(read)));
         }
         ahead.pop_front().expect("at least one read was started").1.await
     }
@@ -212,8 +221,9 @@ impl DmaDisk {
     /// Syncs segments at the same time, so that they share the flushes of the drive's cache.
     async fn sync_segments(&self, segments: impl Iterator<Item = SegmentId>) -> Result<(), OpenError> {
         let start = |segment| {
-            let file = self.file(segment);
-            (segment, glommio::spawn_local(async move { file?.fdatasync().await.map_err(plain) }))
+            let disk = self.clone();
+            let sync = async move { disk.file_to_read(segment).await?.fdatasync().await.map_err(plain) };
+            (segment, glommio::spawn_local(sync))
         };
         let mut result = Ok(());
         for (segment, sync) in segments.map(start).collect::<Vec<_>>() {
@@ -269,7 +279,7 @@ impl DmaDisk {
         write_all(&file, Rc::new(block), 0).await?;
         file.rename(self.path(&file_name(header.id))).await.map_err(plain)?;
         self.in_folder(folder::sync).await?;
-        self.inner.files.borrow_mut().insert(header.id, Rc::new(file));
+        self.keep_open(header.id, file);
         Ok(())
     }
 
@@ -304,7 +314,7 @@ impl DmaDisk {
                 io::Result::Ok((file, bytes))
             };
             let (file, bytes) = open.await.map_err(|source| self.failed(id, 0, source))?;
-            self.inner.files.borrow_mut().insert(id, Rc::new(file));
+            self.keep_open(id, file);
             segments.push(SegmentFile { id, bytes });
         }
         Ok(segments)
@@ -331,6 +341,22 @@ impl DmaDisk {
     fn folder_failed(&self, source: io::Error) -> OpenError {
         OpenError::Folder { path: self.inner.dir.clone(), source }
     }
+}
+
+async fn read_extent(file: Rc<DmaFile>, extent: ReadExtent) -> io::Result<DmaRead> {
+    let (mut transfer, mut joined) = (Transfer::new(extent.len_bytes), Vec::new());
+    while let Some(part) = transfer.next_part() {
+        let count = match file.read_at_aligned(extent.offset_bytes + to_u64(part.start), part.len()).await {
+            Ok(read) if read.len() == extent.len_bytes => return Ok(DmaRead(Parts::One(read))),
+            Ok(read) => {
+                joined.extend_from_slice(&read);
+                Ok(read.len())
+            }
+            Err(err) => Err(plain(err)),
+        };
+        transfer.advance(count).await?;
+    }
+    Ok(DmaRead(Parts::Joined(joined)))
 }
 
 /// Waits for reads that are not needed, because they keep their files open and locked.

@@ -18,6 +18,8 @@ pub struct AddedKeys {
     pub replay_bytes: u64,
     /// `storage.space_percent`: limit on the size of the value files, in percent of the live large values.
     pub space_percent: u64,
+    /// `storage.history_percent`: the share of the free disk space above the reserve that entries for absent replicas may take.
+    pub history_percent: u64,
     /// `storage.compression`: true if leaders compress values. Every node reads compressed values, whatever its
     /// setting.
     pub compression: bool,
@@ -38,6 +40,7 @@ impl Default for AddedKeys {
         Self {
             replay_bytes: 128 * MIB,
             space_percent: 200,
+            history_percent: 50,
             compression: true,
             client_bytes_max: 512 * MIB,
             resp_one_shard: None,
@@ -61,6 +64,9 @@ impl AddedKeys {
         }
         if !(110..=1000).contains(&self.space_percent) {
             return invalid("storage.space_percent", "give 110 to 1000");
+        }
+        if self.history_percent > 90 {
+            return invalid("storage.history_percent", "give 0 to 90");
         }
         if self.client_bytes_max < (4 * limits.value_bytes_max).max(16 * MIB) {
             return invalid(

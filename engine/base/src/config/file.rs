@@ -61,6 +61,7 @@ section! {
         #[serde(deserialize_with = "units::bytes")]
         replay_bytes: u64,
         space_percent: u64,
+        history_percent: u64,
         compression: bool,
     }
 }

@@ -85,7 +85,7 @@ impl Division {
         let (shards, nodes) = (u64_of(shards).max(1) + 1, u64_of(nodes));
         let cores = u64::from(config.cores());
         let wal = &config.wal;
-        // While a snapshot is being sent, the log may grow to four times its usual size.
+        // A log keeps its spares and 16 more segments open. It opens older ones for each read.
         let segments = 4 * wal.retain_bytes.div_ceil(wal.segment_bytes) + u64_of(wal.pool_max) + 4;
         let fixed = PROCESS
             + cores * (PER_CORE + segments)

@@ -190,6 +190,15 @@ impl Space {
     pub fn room_bytes(&self) -> u64 {
         self.data_free_bytes().saturating_sub(self.free_bytes_min())
     }
+
+    /// Returns the disk space that the history of each core may take now. What they have taken is no longer free, so all
+    /// together stop at `storage.history_percent` of the room that there would be without them.
+    #[doc(hidden)] // Internal.
+    pub fn history_bytes_max(&self, config: &Config) -> u64 {
+        let room = self.room_bytes().min(self.log_free_bytes().saturating_sub(self.free_bytes_min()));
+        let percent = config.added().history_percent;
+        (room / (100 - percent.min(99))).saturating_mul(percent) / u64::from(config.cores())
+    }
 }
 
 /// Releases the disk space that is reserved for emergencies. The next start reserves it again.

@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -31,6 +31,9 @@ const PARTS_MAX: usize = 1 << 17;
 /// Limits on what is read at a time. The rest of a file follows when these bytes were taken.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 const OPEN_FILES_MAX: usize = 32;
+/// Parts with at most this gap are read together, up to this size.
+const GAP_BYTES_MAX: u64 = 4 << 10;
+const JOINED_BYTES_MAX: usize = 128 << 10;
 
 /// A file of a checkpoint that exists only as a list of parts: see [`super::StorageEngine::pack_checkpoint`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,6 +126,27 @@ fn decode(list: &[u8]) -> Option<Vec<Extent>> {
     is_intact.then(|| pointers.chunks(POINTER_BYTES).map(part).collect())?
 }
 
+/// A read of one part or of several.
+struct Joined {
+    file: FileId,
+    offset: u64,
+    /// The positions of the parts in the read.
+    parts: Vec<Range<usize>>,
+    /// The position of the first in the batch.
+    start: usize,
+}
+
+impl Joined {
+    fn bytes(&self) -> usize {
+        self.parts.last().map_or(0, |last| last.end)
+    }
+
+    fn is_near(&self, file: FileId, offset: u64) -> bool {
+        let gap = offset.checked_sub(self.offset + u64_of(self.bytes()));
+        self.file == file && self.bytes() < JOINED_BYTES_MAX && gap.is_some_and(|gap| gap <= GAP_BYTES_MAX)
+    }
+}
+
 /// Reads a file from its parts, with many reads in flight. Blocks. Must not be used after an error.
 pub struct Gatherer {
     folder: PathBuf,
@@ -148,12 +172,12 @@ impl Gatherer {
         Gatherer { folder: folder.to_owned(), rest: parts, skip: offset, open, batch }
     }
 
-    /// Chooses the next reads (file, offset, bytes), and opens their files.
-    fn plan(&mut self) -> io::Result<Vec<(FileId, u64, usize)>> {
+    /// Chooses the next reads, opens their files, and makes room for their parts.
+    fn plan(&mut self) -> io::Result<Vec<Joined>> {
         if self.open.len() == OPEN_FILES_MAX {
             self.open.clear();
         }
-        let (mut reads, mut room) = (Vec::new(), BATCH_BYTES_MAX);
+        let (mut reads, mut room) = (Vec::<Joined>::new(), BATCH_BYTES_MAX);
         while let Some(&Extent { file, offset, bytes, .. }) = self.rest.last().filter(|_| room > 0) {
             if self.skip >= u64::from(bytes) {
                 self.skip -= u64::from(bytes);
@@ -168,27 +192,35 @@ impl Gatherer {
                 self.open.insert(file, open.map_err(|error| in_file(file, &error))?);
             }
             let length = room.min(usize_of(u64::from(bytes) - self.skip));
-            reads.push((file, u64::from(offset) + self.skip, length));
+            let offset = u64::from(offset) + self.skip;
+            if !reads.last().is_some_and(|last| last.is_near(file, offset)) {
+                reads.push(Joined { file, offset, parts: Vec::new(), start: BATCH_BYTES_MAX - room });
+            }
+            let read = reads.last_mut().expect("there is one by now");
+            let at = usize_of(offset - read.offset);
+            read.parts.push(at..at + length);
             (self.skip, room) = (self.skip + u64_of(length), room - length);
         }
+        self.batch.get_mut().resize(BATCH_BYTES_MAX - room, 0);
         Ok(reads)
     }
 
     /// Reads the next batch, which is empty at the end of the file.
     fn fill(&mut self) -> io::Result<()> {
         let planned = self.plan()?;
-        let (mut reads, mut starts, mut end) = (Vec::new(), Vec::new(), 0);
-        for &(file, offset, bytes) in &planned {
-            reads.push((&self.open[&file], offset, bytes));
-            starts.push(end);
-            end += bytes;
-        }
+        let reads =
+            Vec::from_iter(planned.iter().map(|read| (&self.open[&read.file], read.offset, read.bytes())));
         self.batch.set_position(0);
         let (batch, mut result) = (self.batch.get_mut(), Ok(()));
-        batch.resize(end, 0);
         ring::read_all(&reads, &mut |position, data| {
-            let copy = |data: &[u8]| batch[starts[position]..][..data.len()].copy_from_slice(data);
-            result = data.map(copy).map_err(|error| in_file(planned[position].0, &error));
+            let Joined { file, parts, start, .. } = &planned[position];
+            let copy = |data: &[u8]| {
+                parts.iter().fold(*start, |start, part| {
+                    batch[start..start + part.len()].copy_from_slice(&data[part.clone()]);
+                    start + part.len()
+                });
+            };
+            result = data.map(copy).map_err(|error| in_file(*file, &error));
             if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         result
@@ -282,6 +314,25 @@ mod tests {
         assert_eq!((packed.bytes, packed.crc32c), (u64_of(all.len()), crc32c::crc32c(&all)));
         assert_eq!(length(folder.path(), &packed.name).unwrap(), packed.bytes);
         for offset in [0, 1, 2, 5078, 1_500_000, all.len() - 1, all.len()] {
+            assert!(gather(folder.path(), &packed, offset).unwrap() == all[offset..], "from {offset}");
+        }
+    }
+
+    #[test]
+    fn near_parts_are_read_together() {
+        let folder = tempfile::tempdir().unwrap();
+        let parts = [
+            (1, 0, 2000),
+            (1, 2100, 1500),
+            (1, 7000, 1024),
+            (1, 50_000, 1024),
+            (1, 9000, 1024),
+            (2, 10_100, 1024),
+        ];
+        let (_, packed, all) = pack(folder.path(), &parts);
+        let reads = Gatherer::open(folder.path(), &packed.name, 0).unwrap().plan().unwrap();
+        assert_eq!(Vec::from_iter(reads.iter().map(Joined::bytes)), [8024, 1024, 1024, 1024]);
+        for offset in [0, 1999, 2001, 4000] {
             assert!(gather(folder.path(), &packed, offset).unwrap() == all[offset..], "from {offset}");
         }
     }

@@ -5,6 +5,7 @@ use net::protocol::{AdminAccepted, AdminOp, Answer, Refusal};
 use raft::{NodeId, TransferError};
 
 use super::control::conflict;
+use super::history::Keeper;
 use super::replica::Replica;
 use super::{Core, compaction, snapshots};
 use crate::cluster::replica_id;
@@ -31,7 +32,12 @@ impl Core {
                 AdminAccepted { index: Some(index.0), node: None }
             }
             AdminOp::Compact => {
-                compaction::propose(replica, 1, &self.config, &self.sending, self.now);
+                let (history, sending) = (&self.history, &self.sending);
+                compaction::propose(
+                    replica,
+                    1,
+                    Keeper { history, sending, config: &self.config, now: self.now },
+                );
                 compaction::query_durable(replica, true, self.now, &mut self.effects);
                 // All replicas will drop the log up to this index.
                 AdminAccepted { index: Some(replica.retention.target().0), node: None }

@@ -28,7 +28,10 @@ impl Core {
             let Some(preferred) = replica.members.preferred_leader else { continue };
             let is_healthy = replica.is_healthy(preferred, BEHIND_MAX)
                 && self.conditions().is_fit(preferred, replica)
-                && !replica.outpaces(preferred);
+                && !replica.outpaces(preferred)
+                // The preferred node may lack the history, and would begin the transfer of a snapshot again.
+                && !replica.log().has_history()
+                && !self.sending.is_awaited(replica.id, self.now);
             let checks = self.shards.healthy_checks(shard);
             *checks = if is_healthy { *checks + 1 } else { 0 };
             if *checks < HEALTHY_CHECKS || handed_over {
@@ -50,5 +53,6 @@ fn hibernates_misplaced(replica: &Replica, conditions: &Conditions<'_>) -> bool 
     let preferred = replica.members.preferred_leader.filter(|preferred| *preferred != replica.raft.id());
     !replica.is_awake
         && replica.raft.is_leader()
+        && !replica.log().has_history()
         && preferred.is_some_and(|id| conditions.is_fit(id, replica))
 }

@@ -1,12 +1,9 @@
 //! Durability queries to state machines, periodic snapshots, and log compaction.
 //!
-//! A replica keeps the entries that a restart must replay and, within limits, those that other replicas may
-//! still lack (`replica::retention`):
+//! A replica's log has the entries that a restart must replay and, within limits, those that other replicas may
+//! still lack (`replica::retention`). Beyond these limits, such entries move to the history (`super::history`):
 //!
-//! - If a shard's log exceeds `log_bytes_max`, it no longer waits for lagging replicas: about half of the
-//!   limit is kept, and a replica that needs more gets a snapshot. While a snapshot is being sent, and until
-//!   the follower continues from the log, the limit is higher. Otherwise the follower would need one snapshot
-//!   after the other.
+//! - If a shard's log exceeds `log_bytes_max`, about half of the limit stays in it.
 //! - If a core's log exceeds `wal_retain_bytes`, its oldest segments are released: the entries in them are
 //!   dropped on this node, without agreement of the group. On a full disk, and for nearly idle shards, this begins
 //!   earlier. The state machines are flushed before that.
@@ -18,14 +15,17 @@
 //! the parent has no leader either. Then its log gets no writes, but it may keep the core's oldest segment,
 //! and those after it.
 
-use raft::{Index, Nanos};
+use raft::{Index, Nanos, PeerStatus};
 
+use super::history::{History, Keeper, Progress};
 use super::replica::{COMPACTION_ENTRIES_MIN, Replica};
-use super::snapshots::{self, Sending};
-use super::{Core, CoreConfig, Effect, Engine, Pressure, ReplicaId, Tuning};
+use super::snapshots;
+use super::{Core, CoreConfig, Effect, Engine, Pressure, Tuning};
 
 /// Ticks between two rounds.
 const ROUND_TICKS: u32 = 5;
+/// Ticks between two measurements of the progress of other nodes.
+const PROGRESS_TICKS: u32 = 20;
 /// For a small `log_bytes_max` the minimum is lower: the number of entries of this size that the log may
 /// contain.
 const ENTRY_BYTES: u64 = 512;
@@ -35,8 +35,6 @@ const LONG_LOG_BYTES: u64 = 1 << 20;
 const LONG_LOG_ENTRIES_MIN: u64 = 8;
 /// A shard is nearly idle if its log is smaller than the limit on the core's log divided by this.
 const IDLE_PART: u64 = 1024;
-/// Factor by which the limits grow while a follower needs a snapshot.
-const SENDING_FACTOR: u64 = 4;
 /// While the collector slows writes down, a log of this many segments is long: it keeps files that could be freed.
 const PRESSED_SEGMENTS: u64 = 4;
 /// Limit on the time for which a restart applies the entries of a core again. Each flush costs later reads and compactions.
@@ -46,7 +44,20 @@ const REPLICA_REPLAY_TIME_MAX: Nanos = Nanos::from_millis(10_000);
 /// A log on a nearly full disk keeps about so many segments.
 const SEGMENTS_WHEN_FULL: u64 = 4;
 
+impl CoreConfig {
+    /// Returns the number of entries that a compaction must free to be worth a log entry.
+    pub(super) fn compaction_entries_min(&self) -> u64 {
+        COMPACTION_ENTRIES_MIN.min(self.log_bytes_max / ENTRY_BYTES)
+    }
+}
+
 impl Core {
+    /// Returns the figures that the driver sets for the history.
+    #[doc(hidden)] // Internal.
+    pub fn history_mut(&mut self) -> &mut History {
+        &mut self.history
+    }
+
     /// Sets how many bytes of entries a restart should replay. The log keeps about twice as many.
     #[doc(hidden)] // Internal.
     pub fn set_replay_bytes(&mut self, bytes: u64) {
@@ -59,8 +70,21 @@ impl Core {
             _ => PRESSED_SEGMENTS * self.log.wal.borrow().config().segment_bytes,
         };
         let is_round = self.clocks.every(ROUND_TICKS);
+        let keeper =
+            Keeper { history: &self.history, sending: &self.sending, config: &self.config, now: self.now };
+        let progress = self.clocks.every(PROGRESS_TICKS).then(|| Progress::measure(keeper, &self.shards));
         if is_round || self.log.is_confined {
+            keeper.limit(
+                &mut self.shards,
+                &self.log.wal,
+                &self.peers,
+                !self.log.is_confined && !self.disks.are_full,
+            );
+            self.log.count_unapplied(&self.shards, &self.config, self.disks.are_full);
             self.release_oldest_segments(pressed_bytes);
+        }
+        if let Some(progress) = progress {
+            self.history.progress = progress;
         }
         if !is_round {
             return;
@@ -74,25 +98,23 @@ impl Core {
         }
         let is_log_long = self.log.wal.borrow().used_bytes() > self.replay_bytes.min(pressed_bytes);
         let Tuning { snapshot_interval, snapshot_threshold_bytes, .. } = self.config.tuning;
+        let keeper =
+            Keeper { history: &self.history, sending: &self.sending, config: &self.config, now: self.now };
         for shard in self.shards.numbers() {
             let Some(replica) = self.shards.get_mut(shard) else { continue };
             let is_splitting = self.shard_reports.is_splitting(replica, &self.map);
             let is_long = is_log_long && replica.log().bytes() > LONG_LOG_BYTES;
             let entries_min = if is_long { LONG_LOG_ENTRIES_MIN } else { COMPACTION_ENTRIES_MIN };
-            let entries_min = entries_min.min(self.config.log_bytes_max / ENTRY_BYTES);
+            let entries_min = entries_min.min(self.config.compaction_entries_min());
             let may_propose = replica.is_awake && replica.raft.is_leader() && !is_splitting;
-            let has_proposed =
-                may_propose && propose(replica, entries_min, &self.config, &self.sending, self.now);
+            let has_proposed = may_propose && propose(replica, entries_min, keeper);
             if !is_splitting {
                 replica.compact();
+                shorten(replica, &self.config, self.now, &mut self.effects);
             }
             // The pause between two queries grows until the next flush. The log would grow for as long after that.
             if is_long {
                 replica.retention.query_soon(self.now);
-            }
-            // Entries that are agreed to be dropped but not durable also count toward the shard's limit.
-            if replica.keeps_unflushed(self.config.log_bytes_max) {
-                query_durable(replica, true, self.now, &mut self.effects);
             }
             if replica.is_snapshot_due(snapshot_interval, snapshot_threshold_bytes, self.now) {
                 snapshots::take_snapshot(replica, self.now, &mut self.effects);
@@ -122,6 +144,7 @@ impl Core {
         let early = (wanted / 3 * 2).min(restart_bytes);
         drop(wal);
         let flushed_from = early.min(pressed_bytes);
+        let is_short = self.has_no_room() || self.log.is_confined || pressed_bytes < u64::MAX;
         if bytes < flushed_from {
             return;
         }
@@ -132,15 +155,12 @@ impl Core {
             let Some(pinned) = beyond(flushed_from) else { continue };
             // Nothing else shortens the log of a nearly idle shard. If it waited for the limit, every busy log would grow to it.
             let is_idle = replica.log().bytes() < wanted / IDLE_PART;
-            let most = if is_idle { early } else { wanted }.saturating_mul(sending_factor(
-                &self.sending,
-                replica.id,
-                self.now,
-            ));
+            let most = if is_idle { early } else { wanted };
             let may_drop = bytes >= most && !self.shard_reports.is_splitting(replica, &self.map);
             let dropped = may_drop.then(|| beyond(most)).flatten();
             let durable = replica.retention.durable;
-            if durable < pinned {
+            // A replica that is far behind in applying would be flushed in every round.
+            if durable < pinned && (pinned <= replica.raft.applied() || is_short) {
                 query_durable(replica, true, self.now, &mut self.effects);
             }
             if let Some(dropped) = dropped {
@@ -150,25 +170,26 @@ impl Core {
     }
 }
 
-/// Proposes to drop the entries that no replica needs, if these are at least `entries_min`. Returns true if it did.
-pub(super) fn propose(
-    replica: &mut Replica,
-    entries_min: u64,
-    config: &CoreConfig,
-    sending: &Sending,
-    now: Nanos,
-) -> bool {
-    // A log over its limit does not wait for other replicas.
-    let expendable =
-        match replica.log().bytes() > config.log_bytes_max * sending_factor(sending, replica.id, now) {
-            true => replica.log().index_beyond(config.log_bytes_kept()),
-            false => Index::ZERO,
-        };
-    replica.propose_compaction(expendable, entries_min)
+/// Halves the log of a shard if it exceeds its limit.
+fn shorten(replica: &mut Replica, config: &CoreConfig, now: Nanos, effects: &mut Vec<Effect>) {
+    if replica.log().bytes() > config.log_bytes_max {
+        let (index, durable) =
+            (replica.log().index_beyond(config.log_bytes_kept()), replica.retention.durable);
+        if durable < index && index <= replica.raft.applied() {
+            query_durable(replica, true, now, effects);
+        }
+        replica.compact_to(index.min(durable));
+    }
 }
 
-fn sending_factor(sending: &Sending, replica: ReplicaId, now: Nanos) -> u64 {
-    if sending.is_awaited(replica, now) { SENDING_FACTOR } else { 1 }
+/// Proposes to drop the entries that no replica needs, if these are at least `entries_min`. Returns true if it did.
+pub(super) fn propose(replica: &mut Replica, entries_min: u64, keeper: Keeper<'_>) -> bool {
+    // A member that is no longer awaited may still use what is in the log.
+    let position = |peer: PeerStatus| {
+        keeper.needed_after(replica, peer).unwrap_or(peer.match_index.max(replica.retention.compacted))
+    };
+    let index = replica.raft.peers().map(position).min();
+    replica.propose_compaction(index, entries_min)
 }
 
 /// Queries the durable position of a state machine, if it may have changed. If `flush` is set, the state

@@ -1,5 +1,5 @@
 //! Condition of a core's disks: a log that is slow or cannot grow, damaged data, and file systems that are nearly full.
-//! A core that is behind in applying entries (`pace`) reports that like a slow log.
+//! A core that is behind in applying entries (`pace`), or lacks many (`startup`), reports that like a slow log.
 //!
 //! Cores that share shards report a bad condition to each other, repeatedly while it lasts. Three rules
 //! follow:
@@ -64,7 +64,7 @@ impl Core {
 
     /// Returns the last known conditions of this core and of the others.
     pub(super) fn conditions(&self) -> Conditions<'_> {
-        let log_is_slow = self.has_bad_disk() || self.backlogs.is_behind(self.now);
+        let log_is_slow = self.has_bad_disk() || self.backlogs.is_behind(self.now) || self.lack.is_lacking;
         let own = Condition { log_is_slow, disk_is_full: self.has_no_room() };
         let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
         Conditions { own, clocks: &self.clocks, facts }

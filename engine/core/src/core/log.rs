@@ -15,7 +15,9 @@ use raft::mutation::{self, Mutation};
 use raft::{Message, Nanos, Ready, ReadyId};
 use wal::{BatchId, Lsn, SegmentTask, StreamId, Wal};
 
-use super::{Effect, ReplicaId};
+use super::replica::Replica;
+use super::shards::Shards;
+use super::{CoreConfig, Effect, ReplicaId};
 use crate::convert;
 use crate::width::u64_of;
 
@@ -51,6 +53,8 @@ pub(super) struct Log {
     segments_due: Nanos,
     /// Bytes of entries that were accepted in this turn and are not in the log yet.
     accepted_bytes: u64,
+    /// True if so many committed entries wait to be applied that followers should take no more.
+    pub is_backed_up: bool,
     /// True if the disk has room for all spare segments.
     pub has_ample_space: bool,
     /// Start of the current [`IDLE_PERIOD`], and the end of the log at that time.
@@ -82,6 +86,7 @@ impl Log {
             is_confined: false,
             segments_due: Nanos::ZERO,
             accepted_bytes: 0,
+            is_backed_up: false,
             has_ample_space: false,
             period: (Nanos::ZERO, Lsn::default()),
             prepare_from: None,
@@ -271,6 +276,19 @@ impl Log {
     /// True if the log may take this many more bytes of entries.
     pub fn has_room_for(&self, bytes: u64) -> bool {
         !self.is_confined || self.wal.borrow().has_room_for(self.accepted_bytes + bytes)
+    }
+
+    /// Checks the committed entries that wait in the log. They cannot be dropped, and a restart reads them. A halted replica
+    /// does not count: it must not stop the others.
+    pub fn count_unapplied(&mut self, shards: &Shards, config: &CoreConfig, is_full: bool) {
+        let bytes_max =
+            (2 * config.inflight_bytes_max).max(if is_full { 0 } else { config.wal_retain_bytes });
+        let unapplied = |replica: &Replica| {
+            let (log, raft) = (replica.log(), &replica.raft);
+            log.bytes_after(raft.applied()).saturating_sub(log.bytes_after(raft.committed()))
+        };
+        self.is_backed_up = self.wal.borrow().used_bytes() > bytes_max
+            && shards.hosted().filter(|it| !it.apply.is_halted()).map(unapplied).sum::<u64>() > bytes_max;
     }
 
     /// Counts entries that this turn will append.

@@ -62,7 +62,7 @@ impl Lost {
         if self.shards.is_empty() || !clocks.every(ROUND_TICKS) {
             return;
         }
-        let bytes = log.wal.borrow().disk_bytes();
+        let bytes = log.wal.borrow().disk_bytes() - log.wal.borrow().history_bytes();
         if clocks.every(WARNING_TICKS) && bytes > 2 * config.wal_retain_bytes {
             tracing::warn!(core = config.core, bytes, shards = ?self.shards,
                 "the log is larger than wal.retain_bytes: it keeps the entries of lost replicas of these shards until \

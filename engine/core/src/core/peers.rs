@@ -391,12 +391,14 @@ impl Core {
         self.step(shard, message, time_ms);
     }
 
-    /// Returns true if a follower may take this many more bytes of entries. A follower refuses entries while it
-    /// applies more slowly than it receives them, or while its log has no room. So the leader's window closes,
-    /// and memory stays bounded.
+    /// Returns true if a follower may take this many more bytes of entries. One that applies them more slowly than it
+    /// receives them leaves them in its log, so that commits do not wait for it. It refuses entries only when that has no
+    /// room. So the leader's window closes, and memory stays bounded.
     fn takes_entries(&self, bytes: u64) -> bool {
         let queued_bytes = self.lane.queued_bytes.max(self.log.wal.borrow().queued_bytes());
-        queued_bytes <= 2 * self.config.inflight_bytes_max && self.log.has_room_for(bytes)
+        queued_bytes <= 2 * self.config.inflight_bytes_max
+            && !self.log.is_backed_up
+            && self.log.has_room_for(bytes)
     }
 
     /// Hands a message to its replica. `time_ms` is the shard's time as the sender knew it.

@@ -17,6 +17,7 @@
 //! - a received snapshot is installed or deleted, never forgotten.
 
 use net::map::ClusterMap;
+use raft::mutation::AddedMutation;
 use raft::{Index, LogStorage, Message, MessageBody, Nanos, NodeId, PeerState, PeerStatus, Term};
 
 use super::replica::Replica;
@@ -51,6 +52,10 @@ struct PendingSnapshot {
     awaited_until: Nanos,
     /// The follower's match index when `awaited_until` was last set.
     matched: Index,
+    /// The log keeps the entries after this one; the snapshot reaches at least so far.
+    index_min: Index,
+    /// True if the follower has a part of that snapshot.
+    is_begun: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,6 +71,11 @@ enum Stage {
 impl PendingSnapshot {
     fn is_of(&self, replica: ReplicaId, to: NodeId) -> bool {
         (self.replica, self.to) == (replica, to)
+    }
+
+    /// True if the log keeps entries for the follower. A snapshot that only waits for its turn is taken later.
+    fn is_awaited(&self, now: Nanos) -> bool {
+        self.stage == Stage::UnderWay || now < self.awaited_until
     }
 
     /// True if the follower, whose leader is `replica`, does not follow from the log yet. Extends the time for one
@@ -94,6 +104,8 @@ impl Sending {
                 pause: RETRY_PAUSE_MIN,
                 awaited_until: Nanos::ZERO,
                 matched: Index::ZERO,
+                index_min: Index::ZERO,
+                is_begun: false,
             },
         };
         self.pending.push(pending);
@@ -105,6 +117,7 @@ impl Sending {
         shards: &Shards,
         map: &ClusterMap,
         config: &CoreConfig,
+        now: Nanos,
         effects: &mut Vec<Effect>,
     ) {
         while let Some(pending) = self.next_waiting(config.snapshots_sending_max) {
@@ -117,6 +130,10 @@ impl Sending {
             let Some(info) = map.node(node).filter(|_| replica.raft.peers().any(is_wanted)) else {
                 continue;
             };
+            // An older snapshot would need much of the history. It is only worth that if it is partly sent.
+            if !pending.is_begun || !pending.is_awaited(now) {
+                pending.index_min = replica.retention.target().max(replica.retention.compacted);
+            }
             let offer = SnapshotOffer {
                 shard: id.shard,
                 from: replica.raft.id().0,
@@ -124,7 +141,7 @@ impl Sending {
                 node,
                 core: placement::core_of(id.shard, info.cores),
                 term: replica.raft.term().0,
-                index_min: replica.log().first_index().0 - 1,
+                index_min: pending.index_min.0.max(replica.log().first_index().0 - 1),
             };
             tracing::info!(shard = id.shard, node, index_min = offer.index_min, "sending a snapshot");
             pending.stage = Stage::UnderWay;
@@ -146,6 +163,7 @@ impl Sending {
         };
         if outcome != Transfer::Refused {
             (pending.pause, pending.awaited_until) = (RETRY_PAUSE_MIN, now.saturating_add(AWAITED_FOR));
+            pending.is_begun = outcome == Transfer::Broken;
         }
         // Raft would ask again at once, so the failure is reported later, when the cause may be gone.
         pending.stage = match outcome {
@@ -182,7 +200,19 @@ impl Sending {
     /// sent one and does not follow from the log yet.
     pub fn is_awaited(&self, replica: ReplicaId, now: Nanos) -> bool {
         let mut own = self.pending.iter().filter(|pending| pending.replica == replica);
-        self.is_for(replica) || own.any(|pending| now < pending.awaited_until)
+        own.any(|pending| pending.is_awaited(now))
+    }
+
+    /// Returns the entry after which the log is kept for such a follower.
+    pub fn kept_after(&self, replica: ReplicaId, to: NodeId, now: Nanos) -> Option<Index> {
+        let pending =
+            self.pending.iter().find(|pending| pending.is_of(replica, to) && pending.is_awaited(now))?;
+        (!AddedMutation::DropLogOfTransfer.is_active()).then_some(pending.index_min)
+    }
+
+    /// True if a follower needs a snapshot, and has not received all of it.
+    pub fn is_due(&self, replica: ReplicaId, to: NodeId) -> bool {
+        self.pending.iter().any(|pending| pending.is_of(replica, to) && pending.stage != Stage::Reported)
     }
 
     /// Allows an immediate new attempt for the followers on a node that is connected again.
@@ -202,7 +232,7 @@ impl Core {
         if outcome == Transfer::Complete {
             report(&mut self.shards, id, NodeId(to), true, self.now);
         }
-        self.sending.send(&self.shards, &self.map, &self.config, &mut self.effects);
+        self.sending.send(&self.shards, &self.map, &self.config, self.now, &mut self.effects);
     }
 
     /// Offers a received snapshot to Raft, which decides whether it is needed.

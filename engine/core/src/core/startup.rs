@@ -11,6 +11,7 @@ use net::peer::ShardReport;
 use raft::Nanos;
 use raft::mutation::AddedMutation;
 
+use super::clocks::Clocks;
 use super::facts::Facts;
 use super::map_sync::MapSync;
 use super::shard_reports::Own;
@@ -23,6 +24,39 @@ use crate::cluster::level::Level;
 /// After that, the shard has probably lost its majority, and the others must not wait for it. The wait for the feature
 /// level has the same limit.
 const ELECTION_TIMEOUTS: u32 = 10;
+
+/// Ticks between two checks for replicas that lack entries.
+const LACK_TICKS: u32 = 20;
+
+/// Finds out whether this core's replicas are far behind the reports of their leaders, also after the start. One that waits
+/// for a snapshot has no other way to know.
+#[derive(Default)]
+pub(super) struct Lack {
+    /// By shard: the reported entry, for the replicas that had not applied it at the last check.
+    awaited: BTreeMap<u32, u64>,
+    /// True if one of them still has not. The core should get no leadership.
+    pub is_lacking: bool,
+}
+
+impl Lack {
+    pub fn tick(&mut self, facts: Facts<'_>, clocks: &Clocks, shards: &Shards) {
+        if !clocks.every(LACK_TICKS) {
+            return;
+        }
+        let before = std::mem::take(&mut self.awaited);
+        self.is_lacking = false;
+        for replica in shards.hosted().filter(|replica| !replica.apply.is_halted()) {
+            let (shard, applied) = (replica.id.shard, replica.raft.applied().0);
+            let report = facts.reports.get(shard);
+            if let Some(report) =
+                report.filter(|it| applied < it.index && it.voters.contains(&facts.config.node))
+            {
+                self.awaited.insert(shard, report.index);
+                self.is_lacking |= before.get(&shard).is_some_and(|index| applied < *index);
+            }
+        }
+    }
+}
 
 /// The progress of the node's start, as one core sees it.
 pub(super) struct Startup {

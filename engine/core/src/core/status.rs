@@ -12,7 +12,7 @@ use super::facts::Facts;
 use super::replica::Replica;
 use super::sizes::Oversized;
 use super::{AddedEffect, Cause, Core, Effect, ShardStatus, Stages, usize_of};
-use crate::cluster::backlog::Backlog;
+use crate::cluster::backlog::{Backlog, CatchUp};
 use crate::cluster::level::Level;
 use crate::cluster::placement::core_of;
 use crate::cluster::routes::Link;
@@ -61,6 +61,7 @@ pub struct FullStatus {
     is_unready: bool,
     partners: lag::Partners,
     oversized: Vec<Oversized>,
+    catch_ups: Vec<CatchUp>,
 }
 
 impl FullStatus {
@@ -199,6 +200,7 @@ struct CoreJson<'a> {
     disk_is_full: bool,
     clock_skew_ms: i64,
     catching_up: Option<&'a str>,
+    catch_ups: &'a [CatchUp],
 }
 
 #[derive(Serialize)]
@@ -225,6 +227,7 @@ impl<'a> CoreJson<'a> {
             disk_is_full: status.disk_is_full,
             clock_skew_ms: status.clock_skew_ms,
             catching_up: full.catching_up.as_deref(),
+            catch_ups: &full.catch_ups,
         }
     }
 }
@@ -259,6 +262,7 @@ impl Core {
             is_unready: self.lag.is_unready,
             partners: lag::partners(facts, &self.shards),
             oversized: self.sizes.oversized(&self.map, &self.shards),
+            catch_ups: self.history.progress.nodes(),
         })
     }
 

@@ -79,6 +79,7 @@ impl Core {
         if self.clocks.every(SPARES_TICKS) && !self.log.has_ample_space {
             self.log.wal.borrow_mut().release_spares();
         }
+        self.lack.tick(facts, &self.clocks, &self.shards);
         self.startup.tick(facts, &self.shards, &mut self.siblings, &self.map_sync);
         let refusals = (self.counters.appends_dropped, self.log.is_full());
         self.lag.tick(facts, &self.shards, &mut self.siblings, refusals, self.startup.pending.is_some());
@@ -147,6 +148,7 @@ impl Core {
         }
         self.outputs.end_turn();
         self.feed_lane();
+        self.fetches.begin(&mut self.shards, &mut self.effects);
         self.peers.drain_into(self.now, &mut self.effects);
         self.log.write(self.now, &mut self.effects);
         (self.effects.drain(..), self.added_effects.drain(..))
@@ -158,7 +160,11 @@ impl Core {
         // The replica may have been removed since it was touched.
         let Some(replica) = self.shards.get_mut(shard) else { return false };
         replica.close_read_context();
-        while self.shards.replica_mut(shard).raft.has_ready() {
+        while self
+            .shards
+            .replica_mut(shard)
+            .has_ready(self.lane.queued_bytes > self.config.inflight_bytes_max)
+        {
             let ready = self.shards.replica_mut(shard).raft.ready();
             self.take_ready(shard, ready);
         }
@@ -208,14 +214,7 @@ impl Core {
             self.counters.leader_changes += u64::from(soft_state.role == Role::Leader);
         }
         let replica = self.shards.replica_mut(shard);
-        for fetch in &ready.fetches {
-            match replica.log().plan_read(fetch) {
-                Some(plan) => {
-                    self.effects.push(Effect::ReadWal { replica: replica.id, fetch: fetch.id, plan });
-                }
-                None => replica.raft.on_entries_fetched(fetch.id, Err(raft::LogReadError::Compacted)),
-            }
-        }
+        self.fetches.add(replica, &ready.fetches, &mut self.effects);
         replica.reads_confirmed(&ready.read_states);
         replica.reads_dropped(&ready.reads_dropped, self.map.epoch, &mut self.outputs);
         let id = replica.id;
@@ -233,7 +232,7 @@ impl Core {
         }
         if !ready.snapshots_needed.is_empty() {
             ready.snapshots_needed.iter().for_each(|follower| self.sending.enqueue(id, *follower));
-            self.sending.send(&self.shards, &self.map, &self.config, &mut self.effects);
+            self.sending.send(&self.shards, &self.map, &self.config, self.now, &mut self.effects);
         }
     }
 }

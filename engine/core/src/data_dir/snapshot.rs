@@ -6,7 +6,8 @@
 //!                       MANIFEST                  metadata, and the length and checksum of each file
 //!                       data/                     a checkpoint of the engine
 //!                       parts/                    what is needed to read the checkpoint's value files, which are
-//!                                                 gathered while they are sent: see `store::parts`
+//!                                                 gathered while they are sent: see `store::parts`. A snapshot that
+//!                                                 is kept gathers them into data/ instead
 //!                       TO-SEND                   exists if the snapshot was taken only to be sent; it is
 //!                                                 removed when no replica needs it
 //! <replica>/snapshots/draft                       a snapshot being taken       removed at the next open

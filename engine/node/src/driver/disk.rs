@@ -147,6 +147,9 @@ impl Disk {
 
     async fn fetch(&self, plan: &ReadPlan) -> Result<Vec<Entry>, LogReadError> {
         let buffers = self.disk.read(plan).await.map_err(|error| {
+            if plan.is_history() {
+                return self.lose_history(&error);
+            }
             // The segment may have been deleted in the meantime. Raft asks again, or sends a snapshot
             // instead.
             tracing::warn!(dir = %self.dir.display(), %error, "cannot read log entries from disk");
@@ -154,8 +157,16 @@ impl Disk {
         })?;
         match plan.decode(&buffers) {
             Ok(entries) => Ok(entries.into_iter().map(convert::raft_entry).collect()),
+            Err(corrupt) if plan.is_history() => Err(self.lose_history(&corrupt)),
             Err(corrupt) => fatal::abort(Reason::WalCorrupt { detail: corrupt.to_string() }),
         }
+    }
+
+    /// Handles entries of the history that cannot be read. Only a follower needs them.
+    fn lose_history(&self, error: &dyn std::fmt::Display) -> LogReadError {
+        tracing::error!(dir = %self.dir.display(), %error,
+            "cannot read the entries that a replica lacks; sending it a snapshot instead; check the disk");
+        LogReadError::Compacted
     }
 }
 

@@ -34,13 +34,14 @@ impl ByCause {
 }
 
 impl Driver {
-    /// Gives the core its share of the rate that the collector allows, and takes its counts.
+    /// Gives the core its shares of the rate that the collector allows and of the disk space, and takes its counts.
     pub(super) fn pass_pressure(&self) {
         let (node, mut core) = (&self.mesh.node, self.core.borrow_mut());
         let of_a_core = |bytes_per_s: u64| Pressure::allowing(bytes_per_s / u64::from(self.mesh.cores()));
         core.set_pressure(
             node.stores.get().and_then(RocksShared::write_bytes_per_s).map_or(Pressure::NONE, of_a_core),
         );
+        core.history_mut().bytes_max = self.space.history_bytes_max(&self.config);
         let slowed = core.take_slowed();
         node.slowed_writes.waited.add(slowed.waited);
         node.slowed_writes.refused.add(slowed.refused);

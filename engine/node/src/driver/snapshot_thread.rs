@@ -84,8 +84,11 @@ impl SnapshotThread {
             return None;
         }
         let turn = self.transfers.taking_turn();
-        let taken =
-            snapshot_store.take(engine, founders, TakenTo::Keep, &|bytes| self.transfers.pace_reading(bytes));
+        let pace = |bytes| self.transfers.pace_reading(bytes);
+        let taken = snapshot_store.take(engine, founders, TakenTo::Keep, &pace);
+        if let Ok(Err(error)) = taken.as_ref().map(|it| it.detach(self.transfers.reserve_bytes(), &pace)) {
+            tracing::warn!(shard, %error, "cannot copy the values of a snapshot, so it keeps the files of other shards too");
+        }
         drop(turn);
         let described = match &taken {
             Ok(snapshot) => Some(describe(snapshot.manifest())),

@@ -30,7 +30,7 @@ use super::{Driver, Transfers};
 use crate::cluster::replica_id;
 use crate::convert;
 use crate::core::{Engine, Event, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer};
-use crate::data_dir::snapshot::{Manifest, PinnedSnapshot, SnapshotStore, TakenTo};
+use crate::data_dir::snapshot::{Manifest, PinnedSnapshot, ReceiveError, SnapshotStore, TakenTo};
 use crate::host::background;
 use crate::width::{u64_of, usize_of};
 
@@ -45,7 +45,8 @@ const STALL_MAX: Duration = Duration::from_secs(30);
 /// Time limit for the receiver to sync and verify the data.
 const VERIFY_MAX: Duration = Duration::from_secs(300);
 /// Time for which an offered snapshot waits for a free slot before it is refused, to be offered again later.
-const SLOT_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Meanwhile the leader takes no further snapshots that would be too old when their turn comes.
+const SLOT_WAIT_MAX: Duration = Duration::from_secs(120);
 /// Size limit of a frame: a chunk with its overhead, or a header that lists many files.
 const FRAME_BYTES_MAX: u32 = 16 << 20;
 
@@ -98,6 +99,7 @@ impl Driver {
         let result = self.send(engine, offer).await;
         drop(slot);
         let SnapshotOffer { shard, node, to, .. } = offer;
+        self.core.borrow_mut().history_mut().unsent_bytes.remove(&(shard, to));
         match &result {
             Ok(done) => tracing::info!(
                 shard,
@@ -167,7 +169,8 @@ impl Driver {
         let held = propose(&manifest, offer, &mut reader, &sender).await?;
         let resumed_bytes = held.iter().sum();
         let _ = have.send(held);
-        let streamed = self.stream(&chunks, &sender).await.map_err(|error| {
+        let unsent = (offer, manifest.bytes() - resumed_bytes);
+        let streamed = self.stream(unsent, &chunks, &sender).await.map_err(|error| {
             let _ = verdict.send(Verdict::MayBeDamaged);
             format!("cannot read the snapshot: {error}")
         })?;
@@ -194,18 +197,25 @@ impl Driver {
     /// reading, the inner one of sending.
     async fn stream(
         &self,
+        (offer, mut unsent_bytes): (SnapshotOffer, u64),
         chunks: &flume::Receiver<io::Result<Piece>>,
         sender: &FrameSender,
     ) -> io::Result<Result<(), String>> {
         let mut encoder = PeerEncoder::new(0, FRAME_BYTES_MAX);
-        while let Ok(piece) = chunks.recv_async().await {
-            if let Err(why) = self.send_piece(piece?, &mut encoder, sender).await {
+        loop {
+            let piece = match within(STALL_MAX, chunks.recv_async()).await {
+                Ok(Ok(piece)) => piece?,
+                Ok(Err(flume::RecvError::Disconnected)) => return Ok(Ok(())),
+                Err(why) => return Ok(Err(format!("reading the snapshot: {why}"))),
+            };
+            unsent_bytes = unsent_bytes.saturating_sub(u64_of(piece.data.len()));
+            self.core.borrow_mut().history_mut().unsent_bytes.insert((offer.shard, offer.to), unsent_bytes);
+            if let Err(why) = self.send_piece(piece, &mut encoder, sender).await {
                 return Ok(Err(why));
             }
             // Chunks may arrive without a pause, so let requests run in between.
             glommio::yield_if_needed().await;
         }
-        Ok(Ok(()))
     }
 
     async fn send_piece(
@@ -379,8 +389,9 @@ impl Driver {
         let (index, bytes) = (manifest.meta.index.0, manifest.bytes());
         let writing = manifest.clone();
         let reserve = self.transfers.reserve_bytes();
+        let engines = self.core.borrow().engines();
         spawn(format!("receive-{}", header.shard), move || {
-            write_files(&snapshot_store, (writing, reserve), &incoming, &reports);
+            write_files(&snapshot_store, (writing, reserve, engines), &incoming, &reports);
         })?;
         let held = match next(&written).await {
             Written::Held(held) => held,
@@ -463,12 +474,23 @@ async fn feed(
 /// Writes chunks as they arrive, and verifies the files when the channel closes. Blocks.
 fn write_files(
     snapshot_store: &SnapshotStore,
-    (manifest, reserve): (Manifest, u64),
+    (manifest, reserve, engines): (Manifest, u64, Vec<(u32, Engine)>),
     chunks: &flume::Receiver<(u32, u64, Bytes)>,
     reports: &flume::Sender<Written>,
 ) {
     let write = || -> Result<std::path::PathBuf, String> {
-        let mut incoming = snapshot_store.receive(manifest, reserve).map_err(|error| error.to_string())?;
+        let mut incoming = snapshot_store.receive(manifest.clone(), reserve);
+        // Garbage may take half of the free space. Any engine with value files collects those of the whole node.
+        let has_values = |engine: &Engine| engine.0.stats().is_ok_and(|stats| stats.blob_bytes > 0);
+        if matches!(incoming, Err(ReceiveError::NoRoom { .. }))
+            && let Some((_, engine)) = engines.iter().find(|(_, engine)| has_values(engine))
+        {
+            // After an error, it may still have freed enough.
+            let _ = engine.0.reclaim_removed();
+            incoming = snapshot_store.receive(manifest, reserve);
+        }
+        drop(engines);
+        let mut incoming = incoming.map_err(|error| error.to_string())?;
         let _ = reports.send(Written::Held(incoming.held()));
         while let Ok((file, offset, data)) = chunks.recv() {
             let file = usize_of(file);
@@ -508,5 +530,10 @@ async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T, 
 }
 
 fn spawn(name: String, run: impl FnOnce() + Send + 'static) -> Result<(), String> {
-    background::spawn(name, run).map_err(|error| error.to_string())
+    // Like a compaction, a transfer must keep up with the writes.
+    let body = move || {
+        background::give_way(background::COMPACTION_NICER);
+        run();
+    };
+    std::thread::Builder::new().name(name).spawn(body).map(drop).map_err(|error| error.to_string())
 }

@@ -84,16 +84,21 @@ impl World {
     /// Sometimes destroys data of a node that is down.
     pub(super) fn harm(&mut self, node: usize) {
         if self.streams.disk.chance(self.setup.plan.disk.wipe) {
-            note!(self.now, self.nodes[node].id, 0, "wipe");
-            self.counts.wiped += 1;
-            for core in 0..self.nodes[node].cores.len() {
-                self.lose_core(node, core);
-            }
-            self.nodes[node].wipe(&self.setup.plan, &mut self.streams.disk);
+            self.wipe(node);
         } else if self.streams.disk.chance(self.setup.plan.disk.damage) {
             let core = self.streams.disk.index(self.nodes[node].cores.len());
             self.damage(node, core);
         }
+    }
+
+    /// Destroys all data of a node that is down.
+    pub(super) fn wipe(&mut self, node: usize) {
+        note!(self.now, self.nodes[node].id, 0, "wipe");
+        self.counts.wiped += 1;
+        for core in 0..self.nodes[node].cores.len() {
+            self.lose_core(node, core);
+        }
+        self.nodes[node].wipe(&self.setup.plan, &mut self.streams.disk);
     }
 
     /// Counts the replicas of a core as lost.

@@ -304,6 +304,13 @@ impl CoreSlot {
         if setup.plan.store.values.replay_bytes > 0 {
             machine.set_replay_bytes(setup.plan.store.values.replay_bytes);
         }
+        let (history, segment_bytes) = (machine.history_mut(), setup.plan.wal.segment_bytes);
+        history.bytes_max = 1 << 30;
+        if setup.overload.is_none() {
+            history.bytes_max = *rng.pick(&[0, 3 * segment_bytes, 1 << 30, 1 << 30]);
+            let data_bytes = *rng.pick(&[0, 0, 1 << 30]);
+            history.data_bytes = (0..=setup.plan.shards).map(|shard| (shard, data_bytes)).collect();
+        }
         machine.keep_lost(self.sealed.keys().map(|held| held.0).collect());
         self.running = Some(machine);
         Ok(())

@@ -1,10 +1,11 @@
 //! Runs in which clients offer several times the writes that the cluster can apply. Nothing else fails, except in
-//! [`Scenario::Crash`], and at the end of [`Scenario::Equal`]. A write takes milliseconds to apply, so such a run needs no more events than any other.
+//! [`Scenario::Crash`] and [`Scenario::Rebuild`], and at the end of [`Scenario::Equal`]. A write takes milliseconds to apply, so such a run needs no more events than any other.
 //!
-//! `clients` sends the load and checks each answer; `demands` watches the cluster.
+//! `clients` sends the load and checks each answer; `demands` and `redundancy` watch the cluster.
 
 mod clients;
 mod demands;
+mod redundancy;
 
 use super::oracle::Verdict;
 use super::plan::{FullDisks, MS, Plan, SECOND};
@@ -18,6 +19,8 @@ pub use clients::{CONNECTION, Clients, Step};
 
 /// The multiples of this number are the seeds of such runs. They take the scenarios in turn.
 const SEEDS: u64 = 10;
+/// The multiples of this number have [`Scenario::Rebuild`] instead.
+const REBUILD_SEEDS: u64 = 50;
 /// Shortest duration of the load. A leadership that passes back and forth needs about ten seconds for that.
 const LENGTH_MIN: u64 = 30 * SECOND;
 /// Time that a cluster has to adapt: to the load, to a crash, and to the end of the load.
@@ -38,6 +41,8 @@ enum Scenario {
     Crash,
     /// None. At the end a node restarts, and must catch up under the load.
     Equal,
+    /// None. A node restarts, and later loses its disks.
+    Rebuild,
 }
 
 /// The parameters of such a run.
@@ -58,13 +63,17 @@ pub struct Overload {
 impl Overload {
     /// Returns the parameters if the seed has such a run, and removes the faults from its plan.
     pub fn draw(seed: u64, plan: &mut Plan) -> Option<Overload> {
-        use Scenario::{Crash, Equal, SlowFollowers, SlowMinority};
+        use Scenario::{Crash, Equal, Rebuild, SlowFollowers, SlowMinority};
         if !seed.is_multiple_of(SEEDS) {
             return None;
         }
         let rng = &mut Rng::new(seed, "overload");
         let scenario = [Equal, SlowFollowers, SlowMinority, Crash][crate::width::usize_of(seed / SEEDS % 4)];
+        let scenario = if seed.is_multiple_of(REBUILD_SEEDS) { Rebuild } else { scenario };
         remove_faults(plan);
+        if scenario == Rebuild {
+            redundancy::shorten_logs(plan);
+        }
         plan.nodes = *rng.pick(&[3, 3, 3, 5]);
         Some(Overload {
             scenario,
@@ -109,7 +118,7 @@ impl World {
 
         let (first, count) = (self.leader_of(1).expect("it has just answered"), self.nodes.len());
         let slow = match overload.scenario {
-            Scenario::Equal => 0..0,
+            Scenario::Equal | Scenario::Rebuild => 0..0,
             Scenario::SlowFollowers => 1..count,
             Scenario::SlowMinority | Scenario::Crash => 0..count / 2,
         };
@@ -126,6 +135,8 @@ impl World {
             self.crash(fast);
             self.lose_connections(fast);
             self.watch_load(overload, length / 2)?;
+        } else if overload.scenario == Scenario::Rebuild {
+            self.demand_redundancy(overload, first)?;
         } else {
             self.watch_load(overload, length)?;
         }

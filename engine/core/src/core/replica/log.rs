@@ -1,10 +1,10 @@
-//! Raft's view of its log: one stream of the core's write-ahead log.
+//! Raft's view of its log: one stream of the core's write-ahead log, with its history.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 
 use raft::{Entry, Fetch, Index, LogReadError, LogStorage, Term};
-use wal::{ReadPlan, StreamId, Wal};
+use wal::{ReadError, ReadPlan, StreamId, Wal};
 
 use super::Replica;
 use crate::convert;
@@ -28,7 +28,7 @@ impl WalLog {
         self.stream
     }
 
-    /// Returns the size of the stream in the log.
+    /// Returns the size of the stream in the log, without its history.
     pub fn bytes(&self) -> u64 {
         self.wal.borrow().stream_bytes(self.stream)
     }
@@ -39,17 +39,38 @@ impl WalLog {
         if bytes <= kept {
             return Index::ZERO;
         }
-        let (first, last) = (self.first_index().0, self.last_index().0);
+        let (first, last) = (self.wal.borrow().first_index(self.stream), self.last_index().0);
         // Entries of one shard have similar sizes.
         let entries = u128::from(last + 1 - first) * u128::from(kept) / u128::from(bytes);
         Index(last - u64::try_from(entries).expect("a part of what there is"))
     }
 
-    /// Drops the entries up to `index`. Returns false if the log does not know that entry.
-    pub fn compact_to(&self, index: Index) -> bool {
+    /// Returns about the bytes of the entries after `index`, in the log and in the history.
+    pub fn bytes_after(&self, index: Index) -> u64 {
+        let wal = self.wal.borrow();
+        let last = wal.last_index(self.stream);
+        let entries = last + 1 - wal.first_index(self.stream);
+        let in_log =
+            u128::from(wal.stream_bytes(self.stream)) * u128::from(last.saturating_sub(index.0).min(entries));
+        let in_log = u64::try_from(in_log / u128::from(entries.max(1))).expect("a part of what there is");
+        in_log + wal.history_bytes_after(self.stream, index.0)
+    }
+
+    pub fn has_history(&self) -> bool {
+        self.first_index().0 < self.wal.borrow().first_index(self.stream)
+    }
+
+    /// Drops the entries up to `index` from the log. Those after `needed_after` move to the history. Returns false if the log
+    /// does not know that entry.
+    pub fn compact_to(&self, index: Index, needed_after: Option<Index>) -> bool {
         let mut wal = self.wal.borrow_mut();
-        let term = wal.term(self.stream, index.0);
-        term.map(|term| wal.compact_to(self.stream, index.0, term)).is_ok()
+        let (term, after) = (wal.term(self.stream, index.0), needed_after.map_or(u64::MAX, |it| it.0));
+        term.map(|term| wal.compact_into_history(self.stream, index.0, term, after)).is_ok()
+    }
+
+    /// Forgets the history, except for the entries after `needed_after`.
+    pub fn forget_history(&self, needed_after: Option<Index>) {
+        self.wal.borrow_mut().forget_history(self.stream, needed_after.map_or(u64::MAX, |it| it.0));
     }
 
     /// Drops all entries, and continues after the last one of an installed snapshot.
@@ -71,12 +92,13 @@ impl WalLog {
     pub fn plan_read(&self, fetch: &Fetch) -> Option<ReadPlan> {
         let wal = self.wal.borrow();
         wal.plan_read(self.stream, fetch.low.0, fetch.high.0, fetch.bytes_max)
+            .or_else(|| wal.plan_history_read(self.stream, fetch.low.0, fetch.bytes_max))
     }
 }
 
 impl LogStorage for WalLog {
     fn first_index(&self) -> Index {
-        Index(self.wal.borrow().first_index(self.stream))
+        Index(self.wal.borrow().oldest_index(self.stream))
     }
 
     fn last_index(&self) -> Index {
@@ -88,15 +110,19 @@ impl LogStorage for WalLog {
         if index == Index::ZERO && self.first_index() == Index(1) {
             return Ok(Term::ZERO);
         }
-        self.wal.borrow().term(self.stream, index.0).map(Term).map_err(convert::log_read_error)
+        let wal = self.wal.borrow();
+        let term = wal
+            .term(self.stream, index.0)
+            .or_else(|error| wal.history_term(self.stream, index.0).ok_or(error));
+        term.map(Term).map_err(convert::log_read_error)
     }
 
     fn entries(&self, low: Index, high: Index, bytes_max: u64) -> Result<Vec<Entry>, LogReadError> {
-        let entries = self
-            .wal
-            .borrow()
-            .entries(self.stream, low.0, high.0, bytes_max)
-            .map_err(convert::log_read_error)?;
+        let entries = self.wal.borrow().entries(self.stream, low.0, high.0, bytes_max);
+        let entries = entries.map_err(|error| match error {
+            ReadError::Compacted if low >= self.first_index() => LogReadError::Pending,
+            error => convert::log_read_error(error),
+        })?;
         Ok(entries.into_iter().map(convert::raft_entry).collect())
     }
 

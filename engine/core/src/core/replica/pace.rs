@@ -21,6 +21,8 @@ const BACKLOG_MAX: Nanos = Nanos::from_millis(200);
 const BACKLOG_MIN: Nanos = Nanos(BACKLOG_MAX.0 / 2);
 /// Time for which it continues to do so. Otherwise a fast leader would flood it whenever its backlog dips.
 const BACKLOG_STAYS: Nanos = Nanos::from_millis(500);
+/// Backlog from which a follower gets no more entries from the disk.
+const SATURATED_MS: u32 = 400;
 /// Time for which a report is valid.
 const REPORT_STAYS: Nanos = Nanos::from_millis(1_000);
 /// Time in which a follower's log must get a committed entry to count for the majority.
@@ -187,6 +189,21 @@ impl Replica {
         let is_slower =
             |pace: &Pace| u64::from(pace.slowness) >= self.apply.backlog.slowness().saturating_mul(2);
         self.pacing.report_of(follower).is_some_and(|pace| pace.backlog_ms > 0 && is_slower(pace))
+    }
+
+    /// True if a follower has enough to apply, and the group commits without it.
+    pub(crate) fn is_saturated(&self, follower: NodeId) -> bool {
+        let commits = |peer: &raft::PeerStatus| {
+            peer.active && !peer.learner && peer.node != follower && !self.pacing.lagging.contains(&peer.node)
+        };
+        self.pacing.report_of(follower).is_some_and(|pace| pace.backlog_ms > SATURATED_MS)
+            && 2 * (1 + self.raft.peers().filter(commits).count()) > self.members.conf.voters.len()
+    }
+
+    /// True if Raft has work. While the apply lane `is_crowded`, a follower with entries in it leaves the next ones in the log.
+    pub(crate) fn has_ready(&mut self, is_crowded: bool) -> bool {
+        self.raft.pause_applying(is_crowded && !self.raft.is_leader() && !self.apply.is_drained());
+        self.raft.has_ready()
     }
 
     /// True if a voter keeps up, and applies entries much faster than this leader. The margin exceeds what a leader

@@ -7,7 +7,7 @@
 //! Invariant: entries are dropped only if they are applied and durable in this replica's state machine.
 
 use raft::mutation::{self, Mutation};
-use raft::{Index, Nanos};
+use raft::{Index, Nanos, Term};
 
 use super::Replica;
 use crate::machine::Bare;
@@ -17,6 +17,8 @@ pub(crate) const COMPACTION_ENTRIES_MIN: u64 = 256;
 /// Pause between two durability queries of a replica; doubled while the position does not change.
 const QUERY_PAUSE_MIN: Nanos = Nanos::from_millis(250);
 const QUERY_PAUSE_MAX: Nanos = Nanos::from_millis(30_000);
+/// Time in which a member that has returned gets the few entries of a quiet shard.
+const ABSENCE_STAYS: Nanos = Nanos::from_millis(30_000);
 
 /// The part of the log that a replica keeps, and the durable position of its state machine.
 #[derive(Debug, Default)]
@@ -25,10 +27,16 @@ pub struct Retention {
     pub durable: Index,
     /// Index up to which the log has been dropped.
     pub compacted: Index,
-    /// Index up to which all replicas have the log, according to the log itself.
-    agreed: Index,
+    /// Index up to which no replica is waited for, according to the log itself.
+    pub agreed: Index,
     /// Index up to which this leader has proposed to compact.
     proposed: Index,
+    /// The entries after this one move to the history when they leave the log.
+    needed_after: Option<Index>,
+    /// The time until which a follower assumes that a member is absent.
+    absence_until: Nanos,
+    /// The last term in which the history became too large for members whose position is unknown.
+    given_up_in: Option<Term>,
     /// True while a durability query is in flight.
     is_queried: bool,
     /// Time of the next durability query, the pause before it, and the applied index at the last one.
@@ -59,6 +67,15 @@ impl Retention {
         self.agreed.max(self.proposed)
     }
 
+    /// Stops waiting for members whose position is unknown, for the rest of a term. Returns true if that is new.
+    pub fn give_up(&mut self, term: Term) -> bool {
+        self.given_up_in.replace(term) != Some(term)
+    }
+
+    pub fn has_given_up(&self, term: Term) -> bool {
+        self.given_up_in == Some(term)
+    }
+
     /// Lets the next round query the durable position: something else may have flushed the state machine.
     pub fn query_soon(&mut self, now: Nanos) {
         self.query_at = now;
@@ -79,17 +96,15 @@ impl Retention {
 }
 
 impl Replica {
-    /// Proposes that all replicas drop the entries that none of them needs, if these are at least
-    /// `entries_min`. The log is too large to wait for replicas that need entries up to `expendable`. Returns
-    /// true if it did.
-    pub fn propose_compaction(&mut self, expendable: Index, entries_min: u64) -> bool {
+    /// Proposes that all replicas drop the entries up to `needless`, if these are at least `entries_min`; `None` stands for
+    /// all. Returns true if it did.
+    pub fn propose_compaction(&mut self, needless: Option<Index>, entries_min: u64) -> bool {
         let applied = self.raft.applied();
-        // If a leader has no peers, no other replica needs its log.
-        let held_by_all = self.raft.min_match_index().unwrap_or(applied);
-        let index = held_by_all.max(expendable).min(applied);
+        let index = needless.unwrap_or(applied).min(applied);
+        // The followers may keep many bytes for a member that is no longer awaited, even in a few entries.
+        let entries_min =
+            if self.raft.min_match_index().is_some_and(|held| held < index) { 1 } else { entries_min };
         let Retention { agreed, proposed, .. } = &mut self.retention;
-        // A few entries may be many bytes.
-        let entries_min = if expendable > *agreed { 1 } else { entries_min };
         if index.0 < agreed.0 + entries_min || index <= *proposed {
             return false;
         }
@@ -118,9 +133,26 @@ impl Replica {
         }
         let may_go = index <= self.retention.durable || mutation::active(Mutation::CompactPastDurable);
         assert!(may_go, "shard {}: entries a restart would need", self.id.shard);
-        if self.log().compact_to(index) {
+        if self.log().compact_to(index, self.retention.needed_after) {
             self.retention.compacted = index;
         }
+    }
+
+    /// Keeps the entries after `needed_after` as history from now on, and forgets the others.
+    pub(crate) fn keep_history(&mut self, needed_after: Option<Index>) {
+        self.retention.needed_after = needed_after;
+        self.log().forget_history(needed_after);
+    }
+
+    /// Returns the entry after which a follower's leader probably keeps the log for some member: one on an `absent` node, or
+    /// one that lags. Otherwise it would have proposed a compaction after `entries_min`, unless this follower has yet to reach that.
+    pub(crate) fn withheld_after(&mut self, entries_min: u64, absent: &[u64], now: Nanos) -> Option<Index> {
+        if absent.iter().any(|node| self.members.on_node(*node).next().is_some()) {
+            self.retention.absence_until = now.saturating_add(ABSENCE_STAYS);
+        }
+        let Retention { agreed, absence_until, .. } = self.retention;
+        let is_withheld = now < absence_until || self.raft.applied().distance_from(agreed) >= entries_min;
+        (is_withheld && (!self.pacing.back.is_late() || self.log().has_history())).then_some(agreed)
     }
 
     /// Handles the answer to a durability query.
@@ -129,11 +161,6 @@ impl Replica {
             self.apply.backlog.replay = Nanos::ZERO;
         }
         self.retention.on_durable(index, now);
-    }
-
-    /// True if the log is over its limit, but keeps entries only because the state machine is not flushed.
-    pub fn keeps_unflushed(&self, log_bytes_max: u64) -> bool {
-        self.retention.agreed > self.retention.durable && self.log().bytes() > log_bytes_max
     }
 
     /// Begins a query of the state machine's durable position, after a flush or not. Returns false if it is

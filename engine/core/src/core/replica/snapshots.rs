@@ -166,6 +166,8 @@ impl Replica {
             self.log().reset(index, meta.term);
         }
         self.retention.follow_snapshot(index);
+        // The catch-up from the log begins only now.
+        self.pacing.back = Default::default();
         self.members.follow_snapshot(index);
         self.messages.forget_through(index.0);
         (self.snapshots.last, self.snapshots.bytes_since) = ((index, now), 0);

@@ -71,6 +71,8 @@ pub struct Node {
     /// True if log writes complete.
     pub disk_works: bool,
     pub held_writes: Vec<wal::BatchId>,
+    /// All writes of the log, for reads of it.
+    written: Vec<wal::WriteBatch>,
     /// True if segments of the log can be created.
     pub disk_has_room: bool,
     /// True if flushes of state machines fail too while the disk is full.
@@ -207,6 +209,7 @@ impl Node {
             replies: Vec::new(),
             disk_works: true,
             held_writes: Vec::new(),
+            written: Vec::new(),
             disk_has_room: true,
             flushes_fail: true,
             destroyed: Vec::new(),
@@ -248,10 +251,13 @@ impl Node {
                 }
                 Effect::Reply { reply, .. } => self.replies.push(reply),
                 Effect::Send { node, messages, .. } => sent.push((node, messages)),
-                Effect::WriteWal(batch) if self.disk_works => {
-                    self.events.push_back(Event::WalWritten { batch: batch.id });
+                Effect::WriteWal(batch) => {
+                    match self.disk_works {
+                        true => self.events.push_back(Event::WalWritten { batch: batch.id }),
+                        false => self.held_writes.push(batch.id),
+                    }
+                    self.written.push(batch);
                 }
-                Effect::WriteWal(batch) => self.held_writes.push(batch.id),
                 Effect::Segment(task @ wal::SegmentTask::Create { .. }) if !self.disk_has_room => {
                     self.events.push_back(Event::SegmentFailed { task });
                 }
@@ -320,6 +326,10 @@ impl Node {
                 };
                 self.machines.insert(replica, machine);
                 Event::ReplicaOpened { replica, opened }
+            }
+            Effect::ReadWal { replica, fetch, plan } => {
+                let entries = super::history::read(&self.written, &plan);
+                Event::EntriesRead { replica, fetch, result: Ok(entries) }
             }
             Effect::Reclaim { .. } => return,
             Effect::ForgetLost { shard } => return self.forgotten.push(shard),

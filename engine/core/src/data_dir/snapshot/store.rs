@@ -1,8 +1,9 @@
 //! The snapshot store of one replica: takes, keeps, pins and removes snapshots.
 
 use std::collections::{BTreeMap, HashMap};
-use std::io;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -22,6 +23,8 @@ const DRAFT: &str = "draft";
 const TO_SEND: &str = "TO-SEND";
 /// Name prefix of a snapshot that is being removed.
 const GONE: &str = "gone-";
+/// Size of each read and write of a copy.
+const COPY_BYTES: usize = 1 << 20;
 
 /// The snapshot store of one replica; a handle that is cheap to clone. The module's documentation describes
 /// the layout.
@@ -49,6 +52,8 @@ pub(super) struct Inner {
     kept: Mutex<Kept>,
     /// Held while a snapshot is taken, so that only one is taken at a time.
     taking: Mutex<()>,
+    /// True from the discovery of a damaged snapshot until one was verified completely.
+    is_doubted: AtomicBool,
     /// Held for each step of receiving, and while a received snapshot is installed.
     receiving: Mutex<Receiving>,
 }
@@ -122,6 +127,7 @@ impl SnapshotStore {
             incoming,
             kept: Mutex::new(kept),
             taking: Mutex::new(()),
+            is_doubted: AtomicBool::new(false),
             receiving: Mutex::new(Receiving::new()),
         };
         Ok(Self { inner: Arc::new(inner) })
@@ -180,11 +186,20 @@ impl SnapshotStore {
         // Read from the checkpoint, because `apply` may have continued since it was requested.
         let applied = engine.create_checkpoint(&data)?;
         let (_, stored) = membership::of_checkpoint(engine, &data)?;
-        // Checksums of whole files would only prove that the receiver gets the same damage.
-        engine.verify_checkpoint(&data, pace)?;
+        // Checksums of whole files would only prove that the receiver gets the same damage. But those of packed files follow
+        // from the values as they were written, so a transfer verifies these, and they are read only once.
+        let is_verified =
+            purpose == TakenTo::Keep || engine.is_damaged() || self.inner.is_doubted.load(Ordering::Relaxed);
+        if is_verified {
+            engine.verify_checkpoint(&data, pace)?;
+            self.inner.is_doubted.store(false, Ordering::Relaxed);
+        }
         let conf_state = stored?.unwrap_or_else(|| founders.clone());
         let meta = SnapshotMeta { index: Index(applied.index), term: Term(applied.term), conf_state };
         let packed = engine.pack_checkpoint(&data, &draft.join(PARTS), pace)?;
+        if packed.is_empty() && !is_verified {
+            engine.verify_checkpoint(&data, pace)?;
+        }
         let mut files = self.sum_files(&data, pace).map_err(take_io(&data))?;
         let listed = |PackedFile { name, bytes, crc32c }| SnapshotFile { name, bytes, crc32c };
         files.extend(packed.into_iter().map(listed));
@@ -299,8 +314,9 @@ impl SnapshotStore {
     }
 
     /// Removes a snapshot whose files do not match its manifest, because the disk has corrupted them. Other
-    /// transfers of this snapshot will fail.
+    /// transfers of this snapshot will fail. The next snapshot is verified completely, so that the engine learns of its damage.
     pub fn discard(&self, snapshot: &PinnedSnapshot) -> Result<(), TakeError> {
+        self.inner.is_doubted.store(true, Ordering::Relaxed);
         let _turn = self.inner.taking.lock().unwrap_or_else(PoisonError::into_inner);
         // Another transfer may have discarded it, and taken an intact one at the same position.
         match snapshot.change(|_| ()) {
@@ -379,6 +395,48 @@ impl PinnedSnapshot {
                 Err(error) => Some(format!("{}: {error}", self.path(number).display())),
             }
         })
+    }
+
+    /// Gives a snapshot that is kept its own value files. Otherwise its links keep the files of all shards of the core. Does
+    /// nothing if that would take over half of the space above `reserve`, or while the snapshot is being sent. Calls `pace` like
+    /// [`SnapshotStore::take`].
+    #[doc(hidden)] // Internal.
+    pub fn detach(&self, reserve: u64, pace: &dyn Fn(usize)) -> io::Result<()> {
+        let parts = self.folder.join(PARTS);
+        let is_packed = |file: &usize| parts::is_listed(&parts, &self.manifest.files[*file].name);
+        let packed = Vec::from_iter((0..self.manifest.files.len()).filter(is_packed));
+        let bytes: u64 = packed.iter().map(|file| self.manifest.files[*file].bytes).sum();
+        if packed.is_empty() || bytes > files::space(&self.folder)?.free.saturating_sub(reserve) / 2 {
+            return Ok(());
+        }
+        let gone = self.inner.folder.join(format!("{GONE}{PARTS}-{}", self.manifest.name()));
+        // One rename makes the copies count. No other reader may begin meanwhile.
+        let unlink =
+            || self.change(|it| (it.pins == 1).then(|| files::rename(&parts, &gone))).flatten().transpose();
+        let copied = packed.iter().try_for_each(|file| self.copy(*file, pace));
+        match copied.and_then(|()| files::sync(&self.folder.join(DATA))).and_then(|()| unlink()) {
+            Ok(Some(())) => files::sync(&self.folder).and_then(|()| files::remove(&gone)),
+            unused => {
+                packed.iter().try_for_each(|file| files::remove(&self.path(*file))).and(unused.map(drop))
+            }
+        }
+    }
+
+    /// Gathers a packed file, durably.
+    fn copy(&self, file: usize, pace: &dyn Fn(usize)) -> io::Result<()> {
+        let (mut reader, mut copy) = (self.read(file, 0)?, files::create(&self.path(file))?);
+        let (mut buffer, mut crc32c) = (vec![0; COPY_BYTES], 0);
+        while let bytes @ 1.. = reader.read(&mut buffer)? {
+            crc32c = crc32c::crc32c_append(crc32c, &buffer[..bytes]);
+            files::append(&mut copy, &buffer[..bytes])?;
+            pace(bytes);
+        }
+        if crc32c != self.manifest.files[file].crc32c {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "a value is damaged"));
+        }
+        files::sync_file(&copy)?;
+        files::forget_pages(&copy, 0, self.manifest.files[file].bytes);
+        Ok(())
     }
 
     /// Notes that a replica, given by its Raft id, needs the snapshot.

@@ -74,6 +74,41 @@ fn a_damaged_value_is_found_before_and_after_a_snapshot_is_taken() {
 }
 
 #[test]
+fn a_detached_snapshot_has_only_its_own_values_and_survives_a_crash() {
+    let leader = Logging::new();
+    leader.put(0..4, 2);
+    leader.put(2..6, 3);
+    let is_complete = |operations: &u64| {
+        let snapshot = take(&leader, &open_store(&leader)).expect("a snapshot");
+        let parts = lists(&snapshot)[0].parent().expect("a directory").to_owned();
+        snapshot.detach(u64::MAX, &|_| ()).expect("no room is no error");
+        assert!(parts.exists());
+        let (detached, stopped) = stop::after(*operations, || snapshot.detach(0, &|_| ()));
+        assert!(stopped || (detached.is_ok() && !parts.exists()), "{detached:?}");
+        let snapshot_store = open_store(&leader);
+        let snapshot = snapshot_store.pin(Index(1)).expect("it is complete");
+        assert_eq!(snapshot.find_damage(), None);
+        snapshot_store.discard(&snapshot).expect("discard");
+        assert!(files::names(&leader.folder.path().join("snapshots")).expect("names").is_empty());
+        !stopped
+    };
+    assert!((0..).find(is_complete) > Some(4));
+}
+
+#[test]
+fn a_snapshot_that_is_being_sent_or_is_damaged_is_not_detached() {
+    let leader = Logging::new();
+    let (places, snapshot_store) = (leader.put(0..4, 2), open_store(&leader));
+    let (snapshot, sent) =
+        (take(&leader, &snapshot_store).expect("a snapshot"), snapshot_store.pin(Index(1)));
+    snapshot.detach(0, &|_| ()).expect("no error");
+    drop(sent);
+    leader.damage(places[1]);
+    snapshot.detach(0, &|_| ()).expect_err("a damaged value");
+    assert!(lists(&snapshot).len() == 1 && !snapshot.path(snapshot.manifest().files.len() - 1).exists());
+}
+
+#[test]
 fn a_snapshot_without_a_complete_list_is_removed() {
     let leader = Logging::new();
     leader.put(0..3, 2);

@@ -124,6 +124,10 @@ function alerts(view, sample) {
     if (items(slowed_by).length) found.push(["warn", `Node ${node.id} slows writes down: ${items(slowed_by).map(cause => SLOWED.get(cause) ?? cause).join("; ")}`]);
     for (const link of items(node.status.links).filter(link => (link.relay || !link.reachable) && nodes.get(link.node)?.status && !nodes.get(link.node).error))
       found.push(["bad", `Node ${node.id} cannot reach node ${number(link.node)}${link.reachable ? ` directly; node ${number(link.relay)} relays` : ""}. Check the network between them`]);
+    const parts = [...nodes.values()].flatMap(other => items(other.status?.cores)).flatMap(core => items(core.catch_ups)).filter(part => part.node === node.id);
+    const [left, rate] = ["bytes_left", "bytes_per_s"].map(field => sum(parts.map(part => part[field])));
+    const rest = rate > 0 ? `${bytes(rate)}/s, about ${left < 120 * rate ? Math.ceil(left / rate) + " s" : Math.floor(left / rate / 60) + " min"}` : "not gaining yet";
+    if (left) found.push(["warn", `Node ${node.id} catches up: ${bytes(left)} left, ${rest}`]);
     const late = [...view.values()].filter(entry => isLagging(entry.shard.id, node.id)).map(entry => entry.shard.id);
     if (late.length) found.push(["warn", `Replicas on node ${node.id} lag: shard ${list(late)}`]);
   }

@@ -1,5 +1,6 @@
 //! Makes a checkpoint independent of the value files of its replica, which mostly contain other replicas' values and
-//! garbage. Each key gets a pointer into a new file, in which the values follow each other in key order.
+//! garbage. Each key gets a pointer into a new file. The values follow each other there as they do on the disk, so that few
+//! files are opened for them, and neighbours are read together.
 //!
 //! The new pointers go into new tables. The old tables are hard links to those of the replica, and stay as they are.
 
@@ -8,7 +9,7 @@ use std::fmt::Display;
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use rocksdb::{DB, DBCompressionType, WriteBatch};
+use rocksdb::{BlockBasedOptions, DB, DBCompressionType, Options, ReadOptions, WriteBatch};
 
 use super::live::{identify, write_options};
 use super::shared::RocksShared;
@@ -16,13 +17,15 @@ use super::{folder, keys, value_files};
 use crate::host::files;
 use crate::store::META_TAG;
 use crate::store::parts::{List, PackedFile};
-use crate::store::values::FileId;
 use crate::store::values::pointer::Pointer;
+use crate::store::values::{Extent, FileId};
 
 /// Size at which a new value file is complete.
 pub(super) const FILE_BYTES: u32 = 64 << 20;
-/// The new pointers are flushed after this many bytes, so that they need little memory.
+/// Pointers are sorted and flushed after this many bytes, so that they need little memory.
 const BATCH_BYTES: usize = 8 << 20;
+/// Size of each read of a table, and the bytes between two calls of `pace`.
+const READ_BYTES: usize = 1 << 20;
 /// RocksDB leaves this file in a database that it has opened for writing.
 const LOCK: &str = "LOCK";
 
@@ -39,6 +42,7 @@ pub(super) fn pack(
     if links.is_empty() {
         return Ok(Vec::new());
     }
+    verify_tables(data, shared, pace)?;
     files::create_dir(parts).map_err(at(parts))?;
     let (mut packed, mut needed) = (Vec::new(), BTreeSet::new());
     repoint(data, shared, file_bytes, pace, &mut |list| {
@@ -65,6 +69,67 @@ pub(super) fn gather(source: &Path, copy: &Path, shared: &RocksShared) -> Result
     files::sync(copy).map_err(at(copy))
 }
 
+/// Reads everything but the value files, without caches. The receiver verifies the values, by the checksums in their pointers.
+fn verify_tables(data: &Path, shared: &RocksShared, pace: &dyn Fn(usize)) -> Result<(), rocksdb::Error> {
+    let (mut options, mut tables, mut reading) =
+        (Options::default(), BlockBasedOptions::default(), ReadOptions::default());
+    tables.disable_cache();
+    options.set_block_based_table_factory(&tables);
+    shared.limit_open_files(&mut options);
+    reading.set_readahead_size(READ_BYTES);
+    let database = DB::open_for_read_only(&options, data, false)?;
+    let (mut cursor, mut bytes) = (database.raw_iterator_opt(reading), 0);
+    cursor.seek_to_first();
+    while let Some((key, stored)) = cursor.item() {
+        bytes += key.len() + stored.len();
+        if bytes >= READ_BYTES {
+            pace(std::mem::take(&mut bytes));
+        }
+        cursor.next();
+    }
+    cursor.status()
+}
+
+/// Consecutive keys with pointers.
+#[derive(Default)]
+struct Pointers {
+    /// The key and the head of each, back to back.
+    bytes: Vec<u8>,
+    /// The lengths of these two, and the value.
+    items: Vec<(usize, usize, Extent)>,
+}
+
+impl Pointers {
+    /// Returns true if no more should be added.
+    fn push(&mut self, key: &[u8], Pointer { head, extent }: Pointer<'_>) -> bool {
+        self.bytes.extend_from_slice(key);
+        self.bytes.extend_from_slice(head);
+        self.items.push((key.len(), head.len(), extent));
+        self.bytes.len() + size_of_val(&self.items[..]) >= BATCH_BYTES
+    }
+
+    /// Lets `moved` choose the new place of each value, in the order of the old places. Returns the new pointers.
+    fn repoint(
+        mut self,
+        moved: &mut dyn FnMut(Extent) -> Result<Extent, String>,
+    ) -> Result<WriteBatch, String> {
+        let mut extents = Vec::from_iter(self.items.iter_mut().map(|(.., extent)| extent));
+        extents.sort_unstable_by_key(|extent| (extent.file, extent.offset));
+        for extent in extents {
+            *extent = moved(*extent)?;
+        }
+        let (mut batch, mut rest, mut encoded) = (WriteBatch::default(), &self.bytes[..], Vec::new());
+        for (key_bytes, head_bytes, extent) in self.items {
+            let (key, head) = rest[..key_bytes + head_bytes].split_at(key_bytes);
+            rest = &rest[key_bytes + head_bytes..];
+            encoded.clear();
+            Pointer { head, extent }.encode(&mut encoded);
+            batch.put(key, &encoded);
+        }
+        Ok(batch)
+    }
+}
+
 /// Points all keys of the database at `data` into new files. `make` gets the contents of each one.
 fn repoint(
     data: &Path,
@@ -75,38 +140,34 @@ fn repoint(
 ) -> Result<(), String> {
     let database = open(data, shared)?;
     let (_, has_pointers) = identify(&database, data).map_err(|error| error.to_string())?;
-    let store = |batch: &mut WriteBatch| {
+    let (mut list, mut pointers) = (None::<List>, Pointers::default());
+    let mut store = |pointers: Pointers| -> Result<(), String> {
+        let batch = pointers.repoint(&mut |extent| {
+            let new_list = || List::new(FileId::from_random(value_files::random()));
+            let extent = list.get_or_insert_with(new_list).push(extent);
+            list.take_if(|list| list.is_full(file_bytes)).map_or(Ok(()), |full| make(&full)).map(|()| extent)
+        })?;
         pace(batch.size_in_bytes());
-        database.write_opt(std::mem::take(batch), &write_options()).and_then(|()| database.flush())
-    };
-    let (mut list, mut batch, mut encoded) = (None::<List>, WriteBatch::default(), Vec::new());
-    let mut add = |key: &[u8], Pointer { head, extent }: Pointer<'_>| -> Result<(), String> {
-        let new_list = || List::new(FileId::from_random(value_files::random()));
-        let extent = list.get_or_insert_with(new_list).push(extent);
-        encoded.clear();
-        Pointer { head, extent }.encode(&mut encoded);
-        batch.put(key, &encoded);
-        if batch.size_in_bytes() >= BATCH_BYTES {
-            store(&mut batch)?;
-        }
-        list.take_if(|list| list.is_full(file_bytes)).map_or(Ok(()), |full| make(&full))
+        Ok(database.write_opt(batch, &write_options()).and_then(|()| database.flush())?)
     };
     if has_pointers {
-        let mut added = Ok(());
+        let mut stored = Ok(());
         // The iterator does not see the new pointers.
-        keys::visit(&database, &[], &[META_TAG + 1], &[u8::MAX], &mut |key, stored| {
-            if let Some(pointer) = Pointer::parse(key, stored.unwrap_or_default()) {
-                added = add(key, pointer);
+        keys::visit(&database, &[], &[META_TAG + 1], &[u8::MAX], &mut |key, value| {
+            if Pointer::parse(key, value.unwrap_or_default())
+                .is_some_and(|pointer| pointers.push(key, pointer))
+            {
+                stored = store(std::mem::take(&mut pointers));
             }
-            if added.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            if stored.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
-        added?;
+        stored?;
+    }
+    if !pointers.items.is_empty() {
+        store(pointers)?;
     }
     if let Some(last) = list {
         make(&last)?;
-    }
-    if !batch.is_empty() {
-        store(&mut batch)?;
     }
     drop(database);
     folder::remove_info_logs(data).map_err(|error| error.to_string())?;

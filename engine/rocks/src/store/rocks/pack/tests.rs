@@ -63,6 +63,33 @@ fn a_packed_checkpoint_has_only_its_own_values() {
 }
 
 #[test]
+fn values_are_listed_in_the_order_of_the_disk() {
+    let replica = Logging::new();
+    for key in [3, 0, 5, 1, 4, 2] {
+        replica.put(key..key + 1, 1);
+    }
+    let ((_root, data), mut places) = (checkpoint(&replica), Vec::new());
+    let mut note = |list: &List| {
+        places.extend(list.parts().iter().map(|part| (part.file, part.offset)));
+        Ok(())
+    };
+    repoint(&data, &replica.shared, 7_000, &|_| (), &mut note).unwrap();
+    assert!(places.len() == 6 && places.is_sorted(), "{places:?}");
+}
+
+#[test]
+fn a_damaged_table_is_not_packed() {
+    let replica = filled();
+    let (root, data) = checkpoint(&replica);
+    for (name, mut table) in files_in(&data, ".sst") {
+        table[20] ^= 1;
+        fs::write(data.join(name), table).unwrap();
+    }
+    let error = pack(&data, &root.path().join("parts"), &replica.shared, 20_000, &|_| ()).unwrap_err();
+    assert!(error.contains("Corruption"), "{error}");
+}
+
+#[test]
 fn a_gathered_checkpoint_has_only_its_own_values() {
     let replica = filled();
     let (root, data) = checkpoint(&replica);

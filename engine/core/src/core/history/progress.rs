@@ -1,0 +1,85 @@
+//! Measures what the leaders of a core must still send to each node that catches up, and how fast that shrinks.
+
+use std::collections::BTreeMap;
+
+use raft::{Index, Nanos, PeerState, PeerStatus};
+
+use super::Keeper;
+use crate::cluster::backlog::CatchUp;
+use crate::cluster::replica_id::node_of;
+use crate::core::replica::Replica;
+use crate::core::shards::Shards;
+
+/// Number of entries by which a member may lag without being listed.
+const BEHIND_MAX: u64 = 1024;
+/// Number of measurements over which a rate is averaged.
+const AVERAGED: i64 = 10;
+
+/// The bytes that a member lacks.
+#[derive(Clone, Copy, Debug, Default)]
+struct Left {
+    bytes: u64,
+    /// True while they are the estimated size of a snapshot. Its changes are no progress.
+    is_estimate: bool,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::core) struct Progress {
+    measured_at: Nanos,
+    /// By shard and Raft id.
+    members: BTreeMap<(u32, u64), Left>,
+    /// By node, with the number of measurements in the rate.
+    nodes: BTreeMap<u64, (CatchUp, i64)>,
+}
+
+impl Progress {
+    /// Returns the nodes that catch up.
+    pub fn nodes(&self) -> Vec<CatchUp> {
+        self.nodes.values().map(|(node, _)| *node).collect()
+    }
+
+    /// Returns the next measurement.
+    pub fn measure(keeper: Keeper<'_>, shards: &Shards) -> Progress {
+        let before = &keeper.history.progress;
+        let (mut members, mut sums) = (BTreeMap::new(), BTreeMap::<u64, (u64, i64)>::new());
+        for leader in shards.hosted().filter(|replica| replica.is_awake) {
+            for peer in leader.raft.peers().filter(|peer| peer.active) {
+                let (member, left) = ((leader.id.shard, peer.node.0), left(keeper, leader, peer));
+                let earlier =
+                    before.members.get(&member).filter(|earlier| !(earlier.is_estimate && left.is_estimate));
+                let (bytes, gained) = sums.entry(node_of(peer.node.0)).or_default();
+                *bytes += left.bytes;
+                *gained +=
+                    earlier.map_or(0, |earlier| earlier.bytes.cast_signed() - left.bytes.cast_signed());
+                members.extend((left.bytes > 0).then_some((member, left)));
+            }
+        }
+        let millis = (keeper.now.since(before.measured_at).0 / 1_000_000).max(1).cast_signed();
+        let nodes =
+            sums.into_iter().filter(|(_, (bytes, _))| *bytes > 0).map(|(node, (bytes_left, gained))| {
+                let (rate, count) = before.nodes.get(&node).map_or((0, 0), |(earlier, count)| {
+                    let count = (count + 1).min(AVERAGED);
+                    (earlier.bytes_per_s + (gained * 1_000 / millis - earlier.bytes_per_s) / count, count)
+                });
+                (node, (CatchUp { node, bytes_left, bytes_per_s: rate }, count))
+            });
+        Progress { measured_at: keeper.now, members, nodes: nodes.collect() }
+    }
+}
+
+fn left(keeper: Keeper<'_>, leader: &Replica, peer: PeerStatus) -> Left {
+    let (history, shard) = (keeper.history, leader.id.shard);
+    let after = |index: Index| leader.log().bytes_after(index);
+    if leader.is_healthy(peer.node, BEHIND_MAX) {
+        return Left::default();
+    }
+    if peer.state == PeerState::Replicate || !keeper.sending.is_due(leader.id, peer.node) {
+        // Without a match index, the leader has not found the member's position yet.
+        let known = keeper.needed_after(leader, peer).filter(|_| peer.match_index > Index::ZERO);
+        return Left { bytes: known.map_or(0, after), is_estimate: false };
+    }
+    match history.unsent_bytes.get(&(shard, peer.node.0)) {
+        Some(bytes) => Left { bytes: *bytes, is_estimate: false },
+        None => Left { bytes: history.data_bytes.get(&shard).copied().unwrap_or(0), is_estimate: true },
+    }
+}

@@ -1,0 +1,202 @@
+//! Tests of what is kept for a node that is absent, and of its return.
+
+use net::protocol::ReadConsistency;
+
+use super::cluster::{Cluster, SHARDS, Settings, shard_of};
+use super::{get, put, value};
+use crate::cluster::backlog::CatchUp;
+use crate::core::Event;
+use crate::width::usize_of;
+
+const KEY: &str = "k";
+const MIB: u64 = 1 << 20;
+
+/// Carries out a read on a disk with these writes.
+pub(super) fn read(written: &[wal::WriteBatch], plan: &wal::ReadPlan) -> Vec<raft::Entry> {
+    let read = |extent: &wal::ReadExtent| {
+        let (start, end) = (usize_of(extent.offset_bytes), usize_of(extent.offset_bytes) + extent.len_bytes);
+        let mut file = Vec::new();
+        for batch in written.iter().filter(|batch| batch.segment == extent.segment) {
+            let at = usize_of(batch.offset_bytes);
+            if at < end && at + batch.len_bytes > start {
+                file.resize(at + batch.len_bytes, 0);
+                batch.encode_into(&mut file[at..]);
+            }
+        }
+        file[start..end].to_vec()
+    };
+    let entries = plan.decode(&Vec::from_iter(plan.extents().iter().map(read))).unwrap();
+    entries.into_iter().map(crate::convert::raft_entry).collect()
+}
+
+/// Returns a cluster with short logs, whose shards seem to have `data_bytes` each.
+fn started(data_bytes: u64) -> Cluster {
+    let settings = Settings { log_bytes_max: 256 << 10, wal_retain_bytes: 4 * MIB, ..Settings::default() };
+    let mut cluster = Cluster::with(settings);
+    for node in &mut cluster.nodes {
+        let history = node.core.history_mut();
+        (history.bytes_max, history.data_bytes) =
+            (64 * MIB, (0..=SHARDS).map(|shard| (shard, data_bytes)).collect());
+    }
+    cluster.pass(20_000);
+    cluster
+}
+
+fn lose(cluster: &mut Cluster, node: u64) {
+    cluster.cut.push(node);
+    cluster.pass_until("new leaders", 10_000, |cluster| {
+        (0..=SHARDS).all(|shard| cluster.leader(shard).is_some())
+    });
+}
+
+/// Writes about so many MiB to one shard.
+fn write(cluster: &mut Cluster, mib: u64) {
+    for round in 0..mib * 128 {
+        assert!(cluster.do_at_leader(KEY, put(KEY, &format!("{round:8192}"))).is_ok());
+        cluster.pass(if round % 4 == 0 { 50 } else { 0 });
+    }
+    cluster.pass(500);
+}
+
+/// Returns the largest log and the largest history of the nodes that are connected.
+fn sizes(cluster: &Cluster) -> (u64, u64) {
+    let nodes = cluster.nodes.iter().filter(|node| !cluster.cut.contains(&node.core.config.node));
+    let wals = nodes.map(|node| node.core.log.wal.borrow());
+    wals.fold((0, 0), |(log, history), wal| (wal.used_bytes().max(log), wal.history_bytes().max(history)))
+}
+
+/// Lets a node catch up, and returns the number of its snapshots.
+fn bring_back(cluster: &mut Cluster, node: u64) -> u64 {
+    cluster.cut.clear();
+    cluster.pass(5_000);
+    let id = cluster.ask(node, get(KEY, ReadConsistency::Follower), KEY);
+    cluster.pass(200);
+    assert!(value(cluster.answer(node, id).expect("it has caught up")).is_some());
+    assert!(sizes(cluster).1 <= MIB, "only followers of idle shards still keep a segment");
+    cluster.pass(30_000);
+    assert_eq!(sizes(cluster).1, 0);
+    cluster.node(node).core.counters.snapshots_installed
+}
+
+#[test]
+fn healthy_cluster_keeps_no_history() {
+    let mut cluster = started(100 * MIB);
+    for _ in 0..10 {
+        write(&mut cluster, 1);
+        assert_eq!(sizes(&cluster).1, 0);
+    }
+}
+
+#[test]
+fn node_that_returns_gets_only_entries() {
+    for was_leader in [false, true] {
+        let mut cluster = started(100 * MIB);
+        let leader = cluster.leader_of(KEY);
+        let away = if was_leader { leader } else { leader % 3 + 1 };
+        lose(&mut cluster, away);
+        write(&mut cluster, 10);
+        let (log, history) = sizes(&cluster);
+        assert!(log <= 5 * MIB && history >= 8 * MIB, "{log} and {history} bytes");
+        assert_eq!(bring_back(&mut cluster, away), 0);
+    }
+}
+
+#[test]
+fn follower_that_becomes_the_leader_has_the_history_too() {
+    let mut cluster = started(100 * MIB);
+    let leader = cluster.leader_of(KEY);
+    let (away, next) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    lose(&mut cluster, away);
+    write(&mut cluster, 8);
+    cluster.node(leader).events.push_back(Event::Shutdown);
+    cluster.pass_until("the next leader", 3_000, |cluster| cluster.leader(shard_of(KEY)) == Some(next));
+    cluster.cut.clear();
+    cluster.pass(5_000);
+    let [own, other] = [away, next].map(|node| cluster.node(node).shard(shard_of(KEY)).unwrap().applied);
+    assert_eq!(own, other);
+    assert_eq!(cluster.node(away).core.counters.snapshots_installed, 0);
+}
+
+#[test]
+fn history_ends_when_a_snapshot_is_cheaper() {
+    for was_leader in [false, true] {
+        let mut cluster = started(6 * MIB);
+        let leader = cluster.leader_of(KEY);
+        let away = if was_leader { leader } else { leader % 3 + 1 };
+        lose(&mut cluster, away);
+        write(&mut cluster, 12);
+        // Idle shards keep the one segment with their entries.
+        assert!(sizes(&cluster).1 <= MIB, "{:?}", sizes(&cluster));
+        assert_eq!(bring_back(&mut cluster, away), 1);
+    }
+}
+
+#[test]
+fn history_gives_way_to_its_budget_and_to_a_full_disk() {
+    let mut cluster = started(100 * MIB);
+    let away = cluster.leader_of(KEY) % 3 + 1;
+    lose(&mut cluster, away);
+    write(&mut cluster, 10);
+    cluster.nodes.iter_mut().for_each(|node| node.core.history_mut().bytes_max = 3 * MIB);
+    cluster.pass(250);
+    assert!(sizes(&cluster).1 <= 3 * MIB);
+
+    let mut cluster = started(100 * MIB);
+    lose(&mut cluster, away);
+    write(&mut cluster, 10);
+    cluster.nodes.iter_mut().for_each(|node| node.events.push_back(Event::DiskFull(true)));
+    cluster.pass(300);
+    assert_eq!(sizes(&cluster).1, 0);
+}
+
+#[test]
+fn node_that_waits_for_a_snapshot_is_listed_and_gets_no_leadership() {
+    let mut cluster = started(MIB);
+    let preferred = Vec::from_iter((0..=SHARDS).map(|shard| cluster.leader(shard).unwrap()));
+    let busy = cluster.leader_of(KEY);
+    let away = *preferred.iter().find(|node| **node != busy).unwrap();
+    lose(&mut cluster, away);
+    write(&mut cluster, 4);
+    (cluster.holds_offers, cluster.cut) = (true, Vec::new());
+    cluster.pass(15_000);
+    assert!((0..=SHARDS).all(|shard| cluster.leader(shard) != Some(away)));
+    let listed = |cluster: &mut Cluster| {
+        let status = serde_json::from_slice(&cluster.node(busy).core.status_json()).unwrap();
+        CatchUp::of([status].iter())
+    };
+    assert_eq!(listed(&mut cluster), [CatchUp { node: away, bytes_left: MIB, bytes_per_s: 0 }]);
+
+    let (from, replica, offer) = cluster.held_offers.pop().unwrap();
+    for second in 1..=20 {
+        cluster.node(busy).core.history_mut().unsent_bytes =
+            [((offer.shard, offer.to), MIB - second * 1000)].into();
+        cluster.pass(1_000);
+    }
+    let [CatchUp { bytes_left, bytes_per_s, .. }] = listed(&mut cluster)[..] else { panic!("one node") };
+    assert!(bytes_left == MIB - 20_000 && (800..=1000).contains(&bytes_per_s), "{bytes_left}, {bytes_per_s}");
+    cluster.send_snapshot(from, replica, offer);
+    cluster.pass_until("the leaderships return", 15_000, |cluster| {
+        (0..=SHARDS).map(|shard| cluster.leader(shard)).eq(preferred.iter().copied().map(Some))
+    });
+    assert_eq!(listed(&mut cluster), []);
+}
+
+#[test]
+fn follower_that_applies_nothing_keeps_logging_up_to_a_limit() {
+    let mut cluster = Cluster::with(Settings { wal_retain_bytes: 6 * MIB, ..Settings::default() });
+    cluster.pass(20_000);
+    let leader = cluster.leader_of(KEY);
+    let (slow, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    cluster.node(slow).held_batches = Some(Vec::new());
+    write(&mut cluster, 4);
+    cluster.cut.push(other);
+    assert!(cluster.do_at_leader(KEY, put(KEY, "commits need it now")).is_ok());
+    assert!(cluster.node(slow).core.lane.queued_bytes < 2 * MIB);
+    cluster.cut.clear();
+    write(&mut cluster, 4);
+    assert!(cluster.node(slow).core.counters.appends_dropped > 0);
+    let node = cluster.node(slow);
+    let held = node.held_batches.take().unwrap();
+    node.perform(crate::core::Effect::Apply(held));
+    bring_back(&mut cluster, slow);
+}
