@@ -165,7 +165,7 @@ fn damage(cluster: &Cluster, node: u64, shard: u32) {
 }
 
 #[test]
-fn damaged_data_is_not_sent_and_is_replaced_at_the_next_start() {
+fn damaged_data_is_repaired_before_it_is_sent() {
     // The comparison of replicas would find the damage first.
     let compare_interval_s = Some(0);
     let mut cluster =
@@ -180,13 +180,7 @@ fn damaged_data_is_not_sent_and_is_replaced_at_the_next_start() {
     cluster.node_mut(wiped).wipe();
     cluster.node_mut(wiped).start();
     wait_for_successors(&cluster, wiped);
-
-    restart(&mut cluster, damaged, |_| ());
-    groups(&cluster).wait("the damaged replica to be replaced", 1, RECOVERY_MAX, |shard| {
-        let voters = voters(shard);
-        let is_settled = !shard.joint && shard.members.len() == 3 && voters.len() == 3;
-        voters.get(&damaged).filter(|raft_id| is_settled && **raft_id != damaged).map(drop)
-    });
+    assert!(cluster.node(damaged).says("repaired damaged values") > 0);
     // A follower that has not applied the end of the change still needs a majority of the old voters.
     cluster.wait_until_all_caught_up(RECOVERY_MAX);
     cluster.node_mut(intact).kill();

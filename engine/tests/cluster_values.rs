@@ -4,11 +4,14 @@
 //!   values/data      values that a test writes and checks; the files of a node
 //!   values/space     values are written once, and their space returns
 //!   values/reads     what reads and restarts cost
-//!   values/copies    snapshots, splits, dumps, digests, damage, recovery and upgrades
+//!   values/copies    snapshots, splits, dumps, digests, recovery and upgrades
+//!   values/damage    flipped bits, their repair, and the scrubber
 //! ```
 
 #[path = "values/copies.rs"]
 mod copies;
+#[path = "values/damage.rs"]
+mod damage;
 #[path = "values/data.rs"]
 mod data;
 #[path = "values/reads.rs"]

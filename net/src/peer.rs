@@ -11,6 +11,8 @@
 
 mod decode;
 mod encode;
+#[doc(hidden)] // Internal.
+pub mod repair;
 pub mod snapshot;
 
 pub use decode::{decode_messages, decode_peer_hello, decode_peer_hello_reply, decode_sent_at};

@@ -210,6 +210,12 @@ pub enum AddedMutation {
     KeepBrokenRelay,
     /// Routes: a node uses a broken link again as soon as one probe succeeds.
     TrustFlappingLink,
+    /// Repair: accepts a value that its key had only before the damaged one.
+    RepairWithOlderValue,
+    /// Repair: accepts a value that its key has only after the damaged one.
+    RepairWithNewerValue,
+    /// Repair: a snapshot for a halted replica resets its log.
+    CopyResetsLog,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -244,6 +250,9 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("never-catch-up", AddedMutation::NeverCatchUp),
     ("keep-broken-relay", AddedMutation::KeepBrokenRelay),
     ("trust-flapping-link", AddedMutation::TrustFlappingLink),
+    ("repair-with-older-value", AddedMutation::RepairWithOlderValue),
+    ("repair-with-newer-value", AddedMutation::RepairWithNewerValue),
+    ("copy-resets-log", AddedMutation::CopyResetsLog),
 ];
 
 impl AddedMutation {

@@ -202,6 +202,14 @@ groups:
           summary: Data of shard {{ $labels.shard }} is damaged on node {{ $labels.instance }}.
           runbook: docs/monitoring.md#ringkvdatadamaged
 
+      - alert: RingKVScrubOverdue
+        expr: ringkv_scrub_age_seconds > 1.5 * (ringkv_scrub_interval_seconds > 0)
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: Node {{ $labels.instance }} has not verified its data in time.
+          runbook: docs/monitoring.md#ringkvscruboverdue
+
       - alert: RingKVReplicasDiffer
         expr: max by (job, cluster, shard) (ringkv_shard_differing_replicas) > 0
         labels: { severity: critical }

@@ -348,6 +348,21 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'ringkv_scrub_age_seconds{instance="a"}', values: 200x70 }
+      - { series: 'ringkv_scrub_interval_seconds{instance="a"}', values: 100x70 }
+      - { series: 'ringkv_scrub_age_seconds{instance="b"}', values: 200x70 }
+      - { series: 'ringkv_scrub_interval_seconds{instance="b"}', values: "0x70" }
+    alert_rule_test:
+      - alertname: RingKVScrubOverdue
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a }
+            exp_annotations:
+              summary: Node a has not verified its data in time.
+              runbook: docs/monitoring.md#ringkvscruboverdue
+
+  - interval: 1m
+    input_series:
       - { series: 'ringkv_shard_differing_replicas{instance="a", shard="1"}', values: 0 1 }
       - { series: 'ringkv_shard_differing_replicas{instance="a", shard="2"}', values: 0 0 }
     alert_rule_test:

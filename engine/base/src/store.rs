@@ -34,6 +34,7 @@ use thiserror::Error;
 use crate::host::space;
 
 pub use mem::MemEngine;
+use values::repair::{Held, Wanted};
 use values::{Located, Logged};
 
 /// Start of the name of a RocksDB database's directory.
@@ -53,6 +54,38 @@ pub const HEAD_KIND: u8 = 3;
 /// The state machine writes this key with its first program of feature level 6. Earlier releases would take what
 /// follows for damage, so an engine that has the key must make them refuse its files.
 pub const REDIS_TYPES_KEY: [u8; 2] = [META_TAG, b'6'];
+
+/// Length of the header of a user's value. It ends with the value's version.
+pub const HEADER_BYTES: usize = 20;
+
+/// First byte of the records of strings. A compressed one has its original length after the header, as u32.
+pub const STRING_KIND: u8 = 1;
+pub const COMPRESSED_KIND: u8 = 2;
+
+fn is_users(key: &[u8]) -> bool {
+    key.first().is_some_and(|tag| (META_TAG + 1..ROW_TAG).contains(tag))
+}
+
+/// Returns the length of the **start** of a user's string, which describes it; `None` for other values. `value` may be cut
+/// after the header.
+pub fn start_bytes(key: &[u8], value: &[u8]) -> Option<usize> {
+    match value.first_chunk().filter(|_| is_users(key))? {
+        [STRING_KIND, _, 0, 0] => Some(HEADER_BYTES),
+        [COMPRESSED_KIND, _, 0, 0] => Some(HEADER_BYTES + 4),
+        _ => None,
+    }
+}
+
+/// Returns the record of an empty string that has the header in `start`.
+pub fn emptied(start: &[u8]) -> Bytes {
+    [&[STRING_KIND][..], &start[1..HEADER_BYTES]].concat().into()
+}
+
+/// Returns the index of the entry that wrote a value, if the key is a user's and `start` includes the header.
+pub fn version_of(key: &[u8], start: &[u8]) -> Option<u64> {
+    let header = start.get(..HEADER_BYTES).filter(|_| is_users(key))?;
+    header.last_chunk().copied().map(u64::from_le_bytes)
+}
 
 /// Position of the last Raft entry whose writes are in the engine. Zero means that nothing was applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -207,10 +240,25 @@ pub struct StoreStats {
     pub write_stopped: bool,
 }
 
+/// The damage of an engine's data, and the work of its scrubber. Counts begin when the data is opened or replaced.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
+pub struct Soundness {
+    /// True if only a snapshot can repair the damage.
+    pub needs_copy: bool,
+    /// Number of values that are known to be damaged now.
+    pub damaged_values: u64,
+    pub repaired_values: u64,
+    /// True until the pass ends that a request or a sign of damage has caused.
+    pub is_scrubbing: bool,
+    /// Number of complete passes, and the time since the last one began.
+    pub scrubs: u64,
+    pub scrub_age_s: Option<u64>,
+}
+
 /// Error of an operation on an open engine. The variant determines what happens to the replica.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    /// The data is damaged. Remove the replica and rebuild it from its peers by snapshot.
+    /// The data is damaged. The same call may succeed when it was repaired from the other replicas.
     #[error("{path}: corrupt: {detail}")]
     Corrupt {
         /// The engine's directory.
@@ -348,6 +396,12 @@ pub trait StorageEngine: Send + Sync {
     /// Looks `key` up.
     fn get(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError>;
 
+    /// Like [`Self::get`], but may return only the [start](start_bytes) of a value, and the number of bytes that it leaves out.
+    #[doc(hidden)] // Internal.
+    fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
+        Ok((self.get(key, tier)?, 0))
+    }
+
     /// Like [`Self::get`] in memory, but may return where the value is, so that the caller can read it without a thread.
     fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
         self.get(key, ReadTier::Memory).map(Located::Known)
@@ -373,6 +427,18 @@ pub trait StorageEngine: Send + Sync {
     /// items and about `bytes_max` bytes of keys and values, but at least one item if there is any and
     /// `limit` is not 0. May block.
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError>;
+
+    /// Like [`Self::scan`], but may return an [empty string](emptied) in place of one that is in a file.
+    #[doc(hidden)] // Internal.
+    fn scan_headers(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+        bytes_max: usize,
+    ) -> Result<ScanPage, StoreError> {
+        self.scan(start, end, limit, bytes_max)
+    }
 
     /// Returns the state as of this call, which any thread can scan later; `None` if the engine cannot keep one. Old data
     /// are not freed until it is dropped. Does not block. Consistent dumps need it.
@@ -453,9 +519,37 @@ pub trait StorageEngine: Send + Sync {
         Ok(Vec::new())
     }
 
-    /// True if damage of the data was found since the last successful [`Self::verify`], even before a restart. Cheap.
+    /// True if damage of the data was found, even before a restart, until it is repaired and all data is verified. Cheap.
     fn is_damaged(&self) -> bool {
         false
+    }
+
+    /// Returns what is known of damage. Cheap.
+    #[doc(hidden)] // Internal.
+    fn soundness(&self) -> Soundness {
+        Soundness::default()
+    }
+
+    /// Begins to verify all data in the background. Cheap.
+    #[doc(hidden)] // Internal.
+    fn scrub(&self) {}
+
+    /// See [`values::repair::wanted`].
+    #[doc(hidden)] // Internal.
+    fn wanted_values(&self) -> Result<Wanted, StoreError> {
+        Ok(Wanted::default())
+    }
+
+    /// See [`values::repair::supply`].
+    #[doc(hidden)] // Internal.
+    fn supply_values(&self, _wanted: &[Held]) -> Result<Vec<Held>, StoreError> {
+        Ok(Vec::new())
+    }
+
+    /// See [`values::repair::restore`].
+    #[doc(hidden)] // Internal.
+    fn restore_values(&self, _values: &[Held]) -> Result<usize, StoreError> {
+        Ok(0)
     }
 
     /// Reads everything, and fails if any of it is damaged. May block for long.

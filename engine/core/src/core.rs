@@ -38,6 +38,7 @@ mod expiry;
 mod facts;
 mod fetches;
 mod handover;
+mod healing;
 mod hibernate;
 mod history;
 #[cfg(feature = "sim")]
@@ -183,6 +184,7 @@ pub struct Core {
     sizes: sizes::Sizes,
     creation: Creation,
     lost: lost::Lost,
+    healer: healing::Healer,
     sending: snapshots::Sending,
     history: history::History,
     fetches: fetches::Fetches,
@@ -236,6 +238,7 @@ impl Core {
             sizes: sizes::Sizes::default(),
             creation: Creation::new(seed ^ (config.node << 48) ^ (u64::from(config.core) << 32)),
             lost: lost::Lost::default(),
+            healer: healing::Healer::default(),
             sending: snapshots::Sending::default(),
             history: history::History::new(&config),
             fetches: fetches::Fetches::default(),
@@ -286,6 +289,9 @@ impl Core {
             Input::Sibling(status) => self.on_sibling(status),
             Input::Links(links) => self.links = links,
             Input::Paces { node, paces } => pace::on_paces(&mut self.shards, node, paces, self.now),
+            Input::Repair { node, repair } => {
+                self.heal(|it, shards, parts| it.on_message(node, *repair, shards, parts))
+            }
         }
     }
 
@@ -332,7 +338,10 @@ impl Core {
                     current.on_durable(index, self.now);
                 }
             }
-            Event::SnapshotSent { replica, to, outcome } => self.on_snapshot_sent(replica, to, outcome),
+            Event::SnapshotSent { replica, to, outcome } => {
+                self.heal(|healer, shards, parts| healer.on_sent((replica, to), outcome, shards, parts));
+                self.on_snapshot_sent(replica, to, outcome);
+            }
             Event::SnapshotReceived { from, to, term, snapshot } => {
                 self.on_snapshot_received(from, to, term, snapshot);
             }

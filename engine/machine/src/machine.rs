@@ -16,7 +16,7 @@
 //!   with the applied position, so a reopened engine or an installed checkpoint knows its group's members.
 //!
 //! After an error of [`Machine::apply`] the machine must be dropped, because its sessions may be ahead of the
-//! engine. Open a new machine on the engine to continue.
+//! engine. Open a new machine on the engine to continue, or use `halting`.
 
 mod bundle;
 mod census;
@@ -26,6 +26,7 @@ pub mod directive;
 mod error;
 mod expiry;
 mod garbage;
+mod halting;
 mod hash_order;
 mod in_memory;
 mod keys;
@@ -68,6 +69,7 @@ pub use clock::Times;
 pub use clock::clock_in;
 pub use error::{ApplyError, MachineOpenError};
 pub use garbage::{find_garbage, verify_collections};
+pub use halting::{Partial, given_up, owner_of};
 pub use hash_order::scan_kind_by_hash;
 pub use hash_order::{HashPage, HashPosition, scan_by_hash};
 pub(crate) use keys::{Changes, Halt};
@@ -77,11 +79,11 @@ pub use membership::ConfStateCorrupt;
 pub use outcome::{MutationOutcome, Outcome};
 pub use payload::{Bare, is_known};
 pub use program::{Replies, StampedLimits, scripted};
-pub use read::visible;
 pub use read::{
     ReadError, ReadValue, ScanItem, ScanPosition, ScanValues, StoredValue, count_stored, read_value,
     scan_values,
 };
+pub use read::{header_of, scan_keys, visible};
 #[doc(inline)]
 pub use redis;
 pub use removals::History;
@@ -143,6 +145,11 @@ pub struct Machine {
     conf_state: ConfState,
     /// True if the engine holds `conf_state`. Stores written before membership changes existed do not.
     conf_state_stored: bool,
+    /// The members with which it was opened.
+    founders: ConfState,
+    /// True if a failed entry has left changes in memory, and true while an entry is given up on: see `halting`.
+    is_stale: bool,
+    gives_up: bool,
     /// The shard's slots, if they were recorded, and whether the engine holds that record.
     domain: Option<Domain>,
     domain_stored: bool,
@@ -212,7 +219,7 @@ impl Machine {
         let clock = Clock::load(engine.as_ref())?;
         let stored = membership::read(engine.as_ref())??;
         let conf_state_stored = stored.is_some();
-        let conf_state = stored.unwrap_or(initial);
+        let conf_state = stored.unwrap_or_else(|| initial.clone());
         let domain = split::read(engine.as_ref())??;
         let mut applied = engine.applied()?;
         if mutation::active(Mutation::ApplyTwice) {
@@ -229,6 +236,9 @@ impl Machine {
             applied,
             conf_state,
             conf_state_stored,
+            founders: initial,
+            is_stale: false,
+            gives_up: false,
             domain,
             domain_stored: true,
             expiries,
@@ -322,15 +332,8 @@ impl Machine {
         self.report = Report::default();
         self.sessions.prefetch(entries.iter().flat_map(|entry| command::bundled_clients(&entry.payload)));
         let mut rest = entries;
-        while let Some(first) = rest.first() {
-            let swept = match self.sweep_time_before(first) {
-                Some(clock_ms) => {
-                    self.expiries.sweep(self.engine.as_ref(), first.index, clock_ms, writes_in(first))?
-                }
-                None => Vec::new(),
-            };
-            let applied = self.apply_run(rest, places, &swept, &mut outcomes)?;
-            rest = &rest[applied..];
+        while !rest.is_empty() {
+            rest = &rest[self.apply_next(rest, places, &mut outcomes)?..];
         }
         let changes = std::mem::take(&mut self.topology_changes);
         Ok(AppliedBatch { applied: self.applied, outcomes: outcomes.outcomes, changes })
@@ -349,17 +352,23 @@ impl Machine {
         (self.expiries.is_due(clock_ms) && is_its_turn()).then_some(clock_ms)
     }
 
-    /// Deletes the `swept` keys and applies entries in one atomic write. Stops before the next sweep, which
+    /// Sweeps if that is due, and applies a *run* of entries in one atomic write. Stops before the next sweep, which
     /// must find these writes in the engine. Returns the number of applied entries.
-    fn apply_run(
+    fn apply_next(
         &mut self,
         entries: &[MachineEntry],
         places: Option<&[Place]>,
-        swept: &[Swept],
         outcomes: &mut BatchOutcomes,
     ) -> Result<usize, ApplyError> {
+        let swept = match self.sweep_time_before(&entries[0]) {
+            Some(clock_ms) => {
+                let (index, writes) = (entries[0].index, writes_in(&entries[0]));
+                self.expiries.sweep(self.engine.as_ref(), index, clock_ms, writes, self.gives_up)?
+            }
+            None => Vec::new(),
+        };
         let mut arena = std::mem::take(&mut self.arena);
-        let count = self.apply_over(&arena, entries, places, swept, outcomes)?;
+        let count = self.apply_over(&arena, entries, places, &swept, outcomes)?;
         if arena.allocated_bytes() > ARENA_KEPT_BYTES_MAX {
             arena = Bump::new();
         }
@@ -438,7 +447,7 @@ impl Machine {
         let horizon = self.sessions.drain_horizon();
         let topology = std::mem::take(&mut self.topology_records);
         let (held, replies) = (overlay.take_held(), self.sessions.drain_replies());
-        let (members, domain);
+        let (members, domain, index);
         // Rebound, so that the writes may also borrow from the locals above.
         let mut writes: Vec<Write<'_>> = overlay.into_writes();
         writes.extend(held.iter().map(|(key, record)| write_of(key, record.as_deref())));
@@ -466,6 +475,10 @@ impl Machine {
         if let Some(own) = self.domain.filter(|_| !self.domain_stored) {
             domain = split::encode(own);
             writes.push(Write::Put { key: &split::KEY, value: &domain });
+        }
+        if self.gives_up {
+            index = self.applied.index.to_le_bytes();
+            writes.push(Write::Put { key: &halting::GIVEN_UP_KEY, value: &index });
         }
         sources.shared.extend(held.iter().filter_map(|(_, record)| record.clone()));
         let (set, logged) =

@@ -394,6 +394,7 @@ impl Driver {
         added.for_each(|effect| match effect {
             AddedEffect::Publish(status) => self.mesh.broadcast_any(|| Message::Status(status.clone())),
             AddedEffect::SendPaces { node, core, paces } => self.peers.send_paces(node, core, &paces),
+            AddedEffect::SendRepair { node, core, repair } => self.peers.send_repair(node, core, &repair),
         });
         self.start_scripts(core);
     }

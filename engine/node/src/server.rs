@@ -405,6 +405,7 @@ fn open_shared(config: &Config, files: Option<&Division>) -> Result<Option<Rocks
         open_files_max: files.map_or(ValuesConfig::default().open_files_max, |files| files.value_files),
     };
     let shared = RocksShared::with_threads(rocks, values, config.store_threads());
+    shared.iter().for_each(|shared| shared.set_scrub_interval_s(config.added().scrub_interval_s));
     shared.map(Some).map_err(|error| ServeError::Store { shard: META_SHARD, detail: error.to_string() })
 }
 

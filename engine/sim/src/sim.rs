@@ -47,6 +47,7 @@ mod probes;
 mod queues;
 mod reads;
 mod rng;
+mod rot;
 mod scripts;
 mod snapshots;
 mod store;
@@ -188,6 +189,8 @@ pub struct AddedCounts {
     pub writes_refused: u64,
     /// Reports of followers with a backlog that arrived at other nodes.
     pub backlog_reports: u64,
+    /// Stored values that were damaged.
+    pub values_damaged: u64,
 }
 
 impl AddedCounts {
@@ -202,6 +205,7 @@ impl AddedCounts {
         self.writes_waited += other.writes_waited;
         self.writes_refused += other.writes_refused;
         self.backlog_reports += other.backlog_reports;
+        self.values_damaged += other.values_damaged;
     }
 }
 

@@ -10,6 +10,7 @@
 mod aliases;
 mod cluster;
 mod describe;
+mod scrub;
 mod shard;
 
 use std::path::PathBuf;
@@ -156,6 +157,13 @@ pub enum Admin {
         #[command(flatten)]
         change: Change,
     },
+    /// Verify the stored data of all replicas now, and repair what is damaged.
+    ///
+    /// With --wait, the exit code is 1 if damage is left.
+    Scrub {
+        #[command(flatten)]
+        change: Change,
+    },
     /// Move a shard to its present nodes and one more, and pin it there. `move` replaces this command.
     #[command(hide = true)]
     AddReplica(Replica),
@@ -209,6 +217,7 @@ pub fn run(admin: Admin) -> Result<ExitCode> {
         Admin::RemoveReplica(replica) => return replica.run("remove-replica", Action::RemoveReplica),
         Admin::Snapshot { shard, change } => return on_shard(shard, Action::Snapshot, change),
         Admin::Compact { shard, change } => return on_shard(shard, Action::Compact, change),
+        Admin::Scrub { change } => return on_executor(async move || scrub::run(change).await),
         Admin::Join { config, change } => {
             let node = cluster::node_of(&config)?;
             if change.dry_run {

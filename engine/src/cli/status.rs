@@ -315,13 +315,12 @@ impl Report {
             }
             if replica["damaged"] == true {
                 faults.push(format!(
-                    "shard {shard}: data on the disk of node {id} is damaged; check the disk, and restart the node: it \
-                     then gets the data from the other nodes"
+                    "shard {shard}: data on the disk of node {id} is damaged; check the disk; if this stays, see docs/recovery.md"
                 ));
             }
             if replica["halted"] == true {
                 faults.push(format!(
-                    "shard {shard}: node {id} has stopped at an entry of a newer version; upgrade the node"
+                    "shard {shard}: node {id} has stopped at an entry that needs a repair or a newer version; its log says which"
                 ));
             }
         }

@@ -12,6 +12,7 @@ use super::links;
 use super::plan::Planned;
 use super::reshape;
 use super::restart::Restart;
+use super::rot;
 use super::site::Site;
 use crate::harness::{HostClock, Signal, clocks_missing};
 
@@ -55,10 +56,12 @@ pub enum Fault {
     Move,
     /// The widest shard is split.
     Split,
+    /// Bits flip in the stored data of a node.
+    Rot,
 }
 
 impl Fault {
-    /// All faults.
+    /// All faults but [`Fault::Rot`], which must be named.
     pub const ALL: [Fault; 14] = [
         Fault::Split,
         Fault::Move,
@@ -93,6 +96,7 @@ impl Fault {
             Fault::Kill => "kill",
             Fault::Move => "move",
             Fault::Split => "split",
+            Fault::Rot => "rot",
         }
     }
 
@@ -105,9 +109,9 @@ impl Fault {
             return Fault::ALL.to_vec();
         }
         let parse = |name: &str| {
-            let found = Fault::ALL.into_iter().find(|fault| fault.name() == name);
+            let found = Fault::ALL.into_iter().chain([Fault::Rot]).find(|fault| fault.name() == name);
             let known = Fault::ALL.map(Fault::name).join(", ");
-            found.unwrap_or_else(|| panic!("there is no fault `{name}`; there are: {known}"))
+            found.unwrap_or_else(|| panic!("there is no fault `{name}`; there are: {known}, rot"))
         };
         names.split(',').map(|name| parse(name.trim())).collect()
     }
@@ -116,7 +120,13 @@ impl Fault {
     pub fn hurts(self) -> bool {
         matches!(
             self,
-            Fault::Disk | Fault::Clock | Fault::Freeze | Fault::Suspend | Fault::Restart | Fault::Kill
+            Fault::Disk
+                | Fault::Clock
+                | Fault::Freeze
+                | Fault::Suspend
+                | Fault::Restart
+                | Fault::Kill
+                | Fault::Rot
         )
     }
 
@@ -154,6 +164,7 @@ impl Fault {
             Fault::Kill => format!("node {node} is killed and started again"),
             Fault::Move => format!("a replica moves from or to node {node}"),
             Fault::Split => "the widest shard is split".to_owned(),
+            Fault::Rot => format!("bits flip in the files of node {node}"),
         }
     }
 }
@@ -199,6 +210,7 @@ impl Active {
             }
             Fault::Freeze | Fault::Suspend => site.signal(node, Signal::Stop),
             Fault::HangUp | Fault::Restart | Fault::Kill => {}
+            Fault::Rot => rot::flip(site, node, u64::from(lasts.subsec_nanos())),
             Fault::Crowd => abuse = Some(abuse::crowd(target, &stop)),
             Fault::Garbage => abuse = Some(abuse::garbage(target, &stop)),
             Fault::Foreign => abuse = Some(abuse::foreign(target, &stop)),
@@ -264,6 +276,7 @@ impl Active {
             }
             Fault::HangUp | Fault::Crowd | Fault::Garbage | Fault::Foreign | Fault::Restart | Fault::Kill => {
             }
+            Fault::Rot => rot::scrub(site),
             Fault::Move | Fault::Split => {}
         }
         journal.end(self.event);

@@ -13,6 +13,7 @@ mod probe;
 mod random;
 mod reshape;
 mod restart;
+mod rot;
 mod shared;
 mod site;
 mod visitor;

@@ -1,11 +1,7 @@
-//! Everything that copies, compares or repairs a replica resolves its pointers.
+//! Everything that copies or compares a replica resolves its pointers.
 
-use std::fs;
-use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-
-use net::protocol::{Answer, Op, ReadConsistency};
 
 use super::data::{
     Data, MOVED_BYTES, SOON, alone, crash, files, key, resume, start, stop, value_file_bytes, wait_for,
@@ -13,8 +9,7 @@ use super::data::{
 };
 use crate::cluster_dump;
 use crate::harness::{
-    Cluster, Groups, Load, LoadConfig, MIB, Settings, Topology, Wire, cut_at, read_back, shard_of, until,
-    voters,
+    Cluster, Load, LoadConfig, MIB, Settings, Topology, cut_at, read_back, shard_of, until,
 };
 
 const INSTALLED: &str = "installed a snapshot";
@@ -129,57 +124,6 @@ fn digests_agree_while_the_collectors_move_values() {
         overwrite();
         compared()
     });
-    data.check();
-}
-
-#[test]
-fn a_damaged_value_is_reported_and_its_replica_rebuilt() {
-    // The comparison of replicas would find the damage first.
-    let (mut cluster, mut data) = start(Settings { compare_interval_s: Some(0), ..three_nodes() });
-    data.put(0..1);
-    data.put(1..700);
-    let damaged = cluster.wait_for_preferred_leaders()[&1];
-    let value = data.expected[&key(0)].clone().expect("it was written");
-    let find = |node: &_| {
-        files(node, "val").into_iter().find_map(|(path, about)| {
-            let at = fs::read(&path).ok()?.windows(64).position(|bytes| bytes == &value[..64])?;
-            Some((path, about, at as u64))
-        })
-    };
-    // Damage in the log would be found at the start. The log drops a segment only as it grows.
-    let mut next = 700;
-    until("the log to drop the file", SOON, || {
-        data.put(next..next + 20);
-        next += 20;
-        let names = find(cluster.node(damaged)).map(|(_, about, _)| about.nlink());
-        if names == Some(1) { Ok(()) } else { Err(format!("it has {names:?} names")) }
-    });
-    stop(&mut cluster, damaged);
-    let (path, about, at) = find(cluster.node(damaged)).expect("the value is in a value file");
-    assert_eq!(about.nlink(), 1, "the log has dropped the file");
-    let file = fs::File::options().write(true).open(path).expect("a file");
-    file.write_all_at(&[!value[100]], at + 100).and_then(|()| file.sync_all()).expect("it is on a disk");
-    resume(&mut cluster, damaged);
-
-    let node = cluster.node(damaged);
-    let (mut wire, _) = Wire::connect(node.binary, None).expect("the node runs");
-    until("the damage to be reported", SOON, || {
-        let answer = wire.call(1, Op::Get { key: key(0).into(), consistency: ReadConsistency::Follower });
-        assert!(!matches!(answer, Ok(Answer::Value { .. })), "the damaged key has an answer");
-        if node.says("data on this disk is damaged") > 0 { Ok(()) } else { Err(format!("{answer:?}")) }
-    });
-    wait_for("the metric to show the damage", 1..=1, || {
-        node.metric("ringkv_shard_damaged").expect("it runs")
-    });
-
-    stop(&mut cluster, damaged);
-    cluster.node_mut(damaged).start();
-    Groups::at(cluster.endpoints()).wait("the damaged replica to be replaced", 1, SOON, |shard| {
-        let is_settled = !shard.joint && shard.members.len() == 3;
-        voters(shard).get(&damaged).filter(|raft_id| is_settled && **raft_id != damaged).map(drop)
-    });
-    cluster.wait_until_all_caught_up(SOON);
-    assert_eq!(cluster.wait_for_preferred_leaders()[&1], damaged);
     data.check();
 }
 

@@ -264,6 +264,110 @@ impl<'a> ::flatbuffers::Verifiable for Body {
 impl ::flatbuffers::SimpleToVerifyInSlice for Body {}
 pub struct BodyUnionTableOffset {}
 
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_REPAIR_KIND: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_REPAIR_KIND: u8 = 6;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_REPAIR_KIND: [RepairKind; 7] = [
+  RepairKind::Wanted,
+  RepairKind::Values,
+  RepairKind::Damaged,
+  RepairKind::Halted,
+  RepairKind::WantsCopy,
+  RepairKind::NoCopy,
+  RepairKind::Scrub,
+];
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct RepairKind(pub u8);
+#[allow(non_upper_case_globals)]
+impl RepairKind {
+  pub const Wanted: Self = Self(0);
+  pub const Values: Self = Self(1);
+  pub const Damaged: Self = Self(2);
+  pub const Halted: Self = Self(3);
+  pub const WantsCopy: Self = Self(4);
+  pub const NoCopy: Self = Self(5);
+  pub const Scrub: Self = Self(6);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 6;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::Wanted,
+    Self::Values,
+    Self::Damaged,
+    Self::Halted,
+    Self::WantsCopy,
+    Self::NoCopy,
+    Self::Scrub,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::Wanted => Some("Wanted"),
+      Self::Values => Some("Values"),
+      Self::Damaged => Some("Damaged"),
+      Self::Halted => Some("Halted"),
+      Self::WantsCopy => Some("WantsCopy"),
+      Self::NoCopy => Some("NoCopy"),
+      Self::Scrub => Some("Scrub"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for RepairKind {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for RepairKind {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for RepairKind {
+    type Output = RepairKind;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for RepairKind {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for RepairKind {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for RepairKind {}
 // struct Founder, aligned to 8
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq)]
@@ -4815,6 +4919,320 @@ impl ::core::fmt::Debug for GroupMessage<'_> {
       ds.finish()
   }
 }
+pub enum HeldOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct Held<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for Held<'a> {
+  type Inner = Held<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> Held<'a> {
+  pub const VT_KEY: ::flatbuffers::VOffsetT = 4;
+  pub const VT_FIRST: ::flatbuffers::VOffsetT = 6;
+  pub const VT_LAST: ::flatbuffers::VOffsetT = 8;
+  pub const VT_VALUE: ::flatbuffers::VOffsetT = 10;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    Held { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args HeldArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<Held<'bldr>> {
+    let mut builder = HeldBuilder::new(_fbb);
+    builder.add_last(args.last);
+    builder.add_first(args.first);
+    if let Some(x) = args.value { builder.add_value(x); }
+    if let Some(x) = args.key { builder.add_key(x); }
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn key(&self) -> ::flatbuffers::Vector<'a, u8> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Held::VT_KEY, None).unwrap()}
+  }
+  #[inline]
+  pub fn first(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Held::VT_FIRST, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn last(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Held::VT_LAST, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn value(&self) -> ::flatbuffers::Vector<'a, u8> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Held::VT_VALUE, None).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for Held<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("key", Self::VT_KEY, true)?
+     .visit_field::<u64>("first", Self::VT_FIRST, false)?
+     .visit_field::<u64>("last", Self::VT_LAST, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("value", Self::VT_VALUE, true)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct HeldArgs<'a> {
+    pub key: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub first: u64,
+    pub last: u64,
+    pub value: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+}
+impl<'a> Default for HeldArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    HeldArgs {
+      key: None, // required field
+      first: 0,
+      last: 0,
+      value: None, // required field
+    }
+  }
+}
+
+pub struct HeldBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HeldBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_key(&mut self, key: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Held::VT_KEY, key);
+  }
+  #[inline]
+  pub fn add_first(&mut self, first: u64) {
+    self.fbb_.push_slot::<u64>(Held::VT_FIRST, first, 0);
+  }
+  #[inline]
+  pub fn add_last(&mut self, last: u64) {
+    self.fbb_.push_slot::<u64>(Held::VT_LAST, last, 0);
+  }
+  #[inline]
+  pub fn add_value(&mut self, value: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Held::VT_VALUE, value);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HeldBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    HeldBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<Held<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, Held::VT_KEY,"key");
+    self.fbb_.required(o, Held::VT_VALUE,"value");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for Held<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("Held");
+      ds.field("key", &self.key());
+      ds.field("first", &self.first());
+      ds.field("last", &self.last());
+      ds.field("value", &self.value());
+      ds.finish()
+  }
+}
+pub enum RepairOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct Repair<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for Repair<'a> {
+  type Inner = Repair<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> Repair<'a> {
+  pub const VT_SHARD: ::flatbuffers::VOffsetT = 4;
+  pub const VT_FROM: ::flatbuffers::VOffsetT = 6;
+  pub const VT_KIND: ::flatbuffers::VOffsetT = 8;
+  pub const VT_INDEX: ::flatbuffers::VOffsetT = 10;
+  pub const VT_VALUES: ::flatbuffers::VOffsetT = 12;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    Repair { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args RepairArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<Repair<'bldr>> {
+    let mut builder = RepairBuilder::new(_fbb);
+    builder.add_index(args.index);
+    builder.add_from(args.from);
+    if let Some(x) = args.values { builder.add_values(x); }
+    builder.add_shard(args.shard);
+    builder.add_kind(args.kind);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn shard(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(Repair::VT_SHARD, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn from(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Repair::VT_FROM, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn kind(&self) -> RepairKind {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<RepairKind>(Repair::VT_KIND, Some(RepairKind::Wanted)).unwrap()}
+  }
+  #[inline]
+  pub fn index(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(Repair::VT_INDEX, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn values(&self) -> ::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Held<'a>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Held>>>>(Repair::VT_VALUES, None).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for Repair<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u32>("shard", Self::VT_SHARD, false)?
+     .visit_field::<u64>("from", Self::VT_FROM, false)?
+     .visit_field::<RepairKind>("kind", Self::VT_KIND, false)?
+     .visit_field::<u64>("index", Self::VT_INDEX, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Held>>>>("values", Self::VT_VALUES, true)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct RepairArgs<'a> {
+    pub shard: u32,
+    pub from: u64,
+    pub kind: RepairKind,
+    pub index: u64,
+    pub values: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Held<'a>>>>>,
+}
+impl<'a> Default for RepairArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    RepairArgs {
+      shard: 0,
+      from: 0,
+      kind: RepairKind::Wanted,
+      index: 0,
+      values: None, // required field
+    }
+  }
+}
+
+pub struct RepairBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RepairBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_shard(&mut self, shard: u32) {
+    self.fbb_.push_slot::<u32>(Repair::VT_SHARD, shard, 0);
+  }
+  #[inline]
+  pub fn add_from(&mut self, from: u64) {
+    self.fbb_.push_slot::<u64>(Repair::VT_FROM, from, 0);
+  }
+  #[inline]
+  pub fn add_kind(&mut self, kind: RepairKind) {
+    self.fbb_.push_slot::<RepairKind>(Repair::VT_KIND, kind, RepairKind::Wanted);
+  }
+  #[inline]
+  pub fn add_index(&mut self, index: u64) {
+    self.fbb_.push_slot::<u64>(Repair::VT_INDEX, index, 0);
+  }
+  #[inline]
+  pub fn add_values(&mut self, values: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<Held<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Repair::VT_VALUES, values);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RepairBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    RepairBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<Repair<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, Repair::VT_VALUES,"values");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for Repair<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("Repair");
+      ds.field("shard", &self.shard());
+      ds.field("from", &self.from());
+      ds.field("kind", &self.kind());
+      ds.field("index", &self.index());
+      ds.field("values", &self.values());
+      ds.finish()
+  }
+}
 pub enum MessagesOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -4835,6 +5253,7 @@ impl<'a> Messages<'a> {
   pub const VT_CONDITION: ::flatbuffers::VOffsetT = 6;
   pub const VT_WALL_MS: ::flatbuffers::VOffsetT = 8;
   pub const VT_PACES: ::flatbuffers::VOffsetT = 10;
+  pub const VT_REPAIR: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -4847,6 +5266,7 @@ impl<'a> Messages<'a> {
   ) -> ::flatbuffers::WIPOffset<Messages<'bldr>> {
     let mut builder = MessagesBuilder::new(_fbb);
     builder.add_wall_ms(args.wall_ms);
+    if let Some(x) = args.repair { builder.add_repair(x); }
     if let Some(x) = args.paces { builder.add_paces(x); }
     if let Some(x) = args.messages { builder.add_messages(x); }
     builder.add_condition(args.condition);
@@ -4882,6 +5302,13 @@ impl<'a> Messages<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, Pace>>>(Messages::VT_PACES, None)}
   }
+  #[inline]
+  pub fn repair(&self) -> Option<Repair<'a>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Repair>>(Messages::VT_REPAIR, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Messages<'_> {
@@ -4894,6 +5321,7 @@ impl ::flatbuffers::Verifiable for Messages<'_> {
      .visit_field::<u8>("condition", Self::VT_CONDITION, false)?
      .visit_field::<u64>("wall_ms", Self::VT_WALL_MS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Pace>>>("paces", Self::VT_PACES, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<Repair>>("repair", Self::VT_REPAIR, false)?
      .finish();
     Ok(())
   }
@@ -4903,6 +5331,7 @@ pub struct MessagesArgs<'a> {
     pub condition: u8,
     pub wall_ms: u64,
     pub paces: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Pace>>>,
+    pub repair: Option<::flatbuffers::WIPOffset<Repair<'a>>>,
 }
 impl<'a> Default for MessagesArgs<'a> {
   #[inline]
@@ -4912,6 +5341,7 @@ impl<'a> Default for MessagesArgs<'a> {
       condition: 0,
       wall_ms: 0,
       paces: None,
+      repair: None,
     }
   }
 }
@@ -4938,6 +5368,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MessagesBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Messages::VT_PACES, paces);
   }
   #[inline]
+  pub fn add_repair(&mut self, repair: ::flatbuffers::WIPOffset<Repair<'b >>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Repair>>(Messages::VT_REPAIR, repair);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> MessagesBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     MessagesBuilder {
@@ -4960,6 +5394,7 @@ impl ::core::fmt::Debug for Messages<'_> {
       ds.field("condition", &self.condition());
       ds.field("wall_ms", &self.wall_ms());
       ds.field("paces", &self.paces());
+      ds.field("repair", &self.repair());
       ds.finish()
   }
 }

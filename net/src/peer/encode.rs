@@ -203,7 +203,7 @@ impl PeerEncoder {
             (!self.paces.is_empty()).then(|| self.builder.create_vector(&std::mem::take(&mut self.paces)));
         let root = wire::Messages::create(
             &mut self.builder,
-            &wire::MessagesArgs { messages: Some(list), condition, wall_ms, paces },
+            &wire::MessagesArgs { messages: Some(list), condition, wall_ms, paces, repair: None },
         );
         self.builder.finish(root, None);
         let (meta, payload) = (self.builder.finished_data(), messages.iter().flat_map(pieces));

@@ -286,7 +286,7 @@ fn entries_with_a_gap_are_refused_and_nothing_is_kept() {
     let list = builder.create_vector(&[message]);
     let root = wire::Messages::create(
         &mut builder,
-        &wire::MessagesArgs { messages: Some(list), condition: 0, wall_ms: 0, paces: None },
+        &wire::MessagesArgs { messages: Some(list), ..Default::default() },
     );
     builder.finish(root, None);
     let meta = Bytes::copy_from_slice(builder.finished_data());
@@ -341,7 +341,7 @@ fn a_frame_holds_so_many_messages_and_no_more() {
     let list = builder.create_vector(&vec![message; FRAME_MESSAGES_MAX + 1]);
     let root = wire::Messages::create(
         &mut builder,
-        &wire::MessagesArgs { messages: Some(list), condition: 0, wall_ms: 0, paces: None },
+        &wire::MessagesArgs { messages: Some(list), ..Default::default() },
     );
     builder.finish(root, None);
     let meta = Bytes::copy_from_slice(builder.finished_data());

@@ -20,6 +20,8 @@ pub struct AddedKeys {
     pub space_percent: u64,
     /// `storage.history_percent`: the share of the free disk space above the reserve that entries for absent replicas may take.
     pub history_percent: u64,
+    /// `storage.scrub_interval_s`: time within which the node verifies all its stored data; 0 for never.
+    pub scrub_interval_s: u64,
     /// `storage.compression`: true if leaders compress values. Every node reads compressed values, whatever its
     /// setting.
     pub compression: bool,
@@ -41,6 +43,7 @@ impl Default for AddedKeys {
             replay_bytes: 128 * MIB,
             space_percent: 200,
             history_percent: 50,
+            scrub_interval_s: 7 * 86_400,
             compression: true,
             client_bytes_max: 512 * MIB,
             resp_one_shard: None,

@@ -62,6 +62,8 @@ section! {
         replay_bytes: u64,
         space_percent: u64,
         history_percent: u64,
+        #[serde(deserialize_with = "units::s")]
+        scrub_interval_s: u64,
         compression: bool,
     }
 }

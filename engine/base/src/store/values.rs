@@ -21,11 +21,13 @@
 //! - A file is overwritten only when it has a single name left (`may_recycle`).
 //! - A survivor gets its new pointer only if its key still has the old one.
 
+pub mod findings;
 pub mod ledger;
 mod output;
 pub mod pass;
 pub mod plan;
 pub mod pointer;
+pub mod repair;
 pub mod separate;
 
 use std::sync::MutexGuard;
@@ -35,6 +37,7 @@ use raft::mutation::AddedMutation;
 
 use super::{KeyVisitor, Lookup, StoreError};
 use crate::host::ring::OpenFile;
+use findings::Findings;
 use ledger::{Leases, Ledger};
 pub use pointer::{Extent, FileId};
 
@@ -93,6 +96,33 @@ pub trait ValueStore {
 
     /// True if exactly this is stored under the key.
     fn has_stored(&self, key: &[u8], pointer: &[u8]) -> Result<bool, StoreError>;
+
+    /// Returns what is stored under the key: the value, or its pointer.
+    fn stored_value(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
+
+    /// Returns the index of the stored state.
+    fn stored_index(&self) -> u64;
+
+    /// Returns the young write of a key, and the index of the last young write set, as of one moment.
+    fn young_value(&self, key: &[u8]) -> (Option<Lookup>, Option<u64>);
+
+    fn findings(&self) -> &Findings;
+
+    /// Notes that the value behind a stored pointer cannot be read.
+    fn note_damage(&self, key: &[u8], pointer: &[u8]);
+
+    /// True if `data` may be the bytes of an extent. The simulator lets checksums collide.
+    fn is_same(&self, extent: Extent, data: &[u8]) -> bool {
+        extent.is_intact(data)
+    }
+
+    /// True if new pointers contain the start of a string. The simulator also writes those of earlier releases.
+    fn keeps_starts(&self) -> bool {
+        true
+    }
+
+    /// Returns the length of a file; 0 if it is missing.
+    fn length_of(&self, file: FileId) -> u64;
 
     /// Replaces the pointers of keys, atomically. The applied position stays.
     fn repoint(&self, pointers: &[(&[u8], &[u8])]) -> Result<(), StoreError>;

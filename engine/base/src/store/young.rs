@@ -133,6 +133,11 @@ impl Table {
             .map(|(key, item)| item.data().map_or(Write::Delete { key }, |value| Write::Put { key, value }))
     }
 
+    /// Returns the index of the last write set; 0 if there was none.
+    pub fn index(&self) -> u64 {
+        self.applied.map_or(0, |applied| applied.index)
+    }
+
     /// Returns the size of all writes, including the overwritten ones.
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -262,6 +267,11 @@ impl Young {
             redis::prefetch_row(item.data().unwrap_or_default());
         }
         Some(item.to_bytes().map_or(Lookup::Missing, Lookup::Found))
+    }
+
+    /// Returns the index of the last write set; `None` if nothing is young.
+    pub fn index(&self) -> Option<u64> {
+        self.active.applied.or(self.frozen.applied).map(|applied| applied.index)
     }
 
     /// Calls `visit` with the keys of `[start, end)` in order until it breaks. `stored` does the same for the stored

@@ -106,7 +106,7 @@ impl Core {
                 self.stages.queue.record(since, self.now);
                 bytes += batch.bytes;
                 batches.push(batch);
-            } else if replica.apply.is_halted() {
+            } else if replica.apply.meets_unknown_entry() {
                 self.halt(shard);
             }
         }
@@ -154,7 +154,12 @@ impl Core {
                 replica.apply.published_at = Some(self.now);
             }
             let (slots, was_untrimmed) = (replica.slots, replica.splits.is_untrimmed);
+            let halted = applied.halted.take();
             self.lane.proposed_bytes -= replica.on_applied(applied, clock, &mut self.outputs);
+            let is_troubled = halted.is_some() || replica.apply.halt.is_some();
+            if is_troubled {
+                self.lane.queued_bytes -= replica.follow_halt(halted, self.now);
+            }
             self.backlogs.recount(replica);
             self.shard_reports.due |= replica.slots != slots;
             if was_untrimmed && !replica.splits.is_untrimmed {
@@ -167,6 +172,10 @@ impl Core {
             self.pass_outputs();
             if !changes.is_empty() {
                 self.on_changes(&changes);
+            }
+            if is_troubled {
+                self.follow_priority(shard);
+                self.heal(|healer, shards, parts| healer.advance(shard, shards, parts));
             }
             self.shards.touch(shard);
         }

@@ -21,8 +21,9 @@ use super::clocks::Clocks;
 use super::facts::Facts;
 use super::membership::placed;
 use super::replica::Replica;
+use super::replica::healing::Fitness;
 use super::{Core, Pressure, usize_of};
-use crate::cluster::replica_id;
+use crate::cluster::{level, replica_id};
 use crate::machine::directive;
 use crate::machine::redis::table;
 
@@ -40,11 +41,13 @@ const DAMAGE_TICKS: u32 = 10;
 pub(super) struct Disks {
     /// True if the file systems of this node are nearly full.
     pub are_full: bool,
-    /// True if a state machine of this core has found damage in its data. The node should not lead then: it cannot read
-    /// all keys, or send snapshots.
+    /// True if a state machine of this core has found damage in its data, and the feature level allows no repair. The node
+    /// should not lead then: it cannot read all keys, or send snapshots.
     are_damaged: bool,
     /// True if those of any node were nearly full at the last check.
     pub some_are_full: bool,
+    /// True if that is so, or a leader of this core is halted.
+    refuse_some: bool,
     /// Number of ticks for which the log could not grow or this node was full.
     pub full_ticks: u32,
     /// The pressure of this core at the last tick.
@@ -72,10 +75,12 @@ impl Core {
 
     pub(super) fn tick_condition(&mut self) {
         if self.clocks.every(DAMAGE_TICKS) {
-            self.disks.are_damaged = self.shards.hosted().any(|replica| replica.engine.is_damaged());
+            self.disks.are_damaged = self.map.level < level::REDIS_LIMITS
+                && self.shards.hosted().any(|replica| replica.engine.is_damaged());
         }
         let condition = self.conditions().own;
         self.disks.some_are_full = condition.disk_is_full || self.peers.is_some_disk_full(self.now);
+        self.disks.refuse_some = self.disks.some_are_full || self.healer.has_halted_leader;
         let due = self.disks.full_ticks == 1 || self.clocks.every(self.config.raft.heartbeat_ticks);
         let pressure = self.throttle.own;
         let has_changed = std::mem::replace(&mut self.disks.pressure, pressure) != pressure;
@@ -87,15 +92,29 @@ impl Core {
         self.tick_throttle();
     }
 
-    /// Refuses a write that adds data while fewer than a majority of the voters have room.
+    /// Refuses a write that adds data while fewer than a majority of the voters have room, and any write to a halted leader.
     pub(super) fn admit_data(&self, request: &Request) -> Result<(), Refusal> {
         // The usual case must cost nothing.
-        if !self.disks.some_are_full {
+        if !self.disks.refuse_some {
             return Ok(());
         }
         let shard = request.shard;
         let Some(replica) = self.shards.get(shard) else { return Ok(()) };
-        if !replica.raft.is_leader() || !adds_data(&request.op) || mutation::active(Fault::FillDisks) {
+        let writes =
+            matches!(request.op, Op::Write { .. } | Op::Execute { consistency: Access::Write(_), .. });
+        if writes
+            && replica.raft.is_leader()
+            && replica.fitness_of(replica.raft.id(), self.now) == Fitness::Halted
+        {
+            return Err(Refusal::Unavailable {
+                why: "the shard's leader waits for the repair of damaged data".to_owned(),
+            });
+        }
+        if !self.disks.some_are_full
+            || !replica.raft.is_leader()
+            || !adds_data(&request.op)
+            || mutation::active(Fault::FillDisks)
+        {
             return Ok(());
         }
         let (members, conditions) = (&replica.members.conf, self.conditions());
@@ -138,6 +157,7 @@ impl Conditions<'_> {
         !self.of(id, group.id.shard).is_troubled()
             && !self.clocks.is_wrong_at(replica_id::node_of(id.0), self.facts.config.clock_skew_max_ms)
             && !self.is_surplus(id, group)
+            && group.fitness_of(id, self.facts.now) == Fitness::Fit
     }
 
     /// True if a member on another node is in better condition than this core. A working log is more important than
@@ -145,7 +165,7 @@ impl Conditions<'_> {
     fn is_better_off(&self, id: NodeId, group: &Replica) -> bool {
         let other = self.of(id, group.id.shard);
         let is_better = if self.own.log_is_slow { !other.log_is_slow } else { !other.is_troubled() };
-        is_better && !self.is_surplus(id, group)
+        is_better && !self.is_surplus(id, group) && group.fitness_of(id, self.facts.now) == Fitness::Fit
     }
 
     /// True if any voter is in better condition than this core, as far as the other cores have reported.

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use net::map::ClusterMap;
+use net::peer::repair::Repair;
 use net::peer::{GroupMessage, Pace, ShardReport};
 use net::protocol::{Reply, Request};
 use raft::{FetchId, Index};
@@ -128,6 +129,8 @@ pub enum AddedEffect {
     Publish(Arc<FullStatus>),
     /// Send reports of followers to a core of another node. They may be lost.
     SendPaces { node: u64, core: u32, paces: Vec<Pace> },
+    /// Likewise, a message about damaged data.
+    SendRepair { node: u64, core: u32, repair: Box<Repair> },
 }
 
 /// One output of a core.

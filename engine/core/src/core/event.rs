@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use net::peer::repair::Repair;
 use net::peer::{GroupMessage, Pace, ShardReport};
 use net::protocol::{Reply, Request};
 use raft::{ConfState, Entry, FetchId, Index, LogReadError, Nanos, Term};
@@ -29,6 +30,11 @@ pub enum Input {
     Paces {
         node: u64,
         paces: Vec<Pace>,
+    },
+    /// A replica on another node has sent a message about damaged data.
+    Repair {
+        node: u64,
+        repair: Box<Repair>,
     },
 }
 

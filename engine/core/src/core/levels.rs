@@ -2,22 +2,16 @@
 //! that this node does not know.
 //!
 //! Such an entry means that this version runs in a cluster with a higher feature level. The replica stops applying just
-//! before the entry, keeps its log, and continues after an upgrade. The other shards of the node are not affected.
+//! before the entry, keeps its log, hands its leadership over (`healing`), and continues after an upgrade. The other shards of the node are not affected.
 
 use std::collections::BTreeMap;
 
-use raft::Nanos;
 use raft::mutation::{self, Mutation};
 
 use super::Core;
-use super::clocks::Clocks;
 use super::facts::Facts;
-use super::shards::Shards;
 use crate::cluster::level::Level;
 use crate::cluster::topology::ChangeKind;
-
-/// Ticks between two attempts to hand over groups that this node cannot apply.
-const ATTEMPT_TICKS: u32 = 10;
 
 impl Facts<'_> {
     /// Returns the highest feature level of each node in the map, as the nodes reported it. The list lacks nodes that
@@ -58,19 +52,5 @@ impl Core {
             "the log contains an entry of a newer version of RingKV, so this replica stops before it; upgrade this node"
         );
         self.follow_priority(shard);
-    }
-}
-
-/// Hands over the groups that this node leads but cannot apply.
-pub(super) fn hand_over_halted(shards: &mut Shards, clocks: &Clocks, now: Nanos) {
-    if !clocks.every(ATTEMPT_TICKS) {
-        return;
-    }
-    for shard in shards.matching(|replica| replica.raft.is_leader() && replica.apply.is_halted()) {
-        let raft = &mut shards.replica_mut(shard).raft;
-        // If Raft refuses, a later attempt follows.
-        if raft.best_successor().is_some_and(|to| raft.transfer_leader(to).is_ok()) {
-            shards.note_activity(shard, now);
-        }
     }
 }

@@ -33,6 +33,7 @@ mod due;
 mod export;
 mod freshness;
 mod garbage;
+pub(crate) mod healing;
 mod located;
 mod log;
 mod members;
@@ -65,7 +66,7 @@ pub(crate) use messages::{Messages, Poll};
 pub use output::{ConnectionId, Origin};
 pub(crate) use output::{Output, Outputs};
 pub(crate) use read_task::ReadRequest;
-pub use read_task::{End, Query};
+pub use read_task::{End, Finding, Query};
 pub use read_task::{ReadDone, ReadTask};
 pub use reads::ReadStart;
 pub(crate) use retention::COMPACTION_ENTRIES_MIN;
@@ -134,6 +135,7 @@ pub struct Replica {
     pub waiters: Waiters,
     pub messages: Messages,
     garbage: Garbage,
+    pub(crate) healing: healing::Healing,
 }
 
 impl Replica {

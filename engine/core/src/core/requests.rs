@@ -11,7 +11,7 @@ use net::types::RequestId;
 use raft::Nanos;
 use raft::mutation::{self, Mutation as Fault};
 
-use super::replica::{Admit, Change, Clock, End, Query, ReadDone, ReadRequest, ReadStart, Scan};
+use super::replica::{Admit, Change, Clock, End, Finding, Query, ReadDone, ReadRequest, ReadStart, Scan};
 use super::{Core, Effect, Origin, usize_of, views};
 use crate::cluster::placement::core_of;
 use crate::convert::SPLITTING;
@@ -256,6 +256,9 @@ impl Core {
             End::Viewed { origin, request, namespace, view } => {
                 let reply = Reply { id: request, result: self.keep_view(*view, namespace) };
                 self.effects.push(Effect::Reply { origin, reply });
+            }
+            End::Found { replica, finding: Finding::Repair(done) } => {
+                self.heal(|healer, shards, parts| healer.on_done(replica, done, shards, parts));
             }
             End::Found { replica, finding } => {
                 if let Some(replica) = self.shards.current_mut(replica) {

@@ -16,6 +16,7 @@ use crate::cluster::backlog::{Backlog, CatchUp};
 use crate::cluster::level::Level;
 use crate::cluster::placement::core_of;
 use crate::cluster::routes::Link;
+use crate::store::Soundness;
 pub(super) use lag::Lag;
 
 /// Status of one core.
@@ -53,6 +54,7 @@ pub struct FullStatus {
     released: CoreStatus,
     /// The shards whose replicas are voters, as far as they know.
     voting_shards: BTreeSet<u32>,
+    soundness: BTreeMap<u32, Soundness>,
     expired_keys: u64,
     /// What the node has been waiting for since its start; `None` once it does its part for all shards.
     catching_up: Option<String>,
@@ -208,12 +210,17 @@ struct ShardJson<'a> {
     #[serde(flatten)]
     status: &'a ShardStatus,
     voter: bool,
+    soundness: Option<&'a Soundness>,
 }
 
 impl<'a> CoreJson<'a> {
     fn new(full: &'a FullStatus) -> CoreJson<'a> {
         let status = &full.released;
-        let shards = status.shards.iter().map(|status| ShardJson { status, voter: full.is_voter(status) });
+        let shards = status.shards.iter().map(|status| ShardJson {
+            status,
+            voter: full.is_voter(status),
+            soundness: full.soundness.get(&status.shard),
+        });
         CoreJson {
             core: status.core,
             shards: shards.collect(),
@@ -255,6 +262,7 @@ impl Core {
         let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
         Arc::new(FullStatus {
             released: self.status(),
+            soundness: self.shards.hosted().map(|it| (it.id.shard, it.engine.soundness())).collect(),
             expired_keys: self.lane.expired_keys,
             voting_shards: self.shards.hosted().filter(|it| it.is_voter()).map(|it| it.id.shard).collect(),
             catching_up: self.startup.pending.map(|pending| pending.to_string()),

@@ -6,7 +6,7 @@ use wal::BatchId;
 use super::facts::Facts;
 use super::log::Unflushed;
 use super::replica::Output;
-use super::{Core, Effect, expiry, levels, snapshots, split};
+use super::{Core, Effect, expiry, snapshots, split};
 use crate::cluster::replica_id;
 
 /// Ticks without use of spare log segments after which most of them are released, unless the disk has ample space.
@@ -69,7 +69,7 @@ impl Core {
         self.tick_balance();
         self.tick_handover();
         self.tick_condition();
-        levels::hand_over_halted(&mut self.shards, &self.clocks, self.now);
+        self.tick_healing();
         let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
         self.comparison.tick(facts, &self.clocks, &mut self.shards, &mut self.counters);
         self.views.tick(self.now);
@@ -169,6 +169,7 @@ impl Core {
             self.take_ready(shard, ready);
         }
         let replica = self.shards.replica_mut(shard);
+        replica.consider_copy();
         snapshots::advance_snapshot(replica, &mut self.effects);
         self.lane.proposed_bytes -= replica.answer_progress(clock.now, &mut self.outputs);
         if !replica.raft.is_leader() {

@@ -173,6 +173,9 @@ fn write(mut line: Value) {
 pub fn action_of_op(op: &Op, shard: u32) -> Option<String> {
     Some(match op {
         Op::Admin(op) => match op {
+            AdminOp::TransferLeader { node: Some(net::peer::repair::SCRUB_NODE) } => {
+                format!("scrub shard {shard}")
+            }
             AdminOp::TransferLeader { node: Some(node) } => {
                 format!("transfer the leadership of shard {shard} to node {node}")
             }

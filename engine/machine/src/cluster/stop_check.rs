@@ -3,7 +3,8 @@
 //! The evidence is the leaders' descriptions of their groups. One description is not enough. A hibernating leader does not
 //! know which members are alive until the request has woken it, and under load every follower lacks the newest entries. So
 //! a voter counts if it has the entries that were committed one look earlier. Leaders do not know what a voter has applied, so
-//! the status of its node must not say that it is behind. A node that relays the connections of two others must keep running too.
+//! the status of its node must not say that it is behind, or that its replica is damaged or halted.
+//! A node that relays the connections of two others must keep running too.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,6 +34,8 @@ pub struct StopCheck {
     behind: BTreeMap<u64, String>,
     /// Describes the broken links that the node bridges.
     relayed: Vec<String>,
+    /// By shard and node: what is wrong with a replica.
+    unfit: BTreeMap<(u32, u64), &'static str>,
 }
 
 impl StopCheck {
@@ -45,6 +48,7 @@ impl StopCheck {
             verdicts: BTreeMap::new(),
             behind: BTreeMap::new(),
             relayed: Vec::new(),
+            unfit: BTreeMap::new(),
         }
     }
 
@@ -54,6 +58,10 @@ impl StopCheck {
         self.behind.extend(Backlog::of(status).and_then(|backlog| Some((node, backlog.behind()?))));
         for link in Link::all_of(status).iter().filter(|link| link.relay == Some(self.node)) {
             self.relayed.push(format!("node {node} reaches node {} through node {}", link.node, self.node));
+        }
+        for (shard, replica) in replicas_in(status) {
+            let fault = ["damaged", "halted"].into_iter().find(|fault| replica[*fault] == true);
+            self.unfit.extend(fault.map(|fault| ((shard, node), fault)));
         }
     }
 
@@ -69,7 +77,10 @@ impl StopCheck {
         }
         for described in shards.iter().filter_map(|(_, described)| described.as_ref().ok()) {
             let earlier = self.committed.insert(described.shard, described.committed);
-            let verdict = obstacle(described, self.node, earlier.unwrap_or(u64::MAX), &self.behind);
+            let unfit = self.unfit.range((described.shard, 0)..=(described.shard, u64::MAX));
+            let mut late = self.behind.clone();
+            late.extend(unfit.map(|((_, node), fault)| (*node, (*fault).to_owned())));
+            let verdict = obstacle(described, self.node, earlier.unwrap_or(u64::MAX), &late);
             if self.verdicts.get(&described.shard) != Some(&None) {
                 self.verdicts.insert(described.shard, verdict);
             }
@@ -78,6 +89,13 @@ impl StopCheck {
         let obstacles: Vec<String> = self.verdicts.values().flatten().cloned().collect();
         (obstacles.is_empty() || self.looks >= LOOKS_MAX).then_some(obstacles)
     }
+}
+
+/// Returns the replicas in the status of a node, each with its shard.
+pub fn replicas_in(status: &serde_json::Value) -> impl Iterator<Item = (u32, &serde_json::Value)> {
+    let cores = status["cores"].as_array().into_iter().flatten();
+    let replicas = cores.flat_map(|core| core["shards"].as_array().into_iter().flatten());
+    replicas.filter_map(|replica| Some((u32::try_from(replica["shard"].as_u64()?).ok()?, replica)))
 }
 
 /// Returns why a shard needs `node`, if it does. During a joint change, both the old and the new voters need a majority.
@@ -204,6 +222,19 @@ mod tests {
         };
         assert_eq!(obstacles(3), ["node 1 reaches node 2 through node 3"]);
         assert!(obstacles(2).is_empty());
+    }
+
+    #[test]
+    fn damaged_voter_does_not_count_for_its_shard() {
+        let obstacles = |damaged: u32| {
+            let mut check = StopCheck::new(2);
+            check.note_status(
+                3,
+                &serde_json::json!({"cores": [{"shards": [{"shard": damaged, "damaged": true}]}]}),
+            );
+            (0..LOOKS_MAX).find_map(|_| check.look(&shard(&voters(3), 100))).expect("a result")
+        };
+        assert!(obstacles(7)[0].ends_with("node 3 (damaged)") && obstacles(8).is_empty());
     }
 
     #[test]

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use raft::EntryKind;
 
 use super::command::{self, META_TAG, Record};
-use super::garbage::stored;
+use super::read::stored_header;
 use super::redis::BodyId;
 use super::{ApplyError, MachineEntry, puts_in};
 use crate::cluster::level;
@@ -160,13 +160,14 @@ impl Expiries {
 
     /// Returns the keys to remove at entry `index` and time `clock_ms`: due records, and the expired values
     /// that they refer to. The entry has this many `writes`. Nothing may be pending. The caller must remove all of these keys in its next
-    /// batch.
+    /// batch. If it `gives_up`, a damaged value stays.
     pub(super) fn sweep(
         &mut self,
         engine: &dyn StorageEngine,
         index: u64,
         clock_ms: u64,
         writes: usize,
+        gives_up: bool,
     ) -> Result<Vec<Swept>, ApplyError> {
         assert!(self.pending.is_empty(), "a sweep sees what is written only");
         let end = prefix(clock_ms.saturating_add(1));
@@ -175,7 +176,11 @@ impl Expiries {
         let mut keys = Vec::with_capacity(2 * page.items.len());
         for (due, _) in &page.items {
             let key = due.slice(PREFIX_BYTES.min(due.len())..);
-            if let Some(value) = stored(engine, &key)? {
+            let value = match stored_header(engine, &key) {
+                Err(StoreError::Corrupt { .. }) if gives_up => None,
+                value => value?.0,
+            };
+            if let Some(value) = value {
                 let record =
                     Record::parse(&value).map_err(|source| ApplyError::StoredRecord { index, source })?;
                 if !record.is_visible(clock_ms) {
@@ -272,7 +277,7 @@ mod tests {
         engine.apply(&WriteSet { shared: &[], applied: Applied { index: 1, term: 1 }, writes }).unwrap();
         let mut expiries = Expiries::load(&engine).unwrap();
         assert_eq!(expiries.next_ms(), 0x100);
-        let swept = expiries.sweep(&engine, 2, 0x100, 1).unwrap();
+        let swept = expiries.sweep(&engine, 2, 0x100, 1, false).unwrap();
         assert_eq!(swept.iter().map(|swept| &swept.key[..]).collect::<Vec<_>>(), [key]);
     }
 

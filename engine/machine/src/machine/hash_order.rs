@@ -184,7 +184,7 @@ fn visible_of(
         last = Some(key.position);
         let found = match key.seen {
             Some(seen) => Some(seen.kind),
-            None => match engine.get(&key.stored, ReadTier::All)? {
+            None => match super::header_of(engine, &key.stored, ReadTier::All)?.0 {
                 Lookup::Found(value) => {
                     bytes += value.len();
                     let record = Record::parse(&value)?;

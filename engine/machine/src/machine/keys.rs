@@ -44,6 +44,11 @@ pub trait Source {
     /// Returns the record under a stored key.
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Self::Error>;
 
+    /// Like [`Self::get`], for a caller that needs only the header: see [`header_of`](super::header_of).
+    fn header(&mut self, key: &[u8]) -> Result<(Option<Bytes>, Option<usize>), Self::Error> {
+        Ok((self.get(key)?, None))
+    }
+
     /// Returns the value in the record of [`Self::get`], if the source has it in this form.
     fn decoded(&mut self, _key: &[u8]) -> Option<LazyValue> {
         None
@@ -101,6 +106,8 @@ pub struct Keys<S: Source> {
     lease: Lease,
     /// The last stored value that was looked up, expired or not. Consecutive commands often use the same key.
     last: Option<(Key, Option<LazyValue>)>,
+    /// Its length, if only its header was read.
+    unread_bytes: Option<usize>,
     /// The last compressed value that a command got.
     expanded: Option<Body>,
     /// Number of bodies created, and of random numbers drawn.
@@ -122,6 +129,7 @@ impl<S: Source> Keys<S> {
             changes: Changes::default(),
             lease: Lease::new(),
             last: None,
+            unread_bytes: None,
             expanded: None,
             bodies: 0,
             draws: 0,
@@ -233,36 +241,43 @@ impl<S: Source> Keys<S> {
         Ok(stored)
     }
 
-    /// Makes `last` that of this key. Returns true if that took a read.
-    fn load(&mut self, key: &[u8]) -> Result<bool, S::Error> {
-        if self.last.as_ref().is_some_and(|(last, _)| last[..] == *key) {
+    /// Makes `last` that of this key; perhaps without the bytes of a string, unless it `is_whole`. Returns true if it was that
+    /// of another key.
+    fn load(&mut self, key: &[u8], is_whole: bool) -> Result<bool, S::Error> {
+        let is_last = self.last.as_ref().is_some_and(|(last, _)| last[..] == *key);
+        if is_last && !(is_whole && self.unread_bytes.is_some()) {
             return Ok(false);
         }
-        let mut found = self.source.decoded(key);
-        if found.is_none()
-            && let Some(record) = self.source.get(key)?
-        {
-            found = visible(record, 0).map_err(ReadError::from)?;
+        let (mut found, mut unread_bytes) = (self.source.decoded(key), None);
+        if found.is_none() {
+            let record;
+            (record, unread_bytes) =
+                if is_whole { (self.source.get(key)?, None) } else { self.source.header(key)? };
+            found = record.map_or(Ok(None), |record| visible(record, 0)).map_err(ReadError::from)?;
         }
-        self.last = Some((Key::from_slice(key), found));
-        Ok(true)
+        (self.last, self.unread_bytes) = (Some((Key::from_slice(key), found)), unread_bytes);
+        Ok(!is_last)
     }
 
     /// Returns the visible value of a stored key before the program, and the number of bytes read to get it.
-    fn find_stored(&mut self, key: &[u8]) -> Result<(Option<&mut LazyValue>, usize), S::Error> {
-        let was_read = self.load(key)?;
+    fn find_stored(
+        &mut self,
+        key: &[u8],
+        is_whole: bool,
+    ) -> Result<(Option<&mut LazyValue>, usize), S::Error> {
+        let was_read = self.load(key, is_whole)?;
         let Some((_, Some(value))) = &mut self.last else { return Ok((None, 0)) };
         if value.expiry_ms != 0 && self.source.has_expired(value.expiry_ms, self.terms.now_ms)? {
             return Ok((None, 0));
         }
-        let bytes = if was_read { value.body.original_bytes() } else { 0 };
+        let bytes = if was_read { self.unread_bytes.unwrap_or(value.body.original_bytes()) } else { 0 };
         Ok((Some(value), bytes))
     }
 
     /// Like [`Self::find_stored`], with the program's changes.
-    fn find(&mut self, key: &[u8]) -> Result<(Option<&mut LazyValue>, usize), S::Error> {
+    fn find(&mut self, key: &[u8], is_whole: bool) -> Result<(Option<&mut LazyValue>, usize), S::Error> {
         if !self.changes.keys.contains_key(key) {
-            return self.find_stored(key);
+            return self.find_stored(key, is_whole);
         }
         let now_ms = self.terms.now_ms;
         let value = self.changes.keys.get_mut(key).and_then(|change| change.value.as_mut());
@@ -270,7 +285,7 @@ impl<S: Source> Keys<S> {
     }
 
     fn find_version(&mut self, key: &[u8]) -> Result<(Option<u64>, usize), S::Error> {
-        self.find(key).map(|(found, bytes)| (found.map(|value| value.version), bytes))
+        self.find(key, false).map(|(found, bytes)| (found.map(|value| value.version), bytes))
     }
 
     /// Returns the history of a stored key before the program.
@@ -320,11 +335,11 @@ impl<S: Source> Keyspace for Keys<S> {
 
     fn get(&mut self, namespace: u8, key: &[u8]) -> Result<Option<Entry>, Self::Error> {
         let key = self.stored_key(namespace, key)?;
-        let (mut value, bytes) = self.find(key.as_bytes()).map_err(Halt::Failed)?;
+        let (mut value, bytes) = self.find(key.as_bytes(), true).map_err(Halt::Failed)?;
         if let Some(body) = value.as_ref().map(|it| &it.body).filter(|body| body.needs_expanding()) {
             let original_bytes = body.original_bytes();
             self.source.expands(original_bytes).map_err(Halt::Failed)?;
-            value = self.find(key.as_bytes()).map_err(Halt::Failed)?.0;
+            value = self.find(key.as_bytes(), true).map_err(Halt::Failed)?.0;
         }
         let found = value.as_mut().map(|value| value.entry()).transpose().map_err(damaged)?;
         self.expanded = value.map(|it| &it.body).filter(|body| !matches!(body, Body::Plain(_))).cloned();
@@ -361,7 +376,7 @@ impl<S: Source> Keyspace for Keys<S> {
         let bytes = key.len() + body.original_bytes();
         if !is_string && !self.changes.keys.contains_key(stored.as_bytes()) {
             // Commands such as SUNIONSTORE replace a collection without reading it.
-            self.load(stored.as_bytes()).map_err(Halt::Failed)?;
+            self.load(stored.as_bytes(), false).map_err(Halt::Failed)?;
         }
         let value = LazyValue { body, flags, expiry_ms, version: self.terms.index };
         self.change(stored.as_bytes(), Some(value), None);

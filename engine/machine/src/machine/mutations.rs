@@ -7,6 +7,7 @@ use raft::mutation::AddedMutation;
 use super::command::{Command, Expected, Op, Record, StoredKey};
 use super::garbage::stored;
 use super::overlay::Overlay;
+use super::read::stored_header;
 use super::{ApplyError, Machine, MutationOutcome, Outcome, outcome};
 use crate::store::{StoreError, Write};
 
@@ -67,9 +68,15 @@ impl Machine {
             overlay.push(write);
             return Ok(MutationOutcome::Deleted { existed: false });
         }
-        let existed = match self.current(overlay, key)? {
-            None => false,
-            Some(current) => {
+        let existed = match self.current(overlay, key, false) {
+            Err(StoreError::Corrupt { .. }) if self.gives_up => {
+                self.removals.note(self.engine.as_ref(), overlay, arena, key.as_bytes(), index)?;
+                overlay.push(write);
+                true
+            }
+            Err(error) => return Err(error.into()),
+            Ok(None) => false,
+            Ok(Some(current)) => {
                 let record = current.record(index)?;
                 self.removals.note(self.engine.as_ref(), overlay, arena, key.as_bytes(), record.version())?;
                 overlay.push(write);
@@ -89,7 +96,7 @@ impl Machine {
         expected: Expected<'a>,
         new: Option<Record<'a>>,
     ) -> Result<MutationOutcome, ApplyError> {
-        let current = self.current(overlay, key)?;
+        let current = self.current(overlay, key, matches!(expected, Expected::Value(_)))?;
         let record = current.as_ref().map(|current| current.record(index)).transpose()?;
         let visible = record.filter(|record| record.is_visible(self.clock.ms));
         let holds = match (expected, visible) {
@@ -126,11 +133,12 @@ impl Machine {
         Ok(MutationOutcome::Swapped { version: index })
     }
 
-    /// Returns the value of `key`, expired or not, as of this point in the batch.
+    /// Returns the value of `key`, expired or not, as of this point in the batch. Unless it `is_whole`, only its header counts.
     fn current<'a>(
         &self,
         overlay: &mut Overlay<'a>,
         key: StoredKey<'a>,
+        is_whole: bool,
     ) -> Result<Option<Current<'a>>, StoreError> {
         if let Some(held) = overlay.find_held(key.as_bytes()) {
             return Ok(held.map(Current::Stored));
@@ -140,7 +148,8 @@ impl Machine {
             Some(Write::Delete { .. } | Write::DeleteRange { .. }) => return Ok(None),
             None => {}
         }
-        Ok(stored(self.engine.as_ref(), key.as_bytes())?.map(Current::Stored))
+        let (engine, key) = (self.engine.as_ref(), key.as_bytes());
+        Ok(if is_whole { stored(engine, key)? } else { stored_header(engine, key)?.0 }.map(Current::Stored))
     }
 }
 

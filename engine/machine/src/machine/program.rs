@@ -24,7 +24,7 @@ use super::directive::{self, Space};
 use super::keys::{Changes, Halt, Keys, Source, Terms};
 use super::names::BATCH;
 use super::overlay::Overlay;
-use super::read::LazyValue;
+use super::read::{LazyValue, stored_header};
 use super::redis::Kind;
 use super::session::Admission;
 use super::{Machine, MachineEntry, Outcome, ReadError};
@@ -324,6 +324,13 @@ impl Source for Batch<'_, '_> {
 
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
         Ok(self.overlay.get(self.engine, key)?)
+    }
+
+    fn header(&mut self, key: &[u8]) -> Result<(Option<Bytes>, Option<usize>), ReadError> {
+        match self.overlay.find_held(key).is_some() || self.overlay.find(key).is_some() {
+            true => Ok((self.get(key)?, None)),
+            false => Ok(stored_header(self.engine, key)?),
+        }
     }
 
     fn decoded(&mut self, key: &[u8]) -> Option<LazyValue> {

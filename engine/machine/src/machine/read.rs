@@ -11,7 +11,8 @@ use super::command::{
     StoredKeyBuf, slot_range_end, slot_range_start,
 };
 use super::redis::{self, BodyId, Entry, Kind};
-use crate::store::{Lookup, ReadTier, ScanPage, StorageEngine, StoreError};
+use crate::store::{COMPRESSED_KIND, Lookup, ReadTier, ScanPage, StorageEngine, StoreError, emptied};
+use crate::width::usize_of;
 
 /// A user's value, as returned by a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -185,6 +186,21 @@ pub fn scan_values(
     ScanValues::of(engine.scan(from.as_bytes(), &end, limit, bytes_max)?, start, now_ms, bytes_max)
 }
 
+/// Like [`scan_values`], but the data of strings may be left out.
+pub fn scan_keys(
+    engine: &dyn StorageEngine,
+    namespace: u8,
+    start: &ScanPosition,
+    last_slot: u16,
+    now_ms: u64,
+    limit: usize,
+    bytes_max: usize,
+) -> Result<ScanValues, ReadError> {
+    let (from, end) =
+        (StoredKeyBuf::new(namespace, start.slot, &start.key), slot_range_end(namespace, last_slot));
+    ScanValues::of(engine.scan_headers(from.as_bytes(), &end, limit, bytes_max)?, start, now_ms, bytes_max)
+}
+
 impl ScanValues {
     /// Returns the items that are visible at `now_ms` in a page of stored items that begins at `start`. The engine
     /// has counted values as they are stored, so the result ends earlier if their original size exceeds `bytes_max`.
@@ -227,6 +243,34 @@ pub fn count_stored(engine: &dyn StorageEngine, namespace: u8, slots: SlotRange)
         ControlFlow::Continue(())
     })?;
     Ok(count)
+}
+
+/// Looks up a user's key for its header alone. If that saves reading a file, the record is that of an empty string, and
+/// the number is the length of the user's value.
+pub fn header_of(
+    engine: &dyn StorageEngine,
+    key: &[u8],
+    tier: ReadTier,
+) -> Result<(Lookup, Option<usize>), StoreError> {
+    let (start, left_out) = match engine.get_start(key, tier)? {
+        (Lookup::Found(start), left_out @ 1..) => (start, left_out),
+        (whole, _) => return Ok((whole, None)),
+    };
+    let (header, rest) = start.split_at(RECORD_HEADER_BYTES);
+    let original = rest
+        .first_chunk()
+        .filter(|_| header[0] == COMPRESSED_KIND)
+        .map(|it| usize_of(u32::from_le_bytes(*it)));
+    Ok((Lookup::Found(emptied(header)), Some(original.unwrap_or(rest.len() + left_out))))
+}
+
+/// Like [`header_of`], from memory or disk.
+pub(super) fn stored_header(
+    engine: &dyn StorageEngine,
+    key: &[u8],
+) -> Result<(Option<Bytes>, Option<usize>), StoreError> {
+    let (lookup, bytes) = header_of(engine, key, ReadTier::All)?;
+    Ok((if let Lookup::Found(record) = lookup { Some(record) } else { None }, bytes))
 }
 
 /// Returns the first position after `key`: the key with a zero byte appended.

@@ -195,6 +195,10 @@ impl SessionTable {
         }
     }
 
+    pub(super) fn limits(&self) -> SessionLimits {
+        self.limits
+    }
+
     /// Loads all sessions of `engine`. May block.
     pub(super) fn load(engine: &dyn StorageEngine, limits: SessionLimits) -> Result<Self, MachineOpenError> {
         let mut table = Self::new(limits);

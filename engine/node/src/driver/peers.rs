@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 use foldhash::HashMap;
 use glommio::timer::Timer;
 use net::frame::{Frame, FrameKind};
+use net::peer::repair::{self, Repair};
 use net::peer::{
     GroupBody, GroupMessage, PEER_VERSION, PEER_VERSIONS, Pace, PeerEncoder, PeerHello, PeerHelloReply,
     Purpose, StoreInfo, decode_messages, decode_paces, decode_sent_at,
@@ -229,6 +230,16 @@ impl Peers {
             self.send_now(node, core, link, &[]);
             // A closed connection has encoded nothing.
             self.encoder.borrow_mut().set_paces(&[]);
+        }
+    }
+
+    /// Sends a message about damaged data, in a frame of its own.
+    pub fn send_repair(&self, node: u64, core: u32, message: &Repair) {
+        if let Some(link) = self.links.borrow().get(&(node, core)).filter(|link| !link.sender.is_full())
+            && let Ok(Err(error)) =
+                link.sender.append(|out| repair::encode(message, self.connection.frame_bytes_max, out))
+        {
+            tracing::error!(node, core, %error, "cannot encode a value for another node");
         }
     }
 
@@ -457,10 +468,9 @@ impl Peers {
                                 lock(&self.routes).on_heard(node);
                             }
                         }
-                        if messages.is_empty()
-                            && let Some(paces) = decode_paces(&frame).ok().filter(|paces| !paces.is_empty())
+                        if let Some(input) = messages.is_empty().then(|| other_input(node, &frame)).flatten()
                         {
-                            self.inbox.push(Input::Paces { node, paces });
+                            self.inbox.push(input);
                         }
                         self.inbox.push(Event::Peer { node, core, messages });
                     }
@@ -491,6 +501,14 @@ fn verify_entries(message: &GroupMessage) {
             entry.index,
             message.group
         );
+    }
+}
+
+/// Returns what a frame without messages carries instead.
+fn other_input(node: u64, frame: &Frame) -> Option<Input> {
+    match decode_paces(frame).ok().filter(|paces| !paces.is_empty()) {
+        Some(paces) => Some(Input::Paces { node, paces }),
+        None => Some(Input::Repair { node, repair: Box::new(repair::decode(frame).ok()??) }),
     }
 }
 

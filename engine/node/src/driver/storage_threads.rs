@@ -308,11 +308,11 @@ fn durable(replica: ReplicaId, engine: &dyn StorageEngine, flush: bool) -> Event
     let result = if flush { engine.flush() } else { Ok(()) };
     match result.and_then(|()| engine.applied_durable()) {
         Ok(applied) => Event::Durable { replica, index: Index(applied.index) },
-        // The core asks again when there is room. Until then the log keeps all entries that the engine may
+        // The core asks again when there is room, or a snapshot has replaced damaged tables. Until then the log keeps all entries that the engine may
         // lose.
-        Err(StoreError::NoSpace { detail, .. }) => {
-            // This happens at every tick. `space` and the apply thread log the full disk at longer intervals.
-            tracing::debug!(shard = replica.shard, detail, "cannot flush a state machine: no disk space");
+        Err(StoreError::NoSpace { detail, .. } | StoreError::Corrupt { detail, .. }) => {
+            // This happens at every tick. The cause is logged elsewhere, at longer intervals.
+            tracing::debug!(shard = replica.shard, detail, "cannot flush a state machine");
             let durable = engine.applied_durable().map_or(Index::ZERO, |applied| Index(applied.index));
             Event::Durable { replica, index: durable }
         }

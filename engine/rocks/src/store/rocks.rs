@@ -39,13 +39,13 @@ mod pack;
 mod pinned;
 mod retired;
 mod salvage;
+mod scrubber;
 mod shared;
 mod tidy;
 mod value_cache;
 mod value_files;
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
@@ -54,10 +54,11 @@ pub use config::{BlobCompression, RocksConfig, ValueFileStats, ValuesConfig};
 pub use library::RocksLibrary;
 pub use shared::RocksShared;
 
+use super::values::repair::{self, Held, Wanted};
 use super::values::{Located, Logged};
 use super::{
-    Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, StateView, StorageEngine, StoreError,
-    StoreStats, WriteSet,
+    Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, Soundness, StateView, StorageEngine,
+    StoreError, StoreStats, WriteSet,
 };
 use crate::host::{files, space};
 use folder::Folder;
@@ -229,6 +230,13 @@ impl StorageEngine for RocksEngine {
         }
     }
 
+    fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
+        match tier {
+            ReadTier::Memory => self.with_live(|live| Live::get_start(live, key, tier)),
+            ReadTier::All => Live::get_start(&self.live()?, key, tier),
+        }
+    }
+
     fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
         self.with_live(|live| Live::locate(live, key))
     }
@@ -251,6 +259,16 @@ impl StorageEngine for RocksEngine {
 
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
         View::new(&self.live()?).scan(start, end, limit, bytes_max)
+    }
+
+    fn scan_headers(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+        bytes_max: usize,
+    ) -> Result<ScanPage, StoreError> {
+        View::new(&self.live()?).without_strings().scan(start, end, limit, bytes_max)
     }
 
     fn view(&self) -> Result<Option<Arc<dyn StateView>>, StoreError> {
@@ -301,7 +319,27 @@ impl StorageEngine for RocksEngine {
     }
 
     fn is_damaged(&self) -> bool {
-        self.live().is_ok_and(|live| live.is_damaged.load(Ordering::Relaxed))
+        self.with_live(|live| Ok(live.is_damaged())).unwrap_or(false)
+    }
+
+    fn soundness(&self) -> Soundness {
+        self.with_live(|live| Ok(live.soundness(scrubber::now_s()))).unwrap_or_default()
+    }
+
+    fn scrub(&self) {
+        self.live().iter().for_each(|live| live.damage().is_requested = true);
+    }
+
+    fn wanted_values(&self) -> Result<Wanted, StoreError> {
+        repair::wanted(&*self.live()?)
+    }
+
+    fn supply_values(&self, wanted: &[Held]) -> Result<Vec<Held>, StoreError> {
+        repair::supply(&*self.live()?, wanted)
+    }
+
+    fn restore_values(&self, values: &[Held]) -> Result<usize, StoreError> {
+        repair::restore(&*self.live()?, values).inspect(|count| self.shared.scrubber().note_repaired(*count))
     }
 
     fn verify(&self) -> Result<(), StoreError> {

@@ -164,6 +164,7 @@ impl World {
 
     /// Lets the collector of a node plan a round, or take the next step of one.
     pub(super) fn on_collect(&mut self, place: Place) {
+        self.rot(place.node);
         let (settings, now) = (self.value_settings(place.node), self.now);
         let (node, rng) = (&mut self.nodes[place.node], &mut self.streams.values);
         let (engines, collector) = (node.open_engines(), &mut node.collector);

@@ -91,6 +91,7 @@ impl World {
             return Some("applications still have keys".to_owned());
         }
         let of_shard = (0..self.oracle.shards()).find_map(|shard| self.problem_of_shard(shard));
+        let of_shard = of_shard.or_else(|| self.unrepaired());
         of_shard.or_else(|| self.misplaced()).or_else(|| self.wrong_probe()).or_else(|| self.doubted_users())
     }
 

@@ -36,6 +36,7 @@ use net::protocol::Reply;
 pub enum Frame {
     Messages(Vec<GroupMessage>),
     Paces(Vec<Pace>),
+    Repair(Box<net::peer::repair::Repair>),
 }
 
 /// A job of the apply thread.
@@ -138,6 +139,9 @@ impl World {
         match effect {
             AddedEffect::Publish(status) => self.broadcast(place, || Input::Sibling(status.clone())),
             AddedEffect::SendPaces { node, core, paces } => self.send(place, node, core, Frame::Paces(paces)),
+            AddedEffect::SendRepair { node, core, repair } => {
+                self.send(place, node, core, Frame::Repair(repair))
+            }
         }
     }
 
@@ -259,6 +263,9 @@ impl World {
         let (messages, paces) = match frame {
             Frame::Messages(messages) => (messages, Vec::new()),
             Frame::Paces(paces) => (Vec::new(), paces),
+            Frame::Repair(sent) => {
+                return self.deliver_repair(self.place(to.0, to.1), self.nodes[from.0].id, &sent);
+            }
         };
         for message in &messages {
             note!(
@@ -420,6 +427,7 @@ impl World {
     }
 
     fn apply(&mut self, place: Place, batches: Part) -> Result<Event, raft::testing::checker::Violation> {
+        self.limit_rot(place.node);
         let node = self.nodes[place.node].id;
         let slot = &mut self.nodes[place.node].cores[place.core];
         let (mut done, mut children) = (Vec::with_capacity(batches.len()), Vec::new());
@@ -476,9 +484,7 @@ impl World {
                 };
                 Event::EntriesRead { replica, fetch, result }
             }
-            Task::Digest { replica, task } => {
-                Event::Digested { replica, digest: Some(task.run().expect("a view can be read")) }
-            }
+            Task::Digest { replica, task } => Event::Digested { replica, digest: task.run().ok() },
             Task::Read(task) => {
                 Event::Read(task.run(ReadTier::All).expect("reading everything always answers"))
             }

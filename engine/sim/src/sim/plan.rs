@@ -237,6 +237,10 @@ pub struct Values {
     pub slow_reads: u64,
     /// Bytes of entries that a restart should replay; 0 for no limit.
     pub replay_bytes: u64,
+    /// Chance that a replica gets damage at a step of the collector: see `rot`.
+    pub rot: u64,
+    /// True if pointers lack the header, as in earlier releases.
+    pub has_former_pointers: bool,
 }
 
 impl Values {
@@ -252,6 +256,8 @@ impl Values {
             eager: on(rng, 700_000, 50_000, 500_000),
             slow_reads: on(rng, 600_000, 50_000, 400_000),
             replay_bytes: on(rng, 300_000, 4 << 10, 128 << 10),
+            rot: if workload.has_large_values() { on(rng, 600_000, 20_000, 500_000) } else { 0 },
+            has_former_pointers: rng.coin(),
         }
     }
 }

@@ -62,7 +62,9 @@ impl World {
             return Ok(None);
         }
         let slot = &mut node.cores[place.core];
-        let Some(hosted) = slot.hosted.get(&replica) else { return Ok(None) };
+        let Some(hosted) = slot.hosted.get(&replica).filter(|it| it.engine.verify_all()) else {
+            return Ok(None);
+        };
         let image = Arc::new(hosted.engine.image());
         self.oracle.observe_snapshot(node.id, replica.shard, image.applied().index, image.hash())?;
         slot.snapshots.insert((replica.shard, hosted.generation), image.clone());

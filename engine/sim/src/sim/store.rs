@@ -9,30 +9,32 @@
 //!
 //! Invariants: `durable ≤ applied`; `hash` is the sum of the hashes of all items.
 
+mod damage;
 mod image;
 mod values;
 
-use std::convert::Infallible;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use raft::mutation::{self, Mutation};
 
 use super::files::{Folder, Names, Segments, lock};
 use super::oracle::value_files::{self, LOGGED};
 use super::plan::Values;
 use super::rng::{Rng, hash_bytes};
+use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Lease, Leases, Ledger};
 use crate::store::values::pointer::Pointer;
+use crate::store::values::repair::{self, Held, Wanted};
 use crate::store::values::separate::Separated;
-use crate::store::values::{Extent, LOGGED_BYTES_MIN, Located, Logged, ValueStore};
+use crate::store::values::{Extent, FileId, LOGGED_BYTES_MIN, Located, Logged, ValueStore};
 use crate::store::young::Young;
 use crate::store::{
-    Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, StateView, StorageEngine, StoreError,
-    StoreStats, Write, WriteSet,
+    Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, Soundness, StateView, StorageEngine,
+    StoreError, StoreStats, Write, WriteSet,
 };
 use crate::width::{u64_of, usize_of};
 
@@ -93,6 +95,9 @@ struct Content {
     young: Young,
     stored: Stored,
     folder: Arc<Folder>,
+    /// The places of the damaged values, and those that were found.
+    rotten: OrdSet<(FileId, u32)>,
+    findings: Arc<Findings>,
 }
 
 impl Content {
@@ -107,23 +112,21 @@ impl Content {
         self.stored.items.get(key).filter(|item| item.pointer.is_some() && self.young.get(key).is_none())
     }
 
-    fn load(&self, key: &[u8], item: &Item) -> Bytes {
+    fn load(&self, key: &[u8], item: &Item) -> Result<Bytes, StoreError> {
         if item.pointer.is_some() {
             self.folder.look(|names| value_files::check(names, key, item, "a read"));
         }
-        item.value.clone()
+        self.verify(key, item).map(|()| item.value.clone())
     }
 
-    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> ScanPage {
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
         let items = &self.stored.items;
         let keys = |visit: &mut KeyVisitor<'_>| {
             let mut stored = items.range::<_, [u8]>((Bound::Included(start), Bound::Excluded(end)));
             let _ = stored.try_for_each(|(key, _)| visit(key, None));
-            Ok::<(), Infallible>(())
+            Ok(())
         };
-        let load = |key: &[u8]| Ok(self.load(key, &items[key]));
-        let Ok(page) = self.young.scan(start..end, limit, bytes_max, keys, load);
-        page
+        self.young.scan(start..end, limit, bytes_max, keys, |key| self.load(key, &items[key]))
     }
 }
 
@@ -135,7 +138,7 @@ struct View {
 
 impl StateView for View {
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
-        Ok(self.content.scan(start, end, limit, bytes_max))
+        self.content.scan(start, end, limit, bytes_max)
     }
 }
 
@@ -148,6 +151,8 @@ struct State {
     /// The versions of the stored state after `durable`, oldest first. A crash returns to any of them.
     unsynced: Vec<Stored>,
     destroyed: bool,
+    /// True if the tables are damaged.
+    needs_copy: bool,
     /// True once the engine may use value files.
     separates: bool,
     /// The log, while a process has the replica open.
@@ -170,6 +175,7 @@ pub struct SimEngine {
     /// Locked before `state`.
     ledger: Mutex<Ledger>,
     leases: Leases,
+    findings: Arc<Findings>,
     state: Mutex<State>,
 }
 
@@ -212,7 +218,8 @@ impl State {
                 }
                 Write::Delete { key } => self.change(key, None, None),
                 Write::DeleteRange { start, end } => {
-                    let page = self.content.scan(start, end, usize::MAX, usize::MAX);
+                    let intact = Content { rotten: OrdSet::new(), ..self.content.clone() };
+                    let page = intact.scan(start, end, usize::MAX, usize::MAX).expect("nothing is damaged");
                     page.items.iter().for_each(|(key, _)| self.change(key, None, None));
                 }
             }
@@ -238,6 +245,9 @@ impl State {
             return Located::Known(Lookup::NotInMemory);
         }
         match self.content.in_file(key).filter(|_| !self.rng.chance(CACHED)) {
+            Some(item) if item.pointer(key).is_some_and(|it| self.content.is_rotten(it.extent)) => {
+                Located::Known(Lookup::NotInMemory)
+            }
             Some(item) => Located::InFile(Box::new(values::Read::new(key, item, leases.take()))),
             None => Located::Known(self.content.peek(key)),
         }
@@ -247,14 +257,16 @@ impl State {
 impl SimEngine {
     /// Creates an empty engine.
     pub fn new(cold: u64, settings: Values, rng: Rng) -> SimEngine {
-        let folder = Folder::open(Names::new());
+        let (folder, findings) = (Folder::open(Names::new()), Arc::<Findings>::default());
+        let (young, stored, rotten) = Default::default();
         let state = State {
-            content: Content { young: Young::default(), stored: Stored::default(), folder },
+            content: Content { young, stored, folder, rotten, findings: findings.clone() },
             applied: Applied::default(),
             hash: 0,
             durable: Stored::default(),
             unsynced: Vec::new(),
             destroyed: false,
+            needs_copy: false,
             separates: false,
             log: None,
             logged: Vec::new(),
@@ -264,7 +276,7 @@ impl SimEngine {
             fails: 0,
             rng,
         };
-        SimEngine { ledger: Mutex::default(), leases: Leases::default(), state: Mutex::new(state) }
+        SimEngine { ledger: Mutex::default(), leases: Leases::default(), findings, state: Mutex::new(state) }
     }
 
     /// Creates an empty engine for a checker: all values are in memory.
@@ -329,11 +341,13 @@ impl SimEngine {
 
     /// Replaces the content by a durable state.
     fn reopen(&self, stored: Stored, names: Names) {
-        *self.ledger() = Ledger::open(names.keys().copied());
+        *self.ledger() = Ledger::open(names.keys().copied()).at(stored.applied.index, false);
+        self.findings.clear();
         let mut state = self.state();
         state.content.folder.close();
         (state.applied, state.hash, state.separates) = (stored.applied, stored.hash, !names.is_empty());
-        state.content = Content { young: Young::default(), stored, folder: Folder::open(names) };
+        state.content =
+            Content { young: Young::default(), stored, folder: Folder::open(names), ..state.content.clone() };
         state.sync();
     }
 
@@ -372,9 +386,38 @@ impl StorageEngine for SimEngine {
             });
         }
         let content = &self.live()?.content;
-        Ok(content
+        content
             .in_file(key)
-            .map_or_else(|| content.peek(key), |item| Lookup::Found(content.load(key, item))))
+            .map_or_else(|| Ok(content.peek(key)), |item| content.load(key, item).map(Lookup::Found))
+    }
+
+    fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
+        let start = |item: &Item| {
+            let pointer = item.pointer(key).filter(|pointer| pointer.has_start(key))?;
+            Some((Lookup::Found(Bytes::copy_from_slice(pointer.head)), usize_of(pointer.extent.bytes)))
+        };
+        let start = self.live()?.content.in_file(key).and_then(start);
+        start.map_or_else(|| Ok((self.get(key, tier)?, 0)), Ok)
+    }
+
+    fn is_damaged(&self) -> bool {
+        self.findings.count() > 0 || self.state().needs_copy
+    }
+
+    fn soundness(&self) -> Soundness {
+        Soundness { needs_copy: self.state().needs_copy, ..Soundness::default() }
+    }
+
+    fn wanted_values(&self) -> Result<Wanted, StoreError> {
+        repair::wanted(self)
+    }
+
+    fn supply_values(&self, wanted: &[Held]) -> Result<Vec<Held>, StoreError> {
+        repair::supply(self, wanted)
+    }
+
+    fn restore_values(&self, values: &[Held]) -> Result<usize, StoreError> {
+        repair::restore(self, values)
     }
 
     fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
@@ -394,7 +437,7 @@ impl StorageEngine for SimEngine {
     }
 
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
-        Ok(self.live()?.content.scan(start, end, limit, bytes_max))
+        self.live()?.content.scan(start, end, limit, bytes_max)
     }
 
     fn view(&self) -> Result<Option<Arc<dyn StateView>>, StoreError> {

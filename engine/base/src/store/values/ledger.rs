@@ -54,6 +54,8 @@ pub struct Need {
     pub counted: u64,
     /// The pointers that were stored since that count began.
     pub added: u64,
+    /// No key that points into the file was written after this entry.
+    since: u64,
 }
 
 /// See the module's documentation.
@@ -71,6 +73,8 @@ pub struct Ledger {
     /// The number of changes of the stored state, and that number when the last count began.
     changes: u64,
     counted_changes: u64,
+    /// At least the index of the stored state, and of the writes that are being stored.
+    index: u64,
 }
 
 impl Ledger {
@@ -78,6 +82,22 @@ impl Ledger {
     pub fn open(names: impl Iterator<Item = FileId>) -> Ledger {
         let files: BTreeMap<_, _> = names.map(|file| (file, Need::default())).collect();
         Ledger { is_unknown: !files.is_empty(), files, ..Ledger::default() }
+    }
+
+    /// Completes [`Self::open`] with the index of the stored state. If that `has_pointers`, it is counted even without any file.
+    pub fn at(mut self, index: u64, has_pointers: bool) -> Ledger {
+        self.files.values_mut().for_each(|need| need.since = index);
+        Ledger { index, is_unknown: self.is_unknown || has_pointers, ..self }
+    }
+
+    /// Notes that the writes up to an entry are about to be stored.
+    pub fn advance(&mut self, index: u64) {
+        self.index = self.index.max(index);
+    }
+
+    /// Returns an entry after which no key was written that points into the file.
+    pub(super) fn since(&self, file: FileId) -> Option<u64> {
+        self.files.get(&file).map(|need| need.since)
     }
 
     /// Returns the files in use.
@@ -135,7 +155,13 @@ impl Ledger {
 
     /// Notes a name, and that a new pointer needs `bytes` of its file.
     pub(super) fn add(&mut self, file: FileId, bytes: u64) {
-        self.files.entry(file).or_default().added += bytes;
+        let need = self.files.entry(file).or_default();
+        (need.added, need.since) = (need.added + bytes, self.index);
+    }
+
+    /// Like [`Self::add`], for a new file with copies of stored values. None of these was written after the entry `since`.
+    pub(super) fn add_copies(&mut self, file: FileId, bytes: u64, since: Option<u64>) {
+        self.files.insert(file, Need { counted: 0, added: bytes, since: since.unwrap_or(self.index) });
     }
 
     /// Asserts that pointers into a file may be stored. A new file enters the ledger only when its contents are durable.

@@ -62,6 +62,8 @@ pub struct Pass<S: ValueStore> {
     /// The next key to scan; `None` after the last one.
     next_key: Option<Vec<u8>>,
     counts: HashMap<FileId, u64>,
+    /// During the first count after a start: the lengths of the files, to find those that are missing or truncated.
+    lengths: Option<HashMap<FileId, u64>>,
     output: Option<Output<S>>,
     /// The survivors that were copied and have no new pointer yet, with their copies; and their size in memory.
     copied: Vec<(Survivor, Extent)>,
@@ -74,7 +76,8 @@ impl<S: ValueStore> Pass<S> {
         store.ledger().begin_count();
         let (next_key, counts) = (Some(vec![META_TAG + 1]), HashMap::default());
         let victims = victims.into_iter().collect();
-        Pass { victims, next_key, counts, output: None, copied: Vec::new(), copied_memory_bytes: 0 }
+        let lengths = store.ledger().is_unknown().then(HashMap::default);
+        Pass { victims, next_key, counts, lengths, output: None, copied: Vec::new(), copied_memory_bytes: 0 }
     }
 
     /// Takes the next step. Must not be called again after an error, or when the pass is done.
@@ -83,7 +86,11 @@ impl<S: ValueStore> Pass<S> {
             self.next_key.is_none() || self.copied_memory_bytes >= store.file_bytes() / COPIED_PART;
         if let Some(output) = self.output.take_if(|output| is_complete || output.is_full(store)) {
             let file = output.seal(store)?;
-            store.ledger().add(file, 0);
+            let mut ledger = store.ledger();
+            let since = |(survivor, _): &(Survivor, Extent)| ledger.since(survivor.pointer().extent.file);
+            let since = self.copied.iter().map(since).try_fold(0, |latest, since| Some(since?.max(latest)));
+            ledger.add_copies(file, 0, since);
+            drop(ledger);
             output::sync_names(store)?;
             self.copied_memory_bytes = 0;
         } else if self.output.is_none() && !self.copied.is_empty() {
@@ -101,7 +108,14 @@ impl<S: ValueStore> Pass<S> {
     /// Counts the pointers of some keys. Returns those into the victims.
     fn scan(&mut self, store: &S, start: &[u8], stride: Stride) -> Result<Vec<Survivor>, StoreError> {
         let (mut survivors, mut keys, mut bytes) = (Vec::new(), 0, 0);
-        let changes = store.ledger().changes();
+        let (changes, mut lost) = (store.ledger().changes(), Vec::new());
+        let lengths = self.lengths.as_mut();
+        let mut is_lost = lengths.map(|lengths| {
+            move |Extent { file, offset, bytes, .. }| {
+                *lengths.entry(file).or_insert_with(|| store.length_of(file))
+                    < u64::from(offset) + u64::from(bytes)
+            }
+        });
         store.visit_stored(start, &mut |key, stored| {
             if keys >= stride.keys || bytes >= stride.bytes {
                 self.next_key = Some(key.to_vec());
@@ -111,13 +125,16 @@ impl<S: ValueStore> Pass<S> {
             let stored = stored.unwrap_or_default();
             if let Some(Pointer { extent, .. }) = Pointer::parse(key, stored) {
                 *self.counts.entry(extent.file).or_default() += u64::from(extent.bytes);
-                if self.victims.contains(&extent.file) {
+                if is_lost.as_mut().is_some_and(|is_lost| is_lost(extent)) {
+                    lost.push((key.to_vec(), stored.to_vec()));
+                } else if self.victims.contains(&extent.file) {
                     bytes += u64::from(extent.bytes) + u64_of(key.len());
                     survivors.push(Survivor { key: key.to_vec(), stored: stored.to_vec(), changes });
                 }
             }
             ControlFlow::Continue(())
         })?;
+        lost.iter().for_each(|(key, stored)| store.note_damage(key, stored));
         Ok(survivors)
     }
 
@@ -134,7 +151,10 @@ impl<S: ValueStore> Pass<S> {
         })?;
         let mut bytes = 0;
         for (survivor, copy) in survivors.into_iter().zip(copies) {
-            let Some(copy) = copy else { continue };
+            let Some(copy) = copy else {
+                store.note_damage(&survivor.key, &survivor.stored);
+                continue;
+            };
             bytes += u64::from(copy.bytes);
             self.copied_memory_bytes +=
                 u64_of(size_of::<(Survivor, Extent)>() + survivor.key.len() + survivor.stored.len());
@@ -157,9 +177,7 @@ impl<S: ValueStore> Pass<S> {
             {
                 ledger.assert_in_use(copy.file);
                 *self.counts.entry(copy.file).or_default() += u64::from(copy.bytes);
-                let mut encoded = Vec::with_capacity(survivor.stored.len());
-                Pointer { head, extent: *copy }.encode(&mut encoded);
-                pointers.push((&survivor.key[..], encoded));
+                pointers.push((&survivor.key[..], Pointer { head, extent: *copy }.stored()));
             }
         }
         store.repoint(&pointers.iter().map(|(key, pointer)| (*key, &pointer[..])).collect::<Vec<_>>())

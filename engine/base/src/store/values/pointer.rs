@@ -4,14 +4,15 @@
 //! pointer = 0xFF | file u64 | offset u32 | bytes u32 | crc32c u32 | head                 little-endian
 //! ```
 //!
-//! The value is `head`, followed by the bytes in the file. Only user keys have pointers. A value that begins with 0xFF
+//! The value is `head`, followed by the bytes in the file. The head of a string is its header; earlier releases often left
+//! that in the file. Only user keys have pointers. A value that begins with 0xFF
 //! itself always goes into a file, so the two cannot be confused.
 
 use std::num::NonZeroU64;
 
 use bytes::Bytes;
 
-use crate::store::META_TAG;
+use crate::store::{META_TAG, start_bytes};
 use crate::width::usize_of;
 
 const TAG: u8 = 0xFF;
@@ -106,6 +107,18 @@ impl<'a> Pointer<'a> {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.extend_from_slice(self.head);
+    }
+
+    /// True if the head describes the value, so that some commands need no file.
+    pub fn has_start(&self, key: &[u8]) -> bool {
+        start_bytes(key, self.head).is_some_and(|bytes| bytes <= self.head.len())
+    }
+
+    /// Returns the stored form.
+    pub fn stored(&self) -> Vec<u8> {
+        let mut stored = Vec::with_capacity(FIXED_BYTES + self.head.len());
+        self.encode(&mut stored);
+        stored
     }
 
     /// Returns the value, given the verified bytes of the extent.

@@ -8,7 +8,7 @@ use super::output::{self, Output};
 use super::pointer::{self, Pointer};
 use super::{Extent, ValueStore};
 use crate::store::young::Table;
-use crate::store::{StoreError, Write};
+use crate::store::{StoreError, Write, start_bytes};
 use crate::width::usize_of;
 
 /// A table of young values, with pointers in place of the large ones.
@@ -34,6 +34,7 @@ impl<'a> Separated<'a> {
         bytes_min: usize,
     ) -> Result<Separated<'a>, StoreError> {
         ledger.note_change();
+        ledger.advance(table.index());
         let mut separated = Separated::unchanged(table);
         let (mut output, mut copied, mut linked) = (None::<Output<S>>, Vec::new(), BTreeMap::new());
         for (key, item) in table.items() {
@@ -42,13 +43,18 @@ impl<'a> Separated<'a> {
                 let logged = item.extent().filter(|Extent { file, .. }| {
                     *linked.entry(*file).or_insert_with(|| ledger.claim(*file) || store.link(*file))
                 });
+                let head_bytes =
+                    start_bytes(key, data).filter(|bytes| *bytes < data.len() && store.keeps_starts());
+                let head_bytes = head_bytes.unwrap_or(0);
                 if let Some(extent) = logged {
+                    let extent = without_head(extent, data, head_bytes);
                     ledger.add(extent.file, u64::from(extent.bytes));
                     let head = &data[..data.len() - usize_of(extent.bytes)];
                     Pointer { head, extent }.encode(&mut separated.encoded);
                 } else if data.len() >= bytes_min.max(1) || pointer::is_ambiguous(key, data) {
-                    let extent = Output::append(&mut output, store, data, crc32c::crc32c(data))?;
-                    Pointer { head: &[], extent }.encode(&mut separated.encoded);
+                    let (head, rest) = data.split_at(head_bytes);
+                    let extent = Output::append(&mut output, store, rest, crc32c::crc32c(rest))?;
+                    Pointer { head, extent }.encode(&mut separated.encoded);
                     copied.push(extent);
                     if let Some(full) = output.take_if(|output| output.is_full(store)) {
                         full.seal_into(store, ledger)?;
@@ -86,6 +92,15 @@ impl<'a> Separated<'a> {
             _ => write,
         })
     }
+}
+
+/// Returns the part of the extent of a value that follows its first `head_bytes`.
+fn without_head(extent: Extent, value: &[u8], head_bytes: usize) -> Extent {
+    let start = value.len() - usize_of(extent.bytes);
+    let Some(cut @ 1..) = head_bytes.checked_sub(start) else { return extent };
+    let crc32c = wal::Checksum(extent.crc32c).of_suffix(&value[start..], cut);
+    let cut = u32::try_from(cut).expect("a header is short");
+    Extent { offset: extent.offset + cut, bytes: extent.bytes - cut, crc32c, ..extent }
 }
 
 /// Writes one value into a durable file of its own, and returns its pointer.

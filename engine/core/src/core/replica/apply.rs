@@ -2,126 +2,33 @@
 //!
 //! Invariant: entries leave the queue in index order, and the next ones only when those before are applied.
 
-use std::collections::VecDeque;
+mod queue;
 
 use bytes::Bytes;
 use raft::mutation::{self, Mutation};
 use raft::{Entry, EntryKind, Index, Nanos, NodeId};
 
-use super::backlog::{Backlog, work_of};
+pub use self::queue::ApplyQueue;
+use self::queue::entry_bytes;
+use super::backlog::work_of;
 use super::digest::DigestTask;
 use super::{Clock, Outputs, Replica, ReplicaId, messages};
 use crate::cluster::level::Level;
 use crate::cluster::topology::Change;
-use crate::machine::command::{Op, bundled_puts, decode, prefetch_puts};
+use crate::machine::command::decode;
 use crate::machine::{
-    self, AppliedBatch, ApplyError, Bare, Domain, Machine, MachineEntry, Outcome, Place, Recall, Report,
-    SplitPlan, Times,
+    self, AppliedBatch, ApplyError, Bare, Domain, Machine, MachineEntry, Outcome, Partial, Place, Recall,
+    Report, SplitPlan, Times,
 };
-use crate::store::{Applied as Position, StorageEngine};
+use crate::store::{Applied as Position, StorageEngine, StoreError};
 
 /// Limits on the entries that a replica gathers for one task.
 const GATHER_TIME_MAX: Nanos = Nanos::from_millis(20);
 const GATHER_WRITES_MAX: usize = 96;
-/// More entries would leave the CPU's cache again before they are applied.
-const PREFETCHED_ENTRIES: usize = 32;
 /// Time after a read in which a replica does not gather.
 const READ_PAUSE: Nanos = Nanos::from_millis(1_000);
 /// Time after a published message in which a follower does not gather programs.
 const PUBLISHED_PAUSE: Nanos = Nanos::from_millis(10_000);
-
-/// Committed entries that wait for the apply lane.
-#[derive(Debug, Default)]
-pub struct ApplyQueue {
-    entries: VecDeque<Entry>,
-    pub(crate) backlog: Backlog,
-    /// Time since which the first of `entries` has been waiting.
-    pub since: Nanos,
-    /// True while a task with entries of this replica is in flight.
-    is_busy: bool,
-    /// True if the next entry is one that this version does not know: see `core::levels`.
-    is_halted: bool,
-    /// The last time at which a task has published a message.
-    pub published_at: Option<Nanos>,
-    /// The last time at which a request needed the state.
-    pub read_at: Option<Nanos>,
-    /// The puts that were queued since the queue was empty; `None` after any other entry.
-    puts: Option<usize>,
-}
-
-impl ApplyQueue {
-    /// True if all committed entries are applied.
-    pub fn is_drained(&self) -> bool {
-        self.entries.is_empty() && !self.is_busy
-    }
-
-    /// True if the next task may have entries of this replica. Only one at a time has, so that they are
-    /// applied in order.
-    pub fn is_ready(&self) -> bool {
-        !self.entries.is_empty() && !self.is_busy
-    }
-
-    pub fn holds(&self, index: Index) -> bool {
-        self.entries.iter().any(|entry| entry.index == index)
-    }
-
-    /// True if this version cannot apply the next entry, and so none of the later ones.
-    pub fn is_halted(&self) -> bool {
-        self.is_halted
-    }
-
-    /// True if a digest entry is waiting.
-    pub fn has_digest_entry(&self) -> bool {
-        self.entries.iter().any(|entry| matches!(bare(entry), Some(Bare::Digest(_))))
-    }
-
-    /// Queues committed and flushed entries. Returns their bytes. After a halt, they stay in the log.
-    pub fn push(&mut self, entries: Vec<Entry>, now: Nanos) -> u64 {
-        if self.is_halted {
-            return 0;
-        }
-        if self.entries.is_empty() {
-            (self.since, self.puts) = (now, Some(0));
-        }
-        self.puts =
-            self.puts.and_then(|puts| entries.iter().try_fold(puts, |puts, it| Some(puts + puts_in(it)?)));
-        let bytes = entries.iter().map(entry_bytes).sum();
-        if let Some(last) = entries.last() {
-            self.backlog.push(last.index, entries.iter().map(|entry| work_of(&entry.data)).sum(), now);
-        }
-        self.entries.extend(entries);
-        bytes
-    }
-
-    /// Starts to load the next entries, which have left the CPU's cache while they waited.
-    fn prefetch(&self) {
-        let next = self.entries.iter().take(PREFETCHED_ENTRIES);
-        next.clone().for_each(|entry| cpu_cache::load_line(entry.data.as_ptr()));
-        next.for_each(|entry| prefetch_puts(&entry.data));
-    }
-
-    /// Drops the waiting entries, and returns their bytes. Entries that a task has taken are counted when the
-    /// task completes.
-    pub fn clear(&mut self) -> u64 {
-        self.backlog.discard(self.entries.iter().map(|entry| work_of(&entry.data)).sum());
-        self.entries.drain(..).map(|entry| entry_bytes(&entry)).sum()
-    }
-}
-
-/// Returns the size of an entry in byte-bounded queues: its payload and an overhead.
-fn entry_bytes(entry: &Entry) -> u64 {
-    const OVERHEAD: u64 = 64;
-    u64::try_from(entry.data.len()).expect("an entry fits the address space") + OVERHEAD
-}
-
-/// Returns the number of puts in a bundle or a single put; `None` for other entries.
-fn puts_in(entry: &Entry) -> Option<usize> {
-    let data = (entry.kind == EntryKind::Normal).then_some(&entry.data)?;
-    bundled_puts(data).or_else(|| {
-        let mut ops = decode(data).ok().filter(|command| command.program.is_none())?.ops();
-        matches!((ops.next(), ops.next()), (Some(Op::Put { .. }), None)).then_some(1)
-    })
-}
 
 /// Entries of one replica to apply.
 #[derive(Debug)]
@@ -147,6 +54,19 @@ pub struct ApplyBatch {
     split: Option<SplitTask>,
     /// Set if the batch ends with a digest entry, and its digest is wanted: the first key of the part to compare.
     pub(crate) digest: Option<Bytes>,
+    mode: Mode,
+}
+
+/// How the entries of a batch are applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Ordinary,
+    /// Not at all: an installed snapshot contains them.
+    Covered,
+    /// The only one is applied with [`Machine::give_up`].
+    GivesUp {
+        may_fail: bool,
+    },
 }
 
 /// Where the large values of a batch are kept.
@@ -170,6 +90,8 @@ pub(crate) struct SplitTask {
     voter: NodeId,
     /// True to make a replica of the child.
     pub make: bool,
+    /// True if an attempt that has halted has made it.
+    is_made: bool,
 }
 
 impl ApplyBatch {
@@ -186,44 +108,94 @@ impl ApplyBatch {
 
     /// True if [`Self::apply`] certainly does not wait for a disk.
     pub fn applies_in_memory(&self, machine: &Machine) -> bool {
-        self.split.is_none() && self.digest.is_none() && machine.applies_in_memory(&self.entries)
+        let is_plain = self.split.is_none() && self.digest.is_none() && self.mode == Mode::Ordinary;
+        is_plain && machine.applies_in_memory(&self.entries)
     }
 
     /// Applies the batch. If it splits the shard, `found` first makes the child's replica from the state
-    /// before the entry, durably; and the entry itself is durable when this returns.
+    /// before the entry, durably; and the entry itself is durable when this returns. Damaged data is no error: the result
+    /// then halts the replica.
     pub fn apply(
         &self,
         machine: &mut Machine,
         found: impl FnOnce(&dyn StorageEngine, &SplitPlan, Position),
     ) -> Result<Applied, ApplyError> {
-        let Some(split) = &self.split else {
-            let result = self.apply_entries(machine)?;
-            return self.done(machine, result, false);
-        };
-        let [entry] = self.entries.as_slice() else { panic!("a split entry must be applied alone") };
-        let plan = machine.split_by(entry).filter(|_| split.make);
-        let votes = machine.conf_state().voters.contains(&split.voter);
-        let plan = plan.filter(|_| votes || mutation::active(Mutation::FoundAgain));
-        if let Some(plan) = &plan {
-            found(machine.engine().as_ref(), plan, Position { index: entry.index, term: entry.term });
-        }
-        let result = self.apply_entries(machine)?;
-        machine.engine().flush_for_certain()?;
-        self.done(machine, result, plan.is_some())
+        self.try_apply(machine, false, |parent, plan, position| {
+            found(parent, plan, position);
+            Ok(())
+        })
     }
 
-    fn apply_entries(&self, machine: &mut Machine) -> Result<AppliedBatch, ApplyError> {
+    /// Like [`Self::apply`], with a `found` that may fail. If it `flushes`, it first does so.
+    #[doc(hidden)] // Internal.
+    pub fn try_apply(
+        &self,
+        machine: &mut Machine,
+        flushes: bool,
+        found: impl FnOnce(&dyn StorageEngine, &SplitPlan, Position) -> Result<(), StoreError>,
+    ) -> Result<Applied, ApplyError> {
+        let mut made = self.split.is_some_and(|split| split.is_made);
+        let nothing = |applied| AppliedBatch { applied, outcomes: Vec::new(), changes: Vec::new() };
+        if let (Mode::Covered, Some(last)) = (self.mode, self.entries.last()) {
+            return self.done(
+                machine,
+                (nothing(Position { index: last.index, term: last.term }), None),
+                made,
+            );
+        }
+        // An engine that takes no writes must halt before an entry that has to be durable.
+        let gives_up = matches!(self.mode, Mode::GivesUp { .. });
+        let mut prepared = if flushes || gives_up { machine.engine().flush_for_certain() } else { Ok(()) };
+        if let Some(split) = self.split.filter(|split| split.make && !made && prepared.is_ok()) {
+            let [entry] = self.entries.as_slice() else { panic!("a split entry must be applied alone") };
+            let votes = machine.conf_state().voters.contains(&split.voter);
+            if let Some(plan) =
+                machine.split_by(entry).filter(|_| votes || mutation::active(Mutation::FoundAgain))
+            {
+                prepared = found(
+                    machine.engine().as_ref(),
+                    &plan,
+                    Position { index: entry.index, term: entry.term },
+                );
+                made = prepared.is_ok();
+            }
+        }
         machine.engine().expect_reads(self.is_leader);
         machine.report_writes(self.reports_writes);
-        match &self.places {
-            Some(places) => machine.apply_logged(&self.entries, places),
-            None => machine.apply(&self.entries),
+        let (result, has_failed) = match (prepared, self.mode) {
+            (Err(error), _) => ((nothing(machine.applied()), Some(error.into())), false),
+            (Ok(()), Mode::GivesUp { may_fail }) => {
+                machine.give_up(&self.entries[0], self.places.as_deref(), may_fail)
+            }
+            (Ok(()), _) => (machine.apply_some(&self.entries, self.places.as_deref()), false),
+        };
+        let is_durable = (gives_up || self.split.is_some()) && result.1.is_none();
+        if is_durable {
+            machine.engine().flush_for_certain()?;
         }
+        let mut done = self.done(machine, result, made)?;
+        done.gave_up = (gives_up && is_durable).then_some(has_failed);
+        Ok(done)
     }
 
     /// Returns the completion of this batch.
-    fn done(&self, machine: &mut Machine, result: AppliedBatch, made: bool) -> Result<Applied, ApplyError> {
-        let index = Index(result.applied.index);
+    fn done(
+        &self,
+        machine: &mut Machine,
+        (result, error): Partial,
+        made: bool,
+    ) -> Result<Applied, ApplyError> {
+        let halted = match error {
+            Some(error) if !error.halts() => return Err(error),
+            Some(error) => {
+                let entries =
+                    self.entries.iter().filter(|entry| entry.index > result.applied.index).cloned().collect();
+                Some(Box::new(Halted { entries, why: error.to_string(), is_child_made: made }))
+            }
+            None => None,
+        };
+        // The core waits for the digest. No leader compares one of entry 0.
+        let index = if halted.is_some() { Index::ZERO } else { Index(result.applied.index) };
         let digest =
             self.digest.as_ref().map(|first| DigestTask::new(machine.engine().as_ref(), index, first));
         let mut report = machine.take_report();
@@ -244,7 +216,9 @@ impl ApplyBatch {
             work: self.work,
             took: None,
             compact_to: self.compact_to,
-            has_split: self.split.map(|split| (split, made)),
+            has_split: self.split.filter(|_| halted.is_none()).map(|split| (split, made)),
+            halted,
+            gave_up: None,
             digest: digest.transpose()?,
         })
     }
@@ -276,6 +250,19 @@ pub struct Applied {
     pub(crate) has_split: Option<(SplitTask, bool)>,
     /// The digest to compute.
     pub(crate) digest: Option<DigestTask>,
+    pub(crate) halted: Option<Box<Halted>>,
+    /// Set if the replica has given up on the entry: true if that has failed.
+    gave_up: Option<bool>,
+}
+
+/// The part of a batch that was not applied.
+#[derive(Debug)]
+pub(crate) struct Halted {
+    pub entries: Vec<MachineEntry>,
+    /// The error of the first one.
+    pub why: String,
+    /// True if that splits the shard, and the child's replica exists now.
+    pub is_child_made: bool,
 }
 
 /// Decodes an entry for the replica itself; `None` for any other entry.
@@ -347,6 +334,7 @@ impl Replica {
             compact_to: None,
             split: None,
             digest: None,
+            mode: self.mode(self.apply.entries.front()?),
         };
         self.apply.prefetch();
         let work_max = self.apply.backlog.work_within(time_max);
@@ -357,20 +345,30 @@ impl Replica {
             && batch.digest.is_none()
         {
             let Some(entry) = self.apply.entries.front() else { break };
+            if batch.mode != Mode::Ordinary && !batch.entries.is_empty() && !self.apply.covers(entry) {
+                break;
+            }
             if !is_known(entry, level) {
-                self.apply.is_halted = batch.entries.is_empty();
+                self.apply.meets_unknown = batch.entries.is_empty();
                 break;
             }
             if let Some(pending) = self.splits.pending_at(entry.index) {
                 let Some(make) = pending.make.filter(|_| batch.entries.is_empty()) else { break };
-                batch.split = Some(SplitTask { into: pending.into, voter: self.raft.id(), make });
+                batch.split = Some(SplitTask {
+                    into: pending.into,
+                    voter: self.raft.id(),
+                    make,
+                    is_made: pending.is_made,
+                });
             }
             let entry = self.apply.entries.pop_front().expect("just seen");
             batch.bytes += entry_bytes(&entry);
             batch.work += work_of(&entry.data);
             match bare(&entry) {
                 Some(Bare::Compaction(index)) => batch.compact_to = batch.compact_to.max(Some(Index(index))),
-                Some(Bare::Digest(first)) if self.wants_digest(entry.index) => {
+                Some(Bare::Digest(first))
+                    if batch.mode == Mode::Ordinary && self.wants_digest(entry.index) =>
+                {
                     batch.digest = Some(entry.data.slice_ref(first));
                 }
                 _ => {}
@@ -407,6 +405,9 @@ impl Replica {
         self.continue_collection(done.report.garbage, clock);
         self.splits.on_applied(done.applied);
         self.retention.agree(done.compact_to);
+        if let Some(has_failed) = done.gave_up {
+            self.end_giving_up(has_failed, outputs);
+        }
         let freed = self.writes.on_applied(done.applied, done.recall, done.outcomes, outputs);
         if self.slots != slots {
             // Their keys may be in the child now.

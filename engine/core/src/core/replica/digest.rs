@@ -134,7 +134,7 @@ impl Replica {
         }
     }
 
-    fn has_others(&self) -> bool {
+    pub(crate) fn has_others(&self) -> bool {
         self.members.iter().any(|id| id != self.raft.id())
     }
 

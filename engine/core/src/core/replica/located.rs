@@ -37,7 +37,8 @@ impl ReadTask {
     /// Answers the read from memory. After `None`, the task may have [`Self::reads`].
     pub(super) fn start(&mut self) -> Option<ReadDone> {
         match &self.query {
-            Query::Get { namespace, slot, key } | Query::Exists { namespace, slot, key } => {
+            Query::Exists { .. } => self.run(ReadTier::Memory),
+            Query::Get { namespace, slot, key } => {
                 match self.engine.locate(StoredKeyBuf::new(*namespace, *slot, key).as_bytes()) {
                     Ok(Located::Known(lookup)) => return Some(self.end(self.answer_of(lookup)?)),
                     Ok(Located::InFile(read)) => self.values = Values::One(read),
@@ -136,6 +137,7 @@ impl ReadTask {
             slots: None,
             query: Query::Get { namespace: 0, slot: 0, key: Bytes::new() },
             values: Values::One(read),
+            expects_repair: false,
         }
     }
 }

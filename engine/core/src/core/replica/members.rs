@@ -208,6 +208,9 @@ impl Replica {
 
     /// Proposes a configuration change. Returns false if Raft refuses it; the next round decides again.
     fn change_members(&mut self, steps: Vec<ConfChangeStep>) -> bool {
+        if self.is_halted_alone() {
+            return false;
+        }
         let (shard, change) = (self.id.shard, ConfChange { steps });
         match self.raft.propose_conf_change(&change) {
             Ok((_, index)) => {

@@ -19,6 +19,9 @@ const EXPANDED_BYTES_MAX: usize = 256 << 10;
 /// Limit on the rows that a program reads on the executor, likewise, and what each row counts in addition to its size.
 const ROW_BYTES_MAX: usize = 192 << 10;
 const ROW_OVERHEAD_BYTES: usize = 512;
+/// The commands that do not look at the bytes of a string.
+const HEADER_COMMANDS: [&[u8]; 7] =
+    [b"exists", b"touch", b"type", b"ttl", b"pttl", b"expiretime", b"pexpiretime"];
 
 /// Reasons why a program returned no replies.
 #[derive(Debug)]
@@ -73,7 +76,12 @@ pub(super) fn run(task: &ProgramTask<'_>, program: &Program) -> Result<Option<By
     let has_one_key =
         |command: &ProgramCommand| command.args.len() == 2 || program_keys(program).count() == 1;
     if program.watched.is_empty() && matches!(commands, [command] if has_one_key(command)) {
-        let look = |key: &[u8], tier| task.engine.get(key, tier);
+        let is_header_enough =
+            HEADER_COMMANDS.iter().any(|name| commands[0].args[0].eq_ignore_ascii_case(name));
+        let look = |key: &[u8], tier| match is_header_enough {
+            true => Ok(machine::header_of(task.engine, key, tier)?.0),
+            false => task.engine.get(key, tier),
+        };
         match run_over(Stored { is_single: true, ..Stored::new(task, &look) }, program) {
             Err(ReadHalt::NeedsView) => {}
             done => return done,

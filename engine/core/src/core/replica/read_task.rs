@@ -12,6 +12,7 @@ use net::protocol::{self, Answer, Program, ProgramCommand, Refusal, Reply};
 use net::types::{RequestId, Value};
 use raft::Nanos;
 
+use super::healing::{Done, Job};
 use super::located::Values;
 use super::program::{self, ProgramTask, ReadHalt};
 use super::waiters::{self, WaiterId};
@@ -24,6 +25,9 @@ use crate::machine::redis::{BodyId, Kind};
 use crate::machine::{self, names, split};
 use crate::store::{Look, Lookup, ReadTier, StorageEngine, StoreError};
 use crate::width::u64_of;
+
+/// The start of the refusal of a read that has found damage.
+const DAMAGED: &str = "the data is damaged on this replica";
 
 /// Operation of a read. Its keys are copies: a request may wait long, and must not keep its receive buffer
 /// alive.
@@ -64,6 +68,7 @@ pub enum Query {
         slots: SlotRange,
         from: Bytes,
     },
+    Repair(Job),
 }
 
 impl Query {
@@ -83,7 +88,7 @@ impl Query {
             Query::Scan { slots, .. } | Query::Count { slots, .. } => has(slots.first) && has(slots.last),
             // A view keeps the keys that it had.
             Query::Page(_) => true,
-            Query::Versions(..) | Query::Garbage { .. } => true,
+            Query::Versions(..) | Query::Garbage { .. } | Query::Repair(_) => true,
         }
     }
 
@@ -97,6 +102,7 @@ impl Query {
                 program.pieces().map(|piece| piece.len() + std::mem::size_of::<Bytes>()).sum()
             }
             Query::Versions(_, keys) => keys.iter().map(|(key, _)| key.len()).sum(),
+            Query::Repair(job) => job.bytes(),
             Query::Count { .. } | Query::Page(_) | Query::Garbage { .. } => 0,
         };
         u64_of(keys) + OVERHEAD
@@ -157,6 +163,8 @@ pub struct ReadTask {
     pub(super) slots: Option<SlotRange>,
     pub(super) query: Query,
     pub(super) values: Values,
+    /// True if damage that the read finds will be repaired, so that its client should try again.
+    pub(super) expects_repair: bool,
 }
 
 impl std::fmt::Debug for ReadTask {
@@ -199,6 +207,7 @@ pub enum Finding {
     Versions(WaiterId, bool),
     /// Bodies without a head, and where the search continues.
     Garbage(Vec<BodyId>, Option<Bytes>),
+    Repair(Done),
 }
 
 /// Reasons why a read has no answer.
@@ -241,13 +250,15 @@ impl ReadTask {
             Query::Get { .. } | Query::Exists { .. } | Query::Versions(..) => false,
             Query::Program { program, .. } => directive::split(program).1.iter().any(is_slow),
             Query::Scan { .. } | Query::Count { .. } | Query::Page(_) | Query::Garbage { .. } => true,
+            // A halted replica waits for it.
+            Query::Repair(_) => false,
         }
     }
 
     /// False for the tasks of a replica itself.
     #[doc(hidden)] // Internal.
     pub fn has_client(&self) -> bool {
-        !matches!(self.query, Query::Versions(..) | Query::Garbage { .. })
+        !matches!(self.query, Query::Versions(..) | Query::Garbage { .. } | Query::Repair(_))
     }
 
     pub(super) fn end(&self, result: Result<Answer, Unread>) -> ReadDone {
@@ -259,6 +270,11 @@ impl ReadTask {
                 return ReadDone(End::Viewed { origin, request, namespace, view });
             }
             Err(Unread::Found(finding)) => return ReadDone(End::Found { replica: self.replica, finding }),
+            Err(Unread::Refused(Refusal::Internal { why }))
+                if self.expects_repair && why.starts_with(DAMAGED) =>
+            {
+                Err(Refusal::Unavailable { why })
+            }
             Err(Unread::Refused(refusal)) => Err(refusal),
         };
         ReadDone(End::Answered { origin, reply: Reply { id: request, result } })
@@ -300,14 +316,23 @@ impl ReadTask {
     fn read(&self, tier: ReadTier) -> Option<Result<Answer, Unread>> {
         Some(match &self.query {
             Query::Get { namespace, slot, key } | Query::Exists { namespace, slot, key } => {
-                match self.engine.get(StoredKeyBuf::new(*namespace, *slot, key).as_bytes(), tier) {
+                let (engine, key) = (self.engine.as_ref(), StoredKeyBuf::new(*namespace, *slot, key));
+                let found = match self.query {
+                    Query::Get { .. } => engine.get(key.as_bytes(), tier),
+                    _ => machine::header_of(engine, key.as_bytes(), tier).map(|(lookup, _)| lookup),
+                };
+                match found {
                     Ok(lookup) => self.answer_of(lookup)?,
                     Err(error) => Err(failed(&error.into()).into()),
                 }
             }
             Query::Program { is_light: false, .. } if tier == ReadTier::Memory => return None,
             Query::Program { .. } => self.execute(tier, None)?,
-            Query::Scan { .. } | Query::Count { .. } | Query::Page(_) | Query::Garbage { .. }
+            Query::Scan { .. }
+            | Query::Count { .. }
+            | Query::Page(_)
+            | Query::Garbage { .. }
+            | Query::Repair(_)
                 if tier == ReadTier::Memory =>
             {
                 return None;
@@ -328,6 +353,9 @@ impl ReadTask {
                 Err(Unread::Found(Finding::Versions(*id, found.unwrap_or(true))))
             }
             Query::Garbage { slots, from } => Err(Unread::Found(self.find_garbage(*slots, from))),
+            Query::Repair(job) => {
+                Err(Unread::Found(Finding::Repair(job.run(self.engine.as_ref(), self.replica.shard))))
+            }
         })
     }
 
@@ -399,6 +427,9 @@ pub(super) fn failed(error: &machine::ReadError) -> Refusal {
         // A snapshot has replaced the data in the meantime, or the replica was removed: another attempt will
         // succeed or be redirected.
         machine::ReadError::Store(StoreError::Destroyed { .. }) => Refusal::Unavailable { why },
+        machine::ReadError::Store(StoreError::Corrupt { .. }) => {
+            Refusal::Internal { why: format!("{DAMAGED}: {why}") }
+        }
         _ => Refusal::Internal { why },
     }
 }

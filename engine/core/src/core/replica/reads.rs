@@ -236,6 +236,7 @@ impl Replica {
         match finding {
             Finding::Versions(id, has_changed) => self.on_checked(id, has_changed, outputs),
             Finding::Garbage(bodies, next) => self.garbage.on_walked(bodies, next),
+            Finding::Repair(_) => unreachable!("the core passes it to its healer"),
         }
     }
 
@@ -259,6 +260,7 @@ impl Replica {
             slots: self.slots,
             query: read.query,
             values: Values::Unknown,
+            expects_repair: self.healing.can_fetch,
         }
     }
 }

@@ -72,9 +72,9 @@ impl ReadTask {
         let start = start.clone().unwrap_or(ScanPosition { slot: slots.first, key: Bytes::new() });
         let limit = usize_of(limit.min(SCAN_ITEMS_MAX));
         let engine = self.engine.as_ref();
-        let mut page =
-            machine::scan_values(engine, namespace, &start, slots.last, self.seen_ms, limit, SCAN_BYTES_MAX)
-                .map_err(|error| failed(&error))?;
+        let scan = if keys_only { machine::scan_keys } else { machine::scan_values };
+        let mut page = scan(engine, namespace, &start, slots.last, self.seen_ms, limit, SCAN_BYTES_MAX)
+            .map_err(|error| failed(&error))?;
         if let Some(end) = end {
             let before = |slot: u16, key: &Bytes| (slot, key) < (end.slot, &end.key);
             page.items.retain(|item| before(item.slot, &item.key));

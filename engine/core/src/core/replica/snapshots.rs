@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   received ─▶ offered to Raft ─▶ wanted ─▶ all earlier entries applied ─▶ installing ─▶ the log continues from it
+//!                     ├─▶ a copy for damaged data (`core::healing`) ─▶ installing ─▶ the log stays
 //!                     └─▶ not needed: deleted
 //! ```
 //!
@@ -11,7 +12,7 @@
 
 use std::path::PathBuf;
 
-use raft::mutation::{self, Mutation};
+use raft::mutation::{self, AddedMutation, Mutation};
 use raft::{Index, Nanos, SnapshotMeta, Term};
 
 use super::Replica;
@@ -62,6 +63,9 @@ enum Incoming {
     Wanted(ReceivedSnapshot),
     /// The state machine's data are being replaced.
     Installing(SnapshotMeta),
+    /// The same two stages for a copy.
+    Copy(ReceivedSnapshot),
+    InstallingCopy(SnapshotMeta),
 }
 
 /// The snapshots of one replica.
@@ -87,7 +91,7 @@ impl Snapshots {
 
     /// True while a snapshot is being installed.
     pub fn is_installing(&self) -> bool {
-        matches!(self.incoming, Some(Incoming::Installing(_)))
+        matches!(self.incoming, Some(Incoming::Installing(_) | Incoming::InstallingCopy(_)))
     }
 
     /// Keeps a received snapshot until Raft has decided about it.
@@ -133,21 +137,42 @@ impl Incoming {
     /// Returns the snapshot, unless the state machine has it.
     fn received(self) -> Option<ReceivedSnapshot> {
         match self {
-            Incoming::Offered(snapshot) | Incoming::Wanted(snapshot) => Some(snapshot),
-            Incoming::Installing(_) => None,
+            Incoming::Offered(snapshot) | Incoming::Wanted(snapshot) | Incoming::Copy(snapshot) => {
+                Some(snapshot)
+            }
+            Incoming::Installing(_) | Incoming::InstallingCopy(_) => None,
         }
     }
 }
 
 impl Replica {
+    /// Keeps a snapshot that Raft does not want as a copy, for as long as it would repair this replica.
+    pub fn consider_copy(&mut self) {
+        let is_open = |incoming: &mut Incoming| matches!(incoming, Incoming::Offered(_) | Incoming::Copy(_));
+        let Some(snapshot) = self.snapshots.incoming.take_if(is_open).and_then(Incoming::received) else {
+            return;
+        };
+        let is_needed = self.apply.halt.is_some() || self.apply.is_parked();
+        self.snapshots.incoming = Some(
+            match is_needed && (self.position()..=self.raft.committed()).contains(&snapshot.meta.index) {
+                true => Incoming::Copy(snapshot),
+                false => Incoming::Offered(snapshot),
+            },
+        );
+    }
+
     /// Returns the received snapshot when it is time to install it.
     pub fn begin_install(&mut self) -> Option<ReceivedSnapshot> {
-        let is_next = |incoming: &mut Incoming| matches!(incoming, Incoming::Wanted(_));
-        let snapshot = match self.apply.is_drained() {
+        let is_next = |incoming: &mut Incoming| matches!(incoming, Incoming::Wanted(_) | Incoming::Copy(_));
+        let is_copy = matches!(self.snapshots.incoming, Some(Incoming::Copy(_)));
+        // Raft hands out further entries while a copy is installed.
+        let snapshot = match self.apply.is_drained() && (!is_copy || self.apply.is_parked()) {
             true => self.snapshots.incoming.take_if(is_next)?.received()?,
             false => return None,
         };
-        self.snapshots.incoming = Some(Incoming::Installing(snapshot.meta.clone()));
+        let meta = snapshot.meta.clone();
+        self.snapshots.incoming =
+            Some(if is_copy { Incoming::InstallingCopy(meta) } else { Incoming::Installing(meta) });
         Some(snapshot)
     }
 
@@ -155,13 +180,31 @@ impl Replica {
     /// changed.
     pub fn on_snapshot_installed(&mut self, result: Result<Installed, ()>, now: Nanos) {
         let shard = self.id.shard;
-        let Some(Incoming::Installing(meta)) = self.snapshots.incoming.take() else {
-            panic!("shard {shard} installed an unknown snapshot")
+        let (meta, is_copy) = match self.snapshots.incoming.take() {
+            Some(Incoming::Installing(meta)) => (meta, false),
+            Some(Incoming::InstallingCopy(meta)) => (meta, true),
+            _ => panic!("shard {shard} installed an unknown snapshot"),
         };
-        let Ok(installed) = result else { return self.raft.on_snapshot_failed() };
+        let installed = match result {
+            Ok(installed) => installed,
+            Err(()) if is_copy => return,
+            Err(()) => return self.raft.on_snapshot_failed(),
+        };
         let index = installed.applied;
         assert_eq!(index, meta.index, "the installed snapshot matches its metadata");
         assert!(self.apply.is_drained(), "entries are applied over a snapshot");
+        (self.apply.covered, self.apply.halt) = (index, None);
+        self.messages.forget_through(index.0);
+        (self.snapshots.last, self.snapshots.bytes_since) = ((index, now), 0);
+        self.clock.applied(installed.times);
+        self.follow_domain(installed.domain);
+        if is_copy {
+            if AddedMutation::CopyResetsLog.is_active() {
+                self.log().reset(index, meta.term);
+            }
+            self.retention.durable = self.retention.durable.max(index);
+            return;
+        }
         if !mutation::active(Mutation::SkipStreamReset) {
             self.log().reset(index, meta.term);
         }
@@ -169,11 +212,7 @@ impl Replica {
         // The catch-up from the log begins only now.
         self.pacing.back = Default::default();
         self.members.follow_snapshot(index);
-        self.messages.forget_through(index.0);
-        (self.snapshots.last, self.snapshots.bytes_since) = ((index, now), 0);
-        self.clock.applied(installed.times);
         self.clock.forget_stamps_after(index);
-        self.follow_domain(installed.domain);
         self.raft.on_snapshot_installed(&meta);
     }
 

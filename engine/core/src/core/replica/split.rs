@@ -18,6 +18,8 @@ pub(super) struct PendingSplit {
     pub into: u32,
     /// True to make a replica of the child; `None`: not known yet.
     pub make: Option<bool>,
+    /// True if it exists already, because the replica has halted at the entry.
+    pub is_made: bool,
 }
 
 /// A split entry that a leader has proposed.
@@ -49,7 +51,7 @@ impl Splits {
         let mut children = Vec::new();
         for entry in committed.iter().filter(|entry| entry.kind == EntryKind::Normal) {
             if let Some(SplitEntry::Split { into, .. }) = SplitEntry::decode(&entry.data) {
-                self.pending.push(PendingSplit { index: entry.index, into, make: None });
+                self.pending.push(PendingSplit { index: entry.index, into, make: None, is_made: false });
                 children.push(into);
             }
         }
@@ -66,6 +68,10 @@ impl Splits {
     /// Returns the split in an entry that is not applied yet.
     pub(super) fn pending_at(&self, index: Index) -> Option<PendingSplit> {
         self.pending.iter().copied().find(|pending| pending.index == index)
+    }
+
+    pub(super) fn note_made(&mut self, index: Index) {
+        self.pending.iter_mut().filter(|pending| pending.index == index).for_each(|it| it.is_made = true);
     }
 
     /// Forgets the splits that are applied.
@@ -106,7 +112,7 @@ impl Replica {
         let (own, compacted) = (self.raft.id(), self.retention.compacted);
         let fed = |id| self.raft.peers().any(|peer| peer.node == id && peer.match_index >= compacted);
         let mut others = self.members.conf.voters.iter().copied().filter(|id| *id != own);
-        others.all(|id| fed(id) && self.is_healthy(id, FOUNDER_BEHIND_MAX))
+        others.all(|id| fed(id) && !self.healing.is_unfit(id) && self.is_healthy(id, FOUNDER_BEHIND_MAX))
     }
 
     pub fn propose_split(&mut self, at: u16, into: u32) -> bool {

@@ -17,7 +17,7 @@ use super::{
 use crate::cluster::replica_id;
 use crate::cluster::topology::Topology;
 use crate::convert;
-use crate::machine::{Domain, Times};
+use crate::machine::{self, Domain, Times};
 use crate::store::StorageEngine;
 
 /// A replica to start with: its state machine, opened, and the position up to which that has applied the log.
@@ -83,9 +83,12 @@ impl Replica {
             waiters: Waiters::default(),
             messages: Messages::after(seed.applied.0),
             garbage: Garbage::default(),
+            healing: Default::default(),
             raft,
         };
         replica.follow_domain(seed.domain);
+        // A crash may have kept an entry in the log that no other replica may apply.
+        replica.compact_to(machine::given_up(replica.engine.as_ref()).map_or(seed.applied, Index));
         Ok(replica)
     }
 }

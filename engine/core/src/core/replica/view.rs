@@ -29,6 +29,7 @@ pub struct ShardView {
     /// The shard's time when the view was opened, and its lead over the wall clocks.
     pub(super) now_ms: u64,
     pub(super) ahead_ms: i64,
+    expects_repair: bool,
 }
 
 impl std::fmt::Debug for ShardView {
@@ -53,6 +54,7 @@ impl ReadTask {
             slots: SlotRange { first, last: slots.last },
             now_ms: self.now_ms,
             ahead_ms: self.ahead_ms,
+            expects_repair: self.expects_repair,
         })
     }
 }
@@ -92,6 +94,7 @@ impl ShardView {
             slots: Some(self.slots),
             query: Query::Page(Box::new((self.clone(), at, limit))),
             values: Values::Unknown,
+            expects_repair: self.expects_repair,
         }
     }
 

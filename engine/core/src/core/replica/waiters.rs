@@ -246,7 +246,7 @@ pub(super) fn has_changed(
     tier: ReadTier,
 ) -> Option<Result<bool, ReadError>> {
     for (key, seen) in keys {
-        let found = match engine.get(key, tier) {
+        let found = match machine::header_of(engine, key, tier).map(|(lookup, _)| lookup) {
             Ok(Lookup::Found(stored)) => machine::visible(stored, now_ms).map_err(ReadError::from),
             Ok(Lookup::Missing) => Ok(None),
             Ok(Lookup::NotInMemory) => return None,

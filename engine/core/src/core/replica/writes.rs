@@ -406,6 +406,14 @@ impl Writes {
         freed
     }
 
+    /// Refuses the write that waits for the outcome of an entry without effect.
+    pub fn refuse(&mut self, index: Index, refusal: Refusal, outputs: &mut Outputs) {
+        let found = self.on_apply.binary_search_by_key(&index, |waiter| waiter.index);
+        if let Some(waiter) = found.ok().and_then(|position| self.on_apply.remove(position)) {
+            outputs.push(Output::reply(waiter.origin, waiter.request, Err(refusal)));
+        }
+    }
+
     /// Sets an earlier time limit for the writes whose entries come after `flushed`.
     fn limit_wait(&mut self, flushed: Index, deadline: Nanos) {
         let waiters = [&mut self.on_flush, &mut self.on_commit, &mut self.on_apply].into_iter().flatten();

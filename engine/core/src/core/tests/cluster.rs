@@ -242,7 +242,7 @@ impl Node {
         let (effects, added) = self.core.settle_all();
         self.paces.extend(added.filter_map(|effect| match effect {
             AddedEffect::SendPaces { node, paces, .. } => Some((node, paces)),
-            AddedEffect::Publish(_) => None,
+            AddedEffect::Publish(_) | AddedEffect::SendRepair { .. } => None,
         }));
         for effect in effects.collect::<Vec<Effect>>() {
             match effect {

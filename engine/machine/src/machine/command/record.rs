@@ -15,12 +15,12 @@ use thiserror::Error;
 use super::compress;
 use super::decode::u64_at;
 use crate::machine::redis::{self, BodyId, Entry, Kind};
-use crate::store::HEAD_KIND;
+use crate::store::{
+    COMPRESSED_KIND as KIND_COMPRESSED_STRING, HEAD_KIND, HEADER_BYTES, STRING_KIND as KIND_STRING,
+};
 
 /// Length of the header before the user's value.
-pub const RECORD_HEADER_BYTES: usize = 20;
-const KIND_STRING: u8 = 1;
-const KIND_COMPRESSED_STRING: u8 = 2;
+pub const RECORD_HEADER_BYTES: usize = HEADER_BYTES;
 const DAMAGED: RecordError = RecordError::Kind { found: KIND_COMPRESSED_STRING };
 /// The error for a head or a row that is missing or cannot be decoded.
 pub(in crate::machine) const DAMAGED_COLLECTION: RecordError = RecordError::Kind { found: HEAD_KIND };

@@ -17,12 +17,13 @@ use crate::cluster::replica_id::FOUNDING;
 use crate::core::{Applied, ApplyBatch, Engine, Event, Installed, OpenedChild, ReceivedSnapshot, ReplicaId};
 use crate::data_dir::replica_dirs::ReplicaDirs;
 use crate::data_dir::snapshot::{InstallError, SnapshotStore};
+use crate::data_dir::split_copy::SplitCopyError;
 use crate::driver::give_way::GiveWay;
 use crate::driver::snapshot_stores::SnapshotStores;
 use crate::host::fatal::{self, Reason};
 use crate::host::{APPLY_THREADS, space};
-use crate::machine::{ApplyError, Machine, SplitPlan};
-use crate::store::{RocksShared, StorageEngine};
+use crate::machine::{Machine, SplitPlan};
+use crate::store::{OpenError, RocksShared, StorageEngine, StoreError};
 
 /// Limit on the writes that an executor applies at once: about a millisecond of work.
 const AT_ONCE_WRITES_MAX: usize = 2048;
@@ -229,24 +230,26 @@ impl Applier {
 
     fn apply(&self, machine: &mut Machine, batch: &ApplyBatch, too_full: bool) -> Applied {
         let (shard, begun) = (batch.replica.shard, Instant::now());
-        // If flushing is too slow, applying waits for it, and admission control refuses further writes:
-        // memory stays bounded. Each replica flushes its own memtable, so that idle memtables cannot delay
-        // all others.
-        let room = match too_full {
-            true => machine.engine().flush_for_certain().map_err(ApplyError::from),
-            false => Ok(()),
-        };
         let (replica_dirs, cores) = (&self.replica_dirs, self.cores);
         let found = |parent: &dyn StorageEngine, plan: &SplitPlan, applied| {
             let core = placement::core_of(plan.into, cores);
             let found =
                 space::wait_for_room("splitting a shard", || replica_dirs.found(core, parent, plan, applied));
-            if let Err(error) = found {
+            found.map_err(|error| {
                 let detail = format!("cannot create shard {} from it: {error}", plan.into);
-                fatal::abort(Reason::Apply { shard, detail });
-            }
+                match error {
+                    SplitCopyError::Store(StoreError::Corrupt { path, .. })
+                    | SplitCopyError::Open(OpenError::Corrupt { path, .. }) => {
+                        StoreError::Corrupt { path, detail }
+                    }
+                    _ => fatal::abort(Reason::Apply { shard, detail }),
+                }
+            })
         };
-        match room.and_then(|()| batch.apply(machine, found)) {
+        // If flushing is too slow, applying waits for it, and admission control refuses further writes:
+        // memory stays bounded. Each replica flushes its own memtable, so that idle memtables cannot delay
+        // all others.
+        match batch.try_apply(machine, too_full, found) {
             Ok(mut applied) => {
                 applied.took = u64::try_from(begun.elapsed().as_nanos()).ok().map(Nanos);
                 applied

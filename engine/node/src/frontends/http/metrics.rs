@@ -117,9 +117,11 @@ const SHARD_GAUGES: &[Metric<ShardStatus>] = &[
         |shard| u64_of(shard.differing.len()),
     ),
     ("shard_damaged", "1 if data of this replica is damaged on disk.", |shard| u64::from(shard.damaged)),
-    ("shard_halted", "1 if the log contains an entry that this version does not know.", |shard| {
-        u64::from(shard.halted)
-    }),
+    (
+        "shard_halted",
+        "1 if the replica has stopped at an entry that needs damaged data, or that this version does not know.",
+        |shard| u64::from(shard.halted),
+    ),
     ("shard_term", "Current Raft term.", |shard| shard.term),
     ("shard_first_index", "First entry in the log.", |shard| shard.first_index),
     ("shard_last_index", "Last entry in the log.", |shard| shard.last_index),
@@ -161,6 +163,17 @@ const STORE_GAUGES: &[Metric<StoreStats>] = &[
 ];
 
 const VALUE_GAUGES: &[Metric<ValueFileStats>] = &[
+    ("damaged_values", "Values that are known to be damaged, and are not repaired yet.", |values| {
+        values.damaged_values
+    }),
+    ("scrub_age_seconds", "Time since the scrubber verified the data that has waited longest.", |values| {
+        values.scrub_age_s
+    }),
+    (
+        "scrub_interval_seconds",
+        "Time within which the scrubber should verify all data; 0 if it is off.",
+        |values| values.scrub_interval_s,
+    ),
     ("value_files", "Value files of the node.", |values| values.files),
     ("value_file_bytes", "Bytes of value files. A file that several replicas share counts once.", |values| {
         values.file_bytes
@@ -181,6 +194,10 @@ const VALUE_GAUGES: &[Metric<ValueFileStats>] = &[
 ];
 
 const VALUE_COUNTERS: &[Metric<ValueFileStats>] = &[
+    ("repaired_values_total", "Damaged values that were repaired from other replicas.", |values| {
+        values.repaired_values
+    }),
+    ("scrubbed_bytes_total", "Bytes that the scrubber has read.", |values| values.scrubbed_bytes),
     ("value_moved_bytes_total", "Bytes that the collector has copied out of sparse value files.", |values| {
         values.moved_bytes
     }),

@@ -107,4 +107,14 @@ pub struct ValueFileStats {
     pub rounds: u64,
     /// Memory of the cache of values.
     pub cache_bytes: u64,
+    /// Values that are known to be damaged.
+    pub damaged_values: u64,
+    /// Values that were repaired since the start.
+    pub repaired_values: u64,
+    /// Seconds within which the scrubber should verify all data; 0 if it does not.
+    pub scrub_interval_s: u64,
+    /// Seconds since the data was verified that has waited longest.
+    pub scrub_age_s: u64,
+    /// Bytes that the scrubber has read since the start.
+    pub scrubbed_bytes: u64,
 }

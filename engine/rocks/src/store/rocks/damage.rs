@@ -1,8 +1,8 @@
 //! Damage of a database or its value files, found when its data is read or merged.
 //!
-//! A damaged database continues to serve what it can read. The file `DAMAGED` in its directory notes the damage, so that
-//! the next start reads everything, and replaces the replica if the damage is still there. A database that a snapshot has
-//! replaced takes the note with it.
+//! A damaged database continues to serve what it can read. The file `DAMAGED` in its directory notes the damage until it
+//! is repaired, so that the scrubber looks for it again after a start. A database that a snapshot has replaced takes the note
+//! with it.
 
 use std::fs;
 use std::path::Path;
@@ -41,8 +41,8 @@ pub(super) fn note(database: &Path, detail: &str) {
     tracing::error!(
         path = %database.display(),
         detail,
-        "data on this disk is damaged; check the disk, and restart this node: it then reads all data of the shard, and \
-         gets it from the other nodes if it is still damaged"
+        "data on this disk is damaged; check the disk; the node verifies all data of the shard, and repairs it from the \
+         other replicas"
     );
     if let Err(error) = fs::write(database.join(NOTE), detail) {
         tracing::warn!(path = %database.display(), %error, "cannot note the damage for the next start");

@@ -18,9 +18,9 @@ use rocksdb::{AsRawPtr, DB};
 use super::live::Live;
 use crate::store::values::ledger::Lease;
 use crate::store::values::pointer::Pointer;
-use crate::store::values::{Extent, ValueStore};
+use crate::store::values::{Extent, ValueStore, repair};
 use crate::store::young::Young;
-use crate::store::{KeyVisitor, ScanPage, StateView, StoreError};
+use crate::store::{KeyVisitor, ScanPage, StateView, StoreError, emptied};
 use crate::width::{u64_of, usize_of};
 
 /// Calls `visit` with the keys of `[start, end)` in order, from one view of the database, and with those
@@ -36,6 +36,19 @@ pub(super) fn visit(
     Walk::new(database, &left_out, end, ptr::null()).visit(start, visit)
 }
 
+/// Reads all blocks of all tables, and verifies their checksums. Returns RocksDB's message on an error.
+pub(super) fn verify_tables(database: &DB) -> Result<(), String> {
+    let mut error = ptr::null_mut();
+    // SAFETY: the database is open, the options are freed once after their use, and the error comes from RocksDB.
+    unsafe {
+        let options = ffi::rocksdb_readoptions_create();
+        ffi::rocksdb_readoptions_set_fill_cache(options, 0);
+        ffi::rocksdb_verify_checksum_with_options(database.as_raw_ptr(), options, &raw mut error);
+        ffi::rocksdb_readoptions_destroy(options);
+        take_error(error)
+    }
+}
+
 /// Stops RocksDB from counting the work of this thread. By default it counts each comparison of two keys, in a
 /// thread-local variable that nothing reads.
 pub(super) fn skip_perf_counts() {
@@ -46,6 +59,10 @@ pub(super) fn skip_perf_counts() {
 pub(super) struct View {
     snapshot: *const ffi::rocksdb_snapshot_t,
     young: Young,
+    /// The index of its last entry.
+    index: u64,
+    /// False if headers are enough.
+    reads_strings: bool,
     lease: Lease,
     live: Arc<Live>,
 }
@@ -59,8 +76,22 @@ impl View {
     pub(super) fn new(live: &Arc<Live>) -> View {
         // SAFETY: the database is open, and the view keeps it so.
         let take = |database: &DB| unsafe { ffi::rocksdb_create_snapshot(database.as_raw_ptr()) };
-        let (young, snapshot, lease) = live.snapshot(take);
-        View { snapshot, young, lease, live: Arc::clone(live) }
+        let (young, (snapshot, stored), lease) =
+            live.snapshot(|database| (take(database), live.stored_index()));
+        View {
+            snapshot,
+            index: young.index().unwrap_or(stored),
+            reads_strings: true,
+            young,
+            lease,
+            live: Arc::clone(live),
+        }
+    }
+
+    /// See [`StorageEngine::scan_headers`](crate::store::StorageEngine::scan_headers).
+    pub(super) fn without_strings(mut self) -> View {
+        self.reads_strings = false;
+        self
     }
 
     /// Returns a view that may stay open for hours. It does not keep the files of later writes.
@@ -92,9 +123,12 @@ impl StateView for View {
         // The values behind pointers are read together afterwards. Until then, the page has zeros of their length.
         let load = |key: &[u8]| {
             let last = last.borrow();
-            let Some(Pointer { head, extent }) = live.pointer(key, &last) else {
+            let Some(pointer @ Pointer { head, extent }) = live.pointer(key, &last) else {
                 return walk.get(database, key);
             };
+            if !self.reads_strings && pointer.has_start(key) {
+                return Ok(emptied(head));
+            }
             pointers.borrow_mut().push((key.to_vec(), head.to_vec(), extent));
             Ok(vec![0; head.len() + usize_of(extent.bytes)].into())
         };
@@ -106,13 +140,25 @@ impl StateView for View {
         };
         let (heads, extents): (Vec<(usize, Vec<u8>)>, Vec<Extent>) =
             pointers.into_inner().into_iter().filter_map(in_page).unzip();
+        let mut damaged = Vec::new();
         live.read(&extents, &mut |position, data| {
             let ((item, head), extent) = (&heads[position], extents[position]);
-            page.items[*item].1 =
-                Pointer { head, extent }.value(data.ok_or_else(|| live.damaged(extent.file))?);
+            match data {
+                Some(data) => page.items[*item].1 = Pointer { head, extent }.value(data),
+                None => damaged.push((*item, Pointer { head, extent })),
+            }
             Ok(())
         })?;
-        Ok(page)
+        let mut result = Ok(());
+        for (item, pointer) in damaged {
+            let (key, value) = &mut page.items[item];
+            // A view keeps its pointers when their values are repaired.
+            match repair::repaired(&**live, key, pointer, self.index)? {
+                Some(repaired) => *value = repaired,
+                None => result = Err(live.damaged(key, &pointer.stored(), true)),
+            }
+        }
+        result.map(|()| page)
     }
 }
 

@@ -3,6 +3,7 @@
 mod checkpoint;
 mod compact;
 mod read;
+mod scrub;
 mod values;
 mod write;
 
@@ -24,6 +25,7 @@ use super::{damage, keys};
 use crate::host::files;
 use crate::host::ring::OpenFile;
 use crate::store::values::FileId;
+use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Leases, Ledger};
 use crate::store::values::pointer::Pointer;
 use crate::store::young::Young;
@@ -91,9 +93,8 @@ pub(super) struct Live {
     /// Held while the background thread of `tidy` works on the database.
     turn: Turn,
     reclaiming: Mutex<compact::Reclaiming>,
-    /// True if damage was found: see [`super::damage`].
-    pub(super) is_damaged: AtomicBool,
-    damage: Mutex<values::Damage>,
+    damage: Mutex<scrub::Damage>,
+    findings: Findings,
     /// True after the database was replaced or destroyed.
     retired: AtomicBool,
     /// Path of the files to delete, after the database was retired.
@@ -141,7 +142,7 @@ impl Live {
             applied: Mutex::new(applied),
             stored_index: AtomicU64::new(applied.index),
             young: RwLock::default(),
-            ledger: Mutex::new(ledger),
+            ledger: Mutex::new(ledger.at(applied.index, has_pointers)),
             leases: Leases::default(),
             unlinked: Mutex::default(),
             files: Reader::sharing(folder, shared, shared.open_files()),
@@ -163,8 +164,8 @@ impl Live {
             writes: AtomicU64::new(0),
             turn: Turn::default(),
             reclaiming: Mutex::new(compact::Reclaiming::noted_in(folder)),
-            is_damaged: AtomicBool::new(damage::is_noted(folder)),
-            damage: Mutex::default(),
+            damage: Mutex::new(scrub::Damage::at_start(damage::is_noted(folder))),
+            findings: Findings::default(),
             retired: AtomicBool::new(false),
             remains: Mutex::new(PathBuf::new()),
             reaper: shared.reaper(),
@@ -225,8 +226,11 @@ impl Live {
         let _lease = self.leases.take();
         damage::read_all(self.database(), &self.folder, &self.shared, &|_| ())
             .map_err(|detail| self.failure(detail))?;
-        self.is_damaged.store(false, Ordering::Relaxed);
-        damage::forget(&self.folder);
+        let mut damage = self.damage();
+        (damage.is_suspect, damage.is_checking, damage.in_tables) = (false, false, false);
+        drop(damage);
+        self.findings.clear();
+        self.tidy_note();
         Ok(())
     }
 
@@ -390,11 +394,11 @@ impl Live {
         if self.is_retired() {
             return StoreError::Destroyed { path };
         }
-        if damage::is_reported(&detail) && !self.is_damaged.swap(true, Ordering::Relaxed) {
-            damage::note(&self.folder, &detail);
-        }
         match () {
-            () if detail.starts_with("Corruption:") => StoreError::Corrupt { path, detail },
+            () if damage::is_reported(&detail) => {
+                self.suspect(&detail);
+                StoreError::Corrupt { path, detail }
+            }
             () if detail.contains("No space left on device") => StoreError::NoSpace { path, detail },
             // After this error RocksDB rejects all writes until the database is reopened, so waiting for
             // space would never end.

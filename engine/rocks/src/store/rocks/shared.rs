@@ -3,6 +3,7 @@
 
 use std::ffi::c_int;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, OnceLock};
 
@@ -18,6 +19,7 @@ use super::levels::{Levels, MERGED_FLUSHES};
 use super::live::Live;
 use super::members::Members;
 use super::retired::RetiredDatabase;
+use super::scrubber::Scrubber;
 use super::tidy::Tidier;
 use super::value_cache::ValueCache;
 use super::value_files::OpenFiles;
@@ -69,6 +71,7 @@ struct Parts {
     members: Members,
     budget: Budget,
     collector: Arc<Collector>,
+    scrubber: Arc<Scrubber>,
     link_guard: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     tidier: Tidier,
     env: Env,
@@ -115,6 +118,7 @@ impl RocksShared {
             budget: budget.map_err(|error| failed(error.to_string()))?,
             collector: Collector::start(values, threads, members.clone())
                 .map_err(|error| failed(error.to_string()))?,
+            scrubber: Scrubber::start(members.clone()).map_err(|error| failed(error.to_string()))?,
             members,
             link_guard: OnceLock::new(),
             tidier: Tidier::start().map_err(|error| failed(error.to_string()))?,
@@ -139,13 +143,20 @@ impl RocksShared {
 
     /// Returns statistics of the node's value files. Cheap.
     pub fn value_stats(&self) -> ValueFileStats {
-        ValueFileStats { cache_bytes: self.parts.value_cache.used_bytes(), ..self.parts.collector.stats() }
+        let stats = self.parts.scrubber.stats(self.parts.collector.stats());
+        ValueFileStats { cache_bytes: self.parts.value_cache.used_bytes(), ..stats }
     }
 
     /// Returns the rate to which the node's writes must slow down for the collector, if they must. Cheap.
     #[doc(hidden)] // Internal.
     pub fn write_bytes_per_s(&self) -> Option<u64> {
         self.parts.collector.write_bytes_per_s()
+    }
+
+    /// Sets the time within which all data is verified; 0, the default, for never.
+    #[doc(hidden)] // Internal.
+    pub fn set_scrub_interval_s(&self, seconds: u64) {
+        self.parts.scrubber.interval_s.store(seconds, Ordering::Relaxed);
     }
 
     /// Makes the databases call `guard` before they link a log segment. If it returns false, they copy the values instead.
@@ -180,6 +191,10 @@ impl RocksShared {
 
     pub(super) fn collector(&self) -> &Collector {
         &self.parts.collector
+    }
+
+    pub(super) fn scrubber(&self) -> &Scrubber {
+        &self.parts.scrubber
     }
 
     pub(super) fn value_cache(&self) -> &ValueCache {

@@ -10,10 +10,11 @@ use super::{Item, SimEngine};
 use crate::host::ring::OpenFile;
 use crate::sim::files::{Draft, Folder, Segments, lock};
 use crate::sim::oracle::value_files::{self, EXISTS};
+use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Lease, Leases, Ledger};
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{Arrival, Extent, FileId, ValueRead, ValueStore};
-use crate::store::{KeyVisitor, StoreError};
+use crate::store::{KeyVisitor, Lookup, StoreError};
 
 /// A read in flight.
 pub struct Read {
@@ -131,6 +132,40 @@ impl ValueStore for SimEngine {
         Ok(self.live()?.content.stored.items.get(key).is_some_and(|item| item.stored() == pointer))
     }
 
+    fn stored_value(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Ok(self.live()?.content.stored.items.get(key).map(|item| Bytes::copy_from_slice(item.stored())))
+    }
+
+    fn stored_index(&self) -> u64 {
+        self.state().content.stored.applied.index
+    }
+
+    fn young_value(&self, key: &[u8]) -> (Option<Lookup>, Option<u64>) {
+        let young = &self.state().content.young;
+        (young.get(key), young.index())
+    }
+
+    fn findings(&self) -> &Findings {
+        &self.findings
+    }
+
+    fn note_damage(&self, key: &[u8], pointer: &[u8]) {
+        self.findings.note(key, pointer, false);
+    }
+
+    /// All checksums collide.
+    fn is_same(&self, _: Extent, _: &[u8]) -> bool {
+        true
+    }
+
+    fn keeps_starts(&self) -> bool {
+        !self.state().settings.has_former_pointers
+    }
+
+    fn length_of(&self, file: FileId) -> u64 {
+        self.folder().look(|names| names.get(&file).map_or(0, |name| name.bytes())).unwrap_or(u64::MAX)
+    }
+
     fn repoint(&self, pointers: &[(&[u8], &[u8])]) -> Result<(), StoreError> {
         self.need_space()?;
         let mut state = self.state();
@@ -180,7 +215,8 @@ impl ValueStore for SimEngine {
         // The caller must not rely on the order.
         for (position, extent) in extents.iter().enumerate().rev() {
             let data = folder.look(|names| value_files::read(names, *extent, "the collector")).flatten();
-            arrival(position, data.as_deref())?;
+            let is_rotten = self.state().content.is_rotten(*extent);
+            arrival(position, data.as_deref().filter(|_| !is_rotten))?;
         }
         Ok(())
     }

@@ -2,7 +2,6 @@
 
 use std::ffi::{c_char, c_int};
 use std::path::Path;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use std::{fs, ptr};
 
@@ -60,7 +59,7 @@ impl Live {
     /// files by itself.
     pub fn resume_reclaim(&self) -> Result<(), StoreError> {
         let is_due = lock(&self.reclaiming).resume_at.is_some_and(|time| time <= Instant::now());
-        if is_due && !self.is_damaged.load(Ordering::Relaxed) { self.drop_removed(0.0) } else { Ok(()) }
+        if is_due && !self.is_damaged() { self.drop_removed(0.0) } else { Ok(()) }
     }
 
     /// Notes that the next write removes a range. The flush that makes it durable also syncs the directory.

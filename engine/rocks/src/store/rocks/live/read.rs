@@ -16,6 +16,7 @@ use crate::store::values::pointer::Pointer;
 use crate::store::values::{Extent, Located, ValueRead};
 use crate::store::young::{Key, Young};
 use crate::store::{Look, Lookup, ReadTier, StoreError};
+use crate::width::usize_of;
 
 /// Values up to this size are copied instead of pinned. That costs the same, and does not keep the database
 /// open.
@@ -67,6 +68,21 @@ impl Live {
             ReadTier::All => Self::stored(this, key, cache, &this.read_all)?,
         };
         this.resolve(key, stored, cache, tier)
+    }
+
+    pub fn get_start(this: &Arc<Self>, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
+        let cache = match this.in_memory(key) {
+            Ok(found) => return Ok((found, 0)),
+            Err(cache) => cache,
+        };
+        let options = if tier == ReadTier::Memory { &this.read_memory } else { &this.read_all };
+        match Self::cached_or_stored(this, key, cache, options)? {
+            Stored::Known(found) => Ok((found, 0)),
+            Stored::Pointer(head, extent) if (Pointer { head: &head, extent }).has_start(key) => {
+                Ok((Lookup::Found(Bytes::copy_from_slice(&head)), usize_of(extent.bytes)))
+            }
+            Stored::Pointer(..) => Ok((Self::get(this, key, tier)?, 0)),
+        }
     }
 
     pub fn locate(this: &Arc<Self>, key: &[u8]) -> Result<Located, StoreError> {
@@ -143,8 +159,9 @@ impl Live {
     }
 
     /// Returns the value behind a pointer. The caller must have had a lease since before it found the pointer.
-    pub fn read_value(&self, pointer: Pointer<'_>) -> Result<Bytes, StoreError> {
-        let data = self.files.read_one(pointer.extent)?.ok_or_else(|| self.damaged(pointer.extent.file))?;
+    fn read_value(&self, key: &[u8], pointer: Pointer<'_>) -> Result<Bytes, StoreError> {
+        let data =
+            self.files.read_one(pointer.extent)?.ok_or_else(|| self.damaged(key, &pointer.stored(), true))?;
         Ok(pointer.value(data.as_ref()))
     }
 
@@ -255,7 +272,7 @@ impl Live {
             Stored::Known(found) => Ok(found),
             Stored::Pointer(..) if tier == ReadTier::Memory => Ok(Lookup::NotInMemory),
             Stored::Pointer(head, extent) => {
-                let value = self.read_value(Pointer { head: &head, extent })?;
+                let value = self.read_value(key, Pointer { head: &head, extent })?;
                 self.remember(cache, |values| values.insert(cache.name, key, value.clone()));
                 Ok(Lookup::Found(value))
             }

@@ -1,35 +1,29 @@
 //! A database and its directory as a [`ValueStore`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 use std::{fs, io};
 
+use bytes::Bytes;
 use rocksdb::WriteBatch;
 
 use super::Live;
 use crate::host::files;
+use crate::store::rocks::keys;
 use crate::store::rocks::tidy::lock;
 use crate::store::rocks::value_files::{self, Draft};
-use crate::store::rocks::{damage, keys};
+use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Leases, Ledger};
-use crate::store::values::{self, Arrival, Extent, FileId, ValueStore};
-use crate::store::{KeyVisitor, StoreError};
+use crate::store::values::{self, Arrival, Extent, FileId, ValueStore, pointer};
+use crate::store::{KeyVisitor, Lookup, StoreError};
 
 /// A key that is greater than all others: no key begins with this byte.
 const AFTER_ALL_KEYS: [u8; 1] = [u8::MAX];
 /// Limit on the size of a new value file, well below that of the offsets in pointers.
 const FILE_BYTES_MAX: u64 = 256 << 20;
-
-/// The damage that is in the collector's way.
-#[derive(Default)]
-pub(super) struct Damage {
-    files: BTreeSet<FileId>,
-    /// True if the pointers cannot all be read.
-    in_tables: bool,
-}
 
 impl Live {
     /// True if the database may have pointers.
@@ -56,8 +50,8 @@ impl Live {
 
     /// True if damage keeps the database from emptying a file. Each round would try again, in place of other files.
     pub fn cannot_empty(&self, file: FileId) -> bool {
-        let is_among = |damage: &Damage| damage.in_tables || damage.files.contains(&file);
-        self.is_damaged.load(Ordering::Relaxed) && is_among(&lock(&self.damage))
+        let damage = self.damage();
+        damage.in_tables || (damage.files.contains(&file) && self.findings.count() > 0)
     }
 
     /// Returns the live bytes in value files, at most. Does not block.
@@ -73,15 +67,6 @@ impl Live {
     /// Updates [`Self::value_bytes`].
     pub fn publish(&self, ledger: &Ledger) {
         self.value_bytes.store(ledger.live_bytes(), Ordering::Relaxed);
-    }
-
-    /// Notes that a value cannot be read, and returns the error.
-    pub fn damaged(&self, file: FileId) -> StoreError {
-        lock(&self.damage).files.insert(file);
-        self.failure(format!(
-            "Corruption: a value in {} is missing, or does not match its checksum",
-            file.name()
-        ))
     }
 
     /// Returns the file whose name was dropped last. Closing it frees its space, if it has no other name.
@@ -123,16 +108,50 @@ impl ValueStore for Live {
 
     fn visit_stored(&self, start: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), StoreError> {
         let visited = keys::visit(self.database(), &[], start, &AFTER_ALL_KEYS, visit);
-        visited.map_err(|detail| {
-            lock(&self.damage).in_tables |= damage::is_reported(&detail);
-            self.failure(detail)
-        })
+        visited.map_err(|detail| self.table_failure(detail))
     }
 
     fn has_stored(&self, key: &[u8], pointer: &[u8]) -> Result<bool, StoreError> {
         let stored =
             self.database().get_pinned_opt(key, &self.read_all).map_err(|error| self.error(&error))?;
         Ok(stored.is_some_and(|stored| *stored == *pointer))
+    }
+
+    fn stored_value(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        let stored = self.database().get_opt(key, &self.read_all).map_err(|error| self.error(&error))?;
+        // Without value files, a value may look like a pointer.
+        Ok(stored.filter(|it| self.has_pointers() || !pointer::is_ambiguous(key, it)).map(Bytes::from))
+    }
+
+    fn stored_index(&self) -> u64 {
+        self.stored_index.load(Ordering::Relaxed)
+    }
+
+    fn young_value(&self, key: &[u8]) -> (Option<Lookup>, Option<u64>) {
+        let young = self.young();
+        (young.get(key), young.index())
+    }
+
+    fn findings(&self) -> &Findings {
+        &self.findings
+    }
+
+    fn note_damage(&self, key: &[u8], pointer: &[u8]) {
+        let is_known = self.findings.contains(key, pointer);
+        if let StoreError::Corrupt { detail, .. } = self.damaged(key, pointer, false)
+            && !is_known
+        {
+            self.suspect(&detail);
+        }
+    }
+
+    fn length_of(&self, file: FileId) -> u64 {
+        match fs::metadata(self.files.path(file)) {
+            Ok(about) => about.len(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
+            // A read decides.
+            Err(_) => u64::MAX,
+        }
     }
 
     fn repoint(&self, pointers: &[(&[u8], &[u8])]) -> Result<(), StoreError> {
@@ -155,7 +174,7 @@ impl ValueStore for Live {
 
     fn link(&self, file: FileId) -> bool {
         // A replica that cannot drop its names must not keep the new segments of the whole core.
-        let is_stuck = lock(&self.damage).in_tables;
+        let is_stuck = self.damage().in_tables;
         let Some(log) = self.log().filter(|_| !is_stuck && self.shared.may_link()) else { return false };
         let segment = log.join(wal::file_name(wal::SegmentId(file.segment())));
         files::hard_link(&segment, &self.files.path(file)).is_ok()
@@ -180,12 +199,7 @@ impl ValueStore for Live {
     }
 
     fn read(&self, extents: &[Extent], arrival: &mut Arrival<'_>) -> Result<(), StoreError> {
-        self.files.read(extents, &mut |position, data| {
-            if data.is_none() {
-                drop(self.damaged(extents[position].file));
-            }
-            arrival(position, data)
-        })
+        self.files.read(extents, arrival)
     }
 
     fn unlink(&self, file: FileId) {
@@ -193,7 +207,8 @@ impl ValueStore for Live {
         // the cache of open files no longer has it.
         let is_read = self.files.close(file).is_some_and(|open| Arc::strong_count(&open) > 1)
             || self.shared.collector().has_copies();
-        if !is_read && self.offer(file) {
+        let had_damage = self.damage().files.remove(&file);
+        if !is_read && !had_damage && self.offer(file) {
             return;
         }
         let path = self.files.path(file);

@@ -173,6 +173,7 @@ impl Live {
     /// Writes a set that removes ranges. The cache cannot remove a range, so the database takes a new name in it.
     fn remove_ranges(&self, set: &WriteSet<'_>) -> Result<(), StoreError> {
         let mut ledger = self.ledger();
+        ledger.advance(set.applied.index);
         let mut escaped = BTreeMap::new();
         for (position, write) in
             set.writes.iter().enumerate().filter(|_| self.separates.load(Ordering::Relaxed))

@@ -1,0 +1,177 @@
+//! Repair of damaged values with those of other replicas.
+//!
+//! Files differ between replicas, and a checksum does not identify a value. But all replicas are equal after the same entry.
+//! So each side states the entries after which the key certainly had its value, and the values are the same if these
+//! ranges overlap:
+//!
+//! ```text
+//! damaged replica            first ├───────────────┤ applied
+//! other replica      first ├───────────┤ stored         ▲ overwritten by a young value
+//! ```
+//!
+//! A range begins at the value's version. Rows of collections have none, and an unreadable one is unknown; the range then begins
+//! at the last flush that pointed into the value's file. It ends at the applied entry, or at the stored one if a young
+//! value hides the key. So a replica still has the value that another one needs to apply the entry that has replaced it.
+//!
+//! Invariant: a repair changes where a value is, never the value. It is stored only while its key has the damaged pointer,
+//! and only if it also has that pointer's checksum.
+
+use bytes::Bytes;
+pub use net::peer::repair::Held;
+use net::peer::repair::VALUES_MAX;
+use raft::mutation::AddedMutation;
+
+use super::ValueStore;
+use super::ledger::Ledger;
+use super::output::{self, Output};
+use super::pointer::Pointer;
+use crate::store::{Lookup, StoreError, version_of};
+
+/// Limit on the keys and values of one message, unless it has only one.
+const BYTES_MAX: usize = 1 << 20;
+
+/// The damaged values to ask for next.
+#[derive(Debug, Default)]
+pub struct Wanted {
+    /// Their keys and ranges.
+    pub values: Vec<Held>,
+    /// The keys that were not reported before.
+    pub new_keys: Vec<Bytes>,
+}
+
+/// What a replica has under a key.
+struct State {
+    /// The stored value or pointer, with its range.
+    stored: Option<Held>,
+    /// The young write that hides it, and the applied index.
+    young: Option<(Lookup, u64)>,
+}
+
+impl State {
+    fn of(store: &impl ValueStore, ledger: &Ledger, key: &Bytes) -> Result<State, StoreError> {
+        let (young, applied) = store.young_value(key);
+        let index = store.stored_index();
+        let applied = applied.unwrap_or(index);
+        let held = |value: Bytes| {
+            let pointer = Pointer::parse(key, &value);
+            let first = version_of(key, pointer.map_or(&value[..], |pointer| pointer.head))
+                .or_else(|| ledger.since(pointer?.extent.file))
+                .unwrap_or(index);
+            Held { key: key.clone(), first, last: if young.is_some() { index } else { applied }, value }
+        };
+        Ok(State { stored: store.stored_value(key)?.map(held), young: young.map(|young| (young, applied)) })
+    }
+}
+
+/// Returns an entry that is in both ranges.
+fn common(own: &Held, other: &Held) -> Option<u64> {
+    let first = own.first.max(other.first);
+    let is_older = other.last < own.first && AddedMutation::RepairWithOlderValue.is_active();
+    let is_newer = own.last < other.first && AddedMutation::RepairWithNewerValue.is_active();
+    (first <= own.last.min(other.last) || is_older || is_newer).then_some(first)
+}
+
+/// Returns some of the damaged values. Forgets those that were overwritten or removed.
+pub fn wanted(store: &impl ValueStore) -> Result<Wanted, StoreError> {
+    let (mut wanted, mut bytes) = (Wanted::default(), 0);
+    for finding in store.findings().next(VALUES_MAX) {
+        let State { stored, young } = State::of(store, &store.ledger(), &finding.key)?;
+        let Some(held) = stored.filter(|held| held.value == finding.pointer && young.is_none()) else {
+            store.findings().remove(&finding.key, &finding.pointer, false);
+            continue;
+        };
+        wanted.new_keys.extend(finding.is_new.then_some(finding.key));
+        bytes += held.key.len();
+        if bytes <= BYTES_MAX || wanted.values.is_empty() {
+            wanted.values.push(Held { value: Bytes::new(), ..held });
+        }
+    }
+    Ok(wanted)
+}
+
+/// Returns the first of the `wanted` values that this replica can read.
+pub fn supply(store: &impl ValueStore, wanted: &[Held]) -> Result<Vec<Held>, StoreError> {
+    let (mut values, mut bytes) = (Vec::new(), 0);
+    for wanted in wanted {
+        let held = match find(store, wanted) {
+            Ok(Some(held)) => held,
+            Ok(None) | Err(StoreError::Corrupt { .. }) => continue,
+            Err(error) => return Err(error),
+        };
+        bytes += held.key.len() + held.value.len();
+        if bytes > BYTES_MAX && !values.is_empty() {
+            break;
+        }
+        values.push(held);
+    }
+    Ok(values)
+}
+
+/// Returns the value that a key had within the range of `wanted`, if this replica still has it.
+pub fn find(store: &impl ValueStore, wanted: &Held) -> Result<Option<Held>, StoreError> {
+    let (key, _lease) = (&wanted.key, store.leases().take());
+    let State { stored, young } = State::of(store, &store.ledger(), key)?;
+    // The records of the state machine itself may differ between versions.
+    let fits = |held: &Held| common(wanted, held).is_some() && super::pointer::may_point(key);
+    if let Some((Lookup::Found(value), last)) = young {
+        let held = Held { key: key.clone(), first: version_of(key, &value).unwrap_or(last), last, value };
+        if fits(&held) {
+            return Ok(Some(held));
+        }
+    }
+    let Some(stored) = stored else { return Ok(None) };
+    let Some(pointer) = Pointer::parse(key, &stored.value) else { return Ok(Some(stored).filter(fits)) };
+    let mut value = None;
+    store.read(&[pointer.extent], &mut |_, data| {
+        value = data.map(|data| pointer.value(data));
+        Ok(())
+    })?;
+    let Some(value) = value else {
+        store.note_damage(key, &stored.value);
+        return Ok(None);
+    };
+    let first = version_of(key, &value).unwrap_or(stored.first);
+    Ok(Some(Held { first, value, ..stored }).filter(fits))
+}
+
+/// Stores those of `values` that are damaged here in a new file, durably. Returns their number.
+pub fn restore<S: ValueStore>(store: &S, values: &[Held]) -> Result<usize, StoreError> {
+    let mut ledger = store.ledger();
+    let (mut output, mut restored, mut since, mut bytes) = (None::<Output<S>>, Vec::new(), 0, 0);
+    for offered in values {
+        let key = &offered.key;
+        // A young value may hide the stored one by now. That stays right for the stored state.
+        let Some(own) = State::of(store, &ledger, key)?.stored else { continue };
+        let is_damaged = store.findings().contains(key, &own.value);
+        let Some(Pointer { head, extent }) = Pointer::parse(key, &own.value).filter(|_| is_damaged) else {
+            continue;
+        };
+        let data = offered.value.strip_prefix(head).filter(|data| store.is_same(extent, data));
+        let Some((data, index)) = data.zip(common(&own, offered)) else { continue };
+        let extent = Output::append(&mut output, store, data, extent.crc32c)?;
+        (since, bytes) = (since.max(index), bytes + u64::from(extent.bytes));
+        restored.push((key, own.value.clone(), Pointer { head, extent }.stored()));
+    }
+    let Some(output) = output else { return Ok(0) };
+    let file = output.seal(store)?;
+    ledger.add_copies(file, bytes, Some(since));
+    ledger.note_change();
+    output::sync_names(store)?;
+    store.repoint(&Vec::from_iter(restored.iter().map(|(key, _, pointer)| (&key[..], &pointer[..]))))?;
+    drop(ledger);
+    restored.iter().for_each(|(key, damaged, _)| store.findings().remove(key, damaged, true));
+    store.sync_stored().map(|()| restored.len())
+}
+
+/// Returns the value behind a damaged pointer that a key had after the entry `index`, if it was repaired since.
+pub fn repaired(
+    store: &impl ValueStore,
+    key: &Bytes,
+    pointer: Pointer<'_>,
+    index: u64,
+) -> Result<Option<Bytes>, StoreError> {
+    let wanted = Held { key: key.clone(), first: index, last: index, value: Bytes::new() };
+    let is_same =
+        |value: &Bytes| value.strip_prefix(pointer.head).is_some_and(|it| pointer.extent.is_intact(it));
+    Ok(find(store, &wanted)?.map(|held| held.value).filter(is_same))
+}

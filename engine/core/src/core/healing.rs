@@ -1,0 +1,314 @@
+//! Repair of damaged data from the other replicas of a shard, while it serves.
+//!
+//! ```text
+//! a value is damaged ─▶ Wanted ─▶ Values ─▶ stored in a new file               `store::values::repair`
+//! an entry fails ─▶ halt ─▶ the value is repaired ─▶ the entry is applied
+//!                     └─▶ no replica has the value any more ─┐
+//! tables are damaged ─▶ pause ───────────────────────────────┴─▶ WantsCopy ─▶ the leader sends a snapshot
+//! ```
+//!
+//! A replica that is halted or paused applies nothing. It still logs, votes and supplies values, and hands its leadership
+//! over. Its **copy** is a snapshot that replaces only the state machine: the replica keeps its id, its vote and its log,
+//! and passes over the entries that the copy covers. A single replica gives up instead: see `machine::halting`.
+//!
+//! Messages and jobs may be lost, so all are repeated.
+//!
+//! Invariant: a copy never takes a replica back to an earlier entry.
+
+use net::peer::repair::{Body, Repair};
+use raft::{Nanos, NodeId, PeerState};
+
+use super::facts::Facts;
+use super::replica::healing::{Done, Fitness, Job};
+use super::replica::{Clock, Outputs, Replica};
+use super::shards::Shards;
+use super::{AddedEffect, Core, Effect, Engine, ReplicaId, SnapshotOffer, Transfer, usize_of};
+use crate::cluster::{level, replica_id};
+
+/// Ticks between two checks of all replicas for damage, and between two attempts to hand a leadership over.
+const CHECK_TICKS: u32 = 4;
+const ATTEMPT_TICKS: u32 = 10;
+/// Pause between the first requests for values, and their number.
+const FIRST_ASKS: (Nanos, u32) = (Nanos::from_millis(150), 8);
+/// Pause between later ones, and between the repetitions of everything else.
+const PAUSE: Nanos = Nanos::from_millis(1_000);
+/// A replica that has been halted for this time asks for a copy.
+const COPY_AFTER: Nanos = Nanos::from_millis(3_000);
+/// The pause after a refused copy doubles so often.
+const DOUBLINGS_MAX: u32 = 6;
+
+/// The repairs of a core.
+#[derive(Default)]
+pub(super) struct Healer {
+    /// The replicas with [`is_active`](super::replica::healing::Healing::is_active), as of the last check.
+    active: Vec<u32>,
+    /// The one replica that is paused, so that the node needs room for one copy per core.
+    paused: Option<ReplicaId>,
+    /// The copy that a leader of this core is sending, with the Raft id of its receiver; and the earliest time of the next.
+    sending: Option<(ReplicaId, u64)>,
+    send_at: Nanos,
+    /// True if a leader of this core is halted.
+    pub has_halted_leader: bool,
+}
+
+/// The other parts of the core.
+pub(super) struct Parts<'a> {
+    facts: Facts<'a>,
+    clock: Clock,
+    queued_bytes: &'a mut u64,
+    outputs: &'a mut Outputs,
+    effects: &'a mut Vec<Effect>,
+    added: &'a mut Vec<AddedEffect>,
+}
+
+impl Parts<'_> {
+    fn send(&mut self, replica: &Replica, node: u64, body: Body) {
+        let repair = Box::new(Repair { shard: replica.id.shard, from: replica.raft.id().0, body });
+        let core = self.facts.peers.core_for(node, replica.id.shard);
+        self.added.extend(core.map(|core| AddedEffect::SendRepair { node, core, repair }));
+    }
+}
+
+impl Core {
+    /// Calls the healer.
+    pub(super) fn heal(&mut self, work: impl FnOnce(&mut Healer, &mut Shards, &mut Parts<'_>)) {
+        let mut parts = Parts {
+            facts: Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now),
+            clock: self.clock(),
+            queued_bytes: &mut self.lane.queued_bytes,
+            outputs: &mut self.outputs,
+            effects: &mut self.effects,
+            added: &mut self.added_effects,
+        };
+        work(&mut self.healer, &mut self.shards, &mut parts);
+        self.pass_outputs();
+    }
+
+    pub(super) fn tick_healing(&mut self) {
+        let checks = self.clocks.every(CHECK_TICKS);
+        if checks || !self.healer.active.is_empty() {
+            self.heal(|healer, shards, parts| healer.tick(checks, shards, parts));
+        }
+        if self.clocks.every(ATTEMPT_TICKS) {
+            hand_over(&mut self.shards, self.now);
+        }
+    }
+}
+
+impl Healer {
+    fn tick(&mut self, checks: bool, shards: &mut Shards, parts: &mut Parts<'_>) {
+        if checks {
+            let is_allowed = parts.facts.map.level >= level::REDIS_LIMITS;
+            for replica in shards.hosted_mut() {
+                replica.healing.can_fetch = is_allowed && replica.has_others();
+                replica.healing.forget_old_reports(parts.facts.now);
+                replica.healing.is_active |= replica.engine.is_damaged();
+            }
+            self.active = shards.matching(|replica| replica.healing.is_active);
+        }
+        self.has_halted_leader = false;
+        for shard in self.active.clone() {
+            self.advance(shard, shards, parts);
+        }
+    }
+
+    /// Does what is due for one replica.
+    pub fn advance(&mut self, shard: u32, shards: &mut Shards, parts: &mut Parts<'_>) {
+        self.paused = self.paused.filter(|id| shards.current(*id).is_some_and(|it| it.healing.is_paused));
+        let (Some(replica), now) = (shards.get_mut(shard), parts.facts.now) else { return };
+        let (is_damaged, halted) = (replica.engine.is_damaged(), replica.halted_for(now));
+        replica.healing.needs_copy = replica.engine.soundness().needs_copy;
+        if is_damaged && now >= replica.healing.ask_at {
+            let pause = if replica.healing.asks < FIRST_ASKS.1 { FIRST_ASKS.0 } else { PAUSE };
+            replica.healing.ask_at = now.saturating_add(pause);
+            replica.begin_repair_job(Job::Survey, parts.clock, parts.outputs);
+        }
+        let source = copy_source(replica, now);
+        let may_pause = halted.is_some() || self.paused.is_none_or(|id| id == replica.id);
+        let source = source.filter(|_| may_pause);
+        let is_paused = source.is_some() && replica.healing.needs_copy;
+        if is_paused && !replica.healing.is_paused {
+            tracing::warn!(shard, "the tables of this replica are damaged, so it waits for a snapshot");
+            (self.paused, replica.healing.report_at) = (self.paused.or(Some(replica.id)), now);
+        }
+        replica.healing.is_paused = is_paused;
+        if is_paused {
+            *parts.queued_bytes -= replica.apply.park();
+        } else if replica.apply.is_parked()
+            && !replica.snapshots.is_receiving()
+            && (halted.is_none() || now >= replica.healing.retry_at)
+        {
+            replica.healing.retry_at = now.saturating_add(PAUSE);
+            *parts.queued_bytes += replica.apply.unpark(now);
+        }
+        report(replica, source, parts);
+        let fitness = replica.fitness_of(replica.raft.id(), now);
+        self.has_halted_leader |= replica.raft.is_leader() && fitness == Fitness::Halted;
+        let is_active = is_damaged || halted.is_some() || replica.apply.is_parked();
+        let healing = &mut replica.healing;
+        if !is_active {
+            (healing.asks, healing.refusals) = (0, 0);
+        }
+        healing.is_active = is_active;
+        shards.touch(shard);
+    }
+
+    /// Handles the result of a job.
+    pub fn on_done(&mut self, id: ReplicaId, done: Done, shards: &mut Shards, parts: &mut Parts<'_>) {
+        let (Some(replica), now) = (shards.current_mut(id), parts.facts.now) else { return };
+        match done {
+            Done::Wanted(values) if !values.is_empty() => {
+                let (others, turn) = (replica.others(), usize_of(replica.healing.asks));
+                replica.healing.asks = replica.healing.asks.wrapping_add(1);
+                // The others keep the value that an entry has replaced only until their next flush.
+                let count = if replica.apply.is_halted() { others.len() } else { 1 };
+                let asked = others.iter().cycle().skip(turn % others.len().max(1)).take(count);
+                for other in
+                    asked.filter(|_| parts.facts.map.level >= level::REDIS_LIMITS).collect::<Vec<_>>()
+                {
+                    parts.send(replica, replica_id::node_of(other.0), Body::Wanted(values.clone()));
+                }
+            }
+            Done::Supplied(node, values) if !values.is_empty() => {
+                parts.send(replica, node, Body::Values(values))
+            }
+            Done::Restored(count @ 1..) => {
+                tracing::info!(shard = id.shard, count, "repaired damaged values from another replica");
+                let healing = &mut replica.healing;
+                (healing.asks, healing.ask_at, healing.retry_at) = (0, now, now);
+                self.advance(id.shard, shards, parts);
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles a message from a node.
+    pub fn on_message(&mut self, node: u64, repair: Repair, shards: &mut Shards, parts: &mut Parts<'_>) {
+        let (Repair { shard, from, body }, now) = (repair, parts.facts.now);
+        let Some(replica) = shards.get_mut(shard) else { return };
+        // Each member may be asked: its data are those of the shard at some entry.
+        if replica_id::node_of(from) != node || replica.members.iter().all(|id| id.0 != from) {
+            return;
+        }
+        match body {
+            Body::Wanted(wanted) => {
+                replica.begin_repair_job(Job::Supply(node, wanted), parts.clock, parts.outputs)
+            }
+            Body::Values(values) if replica.healing.is_active => {
+                replica.begin_repair_job(Job::Restore(values), parts.clock, parts.outputs);
+            }
+            Body::Unfit { is_halted } => {
+                replica.healing.note_unfit(
+                    from,
+                    if is_halted { Fitness::Halted } else { Fitness::Damaged },
+                    now,
+                );
+            }
+            Body::WantsCopy { index } => self.send_copy(replica, from, index, parts),
+            Body::NoCopy if now >= replica.healing.copy_at => {
+                let healing = &mut replica.healing;
+                healing.refusals = (healing.refusals + 1).min(DOUBLINGS_MAX);
+                healing.copy_at = now.saturating_add(PAUSE.times(1 << healing.refusals));
+            }
+            Body::Scrub => replica.engine.scrub(),
+            Body::Values(_) | Body::NoCopy => {}
+        }
+    }
+
+    fn send_copy(&mut self, replica: &Replica, to: u64, position: u64, parts: &mut Parts<'_>) {
+        let (Parts { facts, .. }, node, shard) = (&*parts, replica_id::node_of(to), replica.id.shard);
+        // A member that passes over a split makes no replica of the child.
+        let is_unable = replica.fitness_of(replica.raft.id(), facts.now) != Fitness::Fit
+            || facts.reports.is_splitting(replica, facts.map);
+        if is_unable {
+            return parts.send(replica, node, Body::NoCopy);
+        }
+        let follows = replica.raft.peers().any(|peer| peer.node.0 == to && peer.state != PeerState::Snapshot);
+        let is_due =
+            self.sending.is_none() && facts.now >= self.send_at && replica.raft.applied().0 >= position;
+        let Some(core) = facts.peers.core_for(node, shard).filter(|_| follows && is_due) else { return };
+        let (from, term, index_min) =
+            (replica.raft.id().0, replica.raft.term().0, replica.copy_index_min(position));
+        tracing::info!(shard, node, index_min, "sending a snapshot to replace damaged data");
+        self.sending = Some((replica.id, to));
+        let offer = SnapshotOffer { shard, from, to, node, core, term, index_min };
+        parts.effects.push(Effect::SendSnapshot {
+            replica: replica.id,
+            engine: Engine(replica.engine.clone()),
+            offer,
+        });
+    }
+
+    /// Handles the end of any transfer of a snapshot.
+    pub fn on_sent(
+        &mut self,
+        sent: (ReplicaId, u64),
+        outcome: Transfer,
+        shards: &Shards,
+        parts: &mut Parts<'_>,
+    ) {
+        if self.sending.take_if(|sending| *sending == sent).is_none() {
+            return;
+        }
+        // A request may still be on its way.
+        self.send_at = parts.facts.now.saturating_add(PAUSE);
+        if let Some(replica) = shards.current(sent.0).filter(|_| outcome == Transfer::Refused) {
+            parts.send(replica, replica_id::node_of(sent.1), Body::NoCopy);
+        }
+    }
+}
+
+/// Lets all replicas of a shard verify their data.
+pub(super) fn scrub(replica: &Replica, parts: &mut Parts<'_>) {
+    replica.engine.scrub();
+    replica.others().iter().for_each(|other| parts.send(replica, replica_id::node_of(other.0), Body::Scrub));
+}
+
+/// Returns the leader, if the replica should ask it for a copy.
+fn copy_source(replica: &Replica, now: Nanos) -> Option<NodeId> {
+    let healing = &replica.healing;
+    let is_needed = healing.needs_copy || replica.halted_for(now).is_some_and(|time| time >= COPY_AFTER);
+    let is_able = |id: &NodeId| *id != replica.raft.id() && replica.fitness_of(*id, now) == Fitness::Fit;
+    replica.raft.leader().filter(|id| is_needed && healing.can_fetch && now >= healing.copy_at && is_able(id))
+}
+
+/// Tells the other members that the replica is unfit, if it is, and asks the `source` for a copy.
+fn report(replica: &mut Replica, source: Option<NodeId>, parts: &mut Parts<'_>) {
+    let now = parts.facts.now;
+    let fitness = replica.fitness_of(replica.raft.id(), now);
+    if fitness == Fitness::Fit || !replica.healing.can_fetch || now < replica.healing.report_at {
+        return;
+    }
+    replica.healing.report_at = now.saturating_add(PAUSE);
+    for other in replica.others() {
+        parts.send(
+            replica,
+            replica_id::node_of(other.0),
+            Body::Unfit { is_halted: fitness == Fitness::Halted },
+        );
+    }
+    // A batch in flight would overtake the copy.
+    let is_ready =
+        !replica.snapshots.is_receiving() && (replica.apply.is_drained() || replica.apply.is_halted());
+    if let Some(leader) = source.filter(|_| is_ready) {
+        parts.send(replica, replica_id::node_of(leader.0), Body::WantsCopy { index: replica.position().0 });
+    }
+}
+
+/// Hands over the groups that another member could lead better.
+fn hand_over(shards: &mut Shards, now: Nanos) {
+    let own = |replica: &Replica| replica.fitness_of(replica.raft.id(), now);
+    let has_better = |replica: &Replica| {
+        replica.members.conf.voters.iter().any(|id| replica.fitness_of(*id, now) > own(replica))
+    };
+    for shard in shards.matching(|it| it.raft.is_leader() && own(it) < Fitness::Fit && has_better(it)) {
+        // The leader of a hibernating group does not know which members are healthy.
+        shards.wake(shard, now);
+        let replica = shards.replica_mut(shard);
+        let successor = replica.raft.best_successor_of(|id| replica.fitness_of(id, now) > own(replica));
+        // If Raft refuses, a later attempt follows.
+        if successor.is_some_and(|to| replica.raft.transfer_leader(to).is_ok()) {
+            shards.note_activity(shard, now);
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! The committed entries of a replica that wait for the apply lane.
+//!
+//! While the replica waits for a repair, its queue is **parked**. It then counts neither for the core's limit nor as a backlog,
+//! so that the other shards continue. Raft limits what it hands out to one replica.
+
+use std::collections::VecDeque;
+
+use raft::{Entry, EntryKind, Index, Nanos, Term};
+use wal::Checksum;
+
+use super::bare;
+use crate::core::replica::backlog::{Backlog, work_of};
+use crate::machine::command::{Op, bundled_puts, decode, prefetch_puts};
+use crate::machine::{Bare, MachineEntry};
+
+/// More entries would leave the CPU's cache again before they are applied.
+const PREFETCHED_ENTRIES: usize = 32;
+
+/// Committed entries that wait for the apply lane.
+#[derive(Debug, Default)]
+pub struct ApplyQueue {
+    pub(super) entries: VecDeque<Entry>,
+    pub(crate) backlog: Backlog,
+    /// Time since which the first of `entries` has been waiting.
+    pub since: Nanos,
+    /// True while a task with entries of this replica is in flight.
+    pub(super) is_busy: bool,
+    /// True if the next entry is one that this version does not know: see `core::levels`.
+    pub(super) meets_unknown: bool,
+    /// The entry that cannot be applied because of damage, and the time of its first failure.
+    pub(crate) halt: Option<(Index, Nanos)>,
+    is_parked: bool,
+    /// The last entry of the last installed snapshot.
+    pub(crate) covered: Index,
+    /// The last time at which a task has published a message.
+    pub published_at: Option<Nanos>,
+    /// The last time at which a request needed the state.
+    pub read_at: Option<Nanos>,
+    /// The puts that were queued since the queue was empty; `None` after any other entry.
+    pub(super) puts: Option<usize>,
+}
+
+impl ApplyQueue {
+    /// True if nothing is being applied: all committed entries are, or the queue is parked.
+    pub fn is_drained(&self) -> bool {
+        (self.entries.is_empty() || self.is_parked) && !self.is_busy
+    }
+
+    /// True if the next task may have entries of this replica. Only one at a time has, so that they are
+    /// applied in order.
+    pub fn is_ready(&self) -> bool {
+        !self.entries.is_empty() && !self.is_busy && !self.is_parked
+    }
+
+    pub fn holds(&self, index: Index) -> bool {
+        self.entries.iter().any(|entry| entry.index == index)
+    }
+
+    /// True if the next entry cannot be applied, and so none of the later ones.
+    pub fn is_halted(&self) -> bool {
+        self.meets_unknown || self.halt.is_some()
+    }
+
+    /// True if that is because this version does not know it.
+    pub fn meets_unknown_entry(&self) -> bool {
+        self.meets_unknown
+    }
+
+    pub fn is_parked(&self) -> bool {
+        self.is_parked
+    }
+
+    pub(super) fn covers(&self, entry: &Entry) -> bool {
+        entry.index <= self.covered
+    }
+
+    /// Parks the queue. Returns the bytes that no longer count.
+    pub fn park(&mut self) -> u64 {
+        if std::mem::replace(&mut self.is_parked, true) {
+            return 0;
+        }
+        self.backlog.discard(self.entries.iter().map(|entry| work_of(&entry.data)).sum());
+        self.entries.iter().map(entry_bytes).sum()
+    }
+
+    /// Lets the entries be applied again. Returns their bytes.
+    pub fn unpark(&mut self, now: Nanos) -> u64 {
+        self.is_parked = false;
+        let entries = std::mem::take(&mut self.entries);
+        self.push(entries.into(), now)
+    }
+
+    /// Like [`Self::park`], and puts the entries of a batch back.
+    pub(crate) fn take_back(&mut self, entries: Vec<MachineEntry>) -> u64 {
+        let bytes = self.park();
+        for MachineEntry { index, term, kind, payload: data, .. } in entries.into_iter().rev() {
+            let (index, term) = (Index(index), Term(term));
+            self.entries.push_front(Entry { term, index, kind, data, checksum: Checksum::UNKNOWN });
+        }
+        bytes
+    }
+
+    /// True if a digest entry is waiting.
+    pub fn has_digest_entry(&self) -> bool {
+        self.entries.iter().any(|entry| matches!(bare(entry), Some(Bare::Digest(_))))
+    }
+
+    /// Queues committed and flushed entries. Returns the bytes that count. After an unknown entry, they stay in the log.
+    pub fn push(&mut self, entries: Vec<Entry>, now: Nanos) -> u64 {
+        if self.meets_unknown | self.is_parked {
+            self.entries.extend(entries.into_iter().filter(|_| !self.meets_unknown));
+            return 0;
+        }
+        if self.entries.is_empty() {
+            (self.since, self.puts) = (now, Some(0));
+        }
+        self.puts =
+            self.puts.and_then(|puts| entries.iter().try_fold(puts, |puts, it| Some(puts + puts_in(it)?)));
+        let bytes = entries.iter().map(entry_bytes).sum();
+        if let Some(last) = entries.last() {
+            self.backlog.push(last.index, entries.iter().map(|entry| work_of(&entry.data)).sum(), now);
+        }
+        self.entries.extend(entries);
+        bytes
+    }
+
+    /// Starts to load the next entries, which have left the CPU's cache while they waited.
+    pub(super) fn prefetch(&self) {
+        let next = self.entries.iter().take(PREFETCHED_ENTRIES);
+        next.clone().for_each(|entry| cpu_cache::load_line(entry.data.as_ptr()));
+        next.for_each(|entry| prefetch_puts(&entry.data));
+    }
+
+    /// Drops the waiting entries, and returns their bytes. Entries that a task has taken are counted when the
+    /// task completes.
+    pub fn clear(&mut self) -> u64 {
+        let bytes = self.park();
+        self.entries.clear();
+        self.is_parked = false;
+        bytes
+    }
+}
+
+/// Returns the size of an entry in byte-bounded queues: its payload and an overhead.
+pub(super) fn entry_bytes(entry: &Entry) -> u64 {
+    const OVERHEAD: u64 = 64;
+    u64::try_from(entry.data.len()).expect("an entry fits the address space") + OVERHEAD
+}
+
+/// Returns the number of puts in a bundle or a single put; `None` for other entries.
+fn puts_in(entry: &Entry) -> Option<usize> {
+    let data = (entry.kind == EntryKind::Normal).then_some(&entry.data)?;
+    bundled_puts(data).or_else(|| {
+        let mut ops = decode(data).ok().filter(|command| command.program.is_none())?.ops();
+        matches!((ops.next(), ops.next()), (Some(Op::Put { .. }), None)).then_some(1)
+    })
+}

@@ -1,0 +1,221 @@
+//! One replica's part in the repair of damaged data: see `core::healing`.
+
+use bytes::Bytes;
+use net::peer::repair::Held;
+use net::protocol::Refusal;
+use raft::{Index, LogStorage, Nanos, NodeId};
+
+use super::apply::{Halted, Mode};
+use super::read_task::Query;
+use super::{Clock, Output, Outputs, Replica};
+use crate::machine;
+use crate::machine::command::StoredKey;
+use crate::store::{StorageEngine, StoreError};
+
+/// A shorter halt has no consequences: most end after one round trip.
+const BRIEF_HALT: Nanos = Nanos::from_millis(300);
+/// Time for which the report of an unfit member is valid.
+const REPORT_STAYS: Nanos = Nanos::from_millis(3_000);
+/// Limit on the part of a key that the log shows.
+const NAME_BYTES_MAX: usize = 256;
+
+/// How well a replica could lead, from worst to best.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fitness {
+    /// It applies no entries.
+    Halted,
+    /// It cannot read all keys, or send a snapshot.
+    Damaged,
+    Fit,
+}
+
+/// The state of a replica's repair.
+#[derive(Debug, Default)]
+pub struct Healing {
+    /// True if there are other members, and the cluster's level allows to ask them.
+    pub can_fetch: bool,
+    /// True while the data is damaged, or entries wait because of that.
+    pub is_active: bool,
+    /// True if only a snapshot can repair the data, and true while the replica applies nothing in order to get one.
+    pub needs_copy: bool,
+    pub is_paused: bool,
+    /// The times of the next request for values, the next attempt to apply, the next report, and the next request for a snapshot.
+    pub ask_at: Nanos,
+    pub retry_at: Nanos,
+    pub report_at: Nanos,
+    pub copy_at: Nanos,
+    /// Number of requests for values since the last repair, and of refused snapshots.
+    pub asks: u32,
+    pub refusals: u32,
+    /// The unfit members, each with the time of its report.
+    unfit: Vec<(u64, Fitness, Nanos)>,
+}
+
+/// The work of a reader thread for a repair.
+#[derive(Clone, Debug)]
+pub enum Job {
+    /// List damaged values.
+    Survey,
+    /// Read the values that a node wants.
+    Supply(u64, Vec<Held>),
+    /// Store the values of another replica.
+    Restore(Vec<Held>),
+}
+
+/// The result of a [`Job`].
+#[derive(Debug)]
+pub enum Done {
+    Wanted(Vec<Held>),
+    Supplied(u64, Vec<Held>),
+    Restored(usize),
+    Failed,
+}
+
+impl Job {
+    pub(super) fn bytes(&self) -> usize {
+        let (Job::Supply(_, values) | Job::Restore(values)) = self else { return 0 };
+        values.iter().map(|held| size_of::<Held>() + held.key.len() + held.value.len()).sum()
+    }
+
+    /// May block.
+    pub(super) fn run(&self, engine: &dyn StorageEngine, shard: u32) -> Done {
+        let done = match self {
+            Job::Survey => engine.wanted_values().map(|wanted| {
+                wanted.new_keys.iter().for_each(|key| name_damaged(engine, shard, key));
+                Done::Wanted(wanted.values)
+            }),
+            Job::Supply(node, wanted) => engine.supply_values(wanted).map(|it| Done::Supplied(*node, it)),
+            Job::Restore(values) => engine.restore_values(values).map(Done::Restored),
+        };
+        done.unwrap_or_else(|error| {
+            // The others are reported elsewhere.
+            if matches!(error, StoreError::Io { .. }) {
+                tracing::warn!(shard, %error, "cannot repair damaged values; trying again");
+            }
+            Done::Failed
+        })
+    }
+}
+
+fn name_damaged(engine: &dyn StorageEngine, shard: u32, key: &Bytes) {
+    let owner = machine::owner_of(engine, key);
+    let Some(key) = owner.as_deref().and_then(|owner| StoredKey::parse(owner).ok()) else { return };
+    let name = &key.user_key()[..key.user_key().len().min(NAME_BYTES_MAX)];
+    tracing::warn!(shard, namespace = key.namespace(), key = %name.escape_ascii(), "the value of a key is damaged");
+}
+
+impl Healing {
+    /// Takes the report of another member.
+    pub fn note_unfit(&mut self, id: u64, fitness: Fitness, now: Nanos) {
+        self.unfit.retain(|(other, ..)| *other != id);
+        self.unfit.push((id, fitness, now));
+    }
+
+    pub fn forget_old_reports(&mut self, now: Nanos) {
+        self.unfit.retain(|(.., at)| now.since(*at) < REPORT_STAYS);
+    }
+
+    pub(super) fn is_unfit(&self, id: NodeId) -> bool {
+        self.unfit.iter().any(|(other, ..)| *other == id.0)
+    }
+}
+
+impl Replica {
+    /// Returns the fitness of a member, as far as this replica knows it.
+    pub fn fitness_of(&self, id: NodeId, now: Nanos) -> Fitness {
+        if id != self.raft.id() {
+            let report = self.healing.unfit.iter().find(|(other, ..)| *other == id.0);
+            return report.map_or(Fitness::Fit, |(_, fitness, _)| *fitness);
+        }
+        match self.halted_for(now) {
+            _ if self.apply.meets_unknown_entry() || self.healing.is_paused => Fitness::Halted,
+            Some(time) if time >= BRIEF_HALT => Fitness::Halted,
+            _ if self.healing.needs_copy => Fitness::Damaged,
+            _ => Fitness::Fit,
+        }
+    }
+
+    /// Returns the time for which the next entry has been failing.
+    pub fn halted_for(&self, now: Nanos) -> Option<Nanos> {
+        self.apply.halt.map(|(_, since)| now.since(since))
+    }
+
+    /// Returns the other members, without duplicates.
+    pub fn others(&self) -> Vec<NodeId> {
+        let mut others = Vec::from_iter(self.members.iter().filter(|id| *id != self.raft.id()));
+        others.sort_unstable();
+        others.dedup();
+        others
+    }
+
+    /// Returns the last entry in the state machine, while no batch is in flight.
+    pub fn position(&self) -> Index {
+        self.raft.applied().max(self.apply.covered)
+    }
+
+    /// Returns the lowest index of a snapshot that may replace the data of a member at `position`.
+    pub fn copy_index_min(&self, position: u64) -> u64 {
+        position.max(self.log().first_index().0 - 1)
+    }
+
+    /// True if this replica may give up on the entry at which it is halted, or is doing so. It must get no other member then.
+    pub fn is_halted_alone(&self) -> bool {
+        self.apply.halt.is_some() && !self.has_others()
+    }
+
+    /// Returns how the next entries are applied.
+    pub(super) fn mode(&self, next: &raft::Entry) -> Mode {
+        if next.index <= self.apply.covered {
+            return Mode::Covered;
+        }
+        let knows_members = || !self.raft.is_changing() || self.members.index == self.raft.last_index();
+        match self.is_halted_alone() && self.raft.is_leader() && knows_members() {
+            // The client of an entry from an earlier term may have been told that it has succeeded.
+            true => Mode::GivesUp { may_fail: next.term == self.raft.term() },
+            false => Mode::Ordinary,
+        }
+    }
+
+    /// Takes back the entries of a batch that has failed, or ends a halt. Returns the bytes that no longer count as queued.
+    pub(crate) fn follow_halt(&mut self, halted: Option<Box<Halted>>, now: Nanos) -> u64 {
+        let (shard, index) = (self.id.shard, self.raft.applied().next());
+        let Some(halted) = halted else {
+            tracing::info!(shard, "the replica applies entries again");
+            self.apply.halt = None;
+            return 0;
+        };
+        if self.apply.halt.is_none_or(|(before, _)| before != index) {
+            tracing::warn!(
+                shard,
+                index = index.0,
+                why = halted.why,
+                "cannot apply an entry, so this replica stops before it until its data is repaired"
+            );
+            self.apply.halt = Some((index, now));
+            (self.healing.asks, self.healing.ask_at) = (0, now);
+            // Nobody else could help.
+            self.healing.retry_at = if self.has_others() { now.saturating_add(BRIEF_HALT) } else { now };
+        }
+        if halted.is_child_made {
+            self.splits.note_made(index);
+        }
+        self.apply.take_back(halted.entries)
+    }
+
+    /// Completes an entry that this replica has given up on. No later member may apply it, so it leaves the log.
+    pub(super) fn end_giving_up(&mut self, has_failed: bool, outputs: &mut Outputs) {
+        let index = self.raft.applied();
+        self.retention.durable = self.retention.durable.max(index);
+        self.compact_to(index);
+        if has_failed {
+            let why = "the write had no effect: it needs data that is damaged on the only replica; delete or overwrite the \
+                key, which the node's log names";
+            self.writes.refuse(index, Refusal::Internal { why: why.to_owned() }, outputs);
+        }
+    }
+
+    /// Starts a job. It may be dropped under overload.
+    pub fn begin_repair_job(&self, job: Job, clock: Clock, outputs: &mut Outputs) {
+        outputs.push(Output::Read(self.own_task(Query::Repair(job), clock)));
+    }
+}

@@ -1,0 +1,156 @@
+//! What is known of the damage of one database, and the steps in which the [scrubber](crate::store::rocks::scrubber)
+//! verifies it.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::sync::MutexGuard;
+
+use rocksdb::ReadOptions;
+
+use super::Live;
+use crate::host::files;
+use crate::store::rocks::tidy::lock;
+use crate::store::rocks::value_files::Reader;
+use crate::store::rocks::{damage, keys};
+use crate::store::values::pointer::Pointer;
+use crate::store::values::{FileId, ValueStore};
+use crate::store::{Soundness, StoreError};
+use crate::width::{u64_of, usize_of};
+
+/// Limits of one step.
+const STEP_BYTES: usize = 1 << 20;
+const STEP_KEYS: usize = 16 << 10;
+
+/// Never locked during I/O.
+#[derive(Default)]
+pub struct Damage {
+    /// The value files with damage. They are never recycled.
+    pub files: BTreeSet<FileId>,
+    /// True if tables or blob files cannot be read.
+    pub in_tables: bool,
+    /// True if there may be more damage than is known, and true during the pass that finds out.
+    pub is_suspect: bool,
+    pub is_checking: bool,
+    /// True if an operator wants a pass, and true during that pass.
+    pub is_requested: bool,
+    pub is_hurried: bool,
+    /// True while the directory has the note about damage.
+    is_noted: bool,
+    /// Number of complete passes since the database was opened.
+    pub passes: u64,
+    /// The start of the last complete pass, in seconds since 1970.
+    pub verified_s: Option<u64>,
+}
+
+impl Damage {
+    pub fn at_start(is_noted: bool) -> Damage {
+        Damage { is_suspect: is_noted, is_noted, ..Damage::default() }
+    }
+}
+
+impl Live {
+    pub fn damage(&self) -> MutexGuard<'_, Damage> {
+        lock(&self.damage)
+    }
+
+    /// True if damage is known, or suspected.
+    pub fn is_damaged(&self) -> bool {
+        let damage = self.damage();
+        damage.is_suspect || damage.is_checking || damage.in_tables || self.findings.count() > 0
+    }
+
+    pub fn soundness(&self, now_s: u64) -> Soundness {
+        let damage = self.damage();
+        Soundness {
+            needs_copy: damage.in_tables,
+            damaged_values: u64_of(self.findings.count()),
+            repaired_values: self.findings.repaired(),
+            is_scrubbing: damage.is_requested || damage.is_hurried,
+            scrubs: damage.passes,
+            scrub_age_s: damage.verified_s.map(|verified_s| now_s.abs_diff(verified_s)),
+        }
+    }
+
+    /// Notes a sign of damage. The scrubber then looks for more.
+    pub fn suspect(&self, detail: &str) {
+        self.damage().is_suspect = true;
+        self.leave_note(detail);
+    }
+
+    fn leave_note(&self, detail: &str) {
+        if !std::mem::replace(&mut self.damage().is_noted, true) {
+            damage::note(&self.folder, detail);
+        }
+    }
+
+    /// Removes the note about damage if none is left.
+    pub fn tidy_note(&self) {
+        if !self.is_damaged() && std::mem::take(&mut self.damage().is_noted) {
+            damage::forget(&self.folder);
+        }
+    }
+
+    /// Notes that the value behind a stored pointer cannot be read, and returns the error. `is_urgent` unless a pass over
+    /// all keys has found it.
+    pub fn damaged(&self, key: &[u8], stored: &[u8], is_urgent: bool) -> StoreError {
+        let path = self.folder.clone();
+        let file = Pointer::parse(key, stored).map(|pointer| pointer.extent.file);
+        let Some(file) = file.filter(|_| !self.is_retired()) else { return StoreError::Destroyed { path } };
+        let detail = format!("a value in {} is missing, or does not match its checksum", file.name());
+        self.damage().files.insert(file);
+        let is_new = self.findings.note(key, stored, is_urgent);
+        self.damage().is_suspect |= (is_new && is_urgent) | self.findings.take_overflow();
+        self.leave_note(&detail);
+        StoreError::Corrupt { path, detail }
+    }
+
+    /// Verifies all blocks of all tables, and that RocksDB still takes writes. Returns the number of bytes.
+    pub fn scrub_tables(&self) -> Result<u64, StoreError> {
+        let mut bytes = 0;
+        for name in files::names(&self.folder).unwrap_or_default() {
+            let is_table = name.strip_suffix(".sst").or(name.strip_suffix(".blob")).is_some();
+            // A compaction may have deleted it.
+            if let Some(Ok(file)) = is_table.then(|| fs::File::open(self.folder.join(name))) {
+                let length = file.metadata().map_or(0, |about| about.len());
+                files::forget_pages(&file, 0, length);
+                bytes += length;
+            }
+        }
+        keys::verify_tables(self.database()).map_err(|detail| self.table_failure(detail))?;
+        match self.check_writable() {
+            Err(StoreError::Corrupt { detail, .. }) => Err(self.table_failure(detail)),
+            _ => Ok(bytes),
+        }
+    }
+
+    /// Verifies some values, from the key `start` on. Returns the next key, and the number of bytes.
+    pub fn scrub_values(&self, start: &[u8]) -> Result<(Option<Vec<u8>>, u64), StoreError> {
+        let (_lease, mut options) = (self.leases().take(), ReadOptions::default());
+        options.fill_cache(false);
+        // Unlike a walk over the keys, this reads the values in blob files.
+        let mut cursor = self.database().raw_iterator_opt(options);
+        let (mut records, mut extents, mut bytes, mut keys) = (Vec::new(), Vec::new(), 0, 0);
+        cursor.seek(start);
+        while let Some((key, stored)) = cursor.item().filter(|_| bytes < STEP_BYTES && keys < STEP_KEYS) {
+            (bytes, keys) = (bytes + key.len() + stored.len(), keys + 1);
+            if let Some(Pointer { extent, .. }) = self.pointer(key, stored) {
+                bytes += usize_of(extent.bytes);
+                records.push((key.to_vec(), stored.to_vec()));
+                extents.push(extent);
+            }
+            cursor.next();
+        }
+        // The files that the node has open would hide the loss of their names.
+        for position in damage::damaged_values(&Reader::new(&self.folder, &self.shared), &extents)? {
+            drop(self.damaged(&records[position].0, &records[position].1, false));
+        }
+        cursor.status().map_err(|error| self.table_failure(error.into_string()))?;
+        Ok((cursor.key().map(<[u8]>::to_vec), u64_of(bytes)))
+    }
+
+    /// Like [`Self::failure`], for an error that proves damage of the tables if it is a sign of any.
+    pub fn table_failure(&self, detail: String) -> StoreError {
+        self.damage().in_tables |= damage::is_reported(&detail);
+        self.failure(detail)
+    }
+}

@@ -1,0 +1,163 @@
+//! The scrubber and the repair of values, with two real databases.
+
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+
+use super::*;
+use crate::store::rocks::logging::Logging;
+use crate::store::values::pointer::Pointer;
+use crate::store::values::repair::Held;
+use crate::store::{Applied, Lookup, ReadTier, StorageEngine, Write, WriteSet};
+
+const STRING: &[u8] = b"\x01key";
+const ROW: &[u8] = b"\x04row";
+
+/// Returns a value that ends with its own checksum. All of these have the same checksum.
+fn page(fill: u8) -> Vec<u8> {
+    [&[fill; 2000][..], &crc32c::crc32c(&[fill; 2000]).to_le_bytes()].concat()
+}
+
+fn string(version: u64) -> Vec<u8> {
+    [&[1, 0, 0, 0][..], &[0; 8], &version.to_le_bytes(), &page(7)].concat()
+}
+
+/// Applies the next entry, which puts or deletes a key.
+fn apply(replica: &Logging, key: &[u8], value: Option<&[u8]>) {
+    let applied = Applied { index: replica.engine.applied().unwrap().index + 1, term: 1 };
+    let writes = [value.map_or(Write::Delete { key }, |value| Write::Put { key, value })];
+    replica.engine.apply_logged(&WriteSet { applied, writes: &writes, shared: &[] }, &[]).unwrap();
+}
+
+fn store(replica: &Logging, key: &[u8], value: &[u8]) {
+    // A value that was never cached is read from its file.
+    replica.engine.expect_reads(false);
+    apply(replica, key, Some(value));
+    replica.engine.flush().unwrap();
+}
+
+fn file_of(replica: &Logging, key: &[u8]) -> PathBuf {
+    let stored = replica.engine.live().unwrap().stored_value(key).unwrap().unwrap();
+    replica.database().join(Pointer::parse(key, &stored).unwrap().extent.file.name())
+}
+
+fn flip(path: PathBuf) {
+    fs::File::options().write(true).open(path).unwrap().write_all_at(b"\xEE", 30).unwrap();
+}
+
+fn damage(replica: &Logging, key: &[u8]) {
+    flip(file_of(replica, key));
+    assert!(matches!(replica.engine.get(key, ReadTier::All), Err(StoreError::Corrupt { .. })));
+}
+
+fn repair(damaged: &Logging, other: &Logging) -> usize {
+    let supplied = other.engine.supply_values(&damaged.engine.wanted_values().unwrap().values).unwrap();
+    damaged.engine.restore_values(&supplied).unwrap()
+}
+
+fn value(replica: &Logging, key: &[u8]) -> Option<Bytes> {
+    let Lookup::Found(value) = replica.engine.get(key, ReadTier::All).unwrap() else { return None };
+    Some(value)
+}
+
+fn wait_until(what: &str, is_so: impl Fn() -> bool) {
+    let begun = Instant::now();
+    while !is_so() {
+        assert!(begun.elapsed() < Duration::from_secs(60), "{what}");
+        thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn repair_takes_only_the_value_of_a_common_entry() {
+    let (damaged, other) = (Logging::new(), Logging::new());
+    assert_eq!(crc32c::crc32c(&page(1)), crc32c::crc32c(&page(2)));
+    [1, 2].into_iter().for_each(|fill| store(&damaged, ROW, &page(fill)));
+    let view = damaged.engine.view().unwrap().unwrap();
+    damage(&damaged, ROW);
+    store(&other, ROW, &page(1));
+    assert_eq!(repair(&damaged, &other), 0, "the other replica has an older value");
+    for (first, fill) in [(1, 1), (3, 3)] {
+        let offered = Held { key: ROW.into(), first, last: first, value: page(fill).into() };
+        assert_eq!(damaged.engine.restore_values(&[offered]).unwrap(), 0, "the value of entry {first}");
+    }
+    store(&other, ROW, &page(2));
+    apply(&other, ROW, Some(&page(3)));
+    assert_eq!(repair(&damaged, &other), 1, "its stored state has the value");
+    assert_eq!(value(&damaged, ROW).unwrap(), page(2));
+    assert_eq!(view.scan(ROW, b"\x05", 9, 9999).unwrap().items, [(ROW.into(), page(2).into())]);
+    wait_until("the damage is forgotten", || !damaged.database().join("DAMAGED").exists());
+    assert!(!damaged.engine.is_damaged());
+}
+
+#[test]
+fn repair_revives_no_key() {
+    let (damaged, other) = (Logging::new(), Logging::new());
+    [&damaged, &other].into_iter().for_each(|replica| store(replica, STRING, &string(1)));
+    damage(&damaged, STRING);
+    let supplied = other.engine.supply_values(&damaged.engine.wanted_values().unwrap().values).unwrap();
+    assert_eq!(supplied[0].value, string(1));
+    let (start, left_out) = damaged.engine.get_start(STRING, ReadTier::All).unwrap();
+    assert_eq!((start, left_out), (Lookup::Found(string(1)[..20].to_vec().into()), page(7).len()));
+    apply(&damaged, STRING, None);
+    damaged.engine.flush().unwrap();
+    assert_eq!((damaged.engine.restore_values(&supplied).unwrap(), value(&damaged, STRING)), (0, None));
+    assert!(damaged.engine.wanted_values().unwrap().values.is_empty());
+    assert_eq!(damaged.engine.soundness().damaged_values, 0);
+}
+
+#[test]
+fn scrub_finds_damage_of_cached_values_and_of_tables() {
+    let replica = Logging::new();
+    let scrub = || {
+        let before = replica.engine.soundness().scrubs;
+        replica.engine.scrub();
+        wait_until("the pass ends", || replica.engine.soundness().scrubs > before);
+        (replica.engine.soundness().damaged_values, replica.engine.soundness().needs_copy)
+    };
+    store(&replica, STRING, &string(1));
+    assert!(value(&replica, STRING).is_some() && scrub() == (0, false) && !replica.engine.is_damaged());
+    flip(file_of(&replica, STRING));
+    assert_eq!(scrub(), (1, false));
+    let tables = replica.engine.live().unwrap().tables().unwrap();
+    flip(replica.database().join(tables[0].name.trim_start_matches('/')));
+    assert!(scrub().1 && replica.engine.is_damaged());
+}
+
+#[test]
+fn first_count_notices_missing_and_truncated_files() {
+    let Logging { engine, shared, folder } = {
+        let replica = Logging::new();
+        store(&replica, STRING, &string(1));
+        store(&replica, ROW, &page(1));
+        fs::remove_file(file_of(&replica, STRING)).unwrap();
+        fs::File::options().write(true).open(file_of(&replica, ROW)).unwrap().set_len(100).unwrap();
+        replica
+    };
+    drop(engine);
+    let (store, log) = (folder.path().join("store"), folder.path().join("wal"));
+    let engine = crate::store::rocks::RocksEngine::open_with_log(&store, &shared, &log).unwrap();
+    wait_until("both values are missed", || engine.soundness().damaged_values == 2);
+    assert!(engine.is_damaged());
+}
+
+#[test]
+fn routine_pass_is_due_after_half_the_interval_and_survives_a_restart() {
+    let replica = Logging::new();
+    replica.put(0..1000, 1);
+    let (live, members) = (replica.engine.live().unwrap(), Members::default());
+    members.enter(&live);
+    let open = |now_s| Scrub::open(&members.all()[0], &live, now_s);
+    let mut scrub = open(1000);
+    assert!(!scrub.plan(&live, 100, 1049) && scrub.position.pass.is_none());
+    assert!(!scrub.plan(&live, 100, 1050) && scrub.step(&live) > 0 && scrub.step(&live) > 0);
+    scrub.save(&live);
+    let mut restarted = open(1060);
+    assert_eq!(restarted.position, scrub.position);
+    assert!(scrub.position.pass.is_some_and(|(_, next)| next > Logging::key(100)));
+    while restarted.position.pass.is_some() {
+        restarted.step(&live);
+    }
+    assert_eq!(open(1070).position, Position { verified_s: 1050, pass: None });
+}

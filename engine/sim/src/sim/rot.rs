@@ -1,0 +1,116 @@
+//! Damage of stored values and tables, on any replica at any time, and the scrubber that finds it.
+//!
+//! Damage occurs only where it can be repaired: a value on one replica at a time, while two others have it durably; tables
+//! while the other replicas are intact. It vanishes if the shard is split, or has fewer than three voters.
+
+use std::sync::Arc;
+
+use net::frame::FrameDecoder;
+use net::peer::repair::{self, Repair};
+
+use super::store::SimEngine;
+use super::trace::note;
+use super::world::{Place, World, index_of};
+use crate::cluster::replica_id;
+use crate::core::{Input, ReplicaId};
+use crate::store::StorageEngine;
+
+/// Chance, in parts per million, that the damage is in the tables, and that the scrubber verifies a replica in a step.
+const IN_TABLES: u64 = 30_000;
+const SCRUBS: u64 = 20_000;
+
+impl World {
+    /// Lets the data of a node rot, and its scrubber work.
+    pub(super) fn rot(&mut self, node: usize) {
+        let chance = self.setup.plan.store.values.rot;
+        if chance == 0 {
+            return;
+        }
+        for (replica, engine) in self.engines_of(node) {
+            if self.healed || self.streams.values.chance(SCRUBS) {
+                engine.verify_all();
+            }
+            let others = self.sources(node, replica.shard).unwrap_or_default();
+            let rng = &mut self.streams.values;
+            if self.healed || others.len() < 2 || !rng.chance(chance) {
+                continue;
+            }
+            if rng.chance(IN_TABLES) && others.iter().all(|other| other.is_intact()) {
+                note!(self.now, self.nodes[node].id, 0, "damage tables", shard = replica.shard);
+                engine.damage_tables();
+            } else if let Some((key, value)) = engine.pick_value(rng)
+                && others.iter().all(|other| other.keeps(&key, &value) && !other.soundness().needs_copy)
+            {
+                note!(self.now, self.nodes[node].id, 0, "damage a value", shard = replica.shard);
+                self.added_counts.values_damaged += 1;
+                engine.damage_value(&key);
+            }
+        }
+        self.limit_rot(node);
+    }
+
+    /// Undoes the damage that a node's replicas may be unable to repair.
+    pub(super) fn limit_rot(&self, node: usize) {
+        if self.setup.plan.store.values.rot == 0 {
+            return;
+        }
+        for (id, engine) in self.engines_of(node) {
+            let replica = self.replica_on(node, id.shard);
+            if replica.is_some_and(|it| it.expects_split() || it.members.conf.voters.len() < 3) {
+                engine.mend();
+            }
+        }
+    }
+
+    fn engines_of(&self, node: usize) -> Vec<(ReplicaId, Arc<SimEngine>)> {
+        let hosted = self.nodes[node].cores.iter().flat_map(|slot| &slot.hosted);
+        let mut all = Vec::from_iter(hosted.map(|(id, hosted)| (*id, hosted.engine.clone())));
+        all.sort_unstable_by_key(|(id, _)| (id.shard, id.incarnation));
+        all
+    }
+
+    /// Returns the engines of the other voters, if all run.
+    fn sources(&self, node: usize, shard: u32) -> Option<Vec<Arc<SimEngine>>> {
+        let own = self.replica_on(node, shard).filter(|it| it.is_voter() && !it.members.is_joint())?;
+        let engine = |voter: &raft::NodeId| {
+            let node = index_of(replica_id::node_of(voter.0));
+            let replica = self.replica_on(node, shard).filter(|it| it.raft.id() == *voter)?;
+            Some(self.nodes[node].cores[self.core_of(shard)].hosted.get(&replica.id)?.engine.clone())
+        };
+        own.members.conf.voters.iter().filter(|voter| **voter != own.raft.id()).map(engine).collect()
+    }
+
+    /// Returns a replica whose damage is not repaired yet.
+    pub(super) fn unrepaired(&self) -> Option<String> {
+        (0..self.nodes.len()).find_map(|node| {
+            let is_member = |id: &ReplicaId| {
+                self.newest_map().node(self.nodes[node].id).is_some() && id.shard < self.oracle.shards()
+            };
+            let damaged = |(id, engine): &(ReplicaId, Arc<SimEngine>)| {
+                // Damage below a young value is gone with the next flush.
+                is_member(id) && (engine.is_damaged() || !engine.verify_all())
+            };
+            let (replica, _) = self.engines_of(node).into_iter().find(damaged)?;
+            Some(format!("node {} has damaged data of shard {}", self.nodes[node].id, replica.shard))
+        })
+    }
+
+    /// Hands a repair message to a core, through the codec.
+    pub(super) fn deliver_repair(&mut self, place: Place, node: u64, sent: &Repair) {
+        let (mut out, mut decoder) = (bytes::BytesMut::new(), FrameDecoder::new(0, u32::MAX));
+        repair::encode(sent, u32::MAX, &mut out).expect("it fits a frame");
+        decoder.feed(&out);
+        let frame = decoder.next_frame().ok().flatten().expect("a frame of our own");
+        let repair = repair::decode(&frame).ok().flatten().expect("a message of our own");
+        let kind = match repair.body {
+            repair::Body::Wanted(_) => "values?",
+            repair::Body::Values(_) => "values",
+            repair::Body::Unfit { .. } => "unfit",
+            repair::Body::WantsCopy { .. } => "copy?",
+            repair::Body::NoCopy => "no copy",
+            repair::Body::Scrub => "scrub",
+        };
+        note!(self.now, self.nodes[place.node].id, 0, kind, group = repair.shard, from = node);
+        self.push(place, Input::Repair { node, repair: Box::new(repair) });
+    }
+}

@@ -1,0 +1,104 @@
+//! `ringkv admin scrub`: lets all replicas verify their stored data, and may wait for the result.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use engine_node::cluster::stop_check::replicas_in;
+use net::peer::repair::SCRUB_NODE;
+use serde_json::{Value, json};
+
+use super::{Change, Patience, failure};
+use crate::cli::{Client, executor};
+
+/// Time between two looks. The first one must show the request, and the cores of a node exchange their status each second.
+const PAUSE: Duration = Duration::from_millis(1500);
+/// Time for which the command waits while the damage that is left does not change.
+const REPAIR_MAX: Duration = Duration::from_secs(15);
+
+/// The replicas by node and shard, as in the status of their nodes.
+type Replicas = BTreeMap<(u64, u32), Value>;
+
+/// Carries out the command. The exit code is 1 if damage is left.
+pub async fn run(change: Change) -> Result<ExitCode> {
+    let (output, client) = (change.access.output, change.access.cluster.clone().connect().await?);
+    let (before, begun) = (look(&client).await?, Instant::now());
+    if !change.dry_run {
+        request(&client, before.keys().map(|(_, shard)| *shard).collect()).await?;
+    }
+    if Patience::of(&change).is_none() {
+        let verb = if change.dry_run { "would verify" } else { "began to verify" };
+        output.show(&json!({"replicas": before.len(), "done": false}), || {
+            format!("{verb} {} replicas", before.len())
+        });
+        return Ok(ExitCode::SUCCESS);
+    }
+    let after = wait(&client, begun).await?;
+    let count = |replica: &Value| replica["soundness"]["repaired_values"].as_u64().unwrap_or(0);
+    let repaired: u64 =
+        after.iter().map(|(at, it)| count(it).saturating_sub(before.get(at).map_or(0, count))).sum();
+    let damaged = damage_in(&after);
+    let result =
+        json!({"replicas": after.len(), "done": true, "repaired_values": repaired, "damaged": damaged});
+    output.show(&result, || {
+        let summary = format!("verified {} replicas; repaired {repaired} values", after.len());
+        [summary].iter().chain(&damaged).cloned().collect::<Vec<_>>().join("\n")
+    });
+    Ok(ExitCode::from(u8::from(!damaged.is_empty())))
+}
+
+async fn request(client: &Client, shards: BTreeSet<u32>) -> Result<()> {
+    for shard in shards {
+        client.transfer_leader(shard, Some(SCRUB_NODE)).await.map_err(|error| failure(shard, &error))?;
+    }
+    Ok(())
+}
+
+/// Waits until each replica has completed a pass since the command has `begun`, and the repairs have ended.
+async fn wait(client: &Client, begun: Instant) -> Result<Replicas> {
+    let mut left = (Vec::new(), Instant::now());
+    loop {
+        executor::pause(PAUSE).await;
+        let replicas = look(client).await?;
+        let is_working = |replica: &Value| replica["soundness"]["is_scrubbing"] == true;
+        // The request is lost if a node restarts.
+        let is_old = |replica: &Value| {
+            replica["soundness"]["scrub_age_s"].as_u64() > Some(begun.elapsed().as_secs() + 1)
+        };
+        let missed = replicas.iter().filter(|(_, it)| is_old(it) && !is_working(it));
+        request(client, missed.map(|((_, shard), _)| *shard).collect()).await?;
+        let damaged = damage_in(&replicas);
+        if damaged != left.0 || replicas.values().any(is_old) {
+            left = (damaged, Instant::now());
+        }
+        let has_ended = left.0.is_empty() && !replicas.values().any(|it| is_old(it) || is_working(it));
+        if has_ended || (!left.0.is_empty() && left.1.elapsed() >= REPAIR_MAX) {
+            return Ok(replicas);
+        }
+    }
+}
+
+async fn look(client: &Client) -> Result<Replicas> {
+    let mut replicas = Replicas::new();
+    for node in client.cluster_map().nodes {
+        let status = client.status(&node.binary_addr).await;
+        let status =
+            status.with_context(|| format!("node {} does not answer; see `ringkv status`", node.id))?;
+        replicas.extend(
+            replicas_in(&serde_json::from_slice(&status)?).map(|(shard, it)| ((node.id, shard), it.clone())),
+        );
+    }
+    Ok(replicas)
+}
+
+fn damage_in(replicas: &Replicas) -> Vec<String> {
+    let describe = |((node, shard), replica): (&(u64, u32), &Value)| match &replica["soundness"] {
+        found if found["needs_copy"] == true => format!("shard {shard}: node {node} has damaged tables"),
+        found => format!(
+            "shard {shard}: node {node} has {} damaged values; its log names the keys",
+            found["damaged_values"]
+        ),
+    };
+    replicas.iter().filter(|(_, replica)| replica["damaged"] == true).map(describe).collect()
+}

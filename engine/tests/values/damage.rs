@@ -1,0 +1,171 @@
+//! Flipped bits in the files of real nodes.
+
+use std::fs;
+use std::process::Command;
+
+use net::resp::Value;
+
+use super::data::{Data, SOON, alone, files, key, pipeline, start, stop, wait_for};
+use crate::harness::{Cluster, Groups, Node, Redis, Settings, Wire, until, voters};
+
+const KEYS: u64 = 60;
+const COPIED: &str = "installed a snapshot";
+
+/// Starts a cluster whose values are all in files, and stops it. The comparison of replicas would find damage first.
+fn stopped(nodes: u64) -> (Cluster, Data) {
+    let raft = "election_timeout_ms = 1000\nslow_write_ms = 0";
+    let (mut cluster, mut data) =
+        start(Settings { nodes, shards: 1, compare_interval_s: Some(0), raft, ..alone() });
+    for node in cluster.nodes() {
+        let level = || Wire::connect(node.binary, None).map_or(0, |(_, hello)| u64::from(hello.map.level.0));
+        wait_for("the feature level of repairs", 7.., level);
+    }
+    data.put(0..KEYS);
+    cluster.wait_until_all_caught_up(SOON);
+    (1..=nodes).for_each(|node| stop(&mut cluster, node));
+    (cluster, data)
+}
+
+fn restart(cluster: &mut Cluster) {
+    cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
+    cluster.wait_until_all_caught_up(SOON);
+}
+
+/// Flips a bit in the values of some keys, on a node that is stopped.
+fn flip(node: &Node, data: &Data, numbers: impl IntoIterator<Item = u64>) {
+    let mut left =
+        Vec::from_iter(numbers.into_iter().map(|it| data.expected[&key(it)].clone().expect("a value")));
+    for (path, _) in files(node, "val") {
+        let mut bytes = fs::read(&path).expect("a file");
+        left.retain(|value| {
+            let at =
+                (0..bytes.len() - 64).find(|at| bytes[*at] == value[0] && bytes[*at..][..64] == value[..64]);
+            at.map(|at| bytes[at + 100] ^= 4).is_none()
+        });
+        // The file may be a segment of the log too, whose damage would seal the replica.
+        fs::remove_file(&path).and_then(|()| fs::write(&path, bytes)).expect("written");
+    }
+    assert!(left.is_empty(), "{} values are in no file", left.len());
+}
+
+fn scrub(cluster: &Cluster) -> (Option<i32>, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
+    let output = command
+        .args(["admin", "scrub", "--wait", "--endpoints", &cluster.endpoints().join(",")])
+        .output()
+        .expect("it runs");
+    (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+}
+
+fn leader(cluster: &Cluster) -> Redis {
+    Redis::connect(cluster.node(cluster.wait_for_preferred_leaders()[&1]).resp)
+}
+
+fn append(redis: &mut Redis, data: &mut Data, number: u64) {
+    let value = data.expected.get_mut(&key(number)).expect("a key");
+    *value = value.as_ref().map(|value| [value, &b"!"[..]].concat().into());
+    let reply = pipeline(redis, &[vec![b"APPEND", key(number).as_bytes(), b"!"]]);
+    assert!(matches!(reply[..], [Value::Integer(_)]), "{reply:?}");
+}
+
+/// Checks that no process has ended, that no replica was replaced, and that nothing is damaged.
+fn is_healed(cluster: &mut Cluster, data: &Data) {
+    let (code, said) = scrub(cluster);
+    assert!(code == Some(0) && said.contains("verified 6 replicas"), "{said}");
+    let (code, said) = scrub(cluster);
+    assert!(code == Some(0) && said.contains("repaired 0 values"), "{said}");
+    cluster.wait_until_all_caught_up(SOON);
+    Groups::at(cluster.endpoints()).wait("the founders to vote", 1, SOON, |shard| {
+        (voters(shard) == [(1, 1), (2, 2), (3, 3)].into()).then_some(())
+    });
+    assert!((1..=3).all(|node| cluster.node_mut(node).is_running()));
+    data.check();
+}
+
+#[test]
+fn damage_on_all_nodes_is_repaired_while_the_shard_serves() {
+    let (mut cluster, mut data) = stopped(3);
+    // Each node has damage in two thirds of the keys, so every value has one intact copy.
+    for node in 1..=3 {
+        flip(cluster.node(node), &data, (0..KEYS).filter(|number| number % 3 != node - 1));
+    }
+    restart(&mut cluster);
+    let mut redis = leader(&cluster);
+    (0..6).for_each(|number| append(&mut redis, &mut data, number));
+    data.delete((6..12).map(key));
+    data.check();
+    is_healed(&mut cluster, &data);
+    for node in cluster.nodes() {
+        let repaired = node.metric("ringkv_repaired_values_total").expect("it runs");
+        assert!(repaired > 0 || node.says(COPIED) > 0, "node {} has repaired nothing", node.id);
+        assert_eq!(node.metric("ringkv_damaged_values").expect("it runs"), 0);
+    }
+}
+
+#[test]
+fn halted_replica_whose_value_is_gone_gets_a_copy() {
+    let (mut cluster, mut data) = stopped(3);
+    flip(cluster.node(3), &data, [0]);
+    let resume = |cluster: &mut Cluster| [1, 2].into_iter().for_each(|node| cluster.node_mut(node).start());
+    resume(&mut cluster);
+    until("the two nodes to serve", SOON, || data.client.get(key(1)).map_err(|error| error.to_string()));
+    let leader = data.client.describe_shard(1).expect("the shard is led").node;
+    append(&mut Redis::connect(cluster.node(leader).resp), &mut data, 0);
+    data.put(1..5);
+    // A stop flushes.
+    [1, 2].into_iter().for_each(|node| stop(&mut cluster, node));
+    resume(&mut cluster);
+    cluster.node_mut(3).start();
+    wait_for("the copy", 1.., || cluster.node(3).says(COPIED) as u64);
+    assert!(cluster.node(3).says("stops before it until its data is repaired") > 0);
+    is_healed(&mut cluster, &data);
+}
+
+#[test]
+fn damaged_table_of_a_leader_is_replaced_without_a_restart() {
+    let (mut cluster, mut data) = stopped(3);
+    restart(&mut cluster);
+    let damaged = cluster.wait_for_preferred_leaders()[&1];
+    let tables = files(cluster.node(damaged), "sst").into_iter();
+    let own = tables.filter(|(path, _)| path.iter().any(|part| part == "shard-1"));
+    let (path, _) = own.max_by_key(|(_, about)| about.len()).expect("the shard has a table");
+    let file = fs::File::options().write(true).open(path).expect("a file");
+    std::os::unix::fs::FileExt::write_all_at(&file, b"damage", 50)
+        .and_then(|()| file.sync_all())
+        .expect("written");
+    data.client.transfer_leader(1, Some(net::peer::repair::SCRUB_NODE)).expect("the scrub begins");
+    wait_for("the copy", 1.., || {
+        data.put(0..3);
+        cluster.node(damaged).says(COPIED) as u64
+    });
+    is_healed(&mut cluster, &data);
+    assert_eq!(cluster.wait_for_preferred_leaders()[&1], damaged);
+}
+
+#[test]
+fn single_node_serves_its_intact_keys_and_names_the_lost_ones() {
+    let (mut cluster, mut data) = stopped(1);
+    flip(cluster.node(1), &data, 0..3);
+    restart(&mut cluster);
+    let mut redis = leader(&cluster);
+    let is_error = |reply: Value, words: &str| format!("{reply:?}").contains(words);
+    assert!(is_error(redis.ask("GET key-0"), "damaged"));
+    assert!(is_error(redis.ask("APPEND key-0 more"), "had no effect"));
+    let replies = redis.ask_all(&["EXISTS key-0"]).into_iter().chain([redis.ask("TTL key-0")]);
+    assert_eq!(Vec::from_iter(replies), [Value::Integer(1), Value::Integer(-1)]);
+    assert!(matches!(redis.ask("KEYS *"), Value::Array(keys) if keys.len() as u64 == KEYS));
+    append(&mut redis, &mut data, 3);
+    let (code, said) = scrub(&cluster);
+    assert!(code == Some(1) && said.contains("shard 1: node 1 has 3 damaged values"), "{said}");
+    assert!((0..3).all(|number| cluster.node(1).says(&format!("key={}", key(number))) > 0));
+    let first = data.client.describe_shard(1).expect("the shard is led").first_index;
+    assert!(first > 2, "a later replica must not get the failed entry");
+
+    cluster.kill_all();
+    restart(&mut cluster);
+    data.delete((0..2).map(key));
+    data.put(2..3);
+    data.check();
+    assert_eq!(scrub(&cluster).0, Some(0));
+}

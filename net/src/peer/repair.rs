@@ -1,0 +1,147 @@
+//! Messages with which the replicas of a shard repair damaged data. Each travels in a frame without other messages, which
+//! nodes below feature level 7 take for a sign of life.
+
+use bytes::{Bytes, BytesMut};
+
+use super::PeerEncoder;
+use crate::frame::{Frame, FrameKind, FrameTooLong};
+use crate::generated::peer as wire;
+use crate::protocol::{DecodeError, expect_kind, verified};
+
+/// Limit on the values in one message.
+pub const VALUES_MAX: usize = 256;
+
+/// A request to transfer a leadership to this node, which cannot exist, asks all replicas of the shard to verify their data
+/// instead. The operations of clients are released, and cannot grow.
+pub const SCRUB_NODE: u64 = u64::MAX;
+
+/// A message from one replica of a shard to another.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Repair {
+    pub shard: u32,
+    /// Raft id of the sending replica.
+    pub from: u64,
+    pub body: Body,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Body {
+    /// Asks for the values that the sender cannot read. They are empty here.
+    Wanted(Vec<Held>),
+    /// The answer, with those that the sender has.
+    Values(Vec<Held>),
+    /// The sender cannot read all its keys, or cannot even apply entries. Repeated while that lasts.
+    Unfit { is_halted: bool },
+    /// Asks the leader for a snapshot that reaches at least this entry. Repeated until one has arrived.
+    WantsCopy { index: u64 },
+    /// The leader sends no snapshot now.
+    NoCopy,
+    /// An operator wants the receiver to verify its data.
+    Scrub,
+}
+
+/// A stored value, which its key had after each of the entries from `first` to `last`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Held {
+    pub key: Bytes,
+    pub first: u64,
+    pub last: u64,
+    pub value: Bytes,
+}
+
+/// Appends a frame with a repair message. Such messages are rare, and an encoder that stays would keep the memory of their values.
+///
+/// # Errors
+/// [`FrameTooLong`]; nothing was appended.
+pub fn encode(repair: &Repair, frame_bytes_max: u32, out: &mut BytesMut) -> Result<(), FrameTooLong> {
+    let (kind, index, values) = match &repair.body {
+        Body::Wanted(values) => (wire::RepairKind::Wanted, 0, &values[..]),
+        Body::Values(values) => (wire::RepairKind::Values, 0, &values[..]),
+        Body::Unfit { is_halted: false } => (wire::RepairKind::Damaged, 0, &[][..]),
+        Body::Unfit { is_halted: true } => (wire::RepairKind::Halted, 0, &[][..]),
+        Body::WantsCopy { index } => (wire::RepairKind::WantsCopy, *index, &[][..]),
+        Body::NoCopy => (wire::RepairKind::NoCopy, 0, &[][..]),
+        Body::Scrub => (wire::RepairKind::Scrub, 0, &[][..]),
+    };
+    let mut encoder = PeerEncoder::new(0, frame_bytes_max);
+    let builder = &mut encoder.builder;
+    let mut offsets = Vec::with_capacity(values.len());
+    for held in values {
+        let key = Some(builder.create_vector(&held.key[..]));
+        let value = Some(builder.create_vector(&held.value[..]));
+        offsets.push(wire::Held::create(
+            builder,
+            &wire::HeldArgs { key, first: held.first, last: held.last, value },
+        ));
+    }
+    let values = Some(builder.create_vector(&offsets));
+    let args = wire::RepairArgs { shard: repair.shard, from: repair.from, kind, index, values };
+    let repair = Some(wire::Repair::create(builder, &args));
+    let messages = Some(builder.create_vector::<flatbuffers::WIPOffset<wire::GroupMessage<'_>>>(&[]));
+    let root =
+        wire::Messages::create(builder, &wire::MessagesArgs { messages, repair, ..Default::default() });
+    encoder.seal(root, FrameKind::PeerMessages, &[], out)
+}
+
+/// Returns the repair message in a frame of messages, if it has one of a kind that this version knows.
+///
+/// # Errors
+/// [`DecodeError`], as for [`super::decode_messages`].
+pub fn decode(frame: &Frame) -> Result<Option<Repair>, DecodeError> {
+    expect_kind(frame, FrameKind::PeerMessages)?;
+    let Some(repair) = verified::<wire::Messages<'_>>(&frame.meta)?.repair() else { return Ok(None) };
+    if repair.values().len() > VALUES_MAX {
+        return Err(DecodeError::Inconsistent { why: "too many values" });
+    }
+    let held = |held: wire::Held<'_>| Held {
+        key: Bytes::copy_from_slice(held.key().bytes()),
+        first: held.first(),
+        last: held.last(),
+        value: Bytes::copy_from_slice(held.value().bytes()),
+    };
+    let values = repair.values().iter().map(held).collect();
+    let body = match repair.kind() {
+        wire::RepairKind::Wanted => Body::Wanted(values),
+        wire::RepairKind::Values => Body::Values(values),
+        wire::RepairKind::Damaged => Body::Unfit { is_halted: false },
+        wire::RepairKind::Halted => Body::Unfit { is_halted: true },
+        wire::RepairKind::WantsCopy => Body::WantsCopy { index: repair.index() },
+        wire::RepairKind::NoCopy => Body::NoCopy,
+        wire::RepairKind::Scrub => Body::Scrub,
+        _ => return Ok(None),
+    };
+    Ok(Some(Repair { shard: repair.shard(), from: repair.from(), body }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frame::FrameDecoder;
+    use crate::peer::decode_messages;
+
+    fn through_a_frame(body: Body) -> Result<Option<Body>, DecodeError> {
+        let (mut out, mut decoder) = (BytesMut::new(), FrameDecoder::new(0, u32::MAX));
+        encode(&Repair { shard: 3, from: 7, body }, 32 << 20, &mut out).unwrap();
+        decoder.feed(&out);
+        let (frame, mut messages) = (decoder.next_frame().unwrap().unwrap(), Vec::new());
+        assert_eq!((decode_messages(&frame, &mut messages).unwrap(), messages.len()), (0, 0));
+        Ok(decode(&frame)?.filter(|it| (it.shard, it.from) == (3, 7)).map(|it| it.body))
+    }
+
+    #[test]
+    fn repair_messages_survive_a_round_trip() {
+        let held = |bytes| Held { key: "key".into(), first: 4, last: 9, value: vec![1; bytes].into() };
+        for body in [
+            Body::Wanted(vec![held(0); VALUES_MAX]),
+            Body::Values(vec![held(5), held(2 << 20)]),
+            Body::Unfit { is_halted: false },
+            Body::Unfit { is_halted: true },
+            Body::WantsCopy { index: 11 },
+            Body::NoCopy,
+            Body::Scrub,
+        ] {
+            assert_eq!(through_a_frame(body.clone()).unwrap(), Some(body));
+        }
+        assert!(through_a_frame(Body::Wanted(vec![held(0); VALUES_MAX + 1])).is_err());
+    }
+}
