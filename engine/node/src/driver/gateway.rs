@@ -108,6 +108,7 @@ pub(super) struct Calls {
     /// A client for each [`Purpose`].
     clients: [RefCell<Option<Rc<Dialing>>>; 4],
     sessions: RefCell<Sessions>,
+    refusals: call::Refusals,
 }
 
 #[derive(Default)]

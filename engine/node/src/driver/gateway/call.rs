@@ -1,5 +1,6 @@
 //! One call of the gateway: its attempt on this node, and the handover to the client.
 
+use std::cell::Cell;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -10,7 +11,24 @@ use raft::Nanos;
 
 use super::forward::Purpose;
 use super::{Gateway, GatewayError, Mode};
-use crate::core::{STALLED, wait_max};
+use crate::core::{OVERLOADED, STALLED, wait_max};
+
+/// Time for which refusals for overload count as a dip of the rate, and the pause after which a new one may begin.
+const DIP_MAX: Nanos = Nanos::from_millis(1_000);
+const DIP_PAUSE: Nanos = Nanos::from_millis(5_000);
+
+/// The first and the last of the latest series of refusals for overload.
+#[derive(Default)]
+pub(super) struct Refusals(Cell<Option<(Nanos, Nanos)>>);
+
+impl Refusals {
+    /// Counts a refusal. Returns true if the series has only just begun.
+    fn is_dip(&self, now: Nanos) -> bool {
+        let first = self.0.get().filter(|(_, last)| now.since(*last) < DIP_PAUSE).map_or(now, |it| it.0);
+        self.0.set(Some((first, now)));
+        now.since(first) < DIP_MAX
+    }
+}
 
 /// A request in progress. Dropping it discards the answer; a write may still be executed, or not.
 pub(crate) struct Call {
@@ -76,6 +94,7 @@ impl Call {
         let sessions = &driver.calls.sessions;
         let wait = wait_max(Nanos::from_millis(driver.config.limits.request_timeout_ms));
         let may_wait = || driver.clock.read().0.saturating_add(wait) <= deadline;
+        let is_dip = || *refusal == OVERLOADED && driver.calls.refusals.is_dip(driver.clock.read().0);
         match *refusal {
             Refusal::PositionRequired { position } => {
                 sessions.borrow_mut().learn(self.shard, position);
@@ -88,8 +107,8 @@ impl Call {
                     return Some(self.gateway.send_here(*namespace, self.shard, op.clone()));
                 }
             }
-            // Redis clients do not repeat a refused write, and Redis lets them wait for a long command.
-            _ if *refusal == STALLED && may_wait() => {
+            // Redis clients do not repeat a refused write, and Redis lets them wait for a long command or a slow moment.
+            _ if (*refusal == STALLED || is_dip()) && may_wait() => {
                 let (namespace, op) = self.again.as_ref()?;
                 return Some(self.gateway.send_here(*namespace, self.shard, op.clone()));
             }
@@ -161,5 +180,17 @@ impl Drop for Call {
         }
         let bytes = &self.gateway.driver.calls.bytes;
         bytes.set(bytes.get() - self.bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_start_of_a_series_of_refusals_is_a_dip() {
+        let refusals = Refusals::default();
+        let dips = [0, 900, 1_000, 5_000, 9_000, 14_000].map(|ms| refusals.is_dip(Nanos::from_millis(ms)));
+        assert_eq!(dips, [true, true, false, false, false, true]);
     }
 }
