@@ -17,10 +17,9 @@ use super::replica::Advance;
 const MEASURING: Nanos = Nanos::from_millis(5_000);
 const ASKING: Nanos = Nanos::from_millis(20_000);
 /// The speeds at which a core asks, in percent of the commits. A slower core must not set the pace of the cluster.
-const HELPED_PERCENT: std::ops::Range<u64> = 55..120;
-/// The rate that a core asks for, in percent of its own; and at least, in percent of the present one.
+const HELPED_PERCENT: std::ops::Range<u64> = 67..120;
+/// The rate that a core asks for, in percent of its own. That is at least half of the present one.
 const OF_OWN_PERCENT: u64 = 75;
-const RATE_PERCENT_MIN: u64 = 50;
 
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
@@ -52,7 +51,7 @@ impl CatchUp {
         advances.into_values().for_each(|advance| sum += advance);
         let speed = sum.applied.saturating_mul(100) / sum.committed.max(1);
         let asks = self.rate_percent == 0 && !is_waiting && HELPED_PERCENT.contains(&speed);
-        let percent = if asks { (speed * OF_OWN_PERCENT / 100).max(RATE_PERCENT_MIN) } else { 0 };
+        let percent = if asks { speed * OF_OWN_PERCENT / 100 } else { 0 };
         self.rate_percent = u32::try_from(percent).expect("below 100");
         self.until = Some(now.saturating_add(if asks { ASKING } else { MEASURING }));
     }
@@ -77,12 +76,12 @@ mod tests {
     #[test]
     fn equal_core_asks_and_measures_in_turn() {
         assert_eq!(asked(&[40, 160], false), [&[0; 5][..], &[75; 20], &[0; 5], &[75]].concat());
-        assert_eq!(asked(&[60], false)[5], 50);
+        assert_eq!(asked(&[67], false)[5], 50);
     }
 
     #[test]
     fn slow_core_and_core_that_gains_ask_for_nothing() {
-        assert_eq!([asked(&[30], false), asked(&[150], false)], [[0; 31]; 2]);
+        assert_eq!([asked(&[60], false), asked(&[150], false)], [[0; 31]; 2]);
     }
 
     #[test]

@@ -36,6 +36,8 @@ pub(super) struct Return {
     led_at: Option<Nanos>,
     /// The time at which it has caught up, unless it is late before.
     until: Nanos,
+    /// A commit index of the leader that was not applied at the last tick, and the time since which it is known.
+    awaited: (Index, Nanos),
     /// While it is late: its applied index and the leader's commit index at the last tick.
     late: Option<(Index, Index)>,
 }
@@ -46,7 +48,11 @@ impl Return {
     }
 
     /// Handles a tick with a leader. Returns the advance in it, if the replica is late.
-    fn tick(&mut self, lag: Nanos, (applied, committed): (Index, Index), now: Nanos) -> Option<Advance> {
+    fn tick(&mut self, (applied, committed): (Index, Index), now: Nanos) -> Option<Advance> {
+        if applied >= self.awaited.0 {
+            self.awaited = (committed, now);
+        }
+        let lag = now.since(self.awaited.1);
         if self.led_at.replace(now).is_none_or(|at| now.since(at) >= ABSENCE) {
             (self.until, self.late) = (now.saturating_add(LATE_STAYS), None);
         }
@@ -73,6 +79,8 @@ pub(super) struct Brake {
     spent: u64,
     /// Its average per tick, before the limit began.
     rate: u64,
+    /// The number of ticks in that average, up to [`RATE_MEMORY`]. A new leader keeps no limit until it knows its rate.
+    ticks: u64,
     /// The work that may still be proposed, while there is a limit.
     pub credit: Option<i64>,
 }
@@ -86,13 +94,14 @@ impl Brake {
     /// Renews the credit for this percentage of the rate, if any is asked for, but at least by `work_min`.
     pub fn tick(&mut self, rate_percent: Option<u32>, work_min: u64, tick: Nanos) {
         let spent = std::mem::take(&mut self.spent);
-        self.credit = rate_percent.map(|percent| {
+        let ticks_max = (RATE_MEMORY.0 / tick.0).max(1);
+        self.credit = rate_percent.filter(|_| self.ticks == ticks_max).map(|percent| {
             let work = (self.rate * u64::from(percent.clamp(50, 100)) / 100).max(work_min).cast_signed();
             self.credit.unwrap_or(0).clamp(-CREDIT_TICKS * work, CREDIT_TICKS * work) + work
         });
         if self.credit.is_none() {
-            let ticks = (RATE_MEMORY.0 / tick.0).max(1);
-            self.rate = (self.rate * (ticks - 1) + spent) / ticks;
+            self.ticks = (self.ticks + 1).min(ticks_max);
+            self.rate = (self.rate * (self.ticks - 1) + spent) / self.ticks;
         }
     }
 }
@@ -103,9 +112,10 @@ impl Replica {
         if self.raft.leader().is_none() {
             return self.pacing.back.is_late().then(Advance::default);
         }
-        let lag = if self.raft.is_leader() { Nanos::ZERO } else { self.lag(now) };
-        let committed = self.raft.committed().max(self.freshness.known);
-        self.pacing.back.tick(lag, (self.raft.applied(), committed), now)
+        let applied = self.raft.applied();
+        let committed =
+            if self.raft.is_leader() { applied } else { self.raft.committed().max(self.freshness.known) };
+        self.pacing.back.tick((applied, committed), now)
     }
 }
 
@@ -118,16 +128,17 @@ mod tests {
     #[test]
     fn follower_is_late_only_after_an_absence() {
         let mut follower = Return::default();
-        let mut is_late = |ticks: std::ops::Range<u64>, lag_ms| {
-            let lag = Nanos::from_millis(lag_ms);
-            let advances = ticks.map(|it| follower.tick(lag, (Index(it), Index(2 * it)), Nanos(it * TICK.0)));
+        // The leader commits two entries per tick.
+        let mut advance = |ticks: std::ops::Range<u64>, applied: fn(u64) -> u64| {
+            let advances =
+                ticks.map(|it| follower.tick((Index(applied(it)), Index(2 * it)), Nanos(it * TICK.0)));
             Vec::from_iter(advances).pop().unwrap().map(|it| (it.applied, it.committed))
         };
-        assert_eq!(is_late(0..100, 9_000), Some((1, 2)));
-        assert_eq!(is_late(100..110, 0), Some((1, 2)));
-        assert_eq!(is_late(110..130, 0), None);
-        assert_eq!(is_late(130..200, 9_000), None, "it is slow");
-        assert_eq!(is_late(220..230, 9_000), Some((1, 2)));
+        assert_eq!(advance(100..150, |tick| tick), Some((1, 2)));
+        assert_eq!(advance(150..160, |tick| 2 * tick), Some((2, 2)));
+        assert_eq!(advance(160..180, |tick| 2 * tick), None);
+        assert_eq!(advance(180..250, |tick| 180 + tick), None, "it is slow");
+        assert_eq!(advance(270..280, |tick| 180 + tick), Some((1, 2)));
     }
 
     #[test]
@@ -146,7 +157,18 @@ mod tests {
             }
             (sum + 100) / 200
         };
-        let steps = [(Some(75), 9), (None, 100), (Some(75), 900), (Some(1), 900), (None, 900)];
-        assert_eq!(steps.map(|(percent, offered)| proposed(percent, offered)), [1, 100, 75, 50, 900]);
+        let steps = [(Some(75), 0), (Some(75), 9), (None, 100), (Some(75), 900), (Some(1), 900), (None, 900)];
+        assert_eq!(steps.map(|(percent, offered)| proposed(percent, offered)), [0, 1, 100, 75, 50, 900]);
+    }
+
+    #[test]
+    fn new_leader_measures_its_rate_first() {
+        let mut brake = Brake::default();
+        let credits = [(); 21].map(|()| {
+            brake.spend(100_000);
+            brake.tick(Some(75), 1_000, TICK);
+            brake.credit
+        });
+        assert_eq!(credits[19..], [None, Some(75_000)]);
     }
 }

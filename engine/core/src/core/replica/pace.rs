@@ -134,6 +134,7 @@ impl Replica {
     /// Takes note that this replica has become the leader.
     pub(super) fn begin_pacing(&mut self) {
         self.pacing.first_ticks = FIRST_TICKS;
+        self.pacing.brake = Brake::default();
         self.pace_first_ticks();
     }
 
