@@ -87,7 +87,7 @@ impl Kept {
             self.pieces.push_back(Piece {
                 segment: segment.id,
                 seed: segment.seed,
-                pin: Arc::clone(&segment.keepers),
+                pin: Arc::clone(&segment.history_pins),
                 term,
                 first_index: index,
                 last_index: index,

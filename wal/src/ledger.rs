@@ -26,17 +26,17 @@ pub(crate) struct SegmentUse {
     /// Shared with every read plan that uses the segment: it is not freed until they are dropped.
     pub(crate) readers: Arc<()>,
     /// Shared with the history and its read plans: the segment is kept after its purge until they are dropped.
-    pub(crate) keepers: Arc<()>,
+    pub(crate) history_pins: Arc<()>,
 }
 
 impl SegmentUse {
     pub(crate) fn new(id: SegmentId, bytes: u64, seed: SegmentSeed, first_lsn: Lsn) -> Self {
-        let (readers, keepers) = (Arc::new(()), Arc::new(()));
-        Self { id, bytes, seed, first_lsn, live_entries: 0, live_pins: 0, readers, keepers }
+        let (readers, history_pins) = (Arc::new(()), Arc::new(()));
+        Self { id, bytes, seed, first_lsn, live_entries: 0, live_pins: 0, readers, history_pins }
     }
 
     pub(crate) fn is_kept(&self) -> bool {
-        Arc::strong_count(&self.keepers) > 1
+        Arc::strong_count(&self.history_pins) > 1
     }
 
     pub(crate) fn is_being_read(&self) -> bool {

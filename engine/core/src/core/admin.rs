@@ -6,7 +6,7 @@ use net::protocol::{AdminAccepted, AdminOp, Answer, Refusal};
 use raft::{NodeId, TransferError};
 
 use super::control::conflict;
-use super::history::Keeper;
+use super::history::Policy;
 use super::replica::Replica;
 use super::{Core, compaction, healing, snapshots};
 use crate::cluster::replica_id;
@@ -41,7 +41,7 @@ impl Core {
                 compaction::propose(
                     replica,
                     1,
-                    Keeper { history, sending, config: &self.config, now: self.now },
+                    Policy { history, sending, config: &self.config, now: self.now },
                 );
                 compaction::query_durable(replica, true, self.now, &mut self.effects);
                 // All replicas will drop the log up to this index.

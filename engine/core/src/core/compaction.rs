@@ -17,7 +17,7 @@
 
 use raft::{Index, Nanos, PeerStatus};
 
-use super::history::{History, Keeper, Progress};
+use super::history::{History, Policy, Progress};
 use super::replica::{COMPACTION_ENTRIES_MIN, Replica};
 use super::snapshots;
 use super::{Core, CoreConfig, Effect, Engine, Pressure, Tuning};
@@ -70,11 +70,11 @@ impl Core {
             _ => PRESSED_SEGMENTS * self.log.wal.borrow().config().segment_bytes,
         };
         let is_round = self.clocks.every(ROUND_TICKS);
-        let keeper =
-            Keeper { history: &self.history, sending: &self.sending, config: &self.config, now: self.now };
-        let progress = self.clocks.every(PROGRESS_TICKS).then(|| Progress::measure(keeper, &self.shards));
+        let policy =
+            Policy { history: &self.history, sending: &self.sending, config: &self.config, now: self.now };
+        let progress = self.clocks.every(PROGRESS_TICKS).then(|| Progress::measure(policy, &self.shards));
         if is_round || self.log.is_confined {
-            keeper.limit(
+            policy.limit(
                 &mut self.shards,
                 &self.log.wal,
                 &self.peers,
@@ -98,8 +98,8 @@ impl Core {
         }
         let is_log_long = self.log.wal.borrow().used_bytes() > self.replay_bytes.min(pressed_bytes);
         let Tuning { snapshot_interval, snapshot_threshold_bytes, .. } = self.config.tuning;
-        let keeper =
-            Keeper { history: &self.history, sending: &self.sending, config: &self.config, now: self.now };
+        let policy =
+            Policy { history: &self.history, sending: &self.sending, config: &self.config, now: self.now };
         for shard in self.shards.numbers() {
             let Some(replica) = self.shards.get_mut(shard) else { continue };
             let is_splitting = self.shard_reports.is_splitting(replica, &self.map);
@@ -107,7 +107,7 @@ impl Core {
             let entries_min = if is_long { LONG_LOG_ENTRIES_MIN } else { COMPACTION_ENTRIES_MIN };
             let entries_min = entries_min.min(self.config.compaction_entries_min());
             let may_propose = replica.is_awake && replica.raft.is_leader() && !is_splitting;
-            let has_proposed = may_propose && propose(replica, entries_min, keeper);
+            let has_proposed = may_propose && propose(replica, entries_min, policy);
             if !is_splitting {
                 replica.compact();
                 shorten(replica, &self.config, self.now, &mut self.effects);
@@ -183,10 +183,10 @@ fn shorten(replica: &mut Replica, config: &CoreConfig, now: Nanos, effects: &mut
 }
 
 /// Proposes to drop the entries that no replica needs, if these are at least `entries_min`. Returns true if it did.
-pub(super) fn propose(replica: &mut Replica, entries_min: u64, keeper: Keeper<'_>) -> bool {
+pub(super) fn propose(replica: &mut Replica, entries_min: u64, policy: Policy<'_>) -> bool {
     // A member that is no longer awaited may still use what is in the log.
     let position = |peer: PeerStatus| {
-        keeper.needed_after(replica, peer).unwrap_or(peer.match_index.max(replica.retention.compacted))
+        policy.needed_after(replica, peer).unwrap_or(peer.match_index.max(replica.retention.compacted))
     };
     let index = replica.raft.peers().map(position).min();
     replica.propose_compaction(index, entries_min)

@@ -4,7 +4,7 @@
 //! - A leader keeps what a member lacks until that is more than the shard's data: a snapshot is cheaper then. From the start
 //!   of a snapshot's transfer until its receiver has caught up, it keeps everything.
 //! - A follower keeps what its leader has not proposed to drop, because it may become the leader.
-//! - Beyond the budget of disk space, the oldest entries are dropped whoever needs them.
+//! - Beyond the budget of disk space, the oldest entries are dropped even if a member needs them.
 
 mod progress;
 
@@ -41,7 +41,7 @@ pub struct History {
 
 /// What a leader's decisions depend on.
 #[derive(Clone, Copy)]
-pub(super) struct Keeper<'a> {
+pub(super) struct Policy<'a> {
     pub history: &'a History,
     pub sending: &'a Sending,
     pub config: &'a CoreConfig,
@@ -59,7 +59,7 @@ impl History {
     }
 }
 
-impl Keeper<'_> {
+impl Policy<'_> {
     /// Decides what each replica keeps, and frees the rest of the history: all of it, unless the core `has_room`.
     pub fn limit(self, shards: &mut Shards, wal: &RefCell<Wal>, peers: &Peers, has_room: bool) {
         let absent = Vec::from_iter(peers.nodes().filter(|node| peers.is_silent(*node)));

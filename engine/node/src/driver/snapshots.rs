@@ -387,11 +387,9 @@ impl Driver {
         let (reports, written) = flume::unbounded();
         let manifest = convert::manifest(&header);
         let (index, bytes) = (manifest.meta.index.0, manifest.bytes());
-        let writing = manifest.clone();
-        let reserve = self.transfers.reserve_bytes();
-        let engines = self.core.borrow().engines();
+        let work = (manifest.clone(), self.transfers.reserve_bytes(), self.core.borrow().engines());
         spawn(format!("receive-{}", header.shard), move || {
-            write_files(&snapshot_store, (writing, reserve, engines), &incoming, &reports);
+            write_files(&snapshot_store, work, &incoming, &reports);
         })?;
         let held = match next(&written).await {
             Written::Held(held) => held,

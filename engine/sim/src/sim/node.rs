@@ -211,6 +211,17 @@ impl Setup {
         }
     }
 
+    /// Tells a core the budget of its history and the size of its shards, which differ between starts.
+    fn limit_history(&self, core: &mut Core, rng: &mut Rng) {
+        let history = core.history_mut();
+        history.bytes_max = 1 << 30;
+        if self.overload.is_none() {
+            history.bytes_max = *rng.pick(&[0, 3 * self.plan.wal.segment_bytes, 1 << 30, 1 << 30]);
+            let data_bytes = *rng.pick(&[0, 0, 1 << 30]);
+            history.data_bytes = (0..=self.plan.shards).map(|shard| (shard, data_bytes)).collect();
+        }
+    }
+
     /// Returns the settings of a core's log.
     pub fn wal_config(&self, node: u64, core: u32) -> WalConfig {
         let core = u16::try_from(core).expect("few cores");
@@ -304,13 +315,7 @@ impl CoreSlot {
         if setup.plan.store.values.replay_bytes > 0 {
             machine.set_replay_bytes(setup.plan.store.values.replay_bytes);
         }
-        let (history, segment_bytes) = (machine.history_mut(), setup.plan.wal.segment_bytes);
-        history.bytes_max = 1 << 30;
-        if setup.overload.is_none() {
-            history.bytes_max = *rng.pick(&[0, 3 * segment_bytes, 1 << 30, 1 << 30]);
-            let data_bytes = *rng.pick(&[0, 0, 1 << 30]);
-            history.data_bytes = (0..=setup.plan.shards).map(|shard| (shard, data_bytes)).collect();
-        }
+        setup.limit_history(&mut machine, rng);
         machine.keep_lost(self.sealed.keys().map(|held| held.0).collect());
         self.running = Some(machine);
         Ok(())

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raft::{Index, Nanos, PeerState, PeerStatus};
 
-use super::Keeper;
+use super::Policy;
 use crate::cluster::backlog::CatchUp;
 use crate::cluster::replica_id::node_of;
 use crate::core::replica::Replica;
@@ -39,12 +39,12 @@ impl Progress {
     }
 
     /// Returns the next measurement.
-    pub fn measure(keeper: Keeper<'_>, shards: &Shards) -> Progress {
-        let before = &keeper.history.progress;
+    pub fn measure(policy: Policy<'_>, shards: &Shards) -> Progress {
+        let before = &policy.history.progress;
         let (mut members, mut sums) = (BTreeMap::new(), BTreeMap::<u64, (u64, i64)>::new());
         for leader in shards.hosted().filter(|replica| replica.is_awake) {
             for peer in leader.raft.peers().filter(|peer| peer.active) {
-                let (member, left) = ((leader.id.shard, peer.node.0), left(keeper, leader, peer));
+                let (member, left) = ((leader.id.shard, peer.node.0), left(policy, leader, peer));
                 let earlier =
                     before.members.get(&member).filter(|earlier| !(earlier.is_estimate && left.is_estimate));
                 let (bytes, gained) = sums.entry(node_of(peer.node.0)).or_default();
@@ -54,7 +54,7 @@ impl Progress {
                 members.extend((left.bytes > 0).then_some((member, left)));
             }
         }
-        let millis = (keeper.now.since(before.measured_at).0 / 1_000_000).max(1).cast_signed();
+        let millis = (policy.now.since(before.measured_at).0 / 1_000_000).max(1).cast_signed();
         let nodes =
             sums.into_iter().filter(|(_, (bytes, _))| *bytes > 0).map(|(node, (bytes_left, gained))| {
                 let (rate, count) = before.nodes.get(&node).map_or((0, 0), |(earlier, count)| {
@@ -63,19 +63,19 @@ impl Progress {
                 });
                 (node, (CatchUp { node, bytes_left, bytes_per_s: rate }, count))
             });
-        Progress { measured_at: keeper.now, members, nodes: nodes.collect() }
+        Progress { measured_at: policy.now, members, nodes: nodes.collect() }
     }
 }
 
-fn left(keeper: Keeper<'_>, leader: &Replica, peer: PeerStatus) -> Left {
-    let (history, shard) = (keeper.history, leader.id.shard);
+fn left(policy: Policy<'_>, leader: &Replica, peer: PeerStatus) -> Left {
+    let (history, shard) = (policy.history, leader.id.shard);
     let after = |index: Index| leader.log().bytes_after(index);
     if leader.is_healthy(peer.node, BEHIND_MAX) {
         return Left::default();
     }
-    if peer.state == PeerState::Replicate || !keeper.sending.is_due(leader.id, peer.node) {
+    if peer.state == PeerState::Replicate || !policy.sending.is_due(leader.id, peer.node) {
         // Without a match index, the leader has not found the member's position yet.
-        let known = keeper.needed_after(leader, peer).filter(|_| peer.match_index > Index::ZERO);
+        let known = policy.needed_after(leader, peer).filter(|_| peer.match_index > Index::ZERO);
         return Left { bytes: known.map_or(0, after), is_estimate: false };
     }
     match history.unsent_bytes.get(&(shard, peer.node.0)) {
