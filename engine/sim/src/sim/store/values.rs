@@ -121,9 +121,9 @@ impl ValueStore for SimEngine {
     }
 
     fn visit_stored(&self, start: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), StoreError> {
-        let state = self.live()?;
-        let mut items =
-            state.content.stored.items.range::<_, [u8]>((Bound::Included(start), Bound::Unbounded));
+        // The visitor may call the engine.
+        let stored = self.live()?.content.stored.items.clone();
+        let mut items = stored.range::<_, [u8]>((Bound::Included(start), Bound::Unbounded));
         let _ = items.try_for_each(|(key, item)| visit(key, Some(item.stored())));
         Ok(())
     }
