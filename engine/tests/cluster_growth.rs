@@ -136,7 +136,7 @@ fn dead_node_is_removed_and_large_shard_is_split() {
     let topology = Topology::at(cluster.endpoints());
     let map = || topology.account()?.map.ok_or_else(|| "no map".to_owned());
     assert!(ringkv(&cluster, "admin set split-bytes 3", 1).contains("needs a unit"));
-    for setting in ["remove-after 5s", "split-interval 2s", "split-bytes 3MiB"] {
+    for setting in ["remove-after 10s", "split-interval 2s", "split-bytes 3MiB"] {
         ringkv(&cluster, &format!("admin set {setting}"), 0);
     }
     assert!(ringkv(&cluster, "admin settings", 0).contains("split-bytes     3MiB"));

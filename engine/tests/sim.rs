@@ -160,6 +160,25 @@ fn leader_that_drops_its_log_during_a_transfer_is_found() {
     assert_eq!(failure.map(|it| it.violation.property), Some("a repair costs what was lost"));
 }
 
+#[cfg(feature = "mutations")]
+#[test]
+fn the_checkers_of_growth_can_fail() {
+    use raft::mutation::AddedMutation::{
+        MetaKeepsReplicas, RemoveVotingNode, ShrinkOntoSilentNode, SplitUntrimmed,
+    };
+    for (mutation, property) in [
+        (MetaKeepsReplicas, "all shards get their number of replicas"),
+        (ShrinkOntoSilentNode, "a shard shrinks to nodes that answer"),
+        (RemoveVotingNode, "a removed node has no vote"),
+        (SplitUntrimmed, "only a large shard is split, and near its middle"),
+    ] {
+        raft::mutation::set_added(Some(mutation));
+        let failure = (9..200).step_by(20).find_map(|seed| sim::run(&Options::new(seed)).failure);
+        raft::mutation::set_added(None);
+        assert_eq!(failure.map(|it| it.violation.property), Some(property), "{mutation:?}");
+    }
+}
+
 /// Tests a few of the deliberate bugs; `tools/sim --mutations` runs all of them.
 #[cfg(feature = "mutations")]
 #[test]

@@ -43,6 +43,7 @@ impl Core {
         if !self.clocks.every(ROUND_TICKS) {
             return;
         }
+        let is_troubled = self.has_bad_disk() || self.has_no_room();
         for shard in self.shards.awake() {
             let replica = self.shards.replica_mut(shard);
             if !replica.raft.is_leader() {
@@ -53,7 +54,12 @@ impl Core {
             let placed = if is_splitting { &[] } else { placed(&self.map, shard) };
             let answers = |node: &&u64| **node == self.config.node || !self.peers.is_silent(**node);
             let answering = placed.iter().filter(answers).count();
-            for node in replica.reconcile_members(placed, answering, self.now) {
+            let troubled = |node: &u64| match *node == self.config.node {
+                true => is_troubled,
+                false => self.peers.condition_of(*node, shard, self.now).is_troubled(),
+            };
+            let troubled: Vec<u64> = placed.iter().copied().filter(troubled).collect();
+            for node in replica.reconcile_members(placed, answering, &troubled, self.now) {
                 // A node that has its replica ignores this.
                 self.peers.push(node, replica.message(node, GroupBody::Invite));
             }

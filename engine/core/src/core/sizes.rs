@@ -34,6 +34,8 @@ struct Surveyed {
     /// `None` if the data could not be read.
     size: Option<ShardSize>,
     at: Nanos,
+    /// True if the survey before this one was above the limit too. One alone may have met a short peak.
+    is_repeated: bool,
 }
 
 /// A shard above the limit, in the status of its leader's node.
@@ -53,7 +55,9 @@ impl Sizes {
         let oversized = |surveyed: &Surveyed| {
             let (replica, size) = (shards.current(surveyed.replica)?, surveyed.size?);
             let ShardSize { slots, bytes, middle_slot, split_at } = size;
-            let is_valid = replica.raft.is_leader() && replica.slots == Some(slots);
+            let is_valid = replica.raft.is_leader()
+                && replica.slots == Some(slots)
+                && (surveyed.is_repeated || split_at.is_none());
             let shard = replica.id.shard;
             (is_valid && bytes > SPLIT_BYTES.get(map)?).then_some(Oversized {
                 shard,
@@ -89,7 +93,7 @@ impl Sizes {
             let fits = |replica: &Replica| surveyed.size.is_none_or(|size| replica.slots == Some(size.slots));
             shards.current(surveyed.replica).is_some_and(|replica| is_large(replica) && fits(replica))
         });
-        // A request must rest on a recent survey. Other results may last for ever, so they are checked less often.
+        // A request needs a second survey. Other results may last for ever, so they are checked less often.
         let due_at = |replica: &Replica| {
             self.surveyed.get(&replica.id.shard).map_or(Nanos::ZERO, |surveyed| {
                 let requests =
@@ -117,7 +121,10 @@ impl Core {
     /// Takes the result of a survey; `None` if it has failed.
     #[doc(hidden)] // Internal.
     pub fn on_survey(&mut self, replica: ReplicaId, size: Option<ShardSize>) {
-        self.sizes.surveyed.insert(replica.shard, Surveyed { replica, size, at: self.now });
+        let earlier = self.sizes.surveyed.get(&replica.shard).and_then(|earlier| earlier.size);
+        let is_repeated =
+            earlier.zip(SPLIT_BYTES.get(&self.map)).is_some_and(|(size, limit)| size.bytes > limit);
+        self.sizes.surveyed.insert(replica.shard, Surveyed { replica, size, at: self.now, is_repeated });
     }
 
     /// Asks the controller to split the node's large shards. A split needs space, so it does not ask while a disk is full.

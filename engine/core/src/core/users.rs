@@ -79,7 +79,7 @@ impl UserWatch {
     /// Checks the users. `receives_maps` is true if a change of them would reach this node; `now_ms` is the time since the
     /// start of the process.
     pub fn step(&mut self, guard: &Guard, map: &ClusterMap, receives_maps: bool, now_ms: u64) -> Next {
-        let needs_no_check = is_open(self.protection, map) && self.trusted.is_empty();
+        let needs_no_check = is_open(self.protection, map) && has_only_settings(&self.trusted);
         let mut until_ms = now_ms + CURRENT_MS;
         match self.phase {
             Phase::Current if needs_no_check => until_ms = u64::MAX,
@@ -135,7 +135,11 @@ pub fn doubt(guard: &Guard, protection: Protection, map: &ClusterMap) {
 
 /// True if any client may do anything.
 fn is_open(protection: Protection, map: &ClusterMap) -> bool {
-    protection == Protection::None && map.users.keys().all(|name| settings::name_of(name).is_some())
+    protection == Protection::None && has_only_settings(&map.users)
+}
+
+fn has_only_settings(users: &Users) -> bool {
+    users.keys().all(|name| settings::name_of(name).is_some())
 }
 
 /// True if a request that `before` allows may not be allowed by `after`. The built-in users exist without an entry.

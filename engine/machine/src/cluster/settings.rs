@@ -39,6 +39,7 @@ pub struct Setting {
     pub name: &'static str,
     pub about: &'static str,
     default: &'static str,
+    least: &'static str,
     /// The lowest feature level at which all nodes follow it.
     level: Level,
     parse: fn(&str) -> Result<u64, String>,
@@ -49,6 +50,8 @@ pub const REMOVE_AFTER: Setting = Setting {
     name: "remove-after",
     about: "time without contact after which a node is replaced and removed",
     default: OFF,
+    // A healthy node must never be silent for so long.
+    least: "10s",
     level: LEVEL,
     parse: nanoseconds,
 };
@@ -57,6 +60,7 @@ pub const SPLIT_BYTES: Setting = Setting {
     name: "split-bytes",
     about: "size above which a shard is split",
     default: OFF,
+    least: "1B",
     level: LEVEL,
     parse: notation::size_bytes,
 };
@@ -66,6 +70,7 @@ pub const SPLIT_INTERVAL: Setting = Setting {
     name: "split-interval",
     about: "least time between two automatic splits",
     default: "10m",
+    least: "1s",
     level: LEVEL,
     parse: nanoseconds,
 };
@@ -95,7 +100,10 @@ impl Setting {
             return Err(format!("a value may have at most {VALUE_BYTES_MAX} bytes"));
         }
         match (self.parse)(value)? {
-            0 => Err(format!("the value must be above 0; `{}` restores the default", self.default)),
+            number if number < (self.parse)(self.least)? => Err(format!(
+                "the value must be at least {}; `{}` restores the default",
+                self.least, self.default
+            )),
             // A forgotten unit would remove nodes or split shards, and neither can be undone.
             _ if value.ends_with(|last: char| last.is_ascii_digit()) => {
                 Err(format!("`{value}` needs a unit"))
@@ -274,7 +282,8 @@ mod tests {
             ("split-bytes", "32", "needs a unit"),
             ("split-bytes", "32GB", "write 32GiB"),
             ("split-interval", "off", "not a time"),
-            ("remove-after", "0s", "`off` restores the default"),
+            ("remove-after", "30ms", "at least 10s; `off` restores the default"),
+            ("split-bytes", "0GiB", "at least 1B"),
             ("remove-after", "999999999d", "too long"),
             ("replicas", "0", "1 or more"),
             ("replicas", "4", "only 3 answer"),
@@ -305,6 +314,13 @@ mod tests {
         let plans: Vec<_> = map.shards.iter().map(|shard| (shard.plan.copies, shard.plan.pinned)).collect();
         assert_eq!(plans, [(3, false), (3, true), (3, false)]);
         assert!(map.users.is_empty());
+    }
+
+    #[test]
+    fn setting_needs_the_permission_to_manage() {
+        let op = net::protocol::Op::Cluster(Assignment::new(REPLICAS, 1).op());
+        let may = |rules| crate::access::rules::User::parse(rules).unwrap().check_op(&op, 0).is_ok();
+        assert_eq!([may("on +manage"), may("on +acl|setuser +metrics")], [true, false]);
     }
 
     #[test]

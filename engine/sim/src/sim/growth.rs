@@ -161,7 +161,7 @@ impl World {
     }
 
     fn remove_dead_node(&mut self) -> Verdict {
-        self.set(&REMOVE_AFTER, "3s")?;
+        self.set(&REMOVE_AFTER, "10s")?;
         let node = self.crash_member();
         let id = self.nodes[node].id;
         self.watch("a dead node is removed", |world| world.newest_map().node(id).is_none(), |_| Ok(()))?;

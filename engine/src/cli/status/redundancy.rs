@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use engine_node::cluster::backlog::Backlog;
+use engine_node::cluster::controller::splits::has_room;
 use engine_node::cluster::placement::{copies, is_placed};
 use serde_json::Value;
 
@@ -39,14 +40,23 @@ impl Report {
                 ));
             }
             let oversized = status.iter().filter_map(|status| status["oversized"].as_array()).flatten();
-            advice.extend(oversized.filter(|shard| shard["split_at"].is_null()).map(|shard| {
-                format!(
-                    "shard {} exceeds split-bytes, but is not split, because slot {} has most of its data; see docs/sizing.md#shards",
-                    shard["shard"], shard["middle_slot"]
-                )
+            advice.extend(oversized.filter_map(|shard| {
+                let (id, why) = (field(shard, "shard"), self.split_obstacle(shard)?);
+                Some(format!("shard {id} exceeds split-bytes, but is not split, because {why}; see docs/sizing.md#shards"))
             }));
         }
         advice
+    }
+
+    /// Returns the lasting reason why a shard above the limit is not split, if there is one.
+    fn split_obstacle(&self, oversized: &Value) -> Option<String> {
+        if oversized["split_at"].is_null() {
+            return Some(format!("slot {} has most of its data", oversized["middle_slot"]));
+        }
+        let shard = self.map.shard(u32::try_from(field(oversized, "shard")).ok()?)?;
+        let child = u32::try_from(self.map.shards.len()).ok()?;
+        let node = shard.plan.placed.iter().find(|node| !has_room(&self.map, **node, child))?;
+        Some(format!("a core of node {node} has too many replicas, until you add nodes"))
     }
 
     fn remedies(&self) -> Vec<String> {
@@ -168,5 +178,15 @@ mod tests {
             wait.contains("node 2") && slot.starts_with("shard 4 ") && slot.contains("slot 9 "),
             "{slot}"
         );
+    }
+
+    #[test]
+    fn full_core_that_stops_a_split_is_named() {
+        let mut report = report(3, 3, 3, &[]);
+        let oversized = json!({"shard": 0, "split_at": 7});
+        report.map.nodes.iter_mut().for_each(|node| node.cores = 1);
+        assert_eq!(report.split_obstacle(&oversized), None);
+        report.map.shards = vec![report.map.shards[0].clone(); 32];
+        assert!(report.split_obstacle(&oversized).unwrap().contains("node 1 has too many"));
     }
 }

@@ -8,6 +8,7 @@
 use raft::{ConfChange, ConfChangeStep, ConfState, Index, Nanos, NodeId, PeerState};
 
 use super::Replica;
+use super::healing::Fitness;
 use crate::cluster::{placement, replica_id};
 
 /// Time between two invitations of one node.
@@ -19,6 +20,8 @@ const SILENT_BEFORE_INVITED: Nanos = Nanos::from_millis(10_000);
 const SUCCESSOR_BEHIND_MAX: u64 = 1024;
 /// A voter that lacks more than a few entries and this many bytes does not follow closely.
 const BEHIND_BYTES_MAX: u64 = 16 << 20;
+/// Time for which a single voter waits for a second learner that gets no snapshot.
+const PAIR_WAIT: Nanos = Nanos::from_millis(60_000);
 /// Time between two requests to join.
 const JOIN_PAUSE: Nanos = Nanos::from_millis(1_000);
 /// Additional time that a voter waits without a leader before it asks.
@@ -42,6 +45,8 @@ pub struct Members {
     invites_at: Nanos,
     /// Index up to which a learner must have the log to count as caught up: the end of the log one round ago.
     catch_up_target: Option<Index>,
+    /// Time since which a single voter has waited for a second learner.
+    pair_awaited_since: Option<Nanos>,
     /// Silent members, and the start of their silence.
     silent: Vec<(NodeId, Nanos)>,
     /// Time of the next request to join, if this replica is not a member.
@@ -163,17 +168,28 @@ impl Replica {
     }
 
     /// Brings the members of this leader's group one step closer to the wanted ones. Returns the nodes that
-    /// are to be invited to create a replica. `answering` is the number of the nodes in `placed` that answer.
-    pub fn reconcile_members(&mut self, placed: &[u64], answering: usize, now: Nanos) -> Vec<u64> {
+    /// are to be invited to create a replica. `answering` is the number of the nodes in `placed` that answer, and
+    /// `troubled` are those with a slow or full disk.
+    pub fn reconcile_members(
+        &mut self,
+        placed: &[u64],
+        answering: usize,
+        troubled: &[u64],
+        now: Nanos,
+    ) -> Vec<u64> {
         self.members.invite_missing(placed);
+        let needs_all = self.needs_all_voters(placed, troubled, now);
+        let awaits_pair = self.awaits_pair(answering, troubled, now);
         // Raft leaves a joint configuration by itself.
-        if let Some(steps) = self.promotion(placed, answering).or_else(|| self.surplus(placed)) {
+        if let Some(steps) =
+            self.promotion(placed, awaits_pair, needs_all).or_else(|| self.surplus(placed, needs_all))
+        {
             // Raft refuses a change that silent members would have to confirm. Their nodes must then be invited,
             // or the change would never be possible.
             if self.change_members(steps) {
                 return Vec::new();
             }
-        } else if let Some(successor) = self.successor(placed) {
+        } else if let Some(successor) = self.successor(placed).filter(|_| !needs_all) {
             if self.raft.transfer_leader(successor).is_ok() {
                 tracing::info!(
                     shard = self.id.shard,
@@ -231,10 +247,13 @@ impl Replica {
 
     /// Returns the steps that make a voter of a learner that has caught up, and remove the other replicas of
     /// its node. If the group then has a voter on every node where it is placed, the steps also remove the
-    /// members on other nodes.
-    ///
-    /// Two voters survive no failure of either. So a single voter promotes two learners at once, if they can be expected.
-    fn promotion(&mut self, placed: &[u64], answering: usize) -> Option<Vec<ConfChangeStep>> {
+    /// members on other nodes, unless it `needs_all`. If it `awaits_pair`, they promote two learners or none.
+    fn promotion(
+        &mut self,
+        placed: &[u64],
+        awaits_pair: bool,
+        needs_all: bool,
+    ) -> Option<Vec<ConfChangeStep>> {
         let members = &mut self.members;
         let target = members.catch_up_target;
         let has_caught_up = |learner: &NodeId| {
@@ -252,7 +271,7 @@ impl Replica {
         let mut ready = members.conf.learners.iter().copied().filter(has_caught_up);
         let mut promoted = vec![ready.next()?];
         let voters = placement::voter_nodes(&members.conf);
-        if voters.len() == 1 && answering >= 3 {
+        if awaits_pair {
             promoted.push(ready.find(|other| node_of(*other) != node_of(promoted[0]))?);
         }
         let nodes = nodes_of(promoted.iter().copied());
@@ -260,28 +279,53 @@ impl Replica {
             !placed.is_empty() && placed.iter().all(|it| nodes.contains(it) || voters.contains(it));
         let goes = |id: NodeId| {
             let at = node_of(id);
-            nodes.contains(&at) || (complete && id != self.raft.id() && !placed.contains(&at))
+            nodes.contains(&at) || (complete && !needs_all && id != self.raft.id() && !placed.contains(&at))
         };
         let others =
             members.iter().filter(|id| !promoted.contains(id) && goes(*id)).map(ConfChangeStep::Remove);
         Some(promoted.iter().copied().map(ConfChangeStep::AddVoter).chain(others).collect())
     }
 
+    /// True if the group is about to shrink, but a voter that would remain lags, is damaged, or is on a `troubled` node. The
+    /// planner knows none of that. A move of one among three or more replicas does not wait: it may be the remedy.
+    fn needs_all_voters(&self, placed: &[u64], troubled: &[u64], now: Nanos) -> bool {
+        let voters = &self.members.conf.voters;
+        let is_unfit = |id: NodeId| {
+            let is_active = self.raft.peers().any(|peer| peer.node == id && peer.active);
+            (is_active && !self.is_healthy(id, SUCCESSOR_BEHIND_MAX))
+                || troubled.contains(&node_of(id))
+                || self.fitness_of(id, now) != Fitness::Fit
+        };
+        (placed.len() < 3 || voters.len() > placed.len() + 1)
+            && voters.iter().any(|id| placed.contains(&node_of(*id)) && is_unfit(*id))
+    }
+
+    /// True if a single voter should promote no learner alone, because two voters survive no failure of either. It waits for
+    /// a second one while that gets a snapshot, and for [`PAIR_WAIT`] otherwise.
+    fn awaits_pair(&mut self, answering: usize, troubled: &[u64], now: Nanos) -> bool {
+        let Members { conf, pair_awaited_since, .. } = &mut self.members;
+        let is_single = conf.voters.len() == 1 && answering >= 3;
+        let is_fed = self.raft.peers().any(|peer| {
+            peer.active && peer.state == PeerState::Snapshot && !troubled.contains(&node_of(peer.node))
+        });
+        if !is_single || is_fed || conf.learners.is_empty() {
+            *pair_awaited_since = None;
+            return is_single;
+        }
+        now.since(*pair_awaited_since.get_or_insert(now)) < PAIR_WAIT
+    }
+
     /// Returns the removal of the other members on nodes where the group is not placed. Voters stay until
-    /// every node where it is placed has one, and active ones also while one of those is still getting its data. Learners
-    /// can be removed at once.
-    fn surplus(&self, placed: &[u64]) -> Option<Vec<ConfChangeStep>> {
+    /// every node where it is placed has one, and active ones while it `needs_all`; learners can be removed at once.
+    fn surplus(&self, placed: &[u64], needs_all: bool) -> Option<Vec<ConfChangeStep>> {
         if placed.is_empty() || self.members.is_joint() {
             return None;
         }
         let Members { conf, .. } = &self.members;
         let is_surplus = |id: &NodeId| !placed.contains(&node_of(*id));
         removal(conf.learners.iter().copied().filter(is_surplus)).or_else(|| {
-            let active = || self.raft.peers().filter(|peer| peer.active);
-            let lacks_data =
-                active().any(|peer| peer.state == PeerState::Snapshot && !is_surplus(&peer.node));
-            let is_needed =
-                |id: NodeId| id == self.raft.id() || (lacks_data && active().any(|peer| peer.node == id));
+            let is_active = |id: NodeId| self.raft.peers().any(|peer| peer.node == id && peer.active);
+            let is_needed = |id: NodeId| id == self.raft.id() || (needs_all && is_active(id));
             let others = conf.voters.iter().copied().filter(|id| is_surplus(id) && !is_needed(*id));
             if self.members.vote_on(placed) { removal(others) } else { None }
         })

@@ -1,5 +1,7 @@
 //! Tests of shards that get more replicas, and of requests for splits.
 
+use net::protocol::ClusterOp;
+
 use super::cluster::{Cluster, SHARDS, Settings, shard_of};
 use super::operators::operate;
 use super::put;
@@ -63,4 +65,39 @@ fn large_shard_is_split_unless_a_disk_is_full() {
     assert_eq!(splits(&mut cluster), 0);
     cluster.node(other).events.push_back(super::Event::DiskFull(false));
     assert_eq!(splits(&mut cluster), 1);
+}
+
+#[test]
+fn single_voter_does_not_wait_for_ever() {
+    let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
+    cluster.raise_level(LEVEL);
+    let (leader, full) = (cluster.leader(1).unwrap(), cluster.leader(1).unwrap() % 3 + 1);
+    cluster.holds_offers = true;
+    cluster.node(full).events.push_back(super::Event::DiskFull(true));
+    operate(
+        &mut cluster,
+        &ClusterOp::Move { shard: 1, nodes: vec![leader, full, full % 3 + 1], dry_run: false },
+    )
+    .unwrap();
+    cluster.pass_until("the other learner votes", 90_000, |cluster| {
+        for (from, replica, offer) in std::mem::take(&mut cluster.held_offers) {
+            if offer.node != full {
+                cluster.send_snapshot(from, replica, offer);
+            }
+        }
+        voters(cluster).get(1) == Some(&2)
+    });
+}
+
+#[test]
+fn shard_does_not_shrink_onto_a_troubled_node() {
+    let mut cluster = Cluster::at_level(LEVEL);
+    let keeper = cluster.leader(1).unwrap() % 3 + 1;
+    cluster.node(keeper).events.push_back(super::Event::DiskFull(true));
+    cluster.pass(1_000);
+    operate(&mut cluster, &ClusterOp::Move { shard: 1, nodes: vec![keeper], dry_run: false }).unwrap();
+    cluster.pass(10_000);
+    assert_eq!(voters(&mut cluster), [3; 5]);
+    cluster.node(keeper).events.push_back(super::Event::DiskFull(false));
+    cluster.pass_until("the shard shrinks", 20_000, |cluster| voters(cluster) == [3, 1, 3, 3, 3]);
 }

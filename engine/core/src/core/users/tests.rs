@@ -25,11 +25,12 @@ fn only_new_users_revoke_nothing() {
 
 #[test]
 fn open_cluster_needs_no_confirmation() {
-    let open = map(5, &[]);
-    let (mut watch, guard) = start(&open);
-    assert_eq!(watch.step(&guard, &open, false, 0).ask_ms, None);
-    doubt(&guard, Protection::None, &open);
-    assert!(guard.is_current(|| 1 << 40));
+    for open in [map(5, &[]), map(5, &[(":split-bytes", 0)])] {
+        let (mut watch, guard) = start(&open);
+        assert_eq!(watch.step(&guard, &open, false, 0).ask_ms, None);
+        doubt(&guard, Protection::None, &open);
+        assert!(guard.is_current(|| 1 << 40));
+    }
 }
 
 #[test]

@@ -95,7 +95,7 @@ impl Splits {
 }
 
 /// True if the core of a node that would get a replica of `child` may have one more.
-fn has_room(map: &ClusterMap, node: u64, child: u32) -> bool {
+pub fn has_room(map: &ClusterMap, node: u64, child: u32) -> bool {
     let Some(cores) = map.node(node).map(|node| node.cores) else { return false };
     let is_there = |shard: &&ShardInfo| {
         core_of(shard.id, cores) == core_of(child, cores) && shard.plan.placed.contains(&node)
