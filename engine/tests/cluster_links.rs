@@ -124,10 +124,10 @@ fn five_nodes_with_tls_forward_around_several_broken_links() {
         &cluster,
         &["node 1 cannot reach node 2 directly", "node 1 cannot reach node 3 directly"],
     );
-    // A firewall that blocks only forwarded requests.
+    // A firewall that blocks only forwarded requests. The first of them reveals it.
     hosts.cut(5, 4, "dport 7051");
-    wait_for_faults(&cluster, &["node 5 cannot reach node 4 directly"]);
     increment_everywhere(&cluster, login, "blocked");
+    wait_for_faults(&cluster, &["node 5 cannot reach node 4 directly"]);
     cluster.add_user("other", "~* +@read");
 }
 

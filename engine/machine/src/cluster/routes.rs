@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The direct probe lies between two that succeed, so a node that stops, starts or stalls meanwhile does not look like a
-//! broken link. While a relay is in use, the direct probe is repeated. The link is used again when it has worked for a
+//! broken link. While a relay is in use, rounds are repeated. The link is used again when it has worked for a
 //! while, and that time doubles with each failure, so a link that flaps interrupts the service rarely.
 //!
 //! Call [`Routes::tick`] every [`TICK_MS`], and [`Routes::on_probed`] once for each [`Probe`]. Time is counted in ticks, so a
@@ -157,11 +157,10 @@ impl Routes {
         let route = self.routes.get_mut(&node).filter(|it| it.step.is_none() && it.round_at <= self.ticks)?;
         let is_suspect = std::mem::take(&mut route.has_lost) || route.quiet_ticks >= self.silent_ticks;
         let step = match route.relay {
-            Some(relay) if !is_suspect || AddedMutation::KeepBrokenRelay.is_active() => {
-                Step::Direct { relay }
-            }
-            _ if is_suspect => Step::Relays,
-            _ => return None,
+            Some(relay) if AddedMutation::KeepBrokenRelay.is_active() => Step::Direct { relay },
+            None if !is_suspect => return None,
+            // Frames prove nothing about a relay, because the other node may have chosen another one.
+            _ => Step::Relays,
         };
         (route.step, route.round_at) = (Some(step), self.ticks + ROUND_TICKS);
         let ways = if matches!(step, Step::Relays) { self.relays_for(node) } else { vec![None] };

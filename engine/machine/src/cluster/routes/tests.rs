@@ -10,11 +10,19 @@ struct Node {
     /// The broken links, each with its lower node first.
     cuts: Vec<(u64, u64)>,
     probes: usize,
+    /// True if the frames of all nodes arrive, whatever the ways of this one.
+    hears_all: bool,
 }
 
 impl Node {
     fn among(nodes: u64, cuts: &[(u64, u64)]) -> Node {
-        Node { routes: Routes::default(), others: (2..=nodes).collect(), cuts: cuts.to_vec(), probes: 0 }
+        Node {
+            routes: Routes::default(),
+            others: (2..=nodes).collect(),
+            cuts: cuts.to_vec(),
+            probes: 0,
+            hears_all: false,
+        }
     }
 
     fn works(&self, node: u64, way: Way) -> bool {
@@ -32,7 +40,7 @@ impl Node {
                 probes.extend(self.routes.on_probed(node, &ways));
             }
             for link in self.routes.links() {
-                if self.works(link.node, link.relay) {
+                if self.hears_all || self.works(link.node, link.relay) {
                     self.routes.on_heard(link.node);
                 }
             }
@@ -83,6 +91,7 @@ fn relay_stays_while_it_works_and_is_replaced_when_it_fails() {
         node.routes.on_lost(2);
         assert_eq!(node.run(1), (true, Some(relay)));
     }
+    node.hears_all = true;
     node.cuts.push((2, relay));
     assert!(matches!(node.run(2), (true, Some(other)) if other != relay));
 }
