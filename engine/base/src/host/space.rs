@@ -192,12 +192,15 @@ impl Space {
     }
 
     /// Returns the disk space that the history of each core may take now. What they have taken is no longer free, so all
-    /// together stop at `storage.history_percent` of the room that there would be without them.
+    /// together stop at `storage.history_percent` of the room that there would be without them. They leave `wanted_bytes`
+    /// to a snapshot, unless that could not fit anyway.
     #[doc(hidden)] // Internal.
-    pub fn history_bytes_max(&self, config: &Config) -> u64 {
+    pub fn history_bytes_max(&self, config: &Config, wanted_bytes: u64) -> u64 {
         let room = self.room_bytes().min(self.log_free_bytes().saturating_sub(self.free_bytes_min()));
         let percent = config.added().history_percent;
-        (room / (100 - percent.min(99))).saturating_mul(percent) / u64::from(config.cores())
+        let share = |room: u64| (room / (100 - percent.min(99))).saturating_mul(percent);
+        let could_fit = wanted_bytes <= room.saturating_add(share(room));
+        share(if could_fit { room.saturating_sub(wanted_bytes) } else { room }) / u64::from(config.cores())
     }
 }
 

@@ -52,6 +52,9 @@ impl Core {
         // whether they are in better condition.
         let is_full = is_stuck || self.has_no_room();
         self.disks.full_ticks = if is_full { self.disks.full_ticks.saturating_add(1) } else { 0 };
+        // A backlog covers only the apply lane, not the entries that wait in the log.
+        let leads_late = self.lack.is_lacking
+            && self.shards.hosted().any(|it| it.leads_late(self.config.inflight_bytes_max));
         let is_due = match self.shutdown {
             Some(_) => self.clocks.every(ATTEMPT_TICKS),
             None => {
@@ -59,6 +62,7 @@ impl Core {
                     || self.has_bad_disk()
                     || self.disks.full_ticks > FULL_TICKS
                     || self.backlogs.should_hand_over()
+                    || leads_late
             }
         };
         if is_due {

@@ -77,8 +77,10 @@ impl Policy<'_> {
             if replica.retention.give_up(replica.raft.term()) && replica.raft.is_leader() {
                 tracing::warn!(
                     shard = replica.id.shard,
-                    "no disk space is left for the entries that a replica lacks, so it will need a snapshot; see \
-                     storage.history_percent"
+                    bytes = wal.borrow().history_bytes(),
+                    bytes_max,
+                    "cannot keep all entries that a replica lacks, so it will need a snapshot; free disk space, raise \
+                     storage.history_percent, or if bytes is far below bytes_max, raise wal.cache_bytes"
                 );
             }
         }

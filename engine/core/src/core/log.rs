@@ -278,17 +278,13 @@ impl Log {
         !self.is_confined || self.wal.borrow().has_room_for(self.accepted_bytes + bytes)
     }
 
-    /// Checks the committed entries that wait in the log. They cannot be dropped, and a restart reads them. A halted replica
-    /// does not count: it must not stop the others.
+    /// Checks the committed entries that wait in the log. They cannot be dropped, and a restart reads them. A replica that
+    /// waits for a repair does not count: it must not stop the others.
     pub fn count_unapplied(&mut self, shards: &Shards, config: &CoreConfig, is_full: bool) {
         let bytes_max =
             (2 * config.inflight_bytes_max).max(if is_full { 0 } else { config.wal_retain_bytes });
-        let unapplied = |replica: &Replica| {
-            let (log, raft) = (replica.log(), &replica.raft);
-            log.bytes_after(raft.applied()).saturating_sub(log.bytes_after(raft.committed()))
-        };
         self.is_backed_up = self.wal.borrow().used_bytes() > bytes_max
-            && shards.hosted().filter(|it| !it.apply.is_halted()).map(unapplied).sum::<u64>() > bytes_max;
+            && shards.hosted().map(Replica::unapplied_bytes).sum::<u64>() > bytes_max;
     }
 
     /// Counts entries that this turn will append.

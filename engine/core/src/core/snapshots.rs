@@ -86,7 +86,7 @@ impl PendingSnapshot {
         if peer.match_index > self.matched && now < self.awaited_until {
             (self.matched, self.awaited_until) = (peer.match_index, now.saturating_add(AWAITED_FOR));
         }
-        peer.state != PeerState::Replicate || peer.match_index < leader.log().index_beyond(log_bytes_kept)
+        peer.state != PeerState::Replicate || leader.log().bytes_after(peer.match_index) > log_bytes_kept
     }
 }
 

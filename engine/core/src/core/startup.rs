@@ -44,8 +44,10 @@ impl Lack {
             return;
         }
         let before = std::mem::take(&mut self.awaited);
-        self.is_lacking = false;
-        for replica in shards.hosted().filter(|replica| !replica.apply.is_halted()) {
+        let was_lacking = std::mem::take(&mut self.is_lacking);
+        for replica in shards.hosted().filter(|it| !it.apply.is_halted() && !it.apply.is_parked()) {
+            // A replica that has won an election gets no more reports.
+            self.is_lacking |= was_lacking && replica.leads_late(facts.config.inflight_bytes_max);
             let (shard, applied) = (replica.id.shard, replica.raft.applied().0);
             let report = facts.reports.get(shard);
             if let Some(report) =

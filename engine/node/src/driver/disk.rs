@@ -147,7 +147,11 @@ impl Disk {
 
     async fn fetch(&self, plan: &ReadPlan) -> Result<Vec<Entry>, LogReadError> {
         let buffers = self.disk.read(plan).await.map_err(|error| {
-            if plan.is_history() {
+            let is_passing = matches!(
+                error.raw_os_error(),
+                Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::EAGAIN | libc::EINTR)
+            );
+            if plan.is_history() && !is_passing {
                 return self.lose_history(&error);
             }
             // The segment may have been deleted in the meantime. Raft asks again, or sends a snapshot

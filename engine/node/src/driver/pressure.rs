@@ -1,6 +1,7 @@
 //! Passes the pressure of the collector to a core, and counts the writes that the node's cores have slowed down.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use super::Driver;
 use crate::core::{Cause, Pressure};
@@ -41,7 +42,8 @@ impl Driver {
         core.set_pressure(
             node.stores.get().and_then(RocksShared::write_bytes_per_s).map_or(Pressure::NONE, of_a_core),
         );
-        core.history_mut().bytes_max = self.space.history_bytes_max(&self.config);
+        let wanted_bytes = self.transfers.wanted_bytes(Instant::now());
+        core.history_mut().bytes_max = self.space.history_bytes_max(&self.config, wanted_bytes);
         let slowed = core.take_slowed();
         node.slowed_writes.waited.add(slowed.waited);
         node.slowed_writes.refused.add(slowed.refused);

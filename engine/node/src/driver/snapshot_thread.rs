@@ -26,6 +26,8 @@ const SENT_STAYS: Duration = Duration::from_secs(600);
 const DELIVERED_STAYS: Duration = Duration::from_secs(10);
 /// Time for which a partly received snapshot is kept after its last chunk.
 const PART_STAYS: Duration = Duration::from_secs(1800);
+/// The share of the disk that stays free when kept snapshots copy their values. No reserve is larger.
+const DETACH_FREE_PERCENT: u64 = 50;
 
 /// Jobs of the snapshot thread. Their number is bounded: one snapshot for each replica, and one request to
 /// reclaim space for each split.
@@ -86,7 +88,7 @@ impl SnapshotThread {
         let turn = self.transfers.taking_turn();
         let pace = |bytes| self.transfers.pace_reading(bytes);
         let taken = snapshot_store.take(engine, founders, TakenTo::Keep, &pace);
-        if let Ok(Err(error)) = taken.as_ref().map(|it| it.detach(self.transfers.reserve_bytes(), &pace)) {
+        if let Ok(Err(error)) = taken.as_ref().map(|it| it.detach(DETACH_FREE_PERCENT, &pace)) {
             tracing::warn!(shard, %error, "cannot copy the values of a snapshot, so it keeps the files of other shards too");
         }
         drop(turn);

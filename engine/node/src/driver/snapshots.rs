@@ -32,6 +32,7 @@ use crate::convert;
 use crate::core::{Engine, Event, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer};
 use crate::data_dir::snapshot::{Manifest, PinnedSnapshot, ReceiveError, SnapshotStore, TakenTo};
 use crate::host::background;
+use crate::store::RocksShared;
 use crate::width::{u64_of, usize_of};
 
 /// Size of a chunk: large enough for a low cost, small enough not to delay others.
@@ -47,6 +48,9 @@ const VERIFY_MAX: Duration = Duration::from_secs(300);
 /// Time for which an offered snapshot waits for a free slot before it is refused, to be offered again later.
 /// Meanwhile the leader takes no further snapshots that would be too old when their turn comes.
 const SLOT_WAIT_MAX: Duration = Duration::from_secs(120);
+/// Bytes after which a transfer that the receiver gives up is worth continuing. That is more than queues hold, so a
+/// receiver that can write nothing is asked less and less often.
+const PROGRESS_BYTES_MIN: u64 = 32 << 20;
 /// Size limit of a frame: a chunk with its overhead, or a header that lists many files.
 const FRAME_BYTES_MAX: u32 = 16 << 20;
 
@@ -169,8 +173,8 @@ impl Driver {
         let held = propose(&manifest, offer, &mut reader, &sender).await?;
         let resumed_bytes = held.iter().sum();
         let _ = have.send(held);
-        let unsent = (offer, manifest.bytes() - resumed_bytes);
-        let streamed = self.stream(unsent, &chunks, &sender).await.map_err(|error| {
+        let mut unsent_bytes = manifest.bytes() - resumed_bytes;
+        let streamed = self.stream((offer, &mut unsent_bytes), &chunks, &sender).await.map_err(|error| {
             let _ = verdict.send(Verdict::MayBeDamaged);
             format!("cannot read the snapshot: {error}")
         })?;
@@ -183,7 +187,10 @@ impl Driver {
             }
             Ok(SnapshotEnd { result: Err(why) }) => {
                 let _ = verdict.send(Verdict::MayBeDamaged);
-                Err(format!("the receiving node: {why}").into())
+                let sent_bytes = manifest.bytes() - resumed_bytes - unsent_bytes;
+                let is_begun = streamed.is_err() && sent_bytes >= PROGRESS_BYTES_MIN;
+                let outcome = if is_begun { Transfer::Broken } else { Transfer::Refused };
+                Err(NotSent { why: format!("the receiving node: {why}"), outcome })
             }
             Err(why) => Err(NotSent { why: streamed.err().unwrap_or(why), outcome: Transfer::Broken }),
         }
@@ -197,7 +204,7 @@ impl Driver {
     /// reading, the inner one of sending.
     async fn stream(
         &self,
-        (offer, mut unsent_bytes): (SnapshotOffer, u64),
+        (offer, unsent_bytes): (SnapshotOffer, &mut u64),
         chunks: &flume::Receiver<io::Result<Piece>>,
         sender: &FrameSender,
     ) -> io::Result<Result<(), String>> {
@@ -208,8 +215,8 @@ impl Driver {
                 Ok(Err(flume::RecvError::Disconnected)) => return Ok(Ok(())),
                 Err(why) => return Ok(Err(format!("reading the snapshot: {why}"))),
             };
-            unsent_bytes = unsent_bytes.saturating_sub(u64_of(piece.data.len()));
-            self.core.borrow_mut().history_mut().unsent_bytes.insert((offer.shard, offer.to), unsent_bytes);
+            *unsent_bytes = unsent_bytes.saturating_sub(u64_of(piece.data.len()));
+            self.core.borrow_mut().history_mut().unsent_bytes.insert((offer.shard, offer.to), *unsent_bytes);
             if let Err(why) = self.send_piece(piece, &mut encoder, sender).await {
                 return Ok(Err(why));
             }
@@ -387,7 +394,7 @@ impl Driver {
         let (reports, written) = flume::unbounded();
         let manifest = convert::manifest(&header);
         let (index, bytes) = (manifest.meta.index.0, manifest.bytes());
-        let work = (manifest.clone(), self.transfers.reserve_bytes(), self.core.borrow().engines());
+        let work = (manifest.clone(), self.transfers.clone(), self.mesh.node.stores.get().cloned());
         spawn(format!("receive-{}", header.shard), move || {
             write_files(&snapshot_store, work, &incoming, &reports);
         })?;
@@ -469,39 +476,33 @@ async fn feed(
     Ok(())
 }
 
-/// Writes chunks as they arrive, and verifies the files when the channel closes. Blocks.
+/// Writes chunks as they arrive, and verifies the files when the channel closes. If the snapshot does not fit, makes room for
+/// the sender's next attempt. Blocks.
 fn write_files(
     snapshot_store: &SnapshotStore,
-    (manifest, reserve, engines): (Manifest, u64, Vec<(u32, Engine)>),
+    (manifest, transfers, stores): (Manifest, Transfers, Option<RocksShared>),
     chunks: &flume::Receiver<(u32, u64, Bytes)>,
     reports: &flume::Sender<Written>,
 ) {
-    let write = || -> Result<std::path::PathBuf, String> {
-        let mut incoming = snapshot_store.receive(manifest.clone(), reserve);
-        // Garbage may take half of the free space. Any engine with value files collects those of the whole node.
-        let has_values = |engine: &Engine| engine.0.stats().is_ok_and(|stats| stats.blob_bytes > 0);
-        if matches!(incoming, Err(ReceiveError::NoRoom { .. }))
-            && let Some((_, engine)) = engines.iter().find(|(_, engine)| has_values(engine))
-        {
-            // After an error, it may still have freed enough.
-            let _ = engine.0.reclaim_removed();
-            incoming = snapshot_store.receive(manifest, reserve);
-        }
-        drop(engines);
-        let mut incoming = incoming.map_err(|error| error.to_string())?;
+    let write = || -> Result<std::path::PathBuf, ReceiveError> {
+        let mut incoming = snapshot_store.receive(manifest, transfers.reserve_bytes())?;
         let _ = reports.send(Written::Held(incoming.held()));
         while let Ok((file, offset, data)) = chunks.recv() {
-            let file = usize_of(file);
-            incoming.write(file, offset, &data).map_err(|error| error.to_string())?;
+            incoming.write(usize_of(file), offset, &data)?;
         }
-        incoming.finish().map_err(|error| error.to_string())
+        incoming.finish()
     };
-    let result = match write() {
-        Ok(place) => Written::Complete(place),
-        Err(why) => Written::Failed(why),
-    };
-    if let Err(flume::SendError(Written::Complete(place))) = reports.send(result) {
+    let result = write();
+    // Bytes are missing only in a refusal. So no transfer waits for this thread while it collects.
+    let collects = matches!(result, Err(ReceiveError::NoRoom { missing: missing @ 1.., reserve, .. })
+        if transfers.want_room(missing.saturating_add(reserve), Instant::now()));
+    let report = result.map_or_else(|error| Written::Failed(error.to_string()), Written::Complete);
+    if let Err(flume::SendError(Written::Complete(place))) = reports.send(report) {
         snapshot_store.drop_received(&place);
+    }
+    // Garbage may take half of the free space.
+    if let Some(Err(error)) = stores.filter(|_| collects).map(|stores| stores.collect_values()) {
+        tracing::warn!(%error, "cannot collect garbage to make room for a snapshot");
     }
 }
 

@@ -10,6 +10,10 @@ use crate::width::{u64_of, usize_of};
 /// Burst after a pause, as time at the full rate. It is short, because a pause usually means that the
 /// executor was busy.
 const BURST: Duration = Duration::from_millis(5);
+/// Time for which disk space is left to a refused snapshot. Its sender tries again at least every minute.
+const WANTED_FOR: Duration = Duration::from_secs(120);
+/// Time between two collections of garbage for such snapshots. Each one reads all keys of the node.
+const COLLECT_PAUSE: Duration = Duration::from_secs(300);
 
 /// The limits of the node; all clones share them.
 #[derive(Clone)]
@@ -22,6 +26,15 @@ pub struct Transfers {
     received: Arc<Mutex<Rate>>,
     reserve_bytes: u64,
     taking: Arc<Mutex<()>>,
+    shortage: Arc<Mutex<Shortage>>,
+}
+
+/// The latest refusal of a snapshot for lack of disk space.
+#[derive(Default)]
+struct Shortage {
+    /// The free bytes that it needs, and its time.
+    wanted: Option<(u64, Instant)>,
+    collected_at: Option<Instant>,
 }
 
 impl Transfers {
@@ -36,6 +49,7 @@ impl Transfers {
             received: rate(config.receive_bytes_per_s),
             reserve_bytes,
             taking: Arc::default(),
+            shortage: Arc::default(),
         }
     }
 
@@ -74,6 +88,23 @@ impl Transfers {
     /// Returns the disk space that must stay free.
     pub(super) fn reserve_bytes(&self) -> u64 {
         self.reserve_bytes
+    }
+
+    /// Notes that a snapshot was refused because it needs so many free bytes. Returns true if garbage should be collected.
+    pub(super) fn want_room(&self, bytes: u64, now: Instant) -> bool {
+        let mut shortage = self.shortage.lock().unwrap_or_else(PoisonError::into_inner);
+        shortage.wanted = Some((bytes, now));
+        let is_due = shortage.collected_at.is_none_or(|at| now >= at + COLLECT_PAUSE);
+        if is_due {
+            shortage.collected_at = Some(now);
+        }
+        is_due
+    }
+
+    /// Returns the free bytes that a snapshot waits for.
+    pub(super) fn wanted_bytes(&self, now: Instant) -> u64 {
+        let wanted = self.shortage.lock().unwrap_or_else(PoisonError::into_inner).wanted;
+        wanted.filter(|(_, at)| now < *at + WANTED_FOR).map_or(0, |(bytes, _)| bytes)
     }
 
     /// Waits until no other core is taking a snapshot to be kept. Blocks.
@@ -165,6 +196,16 @@ mod tests {
         let later = start + Duration::from_secs(60);
         assert_eq!(rate.pause(105_000, later), Duration::from_millis(100));
         assert_eq!(Rate { bytes_per_s: 0, free_at: None }.pause(1 << 30, later), Duration::ZERO);
+    }
+
+    #[test]
+    fn refused_snapshots_want_room_for_a_while_and_rarely_collect() {
+        let (transfers, start) = (Transfers::new(&Snapshot::default(), 0), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        assert_eq!(transfers.wanted_bytes(start), 0);
+        let collects = [0, 1, 299, 300, 360].map(|seconds| transfers.want_room(7, at(seconds)));
+        assert_eq!(collects, [true, false, false, true, false]);
+        assert_eq!([479, 480].map(|seconds| transfers.wanted_bytes(at(seconds))), [7, 0]);
     }
 
     #[test]

@@ -206,6 +206,8 @@ impl Replica {
     pub(super) fn end_giving_up(&mut self, has_failed: bool, outputs: &mut Outputs) {
         let index = self.raft.applied();
         self.retention.durable = self.retention.durable.max(index);
+        // The history may still be kept for a former member, or since the time before the election.
+        self.keep_history(None);
         self.compact_to(index);
         if has_failed {
             let why = "the write had no effect: it needs data that is damaged on the only replica; delete or overwrite the \

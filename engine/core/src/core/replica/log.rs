@@ -136,4 +136,19 @@ impl Replica {
     pub fn log(&self) -> &WalLog {
         self.raft.storage()
     }
+
+    /// Returns about the bytes of the committed entries that wait to be applied; 0 while they wait for a repair.
+    pub(crate) fn unapplied_bytes(&self) -> u64 {
+        if self.apply.is_halted() || self.apply.is_parked() {
+            return 0;
+        }
+        self.log()
+            .bytes_after(self.raft.applied())
+            .saturating_sub(self.log().bytes_after(self.raft.committed()))
+    }
+
+    /// True if this is a leader with more unapplied bytes than it would admit: it was elected while it was behind.
+    pub(crate) fn leads_late(&self, inflight_bytes_max: u64) -> bool {
+        self.raft.is_leader() && self.unapplied_bytes() > inflight_bytes_max
+    }
 }

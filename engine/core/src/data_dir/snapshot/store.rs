@@ -398,15 +398,16 @@ impl PinnedSnapshot {
     }
 
     /// Gives a snapshot that is kept its own value files. Otherwise its links keep the files of all shards of the core. Does
-    /// nothing if that would take over half of the space above `reserve`, or while the snapshot is being sent. Calls `pace` like
+    /// nothing if less than `free_percent` of the disk would stay free, or while the snapshot is being sent. Calls `pace` like
     /// [`SnapshotStore::take`].
     #[doc(hidden)] // Internal.
-    pub fn detach(&self, reserve: u64, pace: &dyn Fn(usize)) -> io::Result<()> {
+    pub fn detach(&self, free_percent: u64, pace: &dyn Fn(usize)) -> io::Result<()> {
         let parts = self.folder.join(PARTS);
         let is_packed = |file: &usize| parts::is_listed(&parts, &self.manifest.files[*file].name);
         let packed = Vec::from_iter((0..self.manifest.files.len()).filter(is_packed));
         let bytes: u64 = packed.iter().map(|file| self.manifest.files[*file].bytes).sum();
-        if packed.is_empty() || bytes > files::space(&self.folder)?.free.saturating_sub(reserve) / 2 {
+        let space = files::space(&self.folder)?;
+        if packed.is_empty() || bytes > space.free.saturating_sub(space.total / 100 * free_percent) {
             return Ok(());
         }
         let gone = self.inner.folder.join(format!("{GONE}{PARTS}-{}", self.manifest.name()));

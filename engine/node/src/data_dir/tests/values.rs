@@ -81,7 +81,7 @@ fn a_detached_snapshot_has_only_its_own_values_and_survives_a_crash() {
     let is_complete = |operations: &u64| {
         let snapshot = take(&leader, &open_store(&leader)).expect("a snapshot");
         let parts = lists(&snapshot)[0].parent().expect("a directory").to_owned();
-        snapshot.detach(u64::MAX, &|_| ()).expect("no room is no error");
+        snapshot.detach(100, &|_| ()).expect("no room is no error");
         assert!(parts.exists());
         let (detached, stopped) = stop::after(*operations, || snapshot.detach(0, &|_| ()));
         assert!(stopped || (detached.is_ok() && !parts.exists()), "{detached:?}");

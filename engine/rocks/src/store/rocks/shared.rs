@@ -13,7 +13,7 @@ use rocksdb::{
 };
 
 use super::budget::Budget;
-use super::collector::Collector;
+use super::collector::{Collector, Occasion};
 use super::config::{BlobCompression, RocksConfig, ValueFileStats, ValuesConfig};
 use super::levels::{Levels, MERGED_FLUSHES};
 use super::live::Live;
@@ -25,7 +25,7 @@ use super::value_cache::ValueCache;
 use super::value_files::OpenFiles;
 use crate::host::background;
 use crate::host::space::Space;
-use crate::store::OpenError;
+use crate::store::{OpenError, StoreError};
 
 /// Number of memtables of a database that may wait for their flush before RocksDB blocks writes. Admission
 /// control limits their bytes long before; see [`crate::store::StoreStats::memtable_bytes`].
@@ -151,6 +151,12 @@ impl RocksShared {
     #[doc(hidden)] // Internal.
     pub fn write_bytes_per_s(&self) -> Option<u64> {
         self.parts.collector.write_bytes_per_s()
+    }
+
+    /// Frees the garbage in the node's value files, as on a full disk. May block for long.
+    #[doc(hidden)] // Internal.
+    pub fn collect_values(&self) -> Result<(), StoreError> {
+        self.parts.collector.collect(Occasion::FullDisk)
     }
 
     /// Sets the time within which all data is verified; 0, the default, for never.
